@@ -221,6 +221,15 @@ fn a_dead_node_is_replaced_and_every_node_is_restarted_in_turn() {
 }
 
 #[test]
+fn a_roll_does_not_take_an_earlier_restart_for_the_one_it_ordered() {
+    let cluster = Cluster::start(3);
+    let quorate = env!("CARGO_BIN_EXE_quorate");
+    // The command for node 1 restarts node 2 as well; that for node 2 does nothing.
+    let command = format!("test {{node}} != 1 || ({quorate} dev restart 2 && {quorate} dev restart 1)");
+    cluster.run(&["cluster", "roll", "--run", &command, "--patience", "5s"]).fails(10, &["node 2 wasn't restarted"]);
+}
+
+#[test]
 fn a_node_that_was_removed_is_not_started_again_and_its_number_not_used_again() {
     let user = User::new();
     user.run(&["dev", "--nodes", "3", "--detach"]).ok();

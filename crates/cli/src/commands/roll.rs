@@ -35,16 +35,17 @@ impl Roll {
     pub(crate) async fn run(&self, client: &Client, output: Output) -> Result<(), Failure> {
         self.wait_until_complete(client).await?;
         let status = client.cluster().status().await?;
-        let started = client.cluster().process_starts().await?;
         for node in status.nodes.into_iter().map(|status| status.node_id) {
             hand_over(client, node).await?;
+            // Read just before the command: a node may have restarted by itself since the roll began.
+            let started = process_start(client, node).await?;
             let command = self.run.replace("{node}", &node.to_string());
             let ended = Command::new("sh").arg("-c").arg(&command).status().await?;
             if !ended.success() {
                 return Err(Failure::new(format!("`{command}` ended with {ended}"))
                     .advise("the remaining nodes weren't restarted; run the command again when this works"));
             }
-            let restarted = self.wait_for_new_process(client, node, started.get(&node).copied()).await;
+            let restarted = self.wait_for_new_process(client, node, started).await;
             let complete = match restarted {
                 Ok(()) => self.wait_until_complete(client).await,
                 Err(failure) => Err(failure),
@@ -113,6 +114,17 @@ impl Roll {
             sleep(ASK_EVERY).await;
         }
     }
+}
+
+/// When a node's process started; `None`: it runs the first release, which doesn't say. Asks twice, so that one missed answer isn't taken
+/// for that.
+async fn process_start(client: &Client, node: NodeId) -> Result<Option<SystemTime>, Failure> {
+    for _ in 0..2 {
+        if let Some(started) = client.cluster().process_starts().await?.get(&node) {
+            return Ok(Some(*started));
+        }
+    }
+    Ok(None)
 }
 
 /// Gives the partitions that a node leads other leaders, until it is back.
