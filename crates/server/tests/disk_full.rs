@@ -5,6 +5,10 @@
 use crate::nodes::{self, Cluster, PATIENCE, create, message, publish, published};
 use quorate_proto::v1;
 
+/// Free space in MiB at which leaders refuse messages, and at which followers do.
+const LOW: Option<u64> = Some(2_300);
+const FULL: Option<u64> = Some(1_000);
+
 /// Publishes until the answer is the one that is expected: nodes look at their disks several times a second.
 async fn publish_until(address: &str, expected: Result<(), &str>) {
     let request = v1::PublishRequest { topic: "books".to_owned(), partition: Some(0), messages: vec![message("m")] };
@@ -31,7 +35,7 @@ async fn full_disks_refuse_messages_and_nothing_that_makes_room() {
     create(&address, "old", 1).await;
     publish(&address, "books", None, &["a"]).await;
 
-    cluster.fill_disks(&[1, 2, 3]);
+    cluster.fill_disks(&[1, 2, 3], LOW);
     publish_until(&address, Err("DISK_FULL")).await;
     let delete = v1::DeleteTopicRequest { name: "old".to_owned(), ..Default::default() };
     nodes::topics(&address).await.delete_topic(delete).await.unwrap();
@@ -41,7 +45,41 @@ async fn full_disks_refuse_messages_and_nothing_that_makes_room() {
     publish_until(&address, Err("DISK_FULL")).await;
 
     // Two of three have room: that is enough for a quorum.
-    cluster.fill_disks(&[3]);
+    cluster.fill_disks(&[3], LOW);
     publish_until(&address, Ok(())).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_without_room_falls_behind_and_catches_up_by_itself() {
+    let (mut cluster, _) = crate::metrics::with_metrics(3).await;
+    create(&cluster.place(1).client, "books", 1).await;
+    let map = nodes::watch_until(&cluster.place(1).client, |map| {
+        map.topics.iter().any(|it| it.partitions[0].leader_node_id > 0)
+    })
+    .await;
+    let leader = map.topics[0].partitions[0].leader_node_id;
+    let (address, follower) = (cluster.place(leader).client, 1 + leader % 3);
+    // A file system that fails to answer at first is watched all the same.
+    cluster.stop_node(follower).await;
+    cluster.fill_disks(&[follower], None);
+    cluster.start_node(follower).await;
+    nodes::ready(&cluster.place(follower).client).await;
+    cluster.fill_disks(&[follower], FULL);
+
+    let lag = async || {
+        let metrics = nodes::get(cluster.nodes[&leader].addresses().metrics.as_ref().unwrap(), "/metrics").await;
+        metrics
+            .lines()
+            .find_map(|line| line.strip_prefix("quorate_raft_follower_lag_entries ")?.parse::<u64>().ok())
+            .unwrap()
+    };
+    nodes::eventually("the follower refuses messages, and the others go on", async || {
+        publish(&address, "books", None, &["a"]).await;
+        (lag().await > 50).then_some(())
+    })
+    .await;
+    cluster.fill_disks(&[], FULL);
+    nodes::eventually("it catches up", async || (lag().await == 0).then_some(())).await;
     cluster.stop().await;
 }

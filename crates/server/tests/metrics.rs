@@ -13,8 +13,8 @@ use quorate_proto::v1::position::{Earliest, Position};
 use quorate_proto::v1::subscribe_request::Request;
 use quorate_proto::v1::transaction_service_client::TransactionServiceClient;
 
-/// A cluster of which node 1 has metrics, and where they are.
-async fn with_metrics(nodes: u64) -> (Cluster, String) {
+/// A cluster whose nodes have metrics, and where those of node 1 are.
+pub(crate) async fn with_metrics(nodes: u64) -> (Cluster, String) {
     let mut cluster = Cluster::prepare(nodes);
     for id in 1..=nodes {
         let node = cluster.try_start(id, &["listen.metrics=127.0.0.1:0"]).await.unwrap();

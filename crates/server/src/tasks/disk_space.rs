@@ -11,6 +11,7 @@ use tracing::{info, warn};
 
 /// How often to look.
 const LOOK: Duration = Duration::from_millis(250);
+const LOOK_AFTER_FAILURE: Duration = Duration::from_secs(1);
 
 /// Bytes that stay free: a twentieth of the disk, within these bounds. The database may still write what it has collected in memory,
 /// and what is under way when the limit is reached.
@@ -25,7 +26,11 @@ const RESERVE_SHARE: u64 = 3;
 pub(crate) async fn watch(env: Arc<dyn Env>, data_dir: PathBuf, storage: Storage, groups: RaftGroups) {
     let (mut is_low, mut is_full) = (false, false);
     loop {
-        let Some(mut space) = env.disk_space(&data_dir) else { return };
+        let Some(mut space) = env.disk_space(&data_dir) else {
+            // The last answer stands until the file system gives another.
+            tokio::time::sleep(LOOK_AFTER_FAILURE).await;
+            continue;
+        };
         // What the database holds in memory stands in its write-ahead log, and is written once more.
         let engine = storage.metrics().engine;
         let in_memory = engine.iter().find(|(property, _)| *property == IN_MEMORY).map_or(0, |(_, bytes)| *bytes);

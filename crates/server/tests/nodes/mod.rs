@@ -5,7 +5,7 @@
 
 pub mod stream;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::iter::repeat_with;
 use std::ops::Range;
@@ -43,8 +43,8 @@ pub const PATIENCE: Duration = Duration::from_secs(30);
 #[derive(Clone, Default)]
 pub struct TestEnv {
     bound: Arc<Mutex<BTreeMap<String, std::net::TcpListener>>>,
-    /// Data folders whose disks say that they are full.
-    full: Arc<Mutex<BTreeSet<PathBuf>>>,
+    /// Data folders whose disks say that so many MiB are free; `None`: they don't answer.
+    full: Arc<Mutex<BTreeMap<PathBuf, Option<u64>>>>,
     /// How much the node's clock is ahead.
     ahead: Duration,
 }
@@ -93,10 +93,10 @@ impl Env for TestEnv {
     }
 
     fn disk_space(&self, data_dir: &Path) -> Option<DiskSpace> {
-        let space = SystemEnv::default().disk_space(data_dir)?;
-        let is_full = self.full.lock().unwrap().contains(data_dir);
-        // What leaders leave to their followers for messages that are under way.
-        Some(if is_full { DiskSpace { total: 100 << 30, free: 2_300 << 20 } } else { space })
+        match self.full.lock().unwrap().get(data_dir) {
+            Some(free_mib) => free_mib.map(|free_mib| DiskSpace { total: 100 << 30, free: free_mib << 20 }),
+            None => SystemEnv::default().disk_space(data_dir),
+        }
     }
 }
 
@@ -245,9 +245,9 @@ impl Cluster {
         std::fs::remove_dir_all(self.data_dir(id)).unwrap();
     }
 
-    /// Makes the disks of these nodes nearly full, and no others.
-    pub fn fill_disks(&self, nodes: &[u64]) {
-        *self.env.full.lock().unwrap() = nodes.iter().map(|id| self.data_dir(*id)).collect();
+    /// Has the disks of these nodes, and no others, report so much free space of 100 GiB; `None`: an error.
+    pub fn fill_disks(&self, nodes: &[u64], free_mib: Option<u64>) {
+        *self.env.full.lock().unwrap() = nodes.iter().map(|id| (self.data_dir(*id), free_mib)).collect();
     }
 
     pub async fn stop(mut self) {
@@ -257,6 +257,19 @@ impl Cluster {
             }
         }
     }
+}
+
+/// Polls until there is an answer.
+pub async fn eventually<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
+    let polling = async {
+        loop {
+            match look().await {
+                Some(found) => return found,
+                None => tokio::time::sleep(Duration::from_millis(10)).await,
+            }
+        }
+    };
+    tokio::time::timeout(PATIENCE, polling).await.expect(what)
 }
 
 pub async fn channel(address: &str) -> Channel {
