@@ -99,6 +99,22 @@ groups:
           summary: "Retention has removed messages before subscription {{ $labels.subscription }} acknowledged them"
           runbook: docs/operations.md#subscriptions
 
+      - alert: QuorateMessagesStalled
+        expr: max by (instance) (quorate_outgoing_oldest_seconds{job="quorate"}) > 10
+        for: 1m
+        labels: { severity: ticket }
+        annotations:
+          summary: "Committed messages at {{ $labels.instance }} have not reached their topics"
+          runbook: docs/transactions.md#what-is-pending
+
+      - alert: QuorateHalfMessageUndecided
+        expr: max by (instance) (quorate_half_messages_oldest_seconds{job="quorate"}) > 900
+        for: 1m
+        labels: { severity: ticket }
+        annotations:
+          summary: "A half message at {{ $labels.instance }} has waited for its decision for 15 minutes"
+          runbook: docs/transactions.md#what-is-pending
+
       - alert: QuorateVersionsDiffer
         expr: count(count by (version) (quorate_build_info{job="quorate"})) > 1
         for: 1d

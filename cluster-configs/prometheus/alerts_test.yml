@@ -275,3 +275,45 @@ tests:
     alert_rule_test:
       - alertname: QuorateVersionsDiffer
         eval_time: 25h
+
+  - name: QuorateMessagesStalled fires
+    interval: 15s
+    input_series:
+      - { series: 'quorate_outgoing_oldest_seconds{job="quorate", instance="b1"}', values: '20x20' }
+    alert_rule_test:
+      - alertname: QuorateMessagesStalled
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: { severity: ticket, instance: b1 }
+            exp_annotations:
+              summary: 'Committed messages at b1 have not reached their topics'
+              runbook: 'docs/transactions.md#what-is-pending'
+
+  - name: QuorateMessagesStalled is silent
+    interval: 15s
+    input_series:
+      - { series: 'quorate_outgoing_oldest_seconds{job="quorate", instance="b1"}', values: '5x20' }
+    alert_rule_test:
+      - alertname: QuorateMessagesStalled
+        eval_time: 3m
+
+  - name: QuorateHalfMessageUndecided fires
+    interval: 15s
+    input_series:
+      - { series: 'quorate_half_messages_oldest_seconds{job="quorate", instance="b1"}', values: '1800x20' }
+    alert_rule_test:
+      - alertname: QuorateHalfMessageUndecided
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: { severity: ticket, instance: b1 }
+            exp_annotations:
+              summary: 'A half message at b1 has waited for its decision for 15 minutes'
+              runbook: 'docs/transactions.md#what-is-pending'
+
+  - name: QuorateHalfMessageUndecided is silent
+    interval: 15s
+    input_series:
+      - { series: 'quorate_half_messages_oldest_seconds{job="quorate", instance="b1"}', values: '450x20' }
+    alert_rule_test:
+      - alertname: QuorateHalfMessageUndecided
+        eval_time: 3m

@@ -80,6 +80,12 @@ pub(crate) fn shows_progress() -> bool {
     io::stderr().is_terminal()
 }
 
+/// Text of users on one line, without what a terminal would obey.
+pub(crate) fn plain(text: impl AsRef<str>) -> String {
+    let shown = |sign: char| if sign.is_control() { sign.escape_default().to_string() } else { sign.to_string() };
+    text.as_ref().chars().map(shown).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::support::{Cluster, Said, blocks, eventually, finish, page, shell};
+use crate::support::{Cluster, Said, blocks, eventually, finish, page, shell, typed};
 
 #[test]
 fn a_cluster_is_observed_closed_and_opened_again() {
@@ -64,6 +64,9 @@ fn a_cluster_is_observed_closed_and_opened_again() {
     let reader = file("reader.key");
     by("admin.key", &format!("access key create reader --role reader --on pay.* --file {reader}")).ok();
     by("reader.key", "pub pay.in 1").fails(1, &["key:reader lacks topics.publish on \"pay.in\""]);
+    // Input that never ends isn't consumed for nothing.
+    let endless = format!("yes | timeout 30 quorate --key-file {reader} pub pay.in");
+    typed(&cluster, folder.path(), &endless).fails(1, &["PERMISSION_DENIED"]);
     assert!(by("writer.key", "access whoami").ok().text().contains("key:writer"));
     by("admin.key", "access test key:writer topics.publish pay.in").ok();
     by("admin.key", "access test key:writer topics.read pay.in").fails(1, &["key:writer lacks topics.read on pay.in"]);
@@ -321,7 +324,7 @@ fn quotas_hold_for_the_whole_cluster(cluster: &Cluster) {
     run("topic delete free").ok();
 }
 
-/// A node that no cluster of the user knows. It ends with this value.
+/// A process that no cluster of the user knows. It ends with this value.
 struct Running(Child);
 
 impl Running {
@@ -337,6 +340,56 @@ impl Drop for Running {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
+}
+
+/// Makes an identity provider's certificate, its JWKS, and a token in the form that Keycloak gives them.
+const PROVIDER: &str = r#"set -e
+url() { basenc --base64url -w0 | tr -d =; }
+openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=authority -keyout ca.key -out ca.pem
+openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=provider -CA ca.pem -CAkey ca.key -keyout provider.key -out provider.pem \
+  -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=critical,CA:FALSE
+n=$(openssl rsa -in provider.key -noout -modulus | cut -d= -f2 | basenc -d --base16 | url)
+printf '{"keys":[{"kid":"e","kty":"RSA","alg":"RSA-OAEP","use":"enc","n":"%s","e":"AQAB"},
+  {"kid":"s","kty":"RSA","alg":"RS256","use":"sig","n":"%s","e":"AQAB"}]}' $n $n > certs
+signed=$(printf '{"alg":"RS256","typ":"JWT","kid":"s"}' | url).$(printf \
+  '{"iss":"corp","aud":["quorate","account"],"sub":"4f1c","groups":["payments"],"exp":%s}' $(($(date +%s) + 600)) | url)
+echo $signed.$(printf %s $signed | openssl dgst -sha256 -sign provider.key | url) > token.jwt
+"#;
+
+#[test]
+fn tokens_are_checked_with_keys_from_a_url_and_the_access_log_names_their_caller() {
+    let cluster = Cluster::start_with(1, &["--secure"]);
+    let (node, folder) = (cluster.node(1), tempfile::tempdir().unwrap());
+    let run = |commands: &str| shell(&cluster, folder.path(), commands);
+    run(PROVIDER);
+    let said = folder.path().join("provider.txt");
+    let mut serve = Command::new("openssl");
+    serve.args("s_server -WWW -accept 127.0.0.1:0 -cert provider.pem -key provider.key".split(' '));
+    let _provider = Running(serve.current_dir(&folder).stdout(fs::File::create(&said).unwrap()).spawn().unwrap());
+    let address = eventually("the provider listens", || {
+        fs::read_to_string(&said).unwrap().lines().find_map(|line| Some(line.strip_prefix("ACCEPT ")?.to_owned()))
+    });
+    let jwt = format!("keys_url = 'https://{address}/certs'\nissuer = 'corp'\naudience = 'quorate'");
+    let configuration = fs::read_to_string(&node.config).unwrap();
+    fs::write(&node.config, format!("{configuration}\n[log]\nlevel = 'debug'\n[jwt]\n{jwt}\n")).unwrap();
+    run("SSL_CERT_FILE=$PWD/ca.pem quorate dev restart 1");
+
+    run("quorate access grant group:payments owner --on 'payments.*' && quorate node invite --file invitation");
+    run("quorate --key-file token.jwt topic create payments.in");
+    run(&format!("curl -s -H \"authorization: Bearer $(cat token.jwt)\" -X DELETE {}/v1/topics/orders", node.client));
+    let log = || fs::read_to_string(&node.log).unwrap();
+    for words in
+        [["/quorate.v1.TopicService/CreateTopic", "POST", "OK"], ["/v1/topics/orders", "DELETE", "PERMISSION_DENIED"]]
+    {
+        let has_all =
+            |line: &str| words.iter().chain(&["latency", "127.0.0.1", "jwt:4f1c"]).all(|word| line.contains(word));
+        eventually(words[0], || log().lines().any(has_all).then_some(()));
+    }
+    let shown = log() + &run(&format!("curl -s {}/metrics; quorate read _audit --exit", node.metrics));
+    let secrets = run("cat token.jwt invitation");
+    let parts: Vec<&str> =
+        secrets.split(['.', '\n']).filter_map(|part| part.get(part.len().checked_sub(32)?..)).collect();
+    assert!(parts.len() > 3 && !parts.iter().any(|part| shown.contains(part)), "{parts:?}");
 }
 
 /// Closes a cluster as docs/security.md says.

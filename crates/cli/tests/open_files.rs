@@ -3,8 +3,9 @@
 #![allow(clippy::unwrap_used)]
 
 use std::fs;
+use std::net::TcpStream;
 
-use crate::support::{Cluster, shell};
+use crate::support::{Cluster, eventually, shell};
 
 #[test]
 fn a_node_raises_its_limit_of_open_files_and_a_low_one_is_reported() {
@@ -20,4 +21,19 @@ fn a_node_raises_its_limit_of_open_files_and_a_low_one_is_reported() {
     let config = cluster.node(1).config.display().to_string();
     let checked = shell(&cluster, folder.path(), &format!("ulimit -n 400; quorate server check --config '{config}'"));
     assert!(checked.contains("only 400 files open, and a node needs 512"), "{checked}");
+}
+
+#[test]
+fn connections_are_refused_before_the_files_run_out() {
+    let cluster = Cluster::start(1);
+    shell(&cluster, cluster.user().home(), "ulimit -n 512; quorate dev restart 1");
+    cluster.run(&["topic", "create", "a"]).ok();
+    let pid = cluster.pid(1).unwrap();
+    let idle: Vec<_> = (0..600).map(|_| TcpStream::connect(&cluster.node(1).client).unwrap()).collect();
+    let refused = || cluster.metric("quorate_refused_total{limit=\"limits.connections\"}");
+    eventually("most connections are refused", || (refused() > 300).then_some(()));
+    assert!(fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count() < 400);
+    drop(idle);
+    eventually("the node serves again", || (cluster.run(&["pub", "a", "1"]).code == Some(0)).then_some(()));
+    assert_eq!(cluster.pid(1), Some(pid));
 }

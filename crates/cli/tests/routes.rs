@@ -139,3 +139,23 @@ fn each_message_arrives_once_and_keys_keep_their_order_while_leaders_are_killed(
         assert!(arrived == (0..COUNT).collect::<Vec<_>>(), "each message arrives once");
     }
 }
+
+#[test]
+fn a_route_is_tried_without_effect_and_counts_by_destination() {
+    let cluster = Cluster::start(1);
+    let run = |line: &str| cluster.run(&line.split(' ').collect::<Vec<_>>());
+    ["from", "a", "b"].iter().for_each(|topic| _ = run(&format!("topic create {topic} --partitions 1")).ok());
+    run(r#"pub from {"n":1} {"n":2,"id":"x"} {"n":3,"id":"y"} {"n":4}"#).ok();
+    let rule = "--from from --to a --to b --by turns --when json.n>1 --data json.id";
+    let tried = run(&format!("route test {rule} -o json")).ok().object();
+    assert_eq!([&tried["tested"], &tried["routed"], &tried["failed"]], [4, 2, 1]);
+    assert_eq!(tried["destinations"], serde_json::json!({"a": 1, "b": 1}));
+    assert_eq!(tried["samples"][0]["data"], "x");
+    assert_eq!(run("read a --exit -o raw").ok().text() + &run("route ls -o json").ok().text(), "");
+    run("route test --from from --to nowhere").fails(1, &["TOPIC_NOT_FOUND"]);
+
+    run(&format!("route create r {rule} --start earliest")).ok();
+    let routed = |topic| cluster.metric(&format!("quorate_route_messages_total{{route=\"r\",topic=\"{topic}\"}}"));
+    eventually("each topic has got one", || (["a", "b"].map(routed) == [1, 1]).then_some(()));
+    assert!(run("route test r --data json.n").ok().text().starts_with("4 messages: 3 routed, 1 skipped, 0 failed"));
+}

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::support::{Cluster, eventually};
+use crate::support::{Cluster, eventually, shell};
 use quorate_client::{Client, Message, TlsSettings};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, date_time_ymd};
 
@@ -64,6 +64,12 @@ fn clients_connect_with_tls_or_without_and_certificates_are_replaced_under_load(
     };
     secure(&first, &["pub", "letters", "sealed"]).ok();
     assert_eq!(cluster.run(&["read", "letters", "--exit", "-o", "raw"]).ok().text(), "sealed\n");
+
+    for version in ["1.2", "1.3"] {
+        // Unverified: OpenSSL takes these certificates for self-signed, because all of them have the same subject.
+        let curl = format!("curl -sfk --tlsv{version} --tls-max {version} https://{}/v1/topics", node.client);
+        assert!(shell(&cluster, folder.path(), &curl).contains("letters"), "TLS {version}");
+    }
 
     // What the two sides disagree about is said at once.
     let second = Authority::new(folder.path(), "second-authority");

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
-use crate::support::{Cluster, eventually};
+use crate::support::{Cluster, blocks, eventually, page, shell};
 use quorate_client::{Client, Message, Reason, SubscriptionSpec, TopicSpec};
 
 fn numbers(cluster: &Cluster, topic: &str) -> Vec<u64> {
@@ -72,8 +72,100 @@ fn a_topic_without_a_leader_delays_its_own_messages_only() {
     let begun = Instant::now();
     assert_eq!(commit("other", 100)["pending"], 0, "they don't wait for the others");
     assert!(begun.elapsed() < Duration::from_secs(3), "{:?}", begun.elapsed());
+    // Operators see what waits, and can't tear it by deleting its home.
+    eventually("only the messages for the lost topic wait", || {
+        let listed = cluster.run(&["transaction", "ls", "--topic", "home", "-o", "json"]).ok().objects();
+        let [only] = &listed[..] else { return None };
+        (only["messages"] == 400 && only["waits_for"] == "a leader of lost/0").then_some(())
+    });
+    cluster.run(&["transaction", "ls"]).fails(10, &["no leader answered for 1 partition"]);
+    cluster.run(&["topic", "delete", "home"]).fails(1, &["TOPIC_IN_USE", "lost/0"]);
+    assert_eq!(cluster.metric("quorate_outgoing_messages"), 400);
     cluster.run(&["dev", "restart", &node]).ok();
     eventually("the others follow", || (numbers_of(&cluster, "lost") == 400).then_some(()));
+}
+
+#[test]
+fn a_half_message_is_published_or_discarded_and_never_both() {
+    let cluster = Cluster::start(3);
+    let run = |line: &str| cluster.run(&line.split(' ').collect::<Vec<_>>());
+    ["a", "b", "checks"].iter().for_each(|topic| _ = run(&format!("topic create {topic} --partitions 1")).ok());
+    let hold = |rest: &str| run(&format!("transaction hold --to a --to b {rest}")).ok().text().trim().to_owned();
+    let (kept, dropped) = (hold("1 --id one"), hold("2"));
+    assert_eq!(hold("1 --id one"), kept);
+    run("transaction hold --to a 0 --check-topic a").fails(1, &["hold.check_topic", "before the decision"]);
+    run("transaction hold --to a 0 --expire-after 25h").fails(1, &["hold.expire_after", "86400s"]);
+    run("transaction publish nonsense").fails(1, &["handle", "transaction ls"]);
+    run("transaction publish a~0~7").fails(1, &["TRANSACTION_NOT_FOUND"]);
+    assert_eq!(run("transaction ls -o json").ok().objects()[0]["handle"], kept);
+    assert_eq!(run(&format!("transaction discard {dropped}")).ok().text(), "discarded\n");
+    let forgotten = hold("3 --id three --check-topic checks --check-after 1s");
+    assert_eq!((numbers(&cluster, "a"), numbers(&cluster, "b")), (vec![], vec![]));
+
+    run(&format!("dev kill {}", cluster.leader("a", 0))).ok();
+    run(&format!("transaction publish {dropped}")).fails(1, &["TRANSACTION_DECIDED", "discarded"]);
+    run(&format!("transaction publish {kept}")).ok();
+    assert_eq!(run(&format!("transaction publish {kept}")).ok().text(), "already published\n");
+    run(&format!("transaction discard {kept}")).fails(1, &["TRANSACTION_DECIDED", "published"]);
+
+    let expiring = hold("4 --expire-after 1s");
+    let check =
+        eventually("the broker asks twice", || run("read checks --exit -o json").ok().objects().into_iter().nth(1));
+    assert_eq!(
+        check["attributes"],
+        serde_json::json!({"quorate.transaction": forgotten, "quorate.transaction_id": "three"})
+    );
+    run(&format!("transaction publish {forgotten}")).ok();
+    eventually("one expires", || {
+        (cluster.metric("quorate_transactions_total{outcome=\"expired\"}") == 1).then_some(())
+    });
+    run(&format!("transaction publish {expiring}")).fails(1, &["TRANSACTION_DECIDED", "expired"]);
+    eventually("nothing is pending", || run("transaction ls -o json").ok().objects().is_empty().then_some(()));
+    assert_eq!((numbers(&cluster, "a"), numbers(&cluster, "b")), (vec![1, 3], vec![1, 3]));
+}
+
+/// There are more ids than a checkpoint keeps, so most are found in storage.
+#[test]
+fn ids_are_recognised_after_a_failover_and_a_restart() {
+    let cluster = Cluster::start(3);
+    let run =
+        |line: &str, input: &str| cluster.user().run_with_input(&line.split(' ').collect::<Vec<_>>(), input.as_bytes());
+    run("topic create a --partitions 1", "").ok();
+    let commit = || run("transaction commit --id first", r#"{"topic":"a","data":"0"}"#).ok();
+    let publish = |count: u64| {
+        let lines: Vec<_> = (1..=count).map(|n| format!(r#"{{"data":"{n}","deduplication_id":"{n}"}}"#)).collect();
+        run("pub a --format json -o json", &lines.join("\n")).ok().object()
+    };
+    commit();
+    let first = publish(6_000);
+    run(&format!("dev kill {}", cluster.leader("a", 0)), "").ok();
+    assert_eq!(publish(6_001)["message_ids"], first["message_ids"]);
+    run("dev restart all", "").ok();
+    assert_eq!(publish(6_001)["duplicates_recognised"], 6_001);
+    commit();
+    assert!(numbers(&cluster, "a") == Vec::from_iter(0..=6_001), "each number once");
+
+    // The id chooses the same partition in the SDK and at every node.
+    run("topic create b --partitions 5", "").ok();
+    run("pub b 7 --id seven", "").ok();
+    for node in &cluster.nodes {
+        let send = format!("curl -s '{}/v1/topics/b:send?deduplication_id=seven' -d 7", node.client);
+        eventually("the node answers", || {
+            shell(&cluster, cluster.user().home(), &send).contains("\"duplicate\":true").then_some(())
+        });
+    }
+    assert_eq!(numbers(&cluster, "b"), [7]);
+    run("pub b 1 2 --id x", "").fails(2, &["--id is for one message"]);
+    run(&format!("pub b 1 --id {}", "x".repeat(129)), "").fails(1, &["deduplication_id", "129", "128"]);
+
+    // Messages of a key keep their order, with or without an id.
+    let line = |n: u64| {
+        serde_json::json!({"data": n.to_string(), "deduplication_id": (n % 7 < 3).then(|| n.to_string())}).to_string()
+    };
+    run("topic create c --partitions 2", "").ok();
+    run("pub c --format json --key k", &(0..200).map(line).collect::<Vec<_>>().join("\n")).ok();
+    let read = run("read c --exit -o raw", "").ok().text();
+    assert_eq!(read.lines().map(|n| n.parse().unwrap()).collect::<Vec<u64>>(), Vec::from_iter(0..200));
 }
 
 fn numbers_of(cluster: &Cluster, topic: &str) -> usize {
@@ -134,4 +226,13 @@ async fn every_input_has_its_result_once() {
     let doubles = numbers(&cluster, "doubles");
     assert_eq!(doubles.iter().collect::<BTreeSet<_>>().len(), doubles.len(), "none twice");
     assert_eq!(doubles, (1..=COUNT).map(|number| 2 * number).collect::<Vec<_>>());
+}
+
+#[test]
+fn the_commands_of_the_transactions_page_work_as_printed() {
+    let cluster = Cluster::start(1);
+    let commands =
+        blocks(&page("docs/transactions.md"), "sh").join("\n").replace("127.0.0.1:50051", &cluster.node(1).client);
+    shell(&cluster, cluster.user().home(), &format!("set -e\n{commands}"));
+    assert_eq!([numbers_of(&cluster, "invoices"), numbers_of(&cluster, "audit")], [1_004, 1_002]);
 }

@@ -15,7 +15,7 @@ use tracing::debug;
 use crate::connection::KeyedChannel;
 use crate::error::{Cause, ClientError};
 use crate::retry::{Backoff, Deadline, RetrySettings};
-use crate::routing::Router;
+use crate::routing::{Router, TopicRef};
 
 /// Answers end within this; what takes longer to fail is asked of another node.
 const FAILURES_UNTIL_REFRESH: u32 = 2;
@@ -76,14 +76,26 @@ pub(crate) async fn call<T>(
     what: &'static str,
     attempt: impl Fn(TimedChannel) -> BoxFuture<'static, Result<Response<T>, Status>>,
 ) -> Answered<T> {
+    call_leader(router, what, None, Deadline::after(router.retry().total), attempt).await
+}
+
+/// Like [`call`], but saves a hop: the first attempt goes to the leader of `partition`, if that is known.
+pub(crate) async fn call_leader<T>(
+    router: &Router,
+    what: &'static str,
+    partition: Option<(TopicRef, u32)>,
+    deadline: Deadline,
+    attempt: impl Fn(TimedChannel) -> BoxFuture<'static, Result<Response<T>, Status>>,
+) -> Answered<T> {
     let retry = router.retry();
-    let deadline = Deadline::after(retry.total);
+    let mut leader = partition.and_then(|(topic, partition)| router.partition(&topic, partition));
     let mut backoff = Backoff::new(retry);
     let mut earlier_attempt_lost = false;
     // The last reason that a node gave for not doing it.
     let mut reason = None;
     loop {
-        let route = match router.any_by(deadline).await {
+        let route = if let Some(leader) = leader.take() { Ok(leader) } else { router.any_by(deadline).await };
+        let route = match route {
             Ok(route) => route,
             Err(error) => return Answered { outcome: Err(error), earlier_attempt_lost },
         };

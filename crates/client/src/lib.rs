@@ -89,14 +89,14 @@ pub use publisher::{PublishError, Published, Publisher, PublisherBuilder, Receip
 pub use reader::{Reader, ReaderBuilder, Start};
 pub use requests::{Replier, Reply, Request, RequestBuilder};
 pub use retry::RetrySettings;
-pub use routes::{Route, RouteStrategy, Routes};
+pub use routes::{Route, RouteStrategy, RouteTested, Routes};
 pub use routing::{ClusterView, Leadership, NodeView, PartitionView, TopicView};
 pub use subscriber::{Delivery, Settled, Subscriber, SubscriberBuilder, SubscriberControl};
 pub use subscriptions::{
     DeadLetterPolicy, FilterFailure, FilterTest, FilterTested, RetryPolicy, Subscription, SubscriptionNumbers,
     SubscriptionPartitionStatus, SubscriptionSpec, SubscriptionUpdate, Subscriptions,
 };
-pub use transaction::{Committed, Transaction};
+pub use transaction::{Committed, Decided, HalfMessage, Hold, PendingTransaction, PendingTransactions, Transaction};
 
 pub use topics::{CreatedTopic, PartitionStatus, Retention, Topic, TopicSpec, TopicUpdate, Topics};
 

@@ -20,6 +20,7 @@ pub struct Message {
     pub(crate) attributes: Vec<(String, String)>,
     pub(crate) partition: Option<u32>,
     pub(crate) options: DeliveryOptions,
+    pub(crate) deduplication_id: Option<String>,
     /// Counted from when it is handed to a publisher.
     pub(crate) deliver_after: Option<Duration>,
     pub(crate) expire_after: Option<Duration>,
@@ -51,6 +52,15 @@ impl Message {
     #[must_use]
     pub fn partition(mut self, partition: u32) -> Self {
         self.partition = Some(partition);
+        self
+    }
+
+    /// For ten minutes, another message with this id for the same partition isn't stored, whichever publisher sends it: it gets the place
+    /// of the first, and [`Published::duplicate`](crate::Published::duplicate). Without an ordering key or a partition, the id chooses
+    /// the partition. 1 to 128 bytes. For transactions use [`Transaction::with_id`](crate::Transaction::with_id) instead.
+    #[must_use]
+    pub fn deduplication_id(mut self, id: impl Into<String>) -> Self {
+        self.deduplication_id = Some(id.into());
         self
     }
 

@@ -8,7 +8,10 @@ use quorate_proto::v1::subscription_service_client::SubscriptionServiceClient;
 use crate::call::call;
 use crate::client::Client;
 use crate::error::{Cause, ClientError};
+use crate::message::ReceivedMessage;
 use crate::reader::Start;
+use crate::subscriber::received;
+use crate::subscriptions::FilterFailure;
 use crate::wire::request_id;
 
 /// The routes of the cluster; from [`Client::routes`]. Each is also a subscription of the same name, with its backlog, totals and position.
@@ -66,6 +69,24 @@ pub enum RouteStrategy {
     Key,
     /// All of them.
     All,
+}
+
+/// The result of [`Routes::test`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RouteTested {
+    /// Messages that the route was tried on.
+    pub tested: u32,
+    /// Those that it would publish.
+    pub routed: u32,
+    /// Those for which an expression fails, or that no topic accepts. The rest doesn't match the filter.
+    pub failed: u32,
+    /// How many messages each topic would get.
+    pub destinations: BTreeMap<String, u32>,
+    /// At most 10 messages as they would be published, each with its topics. Ids are those of the source; data is cut after 4 KiB.
+    pub samples: Vec<(ReceivedMessage, Vec<String>)>,
+    /// One that failed.
+    pub failure: Option<FilterFailure>,
 }
 
 impl Route {
@@ -192,6 +213,27 @@ impl Routes {
             Box::pin(async move { SubscriptionServiceClient::new(channel).update_subscription(request).await })
         });
         present(response.await.into_result()?.subscription)
+    }
+
+    /// Tries a route on the `last` newest messages of its source, 1 to 1,000. Publishes nothing, and the route needn't exist.
+    ///
+    /// # Errors
+    /// `TOPIC_NOT_FOUND`, `INVALID_FILTER` for an expression that can't be read.
+    pub async fn test(&self, route: Route, last: u32) -> Result<RouteTested, ClientError> {
+        let pb::Subscription { topic, filter, route, .. } = route.into_wire();
+        let request = pb::TestRouteRequest { topic, filter, route, last };
+        let response = call(self.client.router(), "TestRoute", |channel| {
+            let request = request.clone();
+            Box::pin(async move { SubscriptionServiceClient::new(channel).test_route(request).await })
+        });
+        let pb::TestRouteResponse { tested, routed, failed, destinations, samples, failure } =
+            response.await.into_result()?;
+        let source = request.topic.into();
+        let samples =
+            samples.into_iter().map(|sample| Ok((received(&source, sample.message.unwrap_or_default())?, sample.to)));
+        let samples = samples.collect::<Result<_, ClientError>>()?;
+        let failure = failure.map(|pb::FilterFailure { message_id, error }| FilterFailure { message_id, error });
+        Ok(RouteTested { tested, routed, failed, destinations, samples, failure })
     }
 
     /// Deletes a route. Messages that are on their way still arrive.

@@ -1,16 +1,22 @@
 //! [`Transaction`]: messages for several topics, and deliveries that are acknowledged with them. All of it happens, or nothing.
 
-use quorate_model::{Executed, Record};
+mod pending;
+
+use quorate_model::Executed;
+use quorate_model::partition::commit::{partition_in_transaction, transaction_key};
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::transaction_service_client::TransactionServiceClient;
 use tokio::sync::oneshot;
 
-use crate::call::call;
+pub use self::pending::{Decided, HalfMessage, Hold, PendingTransaction, PendingTransactions};
+use crate::call::call_leader;
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::message::Message;
+use crate::retry::Deadline;
+use crate::routing::TopicRef;
 use crate::subscriber::{Delivery, Named};
-use crate::wire::{request_id, timestamp};
+use crate::wire::{request_id, wire_message};
 
 /// Messages that are published together, or not at all; from [`Client::transaction`]. Nobody sees one before all are committed.
 ///
@@ -35,11 +41,13 @@ use crate::wire::{request_id, timestamp};
 pub struct Transaction {
     client: Client,
     id: String,
-    messages: Vec<(String, Option<u32>, Record)>,
+    messages: Vec<pb::TransactionMessage>,
     deliveries: Vec<Delivery>,
     /// The request, once it was sent. It is repeated as it is: its deliveries may not be in hand any more.
     request: Option<pb::CommitTransactionRequest>,
     committed: Option<Committed>,
+    /// An earlier call ended without a clear answer, so no later failure is certain.
+    is_in_doubt: bool,
 }
 
 /// A transaction that is committed.
@@ -49,25 +57,29 @@ pub struct Committed {
     pub message_ids: Vec<Option<String>>,
     /// How many messages aren't in their topics yet, because these have no leader now. They follow by themselves.
     pub pending: u32,
+    /// An earlier attempt, or another transaction with the same id, was committed; this one changed nothing.
+    pub duplicate: bool,
 }
 
 impl Transaction {
     pub(crate) fn new(client: Client) -> Self {
         let (messages, deliveries) = (Vec::new(), Vec::new());
-        Self { client, id: request_id(), messages, deliveries, request: None, committed: None }
+        Self { client, id: request_id(), messages, deliveries, request: None, committed: None, is_in_doubt: false }
     }
 
-    /// Names the transaction, at most 128 bytes. Another one with the same id that publishes to the same place isn't carried out: its messages have
-    /// no ids in [`Committed`]. That holds for the last 4,096 transactions of a partition.
+    /// Names the transaction, at most 128 bytes. For ten minutes or longer, another one with this id is a [duplicate](Committed::duplicate)
+    /// if it acknowledges deliveries of the same subscription and partition, or has its first message in the same partition. Don't reuse ids.
     pub fn with_id(mut self, id: impl Into<String>) -> Self {
         self.id = id.into();
         self
     }
 
     /// Adds a message for a topic. At most 1,000, with 4 MiB altogether. What is added after the first attempt to commit isn't published.
-    pub fn publish(&mut self, topic: impl Into<String>, message: Message) {
+    pub fn publish(&mut self, topic: impl Into<String>, mut message: Message) {
         let (partition, now_ms) = (message.partition, self.client.wall_clock().now_ms());
-        self.messages.push((topic.into(), partition, message.into_record(now_ms)));
+        let id = message.deduplication_id.take();
+        let message = Some(wire_message(&message.into_record(now_ms), id));
+        self.messages.push(pb::TransactionMessage { topic: topic.into(), partition, message });
     }
 
     /// Acknowledges a delivery with the rest. All of a transaction are of one subscription and partition; for those of several
@@ -86,31 +98,69 @@ impl Transaction {
         if let Some(committed) = &self.committed {
             return Ok(committed.clone());
         }
-        let request = match &self.request {
-            Some(request) => request.clone(),
-            None => self.request.insert(self.first_request().await?).clone(),
-        };
-        let answered = call(self.client.router(), "CommitTransaction", |channel| {
-            let request = request.clone();
-            Box::pin(async move { TransactionServiceClient::new(channel).commit_transaction(request).await })
-        });
-        let response = answered.await.into_result()?;
+        let response = self.send(None).await?;
         // They are settled; this makes room for others.
         self.deliveries.drain(..).for_each(Delivery::ack_later);
         let id = |published: pb::Published| Some(published.message_id).filter(|id| !id.is_empty());
         let message_ids = response.published.into_iter().map(id).collect();
-        Ok(self.committed.insert(Committed { message_ids, pending: response.pending }).clone())
+        Ok(self
+            .committed
+            .insert(Committed { message_ids, pending: response.pending, duplicate: response.duplicate })
+            .clone())
+    }
+
+    /// Stores it as a half message: durable, and invisible until it is published or discarded.
+    ///
+    /// ```no_run
+    /// # use quorate_client::{Client, ClientError, Hold, Message};
+    /// # async fn example(client: &Client, commit_database: impl Future<Output = bool>) -> Result<(), ClientError> {
+    /// let mut tx = client.transaction().with_id("order-7");
+    /// tx.publish("orders", Message::new("placed"));
+    /// let half = tx.hold(Hold::checked_on("order-checks")).await?;
+    /// if commit_database.await { half.publish().await? } else { half.discard().await? };
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`commit`](Self::commit). `INVALID_ARGUMENT` if it acknowledges deliveries; `TRANSACTION_DECIDED` if a half message with its id
+    /// was decided.
+    pub async fn hold(&mut self, hold: Hold) -> Result<HalfMessage, ClientError> {
+        let handle = self.send(Some(hold.into_wire())).await?.handle;
+        Ok(self.client.half_message(handle))
+    }
+
+    async fn send(&mut self, hold: Option<pb::Hold>) -> Result<pb::CommitTransactionResponse, ClientError> {
+        let request = match &self.request {
+            Some(request) => request.clone(),
+            None => self.request.insert(self.first_request().await?).clone(),
+        };
+        let (request, router) = (pb::CommitTransactionRequest { hold, ..request }, self.client.router());
+        let deadline = Deadline::after(router.retry().total);
+        let answered = call_leader(router, "CommitTransaction", self.home(), deadline, |channel| {
+            let request = request.clone();
+            Box::pin(async move { TransactionServiceClient::new(channel).commit_transaction(request).await })
+        });
+        let mut answered = answered.await;
+        answered.earlier_attempt_lost |= self.is_in_doubt;
+        answered.into_result().inspect_err(|error| self.is_in_doubt = error.executed() == Executed::Maybe)
+    }
+
+    /// The partition whose leader commits it, as far as the client's cluster map tells.
+    fn home(&self) -> Option<(TopicRef, u32)> {
+        if let Some(message) = self.deliveries.first().map(|delivery| &delivery.message) {
+            return Some((TopicRef { name: message.topic.clone(), id: message.message_id.topic }, message.partition));
+        }
+        let (first, view) = (self.messages.first()?, self.client.router().view());
+        let topic = TopicRef { name: first.topic.as_str().into(), id: view.topic(&first.topic)?.id };
+        let key = first.message.as_ref()?.ordering_key.as_bytes();
+        let chosen = partition_in_transaction(transaction_key(&self.id), key, view.partition_count(&topic)?);
+        Some((topic, first.partition.unwrap_or(chosen)))
     }
 
     async fn first_request(&self) -> Result<pb::CommitTransactionRequest, ClientError> {
         let (subscription, ack_ids) = self.names().await?;
-        let messages = self.messages.iter().map(|(topic, partition, record)| pb::TransactionMessage {
-            topic: topic.clone(),
-            partition: *partition,
-            message: Some(wire(record)),
-        });
-        let (transaction_id, messages) = (self.id.clone(), messages.collect());
-        Ok(pb::CommitTransactionRequest { transaction_id, messages, subscription, ack_ids })
+        let (transaction_id, messages) = (self.id.clone(), self.messages.clone());
+        Ok(pb::CommitTransactionRequest { transaction_id, messages, subscription, ack_ids, hold: None })
     }
 
     /// The subscription and the ack ids of the deliveries.
@@ -132,19 +182,5 @@ impl Transaction {
             ack_ids.push(ack_id);
         }
         Ok((subscription, ack_ids))
-    }
-}
-
-/// A message as the broker takes one that isn't in a batch.
-fn wire(record: &Record) -> pb::Message {
-    let options = &record.options;
-    let time = |ms: u64| (ms > 0).then(|| timestamp(ms));
-    pb::Message {
-        data: record.data.clone(),
-        attributes: record.attributes.iter().cloned().collect(),
-        ordering_key: String::from_utf8_lossy(&record.ordering_key).into_owned(),
-        priority: options.priority.into(),
-        deliver_at: time(options.deliver_at_ms),
-        expire_at: time(options.expire_at_ms),
     }
 }

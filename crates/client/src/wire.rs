@@ -2,6 +2,9 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use quorate_model::Record;
+use quorate_proto::v1 as pb;
+
 /// By which the broker recognises a request that comes again.
 pub(crate) fn request_id() -> String {
     format!("{:016x}{:016x}", fastrand::u64(..), fastrand::u64(..))
@@ -36,4 +39,19 @@ pub(crate) fn since_epoch_ms(time: SystemTime) -> u64 {
 /// The time so many milliseconds after 1970, or 1970 where this system can't tell so late a time.
 pub(crate) fn system_time(since_epoch_ms: u64) -> SystemTime {
     UNIX_EPOCH.checked_add(Duration::from_millis(since_epoch_ms)).unwrap_or(UNIX_EPOCH)
+}
+
+/// A message as the broker takes one that isn't in a batch.
+pub(crate) fn wire_message(record: &Record, deduplication_id: Option<String>) -> pb::Message {
+    let options = &record.options;
+    let time = |ms: u64| (ms > 0).then(|| timestamp(ms));
+    pb::Message {
+        data: record.data.clone(),
+        attributes: record.attributes.iter().cloned().collect(),
+        ordering_key: String::from_utf8_lossy(&record.ordering_key).into_owned(),
+        priority: options.priority.into(),
+        deliver_at: time(options.deliver_at_ms),
+        expire_at: time(options.expire_at_ms),
+        deduplication_id,
+    }
 }

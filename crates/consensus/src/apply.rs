@@ -234,7 +234,7 @@ impl StateMachine {
                 let mut machine = self.machine();
                 let Applied { reply, changes, .. } = machine.apply(index, &bytes);
                 // While nobody can look at the machine: whoever knows how far a lane goes finds all that lies before.
-                self.index_lanes(&changes);
+                self.write_rows(&changes);
                 drop(machine);
                 (Some(reply), changes)
             }
@@ -242,7 +242,7 @@ impl StateMachine {
         for change in changes {
             match change {
                 Change::Segment(segment) => segments.push(segment),
-                Change::Lanes(_) | Change::LanesTrimmed(_) => {}
+                Change::Lanes(_) | Change::LanesTrimmed(_) | Change::Ids(_) => {}
                 Change::Checkpoint => {
                     let mut checkpoint = self.checkpoint();
                     if let Some(before) = &before {
@@ -269,11 +269,12 @@ impl StateMachine {
         )))
     }
 
-    fn index_lanes(&self, changes: &[Change]) {
+    fn write_rows(&self, changes: &[Change]) {
         for change in changes {
             match change {
                 Change::Lanes(rows) => self.store.put_places(rows),
                 Change::LanesTrimmed(trimmed) => self.store.trim_lanes(trimmed),
+                Change::Ids(rows) => self.store.put_ids(rows),
                 Change::Segment(_) | Change::Checkpoint => {}
             }
         }

@@ -1,25 +1,22 @@
 //! What is proposed to a group. The first byte of every command is its [`Tag`], which says what follows and since which
 //! feature level the command exists. Partition commands have tags below 128, metadata commands have the others.
 
+mod meta;
+
 use std::ops::Range;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use serde::{Deserialize, Serialize};
 
+pub use self::meta::MetaCommand;
 use crate::access::{AccessMode, Caller, QuotaScope, Resource, Role};
 use crate::batch::{BatchFlags, Codec, FORMAT_VERSION};
 use crate::codec::{self, CodecError};
-use crate::ids::{ClusterId, Offset, SubscriptionId};
+use crate::ids::{Offset, SubscriptionId};
 use crate::level::Tag;
-use crate::limits::{
-    BATCH_BYTES_MAX, DELETION_BYTES_MAX, META_COMMAND_BYTES_MAX, SETTLEMENT_BYTES_MAX, TRANSACTION_BYTES_MAX,
-};
-use crate::meta::{
-    AccessChange, AccessCommand, Asked, AuditNote, CertificateCommand, NewSubscription, NewTopic, NodeCommand,
-    ReplicaCommand, RouteCommand, Strategy, SubscriptionChange, TopicChange,
-};
-use crate::names::{SubscriptionName, TopicName};
+use crate::limits::{BATCH_BYTES_MAX, DELETION_BYTES_MAX, SETTLEMENT_BYTES_MAX, TRANSACTION_BYTES_MAX};
+use crate::meta::Strategy;
 use crate::partition::Transaction;
+use crate::partition::commit::{Decision, GroupCommit};
 use crate::partition::subscription::{Settlement, Snapshot};
 use crate::policy::RetryPolicy;
 
@@ -37,15 +34,10 @@ const TAG_DELETE: u8 = Tag::Delete as u8;
 const TAG_RESTORE: u8 = Tag::Restore as u8;
 const TAG_TRANSACT: u8 = Tag::Transact as u8;
 const TAG_BATCHES_SENT: u8 = Tag::BatchesSent as u8;
+const TAG_GROUP_COMMIT: u8 = Tag::GroupCommit as u8;
+const TAG_APPEND_STAGED: u8 = Tag::AppendStaged as u8;
 /// Metadata commands begin here, in whatever version.
 const TAGS_META: u8 = 128;
-const TAG_META: u8 = Tag::Meta as u8;
-const TAG_META_CLUSTER_ID: u8 = Tag::MetaClusterId as u8;
-const TAG_META_ACCESS: u8 = Tag::MetaAccess as u8;
-const TAG_META_ASKED: u8 = Tag::MetaAsked as u8;
-const TAG_META_ROUTE: u8 = Tag::MetaRoute as u8;
-/// Bytes that the caller of a command takes at most.
-const ASKED_BYTES_MAX: usize = 1 << 10;
 
 /// Bytes in front of the batch in an encoded [`PartitionCommand::Append`].
 pub const APPEND_PREFIX_BYTES: usize = 9;
@@ -140,61 +132,24 @@ pub enum PartitionCommand {
         /// Their offsets.
         ranges: Vec<Range<Offset>>,
     },
-    /// Commit a transaction that begins here. Needs [`TRANSACTIONS_LEVEL`](crate::level::TRANSACTIONS_LEVEL).
+    /// Commit a transaction of a route. Needs [`TRANSACTIONS_LEVEL`](crate::level::TRANSACTIONS_LEVEL).
     Transact(Transaction),
     /// Staged batches of transactions are on disk on a quorum of their partitions, or their partitions are gone.
     BatchesSent {
         /// Their numbers.
         numbers: Vec<u64>,
     },
-}
-
-/// A command for the metadata group.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum MetaCommand {
-    /// Change what is known of a node.
-    Node(NodeCommand),
-    /// Create a topic and place its partitions.
-    CreateTopic(NewTopic),
-    /// Change what can change about a topic.
-    UpdateTopic(TopicChange),
-    /// Delete a topic with its records and its subscriptions.
-    DeleteTopic {
-        /// As in [`NewTopic`].
-        request_id: String,
-        /// The topic.
-        name: TopicName,
+    /// Commit requests of clients: transactions, half messages, decisions, and messages with a deduplication id.
+    GroupCommit(GroupCommit),
+    /// Append staged batches of another partition, merged into one. Refused as fenced if any of them was appended before.
+    AppendStaged {
+        /// The leader's wall clock when it proposed the command.
+        time_ms: u64,
+        /// The epoch that the first of them would have alone. The merged batch has that of the last.
+        first_epoch: u64,
+        /// The merged batch.
+        batch: Bytes,
     },
-    /// Create a subscription.
-    CreateSubscription(NewSubscription),
-    /// Change what can change about a subscription.
-    UpdateSubscription(SubscriptionChange),
-    /// Delete a subscription and what it knows of its messages.
-    DeleteSubscription {
-        /// As in [`NewTopic`].
-        request_id: String,
-        /// The subscription.
-        name: SubscriptionName,
-    },
-    /// Change where replicas are.
-    Replicas(ReplicaCommand),
-    /// Give the cluster its id. The first one counts; nothing happens if it has one.
-    SetClusterId(ClusterId),
-    /// Change who may do what.
-    Access(AccessCommand),
-    /// Change the certificates with which nodes connect to each other.
-    Certificates(CertificateCommand),
-    /// A command that a caller asked for, which the audit log names.
-    Asked(Asked),
-    /// Events of the audit log are on disk on a quorum of its topic.
-    AuditPublished {
-        /// The number of the first that isn't.
-        next: u32,
-    },
-    /// Create or change a route.
-    Route(Box<RouteCommand>),
-    /// Leave an event in the audit log, and change nothing else.
-    Note(AuditNote),
 }
 
 impl Command {
@@ -258,6 +213,14 @@ impl PartitionCommand {
             }
             PartitionCommand::Delete { ranges } => return codec::encode(TAG_DELETE, ranges),
             PartitionCommand::Transact(transaction) => return codec::encode(TAG_TRANSACT, transaction),
+            PartitionCommand::GroupCommit(commit) => return codec::encode(TAG_GROUP_COMMIT, commit),
+            PartitionCommand::AppendStaged { time_ms, first_epoch, batch } => {
+                out.reserve(TWO_NUMBERS_BYTES + batch.len());
+                out.put_u8(TAG_APPEND_STAGED);
+                out.put_u64_le(*time_ms);
+                out.put_u64_le(*first_epoch);
+                out.put_slice(batch);
+            }
             PartitionCommand::BatchesSent { numbers } => return codec::encode(TAG_BATCHES_SENT, numbers),
             PartitionCommand::Restore { subscription, request, snapshot } => {
                 return codec::encode(TAG_RESTORE, &(subscription, request, snapshot));
@@ -268,7 +231,16 @@ impl PartitionCommand {
 
     /// Whether an encoded command brings new messages.
     pub fn is_append(encoded: &[u8]) -> bool {
-        matches!(encoded.first(), Some(&(TAG_APPEND | TAG_TRANSACT)))
+        matches!(encoded.first(), Some(&(TAG_APPEND | TAG_TRANSACT | TAG_GROUP_COMMIT | TAG_APPEND_STAGED)))
+    }
+
+    /// The record batch that the command appends to its own partition, if it has one.
+    pub fn into_batch(self) -> Option<Bytes> {
+        match self {
+            PartitionCommand::Append { batch, .. } | PartitionCommand::AppendStaged { batch, .. } => Some(batch),
+            PartitionCommand::GroupCommit(commit) => commit.here.map(|batch| batch.0),
+            _ => None,
+        }
     }
 
     /// The encoded command as if it had been proposed at `time_ms`: the clock that counts is the leader's, and another
@@ -277,6 +249,9 @@ impl PartitionCommand {
     pub fn proposed_at(encoded: Bytes, time_ms: u64) -> Bytes {
         match PartitionCommand::decode(&encoded) {
             Ok(PartitionCommand::Append { batch, .. }) => PartitionCommand::Append { time_ms, batch }.encode(),
+            Ok(PartitionCommand::AppendStaged { first_epoch, batch, .. }) => {
+                PartitionCommand::AppendStaged { time_ms, first_epoch, batch }.encode()
+            }
             // The others bear no time, and what can't be read is refused when it is applied.
             _ => encoded,
         }
@@ -337,6 +312,18 @@ impl PartitionCommand {
                 let transaction = codec::decode("transaction", TAG_TRANSACT, TRANSACTION_BYTES_MAX, bytes)?;
                 return Ok(PartitionCommand::Transact(transaction));
             }
+            Some(&TAG_GROUP_COMMIT) => {
+                return codec::decode("group commit", TAG_GROUP_COMMIT, limit, bytes)
+                    .map(PartitionCommand::GroupCommit);
+            }
+            Some(&TAG_APPEND_STAGED) => {
+                let (time_ms, first_epoch) = (number_at(WHAT, bytes, 1)?, number_at(WHAT, bytes, NUMBER_BYTES)?);
+                return Ok(PartitionCommand::AppendStaged {
+                    time_ms,
+                    first_epoch,
+                    batch: bytes.slice(TWO_NUMBERS_BYTES..),
+                });
+            }
             Some(&TAG_BATCHES_SENT) => {
                 let numbers = codec::decode("numbers of batches", TAG_BATCHES_SENT, TRANSACTION_BYTES_MAX, bytes)?;
                 return Ok(PartitionCommand::BatchesSent { numbers });
@@ -360,92 +347,6 @@ fn number_at(what: &'static str, bytes: &Bytes, at: usize) -> Result<u64, CodecE
     let number = bytes.get(at..).and_then(|rest| rest.first_chunk());
     let truncated = CodecError::Truncated { what, need: at + size_of::<u64>(), have: bytes.len() };
     number.map(|number| u64::from_le_bytes(*number)).ok_or(truncated)
-}
-
-impl MetaCommand {
-    /// The command as it stands in the log.
-    pub fn encode(&self) -> Bytes {
-        codec::encode(self.tag(), self)
-    }
-
-    /// Reads a command.
-    pub fn decode(bytes: &Bytes) -> Result<MetaCommand, CodecError> {
-        const WHAT: &str = "metadata command";
-        let tag = match bytes.first() {
-            Some(&tag @ (TAG_META_CLUSTER_ID | TAG_META_ACCESS | TAG_META_ASKED | TAG_META_ROUTE)) => tag,
-            _ => TAG_META,
-        };
-        let limit = META_COMMAND_BYTES_MAX + if tag == TAG_META_ASKED { ASKED_BYTES_MAX } else { 0 };
-        let command: MetaCommand = codec::decode(WHAT, tag, limit, bytes)?;
-        if command.tag() != tag {
-            let detail = format!("its tag is {tag}, which belongs to other commands");
-            return Err(CodecError::Malformed { what: WHAT, detail });
-        }
-        Ok(command)
-    }
-
-    /// Says which feature level introduced the command: one that is new gets a tag of its own.
-    fn tag(&self) -> u8 {
-        let topic = match self {
-            MetaCommand::CreateTopic(new) => Some(&new.name),
-            MetaCommand::UpdateTopic(change) => Some(&change.name),
-            MetaCommand::DeleteTopic { name, .. } => Some(name),
-            _ => None,
-        };
-        if topic.is_some_and(TopicName::is_of_system) {
-            // The first release refuses such names, and would go on without the change.
-            return TAG_META_ACCESS;
-        }
-        match self {
-            MetaCommand::Node(
-                NodeCommand::Register { .. }
-                | NodeCommand::Join { .. }
-                | NodeCommand::Drain { .. }
-                | NodeCommand::Undrain { .. }
-                | NodeCommand::Remove { .. },
-            )
-            | MetaCommand::CreateTopic(_)
-            | MetaCommand::UpdateTopic(_)
-            | MetaCommand::DeleteTopic { .. }
-            | MetaCommand::CreateSubscription(_)
-            | MetaCommand::UpdateSubscription(_)
-            | MetaCommand::DeleteSubscription { .. }
-            | MetaCommand::Replicas(
-                ReplicaCommand::Found { .. }
-                | ReplicaCommand::Move { .. }
-                | ReplicaCommand::TurnBack { .. }
-                | ReplicaCommand::Moved { .. }
-                | ReplicaCommand::Prefer { .. },
-            ) => TAG_META,
-            MetaCommand::SetClusterId(_) => TAG_META_CLUSTER_ID,
-            MetaCommand::Access(AccessCommand {
-                change:
-                    AccessChange::SetMode(_)
-                    | AccessChange::AddKey { .. }
-                    | AccessChange::RevokeKey { .. }
-                    | AccessChange::Grant { .. }
-                    | AccessChange::Revoke { .. }
-                    | AccessChange::Invite { .. }
-                    | AccessChange::SetQuota { .. }
-                    | AccessChange::AnnounceAuthority { .. }
-                    | AccessChange::ChangeAuthority,
-                ..
-            })
-            | MetaCommand::Certificates(
-                CertificateCommand::Found { .. }
-                | CertificateCommand::Request { .. }
-                | CertificateCommand::Issue { .. }
-                | CertificateCommand::Keep { .. }
-                | CertificateCommand::Enroll { .. },
-            )
-            | MetaCommand::AuditPublished { .. }
-            | MetaCommand::Note(_) => TAG_META_ACCESS,
-            MetaCommand::Asked(_) => TAG_META_ASKED,
-            MetaCommand::Route(command) => match &**command {
-                RouteCommand::Create { .. } | RouteCommand::Update { .. } => TAG_META_ROUTE,
-            },
-        }
-    }
 }
 
 /// Lists the variants of all values that commands contain. A new one doesn't compile until it is listed. Replicas of earlier levels can't
@@ -480,7 +381,10 @@ const _: () = {
     const fn strategies(it: Strategy) {
         let (Strategy::First | Strategy::Turns | Strategy::Weight | Strategy::Key | Strategy::All) = it;
     }
-    let _ = strategies as fn(Strategy);
+    const fn decisions(it: Decision) {
+        let (Decision::Publish | Decision::Discard | Decision::Expire) = it;
+    }
+    let _ = (strategies as fn(Strategy), decisions as fn(Decision));
     let _ = (retry_policies as fn(&RetryPolicy), modes as fn(AccessMode), callers as fn(&Caller), roles as fn(Role));
     let _ = quotas as fn(&QuotaScope, Resource);
     // Batches stand in the command Append. Replicas of earlier levels refuse one that they can't read, and go on without it.

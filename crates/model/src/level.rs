@@ -89,6 +89,10 @@ tags! {
     Transact = 13 since TRANSACTIONS_LEVEL;
     /// Numbers of staged batches in the first version of their encoding.
     BatchesSent = 14 since TRANSACTIONS_LEVEL;
+    /// A group commit in the first version of its encoding.
+    GroupCommit = 15 since TRANSACTIONS_LEVEL;
+    /// Time in ms and first epoch, `u64` little-endian each, then the record batch as it is.
+    AppendStaged = 16 since TRANSACTIONS_LEVEL;
     /// A metadata command in the third version of its encoding. Its predecessors, 128 and 129, were never released.
     Meta = 130 since FIRST_LEVEL;
     /// A metadata command that came with the cluster id, in the same encoding.
@@ -128,7 +132,7 @@ mod tests {
 
     #[test]
     fn unknown_commands_are_above_every_level() {
-        for tag in [0, 15, 127, 128, 129, 135, 255] {
+        for tag in [0, 17, 127, 128, 129, 135, 255] {
             assert!(command_level(&[tag]) > FEATURE_LEVEL, "tag {tag}");
         }
     }

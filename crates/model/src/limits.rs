@@ -144,8 +144,20 @@ pub const OUTGOING_BYTES_MAX: u64 = 16 << 20;
 pub const OUTGOING_BATCHES_MAX: usize = 10_000;
 /// Largest encoded transaction: 4 MiB of messages and their keys and attributes.
 pub const TRANSACTION_BYTES_MAX: usize = 5 << 20;
-/// Transactions that a partition recognises when they come again.
+/// Ids of transactions and messages that a partition keeps in its checkpoint. Older ones are rows of storage.
 pub const TRANSACTIONS_REMEMBERED: usize = 4_096;
+/// How long a deduplication id counts, and how long the id of a transaction counts at least: 10 minutes.
+pub const DEDUPLICATION_MS: u64 = 10 * 60 * 1_000;
+/// Most half messages of one partition.
+pub const HELD_MAX: usize = 1_000;
+/// Most bytes of the half messages of one partition. They are part of its checkpoint.
+pub const HELD_BYTES_MAX: u64 = 8 << 20;
+/// Longest time that a half message waits for its decision: 24 hours.
+pub const HELD_MS_MAX: u64 = 24 * 60 * 60 * 1_000;
+/// A destination counts as stalled once a staged batch has waited this long for it.
+pub const STALLED_MS: u64 = 1_000;
+/// Batches are merged up to this size, before compression.
+pub const MERGED_BYTES_MAX: usize = 1 << 20;
 
 /// Log entries that one segment of the offset index covers: one bit each.
 pub const SEGMENT_ENTRIES_MAX: u32 = 64;
@@ -168,4 +180,4 @@ pub const META_COMMAND_BYTES_MAX: usize = 1 << 20;
 pub const REPLY_BYTES_MAX: usize = 4 << 20;
 /// Largest encoded machine checkpoint or cluster map. It travels whole to a replica that was left behind, so it must
 /// fit in one message between nodes.
-pub const CHECKPOINT_BYTES_MAX: usize = 60 << 20;
+pub const CHECKPOINT_BYTES_MAX: usize = 92 << 20;

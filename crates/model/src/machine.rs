@@ -13,6 +13,7 @@ use crate::codec::CodecError;
 use crate::command::{MetaCommand, PartitionCommand};
 use crate::ids::{Offset, PartitionId};
 use crate::meta::MetaMachine;
+use crate::partition::commit::IdRows;
 use crate::partition::subscription::{Lane, Place};
 use crate::partition::{IndexSegment, LaneRow, PartitionMachine};
 use crate::reply::Reply;
@@ -55,6 +56,8 @@ pub enum Change {
     Lanes(Vec<LaneRow>),
     /// Retention removed from the log what stands before these places of lanes.
     LanesTrimmed(Vec<(Lane, Place)>),
+    /// Ids of messages and transactions to remember.
+    Ids(IdRows),
     /// A checkpoint of the state after this entry, to be kept for as long as the log isn't cut behind it.
     Checkpoint,
 }

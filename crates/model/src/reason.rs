@@ -227,8 +227,8 @@ reasons! {
         "The cluster has reached its maximum number of topics."
         "Delete topics that are no longer used, or use partitions and attributes instead of many topics."
     TopicInUse "TOPIC_IN_USE" FAILED_PRECONDITION No Surface
-        "The topic can't be deleted: a route leads there, or a subscription of another topic sends its dead letters there."
-        "First delete the route or subscription that the error names, or change its dead-letter policy."
+        "The topic can't be deleted: a route leads there, a subscription of another topic sends its dead letters there, or it holds committed messages for other topics."
+        "First delete the route or subscription that the error names, or change its dead-letter policy. `quorate transaction ls` shows messages for other topics."
     SubscriptionExists "SUBSCRIPTION_EXISTS" ALREADY_EXISTS No Surface
         "There is a subscription with this name already, perhaps of another topic."
         "Use it, or choose another name."
@@ -250,6 +250,12 @@ reasons! {
     DeliveryLost "DELIVERY_LOST" FAILED_PRECONDITION No Surface
         "A message that the transaction acknowledges was acknowledged before, or its subscription was moved since. Nothing of the transaction happened."
         "Go on with the next message: whoever acknowledged this one has published its results."
+    TransactionNotFound "TRANSACTION_NOT_FOUND" NOT_FOUND No Surface
+        "There is no half message with this handle, and none was decided in the last ten minutes."
+        "`quorate transaction ls` lists the half messages that wait for a decision."
+    TransactionDecided "TRANSACTION_DECIDED" FAILED_PRECONDITION No Surface
+        "The half message was decided the other way before, or it has expired. The first decision stands."
+        "The fact `decision` says which it was. To publish discarded messages, use a new transaction with a new id."
     RouteLoop "ROUTE_LOOP" FAILED_PRECONDITION No Surface
         "Messages that take this route, or become dead letters this way, would come back to their topic by a route, again and again."
         "Choose other topics. `quorate route ls` shows the routes that there are."

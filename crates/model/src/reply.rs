@@ -34,6 +34,8 @@ pub enum Reply {
     Deleted(Result<u64, DeletionRejected>),
     /// A partition's answer to a transaction.
     Transacted(Result<Committed, TransactionRejected>),
+    /// A partition's answer to a group commit: the offset of the first message that it appended to that partition itself.
+    GroupCommitted(Result<Offset, TransactionRejected>),
 }
 
 impl Reply {

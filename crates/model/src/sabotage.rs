@@ -101,11 +101,17 @@ pub enum Bug {
     InputsTwice,
     /// Messages of a transaction are sent so that the partition can't recognise them when they come again.
     StagedTwice,
+    /// Merged batches of transactions are appended although the first of them was appended before.
+    MergedOverlap,
+    /// A group commit is applied although another one has changed the ids that its leader looked up.
+    StaleLookupAccepted,
+    /// A half message stays held after it was discarded, so that it can be published as well.
+    DecidedTwice,
 }
 
 impl Bug {
     /// Every bug.
-    pub const ALL: [Bug; 44] = [
+    pub const ALL: [Bug; 47] = [
         Bug::AckBeforeFsync,
         Bug::VoteNotSynced,
         Bug::FsyncErrorIgnored,
@@ -150,6 +156,9 @@ impl Bug {
         Bug::AuditedTwice,
         Bug::InputsTwice,
         Bug::StagedTwice,
+        Bug::MergedOverlap,
+        Bug::StaleLookupAccepted,
+        Bug::DecidedTwice,
     ];
 
     /// As the environment variable names it: the variant's words with hyphens between them.

@@ -17,8 +17,8 @@ const SUBSCRIPTION: SubscriptionId = SubscriptionId::new(7);
 /// Of a subscription that is alone.
 const INTERVALS: u64 = INTERVALS_SHARED as u64;
 /// What else a partition's checkpoint may hold: 10,000 producers with their last batches, 275 bytes each, and 10,000 places
-/// where messages were deleted.
-const OTHER_BYTES: usize = 3 << 20;
+/// where messages were deleted; 16 MiB of outgoing messages, one entry beyond that, and 8 MiB of half messages with their topics.
+const OTHER_BYTES: usize = (3 + 16 + 5 + 8 + 3) << 20;
 /// The numbers of a real partition, and larger than most: encoded they are as long as any.
 const NOW_MS: u64 = 1_800_000_000_000;
 const FAR: u64 = 1 << 40;

@@ -206,7 +206,7 @@ pub(crate) async fn serve_peers(
 ) -> Result<(), ServeError> {
     let members = MembersOnly(Arc::clone(&front));
     let questions = NodeServiceServer::new(node_service::NodeQuestions::new(front))
-        .max_decoding_message_size(TRANSACTION_MESSAGE_BYTES)
+        .max_decoding_message_size(PUBLISH_MESSAGE_BYTES)
         .max_encoding_message_size(PEER_MESSAGE_BYTES);
     // Nodes of a cluster on one machine share an address, and keep their connections for ever.
     let connections =

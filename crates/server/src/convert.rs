@@ -46,6 +46,7 @@ pub(crate) fn received_message(
             priority: record.options.priority.into(),
             deliver_at: time(record.options.deliver_at_ms),
             expire_at: time(record.options.expire_at_ms),
+            deduplication_id: None,
         }),
         message_id: message_id(partition, offset),
         topic: topic.to_owned(),

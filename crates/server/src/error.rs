@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use prost::Message as _;
 use quorate_consensus::{Overload, ProposeError, ReadError, TransferError};
+use quorate_model::partition::TransactionRejected;
 use quorate_model::{
     AppendRejected, BatchError, ClusterMap, DeletionRejected, Executed, MetaRejected, NameError, NodeId, Offset,
     Reason, RecordError, Replica, RetryAdvice,
@@ -84,7 +85,13 @@ impl ApiError {
     /// What another node answered, to be passed on as it is.
     pub(crate) fn received(status: &Status) -> Self {
         let reason = reason_of(status).unwrap_or(Reason::Internal);
-        Self { received: Some(status.clone()), ..Self::new(reason, status.message()) }
+        let mut error = Self { received: Some(status.clone()), ..Self::new(reason, status.message()) };
+        // Needed where the error becomes the result of one message.
+        error.facts.extend(info_of(status).into_iter().flat_map(|info| info.metadata));
+        match error.fact("executed") {
+            Some("maybe") => error.executed(Executed::Maybe),
+            _ => error,
+        }
     }
 
     /// Whether the request may have been executed.
@@ -399,7 +406,7 @@ macro_rules! from_model {
         }
     )*};
 }
-from_model!(NameError, RecordError, BatchError, AppendRejected, DeletionRejected, MetaRejected);
+from_model!(NameError, RecordError, BatchError, AppendRejected, DeletionRejected, MetaRejected, TransactionRejected);
 
 impl From<ApiError> for Status {
     fn from(error: ApiError) -> Self {
@@ -409,10 +416,13 @@ impl From<ApiError> for Status {
 
 /// The reason that a status carries, if it was made by a Quorate node.
 pub(crate) fn reason_of(status: &Status) -> Option<Reason> {
+    Reason::parse(&info_of(status)?.reason)
+}
+
+fn info_of(status: &Status) -> Option<ErrorInfo> {
     let rich = RpcStatus::decode(status.details()).ok()?;
     let info = rich.details.iter().find(|detail| detail.type_url.ends_with("google.rpc.ErrorInfo"))?;
-    let info = ErrorInfo::decode(info.value.as_slice()).ok()?;
-    if info.domain == DOMAIN { Reason::parse(&info.reason) } else { None }
+    ErrorInfo::decode(info.value.as_slice()).ok().filter(|info| info.domain == DOMAIN)
 }
 
 fn any(name: &str, message: &impl prost::Message) -> prost_types::Any {
@@ -450,46 +460,4 @@ struct RetryInfo {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_status_carries_reason_facts_and_advice() {
-        let status = ApiError::new(Reason::Overloaded, "too much").with("limit", &7).into_status();
-        assert_eq!(status.code(), Code::ResourceExhausted);
-        assert_eq!(reason_of(&status), Some(Reason::Overloaded));
-        // The published types read what ours wrote.
-        let details = tonic_types::StatusExt::get_error_details(&status);
-        let info = details.error_info().expect("error info");
-        assert_eq!((info.domain.as_str(), info.metadata["limit"].as_str()), ("quorate", "7"));
-        assert_eq!(info.metadata["executed"], "no");
-        assert_eq!(details.retry_info().and_then(|info| info.retry_delay), Some(BACK_OFF));
-    }
-
-    #[test]
-    fn a_request_that_older_nodes_do_not_know_names_them() {
-        let info = |level| quorate_model::NodeInfo {
-            client_address: String::new(),
-            peer_address: String::new(),
-            store_id: 0,
-            zone: String::new(),
-            level,
-        };
-        let nodes = [(1, 2), (2, 1), (3, 1)].map(|(node, level)| (NodeId::new(node), info(level)));
-        let mut upgraded_in_part = ClusterMap::default();
-        upgraded_in_part.nodes.extend(nodes);
-        let refused = ApiError::not_yet_supported(2, &upgraded_in_part);
-        assert!(refused.message().contains("nodes 2,3 don't know"), "{}", refused.message());
-        // Nobody has registered: none can be named.
-        let refused = ApiError::not_yet_supported(2, &ClusterMap::default());
-        assert!(refused.message().contains("have registered yet"), "{}", refused.message());
-    }
-
-    #[test]
-    fn a_status_of_another_node_passes_unchanged() {
-        let made = ApiError::topic_not_found("books").into_status();
-        let passed = ApiError::received(&made);
-        assert_eq!(passed.reason(), Reason::TopicNotFound);
-        assert_eq!(passed.into_status().details(), made.details());
-    }
-}
+mod tests;

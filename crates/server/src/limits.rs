@@ -90,11 +90,33 @@ pub(crate) const TRANSACTION_MESSAGE_BYTES: usize = quorate_model::limits::TRANS
 /// Longest id that a client gives to a request.
 pub(crate) const REQUEST_ID_BYTES: usize = quorate_model::limits::REQUEST_ID_BYTES_MAX;
 
-/// Batches of transactions that one partition sends to others at the same time.
+/// Destinations to which one partition sends staged batches at the same time.
 pub(crate) const OUTGOING_AT_ONCE: usize = 64;
 
-/// The same for lanes whose partition couldn't take what was last sent.
+/// How many of these may be destinations whose last shipment failed.
 pub(crate) const OUTGOING_STUCK_AT_ONCE: usize = 16;
+
+/// Pause between two log entries that report arrived batches, so that one entry serves many.
+pub(crate) const OUTGOING_CONFIRM_PAUSE: Duration = Duration::from_millis(10);
+
+/// How long a new leader waits to hear what the clocks of other nodes show. They say so with every heartbeat.
+pub(crate) const TIME_PATIENCE: Duration = Duration::from_secs(3);
+
+/// Pause until it looks again whether it knows the time.
+pub(crate) const TIME_POLL: Duration = Duration::from_millis(20);
+
+/// Requests in one group commit.
+pub(crate) const GROUP_COMMIT_REQUESTS: usize = 256;
+
+/// Pending transactions in one answer, and destinations named for each.
+pub(crate) const PENDING_LISTED: usize = 1_000;
+pub(crate) const PENDING_DESTINATIONS_LISTED: usize = 10;
+
+/// Time until the first check of a half message, unless its client chooses another.
+pub(crate) const CHECK_AFTER_MS_DEFAULT: u64 = 30_000;
+
+/// Data of a message that the test of a route shows.
+pub(crate) const TEST_ROUTE_DATA_BYTES: usize = 4 << 10;
 
 /// Pause before a batch of a transaction is sent again.
 pub(crate) const OUTGOING_PAUSE: Duration = Duration::from_millis(50);

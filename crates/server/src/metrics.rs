@@ -3,6 +3,7 @@
 pub(crate) mod listener;
 pub(crate) mod publishing;
 pub(crate) mod topics;
+mod transactions;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +19,7 @@ use quorate_model::{FEATURE_LEVEL, Replica};
 use quorate_storage::{BatchReport, Storage};
 
 use self::topics::Topics;
+use self::transactions::Transactions;
 use crate::ingress::call::Calls;
 use crate::limits::IN_SYNC_ENTRIES;
 use crate::routing::front::Front;
@@ -28,6 +30,7 @@ pub(crate) struct Metrics {
     pub(crate) calls: Calls,
     published: IntCounterVec,
     topics: Topics,
+    pub(crate) transactions: Transactions,
     refused: IntCounterVec,
     append_seconds: Histogram,
     appended_bytes: IntCounter,
@@ -94,6 +97,7 @@ impl Metrics {
             calls: Calls::new(&make)?,
             published: publishing::outcomes(&make)?,
             topics: Topics::default(),
+            transactions: Transactions::new(&make)?,
             refused,
             append_seconds: make.histogram(
                 "append_seconds",
@@ -204,6 +208,7 @@ impl Metrics {
         let space = front.env.disk_space(&front.data_dir);
         text(encode(&self.registry))
             + &text(space.map_or_else(|| Ok(String::new()), disk))
+            + &text(self.transactions.render(front))
             + &text(self.topics.render(&front.map.current()))
     }
 

@@ -24,8 +24,9 @@ use tonic_prost::ProstCodec;
 
 /// What a caller gets who has a key and no rights: the cluster without its topics, word about itself, and errors of requests that name
 /// nothing. Everything else is denied.
-const FOR_EVERY_KEY: [&str; 14] = [
+const FOR_EVERY_KEY: [&str; 15] = [
     "CommitTransaction",
+    "DecideTransaction",
     "DeleteMessages",
     "GetAccess",
     "GetCluster",
@@ -41,7 +42,7 @@ const FOR_EVERY_KEY: [&str; 14] = [
     "WhoAmI",
 ];
 
-fn with_key<T>(key: &str, message: impl IntoRequest<T>) -> Request<T> {
+pub(crate) fn with_key<T>(key: &str, message: impl IntoRequest<T>) -> Request<T> {
     let mut request = message.into_request();
     if !key.is_empty() {
         request.metadata_mut().insert("authorization", MetadataValue::try_from(format!("Bearer {key}")).unwrap());
@@ -49,7 +50,7 @@ fn with_key<T>(key: &str, message: impl IntoRequest<T>) -> Request<T> {
     request
 }
 
-async fn access(address: &str) -> AccessServiceClient<Channel> {
+pub(crate) async fn access(address: &str) -> AccessServiceClient<Channel> {
     AccessServiceClient::new(nodes::channel(address).await)
 }
 
@@ -64,20 +65,20 @@ async fn certain<T>(mut change: impl AsyncFnMut() -> Result<T, Status>) -> Resul
     }
 }
 
-async fn key(address: &str, by: &str, name: &str) -> String {
+pub(crate) async fn key(address: &str, by: &str, name: &str) -> String {
     let request = v1::CreateKeyRequest { name: name.to_owned(), ..Default::default() };
     let create = async || access(address).await.create_key(with_key(by, request.clone())).await;
     certain(create).await.unwrap().into_inner().secret
 }
 
-async fn grant(address: &str, by: &str, caller: &str, role: &str, pattern: &str) -> Result<(), Status> {
+pub(crate) async fn grant(address: &str, by: &str, caller: &str, role: &str, pattern: &str) -> Result<(), Status> {
     let grant = v1::Grant { caller: caller.to_owned(), role: role.to_owned(), pattern: pattern.to_owned() };
     let request = v1::GrantRoleRequest { grant: Some(grant) };
     certain(async || access(address).await.grant_role(with_key(by, request.clone())).await).await.map(drop)
 }
 
 /// Closes the cluster and returns its administrator's key.
-async fn close(address: &str) -> String {
+pub(crate) async fn close(address: &str) -> String {
     // Keys are refused until all founders have registered.
     let begun = Instant::now();
     let first = || with_key("", v1::CreateKeyRequest { name: "admin".to_owned(), ..Default::default() });
@@ -331,4 +332,26 @@ async fn a_node_that_was_down_while_the_cluster_was_closed_lets_nobody_in() {
     let request = v1::DeleteTopicRequest { name: "orders".to_owned(), ..Default::default() };
     let refused = nodes::topics(&third.client).await.delete_topic(request).await.unwrap_err();
     assert_eq!(refusal(&refused).1, "UNAUTHENTICATED");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_auditor_loses_the_audit_log_with_the_role_in_every_mode() {
+    let cluster = Cluster::start(1).await;
+    let address = cluster.place(1).client;
+    let admin = close(&address).await;
+    let auditor = key(&address, &admin, "auditor").await;
+    let mut reader = nodes::reader(&address).await;
+    for mode in [v1::AccessMode::Observed, v1::AccessMode::Open] {
+        let request = v1::SetAccessModeRequest { mode: mode.into() };
+        access(&address).await.set_access_mode(with_key(&admin, request)).await.unwrap();
+        grant(&address, &admin, "key:auditor", "auditor", "*").await.unwrap();
+        let request = v1::ReadRequest { topic: "_audit".to_owned(), ..Default::default() };
+        let open = async || reader.read(with_key(&auditor, request.clone())).await.ok();
+        let mut events = nodes::eventually("the audit log has its topic", open).await.into_inner();
+
+        let request = v1::RevokeRoleRequest { caller: "key:auditor".to_owned(), ..Default::default() };
+        access(&address).await.revoke_role(with_key(&admin, request)).await.unwrap();
+        let ended = nodes::eventually("the stream ends", async || events.message().await.err()).await;
+        assert!(ended.message().contains("quorate access grant key:auditor auditor --on '*'"), "{ended}");
+    }
 }

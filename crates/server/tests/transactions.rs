@@ -10,18 +10,21 @@ use quorate_proto::v1;
 use quorate_proto::v1::transaction_service_client::TransactionServiceClient;
 use tonic::{Code, Request, Status};
 
-fn to(topic: &str, data: &str) -> v1::TransactionMessage {
+pub(crate) fn to(topic: &str, data: &str) -> v1::TransactionMessage {
     v1::TransactionMessage { topic: topic.to_owned(), message: Some(message(data)), ..Default::default() }
 }
 
-async fn commit(address: &str, request: v1::CommitTransactionRequest) -> Result<v1::CommitTransactionResponse, Status> {
+pub(crate) async fn commit(
+    address: &str,
+    request: v1::CommitTransactionRequest,
+) -> Result<v1::CommitTransactionResponse, Status> {
     let mut request = Request::new(request);
     request.set_timeout(Duration::from_secs(10));
     let mut client = TransactionServiceClient::new(nodes::channel(address).await);
     client.commit_transaction(request).await.map(tonic::Response::into_inner)
 }
 
-fn named(id: &str, messages: Vec<v1::TransactionMessage>) -> v1::CommitTransactionRequest {
+pub(crate) fn named(id: &str, messages: Vec<v1::TransactionMessage>) -> v1::CommitTransactionRequest {
     v1::CommitTransactionRequest { transaction_id: id.to_owned(), messages, ..Default::default() }
 }
 
@@ -63,7 +66,7 @@ async fn all_of_a_transaction_is_there_or_nothing_and_once() {
     cluster.stop().await;
 }
 
-async fn subscribe(address: &str, topic: &str, name: &str) {
+pub(crate) async fn subscribe(address: &str, topic: &str, name: &str) {
     let subscription = v1::Subscription { name: name.to_owned(), topic: topic.to_owned(), ..Default::default() };
     let request = v1::CreateSubscriptionRequest { subscription: Some(subscription), ..Default::default() };
     subscriptions(address).await.create_subscription(request).await.unwrap();
@@ -76,6 +79,7 @@ async fn the_results_of_a_message_are_published_once() {
     create(&address, "orders", 1).await;
     create(&address, "invoices", 2).await;
     subscribe(&address, "orders", "billing").await;
+    subscribe(&address, "orders", "shipping").await;
     publish(&address, "orders", None, &["tea", "cup"]).await;
 
     let mut worker = Stream::open(&address, "billing", 10).await;
@@ -93,6 +97,14 @@ async fn the_results_of_a_message_are_published_once() {
     let refused = commit(&address, request("3", vec!["nonsense".to_owned()])).await.unwrap_err();
     assert!(refused.message().contains("an ack id of subscription billing"), "{}", refused.message());
     assert_eq!(all(&address, "invoices").await, ["tea and cup"]);
+
+    // Another subscription may use the same id.
+    let mut shipping = Stream::open(&address, "shipping", 10).await;
+    let other = v1::CommitTransactionRequest {
+        subscription: "shipping".to_owned(),
+        ..request("1", ids(&shipping.at_least(2).await))
+    };
+    assert!(!commit(&address, other).await.unwrap().duplicate);
 
     // Nobody has them in hand any more: they aren't delivered again when their worker is gone.
     drop(worker);

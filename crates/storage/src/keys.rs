@@ -15,6 +15,7 @@
 //! state  [replica u64][0x01]                      checkpoint
 //! state  [replica u64][0x02][index u64]           checkpoint that is kept
 //! state  [replica u64][0x03][lane u8][due u64][offset u64]   a message with an order of its own; empty
+//! state  [replica u64][0x04][period u64][id u128]            outcome of a message or transaction with this id
 //! ```
 
 use std::ops::Range;
@@ -41,6 +42,7 @@ const RAFT_DAMAGE: u8 = 0x05;
 const STATE_CHECKPOINT: u8 = 0x01;
 const STATE_KEPT: u8 = 0x02;
 const STATE_LANE: u8 = 0x03;
+const STATE_ID: u8 = 0x04;
 
 pub(crate) fn layout() -> Vec<u8> {
     vec![NODE_LAYOUT]
@@ -118,6 +120,14 @@ pub(crate) fn lanes(replica: ReplicaId) -> Range<Vec<u8>> {
     tagged(replica, STATE_LANE)..tagged(replica, STATE_LANE + 1)
 }
 
+/// The id of a message or transaction.
+pub(crate) fn id(replica: ReplicaId, period: u64, id: u128) -> Vec<u8> {
+    let mut key = tagged(replica, STATE_ID);
+    key.extend(period.to_be_bytes());
+    key.extend(id.to_be_bytes());
+    key
+}
+
 pub(crate) fn entry(replica: ReplicaId, index: u64) -> Vec<u8> {
     numbers(&[replica.get(), index])
 }
@@ -191,6 +201,7 @@ mod tests {
         assert_eq!(entry(replica, 3), [&prefix[..], &[0, 0, 0, 0, 0, 0, 0, 3]].concat());
         let fields = [&prefix[..], &[0, 0, 0, 0, 0, 0, 0, 4], &[0, 0, 0, 0, 0, 0, 0, 5]].concat();
         assert_eq!(segment(replica, 4, 5), fields);
+        assert_eq!(id(replica, 3, 5), [&prefix[..], &[4, 0, 0, 0, 0, 0, 0, 0, 3], &[0; 15], &[5]].concat());
         let lane = Lane { priority: 4, delayed: true };
         let at = Place { due_ms: 5, offset: Offset::new(6) };
         let fields = [&prefix[..], &[3, 9], &[0, 0, 0, 0, 0, 0, 0, 5], &[0, 0, 0, 0, 0, 0, 0, 6]].concat();

@@ -24,6 +24,7 @@ mod engine;
 mod entry;
 mod error;
 mod identity;
+mod ids;
 mod keys;
 mod lanes;
 mod log_writer;

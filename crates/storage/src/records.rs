@@ -287,12 +287,9 @@ fn stored_batch(entry: &LogEntry, base_offset: Offset) -> Result<StoredBatch, Re
     if entry.kind != EntryKind::Command {
         return Err(not_an_append(format!("it is a {:?} entry", entry.kind)));
     }
-    let command = PartitionCommand::decode(&entry.body);
-    let PartitionCommand::Append { batch, .. } =
-        command.map_err(|error: CodecError| not_an_append(error.to_string()))?
-    else {
-        return Err(not_an_append("it is a command of retention".to_owned()));
-    };
+    let command =
+        PartitionCommand::decode(&entry.body).map_err(|error: CodecError| not_an_append(error.to_string()))?;
+    let batch = command.into_batch().ok_or_else(|| not_an_append("it is a command without messages".to_owned()))?;
     let damaged = |cause| ReadRecordsError::Batch { offset: base_offset, cause };
     let header = RecordBatch::trusted(batch.clone()).map_err(damaged)?;
     Ok(StoredBatch { base_offset, count: header.header().count, batch })

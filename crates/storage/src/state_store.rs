@@ -1,4 +1,5 @@
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -26,6 +27,8 @@ pub struct StateStore {
     replica: ReplicaId,
     recent: Arc<Mutex<Recent>>,
     lane_writes: Arc<LaneWrites>,
+    /// Rows of ids that wait in the writer's queue.
+    unwritten_ids: Arc<AtomicUsize>,
 }
 
 /// The newest segments. They are read most, and the last of them are not on disk yet.
@@ -48,7 +51,13 @@ const SCAN_SEGMENTS: usize = 1024;
 impl StateStore {
     /// The rows of a replica; reads nothing yet.
     pub fn new(storage: &Storage, replica: ReplicaId) -> StateStore {
-        StateStore { storage: storage.clone(), replica, recent: Arc::default(), lane_writes: Arc::default() }
+        StateStore {
+            storage: storage.clone(),
+            replica,
+            recent: Arc::default(),
+            lane_writes: Arc::default(),
+            unwritten_ids: Arc::default(),
+        }
     }
 
     pub(crate) fn storage(&self) -> &Storage {
@@ -61,6 +70,10 @@ impl StateStore {
 
     pub(crate) fn lane_writes(&self) -> &Arc<LaneWrites> {
         &self.lane_writes
+    }
+
+    pub(crate) fn unwritten_ids(&self) -> &Arc<AtomicUsize> {
+        &self.unwritten_ids
     }
 
     /// Whose rows they are.

@@ -189,3 +189,19 @@ async fn an_index_row_that_is_damaged_is_named() {
     let error = state.find_segment(Offset::new(0)).await.unwrap_err();
     assert!(matches!(error, StorageError::MalformedRow { table: Table::Index, .. }), "{error}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn ids_are_found_in_their_newest_period_until_that_is_deleted() {
+    use quorate_model::partition::commit::{IdRows, Outcome, Remembered};
+    let state = StateStore::new(&storage(), REPLICA);
+    let row = |time_ms| Remembered { time_ms, outcome: Outcome::Appended(Offset::ZERO) };
+    // More than the machine remembers: the lookup has to wait for them.
+    let put = |period, ids: std::ops::Range<u128>, keep_from| {
+        state.put_ids(&IdRows { period, rows: ids.map(|id| (id, row(period))).collect(), keep_from });
+    };
+    put(0, 0..5_000, None);
+    put(1, 1..5_000, Some(0));
+    assert_eq!(state.find_ids(0..=1, &[0, 1, 5_000]).await.unwrap(), [(0, row(0)), (1, row(1))].into());
+    put(2, 2..5_000, Some(1));
+    assert_eq!(state.find_ids(0..=2, &[0, 1]).await.unwrap(), [(1, row(1))].into());
+}

@@ -12,14 +12,13 @@ use crate::stop;
 use crate::values::{pair, time};
 use clap::{Args, ValueEnum, value_parser};
 use indicatif::{ProgressBar, ProgressStyle};
-use quorate_client::{Compression, Message, Publisher, PublisherBuilder};
+use quorate_client::{ClientError, Compression, Message, Publisher, PublisherBuilder, Reason};
 use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
 
 /// Publish messages: the arguments, or what a file or standard input holds
 ///
@@ -49,6 +48,9 @@ pub(crate) struct Publish {
     /// Ordering key: messages with the same key stay in order, in one partition
     #[arg(short, long)]
     key: Option<String>,
+    /// Deduplication id: for ten minutes, another message with this id isn't stored
+    #[arg(long)]
+    id: Option<String>,
     /// Attribute of every message; may be repeated
     #[arg(short = 'H', long = "attribute", value_name = "KEY=VALUE", value_parser = pair)]
     attributes: Vec<(String, String)>,
@@ -120,12 +122,11 @@ impl Publish {
         let publisher = self.compression.choose(client.publisher(&self.topic));
         let publisher = publisher.delivery_timeout(connect.message_timeout()).build().await?;
         let started = Instant::now();
-        let topic_gone = CancellationToken::new();
-        let (receipts, tally) = outcomes::count(progress.clone(), topic_gone.clone());
+        let (fatal, mut failed) = mpsc::channel(1);
+        let (receipts, tally) = outcomes::count(progress.clone(), fatal);
         let fed = tokio::select! {
             biased;
-            () = topic_gone.cancelled() => Err(Failure::new(format!("topic {} was deleted", self.topic))
-                .advise("messages that weren't published are counted as failed or weren't read; start the command again to publish to a new topic of that name")),
+            Some(error) = failed.recv() => Err(self.cannot_go_on(error)),
             fed = self.feed(source, input, &publisher, &receipts) => fed,
             () = stop::requested()? => Err(Failure::new("stopped before the end of the input")),
         };
@@ -145,7 +146,20 @@ impl Publish {
         tally.into_result()
     }
 
+    fn cannot_go_on(&self, error: ClientError) -> Failure {
+        if !error.is(Reason::TopicNotFound) {
+            return error.into();
+        }
+        Failure::new(format!("topic {} was deleted, or this caller has lost all rights on it", self.topic))
+            .advise("messages that weren't published are counted as failed or weren't read; start the command again to publish to a new topic of that name")
+    }
+
     fn input(&self) -> Result<Input, Failure> {
+        let is_one = self.data.len() == 1 || (self.data.is_empty() && self.format == Format::Whole);
+        if self.id.is_some() && !is_one {
+            return Err(Failure::usage("--id is for one message: one argument, or --format whole")
+                .advise("for several messages use --format json, with a \"deduplication_id\" in each"));
+        }
         if self.key_separator.is_some() && self.format != Format::Lines {
             return Err(Failure::usage("--key-separator only works with --format lines"));
         }
@@ -211,6 +225,9 @@ impl Publish {
                 .priority(self.priority.unwrap_or(entry.priority)),
             |message, (key, value)| message.attribute(key, value),
         );
+        if let Some(id) = self.id.clone().or(entry.deduplication_id) {
+            message = message.deduplication_id(id);
+        }
         if let Some(partition) = self.partition {
             message = message.partition(partition);
         }

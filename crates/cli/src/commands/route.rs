@@ -1,5 +1,7 @@
 //! `quorate route`: topics whose messages the broker publishes to other topics.
 
+mod trial;
+
 use std::collections::BTreeMap;
 
 use crate::connect::Connect;
@@ -21,6 +23,7 @@ pub(crate) enum RouteCommand {
         name: String,
     },
     Update(Update),
+    Test(trial::Test),
     /// Delete a route. Messages that are on their way still arrive
     Delete {
         /// Name of the route
@@ -148,6 +151,7 @@ impl RouteCommand {
                 output
                     .result(&row, || format!("route {} from {} to {} created", row.name, row.from, row.destinations()))
             }
+            Self::Test(test) => test.run(&routes, output).await,
             Self::Ls => {
                 let rows: Vec<Row> = routes.list().await?.into_iter().map(Row::of).collect();
                 output.list(&["name", "from", "when", "to", "by"], &rows, |row| {
@@ -170,12 +174,6 @@ impl RouteCommand {
                 }
                 if *always {
                     present.filter.clear();
-                }
-                if !changeable.set.is_empty() {
-                    present.set_attributes.clear();
-                }
-                if !changeable.remove.is_empty() {
-                    present.remove_attributes.clear();
                 }
                 let row = Row::of(routes.update(changeable.over(present)).await?);
                 output.result(&row, || format!("route {} changed", row.name))
@@ -202,8 +200,12 @@ impl Changeable {
         if let Some(by) = self.by {
             route.strategy = by.into();
         }
-        route.set_attributes.extend(self.set.iter().cloned());
-        route.remove_attributes.extend(self.remove.iter().cloned());
+        if !self.set.is_empty() {
+            route.set_attributes = self.set.iter().cloned().collect();
+        }
+        if !self.remove.is_empty() {
+            route.remove_attributes.clone_from(&self.remove);
+        }
         route.dead_letter_topic = self.dead_letters.clone().or(route.dead_letter_topic);
         route
     }

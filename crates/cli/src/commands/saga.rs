@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::connect::Connect;
 use crate::failure::Failure;
-use crate::output::Output;
+use crate::output::{Output, plain};
 use crate::values::{counted, shown_time};
 use clap::{Args, Subcommand};
 use futures::StreamExt;
@@ -195,10 +195,4 @@ fn shown(state: &SagaState) -> String {
         lines.push(format!("{} failed: {}", plain(action), plain(error)));
     }
     lines.join("\n")
-}
-
-/// Text of users on one line, without what a terminal would obey.
-fn plain(text: impl AsRef<str>) -> String {
-    let shown = |sign: char| if sign.is_control() { sign.escape_default().to_string() } else { sign.to_string() };
-    text.as_ref().chars().map(shown).collect()
 }

@@ -1,5 +1,8 @@
 //! `quorate transaction`: messages for several topics that are published together, or not at all.
 
+mod pending;
+
+use self::pending::{Decision, Hold, List};
 use super::publish::input::{Format, Input};
 use crate::connect::Connect;
 use crate::failure::Failure;
@@ -7,7 +10,7 @@ use crate::output::Output;
 use crate::values::counted;
 use clap::{Args, Subcommand};
 use futures::stream::{FuturesUnordered, StreamExt};
-use quorate_client::{Client, ClientError, Committed, Executed, Message};
+use quorate_client::{Client, ClientError, Committed, Executed, Message, Transaction};
 use serde::Serialize;
 use std::fs::File;
 use std::io::{self, Read};
@@ -16,6 +19,18 @@ use std::path::{Path, PathBuf};
 #[derive(Debug, Subcommand)]
 pub(crate) enum TransactionCommand {
     Commit(Commit),
+    Hold(Hold),
+    /// Publish a half message, unless it was discarded
+    Publish {
+        /// Handle of the half message, as `hold` and `ls` print it
+        handle: String,
+    },
+    /// Discard a half message, unless it was published
+    Discard {
+        /// Handle of the half message, as `hold` and `ls` print it
+        handle: String,
+    },
+    Ls(List),
 }
 
 /// Publish messages to several topics, all or nothing
@@ -30,6 +45,9 @@ pub(crate) struct Commit {
     /// Topic that gets every line of the input; may be repeated
     #[arg(long, value_name = "TOPIC")]
     to: Vec<String>,
+    /// Id of the transaction: for at least ten minutes, repeating the command publishes nothing
+    #[arg(long, conflicts_with = "to")]
+    id: Option<String>,
     /// Maximum number of transactions that are committed at the same time, with --to
     #[arg(long, value_name = "COUNT", default_value_t = 64, requires = "to", value_parser = clap::value_parser!(u32).range(1..=100))]
     in_flight: u32,
@@ -44,58 +62,52 @@ struct Summary {
     /// Of a single transaction.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     message_ids: Vec<Option<String>>,
+    /// A single transaction had been committed before.
+    duplicate: bool,
 }
 
 impl TransactionCommand {
     pub(crate) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
-        let Self::Commit(commit) = self;
         let client = connect.client()?;
-        let summary = if commit.to.is_empty() { commit.once(&client).await } else { commit.each(&client).await }?;
+        match self {
+            Self::Commit(commit) => commit.run(&client, output).await,
+            Self::Hold(hold) => hold.run(&client, output).await,
+            Self::Publish { handle } => Decision::Published.make(&client, handle, output).await,
+            Self::Discard { handle } => Decision::Discarded.make(&client, handle, output).await,
+            Self::Ls(list) => list.run(&client, output).await,
+        }
+    }
+}
+
+impl Commit {
+    async fn run(&self, client: &Client, output: Output) -> Result<(), Failure> {
+        let summary = if self.to.is_empty() { self.once(client).await } else { self.each(client).await }?;
         output.result(&summary, || {
             let Summary { transactions, messages, pending, .. } = &summary;
             let count = |number: &u64, word: &str| format!("{number} {word}{}", if *number == 1 { "" } else { "s" });
             let pending =
                 if *pending == 0 { String::new() } else { format!("; {pending} of them not in their topics yet") };
-            format!("committed {} with {}{pending}", count(transactions, "transaction"), count(messages, "message"))
+            let already = if summary.duplicate { "already " } else { "" };
+            format!(
+                "{already}committed {} with {}{pending}",
+                count(transactions, "transaction"),
+                count(messages, "message")
+            )
         })
-    }
-}
-
-impl Commit {
-    fn open(&self) -> Result<Box<dyn Read + Send>, Failure> {
-        if self.file == Path::new("-") {
-            return Ok(Box::new(io::stdin()));
-        }
-        let unreadable = |error: io::Error| Failure::new(format!("{}: {error}", self.file.display()));
-        Ok(Box::new(File::open(&self.file).map_err(unreadable)?))
-    }
-
-    fn unreadable(&self, error: &str) -> Failure {
-        let source = if self.file == Path::new("-") { "standard input".into() } else { self.file.to_string_lossy() };
-        Failure::new(format!("{source}: {error}"))
     }
 
     /// Commits all messages together.
     async fn once(&self, client: &Client) -> Result<Summary, Failure> {
-        let mut transaction = client.transaction();
-        let mut messages = 0;
-        let mut found = Input { format: Format::Json, ..Input::default() }.read(self.open()?);
-        while let Some(next) = found.recv().await {
-            let next = next.map_err(|error| self.unreadable(&error).advise("nothing was published"))?;
-            let Some(topic) = next.entry.topic.clone() else {
-                return Err(self.unreadable(&format!("{}: the message has no \"topic\"", next.place)));
-            };
-            transaction.publish(topic, next.entry.into());
-            messages += 1;
-        }
-        let Committed { message_ids, pending } = transaction.commit().await?;
-        Ok(Summary { transactions: 1, messages, pending: pending.into(), message_ids })
+        let mut transaction = begin(client, self.id.as_deref());
+        let messages = add_messages(&mut transaction, &self.file).await?;
+        let Committed { message_ids, pending, duplicate } = transaction.commit().await?;
+        Ok(Summary { transactions: 1, messages, pending: pending.into(), message_ids, duplicate })
     }
 
     /// Commits a transaction for every line. After a failure, those that were begun are finished, and no more are begun.
     async fn each(&self, client: &Client) -> Result<Summary, Failure> {
         let mut summary = Summary::default();
-        let mut found = Input::default().read(self.open()?);
+        let mut found = Input::default().read(open(&self.file)?);
         let mut under_way = FuturesUnordered::new();
         let mut is_open = true;
         let mut begun = 0_u64;
@@ -104,7 +116,7 @@ impl Commit {
         while is_open || !under_way.is_empty() {
             tokio::select! {
                 Some((line, committed)) = under_way.next(), if !under_way.is_empty() => match committed {
-                    Ok(Committed { message_ids, pending }) => {
+                    Ok(Committed { message_ids, pending, .. }) => {
                         summary.transactions += 1;
                         summary.messages += message_ids.len() as u64;
                         summary.pending += u64::from(pending);
@@ -128,7 +140,9 @@ impl Commit {
         failed.sort_by_key(|(line, _)| *line);
         let Some((line, first)) = failed.first() else {
             let Some(error) = unreadable else { return Ok(summary) };
-            return Err(self.unreadable(&error).advise(format!("{} before it committed", counted(begun, "message"))));
+            return Err(
+                input_error(&self.file, &error).advise(format!("{} before it committed", counted(begun, "message")))
+            );
         };
         let text = format!("line {line}: {first}");
         let lines = |executed: &dyn Fn(Executed) -> bool| {
@@ -146,6 +160,37 @@ impl Commit {
         }
         Err(Failure::new(text).advise(rest))
     }
+}
+
+fn begin(client: &Client, id: Option<&str>) -> Transaction {
+    id.into_iter().fold(client.transaction(), Transaction::with_id)
+}
+
+/// Adds the JSON messages of a file to a transaction; returns how many there are.
+async fn add_messages(transaction: &mut Transaction, file: &Path) -> Result<u64, Failure> {
+    let mut messages = 0;
+    let mut found = Input { format: Format::Json, ..Input::default() }.read(open(file)?);
+    while let Some(next) = found.recv().await {
+        let next = next.map_err(|error| input_error(file, &error).advise("nothing was published"))?;
+        let Some(topic) = next.entry.topic.clone() else {
+            return Err(input_error(file, &format!("{}: the message has no \"topic\"", next.place)));
+        };
+        transaction.publish(topic, next.entry.into());
+        messages += 1;
+    }
+    Ok(messages)
+}
+
+fn open(file: &Path) -> Result<Box<dyn Read + Send>, Failure> {
+    if file == Path::new("-") {
+        return Ok(Box::new(io::stdin()));
+    }
+    Ok(Box::new(File::open(file).map_err(|error| input_error(file, &error.to_string()))?))
+}
+
+fn input_error(file: &Path, error: &str) -> Failure {
+    let source = if file == Path::new("-") { "standard input".into() } else { file.to_string_lossy() };
+    Failure::new(format!("{source}: {error}"))
 }
 
 async fn commit_line(client: &Client, topics: &[String], data: Vec<u8>) -> Result<Committed, ClientError> {

@@ -185,6 +185,21 @@ impl Cluster {
         self.user.run(arguments)
     }
 
+    /// The sum of a series over the nodes that answer.
+    pub(crate) fn metric(&self, series: &str) -> u64 {
+        let of = |node: &Node| {
+            let page = Command::new("curl")
+                .args(["-s", &format!("{}/metrics", node.metrics)])
+                .output()
+                .expect("curl runs")
+                .stdout;
+            String::from_utf8_lossy(&page)
+                .lines()
+                .find_map(|line| line.strip_prefix(series)?.trim().parse::<u64>().ok())
+        };
+        self.nodes.iter().filter_map(of).sum()
+    }
+
     pub(crate) fn servers(&self) -> Vec<String> {
         self.nodes.iter().map(|node| node.client.clone()).collect()
     }

@@ -8,6 +8,7 @@
 //! The rules of retry, order and identity are all in `lane`, which does no IO.
 
 mod batch;
+mod deduplicated;
 mod lane;
 mod outcome;
 mod partitioner;
@@ -97,8 +98,8 @@ impl Publisher {
     /// # Errors
     /// [`PublishError::Failed`] if the message breaks a bound (`MESSAGE_TOO_LARGE`, `TOO_MANY_ATTRIBUTES`, …)
     /// or names a partition that the topic doesn't have.
-    pub async fn send(&self, message: Message) -> Result<Receipt, PublishError> {
-        let partition = message.partition;
+    pub async fn send(&self, mut message: Message) -> Result<Receipt, PublishError> {
+        let (partition, id) = (message.partition, message.deduplication_id.take());
         let record = message.into_record(self.clock.now_ms());
         self.check(partition, &record).map_err(|error| PublishError::Failed { error })?;
         let bytes = record_bytes(&record);
@@ -108,7 +109,9 @@ impl Publisher {
         let (reply, receipt) = Receipt::new();
         let deadline = Instant::now() + self.settings.delivery_timeout;
         let ticket = Ticket { reply, _budget: budget };
-        self.requests.send(Request::Publish { record, partition, bytes, deadline, ticket }).map_err(|_| closed())?;
+        self.requests
+            .send(Request::Publish { record, partition, id, bytes, deadline, ticket })
+            .map_err(|_| closed())?;
         Ok(receipt)
     }
 

@@ -19,7 +19,7 @@ pub struct Published {
     pub partition: u32,
     /// Position in the partition.
     pub offset: u64,
-    /// An earlier attempt had already appended it: a retry was recognised, and nothing was stored twice.
+    /// An earlier attempt, or a message with the same deduplication id, was appended already. Nothing was stored twice.
     pub duplicate: bool,
 }
 

@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::{FuturesUnordered, StreamExt};
 use quorate_model::{CodecChoice, PartitionId, ProducerId, ProducerStamp, Reason, Record, RecordBatchBuilder};
 use quorate_proto::v1 as pb;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
@@ -11,6 +13,7 @@ use tokio::time::Instant;
 use tracing::debug;
 
 use super::batch::Stamp;
+use super::deduplicated::Sequencer;
 use super::lane::{Effect, Lane, LaneSettings, Outcome, Queued};
 use super::outcome::{PublishError, Published, Totals};
 use super::partitioner::{Load, Partitioner};
@@ -29,7 +32,14 @@ const FAILURES_UNTIL_REFRESH: u32 = 3;
 /// What the handle asks for. Bounded by the publisher's byte budget, which every message draws on.
 #[derive(Debug)]
 pub(super) enum Request {
-    Publish { record: Record, partition: Option<u32>, bytes: usize, deadline: Instant, ticket: Ticket },
+    Publish {
+        record: Record,
+        partition: Option<u32>,
+        id: Option<String>,
+        bytes: usize,
+        deadline: Instant,
+        ticket: Ticket,
+    },
     Flush(oneshot::Sender<Totals>),
 }
 
@@ -49,12 +59,16 @@ pub(super) struct WorkerSettings {
     pub(super) lane: LaneSettings,
 }
 
+/// Calls with deduplicated messages in flight. Each ends with its partition and the outcomes.
+type Calls = FuturesUnordered<BoxFuture<'static, (u32, Vec<(Ticket, Outcome)>)>>;
+
 pub(super) struct Worker {
     settings: WorkerSettings,
     router: Arc<Router>,
     requests: mpsc::UnboundedReceiver<Request>,
     events: mpsc::UnboundedReceiver<StreamEvent>,
     streams: Streams,
+    calls: Calls,
     partitioner: Partitioner,
     slots: Vec<Slot>,
     /// Lanes by the time at which they want to be polled.
@@ -68,6 +82,7 @@ pub(super) struct Worker {
 /// A lane with what it needs of the outside.
 struct Slot {
     lane: Lane<Ticket>,
+    sequencer: Sequencer<Ticket>,
     backoff: Backoff,
     route: Option<(StreamId, Route)>,
     leadership: Leadership,
@@ -98,6 +113,7 @@ impl Worker {
             requests,
             events,
             streams,
+            calls: Calls::new(),
             partitioner,
             slots,
             timers: BTreeSet::new(),
@@ -111,7 +127,7 @@ impl Worker {
     pub(super) async fn run(mut self) {
         let mut routes = self.router.watch_routes();
         let mut open = true;
-        while open || self.slots.iter().any(|slot| !slot.lane.is_empty()) {
+        while open || self.slots.iter().any(|slot| !slot.lane.is_empty() || !slot.sequencer.is_empty()) {
             let timer = self.timers.first().map(|(at, _)| *at);
             tokio::select! {
                 request = self.requests.recv(), if open => match request {
@@ -122,6 +138,7 @@ impl Worker {
                     }
                 },
                 Some(event) = self.events.recv() => self.take_events(event),
+                Some((partition, outcomes)) = self.calls.next() => self.end_call(partition, outcomes),
                 () = routes.changed() => {
                     self.grow();
                     self.touch_busy();
@@ -149,9 +166,9 @@ impl Worker {
         let mut taken = 0;
         while let Some(request) = next {
             match request {
-                Request::Publish { record, partition, bytes, deadline, ticket } => {
+                Request::Publish { record, partition, id, bytes, deadline, ticket } => {
                     let queued = Queued { record, bytes, accepted_at: Instant::now(), deadline, ticket };
-                    self.accept(partition, queued);
+                    self.accept(partition, id, queued);
                 }
                 Request::Flush(reply) => {
                     self.flush_lanes();
@@ -164,7 +181,7 @@ impl Worker {
         }
     }
 
-    fn accept(&mut self, partition: Option<u32>, queued: Queued<Ticket>) {
+    fn accept(&mut self, partition: Option<u32>, id: Option<String>, queued: Queued<Ticket>) {
         self.totals.accepted += 1;
         if partition.is_some_and(|partition| partition as usize >= self.slots.len()) {
             self.grow();
@@ -175,11 +192,12 @@ impl Worker {
             lane if lane.is_empty() => Load::Idle,
             _ => Load::Busy,
         };
-        let key = &queued.record.ordering_key;
+        let key: &[u8] = &queued.record.ordering_key;
+        let key = id.as_ref().filter(|_| key.is_empty()).map_or(key, String::as_bytes);
         let partition = partition.unwrap_or_else(|| self.partitioner.choose(key, queued.bytes, load));
         let slot = &mut self.slots[partition as usize];
         slot.accepted += 1;
-        slot.lane.push(queued);
+        slot.sequencer.push(&mut slot.lane, id, queued);
         self.touched.insert(partition);
     }
 
@@ -286,6 +304,7 @@ impl Worker {
     fn service(&mut self, partition: u32) {
         let may_send = loop {
             let now = Instant::now();
+            self.begin_call(partition);
             // Asked for every time, because an attempt that was given up may free the lane to change its way.
             let may_send = self.find_route(partition, now);
             let effects = self.slots[partition as usize].lane.poll(now, may_send);
@@ -302,6 +321,20 @@ impl Worker {
             }
             self.timers.extend(timer.map(|at| (at, partition)));
         }
+    }
+
+    fn begin_call(&mut self, partition: u32) {
+        let slot = &mut self.slots[partition as usize];
+        if let Some(call) = slot.sequencer.advance(&mut slot.lane) {
+            let call = call.run(Arc::clone(&self.router), self.settings.topic.clone(), partition);
+            self.calls.push(Box::pin(async move { (partition, call.await) }));
+        }
+    }
+
+    fn end_call(&mut self, partition: u32, outcomes: Vec<(Ticket, Outcome)>) {
+        self.slots[partition as usize].sequencer.call_ended(outcomes.len());
+        outcomes.into_iter().for_each(|(ticket, outcome)| self.resolve(partition, vec![ticket], &outcome));
+        self.touched.insert(partition);
     }
 
     /// Sees to the lane's stream; false if there is no way to the partition at the moment.
@@ -405,8 +438,12 @@ impl Worker {
 
     fn finish_flushes(&mut self) {
         let (slots, totals) = (&self.slots, self.totals);
-        let reached =
-            |flush: &mut Flush| slots.iter().zip(&flush.targets).all(|(slot, target)| slot.lane.settled() >= *target);
+        let reached = |flush: &mut Flush| {
+            slots
+                .iter()
+                .zip(&flush.targets)
+                .all(|(slot, target)| slot.lane.settled() + slot.sequencer.settled() >= *target)
+        };
         for flush in self.flushes.extract_if(.., reached) {
             let _ = flush.reply.send(totals);
         }
@@ -417,6 +454,7 @@ impl Slot {
     fn new(settings: LaneSettings, router: &Router) -> Self {
         Self {
             lane: Lane::new(settings),
+            sequencer: Sequencer::new(),
             backoff: Backoff::new(router.retry()),
             route: None,
             leadership: Leadership::default(),

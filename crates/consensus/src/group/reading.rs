@@ -1,9 +1,11 @@
-//! Messages that this replica has applied, by their offset, their time, or their place in a lane.
+//! Messages that this replica has applied, by their offset, their time, their id, or their place in a lane.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use quorate_model::Offset;
 use quorate_model::partition::LaneRow;
+use quorate_model::partition::commit::Remembered;
 use quorate_model::partition::subscription::{Lane, Place, Position};
 use quorate_storage::{ReadRecordsError, StoredBatch};
 
@@ -42,6 +44,24 @@ impl RaftGroup {
     /// If the storage can't be read.
     pub async fn batches_of(&self, rows: &[LaneRow], bytes_max: u64) -> Result<Vec<Option<StoredBatch>>, ReadError> {
         Ok(self.running().records.batches_of(rows, bytes_max).await?)
+    }
+
+    /// Looks up ids of messages and transactions. Returns the number of group commits that the answer covers, and the known ids.
+    ///
+    /// # Errors
+    /// If the storage can't be read.
+    pub async fn find_ids(&self, ids: &BTreeSet<u128>) -> Result<(u64, BTreeMap<u128, Remembered>), ReadError> {
+        let looked = self.look(|machine| {
+            let commits = machine.commits();
+            (commits.count(), commits.ids().find(ids), commits.ids().periods())
+        });
+        let (seen, mut found, periods) = looked.unwrap_or_default();
+        let missing: Vec<u128> = ids.iter().copied().filter(|id| !found.contains_key(id)).collect();
+        if let Some(periods) = periods.filter(|_| !missing.is_empty()) {
+            let store = self.running().store;
+            found.extend(store.find_ids(periods, &missing).await.map_err(ReadRecordsError::from)?);
+        }
+        Ok((seen, found))
     }
 
     /// Reads the index rows of messages with a priority or a delay, in the same order; `None` if the first release wrote the row.

@@ -32,7 +32,7 @@ use quorate_proto::internal::{Envelope, Frame, Hello, Refusal, envelope};
 use tokio::sync::mpsc;
 
 /// Largest message that either side accepts: one record batch at its cap, and its envelope.
-pub(crate) const FRAME_BYTES_MAX: usize = 64 << 20;
+pub(crate) const FRAME_BYTES_MAX: usize = 96 << 20;
 /// A frame is closed once it holds this much …
 const FRAME_BYTES_TARGET: usize = 1 << 20;
 /// … or this many envelopes.

@@ -3,9 +3,11 @@
 //! The Raft log is the message store, so the machine keeps no payload. It reads a batch's header, and its records only
 //! where the header says that some are delivered in an order of their own.
 
+pub mod commit;
 mod deleted;
 mod lanes;
 mod outgoing;
+mod payload;
 mod producers;
 mod rejected;
 mod segment;
@@ -17,7 +19,8 @@ use serde::{Deserialize, Serialize};
 
 pub use deleted::{Deleted, DeletionRejected};
 pub use lanes::{LaneRow, Lanes};
-pub use outgoing::{Acknowledged, Committed, Outgoing, Payload, StagedBatch, Transaction, TransactionRejected};
+pub use outgoing::{Acknowledged, Committed, Outgoing, Shipment, StagedBatch, Transaction, TransactionRejected};
+pub use payload::{MergeRoom, Payload};
 pub use rejected::AppendRejected;
 pub use segment::IndexSegment;
 pub use stretches::{Retained, Stretch, Stretches};
@@ -32,13 +35,16 @@ use crate::machine::{Applied, Change, Effect};
 use crate::record::Record;
 use crate::reply::Reply;
 use crate::sabotage::{Bug, is_planted};
+use commit::Commits;
 use producers::{Producers, Verdict};
 use stretches::Times;
 use subscription::{Lane, Place, SubscriptionChanged, SubscriptionRejected, Subscriptions};
 
 const CHECKPOINT: Format = Format { version: 4, since: FIRST_LEVEL };
-/// The same, and the transactions behind it.
+/// [`CHECKPOINT`], followed by [`Outgoing`].
 const CHECKPOINT_WITH_TRANSACTIONS: Format = Format { version: 5, since: TRANSACTIONS_LEVEL };
+/// [`CHECKPOINT_WITH_TRANSACTIONS`], followed by [`Commits`].
+const CHECKPOINT_WITH_COMMITS: Format = Format { version: 6, since: TRANSACTIONS_LEVEL };
 
 /// The answer to an append that stands in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,6 +78,9 @@ pub struct PartitionMachine {
     /// Encoded behind the rest, and only if there ever was a transaction.
     #[serde(skip)]
     outgoing: Outgoing,
+    /// Encoded last, and only if there ever was a group commit.
+    #[serde(skip)]
+    commits: Commits,
 }
 
 impl PartitionMachine {
@@ -90,6 +99,7 @@ impl PartitionMachine {
             lanes: Lanes::default(),
             deleted: Deleted::default(),
             outgoing: Outgoing::default(),
+            commits: Commits::default(),
         }
     }
 
@@ -148,6 +158,11 @@ impl PartitionMachine {
         &self.outgoing
     }
 
+    /// Half messages, and the newest ids of messages and transactions.
+    pub fn commits(&self) -> &Commits {
+        &self.commits
+    }
+
     /// How many producers are remembered.
     pub fn producer_count(&self) -> usize {
         self.producers.len()
@@ -161,7 +176,11 @@ impl PartitionMachine {
     /// Applies the command at `index`; see [`crate::machine::Machine::apply`].
     pub fn apply(&mut self, index: u64, command: PartitionCommand) -> Applied {
         match command {
-            PartitionCommand::Append { time_ms, batch } => self.apply_append(index, time_ms, batch),
+            PartitionCommand::Append { time_ms, batch } => self.apply_append(index, time_ms, batch, None),
+            PartitionCommand::AppendStaged { time_ms, first_epoch, batch } => {
+                self.apply_append(index, time_ms, batch, Some(first_epoch))
+            }
+            PartitionCommand::GroupCommit(commit) => self.apply_group_commit(index, commit),
             PartitionCommand::TrimTo { offset } => {
                 let mut changes = self.skip(index);
                 if self.stretches.trim_to(offset) {
@@ -233,19 +252,20 @@ impl PartitionMachine {
         if let Some(batches) = self.outgoing.committed(transaction.id) {
             return Ok(Committed { batches, duplicate: true });
         }
-        self.outgoing.check_room(&transaction)?;
+        self.outgoing.check_room(&transaction.batches)?;
         if let Some(acknowledged) = &transaction.acknowledged {
-            self.subscriptions.acknowledge(acknowledged)?;
+            self.subscriptions.check_unsettled(acknowledged)?;
+            self.subscriptions.acknowledge(acknowledged);
         }
-        Ok(Committed { batches: self.outgoing.stage(transaction), duplicate: false })
+        Ok(Committed { batches: self.outgoing.commit(transaction), duplicate: false })
     }
 
     /// Whether the append is accepted never depends on the time: only retention looks at it.
-    fn apply_append(&mut self, index: u64, time_ms: u64, batch: Bytes) -> Applied {
+    fn apply_append(&mut self, index: u64, time_ms: u64, batch: Bytes, first_epoch: Option<u64>) -> Applied {
         let before = self.next_offset;
         let judged = RecordBatch::trusted(batch)
             .map_err(AppendRejected::Malformed)
-            .and_then(|batch| Ok((self.judge(batch.header())?, in_lanes(&batch)?, batch)));
+            .and_then(|batch| Ok((self.judge(batch.header(), first_epoch)?, in_lanes(&batch)?, batch)));
         let (outcome, changes) = match judged {
             Ok((Verdict::Expected, in_lanes, batch)) => {
                 let (appended, mut changes) = self.append(index, &batch);
@@ -310,6 +330,9 @@ impl PartitionMachine {
 
     /// The feature level that its checkpoint needs.
     pub(crate) fn level(&self) -> u32 {
+        if !self.commits.is_unused() {
+            return CHECKPOINT_WITH_COMMITS.since;
+        }
         if self.outgoing.is_unused() { CHECKPOINT.since } else { CHECKPOINT_WITH_TRANSACTIONS.since }
     }
 
@@ -317,6 +340,9 @@ impl PartitionMachine {
     pub fn checkpoint(&self) -> Bytes {
         if is_planted(Bug::DedupMissingInCheckpoint) {
             return codec::encode(CHECKPOINT.version, &Self { producers: Producers::default(), ..self.clone() });
+        }
+        if !self.commits.is_unused() {
+            return codec::encode(CHECKPOINT_WITH_COMMITS.version, &(self, &self.outgoing, &self.commits));
         }
         // What earlier versions read, for as long as it says all there is.
         if self.outgoing.is_unused() {
@@ -328,7 +354,11 @@ impl PartitionMachine {
     /// The machine as it was when it gave this checkpoint.
     pub fn restore(partition: PartitionId, checkpoint: &Bytes) -> Result<Self, CodecError> {
         let what = "partition checkpoint";
-        let machine = if checkpoint.first() == Some(&CHECKPOINT_WITH_TRANSACTIONS.version) {
+        let machine = if checkpoint.first() == Some(&CHECKPOINT_WITH_COMMITS.version) {
+            let (machine, outgoing, commits): (Self, Outgoing, Commits) =
+                codec::decode(what, CHECKPOINT_WITH_COMMITS.version, CHECKPOINT_BYTES_MAX, checkpoint)?;
+            Self { outgoing, commits, ..machine }
+        } else if checkpoint.first() == Some(&CHECKPOINT_WITH_TRANSACTIONS.version) {
             let version = CHECKPOINT_WITH_TRANSACTIONS.version;
             let (machine, outgoing): (Self, Outgoing) = codec::decode(what, version, CHECKPOINT_BYTES_MAX, checkpoint)?;
             Self { outgoing, ..machine }
@@ -346,14 +376,18 @@ impl PartitionMachine {
     }
 
     /// Decides about a batch. Changes nothing.
-    fn judge(&self, header: &BatchHeader) -> Result<Verdict, AppendRejected> {
+    fn judge(&self, header: &BatchHeader, first_epoch: Option<u64>) -> Result<Verdict, AppendRejected> {
         if self.next_offset.checked_add(u64::from(header.count)).is_none() {
             return Err(AppendRejected::OffsetsExhausted { next_offset: self.next_offset });
         }
-        match header.producer {
-            Some(stamp) => self.producers.judge(stamp, header.count, header.crc),
-            None => Ok(Verdict::Expected),
+        let Some(stamp) = header.producer else { return Ok(Verdict::Expected) };
+        let verdict = self.producers.judge(stamp, header.count, header.crc);
+        if let Some(first_epoch) = first_epoch
+            && !matches!(verdict, Ok(Verdict::Duplicate { .. }))
+        {
+            self.producers.check_before(stamp, first_epoch)?;
         }
+        verdict
     }
 
     fn append(&mut self, index: u64, batch: &RecordBatch) -> (Appended, Vec<Change>) {

@@ -3,25 +3,26 @@
 //! A transaction is one entry of the log of its *home* partition: either all of it happens or nothing. The entry acknowledges deliveries, and
 //! stages batches for any partitions. The home's leader appends each staged batch where it belongs; whoever leads next goes on.
 //!
-//! Staged batches have numbers. They are sent in *lanes*, one after another: batches with ordering keys in one, the others in
-//! [`LANES`] - 1 by turns. A lane is a producer, and the number of a batch its epoch, so the partition that gets it takes it once, and
-//! none after a later one: it doesn't matter how often a batch is sent, or by how many leaders.
+//! Staged batches have numbers. Those for one partition are sent in order, one [`Shipment`] at a time. The home is a producer there,
+//! and the number of a batch its epoch. So the destination appends each batch once, however often it is sent, and by how many leaders.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::fmt;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
-use bytes::Bytes;
-use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+use serde::{Deserialize, Serialize};
 
+use super::commit::Decision;
+use super::payload::{MergeRoom, Payload};
 use super::subscription::{Position, SubscriptionRejected};
-use crate::batch::{BatchError, ProducerStamp, RecordBatch};
+use super::{AppendRejected, Appended};
+use crate::batch::{BatchError, BatchHeader, ProducerStamp};
+use crate::command::PartitionCommand;
 use crate::ids::{PartitionId, ProducerId, SubscriptionId};
-use crate::limits::{OUTGOING_BATCHES_MAX, OUTGOING_BYTES_MAX, TRANSACTIONS_REMEMBERED};
+use crate::limits::{
+    HELD_BYTES_MAX, HELD_MAX, OUTGOING_BATCHES_MAX, OUTGOING_BYTES_MAX, STALLED_MS, TRANSACTIONS_REMEMBERED,
+};
 use crate::reason::Reason;
-
-/// Batches from one home to one partition that may be under way at the same time.
-const LANES: u64 = 8;
+use crate::sabotage::{Bug, is_planted};
 
 /// What happens together, or not at all.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,14 +48,10 @@ pub struct Acknowledged {
     pub positions: Vec<Position>,
 }
 
-/// Bytes that are encoded as one piece.
-#[derive(Clone, PartialEq, Eq)]
-pub struct Payload(pub Bytes);
-
 /// A batch on its way to another partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StagedBatch {
-    /// The transaction that it belongs to.
+    /// The id of the transaction or group commit that staged it.
     pub transaction: u128,
     /// Its place among the batches of that transaction.
     pub nth: u32,
@@ -88,13 +85,43 @@ pub enum TransactionRejected {
         position: Position,
     },
     /// Too much is on its way to other partitions.
-    #[error("{bytes} bytes in {batches} batches are on their way to other partitions")]
+    #[error(
+        "{bytes} bytes in {batches} batches are on their way to other partitions; the limits are {OUTGOING_BYTES_MAX} bytes and {OUTGOING_BATCHES_MAX} batches"
+    )]
     Full {
         /// Bytes that are.
         bytes: u64,
         /// Batches that are.
         batches: u64,
     },
+    /// A destination has used up its share of the home.
+    #[error("too many committed messages wait for one of its partitions; `quorate transaction ls` shows which")]
+    Stalled,
+    /// The home has as many half messages as it may.
+    #[error(
+        "{count} half messages with {bytes} bytes wait for a decision; the limits of a partition are {HELD_MAX} and {HELD_BYTES_MAX} bytes"
+    )]
+    TooManyHeld {
+        /// Half messages of the partition.
+        count: u64,
+        /// Their size.
+        bytes: u64,
+    },
+    /// A half message has the transaction's id.
+    #[error("transaction_id: a half message with this id waits for its decision")]
+    Held,
+    /// No such half message is known.
+    #[error("there is no such half message")]
+    NotHeld,
+    /// The half message was decided the other way.
+    #[error("the half message was decided before: {}", .0.outcome())]
+    Decided(Decision),
+    /// Another group commit was applied after the leader had looked up the ids. The leader looks again.
+    #[error("another commit came first")]
+    Stale,
+    /// The messages for the home itself can't be appended.
+    #[error(transparent)]
+    Append(AppendRejected),
 }
 
 /// The transactions that a partition is home to, as far as it has to remember them.
@@ -138,9 +165,40 @@ impl Outgoing {
         self.staged.is_empty()
     }
 
-    /// Whether some of these are left.
-    pub fn has_any(&self, numbers: Range<u64>) -> bool {
-        self.staged.range(numbers).next().is_some()
+    /// The number that the next staged batch will get.
+    pub fn next(&self) -> u64 {
+        self.next
+    }
+
+    /// The destinations of the staged batches with numbers below `end`.
+    pub fn destinations_before(&self, end: u64) -> BTreeSet<PartitionId> {
+        self.staged.range(..end).map(|(_, staged)| staged.to).collect()
+    }
+
+    /// Destinations with old or many staged bytes; none while the home is less than half full. `held_bytes` of half messages count, because
+    /// they may be staged at any time.
+    pub(super) fn stalled(&self, held_bytes: u64, now_ms: u64) -> BTreeSet<PartitionId> {
+        if self.bytes + held_bytes < OUTGOING_BYTES_MAX / 2 && self.staged.len() < OUTGOING_BATCHES_MAX / 2 {
+            return BTreeSet::new();
+        }
+        let mut bytes: BTreeMap<PartitionId, u64> = BTreeMap::new();
+        let is_stalled = |staged: &&StagedBatch| {
+            let bytes = bytes.entry(staged.to).or_default();
+            *bytes += staged.batch.0.len() as u64;
+            *bytes >= OUTGOING_BYTES_MAX / 4 || now_ms.saturating_sub(staged.time_ms) >= STALLED_MS
+        };
+        self.staged.values().filter(is_stalled).map(|staged| staged.to).collect()
+    }
+
+    /// Collects as many of these batches as fit into one append. All are for one partition, in order. Leaves out those that are no longer
+    /// staged; `None` if none is.
+    pub fn shipment(&self, numbers: impl IntoIterator<Item = u64>) -> Option<Shipment> {
+        let mut staged = numbers.into_iter().filter_map(|number| Some((number, self.get(number)?))).peekable();
+        let (first, _) = *staged.peek()?;
+        let mut room = MergeRoom::default();
+        // The upper half of a number is part of the producer id.
+        let fitting = staged.take_while(|(number, staged)| number >> 32 == first >> 32 && room.take([&staged.batch]));
+        Some(Shipment { batches: fitting.map(|(number, staged)| (number, staged.clone())).collect() })
     }
 
     /// The batches of a transaction that was committed before.
@@ -148,11 +206,10 @@ impl Outgoing {
         self.recent.iter().rev().find(|(known, _)| *known == id).map(|(_, batches)| batches.clone())
     }
 
-    /// Fails if there is no room for a transaction.
-    pub(super) fn check_room(&self, transaction: &Transaction) -> Result<(), TransactionRejected> {
-        let bytes: usize = transaction.batches.iter().map(|(_, batch)| batch.0.len()).sum();
-        let is_full = self.bytes + bytes as u64 > OUTGOING_BYTES_MAX
-            || self.staged.len() + transaction.batches.len() > OUTGOING_BATCHES_MAX;
+    /// Fails if there is no room for the batches of a transaction.
+    pub(super) fn check_room(&self, batches: &[(PartitionId, Payload)]) -> Result<(), TransactionRejected> {
+        let is_full = self.bytes + bytes_of(batches) > OUTGOING_BYTES_MAX
+            || self.staged.len() + batches.len() > OUTGOING_BATCHES_MAX;
         // One alone passes, whatever the bounds were when it was made.
         if is_full && !self.staged.is_empty() {
             return Err(TransactionRejected::Full { bytes: self.bytes, batches: self.staged.len() as u64 });
@@ -160,15 +217,20 @@ impl Outgoing {
         Ok(())
     }
 
-    /// Takes over the batches of a transaction; returns their numbers.
-    pub(super) fn stage(&mut self, transaction: Transaction) -> Range<u64> {
-        let Transaction { id, time_ms, batches, .. } = transaction;
-        let first = self.next;
+    /// Stages the batches of one log entry.
+    pub(super) fn stage(&mut self, id: u128, time_ms: u64, batches: Vec<(PartitionId, Payload)>) {
         for (nth, (to, batch)) in (0..).zip(batches) {
             self.bytes += batch.0.len() as u64;
             self.staged.insert(self.next, StagedBatch { transaction: id, nth, time_ms, to, batch });
             self.next += 1;
         }
+    }
+
+    /// Stages the batches of a transaction and remembers its id; returns their numbers.
+    pub(super) fn commit(&mut self, transaction: Transaction) -> Range<u64> {
+        let Transaction { id, time_ms, batches, .. } = transaction;
+        let first = self.next;
+        self.stage(id, time_ms, batches);
         self.recent.push_back((id, first..self.next));
         if self.recent.len() > TRANSACTIONS_REMEMBERED {
             self.recent.pop_front();
@@ -186,32 +248,59 @@ impl Outgoing {
     }
 }
 
-impl StagedBatch {
-    /// The lane in which it is sent: with others of the same lane and partition one after another.
-    ///
-    /// # Errors
-    /// If the batch can't be read.
-    pub fn lane(&self, number: u64) -> Result<u64, BatchError> {
-        let batch = RecordBatch::trusted(self.batch.0.clone())?;
-        let has_keys = batch.records()?.iter().any(|record| !record.ordering_key.is_empty());
-        Ok(if has_keys { 0 } else { 1 + number % (LANES - 1) })
+/// Consecutive staged batches for one partition that are appended there as one.
+#[derive(Clone, Debug)]
+pub struct Shipment {
+    /// With their numbers; at least one.
+    batches: Vec<(u64, StagedBatch)>,
+}
+
+impl Shipment {
+    /// The batches with their numbers, in order.
+    pub fn batches(&self) -> &[(u64, StagedBatch)] {
+        &self.batches
     }
 
-    /// The batch as it is sent from its home.
+    /// The command that appends the batches, and the header of the merged batch.
     ///
     /// # Errors
-    /// If the batch can't be read.
-    pub fn sealed(&self, home: PartitionId, number: u64, lane: u64) -> Result<RecordBatch, BatchError> {
+    /// If a batch can't be read.
+    pub fn command(&self, home: PartitionId, time_ms: u64) -> Result<(PartitionCommand, BatchHeader), BatchError> {
+        let (Some((first, staged)), Some((last, _))) = (self.batches.first(), self.batches.last()) else {
+            return Err(BatchError::Empty);
+        };
         let mut place = Vec::with_capacity(28);
         place.extend(home.topic.get().to_le_bytes());
         place.extend(home.index.to_le_bytes());
-        place.extend(lane.to_le_bytes());
-        place.extend((number >> 32).to_le_bytes());
+        place.extend(if is_planted(Bug::StagedTwice) { time_ms } else { 0 }.to_le_bytes());
+        place.extend((first >> 32).to_le_bytes());
         // The highest bit but one is set, so that it is never zero.
         let id = ProducerId::new(xxhash_rust::xxh3::xxh3_64(&place) | 1 << 62);
-        let epoch = u32::try_from(number & u64::from(u32::MAX)).expect("it is masked");
-        RecordBatch::trusted(self.batch.0.clone())?.stamped(self.to, ProducerStamp { id, epoch, base_sequence: 0 })
+        let parts: Vec<Payload> = self.batches.iter().map(|(_, staged)| staged.batch.clone()).collect();
+        let stamp = ProducerStamp { id, epoch: epoch(*last), base_sequence: 0 };
+        let merged = Payload::merged(staged.to, &parts)?.batch()?.stamped(staged.to, stamp)?;
+        let (first_epoch, batch) = (epoch(*first).into(), merged.bytes().clone());
+        Ok((PartitionCommand::AppendStaged { time_ms, first_epoch, batch }, *merged.header()))
     }
+
+    /// How many of the batches are in the destination, according to its answer. These are always the first ones.
+    pub fn arrived(&self, answer: &Result<Appended, AppendRejected>) -> usize {
+        match answer {
+            Ok(_) => self.batches.len(),
+            Err(AppendRejected::Fenced { current, .. }) => {
+                self.batches.partition_point(|(number, _)| epoch(*number) <= *current)
+            }
+            Err(_) => 0,
+        }
+    }
+}
+
+fn epoch(number: u64) -> u32 {
+    u32::try_from(number & u64::from(u32::MAX)).expect("it is masked")
+}
+
+pub(super) fn bytes_of(batches: &[(PartitionId, Payload)]) -> u64 {
+    batches.iter().map(|(_, batch)| batch.0.len() as u64).sum()
 }
 
 impl TransactionRejected {
@@ -219,42 +308,22 @@ impl TransactionRejected {
     pub fn reason(&self) -> Reason {
         match self {
             TransactionRejected::Subscription(_) | TransactionRejected::Settled { .. } => Reason::DeliveryLost,
-            TransactionRejected::Full { .. } => Reason::Overloaded,
+            TransactionRejected::Full { .. }
+            | TransactionRejected::Stalled
+            | TransactionRejected::TooManyHeld { .. }
+            | TransactionRejected::Stale => Reason::Overloaded,
+            TransactionRejected::Held => Reason::InvalidArgument,
+            TransactionRejected::NotHeld => Reason::TransactionNotFound,
+            TransactionRejected::Decided(_) => Reason::TransactionDecided,
+            TransactionRejected::Append(rejected) => rejected.reason(),
         }
     }
-}
 
-impl fmt::Debug for Payload {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} bytes", self.0.len())
-    }
-}
-
-impl Serialize for Payload {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_bytes(&self.0)
-    }
-}
-
-impl<'de> Deserialize<'de> for Payload {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Visitor;
-
-        impl de::Visitor<'_> for Visitor {
-            type Value = Payload;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("bytes")
-            }
-
-            fn visit_bytes<E>(self, bytes: &[u8]) -> Result<Payload, E> {
-                Ok(Payload(Bytes::copy_from_slice(bytes)))
-            }
-
-            fn visit_byte_buf<E>(self, bytes: Vec<u8>) -> Result<Payload, E> {
-                Ok(Payload(bytes.into()))
-            }
+    /// Facts for a program.
+    pub fn metadata(&self) -> Vec<(&'static str, String)> {
+        match self {
+            TransactionRejected::Decided(decision) => vec![("decision", decision.outcome().to_owned())],
+            _ => Vec::new(),
         }
-        deserializer.deserialize_byte_buf(Visitor)
     }
 }

@@ -21,6 +21,7 @@ use crate::batch::ProducerStamp;
 use crate::ids::{Offset, ProducerId};
 use crate::limits::{PRODUCER_WINDOW_BATCHES, PRODUCERS_PER_PARTITION_MAX};
 use crate::partition::AppendRejected;
+use crate::sabotage::{Bug, is_planted};
 
 /// All producers that the partition remembers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,6 +86,16 @@ impl Producers {
             return Ok(Verdict::Expected);
         }
         producer.judge_earlier(id, base_sequence, count, crc)
+    }
+
+    /// Fails if the producer has reached `first_epoch`: a part of a merged batch that begins there is in the log already.
+    pub(super) fn check_before(&self, stamp: ProducerStamp, first_epoch: u64) -> Result<(), AppendRejected> {
+        match self.by_id.get(&stamp.id).map(|producer| producer.epoch) {
+            Some(current) if u64::from(current) >= first_epoch && !is_planted(Bug::MergedOverlap) => {
+                Err(AppendRejected::Fenced { producer: stamp.id, current, presented: stamp.epoch })
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Takes note of an append that [`Producers::judge`] expected.

@@ -182,7 +182,7 @@ impl World {
                         *places = places.split_off(&end);
                     }
                 }
-                Change::Segment(_) | Change::Checkpoint => {}
+                Change::Segment(_) | Change::Checkpoint | Change::Ids(_) => {}
             }
         }
         let letters = self.state().outbox().len();

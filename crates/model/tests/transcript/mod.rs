@@ -289,7 +289,10 @@ impl World {
             Reply::Deleted(Ok(count)) => format!("deleted {count}\n"),
             Reply::Deleted(Err(rejected)) => format!("{rejected}\n"),
             Reply::Transacted(Ok(committed)) => format!("staged {:?}\n", committed.batches),
-            Reply::Transacted(Err(rejected)) => format!("{}: {rejected}\n", rejected.reason()),
+            Reply::GroupCommitted(Ok(offset)) => format!("committed at {offset}\n"),
+            Reply::Transacted(Err(rejected)) | Reply::GroupCommitted(Err(rejected)) => {
+                format!("{}: {rejected}\n", rejected.reason())
+            }
             Reply::Refused(why) => format!("refused: {why}\n"),
         };
         self.keep(&applied.changes, &mut out);
@@ -310,6 +313,7 @@ impl World {
                     self.segments.push(*segment);
                 }
                 Change::Checkpoint => out.push_str("checkpoint\n"),
+                Change::Ids(_) => {}
                 Change::Lanes(rows) => self.leader.placed(rows),
                 Change::LanesTrimmed(trimmed) => self.leader.trimmed(trimmed),
             }

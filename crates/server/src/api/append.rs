@@ -32,6 +32,7 @@ pub(crate) fn appended(reply: Reply) -> Result<Appended, ApiError> {
         | Reply::Released(_)
         | Reply::Deleted(_)
         | Reply::Transacted(_)
+        | Reply::GroupCommitted(_)
         | Reply::Seeked(_) => Err(ApiError::internal("unexpected reply from the partition; this is a bug")),
         Reply::Refused(why) => Err(ApiError::internal(format!("the partition can't read the command: {why}"))),
     }

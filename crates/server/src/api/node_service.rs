@@ -5,6 +5,7 @@ use std::sync::Arc;
 use futures::stream::{self, BoxStream, StreamExt};
 use quorate_consensus::RaftGroup;
 use quorate_consensus::env::CertifiedNode;
+use quorate_model::partition::commit;
 use quorate_model::{
     AccessRejected, CertificateCommand, ClusterMap, GroupId, MetaCommand, MetaRejected, MetaReply, NodeCommand, NodeId,
     Offset, PartitionId, Reason, ReplicaId, SubscriptionId, TopicId,
@@ -298,9 +299,19 @@ impl NodeService for NodeQuestions {
         let deadline = Deadline::of(request.metadata());
         let committed = async {
             let group = self.led(request.get_ref().group_id)?;
-            transactions::pass_here(&self.front, &group, request.into_inner(), deadline).await
+            let request = commit::Request::decode(&request.get_ref().request);
+            let request = request.map_err(|error| ApiError::internal(error.to_string()))?;
+            self.front.commit_here(&group, Arc::new(request), deadline).await
         };
         self.front.unary_of_node::<wire::CommitRequest, _>(committed).await
+    }
+
+    async fn list_pending(
+        &self,
+        request: Request<wire::ListPendingRequest>,
+    ) -> Result<Response<wire::ListPendingResponse>, Status> {
+        let listed = transactions::pending::of_node(&self.front, request.into_inner());
+        self.front.unary_of_node::<wire::ListPendingRequest, _>(async { Ok(listed) }).await
     }
 
     async fn pass_request(

@@ -6,8 +6,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use futures::future::join_all;
 use futures::stream::BoxStream;
+use quorate_model::partition::Payload;
+use quorate_model::partition::commit::{self, deduplication_key};
 use quorate_model::{
-    Appended, CodecChoice, Reason, Record, RecordBatch, RecordBatchBuilder, TopicName, partition_for_key,
+    CodecChoice, Offset, Reason, Record, RecordBatch, RecordBatchBuilder, TopicName, partition_for_key,
 };
 use quorate_proto::v1;
 use quorate_proto::v1::publish_result::Outcome;
@@ -22,7 +24,7 @@ use crate::error::ApiError;
 use crate::ingress::caller::Caller;
 use crate::ingress::deadline::Deadline;
 use crate::ingress::visit::Inbound;
-use crate::limits::{BUILT_BATCH_BYTES, PUBLISH_MESSAGES_MAX};
+use crate::limits::{BUILT_BATCH_BYTES, PUBLISH_MESSAGES_MAX, REQUEST_ID_BYTES};
 use crate::routing::front::{Front, Partition};
 use crate::routing::router::Routing;
 
@@ -56,8 +58,11 @@ impl Publisher {
         let now_ms = self.front.env.wall_clock_ms();
         let mut results = vec![None; request.messages.len()];
         let mut shares: BTreeMap<u32, Vec<(usize, Record)>> = BTreeMap::new();
-        for (position, message) in request.messages.into_iter().enumerate() {
-            let record = convert::record(message, now_ms);
+        let mut ids = Vec::with_capacity(request.messages.len());
+        for (position, mut message) in request.messages.into_iter().enumerate() {
+            let id = message.deduplication_id.take();
+            ids.push(id.as_deref().map(deduplication_key));
+            let record = check_id(id.as_deref()).and_then(|()| convert::record(message, now_ms));
             let valid = record.and_then(|record| Ok(record.validate(topic.max_message_bytes).map(|()| record)?));
             let record = match valid {
                 Ok(record) => record,
@@ -68,7 +73,7 @@ impl Publisher {
             };
             let partition = match request.partition {
                 Some(named) => named,
-                None if record.ordering_key.is_empty() => turn,
+                None if record.ordering_key.is_empty() => id.map_or(turn, |id| partition_for_key(id.as_bytes(), count)),
                 None => partition_for_key(&record.ordering_key, count),
             };
             shares.entry(partition).or_default().push((position, record));
@@ -77,7 +82,7 @@ impl Publisher {
         let appends = shares.into_iter().filter_map(|(index, share)| {
             let place = partitions.binary_search_by_key(&index, |partition| partition.id.index).ok()?;
             let partition = partitions.get(place)?;
-            Some(self.append_share(partition, share, routing, deadline))
+            Some(self.append_share(partition, share, &ids, routing, deadline))
         });
         for (position, outcome) in join_all(appends).await.into_iter().flatten() {
             results[position] = Some(v1::PublishResult { outcome: Some(outcome) });
@@ -87,23 +92,29 @@ impl Publisher {
         Ok(v1::PublishResponse { results })
     }
 
-    /// Appends one partition's messages, batch after batch, so that they keep their order.
+    /// Appends one partition's messages, batch after batch, so that they keep their order. `ids` has the deduplication ids of the whole
+    /// request.
     async fn append_share(
         &self,
         partition: &Partition,
         share: Vec<(usize, Record)>,
+        ids: &[Option<u128>],
         routing: Routing,
         deadline: Deadline,
     ) -> Vec<(usize, Outcome)> {
         let mut outcomes = Vec::with_capacity(share.len());
         for (positions, batch) in batches(partition, share) {
+            let ids: Vec<Option<u128>> = positions.iter().map(|position| ids[*position]).collect();
             let appended = match batch {
+                Ok(batch) if ids.iter().any(Option::is_some) => {
+                    self.append_new(partition, &batch, ids, routing, deadline).await
+                }
                 Ok(batch) => self.append(partition, &batch, routing, deadline).await,
                 Err(error) => Err(error),
             };
-            for (nth, position) in (0_u64..).zip(positions) {
-                outcomes.push((position, outcome(partition, nth, appended.clone())));
-            }
+            let appended =
+                appended.unwrap_or_else(|error| vec![Outcome::Error(error.into_publish_error()); positions.len()]);
+            outcomes.extend(positions.into_iter().zip(appended));
         }
         outcomes
     }
@@ -114,7 +125,7 @@ impl Publisher {
         batch: &RecordBatch,
         routing: Routing,
         deadline: Deadline,
-    ) -> Result<Appended, ApiError> {
+    ) -> Result<Vec<Outcome>, ApiError> {
         if deadline.expired() {
             return Err(ApiError::expired());
         }
@@ -126,7 +137,25 @@ impl Publisher {
         let reply = reply.map_err(|error| self.front.route_error(error, partition, routing))?;
         let appended = append::appended(reply)?;
         Arrival::of(batch, arrived).count(&self.front, partition, appended);
-        Ok(appended)
+        let offsets = (appended.base_offset.get()..).take(appended.count as usize);
+        Ok(offsets.map(|offset| published(partition, offset, None)).collect())
+    }
+
+    /// Has the leader append the messages whose ids it doesn't know.
+    async fn append_new(
+        &self,
+        partition: &Partition,
+        batch: &RecordBatch,
+        ids: Vec<Option<u128>>,
+        routing: Routing,
+        deadline: Deadline,
+    ) -> Result<Vec<Outcome>, ApiError> {
+        let arrived = Instant::now();
+        let request = commit::Request::Publish { ids: ids.clone(), batch: Payload(batch.bytes().clone()) };
+        let places = self.front.commit(partition, request, routing, deadline).await?.places;
+        self.front.metrics.appended(batch.len_bytes(), arrived.elapsed());
+        let places = places.iter().zip(ids);
+        Ok(places.map(|(placed, id)| published(partition, placed.offset(), id.map(|_| placed.duplicate))).collect())
     }
 }
 
@@ -150,6 +179,13 @@ impl PublisherService for Publisher {
             |request: Request<Inbound<_>>, _| async { Ok(publish_stream::serve(Arc::clone(&self.front), request)) };
         self.front.duplex(request, open).await
     }
+}
+
+fn check_id(id: Option<&str>) -> Result<(), ApiError> {
+    let Some(bytes) = id.map(str::len).filter(|bytes| !(1..=REQUEST_ID_BYTES).contains(bytes)) else { return Ok(()) };
+    let (value, expected) = (format!("{bytes} bytes"), format!("1 to {REQUEST_ID_BYTES} bytes"));
+    Err(ApiError::invalid(Reason::InvalidArgument, "deduplication_id", &value, &expected)
+        .with("limit", &REQUEST_ID_BYTES))
 }
 
 fn check_count(messages: usize) -> Result<(), ApiError> {
@@ -192,20 +228,9 @@ fn batches(partition: &Partition, share: Vec<(usize, Record)>) -> Vec<(Vec<usize
     done
 }
 
-/// The result of the batch's `nth` message.
-fn outcome(partition: &Partition, nth: u64, appended: Result<Appended, ApiError>) -> Outcome {
-    let placed = appended.and_then(|appended| {
-        let offset = appended.base_offset.checked_add(nth);
-        offset.ok_or_else(|| ApiError::internal("the offset leaves the number line"))
-    });
-    match placed {
-        Ok(offset) => Outcome::Published(v1::Published {
-            message_id: convert::message_id(partition.id, offset),
-            partition: partition.id.index,
-            offset: offset.get(),
-        }),
-        Err(error) => Outcome::Error(error.into_publish_error()),
-    }
+fn published(partition: &Partition, offset: u64, duplicate: Option<bool>) -> Outcome {
+    let message_id = convert::message_id(partition.id, Offset::new(offset));
+    Outcome::Published(v1::Published { message_id, partition: partition.id.index, offset, duplicate })
 }
 
 fn failed(error: ApiError) -> v1::PublishResult {

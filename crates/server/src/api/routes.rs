@@ -2,15 +2,19 @@
 //! them. So each message arrives once, also when leaders change.
 
 mod rule;
+pub(super) mod trial;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_consensus::{RaftGroup, Repeats};
-use quorate_model::partition::Acknowledged;
 use quorate_model::partition::subscription::deliver::Return;
-use quorate_model::{AckId, ClusterMap, Offset, Reason, Record, Route, SubscriptionId, SubscriptionInfo};
+use quorate_model::partition::{Acknowledged, Transaction, TransactionRejected};
+use quorate_model::{
+    AckId, ClusterMap, Offset, PartitionCommand, Reason, Record, Reply, Route, SubscriptionId, SubscriptionInfo,
+    TopicId,
+};
 use quorate_proto::v1;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
@@ -18,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
 use self::rule::{Rule, Unroutable, size};
-use super::transactions::{New, commit_own};
+use super::transactions::{New, shares};
 use crate::convert;
 use crate::dispatch::{self, Attachments, Credit, Event, Purse, Say, Taken};
 use crate::error::ApiError;
@@ -180,6 +184,7 @@ impl Carrier {
 
     /// Carries deliveries in transactions that are as large as they may be, in order.
     async fn carry(&mut self, deliveries: Vec<v1::Delivery>) -> Result<(), ApiError> {
+        self.rule.blocked = self.blocked();
         let mut load: Vec<Carried> = Vec::new();
         let (mut count, mut bytes) = (0, 0);
         for delivery in deliveries {
@@ -208,6 +213,19 @@ impl Carrier {
             load.push(Carried { ack, messages });
         }
         if load.is_empty() { Ok(()) } else { self.commit(load).await }
+    }
+
+    /// The route's topics that are stalled, or have reached their storage quota.
+    fn blocked(&self) -> BTreeSet<TopicId> {
+        let (map, now_ms) = (self.front.map.current(), self.front.env.wall_clock_ms());
+        let stalled = self.group.look(|machine| machine.stalled(now_ms)).unwrap_or_default();
+        let is_full =
+            |name: &str| self.front.gate.quotas.on(&map, &Default::default(), [name]).check_storage().is_err();
+        let is_blocked = |id: &TopicId| {
+            stalled.iter().any(|to| to.topic == *id)
+                || map.topic_by_id(*id).is_some_and(|topic| is_full(topic.name.as_str()))
+        };
+        self.rule.topics().filter(is_blocked).collect()
     }
 
     /// Applies the rule to a message. Returns the results with their topics.
@@ -252,7 +270,7 @@ impl Carrier {
             };
             let messages = load.iter().flat_map(|carried| &carried.messages);
             let messages = messages.map(New::clone).collect();
-            let Err(error) = commit_own(&self.front, &self.group, id, acknowledged, messages).await else {
+            let Err(error) = self.transact(id, acknowledged, messages).await else {
                 return Ok(());
             };
             let is_settled = |carried: &Carried| {
@@ -274,13 +292,51 @@ impl Carrier {
                 continue;
             }
             let may_be_committed = error.may_be_executed();
-            let goes_on = may_be_committed || error.reason() == Reason::Overloaded;
-            let is_over = !may_be_committed && self.stopping.is_cancelled();
+            let goes_on = may_be_committed || matches!(error.reason(), Reason::Overloaded | Reason::RateLimited);
+            // The next carrier chooses the destinations again.
+            let is_over = !may_be_committed && (self.stopping.is_cancelled() || self.blocked() != self.rule.blocked);
             if !goes_on || is_over || !self.group.leadership().is_self {
                 return Err(error);
             }
             // The transaction keeps its id, so that it is committed once.
             sleep(PAUSE).await;
         }
+    }
+
+    /// Proposes one transaction. Doesn't wait for its messages to arrive in their topics.
+    async fn transact(&self, id: u128, acknowledged: Acknowledged, messages: Vec<New>) -> Result<(), ApiError> {
+        let Self { front, group, partition, .. } = self;
+        let charges = front.publishing(None, messages.iter().map(|new| (new.topic.as_str(), size(&new.record))))?;
+        let batches = shares(front, id, messages.into_iter().map(Ok)).await?.batches;
+        let time_ms = front.env.wall_clock_ms();
+        let stalled = group.look(|machine| machine.stalled(time_ms)).unwrap_or_default();
+        if batches.iter().any(|(to, _)| stalled.contains(to)) {
+            return Err(TransactionRejected::Stalled.into());
+        }
+        let positions = acknowledged.positions.clone();
+        let transaction = Transaction { id, time_ms, acknowledged: Some(acknowledged), batches: batches.clone() };
+        let command = PartitionCommand::Transact(transaction).encode();
+        let _permit = front.admission.admit(command.len())?;
+        let reply =
+            front.router.execute(partition.target(), command, Routing::Direct, Deadline::after(SETTLEMENT_TIME));
+        match reply.await.map_err(|error| front.route_error(error, partition, Routing::Direct))? {
+            Reply::Transacted(committed) => committed?,
+            other => {
+                return Err(ApiError::internal(format!("{} answered a transaction with {other:?}", partition.label())));
+            }
+        };
+        charges.charge();
+        front.send_outgoing(group);
+        for (to, batch) in batches {
+            let header = *batch.batch()?.header();
+            front.metrics.transactions.count_routed(
+                self.subscription.id,
+                to.topic,
+                header.count,
+                header.uncompressed_len,
+            );
+        }
+        front.dispatch.settled_by_transaction(group, self.subscription.id, positions).await;
+        Ok(())
     }
 }

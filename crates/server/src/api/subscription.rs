@@ -20,6 +20,7 @@ use quorate_proto::v1::subscription_service_server::SubscriptionService;
 use tonic::{Request, Response, Status};
 
 use super::paging::Paging;
+use super::routes::trial::Trial;
 use super::test_filter::test_filter;
 use crate::convert;
 use crate::error::ApiError;
@@ -200,6 +201,16 @@ impl Subscriptions {
         test_filter(&self.front, request.into_inner(), deadline).await
     }
 
+    async fn try_route(
+        &self,
+        request: v1::TestRouteRequest,
+        deadline: Deadline,
+    ) -> Result<v1::TestRouteResponse, ApiError> {
+        let source = self.topic(&request.topic, "topic").await?;
+        let route = self.route(request.route).await?.ok_or_else(|| ApiError::missing("route"))?;
+        Trial::new(&self.front, &request.filter, &route)?.run(&source, request.last, deadline).await
+    }
+
     /// The topic that a field names.
     async fn topic(&self, name: &str, field: &str) -> Result<Arc<TopicState>, ApiError> {
         let name = TopicName::parse(name).map_err(|error| ApiError::from(error).with("field", &field))?;
@@ -299,5 +310,12 @@ impl SubscriptionService for Subscriptions {
         request: Request<v1::TestFilterRequest>,
     ) -> Result<Response<v1::TestFilterResponse>, Status> {
         self.front.unary(request, |request, deadline| self.try_filter(request, deadline)).await
+    }
+
+    async fn test_route(
+        &self,
+        request: Request<v1::TestRouteRequest>,
+    ) -> Result<Response<v1::TestRouteResponse>, Status> {
+        self.front.unary(request, |request, deadline| self.try_route(request.into_inner(), deadline)).await
     }
 }

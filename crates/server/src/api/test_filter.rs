@@ -23,28 +23,47 @@ pub(super) async fn test_filter(
     deadline: Deadline,
 ) -> Result<v1::TestFilterResponse, ApiError> {
     let v1::TestFilterRequest { source, filter: text, last } = request;
-    let last = match last {
-        0 => TEST_FILTER_DEFAULT,
-        1..=TEST_FILTER_MAX => last,
-        _ => {
-            let expected = format!("1 to {TEST_FILTER_MAX}, or 0 for {TEST_FILTER_DEFAULT}");
-            return Err(ApiError::invalid(Reason::InvalidArgument, "last", &last, &expected));
-        }
-    };
+    let last = sample_size(last)?;
     let (topic, own) = subject(front, source.ok_or_else(|| ApiError::missing("topic or subscription"))?).await?;
     let text = if text.is_empty() { own } else { text };
     if text.is_empty() {
         return Err(ApiError::missing("filter"));
     }
     let filter = Filter::compile(&text)?;
+    let try_one =
+        |tried: &mut _, partition: &Partition, offset, record| try_one(tried, partition, &filter, offset, record);
+    let parts = sample(front, &topic, last, deadline, &try_one).await?;
+    Ok(parts.into_iter().fold(v1::TestFilterResponse::default(), added))
+}
+
+/// Validates the number of messages to try.
+pub(super) fn sample_size(last: u32) -> Result<u32, ApiError> {
+    match last {
+        0 => Ok(TEST_FILTER_DEFAULT),
+        1..=TEST_FILTER_MAX => Ok(last),
+        _ => {
+            let expected = format!("1 to {TEST_FILTER_MAX}, or 0 for {TEST_FILTER_DEFAULT}");
+            Err(ApiError::invalid(Reason::InvalidArgument, "last", &last, &expected))
+        }
+    }
+}
+
+/// Adds a message to the result for its partition.
+type Visit<'a, T> = &'a (dyn Fn(&mut T, &Partition, Offset, Record) + Sync);
+
+/// Visits the newest `last` messages of a topic, as many of each partition. Returns a result for each partition.
+pub(super) async fn sample<T: Default>(
+    front: &Front,
+    topic: &TopicState,
+    last: u32,
+    deadline: Deadline,
+    visit: Visit<'_, T>,
+) -> Result<Vec<T>, ApiError> {
     let each = u64::from(last).div_ceil(u64::from(topic.partition_count().max(1)));
-    let tried = stream::iter(Partition::all(&topic)?)
-        .map(|partition| {
-            let filter = &filter;
-            async move { try_on(front, &partition, filter, each, deadline).await }
-        })
+    let tried = stream::iter(Partition::all(topic)?)
+        .map(|partition| async move { try_on(front, &partition, visit, each, deadline).await })
         .buffered(PEER_QUESTIONS)
-        .try_fold(v1::TestFilterResponse::default(), |sum, part| async { Ok(added(sum, part)) });
+        .try_collect();
     deadline.limit(tried).await.map_err(|_| ApiError::expired())?
 }
 
@@ -66,22 +85,22 @@ async fn subject(front: &Front, source: Source) -> Result<(Arc<TopicState>, Stri
     }
 }
 
-async fn try_on(
+async fn try_on<T: Default>(
     front: &Front,
     partition: &Partition,
-    filter: &Filter,
+    visit: Visit<'_, T>,
     last: u64,
     deadline: Deadline,
-) -> Result<v1::TestFilterResponse, ApiError> {
+) -> Result<T, ApiError> {
     let options = front.to_the_end(Start::Last(last));
     let mut fetch = front.fetch(partition, Routing::Forward, deadline, &options).await?;
-    let mut tried = v1::TestFilterResponse::default();
+    let mut tried = T::default();
     while let Some(fetched) = fetch.content.try_next().await? {
         let Fetched::Batch(stored) = fetched else { continue };
         for (offset, record) in records(&stored, partition.id)? {
             if offset >= fetch.start {
                 tokio::task::consume_budget().await;
-                try_one(&mut tried, partition, filter, offset, record);
+                visit(&mut tried, partition, offset, record);
             }
         }
     }

@@ -215,7 +215,9 @@ impl Topics {
         deadline: Deadline,
     ) -> Result<v1::DeleteTopicResponse, ApiError> {
         let v1::DeleteTopicRequest { name, request_id } = request.into_inner();
-        let command = MetaCommand::DeleteTopic { request_id, name: TopicName::parse(&name)? };
+        let name = TopicName::parse(&name)?;
+        super::transactions::pending::check_deletable(&self.front, &name, deadline).await?;
+        let command = MetaCommand::DeleteTopic { request_id, name };
         let MetaReply::TopicDeleted { .. } = self.front.change(&command, deadline).await? else {
             return Err(ApiError::out_of_turn());
         };

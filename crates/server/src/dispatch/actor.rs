@@ -29,16 +29,12 @@ use super::records::Records;
 use super::session::{Question, Session};
 use super::{Order, Say};
 use crate::error::ApiError;
-use crate::limits::{DISPATCH_ORDERS_AT_ONCE, DISPATCH_READS_AT_ONCE, SETTLEMENT_PAUSE, SETTLEMENT_TIME};
+use crate::limits::{
+    DISPATCH_ORDERS_AT_ONCE, DISPATCH_READS_AT_ONCE, SETTLEMENT_PAUSE, SETTLEMENT_TIME, TIME_PATIENCE, TIME_POLL,
+};
 use crate::metrics::Metrics;
 use crate::routing::front::Partition;
 use crate::routing::router::Router;
-
-/// How long a new leader waits to hear what the clocks of other nodes show. They say so with every heartbeat.
-const TIME_PATIENCE: Duration = Duration::from_secs(3);
-
-/// Pause until it looks again whether it knows the time.
-const TIME_POLL: Duration = Duration::from_millis(20);
 
 /// What an actor is made of.
 pub(super) struct Actor {

@@ -1,7 +1,9 @@
 //! Counts a call when it ends, however it ends, and turns its errors into statuses.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::stream::{self, BoxStream, StreamExt};
 use prometheus::{HistogramVec, IntCounterVec, IntGaugeVec};
@@ -19,6 +21,26 @@ use crate::metrics::{Maker, Metrics};
 
 /// The target of the access log: a line for each call of a client when it ends.
 pub(in crate::ingress) const ACCESS_LOG: &str = "quorate::access";
+
+/// Method and target of an HTTP request, kept for the access log while the gateway turns the request into a gRPC call.
+#[derive(Debug)]
+pub(crate) struct RequestLine {
+    pub(in crate::ingress) method: http::Method,
+    pub(in crate::ingress) uri: http::Uri,
+}
+
+/// Writes a line of the access log. Calls of other nodes have no address, and get none.
+pub(in crate::ingress) fn log_access(
+    (method, path): (&str, &str),
+    code: Code,
+    latency: Duration,
+    ip: Option<IpAddr>,
+    user: &str,
+) {
+    if let Some(ip) = ip {
+        debug!(target: ACCESS_LOG, path, method, status = spelled(code), ?latency, %ip, user);
+    }
+}
 
 /// Calls by name.
 pub(crate) struct Calls {
@@ -227,12 +249,11 @@ impl Drop for Call {
             self.ended();
         }
         self.metrics.calls.count(self.rpc, self.code, 1);
-        if let Some(ip) = self.caller.address {
-            let (status, latency) = (spelled(self.code), self.started.elapsed());
-            let path = self.metrics.calls.paths.get(self.rpc).map_or(self.rpc, String::as_str);
-            let user = self.caller.name.as_deref().unwrap_or_default();
-            debug!(target: ACCESS_LOG, path, method = "POST", status, ?latency, %ip, user);
-        }
+        let path = self.metrics.calls.paths.get(self.rpc).map_or(self.rpc, String::as_str);
+        let (method, path) =
+            self.caller.http.as_ref().map_or(("POST", path), |line| (line.method.as_str(), line.uri.path()));
+        let user = self.caller.name.as_deref().unwrap_or_default();
+        log_access((method, path), self.code, self.started.elapsed(), self.caller.address, user);
         match self.kind {
             Kind::Unary => {
                 let took = self.started.elapsed().as_secs_f64();

@@ -13,6 +13,7 @@ use tonic::Request;
 use tonic::metadata::MetadataMap;
 
 use crate::error::ApiError;
+use crate::ingress::call::RequestLine;
 use crate::ingress::connections::Connection;
 use crate::ingress::tokens::{Shown, Token};
 
@@ -29,6 +30,8 @@ pub(crate) struct Caller {
     pub(crate) credential: Credential,
     /// Its name for the access log, if that is written.
     pub(crate) name: Option<Arc<str>>,
+    /// `None`: the request came by gRPC.
+    pub(crate) http: Option<Arc<RequestLine>>,
 }
 
 /// What a request brings to say who makes it.
@@ -108,7 +111,7 @@ impl Caller {
             (Credential::None, Some(name)) => Credential::Certificate([Identity::Certificate(name.clone())]),
             (credential, _) => credential,
         };
-        Self { address, credential, name: None }
+        Self { address, credential, name: None, http: request.extensions().get().cloned() }
     }
 
     /// Whose load its requests are.

@@ -2,8 +2,10 @@
 //! caller may not do.
 //!
 //! A service gets its requests from [`Front::unary`], [`Front::streaming`] and [`Front::duplex`], which take only [`Governed`] ones: a
-//! new call doesn't compile until it says here what it needs. Requests of other nodes are answered by [`Front::unary_of_node`] and
+//! new call doesn't compile until it says in `calls` what it needs. Requests of other nodes are answered by [`Front::unary_of_node`] and
 //! [`Front::streaming_of_node`], which take no others.
+
+mod calls;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,12 +15,9 @@ use futures::stream::BoxStream;
 use prost::Message;
 use quorate_consensus::Permit;
 use quorate_model::ClusterMap;
-use quorate_model::access::{AccessMode, Permission as P, Resource};
+use quorate_model::access::{AccessMode, Resource};
 use quorate_model::sabotage::{Bug, is_planted};
-use quorate_proto::v1::reply_request::Message as Replying;
-use quorate_proto::v1::subscribe_request::Request as Subscribing;
-use quorate_proto::v1::test_filter_request::Source;
-use quorate_proto::{internal, v1};
+use quorate_proto::internal;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
@@ -30,9 +29,8 @@ use crate::ingress::caller::{Caller, Party};
 use crate::ingress::connections::Connection;
 use crate::ingress::deadline::Deadline;
 use crate::ingress::fairness::{Fairness, InFlight};
-use crate::ingress::mask::is_meant;
 use crate::ingress::needs::{Need, Needs, Refusal, judge};
-use crate::ingress::quotas::{Meters, Quotas};
+use crate::ingress::quotas::{Charges, Meters, Quotas};
 use crate::ingress::refusals::Refusals;
 use crate::ingress::visit::{Inbound, Visit};
 use crate::limits::{ACCESS_REFRESH_PAUSE, PEER_QUESTION_TIME};
@@ -80,8 +78,11 @@ pub(crate) trait Governed: Message + Sync {
     const PUBLISHES: bool = false;
     /// Whether it is answered with messages.
     const READS: bool = false;
-    /// Whether it settles deliveries. If that failed, messages would be delivered again for nothing.
-    const SETTLES: bool = false;
+    /// Whether it contains a message that isn't stored.
+    const SENDS: bool = false;
+    /// Whether it is served although a quota is used up: it settles deliveries, which would be redelivered for nothing, or it may end the
+    /// overload.
+    const EXEMPT: bool = false;
 
     /// Says what the caller must be allowed to do.
     fn ask(&self, needs: &mut Needs<'_>);
@@ -102,140 +103,6 @@ impl Governed for Opening {
     const RPC: &'static str = "";
 
     fn ask(&self, _: &mut Needs<'_>) {}
-}
-
-macro_rules! governed {
-    ($($message:ident $rpc:literal $(($flag:ident))? |$request:ident, $needs:ident| $ask:expr;)*) => {
-        $(impl Governed for v1::$message {
-            const RPC: &'static str = $rpc;
-            $(const $flag: bool = true;)?
-
-            fn ask(&self, $needs: &mut Needs<'_>) {
-                let $request = self;
-                $ask
-            }
-        })*
-
-        /// Every call.
-        #[cfg(test)]
-        const GOVERNED: &[&str] = &[$($rpc),*];
-    };
-}
-
-governed! {
-    PublishRequest "Publish" (PUBLISHES) |it, needs| needs.on(P::TopicsPublish, &it.topic);
-    PublishStreamRequest "PublishStream" (PUBLISHES) |it, needs| needs.on_topic(P::TopicsPublish, it.topic_id);
-    ReadRequest "Read" (READS) |it, needs| needs.on(P::TopicsRead, &it.topic);
-    GetMessageRequest "GetMessage" (READS) |it, needs| needs.on_messages(P::TopicsRead, [&it.message_id]);
-    ListMessagesRequest "ListMessages" (READS) |it, needs| needs.on(P::TopicsRead, &it.topic);
-    DeleteMessagesRequest "DeleteMessages" |it, needs| needs.on_messages(P::TopicsErase, &it.message_ids);
-    PurgeMessagesRequest "PurgeMessages" |it, needs| needs.on(P::TopicsErase, &it.topic);
-    SubscribeRequest "Subscribe" (LASTS) |it, needs| if let Some(Subscribing::Open(open)) = &it.request {
-        needs.on(P::SubscriptionsConsume, &open.subscription);
-    };
-    PullRequest "Pull" (READS) |it, needs| needs.on(P::SubscriptionsConsume, &it.subscription);
-    AcknowledgeRequest "Acknowledge" (SETTLES) |it, needs| needs.on(P::SubscriptionsConsume, &it.subscription);
-    ModifyAckDeadlineRequest "ModifyAckDeadline" (SETTLES) |it, needs| needs.on(P::SubscriptionsConsume, &it.subscription);
-    NackRequest "Nack" (SETTLES) |it, needs| needs.on(P::SubscriptionsConsume, &it.subscription);
-    CreateTopicRequest "CreateTopic" |it, needs| needs.on(P::TopicsCreate, name(&it.topic));
-    GetTopicRequest "GetTopic" |it, needs| needs.on(P::TopicsGet, &it.name);
-    ListTopicsRequest "ListTopics" |_it, _needs| ();
-    UpdateTopicRequest "UpdateTopic" |it, needs| {
-        needs.on(P::TopicsUpdate, name(&it.topic));
-        // A shorter one deletes messages.
-        let has_retention = it.topic.as_ref().is_some_and(|topic| topic.retention.is_some());
-        if is_meant(it.update_mask.as_ref(), "retention", has_retention) {
-            needs.on(P::TopicsErase, name(&it.topic));
-        }
-    };
-    DeleteTopicRequest "DeleteTopic" |it, needs| needs.on(P::TopicsDelete, &it.name);
-    CreateSubscriptionRequest "CreateSubscription" |it, needs| {
-        let subscription = it.subscription.clone().unwrap_or_default();
-        needs.on(P::SubscriptionsCreate, &subscription.name);
-        needs.on(P::TopicsRead, &subscription.topic);
-        dead_letters(needs, &subscription);
-        destinations(needs, &subscription);
-    };
-    GetSubscriptionRequest "GetSubscription" |it, needs| needs.on(P::SubscriptionsGet, &it.name);
-    ListSubscriptionsRequest "ListSubscriptions" |it, needs| if !it.topic.is_empty() {
-        needs.on(P::TopicsGet, &it.topic);
-    };
-    UpdateSubscriptionRequest "UpdateSubscription" |it, needs| {
-        let subscription = it.subscription.clone().unwrap_or_default();
-        needs.on(P::SubscriptionsUpdate, &subscription.name);
-        // Whoever chooses a filter learns from what matches what messages contain.
-        if is_meant(it.update_mask.as_ref(), "filter", !subscription.filter.is_empty()) {
-            needs.on_topic_of(P::TopicsRead, &subscription.name);
-        }
-        if is_meant(it.update_mask.as_ref(), "dead_letter_policy", true) {
-            dead_letters(needs, &subscription);
-        }
-        if subscription.route.is_some() {
-            needs.on_topic_of(P::TopicsRead, &subscription.name);
-            destinations(needs, &subscription);
-        }
-    };
-    DeleteSubscriptionRequest "DeleteSubscription" |it, needs| needs.on(P::SubscriptionsDelete, &it.name);
-    SeekSubscriptionRequest "SeekSubscription" |it, needs| needs.on(P::SubscriptionsSeek, &it.name);
-    SnapshotSubscriptionRequest "SnapshotSubscription" |it, needs| needs.on(P::SubscriptionsGet, &it.name);
-    TestFilterRequest "TestFilter" |it, needs| match &it.source {
-        Some(Source::Subscription(name)) => needs.on_topic_of(P::TopicsRead, name),
-        Some(Source::Topic(name)) => needs.on(P::TopicsRead, name),
-        None => {}
-    };
-    CommitTransactionRequest "CommitTransaction" (PUBLISHES) |it, needs| {
-        it.messages.iter().for_each(|message| needs.on(P::TopicsPublish, &message.topic));
-        if !it.ack_ids.is_empty() {
-            needs.on(P::SubscriptionsConsume, &it.subscription);
-        }
-    };
-    SendRequestRequest "SendRequest" |it, needs| needs.on(P::TopicsPublish, &it.name);
-    ReplyRequest "Reply" (LASTS) |it, needs| if let Some(Replying::Open(open)) = &it.message {
-        needs.on(P::SubscriptionsConsume, &open.name);
-    };
-    GetClusterRequest "GetCluster" (WHILE_DRAINING) |_it, _needs| ();
-    WatchClusterRequest "WatchCluster" |_it, _needs| ();
-    GetStatusRequest "GetStatus" (WHILE_DRAINING) |_it, needs| needs.cluster(P::ClusterGet);
-    PlanMovesRequest "PlanMoves" (WHILE_DRAINING) |_it, needs| needs.cluster(P::ClusterGet);
-    TransferLeaderRequest "TransferLeader" |_it, needs| needs.cluster(P::ClusterOperate);
-    MoveReplicaRequest "MoveReplica" |_it, needs| needs.cluster(P::ClusterOperate);
-    DrainNodeRequest "DrainNode" |_it, needs| needs.cluster(P::ClusterOperate);
-    RemoveNodeRequest "RemoveNode" |_it, needs| needs.cluster(P::ClusterOperate);
-    // Shows what the caller may change.
-    GetAccessRequest "GetAccess" |_it, _needs| ();
-    SetAccessModeRequest "SetAccessMode" |_it, needs| needs.cluster(P::AccessChange);
-    CreateKeyRequest "CreateKey" |it, needs| needs.on(P::AccessGrant, &it.name);
-    CreateInvitationRequest "CreateInvitation" |_it, needs| needs.cluster(P::AccessChange);
-    RotateAuthorityRequest "RotateAuthority" |_it, needs| needs.cluster(P::AccessChange);
-    RevokeKeyRequest "RevokeKey" |it, needs| needs.on(P::AccessGrant, &it.name);
-    // The metadata group judges grants themselves.
-    GrantRoleRequest "GrantRole" |it, needs| {
-        needs.on(P::AccessGrant, it.grant.as_ref().map(|grant| grant.pattern.as_str()).unwrap_or_default());
-    };
-    RevokeRoleRequest "RevokeRole" |_it, _needs| ();
-    WhoAmIRequest "WhoAmI" |_it, _needs| ();
-    TestPermissionRequest "TestPermission" |it, needs| if !it.caller.is_empty() {
-        needs.on(P::AccessGrant, &it.name);
-    };
-    SetQuotaRequest "SetQuota" |_it, needs| needs.cluster(P::AccessChange);
-    ListRefusalsRequest "ListRefusals" |_it, needs| needs.cluster(P::AccessGet);
-}
-
-fn name(topic: &Option<v1::Topic>) -> &str {
-    topic.as_ref().map(|topic| topic.name.as_str()).unwrap_or_default()
-}
-
-/// The broker publishes dead letters, so whoever says where they go must be allowed to publish there.
-fn dead_letters(needs: &mut Needs<'_>, subscription: &v1::Subscription) {
-    if let Some(policy) = &subscription.dead_letter_policy {
-        needs.on(P::TopicsPublish, &policy.topic);
-    }
-}
-
-/// The broker publishes what a route brings, in the same way.
-fn destinations(needs: &mut Needs<'_>, subscription: &v1::Subscription) {
-    let to = subscription.route.iter().flat_map(|route| &route.to);
-    to.for_each(|to| needs.on(P::TopicsPublish, &to.topic));
 }
 
 /// A request that another node makes. Nodes may do everything.
@@ -270,6 +137,7 @@ from_nodes! {
     ShareQuotasRequest "ShareQuotas";
     PassRequestRequest "PassRequest";
     CommitRequest "Commit";
+    ListPendingRequest "ListPending";
 }
 
 impl Front {
@@ -307,6 +175,12 @@ impl Front {
     pub(crate) fn admit(&self, party: &Party, bytes: usize) -> Result<(InFlight, Permit), ApiError> {
         let fair = self.gate.fairness.admit(party, bytes).map_err(ApiError::crowded)?;
         Ok((fair, self.admission.admit(bytes)?))
+    }
+
+    /// Counts a request against the current caller's share of what the node may have in flight.
+    pub(crate) fn fair_share(&self, bytes: usize) -> Result<InFlight, ApiError> {
+        let party = Caller::current().unwrap_or_default().party(&self.map.current());
+        self.gate.fairness.admit(&party, bytes).map_err(ApiError::crowded)
     }
 
     /// Remembers and counts a refusal.
@@ -362,13 +236,17 @@ impl Front {
         self.check(caller, request.get_ref(), false).await?;
         let meters = self.meters(caller, request.get_ref());
         let spends = if Q::PUBLISHES { Some(Resource::In) } else { Q::READS.then_some(Resource::Out) };
-        if Q::SETTLES {
+        if Q::EXEMPT {
             meters.charge(Resource::Requests, 1);
         } else {
             meters.begin(request.extensions().get::<Connection>(), spends)?;
         }
         if Q::PUBLISHES {
             meters.charge_message(request.get_ref())?;
+        }
+        if Q::SENDS {
+            meters.check(Resource::In)?;
+            meters.charge(Resource::In, request.get_ref().encoded_len());
         }
         caller.clone().answer(self.serve(request, work)).await
     }
@@ -380,8 +258,16 @@ impl Front {
             return Meters::default();
         }
         let needs = request.needs(&map);
-        // What concerns the whole cluster has no name, and no quota: those who can lift one must get through.
-        self.gate.quotas.on(&map, caller, needs.iter().map(Need::name).filter(|name| !name.is_empty()))
+        self.gate.quotas.on(&map, caller, needs.iter().filter_map(Need::metered_name))
+    }
+
+    /// Checks the quotas for messages to several topics, each given with its size. `caller` is `None` if the broker itself publishes.
+    pub(crate) fn publishing<'a>(
+        &self,
+        caller: Option<Caller>,
+        messages: impl Iterator<Item = (&'a str, usize)>,
+    ) -> Result<Charges, ApiError> {
+        self.gate.quotas.publishing(&self.map.current(), &caller.unwrap_or_default(), messages)
     }
 
     async fn serve<Q, A, W>(
@@ -479,20 +365,5 @@ impl Front {
         opened: Result<BoxStream<'static, Result<A, ApiError>>, ApiError>,
     ) -> Result<Response<BoxStream<'static, Result<A, Status>>>, Status> {
         self.metrics.streaming(Caller::default(), Q::RPC, opened)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::GOVERNED;
-    use crate::ingress::call::client_methods;
-
-    #[test]
-    fn every_call_of_the_public_surface_passes_the_gate() {
-        let mut served: Vec<String> = client_methods().iter().map(|method| method.name().to_owned()).collect();
-        let mut governed = GOVERNED.to_vec();
-        served.sort_unstable();
-        governed.sort_unstable();
-        assert_eq!(governed, served);
     }
 }

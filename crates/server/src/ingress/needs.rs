@@ -32,6 +32,11 @@ impl Need {
     pub(crate) fn name(&self) -> &str {
         self.on.name()
     }
+
+    /// The name whose quotas limit the request. Keys, grants and the cluster have none: busy topics must not lock out those who manage them.
+    pub(crate) fn metered_name(&self) -> Option<&str> {
+        Some(self.name()).filter(|name| !name.is_empty() && self.permission != Permission::AccessGrant)
+    }
 }
 
 /// Collects what a request needs. A request that needs nothing is answered to every caller that the cluster knows.
@@ -164,6 +169,19 @@ impl Refusal {
     }
 }
 
+/// Refuses callers who may not read the audit log, in every mode.
+pub(crate) fn judge_auditor(map: &ClusterMap, caller: &Caller) -> Result<(), ApiError> {
+    if caller.may(map, Permission::TopicsRead, AUDIT_TOPIC) {
+        return Ok(());
+    }
+    let text =
+        "reading the audit log needs a key with the role auditor on `*`, also while the cluster is open or observed";
+    Err(match caller.identity(map) {
+        Some(identity) => Refusal::Denied(identity, Need { permission: Permission::AuditRead, on: On::Cluster }).into(),
+        None => ApiError::new(Reason::PermissionDenied, text),
+    })
+}
+
 /// One word for a shell, whatever it contains: people copy it from errors.
 fn for_shell(text: &str) -> String {
     let is_plain = |character: char| character.is_ascii_alphanumeric() || ":._-@/".contains(character);
@@ -210,7 +228,8 @@ impl From<Refusal> for ApiError {
                 denied(format!("{caller} lacks {permission} on {name:?}. {}", grant(&name))).with("name", &name)
             }
             On::Message { id, .. } => {
-                denied(format!("{caller} lacks {permission} on the topic of message {id}")).with("message_id", &id)
+                denied(format!("{caller} lacks {permission} on the topic of message {id}. {}", grant("TOPIC")))
+                    .with("message_id", &id)
             }
             On::Topic { id, .. } => {
                 let text = format!("there is no topic {id} on which {caller} has {permission}");

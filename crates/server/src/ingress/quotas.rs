@@ -111,7 +111,37 @@ impl Meters {
     }
 }
 
+/// Bytes for several topics that their quotas allow, and that aren't charged yet.
+#[derive(Default)]
+#[must_use]
+pub(crate) struct Charges(Vec<(Meters, usize)>);
+
+impl Charges {
+    pub(crate) fn charge(self) {
+        self.0.iter().for_each(|(meters, bytes)| meters.charge(Resource::In, *bytes));
+    }
+}
+
 impl Quotas {
+    /// Checks the quotas of a caller and of each topic for messages of these sizes.
+    pub(crate) fn publishing<'a>(
+        &self,
+        map: &ClusterMap,
+        caller: &Caller,
+        messages: impl Iterator<Item = (&'a str, usize)>,
+    ) -> Result<Charges, ApiError> {
+        if map.access.quotas.is_empty() {
+            return Ok(Charges::default());
+        }
+        let mut topics: BTreeMap<&str, usize> = BTreeMap::new();
+        messages.for_each(|(topic, bytes)| *topics.entry(topic).or_default() += bytes);
+        let allowed = |(topic, bytes)| {
+            let meters = self.on(map, caller, [topic]);
+            meters.check(Resource::In).and_then(|()| meters.check_storage()).map(|()| (meters, bytes))
+        };
+        topics.into_iter().map(allowed).collect::<Result<_, _>>().map(Charges)
+    }
+
     /// The quotas that limit a caller on these names.
     pub(crate) fn on<'a>(&self, map: &ClusterMap, caller: &Caller, names: impl IntoIterator<Item = &'a str>) -> Meters {
         if map.access.quotas.is_empty() {

@@ -29,6 +29,7 @@ use tower::{Layer, Service};
 use self::rest::Received;
 use crate::config::LimitsConfig;
 use crate::error::ApiError;
+use crate::ingress::call::{RequestLine, log_access};
 use crate::ingress::connections::{Connection, OpenRequest};
 use crate::ingress::tokens::{Shown, Tokens};
 use crate::limits::{REQUEST_RATE_MIN, REQUEST_STALL, REQUEST_TIME_MAX};
@@ -140,12 +141,24 @@ where
         if admitted.is_ok() {
             self.bounds.identify(&mut request);
         }
+        if !is_grpc {
+            let line = RequestLine { method: request.method().clone(), uri: request.uri().clone() };
+            request.extensions_mut().insert(Arc::new(line));
+        }
         let request = request.map(|body| Received::new(body, self.bounds.draining.clone()));
         let held = match admitted {
             Ok(held) => held,
             Err(overload) => {
                 self.bounds.metrics.refused(&overload.setting);
                 self.bounds.metrics.call_refused(request.uri().path(), Code::ResourceExhausted);
+                let ip = request.extensions().get::<Connection>().and_then(Connection::from);
+                log_access(
+                    (request.method().as_str(), request.uri().path()),
+                    Code::ResourceExhausted,
+                    Duration::ZERO,
+                    ip,
+                    "",
+                );
                 return std::future::ready(Ok(refuse(overload.into()))).boxed();
             }
         };

@@ -7,14 +7,14 @@ use std::time::Duration;
 use futures::stream::{self, BoxStream, StreamExt};
 use prost::Message;
 use quorate_model::ClusterMap;
-use quorate_model::access::{AccessMode, Resource};
+use quorate_model::access::{AccessMode, Permission, Resource};
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep};
 use tonic::{Status, Streaming};
 
 use super::caller::Caller;
 use super::gate::Governed;
-use super::needs::{Need, judge};
+use super::needs::{Need, judge, judge_auditor};
 use super::quotas::Meters;
 use crate::error::ApiError;
 use crate::routing::front::Front;
@@ -139,10 +139,13 @@ impl Guarded {
         }
         let map = Arc::clone(&self.maps.borrow_and_update());
         let before = std::mem::replace(&mut self.mode, map.access.mode);
+        let needs = self.visit.needs.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        if map.access.mode != AccessMode::Closed && needs.iter().any(|need| need.permission == Permission::AuditRead) {
+            judge_auditor(&map, &self.visit.caller)?;
+        }
         if map.access.mode == AccessMode::Open {
             return Ok(());
         }
-        let needs = self.visit.needs.lock().unwrap_or_else(PoisonError::into_inner).clone();
         match judge(&map, &self.visit.caller, &needs) {
             Err(refusal) if map.access.mode == AccessMode::Closed => Err(refusal.into()),
             Err(refusal) if before != AccessMode::Observed => {

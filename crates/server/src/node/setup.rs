@@ -43,6 +43,7 @@ use crate::tasks::audit;
 use crate::tasks::balance::Balancer;
 use crate::tasks::disk_space;
 use crate::tasks::follow_leaders;
+use crate::tasks::half_messages;
 use crate::tasks::openness;
 use crate::tasks::preferred_leaders;
 use crate::tasks::quotas;
@@ -124,6 +125,7 @@ async fn start_on(
         router,
         repliers: Arc::default(),
         outgoing: Outgoing::default(),
+        commits: Default::default(),
         started_ms: env.wall_clock_ms(),
         env,
         data_dir: config.node.data_dir.clone(),
@@ -206,6 +208,7 @@ async fn start_on(
         parts.background(openness::warn_if_open(Arc::clone(&front), addresses.client.clone()));
     }
     parts.background(outgoing::go_on(Arc::clone(&front)));
+    parts.background(half_messages::run(Arc::clone(&front)));
     parts.background(api::routes::run(Arc::clone(&front)));
     let probe = Probe { front: Arc::clone(&front), storage: storage.clone(), readiness: readiness.clone() };
     parts.serve(listeners, probe, tokens, &readiness, admin_key);

@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_consensus::{Admission, Env, RaftGroup};
-use quorate_model::access::{AccessMode, Permission};
+use quorate_model::access::AccessMode;
 use quorate_model::level::ACCESS_LEVEL;
 use quorate_model::{
-    Asked, AuditNote, ClusterMap, Executed, GroupId, MetaCommand, MetaReply, NodeId, PartitionId, Reason, Replica,
-    ReplicaId, Reply, SubscriptionInfo, TopicId, TopicName, TopicState,
+    Asked, AuditNote, ClusterMap, Executed, GroupId, MetaCommand, MetaReply, NodeId, PartitionId, Replica, ReplicaId,
+    Reply, SubscriptionInfo, TopicId, TopicName, TopicState,
 };
 use quorate_proto::internal::GetMapVersionRequest;
 use tokio_util::sync::CancellationToken;
@@ -23,9 +23,11 @@ use crate::error::ApiError;
 use crate::ingress::caller::{Caller, Credential};
 use crate::ingress::deadline::Deadline;
 use crate::ingress::gate::Gate;
+use crate::ingress::needs::judge_auditor;
 use crate::ingress::node_tls::NodeTls;
 use crate::limits::{MAP_CATCH_UP, PEER_QUESTION_TIME};
 use crate::metrics::Metrics;
+use crate::routing::commits::Commits;
 use crate::routing::fetch::{self, Consistency, Fetch, FetchOptions};
 use crate::routing::leaders::KnownLeader;
 use crate::routing::map::MapView;
@@ -53,6 +55,7 @@ pub(crate) struct Front {
     pub(crate) dispatch: Dispatch,
     pub(crate) repliers: Arc<Repliers>,
     pub(crate) outgoing: Outgoing,
+    pub(crate) commits: Commits,
     /// Replicas that a node is meant to hold.
     pub(crate) partitions_per_node: usize,
     pub(crate) metrics: Arc<Metrics>,
@@ -236,6 +239,7 @@ impl Front {
             | Reply::Released(_)
             | Reply::Deleted(_)
             | Reply::Transacted(_)
+            | Reply::GroupCommitted(_)
             | Reply::Seeked(_) => Err(ApiError::out_of_turn()),
             Reply::Refused(why) => Err(ApiError::internal(format!("the metadata group can't read the command: {why}"))),
         }
@@ -254,12 +258,8 @@ impl Front {
 
     /// Refuses callers who may not read the audit log, in every mode. `None` isn't a caller, but the node itself.
     pub(crate) fn check_audit(&self, topic: &TopicName) -> Result<(), ApiError> {
-        let allows = |caller: Caller| caller.may(&self.map.current(), Permission::TopicsRead, topic.as_str());
-        if !topic.is_of_system() || Caller::current().is_none_or(allows) {
-            return Ok(());
-        }
-        let text = "reading the audit log needs the role auditor on `*`, also while the cluster is open or observed";
-        Err(ApiError::new(Reason::PermissionDenied, text))
+        let caller = Caller::current().filter(|_| topic.is_of_system());
+        caller.map_or(Ok(()), |caller| judge_auditor(&self.map.current(), &caller))
     }
 
     /// The encoded command, with the caller whose request this task answers, if there is one.

@@ -1,5 +1,6 @@
 //! The way to the replica that leads: the cluster map, known leaders, connections to other nodes, and reads wherever they are served.
 
+pub(crate) mod commits;
 pub(crate) mod fetch;
 pub(crate) mod front;
 pub(crate) mod leaders;

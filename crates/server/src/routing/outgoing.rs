@@ -10,20 +10,21 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use quorate_consensus::{ProposeError, RaftGroup};
-use quorate_model::partition::StagedBatch;
-use quorate_model::sabotage::{Bug, is_planted};
-use quorate_model::{AppendRejected, GroupId, Offset, PartitionCommand, PartitionId, Reason, Reply};
-use tokio::sync::{Notify, mpsc};
+use quorate_model::partition::Shipment;
+use quorate_model::{GroupId, Offset, PartitionCommand, PartitionId, Reason, Reply};
+use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
 use crate::ingress::deadline::Deadline;
-use crate::limits::{OUTGOING_AT_ONCE, OUTGOING_PAUSE, OUTGOING_STUCK_AT_ONCE, SETTLEMENT_TIME};
+use crate::limits::{
+    OUTGOING_AT_ONCE, OUTGOING_CONFIRM_PAUSE, OUTGOING_PAUSE, OUTGOING_STUCK_AT_ONCE, SETTLEMENT_TIME,
+};
 use crate::routing::front::Front;
 use crate::routing::router::Routing;
 
-/// Where a staged batch is now: its place in the transaction, and the offset of its first message if that is known.
-pub(crate) type Arrived = (u32, Option<Offset>);
+/// The batches of a log entry that have arrived, by their number in the entry, each with its first offset if that is known.
+type Arrived = BTreeMap<u32, Option<Offset>>;
 
 /// The homes that this node leads, as far as they have anything to send.
 #[derive(Default)]
@@ -33,20 +34,23 @@ pub(crate) struct Outgoing(Mutex<BTreeMap<GroupId, Arc<Home>>>);
 #[derive(Default)]
 struct Home {
     wake: Notify,
-    /// Who wants to know when the batches of a transaction have arrived.
-    waiting: Mutex<BTreeMap<u128, mpsc::UnboundedSender<Arrived>>>,
+    /// Log entries whose clients wait for their batches to arrive, by id.
+    waiting: Mutex<BTreeMap<u128, watch::Sender<Arrived>>>,
 }
 
 /// Hears where the batches of a transaction have arrived, until it is dropped.
 pub(crate) struct Arrivals {
     home: Arc<Home>,
     transaction: u128,
-    arrived: mpsc::UnboundedReceiver<Arrived>,
+    arrived: watch::Receiver<Arrived>,
 }
 
 impl Arrivals {
-    pub(crate) async fn next(&mut self) -> Option<Arrived> {
-        self.arrived.recv().await
+    /// Waits until a batch is in its partition, and returns its offset if that is known. Fails if this node stops leading the home.
+    pub(crate) async fn of(&self, nth: u32) -> Result<Option<Offset>, watch::error::RecvError> {
+        let mut arrived = self.arrived.clone();
+        let arrived = arrived.wait_for(|arrived| arrived.contains_key(&nth)).await?;
+        Ok(arrived.get(&nth).copied().flatten())
     }
 
     /// Has the leader look at what is staged.
@@ -66,7 +70,7 @@ impl Drop for Arrivals {
 impl Front {
     /// Hears of a transaction that is about to be committed in a partition which this node leads, and sends what it stages.
     pub(crate) fn arrivals(self: &Arc<Self>, group: &RaftGroup, home: PartitionId, transaction: u128) -> Arrivals {
-        let (sender, arrived) = mpsc::unbounded_channel();
+        let (sender, arrived) = watch::channel(Arrived::new());
         let home = self.home(group, home, |home| _ = lock(&home.waiting).insert(transaction, sender));
         Arrivals { home, transaction, arrived }
     }
@@ -75,7 +79,8 @@ impl Front {
     pub(crate) fn send_outgoing(self: &Arc<Self>, group: &RaftGroup) {
         let home = group.look(|machine| (!machine.outgoing().is_empty()).then(|| machine.partition())).flatten();
         if let Some(home) = home.filter(|_| group.leadership().is_self) {
-            self.home(group, home, |_| {});
+            // A sender that runs may not know of an entry whose proposal timed out.
+            self.home(group, home, |home| home.wake.notify_one());
         }
     }
 
@@ -104,50 +109,53 @@ struct Sender {
     home: Arc<Home>,
 }
 
-/// What became of a batch.
-enum Sent {
-    /// It is there, at this offset if that is known.
-    There(Option<Offset>),
-    /// Its partition was deleted.
-    Gone,
-    /// It may be there or not.
-    Later,
+/// The outcome of one attempt to send a shipment.
+#[derive(Default)]
+struct Sent {
+    /// How many of its batches, from the first on, need no further attempt.
+    done: usize,
+    /// The offset of its first message, if that is known.
+    offset: Option<Offset>,
 }
 
-/// A lane to a partition: one batch at a time.
-type Lane = (PartitionId, u64);
+type Sending = FuturesUnordered<BoxFuture<'static, (PartitionId, Shipment, Sent)>>;
 
-type Sending = FuturesUnordered<BoxFuture<'static, (u64, Option<StagedBatch>, Lane, Sent)>>;
-
-/// What is to be sent, by lane, in order.
+/// The numbers of the batches to send, by destination, in order.
 #[derive(Default)]
-struct Lanes {
-    waiting: BTreeMap<Lane, VecDeque<u64>>,
-    /// Those whose first batch is being sent.
-    busy: BTreeSet<Lane>,
-    /// Those whose first batch couldn't be sent when it was last tried.
-    stuck: BTreeSet<Lane>,
-    /// The one that was begun last.
-    last: Option<Lane>,
+struct Queues {
+    waiting: BTreeMap<PartitionId, VecDeque<u64>>,
+    /// Destinations with a shipment in flight.
+    busy: BTreeSet<PartitionId>,
+    /// Destinations whose last shipment failed.
+    stuck: BTreeSet<PartitionId>,
+    /// The destination that was served last.
+    last: Option<PartitionId>,
     /// The number of the first batch that isn't in here yet.
     next: u64,
 }
 
-impl Lanes {
-    /// The first batch of a lane was sent, or has to wait.
-    fn tried(&mut self, lane: Lane, is_done: bool) {
-        self.busy.remove(&lane);
-        if !is_done {
-            self.stuck.insert(lane);
+impl Queues {
+    /// Notes that the batches for a destination have arrived up to this number; `None`: the attempt failed.
+    fn tried(&mut self, to: PartitionId, arrived: Option<u64>) {
+        self.busy.remove(&to);
+        let Some(arrived) = arrived else {
+            self.stuck.insert(to);
             return;
-        }
-        self.stuck.remove(&lane);
-        if let Some(waiting) = self.waiting.get_mut(&lane) {
-            waiting.pop_front();
+        };
+        self.stuck.remove(&to);
+        if let Some(waiting) = self.waiting.get_mut(&to) {
+            waiting.drain(..waiting.partition_point(|number| *number <= arrived));
             if waiting.is_empty() {
-                self.waiting.remove(&lane);
+                self.waiting.remove(&to);
             }
         }
+    }
+
+    /// Destinations with batches to send and none in flight, beginning behind the one served last so that each gets its turn.
+    fn ready(&self) -> Vec<PartitionId> {
+        let behind = self.waiting.range((self.last.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
+        let before = self.last.into_iter().flat_map(|last| self.waiting.range(..=last));
+        behind.chain(before).map(|(to, _)| *to).filter(|to| !self.busy.contains(to)).collect()
     }
 }
 
@@ -155,12 +163,12 @@ impl Sender {
     async fn run(self) {
         let mut leadership = self.group.watch_leadership();
         let mut sending: Sending = FuturesUnordered::new();
-        let mut lanes = Lanes::default();
+        let mut queues = Queues::default();
         // Arrived, and not yet known to all replicas.
         let mut unconfirmed: Vec<u64> = Vec::new();
         let mut confirming: Option<BoxFuture<'static, Result<(), Vec<u64>>>> = None;
         while leadership.borrow_and_update().is_self {
-            self.begin(&mut sending, &mut lanes);
+            self.begin(&mut sending, &mut queues);
             if !unconfirmed.is_empty() && confirming.is_none() {
                 confirming = Some(confirm(self.group.clone(), std::mem::take(&mut unconfirmed)).boxed());
             }
@@ -168,18 +176,11 @@ impl Sender {
                 return;
             }
             tokio::select! {
-                Some((number, batch, lane, sent)) = sending.next(), if !sending.is_empty() => {
-                    lanes.tried(lane, !matches!(sent, Sent::Later));
-                    let offset = match sent {
-                        Sent::There(offset) => offset,
-                        Sent::Gone => None,
-                        Sent::Later => continue,
-                    };
-                    let Some(batch) = batch else { continue };
-                    if let Some(waiting) = lock(&self.home.waiting).get(&batch.transaction) {
-                        let _ = waiting.send((batch.nth, offset));
-                    }
-                    unconfirmed.push(number);
+                Some((to, shipment, sent)) = sending.next(), if !sending.is_empty() => {
+                    let arrived = &shipment.batches()[..sent.done];
+                    queues.tried(to, arrived.last().map(|(number, _)| *number));
+                    unconfirmed.extend(arrived.iter().map(|(number, _)| number));
+                    self.report(&shipment, &sent);
                 }
                 confirmed = finished(&mut confirming) => {
                     confirming = None;
@@ -196,47 +197,55 @@ impl Sender {
         lock(&self.home.waiting).clear();
     }
 
-    /// Begins to send the first batch of every lane that is free.
-    fn begin(&self, sending: &mut Sending, lanes: &mut Lanes) {
+    /// Tells waiting clients where their batches have arrived.
+    fn report(&self, shipment: &Shipment, sent: &Sent) {
+        let (waiting, mut offset) = (lock(&self.home.waiting), sent.offset);
+        for (_, staged) in &shipment.batches()[..sent.done] {
+            if let Some(waiting) = waiting.get(&staged.transaction) {
+                waiting.send_modify(|arrived| _ = arrived.insert(staged.nth, offset));
+            }
+            offset = offset.and_then(|offset| offset.checked_add(staged.batch.count().into()));
+        }
+    }
+
+    /// Begins a shipment to every destination that has none in flight.
+    fn begin(&self, sending: &mut Sending, queues: &mut Queues) {
         let _ = self.group.look(|machine| {
-            for (number, batch) in machine.outgoing().staged_from(lanes.next) {
-                lanes.next = number + 1;
-                match batch.lane(number) {
-                    Ok(lane) => lanes.waiting.entry((batch.to, lane)).or_default().push_back(number),
-                    // It was checked before it was staged.
-                    Err(error) => warn!(home = %self.partition, number, %error, "a staged batch can't be read"),
-                }
+            for (number, batch) in machine.outgoing().staged_from(queues.next) {
+                queues.next = number + 1;
+                queues.waiting.entry(batch.to).or_default().push_back(number);
             }
         });
-        let mut stuck = lanes.busy.intersection(&lanes.stuck).count();
-        // Every lane has its turn, also if there are more than can be sent at once.
-        let last = lanes.last;
-        let behind = lanes.waiting.range((last.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
-        let before = last.into_iter().flat_map(|last| lanes.waiting.range(..=last));
-        for (lane, waiting) in behind.chain(before) {
+        let mut stuck = queues.busy.intersection(&queues.stuck).count();
+        for to in queues.ready() {
             if sending.len() >= OUTGOING_AT_ONCE {
                 return;
             }
-            let is_stuck = lanes.stuck.contains(lane);
+            let is_stuck = queues.stuck.contains(&to);
             // Partitions without a leader must not keep others waiting.
-            if (is_stuck && stuck >= OUTGOING_STUCK_AT_ONCE) || !lanes.busy.insert(*lane) {
+            if is_stuck && stuck >= OUTGOING_STUCK_AT_ONCE {
                 continue;
             }
+            // One batch is enough to find out whether a destination is back.
+            let numbers = queues.waiting[&to].iter().copied().take(if is_stuck { 1 } else { usize::MAX });
+            let Some(shipment) = self.group.look(|machine| machine.outgoing().shipment(numbers.clone())).flatten()
+            else {
+                // An earlier leader has sent them.
+                let last = numbers.max();
+                queues.tried(to, last);
+                self.home.wake.notify_one();
+                continue;
+            };
             stuck += usize::from(is_stuck);
-            lanes.last = Some(*lane);
-            let Some(number) = waiting.front().copied() else { continue };
-            let batch = self.group.look(|machine| machine.outgoing().get(number).cloned()).flatten();
-            let (front, home, lane) = (Arc::clone(&self.front), self.partition, *lane);
+            queues.busy.insert(to);
+            queues.last = Some(to);
+            let (front, home) = (Arc::clone(&self.front), self.partition);
             sending.push(Box::pin(async move {
-                let sent = match &batch {
-                    Some(batch) => send(&front, home, number, lane.1, batch).await,
-                    // An earlier leader has sent it, and all replicas know by now.
-                    None => Sent::There(None),
-                };
-                if matches!(sent, Sent::Later) {
+                let sent = send(&front, home, to, &shipment).await;
+                if sent.done == 0 {
                     sleep(OUTGOING_PAUSE).await;
                 }
-                (number, batch, lane, sent)
+                (to, shipment, sent)
             }));
         }
     }
@@ -253,37 +262,36 @@ impl Sender {
     }
 }
 
-/// Appends a batch where it belongs. To repeat that does no harm, whoever does it.
-async fn send(front: &Arc<Front>, home: PartitionId, number: u64, lane: u64, staged: &StagedBatch) -> Sent {
-    let partition = match front.partition(staged.to.topic, staged.to.index).await {
+/// Appends a shipment to its destination. Any leader may repeat that without harm.
+async fn send(front: &Arc<Front>, home: PartitionId, to: PartitionId, shipment: &Shipment) -> Sent {
+    let partition = match front.partition(to.topic, to.index).await {
         Ok(partition) => partition,
         Err(error) if matches!(error.reason(), Reason::TopicNotFound | Reason::PartitionNotFound) => {
-            warn!(%home, to = %staged.to, "messages of a transaction are lost: their topic was deleted");
-            return Sent::Gone;
+            let messages: u64 = shipment.batches().iter().map(|(_, staged)| u64::from(staged.batch.count())).sum();
+            warn!(%home, %to, messages, "messages of transactions are dropped: their topic was deleted");
+            front.metrics.transactions.dropped.inc_by(messages);
+            return Sent { done: shipment.batches().len(), offset: None };
         }
-        Err(_) => return Sent::Later,
+        Err(_) => return Sent::default(),
     };
-    // Planted: the partition can't know that it has the batch.
-    let number_told = if is_planted(Bug::StagedTwice) { fastrand::u64(..) } else { number };
-    let batch = match staged.sealed(home, number_told, lane) {
-        Ok(batch) => batch,
+    let (command, header) = match shipment.command(home, front.env.wall_clock_ms()) {
+        Ok(command) => command,
         Err(error) => {
-            warn!(%home, %error, "a staged batch can't be sealed");
-            return Sent::Later;
+            warn!(%home, %error, "staged batches can't be read");
+            return Sent::default();
         }
     };
-    let command = PartitionCommand::Append { time_ms: front.env.wall_clock_ms(), batch: batch.bytes().clone() };
     let deadline = Deadline::after(SETTLEMENT_TIME);
     match front.router.execute(partition.target(), command.encode(), Routing::Forward, deadline).await {
-        Ok(Reply::Partition(Ok(appended))) => {
-            front.metrics.appended_by_broker(partition.topic.as_str(), batch.header(), appended);
-            Sent::There(Some(appended.base_offset))
+        Ok(Reply::Partition(answer)) => {
+            if let Ok(appended) = answer {
+                front.metrics.appended_by_broker(partition.topic.as_str(), &header, appended);
+            }
+            Sent { done: shipment.arrived(&answer), offset: answer.ok().map(|appended| appended.base_offset) }
         }
-        // A later batch of the lane is there: this one was before it.
-        Ok(Reply::Partition(Err(AppendRejected::Fenced { .. }))) => Sent::There(None),
         other => {
             debug!(%home, to = partition.label(), ?other, "messages of a transaction have to wait");
-            Sent::Later
+            Sent::default()
         }
     }
 }
@@ -293,7 +301,10 @@ async fn confirm(group: RaftGroup, numbers: Vec<u64>) -> Result<(), Vec<u64>> {
     let command = PartitionCommand::BatchesSent { numbers: numbers.clone() }.encode();
     let proposed: Result<Result<Reply, ProposeError>, _> = timeout(SETTLEMENT_TIME, group.propose(command)).await;
     match proposed {
-        Ok(Ok(_)) => Ok(()),
+        Ok(Ok(_)) => {
+            sleep(OUTGOING_CONFIRM_PAUSE).await;
+            Ok(())
+        }
         _ => {
             sleep(OUTGOING_PAUSE).await;
             Err(numbers)

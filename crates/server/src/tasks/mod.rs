@@ -4,6 +4,7 @@ pub(crate) mod audit;
 pub(crate) mod balance;
 pub(crate) mod disk_space;
 pub(crate) mod follow_leaders;
+pub(crate) mod half_messages;
 pub(crate) mod openness;
 pub(crate) mod preferred_leaders;
 pub(crate) mod quotas;

@@ -108,6 +108,10 @@ pub(super) fn column_families(settings: &RocksOptions, cache: &Cache) -> Vec<Col
         // So that they are within the budget too.
         blocks.set_cache_index_and_filter_blocks(true);
         blocks.set_pin_l0_filter_and_index_blocks_in_cache(true);
+        if table == Table::State {
+            // Nearly every id that is looked up is new.
+            blocks.set_bloom_filter(10.0, false);
+        }
         let mut family = Options::default();
         family.set_block_based_table_factory(&blocks);
         match table {

@@ -360,5 +360,18 @@ pub(crate) const ROWS: &[Row] = &[
         "torn:",
         60,
     ),
+    test("merged-overlap", (1, "transactions", "a_staged_batch_arrives_once"), "once and in order", 20),
+    test(
+        "stale-lookup-accepted",
+        (1, "transactions", "commits::an_id_is_appended_once_whoever_leads"),
+        "each id once",
+        20,
+    ),
+    test(
+        "decided-twice",
+        (1, "transactions", "commits::the_first_decision_on_a_half_message_stands"),
+        "the first decision",
+        20,
+    ),
     simulation("audited-twice", (CLOSED, &["--workload", "log", "--faults", "crash", "--seconds", "40"]), "audit:", 60),
 ];

@@ -55,6 +55,7 @@ pub(crate) struct Entry {
     pub(crate) priority: u8,
     pub(crate) deliver_at: Option<SystemTime>,
     pub(crate) expire_at: Option<SystemTime>,
+    pub(crate) deduplication_id: Option<String>,
 }
 
 /// A message of the input, and where it was found.
@@ -75,6 +76,7 @@ struct Printed {
     priority: Option<u8>,
     deliver_at: Option<String>,
     expire_at: Option<String>,
+    deduplication_id: Option<String>,
     #[serde(rename = "message_id")]
     _message_id: IgnoredAny,
     topic: Option<String>,
@@ -224,6 +226,7 @@ impl Printed {
             priority: self.priority.unwrap_or_default(),
             deliver_at: time("deliver_at", self.deliver_at)?,
             expire_at: time("expire_at", self.expire_at)?,
+            deduplication_id: self.deduplication_id,
         })
     }
 }
@@ -233,6 +236,7 @@ impl From<Entry> for Message {
         let message = Message::new(entry.data).ordering_key(entry.ordering_key).priority(entry.priority);
         let message = entry.attributes.into_iter().fold(message, |message, (key, value)| message.attribute(key, value));
         let message = entry.deliver_at.into_iter().fold(message, Message::deliver_at);
+        let message = entry.deduplication_id.into_iter().fold(message, Message::deduplication_id);
         entry.expire_at.into_iter().fold(message, Message::expire_at)
     }
 }
@@ -282,6 +286,7 @@ mod tests {
     fn a_printed_message_is_read_with_all_that_it_says() {
         let line = r#"{"message_id":"04","topic":"tea","partition":2,"offset":7,"ordering_key":"cup","attributes":{"kind":"green"},"publish_time":"2026-01-31T12:00:00.000Z","priority":3,"deliver_at":"2030-01-31T12:00:00.000Z","delivery_attempt":1,"data_base64":"/wA="}"#;
         let expected = Entry {
+            deduplication_id: None,
             topic: Some("tea".to_owned()),
             data: vec![0xff, 0],
             ordering_key: "cup".to_owned(),

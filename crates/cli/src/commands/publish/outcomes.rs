@@ -3,17 +3,19 @@
 use crate::failure::Failure;
 use crate::values::counted;
 use indicatif::ProgressBar;
-use quorate_client::{Message, PublishError, Published, Publisher, Receipt};
+use quorate_client::{ClientError, Message, PublishError, Published, Publisher, Reason, Receipt};
 use serde::Serialize;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
-use tokio_util::sync::CancellationToken;
 
 /// Problems that are shown one by one within [`SHOWN_PERIOD`]; the others are only counted.
 const SHOWN_MAX: u32 = 5;
 
 const SHOWN_PERIOD: Duration = Duration::from_secs(60);
+
+/// Reasons that end the command, so that it doesn't consume input which it can't publish.
+const FATAL: [Reason; 3] = [Reason::TopicNotFound, Reason::PermissionDenied, Reason::Unauthenticated];
 
 /// Messages under way whose outcome hasn't been counted yet; the publisher bounds them by bytes.
 const RECEIPTS_MAX: usize = 100_000;
@@ -77,8 +79,11 @@ pub(super) async fn send(
 }
 
 /// Counts outcomes beside the sending, so that waiting for one never holds up the other. Problems are printed as they occur:
-/// the input may never end. Cancels `topic_gone` when the topic doesn't exist any more.
-pub(super) fn count(progress: ProgressBar, topic_gone: CancellationToken) -> (mpsc::Sender<Sent>, JoinHandle<Tally>) {
+/// the input may never end. Sends to `fatal` what will fail all further messages, too.
+pub(super) fn count(
+    progress: ProgressBar,
+    fatal: mpsc::Sender<ClientError>,
+) -> (mpsc::Sender<Sent>, JoinHandle<Tally>) {
     let (sender, mut receiver) = mpsc::channel::<Sent>(RECEIPTS_MAX);
     let counting = async move {
         let mut tally = Tally::default();
@@ -90,8 +95,9 @@ pub(super) fn count(progress: ProgressBar, topic_gone: CancellationToken) -> (mp
             match outcome {
                 Ok(published) => tally.acknowledged(&published, is_empty),
                 Err(error) => {
-                    if error.reason() == "TOPIC_NOT_FOUND" {
-                        topic_gone.cancel();
+                    if FATAL.iter().any(|reason| error.error().is(*reason)) {
+                        // The first one is enough.
+                        _ = fatal.try_send(error.error().clone());
                     }
                     if tally.problem(&error, Instant::now()) {
                         progress.suspend(|| eprintln!("{place}: {error}"));

@@ -120,4 +120,8 @@ impl SubscriptionService for Node {
     async fn test_filter(&self, _: Request<pb::TestFilterRequest>) -> Result<Response<pb::TestFilterResponse>, Status> {
         Ok(Response::new(pb::TestFilterResponse::default()))
     }
+
+    async fn test_route(&self, _: Request<pb::TestRouteRequest>) -> Result<Response<pb::TestRouteResponse>, Status> {
+        Ok(Response::new(pb::TestRouteResponse::default()))
+    }
 }

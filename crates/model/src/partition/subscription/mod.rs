@@ -199,27 +199,32 @@ impl Subscriptions {
         Ok(SubscriptionChanged { generation: current })
     }
 
-    /// Settles deliveries of a transaction, unless one of them is settled already.
-    pub(super) fn acknowledge(&mut self, acknowledged: &Acknowledged) -> Result<(), TransactionRejected> {
+    /// Fails if a transaction can't settle these deliveries.
+    pub(super) fn check_unsettled(&self, acknowledged: &Acknowledged) -> Result<(), TransactionRejected> {
         let Acknowledged { subscription, generation: presented, ref positions } = *acknowledged;
         let refused = TransactionRejected::Subscription;
         let unknown = || refused(SubscriptionRejected::Unknown { subscription });
-        let state = self.states.get_mut(&subscription).ok_or_else(unknown)?;
+        let state = self.states.get(&subscription).ok_or_else(unknown)?;
         let current = state.generation;
         if current != presented {
             return Err(refused(SubscriptionRejected::Moved { subscription, current, presented }));
         }
         let is_settled = |position: &&Position| state.is_settled(**position) && !is_planted(Bug::InputsTwice);
-        if let Some(position) = positions.iter().find(is_settled) {
-            return Err(TransactionRejected::Settled { position: *position });
+        match positions.iter().find(is_settled) {
+            Some(position) => Err(TransactionRejected::Settled { position: *position }),
+            None => Ok(()),
         }
+    }
+
+    /// Settles deliveries that [`Subscriptions::check_unsettled`] has accepted.
+    pub(super) fn acknowledge(&mut self, Acknowledged { subscription, positions, .. }: &Acknowledged) {
+        let Some(state) = self.states.get_mut(subscription) else { return };
         for position in positions {
             state.retries.remove(position);
             let Position { lane, place } = *position;
             state.lanes.entry(lane).or_default().insert(place..place.next());
         }
         state.tally.acknowledged += positions.len() as u64;
-        Ok(())
     }
 
     /// Dead letters with numbers below `next` are published.

@@ -1,9 +1,10 @@
 //! A route's rule, ready to be applied to messages: how they change, and where they go.
 
+use std::collections::BTreeSet;
 use std::hash::Hasher;
 
 use quorate_model::{
-    DeliveryOptions, Destination, Offset, PartitionId, Record, Route, Strategy, TopicName, TopicState,
+    DeliveryOptions, Destination, Offset, PartitionId, Record, Route, Strategy, TopicId, TopicName, TopicState,
     partition_for_key,
 };
 
@@ -23,6 +24,8 @@ pub(super) struct Rule {
     ordering_key: Option<Template>,
     data: Option<Template>,
     turn: usize,
+    /// Topics that have leaders but take no messages now.
+    pub(super) blocked: BTreeSet<TopicId>,
 }
 
 /// Why a message can't be brought anywhere. To try again would give the same.
@@ -48,7 +51,13 @@ impl Rule {
             ordering_key: optional(&route.ordering_key)?,
             data: optional(&route.data)?,
             turn: 0,
+            blocked: BTreeSet::new(),
         })
+    }
+
+    /// The topics that the route leads to.
+    pub(super) fn topics(&self) -> impl Iterator<Item = TopicId> {
+        self.to.iter().map(|to| to.topic)
     }
 
     /// The message as it shall be. All expressions see the message as it was.
@@ -99,7 +108,11 @@ impl Rule {
         if known.is_empty() {
             return Ok(Vec::new());
         }
-        let usable = || known.iter().map(|(partition, _)| front.has_working_leader(partition));
+        let usable = || {
+            known.iter().map(|(partition, _)| {
+                front.has_working_leader(partition) && !self.blocked.contains(&partition.id.topic)
+            })
+        };
         let chosen = match self.strategy {
             Strategy::All => return all_that_accept(known, record),
             Strategy::Key => by_key(&known, record, source),

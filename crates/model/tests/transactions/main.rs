@@ -2,10 +2,13 @@
 
 #![allow(clippy::unwrap_used)]
 
-use std::collections::{BTreeMap, BTreeSet};
+mod commits;
 
-use proptest::prelude::{any, prop_assert_eq, prop_oneof, proptest};
+use std::collections::BTreeSet;
+
+use proptest::prelude::{Just, ProptestConfig, prop_assert_eq, prop_oneof, proptest};
 use proptest::strategy::Strategy;
+use proptest::test_runner::RngSeed;
 use quorate_model::limits::{OUTGOING_BATCHES_MAX, TRANSACTIONS_REMEMBERED};
 use quorate_model::partition::subscription::{Position, SubscriptionRejected};
 use quorate_model::partition::{Acknowledged, Committed, Payload, Transaction, TransactionRejected};
@@ -145,10 +148,10 @@ fn hex(bytes: &[u8]) -> String {
 /// What leaders do with staged batches, in any order, over and over.
 #[derive(Clone, Debug)]
 enum Step {
-    /// A transaction with a batch, with a key or without.
-    Commit(bool),
-    /// A leader, old or new, sends the first batch of a lane that it doesn't know to be there.
-    Send { leader: usize, lane: usize },
+    /// A transaction with a batch.
+    Commit,
+    /// A leader, old or new, sends at most `most` of the batches that it doesn't know to be there. The answer may be lost.
+    Send { leader: usize, most: usize, hears: bool },
     /// What a leader sent long ago arrives once more.
     Again(usize),
     /// A leader tells the home what has arrived.
@@ -159,57 +162,61 @@ enum Step {
 
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
-        any::<bool>().prop_map(Step::Commit),
-        (0_usize..3, 0_usize..8).prop_map(|(leader, lane)| Step::Send { leader, lane }),
+        Just(Step::Commit),
+        (0_usize..3, 1_usize..5, proptest::bool::ANY).prop_map(|(leader, most, hears)| Step::Send {
+            leader,
+            most,
+            hears
+        }),
         (0_usize..50).prop_map(Step::Again),
         (0_usize..3).prop_map(Step::Confirm),
         (0_usize..3).prop_map(Step::Elect),
     ]
 }
 
+fn seeded() -> ProptestConfig {
+    ProptestConfig { rng_seed: RngSeed::Fixed(22), failure_persistence: None, ..ProptestConfig::default() }
+}
+
+fn texts(batch: bytes::Bytes) -> Vec<String> {
+    let records = RecordBatch::trusted(batch).unwrap().records().unwrap();
+    records.iter().map(|record| String::from_utf8(record.data.to_vec()).unwrap()).collect()
+}
+
 proptest! {
-    /// However many leaders send it how often: each batch is there once, and those with keys in their order.
+    #![proptest_config(seeded())]
+
+    /// However many leaders send it how often, merged with whichever others: each batch is there once, and in order.
     #[test]
     fn a_staged_batch_arrives_once(steps in proptest::collection::vec(step(), 1..120)) {
         let (mut home, mut there) = (Partition::home(), Partition::new(THERE));
-        let mut arrived: BTreeMap<u64, String> = BTreeMap::new();
-        let mut sent: Vec<RecordBatch> = Vec::new();
+        let (mut committed, mut arrived, mut sent) = (Vec::new(), Vec::new(), Vec::new());
         let mut leaders: [BTreeSet<u64>; 3] = Default::default();
-        let mut texts = Vec::new();
-        let mut deliver = |there: &mut Partition, batch: &RecordBatch| match there.append(batch) {
-            Ok(offset) => {
-                let text = String::from_utf8(batch.records().unwrap()[0].data.to_vec()).unwrap();
-                arrived.entry(offset.get()).or_insert(text);
+        let mut deliver = |command: &PartitionCommand| {
+            let Reply::Partition(answer) = there.apply(command) else { panic!("no append") };
+            if answer.as_ref().is_ok_and(|appended| !appended.duplicate) {
+                arrived.extend(texts(command.clone().into_batch().unwrap()));
             }
-            Err(AppendRejected::Fenced { .. }) => {}
-            Err(other) => panic!("{other}"),
+            answer
         };
-        for (number, step) in steps.into_iter().chain([Step::Elect(0)]).enumerate() {
+        // The last leader needs one attempt to learn what is there, and one for the rest.
+        let all = Step::Send { leader: 0, most: usize::MAX, hears: true };
+        for (number, step) in steps.into_iter().chain([Step::Elect(0), all.clone(), all]).enumerate() {
             match step {
-                Step::Commit(has_key) => {
-                    let text = format!("{}{number}", if has_key { "key" } else { "" });
-                    let key = if has_key { "k" } else { "" };
-                    let batches = vec![(THERE, Payload(batch(THERE, key, &text).bytes().clone()))];
-                    let transaction = Transaction { id: number as u128, time_ms: 0, acknowledged: None, batches };
-                    home.apply(&PartitionCommand::Transact(transaction));
-                    texts.push(text);
+                Step::Commit => {
+                    home.commit(number as u128, &[], &[&number.to_string()]).unwrap();
+                    committed.push(number.to_string());
                 }
-                Step::Send { leader, lane } => {
-                    let machine = home.machine.as_partition().unwrap();
-                    let staged = machine.outgoing().staged().filter(|(number, _)| !leaders[leader].contains(number));
-                    let lanes = staged.map(|(number, staged)| (staged.lane(number).unwrap(), number, staged));
-                    if let Some((lane, number, staged)) = lanes.into_iter().find(|(its, _, _)| *its == lane as u64) {
-                        let batch = staged.sealed(HOME, number, lane).unwrap();
-                        deliver(&mut there, &batch);
-                        leaders[leader].insert(number);
-                        sent.push(batch);
-                    }
+                Step::Send { leader, most, hears } => {
+                    let outgoing = home.machine.as_partition().unwrap().outgoing();
+                    let unsent = outgoing.staged().map(|(number, _)| number).filter(|number| !leaders[leader].contains(number));
+                    let Some(shipment) = outgoing.shipment(unsent.take(most)) else { continue };
+                    let (command, _) = shipment.command(HOME, 0).unwrap();
+                    let there = &shipment.batches()[..shipment.arrived(&deliver(&command))];
+                    leaders[leader].extend(there.iter().map(|(number, _)| number).filter(|_| hears));
+                    sent.push(command);
                 }
-                Step::Again(nth) => {
-                    if let Some(batch) = sent.get(nth) {
-                        deliver(&mut there, batch);
-                    }
-                }
+                Step::Again(nth) => drop(sent.get(nth).map(&mut deliver)),
                 Step::Confirm(leader) => {
                     let numbers = leaders[leader].iter().copied().collect();
                     home.apply(&PartitionCommand::BatchesSent { numbers });
@@ -217,21 +224,6 @@ proptest! {
                 Step::Elect(leader) => leaders[leader].clear(),
             }
         }
-        // The last leader sends what is left.
-        loop {
-            let first = home.machine.as_partition().unwrap().outgoing().staged().next();
-            let Some((number, staged)) = first.map(|(number, staged)| (number, staged.clone())) else { break };
-            let lane = staged.lane(number).unwrap();
-            deliver(&mut there, &staged.sealed(HOME, number, lane).unwrap());
-            home.apply(&PartitionCommand::BatchesSent { numbers: vec![number] });
-        }
-        let with_key = |texts: &mut dyn Iterator<Item = &String>| -> Vec<String> {
-            texts.filter(|text| text.starts_with("key")).cloned().collect()
-        };
-        prop_assert_eq!(with_key(&mut arrived.values()), with_key(&mut texts.iter()), "in order");
-        let mut arrived: Vec<String> = arrived.into_values().collect();
-        arrived.sort();
-        texts.sort();
-        prop_assert_eq!(arrived, texts);
+        prop_assert_eq!(arrived, committed, "once and in order");
     }
 }

@@ -1,0 +1,143 @@
+//! `quorate transaction hold`, `publish`, `discard` and `ls`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use quorate_client::{Client, Decided, Message, PendingTransaction};
+use serde::Serialize;
+use serde_json::json;
+
+use super::{add_messages, begin};
+use crate::failure::Failure;
+use crate::output::{Output, plain};
+use crate::values::counted;
+
+/// Store a half message, and print its handle: nobody sees the messages until it is published
+///
+/// The messages are the arguments, for each topic of --to; or JSON objects, as `quorate transaction commit` reads them.
+#[derive(Debug, Args)]
+pub(crate) struct Hold {
+    /// Messages, one per argument
+    #[arg(requires = "to")]
+    data: Vec<String>,
+    /// Topic that gets the arguments; may be repeated
+    #[arg(long, value_name = "TOPIC", requires = "data")]
+    to: Vec<String>,
+    /// File with a JSON object for each message; `-` is standard input
+    #[arg(short, long, default_value = "-", conflicts_with = "to")]
+    file: PathBuf,
+    /// Id of the transaction: repeating the command prints the same handle
+    #[arg(long)]
+    id: Option<String>,
+    /// Topic that gets copies of the first message while the decision is overdue
+    #[arg(long, value_name = "TOPIC")]
+    check_topic: Option<String>,
+    /// Time until the first check; the pause then doubles [default: 30s]
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, requires = "check_topic")]
+    check_after: Option<Duration>,
+    /// Time after which the broker discards it [default: 24h]
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    expire_after: Option<Duration>,
+}
+
+/// List half messages, and committed messages that aren't in their topics yet
+#[derive(Debug, Args)]
+pub(crate) struct List {
+    /// Only those stored in this topic: the topic of a transaction's deliveries, or else of its first message
+    #[arg(long)]
+    topic: Option<String>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Decision {
+    Published,
+    Discarded,
+}
+
+#[derive(Serialize)]
+struct Row {
+    state: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    handle: Option<String>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    transaction_id: String,
+    home: String,
+    to: Vec<String>,
+    messages: u64,
+    bytes: u64,
+    age_seconds: u64,
+    waits_for: String,
+}
+
+impl Hold {
+    pub(super) async fn run(&self, client: &Client, output: Output) -> Result<(), Failure> {
+        let mut transaction = begin(client, self.id.as_deref());
+        if self.to.is_empty() {
+            add_messages(&mut transaction, &self.file).await?;
+        }
+        for topic in &self.to {
+            self.data.iter().for_each(|data| transaction.publish(topic, Message::new(data.clone())));
+        }
+        let Self { check_after, expire_after, .. } = *self;
+        let hold = quorate_client::Hold { check_topic: self.check_topic.clone(), check_after, expire_after };
+        let half = transaction.hold(hold).await?;
+        output.result(&json!({ "handle": half.handle() }), || half.handle().to_owned())
+    }
+}
+
+impl Decision {
+    pub(super) async fn make(self, client: &Client, handle: &str, output: Output) -> Result<(), Failure> {
+        let half = client.half_message(handle);
+        let (decision, Decided { duplicate, pending, .. }) = match self {
+            Self::Published => ("published", half.publish().await?),
+            Self::Discarded => ("discarded", half.discard().await?),
+        };
+        let object = json!({ "handle": handle, "decision": decision, "duplicate": duplicate, "pending": pending });
+        output.result(&object, || match (duplicate, pending) {
+            (true, _) => format!("already {decision}"),
+            (false, 0) => decision.to_owned(),
+            (false, _) => format!("{decision}; {} still on the way", counted(pending, "message")),
+        })
+    }
+}
+
+impl List {
+    pub(super) async fn run(&self, client: &Client, output: Output) -> Result<(), Failure> {
+        let listed = client.pending_transactions(self.topic.as_deref()).await?;
+        let rows: Vec<Row> = listed.transactions.into_iter().map(Row::of).collect();
+        output.list(&["state", "handle", "id", "home", "to", "messages", "age", "waits for"], &rows, Row::cells)?;
+        if listed.omitted > 0 {
+            eprintln!("{} newer ones aren't shown", listed.omitted);
+        }
+        if listed.unavailable_partitions == 0 {
+            return Ok(());
+        }
+        let text = format!(
+            "the list may be incomplete: no leader answered for {}",
+            counted(listed.unavailable_partitions, "partition")
+        );
+        Err(Failure::unhealthy(text).advise("see `quorate cluster status`"))
+    }
+}
+
+impl Row {
+    fn of(pending: PendingTransaction) -> Self {
+        let PendingTransaction { handle, transaction_id, home, to, messages, bytes, age, waits_for, .. } = pending;
+        let state = if handle.is_some() { "held" } else { "committed" };
+        Self { state, handle, transaction_id, home, to, messages, bytes, age_seconds: age.as_secs(), waits_for }
+    }
+
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.state.to_owned(),
+            self.handle.clone().unwrap_or_else(|| "–".to_owned()),
+            plain(&self.transaction_id),
+            self.home.clone(),
+            self.to.join(" "),
+            self.messages.to_string(),
+            humantime::format_duration(Duration::from_secs(self.age_seconds)).to_string(),
+            self.waits_for.clone(),
+        ]
+    }
+}

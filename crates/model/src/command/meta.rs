@@ -1,0 +1,156 @@
+//! Commands for the metadata group.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::codec::{self, CodecError};
+use crate::ids::ClusterId;
+use crate::level::Tag;
+use crate::limits::META_COMMAND_BYTES_MAX;
+use crate::meta::{
+    AccessChange, AccessCommand, Asked, AuditNote, CertificateCommand, NewSubscription, NewTopic, NodeCommand,
+    ReplicaCommand, RouteCommand, SubscriptionChange, TopicChange,
+};
+use crate::names::{SubscriptionName, TopicName};
+
+const TAG_META: u8 = Tag::Meta as u8;
+const TAG_META_CLUSTER_ID: u8 = Tag::MetaClusterId as u8;
+const TAG_META_ACCESS: u8 = Tag::MetaAccess as u8;
+const TAG_META_ASKED: u8 = Tag::MetaAsked as u8;
+const TAG_META_ROUTE: u8 = Tag::MetaRoute as u8;
+/// Bytes that the caller of a command takes at most.
+const ASKED_BYTES_MAX: usize = 1 << 10;
+
+/// A command for the metadata group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MetaCommand {
+    /// Change what is known of a node.
+    Node(NodeCommand),
+    /// Create a topic and place its partitions.
+    CreateTopic(NewTopic),
+    /// Change what can change about a topic.
+    UpdateTopic(TopicChange),
+    /// Delete a topic with its records and its subscriptions.
+    DeleteTopic {
+        /// As in [`NewTopic`].
+        request_id: String,
+        /// The topic.
+        name: TopicName,
+    },
+    /// Create a subscription.
+    CreateSubscription(NewSubscription),
+    /// Change what can change about a subscription.
+    UpdateSubscription(SubscriptionChange),
+    /// Delete a subscription and what it knows of its messages.
+    DeleteSubscription {
+        /// As in [`NewTopic`].
+        request_id: String,
+        /// The subscription.
+        name: SubscriptionName,
+    },
+    /// Change where replicas are.
+    Replicas(ReplicaCommand),
+    /// Give the cluster its id. The first one counts; nothing happens if it has one.
+    SetClusterId(ClusterId),
+    /// Change who may do what.
+    Access(AccessCommand),
+    /// Change the certificates with which nodes connect to each other.
+    Certificates(CertificateCommand),
+    /// A command that a caller asked for, which the audit log names.
+    Asked(Asked),
+    /// Events of the audit log are on disk on a quorum of its topic.
+    AuditPublished {
+        /// The number of the first that isn't.
+        next: u32,
+    },
+    /// Create or change a route.
+    Route(Box<RouteCommand>),
+    /// Leave an event in the audit log, and change nothing else.
+    Note(AuditNote),
+}
+
+impl MetaCommand {
+    /// The command as it stands in the log.
+    pub fn encode(&self) -> Bytes {
+        codec::encode(self.tag(), self)
+    }
+
+    /// Reads a command.
+    pub fn decode(bytes: &Bytes) -> Result<MetaCommand, CodecError> {
+        const WHAT: &str = "metadata command";
+        let tag = match bytes.first() {
+            Some(&tag @ (TAG_META_CLUSTER_ID | TAG_META_ACCESS | TAG_META_ASKED | TAG_META_ROUTE)) => tag,
+            _ => TAG_META,
+        };
+        let limit = META_COMMAND_BYTES_MAX + if tag == TAG_META_ASKED { ASKED_BYTES_MAX } else { 0 };
+        let command: MetaCommand = codec::decode(WHAT, tag, limit, bytes)?;
+        if command.tag() != tag {
+            let detail = format!("its tag is {tag}, which belongs to other commands");
+            return Err(CodecError::Malformed { what: WHAT, detail });
+        }
+        Ok(command)
+    }
+
+    /// Says which feature level introduced the command: one that is new gets a tag of its own.
+    fn tag(&self) -> u8 {
+        let topic = match self {
+            MetaCommand::CreateTopic(new) => Some(&new.name),
+            MetaCommand::UpdateTopic(change) => Some(&change.name),
+            MetaCommand::DeleteTopic { name, .. } => Some(name),
+            _ => None,
+        };
+        if topic.is_some_and(TopicName::is_of_system) {
+            // The first release refuses such names, and would go on without the change.
+            return TAG_META_ACCESS;
+        }
+        match self {
+            MetaCommand::Node(
+                NodeCommand::Register { .. }
+                | NodeCommand::Join { .. }
+                | NodeCommand::Drain { .. }
+                | NodeCommand::Undrain { .. }
+                | NodeCommand::Remove { .. },
+            )
+            | MetaCommand::CreateTopic(_)
+            | MetaCommand::UpdateTopic(_)
+            | MetaCommand::DeleteTopic { .. }
+            | MetaCommand::CreateSubscription(_)
+            | MetaCommand::UpdateSubscription(_)
+            | MetaCommand::DeleteSubscription { .. }
+            | MetaCommand::Replicas(
+                ReplicaCommand::Found { .. }
+                | ReplicaCommand::Move { .. }
+                | ReplicaCommand::TurnBack { .. }
+                | ReplicaCommand::Moved { .. }
+                | ReplicaCommand::Prefer { .. },
+            ) => TAG_META,
+            MetaCommand::SetClusterId(_) => TAG_META_CLUSTER_ID,
+            MetaCommand::Access(AccessCommand {
+                change:
+                    AccessChange::SetMode(_)
+                    | AccessChange::AddKey { .. }
+                    | AccessChange::RevokeKey { .. }
+                    | AccessChange::Grant { .. }
+                    | AccessChange::Revoke { .. }
+                    | AccessChange::Invite { .. }
+                    | AccessChange::SetQuota { .. }
+                    | AccessChange::AnnounceAuthority { .. }
+                    | AccessChange::ChangeAuthority,
+                ..
+            })
+            | MetaCommand::Certificates(
+                CertificateCommand::Found { .. }
+                | CertificateCommand::Request { .. }
+                | CertificateCommand::Issue { .. }
+                | CertificateCommand::Keep { .. }
+                | CertificateCommand::Enroll { .. },
+            )
+            | MetaCommand::AuditPublished { .. }
+            | MetaCommand::Note(_) => TAG_META_ACCESS,
+            MetaCommand::Asked(_) => TAG_META_ASKED,
+            MetaCommand::Route(command) => match &**command {
+                RouteCommand::Create { .. } | RouteCommand::Update { .. } => TAG_META_ROUTE,
+            },
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! Ids of messages and transactions, by which a partition recognises repeats.
+//!
+//! Ten minutes of ids are too many for a checkpoint, so they are rows of storage, grouped in *periods*. A period ends after
+//! [`DEDUPLICATION_MS`] and [`TRANSACTIONS_REMEMBERED`] ids, whichever takes longer; then the period before it is deleted. The newest
+//! ids are also part of the machine: their rows may not be written yet, and a replica that starts from a snapshot has no rows.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::{xxh3_128, xxh3_128_with_seed};
+
+use super::Decision;
+use crate::codec::{self, CodecError};
+use crate::ids::Offset;
+use crate::limits::{DEDUPLICATION_MS, TRANSACTIONS_REMEMBERED};
+
+const ROW_VERSION: u8 = 1;
+const ROW_BYTES_MAX: usize = 64;
+
+/// The hash under which the id of a transaction is remembered. Never changes.
+pub fn transaction_key(id: &str) -> u128 {
+    xxh3_128(id.as_bytes())
+}
+
+/// The hash under which a deduplication id is remembered. Never changes.
+pub fn deduplication_key(id: &str) -> u128 {
+    xxh3_128_with_seed(id.as_bytes(), 1)
+}
+
+/// The outcome of the first request with an id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Outcome {
+    /// The message is at this offset.
+    Appended(Offset),
+    /// The transaction was published or discarded.
+    Decided(Decision),
+}
+
+/// An outcome and its time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Remembered {
+    /// The leader's clock.
+    pub time_ms: u64,
+    /// The outcome.
+    pub outcome: Outcome,
+}
+
+impl Remembered {
+    /// The value of its row.
+    pub fn encode(&self) -> Bytes {
+        codec::encode(ROW_VERSION, self)
+    }
+
+    /// Reads the value of a row.
+    pub fn decode(row: &[u8]) -> Result<Self, CodecError> {
+        codec::decode("remembered id", ROW_VERSION, ROW_BYTES_MAX, row)
+    }
+}
+
+/// The rows that one entry writes and deletes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct IdRows {
+    /// The period of the new rows.
+    pub period: u64,
+    /// The new rows.
+    pub rows: Vec<(u128, Remembered)>,
+    /// Rows of periods before this one are to be deleted.
+    pub keep_from: Option<u64>,
+}
+
+/// The current period, and the newest ids.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ids {
+    period: u64,
+    period_began_ms: u64,
+    period_ids: u64,
+    /// Oldest first.
+    newest: VecDeque<(u128, Remembered)>,
+}
+
+impl Ids {
+    /// Looks ids up among the newest.
+    pub fn find(&self, ids: &BTreeSet<u128>) -> BTreeMap<u128, Remembered> {
+        let mut found = BTreeMap::new();
+        if !ids.is_empty() {
+            // Of two entries for an id the later one stays.
+            found.extend(self.newest.iter().filter(|(id, _)| ids.contains(id)).copied());
+        }
+        found
+    }
+
+    /// The periods whose rows may have ids that [`Ids::find`] doesn't know; `None` if it knows all.
+    pub fn periods(&self) -> Option<RangeInclusive<u64>> {
+        (self.newest.len() >= TRANSACTIONS_REMEMBERED).then(|| self.period.saturating_sub(1)..=self.period)
+    }
+
+    pub(super) fn remember(&mut self, time_ms: u64, ids: impl Iterator<Item = (u128, Outcome)>) -> Option<IdRows> {
+        let rows: Vec<_> = ids.map(|(id, outcome)| (id, Remembered { time_ms, outcome })).collect();
+        if rows.is_empty() {
+            return None;
+        }
+        // A period that a wrong clock began in the future would never end.
+        if self.period_ids == 0 || self.period_began_ms.saturating_sub(time_ms) > DEDUPLICATION_MS {
+            self.period_began_ms = time_ms;
+        }
+        let is_over = time_ms.saturating_sub(self.period_began_ms) >= DEDUPLICATION_MS
+            && self.period_ids >= TRANSACTIONS_REMEMBERED as u64;
+        let keep_from = is_over.then_some(self.period);
+        if is_over {
+            (self.period, self.period_began_ms, self.period_ids) = (self.period + 1, time_ms, 0);
+        }
+        self.period_ids += rows.len() as u64;
+        self.newest.extend(&rows);
+        self.newest.drain(..self.newest.len().saturating_sub(TRANSACTIONS_REMEMBERED));
+        Some(IdRows { period: self.period, rows, keep_from })
+    }
+}

@@ -1,0 +1,140 @@
+//! Group commits: transactions, half messages and deduplicated messages of many clients in one log entry.
+//!
+//! The leader decides and the machine verifies. The leader looks up the ids of all waiting [`Request`]s, leaves out repeats, and makes
+//! a [`Plan`] for the rest. Its entry says how many group commits the leader had seen. If another one was applied in between, every
+//! replica refuses the entry, and the leader looks again. So no replica decides by its own rows or clock.
+
+mod held;
+mod ids;
+mod plan;
+mod request;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+pub use self::held::{CheckBack, Decision, HANDLE_ATTRIBUTE, Handle, Held};
+pub use self::ids::{IdRows, Ids, Outcome, Remembered, deduplication_key, transaction_key};
+pub use self::plan::{Place, Plan, Verdict};
+pub use self::request::{Request, partition_in_transaction};
+use super::outgoing::bytes_of;
+use super::stretches::Times;
+use super::{Acknowledged, PartitionMachine, Payload, TransactionRejected};
+use crate::ids::{Offset, PartitionId};
+use crate::machine::{Applied, Change};
+use crate::reply::Reply;
+use crate::sabotage::{Bug, is_planted};
+
+/// The log entry. All of it happens, or nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupCommit {
+    /// Names the batches that it stages.
+    pub id: u128,
+    /// The leader's clock.
+    pub time_ms: u64,
+    /// [`Commits::count`] when the leader looked up the ids.
+    pub seen: u64,
+    /// Deliveries to acknowledge, none of them twice.
+    pub acknowledged: Vec<Acknowledged>,
+    /// Messages for this partition.
+    pub here: Option<Payload>,
+    /// Messages for other partitions. They are staged, followed by the half messages that `decided` publishes.
+    pub elsewhere: Vec<(PartitionId, Payload)>,
+    /// Deduplication ids, each with the position of its message in `here`.
+    pub messages: Vec<(u128, u32)>,
+    /// Ids of the committed transactions.
+    pub transactions: Vec<u128>,
+    /// New half messages.
+    pub held: Vec<(u128, Held)>,
+    /// Decisions on half messages.
+    pub decided: Vec<(u128, Decision)>,
+}
+
+/// The replicated state that group commits change, apart from the log and subscriptions.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Commits {
+    count: u64,
+    ids: Ids,
+    held: BTreeMap<u128, Held>,
+}
+
+impl Commits {
+    /// How many group commits were applied.
+    pub fn count(&self) -> u64 {
+        self.count
+    }
+
+    /// Ids of messages and transactions.
+    pub fn ids(&self) -> &Ids {
+        &self.ids
+    }
+
+    /// Half messages that wait for their decision, by id.
+    pub fn held(&self) -> &BTreeMap<u128, Held> {
+        &self.held
+    }
+
+    pub(super) fn is_unused(&self) -> bool {
+        self.count == 0
+    }
+}
+
+impl PartitionMachine {
+    /// Destinations that may stage no more for now, because a partition that is down must leave room for the others.
+    pub fn stalled(&self, now_ms: u64) -> BTreeSet<PartitionId> {
+        self.outgoing.stalled(self.commits.held.values().map(|held| bytes_of(&held.batches)).sum(), now_ms)
+    }
+
+    /// Checks everything, then does everything.
+    pub(super) fn apply_group_commit(&mut self, index: u64, commit: GroupCommit) -> Applied {
+        let base = self.next_offset;
+        let (outcome, mut changes, effects) = match (self.verify(&commit), &commit.here) {
+            (Ok(()), Some(here)) => match self.apply_append(index, commit.time_ms, here.0.clone(), None) {
+                Applied { reply: Reply::Partition(Err(rejected)), changes, effects } => {
+                    (Err(TransactionRejected::Append(rejected)), changes, effects)
+                }
+                Applied { changes, effects, .. } => (Ok(()), changes, effects),
+            },
+            (verified, _) => (verified, self.skip(index), Vec::new()),
+        };
+        if outcome.is_ok() {
+            changes.extend(self.commit(commit, base).map(Change::Ids));
+        }
+        Applied { reply: Reply::GroupCommitted(outcome.map(|()| base)), changes, effects }
+    }
+
+    fn verify(&self, commit: &GroupCommit) -> Result<(), TransactionRejected> {
+        if commit.seen != self.commits.count && !is_planted(Bug::StaleLookupAccepted) {
+            return Err(TransactionRejected::Stale);
+        }
+        commit.acknowledged.iter().try_for_each(|acknowledged| self.subscriptions.check_unsettled(acknowledged))
+    }
+
+    /// Carries out the rest of an entry whose messages for this partition were appended at `base`.
+    fn commit(&mut self, commit: GroupCommit, base: Offset) -> Option<IdRows> {
+        let GroupCommit { id, time_ms, acknowledged, mut elsewhere, messages, transactions, held, decided, .. } =
+            commit;
+        self.commits.count += 1;
+        acknowledged.iter().for_each(|acknowledged| self.subscriptions.acknowledge(acknowledged));
+        for (id, held) in held {
+            // Counted for retention: a log of discarded half messages would never be trimmed otherwise.
+            self.appended_bytes += bytes_of(&held.batches);
+            self.open_times = Some(Times::with(self.open_times, time_ms));
+            self.commits.held.insert(id, held);
+        }
+        for (id, decision) in &decided {
+            if *decision == Decision::Publish {
+                elsewhere.extend(self.commits.held.remove(id).into_iter().flat_map(|held| held.batches));
+            } else if !is_planted(Bug::DecidedTwice) {
+                self.commits.held.remove(id);
+            }
+        }
+        self.outgoing.stage(id, time_ms, elsewhere);
+        let at = |position: u32| Offset::new(base.get().saturating_add(position.into()));
+        let messages = messages.into_iter().map(|(id, position)| (id, Outcome::Appended(at(position))));
+        let decided = transactions.into_iter().map(|id| (id, Decision::Publish)).chain(decided);
+        self.commits
+            .ids
+            .remember(time_ms, messages.chain(decided.map(|(id, decision)| (id, Outcome::Decided(decision)))))
+    }
+}

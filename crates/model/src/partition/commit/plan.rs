@@ -1,0 +1,288 @@
+//! The leader's half of a group commit: which requests go into the entry, and what each client is told.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Decision, GroupCommit, Held, Outcome, Remembered, Request};
+use crate::batch::BatchError;
+use crate::ids::{Offset, PartitionId, SubscriptionId};
+use crate::limits::{DEDUPLICATION_MS, HELD_BYTES_MAX, HELD_MAX};
+use crate::partition::outgoing::bytes_of;
+use crate::partition::subscription::Position;
+use crate::partition::{Acknowledged, PartitionMachine, Payload, TransactionRejected};
+
+/// The leader's answer to one request. [`Verdict::Accepted`] holds only once the entry is applied.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// With a place for each message of a [`Request::Publish`], or for each batch that another request publishes.
+    Accepted(Vec<Place>),
+    /// An earlier request has done the same.
+    Repeated,
+    /// It depends on another request of this group, and waits for the next group.
+    Deferred,
+    /// Nothing of it happens.
+    Refused(TransactionRejected),
+}
+
+/// Where a message is, or the first message of a batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Place {
+    /// At this position among the messages that the entry appends to its own partition.
+    Here(u32),
+    /// A duplicate of the message at this position there.
+    DuplicateHere(u32),
+    /// A duplicate of the message at this offset.
+    Duplicate(Offset),
+    /// In a batch that the entry stages.
+    Staged {
+        /// Which of the entry's batches.
+        nth: u32,
+        /// The position in that batch.
+        position: u32,
+        /// How many messages are the request's.
+        count: u32,
+    },
+}
+
+/// An entry in the making. Cheap to make under the machine's lock: batches are merged later, by [`Plan::finish`].
+#[derive(Debug)]
+pub struct Plan {
+    home: PartitionId,
+    entry: GroupCommit,
+    verdicts: Vec<Verdict>,
+    here: Merge,
+    /// By destination, with the batch's number in the entry.
+    elsewhere: BTreeMap<PartitionId, (u32, Merge)>,
+    known: BTreeMap<u128, Remembered>,
+    stalled: BTreeSet<PartitionId>,
+    /// Deduplication ids, transactions and deliveries that accepted requests have used.
+    messages: BTreeMap<u128, u32>,
+    transactions: BTreeSet<u128>,
+    deliveries: BTreeSet<(SubscriptionId, Position)>,
+}
+
+/// Batches that become one.
+#[derive(Debug, Default)]
+struct Merge {
+    /// Each with the positions of the messages to leave out.
+    parts: Vec<(Payload, BTreeSet<usize>)>,
+    count: u32,
+}
+
+impl Plan {
+    /// Judges requests in their order. `known` has those of their ids that the partition remembers in this state of the machine.
+    pub fn new(
+        machine: &PartitionMachine,
+        known: BTreeMap<u128, Remembered>,
+        requests: &[&Request],
+        now_ms: u64,
+    ) -> Plan {
+        let mut plan = Plan {
+            home: machine.partition(),
+            entry: GroupCommit { time_ms: now_ms, seen: machine.commits().count(), ..GroupCommit::default() },
+            verdicts: Vec::with_capacity(requests.len()),
+            here: Merge::default(),
+            elsewhere: BTreeMap::new(),
+            known,
+            stalled: machine.stalled(now_ms),
+            messages: BTreeMap::new(),
+            transactions: BTreeSet::new(),
+            deliveries: BTreeSet::new(),
+        };
+        for request in requests {
+            let verdict = plan.judge(machine, request).unwrap_or_else(Verdict::Refused);
+            plan.verdicts.push(verdict);
+        }
+        plan.place_published(machine, requests);
+        plan
+    }
+
+    /// Whether a request was refused. A leader must be sure that its state is current before it says so.
+    pub fn refuses(&self) -> bool {
+        self.verdicts.iter().any(|verdict| matches!(verdict, Verdict::Refused(_)))
+    }
+
+    /// Builds the entry, unless there is nothing to write, and returns it with a verdict for each request.
+    pub fn finish(self, id: u128) -> Result<(Option<GroupCommit>, Vec<Verdict>), BatchError> {
+        let here = (self.here.count > 0).then(|| self.here.build(self.home)).transpose()?;
+        let mut merges: Vec<_> = self.elsewhere.into_iter().collect();
+        merges.sort_by_key(|(_, (nth, _))| *nth);
+        let elsewhere = merges.into_iter().map(|(to, (_, merge))| Ok((to, merge.build(to)?)));
+        let elsewhere = elsewhere.collect::<Result<_, BatchError>>()?;
+        let empty = GroupCommit { id, time_ms: self.entry.time_ms, seen: self.entry.seen, ..GroupCommit::default() };
+        let entry = GroupCommit { id, here, elsewhere, messages: self.messages.into_iter().collect(), ..self.entry };
+        Ok(((entry != empty).then_some(entry), self.verdicts))
+    }
+
+    fn judge(&mut self, machine: &PartitionMachine, request: &Request) -> Result<Verdict, TransactionRejected> {
+        match request {
+            Request::Publish { ids, batch } => Ok(self.publish(ids, batch)),
+            Request::Commit { id: Some(id), .. } | Request::Hold { id, .. } | Request::Decide { id, .. }
+                if self.transactions.contains(id) =>
+            {
+                Ok(Verdict::Deferred)
+            }
+            Request::Commit { id, acknowledged, batches } => self.commit(machine, *id, acknowledged.as_ref(), batches),
+            Request::Hold { id, held } => self.hold(machine, *id, held),
+            Request::Decide { id, topics, decision }
+                if machine.commits().held().get(id).is_some_and(|held| held.topics == *topics) =>
+            {
+                self.transactions.insert(*id);
+                self.entry.decided.push((*id, *decision));
+                Ok(Verdict::Accepted(Vec::new()))
+            }
+            Request::Decide { id, decision, .. } => self.earlier(*id, *decision).ok_or(TransactionRejected::NotHeld),
+        }
+    }
+
+    fn publish(&mut self, ids: &[Option<u128>], batch: &Payload) -> Verdict {
+        let mut places = Vec::with_capacity(ids.len());
+        let mut duplicates = BTreeSet::new();
+        for (position, id) in ids.iter().enumerate() {
+            if let Some(original) = id.and_then(|id| self.original(id)) {
+                duplicates.insert(position);
+                places.push(original);
+                continue;
+            }
+            self.messages.extend(id.map(|id| (id, self.here.count)));
+            places.push(Place::Here(self.here.count));
+            self.here.count += 1;
+        }
+        if duplicates.len() < ids.len() {
+            self.here.parts.push((batch.clone(), duplicates));
+        }
+        Verdict::Accepted(places)
+    }
+
+    /// Finds the first message with a deduplication id.
+    fn original(&self, id: u128) -> Option<Place> {
+        match self.known.get(&id) {
+            Some(&Remembered { time_ms, outcome: Outcome::Appended(offset) })
+                if self.entry.time_ms.saturating_sub(time_ms) < DEDUPLICATION_MS =>
+            {
+                Some(Place::Duplicate(offset))
+            }
+            _ => self.messages.get(&id).copied().map(Place::DuplicateHere),
+        }
+    }
+
+    /// Answers a request for a transaction that has ended; `None` if it hasn't.
+    fn earlier(&self, id: u128, wanted: Decision) -> Option<Verdict> {
+        let Outcome::Decided(first) = self.known.get(&id)?.outcome else { return None };
+        let agree = (first == Decision::Publish) == (wanted == Decision::Publish);
+        Some(if agree { Verdict::Repeated } else { Verdict::Refused(TransactionRejected::Decided(first)) })
+    }
+
+    fn commit(
+        &mut self,
+        machine: &PartitionMachine,
+        id: Option<u128>,
+        acknowledged: Option<&Acknowledged>,
+        batches: &[(PartitionId, Payload)],
+    ) -> Result<Verdict, TransactionRejected> {
+        if let Some(verdict) = id.and_then(|id| self.earlier(id, Decision::Publish)) {
+            return Ok(verdict);
+        }
+        if id.is_some_and(|id| machine.commits().held().contains_key(&id)) {
+            return Err(TransactionRejected::Held);
+        }
+        if batches.iter().any(|(to, _)| *to != self.home) {
+            self.check_room(machine, batches)?;
+        }
+        if let Some(acknowledged) = acknowledged {
+            machine.subscriptions().check_unsettled(acknowledged)?;
+            let deliveries = || acknowledged.positions.iter().map(|position| (acknowledged.subscription, *position));
+            if deliveries().any(|delivery| self.deliveries.contains(&delivery)) {
+                return Ok(Verdict::Deferred);
+            }
+            self.deliveries.extend(deliveries());
+            self.entry.acknowledged.push(acknowledged.clone());
+        }
+        self.transactions.extend(id);
+        self.entry.transactions.extend(id);
+        Ok(Verdict::Accepted(batches.iter().map(|(to, batch)| self.place(*to, batch)).collect()))
+    }
+
+    fn place(&mut self, to: PartitionId, batch: &Payload) -> Place {
+        if to == self.home {
+            return Place::Here(self.here.push(batch));
+        }
+        let next = self.staged();
+        let (nth, merge) = self.elsewhere.entry(to).or_insert_with(|| (next, Merge::default()));
+        Place::Staged { nth: *nth, position: merge.push(batch), count: batch.count() }
+    }
+
+    fn hold(&mut self, machine: &PartitionMachine, id: u128, held: &Held) -> Result<Verdict, TransactionRejected> {
+        let stored = machine.commits().held();
+        if let Some(first) = stored.get(&id) {
+            return if first.topics == held.topics { Ok(Verdict::Repeated) } else { Err(TransactionRejected::Held) };
+        }
+        if let Some(Remembered { outcome: Outcome::Decided(decision), .. }) = self.known.get(&id) {
+            return Err(TransactionRejected::Decided(*decision));
+        }
+        // Checked now, so that a decision is never refused for lack of room.
+        self.check_room(machine, &held.batches)?;
+        let count = stored.len() + self.entry.held.len();
+        let all = stored.values().chain(self.entry.held.iter().map(|(_, held)| held));
+        let bytes: u64 = all.map(|held| bytes_of(&held.batches)).sum();
+        if count >= HELD_MAX || bytes + bytes_of(&held.batches) > HELD_BYTES_MAX {
+            return Err(TransactionRejected::TooManyHeld { count: count as u64, bytes });
+        }
+        self.transactions.insert(id);
+        self.entry.held.push((id, Held { time_ms: self.entry.time_ms, ..held.clone() }));
+        Ok(Verdict::Accepted(Vec::new()))
+    }
+
+    fn check_room(
+        &self,
+        machine: &PartitionMachine,
+        batches: &[(PartitionId, Payload)],
+    ) -> Result<(), TransactionRejected> {
+        if batches.iter().any(|(to, _)| self.stalled.contains(to)) {
+            return Err(TransactionRejected::Stalled);
+        }
+        machine.outgoing().check_room(batches)
+    }
+
+    /// Gives places to the half messages that the entry publishes. They are staged behind all other batches.
+    fn place_published(&mut self, machine: &PartitionMachine, requests: &[&Request]) {
+        let mut numbers = self.staged()..;
+        for (request, verdict) in requests.iter().zip(&mut self.verdicts) {
+            if let (Request::Decide { id, decision: Decision::Publish, .. }, Verdict::Accepted(places)) =
+                (request, verdict)
+            {
+                let batches = machine.commits().held().get(id).into_iter().flat_map(|held| &held.batches);
+                let numbered = batches.zip(&mut numbers);
+                places.extend(numbered.map(|((_, batch), nth)| Place::Staged {
+                    nth,
+                    position: 0,
+                    count: batch.count(),
+                }));
+            }
+        }
+    }
+
+    fn staged(&self) -> u32 {
+        u32::try_from(self.elsewhere.len()).expect("a cluster has fewer partitions")
+    }
+}
+
+impl Merge {
+    /// Adds a whole batch; returns the position of its first message.
+    fn push(&mut self, batch: &Payload) -> u32 {
+        let position = self.count;
+        self.count += batch.count();
+        self.parts.push((batch.clone(), BTreeSet::new()));
+        position
+    }
+
+    fn build(self, to: PartitionId) -> Result<Payload, BatchError> {
+        let kept = |(batch, left_out): (Payload, BTreeSet<usize>)| {
+            if left_out.is_empty() {
+                return Ok(batch);
+            }
+            let records = batch.batch()?.records()?.into_iter().enumerate();
+            Payload::of(to, records.filter(|(position, _)| !left_out.contains(position)).map(|(_, record)| record))
+        };
+        Payload::merged(to, &self.parts.into_iter().map(kept).collect::<Result<Vec<_>, _>>()?)
+    }
+}

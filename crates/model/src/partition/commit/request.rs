@@ -1,0 +1,97 @@
+//! Requests that the leader of a partition collects for a group commit. Other nodes forward them in this encoding.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{Decision, Held};
+use crate::codec::{self, CodecError};
+use crate::ids::PartitionId;
+use crate::limits::BATCH_BYTES_MAX;
+use crate::names::TopicName;
+use crate::partition::{Acknowledged, Payload};
+use crate::partitioner::partition_for_key;
+
+const VERSION: u8 = 1;
+
+/// One request of a client.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Request {
+    /// Append messages, except those whose deduplication id is known.
+    Publish {
+        /// The deduplication id of each message.
+        ids: Vec<Option<u128>>,
+        /// The messages.
+        batch: Payload,
+    },
+    /// Commit a transaction.
+    Commit {
+        /// `None`: repeats aren't recognised.
+        id: Option<u128>,
+        /// Deliveries that it acknowledges.
+        acknowledged: Option<Acknowledged>,
+        /// Its messages, by partition.
+        batches: Vec<(PartitionId, Payload)>,
+    },
+    /// Store a half message.
+    Hold {
+        /// The id of its transaction.
+        id: u128,
+        /// The half message. The leader sets its time.
+        held: Held,
+    },
+    /// Publish or discard a half message.
+    Decide {
+        /// The id of its transaction.
+        id: u128,
+        /// The topics on which the caller's rights were checked. They must be [`Held::topics`].
+        topics: Vec<TopicName>,
+        /// The decision.
+        decision: Decision,
+    },
+}
+
+impl Request {
+    /// The ids that the leader has to look up.
+    pub fn ids(&self) -> Vec<u128> {
+        match self {
+            Request::Publish { ids, .. } => ids.iter().flatten().copied().collect(),
+            Request::Commit { id, .. } => id.iter().copied().collect(),
+            Request::Hold { id, .. } | Request::Decide { id, .. } => vec![*id],
+        }
+    }
+
+    /// Its messages.
+    pub fn batches(&self) -> Vec<&Payload> {
+        match self {
+            Request::Publish { batch, .. } => vec![batch],
+            Request::Commit { batches, .. } | Request::Hold { held: Held { batches, .. }, .. } => {
+                batches.iter().map(|(_, batch)| batch).collect()
+            }
+            Request::Decide { .. } => Vec::new(),
+        }
+    }
+
+    /// Size of its messages.
+    pub fn bytes(&self) -> usize {
+        self.batches().iter().map(|batch| batch.0.len()).sum()
+    }
+
+    /// The request as it travels.
+    pub fn encode(&self) -> Bytes {
+        codec::encode(VERSION, self)
+    }
+
+    /// Reads a request.
+    pub fn decode(bytes: &[u8]) -> Result<Request, CodecError> {
+        codec::decode("commit request", VERSION, BATCH_BYTES_MAX, bytes)
+    }
+}
+
+/// The partition of a message in the transaction `id`. A repeat chooses the same, and messages without a key stay together.
+pub fn partition_in_transaction(id: u128, ordering_key: &[u8], partitions: u32) -> u32 {
+    let partitions = partitions.max(1);
+    if ordering_key.is_empty() {
+        return u32::try_from(id % u128::from(partitions)).expect("a remainder is less than its divisor");
+    }
+    partition_for_key(ordering_key, partitions)
+}

@@ -1,0 +1,243 @@
+//! Group commits: the leader's plans against the machine that verifies them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use proptest::collection::vec;
+use proptest::prelude::{prop_assert_eq, proptest};
+use quorate_model::limits::{DEDUPLICATION_MS, HELD_MAX, OUTGOING_BATCHES_MAX, STALLED_MS, TRANSACTIONS_REMEMBERED};
+use quorate_model::partition::commit::{
+    CheckBack, Decision, GroupCommit, Held, Outcome, Place, Plan, Remembered, Request, Verdict, deduplication_key,
+    transaction_key,
+};
+use quorate_model::partition::subscription::Position;
+use quorate_model::partition::{Acknowledged, Payload, TransactionRejected};
+use quorate_model::{
+    Change, Machine, Offset, PartitionCommand, PartitionId, PartitionMachine, Record, Reply, Retention, TopicId,
+    TopicName,
+};
+
+use super::{HOME, Partition, SUBSCRIPTION, THERE, hex, seeded, texts};
+
+/// A home with its rows of ids, its clock, and the messages that group commits appended.
+struct Leader {
+    home: Partition,
+    rows: BTreeMap<(u64, u128), Remembered>,
+    now_ms: u64,
+    log: Vec<String>,
+}
+
+impl Leader {
+    fn new() -> Self {
+        Self { home: Partition::home(), rows: BTreeMap::new(), now_ms: 1, log: Vec::new() }
+    }
+
+    fn machine(&self) -> &PartitionMachine {
+        self.home.machine.as_partition().unwrap()
+    }
+
+    fn plan(&self, requests: &[Request]) -> (Option<GroupCommit>, Vec<Verdict>) {
+        let (ids, wanted) =
+            (self.machine().commits().ids(), requests.iter().flat_map(Request::ids).collect::<BTreeSet<_>>());
+        let keys = ids.periods().into_iter().flatten().flat_map(|period| wanted.iter().map(move |id| (period, *id)));
+        let known = keys.filter_map(|key| Some((key.1, *self.rows.get(&key)?))).chain(ids.find(&wanted)).collect();
+        Plan::new(self.machine(), known, &requests.iter().collect::<Vec<_>>(), self.now_ms).finish(9).unwrap()
+    }
+
+    fn apply(&mut self, entry: GroupCommit) -> Result<Offset, TransactionRejected> {
+        let command = PartitionCommand::GroupCommit(entry);
+        self.home.index += 1;
+        let applied = self.home.machine.apply(self.home.index, &command.encode());
+        for change in applied.changes {
+            let Change::Ids(ids) = change else { continue };
+            self.rows.extend(ids.rows.into_iter().map(|(id, row)| ((ids.period, id), row)));
+            self.rows = self.rows.split_off(&(ids.keep_from.unwrap_or(0), 0));
+        }
+        let Reply::GroupCommitted(outcome) = applied.reply else { panic!("{:?}", applied.reply) };
+        self.log.extend(command.into_batch().filter(|_| outcome.is_ok()).into_iter().flat_map(texts));
+        outcome
+    }
+
+    fn commit(&mut self, requests: &[Request]) -> Vec<Verdict> {
+        let (entry, verdicts) = self.plan(requests);
+        entry.into_iter().for_each(|entry| _ = self.apply(entry).unwrap());
+        verdicts
+    }
+
+    fn one(&mut self, request: Request) -> Verdict {
+        self.commit(&[request]).remove(0)
+    }
+
+    fn staged(&self) -> Vec<Vec<String>> {
+        self.machine().outgoing().staged().map(|(_, staged)| texts(staged.batch.0.clone())).collect()
+    }
+}
+
+/// Messages whose data is their id.
+fn payload(to: PartitionId, ids: &[u128]) -> Payload {
+    Payload::of(to, ids.iter().map(|id| Record::new(0, "", [], id.to_string()))).unwrap()
+}
+
+fn publish(ids: &[u128]) -> Request {
+    Request::Publish { ids: ids.iter().copied().map(Some).collect(), batch: payload(HOME, ids) }
+}
+
+fn transaction(id: u128, input: Option<u64>, to: &[PartitionId]) -> Request {
+    let positions = input.map(|offset| vec![Position::at(Offset::new(offset))]);
+    let acknowledged = positions.map(|positions| Acknowledged { subscription: SUBSCRIPTION, generation: 1, positions });
+    Request::Commit { id: Some(id), acknowledged, batches: to.iter().map(|to| (*to, payload(*to, &[id]))).collect() }
+}
+
+fn hold(id: u128) -> Request {
+    let (batches, check) =
+        (vec![(HOME, payload(HOME, &[id]))], Some(CheckBack { topic: TopicId::new(4), after_ms: 30 }));
+    Request::Hold {
+        id,
+        held: Held { name: "n".to_owned(), topics: topics("a"), time_ms: 0, expire_after_ms: 60, check, batches },
+    }
+}
+
+fn decide(id: u128, decision: Decision) -> Request {
+    Request::Decide { id, topics: topics("a"), decision }
+}
+
+fn topics(name: &str) -> Vec<TopicName> {
+    vec![TopicName::parse(name).unwrap()]
+}
+
+#[test]
+fn transactions_share_an_entry_and_rivals_wait_for_the_next() {
+    let mut leader = Leader::new();
+    let requests = [(1, 0), (2, 1), (1, 0), (3, 1)].map(|(id, input)| transaction(id, Some(input), &[THERE, HOME]));
+    let placed =
+        |position| Verdict::Accepted(vec![Place::Staged { nth: 0, position, count: 1 }, Place::Here(position)]);
+    assert_eq!(leader.commit(&requests), [placed(0), placed(1), Verdict::Deferred, Verdict::Deferred]);
+    let settled = TransactionRejected::Settled { position: Position::at(Offset::new(1)) };
+    assert_eq!(leader.plan(&requests[2..]), (None, vec![Verdict::Repeated, Verdict::Refused(settled)]));
+    assert_eq!(leader.log, ["1", "2"]);
+    assert_eq!(leader.staged(), [["1", "2"]]);
+}
+
+#[test]
+fn an_entry_does_nothing_if_a_delivery_was_settled_since_it_was_planned() {
+    let mut leader = Leader::new();
+    let (entry, _) = leader.plan(&[transaction(1, Some(0), &[HOME]), transaction(2, Some(1), &[THERE])]);
+    leader.home.commit(3, &[1], &[]).unwrap();
+    assert!(matches!(leader.apply(entry.unwrap()), Err(TransactionRejected::Settled { .. })));
+    assert!(!leader.home.is_settled(0) && leader.staged().is_empty() && leader.rows.is_empty());
+    assert_eq!(leader.machine().next_offset(), Offset::new(10));
+}
+
+#[test]
+fn an_id_counts_for_ten_minutes_however_many_follow_and_old_rows_go() {
+    let mut leader = Leader::new();
+    let many = TRANSACTIONS_REMEMBERED as u128;
+    for minute in 0..40 {
+        leader.one(publish(&(minute * many..(minute + 1) * many).collect::<Vec<_>>()));
+        let earlier = minute.saturating_sub(9) * many;
+        let first = Place::Duplicate(Offset::new(10 + u64::try_from(earlier).unwrap()));
+        assert_eq!(leader.one(publish(&[earlier])), Verdict::Accepted(vec![first]), "minute {minute}");
+        assert!(leader.rows.len() <= 20 * TRANSACTIONS_REMEMBERED);
+        leader.now_ms += DEDUPLICATION_MS / 10;
+    }
+    assert_eq!(leader.one(publish(&[30 * many; 2])), Verdict::Accepted(vec![Place::Here(0), Place::DuplicateHere(0)]));
+}
+
+#[test]
+fn the_first_decision_on_a_half_message_stands() {
+    let all = [Decision::Publish, Decision::Discard, Decision::Expire];
+    for (first, second) in all.into_iter().flat_map(|first| all.map(|second| (first, second))) {
+        let mut leader = Leader::new();
+        assert_eq!(leader.one(decide(1, first)), Verdict::Refused(TransactionRejected::NotHeld));
+        assert_eq!([leader.one(hold(1)), leader.one(hold(1))], [Verdict::Accepted(vec![]), Verdict::Repeated]);
+        assert_eq!(leader.one(transaction(1, None, &[HOME])), Verdict::Refused(TransactionRejected::Held));
+        let forged = Request::Decide { id: 1, topics: topics("other"), decision: first };
+        assert_eq!(leader.one(forged), Verdict::Refused(TransactionRejected::NotHeld));
+        assert!(leader.log.is_empty() && leader.staged().is_empty());
+
+        assert_eq!(leader.commit(&[decide(1, first), decide(1, second)])[1], Verdict::Deferred);
+        let agree = (first == Decision::Publish) == (second == Decision::Publish);
+        let told = if agree { Verdict::Repeated } else { Verdict::Refused(TransactionRejected::Decided(first)) };
+        assert_eq!(leader.one(decide(1, second)), told, "the first decision");
+        // A late repeat of the request to hold doesn't bring it back.
+        assert_eq!(leader.one(hold(1)), Verdict::Refused(TransactionRejected::Decided(first)));
+        assert!(leader.machine().commits().held().is_empty());
+        assert_eq!(leader.staged().len(), usize::from(first == Decision::Publish));
+    }
+}
+
+#[test]
+fn retention_trims_a_log_of_discarded_half_messages() {
+    let mut leader = Leader::new();
+    let retention = Retention { age_ms: None, bytes: Some(1_000), messages: None };
+    for id in 0..100 {
+        leader.one(hold(id));
+        leader.one(decide(id, Decision::Discard));
+        while let Some(due) = leader.machine().retained().due(&retention, 1) {
+            leader.home.apply(&due);
+        }
+    }
+    assert!(leader.machine().retained().stretches.trimmed_index() > Some(leader.home.index / 2));
+}
+
+#[test]
+fn half_messages_are_bounded() {
+    let mut leader = Leader::new();
+    let verdicts = leader.commit(&(0..=HELD_MAX as u128).map(hold).collect::<Vec<_>>());
+    assert!(matches!(verdicts[HELD_MAX], Verdict::Refused(TransactionRejected::TooManyHeld { .. })));
+    assert_eq!(leader.machine().commits().held().len(), HELD_MAX);
+}
+
+#[test]
+fn a_destination_that_is_down_leaves_room_for_the_others() {
+    let mut leader = Leader::new();
+    leader.home.commit(0, &[], &["x"; OUTGOING_BATCHES_MAX / 2]).unwrap();
+    leader.now_ms += 2 * STALLED_MS;
+    assert_eq!(leader.one(transaction(1, None, &[THERE])), Verdict::Refused(TransactionRejected::Stalled));
+    assert!(matches!(leader.one(transaction(2, None, &[PartitionId::new(THERE.topic, 0)])), Verdict::Accepted(_)));
+}
+
+/// Entries are in the log; checkpoints, rows and the hashes in their keys are on disk; requests travel between versions.
+#[test]
+fn group_commits_look_the_same_for_all_time() {
+    let mut leader = Leader::new();
+    leader.one(hold(4));
+    let requests = [publish(&[1]), transaction(2, Some(3), &[THERE]), hold(5), decide(4, Decision::Expire)];
+    let entry = leader.plan(&requests).0.unwrap();
+    leader.apply(entry.clone()).unwrap();
+    let (staged, _) = leader.machine().outgoing().shipment([0]).unwrap().command(HOME, 6).unwrap();
+    let commands = [PartitionCommand::GroupCommit(entry), staged];
+    commands.iter().for_each(|command| assert_eq!(PartitionCommand::decode(&command.encode()).as_ref(), Ok(command)));
+    requests.iter().for_each(|request| assert_eq!(Request::decode(&request.encode()).as_ref(), Ok(request)));
+    let checkpoint = leader.home.machine.checkpoint();
+    assert_eq!((checkpoint[0], leader.home.machine.level()), (6, 2));
+    assert_eq!(Machine::restore(leader.home.machine.kind(), &checkpoint).as_ref(), Ok(&leader.home.machine));
+    let row = Remembered { time_ms: 300, outcome: Outcome::Appended(Offset::new(7)) }.encode();
+    let all = commands
+        .iter()
+        .map(PartitionCommand::encode)
+        .chain(requests.iter().map(Request::encode))
+        .chain([checkpoint, row]);
+    let keys = [transaction_key("a"), deduplication_key("a")].map(|key| format!("{key:032x}"));
+    insta::assert_snapshot!(all.map(|bytes| hex(&bytes)).chain(keys).collect::<Vec<_>>().join("\n"));
+}
+
+proptest! {
+    #![proptest_config(seeded())]
+
+    /// Leaders plan entries that reach the log late, or never.
+    #[test]
+    fn an_id_is_appended_once_whoever_leads(steps in vec((vec(0_u128..30, 1..5), 0_usize..4), 1..40)) {
+        let mut leader = Leader::new();
+        let mut delayed = Vec::new();
+        for (ids, arriving) in &steps {
+            delayed.extend(leader.plan(&[publish(ids)]).0);
+            if *arriving < delayed.len() {
+                let _ = leader.apply(delayed.swap_remove(*arriving));
+            }
+        }
+        leader.commit(&steps.iter().map(|(ids, _)| publish(ids)).collect::<Vec<_>>());
+        let sent: BTreeSet<String> = steps.iter().flat_map(|(ids, _)| ids).map(u128::to_string).collect();
+        leader.log.sort();
+        prop_assert_eq!(leader.log, Vec::from_iter(sent), "each id once");
+    }
+}

@@ -1,0 +1,164 @@
+//! Lists what operators may have to look after: half messages, and committed messages that aren't in their topics yet.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures::future::join_all;
+use quorate_model::limits::STALLED_MS;
+use quorate_model::partition::commit::Held;
+use quorate_model::partition::{Payload, StagedBatch};
+use quorate_model::{ClusterMap, NodeId, PartitionId, Reason, TopicId, TopicName};
+use quorate_proto::internal::{ListPendingRequest, ListPendingResponse};
+use quorate_proto::v1;
+
+use crate::error::ApiError;
+use crate::ingress::deadline::Deadline;
+use crate::limits::{PEER_QUESTION_TIME, PENDING_DESTINATIONS_LISTED, PENDING_LISTED};
+use crate::routing::front::{Front, Partition};
+use crate::routing::peers::Traffic;
+
+pub(super) async fn list(
+    front: &Front,
+    request: v1::ListTransactionsRequest,
+    deadline: Deadline,
+) -> Result<v1::ListTransactionsResponse, ApiError> {
+    let topic = match request.topic.as_str() {
+        "" => None,
+        name => Some(front.topic(TopicName::parse(name)?.as_str()).await?.id),
+    };
+    let map = front.known_map(deadline).await?;
+    Ok(of_cluster(front, &map, topic, deadline).await)
+}
+
+/// Fails if deleting a topic would tear transactions: it stores committed messages for another topic that is stalled. Partitions whose
+/// leader doesn't answer are no obstacle, so that a broken topic can be deleted.
+pub(crate) async fn check_deletable(front: &Front, name: &TopicName, deadline: Deadline) -> Result<(), ApiError> {
+    let map = front.map.current();
+    let Some(topic) = map.topic(name.as_str()) else { return Ok(()) };
+    let (listed, own) = (of_cluster(front, &map, Some(topic.id), deadline).await, format!("{name}/"));
+    let stalled =
+        listed.transactions.iter().filter(|it| it.handle.is_empty() && age(it) >= Duration::from_millis(STALLED_MS));
+    let Some(to) = stalled.flat_map(|it| &it.to).find(|to| !to.starts_with(&own)) else { return Ok(()) };
+    let text = format!(
+        "topic {name} stores committed messages for {to}: bring that partition back, or delete its topic first"
+    );
+    Err(ApiError::new(Reason::TopicInUse, text).with("topic", name))
+}
+
+async fn of_cluster(
+    front: &Front,
+    map: &ClusterMap,
+    topic: Option<TopicId>,
+    deadline: Deadline,
+) -> v1::ListTransactionsResponse {
+    let request = ListPendingRequest { topic_id: topic.map(TopicId::get) };
+    let deadline = deadline.within(PEER_QUESTION_TIME.min(deadline.remaining() / 2));
+    let ask = |node: NodeId| async move {
+        if node == front.node {
+            return Some(of_node(front, request));
+        }
+        let mut client = front.peers.client(node, Traffic::Questions)?;
+        Some(deadline.limit(client.list_pending(request)).await.ok()?.ok()?.into_inner())
+    };
+    let topics = map.topics.values().filter(|it| topic.is_none_or(|topic| topic == it.id));
+    let partitions: Vec<Partition> = topics.flat_map(|topic| Partition::all(topic).unwrap_or_default()).collect();
+    let leaders: BTreeSet<NodeId> =
+        partitions.iter().filter_map(|it| Some(front.router.leader(it.group)?.node)).collect();
+    let mut listed = v1::ListTransactionsResponse::default();
+    let mut covered = BTreeSet::new();
+    for answer in join_all(leaders.into_iter().map(ask)).await.into_iter().flatten() {
+        listed.transactions.extend(answer.transactions);
+        listed.omitted += answer.omitted;
+        covered.extend(answer.group_ids);
+    }
+    listed.omitted += keep_oldest(&mut listed.transactions);
+    let unavailable = partitions.iter().filter(|partition| !covered.contains(&partition.group.get())).count();
+    v1::ListTransactionsResponse { unavailable_partitions: u32::try_from(unavailable).unwrap_or(u32::MAX), ..listed }
+}
+
+/// Lists what is pending in the partitions that this node leads.
+pub(crate) fn of_node(front: &Front, request: ListPendingRequest) -> ListPendingResponse {
+    let map = front.map.current();
+    let lister = Lister { front, map: &map, now_ms: front.env.wall_clock_ms() };
+    let mut listed = ListPendingResponse::default();
+    let groups = front.router.groups().list();
+    for group in groups.into_iter().filter(|group| group.leadership().is_self && group.has_working_leader()) {
+        let home = map.partition(group.id()).and_then(|(home, _)| lister.partition(home));
+        let Some(home) = home.filter(|home| request.topic_id.is_none_or(|id| id == home.id.topic.get())) else {
+            continue;
+        };
+        let mut staged: BTreeMap<PartitionId, Vec<StagedBatch>> = BTreeMap::new();
+        let held = group.look(|machine| {
+            machine.outgoing().staged().for_each(|(_, batch)| staged.entry(batch.to).or_default().push(batch.clone()));
+            machine.commits().held().clone()
+        });
+        listed.group_ids.push(group.id().get());
+        listed.transactions.extend(held.iter().flatten().map(|(id, held)| lister.held(&home, *id, held)));
+        listed.transactions.extend(staged.values().filter_map(|batches| lister.staged(&home, batches)));
+        listed.omitted += keep_oldest(&mut listed.transactions);
+    }
+    listed
+}
+
+/// Sorts committed messages before half messages, the oldest first, and cuts the list. Returns how many were cut.
+fn keep_oldest(all: &mut Vec<v1::PendingTransaction>) -> u64 {
+    all.sort_by_key(|it| (!it.handle.is_empty(), Reverse(age(it))));
+    all.drain(all.len().min(PENDING_LISTED)..).count() as u64
+}
+
+fn age(pending: &v1::PendingTransaction) -> Duration {
+    pending.age.and_then(|age| age.try_into().ok()).unwrap_or_default()
+}
+
+struct Lister<'a> {
+    front: &'a Front,
+    map: &'a ClusterMap,
+    now_ms: u64,
+}
+
+impl Lister<'_> {
+    fn partition(&self, id: PartitionId) -> Option<Partition> {
+        Partition::of(self.map.topic_by_id(id.topic)?, id.index).ok()
+    }
+
+    fn held(&self, home: &Partition, id: u128, held: &Held) -> v1::PendingTransaction {
+        let to = held.batches.iter().filter_map(|(to, _)| Some(self.partition(*to)?.label()));
+        let checks = held.check.and_then(|check| self.map.topic_by_id(check.topic));
+        v1::PendingTransaction {
+            handle: held.handle(home.id, id).to_string(),
+            transaction_id: held.name.clone(),
+            to: to.take(PENDING_DESTINATIONS_LISTED).collect(),
+            waits_for: checks
+                .map_or_else(|| "a decision".to_owned(), |topic| format!("a decision; checks go to {}", topic.name)),
+            ..self.totals(home, held.time_ms, held.batches.iter().map(|(_, batch)| batch))
+        }
+    }
+
+    /// Sums up the batches for one destination.
+    fn staged(&self, home: &Partition, batches: &[StagedBatch]) -> Option<v1::PendingTransaction> {
+        let oldest = batches.first()?;
+        let to = self.partition(oldest.to)?;
+        let wanted = if self.front.has_working_leader(&to) { "an acknowledgement" } else { "a leader" };
+        Some(v1::PendingTransaction {
+            to: vec![to.label()],
+            waits_for: format!("{wanted} of {}", to.label()),
+            ..self.totals(home, oldest.time_ms, batches.iter().map(|staged| &staged.batch))
+        })
+    }
+
+    fn totals<'b>(
+        &self,
+        home: &Partition,
+        time_ms: u64,
+        batches: impl Iterator<Item = &'b Payload> + Clone,
+    ) -> v1::PendingTransaction {
+        v1::PendingTransaction {
+            home: home.label(),
+            messages: batches.clone().map(|batch| u64::from(batch.count())).sum(),
+            bytes: batches.map(|batch| batch.0.len() as u64).sum(),
+            age: Duration::from_millis(self.now_ms.saturating_sub(time_ms)).try_into().ok(),
+            ..Default::default()
+        }
+    }
+}

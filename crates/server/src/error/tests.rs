@@ -1,0 +1,41 @@
+use super::*;
+
+#[test]
+fn a_status_carries_reason_facts_and_advice() {
+    let status = ApiError::new(Reason::Overloaded, "too much").with("limit", &7).into_status();
+    assert_eq!(status.code(), Code::ResourceExhausted);
+    assert_eq!(reason_of(&status), Some(Reason::Overloaded));
+    // The published types read what ours wrote.
+    let details = tonic_types::StatusExt::get_error_details(&status);
+    let info = details.error_info().expect("error info");
+    assert_eq!((info.domain.as_str(), info.metadata["limit"].as_str()), ("quorate", "7"));
+    assert_eq!(info.metadata["executed"], "no");
+    assert_eq!(details.retry_info().and_then(|info| info.retry_delay), Some(BACK_OFF));
+}
+
+#[test]
+fn a_request_that_older_nodes_do_not_know_names_them() {
+    let info = |level| quorate_model::NodeInfo {
+        client_address: String::new(),
+        peer_address: String::new(),
+        store_id: 0,
+        zone: String::new(),
+        level,
+    };
+    let nodes = [(1, 2), (2, 1), (3, 1)].map(|(node, level)| (NodeId::new(node), info(level)));
+    let mut upgraded_in_part = ClusterMap::default();
+    upgraded_in_part.nodes.extend(nodes);
+    let refused = ApiError::not_yet_supported(2, &upgraded_in_part);
+    assert!(refused.message().contains("nodes 2,3 don't know"), "{}", refused.message());
+    // Nobody has registered: none can be named.
+    let refused = ApiError::not_yet_supported(2, &ClusterMap::default());
+    assert!(refused.message().contains("have registered yet"), "{}", refused.message());
+}
+
+#[test]
+fn a_status_of_another_node_passes_unchanged() {
+    let made = ApiError::topic_not_found("books").into_status();
+    let passed = ApiError::received(&made);
+    assert_eq!(passed.reason(), Reason::TopicNotFound);
+    assert_eq!(passed.into_status().details(), made.details());
+}

@@ -1,0 +1,124 @@
+//! Transactions, half messages, deduplication and routes, counted by the leader of the partition in which they begin.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use prometheus::{IntCounter, IntCounterVec, Registry};
+use quorate_model::partition::commit::{Place, Request, Verdict};
+use quorate_model::{ClusterMap, SubscriptionId, TopicId};
+
+use super::{Maker, encode, gauge_value};
+use crate::limits::METRIC_SUBSCRIPTIONS_MAX;
+use crate::routing::front::Front;
+
+const OUTCOMES: [&str; 7] = ["committed", "held", "published", "discarded", "expired", "repeated", "refused"];
+
+/// Messages and bytes, by route and destination.
+type Routed = BTreeMap<(SubscriptionId, TopicId), (u64, u64)>;
+
+pub(crate) struct Transactions {
+    outcomes: IntCounterVec,
+    deduplicated: IntCounter,
+    pub(crate) dropped: IntCounter,
+    routed: Mutex<Routed>,
+}
+
+impl Transactions {
+    pub(super) fn new(make: &Maker) -> Result<Self, prometheus::Error> {
+        let help = "Transactions of clients, half messages and their decisions, by outcome.";
+        let outcomes = make.counters("transactions_total", help, &["outcome"])?;
+        OUTCOMES.iter().for_each(|outcome| drop(outcomes.with_label_values(&[outcome])));
+        Ok(Self {
+            outcomes,
+            deduplicated: make
+                .counter("deduplicated_total", "Messages not stored because their deduplication id was known.")?,
+            dropped: make
+                .counter("outgoing_dropped_total", "Committed messages whose topic was deleted before they arrived.")?,
+            routed: Mutex::default(),
+        })
+    }
+
+    /// Counts the verdict on a request.
+    pub(crate) fn count(&self, request: &Request, verdict: &Verdict) {
+        let outcome = match (verdict, request) {
+            (Verdict::Deferred, _) => return,
+            (Verdict::Repeated, _) => "repeated",
+            (Verdict::Refused(_), _) => "refused",
+            (Verdict::Accepted(_), Request::Commit { .. }) => "committed",
+            (Verdict::Accepted(_), Request::Hold { .. }) => "held",
+            (Verdict::Accepted(_), Request::Decide { decision, .. }) => decision.outcome(),
+            (Verdict::Accepted(places), Request::Publish { .. }) => {
+                let duplicates = places.iter().filter(|place| !matches!(place, Place::Here(_)));
+                return self.deduplicated.inc_by(duplicates.count() as u64);
+            }
+        };
+        self.outcomes.with_label_values(&[outcome]).inc();
+    }
+
+    /// Counts messages that a route has committed for a topic.
+    pub(crate) fn count_routed(&self, route: SubscriptionId, to: TopicId, messages: u32, bytes: u32) {
+        let mut routed = self.routed();
+        let total = routed.entry((route, to)).or_default();
+        *total = (total.0 + u64::from(messages), total.1 + u64::from(bytes));
+    }
+
+    /// The series that are collected at every scrape, in the text format of Prometheus.
+    pub(super) fn render(&self, front: &Front) -> Result<String, prometheus::Error> {
+        let registry = Registry::new();
+        let make = Maker { registry: &registry };
+        self.routes(&make, &front.map.current())?;
+        pending(&make, front)?;
+        encode(&registry)
+    }
+
+    /// Shows every destination of every route, from 0 on, and none that was deleted.
+    fn routes(&self, make: &Maker, map: &ClusterMap) -> Result<(), prometheus::Error> {
+        let labels = ["route", "topic"];
+        let messages =
+            make.counters("route_messages_total", "Messages that a route committed for a topic.", &labels)?;
+        let bytes =
+            make.counters("route_bytes_total", "Bytes that a route committed for a topic, uncompressed.", &labels)?;
+        let mut routed = self.routed();
+        routed.retain(|(route, _), _| map.routes.contains_key(route));
+        let pairs = map.routes.iter().flat_map(|(id, route)| route.to.iter().map(|to| (*id, to.topic)));
+        for pair in pairs.take(METRIC_SUBSCRIPTIONS_MAX) {
+            let (Some(route), Some(topic)) = (map.subscription_by_id(pair.0), map.topic_by_id(pair.1)) else {
+                continue;
+            };
+            let (labels, total) =
+                ([route.name.as_str(), topic.name.as_str()], routed.get(&pair).copied().unwrap_or_default());
+            messages.with_label_values(&labels).inc_by(total.0);
+            bytes.with_label_values(&labels).inc_by(total.1);
+        }
+        Ok(())
+    }
+
+    fn routed(&self) -> MutexGuard<'_, Routed> {
+        self.routed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Counts what waits in the partitions that this node leads.
+fn pending(make: &Maker, front: &Front) -> Result<(), prometheus::Error> {
+    let held = make.gauge("half_messages", "Half messages that wait for a decision.")?;
+    let held_age = make.gauge("half_messages_oldest_seconds", "Age of the oldest half message; 0 if there is none.")?;
+    let staged = make
+        .gauge("outgoing_messages", "Committed messages of transactions and routes that aren't in their topics yet.")?;
+    let staged_age =
+        make.gauge("outgoing_oldest_seconds", "Age of the oldest outgoing message; 0 if there is none.")?;
+    let now_ms = front.env.wall_clock_ms();
+    let age = |time_ms: u64| gauge_value(now_ms.saturating_sub(time_ms) / 1_000);
+    for group in front.router.groups().list().into_iter().filter(|group| group.leadership().is_self) {
+        let _ = group.look(|machine| {
+            for half in machine.commits().held().values() {
+                held.inc();
+                held_age.set(held_age.get().max(age(half.time_ms)));
+            }
+            for (_, batch) in machine.outgoing().staged() {
+                staged.add(batch.batch.count().into());
+                staged_age.set(staged_age.get().max(age(batch.time_ms)));
+            }
+        });
+    }
+    Ok(())
+}

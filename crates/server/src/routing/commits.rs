@@ -1,0 +1,110 @@
+//! The way of a transaction, half message or deduplicated publish to the leader of its partition, and of the answer back.
+
+mod committer;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_consensus::RaftGroup;
+use quorate_model::level::TRANSACTIONS_LEVEL;
+use quorate_model::partition::Payload;
+use quorate_model::partition::commit::{Place, Request};
+use quorate_model::{Executed, Offset, PartitionId};
+use quorate_proto::internal::{CommitRequest, CommitResponse, Placed};
+
+pub(crate) use self::committer::Commits;
+use self::committer::{Answer, Entry};
+use crate::error::ApiError;
+use crate::ingress::deadline::Deadline;
+use crate::routing::front::{Front, Leader, Partition};
+use crate::routing::router::{RouteError, Routing};
+
+/// How often the answer to a repeated transaction checks whether its messages have arrived.
+const REPEAT_POLL: Duration = Duration::from_millis(10);
+
+impl Front {
+    /// Has the leader of `home` carry out a request, here or by one hop.
+    pub(crate) async fn commit(
+        self: &Arc<Self>,
+        home: &Partition,
+        request: Request,
+        routing: Routing,
+        deadline: Deadline,
+    ) -> Result<CommitResponse, ApiError> {
+        // An older leader would answer that it doesn't know the call, which reads as an unknown outcome.
+        if self.map.current().writable_level() < TRANSACTIONS_LEVEL {
+            return Err(self.route_error(RouteError::NotYetSupported { level: TRANSACTIONS_LEVEL }, home, routing));
+        }
+        let _share = self.fair_share(request.bytes())?;
+        let request = Arc::new(request);
+        self.ask_leader(home, routing, deadline, Executed::Maybe, |leader| async {
+            match leader {
+                Leader::Local(group) => self.commit_here(&group, Arc::clone(&request), deadline).await,
+                Leader::Remote(leader, mut client) => {
+                    let mut request =
+                        tonic::Request::new(CommitRequest { group_id: home.group.get(), request: request.encode() });
+                    request.set_timeout(deadline.remaining());
+                    let response = client.commit(request).await;
+                    response.map(tonic::Response::into_inner).map_err(|status| ApiError::lost(leader.node, &status))
+                }
+            }
+        })
+        .await
+    }
+
+    /// Carries out a request in a partition that this node leads, and waits until its messages are in their topics, but not beyond the
+    /// deadline.
+    pub(crate) async fn commit_here(
+        self: &Arc<Self>,
+        group: &RaftGroup,
+        request: Arc<Request>,
+        deadline: Deadline,
+    ) -> Result<CommitResponse, ApiError> {
+        let answered = deadline.limit(committer::submit(self, group, Arc::clone(&request))).await;
+        let answer = answered.map_err(|_| ApiError::unanswered(Executed::Maybe))??;
+        // The answer has to come in time, also through another node and to a client that is busy.
+        let deadline = deadline.within(deadline.remaining() / 2);
+        let mut response = CommitResponse { places: Vec::new(), repeated: matches!(answer, Answer::Repeated) };
+        match (answer, &*request) {
+            (Answer::Accepted(entry, places), _) => {
+                for place in places {
+                    response.places.push(placed(&entry, place, deadline).await);
+                }
+            }
+            (Answer::Repeated, Request::Commit { batches, .. }) => {
+                response.places = still_staged(group, batches, deadline).await
+            }
+            (Answer::Repeated, _) => {}
+        }
+        Ok(response)
+    }
+}
+
+/// Turns a place in an entry into an offset; waits for a staged batch until the deadline.
+async fn placed(entry: &Entry, place: Place, deadline: Deadline) -> Placed {
+    let at = |base: Offset, position: u32| base.get() + u64::from(position);
+    let known = |offset, duplicate| Placed { offset: Some(offset), pending: 0, duplicate };
+    match place {
+        Place::Here(position) => known(at(entry.base, position), false),
+        Place::DuplicateHere(position) => known(at(entry.base, position), true),
+        Place::Duplicate(offset) => known(offset.get(), true),
+        Place::Staged { nth, position, count } => match deadline.limit(entry.arrivals.of(nth)).await {
+            Ok(Ok(base)) => Placed { offset: base.map(|base| at(base, position)), ..Placed::default() },
+            _ => Placed { pending: count, ..Placed::default() },
+        },
+    }
+}
+
+/// Waits for the batches of a transaction that an earlier request committed. Their numbers aren't remembered, so a batch counts as
+/// pending until everything staged for its partition before this call has arrived.
+async fn still_staged(group: &RaftGroup, batches: &[(PartitionId, Payload)], deadline: Deadline) -> Vec<Placed> {
+    let end = group.look(|machine| machine.outgoing().next()).unwrap_or_default();
+    loop {
+        let waiting = group.look(|machine| machine.outgoing().destinations_before(end)).unwrap_or_default();
+        let pending = |(to, batch): &(PartitionId, Payload)| if waiting.contains(to) { batch.count() } else { 0 };
+        if batches.iter().all(|batch| pending(batch) == 0) || deadline.remaining() < 2 * REPEAT_POLL {
+            return batches.iter().map(|batch| Placed { pending: pending(batch), ..Placed::default() }).collect();
+        }
+        tokio::time::sleep(REPEAT_POLL).await;
+    }
+}

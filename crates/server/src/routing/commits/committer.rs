@@ -1,0 +1,205 @@
+//! The leader's task for the group commits of one partition. One entry is in flight at a time; requests that arrive meanwhile share
+//! the next. The task exists while there are requests.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use quorate_consensus::{Env, Permit, RaftGroup};
+use quorate_model::partition::commit::{GroupCommit, Place, Plan, Request, Verdict};
+use quorate_model::partition::{Acknowledged, MergeRoom, TransactionRejected};
+use quorate_model::{Executed, GroupId, Offset, PartitionCommand, PartitionMachine, Reply};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep};
+
+use crate::error::ApiError;
+use crate::ingress::deadline::Deadline;
+use crate::limits::{GROUP_COMMIT_REQUESTS, SETTLEMENT_TIME, TIME_PATIENCE, TIME_POLL};
+use crate::routing::front::{Front, Partition};
+use crate::routing::outgoing::Arrivals;
+use crate::routing::router::Routing;
+
+/// The group commits of a node.
+#[derive(Default)]
+pub(crate) struct Commits {
+    /// Requests that wait, by partition. A partition is listed while its task runs.
+    queues: Mutex<BTreeMap<GroupId, VecDeque<Waiting>>>,
+    /// When a commit first found the time in doubt; `None` while the time is known.
+    doubt_since: Mutex<Option<Instant>>,
+}
+
+struct Waiting {
+    request: Arc<Request>,
+    answer: oneshot::Sender<Result<Answer, ApiError>>,
+    /// Bounds the queues.
+    _permit: Permit,
+}
+
+/// The answer to a request that wasn't refused.
+pub(super) enum Answer {
+    Accepted(Arc<Entry>, Vec<Place>),
+    /// An earlier request has done the same.
+    Repeated,
+}
+
+/// An applied group commit.
+pub(super) struct Entry {
+    /// The offset of the first message that it appended to its own partition.
+    pub(super) base: Offset,
+    pub(super) arrivals: Arrivals,
+}
+
+/// Adds a request to the next group commit, and waits for its answer.
+pub(super) async fn submit(front: &Arc<Front>, group: &RaftGroup, request: Arc<Request>) -> Result<Answer, ApiError> {
+    let (answer, answered) = oneshot::channel();
+    let waiting = Waiting { _permit: front.admission.admit(request.bytes())?, request, answer };
+    let start = || {
+        tokio::spawn(Committer { front: Arc::clone(front), group: group.clone() }.run());
+        VecDeque::new()
+    };
+    front.commits.queues().entry(group.id()).or_insert_with(start).push_back(waiting);
+    answered.await.map_err(|_| ApiError::unanswered(Executed::Maybe))?
+}
+
+impl Commits {
+    fn queues(&self) -> MutexGuard<'_, BTreeMap<GroupId, VecDeque<Waiting>>> {
+        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether to wait for the clocks of other nodes: by a wrong clock, ids and half messages would expire early. A node that hears none
+    /// for a while goes by its own.
+    fn waits_for_time(&self, env: &dyn Env) -> bool {
+        let mut since = self.doubt_since.lock().unwrap_or_else(PoisonError::into_inner);
+        *since = env.is_time_in_doubt().then(|| since.unwrap_or_else(Instant::now));
+        since.is_some_and(|since| since.elapsed() < TIME_PATIENCE)
+    }
+
+    /// Takes the requests for the next entry, `deferred` first. `None`: there are none, and the task must end.
+    fn next(&self, group: GroupId, deferred: Vec<Waiting>) -> Option<Vec<Waiting>> {
+        let mut queues = self.queues();
+        let queue = queues.get_mut(&group)?;
+        deferred.into_iter().rev().for_each(|waiting| queue.push_front(waiting));
+        queue.retain(|waiting| !waiting.answer.is_closed());
+        if queue.is_empty() {
+            queues.remove(&group);
+            return None;
+        }
+        let mut room = MergeRoom::default();
+        let fitting =
+            queue.iter().take(GROUP_COMMIT_REQUESTS).take_while(|waiting| room.take(waiting.request.batches()));
+        let count = fitting.count();
+        Some(queue.drain(..count).collect())
+    }
+}
+
+struct Committer {
+    front: Arc<Front>,
+    group: RaftGroup,
+}
+
+impl Committer {
+    async fn run(self) {
+        let mut deferred = Vec::new();
+        while let Some(all) = self.front.commits.next(self.group.id(), deferred) {
+            let requests: Vec<&Request> = all.iter().map(|waiting| &*waiting.request).collect();
+            deferred = match self.commit(&requests).await {
+                Ok(Some((entry, verdicts))) => self.answer(all, Arc::new(entry), verdicts).await,
+                Ok(None) => all,
+                Err(error) => {
+                    all.into_iter().for_each(|waiting| drop(waiting.answer.send(Err(error.clone()))));
+                    Vec::new()
+                }
+            };
+        }
+    }
+
+    /// Plans and proposes one entry. `None`: the state changed meanwhile, and nothing was done.
+    async fn commit(&self, requests: &[&Request]) -> Result<Option<(Entry, Vec<Verdict>)>, ApiError> {
+        let home = self.group.look(PartitionMachine::partition).ok_or_else(ApiError::out_of_turn)?;
+        let home = self.front.partition(home.topic, home.index).await?;
+        while self.front.commits.waits_for_time(&*self.front.env) {
+            sleep(TIME_POLL).await;
+        }
+        let mut plan = self.plan(&home, requests).await?;
+        if plan.as_ref().is_some_and(Plan::refuses) {
+            // No replica verifies a refusal. A new or deposed leader may lack the entry that makes it wrong.
+            self.group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, &home.label()))?;
+            plan = self.plan(&home, requests).await?;
+        }
+        let Some(plan) = plan else { return Ok(None) };
+        let id = fastrand::u128(..);
+        let (commit, verdicts) = plan.finish(id)?;
+        let arrivals = self.front.arrivals(&self.group, home.id, id);
+        let base = match commit {
+            Some(commit) => self.propose(&home, commit).await?,
+            None => Some(Offset::ZERO),
+        };
+        arrivals.wake();
+        Ok(base.map(|base| (Entry { base, arrivals }, verdicts)))
+    }
+
+    /// `None`: another group commit was applied during the lookup.
+    async fn plan(&self, home: &Partition, requests: &[&Request]) -> Result<Option<Plan>, ApiError> {
+        let ids: BTreeSet<u128> = requests.iter().flat_map(|request| request.ids()).collect();
+        let found = self.group.find_ids(&ids).await;
+        let (seen, known) = found.map_err(|error| ApiError::from_read(error, &home.label()))?;
+        let now_ms = self.front.env.wall_clock_ms();
+        let plan = |machine: &PartitionMachine| {
+            (machine.commits().count() == seen).then(|| Plan::new(machine, known, requests, now_ms))
+        };
+        Ok(self.group.look(plan).flatten())
+    }
+
+    /// `None`: the machine refused the entry because of one that came first.
+    async fn propose(&self, home: &Partition, commit: GroupCommit) -> Result<Option<Offset>, ApiError> {
+        let here = commit.here.as_ref().map(|here| here.batch()).transpose()?;
+        let command = PartitionCommand::GroupCommit(commit).encode();
+        let reply =
+            self.front.router.execute(home.target(), command, Routing::Direct, Deadline::after(SETTLEMENT_TIME));
+        match reply.await.map_err(|error| self.front.route_error(error, home, Routing::Direct))? {
+            Reply::GroupCommitted(Ok(base)) => {
+                if let Some(here) = here {
+                    self.front.metrics.topic_in(home.topic.as_str(), here.header());
+                }
+                Ok(Some(base))
+            }
+            Reply::GroupCommitted(Err(TransactionRejected::Append(rejected))) => Err(rejected.into()),
+            Reply::GroupCommitted(Err(_)) => Ok(None),
+            other => Err(ApiError::internal(format!("{} answered a group commit with {other:?}", home.label()))),
+        }
+    }
+
+    /// Answers the requests of an applied entry. Returns those that wait for the next.
+    async fn answer(&self, all: Vec<Waiting>, entry: Arc<Entry>, verdicts: Vec<Verdict>) -> Vec<Waiting> {
+        let mut deferred = Vec::new();
+        for (waiting, verdict) in all.into_iter().zip(verdicts) {
+            self.front.metrics.transactions.count(&waiting.request, &verdict);
+            let answer = match verdict {
+                Verdict::Accepted(places) => Ok(Answer::Accepted(Arc::clone(&entry), places)),
+                Verdict::Repeated => Ok(Answer::Repeated),
+                Verdict::Refused(rejected) => Err(rejected.into()),
+                Verdict::Deferred => {
+                    deferred.push(waiting);
+                    continue;
+                }
+            };
+            if let Request::Commit { acknowledged: Some(acknowledged), .. } = &*waiting.request {
+                self.end_leases(acknowledged).await;
+            }
+            // The client may have gone.
+            let _ = waiting.answer.send(answer);
+        }
+        deferred
+    }
+
+    /// Tells the dispatcher which of the deliveries are settled. Also for repeats and refusals: an entry that was applied after its
+    /// proposal had timed out told nobody.
+    async fn end_leases(&self, Acknowledged { subscription, generation, positions }: &Acknowledged) {
+        let settled = self.group.look(|machine| {
+            let state = machine.subscriptions().get(*subscription).filter(|state| state.generation() == *generation)?;
+            Some(positions.iter().copied().filter(|position| state.is_settled(*position)).collect())
+        });
+        if let Some(settled) = settled.flatten() {
+            self.front.dispatch.settled_by_transaction(&self.group, *subscription, settled).await;
+        }
+    }
+}

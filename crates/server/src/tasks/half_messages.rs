@@ -1,0 +1,150 @@
+//! Asks for overdue decisions on half messages, and discards those that have expired, in the partitions that this node leads.
+//!
+//! Checks aren't replicated: a new leader asks again at once, and a check that comes twice does no harm.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::stream::{FuturesUnordered, StreamExt};
+use quorate_consensus::RaftGroup;
+use quorate_model::partition::Payload;
+use quorate_model::partition::commit::{CheckBack, Decision, Handle, Held, Request, partition_in_transaction};
+use quorate_model::{GroupId, PartitionCommand, PartitionId, Reason, Reply};
+use tracing::{debug, warn};
+
+use crate::error::ApiError;
+use crate::ingress::deadline::Deadline;
+use crate::limits::SETTLEMENT_TIME;
+use crate::routing::front::Front;
+use crate::routing::router::Routing;
+
+/// How often half messages are looked at.
+const EVERY: Duration = Duration::from_secs(1);
+
+/// Checks and expiries in flight on one node.
+const AT_ONCE: usize = 256;
+
+type Key = (GroupId, u128);
+
+/// This leader's attempts for one half message.
+#[derive(Clone, Copy, Default)]
+struct Attempts {
+    /// Its age at the last check that was published.
+    checked_at_ms: Option<u64>,
+    /// When the last attempt began. The longest wait goes first, so that a check topic that is down can't starve others.
+    began_ms: u64,
+    in_flight: bool,
+}
+
+/// A half message to check or to discard.
+struct Overdue {
+    group: RaftGroup,
+    home: PartitionId,
+    id: u128,
+    held: Held,
+    age_ms: u64,
+    /// `None`: it has expired.
+    check: Option<CheckBack>,
+}
+
+/// Runs for as long as the node does.
+pub(crate) async fn run(front: Arc<Front>) {
+    let mut attempts: BTreeMap<Key, Attempts> = BTreeMap::new();
+    let mut working: FuturesUnordered<BoxFuture<'_, (Key, Option<u64>)>> = FuturesUnordered::new();
+    let mut period = tokio::time::interval(EVERY);
+    period.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            biased;
+            Some((key, done_at_ms)) = working.next() => if let Some(attempts) = attempts.get_mut(&key) {
+                attempts.in_flight = false;
+                attempts.checked_at_ms = done_at_ms.or(attempts.checked_at_ms);
+            },
+            _ = period.tick() => for overdue in take_overdue(&front, &mut attempts, AT_ONCE - working.len()) {
+                working.push(Box::pin(overdue.handle(&front)));
+            },
+        }
+    }
+}
+
+/// Finds at most `most` overdue half messages and marks them as in flight. Forgets those that were decided or are led elsewhere.
+fn take_overdue(front: &Front, attempts: &mut BTreeMap<Key, Attempts>, most: usize) -> Vec<Overdue> {
+    let now_ms = front.env.wall_clock_ms();
+    // A wrong clock must not discard anything.
+    let may_expire = !front.env.is_time_in_doubt();
+    let earlier = std::mem::take(attempts);
+    let mut overdue = Vec::new();
+    for group in front.router.groups().list().into_iter().filter(|group| group.leadership().is_self) {
+        let _ = group.look(|machine| {
+            for (&id, held) in machine.commits().held() {
+                let so_far = earlier.get(&(group.id(), id)).copied().unwrap_or_default();
+                attempts.insert((group.id(), id), so_far);
+                let age_ms = now_ms.saturating_sub(held.time_ms);
+                let has_expired = may_expire && age_ms >= held.expire_after_ms;
+                let check = held.check.filter(|check| !has_expired && age_ms >= check.due_at_ms(so_far.checked_at_ms));
+                if !so_far.in_flight && (has_expired || check.is_some()) {
+                    let (group, home, held) = (group.clone(), machine.partition(), held.clone());
+                    overdue.push(Overdue { group, home, id, held, age_ms, check });
+                }
+            }
+        });
+    }
+    overdue.sort_by_key(|overdue| attempts[&overdue.key()].began_ms);
+    overdue.truncate(most);
+    for overdue in &overdue {
+        attempts.entry(overdue.key()).and_modify(|attempts| (attempts.in_flight, attempts.began_ms) = (true, now_ms));
+    }
+    overdue
+}
+
+impl Overdue {
+    fn key(&self) -> Key {
+        (self.group.id(), self.id)
+    }
+
+    /// Checks or discards it. Returns its age if that worked.
+    async fn handle(self, front: &Arc<Front>) -> (Key, Option<u64>) {
+        let handle = self.held.handle(self.home, self.id);
+        let handled = match self.check {
+            Some(check) => self.ask(front, &handle, check).await,
+            None => self.expire(front, &handle).await,
+        };
+        let handled = handled.inspect_err(|error| debug!(%handle, why = error.message(), "a half message has to wait"));
+        (self.key(), handled.ok().map(|()| self.age_ms))
+    }
+
+    async fn expire(&self, front: &Arc<Front>, handle: &Handle) -> Result<(), ApiError> {
+        let request =
+            Arc::new(Request::Decide { id: self.id, topics: handle.topics.clone(), decision: Decision::Expire });
+        if !front.commit_here(&self.group, request, Deadline::after(SETTLEMENT_TIME)).await?.repeated {
+            warn!(%handle, transaction_id = self.held.name, "a half message was discarded: nobody decided in time");
+        }
+        Ok(())
+    }
+
+    async fn ask(&self, front: &Front, handle: &Handle, check: CheckBack) -> Result<(), ApiError> {
+        let Some(partitions) = front.find(|map| Some(map.topic_by_id(check.topic)?.partition_count())).await? else {
+            warn!(%handle, "nobody is asked about a half message: its check topic was deleted");
+            return Ok(());
+        };
+        let time_ms = front.env.wall_clock_ms();
+        let message = self.held.check_message(handle, time_ms)?;
+        let to =
+            front.partition(check.topic, partition_in_transaction(self.id, &message.ordering_key, partitions)).await?;
+        let batch = Payload::of(to.id, [message])?.batch()?;
+        front.publishing(None, [(to.topic.as_str(), batch.len_bytes())].into_iter())?.charge();
+        let command = PartitionCommand::Append { time_ms, batch: batch.bytes().clone() }.encode();
+        match front.router.execute(to.target(), command, Routing::Forward, Deadline::after(SETTLEMENT_TIME)).await {
+            Ok(Reply::Partition(Ok(appended))) => {
+                front.metrics.appended_by_broker(to.topic.as_str(), batch.header(), appended);
+                Ok(())
+            }
+            Ok(other) => {
+                Err(ApiError::new(Reason::Internal, format!("{} answered a check with {other:?}", to.label())))
+            }
+            Err(error) => Err(front.route_error(error, &to, Routing::Forward)),
+        }
+    }
+}
