@@ -110,6 +110,12 @@ fn wrong_clocks_do_no_harm() {
     }
 }
 
+#[test]
+fn routes_carry_each_message_once_and_in_order() {
+    let options = ["--workload", "routes", "--faults", "crash,partition", "--seconds", "20", "--tick", "2"];
+    simulate_all(&[8_000_001, 8_000_002], &options).iter().for_each(Run::assert_passed);
+}
+
 /// Five nodes, whose replicas move and which are drained all the time, while the network is cut: there RethinkDB 2.1.5 lost
 /// writes. And while nodes that are cut off are killed, as NATS 2.12.1 was tested (Jepsen's analyses of 2016 and 2025).
 #[test]

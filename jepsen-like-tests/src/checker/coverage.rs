@@ -35,6 +35,9 @@ pub struct Expected {
     /// Transactions must have been committed, and inputs copied.
     #[serde(default)]
     pub transactions: bool,
+    /// Inputs must have been published, and read where routes took them.
+    #[serde(default)]
+    pub routes: bool,
     /// Groups whose replicas must have been compared.
     pub groups: usize,
 }
@@ -129,8 +132,9 @@ pub(super) fn missing(history: &History, operations: &Operations<'_>) -> Vec<Str
             missing.push(format!("no topic was {operation}"));
         }
     }
-    for (what, wanted) in TRANSACTIONS {
-        if expected.transactions && !happened(wanted) {
+    // Clients of routes commit no transactions of their own.
+    for (what, wanted) in TRANSACTIONS.into_iter().skip(usize::from(expected.routes)) {
+        if (expected.transactions || expected.routes) && !happened(wanted) {
             missing.push(format!("no {what}"));
         }
     }

@@ -6,6 +6,7 @@ pub mod lulls;
 pub mod metadata;
 pub mod operator;
 pub mod queue;
+pub mod routes;
 pub mod transactions;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -35,6 +36,8 @@ pub enum Job {
     Queue,
     /// They change several topics at once.
     Transactions,
+    /// They publish to a topic that routes copy and spread.
+    Routes,
 }
 
 impl Job {
@@ -47,6 +50,7 @@ impl Job {
             Self::Metadata => "metadata",
             Self::Queue => "queue",
             Self::Transactions => "transactions",
+            Self::Routes => "routes",
         }
     }
 
@@ -57,6 +61,7 @@ impl Job {
             Self::Metadata => metadata::start(world, course, load),
             Self::Queue => queue::start(world, course, load),
             Self::Transactions => transactions::start(world, course, load),
+            Self::Routes => routes::start(world, course, load),
         }
     }
 
@@ -74,6 +79,7 @@ impl Job {
                 ..Expected::default()
             },
             Self::Transactions => Expected { transactions: true, groups: transactions::GROUPS, ..Expected::default() },
+            Self::Routes => Expected { routes: true, groups: routes::GROUPS, ..Expected::default() },
             Self::Metadata => Expected { topics: true, groups: 1, ..Expected::default() },
             Self::Queue => Expected {
                 partitions: load.partitions,

@@ -1,12 +1,15 @@
 //! Transactions: some publish a message to two topics, others take a message from a third topic and publish it to both while they
 //! acknowledge it. A route copies one of the topics to yet another. In the end all of them must have the same, and everything once.
+//!
+//! Inputs have deduplication ids, and some are published twice. Half messages are published and discarded at the same time.
 
 use std::time::Duration;
 
-use futures::{FutureExt as _, StreamExt as _};
+use futures::future::{join, join_all};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use quorate_client::{
-    Client, ClientError, Delivery, Executed, Message, Reason, RetryPolicy, Route, Start, Subscriber, SubscriptionSpec,
-    TopicSpec, Transaction,
+    Client, ClientError, Delivery, Executed, Hold, Message, PublishError, Publisher, Reason, ReceivedMessage,
+    RetryPolicy, Route, Start, Subscriber, SubscriptionSpec, TopicSpec, Transaction,
 };
 use tokio::time::{Instant, sleep, timeout};
 
@@ -30,7 +33,7 @@ const FORWARDED: (&str, u32) = ("forwarded", 1);
 pub const GROUPS: usize = 7;
 
 /// How long everything may take to be copied once the faults are over.
-const LAST_PATIENCE: Duration = Duration::from_secs(120);
+pub(super) const LAST_PATIENCE: Duration = Duration::from_secs(120);
 
 /// Results are in their topics so soon after the last acknowledgement, where there are no faults.
 const QUIET: Duration = Duration::from_secs(5);
@@ -42,6 +45,7 @@ pub fn start(world: &mut dyn World, course: &Course, load: &Load) {
     for process in ["t1", "t2"] {
         world.client(process, commit(course.clone(), process, load.clone()).boxed());
     }
+    world.client("h1", hold(course.clone(), load.clone()).boxed());
     for process in ["c1", "c2", "c3"] {
         world.client(process, copy(course.clone()).boxed());
     }
@@ -87,8 +91,8 @@ async fn forward(course: Course) {
     }
 }
 
-fn pause(course: &Course, load: &Load) -> Duration {
-    let pause_ms = if load.is_quiet(course) { 500..2_000 } else { 10..200 };
+pub(super) fn pause(course: &Course, load: &Load) -> Duration {
+    let pause_ms = if load.is_quiet(course) { 500..2_000 } else { load.pause_ms.start..load.pause_ms.end.min(200) };
     Duration::from_millis(fastrand::u64(pause_ms))
 }
 
@@ -105,14 +109,15 @@ async fn publish_inputs(course: Course, load: Load) {
                 let message = format!("i-{number}");
                 let action = |why| Action::Input { message: message.clone(), why };
                 let op = course.recorder().invoke("i1", action(String::new()));
-                match publisher.publish(Message::new(message.clone())).await {
-                    Ok(_) => course.recorder().end(&op, Phase::Ok, action(String::new())),
+                match publish_twice(&publisher, &message).await {
+                    Ok(()) => course.recorder().end(&op, Phase::Ok, action(String::new())),
                     Err(error) => {
                         let phase = if error.is_unknown() { Phase::Unknown } else { Phase::Fail };
                         course.recorder().end(&op, phase, action(error.to_string()));
                     }
                 }
-                sleep(pause(&course, &load)).await;
+                // No faster than the workers, who dawdle on purpose.
+                sleep(pause(&course, &load).max(Duration::from_millis(100))).await;
             }
             Ok::<(), ClientError>(())
         };
@@ -120,6 +125,17 @@ async fn publish_inputs(course: Course, load: Load) {
             sleep(Duration::from_millis(100)).await;
         }
     }
+}
+
+/// Publishes a message, and once more if it isn't clear whether that succeeded, or now and then. Only its id keeps it from being there twice.
+async fn publish_twice(publisher: &Publisher, message: &str) -> Result<(), PublishError> {
+    let message = Message::new(message.to_owned()).deduplication_id(message);
+    let publish = || publisher.publish(message.clone()).map(|outcome| outcome.map(drop));
+    let first = publish().await;
+    if first.as_ref().map_or_else(PublishError::is_unknown, |()| fastrand::bool()) {
+        return publish().await.or(first);
+    }
+    first
 }
 
 /// Publishes `message` to both topics of results.
@@ -147,24 +163,65 @@ async fn commit_twice(transaction: &mut Transaction) -> Result<(), ClientError> 
 async fn commit(course: Course, process: &'static str, load: Load) {
     let _work = course.begin_work(process);
     course.reached(Stage::Faults).await;
+    let Ok(client) = course.client() else { return };
+    let mut numbers = 1_u64..;
+    while course.stage() <= Stage::Calm {
+        // Several at once, so that they share log entries.
+        let burst = numbers.by_ref().take(fastrand::usize(load.burst.clone()));
+        let burst: Vec<_> =
+            burst.map(|number| commit_one(&course, &client, process, format!("{process}-{number}"))).collect();
+        join_all(burst).await;
+        sleep(pause(&course, &load)).await;
+    }
+}
+
+async fn commit_one(course: &Course, client: &Client, process: &str, message: String) {
+    let action = |why| Action::Commit { message: message.clone(), why };
+    let op = course.recorder().invoke(process, action(String::new()));
+    let (phase, why) = match commit_twice(&mut transaction(client, &message)).await {
+        Ok(()) => (Phase::Ok, String::new()),
+        Err(error) if error.executed() == Executed::No => (Phase::Fail, error.to_string()),
+        Err(error) => (Phase::Unknown, error.to_string()),
+    };
+    course.recorder().end(&op, phase, action(why));
+}
+
+/// Stores half messages, and has two clients race to publish and to discard each.
+async fn hold(course: Course, load: Load) {
+    let _work = course.begin_work("h1");
+    course.reached(Stage::Faults).await;
+    let (Ok(client), Ok(rival)) = (course.client(), course.client()) else { return };
     let mut number = 0;
     while course.stage() <= Stage::Calm {
-        let Ok(client) = course.client() else { return };
-        while course.stage() <= Stage::Calm {
-            number += 1;
-            let message = format!("{process}-{number}");
-            let action = |why| Action::Commit { message: message.clone(), why };
-            let op = course.recorder().invoke(process, action(String::new()));
-            let mut transaction = transaction(&client, &message);
-            let (phase, why) = match commit_twice(&mut transaction).await {
-                Ok(()) => (Phase::Ok, String::new()),
-                Err(error) if error.executed() == Executed::No => (Phase::Fail, error.to_string()),
-                Err(error) => (Phase::Unknown, error.to_string()),
-            };
-            course.recorder().end(&op, phase, action(why));
-            sleep(pause(&course, &load)).await;
-        }
+        number += 1;
+        let message = format!("h-{number}");
+        let action = |why| Action::Commit { message: message.clone(), why };
+        let op = course.recorder().invoke("h1", action(String::new()));
+        let (phase, why) = match transaction(&client, &message).hold(Hold::default()).await {
+            // Stored or not, nobody publishes it.
+            Err(error) => (Phase::Fail, error.to_string()),
+            Ok(half) => match join(soon(half.publish()), soon(rival.half_message(half.handle()).discard())).await {
+                (Ok(_), Ok(_)) => {
+                    let what = format!("{message} was both published and discarded");
+                    course.recorder().remark("h1", Action::Broken { what });
+                    (Phase::Unknown, String::new())
+                }
+                (Ok(_), Err(_)) => (Phase::Ok, String::new()),
+                (Err(_), Ok(_)) => (Phase::Fail, "discarded".to_owned()),
+                // A half message that the broker has lost counts as a committed transaction that is missing.
+                (Err(error), Err(_)) if error.is(Reason::TransactionNotFound) => (Phase::Ok, error.to_string()),
+                (Err(error), Err(_)) => (Phase::Unknown, error.to_string()),
+            },
+        };
+        course.recorder().end(&op, phase, action(why));
+        sleep(4 * pause(&course, &load)).await;
     }
+}
+
+/// Begins after a random moment, so that either side of a race may win.
+async fn soon<T>(work: impl Future<Output = T>) -> T {
+    sleep(Duration::from_millis(fastrand::u64(..10))).await;
+    work.await
 }
 
 /// Copies inputs, until there are none left. Some copies take so long that others have begun them, too.
@@ -275,12 +332,15 @@ async fn find(course: &Course) -> Result<Found, ClientError> {
     let mut found = Vec::new();
     let has_route = client.routes().list().await?.iter().any(|route| route.name == ROUTE);
     for (topic, _) in RESULTS.into_iter().chain(has_route.then_some(FORWARDED)) {
-        let mut messages = Vec::new();
-        let mut reader = client.reader(topic).patience(Duration::from_secs(20)).stop_at_end().build().await?;
-        while let Some(received) = reader.next().await {
-            messages.push(String::from_utf8_lossy(&received?.data).into_owned());
-        }
-        found.push((topic, messages));
+        found.push((topic, read(&client, topic).await?.iter().map(text).collect()));
     }
     Ok(found)
+}
+
+pub(super) async fn read(client: &Client, topic: &str) -> Result<Vec<ReceivedMessage>, ClientError> {
+    client.reader(topic).patience(Duration::from_secs(20)).stop_at_end().build().await?.try_collect().await
+}
+
+pub(super) fn text(message: &ReceivedMessage) -> String {
+    String::from_utf8_lossy(&message.data).into_owned()
 }

@@ -1,0 +1,142 @@
+//! Routes: one copies a topic, another spreads it over two topics while its strategy keeps changing. In the end each has carried every
+//! message once, and the copy has kept the order of each partition.
+
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use quorate_client::{ClientError, Message, Reason, ReceivedMessage, Route, RouteStrategy, Start, TopicSpec};
+use tokio::time::{Instant, sleep};
+
+use super::log::{Load, REPLICAS};
+use super::transactions::{LAST_PATIENCE, pause, read, text};
+use super::{Course, PUBLISH_DEADLINE, Stage, administrator};
+use crate::history::{Action, Phase};
+use crate::world::World;
+
+/// Topics with their partitions. The copy has as many as the source, so that each partition has a twin.
+const SOURCE: (&str, u32) = ("source", 2);
+const COPY: (&str, u32) = ("copy", 2);
+const SPREAD: [(&str, u32); 2] = [("left", 1), ("right", 1)];
+
+/// The metadata group, and the partitions of all topics.
+pub const GROUPS: usize = 7;
+
+const STRATEGIES: [RouteStrategy; 4] =
+    [RouteStrategy::First, RouteStrategy::Turns, RouteStrategy::Weight, RouteStrategy::Key];
+
+/// Pause after a failure.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Adds the processes.
+pub fn start(world: &mut dyn World, course: &Course, load: &Load) {
+    world.client("setup", set_up(course.clone()).boxed());
+    for process in ["p1", "p2"] {
+        world.client(process, publish(course.clone(), process, load.clone()).boxed());
+    }
+    world.client("r1", change_strategy(course.clone()).boxed());
+    world.client("f1", look(course.clone()).boxed());
+}
+
+fn spreading(strategy: RouteStrategy) -> Route {
+    Route { strategy, ..Route::new("spreading", SOURCE.0, SPREAD.map(|(topic, _)| topic)) }
+}
+
+async fn set_up(course: Course) {
+    administrator::close(&course).await;
+    // Until all nodes have registered, replicas and routes are refused.
+    while create(&course).await.is_err() {
+        sleep(PAUSE).await;
+    }
+    course.enter(Stage::Faults);
+}
+
+async fn create(course: &Course) -> Result<(), ClientError> {
+    let client = course.client()?;
+    for (name, partitions) in [SOURCE, COPY].into_iter().chain(SPREAD) {
+        let spec =
+            TopicSpec { partitions: Some(partitions), replication_factor: Some(REPLICAS), ..TopicSpec::named(name) };
+        client.topics().create_if_missing(spec).await?;
+    }
+    for route in [Route::new("copying", SOURCE.0, [COPY.0]), spreading(RouteStrategy::First)] {
+        match client.routes().create(route, Some(Start::Earliest)).await {
+            Err(error) if !error.is(Reason::SubscriptionExists) => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+async fn publish(course: Course, process: &'static str, load: Load) {
+    let _work = course.begin_work(process);
+    course.reached(Stage::Faults).await;
+    let publisher = loop {
+        match async { course.client()?.publisher(SOURCE.0).delivery_timeout(PUBLISH_DEADLINE).build().await }.await {
+            Ok(publisher) => break publisher,
+            Err(_) => sleep(PAUSE).await,
+        }
+    };
+    let action = |message: &String, why| Action::Input { message: message.clone(), why };
+    let mut numbers = 1_u64..;
+    while course.stage() <= Stage::Calm {
+        let (mut begun, mut messages) = (Vec::new(), Vec::new());
+        for number in numbers.by_ref().take(fastrand::usize(load.burst.clone())) {
+            let (text, key) = (format!("{process}-{number}"), ["", "", "a", "b", "c"][fastrand::usize(..5)]);
+            messages.push(Message::new(text.clone()).ordering_key(key));
+            begun.push((course.recorder().invoke(process, action(&text, String::new())), text));
+        }
+        for ((op, text), outcome) in begun.into_iter().zip(publisher.publish_all(messages).await) {
+            let (phase, why) = match outcome {
+                Ok(_) => (Phase::Ok, String::new()),
+                Err(error) => (if error.is_unknown() { Phase::Unknown } else { Phase::Fail }, error.to_string()),
+            };
+            course.recorder().end(&op, phase, action(&text, why));
+        }
+        sleep(pause(&course, &load)).await;
+    }
+}
+
+async fn change_strategy(course: Course) {
+    course.reached(Stage::Faults).await;
+    let Ok(client) = course.client() else { return };
+    while course.stage() == Stage::Faults {
+        sleep(Duration::from_millis(fastrand::u64(500..5_000))).await;
+        // A change that fails leaves a strategy that is just as good.
+        let _ = client.routes().update(spreading(STRATEGIES[fastrand::usize(..STRATEGIES.len())])).await;
+    }
+}
+
+/// Reads all topics once the routes have caught up, or when that has taken too long.
+async fn look(course: Course) {
+    course.reached(Stage::Final).await;
+    let remark = |action| course.recorder().remark("f1", action);
+    let begun = Instant::now();
+    let [source, copy, spread] = loop {
+        let is_late = begun.elapsed() > LAST_PATIENCE;
+        match find(&course).await {
+            Ok(found) if is_late || found.iter().all(|topic| topic.len() >= found[0].len()) => break found,
+            Err(error) if is_late => {
+                return remark(Action::Broken { what: format!("the topics can't be read: {error}") });
+            }
+            _ => sleep(Duration::from_secs(1)).await,
+        }
+    };
+    for partition in 0..SOURCE.1 {
+        let of =
+            |all: &[ReceivedMessage]| all.iter().filter(|it| it.partition == partition).map(text).collect::<Vec<_>>();
+        if let Some((first, copied)) = of(&source).into_iter().zip(of(&copy)).find(|(first, copied)| first != copied) {
+            remark(Action::Broken {
+                what: format!("partition {partition} of the copy has {copied} in the place of {first}"),
+            });
+        }
+    }
+    for (topic, messages) in [(SOURCE.0, source), (COPY.0, copy), ("left and right", spread)] {
+        remark(Action::Results { topic: topic.to_owned(), messages: messages.iter().map(text).collect() });
+    }
+}
+
+/// The messages of the source, of the copy, and of both other topics together.
+async fn find(course: &Course) -> Result<[Vec<ReceivedMessage>; 3], ClientError> {
+    let client = course.client()?;
+    let (source, copy) = (read(&client, SOURCE.0).await?, read(&client, COPY.0).await?);
+    Ok([source, copy, [read(&client, SPREAD[0].0).await?, read(&client, SPREAD[1].0).await?].concat()])
+}
