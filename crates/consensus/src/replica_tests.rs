@@ -209,3 +209,23 @@ async fn a_leader_whose_log_has_a_hole_that_a_follower_needs_is_given_up_for_goo
     // In its next life it isn't opened, and can't lead and end the same way.
     assert!(storage.refuse_given_up(replica).await.unwrap_err().is_damage());
 }
+
+/// A node that shuts down closes its groups while it still answers heartbeats.
+#[tokio::test]
+async fn another_voter_takes_over_if_the_target_is_shutting_down() {
+    let cluster = Cluster::start().await;
+    let leader = cluster.leader().await;
+    let (leaving, spare) = (1 + leader % 3, 1 + (leader + 1) % 3);
+    cluster.publish(leader, "a").await.unwrap();
+    for node in [leaving, spare] {
+        wait_until_end(&cluster.group(node), 1).await;
+    }
+    let group = cluster.group(leader);
+    let core = group.raft();
+    cluster.nodes[&leaving].groups.close(group.id()).await;
+
+    let moved = group.transfer_leader(Some(replica_of(leaving).id)).await;
+    assert!(matches!(moved, Err(crate::TransferError::Timeout(_))), "{moved:?}");
+    assert!(core.with_raft_state(|_| ()).await.is_ok(), "the group was stopped and rebuilt");
+    assert_eq!(group.leadership().leader, Some(replica_of(spare)));
+}

@@ -23,6 +23,9 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// A target that hasn't taken over by then is asked again: its log was not flushed yet, or nobody voted for it.
 const TRANSFER_REPEAT: Duration = Duration::from_millis(150);
 
+/// After this time another voter is asked instead: a transfer can't be cancelled, and the target's node may be shutting down.
+const TRANSFER_TARGET_TIME: Duration = Duration::from_millis(1_500);
+
 /// Why leadership was not handed over.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum TransferError {
@@ -35,7 +38,7 @@ pub enum TransferError {
     /// Nobody hears from the one that was named.
     #[error("the node of that replica can't be reached")]
     Unreachable,
-    /// The target didn't take over in time; an election will settle it.
+    /// The target didn't take over in time. Another voter has, or an election will settle it.
     #[error("the target did not take over within {0:?}")]
     Timeout(Duration),
     /// The group is being closed.
@@ -58,7 +61,7 @@ impl RaftGroup {
         }
         let target = match to {
             Some(replica) => self.others().contains(&replica).then_some(replica),
-            None => self.most_caught_up(),
+            None => self.most_caught_up(None),
         };
         let target = target.ok_or(TransferError::NoTarget)?;
         // One that is down would not take over, and asking it would cost the group its leader.
@@ -73,12 +76,16 @@ impl RaftGroup {
     async fn transfer_to(&self, target: ReplicaId) -> Result<ReplicaId, TransferError> {
         let mut leadership = self.watch_leadership();
         let raft = self.raft();
+        let (begun, mut asked) = (tokio::time::Instant::now(), target);
         let asking = async {
             loop {
+                if asked == target && begun.elapsed() >= TRANSFER_TARGET_TIME {
+                    asked = self.most_caught_up(Some(target)).unwrap_or(target);
+                }
                 // A target that has written nothing since its start learns from it how far its log is on disk, and can take over.
                 let _ = raft.trigger().heartbeat().await;
                 // Ignored by openraft once this replica doesn't lead any more.
-                if raft.trigger().transfer_leader(target.get()).await.is_err() {
+                if raft.trigger().transfer_leader(asked.get()).await.is_err() {
                     return;
                 }
                 tokio::time::sleep(TRANSFER_REPEAT).await;
@@ -91,7 +98,11 @@ impl RaftGroup {
                 () = asking => None,
             }
         };
-        match tokio::time::timeout(TRANSFER_TIMEOUT, moved).await {
+        let moved = tokio::time::timeout(TRANSFER_TIMEOUT, moved).await;
+        match moved {
+            Ok(Some(now)) if asked != target && now.leader.is_some_and(|leader| leader.id != target) => {
+                Err(TransferError::Timeout(TRANSFER_TARGET_TIME))
+            }
             Ok(Some(now)) => Ok(now.leader.map_or(target, |leader| leader.id)),
             Ok(None) => Err(TransferError::Stopped),
             Err(_) => {
@@ -194,10 +205,10 @@ impl RaftGroup {
         self.inner.members.borrow().iter().map(|member| member.node.get()).collect()
     }
 
-    /// Of the voters that this node has a connection to.
-    fn most_caught_up(&self) -> Option<ReplicaId> {
+    /// The voter with most of the log, among those that this node has a connection to.
+    fn most_caught_up(&self, except: Option<ReplicaId>) -> Option<ReplicaId> {
         let mut others = self.others();
-        others.retain(|replica| self.is_reachable(*replica));
+        others.retain(|replica| Some(*replica) != except && self.is_reachable(*replica));
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
         let matched =
