@@ -2,6 +2,8 @@
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::{Duration, Instant};
 
 use super::tool::run;
 
@@ -12,6 +14,9 @@ const BYTES: u64 = 2 << 30;
 const CUT: &str = "import fcntl, os, struct, sys\n\
                    for path in sys.argv[1:]:\n    \
                    fcntl.ioctl(os.open(path, os.O_RDONLY), 0x8004587d, struct.pack('I', 2))";
+
+/// How long another process may keep a file system alive after it was unmounted here.
+const RELEASE_PATIENCE: Duration = Duration::from_secs(60);
 
 /// A mounted file system.
 pub(super) struct Disk {
@@ -48,9 +53,23 @@ impl Disk {
     /// Mounts it again after it was cut off. True if it needs its journal, so it was cut off in the midst of its work.
     pub(super) fn come_back(&self) -> Result<bool, String> {
         self.unmount()?;
+        self.wait_until_released()?;
         let header = run(&["dumpe2fs", "-h", &self.image()])?;
         self.mount()?;
         Ok(header.contains("needs_recovery"))
+    }
+
+    /// Waits until no loop device has the image. A mount namespace that any process made meanwhile holds a copy of the mount; mounting the
+    /// image would then return the file system that was shut down, in which every write fails.
+    fn wait_until_released(&self) -> Result<(), String> {
+        let deadline = Instant::now() + RELEASE_PATIENCE;
+        while !run(&["losetup", "--associated", &self.image()])?.is_empty() {
+            if Instant::now() > deadline {
+                return Err(format!("{} is still mounted in the mount namespace of another process", self.image()));
+            }
+            thread::sleep(Duration::from_millis(50));
+        }
+        Ok(())
     }
 
     /// Takes all room that is left.
