@@ -23,6 +23,9 @@ pub struct Compare {
     /// Seconds per measurement; a second of warm-up comes on top
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=600))]
     seconds: u64,
+    /// Measure only the loads of these `quorate bench` commands
+    #[arg(long, value_delimiter = ',', default_value = "pub,e2e,sub", value_parser = ["pub", "e2e", "sub"])]
+    only: Vec<String>,
 }
 
 /// One of the two clusters.
@@ -104,7 +107,7 @@ impl Compare {
         let [first, second] = sides;
         let sides = [start(first)?, start(second)?];
         let mut rows = Vec::new();
-        for load in &LOADS {
+        for load in LOADS.iter().filter(|load| self.only.iter().any(|only| only == load.arguments[0])) {
             let mut figures = [Vec::new(), Vec::new()];
             for round in 0..self.rounds {
                 // Neither side always comes first: what one leaves on the disk the other has to wait for.

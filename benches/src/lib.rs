@@ -10,6 +10,7 @@
 //! - [`compare`]: an older version and this one, or an open cluster and a closed one, in turns
 //! - [`failover`]: how long publishing stops when nodes die, freeze, or are restarted
 //! - [`idle`]: what an unused cluster costs
+//! - [`neighbours`]: latency of a small caller beside a greedy one
 //! - [`sweep`]: throughput and latency against one thing that grows; with plots
 //! - [`cluster`], [`usage`], [`figures`]: the processes, what they use, and how figures are printed
 //!
@@ -21,6 +22,7 @@ pub mod failover;
 pub mod failure;
 pub mod figures;
 pub mod idle;
+pub mod neighbours;
 mod plot;
 pub mod sweep;
 pub mod usage;

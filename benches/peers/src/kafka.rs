@@ -1,17 +1,17 @@
 //! Kafka: three brokers that are their own controllers (KRaft), `acks=all`.
 
 use crate::processes::{Processes, free_ports};
-use crate::workload::{Publish, Workload};
+use crate::workload::{Kind, Publish, Workload, random_payload};
 use futures::FutureExt;
 use quorate_benches::failure::Failure;
 use rdkafka::ClientConfig;
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::error::KafkaError;
-use rdkafka::producer::{FutureProducer, FutureRecord};
+use rdkafka::producer::{FutureProducer, FutureRecord, Producer};
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// How long a batch may wait to fill: less than the client's default of 5 ms, because it waits always.
@@ -106,9 +106,15 @@ impl Kafka {
         let admin: AdminClient<DefaultClientContext> = config.create().map_err(failed)?;
         let admin = knows_all_brokers(admin).await?;
         let partitions = i32::try_from(workload.logs).unwrap_or(i32::MAX);
-        let topic = NewTopic::new(name, partitions, TopicReplication::Fixed(3));
-        for created in admin.create_topics([&topic], &AdminOptions::new()).await.map_err(failed)? {
+        let names = [name.to_owned(), format!("{name}-second")];
+        let topics = names.each_ref().map(|name| NewTopic::new(name, partitions, TopicReplication::Fixed(3)));
+        let needed = if workload.kind == Kind::Publish { 1 } else { 2 };
+        for created in admin.create_topics(&topics[..needed], &AdminOptions::new()).await.map_err(failed)? {
             created.map_err(|(topic, error)| Failure::new(format!("Kafka: topic {topic}: {error}")))?;
+        }
+        if let Kind::Transaction(messages) = workload.kind {
+            let lane = || transactions(config, names.clone(), workload.in_flight, messages);
+            return Ok(vec![tokio::task::block_in_place(lane).map_err(failed)?]);
         }
         let mut producers: Vec<FutureProducer> = Vec::new();
         for _ in 0..workload.connections {
@@ -131,6 +137,57 @@ impl Kafka {
         };
         Ok((0..partitions).map(lane).collect())
     }
+}
+
+/// A lane of transactions. A producer has one transaction at a time, so there are as many producers as transactions in flight.
+fn transactions(
+    mut config: ClientConfig,
+    topics: [String; 2],
+    in_flight: usize,
+    messages: usize,
+) -> Result<Publish, KafkaError> {
+    // The coordinator refuses a transaction until the one before has its markers. The default pause before a retry is 100 ms.
+    config.set("retry.backoff.ms", "10");
+    let create = |number| config.set("transactional.id", format!("{}-{number}", topics[0])).create();
+    let producers: Vec<FutureProducer> = (0..in_flight).map(create).collect::<Result<_, _>>()?;
+    std::thread::scope(|scope| {
+        let starting: Vec<_> =
+            producers.iter().map(|producer| scope.spawn(|| producer.init_transactions(START_PATIENCE))).collect();
+        starting.into_iter().try_for_each(|start| start.join().expect("it never panics"))
+    })?;
+    let shared = Arc::new((Mutex::new(producers), topics));
+    Ok(Arc::new(move |payload| {
+        let shared = Arc::clone(&shared);
+        let committing = tokio::task::spawn_blocking(move || {
+            let idle = || shared.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let producer = idle().pop().expect("there is one for each transaction in flight");
+            let committed = commit(&producer, shared.1.iter().cycle().take(2 * messages), payload.len());
+            idle().push(producer);
+            committed.map_err(|error| error.to_string())
+        });
+        committing.map(|ended| ended.map_err(|error| error.to_string())?).boxed()
+    }))
+}
+
+/// Commits a transaction with a message for each of `topics`.
+fn commit<'a>(
+    producer: &FutureProducer,
+    topics: impl Iterator<Item = &'a String>,
+    bytes: usize,
+) -> Result<(), KafkaError> {
+    producer.begin_transaction()?;
+    let send = |topic: &String| {
+        let payload = random_payload(bytes);
+        producer
+            .send_result(FutureRecord::<(), [u8]>::to(topic).partition(0).payload(&payload[..]))
+            .map_err(|(error, _)| error)
+    };
+    // The commit would wait for them too, but by polling. It fails if one of them has.
+    futures::executor::block_on(futures::future::join_all(topics.map(send).collect::<Result<Vec<_>, _>>()?));
+    while producer.in_flight_count() > 0 {
+        std::thread::sleep(Duration::from_micros(200));
+    }
+    producer.commit_transaction(QUEUE_PATIENCE).inspect_err(|_| drop(producer.abort_transaction(QUEUE_PATIENCE)))
 }
 
 /// The client drops its connections to the bootstrap addresses, and the requests on them, as soon as it has learned who the brokers are: it

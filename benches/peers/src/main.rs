@@ -30,7 +30,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
-use workload::{Publish, Workload};
+use workload::{Kind, Publish, Workload};
 
 /// Compares brokers on this machine: throughput and latency of replicated publishing, and of consuming.
 #[derive(Debug, Parser)]
@@ -57,6 +57,9 @@ struct Arguments {
     /// Partitions or streams with one message in flight each; Quorate and NATS only. 0: leave it out
     #[arg(long, value_name = "COUNT", default_value_t = 500, value_parser = clap::value_parser!(u32).range(0..=1000))]
     sparse: u32,
+    /// Measure transactions and routes instead; Quorate and Kafka only
+    #[arg(long)]
+    transactions: bool,
     /// One JSON object per measurement instead of tables
     #[arg(long)]
     json: bool,
@@ -125,6 +128,7 @@ impl Arguments {
         let mut results = Results::default();
         for peer in [Peer::Quorate, Peer::Nats, Peer::Rabbitmq, Peer::Kafka] {
             let wanted = self.only.is_empty() || self.only.contains(&peer) || peer == Peer::Quorate;
+            let wanted = wanted && (!self.transactions || matches!(peer, Peer::Quorate | Peer::Kafka));
             match self.about(peer)? {
                 Some(about) if wanted => results.take_part(peer, about),
                 None if wanted => eprintln!("{} is left out: {}", peer.name(), peer.how_to_install()),
@@ -167,7 +171,10 @@ impl Arguments {
                 Some(followed) => running.subscribe(&name, workload, followed).await?,
                 None => JoinSet::new(),
             };
-            let measured = workload.run(lanes, followed).await?;
+            let mut measured = workload.run(lanes, followed).await?;
+            if let (Kind::Routed, Running::Quorate(quorate)) = (workload.kind, &running) {
+                measured = quorate.route(&name, workload).await?;
+            }
             eprintln!("{}", report::line(peer, round, workload, &measured));
             results.add(peer, number, measured);
         }
@@ -181,10 +188,33 @@ impl Arguments {
             connections: 4,
             in_flight: 256,
             consumed: false,
+            kind: Kind::Publish,
             message_bytes: self.size as usize,
             warm_up: Duration::from_secs(self.warm_up),
             duration: Duration::from_secs(self.duration),
         };
+        if self.transactions {
+            let one = Workload { title: "one publish in flight", logs: 1, connections: 1, in_flight: 1, ..full };
+            let many = Workload {
+                title: "64 transactions over two topics in flight",
+                in_flight: 64,
+                kind: Kind::Transaction(1),
+                ..one
+            };
+            return vec![
+                one,
+                Workload { title: "one transaction over two topics in flight", in_flight: 1, ..many },
+                many,
+                Workload {
+                    title: "4 transactions of 100 messages in flight",
+                    in_flight: 4,
+                    kind: Kind::Transaction(50),
+                    ..many
+                },
+                full,
+                Workload { title: "a route carries a backlog", kind: Kind::Routed, ..full },
+            ];
+        }
         let single = Workload { title: "4 publishers × 1 in flight", in_flight: 1, ..full };
         let sparse = Workload { title: "one in flight on each of many logs", logs: self.sparse as usize, ..single };
         let title = "4 publishers × 256 in flight, taken and acknowledged one by one";
@@ -272,6 +302,9 @@ impl Peer {
 
     /// Thousands of queues are not what the other two are made for; and Kafka acknowledges no single messages.
     fn does(self, workload: &Workload) -> bool {
+        if workload.kind == Kind::Routed {
+            return self == Peer::Quorate;
+        }
         (workload.logs <= 4 && !workload.consumed) || matches!(self, Peer::Quorate | Peer::Nats)
     }
 }

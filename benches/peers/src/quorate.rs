@@ -1,14 +1,14 @@
 //! Quorate, through its SDK with the SDK's defaults.
 
 use crate::followed::Followed;
-use crate::workload::{Publish, Workload};
+use crate::workload::{Kind, Measured, Publish, Workload, random_payload};
 use futures::{FutureExt, StreamExt};
 use quorate_benches::cluster::{Cluster, build_of, wait_for_leaders};
 use quorate_benches::failure::Failure;
-use quorate_client::{Client, Message, SubscriptionSpec, TopicSpec};
+use quorate_client::{Client, Message, Route, Start, SubscriptionSpec, TopicSpec};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 pub(crate) struct Quorate {
@@ -24,12 +24,23 @@ impl Quorate {
         Ok(Quorate { cluster: Cluster::start(binary, 3)? })
     }
 
-    pub(crate) async fn lanes(&self, name: &str, workload: &Workload) -> Result<Vec<Publish>, Failure> {
+    /// Creates a topic; returns the number of its partitions.
+    async fn create(&self, name: &str, workload: &Workload) -> Result<u32, Failure> {
         let client = self.cluster.client()?;
         let partitions = u32::try_from(workload.logs).unwrap_or(u32::MAX);
         let spec = TopicSpec { partitions: Some(partitions), replication_factor: Some(3), ..TopicSpec::named(name) };
         client.topics().create(spec).await?;
         wait_for_leaders(&client, name).await?;
+        Ok(partitions)
+    }
+
+    pub(crate) async fn lanes(&self, name: &str, workload: &Workload) -> Result<Vec<Publish>, Failure> {
+        let partitions = self.create(name, workload).await?;
+        if let Kind::Transaction(messages) = workload.kind {
+            let topics = [name.to_owned(), format!("{name}-second")];
+            self.create(&topics[1], workload).await?;
+            return Ok(vec![transactions(self.cluster.client()?, topics, messages)]);
+        }
         let mut publishers = Vec::new();
         for _ in 0..workload.connections {
             let client = Client::builder().servers(self.cluster.servers()).build()?;
@@ -44,6 +55,25 @@ impl Quorate {
             })
         };
         Ok((0..partitions).map(lane).collect())
+    }
+
+    /// Measures a new route until all messages of a topic are in another.
+    pub(crate) async fn route(&self, name: &str, workload: &Workload) -> Result<Measured, Failure> {
+        let (client, copy) = (self.cluster.client()?, format!("{name}-copy"));
+        self.create(&copy, workload).await?;
+        let count = async |topic: &str| {
+            let partitions = client.topics().get(topic).await?.partition_status;
+            Ok::<u64, Failure>(partitions.iter().map(|partition| partition.end_offset).sum())
+        };
+        let (messages, begun) = (count(name).await?, Instant::now());
+        client.routes().create(Route::new(name, name, [&copy]), Some(Start::Earliest)).await?;
+        while count(&copy).await? < messages {
+            if begun.elapsed() > 100 * workload.duration {
+                return Err(Failure::new("the route doesn't catch up"));
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        Ok(Measured { per_second: messages as f64 / begun.elapsed().as_secs_f64(), ..Measured::default() })
     }
 
     /// As many subscribers as there are connections share one subscription.
@@ -73,4 +103,18 @@ impl Quorate {
         }
         Ok(subscribers)
     }
+}
+
+/// A lane of transactions. One counts when its messages are in both topics.
+fn transactions(client: Client, topics: [String; 2], messages: usize) -> Publish {
+    Arc::new(move |payload| {
+        let mut transaction = client.transaction();
+        for topic in topics.iter().cycle().take(2 * messages) {
+            transaction.publish(topic, Message::new(random_payload(payload.len())));
+        }
+        Box::pin(async move {
+            let committed = transaction.commit().await.map_err(|error| error.reason().to_owned())?;
+            if committed.pending == 0 { Ok(()) } else { Err("pending".to_owned()) }
+        })
+    })
 }

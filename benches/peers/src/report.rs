@@ -49,10 +49,10 @@ impl Results {
             let rows: Vec<Vec<String>> = self.peers().iter().filter_map(|peer| self.row(number, *peer)).collect();
             let header = [
                 "broker",
-                "messages/s median (min–max)",
+                "per second, median (min–max)",
                 "p50 ms",
                 "p99 ms",
-                "Quorate / it: messages/s",
+                "Quorate / it: per second",
                 "p50",
                 "p99",
                 "errors",
@@ -71,13 +71,17 @@ impl Results {
             Some(ratio) if peer != Peer::Quorate => format!("{ratio:.2}"),
             _ => "–".to_owned(),
         };
+        // A route's backlog has no latency.
+        let latency = |of: fn(&Measured) -> f64| {
+            Some(median(&all(of))).filter(|ms| *ms > 0.0).map_or_else(|| "–".to_owned(), |ms| format!("{ms:.2}"))
+        };
         let errors: u64 = measured.iter().flat_map(|one| one.errors.values()).sum();
         Some(with(
             peer.name(),
             [
                 throughput,
-                format!("{:.2}", median(&all(|one| one.p50_ms))),
-                format!("{:.2}", median(&all(|one| one.p99_ms))),
+                latency(|one| one.p50_ms),
+                latency(|one| one.p99_ms),
                 ratio(|one| one.per_second),
                 ratio(|one| one.p50_ms),
                 ratio(|one| one.p99_ms),

@@ -7,7 +7,7 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use hdrhistogram::Histogram;
 use quorate_benches::failure::Failure;
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
@@ -30,9 +30,28 @@ pub(crate) struct Workload {
     /// A message is in flight until a subscriber has taken it and its acknowledgement is certain; latency is from sending to
     /// taking. Otherwise both end when the broker has acknowledged it.
     pub(crate) consumed: bool,
+    pub(crate) kind: Kind,
     pub(crate) message_bytes: usize,
     pub(crate) warm_up: Duration,
     pub(crate) duration: Duration,
+}
+
+/// What one operation of a lane is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Publish,
+    /// A transaction that publishes so many messages to each of two topics.
+    Transaction(usize),
+    /// A publish that only builds a backlog. Measured is how fast a route then carries it to another topic.
+    Routed,
+}
+
+/// Random bytes. Each payload is a slice from another place, so that compression gains next to nothing within a batch.
+static RANDOM: LazyLock<Bytes> = LazyLock::new(|| std::iter::repeat_with(|| fastrand::u8(..)).take(16 << 20).collect());
+
+pub(crate) fn random_payload(bytes: usize) -> Bytes {
+    let start = fastrand::usize(..RANDOM.len() - bytes);
+    RANDOM.slice(start..start + bytes)
 }
 
 /// What was measured in one round.
@@ -52,12 +71,11 @@ struct Lane {
 impl Workload {
     /// Runs the load on the lanes, all at once. Somebody else takes what is `followed`.
     pub(crate) async fn run(self, lanes: Vec<Publish>, followed: Option<Followed>) -> Result<Measured, Failure> {
-        let payload = Bytes::from(vec![b'x'; self.message_bytes]);
         let begin = Instant::now();
         let (from, until) = (begin + self.warm_up, begin + self.warm_up + self.duration);
         let mut running = JoinSet::new();
         for publish in lanes {
-            running.spawn(lane((publish, followed.clone()), payload.clone(), self.in_flight, from, until));
+            running.spawn(lane((publish, followed.clone()), self.message_bytes, self.in_flight, from, until));
         }
         let (mut latency, mut errors) = (histogram()?, BTreeMap::new());
         while let Some(ended) = running.join_next().await {
@@ -77,7 +95,7 @@ impl Workload {
 
 async fn lane(
     (publish, followed): (Publish, Option<Followed>),
-    payload: Bytes,
+    message_bytes: usize,
     in_flight: usize,
     from: Instant,
     until: Instant,
@@ -85,13 +103,13 @@ async fn lane(
     let mut lane = Lane { latency: histogram()?, errors: BTreeMap::new() };
     let mut under_way = FuturesUnordered::new();
     let send = || {
-        let sent = Instant::now();
+        let (payload, sent) = (random_payload(message_bytes), Instant::now());
         let (payload, taken) = match &followed {
             Some(followed) => {
                 let (payload, taken) = followed.send(&payload);
                 (payload, Some(taken))
             }
-            None => (payload.clone(), None),
+            None => (payload, None),
         };
         let published = publish(payload);
         async move {

@@ -5,6 +5,7 @@ use quorate_benches::compare::Compare;
 use quorate_benches::failover::Failover;
 use quorate_benches::failure::Failure;
 use quorate_benches::idle::Idle;
+use quorate_benches::neighbours::Neighbours;
 use quorate_benches::sweep::Sweep;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -28,6 +29,8 @@ enum Measurement {
     Failover(Failover),
     /// What an unused cluster costs
     Idle(Idle),
+    /// Latency of a small caller beside a greedy one
+    Neighbours(Neighbours),
     /// Throughput and latency against partitions, message size, messages in flight, and backlog
     Sweep(Sweep),
 }
@@ -59,6 +62,7 @@ async fn run(arguments: &Arguments) -> Result<(), Failure> {
         Measurement::Compare(compare) => compare.run(&arguments.quorate).await,
         Measurement::Failover(failover) => failover.run(&arguments.quorate).await,
         Measurement::Idle(idle) => idle.run(&arguments.quorate).await,
+        Measurement::Neighbours(neighbours) => neighbours.run(&arguments.quorate).await,
         Measurement::Sweep(sweep) => sweep.run(&arguments.quorate).await,
     }
 }

@@ -36,6 +36,8 @@ enum Measurement {
     Failover(Rest),
     /// Processor and memory of a cluster that nobody uses
     Idle(Rest),
+    /// Latency of a small caller beside a greedy one
+    Neighbours(Rest),
 }
 
 /// Passed on; `--help` lists what there is.
@@ -94,6 +96,7 @@ impl Bench {
             Measurement::Compare(compare) => ("measure", Some("compare"), &compare.arguments),
             Measurement::Sweep(rest) => ("measure", Some("sweep"), &rest.arguments),
             Measurement::Failover(rest) => ("measure", Some("failover"), &rest.arguments),
+            Measurement::Neighbours(rest) => ("measure", Some("neighbours"), &rest.arguments),
             Measurement::Idle(rest) => ("measure", Some("idle"), &rest.arguments),
         };
         let mut command = Command::new(workshop.built(profile, program));
