@@ -36,7 +36,7 @@ pub(crate) struct Workload {
     pub(crate) duration: Duration,
 }
 
-/// What one operation of a lane is.
+/// The kind of operation that each lane repeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Publish,

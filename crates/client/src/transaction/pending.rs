@@ -12,7 +12,7 @@ use crate::error::ClientError;
 use crate::message::ReceivedMessage;
 use crate::wire::{duration, wire_duration};
 
-/// What the broker does with a half message that nobody decides on. By default it asks nobody, and discards it after 24 hours.
+/// Check-back and expiry settings of a half message. By default there is no check-back, and it expires after 24 hours.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Hold {
     /// The topic that gets copies of the first message while the decision is overdue; see [`Client::half_message_of`].
@@ -50,7 +50,7 @@ pub struct HalfMessage {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Decided {
-    /// The same decision was made before.
+    /// True if this decision was already recorded.
     pub duplicate: bool,
     /// How many of the messages that this call published aren't in their topics yet. They follow by themselves.
     pub pending: u32,
@@ -84,9 +84,9 @@ pub struct PendingTransaction {
     pub messages: u64,
     /// Their size as stored.
     pub bytes: u64,
-    /// Age of the oldest.
+    /// Age of the oldest message.
     pub age: Duration,
-    /// What it waits for, for people.
+    /// Human-readable reason why the messages are still pending.
     pub waits_for: String,
 }
 
