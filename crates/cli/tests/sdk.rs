@@ -248,3 +248,27 @@ fn a_cluster_that_is_not_there_is_reported_soon() {
     support::User::new().run(&["--server", &server, "topic", "ls"]).fails(1, &["UNREACHABLE", &server]);
     assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn messages_that_were_only_fetched_are_no_attempts_after_a_seek_either() {
+    let cluster = Cluster::start(1);
+    cluster.run(&["topic", "create", "jobs"]).ok();
+    cluster.run(&["subscription", "create", "work", "--topic", "jobs", "--ack-deadline", "1s"]).ok();
+    cluster.run(&["pub", "jobs", "0", "1", "2"]).ok();
+    let client = cluster.client();
+    let mut idle = client.subscriber("work").extend_for(Duration::ZERO).outstanding_messages(3).build().await.unwrap();
+    for _ in 0..3 {
+        idle.next().await.unwrap().unwrap().ack().await.unwrap();
+    }
+    client.subscriptions().seek("work", quorate_client::Start::Earliest).await.unwrap();
+    // It has fetched all three again, takes the first, and lets the leases of the others expire.
+    let _taken = idle.next().await.unwrap().unwrap();
+    let mut other = client.subscriber("work").build().await.unwrap();
+    loop {
+        let job = other.next().await.unwrap().unwrap();
+        if job.message.data == "2" {
+            return assert_eq!(job.attempt, 1);
+        }
+        job.ack_later();
+    }
+}

@@ -204,6 +204,11 @@ impl Cluster {
         self.nodes.iter().map(|node| node.client.clone()).collect()
     }
 
+    /// A client of the SDK, on the current runtime.
+    pub(crate) fn client(&self) -> quorate_client::Client {
+        quorate_client::Client::builder().servers(self.servers()).build().expect("valid addresses")
+    }
+
     pub(crate) fn node(&self, id: u64) -> &Node {
         self.nodes.iter().find(|node| node.id == id).expect("a node of the cluster")
     }

@@ -3,6 +3,7 @@
 mod delays;
 mod handing;
 mod letters;
+mod proposing;
 mod reading;
 mod seeks;
 
@@ -24,14 +25,14 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tracing::debug;
 
 use self::delays::Delays;
+pub(super) use self::proposing::Succession;
+use self::proposing::{Tenure, beside, confirm, confirmed, propose};
 use super::filtering::Filtering;
 use super::records::Records;
 use super::session::{Question, Session};
 use super::{Order, Say};
 use crate::error::ApiError;
-use crate::limits::{
-    DISPATCH_ORDERS_AT_ONCE, DISPATCH_READS_AT_ONCE, SETTLEMENT_PAUSE, SETTLEMENT_TIME, TIME_PATIENCE, TIME_POLL,
-};
+use crate::limits::{DISPATCH_ORDERS_AT_ONCE, DISPATCH_READS_AT_ONCE, SETTLEMENT_PAUSE, TIME_PATIENCE, TIME_POLL};
 use crate::metrics::Metrics;
 use crate::routing::front::Partition;
 use crate::routing::router::Router;
@@ -49,6 +50,7 @@ pub(super) struct Actor {
     pub(super) map: watch::Receiver<Arc<ClusterMap>>,
     pub(super) router: Router,
     pub(super) metrics: Arc<Metrics>,
+    pub(super) succession: Succession,
 }
 
 /// Why an actor ends. Whoever it served finds another, if there is one.
@@ -85,6 +87,7 @@ impl Actor {
 
 /// An actor at work.
 struct Desk {
+    tenure: Tenure,
     group: RaftGroup,
     partition: Partition,
     subscription: SubscriptionId,
@@ -151,7 +154,9 @@ impl Clock {
 
 impl Desk {
     async fn open(actor: Actor) -> Result<Self, End> {
-        let Actor { group, partition, subscription, start, orders, gauges, env, map, router, metrics } = actor;
+        let Actor { group, partition, subscription, start, orders, gauges, env, map, router, metrics, succession } =
+            actor;
+        let tenure = succession.enter().await;
         let (leadership, progress) = (group.watch_leadership(), group.progress());
         let term = leadership.borrow().term;
         // Whatever was settled before must be applied before anything is handed out: by earlier leaders, and by an actor of
@@ -177,6 +182,7 @@ impl Desk {
         let records = Records::new(group.clone(), partition.id, partition.label());
         let filtering = Filtering::of(&info, partition.clone(), Arc::clone(&metrics));
         Ok(Self {
+            tenure,
             term,
             generation: state.generation(),
             seeks,
@@ -269,12 +275,8 @@ impl Desk {
                 self.letters_at = Some(self.letter_sent(sent)?);
             }
             order = self.orders.recv() => {
-                let mut order = order.ok_or(End::Unneeded)?;
-                for _ in 0..DISPATCH_ORDERS_AT_ONCE {
-                    self.obey(order);
-                    let Ok(next) = self.orders.try_recv() else { break };
-                    order = next;
-                }
+                let orders = with_waiting(order.ok_or(End::Unneeded)?, &mut self.orders);
+                orders.into_iter().for_each(|order| self.obey(order));
             }
             () = std::future::ready(()), if more => {}
             changed = self.progress.changed() => changed.map_err(|_| End::NotLeading)?,
@@ -324,7 +326,8 @@ impl Desk {
         match self.dispatcher.settlement(all) {
             Some(settlement) => {
                 self.settle_all_at = None;
-                let proposing = propose(self.group.clone(), PartitionCommand::Settle(settlement));
+                let (group, command) = (self.group.clone(), PartitionCommand::Settle(settlement).encode());
+                let proposing = self.tenure.clone().settle(async move { group.submit(command).await });
                 self.proposed = Some(proposing.boxed());
             }
             None if self.dispatcher.has_pending() => {
@@ -337,11 +340,7 @@ impl Desk {
     fn obey(&mut self, order: Order) {
         match order {
             Order::Join(session) => {
-                if let Some(taken) = &session.taken {
-                    self.dispatcher.join_with_store(session.id, !taken.tells_first);
-                } else {
-                    self.dispatcher.join(session.id);
-                }
+                join(&mut self.dispatcher, &session);
                 self.sessions.insert(session.id, session);
             }
             Order::Granted => {}
@@ -404,39 +403,19 @@ impl Desk {
     }
 }
 
+fn join(dispatcher: &mut Dispatcher, session: &Session) {
+    match &session.taken {
+        Some(taken) => dispatcher.join_with_store(session.id, !taken.tells_first),
+        None => dispatcher.join(session.id),
+    }
+}
+
 fn rules(info: &SubscriptionInfo) -> Rules {
     Rules {
         ack_deadline_ms: info.ack_deadline_ms,
         retry: info.retry.clone(),
         max_attempts: info.dead_letter.as_ref().map(|policy| policy.max_attempts),
         ordered: info.ordered,
-    }
-}
-
-/// Makes sure that this replica leads and has applied what was committed before.
-async fn confirm(group: &RaftGroup) -> Result<(), End> {
-    timeout(SETTLEMENT_TIME, group.read_barrier()).await.map_err(|_| End::NoQuorum)?.map_err(End::Propose)
-}
-
-async fn propose(group: RaftGroup, command: PartitionCommand) -> Result<Reply, End> {
-    beside(async move {
-        let reply = timeout(SETTLEMENT_TIME, group.propose(command.encode())).await;
-        Ok(reply.map_err(|_| End::NoQuorum)??)
-    })
-    .await
-}
-
-/// Does work in a task of its own, which goes on while the actor reads messages. In the actor's own task, a command would run into its
-/// deadline during a long read, and hold up all others that write to the partition.
-async fn beside<T: Send + 'static>(work: impl Future<Output = Result<T, End>> + Send + 'static) -> Result<T, End> {
-    tokio::spawn(work).await.unwrap_or_else(|error| Err(End::Refused(error.to_string())))
-}
-
-fn confirmed(reply: Reply) -> Result<(), End> {
-    match reply {
-        Reply::Subscription(Ok(_)) => Ok(()),
-        Reply::Subscription(Err(rejected)) => Err(End::Refused(rejected.to_string())),
-        other => Err(End::Refused(format!("{other:?}"))),
     }
 }
 
@@ -448,26 +427,20 @@ async fn finished<T>(work: &mut Option<BoxFuture<'static, T>>) -> T {
     }
 }
 
+/// An order and those that wait behind it, as many as are obeyed in one turn.
+fn with_waiting<T>(first: T, orders: &mut mpsc::Receiver<T>) -> Vec<T> {
+    std::iter::once(first).chain(std::iter::from_fn(|| orders.try_recv().ok())).take(DISPATCH_ORDERS_AT_ONCE).collect()
+}
+
 #[cfg(test)]
 mod tests {
-    use futures::poll;
-    use tokio::sync::oneshot;
-
     use super::*;
 
-    /// An actor that reads for seconds doesn't look after the command that it has proposed.
-    #[tokio::test]
-    async fn a_command_goes_on_while_the_actor_reads() {
-        let (go, gone) = oneshot::channel::<()>();
-        let (finish, finished) = oneshot::channel();
-        let mut proposed = Box::pin(beside(async move {
-            let _ = gone.await;
-            let _ = finish.send("written");
-            Ok(())
-        }));
-        assert!(poll!(&mut proposed).is_pending());
-        go.send(()).expect("it waits");
-        assert_eq!(finished.await, Ok("written"), "without being polled again");
-        assert!(proposed.await.is_ok());
+    #[test]
+    fn no_order_is_lost_when_more_wait_than_one_turn_takes() {
+        let (sender, mut orders) = mpsc::channel(2 * DISPATCH_ORDERS_AT_ONCE);
+        (1..=DISPATCH_ORDERS_AT_ONCE).for_each(|order| sender.try_send(order).expect("there is room"));
+        assert_eq!(with_waiting(0, &mut orders), Vec::from_iter(0..DISPATCH_ORDERS_AT_ONCE));
+        assert_eq!(orders.try_recv(), Ok(DISPATCH_ORDERS_AT_ONCE));
     }
 }

@@ -38,7 +38,7 @@ pub(crate) use packing::{encoded_bytes, packed, split};
 pub(crate) use say::{say, say_here};
 pub(crate) use session::{Answered, Answers, Credit, Event, Purse, Question, Session, Taken};
 
-use self::actor::Actor;
+use self::actor::{Actor, Succession};
 use self::backlog::Evaluations;
 use crate::limits::DISPATCH_ORDERS;
 use crate::metrics::Metrics;
@@ -64,6 +64,7 @@ pub(crate) struct Dispatch {
 /// The way to an actor. It may have ended: then what is sent is lost, and whoever waits for an answer is told so.
 #[derive(Clone)]
 pub(crate) struct Handle {
+    succession: Succession,
     orders: mpsc::Sender<Order>,
     gauges: watch::Receiver<Gauges>,
 }
@@ -162,12 +163,14 @@ impl Dispatch {
         if let Some(handle) = actors.get(&key).filter(|handle| !handle.orders.is_closed()) {
             return handle.clone();
         }
-        actors.retain(|_, handle| !handle.orders.is_closed());
+        let succession = actors.get(&key).map(|ended| ended.succession.clone()).unwrap_or_default();
+        actors.retain(|_, handle| handle.succession.is_in_use());
         let (orders, receiver) = mpsc::channel(DISPATCH_ORDERS);
         let (gauges, watched) = watch::channel(Gauges::default());
-        let handle = Handle { orders, gauges: watched };
+        let handle = Handle { orders, gauges: watched, succession: succession.clone() };
         actors.insert(key, handle.clone());
         let actor = Actor {
+            succession,
             group: group.clone(),
             partition: partition.clone(),
             subscription: subscription.id,

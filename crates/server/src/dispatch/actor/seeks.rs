@@ -6,7 +6,7 @@ use quorate_model::{SubscriptionId, SubscriptionInfo};
 use quorate_proto::v1;
 
 use super::delays::Delays;
-use super::{Desk, End, rules};
+use super::{Desk, End, join, rules};
 
 impl Desk {
     /// Looks whether the subscription was moved since it was last looked.
@@ -31,7 +31,7 @@ impl Desk {
         self.generation = state.generation();
         self.dispatcher = dispatcher(subscription, info, &state);
         self.delays = Delays::default();
-        self.sessions.keys().for_each(|session| self.dispatcher.join(*session));
+        self.sessions.values().for_each(|session| join(&mut self.dispatcher, session));
         self.proposed = None;
         self.settle_all_at = None;
         for (_, question) in std::mem::take(&mut self.waiters) {

@@ -1,0 +1,121 @@
+//! An actor's commands on their way into the log.
+
+use std::sync::Arc;
+
+use quorate_consensus::{ProposeError, RaftGroup};
+use quorate_model::{PartitionCommand, Reply};
+use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::time::timeout;
+
+use super::End;
+use crate::limits::SETTLEMENT_TIME;
+
+/// Orders the actors that one subscription has in one partition of this node, one after another.
+#[derive(Clone, Default)]
+pub(in crate::dispatch) struct Succession(Arc<Mutex<()>>);
+
+/// Held by an actor, and by its settlement until that has a place in the log's order.
+///
+/// A settlement outlives an actor that ends. If it came behind the next actor's first entry, that actor would deliver messages that it has
+/// made dead letters, and confirm their acknowledgements.
+#[derive(Clone)]
+pub(super) struct Tenure {
+    _held: Arc<OwnedMutexGuard<()>>,
+}
+
+impl Succession {
+    /// Waits until no earlier actor can settle anything.
+    pub(super) async fn enter(self) -> Tenure {
+        Tenure { _held: Arc::new(self.0.lock_owned().await) }
+    }
+
+    /// Whether an actor or its settlement is still there.
+    pub(in crate::dispatch) fn is_in_use(&self) -> bool {
+        Arc::strong_count(&self.0) > 1
+    }
+}
+
+impl Tenure {
+    /// Proposes a settlement by `submit`, which returns the wait for its reply.
+    pub(super) async fn settle<R>(
+        self,
+        submit: impl Future<Output = Result<R, ProposeError>> + Send + 'static,
+    ) -> Result<Reply, End>
+    where
+        R: Future<Output = Result<Reply, ProposeError>> + Send + 'static,
+    {
+        beside(in_time(async move {
+            let reply = submit.await?;
+            drop(self);
+            reply.await
+        }))
+        .await
+    }
+}
+
+async fn in_time<T>(work: impl Future<Output = Result<T, ProposeError>>) -> Result<T, End> {
+    Ok(timeout(SETTLEMENT_TIME, work).await.map_err(|_| End::NoQuorum)??)
+}
+
+/// Makes sure that this replica leads and has applied what was committed before.
+pub(super) async fn confirm(group: &RaftGroup) -> Result<(), End> {
+    in_time(group.read_barrier()).await
+}
+
+pub(super) async fn propose(group: RaftGroup, command: PartitionCommand) -> Result<Reply, End> {
+    beside(async move { in_time(group.propose(command.encode())).await }).await
+}
+
+/// Does work in a task of its own, which goes on while the actor reads messages. In the actor's own task, a command would run into its
+/// deadline during a long read, and hold up all others that write to the partition.
+pub(super) async fn beside<T: Send + 'static>(
+    work: impl Future<Output = Result<T, End>> + Send + 'static,
+) -> Result<T, End> {
+    tokio::spawn(work).await.unwrap_or_else(|error| Err(End::Refused(error.to_string())))
+}
+
+pub(super) fn confirmed(reply: Reply) -> Result<(), End> {
+    match reply {
+        Reply::Subscription(Ok(_)) => Ok(()),
+        Reply::Subscription(Err(rejected)) => Err(End::Refused(rejected.to_string())),
+        other => Err(End::Refused(format!("{other:?}"))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::poll;
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    /// An actor that reads for seconds doesn't look after the command that it has proposed.
+    #[tokio::test]
+    async fn a_command_goes_on_while_the_actor_reads() {
+        let (go, gone) = oneshot::channel::<()>();
+        let (finish, finished) = oneshot::channel();
+        let mut proposed = Box::pin(beside(async move {
+            let _ = gone.await;
+            let _ = finish.send("written");
+            Ok(())
+        }));
+        assert!(poll!(&mut proposed).is_pending());
+        go.send(()).expect("it waits");
+        assert_eq!(finished.await, Ok("written"), "without being polled again");
+        assert!(proposed.await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn the_next_actor_waits_for_the_settlement_of_one_that_has_ended() {
+        let (succession, (go, gone)) = (Succession::default(), oneshot::channel::<()>());
+        let submit = async move { gone.await.map(|()| std::future::pending()).map_err(|_| ProposeError::Stopped) };
+        let mut proposed = Box::pin(succession.clone().enter().await.settle(submit));
+        assert!(poll!(&mut proposed).is_pending());
+        drop(proposed);
+        assert!(succession.is_in_use());
+        let mut next = Box::pin(succession.enter());
+        assert!(poll!(&mut next).is_pending(), "the settlement has no place in the log yet");
+        go.send(()).expect("it waits");
+        assert!(timeout(SETTLEMENT_TIME / 2, next).await.is_ok(), "its reply isn't waited for");
+    }
+}
