@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 /// The surface for clients.
-const PUBLIC: [&str; 11] = [
+const PUBLIC: [&str; 12] = [
     "quorate/v1/message.proto",
     "quorate/v1/messages.proto",
     "quorate/v1/publisher.proto",
@@ -16,6 +16,7 @@ const PUBLIC: [&str; 11] = [
     "quorate/v1/access.proto",
     "quorate/v1/request.proto",
     "quorate/v1/transaction.proto",
+    "quorate/v1/stream.proto",
 ];
 
 /// Between nodes.

@@ -18,6 +18,7 @@ use crate::commands::request::{AnswerRequests, SendRequest};
 use crate::commands::route::RouteCommand;
 use crate::commands::saga::SagaCommand;
 use crate::commands::server::Server;
+use crate::commands::stream::StreamCommand;
 use crate::commands::subscribe::Subscribe;
 use crate::commands::subscription::SubscriptionCommand;
 use crate::commands::topic::TopicCommand;
@@ -75,7 +76,10 @@ pub(crate) enum Command {
     /// Have the broker publish the messages of a topic to other topics, by rules
     #[command(subcommand)]
     Route(RouteCommand),
-    /// Show the sagas of a bus: where each is, and what failed
+    /// Append to and read the event streams of a keyed topic
+    #[command(subcommand)]
+    Stream(StreamCommand),
+    /// List and count the sagas of a bus; retry or skip stuck steps
     #[command(subcommand)]
     Saga(SagaCommand),
     Request(SendRequest),

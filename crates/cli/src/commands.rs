@@ -21,6 +21,7 @@ pub(crate) mod roll;
 pub(crate) mod route;
 pub(crate) mod saga;
 pub(crate) mod server;
+pub(crate) mod stream;
 pub(crate) mod subscribe;
 pub(crate) mod subscription;
 pub(crate) mod topic;

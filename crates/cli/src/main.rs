@@ -68,6 +68,7 @@ fn run(arguments: &Arguments) -> Result<(), Failure> {
         Command::Read(read) => block_on(read.run(&arguments.connect, output)),
         Command::Transaction(transaction) => block_on(transaction.run(&arguments.connect, output)),
         Command::Route(route) => block_on(route.run(&arguments.connect, output)),
+        Command::Stream(stream) => block_on(stream.run(&arguments.connect, output)),
         Command::Saga(saga) => block_on(saga.run(&arguments.connect, output)),
         Command::Request(request) => block_on(request.run(&arguments.connect, output)),
         Command::Reply(reply) => block_on(reply.run(&arguments.connect)),

@@ -16,7 +16,7 @@ fn a_command_answers_requests_until_it_is_stopped() {
     cluster.run(&["request", "up", "hello"]).fails(1, &["no program answers", "quorate reply"]);
     // Fails for "no", and takes its time for "slow".
     let script = "read -r text; test \"$text\" != no || { echo 'I will not' >&2; exit 3; }; \
-        test \"$text\" != slow || sleep 2; echo \"$text$ATTRIBUTE_END_MARK\" | tr a-z A-Z";
+        test \"$text\" != slow || { touch \"$HOME/begun$ATTRIBUTE_RUN\"; sleep 2; }; echo \"$text$ATTRIBUTE_END_MARK\" | tr a-z A-Z";
     let mut replying = cluster.user().command(&["reply", "up", "--exec", script]);
     let replying = replying.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let pid = Pid::from_raw(i32::try_from(replying.id()).unwrap());
@@ -32,8 +32,8 @@ fn a_command_answers_requests_until_it_is_stopped() {
 
     // What it has begun it finishes.
     std::thread::scope(|scope| {
-        let slow = scope.spawn(|| cluster.run(&["request", "up", "slow"]).ok().text());
-        std::thread::sleep(Duration::from_millis(700));
+        let slow = scope.spawn(|| cluster.run(&["request", "up", "slow", "-H", "run=2"]).ok().text());
+        eventually("it has begun", || cluster.user().home().join("begun2").exists().then_some(()));
         kill(pid, Signal::SIGTERM).unwrap();
         assert_eq!(slow.join().unwrap().trim(), "SLOW");
     });
@@ -78,4 +78,43 @@ async fn a_program_goes_on_answering_when_its_node_dies() {
     replier.close();
     running.await.unwrap().unwrap();
     assert!(ask("1").await.unwrap_err().is(Reason::NoReplier));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replies_are_gathered_from_the_repliers_of_all_nodes() {
+    let cluster = Cluster::start(3);
+    cluster.run(&["request", "quote", "tea", "--all"]).fails(1, &["no program answers"]);
+    for (name, node) in [("a", 1), ("b", 1), ("c", 2), ("d", 3)] {
+        let replier = Client::connect(&cluster.node(node).client).unwrap().replier("quote");
+        let quote = move |request: Request| async move {
+            match (&request.data[..], name) {
+                (b"rare", "a") => Err("sold out"),
+                (b"rare", "d") => std::future::pending().await,
+                (b"large", _) => Ok(name.repeat(1_000_000)),
+                (b"too large", _) => Ok(name.repeat(2_000_000)),
+                _ => Ok(name.to_owned()),
+            }
+        };
+        let running = replier.clone();
+        tokio::spawn(async move { running.run(quote).await });
+        replier.ready().await;
+    }
+    let all = cluster.run(&["request", "quote", "tea", "--all"]).ok().text();
+    let mut all: Vec<&str> = all.lines().collect();
+    all.sort();
+    assert_eq!(all, ["a", "b", "c", "d"]);
+    let client = cluster.client();
+    for (data, wanted, seconds, expected) in [
+        ("too large", None, 30, (0, 4, 0)),
+        ("tea", Some(2), 30, (2, 0, 2)),
+        ("rare", None, 3, (2, 1, 1)),
+        ("large", None, 30, (3, 1, 0)),
+    ] {
+        let got = client.request("quote", data).timeout(Duration::from_secs(seconds)).gather(wanted).await.unwrap();
+        assert_eq!((got.replies.len(), got.errors.len(), got.unanswered), expected, "{data}: {:?}", got.errors);
+    }
+    cluster.run(&["request", "quote", "tea", "--replies", "5"]).fails(1, &["4 of 5 replies"]);
+    let measured =
+        cluster.run(&["bench", "request", "--duration", "300ms", "--warm-up", "0s", "-o", "json"]).ok().object();
+    assert!(measured["replies"].as_u64().unwrap() > 0 && measured["latency_ms"]["p50"].is_number(), "{measured}");
 }

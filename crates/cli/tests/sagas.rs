@@ -3,19 +3,15 @@
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::support::{Cluster, Running, blocks, page};
+use crate::support::{Cluster, Running, eventually, page};
 use futures::future::join_all;
-use quorate_client::{Bus, Client, MessageQuery, Saga, SagaState, SagaStatus, step};
+use quorate_client::{Bus, BusSettings, Expected, Message, MessageQuery, Reason, Saga, SagaState, SagaStatus, step};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
-
-fn client(cluster: &Cluster) -> Client {
-    Client::builder().servers(cluster.servers()).build().unwrap()
-}
 
 /// Orders for which the services have reserved, charged and shipped.
 #[derive(Default)]
@@ -31,7 +27,7 @@ impl World {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let world = Arc::clone(self);
         runtime.block_on(async move {
-            let bus = Bus::open(client(cluster), "shop", "orders").await.unwrap();
+            let bus = Bus::open(cluster.client(), "shop", "orders").await.unwrap();
             let (reserving, releasing) = (Arc::clone(&world), Arc::clone(&world));
             let (charging, refunding) = (Arc::clone(&world), Arc::clone(&world));
             bus.register_action_handler("reserve", move |order: u64, _| {
@@ -69,11 +65,9 @@ impl World {
 }
 
 fn order(bus: &Bus) -> Saga {
-    let steps = [
-        step("reserve").undo("release"),
-        step("charge").undo("refund").attempts(2),
-        step("ship").timeout(Duration::from_secs(5)),
-    ];
+    // More attempts than workers are killed.
+    let steps = [step("reserve").undo("release"), step("charge").undo("refund"), step("ship")];
+    let steps = steps.map(|step| step.attempts(6).timeout(Duration::from_secs(1)));
     bus.create_saga("order", steps).unwrap()
 }
 
@@ -85,7 +79,7 @@ fn sagas_end_while_workers_and_leaders_are_killed() {
     let mut workers: Vec<Runtime> = (0..2).map(|_| world.worker(&cluster)).collect();
 
     let runtime = Runtime::new().unwrap();
-    let bus = runtime.block_on(async { Bus::open(client(&cluster), "shop", "till").await.unwrap() });
+    let bus = runtime.block_on(async { Bus::open(cluster.client(), "shop", "till").await.unwrap() });
     let saga = order(&bus);
     let all = {
         let (bus, saga) = (bus.clone(), saga.clone());
@@ -120,7 +114,7 @@ fn sagas_end_while_workers_and_leaders_are_killed() {
         } else {
             assert_eq!(state.status, SagaStatus::Compensated, "{state:?}");
             let failure = state.failure.as_ref().unwrap();
-            assert_eq!((failure.action.as_str(), failure.error.as_str()), ("charge", "no money"));
+            assert_eq!((failure.action.as_str(), state.failures["do:charge"]), ("charge", 6));
         }
     }
     for done in [&world.reserved, &world.charged, &world.shipped] {
@@ -129,11 +123,13 @@ fn sagas_end_while_workers_and_leaders_are_killed() {
 
     // Each state has one successor.
     runtime.block_on(async {
-        let events = client(&cluster).messages().list(&MessageQuery::of("shop.sagas"), usize::MAX).await.unwrap();
+        let events = cluster.client().messages().list(&MessageQuery::of("shop.sagas"), usize::MAX).await.unwrap();
         let mut steps: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for event in events {
-            let next = event.attribute("next").unwrap().to_owned();
-            steps.entry(event.ordering_key().to_owned()).or_default().push(next);
+            let state: SagaState = event.json().unwrap();
+            if !state.claimed && state.failed_attempts == 0 {
+                steps.entry(state.id.clone()).or_default().push(state.next());
+            }
         }
         assert_eq!(steps.len() as u64, ORDERS);
         for (saga, steps) in steps {
@@ -158,15 +154,15 @@ fn sagas_end_while_workers_and_leaders_are_killed() {
         (&stats["completed"], &stats["compensated"], &stats["failures"]["charge"]),
         (&160.into(), &40.into(), &40.into())
     );
-    assert!(cluster.run(&["saga", "get", "shop", "order-5"]).ok().text().contains("charge failed: no money"));
+    assert!(cluster.run(&["saga", "get", "shop", "order-5"]).ok().text().contains("charge failed: "));
     assert!(!cluster.run(&["saga", "ls", "shop", "--idle", "1ms"]).ok().text().contains("order-"), "all have ended");
     cluster.run(&["saga", "get", "shop", "order-0"]).fails(1, &["no saga \"order-0\""]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_printed_python_program_does_a_step() {
+async fn a_python_worker_does_tasks_and_steps() {
     let cluster = Cluster::start(1);
-    let client = client(&cluster);
+    let client = cluster.client();
     let bus = Bus::open(client.clone(), "shop", "orders").await.unwrap();
     bus.register_action_handler("reserve", |_: Value, _| async { Ok::<_, String>("shelf 3") }).unwrap();
     bus.register_compensate_handler("release", |_: Value, _| async { Ok::<_, String>(()) }).unwrap();
@@ -176,25 +172,35 @@ async fn the_printed_python_program_does_a_step() {
     let saga = order(&bus);
     bus.start_saga(&saga, "first", &json!({ "cents": 990 })).await.unwrap();
 
-    let program = blocks(&page("docs/patterns.md"), "python").remove(0);
-    let program = program.replace("127.0.0.1:50051", &cluster.node(1).client);
-    let _running = Running(Command::new("python3").args(["-c", &program]).spawn().unwrap());
+    let python = |role: &str| {
+        let mut python = Command::new("python3");
+        python.args(["-c", &page("docs/examples/bus_worker.py"), role]).env("QUORATE_SERVER", &cluster.node(1).client);
+        Running(python.stdout(Stdio::piped()).spawn().unwrap())
+    };
+    bus.submit_task("send_mail", &json!({ "address": "ann@example.com" })).await.unwrap();
+    bus.submit_task("send_mail", &json!({})).await.unwrap();
+    let (_charging, mut mailing) = (python("action"), python("task"));
     let ended = async |id: &str, cents: u64| {
         let order = json!({ "cents": cents });
         let ended = tokio::time::timeout(Duration::from_secs(60), bus.execute_saga(&saga, id, &order));
         ended.await.expect("the program does its step").unwrap()
     };
     assert_eq!(ended("first", 990).await.result::<String>("ship").unwrap(), "paid");
-    let failed = ended("second", 1_000_000).await;
+    let failed = ended("second: 2/2", 1_000_000).await;
     assert_eq!(failed.status, SagaStatus::Compensated);
     assert_eq!(failed.failure.unwrap().error, "1000000 cents are too much");
+    assert!(dead_letter(&cluster).contains("KeyError('address')"));
+    mailing.0.kill().unwrap();
+    assert_eq!(std::io::read_to_string(mailing.0.stdout.take().unwrap()).unwrap(), "mail to ann@example.com\n");
+    let tasks = client.subscriptions().get("shop.task.send_mail").await.unwrap();
+    assert_eq!(tasks.numbers().backlog_messages, 0, "the mail was acknowledged");
     bus.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn services_ask_tell_and_work_for_each_other() {
     let cluster = Cluster::start(1);
-    let users = Bus::open(client(&cluster), "shop", "users").await.unwrap();
+    let users = Bus::open(cluster.client(), "shop", "users").await.unwrap();
     let seen = Arc::new(Mutex::new(Vec::<String>::new()));
     let note = |service: &str| {
         let (seen, service) = (Arc::clone(&seen), service.to_owned());
@@ -208,7 +214,7 @@ async fn services_ask_tell_and_work_for_each_other() {
     let twice = users.register_event_handler("registered", note("users")).unwrap_err();
     assert!(twice.message().contains("the event \"registered\""), "{twice}");
     users.start().await.unwrap();
-    let mails = Bus::open(client(&cluster), "shop", "mails").await.unwrap();
+    let mails = Bus::open(cluster.client(), "shop", "mails").await.unwrap();
     mails.register_event_handler("registered", note("mails")).unwrap();
     mails.register_task_handler("send", note("send")).unwrap();
     // Before there is a worker.
@@ -229,6 +235,9 @@ async fn services_ask_tell_and_work_for_each_other() {
     all.sort();
     assert_eq!(all, ["mails ann", "send early", "send hello", "users ann"]);
 
+    users.submit_task("send", &7).await.unwrap();
+    assert!(dead_letter(&cluster).contains("expected a string"));
+
     // Deleting the topic of the events deletes the subscriptions of the services, too.
     cluster.run(&["topic", "delete", "shop.events"]).ok();
     while !["users ben", "mails ben"].iter().all(|event| seen.lock().unwrap().iter().any(|it| it == event)) {
@@ -239,4 +248,77 @@ async fn services_ask_tell_and_work_for_each_other() {
     }
     users.stop().await;
     mails.stop().await;
+}
+
+/// The reason of the first dead letter of the bus.
+fn dead_letter(cluster: &Cluster) -> String {
+    let first = || cluster.run(&["message", "ls", "shop.failed", "-o", "json"]).ok().objects().into_iter().next();
+    eventually("there is a dead letter", first)["attributes"]["quorate.last_error"].to_string()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_operator_retries_and_skips_a_stuck_compensation() {
+    let cluster = Cluster::start(1);
+    let bus = Bus::open(cluster.client(), "shop", "orders").await.unwrap();
+    bus.register_action_handler("reserve", |(), _| async { Ok::<_, String>(()) }).unwrap();
+    bus.register_compensate_handler("release", |(), _| async { Ok::<_, String>(()) }).unwrap();
+    bus.register_action_handler("charge", |(), _| async { Ok::<_, String>("x".repeat(1 << 20)) }).unwrap();
+    bus.register_compensate_handler("refund", |(), _| async { Err::<(), _>("bank down") }).unwrap();
+    let saga =
+        bus.create_saga("order", [step("reserve").undo("release"), step("charge").undo("refund").attempts(2)]).unwrap();
+    bus.start_saga(&saga, "o", &()).await.unwrap();
+    let order = |what, id, reason| cluster.run(&["saga", what, "shop", id, "--reason", reason]);
+    order("skip", "o", "why not").fails(1, &["only compensations"]);
+
+    cluster.run(&["subscription", "delete", "shop.do.reserve"]).ok();
+    // Neither that nor a stray message in its stream stops it.
+    let stray = Message::new("no state").attribute("next", "do:reserve");
+    cluster.client().streams("shop.sagas").append("o", Expected::Any, [stray]).await.unwrap();
+    bus.start().await.unwrap();
+    assert!(dead_letter(&cluster).contains("can't be read as JSON"));
+    let stuck = eventually("it is stuck", || {
+        cluster.run(&["saga", "ls", "shop", "--stuck", "-o", "json"]).ok().objects().pop()
+    });
+    assert_eq!((&stuck["next"], &stuck["last_error"]), (&json!("undo:refund"), &json!("bank down")));
+    assert!(stuck["failure"]["error"].as_str().unwrap().contains("the limit is 786432"), "{stuck}");
+    let metrics = cluster.run(&["saga", "stats", "shop", "--since", "1h", "--prometheus"]).ok().text();
+    for line in
+        [r#"quorate_saga_stuck{bus="shop"} 1"#, r#"quorate_saga_failed_attempts{bus="shop",step="do:charge"} 2"#]
+    {
+        assert!(metrics.contains(line), "{metrics}");
+    }
+
+    order("retry", "o", " ").fails(1, &["needs a reason"]);
+    order("retry", "other", "again").fails(1, &["doesn't exist"]);
+    assert!(order("retry", "o", "again").ok().text().contains("undo:refund retried"));
+    order("skip", "o", "refunded by hand").ok();
+    let ended = bus.execute_saga(&saga, "o", &()).await.unwrap();
+    assert_eq!((ended.status, ended.compensations), (SagaStatus::Compensated, 1));
+    let reasons: Vec<_> = ended.interventions.iter().map(|it| (it.skipped, it.reason.as_str())).collect();
+    assert_eq!(reasons, [(false, "again"), (true, "refunded by hand")]);
+    order("retry", "o", "again").fails(1, &["has ended"]);
+    bus.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deadline_ends_a_saga_without_workers_and_bad_use_is_refused() {
+    let cluster = Cluster::start(1);
+    let bus = Bus::open(cluster.client(), "shop", "till").await.unwrap();
+    let saga = order(&bus).deadline(Duration::from_millis(200));
+    let ended = bus.execute_saga(&saga, "late", &()).await.unwrap();
+    assert_eq!(
+        (ended.status, ended.failure.unwrap().error.as_str()),
+        (SagaStatus::Compensated, "the saga's deadline has passed")
+    );
+    assert!(bus.start_saga(&saga, "large", &"x".repeat(800 << 10)).await.unwrap_err().is(Reason::MessageTooLarge));
+    for (steps, why) in [
+        (vec![], "1 to 100 steps"),
+        (vec![step("a"); 2], "of its own"),
+        (vec![step("a").timeout(Duration::MAX)], "12 h"),
+    ] {
+        assert!(bus.create_saga("wrong", steps).unwrap_err().message().contains(why), "{why}");
+    }
+    let idle =
+        Bus::open_with(cluster.client(), "shop", "idle", BusSettings { concurrency: 0, ..BusSettings::default() });
+    assert!(idle.await.is_err_and(|error| error.message().contains("concurrency is 0")));
 }

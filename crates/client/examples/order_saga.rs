@@ -1,13 +1,14 @@
-//! An order as a saga: reserve the goods, charge the customer, ship. If a step fails for good, what was done is undone.
+//! Orders as sagas: reserve the goods, charge the customer, ship. If a step fails for good, the steps so far are undone.
 //!
 //! ```text
-//! cargo run -p quorate-client --features bus --example order_saga
+//! cargo run -p quorate-client --features bus --example order_saga -- 20
 //! quorate saga ls shop
 //! ```
-//! Start it several times at once, and kill it when you like: another process goes on with its sagas.
+//! It places the orders 1 to 20. Start it several times at once, and kill it when you like: each order is placed once, and ends.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
+use futures::future::try_join_all;
 use quorate_client::{Bus, Client, SagaCall, step};
 use serde::{Deserialize, Serialize};
 
@@ -19,6 +20,8 @@ struct Order {
 
 async fn reserve(order: Order, call: SagaCall) -> Result<String, String> {
     println!("{}: reserved for {}", call.saga_id, order.customer);
+    // Stands for a call to the warehouse.
+    tokio::time::sleep(Duration::from_millis(100)).await;
     Ok("shelf 3".to_owned())
 }
 
@@ -58,12 +61,16 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     bus.register_action_handler("ship", ship)?;
     bus.start().await?;
 
-    let steps = [step("reserve").undo("release"), step("charge").undo("refund").attempts(2), step("ship")];
-    let saga = bus.create_saga("order", steps)?;
-    let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis();
-    for (customer, cents) in [("ann", 990), ("bob", 1_000_000)] {
-        let order = Order { customer: customer.to_owned(), cents };
-        let ended = bus.execute_saga(&saga, &format!("{customer}-{now}"), &order).await?;
+    let steps = [step("reserve").undo("release"), step("charge").undo("refund"), step("ship")];
+    let steps = steps.map(|step| step.attempts(5).timeout(Duration::from_secs(2)));
+    let saga = bus.create_saga("order", steps)?.deadline(Duration::from_secs(600));
+    let place = async |number: u64| {
+        let cents = if number.is_multiple_of(5) { 1_000_000 } else { 990 };
+        bus.execute_saga(&saga, &format!("order-{number}"), &Order { customer: format!("customer-{number}"), cents })
+            .await
+    };
+    let orders = std::env::args().nth(1).map_or(Ok(5), |count| count.parse())?;
+    for ended in try_join_all((1..=orders).map(place)).await? {
         match ended.failure {
             None => println!("{}: completed, {}", ended.id, ended.result::<String>("ship")?),
             Some(failure) => println!("{}: undone, because {} failed: {}", ended.id, failure.action, failure.error),

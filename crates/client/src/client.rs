@@ -24,6 +24,7 @@ use crate::requests::{Replier, RequestBuilder};
 use crate::retry::{Deadline, RetrySettings};
 use crate::routes::Routes;
 use crate::routing::{ClusterView, Router, TopicRef, TopicView};
+use crate::streams::{Projection, Streams};
 use crate::subscriber::SubscriberBuilder;
 use crate::subscriptions::Subscriptions;
 use crate::topics::Topics;
@@ -175,6 +176,23 @@ impl Client {
     /// Messages for several topics that are published together or not at all, and deliveries that are acknowledged with them.
     pub fn transaction(&self) -> Transaction {
         Transaction::new(self.clone())
+    }
+
+    /// The event streams of a keyed topic.
+    #[must_use]
+    pub fn streams(&self, topic: impl Into<String>) -> Streams {
+        Streams::new(self.clone(), topic.into())
+    }
+
+    /// A named, durable position in all streams of a topic, for a read model.
+    pub fn projection(&self, name: impl Into<String>, topic: impl Into<String>) -> Projection {
+        Projection::new(self.clone(), name.into(), topic.into())
+    }
+
+    /// The time by this client's [clock](ClientBuilder::wall_clock), in ms since 1970.
+    #[must_use]
+    pub fn now_ms(&self) -> u64 {
+        self.clock.now_ms()
     }
 
     /// A request to whichever program answers this name; see [`RequestBuilder`].

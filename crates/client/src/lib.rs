@@ -36,6 +36,7 @@
 //! | `messages` | [`Messages`]: single messages, looked up, listed, deleted |
 //! | `message` | [`Message`] and [`ReceivedMessage`] |
 //! | `transaction`, `requests` | [`Transaction`]; [`RequestBuilder`] and [`Replier`] |
+//! | `streams` | [`Streams`]: event sourcing on keyed topics; [`Projection`] |
 //! | `bus` | with the feature `bus`: requests, events, tasks and sagas between services |
 //! | `json` | with the feature `json`: values in messages, `Message::json` and `ReceivedMessage::json` |
 //! | `error` | [`ClientError`]: reason, facts, whether carried out, whether to retry |
@@ -65,6 +66,7 @@ mod requests;
 mod retry;
 mod routes;
 mod routing;
+mod streams;
 mod subscriber;
 mod subscriptions;
 mod topics;
@@ -75,7 +77,9 @@ pub use access::{
     Access, AccessMode, AccessSettings, Grant, Identity, KeyInfo, NewKey, Quota, QuotaInfo, Refusal, RefusalReport,
 };
 #[cfg(feature = "bus")]
-pub use bus::{Bus, Saga, SagaCall, SagaFailure, SagaState, SagaStatus, SagaStep, step};
+pub use bus::{
+    Bus, BusSettings, Saga, SagaCall, SagaFailure, SagaIntervention, SagaState, SagaStatus, SagaStep, Sagas, step,
+};
 pub use client::{Client, ClientBuilder};
 pub use cluster::{Cluster, HealthStatus, NodeHealth};
 #[cfg(feature = "tls")]
@@ -87,10 +91,13 @@ pub use messages::{Deletion, MessagePage, MessageQuery, Messages};
 pub use placement::{ClusterStatus, NodeStatus, PartitionCondition, PlannedMove, ReplicaMove};
 pub use publisher::{PublishError, Published, Publisher, PublisherBuilder, Receipt, Totals};
 pub use reader::{Reader, ReaderBuilder, Start};
-pub use requests::{Replier, Reply, Request, RequestBuilder};
+pub use requests::{Gathered, Replier, Reply, Request, RequestBuilder};
 pub use retry::RetrySettings;
 pub use routes::{Route, RouteStrategy, RouteTested, Routes};
 pub use routing::{ClusterView, Leadership, NodeView, PartitionView, TopicView};
+#[cfg(feature = "json")]
+pub use streams::Aggregate;
+pub use streams::{Expected, Projection, Streams, Version};
 pub use subscriber::{Delivery, Settled, Subscriber, SubscriberBuilder, SubscriberControl};
 pub use subscriptions::{
     DeadLetterPolicy, FilterFailure, FilterTest, FilterTested, RetryPolicy, Subscription, SubscriptionNumbers,

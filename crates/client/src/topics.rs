@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_model::{Executed, Reason};
+use quorate_model::{Executed, Reason, TopicId};
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::topic_service_client::TopicServiceClient;
 
@@ -133,8 +133,21 @@ impl Topics {
     /// # Errors
     /// `TOPIC_EXISTS`, `INVALID_NAME`, `RESERVED_NAME`, `TOO_MANY_PARTITIONS`, `REPLICATION_FACTOR_TOO_HIGH`, …
     pub async fn create(&self, spec: TopicSpec) -> Result<CreatedTopic, ClientError> {
-        let name = spec.name.clone();
-        let request = pb::CreateTopicRequest { topic: Some(spec.into()), request_id: request_id() };
+        self.create_topic(spec.into()).await
+    }
+
+    /// Creates a topic that indexes its messages by ordering key, for [`Streams`](crate::Streams). It keeps its number of partitions, and
+    /// its messages forever unless `spec` has a retention.
+    ///
+    /// # Errors
+    /// As [`Topics::create`]; `NOT_YET_SUPPORTED` until all nodes are upgraded.
+    pub async fn create_keyed(&self, spec: TopicSpec) -> Result<CreatedTopic, ClientError> {
+        self.create_topic(pb::Topic { keyed: true, ..spec.into() }).await
+    }
+
+    async fn create_topic(&self, topic: pb::Topic) -> Result<CreatedTopic, ClientError> {
+        let name = topic.name.clone();
+        let request = pb::CreateTopicRequest { topic: Some(topic), request_id: request_id() };
         let response = call(self.client.router(), "CreateTopic", |channel| {
             let request = request.clone();
             Box::pin(async move { TopicServiceClient::new(channel).create_topic(request).await })
@@ -151,8 +164,24 @@ impl Topics {
     /// # Errors
     /// As [`Topics::create`], but for `TOPIC_EXISTS`.
     pub async fn create_if_missing(&self, spec: TopicSpec) -> Result<Topic, ClientError> {
-        let look = || self.get(spec.name.clone());
-        let create = || async { self.create(spec.clone()).await.map(|created| created.topic) };
+        self.ensure(spec.into()).await
+    }
+
+    /// Like [`Topics::create_if_missing`], but a new topic is [keyed](Topics::create_keyed).
+    ///
+    /// # Errors
+    /// As [`Topics::create_if_missing`]; `TOPIC_NOT_KEYED`.
+    pub async fn create_keyed_if_missing(&self, spec: TopicSpec) -> Result<Topic, ClientError> {
+        let topic = self.ensure(pb::Topic { keyed: true, ..spec.into() }).await?;
+        if topic.is_keyed() {
+            return Ok(topic);
+        }
+        Err(ClientError::known(Reason::TopicNotKeyed, format!("topic {} exists, and isn't keyed", topic.name)))
+    }
+
+    async fn ensure(&self, topic: pb::Topic) -> Result<Topic, ClientError> {
+        let look = || self.get(topic.name.clone());
+        let create = || async { self.create_topic(topic.clone()).await.map(|created| created.topic) };
         found_or_created(self.client.router().retry(), [Reason::TopicNotFound, Reason::TopicExists], look, create).await
     }
 
@@ -224,6 +253,14 @@ impl Topics {
 fn present(topic: Option<pb::Topic>) -> Result<Topic, ClientError> {
     let missing = || ClientError::new(Cause::Protocol, "an answer without a topic").with_executed(Executed::Maybe);
     topic.map(Topic::from).ok_or_else(missing)
+}
+
+impl Topic {
+    /// Whether it indexes its messages by ordering key.
+    #[must_use]
+    pub fn is_keyed(&self) -> bool {
+        TopicId::new(self.topic_id).is_keyed()
+    }
 }
 
 impl TopicSpec {

@@ -242,7 +242,11 @@ impl StateMachine {
         for change in changes {
             match change {
                 Change::Segment(segment) => segments.push(segment),
-                Change::Lanes(_) | Change::LanesTrimmed(_) | Change::Ids(_) => {}
+                Change::Lanes(_)
+                | Change::LanesTrimmed(_)
+                | Change::Ids(_)
+                | Change::Streams(_)
+                | Change::StreamsTrimmed(_) => {}
                 Change::Checkpoint => {
                     let mut checkpoint = self.checkpoint();
                     if let Some(before) = &before {
@@ -275,6 +279,8 @@ impl StateMachine {
                 Change::Lanes(rows) => self.store.put_places(rows),
                 Change::LanesTrimmed(trimmed) => self.store.trim_lanes(trimmed),
                 Change::Ids(rows) => self.store.put_ids(rows),
+                Change::Streams(rows) => self.store.put_events(rows),
+                Change::StreamsTrimmed(kept) => self.store.trim_streams(*kept),
                 Change::Segment(_) | Change::Checkpoint => {}
             }
         }

@@ -5,6 +5,7 @@ mod errors;
 mod leadership;
 mod reading;
 mod replicas;
+mod streams;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;

@@ -36,6 +36,7 @@ const TAG_TRANSACT: u8 = Tag::Transact as u8;
 const TAG_BATCHES_SENT: u8 = Tag::BatchesSent as u8;
 const TAG_GROUP_COMMIT: u8 = Tag::GroupCommit as u8;
 const TAG_APPEND_STAGED: u8 = Tag::AppendStaged as u8;
+const TAG_CONDITIONAL_COMMIT: u8 = Tag::ConditionalCommit as u8;
 /// Metadata commands begin here, in whatever version.
 const TAGS_META: u8 = 128;
 
@@ -139,7 +140,7 @@ pub enum PartitionCommand {
         /// Their numbers.
         numbers: Vec<u64>,
     },
-    /// Commit requests of clients: transactions, half messages, decisions, and messages with a deduplication id.
+    /// Commit requests of clients: transactions, half messages, decisions, appends to streams, and messages with a deduplication id.
     GroupCommit(GroupCommit),
     /// Append staged batches of another partition, merged into one. Refused as fenced if any of them was appended before.
     AppendStaged {
@@ -213,6 +214,9 @@ impl PartitionCommand {
             }
             PartitionCommand::Delete { ranges } => return codec::encode(TAG_DELETE, ranges),
             PartitionCommand::Transact(transaction) => return codec::encode(TAG_TRANSACT, transaction),
+            PartitionCommand::GroupCommit(commit @ GroupCommit { unchanged: Some(unchanged), .. }) => {
+                return codec::encode(TAG_CONDITIONAL_COMMIT, &(commit, unchanged));
+            }
             PartitionCommand::GroupCommit(commit) => return codec::encode(TAG_GROUP_COMMIT, commit),
             PartitionCommand::AppendStaged { time_ms, first_epoch, batch } => {
                 out.reserve(TWO_NUMBERS_BYTES + batch.len());
@@ -231,7 +235,10 @@ impl PartitionCommand {
 
     /// Whether an encoded command brings new messages.
     pub fn is_append(encoded: &[u8]) -> bool {
-        matches!(encoded.first(), Some(&(TAG_APPEND | TAG_TRANSACT | TAG_GROUP_COMMIT | TAG_APPEND_STAGED)))
+        matches!(
+            encoded.first(),
+            Some(&(TAG_APPEND | TAG_TRANSACT | TAG_GROUP_COMMIT | TAG_CONDITIONAL_COMMIT | TAG_APPEND_STAGED))
+        )
     }
 
     /// The record batch that the command appends to its own partition, if it has one.
@@ -315,6 +322,10 @@ impl PartitionCommand {
             Some(&TAG_GROUP_COMMIT) => {
                 return codec::decode("group commit", TAG_GROUP_COMMIT, limit, bytes)
                     .map(PartitionCommand::GroupCommit);
+            }
+            Some(&TAG_CONDITIONAL_COMMIT) => {
+                let (commit, unchanged) = codec::decode("group commit", TAG_CONDITIONAL_COMMIT, limit, bytes)?;
+                return Ok(PartitionCommand::GroupCommit(GroupCommit { unchanged: Some(unchanged), ..commit }));
             }
             Some(&TAG_APPEND_STAGED) => {
                 let (time_ms, first_epoch) = (number_at(WHAT, bytes, 1)?, number_at(WHAT, bytes, NUMBER_BYTES)?);

@@ -106,6 +106,22 @@ impl GroupId {
     pub const FIRST_PARTITION: GroupId = GroupId(1);
 }
 
+impl TopicId {
+    /// Set in the ids of keyed topics. No counted id reaches it, and ids stay exact as JSON numbers.
+    const KEYED: u64 = 1 << 52;
+
+    /// Whether the topic indexes its messages by ordering key. Part of the id, so that every replica knows it from its first entry on.
+    pub const fn is_keyed(self) -> bool {
+        self.get() & Self::KEYED != 0
+    }
+
+    /// This id, marked as that of a keyed topic.
+    #[must_use]
+    pub const fn keyed(self) -> Self {
+        Self::new(self.get() | Self::KEYED)
+    }
+}
+
 impl Offset {
     /// The first offset of every partition.
     pub const ZERO: Offset = Offset(0);

@@ -26,8 +26,11 @@ pub const TRANSACTIONS_LEVEL: u32 = 2;
 /// From this level on a subscription can be a route.
 pub const ROUTES_LEVEL: u32 = 2;
 
+/// From this level on a topic can be keyed.
+pub const STREAMS_LEVEL: u32 = 2;
+
 /// The first byte of a checkpoint or cluster map, and the level that introduced what follows. Nodes of earlier levels can't read it.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Format {
     pub(crate) version: u8,
     pub(crate) since: u32,
@@ -93,6 +96,8 @@ tags! {
     GroupCommit = 15 since TRANSACTIONS_LEVEL;
     /// Time in ms and first epoch, `u64` little-endian each, then the record batch as it is.
     AppendStaged = 16 since TRANSACTIONS_LEVEL;
+    /// A group commit, followed by the streams that must be unchanged.
+    ConditionalCommit = 17 since STREAMS_LEVEL;
     /// A metadata command in the third version of its encoding. Its predecessors, 128 and 129, were never released.
     Meta = 130 since FIRST_LEVEL;
     /// A metadata command that came with the cluster id, in the same encoding.
@@ -103,6 +108,8 @@ tags! {
     MetaAsked = 133 since ACCESS_LEVEL;
     /// A metadata command about a route, in the same encoding.
     MetaRoute = 134 since ROUTES_LEVEL;
+    /// A metadata command that creates a keyed topic, in the same encoding.
+    MetaKeyed = 135 since STREAMS_LEVEL;
 }
 
 /// The level that introduced an encoded command; above every level if this build doesn't know the command.
@@ -132,7 +139,7 @@ mod tests {
 
     #[test]
     fn unknown_commands_are_above_every_level() {
-        for tag in [0, 17, 127, 128, 129, 135, 255] {
+        for tag in [0, 18, 127, 128, 129, 136, 255] {
             assert!(command_level(&[tag]) > FEATURE_LEVEL, "tag {tag}");
         }
     }

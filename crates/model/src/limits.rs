@@ -181,3 +181,10 @@ pub const REPLY_BYTES_MAX: usize = 4 << 20;
 /// Largest encoded machine checkpoint or cluster map. It travels whole to a replica that was left behind, so it must
 /// fit in one message between nodes.
 pub const CHECKPOINT_BYTES_MAX: usize = 92 << 20;
+
+/// Newest messages of a keyed partition whose keys its machine remembers. An append with an expected version is planned again if more
+/// than these overtake it.
+pub const RECENT_KEYS: usize = 32_768;
+
+/// Largest request to a program, and largest reply.
+pub const REQUEST_BYTES_MAX: usize = 1 << 20;

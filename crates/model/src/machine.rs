@@ -14,6 +14,7 @@ use crate::command::{MetaCommand, PartitionCommand};
 use crate::ids::{Offset, PartitionId};
 use crate::meta::MetaMachine;
 use crate::partition::commit::IdRows;
+use crate::partition::streams::StreamRows;
 use crate::partition::subscription::{Lane, Place};
 use crate::partition::{IndexSegment, LaneRow, PartitionMachine};
 use crate::reply::Reply;
@@ -58,6 +59,10 @@ pub enum Change {
     LanesTrimmed(Vec<(Lane, Place)>),
     /// Ids of messages and transactions to remember.
     Ids(IdRows),
+    /// Messages of a keyed topic, by ordering key.
+    Streams(StreamRows),
+    /// Retention removed all messages that periods of the stream index before this one describe.
+    StreamsTrimmed(Offset),
     /// A checkpoint of the state after this entry, to be kept for as long as the log isn't cut behind it.
     Checkpoint,
 }

@@ -256,6 +256,15 @@ reasons! {
     TransactionDecided "TRANSACTION_DECIDED" FAILED_PRECONDITION No Surface
         "The half message was decided the other way before, or it has expired. The first decision stands."
         "The fact `decision` says which it was. To publish discarded messages, use a new transaction with a new id."
+    TopicNotKeyed "TOPIC_NOT_KEYED" FAILED_PRECONDITION No Surface
+        "Event streams need a keyed topic, and this one was created without an index of keys."
+        "Create another topic with `quorate topic create --keyed`. A route can copy the messages there."
+    VersionMismatch "VERSION_MISMATCH" FAILED_PRECONDITION No Surface
+        "The stream doesn't have the expected version: another writer came first. Nothing was appended."
+        "Load the stream again, and decide on its new state. The fact `version` is the current version."
+    VersionNotFound "VERSION_NOT_FOUND" NOT_FOUND No Surface
+        "The stream never had this version. It may be that of another stream, or of a deleted topic with the same name."
+        "Use a version that reading or appending to this stream returned."
     RouteLoop "ROUTE_LOOP" FAILED_PRECONDITION No Surface
         "Messages that take this route, or become dead letters this way, would come back to their topic by a route, again and again."
         "Choose other topics. `quorate route ls` shows the routes that there are."

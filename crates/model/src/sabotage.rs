@@ -107,11 +107,15 @@ pub enum Bug {
     StaleLookupAccepted,
     /// A half message stays held after it was discarded, so that it can be published as well.
     DecidedTwice,
+    /// Only the leader checks an expected version: a message that overtakes the append goes unnoticed.
+    VersionCheckedByLeaderOnly,
+    /// A saga goes on without waiting for the attempt that another worker has claimed.
+    CompensationOvertakesAction,
 }
 
 impl Bug {
     /// Every bug.
-    pub const ALL: [Bug; 47] = [
+    pub const ALL: [Bug; 49] = [
         Bug::AckBeforeFsync,
         Bug::VoteNotSynced,
         Bug::FsyncErrorIgnored,
@@ -159,6 +163,8 @@ impl Bug {
         Bug::MergedOverlap,
         Bug::StaleLookupAccepted,
         Bug::DecidedTwice,
+        Bug::VersionCheckedByLeaderOnly,
+        Bug::CompensationOvertakesAction,
     ];
 
     /// As the environment variable names it: the variant's words with hyphens between them.

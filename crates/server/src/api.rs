@@ -17,6 +17,7 @@ mod publisher;
 mod reader;
 mod requests;
 pub(crate) mod routes;
+mod streams;
 mod subscribe_stream;
 mod subscriber;
 mod subscription;
@@ -36,6 +37,7 @@ use quorate_proto::v1::message_service_server::MessageServiceServer;
 use quorate_proto::v1::publisher_service_server::PublisherServiceServer;
 use quorate_proto::v1::reader_service_server::ReaderServiceServer;
 use quorate_proto::v1::request_service_server::RequestServiceServer;
+use quorate_proto::v1::stream_service_server::StreamServiceServer;
 use quorate_proto::v1::subscriber_service_server::SubscriberServiceServer;
 use quorate_proto::v1::subscription_service_server::SubscriptionServiceServer;
 use quorate_proto::v1::topic_service_server::TopicServiceServer;
@@ -119,6 +121,9 @@ pub(crate) async fn serve_clients(
     let transactions = TransactionServiceServer::new(transactions::Transactions::new(Arc::clone(&front)))
         .max_decoding_message_size(TRANSACTION_MESSAGE_BYTES)
         .max_encoding_message_size(SENT_MESSAGE_BYTES);
+    let streams = StreamServiceServer::new(streams::Streams::new(Arc::clone(&front)))
+        .max_decoding_message_size(TRANSACTION_MESSAGE_BYTES)
+        .max_encoding_message_size(SENT_MESSAGE_BYTES);
     let clusters = ClusterServiceServer::new(cluster::Clusters::new(front))
         .max_decoding_message_size(ADMIN_MESSAGE_BYTES)
         .max_encoding_message_size(SENT_MESSAGE_BYTES);
@@ -144,6 +149,7 @@ pub(crate) async fn serve_clients(
         name(&rights),
         name(&requests),
         name(&transactions),
+        name(&streams),
     ];
     readiness.tell(&reporter, &services).await;
 
@@ -179,6 +185,7 @@ pub(crate) async fn serve_clients(
         .add_service(rights)
         .add_service(requests)
         .add_service(transactions)
+        .add_service(streams)
         .add_service(health)
         .add_service(described.0)
         .add_service(described.1)

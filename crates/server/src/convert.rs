@@ -102,6 +102,7 @@ pub(crate) fn topic(state: &TopicState) -> v1::Topic {
         labels: state.labels.clone(),
         etag: state.etag.to_string(),
         partition_status: Vec::new(),
+        keyed: state.id.is_keyed(),
     }
 }
 

@@ -41,8 +41,7 @@ pub(crate) const STREAM_ANSWERS: usize = 256;
 /// Messages in one unary publish request.
 pub(crate) const PUBLISH_MESSAGES_MAX: usize = quorate_model::limits::BATCH_RECORDS_MAX;
 
-/// Largest request to a program, and largest reply.
-pub(crate) const REQUEST_BYTES_MAX: usize = 1 << 20;
+pub(crate) use quorate_model::limits::REQUEST_BYTES_MAX;
 
 /// Requests that one program may have without an answer.
 pub(crate) const REQUESTS_AT_ONCE_MAX: u32 = 10_000;
@@ -78,7 +77,19 @@ pub(crate) const PUBLISH_MESSAGE_BYTES: usize = 20 << 20;
 /// gRPC message size accepted by services that take no payload.
 pub(crate) const ADMIN_MESSAGE_BYTES: usize = 256 << 10;
 
-/// Messages of one transaction.
+/// Events in a page of a stream.
+pub(crate) const STREAM_PAGE_EVENTS: usize = 1_000;
+
+/// Bytes of the log that are read for a page of a stream. Batches also hold events of other streams.
+pub(crate) const STREAM_PAGE_READ_BYTES: u64 = 4 << 20;
+
+/// Repliers that one gathered request goes to.
+pub(crate) const GATHER_REPLIERS_MAX: usize = 1_000;
+
+/// Bytes of gathered replies. With the errors they fit gRPC's default limit of 4 MiB.
+pub(crate) const GATHER_BYTES: usize = 3 << 20;
+
+/// Messages of one transaction, or of one append to a stream.
 pub(crate) const TRANSACTION_MESSAGES_MAX: usize = 1_000;
 
 /// Data, keys and attributes of one transaction.
@@ -97,7 +108,7 @@ pub(crate) const OUTGOING_AT_ONCE: usize = 64;
 pub(crate) const OUTGOING_STUCK_AT_ONCE: usize = 16;
 
 /// Pause between two log entries that report arrived batches, so that one entry serves many.
-pub(crate) const OUTGOING_CONFIRM_PAUSE: Duration = Duration::from_millis(10);
+pub(crate) const OUTGOING_CONFIRM_PAUSE: Duration = Duration::from_millis(40);
 
 /// How long a new leader waits to hear what the clocks of other nodes show. They say so with every heartbeat.
 pub(crate) const TIME_PATIENCE: Duration = Duration::from_secs(3);

@@ -16,10 +16,12 @@
 //! state  [replica u64][0x02][index u64]           checkpoint that is kept
 //! state  [replica u64][0x03][lane u8][due u64][offset u64]   a message with an order of its own; empty
 //! state  [replica u64][0x04][period u64][id u128]            outcome of a message or transaction with this id
+//! state  [replica u64][0x05][period u64][key u128][offset u64]   where a message of a keyed topic is in the log
 //! ```
 
 use std::ops::Range;
 
+use quorate_model::partition::streams::StreamKey;
 use quorate_model::partition::subscription::{Lane, Place, Position};
 use quorate_model::{Offset, ReplicaId};
 
@@ -43,6 +45,7 @@ const STATE_CHECKPOINT: u8 = 0x01;
 const STATE_KEPT: u8 = 0x02;
 const STATE_LANE: u8 = 0x03;
 const STATE_ID: u8 = 0x04;
+const STATE_STREAM: u8 = 0x05;
 
 pub(crate) fn layout() -> Vec<u8> {
     vec![NODE_LAYOUT]
@@ -128,6 +131,18 @@ pub(crate) fn id(replica: ReplicaId, period: u64, id: u128) -> Vec<u8> {
     key
 }
 
+/// A message of a stream.
+pub(crate) fn event(replica: ReplicaId, period: Offset, stream: StreamKey, offset: Offset) -> Vec<u8> {
+    let (replica, period, offset) =
+        (replica.get().to_be_bytes(), period.get().to_be_bytes(), offset.get().to_be_bytes());
+    [&replica[..], &[STATE_STREAM], &period, &stream.0.to_be_bytes(), &offset].concat()
+}
+
+/// The offset in the key of such a row.
+pub(crate) fn event_offset(key: &[u8]) -> Option<Offset> {
+    Some(Offset::new(u64::from_be_bytes(key.get(33..)?.try_into().ok()?)))
+}
+
 pub(crate) fn entry(replica: ReplicaId, index: u64) -> Vec<u8> {
     numbers(&[replica.get(), index])
 }
@@ -202,6 +217,9 @@ mod tests {
         let fields = [&prefix[..], &[0, 0, 0, 0, 0, 0, 0, 4], &[0, 0, 0, 0, 0, 0, 0, 5]].concat();
         assert_eq!(segment(replica, 4, 5), fields);
         assert_eq!(id(replica, 3, 5), [&prefix[..], &[4, 0, 0, 0, 0, 0, 0, 0, 3], &[0; 15], &[5]].concat());
+        let fields = [&prefix[..], &[5], &[0; 7], &[3], &[0; 15], &[4], &[0; 7], &[6]].concat();
+        assert_eq!(event(replica, Offset::new(3), StreamKey(4), Offset::new(6)), fields);
+        assert_eq!(event_offset(&fields), Some(Offset::new(6)));
         let lane = Lane { priority: 4, delayed: true };
         let at = Place { due_ms: 5, offset: Offset::new(6) };
         let fields = [&prefix[..], &[3, 9], &[0, 0, 0, 0, 0, 0, 0, 5], &[0, 0, 0, 0, 0, 0, 0, 6]].concat();

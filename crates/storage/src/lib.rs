@@ -34,6 +34,7 @@ mod rocks;
 mod sim;
 mod state_store;
 mod storage;
+mod streams;
 mod tail_cache;
 
 pub use checkpoint::Checkpoint;

@@ -129,12 +129,23 @@ impl RecordReader {
         rows: &[LaneRow],
         bytes_max: u64,
     ) -> Result<Vec<Option<StoredBatch>>, ReadRecordsError> {
-        let indices: Vec<u64> = rows.iter().map(|row| row.index).collect();
+        let places: Vec<_> = rows.iter().map(|row| (row.index, row.base_offset())).collect();
+        self.batches_at(&places, bytes_max).await
+    }
+
+    /// Like [`RecordReader::batches_of`], for batches named by log index and base offset.
+    pub async fn batches_at(
+        &self,
+        places: &[(u64, Offset)],
+        bytes_max: u64,
+    ) -> Result<Vec<Option<StoredBatch>>, ReadRecordsError> {
+        let indices: Vec<u64> = places.iter().map(|(index, _)| *index).collect();
         let entries = self.log.read_applied(&indices, bytes_max).await?;
-        let batch = |(row, entry): (&LaneRow, Option<LogEntry>)| {
-            entry.map(|entry| stored_batch(&entry, row.base_offset())).transpose()
-        };
-        rows.iter().zip(entries).map(batch).collect()
+        places
+            .iter()
+            .zip(entries)
+            .map(|((_, base), entry)| entry.map(|entry| stored_batch(&entry, *base)).transpose())
+            .collect()
     }
 
     /// The offset of the first record at or after `from` that is as new as `time_ms`; none if there is

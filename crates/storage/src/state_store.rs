@@ -16,6 +16,7 @@ use crate::lanes::LaneWrites;
 use crate::log_writer::Completion;
 use crate::raft_log::{PurgeOutcome, RaftLog};
 use crate::storage::Storage;
+use crate::streams::Unwritten;
 
 /// Checkpoints and offset index of one replica. Cloning gives another handle to the same rows.
 ///
@@ -29,6 +30,7 @@ pub struct StateStore {
     lane_writes: Arc<LaneWrites>,
     /// Rows of ids that wait in the writer's queue.
     unwritten_ids: Arc<AtomicUsize>,
+    unwritten_events: Arc<Unwritten>,
 }
 
 /// The newest segments. They are read most, and the last of them are not on disk yet.
@@ -57,6 +59,7 @@ impl StateStore {
             recent: Arc::default(),
             lane_writes: Arc::default(),
             unwritten_ids: Arc::default(),
+            unwritten_events: Arc::default(),
         }
     }
 
@@ -74,6 +77,10 @@ impl StateStore {
 
     pub(crate) fn unwritten_ids(&self) -> &Arc<AtomicUsize> {
         &self.unwritten_ids
+    }
+
+    pub(crate) fn unwritten_events(&self) -> &Arc<Unwritten> {
+        &self.unwritten_events
     }
 
     /// Whose rows they are.

@@ -104,7 +104,12 @@ impl Partition {
 fn segments(changes: Vec<Change>) -> Vec<IndexSegment> {
     let segment = |change| match change {
         Change::Segment(segment) => Some(segment),
-        Change::Checkpoint | Change::Lanes(_) | Change::LanesTrimmed(_) | Change::Ids(_) => None,
+        Change::Checkpoint
+        | Change::Lanes(_)
+        | Change::LanesTrimmed(_)
+        | Change::Ids(_)
+        | Change::Streams(_)
+        | Change::StreamsTrimmed(_) => None,
     };
     changes.into_iter().filter_map(segment).collect()
 }

@@ -14,7 +14,7 @@ const FOR_BUILDING: [&str; 6] = ["libclang-dev", "clang", "g++", "ccache", "pkg-
 
 /// Further packages for tests, which change networks, disks, clocks and system calls, run the programs that the manual prints, open the
 /// console in a browser, and check the alerts in `cluster-configs`.
-const FOR_TESTS: [&str; 16] = [
+const FOR_TESTS: [&str; 18] = [
     "iproute2",
     "nftables",
     "ethtool",
@@ -23,6 +23,8 @@ const FOR_TESTS: [&str; 16] = [
     "e2fsprogs",
     "curl",
     "python3",
+    "mypy",
+    "pyflakes3",
     "python3-grpcio",
     "ruby-grpc",
     "protobuf-compiler-grpc",

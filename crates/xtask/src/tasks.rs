@@ -52,8 +52,9 @@ pub(crate) fn test() -> Result<(), Failure> {
     let cargo = |arguments: &[&str], advice: &str| run(&mut workshop.cargo(arguments), advice);
     let mut tests = Vec::new();
     steps.run("build everything: programs, tests, examples and benchmarks", || {
-        tests = programs::build(&workshop, &["--locked", "--workspace", "--all-targets"], LOCKED_ADVICE)?;
-        Ok(Done::Passed)
+        tests = programs::build(&workshop, &["--locked", "--workspace", "--tests", "--benches"], LOCKED_ADVICE)?;
+        // Tests run the examples as programs.
+        cargo(&["build", "--locked", "--workspace", "--examples"], LOCKED_ADVICE)
     })?;
     steps.check("tests, among them clusters of real processes", || programs::run(&tests, &workshop.built("tests", "")));
     steps.check("examples in the documentation", || {
@@ -64,7 +65,7 @@ pub(crate) fn test() -> Result<(), Failure> {
 
 pub(crate) fn verify() -> Result<(), Failure> {
     let mut workshop = Workshop::find()?;
-    let mut steps = Steps::new(15);
+    let mut steps = Steps::new(16);
     steps.check("system packages", setup::check_packages);
     steps.check("flags of RocksDB", || rocksdb::check(&workshop));
     steps.check("RocksDB", || rocksdb::provide(&mut workshop));
@@ -92,6 +93,11 @@ pub(crate) fn verify() -> Result<(), Failure> {
         let mut check = Command::new("tsc");
         check.args(["--project", "crates/gateway/console/jsconfig.json"]).current_dir(&workshop.root);
         run(&mut check, "Mend the first error above; `cargo xtask setup` installs tsc.")
+    });
+    steps.check("types and lints of the Python example", || {
+        let (example, advice) = (workshop.root.join("docs/examples/bus_worker.py"), "Mend the first error above.");
+        run(Command::new("mypy").args(["--strict", "--cache-dir=/dev/null"]).arg(&example), advice)?;
+        run(Command::new("pyflakes3").arg(&example), advice)
     });
     steps.check("generated pages", || {
         let generated = errors_page(&workshop)?;

@@ -9,7 +9,7 @@
 //! - [`tally`]: what happened, in counts and histograms
 //! - [`report`]: tables, JSON, files for plots
 //! - [`consume`]: subscribers that share a subscription
-//! - [`publish`], [`drain`], [`delivery`]: the three benchmarks
+//! - [`publish`], [`drain`], [`delivery`], [`request`]: the benchmarks
 
 use crate::connect::Connect;
 use crate::failure::Failure;
@@ -24,6 +24,7 @@ mod options;
 mod payload;
 mod publish;
 mod report;
+mod request;
 mod schedule;
 mod tally;
 mod topic;
@@ -33,6 +34,7 @@ pub(crate) enum BenchCommand {
     Pub(publish::PubBench),
     Sub(drain::SubBench),
     E2e(delivery::E2eBench),
+    Request(request::RequestBench),
 }
 
 impl BenchCommand {
@@ -40,6 +42,7 @@ impl BenchCommand {
         match self {
             BenchCommand::Pub(bench) => bench.run(connect, output).await,
             BenchCommand::Sub(bench) => bench.run(connect, output).await,
+            BenchCommand::Request(bench) => bench.run(connect, output).await,
             BenchCommand::E2e(bench) => bench.run(connect, output).await,
         }
     }

@@ -2,7 +2,7 @@
 
 use crate::connect::Connect;
 use crate::failure::Failure;
-use crate::output::Output;
+use crate::output::{Output, plain};
 use crate::stop;
 use crate::values::pair;
 use base64::Engine;
@@ -29,6 +29,12 @@ pub(crate) struct SendRequest {
     /// Attribute of the request; may be repeated
     #[arg(short = 'H', long = "attribute", value_name = "KEY=VALUE", value_parser = pair)]
     attributes: Vec<(String, String)>,
+    /// Send it to every replier, and print all replies. Fails if one is missing
+    #[arg(long, conflicts_with = "replies")]
+    all: bool,
+    /// Send it to every replier, and print this number of replies, the fastest. Fails if there are fewer
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=1000))]
+    replies: Option<u32>,
 }
 
 /// Answer requests with the output of a command, until Ctrl-C
@@ -66,14 +72,30 @@ impl SendRequest {
         };
         let request = connect.client()?.request(&self.name, data).timeout(connect.timeout());
         let request = self.attributes.iter().fold(request, |request, (name, value)| request.attribute(name, value));
-        let Reply { data, attributes } = request.await?;
-        let row = match str::from_utf8(&data) {
-            Ok(text) => ("data", text.to_owned()),
-            Err(_) => ("data_base64", STANDARD.encode(&data)),
-        };
-        let row = ReplyRow { attributes, data: BTreeMap::from([row]) };
-        output.result(&row, || String::from_utf8_lossy(&data).into_owned())
+        if !self.all && self.replies.is_none() {
+            return print(request.await?, output);
+        }
+        let gathered = request.gather(self.replies).await?;
+        let (count, failed, silent) = (gathered.replies.len(), gathered.errors.len(), gathered.unanswered);
+        gathered.replies.into_iter().try_for_each(|reply| print(reply, output))?;
+        gathered.errors.iter().for_each(|error| eprintln!("warning: {}", plain(error)));
+        let wanted = self.replies.map_or(count + failed + silent as usize, |wanted| wanted as usize);
+        if count < wanted {
+            return Err(Failure::new(format!(
+                "{count} of {wanted} replies: {failed} failed, {silent} didn't come in time"
+            )));
+        }
+        Ok(())
     }
+}
+
+fn print(Reply { data, attributes }: Reply, output: Output) -> Result<(), Failure> {
+    let row = match str::from_utf8(&data) {
+        Ok(text) => ("data", text.to_owned()),
+        Err(_) => ("data_base64", STANDARD.encode(&data)),
+    };
+    let row = ReplyRow { attributes, data: BTreeMap::from([row]) };
+    output.result(&row, || String::from_utf8_lossy(data.strip_suffix(b"\n").unwrap_or(&data)).into_owned())
 }
 
 impl AnswerRequests {

@@ -1,42 +1,76 @@
-//! `quorate saga`: where the sagas of a bus are. Reads the topic `BUS.sagas`, in which each message is the whole state of a saga.
+//! `quorate saga`: shows the sagas of a bus, and moves stuck ones on.
+
+mod stats;
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
+use self::stats::Stats;
 use crate::connect::Connect;
 use crate::failure::Failure;
-use crate::output::{Output, plain};
+use crate::output::{Output, plain, print_line};
 use crate::values::{counted, shown_time};
 use clap::{Args, Subcommand};
-use futures::StreamExt;
-use quorate_client::{Client, MessageQuery, SagaFailure, SagaState, SagaStatus};
+use futures::TryStreamExt;
+use quorate_client::{Client, SagaFailure, SagaState, SagaStatus, Sagas, Start};
 use serde::Serialize;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SagaCommand {
     Ls(List),
-    /// Show a saga: its steps, what they returned, and what failed
-    Get {
-        /// Name of the bus
-        bus: String,
-        /// Id of the saga
-        id: String,
-    },
-    /// Count the sagas of a bus, and the failures of each action
+    /// Show a saga: its steps, their results, and what failed
+    Get(Named),
+    /// Count the sagas of a bus, their compensations, and the failures of each step
     Stats {
-        /// Name of the bus
-        bus: String,
+        #[command(flatten)]
+        selection: Selection,
+        /// Print the text format of Prometheus, for the textfile collector or a Pushgateway
+        #[arg(long)]
+        prometheus: bool,
     },
+    /// Try the current step of a saga now, without the pause that follows a failure
+    Retry(Intervention),
+    /// Give up the current compensation of a saga, and go on with the next
+    Skip(Intervention),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Named {
+    /// Name of the bus
+    bus: String,
+    /// Id of the saga
+    id: String,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Intervention {
+    #[command(flatten)]
+    saga: Named,
+    /// Why; stored with the saga
+    #[arg(long)]
+    reason: String,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Selection {
+    /// Name of the bus
+    bus: String,
+    /// Only sagas that changed within this time, such as 1h; older states aren't read
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    since: Option<Duration>,
 }
 
 /// List the sagas of a bus, sorted by last change, the newest last
 #[derive(Debug, Args)]
 pub(crate) struct List {
-    /// Name of the bus
-    bus: String,
+    #[command(flatten)]
+    selection: Selection,
     /// Only those that haven't ended
     #[arg(long)]
     unfinished: bool,
+    /// Only those with a compensation that keeps failing
+    #[arg(long)]
+    stuck: bool,
     /// Only those that haven't ended and haven't changed for this time, such as 5m
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     idle: Option<Duration>,
@@ -48,151 +82,144 @@ struct Row {
     id: String,
     name: String,
     status: SagaStatus,
+    stuck: bool,
     /// `do:ACTION` or `undo:COMPENSATION`; empty: nothing.
     next: String,
     began_ms: u64,
     changed_ms: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     failure: Option<SagaFailure>,
-}
-
-#[derive(Debug, Default, Serialize)]
-struct Stats {
-    begun: u64,
-    running: u64,
-    compensating: u64,
-    completed: u64,
-    compensated: u64,
-    /// Of those that have ended.
-    mean_ms: Option<u64>,
-    failures: BTreeMap<String, u64>,
+    last_error: String,
 }
 
 impl SagaCommand {
     pub(crate) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
-        let client = connect.client()?;
-        match self {
-            Self::Ls(list) => list.run(&client, connect.timeout(), output).await,
-            Self::Get { bus, id } => {
-                let query = MessageQuery { ordering_key: id.clone(), ..MessageQuery::of(topic(bus)) };
-                let events = client.messages().list(&query, usize::MAX).await?;
-                let Some(last) = events.last() else {
-                    return Err(Failure::new(format!("bus {bus:?} has no saga {id:?}")).advise("see `quorate saga ls`"));
-                };
-                let state: SagaState = last.json()?;
-                output.result(&state, || shown(&state))
+        let (client, patience) = (connect.client()?, connect.timeout());
+        let state = match self {
+            Self::Ls(list) => return list.run(&client, patience, output).await,
+            Self::Stats { selection, prometheus } => {
+                let mut stats = Stats::default();
+                selection.visit(&client, patience, |state, changed_ms| stats.count(state, changed_ms)).await?;
+                if *prometheus {
+                    return print_line(
+                        stats.metrics(&selection.bus).map_err(|error| Failure::new(error.to_string()))?.trim_end(),
+                    );
+                }
+                return output.result(&stats, || stats.shown());
             }
-            Self::Stats { bus } => {
-                let stats = Stats::of(&read(&client, bus, connect.timeout()).await?);
-                output.result(&stats, || stats.shown())
+            Self::Get(Named { bus, id }) => {
+                let missing =
+                    || Failure::new(format!("bus {bus:?} has no saga {id:?}")).advise("see `quorate saga ls`");
+                Sagas::of(&client, bus).get(id).await?.ok_or_else(missing)?
+            }
+            Self::Retry(order) => order.run(&client, false, patience).await?,
+            Self::Skip(order) => order.run(&client, true, patience).await?,
+        };
+        output.result(&state, || shown(&state))
+    }
+}
+
+impl Intervention {
+    async fn run(&self, client: &Client, skips: bool, patience: Duration) -> Result<SagaState, Failure> {
+        let (sagas, id) = (Sagas::of(client, &self.saga.bus), &self.saga.id);
+        // A cluster that doesn't answer is reported as such, not as a running attempt.
+        sagas.get(id).await?;
+        let change =
+            async { if skips { sagas.skip(id, &self.reason).await } else { sagas.retry(id, &self.reason).await } };
+        let late = |_| {
+            Failure::new(format!(
+                "no change of saga {id:?} was confirmed within {patience:?}: an attempt may be running"
+            ))
+            .advise("see `quorate saga get`, and repeat with a --timeout that is 3 s longer than the step's")
+        };
+        Ok(tokio::time::timeout(patience, change).await.map_err(late)??)
+    }
+}
+
+impl Selection {
+    /// Calls `each` with the last state of every saga and its time. Only unfinished sagas are held in memory.
+    async fn visit(
+        &self,
+        client: &Client,
+        patience: Duration,
+        mut each: impl FnMut(SagaState, u64),
+    ) -> Result<(), Failure> {
+        let start = self.since.map_or(Start::Earliest, |since| Start::Time(ago_ms(client, since)));
+        let reader = client.reader(Sagas::of(client, &self.bus).topic()).from(start).patience(patience);
+        let mut reader = reader.stop_at_end().build().await?;
+        let mut unfinished = BTreeMap::new();
+        while let Some(message) = reader.try_next().await? {
+            match message.json::<SagaState>() {
+                Ok(state) if state.is_over() => {
+                    unfinished.remove(&state.id);
+                    each(state, message.publish_time_ms);
+                }
+                Ok(mut state) => {
+                    (state.input, state.results) = Default::default();
+                    unfinished.insert(state.id.clone(), (state, message.publish_time_ms));
+                }
+                // The timer of a deadline.
+                Err(_) if message.data.is_empty() => {}
+                Err(error) => eprintln!("warning: {error}"),
             }
         }
+        unfinished.into_values().for_each(|(state, changed_ms)| each(state, changed_ms));
+        Ok(())
     }
 }
 
 impl List {
     async fn run(&self, client: &Client, patience: Duration, output: Output) -> Result<(), Failure> {
-        let mut rows = read(client, &self.bus, patience).await?;
-        let is_over = |row: &Row| matches!(row.status, SagaStatus::Completed | SagaStatus::Compensated);
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let idle = |row: &Row| now.saturating_sub(Duration::from_millis(row.changed_ms));
-        rows.retain(|row| !(is_over(row) && (self.unfinished || self.idle.is_some())));
-        rows.retain(|row| self.idle.is_none_or(|least| idle(row) >= least));
+        let mut rows = Vec::new();
+        let idle_since = self.idle.map(|idle| ago_ms(client, idle));
+        let collect = |state: SagaState, changed_ms| {
+            let (stuck, next, is_over) = (state.is_stuck(), state.next(), state.is_over());
+            let is_idle = idle_since.is_none_or(|since| !is_over && changed_ms <= since);
+            if is_idle && (stuck || !self.stuck) && !(is_over && self.unfinished) {
+                let SagaState { id, name, status, began_ms, failure, last_error, .. } = state;
+                rows.push(Row { id, name, status, stuck, next, began_ms, changed_ms, failure, last_error });
+            }
+        };
+        self.selection.visit(client, patience, collect).await?;
         rows.sort_by_key(|row| row.changed_ms);
-        output.list(&["id", "name", "status", "next", "changed", "failure"], &rows, |row| {
-            let failure = row.failure.as_ref().map(|failure| format!("{}: {}", failure.action, failure.error));
-            let cells = [&row.id, &row.name, word(row.status), &row.next, &shown_time(row.changed_ms)];
-            cells.into_iter().chain([failure.unwrap_or_default().as_str()]).map(plain).collect()
+        output.list(&["id", "name", "status", "next", "changed", "error"], &rows, |row| {
+            let error = match &row.failure {
+                Some(SagaFailure { action, error }) if row.last_error.is_empty() => format!("{action}: {error}"),
+                _ => row.last_error.clone(),
+            };
+            let status = if row.stuck { "stuck" } else { row.status.as_str() };
+            [&row.id, &row.name, status, &row.next, &shown_time(row.changed_ms), &error].map(plain).into()
         })
     }
 }
 
-impl Stats {
-    fn of(rows: &[Row]) -> Self {
-        let mut stats = Self { begun: rows.len() as u64, ..Self::default() };
-        let (mut ended, mut total_ms) = (0, 0);
-        for row in rows {
-            let count = match row.status {
-                SagaStatus::Running => &mut stats.running,
-                SagaStatus::Compensating => &mut stats.compensating,
-                SagaStatus::Completed => &mut stats.completed,
-                SagaStatus::Compensated => &mut stats.compensated,
-            };
-            *count += 1;
-            if matches!(row.status, SagaStatus::Completed | SagaStatus::Compensated) {
-                ended += 1;
-                total_ms += row.changed_ms.saturating_sub(row.began_ms);
-            }
-            if let Some(failure) = &row.failure {
-                *stats.failures.entry(failure.action.clone()).or_default() += 1;
-            }
-        }
-        stats.mean_ms = u64::checked_div(total_ms, ended);
-        stats
-    }
-
-    fn shown(&self) -> String {
-        let Self { begun, running, compensating, completed, compensated, mean_ms, failures } = self;
-        let mut text = format!(
-            "{}: {completed} completed, {compensated} compensated, {running} running, {compensating} compensating",
-            counted(*begun, "saga")
-        );
-        if let Some(mean_ms) = mean_ms {
-            text += &format!("\nmean time from begin to end: {mean_ms} ms");
-        }
-        for (action, count) in failures {
-            text += &format!("\n{} of action {}", counted(*count, "failure"), plain(action));
-        }
-        text
-    }
-}
-
-/// The last state of each saga that the topic still has.
-async fn read(client: &Client, bus: &str, patience: Duration) -> Result<Vec<Row>, Failure> {
-    let mut reader = client.reader(topic(bus)).patience(patience).stop_at_end().build().await?;
-    let mut sagas: BTreeMap<String, Row> = BTreeMap::new();
-    while let Some(message) = reader.next().await {
-        let message = message?;
-        let changed_ms = message.publish_time_ms;
-        let state: SagaState = match message.json() {
-            Ok(state) => state,
-            Err(error) => {
-                eprintln!("passed over: {error}");
-                continue;
-            }
-        };
-        let began_ms = sagas.get(&state.id).map_or(changed_ms, |row| row.began_ms);
-        let next = state.next();
-        let SagaState { id, name, status, failure, .. } = state;
-        sagas.insert(id.clone(), Row { id, name, status, next, began_ms, changed_ms, failure });
-    }
-    Ok(sagas.into_values().collect())
-}
-
-fn topic(bus: &str) -> String {
-    format!("{bus}.sagas")
-}
-
-fn word(status: SagaStatus) -> &'static str {
-    match status {
-        SagaStatus::Running => "running",
-        SagaStatus::Compensating => "compensating",
-        SagaStatus::Completed => "completed",
-        SagaStatus::Compensated => "compensated",
-    }
+fn ago_ms(client: &Client, time: Duration) -> u64 {
+    client.now_ms().saturating_sub(u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
 }
 
 fn shown(state: &SagaState) -> String {
-    let mut lines = vec![format!("{} {}: {}", plain(&state.name), plain(&state.id), word(state.status))];
+    let stuck = if state.is_stuck() { ", stuck" } else { "" };
+    let mut lines = vec![format!("{} {}: {}{stuck}", state.name, state.id, state.status.as_str())];
+    lines.push(format!("began: {}", shown_time(state.began_ms)));
+    lines.extend(state.deadline_ms.map(|ms| format!("deadline: {}", shown_time(ms))));
     lines.push(format!("input: {}", state.input));
     for (position, step) in state.steps.iter().enumerate() {
         let result = state.results.get(&step.action).map(|result| format!(" = {result}"));
-        let undo = step.compensation.as_ref().map(|name| format!(", undone by {name}")).unwrap_or_default();
-        let here = if position == state.position && !state.is_over() { " <- here" } else { "" };
+        let undo = step.compensation.as_ref().map(|name| format!(" (compensation: {name})")).unwrap_or_default();
+        let here = match (position == state.position && !state.is_over(), state.claimed) {
+            (false, _) => "",
+            (true, false) => " <- waiting",
+            (true, true) => " <- in progress",
+        };
         lines.push(format!("{}. {}{undo}{}{here}", position + 1, step.action, result.unwrap_or_default()));
     }
-    if let Some(SagaFailure { action, error }) = &state.failure {
-        lines.push(format!("{} failed: {}", plain(action), plain(error)));
+    lines.extend(state.failure.iter().map(|SagaFailure { action, error }| format!("{action} failed: {error}")));
+    if state.failed_attempts > 0 {
+        lines.push(format!("{} failed {}: {}", state.next(), counted(state.failed_attempts, "time"), state.last_error));
     }
-    lines.join("\n")
+    for order in &state.interventions {
+        let done = if order.skipped { "skipped" } else { "retried" };
+        lines.push(format!("{} {done} at {}: {}", order.step, shown_time(order.time_ms), order.reason));
+    }
+    lines.iter().map(plain).collect::<Vec<_>>().join("\n")
 }

@@ -36,7 +36,7 @@ pub(crate) enum TopicCommand {
 const DEFAULTS: [(&str, &str); 6] = [
     ("partitions", "1"),
     ("replication_factor", "3, or 1 in a cluster of fewer than 3 nodes"),
-    ("retention", "7d"),
+    ("retention", "7d, or forever with --keyed"),
     ("retention_bytes", "forever"),
     ("retention_messages", "forever"),
     ("max_message_bytes", "1MiB"),
@@ -50,6 +50,9 @@ pub(crate) struct Create {
     /// Succeed if the topic exists already, and leave it as it is
     #[arg(long)]
     if_missing: bool,
+    /// Index messages by ordering key, for `quorate stream`. The number of partitions is then fixed
+    #[arg(long)]
+    keyed: bool,
     #[command(flatten)]
     changeable: Changeable,
 }
@@ -121,15 +124,15 @@ impl TopicCommand {
 
 impl Create {
     async fn run(&self, topics: &Topics, output: Output) -> Result<(), Failure> {
-        if self.if_missing
-            && let Some(topic) = missing_is_none(topics.get(&self.name).await, Reason::TopicNotFound)?
-        {
-            return report(&topic, "exists already", output);
+        if self.if_missing && missing_is_none(topics.get(&self.name).await, Reason::TopicNotFound)?.is_some() {
+            return self.existing(topics, output).await;
         }
-        let created = match topics.create(self.spec()).await {
+        let created =
+            if self.keyed { topics.create_keyed(self.spec()).await } else { topics.create(self.spec()).await };
+        let created = match created {
             // Another program has created it meanwhile.
             Err(error) if self.if_missing && error.is(Reason::TopicExists) => {
-                return report(&topics.create_if_missing(self.spec()).await?, "exists already", output);
+                return self.existing(topics, output).await;
             }
             created => created?,
         };
@@ -139,14 +142,22 @@ impl Create {
         report(&created.topic, "created", output)
     }
 
+    async fn existing(&self, topics: &Topics, output: Output) -> Result<(), Failure> {
+        let spec = self.spec();
+        let topic =
+            if self.keyed { topics.create_keyed_if_missing(spec).await } else { topics.create_if_missing(spec).await };
+        report(&topic?, "exists already", output)
+    }
+
     fn spec(&self) -> TopicSpec {
         let chosen = &self.changeable;
         // A retention that is given replaces the default as a whole; an age left out keeps the default's.
-        let week = Retention { age: Some(Duration::from_secs(7 * 24 * 60 * 60)), ..Retention::default() };
+        let default =
+            Retention { age: (!self.keyed).then_some(Duration::from_secs(7 * 24 * 60 * 60)), ..Retention::default() };
         TopicSpec {
             partitions: chosen.partitions,
             replication_factor: chosen.replication_factor,
-            retention: chosen.retention_over(week),
+            retention: chosen.retention_over(default),
             max_message_bytes: chosen.max_message_bytes,
             labels: chosen.labels.iter().cloned().collect(),
             ..TopicSpec::named(&self.name)
@@ -198,6 +209,7 @@ struct TopicRow {
     max_message_bytes: u64,
     labels: BTreeMap<String, String>,
     etag: String,
+    keyed: bool,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     partition_status: Vec<PartitionRow>,
 }
@@ -246,6 +258,7 @@ impl TopicRow {
             max_message_bytes: topic.max_message_bytes,
             labels: topic.labels.clone(),
             etag: topic.etag.clone(),
+            keyed: topic.is_keyed(),
             partition_status: topic.partition_status.iter().map(PartitionRow::of).collect(),
         }
     }
@@ -315,7 +328,7 @@ fn describe(topic: &Topic) -> String {
     let row = TopicRow::of(topic);
     let labels: Vec<String> = row.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     let facts = [
-        format!("topic        {} (id {})", row.name, row.topic_id),
+        format!("topic        {} (id {}){}", row.name, row.topic_id, if row.keyed { ", keyed" } else { "" }),
         format!("retention    {}", row.retention.text()),
         format!("max message  {} bytes", row.max_message_bytes),
         format!("labels       {}", if labels.is_empty() { "none".to_owned() } else { labels.join(" ") }),

@@ -3,19 +3,21 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_model::MessageId;
 use serde::Serialize;
 use tracing::warn;
 
+use super::definition::{Saga, SagaStep};
 use super::handler::Kind;
-use super::saga::{Saga, SagaState, SagaStep};
-use super::{Bus, check_name, work};
+use super::saga::SagaState;
+use super::{Bus, check_name};
+use crate::Reason;
 use crate::error::{Cause, ClientError};
-use crate::messages::MessageQuery;
-use crate::reader::Start;
 
 /// Longest id of a saga.
 const SAGA_ID_BYTES_MAX: usize = 100;
+
+const STEPS_MAX: usize = 100;
+const TIMEOUT_MS_MAX: u64 = 12 * 60 * 60 * 1_000;
 
 /// How long to wait for the notification that a saga has ended before looking into its log. Doubles each time.
 const LOOK_AFTER: Duration = Duration::from_secs(10);
@@ -25,16 +27,28 @@ impl Bus {
     /// Names a saga and its steps.
     ///
     /// # Errors
-    /// `INVALID_SETTING` if it has no steps, or two with the same action; `INVALID_NAME`.
+    /// `INVALID_SETTING` unless it has 1 to 100 steps with different actions and valid timeouts; `INVALID_NAME`.
     pub fn create_saga(&self, name: &str, steps: impl IntoIterator<Item = SagaStep>) -> Result<Saga, ClientError> {
         let steps: Vec<SagaStep> = steps.into_iter().collect();
         let names = steps.iter().flat_map(|step| [Some(&step.action), step.compensation.as_ref()]).flatten();
         names.map(String::as_str).chain([name]).try_for_each(check_name)?;
         let actions: BTreeSet<&str> = steps.iter().map(|step| step.action.as_str()).collect();
-        let Some((_, before_last)) = steps.split_last().filter(|_| actions.len() == steps.len()) else {
-            let text = format!("saga {name:?} needs one step or more, each with an action of its own");
+        let Some((_, before_last)) =
+            steps.split_last().filter(|_| actions.len() == steps.len() && steps.len() <= STEPS_MAX)
+        else {
+            let text = format!(
+                "saga {name:?} needs 1 to {STEPS_MAX} steps, each with an action of its own; it has {}",
+                steps.len()
+            );
             return Err(ClientError::invalid_setting(text));
         };
+        if let Some(SagaStep { action, timeout_ms, .. }) =
+            steps.iter().find(|step| !(1..=TIMEOUT_MS_MAX).contains(&step.timeout_ms))
+        {
+            return Err(ClientError::invalid_setting(format!(
+                "the timeout of {action:?} is {timeout_ms} ms; it must be 1 ms to 12 h"
+            )));
+        }
         for step in before_last.iter().filter(|step| step.compensation.is_none()) {
             warn!(
                 saga = name,
@@ -42,7 +56,7 @@ impl Bus {
                 "this step has no compensation: nothing undoes it if a later one fails"
             );
         }
-        Ok(Saga { name: name.to_owned(), steps })
+        Ok(Saga { name: name.to_owned(), steps, deadline: None })
     }
 
     /// Starts a saga, unless one with this id was started before, and returns at once. The saga goes on whatever happens to this program.
@@ -68,17 +82,28 @@ impl Bus {
         id: &str,
         input: &(impl Serialize + ?Sized),
     ) -> Result<SagaState, ClientError> {
-        let mut ended = self.0.outcomes.expect(&self.0.client, self.0.sagas(), id).await?;
-        let began = self.begin(saga, id, input).await?;
+        let mut ended = self.0.outcomes.expect(&self.0.client, self.0.sagas.topic().to_owned(), id).await?;
+        let is_new = self.begin(saga, id, input).await?;
+        if saga.deadline.is_some() {
+            // A saga that no worker has begun then ends at its deadline.
+            self.watch_deadlines();
+        }
         // One that was started before may have ended before anybody listened.
-        let mut patience = if began.is_some() { LOOK_AFTER } else { Duration::ZERO };
+        let mut patience = if is_new { LOOK_AFTER } else { Duration::ZERO };
         loop {
             if let Some(state) = ended.within(patience).await? {
                 return Ok(state);
             }
             patience = (patience * 2).clamp(LOOK_AFTER, LOOK_AFTER_MAX);
-            if let Some(state) = self.last_state(id, began).await?.filter(SagaState::is_over) {
-                return Ok(state);
+            match self.saga(id).await? {
+                Some(state) if state.is_over() => return Ok(state),
+                Some(_) => {}
+                None => {
+                    return Err(ClientError::known(
+                        Reason::MessageNotFound,
+                        format!("the states of saga {id:?} were deleted"),
+                    ));
+                }
             }
         }
     }
@@ -88,16 +113,11 @@ impl Bus {
     /// # Errors
     /// Why that can't be read.
     pub async fn saga(&self, id: &str) -> Result<Option<SagaState>, ClientError> {
-        self.last_state(id, None).await
+        self.0.sagas.get(id).await
     }
 
-    /// Starts a saga. Returns where its first event is; `None`: it was started before.
-    async fn begin(
-        &self,
-        saga: &Saga,
-        id: &str,
-        input: &(impl Serialize + ?Sized),
-    ) -> Result<Option<MessageId>, ClientError> {
+    /// Starts a saga. Returns `false` if it was started before.
+    async fn begin(&self, saga: &Saga, id: &str, input: &(impl Serialize + ?Sized)) -> Result<bool, ClientError> {
         if id.is_empty() || id.len() > SAGA_ID_BYTES_MAX {
             let text = format!("the id of a saga has 1 to {SAGA_ID_BYTES_MAX} bytes, and not {}", id.len());
             return Err(ClientError::invalid_setting(text));
@@ -110,22 +130,9 @@ impl Bus {
         }
         let unwritable = |error| ClientError::new(Cause::Json, format!("the input can't be written as JSON: {error}"));
         let input = serde_json::to_value(input).map_err(unwritable)?;
-        let state = SagaState::begin(id.to_owned(), saga, input);
-        let mut transaction = self.0.client.transaction().with_id(format!("saga/{id}"));
-        transaction.publish(self.0.sagas(), work::event(&state)?);
-        let first = transaction.commit().await?.message_ids.into_iter().next().flatten();
-        Ok(first.and_then(|id| MessageId::parse(&id).ok()))
-    }
-
-    /// Reads the latest state of a saga from its log, from its first event on if that is known.
-    async fn last_state(&self, id: &str, first: Option<MessageId>) -> Result<Option<SagaState>, ClientError> {
-        let query = MessageQuery {
-            ordering_key: id.to_owned(),
-            partitions: first.iter().map(|first| first.partition_id().index).collect(),
-            start: first.map(|first| Start::Offset(first.offset.get())),
-            ..MessageQuery::of(self.0.sagas())
-        };
-        let events = self.0.client.messages().list(&query, usize::MAX).await?;
-        events.last().map(crate::message::ReceivedMessage::json).transpose()
+        if saga.deadline.is_some() {
+            self.ensure(Kind::Deadline, "").await?;
+        }
+        self.0.sagas.begin(&SagaState::begin(id.to_owned(), saga, input, self.0.client.now_ms()), saga.deadline).await
     }
 }

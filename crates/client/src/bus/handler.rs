@@ -32,6 +32,8 @@ pub(super) enum Kind {
     Task,
     Action,
     Compensation,
+    /// The bus itself handles the deadlines of sagas.
+    Deadline,
 }
 
 #[derive(Clone)]
@@ -49,6 +51,7 @@ impl Kind {
             Self::Task => "task",
             Self::Action => "action",
             Self::Compensation => "compensation",
+            Self::Deadline => "deadline",
         }
     }
 }

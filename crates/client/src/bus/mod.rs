@@ -5,22 +5,30 @@
 //! | request | one program that answers its name, at once | [`Client::request`] |
 //! | event | every service that has a handler for it | topic `BUS.events`, a subscription for each service and event |
 //! | task | one worker, until it is done | topic `BUS.tasks`, a subscription for each task |
-//! | saga | one worker for each step, in turn | topic `BUS.sagas`, a subscription for each action and compensation |
+//! | saga | one worker for each step, in turn | keyed topic `BUS.sagas`, a subscription for each action and compensation |
 //!
 //! It is written on the rest of this library alone. docs/patterns.md says what programs in other languages need to take part.
 
+mod claims;
+mod definition;
 mod execute;
 mod handler;
 mod outcomes;
 mod saga;
+mod sagas;
+mod settings;
+mod steps;
 mod work;
 
-pub use saga::{Saga, SagaCall, SagaFailure, SagaState, SagaStatus, SagaStep, step};
+pub use definition::{Saga, SagaStep, step};
+pub use saga::{SagaCall, SagaFailure, SagaIntervention, SagaState, SagaStatus};
+pub use sagas::Sagas;
+pub use settings::BusSettings;
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::future::Future;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 use std::time::Duration;
 
 use quorate_model::{Executed, NameError, Reason, TopicName};
@@ -36,14 +44,12 @@ use crate::client::Client;
 use crate::error::{Cause, ClientError};
 use crate::message::Message;
 use crate::publisher::{PublishError, Publisher};
-use crate::subscriptions::{DeadLetterPolicy, RetryPolicy, SubscriptionSpec};
+use crate::reader::Start;
+use crate::subscriptions::{DeadLetterPolicy, SubscriptionSpec};
 use crate::topics::TopicSpec;
 
-/// Attempts after which an event or a task goes to `BUS.failed`.
-const ATTEMPTS_MAX: u32 = 5;
-
-/// How many messages or requests each handler gets at the same time.
-const CONCURRENCY: u32 = 8;
+/// How long [`Bus::start`] waits for a node to accept a request handler.
+const START_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Requests, events, tasks and sagas between the services of a system. Cheap to clone.
 ///
@@ -76,7 +82,10 @@ struct Parts {
     outcomes: Outcomes,
     events: Remembered,
     tasks: Remembered,
-    concurrency: u32,
+    sagas: Sagas,
+    /// Starts the handler of deadlines.
+    deadlines: Once,
+    settings: BusSettings,
     stopping: CancellationToken,
     work: TaskTracker,
 }
@@ -91,12 +100,27 @@ impl Bus {
     /// # Errors
     /// `INVALID_NAME`, or why the topics can't be created.
     pub async fn open(client: Client, bus: impl Into<String>, service: impl Into<String>) -> Result<Self, ClientError> {
+        Self::open_with(client, bus, service, BusSettings::default()).await
+    }
+
+    /// Like [`open`](Self::open), with other limits.
+    ///
+    /// # Errors
+    /// As [`open`](Self::open); `INVALID_SETTING`.
+    pub async fn open_with(
+        client: Client,
+        bus: impl Into<String>,
+        service: impl Into<String>,
+        settings: BusSettings,
+    ) -> Result<Self, ClientError> {
+        settings.check()?;
         let (name, service) = (bus.into(), service.into());
         for name in [&name, &service] {
             check_name(name)?;
         }
-        create_topics(&client, &name).await?;
+        create_topics(&client, &name, &settings).await?;
         Ok(Self(Arc::new(Parts {
+            sagas: Sagas::of(&client, &name),
             client,
             name,
             service,
@@ -105,7 +129,8 @@ impl Bus {
             outcomes: Outcomes::default(),
             events: Remembered::default(),
             tasks: Remembered::default(),
-            concurrency: CONCURRENCY,
+            deadlines: Once::new(),
+            settings,
             stopping: CancellationToken::new(),
             work: TaskTracker::new(),
         })))
@@ -130,7 +155,7 @@ impl Bus {
     }
 
     /// Handles events of this name. Each service that has a handler gets every event, once one of its programs has started; its instances
-    /// share them. What fails is tried again, five times in all.
+    /// share them. Failures are retried as [`BusSettings`] says.
     ///
     /// # Errors
     /// As [`register_request_handler`](Self::register_request_handler).
@@ -147,7 +172,7 @@ impl Bus {
         self.register(Kind::Event, name, AnyHandler::Message(of_message(handler)))
     }
 
-    /// Does tasks of this name. Each is done by one of the programs that have a handler. What fails is tried again, five times in all.
+    /// Does tasks of this name. Each is done by one of the programs that have a handler. Failures are retried as [`BusSettings`] says.
     ///
     /// # Errors
     /// As [`register_request_handler`](Self::register_request_handler).
@@ -224,7 +249,7 @@ impl Bus {
             match handler {
                 AnyHandler::Request(handler) => {
                     let replier = work::answer(&self.0, name, handler);
-                    let ready = tokio::time::timeout(self.0.client.router().retry().total, replier.ready());
+                    let ready = tokio::time::timeout(START_PATIENCE, replier.ready());
                     ready
                         .await
                         .map_err(|_| ClientError::deadline("no node takes the handler's offer", Executed::Maybe))?;
@@ -235,6 +260,7 @@ impl Bus {
                 }
                 AnyHandler::Step(handler) => {
                     self.ensure(*kind, name).await?;
+                    self.watch_deadlines();
                     work::take_steps(self, *kind, name.clone(), Arc::clone(handler));
                 }
             }
@@ -249,7 +275,12 @@ impl Bus {
     pub async fn stop(&self) {
         self.0.stopping.cancel();
         self.0.work.close();
-        self.0.work.wait().await;
+        // Messages of handlers that take longer are redelivered.
+        let _ = tokio::time::timeout(self.0.settings.stop_patience, self.0.work.wait()).await;
+    }
+
+    fn watch_deadlines(&self) {
+        self.0.deadlines.call_once(|| work::take_deadlines(self));
     }
 
     /// Sends a request to a program that has a handler for it, and waits for the answer. It is executed at most once.
@@ -332,7 +363,7 @@ impl Bus {
     /// Creates the topics again after one was deleted, and the subscriptions of this program's handlers.
     async fn restore(&self) -> Result<(), ClientError> {
         lock(&self.0.known).clear();
-        create_topics(&self.0.client, &self.0.name).await?;
+        create_topics(&self.0.client, &self.0.name, &self.0.settings).await?;
         let started: Vec<(Kind, String)> =
             lock(&self.0.handlers).iter().filter(|it| it.is_started).map(|it| (it.kind, it.name.clone())).collect();
         for (kind, name) in started {
@@ -344,7 +375,7 @@ impl Bus {
     /// Creates the subscription of a handler unless it exists, also before any handler has started: so messages that are published earlier
     /// aren't lost.
     async fn ensure(&self, kind: Kind, name: &str) -> Result<String, ClientError> {
-        let Parts { client, name: bus, service, known, .. } = &*self.0;
+        let Parts { client, name: bus, service, known, settings, .. } = &*self.0;
         let (subscription, topic, filter) = match kind {
             Kind::Event => (format!("{bus}.{service}.on.{name}"), "events", format!("attributes.event == \"{name}\"")),
             Kind::Task => (format!("{bus}.task.{name}"), "tasks", format!("attributes.task == \"{name}\"")),
@@ -352,23 +383,24 @@ impl Bus {
             Kind::Compensation => {
                 (format!("{bus}.undo.{name}"), "sagas", format!("attributes.next == \"undo:{name}\""))
             }
+            Kind::Deadline => {
+                (format!("{bus}.deadlines"), "sagas", format!("attributes.next == \"{}\"", sagas::DEADLINE))
+            }
             Kind::Request => return Ok(String::new()),
         };
         if lock(known).contains(&subscription) {
             return Ok(subscription);
         }
-        let is_step = matches!(kind, Kind::Action | Kind::Compensation);
+        let is_step = matches!(kind, Kind::Action | Kind::Compensation | Kind::Deadline);
         let dead_letters =
-            DeadLetterPolicy { topic: format!("{bus}.failed"), max_delivery_attempts: Some(ATTEMPTS_MAX) };
+            DeadLetterPolicy { topic: format!("{bus}.failed"), max_delivery_attempts: Some(settings.attempts) };
         let spec = SubscriptionSpec {
             filter,
+            // Sagas go on even if their subscription was deleted. States that have a successor are only acknowledged.
+            start: is_step.then_some(Start::Earliest),
             // A saga counts the attempts of its steps itself, and never gives up undoing one.
             dead_letter_policy: Some(dead_letters).filter(|_| !is_step),
-            retry_policy: Some(RetryPolicy::Exponential {
-                minimum: Duration::from_millis(100),
-                maximum: Duration::from_secs(60),
-                jitter_percent: None,
-            }),
+            retry_policy: Some(settings.retry_policy.clone()),
             ..SubscriptionSpec::named(&subscription, format!("{bus}.{topic}"))
         };
         client.subscriptions().create_if_missing(spec).await?;
@@ -377,17 +409,13 @@ impl Bus {
     }
 }
 
-impl Parts {
-    fn sagas(&self) -> String {
-        format!("{}.sagas", self.name)
+async fn create_topics(client: &Client, bus: &str, settings: &BusSettings) -> Result<(), ClientError> {
+    let spec =
+        |topic: &str| TopicSpec { partitions: Some(settings.partitions), ..TopicSpec::named(format!("{bus}.{topic}")) };
+    for topic in ["events", "tasks", "failed"] {
+        client.topics().create_if_missing(spec(topic)).await?;
     }
-}
-
-async fn create_topics(client: &Client, bus: &str) -> Result<(), ClientError> {
-    for topic in ["events", "tasks", "sagas", "failed"] {
-        client.topics().create_if_missing(TopicSpec::named(format!("{bus}.{topic}"))).await?;
-    }
-    Ok(())
+    client.topics().create_keyed_if_missing(spec("sagas")).await.map(drop)
 }
 
 fn check_name(name: &str) -> Result<(), ClientError> {

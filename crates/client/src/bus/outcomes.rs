@@ -82,7 +82,7 @@ impl Drop for Ended {
 
 /// Reads the last events of sagas and notifies the callers that wait for them. A caller finds an event that this misses in the saga's log.
 async fn read(client: Client, topic: String, waiting: Waiting) {
-    let mut start = Start::Time(client.wall_clock().now_ms().saturating_sub(CLOCK_MARGIN_MS));
+    let mut start = Start::Time(client.now_ms().saturating_sub(CLOCK_MARGIN_MS));
     loop {
         let ends = "attributes.status == \"completed\" || attributes.status == \"compensated\"";
         let mut reader = match client.reader(&topic).from(start).filter(ends).build().await {

@@ -7,63 +7,25 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::definition::{Saga, SagaStep, millis};
 use crate::error::{Cause, ClientError};
 
-/// One step of a saga: an action, and what undoes it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SagaStep {
-    /// Name of the action, as its handler is registered.
-    pub action: String,
-    /// Name of the compensation. `None`: there is nothing to undo.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub compensation: Option<String>,
-    /// How often the action is tried.
-    pub attempts: u32,
-    /// How long an attempt may take, in milliseconds.
-    pub timeout_ms: u64,
-}
+/// Pause after the first failed attempt of a step. It doubles with each one.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(300);
 
-/// A step with this action, which is tried three times, each time for 30 s at most.
-#[must_use]
-pub fn step(action: impl Into<String>) -> SagaStep {
-    SagaStep { action: action.into(), compensation: None, attempts: 3, timeout_ms: 30_000 }
-}
+/// Longest text of an error or a reason in a state.
+pub(super) const TEXT_BYTES_MAX: usize = 512;
 
-impl SagaStep {
-    /// Names what undoes the action.
-    #[must_use]
-    pub fn undo(mut self, compensation: impl Into<String>) -> Self {
-        self.compensation = Some(compensation.into());
-        self
-    }
-
-    /// How often the action is tried before the saga is undone. Default 3.
-    #[must_use]
-    pub fn attempts(mut self, attempts: u32) -> Self {
-        self.attempts = attempts.max(1);
-        self
-    }
-
-    /// How long an attempt may take. Default 30 s.
-    #[must_use]
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-        self
-    }
-}
-
-/// Steps that are done one after another. If one fails for good, it and those before it are undone, the last first.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Saga {
-    pub(super) name: String,
-    pub(super) steps: Vec<SagaStep>,
-}
+/// Interventions that a state lists. Earlier ones remain in the saga's stream.
+const INTERVENTIONS_KEPT: usize = 16;
 
 /// The state that a saga is in.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SagaStatus {
     /// Its steps are being done.
+    #[default]
     Running,
     /// A step has failed, and what was done is being undone.
     Compensating,
@@ -74,7 +36,8 @@ pub enum SagaStatus {
 }
 
 /// The complete state of a saga, which is the data of each of its events.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct SagaState {
     /// Chosen when the saga was started.
     pub id: String,
@@ -94,6 +57,50 @@ pub struct SagaState {
     /// The action that failed, and why.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<SagaFailure>,
+    /// Counts the saga's states. A claim has the number of the state that it claims.
+    pub turn: u64,
+    /// Whether a worker has begun an attempt, and hasn't reported its outcome.
+    pub claimed: bool,
+    /// Failed attempts of the current action or compensation.
+    pub failed_attempts: u32,
+    /// The error of the last of them; empty: none.
+    pub last_error: String,
+    /// All failed attempts so far, by `do:ACTION` or `undo:COMPENSATION`.
+    pub failures: BTreeMap<String, u32>,
+    /// Number of compensations that have succeeded.
+    pub compensations: u32,
+    /// When it was started, in ms since 1970.
+    pub began_ms: u64,
+    /// From when on no action is begun, in ms since 1970.
+    pub deadline_ms: Option<u64>,
+    /// The last 16 retries and skips by operators.
+    pub interventions: Vec<SagaIntervention>,
+}
+
+/// A retry or skip by an operator.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SagaIntervention {
+    /// `do:ACTION` or `undo:COMPENSATION`.
+    pub step: String,
+    /// Whether the step was skipped; otherwise it was retried.
+    pub skipped: bool,
+    /// The operator's reason.
+    pub reason: String,
+    /// In ms since 1970.
+    pub time_ms: u64,
+}
+
+impl SagaStatus {
+    /// Its name, as in JSON and in the attribute `status`.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Running => "running",
+            Self::Compensating => "compensating",
+            Self::Completed => "completed",
+            Self::Compensated => "compensated",
+        }
+    }
 }
 
 /// Why a saga is undone.
@@ -119,10 +126,10 @@ pub struct SagaCall {
 }
 
 impl SagaState {
-    pub(super) fn begin(id: String, saga: &Saga, input: Value) -> Self {
-        let Saga { name, steps } = saga.clone();
-        let (status, results) = (SagaStatus::Running, BTreeMap::new());
-        Self { id, name, steps, input, results, status, position: 0, failure: None }.settled()
+    pub(super) fn begin(id: String, saga: &Saga, input: Value, now_ms: u64) -> Self {
+        let Saga { name, steps, deadline } = saga.clone();
+        let deadline_ms = deadline.map(|after| now_ms.saturating_add(millis(after)));
+        Self { id, name, steps, input, began_ms: now_ms, deadline_ms, ..Self::default() }
     }
 
     /// The next step, by which subscriptions select events: `do:ACTION` or `undo:COMPENSATION`. Empty: the saga is over.
@@ -150,39 +157,93 @@ impl SagaState {
         result_of(&self.results, action)
     }
 
-    pub(super) fn call(&self, attempt: u32) -> SagaCall {
+    /// Whether a compensation has failed as often as its step has attempts. It is still retried, and an operator should look at it.
+    #[must_use]
+    pub fn is_stuck(&self) -> bool {
+        self.status == SagaStatus::Compensating && self.has_used_its_attempts()
+    }
+
+    pub(super) fn call(&self) -> SagaCall {
         let key = format!("{}/{}/{}", self.id, self.position, self.next());
-        SagaCall { saga_id: self.id.clone(), key, attempt, results: self.results.clone() }
+        SagaCall { saga_id: self.id.clone(), key, attempt: self.failed_attempts + 1, results: self.results.clone() }
     }
 
-    /// The step is done.
-    pub(super) fn done(mut self, result: Value) -> Self {
-        if let Some(step) = self.steps.get(self.position) {
-            self.results.insert(step.action.clone(), result);
+    /// How long an attempt of the current step may take.
+    pub(super) fn timeout(&self) -> Duration {
+        Duration::from_millis(self.steps.get(self.position).map_or(0, |step| step.timeout_ms))
+    }
+
+    /// The pause before the next attempt.
+    pub(super) fn pause(&self) -> Option<Duration> {
+        let doublings = self.failed_attempts.checked_sub(1)?;
+        Some(RETRY_PAUSE.saturating_mul(2_u32.saturating_pow(doublings)).min(RETRY_PAUSE_MAX))
+    }
+
+    pub(super) fn is_overdue(&self, now_ms: u64) -> bool {
+        self.status == SagaStatus::Running && self.deadline_ms.is_some_and(|deadline_ms| deadline_ms <= now_ms)
+    }
+
+    /// The state after an attempt that succeeded.
+    pub(super) fn succeeded(mut self, result: Value) -> Self {
+        if self.status == SagaStatus::Compensating {
+            self.compensations += 1;
+            return self.step_back();
         }
+        self.results.insert(self.action(), result);
         self.position += 1;
-        self.settled()
+        self.enter_step()
     }
 
-    /// The step has failed for good. It is undone first: a timeout doesn't say that nothing happened.
-    pub(super) fn failed(mut self, error: String) -> Self {
-        let action = self.steps.get(self.position).map(|step| step.action.clone()).unwrap_or_default();
-        self.failure = Some(SagaFailure { action, error });
+    /// The state after an attempt that failed, or whose worker is gone.
+    pub(super) fn failed(mut self, error: &str) -> Self {
+        *self.failures.entry(self.next()).or_default() += 1;
+        self.failed_attempts += 1;
+        let error = &error[..error.floor_char_boundary(TEXT_BYTES_MAX)];
+        if self.status == SagaStatus::Running && self.has_used_its_attempts() {
+            return self.give_up(error);
+        }
+        Self { last_error: error.to_owned(), ..self }
+    }
+
+    /// The state after the deadline.
+    pub(super) fn expired(self) -> Self {
+        self.give_up("the saga's deadline has passed")
+    }
+
+    /// The state after an operator has asked for another attempt now, or for skipping the current compensation.
+    pub(super) fn intervened(mut self, skipped: bool, reason: &str, time_ms: u64) -> Self {
+        self.interventions.push(SagaIntervention { step: self.next(), skipped, reason: reason.to_owned(), time_ms });
+        self.interventions.drain(..self.interventions.len().saturating_sub(INTERVENTIONS_KEPT));
+        if skipped { self.step_back() } else { self }
+    }
+
+    fn action(&self) -> String {
+        self.steps.get(self.position).map(|step| step.action.clone()).unwrap_or_default()
+    }
+
+    fn has_used_its_attempts(&self) -> bool {
+        self.steps.get(self.position).is_none_or(|step| self.failed_attempts >= step.attempts)
+    }
+
+    /// Begins to compensate, with the current step if it was tried: an attempt that failed may have had an effect.
+    fn give_up(mut self, error: &str) -> Self {
+        self.failure = Some(SagaFailure { action: self.action(), error: error.to_owned() });
         self.status = SagaStatus::Compensating;
-        self.settled()
+        if self.failed_attempts > 0 { self.enter_step() } else { self.step_back() }
     }
 
-    /// The step is undone.
-    pub(super) fn undone(mut self) -> Self {
+    fn step_back(mut self) -> Self {
         match self.position.checked_sub(1) {
             Some(before) => self.position = before,
             None => self.status = SagaStatus::Compensated,
         }
-        self.settled()
+        self.enter_step()
     }
 
-    /// Passes over steps without a compensation, and notices the end.
-    fn settled(mut self) -> Self {
+    /// Resets the attempts, passes over steps without a compensation, and notices the end.
+    fn enter_step(mut self) -> Self {
+        (self.failed_attempts, self.last_error) = (0, String::new());
+        self.position = self.position.min(self.steps.len());
         if self.status == SagaStatus::Running && self.position >= self.steps.len() {
             self.status = SagaStatus::Completed;
         }
@@ -220,10 +281,16 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::step;
 
     fn order() -> SagaState {
-        let steps = vec![step("reserve").undo("release"), step("look"), step("charge").undo("refund"), step("ship")];
-        SagaState::begin("7".to_owned(), &Saga { name: "order".to_owned(), steps }, json!({}))
+        let steps = vec![
+            step("reserve").undo("release"),
+            step("look"),
+            step("charge").undo("refund").attempts(2),
+            step("ship"),
+        ];
+        SagaState::begin("7".to_owned(), &Saga { name: "order".to_owned(), steps, deadline: None }, json!({}), 0)
     }
 
     #[test]
@@ -231,7 +298,7 @@ mod tests {
         let mut saga = order();
         for action in ["reserve", "look", "charge", "ship"] {
             assert_eq!((saga.next(), saga.is_over()), (format!("do:{action}"), false));
-            saga = saga.done(json!(action));
+            saga = saga.succeeded(json!(action));
         }
         assert_eq!((saga.status, saga.next()), (SagaStatus::Completed, String::new()));
         assert_eq!(saga.result::<String>("charge").ok().as_deref(), Some("charge"));
@@ -239,16 +306,37 @@ mod tests {
     }
 
     #[test]
-    fn what_failed_is_undone_first_and_what_has_no_compensation_is_passed_over() {
-        let saga = order().done(json!(1)).done(json!(2)).failed("no money".to_owned());
-        assert_eq!(saga.next(), "undo:refund");
-        let saga = saga.undone();
-        assert_eq!(saga.next(), "undo:release");
-        let saga = saga.undone();
-        assert_eq!((saga.status, saga.next()), (SagaStatus::Compensated, String::new()));
+    fn the_failed_step_is_undone_first_and_steps_without_a_compensation_are_passed_over() {
+        let saga = at_charge().failed("busy");
+        assert_eq!((saga.next().as_str(), saga.call().attempt, saga.pause()), ("do:charge", 2, Some(RETRY_PAUSE)));
+        let mut saga = saga.failed("no money");
+        for compensation in ["undo:refund", "undo:release"] {
+            assert_eq!((saga.next().as_str(), saga.pause()), (compensation, None));
+            saga = saga.succeeded(Value::Null);
+        }
+        assert_eq!((saga.status, saga.next(), saga.compensations), (SagaStatus::Compensated, String::new(), 2));
         assert_eq!(saga.failure, Some(SagaFailure { action: "charge".to_owned(), error: "no money".to_owned() }));
-        let nothing_to_undo =
-            SagaState::begin("8".to_owned(), &Saga { name: "look".to_owned(), steps: vec![step("look")] }, json!({}));
-        assert_eq!(nothing_to_undo.failed(String::new()).status, SagaStatus::Compensated);
+    }
+
+    #[test]
+    fn a_deadline_undoes_the_current_step_only_if_it_was_tried() {
+        assert_eq!(at_charge().expired().next(), "undo:release");
+        assert_eq!(at_charge().failed("busy").expired().next(), "undo:refund");
+        assert_eq!(order().expired().status, SagaStatus::Compensated);
+    }
+
+    #[test]
+    fn a_compensation_is_never_given_up_unless_it_is_skipped() {
+        let saga = at_charge().failed("a").failed("b").failed("bank down");
+        assert!(!saga.is_stuck());
+        let saga = (0..100).fold(saga, |saga, _| saga.failed(&"é".repeat(999)).intervened(false, "again", 0));
+        assert_eq!((saga.is_stuck(), saga.pause(), saga.failures["undo:refund"]), (true, Some(RETRY_PAUSE_MAX), 101));
+        assert_eq!((saga.last_error.len(), saga.interventions.len()), (TEXT_BYTES_MAX, INTERVENTIONS_KEPT));
+        let saga = saga.intervened(true, "refunded by hand", 0);
+        assert_eq!((saga.next().as_str(), saga.is_stuck(), saga.compensations), ("undo:release", false, 0));
+    }
+
+    fn at_charge() -> SagaState {
+        order().succeeded(json!(1)).succeeded(json!(2))
     }
 }

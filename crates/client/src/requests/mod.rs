@@ -11,16 +11,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_model::Executed;
+use quorate_model::{Executed, NodeId};
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::request_service_client::RequestServiceClient;
 
+use crate::connection::KeyedChannel;
 use crate::error::{Cause, ClientError};
 use crate::retry::{Backoff, Deadline};
 use crate::routing::Router;
+use crate::wire::wire_duration;
 
 /// The node answers a moment before the deadline, with the reason; this long after it, the connection counts as lost.
 const GRACE: Duration = Duration::from_secs(1);
+
+/// Nodes wait no longer for a reply.
+const TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
 /// A request to whichever program answers its name, from [`Client::request`](crate::Client::request). Await it for the reply.
 ///
@@ -51,6 +56,18 @@ pub struct Reply {
     pub attributes: BTreeMap<String, String>,
 }
 
+/// The outcome of [`RequestBuilder::gather`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Gathered {
+    /// In the order of their arrival; 3 MiB at most.
+    pub replies: Vec<Reply>,
+    /// One for each replier that failed or was lost, each reply that didn't fit, and each node that couldn't be asked.
+    pub errors: Vec<String>,
+    /// Repliers that hadn't answered yet. They may still execute the request.
+    pub unanswered: u32,
+}
+
 impl RequestBuilder {
     pub(crate) fn new(router: Arc<Router>, name: String, data: Bytes) -> Self {
         let timeout = router.retry().attempt;
@@ -69,34 +86,62 @@ impl RequestBuilder {
         self
     }
 
+    /// Sends the request to every replier of its name. Returns once there are `max_replies` replies, all repliers have answered, or the
+    /// timeout is over.
+    ///
+    /// # Errors
+    /// `NO_REPLIER`. Too few replies are no error.
+    pub async fn gather(self, max_replies: Option<u32>) -> Result<Gathered, ClientError> {
+        let pb::SendRequestRequest { name, data, attributes } = self.message.clone();
+        let (max_replies, wait) = (max_replies.unwrap_or(0), Some(wire_duration(self.timeout.min(TIMEOUT_MAX))));
+        let message = pb::GatherRepliesRequest { name, data, attributes, max_replies, wait };
+        let gathered = self
+            .at_most_once(&message, GRACE, |mut client, request| async move { client.gather_replies(request).await });
+        let pb::GatherRepliesResponse { replies, errors, unanswered } = gathered.await?;
+        Ok(Gathered { replies: replies.into_iter().map(Reply::from_wire).collect(), errors, unanswered })
+    }
+
     async fn send(self) -> Result<Reply, ClientError> {
-        let Self { router, message, timeout } = self;
-        let deadline = Deadline::after(timeout);
-        let mut backoff = Backoff::new(router.retry());
+        let sent = self.at_most_once(&self.message, Duration::ZERO, |mut client, request| async move {
+            client.send_request(request).await
+        });
+        let reply = sent.await?;
+        self.router.learn_replier(self.message.name, NodeId::new(reply.node_id));
+        Ok(Reply::from_wire(reply))
+    }
+
+    /// Makes a call that may take `extra` beyond the timeout, and repeats it only if it certainly wasn't executed.
+    async fn at_most_once<M: Clone, T, F>(
+        &self,
+        message: &M,
+        extra: Duration,
+        call: impl Fn(RequestServiceClient<KeyedChannel>, tonic::Request<M>) -> F,
+    ) -> Result<T, ClientError>
+    where
+        F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+    {
+        let (router, deadline) = (&self.router, Deadline::after(self.timeout.min(TIMEOUT_MAX) + extra));
+        let (mut backoff, mut shortcut) = (Backoff::new(router.retry()), router.replier(&self.message.name));
         loop {
-            let route = router.any_by(deadline).await?;
-            let mut client = RequestServiceClient::new(route.connection.channel.clone())
+            let route = if let Some(route) = shortcut.take() { route } else { router.any_by(deadline).await? };
+            let client = RequestServiceClient::new(route.connection.channel.clone())
                 .max_decoding_message_size(crate::ANSWER_BYTES_MAX);
             let mut request = tonic::Request::new(message.clone());
             request.set_timeout(deadline.remaining());
-            let error = match tokio::time::timeout(deadline.remaining() + GRACE, client.send_request(request)).await {
-                Ok(Ok(reply)) => {
-                    let pb::SendRequestResponse { data, attributes } = reply.into_inner();
-                    return Ok(Reply { data, attributes });
-                }
+            let error = match tokio::time::timeout(deadline.remaining() + GRACE, call(client, request)).await {
+                Ok(Ok(response)) => return Ok(response.into_inner()),
                 Ok(Err(status)) => ClientError::from_status(&status),
                 Err(_) => ClientError::new(Cause::ConnectionLost, "the node didn't answer in time"),
             };
             if error.is_transport() && deadline.remaining().is_zero() {
                 // The node's own answer came too late, by a moment.
-                let text = format!("nobody replied to {:?} in time", message.name);
+                let text = format!("nobody replied to {:?} in time", self.message.name);
                 return Err(ClientError::deadline(text, Executed::Maybe));
             }
             if error.is_transport() {
                 router.suspect(&route.connection);
             }
             let error = router.judge_refusal(&route.connection, error);
-            // What may have been executed isn't sent again.
             let pause = backoff.after(&error);
             if !error.retryable() || error.executed() != Executed::No || pause >= deadline.remaining() {
                 return Err(error);
@@ -116,6 +161,10 @@ impl IntoFuture for RequestBuilder {
 }
 
 impl Reply {
+    fn from_wire(pb::SendRequestResponse { data, attributes, .. }: pb::SendRequestResponse) -> Self {
+        Self { data, attributes }
+    }
+
     /// A reply with this data.
     #[must_use]
     pub fn new(data: impl Into<Bytes>) -> Self {

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use prost::Message as _;
+use quorate_model::limits::REQUEST_BYTES_MAX;
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::reply_request::{Answer, Close, Message, Open};
 use quorate_proto::v1::request_service_client::RequestServiceClient;
@@ -164,7 +166,12 @@ impl Drop for Verdict {
             Some(Err(error)) => failed(error),
             None => failed("the handler panicked".to_owned()),
         };
-        let answer = Answer { number: self.number, data, attributes, error };
+        let mut answer = Answer { number: self.number, data, attributes, error };
+        // The node would end the stream, and with it all other requests.
+        if answer.encoded_len() > REQUEST_BYTES_MAX {
+            let error = format!("the reply has {} bytes; the limit is {REQUEST_BYTES_MAX}", answer.encoded_len());
+            answer = Answer { number: self.number, error, ..Answer::default() };
+        }
         let _ = self.answers.send(pb::ReplyRequest { message: Some(Message::Answer(answer)) });
     }
 }

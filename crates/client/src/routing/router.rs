@@ -1,10 +1,11 @@
 //! [`Router`]: answers "over which connection?" for every request of a client.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quorate_model::Reason;
+use quorate_model::{NodeId, Reason};
 use quorate_proto::v1 as pb;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -43,6 +44,9 @@ pub(crate) struct Route {
 /// Nodes whose maps are followed at the same time: if one stands still, the other tells who took over.
 const HOMES: usize = 2;
 
+/// Names of requests whose nodes are remembered.
+const REPLIERS_REMEMBERED: usize = 10_000;
+
 #[derive(Default)]
 struct Homes {
     /// At most [`HOMES`], each kept by its watcher.
@@ -65,6 +69,8 @@ pub(crate) struct Router {
     /// Addresses that the caller gave: always worth a try, whatever the map says.
     bootstrap: Vec<Arc<str>>,
     homes: Mutex<Homes>,
+    /// The node that last answered requests of a name.
+    repliers: Mutex<BTreeMap<String, NodeId>>,
     /// Wakes when a home was left.
     left: Notify,
     stale: Arc<Notify>,
@@ -90,6 +96,7 @@ impl Router {
             links,
             bootstrap,
             homes: Mutex::default(),
+            repliers: Mutex::default(),
             left: Notify::new(),
             stale: Arc::clone(&stale),
             retry,
@@ -158,6 +165,21 @@ impl Router {
     /// Any node: for requests that every node serves or forwards.
     pub(crate) fn any(&self) -> Option<Route> {
         self.choose(&self.view(), None, Leadership::default())
+    }
+
+    /// The way to the node that last answered a request of this name.
+    pub(crate) fn replier(&self, name: &str) -> Option<Route> {
+        let node = *self.repliers.lock().unwrap_or_else(PoisonError::into_inner).get(name)?;
+        let view = self.view();
+        self.choose(&view, view.address(node), Leadership::default())
+    }
+
+    pub(crate) fn learn_replier(&self, name: String, node: NodeId) {
+        let mut repliers = self.repliers.lock().unwrap_or_else(PoisonError::into_inner);
+        repliers.insert(name, node);
+        if repliers.len() > REPLIERS_REMEMBERED {
+            repliers.pop_first();
+        }
     }
 
     /// Waits until a node is reachable, or fails with the reasons why none is.

@@ -80,6 +80,11 @@ impl RecordBatch {
         payload::read_records(&self.header, &self.payload()?, MESSAGE_BYTES_CAP)
     }
 
+    /// The records with an ordering key, each with its position in the batch.
+    pub fn records_with_key(&self, ordering_key: &[u8]) -> Result<Vec<(u32, Record)>, BatchError> {
+        payload::read_key(&self.header, &self.payload()?, ordering_key)
+    }
+
     /// Whether every record can be read and keeps every limit, including the topic's own on the size of a
     /// message.
     pub fn check_records(&self, message_bytes_max: u64) -> Result<(), BatchError> {

@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use crate::batch::error::RecordField;
 use crate::batch::{BatchError, BatchFlags, BatchHeader};
-use crate::limits::TIME_MS_MAX;
+use crate::limits::{MESSAGE_BYTES_CAP, TIME_MS_MAX};
 use crate::record::{
     DeliveryOptions, Record, RecordError, check_attribute, check_attribute_count, check_data, check_key,
 };
@@ -71,14 +71,18 @@ pub(super) fn read_records(
     message_bytes_max: u64,
 ) -> Result<Vec<Record>, BatchError> {
     let mut records = Vec::with_capacity(header.count as usize);
-    walk(header, payload, message_bytes_max, |parts| {
-        records.push(Record {
-            timestamp_ms: parts.timestamp_ms,
-            ordering_key: payload.slice_ref(parts.ordering_key),
-            attributes: parts.attributes,
-            options: parts.options,
-            data: payload.slice_ref(parts.data),
-        });
+    walk(header, payload, message_bytes_max, |parts| records.push(parts.into_record(payload)))?;
+    Ok(records)
+}
+
+/// The records of a payload that have this ordering key, with their positions.
+pub(super) fn read_key(header: &BatchHeader, payload: &Bytes, key: &[u8]) -> Result<Vec<(u32, Record)>, BatchError> {
+    let (mut records, mut position) = (Vec::new(), 0);
+    walk(header, payload, MESSAGE_BYTES_CAP, |parts| {
+        if parts.ordering_key == key {
+            records.push((position, parts.into_record(payload)));
+        }
+        position += 1;
     })?;
     Ok(records)
 }
@@ -94,6 +98,18 @@ struct Parts<'a> {
     attributes: Vec<(String, String)>,
     options: DeliveryOptions,
     data: &'a [u8],
+}
+
+impl Parts<'_> {
+    fn into_record(self, payload: &Bytes) -> Record {
+        Record {
+            timestamp_ms: self.timestamp_ms,
+            ordering_key: payload.slice_ref(self.ordering_key),
+            attributes: self.attributes,
+            options: self.options,
+            data: payload.slice_ref(self.data),
+        }
+    }
 }
 
 /// Reads record after record; what the header says about them as a whole must turn out true.

@@ -18,6 +18,7 @@ const TAG_META_CLUSTER_ID: u8 = Tag::MetaClusterId as u8;
 const TAG_META_ACCESS: u8 = Tag::MetaAccess as u8;
 const TAG_META_ASKED: u8 = Tag::MetaAsked as u8;
 const TAG_META_ROUTE: u8 = Tag::MetaRoute as u8;
+const TAG_META_KEYED: u8 = Tag::MetaKeyed as u8;
 /// Bytes that the caller of a command takes at most.
 const ASKED_BYTES_MAX: usize = 1 << 10;
 
@@ -67,6 +68,8 @@ pub enum MetaCommand {
     Route(Box<RouteCommand>),
     /// Leave an event in the audit log, and change nothing else.
     Note(AuditNote),
+    /// Create a topic that indexes its messages by ordering key.
+    CreateKeyedTopic(NewTopic),
 }
 
 impl MetaCommand {
@@ -79,7 +82,9 @@ impl MetaCommand {
     pub fn decode(bytes: &Bytes) -> Result<MetaCommand, CodecError> {
         const WHAT: &str = "metadata command";
         let tag = match bytes.first() {
-            Some(&tag @ (TAG_META_CLUSTER_ID | TAG_META_ACCESS | TAG_META_ASKED | TAG_META_ROUTE)) => tag,
+            Some(&tag @ (TAG_META_CLUSTER_ID | TAG_META_ACCESS | TAG_META_ASKED | TAG_META_ROUTE | TAG_META_KEYED)) => {
+                tag
+            }
             _ => TAG_META,
         };
         let limit = META_COMMAND_BYTES_MAX + if tag == TAG_META_ASKED { ASKED_BYTES_MAX } else { 0 };
@@ -148,6 +153,7 @@ impl MetaCommand {
             | MetaCommand::AuditPublished { .. }
             | MetaCommand::Note(_) => TAG_META_ACCESS,
             MetaCommand::Asked(_) => TAG_META_ASKED,
+            MetaCommand::CreateKeyedTopic(_) => TAG_META_KEYED,
             MetaCommand::Route(command) => match &**command {
                 RouteCommand::Create { .. } | RouteCommand::Update { .. } => TAG_META_ROUTE,
             },

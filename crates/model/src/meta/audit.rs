@@ -204,7 +204,7 @@ fn is_urgent(command: &MetaCommand) -> bool {
 fn described(command: &MetaCommand) -> (&'static str, String, String) {
     let none = String::new;
     match command {
-        MetaCommand::CreateTopic(new) => {
+        MetaCommand::CreateTopic(new) | MetaCommand::CreateKeyedTopic(new) => {
             ("topics.create", new.name.to_string(), format!("{} partitions", new.partitions))
         }
         MetaCommand::UpdateTopic(change) => ("topics.update", change.name.to_string(), changed_fields(change)),

@@ -213,7 +213,8 @@ impl MetaMachine {
         let outcome = match command {
             MetaCommand::Node(command) => self.apply_to_nodes(command),
             MetaCommand::Replicas(command) => self.apply_to_replicas(command).map_err(MetaRejected::from),
-            MetaCommand::CreateTopic(new) => self.create_topic(new),
+            MetaCommand::CreateTopic(new) => self.create_topic(new, false),
+            MetaCommand::CreateKeyedTopic(new) => self.create_topic(new, true),
             MetaCommand::UpdateTopic(change) => self.update_topic(change),
             MetaCommand::DeleteTopic { request_id, name } => self.delete_topic(&request_id, &name),
             MetaCommand::CreateSubscription(new) => self.create_subscription(new),

@@ -176,6 +176,14 @@ pub enum MetaRejected {
         /// One of the routes that do.
         route: SubscriptionName,
     },
+    /// More partitions would separate streams from their earlier events.
+    #[error("partitions is {asked}; a keyed topic keeps the {present} that it was created with")]
+    KeyedPartitions {
+        /// Number asked for.
+        asked: u32,
+        /// Partitions there are.
+        present: u32,
+    },
 }
 
 impl MetaRejected {
@@ -198,6 +206,7 @@ impl MetaRejected {
             MetaRejected::Access(rejected) => rejected.reason(),
             MetaRejected::NoPartitions
             | MetaRejected::FewerPartitions { .. }
+            | MetaRejected::KeyedPartitions { .. }
             | MetaRejected::ReplicationFactorZero
             | MetaRejected::ReplicationFactorAboveLimit { .. }
             | MetaRejected::MaxMessageBytes { .. }
@@ -257,7 +266,7 @@ impl MetaRejected {
             MetaRejected::Subscription(rejected) => rejected.metadata(),
             MetaRejected::Cluster(rejected) => rejected.metadata(),
             MetaRejected::Access(rejected) => rejected.metadata(),
-            MetaRejected::FewerPartitions { asked, present } => {
+            MetaRejected::FewerPartitions { asked, present } | MetaRejected::KeyedPartitions { asked, present } => {
                 bounded("partitions", (*asked).into(), (*present).into())
             }
         }

@@ -27,7 +27,7 @@ impl MetaMachine {
         }
     }
 
-    pub(super) fn create_topic(&mut self, new: NewTopic) -> Result<MetaReply, MetaRejected> {
+    pub(super) fn create_topic(&mut self, new: NewTopic, is_keyed: bool) -> Result<MetaReply, MetaRejected> {
         let request = Request::new(RequestKind::Create, &new.name, &new.request_id)?;
         if let Some(made) = self.requests.subject(&request) {
             let topic = self.still_there(&new.name, made)?;
@@ -41,6 +41,7 @@ impl MetaMachine {
         self.check_room(new.partitions)?;
 
         let id = self.allocate_topic();
+        let id = if is_keyed { id.keyed() } else { id };
         let partitions = self.place(id, 0..new.partitions, replication_factor);
         self.version += 1;
         let topic = Arc::new(TopicState {
@@ -84,6 +85,10 @@ impl MetaMachine {
         }
         let more = change.partitions.map_or(Ok(0), |asked| more_partitions(changed.partition_count(), asked))?;
         if more > 0 {
+            if changed.id.is_keyed() {
+                let present = changed.partition_count();
+                return Err(MetaRejected::KeyedPartitions { asked: present + more, present });
+            }
             self.check_room(more)?;
             self.replication_factor(Some(changed.replication_factor))?;
             let new = changed.partition_count()..changed.partition_count() + more;

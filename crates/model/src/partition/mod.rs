@@ -1,8 +1,9 @@
 //! One partition: which appends are accepted, which offsets they get, and where in the log they stand.
 //!
 //! The Raft log is the message store, so the machine keeps no payload. It reads a batch's header, and its records only
-//! where the header says that some are delivered in an order of their own.
+//! in a keyed topic, or where the header says that some are delivered in an order of their own.
 
+mod checkpoint;
 pub mod commit;
 mod deleted;
 mod lanes;
@@ -11,6 +12,7 @@ mod payload;
 mod producers;
 mod rejected;
 mod segment;
+pub mod streams;
 mod stretches;
 pub mod subscription;
 
@@ -26,25 +28,17 @@ pub use segment::IndexSegment;
 pub use stretches::{Retained, Stretch, Stretches};
 
 use crate::batch::{BatchHeader, RecordBatch};
-use crate::codec::{self, CodecError};
 use crate::command::PartitionCommand;
 use crate::ids::{Offset, PartitionId};
-use crate::level::{FIRST_LEVEL, Format, TRANSACTIONS_LEVEL};
-use crate::limits::CHECKPOINT_BYTES_MAX;
 use crate::machine::{Applied, Change, Effect};
 use crate::record::Record;
 use crate::reply::Reply;
 use crate::sabotage::{Bug, is_planted};
 use commit::Commits;
 use producers::{Producers, Verdict};
+use streams::{IndexScope, Streams};
 use stretches::Times;
 use subscription::{Lane, Place, SubscriptionChanged, SubscriptionRejected, Subscriptions};
-
-const CHECKPOINT: Format = Format { version: 4, since: FIRST_LEVEL };
-/// [`CHECKPOINT`], followed by [`Outgoing`].
-const CHECKPOINT_WITH_TRANSACTIONS: Format = Format { version: 5, since: TRANSACTIONS_LEVEL };
-/// [`CHECKPOINT_WITH_TRANSACTIONS`], followed by [`Commits`].
-const CHECKPOINT_WITH_COMMITS: Format = Format { version: 6, since: TRANSACTIONS_LEVEL };
 
 /// The answer to an append that stands in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,9 +72,12 @@ pub struct PartitionMachine {
     /// Encoded behind the rest, and only if there ever was a transaction.
     #[serde(skip)]
     outgoing: Outgoing,
-    /// Encoded last, and only if there ever was a group commit.
+    /// Encoded next, and only if there ever was a group commit.
     #[serde(skip)]
     commits: Commits,
+    /// Encoded last, and only in a keyed topic.
+    #[serde(skip)]
+    streams: Streams,
 }
 
 impl PartitionMachine {
@@ -100,6 +97,7 @@ impl PartitionMachine {
             deleted: Deleted::default(),
             outgoing: Outgoing::default(),
             commits: Commits::default(),
+            streams: Streams::default(),
         }
     }
 
@@ -163,6 +161,11 @@ impl PartitionMachine {
         &self.commits
     }
 
+    /// The part of the stream index that describes the log as it is now.
+    pub fn index_scope(&self) -> IndexScope {
+        self.streams.scope(self.log_start()..self.next_offset)
+    }
+
     /// How many producers are remembered.
     pub fn producer_count(&self) -> usize {
         self.producers.len()
@@ -188,6 +191,11 @@ impl PartitionMachine {
                     self.deleted.trim_to(self.log_start());
                     let trimmed = self.lanes.trimmed(self.log_start(), self.stretches.released_ms());
                     changes.extend((!trimmed.is_empty()).then_some(Change::LanesTrimmed(trimmed)));
+                    if self.partition.topic.is_keyed() {
+                        changes.extend(
+                            self.streams.trim_to(self.log_start()..self.next_offset).map(Change::StreamsTrimmed),
+                        );
+                    }
                 }
                 self.log_start_reply(changes)
             }
@@ -262,15 +270,18 @@ impl PartitionMachine {
 
     /// Whether the append is accepted never depends on the time: only retention looks at it.
     fn apply_append(&mut self, index: u64, time_ms: u64, batch: Bytes, first_epoch: Option<u64>) -> Applied {
-        let before = self.next_offset;
+        let (before, is_keyed) = (self.next_offset, self.partition.topic.is_keyed());
         let judged = RecordBatch::trusted(batch)
             .map_err(AppendRejected::Malformed)
-            .and_then(|batch| Ok((self.judge(batch.header(), first_epoch)?, in_lanes(&batch)?, batch)));
+            .and_then(|batch| Ok((self.judge(batch.header(), first_epoch)?, to_index(&batch, is_keyed)?, batch)));
         let (outcome, changes) = match judged {
-            Ok((Verdict::Expected, in_lanes, batch)) => {
+            Ok((Verdict::Expected, records, batch)) => {
                 let (appended, mut changes) = self.append(index, &batch);
-                let rows = self.lanes.append(index, appended.base_offset, &in_lanes);
+                let rows = self.lanes.append(index, appended.base_offset, &records);
                 changes.extend((!rows.is_empty()).then_some(Change::Lanes(rows)));
+                if is_keyed {
+                    changes.extend(self.streams.append(index, appended.base_offset, &records).map(Change::Streams));
+                }
                 (Ok(appended), changes)
             }
             Ok((Verdict::Duplicate { base_offset }, _, batch)) => {
@@ -326,53 +337,6 @@ impl PartitionMachine {
         if is_planted(Bug::AckLostAtFailover) {
             self.subscriptions.sabotage();
         }
-    }
-
-    /// The feature level that its checkpoint needs.
-    pub(crate) fn level(&self) -> u32 {
-        if !self.commits.is_unused() {
-            return CHECKPOINT_WITH_COMMITS.since;
-        }
-        if self.outgoing.is_unused() { CHECKPOINT.since } else { CHECKPOINT_WITH_TRANSACTIONS.since }
-    }
-
-    /// The whole state as bytes.
-    pub fn checkpoint(&self) -> Bytes {
-        if is_planted(Bug::DedupMissingInCheckpoint) {
-            return codec::encode(CHECKPOINT.version, &Self { producers: Producers::default(), ..self.clone() });
-        }
-        if !self.commits.is_unused() {
-            return codec::encode(CHECKPOINT_WITH_COMMITS.version, &(self, &self.outgoing, &self.commits));
-        }
-        // What earlier versions read, for as long as it says all there is.
-        if self.outgoing.is_unused() {
-            return codec::encode(CHECKPOINT.version, self);
-        }
-        codec::encode(CHECKPOINT_WITH_TRANSACTIONS.version, &(self, &self.outgoing))
-    }
-
-    /// The machine as it was when it gave this checkpoint.
-    pub fn restore(partition: PartitionId, checkpoint: &Bytes) -> Result<Self, CodecError> {
-        let what = "partition checkpoint";
-        let machine = if checkpoint.first() == Some(&CHECKPOINT_WITH_COMMITS.version) {
-            let (machine, outgoing, commits): (Self, Outgoing, Commits) =
-                codec::decode(what, CHECKPOINT_WITH_COMMITS.version, CHECKPOINT_BYTES_MAX, checkpoint)?;
-            Self { outgoing, commits, ..machine }
-        } else if checkpoint.first() == Some(&CHECKPOINT_WITH_TRANSACTIONS.version) {
-            let version = CHECKPOINT_WITH_TRANSACTIONS.version;
-            let (machine, outgoing): (Self, Outgoing) = codec::decode(what, version, CHECKPOINT_BYTES_MAX, checkpoint)?;
-            Self { outgoing, ..machine }
-        } else {
-            codec::decode(what, CHECKPOINT.version, CHECKPOINT_BYTES_MAX, checkpoint)?
-        };
-        if machine.partition != partition {
-            return Err(CodecError::Foreign {
-                what,
-                actual: format!("partition {}", machine.partition),
-                expected: format!("partition {partition}"),
-            });
-        }
-        Ok(machine)
     }
 
     /// Decides about a batch. Changes nothing.
@@ -440,9 +404,9 @@ impl PartitionMachine {
     }
 }
 
-/// The records of a batch, if some of them have an order of their own. Of the others nobody but their readers looks at one.
-fn in_lanes(batch: &RecordBatch) -> Result<Vec<Record>, AppendRejected> {
-    if !batch.header().flags.lanes {
+/// The records of a batch, if they need rows in the index of streams or lanes. Other batches are decoded by their readers only.
+fn to_index(batch: &RecordBatch, is_keyed: bool) -> Result<Vec<Record>, AppendRejected> {
+    if !is_keyed && !batch.header().flags.lanes {
         return Ok(Vec::new());
     }
     batch.records().map_err(AppendRejected::Malformed)

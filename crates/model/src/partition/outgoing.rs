@@ -13,11 +13,12 @@ use serde::{Deserialize, Serialize};
 
 use super::commit::Decision;
 use super::payload::{MergeRoom, Payload};
+use super::streams::version;
 use super::subscription::{Position, SubscriptionRejected};
 use super::{AppendRejected, Appended};
 use crate::batch::{BatchError, BatchHeader, ProducerStamp};
 use crate::command::PartitionCommand;
-use crate::ids::{PartitionId, ProducerId, SubscriptionId};
+use crate::ids::{Offset, PartitionId, ProducerId, SubscriptionId};
 use crate::limits::{
     HELD_BYTES_MAX, HELD_MAX, OUTGOING_BATCHES_MAX, OUTGOING_BYTES_MAX, STALLED_MS, TRANSACTIONS_REMEMBERED,
 };
@@ -116,12 +117,22 @@ pub enum TransactionRejected {
     /// The half message was decided the other way.
     #[error("the half message was decided before: {}", .0.outcome())]
     Decided(Decision),
-    /// Another group commit was applied after the leader had looked up the ids. The leader looks again.
+    /// Ids or streams changed after the leader had looked them up. The leader looks again.
     #[error("another commit came first")]
     Stale,
     /// The messages for the home itself can't be appended.
     #[error(transparent)]
     Append(AppendRejected),
+    /// A stream doesn't have the version that an append expects.
+    #[error("the stream is at version {}, not {}", version(*.partition, *.current), version(*.partition, *.expected))]
+    VersionMismatch {
+        /// The stream's partition.
+        partition: PartitionId,
+        /// Offset of the last message that the writer knew.
+        expected: Option<Offset>,
+        /// Offset of the stream's last message.
+        current: Option<Offset>,
+    },
 }
 
 /// The transactions that a partition is home to, as far as it has to remember them.
@@ -315,6 +326,7 @@ impl TransactionRejected {
             TransactionRejected::Held => Reason::InvalidArgument,
             TransactionRejected::NotHeld => Reason::TransactionNotFound,
             TransactionRejected::Decided(_) => Reason::TransactionDecided,
+            TransactionRejected::VersionMismatch { .. } => Reason::VersionMismatch,
             TransactionRejected::Append(rejected) => rejected.reason(),
         }
     }
@@ -323,6 +335,9 @@ impl TransactionRejected {
     pub fn metadata(&self) -> Vec<(&'static str, String)> {
         match self {
             TransactionRejected::Decided(decision) => vec![("decision", decision.outcome().to_owned())],
+            TransactionRejected::VersionMismatch { partition, current, .. } => {
+                vec![("version", version(*partition, *current))]
+            }
             _ => Vec::new(),
         }
     }

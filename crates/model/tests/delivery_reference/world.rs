@@ -182,7 +182,11 @@ impl World {
                         *places = places.split_off(&end);
                     }
                 }
-                Change::Segment(_) | Change::Checkpoint | Change::Ids(_) => {}
+                Change::Segment(_)
+                | Change::Checkpoint
+                | Change::Ids(_)
+                | Change::Streams(_)
+                | Change::StreamsTrimmed(_) => {}
             }
         }
         let letters = self.state().outbox().len();

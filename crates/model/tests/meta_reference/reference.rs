@@ -97,6 +97,7 @@ impl Reference {
             | MetaCommand::Asked(_)
             | MetaCommand::Route(_)
             | MetaCommand::Note(_)
+            | MetaCommand::CreateKeyedTopic(_)
             | MetaCommand::AuditPublished { .. } => {
                 unreachable!("not among the commands to try")
             }

@@ -6,8 +6,8 @@ use proptest::collection::vec;
 use proptest::prelude::{prop_assert_eq, proptest};
 use quorate_model::limits::{DEDUPLICATION_MS, HELD_MAX, OUTGOING_BATCHES_MAX, STALLED_MS, TRANSACTIONS_REMEMBERED};
 use quorate_model::partition::commit::{
-    CheckBack, Decision, GroupCommit, Held, Outcome, Place, Plan, Remembered, Request, Verdict, deduplication_key,
-    transaction_key,
+    CheckBack, Decision, GroupCommit, Held, Lookup, Outcome, Place, Plan, Remembered, Request, Verdict,
+    deduplication_key, transaction_key,
 };
 use quorate_model::partition::subscription::Position;
 use quorate_model::partition::{Acknowledged, Payload, TransactionRejected};
@@ -40,6 +40,7 @@ impl Leader {
             (self.machine().commits().ids(), requests.iter().flat_map(Request::ids).collect::<BTreeSet<_>>());
         let keys = ids.periods().into_iter().flatten().flat_map(|period| wanted.iter().map(move |id| (period, *id)));
         let known = keys.filter_map(|key| Some((key.1, *self.rows.get(&key)?))).chain(ids.find(&wanted)).collect();
+        let known = Lookup { ids: known, ..Lookup::default() };
         Plan::new(self.machine(), known, &requests.iter().collect::<Vec<_>>(), self.now_ms).finish(9).unwrap()
     }
 

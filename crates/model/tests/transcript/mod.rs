@@ -313,7 +313,7 @@ impl World {
                     self.segments.push(*segment);
                 }
                 Change::Checkpoint => out.push_str("checkpoint\n"),
-                Change::Ids(_) => {}
+                Change::Ids(_) | Change::Streams(_) | Change::StreamsTrimmed(_) => {}
                 Change::Lanes(rows) => self.leader.placed(rows),
                 Change::LanesTrimmed(trimmed) => self.leader.trimmed(trimmed),
             }

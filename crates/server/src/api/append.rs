@@ -13,6 +13,9 @@ pub(crate) fn check(bytes: Bytes, partition: &Partition) -> Result<RecordBatch, 
     partition.check_writable()?;
     let batch = RecordBatch::decode(bytes, partition.id)?;
     batch.check_records(partition.max_message_bytes)?;
+    if partition.id.topic.is_keyed() {
+        batch.records()?.iter().try_for_each(|record| partition.check_key(&record.ordering_key))?;
+    }
     Ok(batch)
 }
 

@@ -13,11 +13,12 @@ use quorate_model::{
 use quorate_proto::internal as wire;
 use quorate_proto::internal::fetch_response::Content;
 use quorate_proto::internal::node_service_server::NodeService;
+use quorate_proto::v1::ReadStreamResponse;
 use tokio_stream::wrappers::WatchStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::requests::pass_here;
-use super::transactions;
+use super::{streams, transactions};
 use crate::error::ApiError;
 use crate::ingress::caller::hash;
 use crate::ingress::deadline::Deadline;
@@ -29,6 +30,7 @@ use crate::routing::front::{Front, METADATA_GROUP};
 use crate::routing::leaders::known;
 use crate::routing::map::{closed, own_maps};
 use crate::routing::peers::Traffic;
+use crate::routing::router::Routing;
 
 /// Serves other nodes.
 pub(crate) struct NodeQuestions {
@@ -304,6 +306,16 @@ impl NodeService for NodeQuestions {
             self.front.commit_here(&group, Arc::new(request), deadline).await
         };
         self.front.unary_of_node::<wire::CommitRequest, _>(committed).await
+    }
+
+    async fn fetch_events(
+        &self,
+        request: Request<wire::FetchEventsRequest>,
+    ) -> Result<Response<ReadStreamResponse>, Status> {
+        let deadline = Deadline::of(request.metadata());
+        let read =
+            streams::read(&self.front, request.into_inner().request.unwrap_or_default(), Routing::Direct, deadline);
+        self.front.unary_of_node::<wire::FetchEventsRequest, _>(read).await
     }
 
     async fn list_pending(

@@ -63,7 +63,11 @@ impl Publisher {
             let id = message.deduplication_id.take();
             ids.push(id.as_deref().map(deduplication_key));
             let record = check_id(id.as_deref()).and_then(|()| convert::record(message, now_ms));
-            let valid = record.and_then(|record| Ok(record.validate(topic.max_message_bytes).map(|()| record)?));
+            let valid = record.and_then(|record| {
+                record.validate(topic.max_message_bytes)?;
+                let named = request.partition.and(partitions.first());
+                named.map_or(Ok(()), |named| named.check_key(&record.ordering_key)).map(|()| record)
+            });
             let record = match valid {
                 Ok(record) => record,
                 Err(error) => {

@@ -1,5 +1,6 @@
 //! `RequestService`: requests that a program answers at once, wherever it is connected.
 
+mod gather;
 mod replies;
 
 use std::sync::Arc;
@@ -22,7 +23,7 @@ use crate::ingress::deadline::Deadline;
 use crate::limits::REQUEST_BYTES_MAX;
 use crate::routing::front::Front;
 use crate::routing::peers::Traffic;
-use crate::routing::repliers::{NotTaken, no_replier};
+use crate::routing::repliers::{NotTaken, Replied, Sent, no_replier};
 
 /// How long a request waits at this node before others are asked once more, if all programs are busy. Doubles each time.
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
@@ -30,6 +31,8 @@ const BUSY_PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// How long other nodes may take to say whether they have programs for a name.
 const REPLIERS_TIME: Duration = Duration::from_millis(250);
+/// The limit for a gathered request, which is to miss no replier.
+const ALL_REPLIERS_TIME: Duration = Duration::from_secs(1);
 
 /// Serves programs that send requests and programs that answer them.
 pub(crate) struct Requests {
@@ -66,7 +69,7 @@ impl Requests {
                 return Err(no_replier(&name));
             }
             for node in &elsewhere {
-                match self.pass(*node, request.clone(), deadline).await? {
+                match self.pass(*node, None, request.clone(), deadline).await? {
                     Outcome::Reply(reply) => return Ok(reply),
                     Outcome::NoReplier(_) => self.front.repliers.learn_elsewhere(&name, Vec::new()),
                     Outcome::Busy(_) => {}
@@ -92,24 +95,35 @@ impl Requests {
         if !known.is_empty() {
             return known;
         }
+        let found: Vec<NodeId> = self
+            .survey(name, REPLIERS_TIME)
+            .await
+            .into_iter()
+            .filter_map(|(node, ids)| ids?.first().map(|_| node))
+            .collect();
+        self.front.repliers.learn_elsewhere(name, found.clone());
+        found
+    }
+
+    /// Asks the other nodes for the ids of their repliers. `None`: a node that is up didn't answer in time.
+    async fn survey(&self, name: &str, patience: Duration) -> Vec<(NodeId, Option<Vec<u64>>)> {
         let nodes: Vec<NodeId> = self.front.map.current().nodes.keys().copied().collect();
         let others = nodes.into_iter().filter(|node| *node != self.front.node && self.front.is_up(*node));
         let ask = |node| async move {
             let mut client = self.front.peers.client(node, Traffic::Questions)?;
             let request = v1::SendRequestRequest { name: name.to_owned(), ..Default::default() };
-            let question = PassRequestRequest { request: Some(request), only_asks: true };
-            let answer = timeout(REPLIERS_TIME, client.pass_request(question)).await.ok()?.ok()?;
-            matches!(answer.into_inner().outcome, Some(Outcome::Busy(_))).then_some(node)
+            let question = PassRequestRequest { request: Some(request), only_asks: true, replier: None };
+            let answer = timeout(patience, client.pass_request(question)).await.ok()?.ok()?;
+            Some(answer.into_inner().repliers)
         };
-        let found: Vec<NodeId> = join_all(others.map(ask)).await.into_iter().flatten().collect();
-        self.front.repliers.learn_elsewhere(name, found.clone());
-        found
+        join_all(others.map(|node| async move { (node, ask(node).await) })).await
     }
 
-    /// Asks the programs at another node.
+    /// Asks the programs at another node, or one of them.
     async fn pass(
         &self,
         node: NodeId,
+        replier: Option<u64>,
         request: v1::SendRequestRequest,
         deadline: Deadline,
     ) -> Result<Outcome, ApiError> {
@@ -117,7 +131,7 @@ impl Requests {
             return Ok(Outcome::NoReplier(true));
         };
         let name = request.name.clone();
-        let mut request = Request::new(PassRequestRequest { request: Some(request), only_asks: false });
+        let mut request = Request::new(PassRequestRequest { request: Some(request), only_asks: false, replier });
         request.set_timeout(deadline.remaining());
         match deadline.limit(client.pass_request(request)).await.map_err(|_| no_reply(&name))? {
             Ok(response) => Ok(response.into_inner().outcome.unwrap_or(Outcome::NoReplier(true))),
@@ -136,20 +150,22 @@ pub(crate) async fn pass_here(
     deadline: Deadline,
 ) -> Result<PassRequestResponse, ApiError> {
     front.accepting()?;
-    let PassRequestRequest { request, only_asks } = request;
+    let PassRequestRequest { request, only_asks, replier } = request;
     let request = request.ok_or_else(|| ApiError::missing("request"))?;
     if only_asks {
-        let has_some = front.repliers.has(&request.name);
-        let outcome = if has_some { Outcome::Busy(true) } else { Outcome::NoReplier(true) };
-        return Ok(PassRequestResponse { outcome: Some(outcome) });
+        return Ok(PassRequestResponse { outcome: None, repliers: front.repliers.ids(&request.name) });
     }
     let _permit = front.admission.admit(request.encoded_len())?;
+    if let Some(replier) = replier {
+        let reply = gather::ask_one(front, replier, request, deadline).await?;
+        return Ok(PassRequestResponse { outcome: Some(Outcome::Reply(reply)), repliers: Vec::new() });
+    }
     let outcome = match ask_here(front, request, deadline, Duration::ZERO).await? {
         Offered::Replied(reply) => Outcome::Reply(reply),
         Offered::Returned(NotTaken::NoReplier, _) => Outcome::NoReplier(true),
         Offered::Returned(NotTaken::Busy, _) => Outcome::Busy(true),
     };
-    Ok(PassRequestResponse { outcome: Some(outcome) })
+    Ok(PassRequestResponse { outcome: Some(outcome), repliers: Vec::new() })
 }
 
 /// The outcome of offering a request to the programs at this node.
@@ -181,10 +197,11 @@ async fn ask_here(
             }
         }
     }
-    match deadline.limit(sent.replied()).await {
-        Ok(replied) => replied.unwrap_or_else(|| Err(lost(&name))).map(Offered::Replied),
-        Err(_) => Err(no_reply(&name)),
-    }
+    reply_to(sent, &name, deadline).await.map(Offered::Replied)
+}
+
+async fn reply_to(mut sent: Sent, name: &str, deadline: Deadline) -> Replied {
+    deadline.limit(sent.replied()).await.map_err(|_| no_reply(name))?.unwrap_or_else(|| Err(lost(name)))
 }
 
 fn lost(name: &str) -> ApiError {
@@ -212,6 +229,13 @@ impl RequestService for Requests {
         request: Request<v1::SendRequestRequest>,
     ) -> Result<Response<v1::SendRequestResponse>, Status> {
         self.front.unary(request, |request, deadline| self.send(request, deadline)).await
+    }
+
+    async fn gather_replies(
+        &self,
+        request: Request<v1::GatherRepliesRequest>,
+    ) -> Result<Response<v1::GatherRepliesResponse>, Status> {
+        self.front.unary(request, |request, deadline| self.gather(request.into_inner(), deadline)).await
     }
 
     type ReplyStream = BoxStream<'static, Result<v1::ReplyResponse, Status>>;

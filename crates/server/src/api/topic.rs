@@ -80,13 +80,17 @@ impl Topics {
             None => self.default_replication_factor(soon).await,
         };
         self.room_for(&topic, replication_factor)?;
-        let command = MetaCommand::CreateTopic(NewTopic {
+        // A stream that loses its first events gives a wrong state.
+        let retention =
+            if topic.keyed { Retention { age_ms: None, ..Retention::default() } } else { Retention::default() };
+        let create = if topic.keyed { MetaCommand::CreateKeyedTopic } else { MetaCommand::CreateTopic };
+        let command = create(NewTopic {
             time_ms: self.front.env.wall_clock_ms(),
             request_id,
             name: TopicName::parse(&topic.name)?,
             partitions: topic.partitions.unwrap_or(1),
             replication_factor,
-            retention: topic.retention.map_or_else(|| Ok(Retention::default()), convert::retention)?,
+            retention: topic.retention.map_or(Ok(retention), convert::retention)?,
             max_message_bytes: or_default(topic.max_message_bytes),
             labels: topic.labels,
         });
@@ -182,6 +186,10 @@ impl Topics {
     ) -> Result<v1::UpdateTopicResponse, ApiError> {
         let v1::UpdateTopicRequest { topic, update_mask, request_id } = request.into_inner();
         let topic = topic.ok_or_else(|| ApiError::missing("topic"))?;
+        if topic.keyed && !self.front.topic(&topic.name).await?.id.is_keyed() {
+            let expected = "false: only a new topic can be keyed";
+            return Err(ApiError::invalid(Reason::InvalidArgument, "topic.keyed", &true, expected));
+        }
         let fields = [
             ("retention", topic.retention.is_some()),
             ("max_message_bytes", topic.max_message_bytes != 0),

@@ -185,11 +185,14 @@ pub(super) async fn shares(
         let attributes: usize = record.attributes.iter().map(|(name, value)| name.len() + value.len()).sum();
         bytes += record.data.len() + record.ordering_key.len() + attributes;
         if bytes > TRANSACTION_DATA_BYTES {
-            let text = format!("messages: more than {TRANSACTION_DATA_BYTES} bytes in one transaction");
+            let text = format!("messages: more than {TRANSACTION_DATA_BYTES} bytes in one request");
             return Err(ApiError::new(Reason::BatchTooLarge, text).with("limit", &TRANSACTION_DATA_BYTES));
         }
         let index =
             partition.unwrap_or_else(|| partition_in_transaction(id, &record.ordering_key, topic.partition_count()));
+        if topic.id.is_keyed() && partition.is_some() {
+            Partition::of(&topic, index).and_then(|named| named.check_key(&record.ordering_key)).map_err(place)?;
+        }
         let partition = PartitionId::new(topic.id, index);
         let share = *by_partition.entry(partition).or_insert(positions.len());
         if share == positions.len() {

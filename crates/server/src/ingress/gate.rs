@@ -137,6 +137,7 @@ from_nodes! {
     ShareQuotasRequest "ShareQuotas";
     PassRequestRequest "PassRequest";
     CommitRequest "Commit";
+    FetchEventsRequest "FetchEvents";
     ListPendingRequest "ListPending";
 }
 

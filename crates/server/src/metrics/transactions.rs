@@ -41,7 +41,7 @@ impl Transactions {
     /// Counts the verdict on a request.
     pub(crate) fn count(&self, request: &Request, verdict: &Verdict) {
         let outcome = match (verdict, request) {
-            (Verdict::Deferred, _) => return,
+            (Verdict::Deferred, _) | (_, Request::Append { .. }) => return,
             (Verdict::Repeated, _) => "repeated",
             (Verdict::Refused(_), _) => "refused",
             (Verdict::Accepted(_), Request::Commit { .. }) => "committed",

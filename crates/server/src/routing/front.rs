@@ -11,8 +11,8 @@ use quorate_consensus::{Admission, Env, RaftGroup};
 use quorate_model::access::AccessMode;
 use quorate_model::level::ACCESS_LEVEL;
 use quorate_model::{
-    Asked, AuditNote, ClusterMap, Executed, GroupId, MetaCommand, MetaReply, NodeId, PartitionId, Replica, ReplicaId,
-    Reply, SubscriptionInfo, TopicId, TopicName, TopicState,
+    Asked, AuditNote, ClusterMap, Executed, GroupId, MetaCommand, MetaReply, NodeId, PartitionId, Reason, Replica,
+    ReplicaId, Reply, SubscriptionInfo, TopicId, TopicName, TopicState, partition_for_key,
 };
 use quorate_proto::internal::GetMapVersionRequest;
 use tokio_util::sync::CancellationToken;
@@ -77,6 +77,8 @@ pub(crate) struct Partition {
     pub(crate) topic: TopicName,
     /// The topic's bound.
     pub(crate) max_message_bytes: u64,
+    /// Number of partitions of the topic.
+    pub(crate) count: u32,
 }
 
 /// Where the leader of a partition is.
@@ -418,6 +420,7 @@ impl Partition {
             replicas: state.replicas.clone(),
             topic: topic.name.clone(),
             max_message_bytes: topic.max_message_bytes,
+            count: topic.partition_count(),
         })
     }
 
@@ -431,6 +434,18 @@ impl Partition {
         // The error of a name that is reserved.
         TopicName::parse(self.topic.as_str())?;
         Ok(())
+    }
+
+    /// Refuses a message of a keyed topic whose stream is in another partition: no reader of the stream would find it.
+    pub(crate) fn check_key(&self, ordering_key: &[u8]) -> Result<(), ApiError> {
+        let has_stream = self.id.topic.is_keyed() && !ordering_key.is_empty();
+        match has_stream.then(|| partition_for_key(ordering_key, self.count)) {
+            Some(home) if home != self.id.index => {
+                let expected = format!("{home}: topic {} is keyed, so the ordering key decides", self.topic);
+                Err(ApiError::invalid(Reason::InvalidArgument, "partition", &self.id.index, &expected))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// `topic/index`, for messages to people.

@@ -1,6 +1,6 @@
 //! Programs that answer requests, by name: who is connected to this node, and what waits for them. Nothing of it is stored.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -54,15 +54,18 @@ struct Line {
 
 #[derive(Default)]
 struct State {
-    /// In the order in which they came.
-    waiting: BTreeMap<u64, Asked>,
+    waiting: BTreeMap<Ticket, Asked>,
     last: u64,
-    repliers: usize,
+    /// Ids of the repliers.
+    repliers: BTreeSet<u64>,
     /// Requests that all programs together take at a time.
     room: usize,
     /// Requests that wait or are being worked on.
     taken: usize,
 }
+
+/// The replier that a waiting request is for (`None`: any), and its number in the order of arrival.
+type Ticket = (Option<u64>, u64);
 
 /// Counts a request until it is answered or given up.
 struct Place(Arc<Line>);
@@ -70,7 +73,7 @@ struct Place(Arc<Line>);
 /// A request that was sent to the programs of this node. Without anybody who waits for its reply, no program gets it.
 pub(crate) struct Sent {
     line: Arc<Line>,
-    number: u64,
+    ticket: Ticket,
     replied: oneshot::Receiver<Replied>,
 }
 
@@ -82,7 +85,7 @@ impl Sent {
 
     /// Takes the request back, unless a program has it.
     pub(crate) fn withdraw(&mut self) -> Option<SendRequestRequest> {
-        let withdrawn = lock(&self.line.state).waiting.remove(&self.number);
+        let withdrawn = lock(&self.line.state).waiting.remove(&self.ticket);
         withdrawn.map(|asked| asked.request)
     }
 }
@@ -101,10 +104,25 @@ impl Repliers {
         deadline: Deadline,
         may_wait: bool,
     ) -> Result<Sent, (NotTaken, SendRequestRequest)> {
+        self.enqueue(None, request, deadline, may_wait)
+    }
+
+    /// Sends a request to one particular replier, and lets it wait there. `None`: that replier is gone.
+    pub(crate) fn ask_one(&self, replier: u64, request: SendRequestRequest, deadline: Deadline) -> Option<Sent> {
+        self.enqueue(Some(replier), request, deadline, true).ok()
+    }
+
+    fn enqueue(
+        &self,
+        replier: Option<u64>,
+        request: SendRequestRequest,
+        deadline: Deadline,
+        may_wait: bool,
+    ) -> Result<Sent, (NotTaken, SendRequestRequest)> {
         let line = lock(&self.lines).get(&request.name).cloned();
         let Some(line) = line else { return Err((NotTaken::NoReplier, request)) };
         let mut state = lock(&line.state);
-        if state.repliers == 0 {
+        if replier.map_or(state.repliers.is_empty(), |id| !state.repliers.contains(&id)) {
             return Err((NotTaken::NoReplier, request));
         }
         if state.taken >= state.room && !may_wait {
@@ -113,16 +131,20 @@ impl Repliers {
         state.taken += 1;
         let (reply, replied) = oneshot::channel();
         state.last += 1;
-        let number = state.last;
-        state.waiting.insert(number, Asked { request, deadline, reply, _place: Place(Arc::clone(&line)) });
+        let ticket = (replier, state.last);
+        state.waiting.insert(ticket, Asked { request, deadline, reply, _place: Place(Arc::clone(&line)) });
         drop(state);
-        line.arrived.notify_one();
-        Ok(Sent { line, number, replied })
+        if replier.is_some() {
+            line.arrived.notify_waiters()
+        } else {
+            line.arrived.notify_one()
+        }
+        Ok(Sent { line, ticket, replied })
     }
 
-    /// Whether a program here answers requests of this name.
-    pub(crate) fn has(&self, name: &str) -> bool {
-        lock(&self.lines).contains_key(name)
+    /// The ids of this node's repliers for a name.
+    pub(crate) fn ids(&self, name: &str) -> Vec<u64> {
+        lock(&self.lines).get(name).map(|line| lock(&line.state).repliers.iter().copied().collect()).unwrap_or_default()
     }
 
     /// The other nodes that had programs for a name a moment ago; empty if that isn't known.
@@ -153,15 +175,17 @@ impl Repliers {
         }
         let line = Arc::clone(lines.entry(name.to_owned()).or_default());
         let mut state = lock(&line.state);
-        state.repliers += 1;
+        let id = fastrand::u64(..);
+        state.repliers.insert(id);
         state.room += concurrency;
         drop(state);
-        Ok(Replier { repliers: Arc::clone(self), name: name.to_owned(), line, concurrency })
+        Ok(Replier { id, repliers: Arc::clone(self), name: name.to_owned(), line, concurrency })
     }
 }
 
 /// A program that answers requests. Gets no more when this is dropped.
 pub(crate) struct Replier {
+    id: u64,
     repliers: Arc<Repliers>,
     name: String,
     line: Arc<Line>,
@@ -182,8 +206,12 @@ impl Replier {
         }
     }
 
+    /// Takes the oldest request that is for this replier or for any.
     fn take(&self) -> Option<Asked> {
-        lock(&self.line.state).waiting.pop_first().map(|(_, asked)| asked)
+        let waiting = &mut lock(&self.line.state).waiting;
+        let first = |replier| waiting.range((replier, 0)..(replier, u64::MAX)).next().map(|(ticket, _)| *ticket);
+        let ticket = [None, Some(self.id)].into_iter().filter_map(first).min_by_key(|(_, number)| *number)?;
+        waiting.remove(&ticket)
     }
 }
 
@@ -191,16 +219,17 @@ impl Drop for Replier {
     fn drop(&mut self) {
         let mut lines = lock(&self.repliers.lines);
         let mut state = lock(&self.line.state);
-        state.repliers -= 1;
+        state.repliers.remove(&self.id);
         state.room -= self.concurrency;
-        if state.repliers > 0 {
-            return;
+        let was_last = state.repliers.is_empty();
+        if was_last {
+            lines.remove(&self.name);
         }
-        lines.remove(&self.name);
         // Their places take the lock when they are dropped.
-        let orphans = std::mem::take(&mut state.waiting);
+        let orphans: Vec<_> =
+            state.waiting.extract_if(.., |(replier, _), _| was_last || *replier == Some(self.id)).collect();
         drop((state, lines));
-        for orphan in orphans.into_values() {
+        for (_, orphan) in orphans {
             orphan.answer(Err(no_replier(&self.name)));
         }
     }

@@ -18,6 +18,13 @@ impl RequestService for Node {
         Err(Status::unimplemented("not part of the play"))
     }
 
+    async fn gather_replies(
+        &self,
+        _: Request<pb::GatherRepliesRequest>,
+    ) -> Result<Response<pb::GatherRepliesResponse>, Status> {
+        Err(Status::unimplemented("not part of the play"))
+    }
+
     async fn reply(
         &self,
         request: Request<Streaming<pb::ReplyRequest>>,

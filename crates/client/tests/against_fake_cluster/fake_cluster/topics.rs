@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_client::Reason;
+use quorate_client::{Reason, TopicId};
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::topic_service_server::TopicService;
 use tonic::{Request, Response, Status};
@@ -29,7 +29,8 @@ impl TopicService for Node {
         let topic_id = {
             let mut state = self.cluster.state();
             // The version rises with every topic, so that no id is used twice.
-            let topic_id = TOPIC_ID + state.version;
+            let id = TopicId::new(TOPIC_ID + state.version);
+            let topic_id = if topic.keyed { id.keyed() } else { id }.get();
             state.topics.insert(topic.name.clone(), topic_id);
             topic_id
         };

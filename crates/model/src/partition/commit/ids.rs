@@ -15,6 +15,7 @@ use super::Decision;
 use crate::codec::{self, CodecError};
 use crate::ids::Offset;
 use crate::limits::{DEDUPLICATION_MS, TRANSACTIONS_REMEMBERED};
+use crate::partition::streams::StreamKey;
 
 const ROW_VERSION: u8 = 1;
 const ROW_BYTES_MAX: usize = 64;
@@ -27,6 +28,11 @@ pub fn transaction_key(id: &str) -> u128 {
 /// The hash under which a deduplication id is remembered. Never changes.
 pub fn deduplication_key(id: &str) -> u128 {
     xxh3_128_with_seed(id.as_bytes(), 1)
+}
+
+/// The hash under which the id of an append to a stream is remembered. Never changes.
+pub fn append_key(stream: StreamKey, id: &str) -> u128 {
+    xxh3_128_with_seed(&[&stream.0.to_le_bytes(), id.as_bytes()].concat(), 2)
 }
 
 /// The outcome of the first request with an id.

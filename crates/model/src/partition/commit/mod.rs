@@ -1,4 +1,4 @@
-//! Group commits: transactions, half messages and deduplicated messages of many clients in one log entry.
+//! Group commits: transactions, half messages, appends to streams and deduplicated messages of many clients in one log entry.
 //!
 //! The leader decides and the machine verifies. The leader looks up the ids of all waiting [`Request`]s, leaves out repeats, and makes
 //! a [`Plan`] for the rest. Its entry says how many group commits the leader had seen. If another one was applied in between, every
@@ -14,10 +14,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 pub use self::held::{CheckBack, Decision, HANDLE_ATTRIBUTE, Handle, Held};
-pub use self::ids::{IdRows, Ids, Outcome, Remembered, deduplication_key, transaction_key};
-pub use self::plan::{Place, Plan, Verdict};
+pub use self::ids::{IdRows, Ids, Outcome, Remembered, append_key, deduplication_key, transaction_key};
+pub use self::plan::{Lookup, Place, Plan, Verdict};
 pub use self::request::{Request, partition_in_transaction};
 use super::outgoing::bytes_of;
+use super::streams::Unchanged;
 use super::stretches::Times;
 use super::{Acknowledged, PartitionMachine, Payload, TransactionRejected};
 use crate::ids::{Offset, PartitionId};
@@ -48,6 +49,9 @@ pub struct GroupCommit {
     pub held: Vec<(u128, Held)>,
     /// Decisions on half messages.
     pub decided: Vec<(u128, Decision)>,
+    /// Streams whose versions the leader has checked. Encoded behind the rest, under a tag of its own.
+    #[serde(skip)]
+    pub unchanged: Option<Unchanged>,
 }
 
 /// The replicated state that group commits change, apart from the log and subscriptions.
@@ -105,6 +109,10 @@ impl PartitionMachine {
 
     fn verify(&self, commit: &GroupCommit) -> Result<(), TransactionRejected> {
         if commit.seen != self.commits.count && !is_planted(Bug::StaleLookupAccepted) {
+            return Err(TransactionRejected::Stale);
+        }
+        let has_changed = |streams| !self.streams.confirms(streams, self.next_offset);
+        if commit.unchanged.as_ref().is_some_and(has_changed) && !is_planted(Bug::VersionCheckedByLeaderOnly) {
             return Err(TransactionRejected::Stale);
         }
         commit.acknowledged.iter().try_for_each(|acknowledged| self.subscriptions.check_unsettled(acknowledged))

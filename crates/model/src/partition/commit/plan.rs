@@ -7,13 +7,15 @@ use crate::batch::BatchError;
 use crate::ids::{Offset, PartitionId, SubscriptionId};
 use crate::limits::{DEDUPLICATION_MS, HELD_BYTES_MAX, HELD_MAX};
 use crate::partition::outgoing::bytes_of;
+use crate::partition::streams::{Expected, StreamKey, Unchanged};
 use crate::partition::subscription::Position;
 use crate::partition::{Acknowledged, PartitionMachine, Payload, TransactionRejected};
 
 /// The leader's answer to one request. [`Verdict::Accepted`] holds only once the entry is applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// With a place for each message of a [`Request::Publish`], or for each batch that another request publishes.
+    /// With a place for each message of a [`Request::Publish`], for the last of a [`Request::Append`], or for each batch that
+    /// another request publishes.
     Accepted(Vec<Place>),
     /// An earlier request has done the same.
     Repeated,
@@ -43,6 +45,17 @@ pub enum Place {
     },
 }
 
+/// The results of the leader's lookups for a group of requests.
+#[derive(Debug, Default)]
+pub struct Lookup {
+    /// Their ids, as far as the partition remembers them in the state that the plan is made for.
+    pub ids: BTreeMap<u128, Remembered>,
+    /// The versions of their streams. Empty streams are missing.
+    pub versions: BTreeMap<StreamKey, Offset>,
+    /// The end of the log that `versions` describes.
+    pub end: Offset,
+}
+
 /// An entry in the making. Cheap to make under the machine's lock: batches are merged later, by [`Plan::finish`].
 #[derive(Debug)]
 pub struct Plan {
@@ -52,12 +65,15 @@ pub struct Plan {
     here: Merge,
     /// By destination, with the batch's number in the entry.
     elsewhere: BTreeMap<PartitionId, (u32, Merge)>,
-    known: BTreeMap<u128, Remembered>,
+    known: Lookup,
     stalled: BTreeSet<PartitionId>,
     /// Deduplication ids, transactions and deliveries that accepted requests have used.
     messages: BTreeMap<u128, u32>,
     transactions: BTreeSet<u128>,
     deliveries: BTreeSet<(SubscriptionId, Position)>,
+    /// Streams that accepted appends have changed, and the number of their events.
+    streams: BTreeSet<StreamKey>,
+    events: u32,
 }
 
 /// Batches that become one.
@@ -69,13 +85,8 @@ struct Merge {
 }
 
 impl Plan {
-    /// Judges requests in their order. `known` has those of their ids that the partition remembers in this state of the machine.
-    pub fn new(
-        machine: &PartitionMachine,
-        known: BTreeMap<u128, Remembered>,
-        requests: &[&Request],
-        now_ms: u64,
-    ) -> Plan {
+    /// Judges requests in their order.
+    pub fn new(machine: &PartitionMachine, known: Lookup, requests: &[&Request], now_ms: u64) -> Plan {
         let mut plan = Plan {
             home: machine.partition(),
             entry: GroupCommit { time_ms: now_ms, seen: machine.commits().count(), ..GroupCommit::default() },
@@ -87,6 +98,8 @@ impl Plan {
             messages: BTreeMap::new(),
             transactions: BTreeSet::new(),
             deliveries: BTreeSet::new(),
+            streams: BTreeSet::new(),
+            events: 0,
         };
         for request in requests {
             let verdict = plan.judge(machine, request).unwrap_or_else(Verdict::Refused);
@@ -116,6 +129,7 @@ impl Plan {
     fn judge(&mut self, machine: &PartitionMachine, request: &Request) -> Result<Verdict, TransactionRejected> {
         match request {
             Request::Publish { ids, batch } => Ok(self.publish(ids, batch)),
+            Request::Append { id, key, expected, batch } => self.append(*id, *key, *expected, batch),
             Request::Commit { id: Some(id), .. } | Request::Hold { id, .. } | Request::Decide { id, .. }
                 if self.transactions.contains(id) =>
             {
@@ -153,9 +167,38 @@ impl Plan {
         Verdict::Accepted(places)
     }
 
+    fn append(
+        &mut self,
+        id: Option<u128>,
+        key: StreamKey,
+        expected: Expected,
+        batch: &Payload,
+    ) -> Result<Verdict, TransactionRejected> {
+        if let Some(original) = id.and_then(|id| self.original(id)) {
+            return Ok(Verdict::Accepted(vec![original]));
+        }
+        if let Expected::Version(expected) = expected {
+            // Messages of other kinds of requests may have any key.
+            if self.streams.contains(&key) || self.here.count > self.events {
+                return Ok(Verdict::Deferred);
+            }
+            let current = self.known.versions.get(&key).copied();
+            if current != expected {
+                return Err(TransactionRejected::VersionMismatch { partition: self.home, expected, current });
+            }
+            self.entry.unchanged.get_or_insert(Unchanged { since: self.known.end, keys: Vec::new() }).keys.push(key);
+        }
+        self.streams.insert(key);
+        self.events += batch.count();
+        self.here.push(batch);
+        let last = self.here.count.saturating_sub(1);
+        self.messages.extend(id.map(|id| (id, last)));
+        Ok(Verdict::Accepted(vec![Place::Here(last)]))
+    }
+
     /// Finds the first message with a deduplication id.
     fn original(&self, id: u128) -> Option<Place> {
-        match self.known.get(&id) {
+        match self.known.ids.get(&id) {
             Some(&Remembered { time_ms, outcome: Outcome::Appended(offset) })
                 if self.entry.time_ms.saturating_sub(time_ms) < DEDUPLICATION_MS =>
             {
@@ -167,7 +210,7 @@ impl Plan {
 
     /// Answers a request for a transaction that has ended; `None` if it hasn't.
     fn earlier(&self, id: u128, wanted: Decision) -> Option<Verdict> {
-        let Outcome::Decided(first) = self.known.get(&id)?.outcome else { return None };
+        let Outcome::Decided(first) = self.known.ids.get(&id)?.outcome else { return None };
         let agree = (first == Decision::Publish) == (wanted == Decision::Publish);
         Some(if agree { Verdict::Repeated } else { Verdict::Refused(TransactionRejected::Decided(first)) })
     }
@@ -216,7 +259,7 @@ impl Plan {
         if let Some(first) = stored.get(&id) {
             return if first.topics == held.topics { Ok(Verdict::Repeated) } else { Err(TransactionRejected::Held) };
         }
-        if let Some(Remembered { outcome: Outcome::Decided(decision), .. }) = self.known.get(&id) {
+        if let Some(Remembered { outcome: Outcome::Decided(decision), .. }) = self.known.ids.get(&id) {
             return Err(TransactionRejected::Decided(*decision));
         }
         // Checked now, so that a decision is never refused for lack of room.

@@ -8,6 +8,7 @@ use crate::codec::{self, CodecError};
 use crate::ids::PartitionId;
 use crate::limits::BATCH_BYTES_MAX;
 use crate::names::TopicName;
+use crate::partition::streams::{Expected, StreamKey};
 use crate::partition::{Acknowledged, Payload};
 use crate::partitioner::partition_for_key;
 
@@ -48,6 +49,17 @@ pub enum Request {
         /// The decision.
         decision: Decision,
     },
+    /// Append events to a stream of a keyed topic.
+    Append {
+        /// `None`: repeats aren't recognised.
+        id: Option<u128>,
+        /// The stream.
+        key: StreamKey,
+        /// The condition.
+        expected: Expected,
+        /// The events, all with the stream's ordering key.
+        batch: Payload,
+    },
 }
 
 impl Request {
@@ -55,15 +67,23 @@ impl Request {
     pub fn ids(&self) -> Vec<u128> {
         match self {
             Request::Publish { ids, .. } => ids.iter().flatten().copied().collect(),
-            Request::Commit { id, .. } => id.iter().copied().collect(),
+            Request::Commit { id, .. } | Request::Append { id, .. } => id.iter().copied().collect(),
             Request::Hold { id, .. } | Request::Decide { id, .. } => vec![*id],
+        }
+    }
+
+    /// The stream whose version the leader has to look up.
+    pub fn stream(&self) -> Option<StreamKey> {
+        match self {
+            Request::Append { key, expected: Expected::Version(_), .. } => Some(*key),
+            _ => None,
         }
     }
 
     /// Its messages.
     pub fn batches(&self) -> Vec<&Payload> {
         match self {
-            Request::Publish { batch, .. } => vec![batch],
+            Request::Publish { batch, .. } | Request::Append { batch, .. } => vec![batch],
             Request::Commit { batches, .. } | Request::Hold { held: Held { batches, .. }, .. } => {
                 batches.iter().map(|(_, batch)| batch).collect()
             }

@@ -44,13 +44,21 @@ pub(super) async fn serve(
     let concurrency = usize::try_from(concurrency.max(1)).unwrap_or(1);
     let replier = front.repliers.enter(&name, concurrency)?;
     let (outbound, responses) = mpsc::channel(STREAM_ANSWERS);
-    let stream = Stream { replier: Some(replier), concurrency, asked: BTreeMap::new(), last: 0, outbound };
+    let stream = Stream {
+        node_id: front.node.get(),
+        replier: Some(replier),
+        concurrency,
+        asked: BTreeMap::new(),
+        last: 0,
+        outbound,
+    };
     let draining = front.draining.clone();
     tokio::spawn(async move { stream.run(inbound, Box::pin(draining.cancelled_owned())).await });
     Ok(ReceiverStream::new(responses).boxed())
 }
 
 struct Stream {
+    node_id: u64,
     /// `None`: it gets no further requests.
     replier: Option<Replier>,
     concurrency: usize,
@@ -120,7 +128,7 @@ impl Stream {
         };
         // Whoever asked may have stopped waiting.
         asked.answer(if error.is_empty() {
-            Ok(v1::SendRequestResponse { data, attributes })
+            Ok(v1::SendRequestResponse { data, attributes, node_id: self.node_id })
         } else {
             let most = error.floor_char_boundary(REPLY_ERROR_BYTES_MAX);
             Err(ApiError::new(Reason::RequestFailed, &error[..most]))

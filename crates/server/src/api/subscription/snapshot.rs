@@ -132,7 +132,8 @@ mod tests {
     fn a_snapshot_with_more_than_the_subscriptions_share_is_refused() {
         let id = PartitionId::new(TopicId::new(1), 0);
         let topic = TopicName::parse("tea").expect("a name");
-        let partition = Partition { id, group: GroupId::new(1), replicas: Vec::new(), topic, max_message_bytes: 1 };
+        let partition =
+            Partition { count: 1, id, group: GroupId::new(1), replicas: Vec::new(), topic, max_message_bytes: 1 };
         let back = |intervals| {
             let snapshot = scattered(id, intervals);
             restores(vec![partition.clone()], 1_000, (SubscriptionId::new(7), 1), &snapshot).map(|moves| moves.len())

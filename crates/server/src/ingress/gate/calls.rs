@@ -111,6 +111,9 @@ governed! {
         "" => needs.cluster(P::ClusterGet),
         topic => needs.on(P::TopicsUpdate, topic),
     };
+    AppendToStreamRequest "AppendToStream" (PUBLISHES) |it, needs| needs.on(P::TopicsPublish, &it.topic);
+    ReadStreamRequest "ReadStream" (READS) |it, needs| needs.on(P::TopicsRead, &it.topic);
+    GatherRepliesRequest "GatherReplies" (SENDS) (READS) |it, needs| needs.on(P::TopicsPublish, &it.name);
     SendRequestRequest "SendRequest" (SENDS) (READS) |it, needs| needs.on(P::TopicsPublish, &it.name);
     ReplyRequest "Reply" (LASTS) |it, needs| if let Some(Replying::Open(open)) = &it.message {
         needs.on(P::SubscriptionsConsume, &open.name);

@@ -4,8 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use futures::future::try_join;
 use quorate_consensus::{Env, Permit, RaftGroup};
-use quorate_model::partition::commit::{GroupCommit, Place, Plan, Request, Verdict};
+use quorate_model::partition::commit::{GroupCommit, Lookup, Place, Plan, Request, Verdict};
 use quorate_model::partition::{Acknowledged, MergeRoom, TransactionRejected};
 use quorate_model::{Executed, GroupId, Offset, PartitionCommand, PartitionMachine, Reply};
 use tokio::sync::oneshot;
@@ -140,8 +141,12 @@ impl Committer {
     /// `None`: another group commit was applied during the lookup.
     async fn plan(&self, home: &Partition, requests: &[&Request]) -> Result<Option<Plan>, ApiError> {
         let ids: BTreeSet<u128> = requests.iter().flat_map(|request| request.ids()).collect();
-        let found = self.group.find_ids(&ids).await;
-        let (seen, known) = found.map_err(|error| ApiError::from_read(error, &home.label()))?;
+        let streams: BTreeSet<_> = requests.iter().filter_map(|request| request.stream()).collect();
+        // Before the ids: a repeat whose first attempt has changed the version must be recognised, not refused.
+        let scope = self.group.index_scope();
+        let found = try_join(self.group.find_ids(&ids), self.group.versions(&streams, &scope)).await;
+        let ((seen, ids), versions) = found.map_err(|error| ApiError::from_read(error, &home.label()))?;
+        let known = Lookup { ids, versions, end: scope.offsets.end };
         let now_ms = self.front.env.wall_clock_ms();
         let plan = |machine: &PartitionMachine| {
             (machine.commits().count() == seen).then(|| Plan::new(machine, known, requests, now_ms))

@@ -1,0 +1,107 @@
+//! The examples of docs/patterns.md as processes, while they and the leaders are killed.
+
+#![allow(clippy::unwrap_used)]
+
+use std::fs::{self, File};
+use std::path::Path;
+use std::process::Command;
+
+use crate::support::{Cluster, Running, eventually};
+use serde_json::Value;
+
+/// An example and its cluster. All its processes print to one file.
+struct Example {
+    cluster: Cluster,
+    name: &'static str,
+}
+
+impl Example {
+    fn new(name: &'static str) -> Self {
+        Self { cluster: Cluster::start(3), name }
+    }
+
+    fn start(&self, arguments: &str) -> Running {
+        let home = self.cluster.user().home();
+        let mut command =
+            Command::new(Path::new(env!("CARGO_BIN_EXE_quorate")).with_file_name("examples").join(self.name));
+        command
+            .args(arguments.split_whitespace())
+            .env("QUORATE_SERVER", self.cluster.servers().join(","))
+            .current_dir(home);
+        command.stdout(File::options().create(true).append(true).open(home.join("output")).unwrap());
+        Running(command.spawn().expect("it is built: `cargo build --workspace --examples`"))
+    }
+
+    fn read(&self, file: &str) -> String {
+        fs::read_to_string(self.cluster.user().home().join(file)).unwrap_or_default()
+    }
+
+    /// Kills two workers in the midst of their work, and the leader of `topic` under the second. Returns a third worker.
+    fn work_under_fire(&self, arguments: &str, topic: &str, sign_of_work: &str) -> Running {
+        let signs = || self.read("output").matches(sign_of_work).count();
+        let first = self.start(arguments);
+        eventually("the first worker is at work", || (signs() > 0).then_some(()));
+        drop(first);
+        let (leader, before) = (self.cluster.pid(self.cluster.leader(topic, 0)).unwrap(), signs());
+        let _second = self.start(arguments);
+        eventually("the second worker is at work", || (signs() > before).then_some(()));
+        let third = self.start(arguments);
+        nix::sys::signal::kill(leader, nix::sys::signal::Signal::SIGKILL).unwrap();
+        third
+    }
+}
+
+fn succeeds(mut process: Running) -> bool {
+    eventually("the process ends", || process.0.try_wait().unwrap()).success()
+}
+
+#[test]
+fn every_order_is_shipped_or_refunded_and_released() {
+    let example = Example::new("order_saga");
+    assert!(succeeds(example.work_under_fire("100", "shop.sagas", ": reserved")));
+    let output = example.read("output");
+    for number in 1..=100 {
+        let name = format!("order-{number}: ");
+        let mut steps: Vec<_> =
+            output.lines().filter_map(|line| line.strip_prefix(&name)?.split([' ', ',']).next()).collect();
+        steps.dedup();
+        let expected =
+            if number % 5 == 0 { "reserved refunded released undone" } else { "reserved charged shipped completed" };
+        assert_eq!(steps.join(" "), expected, "{name}");
+    }
+}
+
+#[test]
+fn every_registered_user_gets_a_mail() {
+    let example = Example::new("registration");
+    let names: Vec<String> = (0..100).map(|number| format!("user{number}")).collect();
+    assert!(succeeds(example.start(&format!("{} user0", names.join(" ")))));
+    let _services = example.work_under_fire("", "site.tasks", "mail to");
+    eventually("everybody has a mail", || {
+        let output = example.read("output");
+        names.iter().all(|name| output.contains(&format!("mail to {name}@"))).then_some(())
+    });
+    assert!(example.read("output").contains("the name user0 is taken"));
+}
+
+#[test]
+fn both_stores_count_every_change_once() {
+    let example = Example::new("change_feed");
+    let count = |file: &str| {
+        serde_json::from_str::<Value>(&example.read(&format!("stores/{file}"))).ok()?["stock"]["count"].as_u64()
+    };
+    for round in 0..2 {
+        let sync = example.start("sync stores");
+        let writers = [(); 2].map(|()| example.start(&format!("change {}", "tea=3 tea=-1 rice=1 ".repeat(25))));
+        eventually("the store follows", || (count("shop/tea")? > 100 * round + 10).then_some(()));
+        if round == 1 {
+            example.cluster.run(&["dev", "kill", &example.cluster.leader("stock", 0).to_string()]).ok();
+        }
+        drop(sync);
+        assert!(writers.into_iter().all(succeeds));
+    }
+    assert!(!succeeds(example.start("change tea=-201")));
+    let _sync = example.start("sync stores");
+    let counts = || ["shop/tea", "search/tea", "shop/rice", "search/rice"].map(count);
+    eventually("both stores have everything", || (counts() == [200, 200, 100, 100].map(Some)).then_some(()));
+}

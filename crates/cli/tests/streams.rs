@@ -1,0 +1,153 @@
+//! Event streams on real nodes: versions, the index, snapshots and projections.
+
+#![allow(clippy::unwrap_used)]
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use crate::support::{Cluster, blocks, eventually, page, shell};
+use futures::future::join_all;
+use quorate_client::{Aggregate, Expected, Message, Reason, ReceivedMessage, TopicSpec, Version, partition_for_key};
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+struct Sum(u64);
+
+impl Aggregate for Sum {
+    const SCHEMA: &'static str = "sum/1";
+    type Event = u64;
+
+    fn apply(&mut self, event: u64) {
+        self.0 += event;
+    }
+}
+
+fn numbers(numbers: impl IntoIterator<Item = u64>) -> Vec<Message> {
+    numbers.into_iter().map(|number| Message::new(number.to_string())).collect()
+}
+
+#[test]
+fn the_commands_of_the_page_work_and_mistakes_are_named() {
+    let cluster = Cluster::start(3);
+    let commands = blocks(&page("docs/streams.md"), "sh")[0].replace("127.0.0.1:50051", &cluster.node(1).client);
+    let said = shell(&cluster, cluster.user().home(), &commands);
+    assert!(said.contains("came first") && said.contains("deposited 7") && !said.contains("closed"), "{said}");
+    for node in &cluster.nodes {
+        let read = format!("curl -sf {}/v1/topics/accounts/streams/a-18?last=true", node.client);
+        assert!(shell(&cluster, cluster.user().home(), &read).contains("opened"), "at node {}", node.id);
+    }
+    let run = |line: &str| cluster.run(&line.split(' ').collect::<Vec<_>>());
+    let topic = run("topic get accounts -o json").ok().object();
+    assert!(topic["keyed"] == true && topic["retention"]["age"].is_null(), "{topic}");
+    let version = run("stream version accounts a-17").ok().text().trim().to_owned();
+    run("stream append accounts a-17 x --expect none").fails(1, &[&format!("at version {version}, not none")]);
+    run("stream append accounts a-17 x --expect 3").fails(2, &["is no version"]);
+    // Keys of the same partition, and of others.
+    for key in 0..6 {
+        run(&format!("stream read accounts {key} --after {version}")).fails(1, &["never had version"]);
+    }
+    run("topic update accounts --partitions 4").fails(1, &["a keyed topic keeps the 3"]);
+    let other = (partition_for_key(b"a-17", 3) + 1) % 3;
+    run(&format!("pub accounts x --key a-17 --partition {other}")).fails(1, &["the ordering key decides"]);
+    run("topic create plain").ok();
+    run("topic create plain --keyed --if-missing").fails(1, &["isn't keyed"]);
+    run("stream read plain a").fails(1, &["isn't keyed", "--keyed"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_writer_wins_and_a_long_stream_survives_the_death_of_all_nodes() {
+    let cluster = Cluster::start(3);
+    let client = cluster.client();
+    client.topics().create_keyed(TopicSpec::named("sums")).await.unwrap();
+    let sums = client.streams("sums");
+    let race = join_all((0..20).map(|_| sums.append("a", Version::NONE, numbers([0])))).await;
+    let mut version = *race.iter().flatten().next().unwrap();
+    let told: Vec<_> = race.iter().filter_map(|lost| lost.as_ref().err()?.current_version()).collect();
+    assert_eq!(told, [version; 19]);
+
+    // Pages end by their number of events, and by their size.
+    for part in 0..3 {
+        version = sums.append("a", version, numbers(part * 900 + 1..=part * 900 + 900)).await.unwrap();
+        sums.append("large", Expected::Any, vec![Message::new(vec![7; 600_000]); 2]).await.unwrap();
+    }
+    (1..=3).for_each(|node| drop(cluster.run(&["dev", "kill", &node.to_string()]).ok()));
+    cluster.run(&["dev", "restart", "all"]).ok();
+    let (events, read) = sums.read("a", Version::NONE).await.unwrap();
+    assert!(read == version && events.iter().map(|event| event.json::<u64>().unwrap()).eq(0..=2_700));
+    assert_eq!(sums.read("large", Version::NONE).await.unwrap().0.len(), 6);
+
+    client.messages().delete(&[version.to_string()]).await.unwrap();
+    assert_eq!(sums.last("a").await.unwrap(), (None, version));
+    assert_eq!(sums.load("a").await.unwrap(), (Sum((0..2_700).sum()), version));
+    // A wrong sum shows that the snapshot is used.
+    sums.snapshot("a", version, &Sum(1_000)).await.unwrap();
+    version = sums.append("a", version, numbers([5])).await.unwrap();
+    assert_eq!(sums.load("a").await.unwrap(), (Sum(1_005), version));
+
+    client.topics().delete("sums").await.unwrap();
+    client.topics().create_keyed(TopicSpec::named("sums")).await.unwrap();
+    cluster.servers().iter().for_each(|node| drop(cluster.run(&["--server", node, "topic", "get", "sums"]).ok()));
+    assert_eq!(sums.load("a").await.unwrap(), (Sum(0), Version::NONE));
+    assert!(sums.append("a", version, numbers([1])).await.unwrap_err().is(Reason::VersionNotFound));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_is_what_retention_has_left() {
+    let cluster = Cluster::start(1);
+    cluster.run(&["topic", "create", "sums", "--keyed", "--retention-messages", "10"]).ok();
+    let (client, sums) = (cluster.client(), cluster.client().streams("sums"));
+    let gone = sums.append("old", Version::NONE, numbers([1])).await.unwrap();
+    let (mut version, mut starts) = (Version::NONE, std::collections::BTreeSet::new());
+    let log_start = async || client.topics().get("sums").await.unwrap().partition_status[0].log_start_offset;
+    // Long enough for periods of the index to end.
+    for offset in 1..10_000 {
+        version = sums.append("a", version, numbers([offset])).await.unwrap();
+        let (before, events, after) =
+            (log_start().await, sums.read("a", Version::NONE).await.unwrap().0, log_start().await);
+        assert!(before != after || events.iter().map(|event| event.offset).eq(before.max(1)..=offset));
+        if starts.insert(after) && starts.len() > 3 {
+            break;
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+    }
+    assert!(sums.read("old", gone).await.unwrap_err().is(Reason::OffsetOutOfRange));
+    assert!(sums.load::<Sum>("a").await.unwrap_err().is(Reason::OffsetOutOfRange), "the sum would be wrong");
+    assert_eq!(sums.read("old", Version::NONE).await.unwrap(), (Vec::new(), Version::NONE));
+    sums.append("old", Version::NONE, numbers([2])).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failing_event_holds_up_its_own_stream_and_a_projection_resumes_and_replays() {
+    let cluster = Cluster::start(1);
+    let client = cluster.client();
+    client.topics().create_keyed(TopicSpec::named("sums")).await.unwrap();
+    for (key, events) in [("a", 1..4), ("b", 11..14)] {
+        client.streams("sums").append(key, Version::NONE, numbers(events)).await.unwrap();
+    }
+    let (seen, is_broken) = (Arc::new(Mutex::new(Vec::new())), Arc::new(AtomicBool::new(true)));
+    let run = async |name: &str, expected: &[u64]| {
+        let (projection, (stop, stopped)) = (client.projection(name, "sums"), oneshot::channel::<()>());
+        let (noted, is_broken) = (Arc::clone(&seen), Arc::clone(&is_broken));
+        let handle = move |event: ReceivedMessage| {
+            let number = event.json::<u64>().ok().filter(|number| *number != 2 || !is_broken.load(Ordering::Relaxed));
+            noted.lock().unwrap().extend(number);
+            std::future::ready(number.map(drop).ok_or("can't handle it"))
+        };
+        let running = tokio::spawn(async move { projection.run_until(stopped, handle).await });
+        eventually("the events are handled", || (seen.lock().unwrap().len() >= expected.len()).then_some(()));
+        drop(stop);
+        running.await.unwrap().unwrap();
+        let mut seen = std::mem::take(&mut *seen.lock().unwrap());
+        seen.sort_by_key(|number| number / 10);
+        assert_eq!(seen, expected, "{name}");
+    };
+    run("first", &[1, 11, 12, 13]).await;
+    is_broken.store(false, Ordering::Relaxed);
+    run("second", &[1, 2, 3, 11, 12, 13]).await;
+    run("first", &[2, 3]).await;
+    client.projection("first", "sums").replay().await.unwrap();
+    run("first", &[1, 2, 3, 11, 12, 13]).await;
+    cluster.run(&["subscription", "create", "plain", "--topic", "sums"]).ok();
+    assert!(client.projection("plain", "sums").replay().await.unwrap_err().message().contains("isn't an ordered"));
+}

@@ -1,0 +1,90 @@
+//! States that are folded from events in JSON, and their snapshots. With the feature `json`.
+
+use std::time::Duration;
+
+use quorate_model::Reason;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::{Expected, Streams, Version};
+use crate::{ClientError, Message, Retention, TopicSpec};
+
+/// A snapshot is only a shortcut, so it may expire.
+const SNAPSHOT_RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+
+/// Attributes of a snapshot: the stream's version, and [`Aggregate::SCHEMA`].
+const VERSION: &str = "version";
+const SCHEMA: &str = "schema";
+
+/// A state that is the result of a stream's events.
+pub trait Aggregate: Default + Serialize + DeserializeOwned {
+    /// Names the state and its revision, such as `account/1`. Snapshots with another name are ignored: change it when
+    /// [`apply`](Self::apply) or the fields change.
+    const SCHEMA: &'static str;
+
+    /// The events of its stream.
+    type Event: DeserializeOwned;
+
+    /// Changes the state by the next event.
+    fn apply(&mut self, event: Self::Event);
+}
+
+impl Streams {
+    /// Loads a state from its newest snapshot and the events after that. Append with the version that comes with it.
+    ///
+    /// # Errors
+    /// As [`read`](Self::read); `INVALID_JSON` names an event that isn't an [`Aggregate::Event`]. `OFFSET_OUT_OF_RANGE` if retention may
+    /// have removed events that the state needs.
+    pub async fn load<A: Aggregate>(&self, key: &str) -> Result<(A, Version), ClientError> {
+        if let Some((state, version)) = self.newest_snapshot(key).await? {
+            match self.fold(key, state, version).await {
+                // The snapshot is of a deleted topic with the same name.
+                Err(error) if error.is(Reason::VersionNotFound) => {}
+                loaded => return loaded,
+            }
+        }
+        self.fold(key, A::default(), Version::NONE).await
+    }
+
+    /// Stores the state that a stream has at `version`, in the keyed topic `TOPIC.snapshots`. Creates that topic if it is missing.
+    ///
+    /// # Errors
+    /// `INVALID_JSON`; `MESSAGE_TOO_LARGE`; or why the topic can't be created.
+    pub async fn snapshot<A: Aggregate>(&self, key: &str, version: Version, state: &A) -> Result<(), ClientError> {
+        let snapshot = Message::json(state)?.attribute(VERSION, version.to_string()).attribute(SCHEMA, A::SCHEMA);
+        let snapshots = self.snapshots();
+        if snapshots.partition(key).is_none() {
+            let events = self.client.topics().get(&*self.topic).await?;
+            let spec = TopicSpec {
+                partitions: Some(events.partitions),
+                retention: Some(Retention { age: Some(SNAPSHOT_RETENTION), ..Retention::default() }),
+                ..TopicSpec::named(&*snapshots.topic)
+            };
+            self.client.topics().create_keyed_if_missing(spec).await?;
+        }
+        snapshots.append(key, Expected::Any, [snapshot]).await.map(drop)
+    }
+
+    async fn fold<A: Aggregate>(&self, key: &str, mut state: A, after: Version) -> Result<(A, Version), ClientError> {
+        let version = self.visit(key, after, false, |event| event.json().map(|event| state.apply(event))).await?;
+        Ok((state, version))
+    }
+
+    async fn newest_snapshot<A: Aggregate>(&self, key: &str) -> Result<Option<(A, Version)>, ClientError> {
+        // Waits for the first cluster map. Asking for a topic that isn't in it would involve the metadata group in every load.
+        self.client.resolve(&self.topic).await?;
+        let snapshots = self.snapshots();
+        if snapshots.partition(key).is_none() {
+            return Ok(None);
+        }
+        let newest = match snapshots.last(key).await {
+            Err(error) if error.is(Reason::TopicNotFound) || error.is(Reason::TopicNotKeyed) => None,
+            found => found?.0.filter(|snapshot| snapshot.attribute(SCHEMA) == Some(A::SCHEMA)),
+        };
+        Ok(newest.and_then(|snapshot| Some((snapshot.json().ok()?, snapshot.attribute(VERSION)?.parse().ok()?))))
+    }
+
+    fn snapshots(&self) -> Self {
+        self.client.streams(format!("{}.snapshots", self.topic))
+    }
+}

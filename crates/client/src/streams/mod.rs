@@ -1,0 +1,188 @@
+//! [`Streams`]: event sourcing. A stream is the messages of one ordering key in a keyed topic.
+
+#[cfg(feature = "json")]
+mod aggregate;
+mod projection;
+mod version;
+
+#[cfg(feature = "json")]
+pub use aggregate::Aggregate;
+pub use projection::Projection;
+pub use version::{Expected, Version};
+
+use std::sync::Arc;
+
+use quorate_model::{Executed, Reason, partition_for_key};
+use quorate_proto::v1 as pb;
+use quorate_proto::v1::stream_service_client::StreamServiceClient;
+
+use crate::ANSWER_BYTES_MAX;
+use crate::call::call_leader;
+use crate::client::Client;
+use crate::error::ClientError;
+use crate::message::{Message, ReceivedMessage};
+use crate::retry::Deadline;
+use crate::routing::TopicRef;
+use crate::subscriber::received;
+use crate::wire::{request_id, wire_message};
+
+/// The streams of a [keyed](crate::Topics::create_keyed) topic; from [`Client::streams`]. Cheap to clone.
+///
+/// ```no_run
+/// # use quorate_client::{Client, ClientError, Message, Version};
+/// # async fn example(client: Client) -> Result<(), ClientError> {
+/// let accounts = client.streams("accounts");
+/// let version = accounts.append("a-17", Version::NONE, [Message::new("opened")]).await?;
+/// accounts.append("a-17", version, [Message::new("deposited 5")]).await?;
+/// let (events, version) = accounts.read("a-17", Version::NONE).await?;
+/// # Ok(()) }
+/// ```
+#[derive(Debug, Clone)]
+pub struct Streams {
+    client: Client,
+    topic: Arc<str>,
+}
+
+/// Consecutive events of a stream.
+struct Page {
+    /// The oldest first. Deleted messages are left out.
+    events: Vec<ReceivedMessage>,
+    /// The stream's version after these events.
+    version: Version,
+    /// Whether more events follow that version.
+    more: bool,
+    /// Whether retention may have removed events before these.
+    trimmed: bool,
+}
+
+impl Streams {
+    pub(crate) fn new(client: Client, topic: String) -> Self {
+        Self { client, topic: topic.into() }
+    }
+
+    /// Appends events, all or none, if the stream has the expected version. Returns the new version. Retries never append twice.
+    ///
+    /// # Errors
+    /// `VERSION_MISMATCH` if another writer came first: [`ClientError::current_version`] says where the stream is.
+    /// `VERSION_NOT_FOUND`, `TOPIC_NOT_KEYED`, `MESSAGE_TOO_LARGE`, …
+    pub async fn append(
+        &self,
+        key: &str,
+        expected: impl Into<Expected>,
+        events: impl IntoIterator<Item = Message>,
+    ) -> Result<Version, ClientError> {
+        let wire = |mut event: Message| {
+            let id = event.deduplication_id.take();
+            wire_message(&event.into_record(self.client.now_ms()), id)
+        };
+        let request = pb::AppendToStreamRequest {
+            topic: self.topic.to_string(),
+            key: key.to_owned(),
+            expected_version: expected.into().to_string(),
+            events: events.into_iter().map(wire).collect(),
+            request_id: request_id(),
+        };
+        let answered =
+            call_leader(self.client.router(), "AppendToStream", self.partition(key), self.deadline(), |channel| {
+                let request = request.clone();
+                Box::pin(async move { StreamServiceClient::new(channel).append_to_stream(request).await })
+            });
+        match answered.await.into_result() {
+            // A lost attempt hasn't succeeded, or its id would be known; and it can't any more, because the stream has moved on.
+            Err(error) if error.is(Reason::VersionMismatch) => Err(error.with_executed(Executed::No)),
+            response => response?.version.parse(),
+        }
+    }
+
+    /// Reads all events after a version, and returns them with the stream's version.
+    ///
+    /// # Errors
+    /// `VERSION_NOT_FOUND`, `TOPIC_NOT_FOUND`, `TOPIC_NOT_KEYED`. `OFFSET_OUT_OF_RANGE` if retention has passed `after`; with
+    /// [`Version::NONE`] it returns the events that are left.
+    pub async fn read(&self, key: &str, after: Version) -> Result<(Vec<ReceivedMessage>, Version), ClientError> {
+        let mut events = Vec::new();
+        let collect = |event| {
+            events.push(event);
+            Ok::<(), ClientError>(())
+        };
+        let version = self.for_each(key, after, collect).await?;
+        Ok((events, version))
+    }
+
+    /// Like [`read`](Self::read) for streams of any length: holds one page in memory at a time.
+    ///
+    /// # Errors
+    /// As [`read`](Self::read), or the first error of `each`.
+    pub async fn for_each<E: From<ClientError>>(
+        &self,
+        key: &str,
+        after: Version,
+        each: impl FnMut(ReceivedMessage) -> Result<(), E>,
+    ) -> Result<Version, E> {
+        self.visit(key, after, after == Version::NONE, each).await
+    }
+
+    /// `may_lack_start`: it is no error if retention has removed the first of the events.
+    async fn visit<E: From<ClientError>>(
+        &self,
+        key: &str,
+        mut after: Version,
+        mut may_lack_start: bool,
+        mut each: impl FnMut(ReceivedMessage) -> Result<(), E>,
+    ) -> Result<Version, E> {
+        loop {
+            let page = self.page(key, after, false).await?;
+            if page.trimmed && !may_lack_start {
+                let text = format!(
+                    "the retention of topic {} may have removed events of stream {key:?} after version {after}",
+                    self.topic
+                );
+                return Err(ClientError::known(Reason::OffsetOutOfRange, text).into());
+            }
+            may_lack_start = false;
+            page.events.into_iter().try_for_each(&mut each)?;
+            after = page.version;
+            if !page.more {
+                return Ok(after);
+            }
+        }
+    }
+
+    /// Reads the newest event, unless the stream is empty or that event was deleted, and the stream's version.
+    ///
+    /// # Errors
+    /// As [`read`](Self::read).
+    pub async fn last(&self, key: &str) -> Result<(Option<ReceivedMessage>, Version), ClientError> {
+        let mut page = self.page(key, Version::NONE, true).await?;
+        Ok((page.events.pop(), page.version))
+    }
+
+    async fn page(&self, key: &str, after: Version, last: bool) -> Result<Page, ClientError> {
+        let request = pb::ReadStreamRequest {
+            topic: self.topic.to_string(),
+            key: key.to_owned(),
+            after: after.to_string(),
+            last,
+        };
+        let answered =
+            call_leader(self.client.router(), "ReadStream", self.partition(key), self.deadline(), |channel| {
+                let (request, client) = (request.clone(), StreamServiceClient::new(channel));
+                Box::pin(async move { client.max_decoding_message_size(ANSWER_BYTES_MAX).read_stream(request).await })
+            });
+        let pb::ReadStreamResponse { events, version, more, trimmed } = answered.await.into_result()?;
+        let events = events.into_iter().map(|event| received(&self.topic, event)).collect::<Result<_, _>>()?;
+        Ok(Page { events, version: version.parse()?, more, trimmed })
+    }
+
+    /// The partition of a stream, as far as the client's cluster map tells.
+    fn partition(&self, key: &str) -> Option<(TopicRef, u32)> {
+        let view = self.client.router().view();
+        let topic = TopicRef { name: Arc::clone(&self.topic), id: view.topic(&self.topic)?.id };
+        let partition = partition_for_key(key.as_bytes(), view.partition_count(&topic)?.max(1));
+        Some((topic, partition))
+    }
+
+    fn deadline(&self) -> Deadline {
+        Deadline::after(self.client.router().retry().total)
+    }
+}

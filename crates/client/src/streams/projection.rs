@@ -1,0 +1,97 @@
+//! [`Projection`]: feeds a read model with the events of all streams of a topic.
+
+use std::fmt::Display;
+use std::time::Duration;
+
+use crate::{Client, ClientError, ReceivedMessage, RetryPolicy, Start, SubscriptionSpec};
+
+/// How long running handlers may take when a projection stops.
+const STOP_PATIENCE: Duration = Duration::from_secs(30);
+
+/// An ordered subscription from the first event on; from [`Client::projection`].
+///
+/// The broker keeps its position. Processes with the same name share the streams, and another name builds another read model. An event whose
+/// handler fails is retried forever and holds up its own stream only. Events are delivered at least once: store the `offset` of each
+/// stream's last event with the read model, and ignore events that aren't newer. That needs events without priorities and delays.
+#[derive(Debug, Clone)]
+#[must_use = "a projection does nothing before `run`"]
+pub struct Projection {
+    client: Client,
+    name: String,
+    topic: String,
+    concurrency: usize,
+}
+
+impl Projection {
+    pub(crate) fn new(client: Client, name: String, topic: String) -> Self {
+        Self { client, name, topic, concurrency: 8 }
+    }
+
+    /// Maximum number of streams whose events are handled at the same time. Default 8.
+    pub fn concurrency(mut self, streams: usize) -> Self {
+        self.concurrency = streams;
+        self
+    }
+
+    /// Calls `handler` for every event, in the order of each stream. Creates the subscription if it is missing.
+    ///
+    /// # Errors
+    /// `TOPIC_NOT_FOUND`; `INVALID_SETTING` if the name belongs to another kind of subscription; as [`Subscriber::run`](crate::Subscriber::run).
+    pub async fn run<F, E>(&self, handler: impl FnMut(ReceivedMessage) -> F) -> Result<(), ClientError>
+    where
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: Display,
+    {
+        self.run_until(std::future::pending::<()>(), handler).await
+    }
+
+    /// Like [`run`](Self::run), until `stop` resolves. Then it waits up to 30 s for running handlers.
+    ///
+    /// # Errors
+    /// As [`run`](Self::run).
+    pub async fn run_until<F, E>(
+        &self,
+        stop: impl Future,
+        mut handler: impl FnMut(ReceivedMessage) -> F,
+    ) -> Result<(), ClientError>
+    where
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: Display,
+    {
+        self.subscribe().await?;
+        let mut events = self.client.subscriber(&self.name).build().await?;
+        tokio::select! {
+            ended = events.run(self.concurrency, |delivery| handler(delivery.message.clone())) => ended?,
+            _ = stop => {}
+        }
+        events.close(STOP_PATIENCE).await;
+        Ok(())
+    }
+
+    /// Moves the position back to the first event, also while the projection runs.
+    ///
+    /// # Errors
+    /// As [`run`](Self::run).
+    pub async fn replay(&self) -> Result<(), ClientError> {
+        self.subscribe().await?;
+        self.client.subscriptions().seek(&self.name, Start::Earliest).await.map(drop)
+    }
+
+    async fn subscribe(&self) -> Result<(), ClientError> {
+        let Self { client, name, topic, .. } = self;
+        let (minimum, maximum) = (Duration::from_millis(100), Duration::from_secs(60));
+        let spec = SubscriptionSpec {
+            start: Some(Start::Earliest),
+            ordered: true,
+            retry_policy: Some(RetryPolicy::Exponential { minimum, maximum, jitter_percent: None }),
+            ..SubscriptionSpec::named(name, topic)
+        };
+        let found = client.subscriptions().create_if_missing(spec).await?;
+        if found.ordered {
+            return Ok(());
+        }
+        Err(ClientError::invalid_setting(format!(
+            "subscription {name:?} exists, and isn't an ordered subscription of topic {topic:?}"
+        )))
+    }
+}

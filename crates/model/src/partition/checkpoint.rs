@@ -1,0 +1,81 @@
+//! A partition's state as bytes. Each format appends a part to the one before, and the oldest that holds the whole state is written.
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+
+use super::PartitionMachine;
+use super::producers::Producers;
+use crate::codec::{self, CodecError};
+use crate::ids::PartitionId;
+use crate::level::{FIRST_LEVEL, Format, STREAMS_LEVEL, TRANSACTIONS_LEVEL};
+use crate::limits::CHECKPOINT_BYTES_MAX;
+use crate::sabotage::{Bug, is_planted};
+
+const WHAT: &str = "partition checkpoint";
+
+const FIRST: Format = Format { version: 4, since: FIRST_LEVEL };
+const WITH_OUTGOING: Format = Format { version: 5, since: TRANSACTIONS_LEVEL };
+const WITH_COMMITS: Format = Format { version: 6, since: TRANSACTIONS_LEVEL };
+const WITH_STREAMS: Format = Format { version: 7, since: STREAMS_LEVEL };
+
+impl PartitionMachine {
+    /// The feature level that its checkpoint needs.
+    pub(crate) fn level(&self) -> u32 {
+        self.format().since
+    }
+
+    fn format(&self) -> Format {
+        if self.partition.topic.is_keyed() {
+            WITH_STREAMS
+        } else if !self.commits.is_unused() {
+            WITH_COMMITS
+        } else if !self.outgoing.is_unused() {
+            WITH_OUTGOING
+        } else {
+            FIRST
+        }
+    }
+
+    /// The whole state as bytes.
+    pub fn checkpoint(&self) -> Bytes {
+        if is_planted(Bug::DedupMissingInCheckpoint) {
+            return codec::encode(FIRST.version, &Self { producers: Producers::default(), ..self.clone() });
+        }
+        let format = self.format();
+        match format {
+            WITH_STREAMS => codec::encode(format.version, &(self, &self.outgoing, &self.commits, &self.streams)),
+            WITH_COMMITS => codec::encode(format.version, &(self, &self.outgoing, &self.commits)),
+            WITH_OUTGOING => codec::encode(format.version, &(self, &self.outgoing)),
+            _ => codec::encode(format.version, self),
+        }
+    }
+
+    /// The machine as it was when it gave this checkpoint.
+    pub fn restore(partition: PartitionId, checkpoint: &Bytes) -> Result<Self, CodecError> {
+        let is = |format: Format| checkpoint.first() == Some(&format.version);
+        let machine = if is(WITH_STREAMS) {
+            let (machine, outgoing, commits, streams) = decode(WITH_STREAMS, checkpoint)?;
+            Self { outgoing, commits, streams, ..machine }
+        } else if is(WITH_COMMITS) {
+            let (machine, outgoing, commits) = decode(WITH_COMMITS, checkpoint)?;
+            Self { outgoing, commits, ..machine }
+        } else if is(WITH_OUTGOING) {
+            let (machine, outgoing) = decode(WITH_OUTGOING, checkpoint)?;
+            Self { outgoing, ..machine }
+        } else {
+            decode(FIRST, checkpoint)?
+        };
+        if machine.partition != partition {
+            return Err(CodecError::Foreign {
+                what: WHAT,
+                actual: format!("partition {}", machine.partition),
+                expected: format!("partition {partition}"),
+            });
+        }
+        Ok(machine)
+    }
+}
+
+fn decode<T: DeserializeOwned>(format: Format, checkpoint: &[u8]) -> Result<T, CodecError> {
+    codec::decode(WHAT, format.version, CHECKPOINT_BYTES_MAX, checkpoint)
+}

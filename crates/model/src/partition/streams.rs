@@ -1,0 +1,146 @@
+//! Event streams: the messages of one ordering key in a keyed topic. A stream's version is the offset of its last message.
+//!
+//! Every replica indexes each message by its key while it applies the log. The leader checks expected versions against that index. The
+//! machine reads no rows: it verifies that the streams haven't changed since the leader looked, by the keys of the newest messages.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_128;
+
+use crate::ids::{Offset, PartitionId};
+use crate::limits::RECENT_KEYS;
+use crate::message_id::MessageId;
+use crate::record::Record;
+
+/// The version of an empty stream, as clients write it.
+pub const NO_VERSION: &str = "none";
+/// The expected version of an append without a condition, as clients write it.
+pub const ANY_VERSION: &str = "any";
+
+/// A version as clients see it: the id of the stream's last message.
+pub fn version(partition: PartitionId, last: Option<Offset>) -> String {
+    last.map_or_else(|| NO_VERSION.to_owned(), |offset| MessageId::new(partition, offset).to_string())
+}
+
+/// The hash under which an ordering key is indexed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct StreamKey(pub u128);
+
+impl StreamKey {
+    /// Hashes an ordering key. The hash is on disk, so it never changes.
+    pub fn of(ordering_key: &[u8]) -> Self {
+        Self(xxh3_128(ordering_key))
+    }
+
+    /// A collision of fingerprints only makes the leader look again.
+    fn fingerprint(self) -> u32 {
+        u32::try_from(self.0 >> 96).expect("32 bits are left")
+    }
+}
+
+/// The condition of an append.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Expected {
+    /// No condition.
+    Any,
+    /// The stream's last message is at this offset; `None`: the stream is empty.
+    Version(Option<Offset>),
+}
+
+/// The condition of a log entry: these streams have no message at `since` or later.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Unchanged {
+    /// The end of the log when the leader looked up the versions.
+    pub since: Offset,
+    /// The streams.
+    pub keys: Vec<StreamKey>,
+}
+
+/// A row of the index: where a message of a stream is in the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StreamRow {
+    /// The message's offset.
+    pub offset: Offset,
+    /// Index of the log entry that holds it.
+    pub index: u64,
+    /// Its position in the batch of that entry.
+    pub position: u32,
+}
+
+impl StreamRow {
+    /// Offset of the first message in the same batch.
+    pub fn base_offset(&self) -> Offset {
+        Offset::new(self.offset.get().saturating_sub(self.position.into()))
+    }
+}
+
+/// The rows of one log entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StreamRows {
+    /// The first offset of their period.
+    pub period: Offset,
+    /// In the order of their offsets.
+    pub rows: Vec<(StreamKey, StreamRow)>,
+}
+
+/// The part of the index that a lookup covers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct IndexScope {
+    /// The first offset of each period, the oldest first.
+    pub periods: Vec<Offset>,
+    /// Rows of other offsets are ignored: retention has removed their messages, or they are newer than the lookup.
+    pub offsets: Range<Offset>,
+}
+
+/// The replicated state of a partition's streams.
+///
+/// Rows are grouped in *periods*, so that one range deletion removes many. A period ends when retention reaches it, and the one before it
+/// is deleted then. So a lookup searches two periods at most.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Streams {
+    previous_period: Option<Offset>,
+    period: Offset,
+    /// Fingerprints of the keys of the last [`RECENT_KEYS`] messages, the oldest first.
+    recent: VecDeque<u32>,
+}
+
+impl Streams {
+    pub(super) fn scope(&self, offsets: Range<Offset>) -> IndexScope {
+        IndexScope { periods: self.previous_period.into_iter().chain([self.period]).collect(), offsets }
+    }
+
+    /// Indexes the batch of the log entry `index`. Messages without a key belong to no stream.
+    pub(super) fn append(&mut self, index: u64, base: Offset, records: &[Record]) -> Option<StreamRows> {
+        let mut rows = Vec::with_capacity(records.len());
+        for ((offset, position), record) in (base.get()..).map(Offset::new).zip(0..).zip(records) {
+            let key = StreamKey::of(&record.ordering_key);
+            if self.recent.len() >= RECENT_KEYS {
+                self.recent.pop_front();
+            }
+            self.recent.push_back(key.fingerprint());
+            if !record.ordering_key.is_empty() {
+                rows.push((key, StreamRow { offset, index, position }));
+            }
+        }
+        (!rows.is_empty()).then_some(StreamRows { period: self.period, rows })
+    }
+
+    /// Whether the condition is known to hold in a log that ends at `end`.
+    pub(super) fn confirms(&self, Unchanged { since, keys }: &Unchanged, end: Offset) -> bool {
+        let newer = usize::try_from(end.get().saturating_sub(since.get())).unwrap_or(usize::MAX);
+        let keys: BTreeSet<u32> = keys.iter().map(|key| key.fingerprint()).collect();
+        newer <= self.recent.len() && !self.recent.iter().rev().take(newer).any(|key| keys.contains(key))
+    }
+
+    /// Follows retention, which has left `log`. Returns the oldest period to keep, if that has changed.
+    pub(super) fn trim_to(&mut self, log: Range<Offset>) -> Option<Offset> {
+        if log.start <= self.period {
+            return None;
+        }
+        self.previous_period = (!log.is_empty()).then_some(self.period);
+        self.period = log.end;
+        Some(self.previous_period.unwrap_or(self.period))
+    }
+}

@@ -1,0 +1,94 @@
+//! Reads a page of a stream from the leader's replica: rows of the index first, then the batches that they point to.
+
+use std::collections::BTreeMap;
+
+use quorate_consensus::RaftGroup;
+use quorate_model::partition::streams::{StreamRow, version};
+use quorate_model::{MessageId, Offset, Record, RecordBatch};
+use quorate_proto::v1;
+use quorate_storage::StoredBatch;
+
+use super::Stream;
+use crate::convert;
+use crate::dispatch::encoded_bytes;
+use crate::error::ApiError;
+use crate::limits::{LIST_BYTES, STREAM_PAGE_EVENTS, STREAM_PAGE_READ_BYTES};
+use crate::routing::fetch::corrupt;
+
+impl Stream<'_> {
+    /// Reads the events that follow `after`, or only the last one.
+    pub(super) async fn page(
+        &self,
+        group: &RaftGroup,
+        after: Option<Offset>,
+        only_last: bool,
+    ) -> Result<v1::ReadStreamResponse, ApiError> {
+        let (partition, label) = (&self.partition, self.partition.label());
+        group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, &label))?;
+        let (mut reached, rows) = self.rows(group, after, only_last).await?;
+        let entries: Vec<_> = rows[..rows.len().min(STREAM_PAGE_EVENTS)].chunk_by(|a, b| a.index == b.index).collect();
+        let places: Vec<_> = entries.iter().map(|rows| (rows[0].index, rows[0].base_offset())).collect();
+        let batches = group.batches_at(&places, STREAM_PAGE_READ_BYTES).await;
+        let batches = batches.map_err(|error| ApiError::from_read(error, &label))?;
+
+        let (mut events, mut bytes) = (Vec::new(), 0);
+        'page: for (rows, stored) in entries.into_iter().zip(batches) {
+            let mut records = self.records(group, rows[0].base_offset(), stored)?;
+            for row in rows {
+                if let Some(record) = records.remove(&row.position).filter(|_| !group.is_deleted(row.offset)) {
+                    let event = convert::received_message(partition.topic.as_str(), partition.id, row.offset, record);
+                    bytes += encoded_bytes(&event);
+                    if bytes > LIST_BYTES && !events.is_empty() {
+                        break 'page;
+                    }
+                    events.push(event);
+                }
+                reached = Some(row.offset);
+            }
+            tokio::task::consume_budget().await;
+        }
+        let more = rows.last().map(|row| row.offset) > reached;
+        let trimmed = after.map_or(Offset::ZERO, Offset::next) < group.progress().borrow().log_start;
+        Ok(v1::ReadStreamResponse { trimmed, events, version: version(partition.id, reached), more })
+    }
+
+    /// Finds the rows of a page and at least one more, if there are any. Also returns the version before them.
+    async fn rows(
+        &self,
+        group: &RaftGroup,
+        after: Option<Offset>,
+        only_last: bool,
+    ) -> Result<(Option<Offset>, Vec<StreamRow>), ApiError> {
+        let unreadable = |error| ApiError::from_read(error, &self.partition.label());
+        let mut scope = group.index_scope();
+        if only_last {
+            return Ok((None, Vec::from_iter(group.last_event(self.hash(), &scope).await.map_err(unreadable)?)));
+        }
+        // A version that retention has removed can't be checked, and isn't the stream's version any more.
+        let after = after.filter(|after| *after >= scope.offsets.start);
+        scope.offsets.start = after.unwrap_or(scope.offsets.start);
+        let mut rows = group.events(self.hash(), &scope, STREAM_PAGE_EVENTS + 2).await.map_err(unreadable)?;
+        if let Some(after) = after
+            && (rows.is_empty() || rows.remove(0).offset != after)
+        {
+            return Err(self.never_had("after", MessageId::new(self.partition.id, after)));
+        }
+        Ok((after, rows))
+    }
+
+    /// The stream's records in a batch, by position. None if retention has just removed the batch.
+    fn records(
+        &self,
+        group: &RaftGroup,
+        base: Offset,
+        stored: Option<StoredBatch>,
+    ) -> Result<BTreeMap<u32, Record>, ApiError> {
+        let Some(stored) = stored else {
+            let was_removed = base < group.progress().borrow().log_start;
+            return if was_removed { Ok(BTreeMap::new()) } else { Err(corrupt(base, "its log entry is missing")) };
+        };
+        let batch = RecordBatch::decode(stored.batch, self.partition.id);
+        let records = batch.and_then(|batch| batch.records_with_key(self.key.as_bytes()));
+        records.map(BTreeMap::from_iter).map_err(|error| corrupt(base, &error.to_string()))
+    }
+}

@@ -1,0 +1,132 @@
+//! The index of a keyed topic's messages by ordering key. Each replica writes it while it applies the log. A row's value:
+//!
+//! ```text
+//! 01 · log index u64 · position in its batch u32
+//! ```
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::{Buf, Bytes};
+use quorate_model::Offset;
+use quorate_model::partition::streams::{IndexScope, StreamKey, StreamRow, StreamRows};
+
+use crate::engine::{Direction, RowOp, ScanLimit, Table};
+use crate::error::StorageError;
+use crate::keys;
+use crate::log_writer::Completion;
+use crate::state_store::StateStore;
+
+const VALUE_VERSION: u8 = 1;
+
+/// Rows in the writer's queue. Lookups find them here instead of waiting for the fsync that is ahead of them.
+#[derive(Default)]
+pub(crate) struct Unwritten(Mutex<BTreeMap<(StreamKey, Offset), StreamRow>>);
+
+impl Unwritten {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<(StreamKey, Offset), StreamRow>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn rows(&self, key: StreamKey, IndexScope { offsets, .. }: &IndexScope) -> Vec<StreamRow> {
+        self.lock().range((key, offsets.start.min(offsets.end))..(key, offsets.end)).map(|(_, row)| *row).collect()
+    }
+}
+
+impl StateStore {
+    /// Adds messages to their streams, in order with the log. They can be found when this returns.
+    pub fn put_events(&self, StreamRows { period, rows }: &StreamRows) {
+        let put = |(key, row): &(StreamKey, StreamRow)| RowOp::Put {
+            table: Table::State,
+            key: keys::event(self.replica(), *period, *key, row.offset),
+            value: value_of(row),
+        };
+        let places: Vec<_> = rows.iter().map(|(key, row)| (*key, row.offset)).collect();
+        let unwritten = Arc::clone(self.unwritten_events());
+        unwritten.lock().extend(rows.iter().map(|(key, row)| ((*key, row.offset), *row)));
+        let written = move |result: Result<(), StorageError>| {
+            if result.is_ok() {
+                let mut unwritten = unwritten.lock();
+                places.iter().for_each(|place| _ = unwritten.remove(place));
+            }
+        };
+        self.storage().write_ordered(rows.iter().map(put).collect(), Completion::call(written));
+    }
+
+    /// Deletes the rows of all periods before `kept`.
+    pub fn trim_streams(&self, kept: Offset) {
+        let [from, to] =
+            [Offset::ZERO, kept].map(|period| keys::event(self.replica(), period, StreamKey(0), Offset::ZERO));
+        self.storage().write_ordered(vec![RowOp::DeleteRange { table: Table::State, from, to }], Completion::None);
+    }
+
+    /// Finds the last message of a stream.
+    pub async fn last_event(&self, key: StreamKey, scope: &IndexScope) -> Result<Option<StreamRow>, StorageError> {
+        // Memory first: a row leaves it only after the database has it.
+        let mut last = self.unwritten_events().rows(key, scope).pop();
+        for period in scope.periods.iter().rev() {
+            if last.is_none() {
+                last = self.scan_events(key, *period, scope, 1, Direction::Backward).await?.pop();
+            }
+        }
+        Ok(last)
+    }
+
+    /// Finds the first `most` messages of a stream.
+    pub async fn events(
+        &self,
+        key: StreamKey,
+        scope: &IndexScope,
+        most: usize,
+    ) -> Result<Vec<StreamRow>, StorageError> {
+        let mut rows = self.unwritten_events().rows(key, scope);
+        for period in &scope.periods {
+            rows.extend(self.scan_events(key, *period, scope, most, Direction::Forward).await?);
+        }
+        rows.sort_by_key(|row| row.offset);
+        rows.dedup();
+        rows.truncate(most);
+        Ok(rows)
+    }
+
+    async fn scan_events(
+        &self,
+        key: StreamKey,
+        period: Offset,
+        scope: &IndexScope,
+        rows: usize,
+        direction: Direction,
+    ) -> Result<Vec<StreamRow>, StorageError> {
+        if scope.offsets.is_empty() {
+            return Ok(Vec::new());
+        }
+        let [from, to] =
+            [scope.offsets.start, scope.offsets.end].map(|at| keys::event(self.replica(), period, key, at));
+        let found = self.reader().scan(Table::State, from..to, ScanLimit { rows, bytes: u64::MAX }, direction).await?;
+        let rows: Option<_> = found.iter().map(|(key, value)| row_of(keys::event_offset(key)?, value)).collect();
+        rows.ok_or_else(|| StorageError::malformed(Table::State, "a row of the stream index can't be read".to_owned()))
+    }
+}
+
+fn value_of(row: &StreamRow) -> Bytes {
+    [&[VALUE_VERSION][..], &row.index.to_be_bytes(), &row.position.to_be_bytes()].concat().into()
+}
+
+fn row_of(offset: Offset, value: &[u8]) -> Option<StreamRow> {
+    let mut value = value.strip_prefix(&[VALUE_VERSION])?;
+    Some(StreamRow { offset, index: value.try_get_u64().ok()?, position: value.try_get_u32().ok()? })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_format_of_a_value_never_changes() {
+        let (row, golden) =
+            (StreamRow { offset: Offset::new(9), index: 258, position: 3 }, [1, 0, 0, 0, 0, 0, 0, 1, 2, 0, 0, 0, 3]);
+        assert_eq!(value_of(&row), golden[..]);
+        assert_eq!(row_of(row.offset, &golden), Some(row));
+        assert_eq!(row_of(row.offset, &golden[..12]), None);
+    }
+}
