@@ -47,6 +47,11 @@ impl Report {
                 Action::Audited { .. } => "read of the audit log",
                 Action::Topic { .. } => "topic",
                 Action::Found { .. } => "found",
+                Action::StreamAppend { .. } => "append",
+                Action::StreamRead { .. } | Action::StreamLog { .. } => "read of a stream",
+                Action::SagaStart { .. } => "start of a saga",
+                Action::SagaAttempt { .. } => "attempt of a step",
+                Action::SagaLog { states, .. } => states.last().map_or("saga", |(_, status)| status.as_str()),
                 Action::Input { .. } => "input",
                 Action::Commit { .. } => "transaction",
                 Action::Results { messages, .. } => {

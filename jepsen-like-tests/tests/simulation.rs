@@ -111,6 +111,14 @@ fn wrong_clocks_do_no_harm() {
 }
 
 #[test]
+fn streams_are_linearizable_and_sagas_end() {
+    for job in ["streams", "sagas"] {
+        let options = ["--workload", job, "--faults", "crash,partition", "--seconds", "15", "--tick", "5"];
+        simulate_all(&[1, 2], &options).iter().for_each(Run::assert_passed);
+    }
+}
+
+#[test]
 fn routes_carry_each_message_once_and_in_order() {
     let options = ["--workload", "routes", "--faults", "crash,partition", "--seconds", "20", "--tick", "2"];
     simulate_all(&[8_000_001, 8_000_002], &options).iter().for_each(Run::assert_passed);

@@ -205,7 +205,12 @@ fn load(seed: u64, job: Job, weight: Weight) -> Load {
             _ => 0,
         },
         window: rng.usize(200..=1_000),
-        burst: if light { 2..=6 } else { 12..=36 },
+        burst: match (job, weight) {
+            (_, Weight::Light) => 2..=6,
+            // Its clients wait for each burst before they send the next.
+            (Job::Transactions, Weight::Heavy) => 50..=150,
+            (_, Weight::Heavy) => 12..=36,
+        },
         pause_ms: 15..45,
         lulls: None,
         attempt_ms: if job == Job::Retries { 1..=20 } else { 3_000..=3_000 },

@@ -38,6 +38,12 @@ pub struct Expected {
     /// Inputs must have been published, and read where routes took them.
     #[serde(default)]
     pub routes: bool,
+    /// Writers must have raced for versions of streams.
+    #[serde(default)]
+    pub streams: bool,
+    /// Sagas must have ended in both ways.
+    #[serde(default)]
+    pub sagas: bool,
     /// Groups whose replicas must have been compared.
     pub groups: usize,
 }
@@ -137,6 +143,12 @@ pub(super) fn missing(history: &History, operations: &Operations<'_>) -> Vec<Str
         if (expected.transactions || expected.routes) && !happened(wanted) {
             missing.push(format!("no {what}"));
         }
+    }
+    if expected.streams {
+        missing.extend(super::streams::missing(history));
+    }
+    if expected.sagas {
+        missing.extend(super::sagas::missing(history));
     }
     missing.extend(missing_of_subscriptions(expected, operations));
     let compared = |event: &&Event| matches!(event.action, Action::Compared { replicas: 2.., .. });

@@ -35,10 +35,12 @@ mod registers;
 mod replicas;
 mod resources;
 mod rolled_back;
+mod sagas;
 #[cfg(test)]
 pub(crate) mod script;
 mod settled;
 mod stale;
+mod streams;
 mod torn;
 mod trimmed;
 mod unbroken;
@@ -129,6 +131,8 @@ pub fn judge(history: &History) -> Verdict {
             recreated::check(history),
         ),
         ("torn: a transaction is in all of its topics once, or in none", torn::check(history)),
+        ("streams: versions are linearizable", streams::check(history)),
+        ("sagas: each ends completed or compensated, and no action follows a compensation", sagas::check(history)),
         ("audit: the audit log has every change once, and revoked keys open nothing", audited::check(history)),
         ("invariants: Raft's hold at every moment", invariants::check(history)),
         (

@@ -1,5 +1,6 @@
 //! What an operation does, and what came of it.
 
+use quorate_client::SagaStatus;
 use serde::{Deserialize, Serialize};
 
 use crate::checker::Expected;
@@ -95,6 +96,56 @@ pub enum Action {
         /// Why it wasn't `ok`.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         why: String,
+    },
+    /// Appends an event to a stream. A version is the offset of the stream's last event plus one, or 0.
+    StreamAppend {
+        /// The stream.
+        key: String,
+        /// Unique in the history.
+        event: String,
+        /// `None`: no condition.
+        expected: Option<u64>,
+        /// The new version, or the current one that came with a mismatch.
+        version: Option<u64>,
+    },
+    /// Reads a stream through the index.
+    StreamRead {
+        /// The stream.
+        key: String,
+        /// The version to begin after.
+        after: u64,
+        /// Each event with its version.
+        events: Vec<(u64, String)>,
+    },
+    /// In the end: the events of a stream as they are in the log.
+    StreamLog {
+        /// The stream.
+        key: String,
+        /// Each event with its version.
+        events: Vec<(u64, String)>,
+    },
+    /// Starts a saga.
+    SagaStart {
+        /// Its id.
+        saga: String,
+    },
+    /// A call of a handler, until it returns or is cancelled.
+    SagaAttempt {
+        /// The saga's id.
+        saga: String,
+        /// Position of the step.
+        step: usize,
+        /// Whether it is the compensation.
+        undo: bool,
+    },
+    /// In the end: the states of a saga as they are in the log, without claims.
+    SagaLog {
+        /// Its id.
+        saga: String,
+        /// Number of its steps.
+        steps: usize,
+        /// Turn and status of each.
+        states: Vec<(u64, SagaStatus)>,
     },
     /// In the end: what is in a topic of results.
     Results {

@@ -51,6 +51,9 @@ const CLOCKS_FROM: u64 = 7_000_000;
 /// From this seed on an eighth of the runs is about routes; earlier ones keep what they were found with.
 const ROUTES_FROM: u64 = 8_000_000;
 
+/// From this seed on an eighth of the runs is about streams or sagas.
+const STREAMS_FROM: u64 = 1_000_000_000;
+
 /// The faults of a run: those that are named, or, for `some` and `all`, what the seed says.
 ///
 /// # Errors
@@ -67,6 +70,11 @@ pub fn faults_of(seed: u64, names: &str) -> Result<Vec<Kind<SimWorld>>, String> 
 /// What clients do in a run of a seed: mostly the log, which has the most to lose.
 #[must_use]
 pub fn job_of(seed: u64) -> Job {
+    match fastrand::Rng::with_seed(seed ^ 0x0f).u8(..16) {
+        0 if seed >= STREAMS_FROM => return Job::Streams,
+        1 if seed >= STREAMS_FROM => return Job::Sagas,
+        _ => {}
+    }
     if seed >= ROUTES_FROM && fastrand::Rng::with_seed(seed ^ 0x0e).u8(..8) == 0 {
         return Job::Routes;
     }
@@ -97,7 +105,8 @@ pub fn run(options: &Options, trace: &Trace) -> Result<Outcome, String> {
     let clients_per_host = if options.seed >= LULLS_FROM { 4 } else { 1 };
     let scale = Scale::of(options.seed);
     // Transactions are refused until all nodes know them, which may never be.
-    let is_upgraded = scale.is_upgraded && !matches!(options.job, Job::Transactions | Job::Routes);
+    let is_upgraded =
+        scale.is_upgraded && !matches!(options.job, Job::Transactions | Job::Routes | Job::Streams | Job::Sagas);
     let scale = Scale { tick_ms: options.tick_ms, clients_per_host, is_upgraded, ..scale };
     let mut world = SimWorld::new(options.seed, &scale, options.lying_disks, trace.clone())?;
     let recorder = Recorder::new(trace.clone());

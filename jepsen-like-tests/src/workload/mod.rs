@@ -7,6 +7,8 @@ pub mod metadata;
 pub mod operator;
 pub mod queue;
 pub mod routes;
+pub mod sagas;
+pub mod streams;
 pub mod transactions;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -38,6 +40,10 @@ pub enum Job {
     Transactions,
     /// They publish to a topic that routes copy and spread.
     Routes,
+    /// They race to append to a few streams with expected versions.
+    Streams,
+    /// They run sagas whose steps fail, hang, and miss their deadlines.
+    Sagas,
 }
 
 impl Job {
@@ -51,6 +57,8 @@ impl Job {
             Self::Queue => "queue",
             Self::Transactions => "transactions",
             Self::Routes => "routes",
+            Self::Streams => "streams",
+            Self::Sagas => "sagas",
         }
     }
 
@@ -62,6 +70,8 @@ impl Job {
             Self::Queue => queue::start(world, course, load),
             Self::Transactions => transactions::start(world, course, load),
             Self::Routes => routes::start(world, course, load),
+            Self::Streams => streams::start(world, course, load),
+            Self::Sagas => sagas::start(world, course),
         }
     }
 
@@ -80,6 +90,8 @@ impl Job {
             },
             Self::Transactions => Expected { transactions: true, groups: transactions::GROUPS, ..Expected::default() },
             Self::Routes => Expected { routes: true, groups: routes::GROUPS, ..Expected::default() },
+            Self::Streams => Expected { streams: true, groups: streams::GROUPS, ..Expected::default() },
+            Self::Sagas => Expected { sagas: true, groups: sagas::GROUPS, ..Expected::default() },
             Self::Metadata => Expected { topics: true, groups: 1, ..Expected::default() },
             Self::Queue => Expected {
                 partitions: load.partitions,
@@ -90,6 +102,24 @@ impl Job {
                 groups: 2 + load.partitions as usize,
                 ..Expected::default()
             },
+        }
+    }
+}
+
+/// Closes the cluster if the run asks for that, creates what the workload needs, and lets the faults begin.
+async fn set_up<F: Future<Output = Result<(), ClientError>>>(course: Course, create: fn(Course) -> F) {
+    administrator::close(&course).await;
+    // Until all nodes have registered, replicas and newer features are refused.
+    until_ok(|| create(course.clone())).await;
+    course.enter(Stage::Faults);
+}
+
+/// Repeats an operation until it succeeds. The run's own time limit ends one that never does.
+async fn until_ok<T, F: Future<Output = Result<T, ClientError>>>(attempt: impl Fn() -> F) -> T {
+    loop {
+        match attempt().await {
+            Ok(done) => return done,
+            Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
         }
     }
 }

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use super::log::{Load, REPLICAS};
 use super::transactions::{LAST_PATIENCE, pause, read, text};
-use super::{Course, PUBLISH_DEADLINE, Stage, administrator};
+use super::{Course, PUBLISH_DEADLINE, Stage, set_up};
 use crate::history::{Action, Phase};
 use crate::world::World;
 
@@ -29,7 +29,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// Adds the processes.
 pub fn start(world: &mut dyn World, course: &Course, load: &Load) {
-    world.client("setup", set_up(course.clone()).boxed());
+    world.client("setup", set_up(course.clone(), create).boxed());
     for process in ["p1", "p2"] {
         world.client(process, publish(course.clone(), process, load.clone()).boxed());
     }
@@ -41,16 +41,7 @@ fn spreading(strategy: RouteStrategy) -> Route {
     Route { strategy, ..Route::new("spreading", SOURCE.0, SPREAD.map(|(topic, _)| topic)) }
 }
 
-async fn set_up(course: Course) {
-    administrator::close(&course).await;
-    // Until all nodes have registered, replicas and routes are refused.
-    while create(&course).await.is_err() {
-        sleep(PAUSE).await;
-    }
-    course.enter(Stage::Faults);
-}
-
-async fn create(course: &Course) -> Result<(), ClientError> {
+async fn create(course: Course) -> Result<(), ClientError> {
     let client = course.client()?;
     for (name, partitions) in [SOURCE, COPY].into_iter().chain(SPREAD) {
         let spec =

@@ -14,7 +14,7 @@ use quorate_client::{
 use tokio::time::{Instant, sleep, timeout};
 
 use super::log::{Load, REPLICAS};
-use super::{Course, Stage, administrator};
+use super::{Course, Stage, set_up};
 use crate::history::{Action, Phase};
 use crate::world::World;
 
@@ -40,7 +40,7 @@ const QUIET: Duration = Duration::from_secs(5);
 
 /// Adds the processes.
 pub fn start(world: &mut dyn World, course: &Course, load: &Load) {
-    world.client("setup", set_up(course.clone()).boxed());
+    world.client("setup", set_up(course.clone(), create).boxed());
     world.client("i1", publish_inputs(course.clone(), load.clone()).boxed());
     for process in ["t1", "t2"] {
         world.client(process, commit(course.clone(), process, load.clone()).boxed());
@@ -53,16 +53,7 @@ pub fn start(world: &mut dyn World, course: &Course, load: &Load) {
     world.client("f1", look(course.clone()).boxed());
 }
 
-async fn set_up(course: Course) {
-    administrator::close(&course).await;
-    // Until enough nodes have registered, three replicas are refused.
-    while create(&course).await.is_err() {
-        sleep(Duration::from_millis(100)).await;
-    }
-    course.enter(Stage::Faults);
-}
-
-async fn create(course: &Course) -> Result<(), ClientError> {
+async fn create(course: Course) -> Result<(), ClientError> {
     let client = course.client()?;
     for (name, partitions) in [INPUTS, FORWARDED].into_iter().chain(RESULTS) {
         let spec =

@@ -373,5 +373,17 @@ pub(crate) const ROWS: &[Row] = &[
         "the first decision",
         20,
     ),
+    simulation(
+        "version-checked-by-leader-only",
+        (SEEDS, &["--workload", "streams", "--faults", "crash", "--seconds", "20"]),
+        "streams:",
+        60,
+    ),
+    simulation(
+        "compensation-overtakes-action",
+        (SEEDS, &["--workload", "sagas", "--faults", "crash", "--seconds", "20"]),
+        "sagas:",
+        60,
+    ),
     simulation("audited-twice", (CLOSED, &["--workload", "log", "--faults", "crash", "--seconds", "40"]), "audit:", 60),
 ];
