@@ -11,6 +11,7 @@
 //! - [`failover`]: how long publishing stops when nodes die, freeze, or are restarted
 //! - [`idle`]: what an unused cluster costs
 //! - [`neighbours`]: latency of a small caller beside a greedy one
+//! - [`streams`]: loading a stream among millions of events, and the cost of an expected version
 //! - [`sweep`]: throughput and latency against one thing that grows; with plots
 //! - [`cluster`], [`usage`], [`figures`]: the processes, what they use, and how figures are printed
 //!
@@ -24,6 +25,7 @@ pub mod figures;
 pub mod idle;
 pub mod neighbours;
 mod plot;
+pub mod streams;
 pub mod sweep;
 pub mod usage;
 

@@ -60,6 +60,9 @@ struct Arguments {
     /// Measure transactions and routes instead; Quorate and Kafka only
     #[arg(long)]
     transactions: bool,
+/// Measure requests and replies instead; Quorate and NATS only
+#[arg(long, conflicts_with = "transactions")]
+requests: bool,
     /// One JSON object per measurement instead of tables
     #[arg(long)]
     json: bool,
@@ -129,6 +132,7 @@ impl Arguments {
         for peer in [Peer::Quorate, Peer::Nats, Peer::Rabbitmq, Peer::Kafka] {
             let wanted = self.only.is_empty() || self.only.contains(&peer) || peer == Peer::Quorate;
             let wanted = wanted && (!self.transactions || matches!(peer, Peer::Quorate | Peer::Kafka));
+let wanted = wanted && (!self.requests || matches!(peer, Peer::Quorate | Peer::Nats));
             match self.about(peer)? {
                 Some(about) if wanted => results.take_part(peer, about),
                 None if wanted => eprintln!("{} is left out: {}", peer.name(), peer.how_to_install()),
@@ -193,8 +197,12 @@ impl Arguments {
             warm_up: Duration::from_secs(self.warm_up),
             duration: Duration::from_secs(self.duration),
         };
-        if self.transactions {
-            let one = Workload { title: "one publish in flight", logs: 1, connections: 1, in_flight: 1, ..full };
+let one = Workload { title: "one publish in flight", logs: 1, connections: 1, in_flight: 1, ..full };
+if self.requests {
+let request = Workload { title: "one request in flight", kind: Kind::Request, ..one };
+return vec![one, request, Workload { title: "64 requests in flight", in_flight: 64, ..request }];
+}
+if self.transactions {
             let many = Workload {
                 title: "64 transactions over two topics in flight",
                 in_flight: 64,
@@ -264,6 +272,8 @@ impl Arguments {
 impl Running {
     async fn lanes(&self, name: &str, workload: &Workload) -> Result<Vec<Publish>, Failure> {
         match self {
+Running::Quorate(quorate) if workload.kind == Kind::Request => Ok(vec![quorate.requests(name).await?]),
+Running::Nats(nats) if workload.kind == Kind::Request => Ok(vec![nats.requests(name).await?]),
             Running::Quorate(quorate) => quorate.lanes(name, workload).await,
             Running::Nats(nats) => nats.lanes(name, workload).await,
             Running::RabbitMq(rabbitmq) => rabbitmq.lanes(name, workload).await,

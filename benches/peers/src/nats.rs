@@ -84,6 +84,30 @@ impl Nats {
         Ok(names.into_iter().enumerate().map(lane).collect())
     }
 
+/// A lane of requests by core NATS, with a replier that ends with the lane.
+pub(crate) async fn requests(&self, name: &str) -> Result<Publish, Failure> {
+let failed = |error: &dyn std::fmt::Display| Failure::new(format!("requests to {name}: {error}"));
+let connect = async |node: usize| async_nats::connect(&self.servers[node % self.servers.len()]).await.map_err(|error| failed(&error));
+let (client, replier, subject) = (connect(0).await?, connect(1).await?, name.to_owned());
+let mut requests = replier.queue_subscribe(subject.clone(), subject.clone()).await.map_err(|error| failed(&error))?;
+let mut replying = JoinSet::new();
+replying.spawn(async move {
+while let Some(async_nats::Message { reply: Some(to), payload, .. }) = requests.next().await {
+// The lane counts a missing reply as an error.
+let _ = replier.publish(to, payload).await;
+}
+});
+// Until the other node has heard of the replier.
+let begun = Instant::now();
+while client.request(subject.clone(), "".into()).await.is_err() && begun.elapsed() < START_PATIENCE {
+sleep(Duration::from_millis(10)).await;
+}
+Ok(Arc::new(move |payload| {
+let (client, subject, _kept) = (client.clone(), subject.clone(), &replying);
+Box::pin(async move { client.request(subject, payload).await.map(drop).map_err(|error| error.to_string()) })
+}))
+}
+
     /// Each stream has a durable pull consumer with explicit acknowledgements, whose answers are waited for.
     pub(crate) async fn subscribe(
         &self,

@@ -44,6 +44,8 @@ pub(crate) enum Kind {
     Transaction(usize),
     /// A publish that only builds a backlog. Measured is how fast a route then carries it to another topic.
     Routed,
+    /// A request that a replier echoes. The two are given the addresses of different nodes.
+    Request,
 }
 
 /// Random bytes. Each payload is a slice from another place, so that compression gains next to nothing within a batch.

@@ -6,6 +6,7 @@ use quorate_benches::failover::Failover;
 use quorate_benches::failure::Failure;
 use quorate_benches::idle::Idle;
 use quorate_benches::neighbours::Neighbours;
+use quorate_benches::streams::Streams;
 use quorate_benches::sweep::Sweep;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -31,6 +32,8 @@ enum Measurement {
     Idle(Idle),
     /// Latency of a small caller beside a greedy one
     Neighbours(Neighbours),
+    /// Loading a stream among millions of events, and the cost of an expected version
+    Streams(Streams),
     /// Throughput and latency against partitions, message size, messages in flight, and backlog
     Sweep(Sweep),
 }
@@ -63,6 +66,7 @@ async fn run(arguments: &Arguments) -> Result<(), Failure> {
         Measurement::Failover(failover) => failover.run(&arguments.quorate).await,
         Measurement::Idle(idle) => idle.run(&arguments.quorate).await,
         Measurement::Neighbours(neighbours) => neighbours.run(&arguments.quorate).await,
+        Measurement::Streams(streams) => streams.run(&arguments.quorate).await,
         Measurement::Sweep(sweep) => sweep.run(&arguments.quorate).await,
     }
 }

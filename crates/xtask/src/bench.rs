@@ -38,6 +38,8 @@ enum Measurement {
     Idle(Rest),
     /// Latency of a small caller beside a greedy one
     Neighbours(Rest),
+    /// Loading a stream among millions of events, and the cost of an expected version
+    Streams(Rest),
 }
 
 /// Passed on; `--help` lists what there is.
@@ -97,6 +99,7 @@ impl Bench {
             Measurement::Sweep(rest) => ("measure", Some("sweep"), &rest.arguments),
             Measurement::Failover(rest) => ("measure", Some("failover"), &rest.arguments),
             Measurement::Neighbours(rest) => ("measure", Some("neighbours"), &rest.arguments),
+            Measurement::Streams(rest) => ("measure", Some("streams"), &rest.arguments),
             Measurement::Idle(rest) => ("measure", Some("idle"), &rest.arguments),
         };
         let mut command = Command::new(workshop.built(profile, program));
