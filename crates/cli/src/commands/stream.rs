@@ -64,11 +64,7 @@ impl StreamCommand {
             Self::Version { .. } => streams.last(key).await?.1,
             Self::Read { after, .. } => {
                 let mut out = BufWriter::new(io::stdout());
-                streams
-                    .for_each(key, *after, |event| {
-                        messages::write(&mut out, &event, None, output.format).map_err(Failure::from)
-                    })
-                    .await?;
+                streams.for_each(key, *after, |event| messages::write(&mut out, &event, None, output.format)).await?;
                 return Ok(out.flush()?);
             }
         };
