@@ -36,7 +36,7 @@ pub(crate) enum TopicCommand {
 const DEFAULTS: [(&str, &str); 6] = [
     ("partitions", "1"),
     ("replication_factor", "3, or 1 in a cluster of fewer than 3 nodes"),
-    ("retention", "7d, or forever with --keyed"),
+    ("retention", "7d"),
     ("retention_bytes", "forever"),
     ("retention_messages", "forever"),
     ("max_message_bytes", "1MiB"),
@@ -50,7 +50,7 @@ pub(crate) struct Create {
     /// Succeed if the topic exists already, and leave it as it is
     #[arg(long)]
     if_missing: bool,
-    /// Index messages by ordering key, for `quorate stream`. The number of partitions is then fixed
+    /// Index messages by ordering key, for `quorate stream`. The number of partitions is then fixed, and --retention defaults to forever
     #[arg(long)]
     keyed: bool,
     #[command(flatten)]
