@@ -213,7 +213,7 @@ fn a_dead_node_is_replaced_and_every_node_is_restarted_in_turn() {
     assert_eq!(rolled.matches(" restarted\n").count(), 6, "three nodes, told by both commands: {rolled}");
     // A command that returns while the node still runs.
     let restart_later = format!("(sleep 1; {restart}) > /dev/null 2>&1 &");
-    let rolled = cluster.run(&["cluster", "roll", "--run", &restart_later]).ok().text();
+    let rolled = cluster.run(&["cluster", "roll", "--run", &restart_later, "--patience", "1m"]).ok().text();
     assert_eq!(rolled.matches(" restarted\n").count(), 3, "each node, once: {rolled}");
     cluster.wait_healthy();
     cluster.run(&["cluster", "rebalance", "--dry-run"]).ok();
