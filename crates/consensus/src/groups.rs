@@ -46,6 +46,9 @@ const REPLACEABLE_FROM: usize = 3;
 /// Leaderships handed over at the same time when a node shuts down.
 const TRANSFERS_AT_ONCE: usize = 16;
 
+/// Number of locks for opening and closing groups. Group ids are consecutive, so neighbours never share one.
+const GROUP_LOCKS: u8 = 64;
+
 /// All replicas of this node. Cheap to clone.
 #[derive(Clone)]
 pub struct RaftGroups {
@@ -61,8 +64,9 @@ pub(crate) struct Inner {
     peers: Peers,
     runtime: Handle,
     open: RwLock<BTreeMap<GroupId, Open>>,
-    /// Opening and closing take turns, so that a group is never opened twice.
-    turn: tokio::sync::Mutex<()>,
+    /// Held while a group is opened or closed, so that it is never open twice. Different groups open in parallel: each makes hundreds
+    /// of dependent reads to find the terms in its log.
+    locks: Vec<tokio::sync::Mutex<()>>,
     shut_down: AtomicBool,
     failure: watch::Sender<Option<String>>,
 }
@@ -101,7 +105,7 @@ impl RaftGroups {
             peers,
             runtime,
             open: RwLock::default(),
-            turn: tokio::sync::Mutex::default(),
+            locks: (0..GROUP_LOCKS).map(|_| tokio::sync::Mutex::default()).collect(),
             shut_down: AtomicBool::new(false),
             failure: watch::Sender::new(None),
         });
@@ -128,7 +132,7 @@ impl RaftGroups {
     }
 
     async fn open_here(&self, spec: GroupSpec) -> Result<RaftGroup, OpenGroupError> {
-        let _turn = self.inner.turn.lock().await;
+        let _lock = self.lock(spec.group).await;
         if self.inner.shut_down.load(Ordering::Acquire) {
             return Err(OpenGroupError::ShutDown);
         }
@@ -200,7 +204,7 @@ impl RaftGroups {
 
     /// Stops a replica after a last checkpoint; its data stays.
     pub async fn close(&self, group: GroupId) {
-        let _turn = self.inner.turn.lock().await;
+        let _lock = self.lock(group).await;
         self.close_now(group).await;
     }
 
@@ -235,7 +239,7 @@ impl RaftGroups {
     /// # Errors
     /// What the disk said.
     pub async fn destroy(&self, group: GroupId, replica: ReplicaId) -> Result<(), StorageError> {
-        let _turn = self.inner.turn.lock().await;
+        let _lock = self.lock(group).await;
         // Another replica of the group may have come to this node since.
         if self.get(group).is_some_and(|open| open.replica() == replica) {
             self.close_now(group).await;
@@ -359,10 +363,10 @@ impl RaftGroups {
 
     /// Hands every leadership to another node, then stops every replica.
     pub async fn shutdown(&self) {
-        {
-            // Whoever holds the turn is done opening when we get it; nobody opens after us.
-            let _turn = self.inner.turn.lock().await;
-            self.inner.shut_down.store(true, Ordering::Release);
+        self.inner.shut_down.store(true, Ordering::Release);
+        // Wait for groups that are being opened; later calls see the flag.
+        for lock in &self.inner.locks {
+            drop(lock.lock().await);
         }
         let led: Vec<RaftGroup> = self.list().into_iter().filter(|group| group.leadership().is_self).collect();
         stream::iter(led)
@@ -384,6 +388,10 @@ impl RaftGroups {
 
     pub(crate) fn storage(&self) -> &Storage {
         &self.inner.storage
+    }
+
+    async fn lock(&self, group: GroupId) -> tokio::sync::MutexGuard<'_, ()> {
+        self.inner.locks[usize::from(group.get().to_le_bytes()[0] % GROUP_LOCKS)].lock().await
     }
 
     fn write_open(&self) -> std::sync::RwLockWriteGuard<'_, BTreeMap<GroupId, Open>> {
@@ -458,4 +466,23 @@ fn openraft_config(config: &GroupsConfig) -> Result<Config, OpenGroupError> {
 pub(crate) fn initialize_delay(detection: DetectionSettings, rank: usize) -> Duration {
     let rank = u32::try_from(rank).unwrap_or(u32::MAX);
     detection.suspect_after().saturating_mul(3).saturating_mul(rank)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::cluster_tests::Cluster;
+
+    #[tokio::test]
+    async fn a_group_that_is_slow_to_open_delays_no_other() {
+        let cluster = Cluster::start().await;
+        let groups = &cluster.nodes[&1].groups;
+        let _opening = groups.lock(GroupId::new(900)).await;
+        let replica = Replica { id: ReplicaId::new(901), node: NodeId::new(1) };
+        let (group, kind) = (GroupId::new(901), MachineKind::Meta);
+        let spec = GroupSpec { group, replica: replica.id, kind, placement: vec![replica], is_new: true };
+        let opened = tokio::time::timeout(Duration::from_secs(30), groups.open(spec)).await;
+        assert_eq!(opened.unwrap().unwrap().id(), group);
+    }
 }
