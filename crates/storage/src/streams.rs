@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! 01 · log index u64 · position in its batch u32
+//! 02 · log index u64 · position in its batch u32 · the record
 //! ```
 
 use std::collections::BTreeMap;
@@ -17,7 +18,8 @@ use crate::keys;
 use crate::log_writer::Completion;
 use crate::state_store::StateStore;
 
-const VALUE_VERSION: u8 = 1;
+const POINTER: u8 = 1;
+const WITH_COPY: u8 = 2;
 
 /// Rows in the writer's queue. Lookups find them here instead of waiting for the fsync that is ahead of them.
 #[derive(Default)]
@@ -29,7 +31,10 @@ impl Unwritten {
     }
 
     fn rows(&self, key: StreamKey, IndexScope { offsets, .. }: &IndexScope) -> Vec<StreamRow> {
-        self.lock().range((key, offsets.start.min(offsets.end))..(key, offsets.end)).map(|(_, row)| *row).collect()
+        self.lock()
+            .range((key, offsets.start.min(offsets.end))..(key, offsets.end))
+            .map(|(_, row)| row.clone())
+            .collect()
     }
 }
 
@@ -43,7 +48,7 @@ impl StateStore {
         };
         let places: Vec<_> = rows.iter().map(|(key, row)| (*key, row.offset)).collect();
         let unwritten = Arc::clone(self.unwritten_events());
-        unwritten.lock().extend(rows.iter().map(|(key, row)| ((*key, row.offset), *row)));
+        unwritten.lock().extend(rows.iter().map(|(key, row)| ((*key, row.offset), row.clone())));
         let written = move |result: Result<(), StorageError>| {
             if result.is_ok() {
                 let mut unwritten = unwritten.lock();
@@ -109,24 +114,34 @@ impl StateStore {
 }
 
 fn value_of(row: &StreamRow) -> Bytes {
-    [&[VALUE_VERSION][..], &row.index.to_be_bytes(), &row.position.to_be_bytes()].concat().into()
+    let (version, copy) = row.copy.as_ref().map_or((POINTER, &[][..]), |copy| (WITH_COPY, copy));
+    [&[version][..], &row.index.to_be_bytes(), &row.position.to_be_bytes(), copy].concat().into()
 }
 
-fn row_of(offset: Offset, value: &[u8]) -> Option<StreamRow> {
-    let mut value = value.strip_prefix(&[VALUE_VERSION])?;
-    Some(StreamRow { offset, index: value.try_get_u64().ok()?, position: value.try_get_u32().ok()? })
+fn row_of(offset: Offset, value: &Bytes) -> Option<StreamRow> {
+    let mut value = value.clone();
+    let version = value.try_get_u8().ok().filter(|version| [POINTER, WITH_COPY].contains(version))?;
+    let (index, position) = (value.try_get_u64().ok()?, value.try_get_u32().ok()?);
+    Some(StreamRow { offset, index, position, copy: (version == WITH_COPY).then_some(value) })
 }
 
 #[cfg(test)]
 mod tests {
+    use quorate_model::Record;
+
     use super::*;
 
     #[test]
     fn the_format_of_a_value_never_changes() {
-        let (row, golden) =
-            (StreamRow { offset: Offset::new(9), index: 258, position: 3 }, [1, 0, 0, 0, 0, 0, 0, 1, 2, 0, 0, 0, 3]);
-        assert_eq!(value_of(&row), golden[..]);
+        let row = StreamRow { offset: Offset::new(9), index: 258, position: 3, copy: None };
+        let golden = Bytes::from_static(&[1, 0, 0, 0, 0, 0, 0, 1, 2, 0, 0, 0, 3]);
+        assert_eq!(value_of(&row), golden);
+        assert_eq!(row_of(row.offset, &golden.slice(..12)), None);
         assert_eq!(row_of(row.offset, &golden), Some(row));
-        assert_eq!(row_of(row.offset, &golden[..12]), None);
+
+        let golden = Bytes::from_static(&[2, 0, 0, 0, 0, 0, 0, 1, 2, 0, 0, 0, 3, 0, 7, 1, b'k', 0, 0, 0, 0, 1, b'd']);
+        let row = row_of(Offset::new(9), &golden).expect("a row with a copy");
+        assert_eq!(row.record(), Ok(Some(Record::new(7, "k", [], "d"))));
+        assert_eq!(value_of(&row), golden);
     }
 }

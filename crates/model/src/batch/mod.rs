@@ -11,6 +11,7 @@ pub use builder::RecordBatchBuilder;
 pub use compression::CodecChoice;
 pub use error::BatchError;
 pub use header::{BatchFlags, BatchHeader, Codec, FORMAT_VERSION, HEADER_BYTES, ProducerStamp};
+pub(crate) use payload::{decode_alone, encode_alone};
 
 use bytes::Bytes;
 

@@ -44,6 +44,21 @@ pub(super) fn put_record(out: &mut Vec<u8>, record: &Record, index: u32, base_ti
     put_bytes(out, &record.data);
 }
 
+/// A record outside a batch always has its options.
+const ALONE: BatchFlags = BatchFlags { options: true, lanes: false };
+
+/// Encodes a record by itself, as the first of a batch whose base timestamp is 0. `None` if it may exceed `bytes_max`.
+pub(crate) fn encode_alone(record: &Record, bytes_max: usize) -> Option<Bytes> {
+    let mut out = Vec::with_capacity(Some(record_bytes_max(record)).filter(|bytes| *bytes <= bytes_max)?);
+    put_record(&mut out, record, 0, 0, ALONE);
+    Some(out.into())
+}
+
+/// Decodes the result of [`encode_alone`].
+pub(crate) fn decode_alone(bytes: &Bytes) -> Result<Record, BatchError> {
+    Ok(RecordReader { rest: bytes, index: 0 }.record(0, MESSAGE_BYTES_CAP, ALONE)?.into_record(bytes))
+}
+
 /// The most that [`put_record`] can append for this record, whatever its place in the batch.
 pub(super) fn record_bytes_max(record: &Record) -> usize {
     let sized = |len: usize| varint::len(len as u64) + len;

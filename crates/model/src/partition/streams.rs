@@ -6,9 +6,11 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
+use crate::batch::{BatchError, decode_alone, encode_alone};
 use crate::ids::{Offset, PartitionId};
 use crate::limits::RECENT_KEYS;
 use crate::message_id::MessageId;
@@ -18,6 +20,9 @@ use crate::record::Record;
 pub const NO_VERSION: &str = "none";
 /// The expected version of an append without a condition, as clients write it.
 pub const ANY_VERSION: &str = "any";
+
+/// Events up to this size are copied into the index, where those of one stream are adjacent. Loading them reads no log entry.
+const COPY_BYTES_MAX: usize = 512;
 
 /// A version as clients see it: the id of the stream's last message.
 pub fn version(partition: PartitionId, last: Option<Offset>) -> String {
@@ -59,7 +64,7 @@ pub struct Unchanged {
 }
 
 /// A row of the index: where a message of a stream is in the log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StreamRow {
     /// The message's offset.
     pub offset: Offset,
@@ -67,9 +72,16 @@ pub struct StreamRow {
     pub index: u64,
     /// Its position in the batch of that entry.
     pub position: u32,
+    /// The encoded message, if it is small.
+    pub copy: Option<Bytes>,
 }
 
 impl StreamRow {
+    /// Decodes the row's copy of the message, if it has one.
+    pub fn record(&self) -> Result<Option<Record>, BatchError> {
+        self.copy.as_ref().map(decode_alone).transpose()
+    }
+
     /// Offset of the first message in the same batch.
     pub fn base_offset(&self) -> Offset {
         Offset::new(self.offset.get().saturating_sub(self.position.into()))
@@ -121,7 +133,7 @@ impl Streams {
             }
             self.recent.push_back(key.fingerprint());
             if !record.ordering_key.is_empty() {
-                rows.push((key, StreamRow { offset, index, position }));
+                rows.push((key, StreamRow { offset, index, position, copy: encode_alone(record, COPY_BYTES_MAX) }));
             }
         }
         (!rows.is_empty()).then_some(StreamRows { period: self.period, rows })

@@ -117,7 +117,8 @@ pub(super) fn column_families(settings: &RocksOptions, cache: &Cache) -> Vec<Col
         match table {
             Table::Log => log_family(&mut family, settings),
             Table::Node | Table::Raft => small_family(&mut family, settings, DBCompressionType::None),
-            Table::Index | Table::State => small_family(&mut family, settings, DBCompressionType::Lz4),
+            Table::Index => small_family(&mut family, settings, DBCompressionType::Lz4),
+            Table::State => state_family(&mut family, settings),
         }
         ColumnFamilyDescriptor::new(table.name(), family)
     };
@@ -137,6 +138,15 @@ fn log_family(family: &mut Options, settings: &RocksOptions) {
     family.set_blob_compression_type(DBCompressionType::None);
     // `reclaim` turns it on when garbage is too much, and off again.
     family.set_enable_blob_gc(false);
+}
+
+/// Ids and streams have random keys, so every compaction of new files rewrites the whole first level: keep that level near their size.
+fn state_family(family: &mut Options, settings: &RocksOptions) {
+    let buffer = settings.log_buffer_bytes() / 4;
+    family.set_write_buffer_size(buffer);
+    family.set_target_file_size_base(buffer as u64);
+    family.set_max_bytes_for_level_base(4 * buffer as u64);
+    family.set_compression_type(DBCompressionType::Lz4);
 }
 
 fn small_family(family: &mut Options, settings: &RocksOptions, compression: DBCompressionType) {

@@ -1,4 +1,4 @@
-//! Reads a page of a stream from the leader's replica: rows of the index first, then the batches that they point to.
+//! Reads a page of a stream from the leader's replica: rows of the index first, then the batches of events that the index has no copy of.
 
 use std::collections::BTreeMap;
 
@@ -27,13 +27,20 @@ impl Stream<'_> {
         group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, &label))?;
         let (mut reached, rows) = self.rows(group, after, only_last).await?;
         let entries: Vec<_> = rows[..rows.len().min(STREAM_PAGE_EVENTS)].chunk_by(|a, b| a.index == b.index).collect();
-        let places: Vec<_> = entries.iter().map(|rows| (rows[0].index, rows[0].base_offset())).collect();
+        let needs_log = |rows: &[StreamRow]| rows.iter().any(|row| row.copy.is_none());
+        let places: Vec<_> =
+            entries.iter().filter(|rows| needs_log(rows)).map(|rows| (rows[0].index, rows[0].base_offset())).collect();
         let batches = group.batches_at(&places, STREAM_PAGE_READ_BYTES).await;
-        let batches = batches.map_err(|error| ApiError::from_read(error, &label))?;
+        let mut batches = batches.map_err(|error| ApiError::from_read(error, &label))?.into_iter();
 
         let (mut events, mut bytes) = (Vec::new(), 0);
-        'page: for (rows, stored) in entries.into_iter().zip(batches) {
-            let mut records = self.records(group, rows[0].base_offset(), stored)?;
+        'page: for rows in entries {
+            let mut records = if needs_log(rows) {
+                let Some(stored) = batches.next() else { break };
+                self.records(group, rows[0].base_offset(), stored)?
+            } else {
+                self.copies(rows)?
+            };
             for row in rows {
                 if let Some(record) = records.remove(&row.position).filter(|_| !group.is_deleted(row.offset)) {
                     let event = convert::received_message(partition.topic.as_str(), partition.id, row.offset, record);
@@ -74,6 +81,18 @@ impl Stream<'_> {
             return Err(self.never_had("after", MessageId::new(self.partition.id, after)));
         }
         Ok((after, rows))
+    }
+
+    /// The stream's records in rows of the index, by position.
+    fn copies(&self, rows: &[StreamRow]) -> Result<BTreeMap<u32, Record>, ApiError> {
+        let mut records = BTreeMap::new();
+        for row in rows {
+            let record = row.record().map_err(|error| corrupt(row.offset, &error.to_string()))?;
+            // Another key may have the same hash.
+            records
+                .extend(record.filter(|record| record.ordering_key == self.key).map(|record| (row.position, record)));
+        }
+        Ok(records)
     }
 
     /// The stream's records in a batch, by position. None if retention has just removed the batch.
