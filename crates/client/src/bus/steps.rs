@@ -19,6 +19,9 @@ use crate::{ClientError, Delivery, Version};
 
 const OUTAGE_PAUSE: Duration = Duration::from_millis(200);
 
+/// Claims that may be stored too late to use, before that counts as a failed attempt.
+const LATE_CLAIMS_MAX: u32 = 5;
+
 pub(super) type StepHandler = Handler<(Value, SagaCall), Value>;
 
 /// Makes one attempt of an action or compensation, unless another worker has.
@@ -66,6 +69,7 @@ async fn attempt(
     mut version: Version,
 ) -> Result<bool, ClientError> {
     let sagas = &parts.sagas;
+    let mut late_claims = 0;
     let limit = loop {
         let sent = Instant::now();
         let Some(claim) = sagas.claim(&state, version).await? else { return Ok(false) };
@@ -75,6 +79,12 @@ async fn attempt(
         }
         if let Some(limit) = time_for_attempt(&state, sent) {
             break limit;
+        }
+        late_claims += 1;
+        if late_claims == LATE_CLAIMS_MAX {
+            return sagas
+                .advance(version, state.failed("the cluster stores claims too slowly for the step's timeout"))
+                .await;
         }
     };
     let handled = AssertUnwindSafe(async { handler((state.input.clone(), state.call())).await }).catch_unwind();
