@@ -128,7 +128,7 @@ fn all_is_acknowledged_and_nothing_comes_again_while_leaders_and_subscribers_die
         published - begun,
         published.elapsed()
     );
-    // Whatever would still come has a moment to do so.
+    // Allow late redeliveries to arrive.
     std::thread::sleep(Duration::from_secs(3));
     stop.cancel();
     eventually("the cluster is whole again", || cluster.run(&["cluster", "health"]).code.filter(|code| *code == 0));

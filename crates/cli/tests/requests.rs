@@ -57,7 +57,9 @@ async fn a_program_goes_on_answering_when_its_node_dies() {
         running.run(double).await
     });
     let ask = async |number: &'static str| client.request("double", number).timeout(Duration::from_secs(5)).await;
+    let begun = std::time::Instant::now();
     while ask("1").await.is_err_and(|error| error.is(Reason::NoReplier)) {
+        assert!(begun.elapsed() < Duration::from_secs(60), "the replier never registered");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     let reply = ask("21").await.unwrap();

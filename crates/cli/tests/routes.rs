@@ -3,8 +3,8 @@
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
-use std::time::Duration;
+use std::io::Write as _;
+use std::process::Stdio;
 
 use crate::support::{Cluster, eventually};
 use serde_json::Value;
@@ -102,21 +102,20 @@ fn each_message_arrives_once_and_keys_keep_their_order_while_leaders_are_killed(
     }
     cluster.run(&["route", "create", "split", "--from", "source", "--to", "one", "--to", "two", "--by", "turns"]).ok();
     cluster.run(&["route", "create", "copy", "--from", "source", "--to", "copy"]).ok();
-    let lines = (0..COUNT).fold(String::new(), |mut lines, number| {
-        writeln!(lines, "k{}:{number}", number % 50).unwrap();
-        lines
-    });
-    let publish = ["pub", "source", "--file", "-", "--key-separator", ":"];
-    std::thread::scope(|scope| {
-        let publishing = scope.spawn(|| cluster.user().run_with_input(&publish, lines.as_bytes()).ok());
-        for _ in 0..2 {
-            std::thread::sleep(Duration::from_millis(400));
-            cluster.run(&["dev", "kill", "leader"]).ok();
-            std::thread::sleep(Duration::from_millis(1_500));
-            cluster.run(&["dev", "restart", "all"]).ok();
+    let lines: Vec<_> = (0..COUNT).map(|number| format!("k{}:{number}\n", number % 50)).collect();
+    let mut publish = cluster.user().command(&["pub", "source", "--file", "-", "--key-separator", ":"]);
+    let mut publishing = publish.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+    let mut input = publishing.stdin.take().unwrap();
+    // Each kill and restart follows a part of the input at once, and more input follows it.
+    let faults = [["dev", "kill", "leader"], ["dev", "restart", "all"]];
+    for (part, lines) in lines.chunks(COUNT / 5).enumerate() {
+        if part > 0 {
+            cluster.run(&faults[(part - 1) % 2]).ok();
         }
-        publishing.join().unwrap();
-    });
+        input.write_all(lines.concat().as_bytes()).unwrap();
+    }
+    drop(input);
+    assert!(publishing.wait().unwrap().success());
     let numbers = |topic: &str| -> Vec<(String, usize)> {
         let number = |message: &Value| message["data"].as_str().unwrap().parse().unwrap();
         let messages = read(&cluster, topic);

@@ -95,7 +95,7 @@ fn sagas_end_while_workers_and_leaders_are_killed() {
         })
     };
     for round in 0..4 {
-        std::thread::sleep(Duration::from_millis(700));
+        eventually("more orders are shipped", || (world.shipped.lock().unwrap().len() > 25 * round).then_some(()));
         workers.remove(0).shutdown_background();
         if round == 1 {
             cluster.run(&["dev", "kill", "leader"]).ok();
