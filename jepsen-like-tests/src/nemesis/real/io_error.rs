@@ -18,6 +18,9 @@ pub(super) fn begin(world: &mut RealWorld, rng: &mut Rng) -> Result<Begun, Strin
     let nth = rng.u32(1..=200);
     let (calls, error) =
         any(&[("fsync,fdatasync", "EIO"), ("write,pwrite64", "EIO"), ("write,pwrite64", "ENOSPC")], rng);
+    // Connections are written to with the same calls, so writes need a file. A node that is starting may have none: its syncs fail instead.
+    let logs = log_files(world, node)?;
+    let calls = if logs.is_empty() { "fsync,fdatasync" } else { calls };
     world.let_give_up(node, true);
     let mut rules = vec![
         "-e".to_owned(),
@@ -26,9 +29,7 @@ pub(super) fn begin(world: &mut RealWorld, rng: &mut Rng) -> Result<Begun, Strin
         format!("inject={calls}:error={error}:when={nth}+"),
     ];
     if calls.starts_with("write") {
-        // Connections are written to with the same calls.
-        let files = log_files(world, node)?;
-        rules.extend(files.into_iter().flat_map(|file| ["-P".to_owned(), file]));
+        rules.extend(logs.into_iter().flat_map(|file| ["-P".to_owned(), file]));
     }
     world.inject(node, &rules)?;
     let detail = format!("{calls} of node {node} fail with {error}, from the {nth}th of each thread on");
@@ -40,9 +41,7 @@ fn log_files(world: &RealWorld, node: u64) -> Result<Vec<String>, String> {
     let data = world.data(node);
     let files = files(&data).map_err(|error| format!("{}: {error}", data.display()))?;
     let logs = files.into_iter().filter(|path| path.extension().is_some_and(|extension| extension == "log"));
-    let logs: Vec<String> = logs.map(|path| path.display().to_string()).collect();
-    // Without a file to keep to, all of the node's writes would fail.
-    if logs.is_empty() { Err(format!("{} holds no log", data.display())) } else { Ok(logs) }
+    Ok(logs.map(|path| path.display().to_string()).collect())
 }
 
 impl Fault<RealWorld> for IoError {
