@@ -91,12 +91,12 @@ async fn a_node_that_was_away_too_long_comes_back_and_can_lead() {
     nodes::ready(&cluster.place(away).client).await;
     let request = v1::TransferLeaderRequest { topic: "books".to_owned(), partition: 0, target_node_id: away };
     let moved = async {
-        // Refused for as long as it hasn't caught up.
-        while nodes::clusters(&address).await.transfer_leader(request.clone()).await.is_err() {
+        // Refused until it has caught up. Repeated too if the balancer has moved the leadership on before it was seen.
+        while nodes::clusters(&address).await.transfer_leader(request.clone()).await.is_err()
+            || watch_until(&cluster.place(away).client, is_led).await.topics[0].partitions[0].leader_node_id != away
+        {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        let is_moved = |map: &v1::ClusterMap| map.topics[0].partitions[0].leader_node_id == away;
-        watch_until(&cluster.place(away).client, is_moved).await;
     };
     tokio::time::timeout(PATIENCE, moved).await.expect("the node that was away can't lead");
     let there = cluster.place(away).client;

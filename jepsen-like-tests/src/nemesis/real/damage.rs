@@ -134,7 +134,8 @@ pub(super) fn files(data: &Path) -> io::Result<Vec<PathBuf>> {
             continue;
         }
         let read = !name(&path).starts_with("LOG") && name(&path) != "LOCK";
-        if read && fs::metadata(&path)?.len() > 0 {
+        // A running node may delete the file at this moment.
+        if read && fs::metadata(&path).is_ok_and(|file| file.len() > 0) {
             files.push(path);
         }
     }
