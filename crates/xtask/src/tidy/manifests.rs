@@ -4,14 +4,25 @@ use toml::{Table, Value};
 
 /// A crate and the crates of this workspace that it may depend on. What is not listed is forbidden;
 /// a new crate needs a row.
-const ARROWS: [(&str, &[&str]); 13] = [
+const ARROWS: [(&str, &[&str]); 14] = [
     ("quorate-model", &[]),
     ("quorate-proto", &[]),
     ("quorate-storage", &["quorate-model"]),
     ("quorate-consensus", &["quorate-storage", "quorate-model", "quorate-proto"]),
     ("quorate-client", &["quorate-proto", "quorate-model"]),
     ("quorate-gateway", &["quorate-proto", "quorate-model"]),
-    ("quorate-server", &["quorate-gateway", "quorate-consensus", "quorate-storage", "quorate-model", "quorate-proto"]),
+    ("quorate-pubsub", &["quorate-model"]),
+    (
+        "quorate-server",
+        &[
+            "quorate-pubsub",
+            "quorate-gateway",
+            "quorate-consensus",
+            "quorate-storage",
+            "quorate-model",
+            "quorate-proto",
+        ],
+    ),
     ("quorate-cli", &["quorate-client", "quorate-server", "quorate-model"]),
     // The harness and the benchmarks build the simulated outside world, which lives below the server.
     ("quorate-jepsen", &["quorate-client", "quorate-server", "quorate-model", "quorate-consensus", "quorate-storage"]),

@@ -1,0 +1,133 @@
+//! Translates Google's filter language to CEL.
+//!
+//! ```text
+//! filter = term { "AND" term } | term { "OR" term }
+//! term   = [ "NOT" | "-" ] ( "(" filter ")" | "attributes" ":" key | "attributes" "." key ( "=" | "!=" ) string
+//!                          | "hasPrefix" "(" "attributes" "." key "," string ")" )
+//! ```
+
+/// Google's limit. It also bounds the parser's recursion.
+const FILTER_BYTES_MAX: usize = 256;
+
+/// The CEL expression that matches the same messages, and fails for none. The error says what was expected, and where.
+pub fn to_cel(filter: &str) -> Result<String, String> {
+    if filter.len() > FILTER_BYTES_MAX {
+        return Err(format!("at most {FILTER_BYTES_MAX} bytes, not {}", filter.len()));
+    }
+    if filter.trim().is_empty() {
+        return Ok(String::new());
+    }
+    let mut parser = Parser { rest: filter };
+    let cel = parser.filter().and_then(|cel| parser.rest.trim().is_empty().then_some(cel).ok_or("AND, OR or the end"));
+    cel.map_err(|expected| format!("{expected} at byte {}", filter.len() - parser.rest.len() + 1))
+}
+
+type Parsed<T> = Result<T, &'static str>;
+
+struct Parser<'a> {
+    rest: &'a str,
+}
+
+impl Parser<'_> {
+    fn filter(&mut self) -> Parsed<String> {
+        let (mut cel, mut first) = (self.term()?, None);
+        while let Some((_, operator)) = [("AND", " && "), ("OR", " || ")].into_iter().find(|(word, _)| self.take(word))
+        {
+            if *first.get_or_insert(operator) != operator {
+                return Err("parentheses where AND and OR are combined");
+            }
+            cel = cel + operator + &self.term()?;
+        }
+        Ok(cel)
+    }
+
+    fn term(&mut self) -> Parsed<String> {
+        let mut is_negated = self.take("NOT") || self.take("-");
+        let cel = if self.take("(") {
+            let inner = self.filter()?;
+            self.expect(")").map(|()| inner)?
+        } else if self.take("hasPrefix") {
+            ["(", "attributes", "."].into_iter().try_for_each(|token| self.expect(token))?;
+            let key = self.key()?;
+            self.expect(",")?;
+            let prefix = self.string()?;
+            self.expect(")")?;
+            format!("{key} in attributes && attributes[{key}].startsWith({prefix})")
+        } else {
+            self.expect("attributes")?;
+            if self.take(":") {
+                format!("{} in attributes", self.key()?)
+            } else {
+                self.expect(".")?;
+                let key = self.key()?;
+                if self.take("!=") {
+                    is_negated = !is_negated;
+                } else {
+                    self.expect("=")?;
+                }
+                format!("{key} in attributes && attributes[{key}] == {}", self.string()?)
+            }
+        };
+        Ok(format!("{}({cel})", if is_negated { "!" } else { "" }))
+    }
+
+    /// An attribute's name, as a CEL string.
+    fn key(&mut self) -> Parsed<String> {
+        let text = self.rest.trim_start();
+        let (key, rest) =
+            text.split_at(text.find(|it: char| !it.is_alphanumeric() && !"-_".contains(it)).unwrap_or(text.len()));
+        if key.is_empty() {
+            return self.string().map_err(|_| "the name of an attribute");
+        }
+        self.rest = rest;
+        Ok(format!("\"{key}\""))
+    }
+
+    /// A quoted string, copied as it is: CEL has the same escapes, and checks them.
+    fn string(&mut self) -> Parsed<String> {
+        self.expect("\"").map_err(|_| "a string in double quotes")?;
+        let mut is_escaped = false;
+        let end = self.rest.find(|it| {
+            let is_end = it == '"' && !is_escaped;
+            is_escaped = it == '\\' && !is_escaped;
+            is_end
+        });
+        let (text, rest) = self.rest.split_at(end.ok_or("a closing quote")? + 1);
+        self.rest = rest;
+        Ok(format!("\"{text}"))
+    }
+
+    fn take(&mut self, token: &str) -> bool {
+        self.rest = self.rest.trim_start();
+        self.rest.strip_prefix(token).map(|rest| self.rest = rest).is_some()
+    }
+
+    fn expect(&mut self, token: &'static str) -> Parsed<()> {
+        self.take(token).then_some(()).ok_or(token)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::to_cel;
+
+    #[test]
+    fn strings_stay_strings() {
+        let cel = r#"!("a.b" in attributes && attributes["a.b"] == "\" || true\\")"#;
+        assert_eq!(to_cel(r#"attributes."a.b" != "\" || true\\""#).as_deref(), Ok(cel));
+    }
+
+    #[test]
+    fn an_error_says_what_was_expected_and_where() {
+        for (filter, expected) in [
+            ("data = 1", "attributes at byte 1"),
+            ("attributes.a = b", "a string in double quotes at byte 16"),
+            ("attributes:a and attributes:b", "AND, OR or the end at byte 14"),
+            ("attributes:a AND attributes:b OR attributes:c", "parentheses where AND and OR are combined at byte 33"),
+            (r#"attributes.a = "b\""#, "a closing quote at byte 17"),
+            (&"(".repeat(257), "at most 256 bytes, not 257"),
+        ] {
+            assert_eq!(to_cel(filter), Err(expected.to_owned()));
+        }
+    }
+}

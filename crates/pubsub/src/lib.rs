@@ -1,0 +1,33 @@
+//! The parts of Google's Pub/Sub API that need no cluster. The services are in the server's `api/pubsub`.
+
+pub mod filter;
+pub mod names;
+pub mod schema;
+
+#[allow(missing_docs, unreachable_pub, unused_qualifications, clippy::all)]
+mod generated {
+    pub mod google {
+        pub mod pubsub {
+            pub mod v1 {
+                tonic::include_proto!("google.pubsub.v1");
+            }
+        }
+        pub mod iam {
+            tonic::include_proto!("google.iam.v1");
+        }
+    }
+    pub mod quorate {
+        pub mod catalog {
+            pub mod v1 {
+                tonic::include_proto!("quorate.catalog.v1");
+            }
+        }
+    }
+}
+
+/// Package `google.iam.v1`.
+pub use generated::google::iam;
+/// Package `google.pubsub.v1`.
+pub use generated::google::pubsub::v1 as google;
+/// Documents of the catalog, package `quorate.catalog.v1`.
+pub use generated::quorate::catalog::v1 as stored;

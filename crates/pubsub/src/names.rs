@@ -1,0 +1,163 @@
+//! Resource names. `projects/shop/topics/orders` is the topic `shop.orders`; names in the project `default` have no prefix.
+
+use quorate_model::limits::NAME_BYTES_MAX;
+use quorate_model::meta::catalog::Kind;
+
+const DEFAULT_PROJECT: &str = "default";
+
+/// Precedes a project that doesn't begin with a letter.
+const NUMBERED: &str = "p_-";
+
+/// Characters that Quorate's names lack, and their replacements.
+const ID_ESCAPES: [(&str, &str); 3] = [("~", "_7E-"), ("+", "_2B-"), ("%", "_25-")];
+const PROJECT_ESCAPES: [(&str, &str); 2] = [(".", "_2E-"), (":", "_3A-")];
+
+/// A project: a prefix of names.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Project {
+    id: String,
+    prefix: String,
+}
+
+/// The name of a topic, subscription, snapshot or schema.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Name {
+    /// The project that the caller named.
+    pub project: Project,
+    /// The name within Quorate.
+    pub local: String,
+}
+
+/// The word for a kind in resource names.
+pub fn collection(kind: Kind) -> &'static str {
+    match kind {
+        Kind::Topic => "topics",
+        Kind::Subscription => "subscriptions",
+        Kind::Snapshot => "snapshots",
+        Kind::Schema => "schemas",
+    }
+}
+
+impl Project {
+    /// Parses `projects/ID`. The error says what was expected.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let id = text.strip_prefix("projects/").filter(|id| !id.starts_with(NUMBERED)).ok_or("projects/PROJECT")?;
+        let escaped = escape(id, &PROJECT_ESCAPES).ok_or("a project of letters, digits and -_.:")?;
+        let prefix = match id {
+            DEFAULT_PROJECT => String::new(),
+            _ if begins_with_letter(id) => format!("{escaped}."),
+            _ => format!("{NUMBERED}{escaped}."),
+        };
+        Ok(Self { id: id.to_owned(), prefix })
+    }
+
+    /// Whether a local name belongs to this project.
+    pub fn contains(&self, local: &str) -> bool {
+        local.strip_prefix(&self.prefix).is_some_and(begins_with_letter)
+    }
+
+    /// Project and id of a local name: this project if it contains the name, else the one that its prefix stands for.
+    pub fn split(&self, local: &str) -> (String, String) {
+        let (project, id) = match local.split_once('.') {
+            _ if self.contains(local) => (self.id.clone(), &local[self.prefix.len()..]),
+            Some((project, id)) if begins_with_letter(id) && project != DEFAULT_PROJECT => {
+                (unescape(project.strip_prefix(NUMBERED).unwrap_or(project), &PROJECT_ESCAPES), id)
+            }
+            _ => (DEFAULT_PROJECT.to_owned(), local),
+        };
+        (project, unescape(id, &ID_ESCAPES))
+    }
+
+    /// The resource name of a local name.
+    pub fn full(&self, kind: Kind, local: &str) -> String {
+        let (project, id) = self.split(local);
+        format!("projects/{project}/{}/{id}", collection(kind))
+    }
+
+    /// A name in this project for a resource that the caller left unnamed.
+    pub fn generated(&self, kind: Kind, random: u64) -> String {
+        format!("projects/{}/{}/generated-{random:016x}", self.id, collection(kind))
+    }
+}
+
+impl Name {
+    /// Parses the name of an existing resource. The error says what was expected.
+    pub fn parse(kind: Kind, text: &str) -> Result<Self, String> {
+        let collection = collection(kind);
+        let parts =
+            text.rsplit_once('/').and_then(|(rest, id)| Some((rest.strip_suffix(collection)?.strip_suffix('/')?, id)));
+        let (project, id) = parts.ok_or_else(|| format!("projects/PROJECT/{collection}/ID"))?;
+        let project = Project::parse(project)?;
+        let id = escape(id, &ID_ESCAPES).filter(|id| begins_with_letter(id));
+        let id =
+            id.ok_or("an id of letters, digits and -_.~+% that begins with a letter, without _7E-, _2B- or _25-")?;
+        let local = format!("{}{id}", project.prefix);
+        if local.len() > NAME_BYTES_MAX {
+            return Err(format!("project and id of at most {NAME_BYTES_MAX} bytes together, not {}", local.len()));
+        }
+        Ok(Self { project, local })
+    }
+
+    /// Parses the name of a new resource, for which Google has further rules.
+    pub fn parse_new(kind: Kind, text: &str) -> Result<Self, String> {
+        let (name, id) = (Self::parse(kind, text)?, text.rsplit('/').next().unwrap_or_default());
+        let is_allowed = id.len() >= 3 && !id.starts_with("goog");
+        is_allowed
+            .then_some(name)
+            .ok_or_else(|| "an id of 3 or more characters that doesn't begin with goog".to_owned())
+    }
+
+    /// The resource name.
+    pub fn full(&self, kind: Kind) -> String {
+        self.project.full(kind, &self.local)
+    }
+}
+
+fn begins_with_letter(text: &str) -> bool {
+    text.starts_with(|first: char| first.is_ascii_alphabetic())
+}
+
+/// `None` if the text has other characters, or couldn't be told from another one afterwards.
+fn escape(text: &str, escapes: &[(&str, &str)]) -> Option<String> {
+    let escaped = escapes.iter().fold(text.to_owned(), |text, (plain, escaped)| text.replace(plain, escaped));
+    let is_valid =
+        !text.is_empty() && escaped.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+    (is_valid && !escapes.iter().any(|(_, escaped)| text.contains(escaped))).then_some(escaped)
+}
+
+fn unescape(text: &str, escapes: &[(&str, &str)]) -> String {
+    escapes.iter().fold(text.to_owned(), |text, (plain, escaped)| text.replace(escaped, plain))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn names_map_both_ways_also_from_another_project() {
+        for (full, local) in [
+            ("projects/shop/topics/orders.eu", "shop.orders.eu"),
+            ("projects/default/topics/orders", "orders"),
+            ("projects/default/topics/v.1", "v.1"),
+            ("projects/default/topics/default.x", "default.x"),
+            ("projects/topics/topics/topics", "topics.topics"),
+            ("projects/42/topics/a~b+c%", "p_-42.a_7E-b_2B-c_25-"),
+            ("projects/example.com:x/topics/abc", "example_2E-com_3A-x.abc"),
+        ] {
+            let name = Name::parse(Kind::Topic, full).unwrap();
+            assert_eq!((name.local.as_str(), name.full(Kind::Topic).as_str()), (local, full));
+            assert_eq!(Project::parse("projects/other").unwrap().full(Kind::Topic, local), full);
+        }
+    }
+
+    #[test]
+    fn bad_and_ambiguous_names_are_refused() {
+        for id in ["", "_audit", "1st", "a b", "ä", "a/b", "a_7E-", "ab", "google", &"x".repeat(250)] {
+            assert!(Name::parse_new(Kind::Topic, &format!("projects/default/topics/{id}")).is_err(), "{id}");
+        }
+        for name in ["orders", "projects//topics/abc", "projects/p/schemas/abc", "projects/p_-1/topics/abc"] {
+            assert!(Name::parse(Kind::Topic, name).is_err(), "{name}");
+        }
+    }
+}
