@@ -118,7 +118,7 @@ pub struct Progress {
     /// Records kept of which that is true, at the most of what lies between `log_start` and `end`.
     pub deleted: u64,
     /// Index of the newest entries, not yet in storage. None for the metadata group.
-    pub(crate) open_segment: Option<IndexSegment>,
+    pub open_segment: Option<IndexSegment>,
     /// What retention counts by: bytes ever accepted, and when the first record behind the last mark was proposed.
     pub(crate) appended_bytes: u64,
     pub(crate) open_since_ms: Option<u64>,

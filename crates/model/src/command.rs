@@ -18,6 +18,7 @@ use crate::meta::Strategy;
 use crate::partition::Transaction;
 use crate::partition::commit::{Decision, GroupCommit};
 use crate::partition::subscription::{Settlement, Snapshot};
+use crate::partition::trace::Notes;
 use crate::policy::RetryPolicy;
 
 const TAG_APPEND: u8 = Tag::Append as u8;
@@ -37,6 +38,7 @@ const TAG_BATCHES_SENT: u8 = Tag::BatchesSent as u8;
 const TAG_GROUP_COMMIT: u8 = Tag::GroupCommit as u8;
 const TAG_APPEND_STAGED: u8 = Tag::AppendStaged as u8;
 const TAG_CONDITIONAL_COMMIT: u8 = Tag::ConditionalCommit as u8;
+const TAG_SETTLE_NOTED: u8 = Tag::SettleNoted as u8;
 /// Metadata commands begin here, in whatever version.
 const TAGS_META: u8 = 128;
 
@@ -96,6 +98,8 @@ pub enum PartitionCommand {
     },
     /// What became of messages of a subscription.
     Settle(Settlement),
+    /// A settlement with times for traces, which stay in the log and never enter the machine.
+    SettleNoted(Settlement, Notes),
     /// Dead letters of a subscription are published: they are on disk on a quorum of the topic they go to.
     DeadLettersSent {
         /// The subscription.
@@ -197,6 +201,9 @@ impl PartitionCommand {
                 out.put_u64_le(subscription.get());
             }
             PartitionCommand::Settle(settlement) => return codec::encode(TAG_SETTLE, settlement),
+            PartitionCommand::SettleNoted(settlement, notes) => {
+                return codec::encode(TAG_SETTLE_NOTED, &(settlement, notes));
+            }
             PartitionCommand::DeadLettersSent { subscription, next } => {
                 out.put_u8(TAG_DEAD_LETTERS_SENT);
                 out.put_u64_le(subscription.get());
@@ -310,6 +317,10 @@ impl PartitionCommand {
             Some(&TAG_SETTLE) => {
                 let settlement = codec::decode("settlement", TAG_SETTLE, SETTLEMENT_BYTES_MAX, bytes)?;
                 return Ok(PartitionCommand::Settle(settlement));
+            }
+            Some(&TAG_SETTLE_NOTED) => {
+                let (settlement, notes) = codec::decode("settlement", TAG_SETTLE_NOTED, limit, bytes)?;
+                return Ok(PartitionCommand::SettleNoted(settlement, notes));
             }
             Some(&TAG_DELETE) => {
                 let ranges = codec::decode("deletion", TAG_DELETE, DELETION_BYTES_MAX, bytes)?;

@@ -29,6 +29,12 @@ pub const ROUTES_LEVEL: u32 = 2;
 /// From this level on a topic can be keyed.
 pub const STREAMS_LEVEL: u32 = 2;
 
+/// From this level on the metadata has a catalog, and leaders serve Pub/Sub subscribers.
+pub const CATALOG_LEVEL: u32 = 2;
+
+/// From this level on a settlement says when its messages were delivered.
+pub const TRACE_LEVEL: u32 = 2;
+
 /// The first byte of a checkpoint or cluster map, and the level that introduced what follows. Nodes of earlier levels can't read it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Format {
@@ -98,6 +104,8 @@ tags! {
     AppendStaged = 16 since TRANSACTIONS_LEVEL;
     /// A group commit, followed by the streams that must be unchanged.
     ConditionalCommit = 17 since STREAMS_LEVEL;
+    /// A settlement, followed by its notes for traces.
+    SettleNoted = 18 since TRACE_LEVEL;
     /// A metadata command in the third version of its encoding. Its predecessors, 128 and 129, were never released.
     Meta = 130 since FIRST_LEVEL;
     /// A metadata command that came with the cluster id, in the same encoding.
@@ -110,6 +118,8 @@ tags! {
     MetaRoute = 134 since ROUTES_LEVEL;
     /// A metadata command that creates a keyed topic, in the same encoding.
     MetaKeyed = 135 since STREAMS_LEVEL;
+    /// A metadata command that changes the catalog, in the same encoding.
+    MetaCatalog = 136 since CATALOG_LEVEL;
 }
 
 /// The level that introduced an encoded command; above every level if this build doesn't know the command.
@@ -139,7 +149,7 @@ mod tests {
 
     #[test]
     fn unknown_commands_are_above_every_level() {
-        for tag in [0, 18, 127, 128, 129, 136, 255] {
+        for tag in [0, 19, 127, 128, 129, 137, 255] {
             assert!(command_level(&[tag]) > FEATURE_LEVEL, "tag {tag}");
         }
     }

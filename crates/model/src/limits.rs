@@ -188,3 +188,6 @@ pub const RECENT_KEYS: usize = 32_768;
 
 /// Largest request to a program, and largest reply.
 pub const REQUEST_BYTES_MAX: usize = 1 << 20;
+
+/// Most bytes of all Pub/Sub settings, schemas and snapshots. They are part of the cluster map.
+pub const CATALOG_BYTES_MAX: u64 = 8 << 20;

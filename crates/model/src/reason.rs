@@ -14,6 +14,7 @@ mod code {
     pub(super) const FAILED_PRECONDITION: i32 = 9;
     pub(super) const ABORTED: i32 = 10;
     pub(super) const OUT_OF_RANGE: i32 = 11;
+    pub(super) const UNIMPLEMENTED: i32 = 12;
     pub(super) const INTERNAL: i32 = 13;
     pub(super) const UNAVAILABLE: i32 = 14;
     pub(super) const DATA_LOSS: i32 = 15;
@@ -265,6 +266,24 @@ reasons! {
     VersionNotFound "VERSION_NOT_FOUND" NOT_FOUND No Surface
         "The stream never had this version. It may be that of another stream, or of a deleted topic with the same name."
         "Use a version that reading or appending to this stream returned."
+    ResourceNotFound "RESOURCE_NOT_FOUND" NOT_FOUND No Surface
+        "There is no Pub/Sub schema, schema revision or snapshot with this name. Snapshots expire."
+        "Check the project and the name."
+    ResourceExists "RESOURCE_EXISTS" ALREADY_EXISTS No Surface
+        "A Pub/Sub schema or snapshot with this name exists."
+        "Use it, or choose another name."
+    ResourceUnusable "RESOURCE_UNUSABLE" FAILED_PRECONDITION No Surface
+        "The state of a Pub/Sub resource forbids the request: a detached subscription, a deleted schema, or a backlog too old for a snapshot."
+        "Update or recreate the resource that the message names."
+    SchemaViolation "SCHEMA_VIOLATION" INVALID_ARGUMENT No Surface
+        "A message doesn't match the topic's schema. No message of the request was published."
+        "Correct the field that the error names, or commit a revision of the schema that allows it."
+    CatalogFull "CATALOG_FULL" FAILED_PRECONDITION No Surface
+        "Pub/Sub settings, schemas and snapshots have reached their common size limit."
+        "Delete snapshots and schema revisions that are no longer needed."
+    Unsupported "UNSUPPORTED" UNIMPLEMENTED No Surface
+        "The request uses a feature of Google Cloud that has no counterpart here."
+        "Leave out the field that the error names; see docs/google-pubsub.md."
     RouteLoop "ROUTE_LOOP" FAILED_PRECONDITION No Surface
         "Messages that take this route, or become dead letters this way, would come back to their topic by a route, again and again."
         "Choose other topics. `quorate route ls` shows the routes that there are."

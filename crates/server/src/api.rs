@@ -5,7 +5,9 @@ mod access;
 mod allowance;
 mod append;
 pub(crate) mod cluster;
+pub(crate) mod gateway;
 mod health;
+mod listener;
 pub(crate) mod messages;
 mod node_dispatch;
 pub(crate) mod node_service;
@@ -14,9 +16,11 @@ mod placement;
 mod positions;
 mod publish_stream;
 mod publisher;
+pub(crate) mod pubsub;
 mod reader;
 mod requests;
 pub(crate) mod routes;
+mod service;
 mod streams;
 mod subscribe_stream;
 mod subscriber;
@@ -55,11 +59,9 @@ use crate::ingress::members::MembersOnly;
 use crate::ingress::requests::RequestBounds;
 use crate::ingress::tokens::Tokens;
 use crate::limits::{
-    ADMIN_MESSAGE_BYTES, CLIENT_KEEPALIVE_INTERVAL, CLIENT_KEEPALIVE_TIMEOUT, CONNECTION_AGE, CONNECTION_GRACE,
-    CONNECTION_IDLE, CONNECTION_WINDOW_BYTES, HEADER_LIST_BYTES, LOCAL_RESETS_MAX, PEER_CONNECTIONS,
-    PEER_KEEPALIVE_INTERVAL, PEER_KEEPALIVE_TIMEOUT, PEER_MESSAGE_BYTES, PEER_STREAMS, PENDING_RESETS_MAX,
-    PUBLISH_MESSAGE_BYTES, REQUEST_MESSAGE_BYTES, SENT_MESSAGE_BYTES, STREAM_WINDOW_BYTES, STREAMS_TO_REFUSE,
-    SUBSCRIPTION_MESSAGE_BYTES, TRANSACTION_MESSAGE_BYTES,
+    ADMIN_MESSAGE_BYTES, CONNECTION_WINDOW_BYTES, HEADER_LIST_BYTES, PEER_CONNECTIONS, PEER_KEEPALIVE_INTERVAL,
+    PEER_KEEPALIVE_TIMEOUT, PEER_MESSAGE_BYTES, PEER_STREAMS, PUBLISH_MESSAGE_BYTES, REQUEST_MESSAGE_BYTES,
+    SENT_MESSAGE_BYTES, STREAM_WINDOW_BYTES, SUBSCRIPTION_MESSAGE_BYTES, TRANSACTION_MESSAGE_BYTES,
 };
 use crate::membership::readiness::{LIVE_SERVICE, READY_SERVICE, Readiness};
 use crate::routing::front::Front;
@@ -124,6 +126,7 @@ pub(crate) async fn serve_clients(
     let streams = StreamServiceServer::new(streams::Streams::new(Arc::clone(&front)))
         .max_decoding_message_size(TRANSACTION_MESSAGE_BYTES)
         .max_encoding_message_size(SENT_MESSAGE_BYTES);
+    let google = pubsub::services(&front);
     let clusters = ClusterServiceServer::new(cluster::Clusters::new(front))
         .max_decoding_message_size(ADMIN_MESSAGE_BYTES)
         .max_encoding_message_size(SENT_MESSAGE_BYTES);
@@ -150,31 +153,17 @@ pub(crate) async fn serve_clients(
         name(&requests),
         name(&transactions),
         name(&streams),
+        name(&google.0),
+        name(&google.1),
+        name(&google.2),
+        name(&google.3),
     ];
     readiness.tell(&reporter, &services).await;
 
-    let connections = ConnectionLimits {
-        total: limits.connections,
-        per_address: limits.connections_per_address,
-        idle: Some(CONNECTION_IDLE),
-        // tonic asks first, and has a time of grace of its own; but with that it would no longer ask.
-        age: Some(CONNECTION_AGE + CONNECTION_GRACE),
-    };
-    let refused = Arc::clone(&metrics);
-    let refused = move |setting: &'static str| refused.refused(setting);
-    let serving = Server::builder()
-        .accept_http1(true)
+    let incoming = listener::clients(listener, &limits, Arc::clone(&metrics), ending.stopping);
+    let serving = listener::server(&limits)
         .layer(RequestBounds::new(limits, metrics, tokens, ending.draining.clone()))
         .layer(Gateway::new(guard))
-        .max_concurrent_streams(limits.streams_per_connection.saturating_add(STREAMS_TO_REFUSE))
-        .http2_keepalive_interval(Some(CLIENT_KEEPALIVE_INTERVAL))
-        .http2_keepalive_timeout(Some(CLIENT_KEEPALIVE_TIMEOUT))
-        .http2_max_header_list_size(HEADER_LIST_BYTES)
-        .http2_max_local_error_reset_streams(Some(LOCAL_RESETS_MAX))
-        .http2_max_pending_accept_reset_streams(Some(PENDING_RESETS_MAX))
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_connection_age(CONNECTION_AGE)
         .add_service(publisher)
         .add_service(reader)
         .add_service(subscribers)
@@ -186,13 +175,14 @@ pub(crate) async fn serve_clients(
         .add_service(requests)
         .add_service(transactions)
         .add_service(streams)
+        .add_service(google.0)
+        .add_service(google.1)
+        .add_service(google.2)
+        .add_service(google.3)
         .add_service(health)
         .add_service(described.0)
         .add_service(described.1)
-        .serve_with_incoming_shutdown(
-            guarded(listener, connections, ending.stopping, refused),
-            ending.draining.cancelled_owned(),
-        );
+        .serve_with_incoming_shutdown(incoming, ending.draining.cancelled_owned());
     tokio::select! {
         served = serving => Ok(served?),
         never = readiness.report(reporter, services, process) => match never {},

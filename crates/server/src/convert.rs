@@ -84,7 +84,7 @@ pub(crate) fn time_ms(time: Timestamp, reason: Reason, field: &str) -> Result<u6
     seconds.checked_mul(1_000).and_then(|ms| ms.checked_add(nanos.div_ceil(1_000_000))).ok_or_else(malformed)
 }
 
-fn timestamp(ms: u64) -> Timestamp {
+pub(crate) fn timestamp(ms: u64) -> Timestamp {
     let seconds = i64::try_from(ms / 1_000).unwrap_or(i64::MAX);
     let nanos = i32::try_from(ms % 1_000 * 1_000_000).unwrap_or_default();
     Timestamp { seconds, nanos }

@@ -1,6 +1,7 @@
 //! The only place where a `tonic::Status` is made. Every error is a reason of the model's table, with facts for
 //! programs, a sentence for people, and whether the request was executed.
 
+mod pubsub;
 mod shorten;
 
 use std::collections::BTreeMap;
@@ -17,6 +18,7 @@ use quorate_proto::v1;
 use quorate_storage::ReadRecordsError;
 use tonic::{Code, Status};
 
+pub(crate) use self::pubsub::{Trailers, retryable};
 use crate::filter::FilterError;
 use crate::routing::leaders::KnownLeader;
 use crate::routing::router::{RouteError, Routing};
@@ -239,7 +241,7 @@ impl ApiError {
     }
 
     /// Older nodes couldn't apply the command.
-    fn not_yet_supported(level: u32, map: &ClusterMap) -> Self {
+    pub(crate) fn not_yet_supported(level: u32, map: &ClusterMap) -> Self {
         let older = map.nodes.iter().filter(|(_, info)| info.level < level);
         let older = older.map(|(node, _)| node.to_string()).collect::<Vec<_>>().join(",");
         let text = if older.is_empty() {

@@ -45,6 +45,7 @@ pub mod run;
 mod tasks;
 pub mod telemetry;
 
+pub use api::gateway::{Upstream, serve_gateway};
 pub use config::{Config, ConfigError};
 pub use env::SystemEnv;
 pub use membership::identity;

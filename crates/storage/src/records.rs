@@ -1,3 +1,5 @@
+mod history;
+
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 

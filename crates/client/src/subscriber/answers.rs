@@ -39,7 +39,7 @@ pub(super) fn meaning(outcome: pb::Outcome) -> Result<Settled, ClientError> {
         pb::Outcome::AlreadySettled => Ok(Settled::Already),
         pb::Outcome::LeaseLost => Ok(Settled::LeaseLost),
         pb::Outcome::Seeked => Ok(Settled::Seeked),
-        pb::Outcome::Unknown => Err(unknown()),
+        pb::Outcome::Deferred | pb::Outcome::Unknown => Err(unknown()),
         pb::Outcome::Invalid | pb::Outcome::Unspecified => {
             Err(ClientError::new(Cause::Protocol, "the node doesn't know the delivery that it made"))
         }

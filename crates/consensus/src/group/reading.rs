@@ -7,11 +7,17 @@ use quorate_model::Offset;
 use quorate_model::partition::LaneRow;
 use quorate_model::partition::commit::Remembered;
 use quorate_model::partition::subscription::{Lane, Place, Position};
-use quorate_storage::{ReadRecordsError, StoredBatch};
+use quorate_storage::{ReadRecordsError, RecordReader, StoredBatch};
 
 use super::{Progress, RaftGroup, ReadError};
 
 impl RaftGroup {
+    /// The reader of this replica's log. Callers must stay within the applied entries.
+    #[must_use]
+    pub fn records(&self) -> RecordReader {
+        self.running().records
+    }
+
     /// Applied record batches from the one that holds `from` on, about `bytes_max` bytes of them, at least one
     /// unless `from` is the end. The first may begin before `from`: batches are stored whole.
     ///

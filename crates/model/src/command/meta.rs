@@ -7,6 +7,7 @@ use crate::codec::{self, CodecError};
 use crate::ids::ClusterId;
 use crate::level::Tag;
 use crate::limits::META_COMMAND_BYTES_MAX;
+use crate::meta::catalog::CatalogCommand;
 use crate::meta::{
     AccessChange, AccessCommand, Asked, AuditNote, CertificateCommand, NewSubscription, NewTopic, NodeCommand,
     ReplicaCommand, RouteCommand, SubscriptionChange, TopicChange,
@@ -19,6 +20,7 @@ const TAG_META_ACCESS: u8 = Tag::MetaAccess as u8;
 const TAG_META_ASKED: u8 = Tag::MetaAsked as u8;
 const TAG_META_ROUTE: u8 = Tag::MetaRoute as u8;
 const TAG_META_KEYED: u8 = Tag::MetaKeyed as u8;
+const TAG_META_CATALOG: u8 = Tag::MetaCatalog as u8;
 /// Bytes that the caller of a command takes at most.
 const ASKED_BYTES_MAX: usize = 1 << 10;
 
@@ -70,6 +72,8 @@ pub enum MetaCommand {
     Note(AuditNote),
     /// Create a topic that indexes its messages by ordering key.
     CreateKeyedTopic(NewTopic),
+    /// Change a document of the catalog.
+    Catalog(Box<CatalogCommand>),
 }
 
 impl MetaCommand {
@@ -82,9 +86,10 @@ impl MetaCommand {
     pub fn decode(bytes: &Bytes) -> Result<MetaCommand, CodecError> {
         const WHAT: &str = "metadata command";
         let tag = match bytes.first() {
-            Some(&tag @ (TAG_META_CLUSTER_ID | TAG_META_ACCESS | TAG_META_ASKED | TAG_META_ROUTE | TAG_META_KEYED)) => {
-                tag
-            }
+            Some(
+                &tag @ (TAG_META_CLUSTER_ID | TAG_META_ACCESS | TAG_META_ASKED | TAG_META_ROUTE | TAG_META_KEYED
+                | TAG_META_CATALOG),
+            ) => tag,
             _ => TAG_META,
         };
         let limit = META_COMMAND_BYTES_MAX + if tag == TAG_META_ASKED { ASKED_BYTES_MAX } else { 0 };
@@ -154,6 +159,7 @@ impl MetaCommand {
             | MetaCommand::Note(_) => TAG_META_ACCESS,
             MetaCommand::Asked(_) => TAG_META_ASKED,
             MetaCommand::CreateKeyedTopic(_) => TAG_META_KEYED,
+            MetaCommand::Catalog(_) => TAG_META_CATALOG,
             MetaCommand::Route(command) => match &**command {
                 RouteCommand::Create { .. } | RouteCommand::Update { .. } => TAG_META_ROUTE,
             },

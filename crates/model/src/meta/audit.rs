@@ -212,6 +212,7 @@ fn described(command: &MetaCommand) -> (&'static str, String, String) {
         MetaCommand::CreateSubscription(new) => ("subscriptions.create", new.name.to_string(), none()),
         MetaCommand::UpdateSubscription(change) => ("subscriptions.update", change.name.to_string(), none()),
         MetaCommand::DeleteSubscription { name, .. } => ("subscriptions.delete", name.to_string(), none()),
+        MetaCommand::Catalog(command) => (command.action(), command.name.clone(), "Pub/Sub".to_owned()),
         MetaCommand::Route(command) => {
             let action = match **command {
                 RouteCommand::Create { .. } => "subscriptions.create",

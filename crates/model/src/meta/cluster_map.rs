@@ -9,9 +9,10 @@ use serde::{Deserialize, Serialize};
 use crate::access::{Access, Caller, KeyHash, PrivateKey};
 use crate::codec::{self, CodecError};
 use crate::ids::{ClusterId, GroupId, NodeId, PartitionId, ReplicaId, SubscriptionId, TopicId};
-use crate::level::{CLUSTER_ID_LEVEL, FEATURE_LEVEL, FIRST_LEVEL, Format};
+use crate::level::{CATALOG_LEVEL, CLUSTER_ID_LEVEL, FEATURE_LEVEL, FIRST_LEVEL, Format};
 use crate::limits::CHECKPOINT_BYTES_MAX;
 use crate::machine::MachineKind;
+use crate::meta::catalog::Catalog;
 use crate::meta::{AuditLog, MetaMachine, NodeInfo, PartitionState, Routes, SubscriptionInfo, Tombstones, TopicState};
 use crate::names::{KeyName, SubscriptionName, TopicName};
 use crate::sabotage::{Bug, is_planted};
@@ -20,6 +21,8 @@ use crate::sabotage::{Bug, is_planted};
 const MAP: Format = Format { version: 4, since: FIRST_LEVEL };
 /// [`MAP`] followed by the cluster's id, if there is one, by who may do what, and by routes.
 const MAP_WITH_ID: Format = Format { version: 5, since: CLUSTER_ID_LEVEL };
+/// [`MAP_WITH_ID`] followed by the catalog.
+const MAP_WITH_CATALOG: Format = Format { version: 6, since: CATALOG_LEVEL };
 
 /// The cluster at one version. Made by the metadata machine or [`ClusterMap::decode`], and not changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,6 +51,8 @@ pub struct ClusterMap {
     pub subscriptions: BTreeMap<SubscriptionName, Arc<SubscriptionInfo>>,
     /// The subscriptions whose messages the broker publishes to other topics.
     pub routes: Arc<Routes>,
+    /// Settings, schemas and snapshots of the Pub/Sub API.
+    pub catalog: Arc<Catalog>,
     /// Groups whose data is to be removed.
     pub tombstones: Tombstones,
     /// The id that the next subscription will get.
@@ -94,6 +99,8 @@ pub(super) struct MapParts {
     pub(super) audit: Arc<AuditLog>,
     #[serde(skip)]
     pub(super) routes: Arc<Routes>,
+    #[serde(skip)]
+    pub(super) catalog: Arc<Catalog>,
 }
 
 impl Default for ClusterMap {
@@ -121,6 +128,7 @@ impl ClusterMap {
             authority_keys,
             audit,
             routes,
+            catalog,
         } = parts;
         let keys_by_hash = super::access::names_by_hash(&access.keys);
         let by_id = topics.values().map(|topic| (topic.id, Arc::clone(topic))).collect();
@@ -146,6 +154,7 @@ impl ClusterMap {
             metadata,
             topics,
             subscriptions,
+            catalog,
             routes,
             tombstones,
             next_subscription,
@@ -272,7 +281,14 @@ impl ClusterMap {
             authority_keys: Vec::new(),
             audit: Arc::default(),
             routes: Arc::default(),
+            catalog: Arc::default(),
         };
+        if !self.catalog.is_empty() {
+            return codec::encode(
+                MAP_WITH_CATALOG.version,
+                &(parts, self.id, &self.access, &self.routes, &self.catalog),
+            );
+        }
         if self.id.is_none() && *self.access == Access::default() && self.routes.is_empty() {
             return codec::encode(MAP.version, &parts);
         }
@@ -284,6 +300,11 @@ impl ClusterMap {
         const WHAT: &str = "cluster map";
         if bytes.first() == Some(&MAP.version) {
             return codec::decode(WHAT, MAP.version, CHECKPOINT_BYTES_MAX, bytes).map(ClusterMap::new);
+        }
+        if bytes.first() == Some(&MAP_WITH_CATALOG.version) {
+            let (parts, id, access, routes, catalog) =
+                codec::decode(WHAT, MAP_WITH_CATALOG.version, CHECKPOINT_BYTES_MAX, bytes)?;
+            return Ok(ClusterMap::new(MapParts { id, access, routes, catalog, ..parts }));
         }
         let (parts, id, access, routes): (MapParts, Option<ClusterId>, Access, Routes) =
             codec::decode(WHAT, MAP_WITH_ID.version, CHECKPOINT_BYTES_MAX, bytes)?;

@@ -6,7 +6,7 @@ use crate::limits::{LABEL_BYTES_MAX, LABELS_MAX};
 use crate::meta::MetaRejected;
 
 /// Whether the labels keep their limits.
-pub(super) fn check(labels: &BTreeMap<String, String>) -> Result<(), MetaRejected> {
+pub fn check(labels: &BTreeMap<String, String>) -> Result<(), MetaRejected> {
     if labels.len() > LABELS_MAX {
         return Err(MetaRejected::TooManyLabels { count: labels.len() as u64 });
     }

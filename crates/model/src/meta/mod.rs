@@ -3,6 +3,7 @@
 mod access;
 mod access_rejected;
 mod audit;
+pub mod catalog;
 mod certificates;
 mod cluster_map;
 mod cluster_rejected;
@@ -37,6 +38,7 @@ pub use audit::{AUDIT_TOPIC, Asked, AuditEvent, AuditLog, AuditNote};
 pub use certificates::CertificateCommand;
 pub use cluster_map::{ClusterMap, LocalReplica};
 pub use cluster_rejected::ClusterRejected;
+pub use labels::check as check_labels;
 pub use node::{NodeCommand, NodeInfo};
 pub use plan::{Absent, Evenness};
 pub use rejected::MetaRejected;
@@ -48,6 +50,7 @@ pub use subscription_rejected::SubscriptionRejected;
 pub use tombstones::Tombstones;
 pub use topic::{NewTopic, Retention, TopicChange, TopicState};
 
+use self::catalog::Catalog;
 use self::cluster_map::MapParts;
 use self::nodes::Nodes;
 use self::requests::Requests;
@@ -56,7 +59,7 @@ use crate::access::{Access, PrivateKey};
 use crate::codec::{self, CodecError};
 use crate::command::MetaCommand;
 use crate::ids::{ClusterId, GroupId, NodeId, ReplicaId, SubscriptionId, TopicId};
-use crate::level::{CLUSTER_ID_LEVEL, FIRST_LEVEL, Format};
+use crate::level::{CATALOG_LEVEL, CLUSTER_ID_LEVEL, FIRST_LEVEL, Format};
 use crate::limits::CHECKPOINT_BYTES_MAX;
 use crate::machine::{Applied, Effect};
 use crate::names::TopicName;
@@ -67,6 +70,8 @@ use crate::reply::Reply;
 const CHECKPOINT: Format = Format { version: 4, since: FIRST_LEVEL };
 /// [`CHECKPOINT`] followed by the cluster's id, if there is one, by who may do what, and by routes.
 const CHECKPOINT_WITH_ID: Format = Format { version: 5, since: CLUSTER_ID_LEVEL };
+/// [`CHECKPOINT_WITH_ID`] followed by the catalog.
+const CHECKPOINT_WITH_CATALOG: Format = Format { version: 6, since: CATALOG_LEVEL };
 
 /// The answer to a metadata command that was carried out.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -151,6 +156,9 @@ pub struct MetaMachine {
     /// As the id.
     #[serde(skip)]
     routes: Arc<Routes>,
+    /// Encoded last, unless it is empty.
+    #[serde(skip)]
+    catalog: Arc<Catalog>,
 }
 
 impl Default for MetaMachine {
@@ -178,6 +186,7 @@ impl MetaMachine {
             authority_keys: Vec::new(),
             audit: Arc::default(),
             routes: Arc::default(),
+            catalog: Arc::default(),
         }
     }
 
@@ -204,6 +213,7 @@ impl MetaMachine {
             authority_keys: self.authority_keys.clone(),
             audit: Arc::clone(&self.audit),
             routes: Arc::clone(&self.routes),
+            catalog: Arc::clone(&self.catalog),
         })
     }
 
@@ -228,10 +238,12 @@ impl MetaMachine {
             // Only callers leave notes: `apply_asked`.
             MetaCommand::Note(_) => Ok(self.arranged(false)),
             MetaCommand::Route(command) => self.apply_to_routes(*command),
+            MetaCommand::Catalog(command) => self.change_catalog(*command),
         };
         if self.version > before {
             self.settle_certificates();
             self.settle_routes();
+            self.prune_catalog();
         }
         let mut effects = Vec::new();
         if self.version > before {
@@ -246,6 +258,9 @@ impl MetaMachine {
     }
 
     fn format(&self) -> Format {
+        if !self.catalog.is_empty() {
+            return CHECKPOINT_WITH_CATALOG;
+        }
         let is_of_first_release = self.id.is_none()
             && *self.access == Access::default()
             && *self.audit == AuditLog::default()
@@ -255,11 +270,13 @@ impl MetaMachine {
 
     /// The whole state as bytes.
     pub fn checkpoint(&self) -> Bytes {
-        let version = self.format().version;
-        if version == CHECKPOINT.version {
-            return codec::encode(version, self);
+        let format = self.format();
+        let parts = (self, self.id, &*self.access, &self.authority_keys, &*self.audit, &*self.routes);
+        match format {
+            CHECKPOINT => codec::encode(format.version, self),
+            CHECKPOINT_WITH_ID => codec::encode(format.version, &parts),
+            _ => codec::encode(format.version, &(parts, &self.catalog)),
         }
-        codec::encode(version, &(self, self.id, &*self.access, &self.authority_keys, &*self.audit, &*self.routes))
     }
 
     /// The machine as it was when it gave this checkpoint.
@@ -269,10 +286,14 @@ impl MetaMachine {
             return codec::decode(WHAT, CHECKPOINT.version, CHECKPOINT_BYTES_MAX, checkpoint);
         }
         type Parts = (MetaMachine, Option<ClusterId>, Access, Vec<PrivateKey>, AuditLog, Routes);
-        let (machine, id, access, authority_keys, audit, routes): Parts =
-            codec::decode(WHAT, CHECKPOINT_WITH_ID.version, CHECKPOINT_BYTES_MAX, checkpoint)?;
+        let (parts, catalog): (Parts, _) = if checkpoint.first() == Some(&CHECKPOINT_WITH_CATALOG.version) {
+            codec::decode(WHAT, CHECKPOINT_WITH_CATALOG.version, CHECKPOINT_BYTES_MAX, checkpoint)?
+        } else {
+            (codec::decode(WHAT, CHECKPOINT_WITH_ID.version, CHECKPOINT_BYTES_MAX, checkpoint)?, Arc::default())
+        };
+        let (machine, id, access, authority_keys, audit, routes) = parts;
         let (access, audit, routes) = (Arc::new(access), Arc::new(audit), Arc::new(routes));
-        Ok(Self { id, access, authority_keys, audit, routes, ..machine })
+        Ok(Self { id, access, authority_keys, audit, routes, catalog, ..machine })
     }
 
     fn set_id(&mut self, id: ClusterId) -> MetaReply {

@@ -184,6 +184,20 @@ pub enum MetaRejected {
         /// Partitions there are.
         present: u32,
     },
+    /// A document of the catalog doesn't have the expected version.
+    #[error("{name} was changed by another request at the same time")]
+    DocumentChanged {
+        /// The document's name.
+        name: String,
+    },
+    /// The catalog has no room.
+    #[error("Pub/Sub settings, schemas and snapshots would take {bytes} bytes, the limit is {limit}")]
+    CatalogFull {
+        /// Its size after the change.
+        bytes: u64,
+        /// Size allowed.
+        limit: u64,
+    },
 }
 
 impl MetaRejected {
@@ -192,7 +206,8 @@ impl MetaRejected {
         match self {
             MetaRejected::TopicExists { .. } => Reason::TopicExists,
             MetaRejected::TopicNotFound { .. } | MetaRejected::TopicGone { .. } => Reason::TopicNotFound,
-            MetaRejected::EtagMismatch { .. } => Reason::EtagMismatch,
+            MetaRejected::CatalogFull { .. } => Reason::CatalogFull,
+            MetaRejected::DocumentChanged { .. } | MetaRejected::EtagMismatch { .. } => Reason::EtagMismatch,
             MetaRejected::TooManyPartitions { .. } | MetaRejected::ClusterPartitionsFull { .. } => {
                 Reason::TooManyPartitions
             }
@@ -232,6 +247,8 @@ impl MetaRejected {
                 ("current_etag", current.to_string()),
                 ("etag", presented.to_string()),
             ],
+            MetaRejected::DocumentChanged { name } => vec![("name", name.clone())],
+            MetaRejected::CatalogFull { bytes, limit } => bounded("catalog", *bytes, *limit),
             MetaRejected::NoPartitions => bounded("partitions", 0, PARTITIONS_MAX.into()),
             MetaRejected::TooManyPartitions { asked } => bounded("partitions", (*asked).into(), PARTITIONS_MAX.into()),
             MetaRejected::ClusterPartitionsFull { existing, asked } => {

@@ -15,6 +15,7 @@ mod segment;
 pub mod streams;
 mod stretches;
 pub mod subscription;
+pub mod trace;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -218,7 +219,7 @@ impl PartitionMachine {
                 let changes = self.skip(index);
                 subscription_reply(Ok(self.subscriptions.end(subscription)), changes)
             }
-            PartitionCommand::Settle(settlement) => {
+            PartitionCommand::Settle(settlement) | PartitionCommand::SettleNoted(settlement, _) => {
                 let changes = self.skip(index);
                 subscription_reply(self.subscriptions.settle(settlement), changes)
             }

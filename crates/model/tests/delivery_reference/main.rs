@@ -9,9 +9,11 @@ mod world;
 use proptest::prelude::{ProptestConfig, proptest};
 use quorate_model::partition::subscription::deliver::SessionId;
 use quorate_model::partition::subscription::{Lane, Place};
+use quorate_model::partition::trace::{Event, History};
 
 use commands::{Program, any_program};
-use world::World;
+use reference::Why;
+use world::{SUBSCRIPTION, World};
 
 /// Somebody takes and acknowledges everything, and nothing fails any more. Time moves to where the dispatcher, or the index
 /// of delayed messages, says that something is due: what nobody waits for would never be delivered.
@@ -51,6 +53,31 @@ fn check_end(world: &mut World) {
     assert!(!world.dispatcher.has_pending() && !world.dispatcher.has_ready(u64::MAX));
 }
 
+/// Since the last seek, a trace shows as many failures as the reference counted, and the same end.
+fn check_traces(world: &World) {
+    for message in world.reference.messages.iter().filter(|it| it.position.offset() >= world.state().start()) {
+        let mut history = History::new(SUBSCRIPTION, message.position, world.state());
+        world.log.iter().for_each(|command| history.follow(command));
+        let events: Vec<_> =
+            history.events.iter().rev().map(|(_, it)| it).take_while(|it| !matches!(it, Event::Seeked(_))).collect();
+        let failed = events.iter().filter(|it| matches!(it, Event::Returned { .. } | Event::DeadLettered(_))).count();
+        let end = match events.first() {
+            Some(Event::Acknowledged) => Some(Why::Acknowledged),
+            Some(Event::DeadLettered(_)) => Some(Why::Dead),
+            // The reference also counts an ack that arrives after the message has expired.
+            Some(Event::Expired) if message.has_expired(world.now_ms) => {
+                message.certain.settled.filter(|why| *why == Why::Acknowledged)
+            }
+            _ => None,
+        };
+        assert_eq!((end, failed), (message.certain.settled, message.certain.failed as usize), "{history:?}");
+        assert!(
+            history.is_complete() && history.events.iter().filter_map(|(time, _)| *time).is_sorted(),
+            "{history:?}"
+        );
+    }
+}
+
 fn run(program: Program) {
     let mut world = World::new(program);
     for command in world.program.commands.clone() {
@@ -58,6 +85,7 @@ fn run(program: Program) {
     }
     drain(&mut world);
     check_end(&mut world);
+    check_traces(&world);
 }
 
 /// A good many cases, or as many as `PROPTEST_CASES` asks for if that is more.

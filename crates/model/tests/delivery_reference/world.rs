@@ -65,6 +65,7 @@ pub(crate) struct World {
     pub(crate) program: Program,
     machine: Machine,
     index: u64,
+    pub(crate) log: Vec<PartitionCommand>,
     pub(crate) places: BTreeMap<Lane, BTreeSet<Place>>,
     pub(crate) dispatcher: Dispatcher,
     pub(crate) now_ms: u64,
@@ -100,6 +101,7 @@ impl World {
             program,
             machine,
             index: 1,
+            log: Vec::new(),
             places: BTreeMap::new(),
             now_ms: 100,
             purses: Purses::default(),
@@ -169,6 +171,7 @@ impl World {
     fn apply(&mut self, command: &PartitionCommand) -> Reply {
         let applied = self.machine.apply(self.index, &command.encode());
         self.index += 1;
+        self.log.push(command.clone());
         for change in applied.changes {
             match change {
                 Change::Lanes(rows) => {
@@ -307,7 +310,7 @@ impl World {
         match self.dispatcher.settlement(all) {
             Some(settlement) => {
                 self.reference.proposed();
-                self.proposed = Some(PartitionCommand::Settle(settlement));
+                self.proposed = Some(PartitionCommand::SettleNoted(settlement, self.dispatcher.notes(self.now_ms)));
             }
             None => assert!(self.reference.is_all_certain(self.now_ms), "something was forgotten"),
         }

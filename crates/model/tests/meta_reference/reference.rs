@@ -96,6 +96,7 @@ impl Reference {
             | MetaCommand::Certificates(_)
             | MetaCommand::Asked(_)
             | MetaCommand::Route(_)
+            | MetaCommand::Catalog(_)
             | MetaCommand::Note(_)
             | MetaCommand::CreateKeyedTopic(_)
             | MetaCommand::AuditPublished { .. } => {

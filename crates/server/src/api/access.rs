@@ -13,6 +13,7 @@ use quorate_proto::v1::access_service_server::AccessService;
 use tonic::{Request, Response, Status};
 
 use super::node_service::status_of;
+use super::service::service;
 use crate::error::ApiError;
 use crate::ingress::caller::{Caller, Credential, KEY_PREFIX, hash, new_secret};
 use crate::ingress::deadline::Deadline;
@@ -44,7 +45,12 @@ impl Rights {
     }
 
     /// Has the metadata group change something, and waits until all nodes that can be reached know it.
-    async fn change(&self, caller: &Caller, change: AccessChange, deadline: Deadline) -> Result<(), ApiError> {
+    pub(super) async fn change(
+        &self,
+        caller: &Caller,
+        change: AccessChange,
+        deadline: Deadline,
+    ) -> Result<(), ApiError> {
         if caller.credential != Credential::None && caller.identity(&self.front.map.current()).is_none() {
             // An open cluster asks nobody, and this node may not have heard of the key yet.
             self.front.hear_of_access().await;
@@ -240,150 +246,155 @@ fn invalid(field: &str, value: &str, why: &str) -> ApiError {
     ApiError::new(Reason::InvalidArgument, format!("{field}: {why}")).with("field", &field).with("value", &value)
 }
 
-#[tonic::async_trait]
-impl AccessService for Rights {
-    async fn get_access(
-        &self,
-        request: Request<v1::GetAccessRequest>,
-    ) -> Result<Response<v1::GetAccessResponse>, Status> {
-        let get = |request: Request<_>, deadline| async move {
-            self.front.known_map(deadline).await?;
-            Ok(self.show(&Caller::of(&request)))
-        };
-        self.front.unary(request, get).await
-    }
-
-    async fn set_access_mode(
-        &self,
-        request: Request<v1::SetAccessModeRequest>,
-    ) -> Result<Response<v1::SetAccessModeResponse>, Status> {
-        let set = |request: Request<v1::SetAccessModeRequest>, deadline| async move {
-            let mode = match request.get_ref().mode() {
-                v1::AccessMode::Open => AccessMode::Open,
-                v1::AccessMode::Observed => AccessMode::Observed,
-                v1::AccessMode::Closed => AccessMode::Closed,
-                v1::AccessMode::Unspecified => return Err(ApiError::missing("mode")),
+service!(
+    /// Serves the calls of [`AccessService`].
+    impl AccessService for Rights {
+        async fn get_access(
+            &self,
+            request: Request<v1::GetAccessRequest>,
+        ) -> Result<Response<v1::GetAccessResponse>, Status> {
+            let get = |request: Request<_>, deadline| async move {
+                self.front.known_map(deadline).await?;
+                Ok(self.show(&Caller::of(&request)))
             };
-            self.change(&Caller::of(&request), AccessChange::SetMode(mode), deadline).await?;
-            Ok(v1::SetAccessModeResponse {})
-        };
-        self.front.unary(request, set).await
-    }
+            self.front.unary(request, get).await
+        }
 
-    async fn create_key(
-        &self,
-        request: Request<v1::CreateKeyRequest>,
-    ) -> Result<Response<v1::CreateKeyResponse>, Status> {
-        self.front.unary(request, |request, deadline| self.create_key(request, deadline)).await
-    }
+        async fn set_access_mode(
+            &self,
+            request: Request<v1::SetAccessModeRequest>,
+        ) -> Result<Response<v1::SetAccessModeResponse>, Status> {
+            let set = |request: Request<v1::SetAccessModeRequest>, deadline| async move {
+                let mode = match request.get_ref().mode() {
+                    v1::AccessMode::Open => AccessMode::Open,
+                    v1::AccessMode::Observed => AccessMode::Observed,
+                    v1::AccessMode::Closed => AccessMode::Closed,
+                    v1::AccessMode::Unspecified => return Err(ApiError::missing("mode")),
+                };
+                self.change(&Caller::of(&request), AccessChange::SetMode(mode), deadline).await?;
+                Ok(v1::SetAccessModeResponse {})
+            };
+            self.front.unary(request, set).await
+        }
 
-    async fn create_invitation(
-        &self,
-        request: Request<v1::CreateInvitationRequest>,
-    ) -> Result<Response<v1::CreateInvitationResponse>, Status> {
-        self.front.unary(request, |request, deadline| self.invite(request, deadline)).await
-    }
+        async fn create_key(
+            &self,
+            request: Request<v1::CreateKeyRequest>,
+        ) -> Result<Response<v1::CreateKeyResponse>, Status> {
+            self.front.unary(request, |request, deadline| self.create_key(request, deadline)).await
+        }
 
-    async fn rotate_authority(
-        &self,
-        request: Request<v1::RotateAuthorityRequest>,
-    ) -> Result<Response<v1::RotateAuthorityResponse>, Status> {
-        self.front.unary(request, |request, deadline| self.rotate(request, deadline)).await
-    }
+        async fn create_invitation(
+            &self,
+            request: Request<v1::CreateInvitationRequest>,
+        ) -> Result<Response<v1::CreateInvitationResponse>, Status> {
+            self.front.unary(request, |request, deadline| self.invite(request, deadline)).await
+        }
 
-    async fn revoke_key(
-        &self,
-        request: Request<v1::RevokeKeyRequest>,
-    ) -> Result<Response<v1::RevokeKeyResponse>, Status> {
-        let revoke = |request: Request<v1::RevokeKeyRequest>, deadline| async move {
-            let caller = Caller::of(&request);
-            let v1::RevokeKeyRequest { name, fingerprint } = request.into_inner();
-            let name = KeyName::parse(&name)?;
-            self.change(&caller, AccessChange::RevokeKey { name, fingerprint }, deadline).await?;
-            Ok(v1::RevokeKeyResponse {})
-        };
-        self.front.unary(request, revoke).await
-    }
+        async fn rotate_authority(
+            &self,
+            request: Request<v1::RotateAuthorityRequest>,
+        ) -> Result<Response<v1::RotateAuthorityResponse>, Status> {
+            self.front.unary(request, |request, deadline| self.rotate(request, deadline)).await
+        }
 
-    async fn grant_role(
-        &self,
-        request: Request<v1::GrantRoleRequest>,
-    ) -> Result<Response<v1::GrantRoleResponse>, Status> {
-        let grant = |request: Request<v1::GrantRoleRequest>, deadline| async move {
-            let by = Caller::of(&request);
-            let grant = request.into_inner().grant.ok_or_else(|| ApiError::missing("grant"))?;
-            let caller = parsed("grant.caller", &grant.caller)?;
-            let role = parsed("grant.role", &grant.role)?;
-            let grant = Grant { role, pattern: pattern("grant.pattern", &grant.pattern)? };
-            if matches!(role, Role::Operator | Role::Auditor) && grant.pattern != Pattern::everything() {
-                let why = format!("the role {role} concerns the whole cluster: expected *");
-                return Err(invalid("grant.pattern", grant.pattern.as_str(), &why));
-            }
-            self.change(&by, AccessChange::Grant { caller, grant }, deadline).await?;
-            Ok(v1::GrantRoleResponse {})
-        };
-        self.front.unary(request, grant).await
-    }
+        async fn revoke_key(
+            &self,
+            request: Request<v1::RevokeKeyRequest>,
+        ) -> Result<Response<v1::RevokeKeyResponse>, Status> {
+            let revoke = |request: Request<v1::RevokeKeyRequest>, deadline| async move {
+                let caller = Caller::of(&request);
+                let v1::RevokeKeyRequest { name, fingerprint } = request.into_inner();
+                let name = KeyName::parse(&name)?;
+                self.change(&caller, AccessChange::RevokeKey { name, fingerprint }, deadline).await?;
+                Ok(v1::RevokeKeyResponse {})
+            };
+            self.front.unary(request, revoke).await
+        }
 
-    async fn revoke_role(
-        &self,
-        request: Request<v1::RevokeRoleRequest>,
-    ) -> Result<Response<v1::RevokeRoleResponse>, Status> {
-        let revoke = |request: Request<v1::RevokeRoleRequest>, deadline| async move {
-            let by = Caller::of(&request);
-            let v1::RevokeRoleRequest { caller, role, pattern: on } = request.into_inner();
-            let caller = parsed("caller", &caller)?;
-            let role: Option<Role> = if role.is_empty() { None } else { Some(parsed("role", &role)?) };
-            let pattern = if on.is_empty() { None } else { Some(pattern("pattern", &on)?) };
-            self.change(&by, AccessChange::Revoke { caller, role, pattern }, deadline).await?;
-            Ok(v1::RevokeRoleResponse {})
-        };
-        self.front.unary(request, revoke).await
-    }
-
-    async fn set_quota(&self, request: Request<v1::SetQuotaRequest>) -> Result<Response<v1::SetQuotaResponse>, Status> {
-        let set = |request: Request<v1::SetQuotaRequest>, deadline| async move {
-            let by = Caller::of(&request);
-            let quota = request.into_inner().quota.ok_or_else(|| ApiError::missing("quota"))?;
-            let scope: QuotaScope = parsed("quota.scope", &quota.scope)?;
-            let mut limits = Vec::new();
-            for (resource, field, limit) in amounts(&quota) {
-                let Some(limit) = limit else { continue };
-                if limit > 0 && !scope.limits(resource) {
-                    let why = match scope {
-                        QuotaScope::Caller(_) => "only names of topics can have this limit, such as payments.*",
-                        QuotaScope::Names(_) => "only callers can have this limit, such as key:billing",
-                    };
-                    return Err(invalid(&format!("quota.{field}"), &limit.to_string(), why));
+        async fn grant_role(
+            &self,
+            request: Request<v1::GrantRoleRequest>,
+        ) -> Result<Response<v1::GrantRoleResponse>, Status> {
+            let grant = |request: Request<v1::GrantRoleRequest>, deadline| async move {
+                let by = Caller::of(&request);
+                let grant = request.into_inner().grant.ok_or_else(|| ApiError::missing("grant"))?;
+                let caller = parsed("grant.caller", &grant.caller)?;
+                let role = parsed("grant.role", &grant.role)?;
+                let grant = Grant { role, pattern: pattern("grant.pattern", &grant.pattern)? };
+                if matches!(role, Role::Operator | Role::Auditor) && grant.pattern != Pattern::everything() {
+                    let why = format!("the role {role} concerns the whole cluster: expected *");
+                    return Err(invalid("grant.pattern", grant.pattern.as_str(), &why));
                 }
-                limits.push((resource, limit));
-            }
-            if limits.is_empty() {
-                return Err(ApiError::missing("quota: a limit"));
-            }
-            self.change(&by, AccessChange::SetQuota { scope, limits }, deadline).await?;
-            Ok(v1::SetQuotaResponse {})
-        };
-        self.front.unary(request, set).await
-    }
+                self.change(&by, AccessChange::Grant { caller, grant }, deadline).await?;
+                Ok(v1::GrantRoleResponse {})
+            };
+            self.front.unary(request, grant).await
+        }
 
-    async fn who_am_i(&self, request: Request<v1::WhoAmIRequest>) -> Result<Response<v1::WhoAmIResponse>, Status> {
-        let answer =
-            |request: Request<_>, deadline| async move { Ok(self.who_am_i(&Caller::of(&request), deadline).await) };
-        self.front.unary(request, answer).await
-    }
+        async fn revoke_role(
+            &self,
+            request: Request<v1::RevokeRoleRequest>,
+        ) -> Result<Response<v1::RevokeRoleResponse>, Status> {
+            let revoke = |request: Request<v1::RevokeRoleRequest>, deadline| async move {
+                let by = Caller::of(&request);
+                let v1::RevokeRoleRequest { caller, role, pattern: on } = request.into_inner();
+                let caller = parsed("caller", &caller)?;
+                let role: Option<Role> = if role.is_empty() { None } else { Some(parsed("role", &role)?) };
+                let pattern = if on.is_empty() { None } else { Some(pattern("pattern", &on)?) };
+                self.change(&by, AccessChange::Revoke { caller, role, pattern }, deadline).await?;
+                Ok(v1::RevokeRoleResponse {})
+            };
+            self.front.unary(request, revoke).await
+        }
 
-    async fn test_permission(
-        &self,
-        request: Request<v1::TestPermissionRequest>,
-    ) -> Result<Response<v1::TestPermissionResponse>, Status> {
-        self.front.unary(request, |request, _| async move { self.test(&request) }).await
-    }
+        async fn set_quota(
+            &self,
+            request: Request<v1::SetQuotaRequest>,
+        ) -> Result<Response<v1::SetQuotaResponse>, Status> {
+            let set = |request: Request<v1::SetQuotaRequest>, deadline| async move {
+                let by = Caller::of(&request);
+                let quota = request.into_inner().quota.ok_or_else(|| ApiError::missing("quota"))?;
+                let scope: QuotaScope = parsed("quota.scope", &quota.scope)?;
+                let mut limits = Vec::new();
+                for (resource, field, limit) in amounts(&quota) {
+                    let Some(limit) = limit else { continue };
+                    if limit > 0 && !scope.limits(resource) {
+                        let why = match scope {
+                            QuotaScope::Caller(_) => "only names of topics can have this limit, such as payments.*",
+                            QuotaScope::Names(_) => "only callers can have this limit, such as key:billing",
+                        };
+                        return Err(invalid(&format!("quota.{field}"), &limit.to_string(), why));
+                    }
+                    limits.push((resource, limit));
+                }
+                if limits.is_empty() {
+                    return Err(ApiError::missing("quota: a limit"));
+                }
+                self.change(&by, AccessChange::SetQuota { scope, limits }, deadline).await?;
+                Ok(v1::SetQuotaResponse {})
+            };
+            self.front.unary(request, set).await
+        }
 
-    async fn list_refusals(
-        &self,
-        request: Request<v1::ListRefusalsRequest>,
-    ) -> Result<Response<v1::ListRefusalsResponse>, Status> {
-        self.front.unary(request, |_, _| async { Ok(self.refusals().await) }).await
+        async fn who_am_i(&self, request: Request<v1::WhoAmIRequest>) -> Result<Response<v1::WhoAmIResponse>, Status> {
+            let answer =
+                |request: Request<_>, deadline| async move { Ok(self.who_am_i(&Caller::of(&request), deadline).await) };
+            self.front.unary(request, answer).await
+        }
+
+        async fn test_permission(
+            &self,
+            request: Request<v1::TestPermissionRequest>,
+        ) -> Result<Response<v1::TestPermissionResponse>, Status> {
+            self.front.unary(request, |request, _| async move { self.test(&request) }).await
+        }
+
+        async fn list_refusals(
+            &self,
+            request: Request<v1::ListRefusalsRequest>,
+        ) -> Result<Response<v1::ListRefusalsResponse>, Status> {
+            self.front.unary(request, |_, _| async { Ok(self.refusals().await) }).await
+        }
     }
-}
+);

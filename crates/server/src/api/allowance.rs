@@ -45,6 +45,11 @@ impl Allowance {
         self.hand_out();
     }
 
+    /// Bytes of credit that this node holds.
+    pub(super) fn bytes(&self) -> u64 {
+        self.kept.bytes + self.purse.bytes()
+    }
+
     /// Charges a response with deliveries.
     pub(super) fn charge(&mut self, response: &impl Message) {
         let meters = self.meters();

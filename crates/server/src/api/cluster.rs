@@ -12,6 +12,7 @@ use quorate_proto::v1;
 use quorate_proto::v1::cluster_service_server::ClusterService;
 use tonic::{Request, Response, Status};
 
+use super::service::{Responses, service};
 use crate::error::ApiError;
 use crate::ingress::caller::Caller;
 use crate::ingress::deadline::Deadline;
@@ -80,76 +81,78 @@ impl Clusters {
     }
 }
 
-#[tonic::async_trait]
-impl ClusterService for Clusters {
-    async fn get_cluster(
-        &self,
-        request: Request<v1::GetClusterRequest>,
-    ) -> Result<Response<v1::GetClusterResponse>, Status> {
-        let get = |request: Request<_>, deadline| async move {
-            self.front.map_to_show(deadline).await;
-            Ok(v1::GetClusterResponse { cluster: Some(snapshot(&self.front, &Caller::of(&request))) })
-        };
-        self.front.unary(request, get).await
-    }
+service!(
+    /// Serves the calls of [`ClusterService`].
+    impl ClusterService for Clusters {
+        type WatchClusterStream = Responses<v1::WatchClusterResponse>;
 
-    type WatchClusterStream = BoxStream<'static, Result<v1::WatchClusterResponse, Status>>;
+        async fn get_cluster(
+            &self,
+            request: Request<v1::GetClusterRequest>,
+        ) -> Result<Response<v1::GetClusterResponse>, Status> {
+            let get = |request: Request<_>, deadline| async move {
+                self.front.map_to_show(deadline).await;
+                Ok(v1::GetClusterResponse { cluster: Some(snapshot(&self.front, &Caller::of(&request))) })
+            };
+            self.front.unary(request, get).await
+        }
 
-    async fn watch_cluster(
-        &self,
-        request: Request<v1::WatchClusterRequest>,
-    ) -> Result<Response<Self::WatchClusterStream>, Status> {
-        let watch = |request: Request<_>, _| async move {
-            let maps = self.watch(Caller::of(&request));
-            Ok(maps.map(|map| map.map(|cluster| v1::WatchClusterResponse { cluster: Some(cluster) })).boxed())
-        };
-        self.front.streaming(request, watch).await
-    }
+        async fn watch_cluster(
+            &self,
+            request: Request<v1::WatchClusterRequest>,
+        ) -> Result<Response<Responses<v1::WatchClusterResponse>>, Status> {
+            let watch = |request: Request<_>, _| async move {
+                let maps = self.watch(Caller::of(&request));
+                Ok(maps.map(|map| map.map(|cluster| v1::WatchClusterResponse { cluster: Some(cluster) })).boxed())
+            };
+            self.front.streaming(request, watch).await
+        }
 
-    async fn transfer_leader(
-        &self,
-        request: Request<v1::TransferLeaderRequest>,
-    ) -> Result<Response<v1::TransferLeaderResponse>, Status> {
-        self.front.unary(request, |request, deadline| self.transfer(request, deadline)).await
-    }
+        async fn transfer_leader(
+            &self,
+            request: Request<v1::TransferLeaderRequest>,
+        ) -> Result<Response<v1::TransferLeaderResponse>, Status> {
+            self.front.unary(request, |request, deadline| self.transfer(request, deadline)).await
+        }
 
-    async fn get_status(
-        &self,
-        request: Request<v1::GetStatusRequest>,
-    ) -> Result<Response<v1::GetStatusResponse>, Status> {
-        let status = |_, deadline| async move { Ok(self.status(deadline).await) };
-        self.front.unary(request, status).await
-    }
+        async fn get_status(
+            &self,
+            request: Request<v1::GetStatusRequest>,
+        ) -> Result<Response<v1::GetStatusResponse>, Status> {
+            let status = |_, deadline| async move { Ok(self.status(deadline).await) };
+            self.front.unary(request, status).await
+        }
 
-    async fn move_replica(
-        &self,
-        request: Request<v1::MoveReplicaRequest>,
-    ) -> Result<Response<v1::MoveReplicaResponse>, Status> {
-        self.front.unary(request, |request, deadline| self.begin_move(request, deadline)).await
-    }
+        async fn move_replica(
+            &self,
+            request: Request<v1::MoveReplicaRequest>,
+        ) -> Result<Response<v1::MoveReplicaResponse>, Status> {
+            self.front.unary(request, |request, deadline| self.begin_move(request, deadline)).await
+        }
 
-    async fn plan_moves(
-        &self,
-        request: Request<v1::PlanMovesRequest>,
-    ) -> Result<Response<v1::PlanMovesResponse>, Status> {
-        let plan = |_, deadline| self.plan(deadline);
-        self.front.unary(request, plan).await
-    }
+        async fn plan_moves(
+            &self,
+            request: Request<v1::PlanMovesRequest>,
+        ) -> Result<Response<v1::PlanMovesResponse>, Status> {
+            let plan = |_, deadline| self.plan(deadline);
+            self.front.unary(request, plan).await
+        }
 
-    async fn drain_node(
-        &self,
-        request: Request<v1::DrainNodeRequest>,
-    ) -> Result<Response<v1::DrainNodeResponse>, Status> {
-        self.front.unary(request, |request, deadline| self.drain(request, deadline)).await
-    }
+        async fn drain_node(
+            &self,
+            request: Request<v1::DrainNodeRequest>,
+        ) -> Result<Response<v1::DrainNodeResponse>, Status> {
+            self.front.unary(request, |request, deadline| self.drain(request, deadline)).await
+        }
 
-    async fn remove_node(
-        &self,
-        request: Request<v1::RemoveNodeRequest>,
-    ) -> Result<Response<v1::RemoveNodeResponse>, Status> {
-        self.front.unary(request, |request, deadline| self.remove(request, deadline)).await
+        async fn remove_node(
+            &self,
+            request: Request<v1::RemoveNodeRequest>,
+        ) -> Result<Response<v1::RemoveNodeResponse>, Status> {
+            self.front.unary(request, |request, deadline| self.remove(request, deadline)).await
+        }
     }
-}
+);
 
 struct Watcher {
     front: Arc<Front>,

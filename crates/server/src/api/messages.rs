@@ -1,6 +1,7 @@
 //! `MessageService`: single messages of the log, for whoever looks one up or wants one gone.
 
 mod list;
+pub(super) mod trace;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -17,6 +18,7 @@ use quorate_storage::StoredBatch;
 use tonic::{Request, Response, Status};
 
 use super::positions::targets;
+use super::service::service;
 use crate::convert;
 use crate::error::ApiError;
 use crate::ingress::deadline::Deadline;
@@ -158,7 +160,9 @@ impl Messages {
 }
 
 fn message_id(text: &str, field: &str) -> Result<MessageId, ApiError> {
-    MessageId::parse(text).map_err(|error| ApiError::invalid(Reason::InvalidArgument, field, text, &error.to_string()))
+    MessageId::parse(text).map_err(|error| {
+        ApiError::invalid(Reason::InvalidArgument, field, text, &format!("the id of a message ({error})"))
+    })
 }
 
 /// A batch's records with their offsets. The checksum is verified once more: what leaves the broker as single messages has
@@ -176,33 +180,46 @@ pub(crate) fn records(
     Ok((stored.base_offset.get()..).map(Offset::new).zip(records))
 }
 
-#[tonic::async_trait]
-impl MessageService for Messages {
-    async fn get_message(
-        &self,
-        request: Request<v1::GetMessageRequest>,
-    ) -> Result<Response<v1::GetMessageResponse>, Status> {
-        self.front.unary(request, |request, deadline| self.get(request, deadline)).await
-    }
+service!(
+    /// Serves the calls of [`MessageService`].
+    impl MessageService for Messages {
+        async fn get_message(
+            &self,
+            request: Request<v1::GetMessageRequest>,
+        ) -> Result<Response<v1::GetMessageResponse>, Status> {
+            self.front.unary(request, |request, deadline| self.get(request, deadline)).await
+        }
 
-    async fn list_messages(
-        &self,
-        request: Request<v1::ListMessagesRequest>,
-    ) -> Result<Response<v1::ListMessagesResponse>, Status> {
-        self.front.unary(request, |request, deadline| self.list(request, deadline)).await
-    }
+        async fn trace_message(
+            &self,
+            request: Request<v1::TraceMessageRequest>,
+        ) -> Result<Response<v1::TraceMessageResponse>, Status> {
+            self.front
+                .unary(request, |request, deadline| {
+                    trace::trace(&self.front, request.into_inner(), Routing::Forward, deadline)
+                })
+                .await
+        }
 
-    async fn delete_messages(
-        &self,
-        request: Request<v1::DeleteMessagesRequest>,
-    ) -> Result<Response<v1::DeleteMessagesResponse>, Status> {
-        self.front.unary(request, |request, deadline| self.delete(request, deadline)).await
-    }
+        async fn list_messages(
+            &self,
+            request: Request<v1::ListMessagesRequest>,
+        ) -> Result<Response<v1::ListMessagesResponse>, Status> {
+            self.front.unary(request, |request, deadline| self.list(request, deadline)).await
+        }
 
-    async fn purge_messages(
-        &self,
-        request: Request<v1::PurgeMessagesRequest>,
-    ) -> Result<Response<v1::PurgeMessagesResponse>, Status> {
-        self.front.unary(request, |request, deadline| self.purge(request, deadline)).await
+        async fn delete_messages(
+            &self,
+            request: Request<v1::DeleteMessagesRequest>,
+        ) -> Result<Response<v1::DeleteMessagesResponse>, Status> {
+            self.front.unary(request, |request, deadline| self.delete(request, deadline)).await
+        }
+
+        async fn purge_messages(
+            &self,
+            request: Request<v1::PurgeMessagesRequest>,
+        ) -> Result<Response<v1::PurgeMessagesResponse>, Status> {
+            self.front.unary(request, |request, deadline| self.purge(request, deadline)).await
+        }
     }
-}
+);

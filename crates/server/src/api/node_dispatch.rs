@@ -14,7 +14,7 @@ use tonic::Streaming;
 
 use super::node_service::NodeQuestions;
 use super::subscriber::{Said, settlement};
-use crate::dispatch::{Answers, Credit, Event, Handle, Order, Purse, Taken, packed};
+use crate::dispatch::{Answers, Credit, Event, Handle, Order, Purse, Say, Taken, packed};
 use crate::error::ApiError;
 use crate::ingress::deadline::Deadline;
 use crate::limits::{REQUEST_TIME_MAX, STREAM_ANSWERS, STREAM_STALL};
@@ -35,7 +35,8 @@ impl NodeQuestions {
         };
         let handle = self.actor(open.group_id, open.topic_id, open.partition, open.subscription_id).await?;
         let taken = open.has_store.then(Taken::default);
-        let (session, events) = self.front().dispatch.session(Purse::on_demand(), taken.clone());
+        let (mut session, events) = self.front().dispatch.session(Purse::on_demand(), taken.clone());
+        session.follows_leases = open.follows_leases;
         handle.send(Order::Join(session.clone())).await;
         let (answers, outbound) = mpsc::channel(STREAM_ANSWERS);
         let lent = Lent { handle, id: session.id, purse: session.purse.clone(), taken, answers };
@@ -47,13 +48,13 @@ impl NodeQuestions {
     /// Takes what a subscriber of another node says.
     pub(super) async fn settle_here(&self, request: wire::SettleRequest) -> Result<wire::SettleResponse, ApiError> {
         let handle = self.actor(request.group_id, request.topic_id, request.partition, request.subscription_id).await?;
-        let said = match request.say {
-            Some(settle_request::Say::Ack(ack)) => Said::Ack(ack),
-            Some(settle_request::Say::Nack(nack)) => Said::Nack(nack),
-            Some(settle_request::Say::Extend(extend)) => Said::Extend(extend),
+        let (say, ack_ids) = match request.say {
+            Some(settle_request::Say::Ack(ack)) => Said::Ack(ack).check()?,
+            Some(settle_request::Say::AckInOrder(ack)) => (Say::AckInOrder, ack.ack_ids),
+            Some(settle_request::Say::Nack(nack)) => Said::Nack(nack).check()?,
+            Some(settle_request::Say::Extend(extend)) => Said::Extend(extend).check()?,
             None => return Err(ApiError::internal("a node said nothing of deliveries")),
         };
-        let (say, ack_ids) = said.check()?;
         let deliveries = ack_ids.iter().map(|ack_id| AckId::parse(ack_id));
         let deliveries =
             deliveries.collect::<Result<Vec<AckId>, _>>().map_err(|error| ApiError::internal(error.to_string()))?;
@@ -135,18 +136,29 @@ impl Lent {
                 }
                 return Ok(());
             }
-            Event::Waiting => Content::Waiting(true),
-            Event::Idle => {
-                let Credit { messages, bytes } = self.purse.empty();
-                if messages == 0 {
-                    return Ok(());
-                }
-                let messages = u32::try_from(messages).unwrap_or(u32::MAX);
-                Content::Unspent(v1::Credit { messages, bytes, taken: 0 })
+            Event::InFlight(_, Credit { messages, bytes }) => {
+                Content::InFlight(v1::Credit { messages: u32::try_from(messages).unwrap_or(u32::MAX), bytes, taken: 0 })
             }
+            Event::Waiting => {
+                // Large messages use up the bytes first. The other node lends bytes only together with messages, so those go back.
+                if self.purse.bytes() == 0 {
+                    self.return_credit().await?;
+                }
+                Content::Waiting(true)
+            }
+            Event::Idle => return self.return_credit().await,
             Event::Answered(_) => return Ok(()),
         };
         self.send(content).await
+    }
+
+    async fn return_credit(&self) -> Result<(), ()> {
+        let Credit { messages, bytes } = self.purse.empty();
+        if messages == 0 {
+            return Ok(());
+        }
+        let messages = u32::try_from(messages).unwrap_or(u32::MAX);
+        self.send(Content::Unspent(v1::Credit { messages, bytes, taken: 0 })).await
     }
 
     async fn send(&self, content: Content) -> Result<(), ()> {

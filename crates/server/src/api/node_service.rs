@@ -13,11 +13,13 @@ use quorate_model::{
 use quorate_proto::internal as wire;
 use quorate_proto::internal::fetch_response::Content;
 use quorate_proto::internal::node_service_server::NodeService;
-use quorate_proto::v1::ReadStreamResponse;
+use quorate_proto::v1::{ReadStreamResponse, TraceMessageResponse};
 use tokio_stream::wrappers::WatchStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::messages::trace::trace;
 use super::requests::pass_here;
+use super::service::{Responses, service};
 use super::{streams, transactions};
 use crate::error::ApiError;
 use crate::ingress::caller::hash;
@@ -211,191 +213,212 @@ impl NodeQuestions {
     }
 }
 
-#[tonic::async_trait]
-impl NodeService for NodeQuestions {
-    type DispatchStream = BoxStream<'static, Result<wire::DispatchResponse, Status>>;
+service!(
+    /// Serves the calls of [`NodeService`].
+    impl NodeService for NodeQuestions {
+        type DispatchStream = Responses<wire::DispatchResponse>;
+        type FetchStream = Responses<wire::FetchResponse>;
+        type WatchLeadersStream = Responses<wire::WatchLeadersResponse>;
+        type WatchMapStream = Responses<wire::WatchMapResponse>;
 
-    async fn dispatch(
-        &self,
-        request: Request<Streaming<wire::DispatchRequest>>,
-    ) -> Result<Response<Self::DispatchStream>, Status> {
-        let opened = self.open_dispatch(request.into_inner()).await;
-        self.front.streaming_of_node::<wire::DispatchRequest, _>(opened)
-    }
+        async fn dispatch(
+            &self,
+            request: Request<Streaming<wire::DispatchRequest>>,
+        ) -> Result<Response<Responses<wire::DispatchResponse>>, Status> {
+            let opened = self.open_dispatch(request.into_inner()).await;
+            self.front.streaming_of_node::<wire::DispatchRequest, _>(opened)
+        }
 
-    async fn settle(&self, request: Request<wire::SettleRequest>) -> Result<Response<wire::SettleResponse>, Status> {
-        let settling = self.settle_here(request.into_inner());
-        self.front.unary_of_node::<wire::SettleRequest, _>(settling).await
-    }
+        async fn settle(
+            &self,
+            request: Request<wire::SettleRequest>,
+        ) -> Result<Response<wire::SettleResponse>, Status> {
+            let settling = self.settle_here(request.into_inner());
+            self.front.unary_of_node::<wire::SettleRequest, _>(settling).await
+        }
 
-    type FetchStream = BoxStream<'static, Result<wire::FetchResponse, Status>>;
+        async fn fetch(
+            &self,
+            request: Request<wire::FetchRequest>,
+        ) -> Result<Response<Responses<wire::FetchResponse>>, Status> {
+            let opened = self.open_fetch(request.into_inner()).await;
+            self.front.streaming_of_node::<wire::FetchRequest, _>(opened)
+        }
 
-    async fn fetch(&self, request: Request<wire::FetchRequest>) -> Result<Response<Self::FetchStream>, Status> {
-        let opened = self.open_fetch(request.into_inner()).await;
-        self.front.streaming_of_node::<wire::FetchRequest, _>(opened)
-    }
+        async fn get_offsets(
+            &self,
+            request: Request<wire::GetOffsetsRequest>,
+        ) -> Result<Response<wire::GetOffsetsResponse>, Status> {
+            let group = self.led(request.into_inner().group_id);
+            self.front.unary_of_node::<wire::GetOffsetsRequest, _>(async { Ok(offsets(&group?)) }).await
+        }
 
-    async fn get_offsets(
-        &self,
-        request: Request<wire::GetOffsetsRequest>,
-    ) -> Result<Response<wire::GetOffsetsResponse>, Status> {
-        let group = self.led(request.into_inner().group_id);
-        self.front.unary_of_node::<wire::GetOffsetsRequest, _>(async { Ok(offsets(&group?)) }).await
-    }
+        async fn get_subscription_status(
+            &self,
+            request: Request<wire::GetSubscriptionStatusRequest>,
+        ) -> Result<Response<wire::GetSubscriptionStatusResponse>, Status> {
+            self.front
+                .unary_of_node::<wire::GetSubscriptionStatusRequest, _>(self.subscription_status(request.into_inner()))
+                .await
+        }
 
-    async fn get_subscription_status(
-        &self,
-        request: Request<wire::GetSubscriptionStatusRequest>,
-    ) -> Result<Response<wire::GetSubscriptionStatusResponse>, Status> {
-        self.front
-            .unary_of_node::<wire::GetSubscriptionStatusRequest, _>(self.subscription_status(request.into_inner()))
-            .await
-    }
+        async fn transfer_leader(
+            &self,
+            request: Request<wire::TransferLeaderRequest>,
+        ) -> Result<Response<wire::TransferLeaderResponse>, Status> {
+            self.front.unary_of_node::<wire::TransferLeaderRequest, _>(self.transfer(request.into_inner())).await
+        }
 
-    async fn transfer_leader(
-        &self,
-        request: Request<wire::TransferLeaderRequest>,
-    ) -> Result<Response<wire::TransferLeaderResponse>, Status> {
-        self.front.unary_of_node::<wire::TransferLeaderRequest, _>(self.transfer(request.into_inner())).await
-    }
+        async fn register(
+            &self,
+            request: Request<wire::RegisterRequest>,
+        ) -> Result<Response<wire::RegisterResponse>, Status> {
+            // A node speaks for itself alone.
+            let certified = request.extensions().get::<CertifiedNode>().map(|node| node.0.get());
+            let is_itself = certified.is_none_or(|node| node == request.get_ref().node_id);
+            self.front.unary_of_node::<wire::RegisterRequest, _>(self.take_in(request.into_inner(), is_itself)).await
+        }
 
-    async fn register(
-        &self,
-        request: Request<wire::RegisterRequest>,
-    ) -> Result<Response<wire::RegisterResponse>, Status> {
-        // A node speaks for itself alone.
-        let certified = request.extensions().get::<CertifiedNode>().map(|node| node.0.get());
-        let is_itself = certified.is_none_or(|node| node == request.get_ref().node_id);
-        self.front.unary_of_node::<wire::RegisterRequest, _>(self.take_in(request.into_inner(), is_itself)).await
-    }
+        async fn join(&self, request: Request<wire::JoinRequest>) -> Result<Response<wire::JoinResponse>, Status> {
+            self.front.unary_of_node::<wire::JoinRequest, _>(self.join_here(request.into_inner())).await
+        }
 
-    async fn join(&self, request: Request<wire::JoinRequest>) -> Result<Response<wire::JoinResponse>, Status> {
-        self.front.unary_of_node::<wire::JoinRequest, _>(self.join_here(request.into_inner())).await
-    }
+        async fn enroll(&self, request: Request<wire::EnrollRequest>) -> Result<Response<wire::JoinResponse>, Status> {
+            self.front.unary_of_node::<wire::EnrollRequest, _>(self.enroll_here(request.into_inner())).await
+        }
 
-    async fn enroll(&self, request: Request<wire::EnrollRequest>) -> Result<Response<wire::JoinResponse>, Status> {
-        self.front.unary_of_node::<wire::EnrollRequest, _>(self.enroll_here(request.into_inner())).await
-    }
+        async fn get_node_status(
+            &self,
+            _: Request<wire::GetNodeStatusRequest>,
+        ) -> Result<Response<wire::GetNodeStatusResponse>, Status> {
+            self.front.unary_of_node::<wire::GetNodeStatusRequest, _>(async { Ok(status(&self.front)) }).await
+        }
 
-    async fn get_node_status(
-        &self,
-        _: Request<wire::GetNodeStatusRequest>,
-    ) -> Result<Response<wire::GetNodeStatusResponse>, Status> {
-        self.front.unary_of_node::<wire::GetNodeStatusRequest, _>(async { Ok(status(&self.front)) }).await
-    }
+        async fn share_quotas(
+            &self,
+            request: Request<wire::ShareQuotasRequest>,
+        ) -> Result<Response<wire::ShareQuotasResponse>, Status> {
+            let shares = async {
+                // A node that doesn't lead knows nothing of the others.
+                self.led(GroupId::METADATA.get())?;
+                let (front, map) = (&self.front, self.front.map.current());
+                Ok(front.gate.quotas.share(&map, request.get_ref(), |node| front.is_up(node)))
+            };
+            self.front.unary_of_node::<wire::ShareQuotasRequest, _>(shares).await
+        }
 
-    async fn share_quotas(
-        &self,
-        request: Request<wire::ShareQuotasRequest>,
-    ) -> Result<Response<wire::ShareQuotasResponse>, Status> {
-        let shares = async {
-            // A node that doesn't lead knows nothing of the others.
-            self.led(GroupId::METADATA.get())?;
-            let (front, map) = (&self.front, self.front.map.current());
-            Ok(front.gate.quotas.share(&map, request.get_ref(), |node| front.is_up(node)))
-        };
-        self.front.unary_of_node::<wire::ShareQuotasRequest, _>(shares).await
-    }
+        async fn commit(
+            &self,
+            request: Request<wire::CommitRequest>,
+        ) -> Result<Response<wire::CommitResponse>, Status> {
+            let deadline = Deadline::of(request.metadata());
+            let committed = async {
+                let group = self.led(request.get_ref().group_id)?;
+                let request = commit::Request::decode(&request.get_ref().request);
+                let request = request.map_err(|error| ApiError::internal(error.to_string()))?;
+                self.front.commit_here(&group, Arc::new(request), deadline).await
+            };
+            self.front.unary_of_node::<wire::CommitRequest, _>(committed).await
+        }
 
-    async fn commit(&self, request: Request<wire::CommitRequest>) -> Result<Response<wire::CommitResponse>, Status> {
-        let deadline = Deadline::of(request.metadata());
-        let committed = async {
-            let group = self.led(request.get_ref().group_id)?;
-            let request = commit::Request::decode(&request.get_ref().request);
-            let request = request.map_err(|error| ApiError::internal(error.to_string()))?;
-            self.front.commit_here(&group, Arc::new(request), deadline).await
-        };
-        self.front.unary_of_node::<wire::CommitRequest, _>(committed).await
-    }
+        async fn fetch_events(
+            &self,
+            request: Request<wire::FetchEventsRequest>,
+        ) -> Result<Response<ReadStreamResponse>, Status> {
+            let deadline = Deadline::of(request.metadata());
+            let read =
+                streams::read(&self.front, request.into_inner().request.unwrap_or_default(), Routing::Direct, deadline);
+            self.front.unary_of_node::<wire::FetchEventsRequest, _>(read).await
+        }
 
-    async fn fetch_events(
-        &self,
-        request: Request<wire::FetchEventsRequest>,
-    ) -> Result<Response<ReadStreamResponse>, Status> {
-        let deadline = Deadline::of(request.metadata());
-        let read =
-            streams::read(&self.front, request.into_inner().request.unwrap_or_default(), Routing::Direct, deadline);
-        self.front.unary_of_node::<wire::FetchEventsRequest, _>(read).await
-    }
+        async fn fetch_trace(
+            &self,
+            request: Request<wire::FetchTraceRequest>,
+        ) -> Result<Response<TraceMessageResponse>, Status> {
+            let deadline = Deadline::of(request.metadata());
+            let traced =
+                trace(&self.front, request.into_inner().request.unwrap_or_default(), Routing::Direct, deadline);
+            self.front.unary_of_node::<wire::FetchTraceRequest, _>(traced).await
+        }
 
-    async fn list_pending(
-        &self,
-        request: Request<wire::ListPendingRequest>,
-    ) -> Result<Response<wire::ListPendingResponse>, Status> {
-        let listed = transactions::pending::of_node(&self.front, request.into_inner());
-        self.front.unary_of_node::<wire::ListPendingRequest, _>(async { Ok(listed) }).await
-    }
+        async fn list_pending(
+            &self,
+            request: Request<wire::ListPendingRequest>,
+        ) -> Result<Response<wire::ListPendingResponse>, Status> {
+            let listed = transactions::pending::of_node(&self.front, request.into_inner());
+            self.front.unary_of_node::<wire::ListPendingRequest, _>(async { Ok(listed) }).await
+        }
 
-    async fn pass_request(
-        &self,
-        request: Request<wire::PassRequestRequest>,
-    ) -> Result<Response<wire::PassRequestResponse>, Status> {
-        let deadline = Deadline::of(request.metadata());
-        let passed = pass_here(&self.front, request.into_inner(), deadline);
-        self.front.unary_of_node::<wire::PassRequestRequest, _>(passed).await
-    }
+        async fn pass_request(
+            &self,
+            request: Request<wire::PassRequestRequest>,
+        ) -> Result<Response<wire::PassRequestResponse>, Status> {
+            let deadline = Deadline::of(request.metadata());
+            let passed = pass_here(&self.front, request.into_inner(), deadline);
+            self.front.unary_of_node::<wire::PassRequestRequest, _>(passed).await
+        }
 
-    async fn get_refusals(
-        &self,
-        _: Request<wire::GetRefusalsRequest>,
-    ) -> Result<Response<wire::GetRefusalsResponse>, Status> {
-        let refusals = self.front.gate.refusals.list();
-        let answer = async { Ok(wire::GetRefusalsResponse { refusals }) };
-        self.front.unary_of_node::<wire::GetRefusalsRequest, _>(answer).await
-    }
+        async fn get_refusals(
+            &self,
+            _: Request<wire::GetRefusalsRequest>,
+        ) -> Result<Response<wire::GetRefusalsResponse>, Status> {
+            let refusals = self.front.gate.refusals.list();
+            let answer = async { Ok(wire::GetRefusalsResponse { refusals }) };
+            self.front.unary_of_node::<wire::GetRefusalsRequest, _>(answer).await
+        }
 
-    type WatchLeadersStream = BoxStream<'static, Result<wire::WatchLeadersResponse, Status>>;
-
-    async fn watch_leaders(
-        &self,
-        _: Request<wire::WatchLeadersRequest>,
-    ) -> Result<Response<Self::WatchLeadersStream>, Status> {
-        let front = Arc::clone(&self.front);
-        let draining = self.front.draining.clone().cancelled_owned();
-        let watches = (self.front.router.leaders().watch(), self.front.map.watch());
-        let changes = stream::unfold((front, watches, true), |state| async move {
-            let (front, (mut leaders, mut maps), first) = state;
-            if !first {
-                tokio::select! {
-                    changed = leaders.changed() => changed.ok()?,
-                    changed = maps.changed() => changed.ok()?,
+        async fn watch_leaders(
+            &self,
+            _: Request<wire::WatchLeadersRequest>,
+        ) -> Result<Response<Responses<wire::WatchLeadersResponse>>, Status> {
+            let front = Arc::clone(&self.front);
+            let draining = self.front.draining.clone().cancelled_owned();
+            let watches = (self.front.router.leaders().watch(), self.front.map.watch());
+            let changes = stream::unfold((front, watches, true), |state| async move {
+                let (front, (mut leaders, mut maps), first) = state;
+                if !first {
+                    tokio::select! {
+                        changed = leaders.changed() => changed.ok()?,
+                        changed = maps.changed() => changed.ok()?,
+                    }
+                    // Elections come in bursts: what changes within the pause is in the same answer.
+                    tokio::time::sleep(WATCH_PAUSE).await;
                 }
-                // Elections come in bursts: what changes within the pause is in the same answer.
-                tokio::time::sleep(WATCH_PAUSE).await;
-            }
-            leaders.mark_unchanged();
-            maps.mark_unchanged();
-            Some((Ok(led(&front)), (front, (leaders, maps), false)))
-        });
-        self.front.streaming_of_node::<wire::WatchLeadersRequest, _>(Ok(changes.take_until(draining).boxed()))
-    }
+                leaders.mark_unchanged();
+                maps.mark_unchanged();
+                Some((Ok(led(&front)), (front, (leaders, maps), false)))
+            });
+            self.front.streaming_of_node::<wire::WatchLeadersRequest, _>(Ok(changes.take_until(draining).boxed()))
+        }
 
-    async fn get_map_version(
-        &self,
-        _: Request<wire::GetMapVersionRequest>,
-    ) -> Result<Response<wire::GetMapVersionResponse>, Status> {
-        let version = async {
-            let version = self.front.map_version().await.ok_or_else(|| ApiError::no_leader(METADATA_GROUP))?;
-            Ok(wire::GetMapVersionResponse { version })
-        };
-        self.front.unary_of_node::<wire::GetMapVersionRequest, _>(version).await
-    }
+        async fn get_map_version(
+            &self,
+            _: Request<wire::GetMapVersionRequest>,
+        ) -> Result<Response<wire::GetMapVersionResponse>, Status> {
+            let version = async {
+                let version = self.front.map_version().await.ok_or_else(|| ApiError::no_leader(METADATA_GROUP))?;
+                Ok(wire::GetMapVersionResponse { version })
+            };
+            self.front.unary_of_node::<wire::GetMapVersionRequest, _>(version).await
+        }
 
-    type WatchMapStream = BoxStream<'static, Result<wire::WatchMapResponse, Status>>;
-
-    async fn watch_map(&self, _: Request<wire::WatchMapRequest>) -> Result<Response<Self::WatchMapStream>, Status> {
-        // Version 0 is the map of a node that hasn't heard of anything yet.
-        let maps = WatchStream::new(self.front.map.watch()).filter(|map| std::future::ready(map.version > 0));
-        let responses = maps.map(|map| Ok(wire::WatchMapResponse { cluster_map: map.encode() }));
-        let draining = self.front.draining.clone().cancelled_owned();
-        let responses = match own_maps(&self.front) {
-            Some(own) => responses.take_until(draining).take_until(closed(own)).boxed(),
-            // This one map says where to ask. Two nodes that went on to follow each other would hear nothing new.
-            None => responses.take(1).take_until(draining).boxed(),
-        };
-        self.front.streaming_of_node::<wire::WatchMapRequest, _>(Ok(responses))
+        async fn watch_map(
+            &self,
+            _: Request<wire::WatchMapRequest>,
+        ) -> Result<Response<Responses<wire::WatchMapResponse>>, Status> {
+            // Version 0 is the map of a node that hasn't heard of anything yet.
+            let maps = WatchStream::new(self.front.map.watch()).filter(|map| std::future::ready(map.version > 0));
+            let responses = maps.map(|map| Ok(wire::WatchMapResponse { cluster_map: map.encode() }));
+            let draining = self.front.draining.clone().cancelled_owned();
+            let responses = match own_maps(&self.front) {
+                Some(own) => responses.take_until(draining).take_until(closed(own)).boxed(),
+                // This one map says where to ask. Two nodes that went on to follow each other would hear nothing new.
+                None => responses.take(1).take_until(draining).boxed(),
+            };
+            self.front.streaming_of_node::<wire::WatchMapRequest, _>(Ok(responses))
+        }
     }
-}
+);
 
 /// What only this node knows of itself.
 fn status(front: &Front) -> wire::GetNodeStatusResponse {

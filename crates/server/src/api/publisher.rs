@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use futures::future::join_all;
-use futures::stream::BoxStream;
 use quorate_model::partition::Payload;
 use quorate_model::partition::commit::{self, deduplication_key};
 use quorate_model::{
@@ -18,6 +17,7 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::append::Arrival;
+use super::service::{Responses, service};
 use super::{append, publish_stream};
 use crate::convert;
 use crate::error::ApiError;
@@ -33,14 +33,21 @@ pub(crate) struct Publisher {
     front: Arc<Front>,
     /// Counts requests without key or partition: each goes, whole, to the next partition.
     turn: AtomicU32,
+    /// See [`Publisher::atomic`].
+    is_atomic: bool,
 }
 
 impl Publisher {
     pub(crate) fn new(front: Arc<Front>) -> Self {
-        Self { front, turn: AtomicU32::new(fastrand::u32(..)) }
+        Self { front, turn: AtomicU32::new(fastrand::u32(..)), is_atomic: false }
     }
 
-    async fn publish_messages(
+    /// A publisher that stores a request's messages for one partition all or none.
+    pub(super) fn atomic(front: Arc<Front>) -> Self {
+        Self { is_atomic: true, ..Self::new(front) }
+    }
+
+    pub(super) async fn publish_messages(
         &self,
         request: Request<v1::PublishRequest>,
         deadline: Deadline,
@@ -70,6 +77,7 @@ impl Publisher {
             });
             let record = match valid {
                 Ok(record) => record,
+                Err(error) if self.is_atomic => return Err(error),
                 Err(error) => {
                     results[position] = Some(failed(error));
                     continue;
@@ -107,7 +115,8 @@ impl Publisher {
         deadline: Deadline,
     ) -> Vec<(usize, Outcome)> {
         let mut outcomes = Vec::with_capacity(share.len());
-        for (positions, batch) in batches(partition, share) {
+        for (positions, batch) in batches(partition, share, if self.is_atomic { usize::MAX } else { BUILT_BATCH_BYTES })
+        {
             let ids: Vec<Option<u128>> = positions.iter().map(|position| ids[*position]).collect();
             let appended = match batch {
                 Ok(batch) if ids.iter().any(Option::is_some) => {
@@ -163,27 +172,29 @@ impl Publisher {
     }
 }
 
-#[tonic::async_trait]
-impl PublisherService for Publisher {
-    async fn publish(&self, request: Request<v1::PublishRequest>) -> Result<Response<v1::PublishResponse>, Status> {
-        let messages = request.get_ref().messages.len();
-        let caller = self.front.caller(&request);
-        let publishing =
-            self.front.pass(&caller, request, |request, deadline| self.publish_messages(request, deadline));
-        self.front.metrics.unary_publish(caller.clone(), messages, publishing).await
-    }
+service!(
+    /// Serves the calls of [`PublisherService`].
+    impl PublisherService for Publisher {
+        type PublishStreamStream = Responses<v1::PublishStreamResponse>;
 
-    type PublishStreamStream = BoxStream<'static, Result<v1::PublishStreamResponse, Status>>;
+        async fn publish(&self, request: Request<v1::PublishRequest>) -> Result<Response<v1::PublishResponse>, Status> {
+            let messages = request.get_ref().messages.len();
+            let caller = self.front.caller(&request);
+            let publishing =
+                self.front.pass(&caller, request, |request, deadline| self.publish_messages(request, deadline));
+            self.front.metrics.unary_publish(caller.clone(), messages, publishing).await
+        }
 
-    async fn publish_stream(
-        &self,
-        request: Request<Streaming<v1::PublishStreamRequest>>,
-    ) -> Result<Response<Self::PublishStreamStream>, Status> {
-        let open =
-            |request: Request<Inbound<_>>, _| async { Ok(publish_stream::serve(Arc::clone(&self.front), request)) };
-        self.front.duplex(request, open).await
+        async fn publish_stream(
+            &self,
+            request: Request<Streaming<v1::PublishStreamRequest>>,
+        ) -> Result<Response<Responses<v1::PublishStreamResponse>>, Status> {
+            let open =
+                |request: Request<Inbound<_>>, _| async { Ok(publish_stream::serve(Arc::clone(&self.front), request)) };
+            self.front.duplex(request, open).await
+        }
     }
-}
+);
 
 fn check_id(id: Option<&str>) -> Result<(), ApiError> {
     let Some(bytes) = id.map(str::len).filter(|bytes| !(1..=REQUEST_ID_BYTES).contains(bytes)) else { return Ok(()) };
@@ -208,9 +219,13 @@ fn check_count(messages: usize) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Cuts a partition's messages into batches of about [`BUILT_BATCH_BYTES`], each with the positions that its
+/// Cuts a partition's messages into batches of about `bytes`, each with the positions that its
 /// messages have in the request.
-fn batches(partition: &Partition, share: Vec<(usize, Record)>) -> Vec<(Vec<usize>, Result<RecordBatch, ApiError>)> {
+fn batches(
+    partition: &Partition,
+    share: Vec<(usize, Record)>,
+    bytes: usize,
+) -> Vec<(Vec<usize>, Result<RecordBatch, ApiError>)> {
     let fresh = || (Vec::new(), RecordBatchBuilder::new(partition.id, CodecChoice::WhenItPays, None));
     let sealed =
         |(positions, builder): (Vec<usize>, RecordBatchBuilder)| (positions, builder.build().map_err(ApiError::from));
@@ -218,7 +233,7 @@ fn batches(partition: &Partition, share: Vec<(usize, Record)>) -> Vec<(Vec<usize
     let mut open = fresh();
     for (position, record) in share {
         let (_, builder) = &open;
-        if !builder.is_empty() && (builder.bytes_estimate() >= BUILT_BATCH_BYTES || !builder.has_room(&record)) {
+        if !builder.is_empty() && (builder.bytes_estimate() >= bytes || !builder.has_room(&record)) {
             done.push(sealed(std::mem::replace(&mut open, fresh())));
         }
         match open.1.push(record) {

@@ -19,6 +19,7 @@ use tonic::{Request, Response, Status};
 use self::search::Search;
 use super::messages::records;
 use super::positions;
+use super::service::{Responses, service};
 use crate::convert;
 use crate::dispatch::split;
 use crate::error::ApiError;
@@ -34,7 +35,7 @@ pub(crate) struct Reader {
     front: Arc<Front>,
 }
 
-type Responses = BoxStream<'static, Result<v1::ReadResponse, ApiError>>;
+type Reads = BoxStream<'static, Result<v1::ReadResponse, ApiError>>;
 
 impl Reader {
     pub(crate) fn new(front: Arc<Front>) -> Self {
@@ -43,7 +44,7 @@ impl Reader {
 
     /// Finds every partition's position before the first record is sent, so that a position which can't be read
     /// fails the call and not the stream.
-    async fn open(&self, request: Request<v1::ReadRequest>, deadline: Deadline) -> Result<Responses, ApiError> {
+    async fn open(&self, request: Request<v1::ReadRequest>, deadline: Deadline) -> Result<Reads, ApiError> {
         let routing = Routing::of(request.metadata());
         let request = request.into_inner();
         TopicName::parse_existing(&request.topic)?;
@@ -82,7 +83,7 @@ impl Reader {
         let opening = Opening { front: Arc::clone(&self.front), options, routing, as_batches, filter };
         let partitions = try_join_all(starts.keys().map(|index| self.front.partition(topic.id, *index))).await?;
         let partitions: Vec<(Partition, Start)> = partitions.into_iter().zip(starts.into_values()).collect();
-        let responses: Vec<Responses> = stream::iter(partitions)
+        let responses: Vec<Reads> = stream::iter(partitions)
             .map(|(partition, start)| opening.open(partition, start, deadline))
             .buffered(PEER_QUESTIONS)
             .try_collect()
@@ -105,7 +106,7 @@ struct Opening {
 }
 
 impl Opening {
-    async fn open(&self, partition: Partition, start: Start, deadline: Deadline) -> Result<Responses, ApiError> {
+    async fn open(&self, partition: Partition, start: Start, deadline: Deadline) -> Result<Reads, ApiError> {
         let options = FetchOptions { start, ..self.options.clone() };
         let fetch = self.front.fetch(&partition, self.routing, deadline, &options).await?;
         Ok(match &self.filter {
@@ -117,11 +118,7 @@ impl Opening {
 
     /// The partitions that a topic gets while it is read. All that is in them came since, so that only a time still says where
     /// to begin.
-    fn later_partitions(
-        self,
-        topic: &TopicState,
-        start: Start,
-    ) -> impl Stream<Item = Result<Responses, ApiError>> + use<> {
+    fn later_partitions(self, topic: &TopicState, start: Start) -> impl Stream<Item = Result<Reads, ApiError>> + use<> {
         let start = if let Start::Time(_) = start { start } else { Start::Earliest };
         let (id, mut known) = (topic.id, topic.partition_count());
         let opening = Arc::new(self);
@@ -143,21 +140,26 @@ impl Opening {
     }
 }
 
-#[tonic::async_trait]
-impl ReaderService for Reader {
-    type ReadStream = BoxStream<'static, Result<v1::ReadResponse, Status>>;
+service!(
+    /// Serves the calls of [`ReaderService`].
+    impl ReaderService for Reader {
+        type ReadStream = Responses<v1::ReadResponse>;
 
-    async fn read(&self, request: Request<v1::ReadRequest>) -> Result<Response<Self::ReadStream>, Status> {
-        let (topic, metrics) = (request.get_ref().topic.clone(), Arc::clone(&self.front.metrics));
-        let open = |request, deadline| async move {
-            let answers = self.open(request, deadline).await?;
-            Ok(answers.inspect_ok(move |answer| metrics.read(&topic, answer)).boxed())
-        };
-        self.front.streaming(request, open).await
+        async fn read(
+            &self,
+            request: Request<v1::ReadRequest>,
+        ) -> Result<Response<Responses<v1::ReadResponse>>, Status> {
+            let (topic, metrics) = (request.get_ref().topic.clone(), Arc::clone(&self.front.metrics));
+            let open = |request, deadline| async move {
+                let answers = self.open(request, deadline).await?;
+                Ok(answers.inspect_ok(move |answer| metrics.read(&topic, answer)).boxed())
+            };
+            self.front.streaming(request, open).await
+        }
     }
-}
+);
 
-fn as_batches(partition: &Partition, fetch: Fetch) -> Responses {
+fn as_batches(partition: &Partition, fetch: Fetch) -> Reads {
     let PartitionId { topic, index } = partition.id;
     fetch
         .content
@@ -174,7 +176,7 @@ fn as_batches(partition: &Partition, fetch: Fetch) -> Responses {
         .boxed()
 }
 
-fn as_messages(partition: Partition, fetch: Fetch) -> Responses {
+fn as_messages(partition: Partition, fetch: Fetch) -> Reads {
     let Fetch { start, content } = fetch;
     content
         .map_ok(move |fetched| {

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use futures::stream::BoxStream;
 use prost::Message as _;
 use quorate_model::{Executed, NodeId, Reason, TopicName};
 use quorate_proto::internal::pass_request_response::Outcome;
@@ -17,6 +16,7 @@ use quorate_proto::v1::request_service_server::RequestService;
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status, Streaming};
 
+use super::service::{Responses, service};
 use crate::error::{ApiError, reason_of};
 use crate::ingress::caller::Caller;
 use crate::ingress::deadline::Deadline;
@@ -222,29 +222,31 @@ fn check_size(bytes: usize, field: &str) -> Result<(), ApiError> {
     Err(error.with("limit", &REQUEST_BYTES_MAX))
 }
 
-#[tonic::async_trait]
-impl RequestService for Requests {
-    async fn send_request(
-        &self,
-        request: Request<v1::SendRequestRequest>,
-    ) -> Result<Response<v1::SendRequestResponse>, Status> {
-        self.front.unary(request, |request, deadline| self.send(request, deadline)).await
-    }
+service!(
+    /// Serves the calls of [`RequestService`].
+    impl RequestService for Requests {
+        type ReplyStream = Responses<v1::ReplyResponse>;
 
-    async fn gather_replies(
-        &self,
-        request: Request<v1::GatherRepliesRequest>,
-    ) -> Result<Response<v1::GatherRepliesResponse>, Status> {
-        self.front.unary(request, |request, deadline| self.gather(request.into_inner(), deadline)).await
-    }
+        async fn send_request(
+            &self,
+            request: Request<v1::SendRequestRequest>,
+        ) -> Result<Response<v1::SendRequestResponse>, Status> {
+            self.front.unary(request, |request, deadline| self.send(request, deadline)).await
+        }
 
-    type ReplyStream = BoxStream<'static, Result<v1::ReplyResponse, Status>>;
+        async fn gather_replies(
+            &self,
+            request: Request<v1::GatherRepliesRequest>,
+        ) -> Result<Response<v1::GatherRepliesResponse>, Status> {
+            self.front.unary(request, |request, deadline| self.gather(request.into_inner(), deadline)).await
+        }
 
-    async fn reply(
-        &self,
-        request: Request<Streaming<v1::ReplyRequest>>,
-    ) -> Result<Response<Self::ReplyStream>, Status> {
-        let open = |request, deadline| replies::serve(&self.front, request, deadline);
-        self.front.duplex(request, open).await
+        async fn reply(
+            &self,
+            request: Request<Streaming<v1::ReplyRequest>>,
+        ) -> Result<Response<Responses<v1::ReplyResponse>>, Status> {
+            let open = |request, deadline| replies::serve(&self.front, request, deadline);
+            self.front.duplex(request, open).await
+        }
     }
-}
+);

@@ -12,6 +12,7 @@ use quorate_proto::v1;
 use quorate_proto::v1::stream_service_server::StreamService;
 use tonic::{Request, Response, Status};
 
+use super::service::service;
 use super::transactions::{New, shares};
 use crate::convert;
 use crate::error::ApiError;
@@ -147,21 +148,23 @@ impl<'a> Stream<'a> {
     }
 }
 
-#[tonic::async_trait]
-impl StreamService for Streams {
-    async fn append_to_stream(
-        &self,
-        request: Request<v1::AppendToStreamRequest>,
-    ) -> Result<Response<v1::AppendToStreamResponse>, Status> {
-        self.front.unary(request, |request, deadline| self.append(request.into_inner(), deadline)).await
-    }
+service!(
+    /// Serves the calls of [`StreamService`].
+    impl StreamService for Streams {
+        async fn append_to_stream(
+            &self,
+            request: Request<v1::AppendToStreamRequest>,
+        ) -> Result<Response<v1::AppendToStreamResponse>, Status> {
+            self.front.unary(request, |request, deadline| self.append(request.into_inner(), deadline)).await
+        }
 
-    async fn read_stream(
-        &self,
-        request: Request<v1::ReadStreamRequest>,
-    ) -> Result<Response<v1::ReadStreamResponse>, Status> {
-        self.front
-            .unary(request, |request, deadline| read(&self.front, request.into_inner(), Routing::Forward, deadline))
-            .await
+        async fn read_stream(
+            &self,
+            request: Request<v1::ReadStreamRequest>,
+        ) -> Result<Response<v1::ReadStreamResponse>, Status> {
+            self.front
+                .unary(request, |request, deadline| read(&self.front, request.into_inner(), Routing::Forward, deadline))
+                .await
+        }
     }
-}
+);

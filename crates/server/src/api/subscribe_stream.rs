@@ -214,7 +214,7 @@ impl Stream {
             match event {
                 Event::Delivered(more) => deliveries.extend(more),
                 Event::Answered(one) => answered.push(one),
-                Event::Waiting | Event::Idle => {}
+                Event::Waiting | Event::Idle | Event::InFlight(..) => {}
             }
             if deliveries.len() + answered.len() < DISPATCH_ORDERS_AT_ONCE {
                 next = events.try_recv().ok();

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream::BoxStream;
 use quorate_model::limits::{ACK_DEADLINE_MS_MAX, ACK_DEADLINE_MS_MIN, RETRY_PAUSE_MS_MAX, RETURN_ERROR_BYTES_MAX};
 use quorate_model::partition::subscription::deliver::Return;
 use quorate_model::{AckId, OpaqueIdError, Reason, SubscriptionInfo};
@@ -13,6 +12,7 @@ use quorate_proto::v1::subscriber_service_server::SubscriberService;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Response, Status, Streaming};
 
+use super::service::{Responses, service};
 use super::subscribe_stream;
 use crate::convert;
 use crate::dispatch::{self, Answered, Attachments, Credit, Event, Purse, Say, Taken, packed};
@@ -32,7 +32,11 @@ impl Subscribers {
         Self { front }
     }
 
-    async fn pull_messages(&self, request: v1::PullRequest, routing: Routing) -> Result<v1::PullResponse, ApiError> {
+    pub(super) async fn pull_messages(
+        &self,
+        request: v1::PullRequest,
+        routing: Routing,
+    ) -> Result<v1::PullResponse, ApiError> {
         let most = u64::from(request.max_messages);
         if most == 0 || most > ACK_IDS_MAX as u64 {
             let expected = format!("1 to {ACK_IDS_MAX}");
@@ -187,57 +191,61 @@ pub(super) fn settlement(answered: &Answered) -> v1::Settlement {
     v1::Settlement { ack_id: delivery.to_string(), action: action.into(), outcome: outcome.into() }
 }
 
-#[tonic::async_trait]
-impl SubscriberService for Subscribers {
-    type SubscribeStream = BoxStream<'static, Result<v1::SubscribeResponse, Status>>;
+service!(
+    /// Serves the calls of [`SubscriberService`].
+    impl SubscriberService for Subscribers {
+        type SubscribeStream = Responses<v1::SubscribeResponse>;
 
-    async fn subscribe(
-        &self,
-        request: Request<Streaming<v1::SubscribeRequest>>,
-    ) -> Result<Response<Self::SubscribeStream>, Status> {
-        self.front.duplex(request, |request, deadline| subscribe_stream::serve(&self.front, request, deadline)).await
-    }
+        async fn subscribe(
+            &self,
+            request: Request<Streaming<v1::SubscribeRequest>>,
+        ) -> Result<Response<Responses<v1::SubscribeResponse>>, Status> {
+            self.front
+                .duplex(request, |request, deadline| subscribe_stream::serve(&self.front, request, deadline))
+                .await
+        }
 
-    async fn pull(&self, request: Request<v1::PullRequest>) -> Result<Response<v1::PullResponse>, Status> {
-        let pull = |request: Request<v1::PullRequest>, _| {
-            let routing = Routing::of(request.metadata());
-            self.pull_messages(request.into_inner(), routing)
-        };
-        self.front.unary(request, pull).await
-    }
+        async fn pull(&self, request: Request<v1::PullRequest>) -> Result<Response<v1::PullResponse>, Status> {
+            let pull = |request: Request<v1::PullRequest>, _| {
+                let routing = Routing::of(request.metadata());
+                self.pull_messages(request.into_inner(), routing)
+            };
+            self.front.unary(request, pull).await
+        }
 
-    async fn acknowledge(
-        &self,
-        request: Request<v1::AcknowledgeRequest>,
-    ) -> Result<Response<v1::AcknowledgeResponse>, Status> {
-        let settle = |request: Request<v1::AcknowledgeRequest>, deadline| async move {
-            let v1::AcknowledgeRequest { subscription, ack_ids } = request.into_inner();
-            let settlements = self.settle(&subscription, Say::Ack, ack_ids, deadline).await?;
-            Ok(v1::AcknowledgeResponse { settlements })
-        };
-        self.front.unary(request, settle).await
-    }
+        async fn acknowledge(
+            &self,
+            request: Request<v1::AcknowledgeRequest>,
+        ) -> Result<Response<v1::AcknowledgeResponse>, Status> {
+            let settle = |request: Request<v1::AcknowledgeRequest>, deadline| async move {
+                let v1::AcknowledgeRequest { subscription, ack_ids } = request.into_inner();
+                let settlements = self.settle(&subscription, Say::Ack, ack_ids, deadline).await?;
+                Ok(v1::AcknowledgeResponse { settlements })
+            };
+            self.front.unary(request, settle).await
+        }
 
-    async fn modify_ack_deadline(
-        &self,
-        request: Request<v1::ModifyAckDeadlineRequest>,
-    ) -> Result<Response<v1::ModifyAckDeadlineResponse>, Status> {
-        let settle = |request: Request<v1::ModifyAckDeadlineRequest>, deadline| async move {
-            let v1::ModifyAckDeadlineRequest { subscription, extend } = request.into_inner();
-            let (say, ack_ids) = Said::Extend(extend.unwrap_or_default()).check()?;
-            let settlements = self.settle(&subscription, say, ack_ids, deadline).await?;
-            Ok(v1::ModifyAckDeadlineResponse { settlements })
-        };
-        self.front.unary(request, settle).await
-    }
+        async fn modify_ack_deadline(
+            &self,
+            request: Request<v1::ModifyAckDeadlineRequest>,
+        ) -> Result<Response<v1::ModifyAckDeadlineResponse>, Status> {
+            let settle = |request: Request<v1::ModifyAckDeadlineRequest>, deadline| async move {
+                let v1::ModifyAckDeadlineRequest { subscription, extend } = request.into_inner();
+                let (say, ack_ids) = Said::Extend(extend.unwrap_or_default()).check()?;
+                let settlements = self.settle(&subscription, say, ack_ids, deadline).await?;
+                Ok(v1::ModifyAckDeadlineResponse { settlements })
+            };
+            self.front.unary(request, settle).await
+        }
 
-    async fn nack(&self, request: Request<v1::NackRequest>) -> Result<Response<v1::NackResponse>, Status> {
-        let settle = |request: Request<v1::NackRequest>, deadline| async move {
-            let v1::NackRequest { subscription, nack } = request.into_inner();
-            let (say, ack_ids) = Said::Nack(nack.unwrap_or_default()).check()?;
-            let settlements = self.settle(&subscription, say, ack_ids, deadline).await?;
-            Ok(v1::NackResponse { settlements })
-        };
-        self.front.unary(request, settle).await
+        async fn nack(&self, request: Request<v1::NackRequest>) -> Result<Response<v1::NackResponse>, Status> {
+            let settle = |request: Request<v1::NackRequest>, deadline| async move {
+                let v1::NackRequest { subscription, nack } = request.into_inner();
+                let (say, ack_ids) = Said::Nack(nack.unwrap_or_default()).check()?;
+                let settlements = self.settle(&subscription, say, ack_ids, deadline).await?;
+                Ok(v1::NackResponse { settlements })
+            };
+            self.front.unary(request, settle).await
+        }
     }
-}
+);

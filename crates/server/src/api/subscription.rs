@@ -21,6 +21,7 @@ use tonic::{Request, Response, Status};
 
 use super::paging::Paging;
 use super::routes::trial::Trial;
+use super::service::service;
 use super::test_filter::test_filter;
 use crate::convert;
 use crate::error::ApiError;
@@ -237,7 +238,12 @@ impl Subscriptions {
 
     /// Where the subscription begins in each partition, as its leader knows it now: what is published after the answer
     /// lies beyond. A partition without a leader can't say, and a guess could lose messages.
-    async fn starts(&self, topic: &TopicState, start: Start, deadline: Deadline) -> Result<Vec<Offset>, ApiError> {
+    pub(super) async fn starts(
+        &self,
+        topic: &TopicState,
+        start: Start,
+        deadline: Deadline,
+    ) -> Result<Vec<Offset>, ApiError> {
         stream::iter(Partition::all(topic)?)
             .map(|partition| async move { self.front.offset_in(&partition, start, "start", deadline).await })
             .buffered(PEER_QUESTIONS)
@@ -254,68 +260,70 @@ impl Subscriptions {
     }
 }
 
-#[tonic::async_trait]
-impl SubscriptionService for Subscriptions {
-    async fn create_subscription(
-        &self,
-        request: Request<v1::CreateSubscriptionRequest>,
-    ) -> Result<Response<v1::CreateSubscriptionResponse>, Status> {
-        self.front.unary(request, |request, deadline| self.create(request, deadline)).await
-    }
+service!(
+    /// Serves the calls of [`SubscriptionService`].
+    impl SubscriptionService for Subscriptions {
+        async fn create_subscription(
+            &self,
+            request: Request<v1::CreateSubscriptionRequest>,
+        ) -> Result<Response<v1::CreateSubscriptionResponse>, Status> {
+            self.front.unary(request, |request, deadline| self.create(request, deadline)).await
+        }
 
-    async fn get_subscription(
-        &self,
-        request: Request<v1::GetSubscriptionRequest>,
-    ) -> Result<Response<v1::GetSubscriptionResponse>, Status> {
-        self.front.unary(request, |request, deadline| self.get(request, deadline)).await
-    }
+        async fn get_subscription(
+            &self,
+            request: Request<v1::GetSubscriptionRequest>,
+        ) -> Result<Response<v1::GetSubscriptionResponse>, Status> {
+            self.front.unary(request, |request, deadline| self.get(request, deadline)).await
+        }
 
-    async fn list_subscriptions(
-        &self,
-        request: Request<v1::ListSubscriptionsRequest>,
-    ) -> Result<Response<v1::ListSubscriptionsResponse>, Status> {
-        self.front.unary(request, |request, deadline| self.list(request, deadline)).await
-    }
+        async fn list_subscriptions(
+            &self,
+            request: Request<v1::ListSubscriptionsRequest>,
+        ) -> Result<Response<v1::ListSubscriptionsResponse>, Status> {
+            self.front.unary(request, |request, deadline| self.list(request, deadline)).await
+        }
 
-    async fn update_subscription(
-        &self,
-        request: Request<v1::UpdateSubscriptionRequest>,
-    ) -> Result<Response<v1::UpdateSubscriptionResponse>, Status> {
-        self.front.unary(request, |request, deadline| self.update(request, deadline)).await
-    }
+        async fn update_subscription(
+            &self,
+            request: Request<v1::UpdateSubscriptionRequest>,
+        ) -> Result<Response<v1::UpdateSubscriptionResponse>, Status> {
+            self.front.unary(request, |request, deadline| self.update(request, deadline)).await
+        }
 
-    async fn delete_subscription(
-        &self,
-        request: Request<v1::DeleteSubscriptionRequest>,
-    ) -> Result<Response<v1::DeleteSubscriptionResponse>, Status> {
-        self.front.unary(request, |request, deadline| self.delete(request, deadline)).await
-    }
+        async fn delete_subscription(
+            &self,
+            request: Request<v1::DeleteSubscriptionRequest>,
+        ) -> Result<Response<v1::DeleteSubscriptionResponse>, Status> {
+            self.front.unary(request, |request, deadline| self.delete(request, deadline)).await
+        }
 
-    async fn seek_subscription(
-        &self,
-        request: Request<v1::SeekSubscriptionRequest>,
-    ) -> Result<Response<v1::SeekSubscriptionResponse>, Status> {
-        self.front.unary(request, |request, deadline| self.seek(request, deadline)).await
-    }
+        async fn seek_subscription(
+            &self,
+            request: Request<v1::SeekSubscriptionRequest>,
+        ) -> Result<Response<v1::SeekSubscriptionResponse>, Status> {
+            self.front.unary(request, |request, deadline| self.seek(request, deadline)).await
+        }
 
-    async fn snapshot_subscription(
-        &self,
-        request: Request<v1::SnapshotSubscriptionRequest>,
-    ) -> Result<Response<v1::SnapshotSubscriptionResponse>, Status> {
-        self.front.unary(request, |request, deadline| self.snapshot(request, deadline)).await
-    }
+        async fn snapshot_subscription(
+            &self,
+            request: Request<v1::SnapshotSubscriptionRequest>,
+        ) -> Result<Response<v1::SnapshotSubscriptionResponse>, Status> {
+            self.front.unary(request, |request, deadline| self.snapshot(request, deadline)).await
+        }
 
-    async fn test_filter(
-        &self,
-        request: Request<v1::TestFilterRequest>,
-    ) -> Result<Response<v1::TestFilterResponse>, Status> {
-        self.front.unary(request, |request, deadline| self.try_filter(request, deadline)).await
-    }
+        async fn test_filter(
+            &self,
+            request: Request<v1::TestFilterRequest>,
+        ) -> Result<Response<v1::TestFilterResponse>, Status> {
+            self.front.unary(request, |request, deadline| self.try_filter(request, deadline)).await
+        }
 
-    async fn test_route(
-        &self,
-        request: Request<v1::TestRouteRequest>,
-    ) -> Result<Response<v1::TestRouteResponse>, Status> {
-        self.front.unary(request, |request, deadline| self.try_route(request.into_inner(), deadline)).await
+        async fn test_route(
+            &self,
+            request: Request<v1::TestRouteRequest>,
+        ) -> Result<Response<v1::TestRouteResponse>, Status> {
+            self.front.unary(request, |request, deadline| self.try_route(request.into_inner(), deadline)).await
+        }
     }
-}
+);

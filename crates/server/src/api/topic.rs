@@ -16,6 +16,7 @@ use quorate_proto::v1::topic_service_server::TopicService;
 use tonic::{Request, Response, Status};
 
 use super::paging::Paging;
+use super::service::service;
 use crate::convert;
 use crate::error::ApiError;
 use crate::ingress::caller::Caller;
@@ -66,13 +67,13 @@ impl Topics {
         let _ = soon.limit(map.wait_for(|map| map.id.is_some() || is_upgraded_later(map))).await;
     }
 
-    async fn create(
+    /// Checks a topic that is to be created, and fills in the defaults.
+    pub(super) async fn new_topic(
         &self,
-        request: Request<v1::CreateTopicRequest>,
+        topic: v1::Topic,
+        request_id: String,
         deadline: Deadline,
-    ) -> Result<v1::CreateTopicResponse, ApiError> {
-        let v1::CreateTopicRequest { topic, request_id } = request.into_inner();
-        let topic = topic.ok_or_else(|| ApiError::missing("topic"))?;
+    ) -> Result<NewTopic, ApiError> {
         let soon = deadline.within(LEADER_WAIT);
         self.wait_for_cluster_id(soon).await;
         let replication_factor = match topic.replication_factor {
@@ -83,8 +84,7 @@ impl Topics {
         // A stream that loses its first events gives a wrong state.
         let retention =
             if topic.keyed { Retention { age_ms: None, ..Retention::default() } } else { Retention::default() };
-        let create = if topic.keyed { MetaCommand::CreateKeyedTopic } else { MetaCommand::CreateTopic };
-        let command = create(NewTopic {
+        Ok(NewTopic {
             time_ms: self.front.env.wall_clock_ms(),
             request_id,
             name: TopicName::parse(&topic.name)?,
@@ -93,7 +93,18 @@ impl Topics {
             retention: topic.retention.map_or(Ok(retention), convert::retention)?,
             max_message_bytes: or_default(topic.max_message_bytes),
             labels: topic.labels,
-        });
+        })
+    }
+
+    async fn create(
+        &self,
+        request: Request<v1::CreateTopicRequest>,
+        deadline: Deadline,
+    ) -> Result<v1::CreateTopicResponse, ApiError> {
+        let v1::CreateTopicRequest { topic, request_id } = request.into_inner();
+        let topic = topic.ok_or_else(|| ApiError::missing("topic"))?;
+        let create = if topic.keyed { MetaCommand::CreateKeyedTopic } else { MetaCommand::CreateTopic };
+        let command = create(self.new_topic(topic, request_id, deadline).await?);
         let MetaReply::TopicCreated { topic: created, .. } = self.front.change(&command, deadline).await? else {
             return Err(ApiError::out_of_turn());
         };
@@ -234,7 +245,7 @@ impl Topics {
 
     /// Waits until every partition of a new topic is led; returns those that weren't in time. The topic exists in
     /// any case, so that running out of time is no failure.
-    async fn wait_for_leaders(&self, topic: &TopicState, deadline: Deadline) -> Result<Vec<u32>, ApiError> {
+    pub(super) async fn wait_for_leaders(&self, topic: &TopicState, deadline: Deadline) -> Result<Vec<u32>, ApiError> {
         let deadline = deadline.within(CREATE_WAIT_MAX);
         let mut waiting = Partition::all(topic)?;
         while !deadline.expired() {
@@ -297,40 +308,45 @@ impl Topics {
     }
 }
 
-#[tonic::async_trait]
-impl TopicService for Topics {
-    async fn create_topic(
-        &self,
-        request: Request<v1::CreateTopicRequest>,
-    ) -> Result<Response<v1::CreateTopicResponse>, Status> {
-        self.front.unary(request, |request, deadline| self.create(request, deadline)).await
-    }
+service!(
+    /// Serves the calls of [`TopicService`].
+    impl TopicService for Topics {
+        async fn create_topic(
+            &self,
+            request: Request<v1::CreateTopicRequest>,
+        ) -> Result<Response<v1::CreateTopicResponse>, Status> {
+            self.front.unary(request, |request, deadline| self.create(request, deadline)).await
+        }
 
-    async fn get_topic(&self, request: Request<v1::GetTopicRequest>) -> Result<Response<v1::GetTopicResponse>, Status> {
-        self.front.unary(request, |request, deadline| self.get(request, deadline)).await
-    }
+        async fn get_topic(
+            &self,
+            request: Request<v1::GetTopicRequest>,
+        ) -> Result<Response<v1::GetTopicResponse>, Status> {
+            self.front.unary(request, |request, deadline| self.get(request, deadline)).await
+        }
 
-    async fn list_topics(
-        &self,
-        request: Request<v1::ListTopicsRequest>,
-    ) -> Result<Response<v1::ListTopicsResponse>, Status> {
-        self.front.unary(request, |request, deadline| self.list(request, deadline)).await
-    }
+        async fn list_topics(
+            &self,
+            request: Request<v1::ListTopicsRequest>,
+        ) -> Result<Response<v1::ListTopicsResponse>, Status> {
+            self.front.unary(request, |request, deadline| self.list(request, deadline)).await
+        }
 
-    async fn update_topic(
-        &self,
-        request: Request<v1::UpdateTopicRequest>,
-    ) -> Result<Response<v1::UpdateTopicResponse>, Status> {
-        self.front.unary(request, |request, deadline| self.update(request, deadline)).await
-    }
+        async fn update_topic(
+            &self,
+            request: Request<v1::UpdateTopicRequest>,
+        ) -> Result<Response<v1::UpdateTopicResponse>, Status> {
+            self.front.unary(request, |request, deadline| self.update(request, deadline)).await
+        }
 
-    async fn delete_topic(
-        &self,
-        request: Request<v1::DeleteTopicRequest>,
-    ) -> Result<Response<v1::DeleteTopicResponse>, Status> {
-        self.front.unary(request, |request, deadline| self.delete(request, deadline)).await
+        async fn delete_topic(
+            &self,
+            request: Request<v1::DeleteTopicRequest>,
+        ) -> Result<Response<v1::DeleteTopicResponse>, Status> {
+            self.front.unary(request, |request, deadline| self.delete(request, deadline)).await
+        }
     }
-}
+);
 
 fn or_default(max_message_bytes: u64) -> u64 {
     if max_message_bytes == 0 { MESSAGE_BYTES_DEFAULT } else { max_message_bytes }

@@ -14,6 +14,7 @@ use quorate_proto::v1;
 use quorate_proto::v1::transaction_service_server::TransactionService;
 use tonic::{Request, Response, Status};
 
+use super::service::service;
 use crate::convert;
 use crate::error::ApiError;
 use crate::ingress::caller::Caller;
@@ -207,26 +208,30 @@ pub(super) async fn shares(
     Ok(Shares { batches: batches.collect::<Result<_, ApiError>>()?, positions })
 }
 
-#[tonic::async_trait]
-impl TransactionService for Transactions {
-    async fn commit_transaction(
-        &self,
-        request: Request<v1::CommitTransactionRequest>,
-    ) -> Result<Response<v1::CommitTransactionResponse>, Status> {
-        self.front.unary(request, |request, deadline| self.commit(request, deadline)).await
-    }
+service!(
+    /// Serves the calls of [`TransactionService`].
+    impl TransactionService for Transactions {
+        async fn commit_transaction(
+            &self,
+            request: Request<v1::CommitTransactionRequest>,
+        ) -> Result<Response<v1::CommitTransactionResponse>, Status> {
+            self.front.unary(request, |request, deadline| self.commit(request, deadline)).await
+        }
 
-    async fn decide_transaction(
-        &self,
-        request: Request<v1::DecideTransactionRequest>,
-    ) -> Result<Response<v1::DecideTransactionResponse>, Status> {
-        self.front.unary(request, |request, deadline| self.decide(request.into_inner(), deadline)).await
-    }
+        async fn decide_transaction(
+            &self,
+            request: Request<v1::DecideTransactionRequest>,
+        ) -> Result<Response<v1::DecideTransactionResponse>, Status> {
+            self.front.unary(request, |request, deadline| self.decide(request.into_inner(), deadline)).await
+        }
 
-    async fn list_transactions(
-        &self,
-        request: Request<v1::ListTransactionsRequest>,
-    ) -> Result<Response<v1::ListTransactionsResponse>, Status> {
-        self.front.unary(request, |request, deadline| pending::list(&self.front, request.into_inner(), deadline)).await
+        async fn list_transactions(
+            &self,
+            request: Request<v1::ListTransactionsRequest>,
+        ) -> Result<Response<v1::ListTransactionsResponse>, Status> {
+            self.front
+                .unary(request, |request, deadline| pending::list(&self.front, request.into_inner(), deadline))
+                .await
+        }
     }
-}
+);

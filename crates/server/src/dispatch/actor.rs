@@ -14,6 +14,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use quorate_consensus::{Env, Leadership, Progress, ProposeError, RaftGroup};
+use quorate_model::level::TRACE_LEVEL;
 use quorate_model::partition::subscription::SubscriptionRejected;
 use quorate_model::partition::subscription::deliver::{
     Answer, Bounds, Dispatcher, Gauges, LeaseId, Outcome, Rules, SessionId, WaiterId,
@@ -102,6 +103,8 @@ struct Desk {
     sessions: BTreeMap<SessionId, Session>,
     /// Sessions whose lender was asked for credit.
     asked: BTreeSet<SessionId>,
+    /// Messages in flight after the last delivery, for sessions that follow their leases.
+    in_flight: BTreeMap<SessionId, u64>,
     orders: mpsc::Receiver<Order>,
     gauges: watch::Sender<Gauges>,
     waiters: BTreeMap<WaiterId, Question>,
@@ -181,12 +184,13 @@ impl Desk {
         let log_start = progress.borrow().log_start;
         let records = Records::new(group.clone(), partition.id, partition.label());
         let filtering = Filtering::of(&info, partition.clone(), Arc::clone(&metrics));
+        let dispatcher = seeks::dispatcher(subscription, rules(&info, &map.borrow()), &state);
         Ok(Self {
             tenure,
             term,
             generation: state.generation(),
             seeks,
-            dispatcher: seeks::dispatcher(subscription, &info, &state),
+            dispatcher,
             records,
             filtering,
             group,
@@ -194,6 +198,7 @@ impl Desk {
             subscription,
             sessions: BTreeMap::new(),
             asked: BTreeSet::new(),
+            in_flight: BTreeMap::new(),
             orders,
             gauges,
             waiters: BTreeMap::new(),
@@ -236,10 +241,12 @@ impl Desk {
         // two reads: each may take a while.
         let waits = more && self.dispatcher.wants_higher() && self.higher_reads < DISPATCH_READS_AT_ONCE;
         self.higher_reads = if waits { self.higher_reads + 1 } else { 0 };
+        self.report_ended_leases();
         if !waits {
             // What is handed out makes room for what can be read.
             more |= self.hand_out().await?;
         }
+        self.report_ended_leases();
         self.answer();
         self.settle();
         self.publish_dead_letters().await?;
@@ -297,7 +304,7 @@ impl Desk {
             return Err(End::Deleted);
         };
         self.filtering.follow(info);
-        self.dispatcher.set_rules(rules(info));
+        self.dispatcher.set_rules(rules(info, &map));
         self.letters_at.get_or_insert_with(Instant::now);
         Ok(())
     }
@@ -326,7 +333,12 @@ impl Desk {
         match self.dispatcher.settlement(all) {
             Some(settlement) => {
                 self.settle_all_at = None;
-                let (group, command) = (self.group.clone(), PartitionCommand::Settle(settlement).encode());
+                let command = if self.router.groups().level() >= TRACE_LEVEL {
+                    PartitionCommand::SettleNoted(settlement, self.dispatcher.notes(self.clock.now_ms()))
+                } else {
+                    PartitionCommand::Settle(settlement)
+                };
+                let (group, command) = (self.group.clone(), command.encode());
                 let proposing = self.tenure.clone().settle(async move { group.submit(command).await });
                 self.proposed = Some(proposing.boxed());
             }
@@ -341,13 +353,16 @@ impl Desk {
         match order {
             Order::Join(session) => {
                 join(&mut self.dispatcher, &session);
+                self.in_flight.extend(session.follows_leases.then_some((session.id, 0)));
                 self.sessions.insert(session.id, session);
             }
             Order::Granted => {}
+            Order::Inspect(position, answer) => _ = answer.send(self.dispatcher.delivery_of(position)),
             Order::Leave { session, keeps } => {
                 self.follow_taken();
                 self.sessions.remove(&session);
                 self.asked.remove(&session);
+                self.in_flight.remove(&session);
                 if keeps {
                     self.dispatcher.detach(session);
                 } else {
@@ -380,6 +395,13 @@ impl Desk {
         let now_ms = self.clock.now_ms();
         match say {
             Say::Ack => self.dispatcher.acknowledge(lease, position, waiter),
+            Say::AckInOrder => {
+                if !self.dispatcher.acknowledge_in_order(lease, position, waiter)
+                    && let Some(question) = self.waiters.remove(&waiter)
+                {
+                    question.answer(v1::Outcome::Deferred);
+                }
+            }
             Say::Nack(returned) => {
                 let now = (now_ms, fastrand::u64(..));
                 self.dispatcher.give_back(lease, position, returned.clone(), now, waiter);
@@ -410,11 +432,13 @@ fn join(dispatcher: &mut Dispatcher, session: &Session) {
     }
 }
 
-fn rules(info: &SubscriptionInfo) -> Rules {
+fn rules(info: &SubscriptionInfo, map: &ClusterMap) -> Rules {
+    // Nobody can subscribe to a deleted topic: messages stay here until the policy names another.
+    let dead_letter = info.dead_letter.as_ref().filter(|policy| !map.catalog.is_retired(policy.topic));
     Rules {
         ack_deadline_ms: info.ack_deadline_ms,
         retry: info.retry.clone(),
-        max_attempts: info.dead_letter.as_ref().map(|policy| policy.max_attempts),
+        max_attempts: dead_letter.map(|policy| policy.max_attempts),
         ordered: info.ordered,
     }
 }

@@ -38,6 +38,7 @@ pub(crate) struct Attachments {
     session: Session,
     routing: Routing,
     tasks: JoinSet<Lost>,
+    _in_use: Arc<()>,
     leaving: CancellationToken,
     keeping: CancellationToken,
 }
@@ -57,6 +58,7 @@ impl Attachments {
             session: session.clone(),
             routing,
             tasks: JoinSet::new(),
+            _in_use: front.dispatch.mark_used(subscription.id),
             leaving: CancellationToken::new(),
             keeping: CancellationToken::new(),
         };
@@ -140,6 +142,10 @@ impl Attachment {
                 }
                 Some(Route::Remote(leader)) => self.remote(leader).await,
             };
+            if self.session.follows_leases {
+                // The leases have ended with the attachment.
+                self.session.send(Event::InFlight(self.partition.id.index, Credit::default()));
+            }
             if self.leaving.is_cancelled() {
                 return ApiError::draining();
             }
@@ -197,6 +203,7 @@ impl Attachment {
             partition: self.partition.id.index,
             subscription_id: self.subscription.id.get(),
             has_store: self.session.taken.is_some(),
+            follows_leases: self.session.follows_leases,
         };
         self.begin_anew();
         let broken = move |status: tonic::Status| ApiError::from_peer(leader.node, &status);
@@ -274,6 +281,9 @@ impl Lending<'_> {
                 self.lent.messages = self.lent.messages.saturating_sub(deliveries.len() as u64);
                 self.lent.bytes = self.lent.bytes.saturating_sub(bytes);
                 self.session.send(Event::Delivered(deliveries));
+            }
+            Some(Response::InFlight(v1::Credit { messages, bytes, .. })) => {
+                self.session.send(Event::InFlight(self.partition.index, Credit { messages: messages.into(), bytes }));
             }
             Some(Response::Waiting(_)) => self.waiting = true,
             Some(Response::Unspent(v1::Credit { messages, bytes, .. })) => {

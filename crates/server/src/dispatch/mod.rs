@@ -30,7 +30,7 @@ use quorate_model::partition::subscription::Position;
 use quorate_model::partition::subscription::deliver::{Gauges, Return, SessionId};
 use quorate_model::{AckId, ClusterMap, GroupId, Offset, SubscriptionId, SubscriptionInfo};
 use quorate_proto::v1;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use attach::{Attachments, Lost};
@@ -49,6 +49,8 @@ use crate::routing::router::Router;
 pub(crate) struct Dispatch {
     actors: Mutex<BTreeMap<(GroupId, SubscriptionId), Handle>>,
     sessions: Mutex<u64>,
+    /// Subscriptions that have had subscribers at this node lately. Each subscriber holds a clone of the value.
+    used: Mutex<BTreeMap<SubscriptionId, Arc<()>>>,
     /// When the oldest unsettled messages were published that somebody asked about.
     oldest: Mutex<BTreeMap<(GroupId, SubscriptionId), (Offset, u64)>>,
     /// What the filters of subscriptions say of messages that no subscriber has come to.
@@ -84,6 +86,8 @@ pub(crate) enum Order {
     },
     /// A transaction has settled messages.
     Settled(Vec<Position>),
+    /// Asks for the attempt and time of delivery of a message, if it is in flight.
+    Inspect(Position, oneshot::Sender<Option<(u32, u64)>>),
     /// A subscriber says something about deliveries.
     Say {
         /// What.
@@ -98,6 +102,8 @@ pub(crate) enum Order {
 pub(crate) enum Say {
     /// It is done.
     Ack,
+    /// It is done, provided that its lease lasts and once the earlier messages of its ordering key are.
+    AckInOrder,
     /// It comes back.
     Nack(Return),
     /// It takes so much longer, from now.
@@ -111,7 +117,7 @@ impl Say {
     /// As it is named on the wire.
     pub(crate) fn action(&self) -> v1::Action {
         match self {
-            Self::Ack => v1::Action::Ack,
+            Self::Ack | Self::AckInOrder => v1::Action::Ack,
             Self::Nack(_) => v1::Action::Nack,
             Self::Extend { .. } => v1::Action::Extend,
         }
@@ -135,9 +141,9 @@ impl Dispatch {
         metrics: Arc<Metrics>,
         draining: CancellationToken,
     ) -> Self {
-        let (actors, sessions, oldest) = Default::default();
+        let (actors, sessions, used, oldest) = Default::default();
         let evaluations = Evaluations::new(draining.clone());
-        Self { actors, sessions, oldest, evaluations, env, map, router, metrics, draining }
+        Self { actors, sessions, used, oldest, evaluations, env, map, router, metrics, draining }
     }
 
     /// Tells the actor of a subscription that a transaction has settled messages. One that isn't there needn't know.
@@ -150,6 +156,37 @@ impl Dispatch {
         if let Some(handle) = self.existing(group.id(), subscription) {
             handle.send(Order::Settled(positions)).await;
         }
+    }
+
+    /// The attempt of a message that is in flight, and when it was delivered.
+    pub(crate) async fn delivery_of(
+        &self,
+        group: GroupId,
+        subscription: SubscriptionId,
+        position: Position,
+    ) -> Option<(u32, u64)> {
+        let (answer, answered) = oneshot::channel();
+        self.existing(group, subscription)?.send(Order::Inspect(position, answer)).await;
+        answered.await.ok().flatten()
+    }
+
+    /// Number of subscribers in a partition that this node leads.
+    pub(crate) fn subscribers(&self, group: GroupId, subscription: SubscriptionId) -> usize {
+        let running = self.existing(group, subscription).filter(|handle| !handle.orders.is_closed());
+        running.map_or(0, |handle| handle.gauges.borrow().sessions)
+    }
+
+    /// Marks a subscription as used, for as long as the result lives.
+    pub(crate) fn mark_used(&self, subscription: SubscriptionId) -> Arc<()> {
+        Arc::clone(self.used.lock().unwrap_or_else(PoisonError::into_inner).entry(subscription).or_default())
+    }
+
+    /// The subscriptions that were used since the last call.
+    pub(crate) fn take_used(&self) -> Vec<SubscriptionId> {
+        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = used.keys().copied().collect();
+        used.retain(|_, users| Arc::strong_count(users) > 1);
+        all
     }
 
     fn existing(&self, group: GroupId, subscription: SubscriptionId) -> Option<Handle> {

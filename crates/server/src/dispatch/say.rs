@@ -106,6 +106,7 @@ fn to_wire(say: &Say, deliveries: &[AckId]) -> wire::settle_request::Say {
     let ack_ids = deliveries.iter().map(ToString::to_string).collect();
     let duration = |ms: u64| prost_types::Duration::try_from(std::time::Duration::from_millis(ms)).ok();
     match say {
+        Say::AckInOrder => wire::settle_request::Say::AckInOrder(v1::Ack { ack_ids }),
         Say::Ack => wire::settle_request::Say::Ack(v1::Ack { ack_ids }),
         Say::Nack(Return::Failed { pause_ms, error }) => wire::settle_request::Say::Nack(v1::Nack {
             ack_ids,

@@ -17,6 +17,8 @@ pub(crate) struct Session {
     pub(crate) purse: Purse,
     /// For clients that keep messages in store. Otherwise every delivery counts as an attempt.
     pub(crate) taken: Option<Taken>,
+    /// Whether it gets [`Event::InFlight`].
+    pub(crate) follows_leases: bool,
     events: mpsc::UnboundedSender<Event>,
 }
 
@@ -29,6 +31,8 @@ pub(crate) enum Event {
     /// Nothing is ready, and there is credit left.
     Idle,
     Answered(Answered),
+    /// Leases have ended, by whatever cause and at whatever node: this much is left in a partition.
+    InFlight(u32, Credit),
 }
 
 /// What became of one delivery.
@@ -145,7 +149,7 @@ pub(crate) struct Credit {
 impl Session {
     pub(super) fn new(id: SessionId, purse: Purse, taken: Option<Taken>) -> (Self, mpsc::UnboundedReceiver<Event>) {
         let (events, receiver) = mpsc::unbounded_channel();
-        (Self { id, purse, taken, events }, receiver)
+        (Self { id, purse, taken, follows_leases: false, events }, receiver)
     }
 
     /// A session whose receiver is gone has left, or is about to.

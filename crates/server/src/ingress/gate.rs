@@ -138,6 +138,7 @@ from_nodes! {
     PassRequestRequest "PassRequest";
     CommitRequest "Commit";
     FetchEventsRequest "FetchEvents";
+    FetchTraceRequest "FetchTrace";
     ListPendingRequest "ListPending";
 }
 

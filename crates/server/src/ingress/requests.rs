@@ -28,7 +28,7 @@ use tower::{Layer, Service};
 
 use self::rest::Received;
 use crate::config::LimitsConfig;
-use crate::error::ApiError;
+use crate::error::{ApiError, retryable};
 use crate::ingress::call::{RequestLine, log_access};
 use crate::ingress::connections::{Connection, OpenRequest};
 use crate::ingress::tokens::{Shown, Tokens};
@@ -80,8 +80,12 @@ impl RequestBounds {
         };
         let most = self.limits.streams_per_connection;
         // Their connections may grow old: with them, what they are working on would be lost.
-        let is_subscriber = ["/quorate.v1.SubscriberService/Subscribe", "/quorate.v1.RequestService/Reply"]
-            .contains(&request.uri().path());
+        let is_subscriber = [
+            "/quorate.v1.SubscriberService/Subscribe",
+            "/quorate.v1.RequestService/Reply",
+            "/google.pubsub.v1.Subscriber/StreamingPull",
+        ]
+        .contains(&request.uri().path());
         let request = request.extensions().get::<Connection>().map(|connection| {
             let overload =
                 || Overload::new("limits.streams_per_connection", usize::try_from(most).unwrap_or(usize::MAX));
@@ -133,8 +137,9 @@ where
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let is_grpc = quorate_gateway::is_grpc(request.headers());
+        let is_pubsub = request.uri().path().starts_with("/google.");
         let refuse = move |error: ApiError| {
-            let status = error.into_status();
+            let status = if is_pubsub { retryable(error.into_status()) } else { error.into_status() };
             if is_grpc { status.into_http() } else { quorate_gateway::refusal(&status) }
         };
         let admitted = self.bounds.admit(&request);

@@ -92,7 +92,7 @@ impl Publishing {
     }
 
     /// Each has its own outcome.
-    fn answered(mut self, answer: &v1::PublishResponse) {
+    pub(crate) fn answered(mut self, answer: &v1::PublishResponse) {
         self.note_bounds(answer.results.iter().filter_map(error_of));
         let mut outcomes = BTreeMap::<&str, u64>::new();
         for result in &answer.results {
@@ -104,7 +104,7 @@ impl Publishing {
         self.messages = 0;
     }
 
-    fn ended(mut self, outcome: &str) {
+    pub(crate) fn ended(mut self, outcome: &str) {
         self.metrics.published.with_label_values(&[outcome]).inc_by(std::mem::take(&mut self.messages));
     }
 

@@ -201,6 +201,7 @@ async fn start_on(
         parts.background(keeper.run());
         parts.background(authority::run(Arc::clone(&front)));
     }
+    parts.background(api::pubsub::expiry::run(Arc::clone(&front)));
     parts.background(audit::run(Arc::clone(&front)));
     parts.background(audit::report_attempts(Arc::clone(&front)));
     parts.background(quotas::run(Arc::clone(&front)));

@@ -7,7 +7,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crc_fast::{CrcAlgorithm, Digest};
 use serde::{Deserialize, Serialize};
 
-use super::{Lane, Place, Settled, SubscriptionState};
+use super::{Lane, Place, Position, Settled, SubscriptionState};
 use crate::codec::{self, CodecError};
 use crate::ids::{Offset, TopicId};
 use crate::limits::{SETTLEMENT_BYTES_MAX, SNAPSHOT_BYTES_MAX};
@@ -75,6 +75,16 @@ impl Snapshot {
     /// Intervals of settled messages: what it costs a partition to go back there.
     pub fn intervals(&self) -> usize {
         self.lanes.values().map(Settled::len).sum()
+    }
+
+    /// Settles everything before an offset as well.
+    pub fn skip_to(&mut self, offset: Offset) {
+        self.start = self.start.max(offset);
+    }
+
+    /// Whether a message is settled.
+    pub fn is_settled(&self, Position { lane, place }: Position) -> bool {
+        place.offset < self.start || self.lanes.get(&lane).is_some_and(|settled| settled.contains(place))
     }
 
     /// Nothing before it is delivered.

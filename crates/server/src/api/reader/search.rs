@@ -10,7 +10,7 @@ use quorate_proto::v1::read_response::{Content, LookedThrough};
 use quorate_storage::StoredBatch;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
-use super::{Responses, end_of, messages, response};
+use super::{Reads, end_of, messages, response};
 use crate::api::messages::records;
 use crate::error::ApiError;
 use crate::filter::Filter;
@@ -38,7 +38,7 @@ impl Search {
         Self { partition, fetch, filter, found: VecDeque::new(), untold: None, telling }
     }
 
-    pub(super) fn responses(self) -> Responses {
+    pub(super) fn responses(self) -> Reads {
         let responses = stream::try_unfold(self, |mut search| async move {
             let response = search.next().await?;
             Ok(response.map(|response| (response, search)))

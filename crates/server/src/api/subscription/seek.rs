@@ -19,7 +19,7 @@ use crate::routing::router::Routing;
 
 impl Subscriptions {
     /// What can't be is refused before anything is moved.
-    pub(super) async fn seek(
+    pub(in crate::api) async fn seek(
         &self,
         request: Request<v1::SeekSubscriptionRequest>,
         deadline: Deadline,

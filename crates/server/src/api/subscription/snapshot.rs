@@ -17,7 +17,7 @@ use crate::routing::front::{Leader, Partition};
 use crate::routing::router::Routing;
 
 impl Subscriptions {
-    pub(super) async fn snapshot(
+    pub(in crate::api) async fn snapshot(
         &self,
         request: Request<v1::SnapshotSubscriptionRequest>,
         deadline: Deadline,

@@ -13,7 +13,7 @@ use crate::routing::router::Routing;
 
 impl Subscriptions {
     /// The numbers of every partition, as their leaders know them.
-    pub(super) async fn partition_status(
+    pub(in crate::api) async fn partition_status(
         &self,
         subscription: &SubscriptionInfo,
         deadline: Deadline,

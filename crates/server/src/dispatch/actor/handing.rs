@@ -24,6 +24,19 @@ impl Desk {
         }
     }
 
+    /// Tells sessions that follow their leases when fewer are in flight. Called before and after delivering, so that a new lease can't hide
+    /// the end of another.
+    pub(super) fn report_ended_leases(&mut self) {
+        for (id, known) in &mut self.in_flight {
+            let (messages, bytes) = self.dispatcher.in_flight(*id);
+            if messages < std::mem::replace(known, messages)
+                && let Some(session) = self.sessions.get(id)
+            {
+                session.send(Event::InFlight(self.partition.id.index, Credit { messages, bytes }));
+            }
+        }
+    }
+
     /// Delivers what is ready to those with credit; whether anything was taken from what is ready.
     pub(super) async fn hand_out(&mut self) -> Result<bool, End> {
         let now_ms = self.clock.now_ms();

@@ -1,8 +1,8 @@
 //! The subscription was moved: the actor begins anew where it stands now, with the subscribers that it has.
 
+use quorate_model::SubscriptionId;
 use quorate_model::partition::subscription::SubscriptionState;
-use quorate_model::partition::subscription::deliver::{Bounds, Dispatcher, LeaseId};
-use quorate_model::{SubscriptionId, SubscriptionInfo};
+use quorate_model::partition::subscription::deliver::{Bounds, Dispatcher, LeaseId, Rules};
 use quorate_proto::v1;
 
 use super::delays::Delays;
@@ -29,7 +29,7 @@ impl Desk {
         let map = self.map.borrow().clone();
         let info = map.subscription_by_id(subscription).ok_or(End::Deleted)?;
         self.generation = state.generation();
-        self.dispatcher = dispatcher(subscription, info, &state);
+        self.dispatcher = dispatcher(subscription, rules(info, &map), &state);
         self.delays = Delays::default();
         self.sessions.values().for_each(|session| join(&mut self.dispatcher, session));
         self.proposed = None;
@@ -43,11 +43,7 @@ impl Desk {
 
 /// One that has handed out nothing yet; what it may hold it hears at every turn. This node may have led in this term before, with an actor that was given up: its
 /// leases had other numbers.
-pub(super) fn dispatcher(
-    subscription: SubscriptionId,
-    info: &SubscriptionInfo,
-    state: &SubscriptionState,
-) -> Dispatcher {
+pub(super) fn dispatcher(subscription: SubscriptionId, rules: Rules, state: &SubscriptionState) -> Dispatcher {
     let first_lease = LeaseId(u64::from(fastrand::u32(1..)) << 16);
-    Dispatcher::new(subscription, rules(info), Bounds::among(1), state, first_lease)
+    Dispatcher::new(subscription, rules, Bounds::among(1), state, first_lease)
 }

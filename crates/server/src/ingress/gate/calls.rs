@@ -34,6 +34,7 @@ governed! {
     PublishStreamRequest "PublishStream" (PUBLISHES) |it, needs| needs.on_topic(P::TopicsPublish, it.topic_id);
     ReadRequest "Read" (READS) |it, needs| needs.on(P::TopicsRead, &it.topic);
     GetMessageRequest "GetMessage" (READS) |it, needs| needs.on_messages(P::TopicsRead, [&it.message_id]);
+    TraceMessageRequest "TraceMessage" |it, needs| needs.on_messages(P::TopicsRead, [&it.message_id]);
     ListMessagesRequest "ListMessages" (READS) |it, needs| needs.on(P::TopicsRead, &it.topic);
     DeleteMessagesRequest "DeleteMessages" |it, needs| needs.on_messages(P::TopicsErase, &it.message_ids);
     PurgeMessagesRequest "PurgeMessages" |it, needs| needs.on(P::TopicsErase, &it.topic);

@@ -12,6 +12,9 @@ pub(super) struct Lease {
     pub(super) attempt: u32,
     pub(super) deadline_ms: u64,
     pub(super) first_delivered_ms: u64,
+    pub(super) delivered_ms: u64,
+    /// Its acknowledgement waits for earlier messages of its ordering key.
+    pub(super) is_ack_deferred: bool,
     pub(super) parcel: Parcel,
     pub(super) key: Option<KeyHash>,
 }
@@ -70,6 +73,10 @@ impl Leases {
         lease.deadline_ms = deadline_ms;
         self.by_deadline.insert((deadline_ms, id));
         true
+    }
+
+    pub(super) fn defer_ack(&mut self, id: LeaseId) {
+        self.leases.entry(id).and_modify(|lease| lease.is_ack_deferred = true);
     }
 
     /// When the first one ends.

@@ -34,6 +34,7 @@ use self::ready::{Ready, ReadyQueue};
 use self::sessions::Sessions;
 use super::{KeyHash, Lane, Place, Position, Retry, Settled, SubscriptionState};
 use crate::ids::{Offset, SubscriptionId};
+use crate::partition::trace::{Fate, Observation};
 use crate::policy::RetryPolicy;
 use crate::record::Record;
 use crate::sabotage::{Bug, is_planted};
@@ -200,6 +201,8 @@ pub struct Dispatcher {
     /// What follows from the settlement that is being proposed.
     proposed: Option<Then>,
     answers: Vec<Answer>,
+    /// What traces should know of the settlement that is being proposed.
+    observed: Vec<Observation>,
     /// Messages are due that were delivered by an earlier leader, and what lies before them isn't read yet.
     is_reading_up: bool,
     /// Dead letters that are certain and not published.
@@ -245,6 +248,7 @@ impl Dispatcher {
             pending: Pending::default(),
             proposed: None,
             answers: Vec::new(),
+            observed: Vec::new(),
             is_reading_up: false,
             dead_letters: state.outbox().len(),
             time_of_day_ms: None,
@@ -287,6 +291,17 @@ impl Dispatcher {
             ready: self.ready.len(),
             sessions: self.sessions.len(),
         }
+    }
+
+    /// Messages and bytes in flight to a session.
+    pub fn in_flight(&self, session: SessionId) -> (u64, u64) {
+        self.sessions.in_flight(session)
+    }
+
+    /// The attempt of a message that is in flight, and when it was delivered.
+    pub fn delivery_of(&self, position: Position) -> Option<(u32, u64)> {
+        let lease = self.leases.get(self.leases.at(position)?)?;
+        Some((lease.attempt, lease.delivered_ms))
     }
 
     /// Whether a message could be handed out now.
@@ -408,6 +423,7 @@ impl Dispatcher {
         self.settled.entry(lane).or_default().insert(place..place.next());
         self.pending.settle(lane, place..place.next());
         self.pending.expired += 1;
+        self.pending.observed.push((position.offset(), Fate::Expired, None));
     }
 
     /// Who may get a message of this key, if it is `session`'s turn.
@@ -423,10 +439,19 @@ impl Dispatcher {
         let first_delivered_ms = earlier.map_or(now_ms, |retry| retry.first_delivered_ms);
         let error = earlier.map(|retry| retry.error.clone()).unwrap_or_default();
         let deadline_ms = now_ms.saturating_add(self.rules.ack_deadline_ms);
-        let lease =
-            self.leases.insert(Lease { session, position, attempt, deadline_ms, first_delivered_ms, parcel, key });
+        let lease = self.leases.insert(Lease {
+            session,
+            position,
+            attempt,
+            deadline_ms,
+            first_delivered_ms,
+            delivered_ms: now_ms,
+            is_ack_deferred: false,
+            parcel,
+            key,
+        });
         self.came_back.remove(&position);
-        self.sessions.hand(session, lease);
+        self.sessions.hand(session, lease, parcel.bytes);
         let mut key_order = KeyOrder::None;
         if let Some(key) = key.filter(|_| self.rules.ordered) {
             key_order = if self.lines.is_free(key) { KeyOrder::First } else { KeyOrder::Next };
@@ -460,35 +485,4 @@ impl Dispatcher {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Credit without end.
-    struct Endless;
-
-    impl Credits for Endless {
-        fn spend(&mut self, _: SessionId, _: u32) -> bool {
-            true
-        }
-    }
-
-    /// An actor that was woken for it again and again would do nothing else.
-    #[test]
-    fn what_is_due_and_taken_by_nobody_wakes_nobody() {
-        let retry = RetryPolicy::Fixed { pause_ms: 100 };
-        let rules = Rules { ack_deadline_ms: 1_000, retry, ordered: false, max_attempts: None };
-        let bounds = Bounds::among(1);
-        let state = SubscriptionState::new(Offset::ZERO);
-        let mut dispatcher = Dispatcher::new(SubscriptionId::new(1), rules, bounds, &state, LeaseId(1));
-        dispatcher.join(SessionId(1));
-        let place = Place::at(Offset::ZERO);
-        let parcel = Parcel { bytes: 1, expires_ms: 0 };
-        dispatcher.offer(Lane::LOG, place..place.next(), &[Candidate { place, parcel, key: None }]);
-        assert_eq!(dispatcher.take(5, &mut Endless, |_| false).len(), 1);
-        dispatcher.leave(SessionId(1), 10);
-        assert!(dispatcher.settlement(false).is_some());
-        dispatcher.confirmed();
-        assert_eq!(dispatcher.next_due_ms(9), Some(10));
-        assert_eq!(dispatcher.next_due_ms(10), None);
-    }
-}
+mod tests;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{KeyHash, Lane, Place, Position, Retry, Settled, WaiterId};
 use crate::partition::subscription::DeadLetter;
+use crate::partition::trace::Observation;
 
 /// What goes into the next settlement, and what follows once it is certain.
 #[derive(Clone, Debug, Default)]
@@ -13,6 +14,7 @@ pub(super) struct Pending {
     pub(super) dead: Vec<(Position, DeadLetter)>,
     pub(super) acknowledged: u64,
     pub(super) expired: u64,
+    pub(super) observed: Vec<Observation>,
     /// Something besides messages that were passed over: somebody waits, or a message does.
     pub(super) urgent: bool,
     pub(super) then: Then,

@@ -17,6 +17,8 @@ pub trait Credits {
 #[derive(Clone, Debug)]
 pub(super) struct Hand {
     leases: BTreeSet<LeaseId>,
+    /// Size of their data.
+    bytes: u64,
     /// Up to here its application has got the messages; later ones are in store.
     begun: LeaseId,
     has_store: bool,
@@ -50,6 +52,7 @@ impl Sessions {
         let begun = LeaseId(if has_store { 0 } else { u64::MAX });
         self.sessions.entry(session).or_insert_with(|| Hand {
             leases: BTreeSet::new(),
+            bytes: 0,
             begun,
             has_store,
             first_counts,
@@ -78,6 +81,11 @@ impl Sessions {
         self.sessions.remove(&session)
     }
 
+    /// Messages and bytes in flight to a session.
+    pub(super) fn in_flight(&self, session: SessionId) -> (u64, u64) {
+        self.sessions.get(&session).map_or((0, 0), |hand| (hand.leases.len() as u64, hand.bytes))
+    }
+
     /// Whose turn it is, leaving out some.
     pub(super) fn next(&self, without: &BTreeSet<SessionId>) -> Option<SessionId> {
         let behind = (Bound::Excluded(self.last), Bound::Unbounded);
@@ -86,17 +94,20 @@ impl Sessions {
     }
 
     /// A session gets a message.
-    pub(super) fn hand(&mut self, session: SessionId, lease: LeaseId) {
+    pub(super) fn hand(&mut self, session: SessionId, lease: LeaseId, bytes: u32) {
         if let Some(hand) = self.sessions.get_mut(&session) {
             hand.leases.insert(lease);
+            hand.bytes += u64::from(bytes);
         }
         self.last = session;
     }
 
     /// A session has a message no more.
-    pub(super) fn took_back(&mut self, session: SessionId, lease: LeaseId) {
-        if let Some(hand) = self.sessions.get_mut(&session) {
-            hand.leases.remove(&lease);
+    pub(super) fn took_back(&mut self, session: SessionId, lease: LeaseId, bytes: u32) {
+        if let Some(hand) = self.sessions.get_mut(&session)
+            && hand.leases.remove(&lease)
+        {
+            hand.bytes -= u64::from(bytes);
         }
     }
 }

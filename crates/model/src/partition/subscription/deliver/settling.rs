@@ -8,6 +8,7 @@ use super::sessions::Hand;
 use super::{Dispatcher, KeyHash, Lane, LeaseId, Parcel, Place, Position, Return, SessionId, WaiterId};
 use crate::ids::Offset;
 use crate::partition::subscription::{DeadLetter, Retry, Settlement};
+use crate::partition::trace::{Fate, Notes};
 use crate::sabotage::{Bug, is_planted};
 
 impl Dispatcher {
@@ -18,17 +19,64 @@ impl Dispatcher {
         if self.is_settled(position) {
             return self.answer_when_certain(waiter, Outcome::AlreadySettled);
         }
-        let key = match lease {
-            Some(lease) if self.holds(lease, position) => self.take_back(lease).and_then(|lease| lease.key),
+        match lease {
+            Some(lease) if self.holds(lease, position) => self.acknowledge_lease(lease),
             Some(lease) => match self.came_back.get(&position) {
-                Some((last, key)) if *last == lease => self.withdraw(position, *key),
+                Some((last, key)) if *last == lease => {
+                    let key = self.withdraw(position, *key);
+                    self.acknowledged(position, key, None);
+                }
                 _ => return self.answer(waiter, Outcome::LeaseLost),
             },
             None => return self.answer(waiter, Outcome::LeaseLost),
-        };
+        }
+        self.answer_when_certain(waiter, Outcome::Done);
+    }
+
+    /// Acknowledges a message only while its lease lasts, and only after the earlier ones of its ordering key. Returns `false` if it has
+    /// to wait for those: the waiter gets no answer then, and the acknowledgement takes effect with theirs.
+    pub fn acknowledge_in_order(&mut self, lease: Option<LeaseId>, position: Position, waiter: WaiterId) -> bool {
+        let lease = lease.filter(|lease| self.holds(*lease, position));
+        let mut of_key = lease.map(|lease| self.leases_of_key(lease)).unwrap_or_default();
+        if let Some(lease) = lease.filter(|lease| of_key.pop_first().is_some_and(|first| first < *lease)) {
+            self.leases.defer_ack(lease);
+            return false;
+        }
+        self.acknowledge(lease, position, waiter);
+        while let Some(next) = of_key.pop_first()
+            && self.leases.get(next).is_some_and(|next| next.is_ack_deferred)
+        {
+            self.acknowledge_lease(next);
+        }
+        true
+    }
+
+    /// The leases of all messages in flight with the same ordering key, if order is kept.
+    fn leases_of_key(&self, lease: LeaseId) -> BTreeSet<LeaseId> {
+        let key = self.leases.get(lease).and_then(|held| held.key).filter(|_| self.rules.ordered);
+        key.into_iter().flat_map(|key| self.lines.out(key)).filter_map(|out| self.leases.at(out)).collect()
+    }
+
+    /// Keeps a lease whose client has acknowledged it, and extends it no more, until the earlier messages of its key are gone.
+    fn review_deferred(&mut self, lease: LeaseId, now_ms: u64) {
+        if self.leases_of_key(lease).first().is_some_and(|first| *first < lease) {
+            self.leases.extend(lease, now_ms + self.rules.ack_deadline_ms.max(1));
+        } else {
+            self.acknowledge_lease(lease);
+            self.pending.urgent = true;
+        }
+    }
+
+    fn acknowledge_lease(&mut self, lease: LeaseId) {
+        if let Some(held) = self.take_back(lease) {
+            self.acknowledged(held.position, held.key, Some(held.delivered_ms));
+        }
+    }
+
+    fn acknowledged(&mut self, position: Position, key: Option<KeyHash>, delivered_ms: Option<u64>) {
         self.done_with(position, key);
         self.pending.acknowledged += 1;
-        self.answer_when_certain(waiter, Outcome::Done);
+        self.pending.observed.push((position.offset(), Fate::Acknowledged, delivered_ms));
     }
 
     /// Messages were deleted: of those that came back nobody waits for the next attempt. What is in flight may be
@@ -154,6 +202,10 @@ impl Dispatcher {
     /// Takes back what was kept for too long. What its subscriber only had in store is no attempt.
     pub fn expire(&mut self, now_ms: u64, mut chance: impl FnMut() -> u64) {
         while let Some(lease) = self.leases.overdue(now_ms) {
+            if self.leases.get(lease).is_some_and(|held| held.is_ack_deferred) {
+                self.review_deferred(lease, now_ms);
+                continue;
+            }
             let has_begun = self.leases.get(lease).is_none_or(|held| self.sessions.has_begun(held.session, lease));
             let returned =
                 if has_begun { Return::Failed { pause_ms: None, error: String::new() } } else { Return::Untouched };
@@ -167,7 +219,7 @@ impl Dispatcher {
 
     fn take_back(&mut self, lease: LeaseId) -> Option<Lease> {
         let held = self.leases.remove(lease)?;
-        self.sessions.took_back(held.session, lease);
+        self.sessions.took_back(held.session, lease, held.parcel.bytes);
         self.came_back.insert(held.position, (lease, held.key.filter(|_| self.rules.ordered)));
         Some(held)
     }
@@ -198,6 +250,7 @@ impl Dispatcher {
                 let earlier = self.retries.remove(&position).map(|retry| retry.error);
                 let error = if error.is_empty() { earlier.unwrap_or_default() } else { error };
                 self.pending.urgent = true;
+                self.pending.observed.push((position.offset(), Fate::Returned, Some(held.delivered_ms)));
                 let tried_enough = self.rules.max_attempts.is_some_and(|most| attempts >= most);
                 if tried_enough && self.has_room_for_a_letter() {
                     let (offset, returned_ms) = (position.offset(), now_ms);
@@ -291,10 +344,17 @@ impl Dispatcher {
         if self.proposed.is_some() || self.pending.is_empty() || !(all || self.pending.urgent) {
             return None;
         }
-        let Pending { settled, retries, dead, acknowledged, expired, then, .. } = std::mem::take(&mut self.pending);
+        let Pending { settled, retries, dead, acknowledged, expired, then, observed, .. } =
+            std::mem::take(&mut self.pending);
         self.proposed = Some(then);
+        self.observed = observed;
         let (subscription, generation) = (self.subscription, self.generation);
         Some(Settlement { subscription, generation, settled, retries, dead, acknowledged, expired })
+    }
+
+    /// The notes of the last [`Dispatcher::settlement`], which is proposed at `now_ms`.
+    pub fn notes(&mut self, now_ms: u64) -> Notes {
+        Notes::new(now_ms, std::mem::take(&mut self.observed))
     }
 
     /// What was proposed is certain.

@@ -1,0 +1,268 @@
+//! The catalog: settings, schemas and snapshots of the Pub/Sub API, which the metadata group stores without interpreting them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    MetaMachine, MetaRejected, MetaReply, NewSubscription, NewTopic, SubscriptionChange, TopicChange, TopicState,
+};
+use crate::ids::{SubscriptionId, TopicId};
+use crate::limits::{CATALOG_BYTES_MAX, NAME_BYTES_MAX};
+use crate::names::{SubscriptionName, TopicName};
+
+/// Encoded size of a document apart from its name and content, at most.
+const DOCUMENT_OVERHEAD_BYTES: usize = 48;
+
+/// Documents by kind and name, and retired topics.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Catalog {
+    documents: BTreeMap<Kind, BTreeMap<String, Arc<Document>>>,
+    /// Topics that were deleted while subscriptions needed them. Each is removed with the last of those.
+    retired: BTreeSet<TopicId>,
+}
+
+/// What a document describes. A new variant needs a new command tag.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Kind {
+    /// Further settings of the topic with the same name.
+    Topic,
+    /// Further settings of the subscription with the same name, or a detached subscription.
+    Subscription,
+    /// A position of a subscription.
+    Snapshot,
+    /// A schema with its revisions.
+    Schema,
+}
+
+/// An entry of the catalog.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Document {
+    /// Version of the cluster map that last changed it.
+    pub version: u64,
+    /// The document is deleted together with its owner.
+    pub owner: Option<Owner>,
+    /// The content.
+    pub bytes: Vec<u8>,
+}
+
+/// The resource that a document belongs to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Owner {
+    /// A topic.
+    Topic(TopicId),
+    /// A subscription.
+    Subscription(SubscriptionId),
+}
+
+/// Writes or deletes a document and changes its resource: both or neither.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CatalogCommand {
+    /// The document's kind.
+    pub kind: Kind,
+    /// The document's name.
+    pub name: String,
+    /// The version that the document must have; `None`: it must not exist.
+    pub expected: Option<u64>,
+    /// The new content; `None` deletes the document.
+    pub bytes: Option<Vec<u8>>,
+    /// The owner, unless `change` creates or updates one.
+    pub owner: Option<Owner>,
+    /// The change of the topic or subscription.
+    pub change: Option<ResourceChange>,
+}
+
+/// A change that is atomic with that of a document. A new variant needs a new command tag.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ResourceChange {
+    /// Create a topic.
+    CreateTopic(NewTopic),
+    /// Update a topic.
+    UpdateTopic(TopicChange),
+    /// Free a topic's name, and keep its messages for its subscriptions.
+    RetireTopic(TopicName),
+    /// Create a subscription.
+    CreateSubscription(NewSubscription),
+    /// Update a subscription.
+    UpdateSubscription(SubscriptionChange),
+    /// Delete a subscription.
+    DeleteSubscription(SubscriptionName),
+}
+
+impl Catalog {
+    /// Looks up a document.
+    pub fn get(&self, kind: Kind, name: &str) -> Option<&Arc<Document>> {
+        self.documents.get(&kind)?.get(name)
+    }
+
+    /// The documents of a kind, by name.
+    pub fn all(&self, kind: Kind) -> impl Iterator<Item = (&str, &Document)> {
+        self.documents.get(&kind).into_iter().flatten().map(|(name, document)| (name.as_str(), &**document))
+    }
+
+    /// Whether a topic exists only for the sake of subscriptions.
+    pub fn is_retired(&self, topic: TopicId) -> bool {
+        self.retired.contains(&topic)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.documents.is_empty() && self.retired.is_empty()
+    }
+
+    fn check(&self, CatalogCommand { kind, name, expected, bytes, .. }: &CatalogCommand) -> Result<(), MetaRejected> {
+        let present = self.get(*kind, name);
+        if present.map(|document| document.version) != *expected {
+            return Err(MetaRejected::DocumentChanged { name: name.clone() });
+        }
+        let size = |name: &str, bytes: &[u8]| (name.len() + bytes.len() + DOCUMENT_OVERHEAD_BYTES) as u64;
+        let all: u64 = self.documents.values().flatten().map(|(name, document)| size(name, &document.bytes)).sum();
+        let others = all - present.map_or(0, |document| size(name, &document.bytes));
+        let bytes = others + bytes.as_ref().map_or(0, |bytes| size(name, bytes));
+        // The last quarter is kept for topics and subscriptions.
+        let limit = if matches!(kind, Kind::Topic | Kind::Subscription) {
+            CATALOG_BYTES_MAX
+        } else {
+            CATALOG_BYTES_MAX / 4 * 3
+        };
+        if bytes > limit.max(all) { Err(MetaRejected::CatalogFull { bytes, limit }) } else { Ok(()) }
+    }
+}
+
+impl CatalogCommand {
+    /// The action for the audit log.
+    pub(super) fn action(&self) -> &'static str {
+        let [create, update, delete] = match self.kind {
+            Kind::Topic => ["topics.create", "topics.update", "topics.delete"],
+            Kind::Subscription => ["subscriptions.create", "subscriptions.update", "subscriptions.delete"],
+            Kind::Snapshot => ["snapshots.create", "snapshots.update", "snapshots.delete"],
+            Kind::Schema => ["schemas.create", "schemas.update", "schemas.delete"],
+        };
+        match (&self.change, &self.bytes, self.expected) {
+            (_, None, _) => delete,
+            (Some(ResourceChange::DeleteSubscription(_)), ..) => "subscriptions.detach",
+            (Some(ResourceChange::UpdateTopic(_) | ResourceChange::UpdateSubscription(_)), ..) | (.., Some(_)) => {
+                update
+            }
+            (.., None) => create,
+        }
+    }
+}
+
+impl MetaMachine {
+    pub(super) fn change_catalog(&mut self, command: CatalogCommand) -> Result<MetaReply, MetaRejected> {
+        self.catalog.check(&command)?;
+        let CatalogCommand { kind, name, bytes, owner, change, .. } = command;
+        let owner = match change.map(|change| self.change_resource(change)).transpose()? {
+            Some(MetaReply::TopicCreated { topic, .. } | MetaReply::TopicUpdated { topic }) => {
+                Some(Owner::Topic(topic.id))
+            }
+            Some(
+                MetaReply::SubscriptionCreated { subscription, .. } | MetaReply::SubscriptionUpdated { subscription },
+            ) => Some(Owner::Subscription(subscription.id)),
+            _ => owner,
+        };
+        let reply = self.arranged(true);
+        let documents = Arc::make_mut(&mut self.catalog).documents.entry(kind).or_default();
+        match bytes {
+            Some(bytes) => documents.insert(name, Arc::new(Document { version: self.version, owner, bytes })),
+            None => documents.remove(&name),
+        };
+        Ok(reply)
+    }
+
+    fn change_resource(&mut self, change: ResourceChange) -> Result<MetaReply, MetaRejected> {
+        match change {
+            ResourceChange::CreateTopic(new) => self.create_topic(new, false),
+            ResourceChange::UpdateTopic(change) => self.update_topic(change),
+            ResourceChange::RetireTopic(name) => self.retire_topic(name),
+            ResourceChange::CreateSubscription(new) => self.create_subscription(new),
+            ResourceChange::UpdateSubscription(change) => self.update_subscription(change),
+            ResourceChange::DeleteSubscription(name) => self.delete_subscription("", &name),
+        }
+    }
+
+    /// Renames a topic to `NAME-deleted-ID`, which the same `prefix.*` patterns of grants and quotas match.
+    fn retire_topic(&mut self, name: TopicName) -> Result<MetaReply, MetaRejected> {
+        let Some(topic) = self.topics.get(&name).cloned() else { return Err(MetaRejected::TopicNotFound { name }) };
+        if let Some(route) = self.route_to(topic.id) {
+            return Err(MetaRejected::TopicRouted { name, route: route.name.clone() });
+        }
+        let suffix = format!("-deleted-{}", topic.id);
+        let stem: String = name.as_str().chars().take(NAME_BYTES_MAX - suffix.len()).collect();
+        let Ok(retired) = TopicName::parse(&(stem + &suffix)) else { return Err(MetaRejected::TopicNotFound { name }) };
+        if self.topics.contains_key(&retired) {
+            return Err(MetaRejected::TopicExists { name: retired });
+        }
+        self.topics.remove(&name);
+        self.topics.insert(retired.clone(), Arc::new(TopicState { name: retired, ..TopicState::clone(&topic) }));
+        Arc::make_mut(&mut self.catalog).retired.insert(topic.id);
+        Ok(MetaReply::TopicDeleted { topic: topic.id })
+    }
+
+    /// Deletes retired topics that nothing needs any more, and documents whose owner is gone.
+    pub(super) fn prune_catalog(&mut self) {
+        if self.catalog.is_empty() {
+            return;
+        }
+        let subscribed: BTreeSet<_> = self.subscriptions.by_name.values().map(|it| it.topic).collect();
+        let unused = self.topics.values().filter(|it| self.catalog.is_retired(it.id) && !subscribed.contains(&it.id));
+        for name in unused.map(|topic| topic.name.clone()).collect::<Vec<_>>() {
+            // Refused for as long as dead letters go there.
+            let _ = self.delete_topic("", &name);
+        }
+        let topics: BTreeSet<_> = self.topics.values().map(|topic| topic.id).collect();
+        let catalog = Arc::make_mut(&mut self.catalog);
+        catalog.retired.retain(|topic| topics.contains(topic));
+        catalog.documents.retain(|kind, documents| {
+            let subscription = |name: &str| self.subscriptions.by_name.get(name).map(|it| it.id);
+            documents.retain(|name, document| match document.owner {
+                Some(Owner::Topic(id)) => topics.contains(&id),
+                Some(Owner::Subscription(id)) => subscription(name) == Some(id),
+                // A detached subscription gives way to a new one with its name.
+                None => *kind != Kind::Subscription || subscription(name).is_none(),
+            });
+            !documents.is_empty()
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{ClusterMap, MetaCommand, Reason};
+
+    fn write(name: &str, expected: Option<u64>, bytes: Option<Vec<u8>>) -> CatalogCommand {
+        CatalogCommand { kind: Kind::Schema, name: name.to_owned(), expected, bytes, owner: None, change: None }
+    }
+
+    #[test]
+    fn its_formats_are_fixed_and_written_only_while_it_holds_something() {
+        let command = MetaCommand::Catalog(Box::new(write("s", None, Some(vec![9]))));
+        assert_eq!(command.encode()[..], [136, 16, 3, 1, b's', 0, 1, 1, 9, 0, 0]);
+        let mut machine = MetaMachine::new();
+        machine.apply(command);
+        for encoded in [machine.checkpoint(), machine.cluster_map().encode()] {
+            assert!(encoded[0] == 6 && encoded.ends_with(&[1, 3, 1, 1, b's', 1, 0, 1, 9, 0]), "{encoded:?}");
+        }
+        assert_eq!(ClusterMap::decode(&machine.cluster_map().encode()), Ok(machine.cluster_map()));
+        assert_eq!(MetaMachine::restore(&machine.checkpoint()).as_ref(), Ok(&machine));
+        machine.apply(MetaCommand::Catalog(Box::new(write("s", Some(1), None))));
+        assert_eq!(machine.checkpoint()[0], 4);
+    }
+
+    #[test]
+    fn a_refused_command_changes_nothing() {
+        let mut machine = MetaMachine::new();
+        machine.change_catalog(write("s", None, Some(vec![0; 5 << 20]))).expect("there is room");
+        let (before, change) = (machine.clone(), "gone".parse().ok().map(ResourceChange::RetireTopic));
+        for (command, reason) in [
+            (write("s", None, None), Reason::EtagMismatch),
+            (write("t", None, Some(vec![0; 1 << 20])), Reason::CatalogFull),
+            (CatalogCommand { change, ..write("s", Some(1), None) }, Reason::TopicNotFound),
+        ] {
+            assert_eq!(machine.change_catalog(command).map_err(|rejected| rejected.reason()), Err(reason));
+            assert!(machine == before);
+        }
+    }
+}

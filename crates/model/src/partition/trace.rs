@@ -1,0 +1,239 @@
+//! The history of one message in one subscription, derived from the log entries behind the message.
+
+use serde::{Deserialize, Serialize};
+
+use super::Acknowledged;
+use super::subscription::{Lane, Position, Settlement, SubscriptionState};
+use crate::command::PartitionCommand;
+use crate::ids::{Offset, SubscriptionId};
+
+/// Most notes in one settlement: more than the messages that can be in flight. Only expiry can exceed it.
+const NOTES_MAX: usize = 50_000;
+
+/// What a settlement tells traces beyond its effect.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Notes {
+    /// The leader's clock when it proposed the settlement.
+    time_ms: u64,
+    notes: Vec<Note>,
+}
+
+/// Consecutive messages with the same fate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Note {
+    first: Offset,
+    count: u32,
+    fate: Fate,
+    /// How long before the settlement they were delivered, if that is known.
+    delivered_ago_ms: Option<u64>,
+}
+
+/// Why a message is in a settlement. A new variant needs a new command tag.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Fate {
+    Acknowledged,
+    Returned,
+    Expired,
+}
+
+/// A message's offset, its fate, and when it was delivered.
+pub(super) type Observation = (Offset, Fate, Option<u64>);
+
+impl Notes {
+    pub(super) fn new(time_ms: u64, mut observed: Vec<Observation>) -> Self {
+        observed.sort_by_key(|(offset, ..)| *offset);
+        let mut notes: Vec<Note> = Vec::new();
+        for (first, fate, delivered_ms) in observed {
+            let delivered_ago_ms = delivered_ms.map(|delivered_ms| time_ms.saturating_sub(delivered_ms));
+            let next = |last: &Note| (last.first.checked_add(last.count.into()), last.fate, last.delivered_ago_ms);
+            match notes.last_mut().filter(|last| next(last) == (Some(first), fate, delivered_ago_ms)) {
+                Some(last) => last.count += 1,
+                None => notes.push(Note { first, count: 1, fate, delivered_ago_ms }),
+            }
+        }
+        notes.truncate(NOTES_MAX);
+        Self { time_ms, notes }
+    }
+
+    fn find(&self, offset: Offset, fate: Fate) -> Option<&Note> {
+        let covers = |note: &Note| offset.checked_since(note.first).is_some_and(|nth| nth < note.count.into());
+        self.notes.iter().find(|note| note.fate == fate && covers(note))
+    }
+}
+
+/// Something that happened to the message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Event {
+    /// Sent to a subscriber, as this attempt.
+    Delivered(u32),
+    /// Nacked, or its lease ended.
+    Returned {
+        /// The last error that a subscriber gave.
+        error: String,
+        /// When it is redelivered.
+        due_ms: u64,
+    },
+    /// Acknowledged by a subscriber.
+    Acknowledged,
+    /// Acknowledged by a transaction or a route.
+    Committed,
+    /// Moved to the dead letters, with this last error.
+    DeadLettered(String),
+    /// Not delivered before its expiry.
+    Expired,
+    /// Not matched by the filter, or deleted.
+    Skipped,
+    /// Acknowledged, expired or skipped: the first release doesn't say which.
+    Settled,
+    /// The subscription was moved; `true` if that left the message settled.
+    Seeked(bool),
+}
+
+/// Collects the events of one message in one subscription.
+#[derive(Clone, Debug)]
+pub struct History {
+    subscription: SubscriptionId,
+    position: Position,
+    /// The events so far, each with its time if the log has one.
+    pub events: Vec<(Option<u64>, Event)>,
+    is_settled: bool,
+    attempts: u32,
+    /// The subscription's generation at this point of the log, at least. Replicas refuse entries of older ones.
+    generation: u32,
+    last_seek: Option<u64>,
+    /// Generation, whether the message is settled, and its failed attempts, at the end of the log.
+    last: (u32, bool, u32),
+}
+
+impl History {
+    /// Begins at the message's own entry. `now` is the subscription's present state.
+    pub fn new(subscription: SubscriptionId, position: Position, now: &SubscriptionState) -> Self {
+        let attempts = now.retries().get(&position).map_or(0, |retry| retry.attempts);
+        let last = (now.generation(), now.is_settled(position), attempts);
+        let is_settled = now.generation() == 1 && position.offset() < now.start();
+        Self {
+            subscription,
+            position,
+            events: Vec::new(),
+            is_settled,
+            attempts: 0,
+            generation: 1,
+            last_seek: None,
+            last,
+        }
+    }
+
+    /// Whether the events explain the present state, so that later entries needn't be read.
+    pub fn is_complete(&self) -> bool {
+        self.last == (self.generation, self.is_settled, if self.is_settled { 0 } else { self.attempts })
+    }
+
+    /// Takes the next command of the log.
+    pub fn follow(&mut self, command: &PartitionCommand) {
+        match command {
+            PartitionCommand::Settle(settlement) => self.settle(settlement, None),
+            PartitionCommand::SettleNoted(settlement, notes) => self.settle(settlement, Some(notes)),
+            PartitionCommand::Transact(it) => it.acknowledged.iter().for_each(|acked| self.commit(acked, it.time_ms)),
+            PartitionCommand::GroupCommit(it) => {
+                it.acknowledged.iter().for_each(|acked| self.commit(acked, it.time_ms))
+            }
+            PartitionCommand::Seek { subscription, request, to } if *subscription == self.subscription => {
+                self.seek(*request, self.position.offset() < *to);
+            }
+            PartitionCommand::Restore { subscription, request, snapshot } if *subscription == self.subscription => {
+                self.seek(*request, snapshot.is_settled(self.position));
+            }
+            _ => {}
+        }
+    }
+
+    fn seek(&mut self, request: u64, is_settled: bool) {
+        if self.last_seek.replace(request) != Some(request) {
+            (self.generation, self.attempts, self.is_settled) = (self.generation + 1, 0, is_settled);
+            self.events.push((None, Event::Seeked(is_settled)));
+        }
+    }
+
+    /// Whether an entry can change the message's state. Also learns the generation from it.
+    fn accepts(&mut self, subscription: SubscriptionId, generation: u32) -> bool {
+        if subscription != self.subscription || generation < self.generation {
+            return false;
+        }
+        self.generation = generation;
+        !self.is_settled
+    }
+
+    fn commit(&mut self, acknowledged: &Acknowledged, time_ms: u64) {
+        let (last_generation, ends_settled, _) = self.last;
+        // The log doesn't say which transactions were refused; one that left the message unsettled was.
+        if self.accepts(acknowledged.subscription, acknowledged.generation)
+            && acknowledged.positions.contains(&self.position)
+            && (ends_settled || acknowledged.generation < last_generation)
+        {
+            self.end(Some(time_ms), Event::Committed);
+        }
+    }
+
+    /// A transaction was refused if its message is acknowledged or becomes a dead letter afterwards.
+    fn retract_refused_commit(&mut self, settlement: &Settlement, notes: Option<&Notes>) {
+        let is_noted = |fate| notes.is_some_and(|notes| notes.find(self.position.offset(), fate).is_some());
+        if (settlement.subscription, settlement.generation) == (self.subscription, self.generation)
+            && self.events.last().is_some_and(|(_, last)| *last == Event::Committed)
+            && (is_noted(Fate::Acknowledged) || settlement.dead.iter().any(|(at, _)| *at == self.position))
+        {
+            self.events.pop();
+            self.is_settled = false;
+        }
+    }
+
+    fn settle(&mut self, settlement: &Settlement, notes: Option<&Notes>) {
+        self.retract_refused_commit(settlement, notes);
+        if !self.accepts(settlement.subscription, settlement.generation) {
+            return;
+        }
+        let (position, time_ms) = (self.position, notes.map(|notes| notes.time_ms));
+        let note = |fate| notes?.find(position.offset(), fate);
+        let delivered_ms = |fate| Some(time_ms?.saturating_sub(note(fate)?.delivered_ago_ms?));
+        if let Some((_, retry)) = settlement.retries.iter().find(|(at, _)| *at == position) {
+            self.attempts = retry.attempts;
+            self.events.push((delivered_ms(Fate::Returned), Event::Delivered(retry.attempts)));
+            self.events.push((time_ms, Event::Returned { error: retry.error.clone(), due_ms: retry.due_ms }));
+        }
+        let settles = |lane: Lane| settlement.settled.get(&lane).is_some_and(|it| it.contains(position.place));
+        if let Some((_, letter)) = settlement.dead.iter().find(|(at, _)| *at == position) {
+            self.events.push((delivered_ms(Fate::Returned), Event::Delivered(letter.attempts)));
+            self.end(Some(letter.returned_ms), Event::DeadLettered(letter.error.clone()));
+        } else if note(Fate::Acknowledged).is_some() {
+            // Without a time, it is the late acknowledgement of a delivery that had been returned.
+            self.events
+                .extend(delivered_ms(Fate::Acknowledged).map(|at| (Some(at), Event::Delivered(self.attempts + 1))));
+            self.end(time_ms, Event::Acknowledged);
+        } else if note(Fate::Expired).is_some() {
+            self.end(time_ms, Event::Expired);
+        } else if settles(position.lane) {
+            self.end(time_ms, if notes.is_some() { Event::Skipped } else { Event::Settled });
+        }
+    }
+
+    fn end(&mut self, time_ms: Option<u64>, event: Event) {
+        self.is_settled = true;
+        self.events.push((time_ms, event));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_delivered_together_share_one_note_of_a_fixed_format() {
+        let acked = (10..110).rev().map(|at| (Offset::new(at), Fate::Acknowledged, Some(195)));
+        let notes = Notes::new(200, acked.chain([(Offset::new(110), Fate::Expired, None)]).collect());
+        let (subscription, (settled, retries, dead)) = (SubscriptionId::new(7), Default::default());
+        let settlement =
+            Settlement { subscription, generation: 1, settled, retries, dead, acknowledged: 100, expired: 1 };
+        let command = PartitionCommand::SettleNoted(settlement, notes);
+        assert_eq!(command.encode()[..], [18, 7, 1, 0, 0, 0, 100, 1, 200, 2, 10, 100, 0, 1, 5, 110, 1, 2, 0]);
+        assert_eq!(PartitionCommand::decode(&command.encode()), Ok(command));
+    }
+}

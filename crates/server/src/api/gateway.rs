@@ -1,0 +1,56 @@
+//! A node's listener for clients as a process without state: HTTP and JSON, the console, and gRPC passed through.
+
+use std::convert::Infallible;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use http::{Request, Response};
+use quorate_consensus::Listener;
+use quorate_gateway::Gateway;
+use quorate_model::Reason;
+use tokio_util::sync::CancellationToken;
+use tonic::body::Body;
+
+use super::listener;
+use crate::config::Config;
+use crate::error::ApiError;
+use crate::ingress::http::guard;
+use crate::ingress::requests::RequestBounds;
+use crate::metrics::Metrics;
+
+/// Sends a gRPC request to a node. A failure has a reason and a text.
+pub type Upstream =
+    Arc<dyn Fn(Request<Body>) -> BoxFuture<'static, Result<Response<Body>, (Reason, String)>> + Send + Sync>;
+
+/// Serves clients until `draining`, and then for up to `limits.drain_ms`. Only `http` and `limits` of the configuration count.
+///
+/// # Errors
+/// If the listener fails.
+pub async fn serve_gateway(
+    socket: Listener,
+    config: &Config,
+    upstream: Upstream,
+    draining: CancellationToken,
+) -> io::Result<()> {
+    let metrics = Arc::new(Metrics::new().map_err(io::Error::other)?);
+    let service = tower::service_fn(move |request| {
+        let forwarded = upstream(request);
+        let failed = |(reason, text): (Reason, String)| ApiError::new(reason, text).into_status().into_http();
+        async move { Ok::<_, Infallible>(forwarded.await.unwrap_or_else(failed)) }
+    });
+    let incoming = listener::clients(socket, &config.limits, Arc::clone(&metrics), CancellationToken::new());
+    let serving = listener::server(&config.limits)
+        .layer(RequestBounds::new(config.limits, metrics, None, draining.clone()))
+        .layer(Gateway::new(guard(config)))
+        .serve_with_incoming_shutdown(service, incoming, draining.cancelled());
+    let drained = async {
+        draining.cancelled().await;
+        tokio::time::sleep(Duration::from_millis(config.limits.drain_ms)).await;
+    };
+    tokio::select! {
+        served = serving => served.map_err(io::Error::other),
+        () = drained => Ok(()),
+    }
+}

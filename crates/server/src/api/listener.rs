@@ -1,0 +1,51 @@
+//! The bounds of a listener for clients, the same for a node and for a gateway process.
+
+use std::sync::Arc;
+
+use futures::Stream;
+use quorate_consensus::Listener;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_util::sync::CancellationToken;
+use tonic::transport::Server;
+use tonic::transport::server::Connected;
+
+use crate::config::LimitsConfig;
+use crate::ingress::connections::{ConnectionLimits, guarded};
+use crate::limits::{
+    CLIENT_KEEPALIVE_INTERVAL, CLIENT_KEEPALIVE_TIMEOUT, CONNECTION_AGE, CONNECTION_GRACE, CONNECTION_IDLE,
+    CONNECTION_WINDOW_BYTES, HEADER_LIST_BYTES, LOCAL_RESETS_MAX, PENDING_RESETS_MAX, STREAM_WINDOW_BYTES,
+    STREAMS_TO_REFUSE,
+};
+use crate::metrics::Metrics;
+
+/// Accepts connections within the limits.
+pub(super) fn clients(
+    listener: Listener,
+    limits: &LimitsConfig,
+    metrics: Arc<Metrics>,
+    stopping: CancellationToken,
+) -> impl Stream<Item = std::io::Result<impl AsyncRead + AsyncWrite + Connected + Unpin + Send + use<>>> + use<> {
+    let connections = ConnectionLimits {
+        total: limits.connections,
+        per_address: limits.connections_per_address,
+        idle: Some(CONNECTION_IDLE),
+        // tonic asks first, and has a time of grace of its own; but with that it would no longer ask.
+        age: Some(CONNECTION_AGE + CONNECTION_GRACE),
+    };
+    guarded(listener, connections, stopping, move |setting| metrics.refused(setting))
+}
+
+/// A server for HTTP/1 and HTTP/2.
+pub(super) fn server(limits: &LimitsConfig) -> Server {
+    Server::builder()
+        .accept_http1(true)
+        .max_concurrent_streams(limits.streams_per_connection.saturating_add(STREAMS_TO_REFUSE))
+        .http2_keepalive_interval(Some(CLIENT_KEEPALIVE_INTERVAL))
+        .http2_keepalive_timeout(Some(CLIENT_KEEPALIVE_TIMEOUT))
+        .http2_max_header_list_size(HEADER_LIST_BYTES)
+        .http2_max_local_error_reset_streams(Some(LOCAL_RESETS_MAX))
+        .http2_max_pending_accept_reset_streams(Some(PENDING_RESETS_MAX))
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_connection_age(CONNECTION_AGE)
+}

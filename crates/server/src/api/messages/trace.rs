@@ -1,0 +1,263 @@
+//! `TraceMessage`: a message's past from the leader's log, and its present from the machine and the dispatchers.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use quorate_consensus::{RaftGroup, ReadError};
+use quorate_model::access::Permission;
+use quorate_model::level::TRACE_LEVEL;
+use quorate_model::partition::subscription::{Lane, Place, Position, SubscriptionState};
+use quorate_model::partition::trace::{Event, History};
+use quorate_model::{
+    Executed, IndexSegment, Offset, PartitionCommand, PartitionMachine, Reason, Record, SubscriptionInfo,
+};
+use quorate_proto::internal::FetchTraceRequest;
+use quorate_proto::v1;
+use quorate_storage::LogEntry;
+
+use super::{message_id, records};
+use crate::convert;
+use crate::error::ApiError;
+use crate::ingress::caller::Caller;
+use crate::ingress::deadline::Deadline;
+use crate::limits::DEPTH_PLACES_AT_ONCE;
+use crate::routing::front::{Front, Leader, Partition};
+use crate::routing::router::Routing;
+
+const SEARCH_MS_DEFAULT: u64 = 1_000;
+const SEARCH_MS_MAX: u64 = 25_000;
+
+/// Events of one subscription, and of all together: with the longest errors they fit a response of 4 MiB.
+const EVENTS_MAX: usize = 100;
+const ALL_EVENTS_MAX: usize = 5_000;
+
+/// Traces a message at the leader of its partition.
+pub(in crate::api) async fn trace(
+    front: &Front,
+    request: v1::TraceMessageRequest,
+    routing: Routing,
+    deadline: Deadline,
+) -> Result<v1::TraceMessageResponse, ApiError> {
+    let id = message_id(&request.message_id, "message_id")?;
+    let search_ms =
+        request.search.map_or(Ok(SEARCH_MS_DEFAULT), |it| convert::duration_ms(it, "search", 1..=SEARCH_MS_MAX))?;
+    let search = Duration::from_millis(search_ms).min(deadline.remaining() * 7 / 8);
+    let gone = |error: ApiError| match error.reason() {
+        Reason::OffsetOutOfRange | Reason::TopicNotFound | Reason::PartitionNotFound => {
+            ApiError::new(Reason::MessageNotFound, format!("there is no message {id}; retention may have removed it"))
+        }
+        _ => error,
+    };
+    let (partition, map) = (&front.partition(id.topic, id.partition).await.map_err(gone)?, front.map.current());
+    front.check_audit(&partition.topic)?;
+    if map.writable_level() < TRACE_LEVEL {
+        return Err(ApiError::not_yet_supported(TRACE_LEVEL, &map));
+    }
+    let ask = |leader| async {
+        match leader {
+            Leader::Local(group) => Tracer { front, partition, group, offset: id.offset }.run(search).await,
+            Leader::Remote(leader, mut client) => {
+                let request = Some(v1::TraceMessageRequest { search: search.try_into().ok(), ..request.clone() });
+                let traced = client.fetch_trace(FetchTraceRequest { request }).await;
+                traced.map(tonic::Response::into_inner).map_err(|status| ApiError::from_peer(leader.node, &status))
+            }
+        }
+    };
+    let mut traced = front.ask_leader(partition, routing, deadline, Executed::No, ask).await.map_err(gone)?;
+    if let Some(caller) = Caller::current() {
+        traced.subscriptions.retain(|it| caller.may(&map, Permission::SubscriptionsGet, &it.subscription));
+    }
+    Ok(traced)
+}
+
+struct Tracer<'a> {
+    front: &'a Front,
+    partition: &'a Partition,
+    group: RaftGroup,
+    offset: Offset,
+}
+
+/// The present state of the message in one subscription, with its detail for people.
+type State = (&'static str, String);
+
+impl Tracer<'_> {
+    async fn run(self, search: Duration) -> Result<v1::TraceMessageResponse, ApiError> {
+        let (_place, label, until) = (self.front.reads.enter()?, self.partition.label(), Deadline::after(search));
+        let unreadable = |error: ReadError| ApiError::from_read(error, &label);
+        self.group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, &label))?;
+        let (start, open) = self.log();
+        let missing = || ApiError::out_of_range(&label, self.offset, start, open.end_offset);
+        (start..open.end_offset).contains(&self.offset).then_some(()).ok_or_else(missing)?;
+        let found = self.group.records().entry_of(self.offset, &open).await;
+        let (entry, stored) = found.map_err(|error| unreadable(error.into()))?;
+        let (_, record) =
+            records(&stored, self.partition.id)?.find(|(at, _)| *at == self.offset).ok_or_else(missing)?;
+        let position = self.position(&record).await.map_err(unreadable)?.ok_or_else(missing)?;
+
+        let map = self.front.map.current();
+        let infos = map.subscriptions_of(self.partition.id.topic);
+        let present = self.group.look(|machine| {
+            let all: (Vec<_>, Vec<_>) = infos.iter().map(|info| self.present(machine, info, position)).unzip();
+            (all, machine.last_index().map_or(0, |last| last + 1), machine.commits().count() > 0)
+        });
+        let ((mut histories, states), end, has_commits) = present.ok_or_else(ApiError::out_of_turn)?;
+        let mut traced = self.head(&entry, &record);
+        let searched = self.search(entry.id.index + 1..end, has_commits, &mut histories, until).await;
+        traced.unsearched_entries = searched.map_err(unreadable)?;
+        for ((info, history), state) in infos.iter().zip(histories).zip(states) {
+            let mut one = self.in_subscription(info, position, history, state).await;
+            one.events.drain(..one.events.len().saturating_sub(EVENTS_MAX.min(ALL_EVENTS_MAX / infos.len())));
+            traced.subscriptions.push(one);
+        }
+        Ok(traced)
+    }
+
+    /// The start of the log, and the open segment of its index.
+    fn log(&self) -> (Offset, IndexSegment) {
+        let progress = *self.group.progress().borrow();
+        (progress.log_start, progress.open_segment.unwrap_or(IndexSegment::empty(0, progress.log_start)))
+    }
+
+    /// A delayed message that was published after its time is due later than it says: its lane is searched from there.
+    async fn position(&self, record: &Record) -> Result<Option<Position>, ReadError> {
+        let lane = Lane::of(record).unwrap_or(Lane::LOG);
+        let mut from = Place { due_ms: record.options.deliver_at_ms, offset: self.offset };
+        if !lane.delayed {
+            return Ok(Some(Position { lane, place: from }));
+        }
+        loop {
+            let places = self.group.places(lane, from..Place::LAST, DEPTH_PLACES_AT_ONCE).await?;
+            match (places.iter().find(|(place, _)| place.offset == self.offset), places.last()) {
+                (Some((place, _)), _) => return Ok(Some(Position { lane, place: *place })),
+                (None, Some((last, _))) => from = last.next(),
+                (None, None) => return Ok(None),
+            }
+        }
+    }
+
+    fn present(&self, machine: &PartitionMachine, info: &SubscriptionInfo, position: Position) -> (History, State) {
+        let unbegun = SubscriptionState::begun(info.start_of(self.partition.id.index), machine.log_start());
+        let now = machine.subscriptions().get(info.id).unwrap_or(&unbegun);
+        let now_ms = self.front.env.wall_clock_ms();
+        let state = match now.retries().get(&position) {
+            _ if self.offset < now.start() => ("before_start", "the subscription starts after this message".to_owned()),
+            _ if now.is_settled(position) => ("settled", "isn't delivered again".to_owned()),
+            _ if machine.deleted().contains(self.offset) => ("settled", "was deleted".to_owned()),
+            Some(retry) => {
+                ("retrying", format!("attempt {} is due {}", retry.attempts + 1, within(retry.due_ms, now_ms)))
+            }
+            None if position.place.due_ms > now_ms => {
+                ("delayed", format!("is due {}", within(position.place.due_ms, now_ms)))
+            }
+            None => {
+                let log = now.lanes().get(&Lane::LOG).filter(|_| position.lane == Lane::LOG);
+                let gaps = log.into_iter().flat_map(|log| log.gaps(Place::FIRST..position.place));
+                let ahead: u64 = gaps.filter_map(|gap| gap.end.offset.checked_since(gap.start.offset)).sum();
+                let filter = if info.filter.is_empty() { "" } else { ", if the filter matches" };
+                ("waiting", format!("is number {} in line{filter}", ahead + 1))
+            }
+        };
+        (History::new(info.id, position, now), state)
+    }
+
+    /// Reads entries until they explain the present. Returns how many were left when the time ran out.
+    async fn search(
+        &self,
+        mut indices: Range<u64>,
+        has_commits: bool,
+        histories: &mut [History],
+        until: Deadline,
+    ) -> Result<u64, ReadError> {
+        // A group commit may be an append and an acknowledgement at once.
+        let mut appends = (!has_commits).then_some(self.offset);
+        while !histories.iter().all(History::is_complete) {
+            for command in self.group.records().commands(&mut indices, &mut appends, &self.log().1).await? {
+                histories.iter_mut().for_each(|history| history.follow(&command));
+                tokio::task::consume_budget().await;
+            }
+            if indices.is_empty() || (until.expired() && !histories.iter().all(History::is_complete)) {
+                return Ok(indices.end.saturating_sub(indices.start));
+            }
+        }
+        Ok(0)
+    }
+
+    fn head(&self, entry: &LogEntry, record: &Record) -> v1::TraceMessageResponse {
+        let stored_ms = match PartitionCommand::decode(&entry.body) {
+            Ok(PartitionCommand::Append { time_ms, .. } | PartitionCommand::AppendStaged { time_ms, .. }) => {
+                Some(time_ms)
+            }
+            Ok(PartitionCommand::GroupCommit(commit)) => Some(commit.time_ms),
+            _ => None,
+        };
+        let nodes: Vec<_> = self.partition.replicas.iter().map(|replica| replica.node.to_string()).collect();
+        let stored = format!("on a quorum in term {}; replicas are on nodes {}", entry.id.term, nodes.join(" "));
+        let mut traced = v1::TraceMessageResponse {
+            topic: self.partition.topic.to_string(),
+            partition: self.partition.id.index,
+            offset: self.offset.get(),
+            events: vec![
+                event("created", Some(record.timestamp_ms), "by the publisher's clock"),
+                event("stored", stored_ms, stored),
+            ],
+            ..Default::default()
+        };
+        if self.group.is_deleted(self.offset) {
+            traced.events.push(event("deleted", None, ""));
+        } else {
+            traced.bytes = record.data.len() as u64;
+            traced.ordering_key = String::from_utf8_lossy(&record.ordering_key).into_owned();
+        }
+        traced
+    }
+
+    /// Adds what only the dispatcher knows.
+    async fn in_subscription(
+        &self,
+        info: &SubscriptionInfo,
+        position: Position,
+        mut history: History,
+        (mut state, mut detail): State,
+    ) -> v1::SubscriptionTrace {
+        let (dispatch, group) = (&self.front.dispatch, self.group.id());
+        if let Some((attempt, at_ms)) = dispatch.delivery_of(group, info.id, position).await {
+            history.events.push((Some(at_ms), Event::Delivered(attempt)));
+            (state, detail) = ("in_flight", "a subscriber has it".to_owned());
+        } else if ["waiting", "retrying"].contains(&state) && dispatch.subscribers(group, info.id) == 0 {
+            detail += "; no subscriber is connected";
+        }
+        let events = history.events.into_iter().map(described).collect();
+        v1::SubscriptionTrace { subscription: info.name.to_string(), state: state.to_owned(), detail, events }
+    }
+}
+
+fn described((time_ms, happened): (Option<u64>, Event)) -> v1::TraceEvent {
+    let why =
+        |error: String| if error.is_empty() { "nacked, or its lease ended".to_owned() } else { format!("{error:?}") };
+    match happened {
+        Event::Delivered(attempt) => event("delivered", time_ms, format!("attempt {attempt}")),
+        Event::Returned { error, due_ms } => {
+            let again = time_ms.map(|time_ms| format!("; due again {}", within(due_ms, time_ms)));
+            event("returned", time_ms, why(error) + &again.unwrap_or_default())
+        }
+        Event::Acknowledged => event("acknowledged", time_ms, ""),
+        Event::Committed => event("acknowledged", time_ms, "by a transaction or route"),
+        Event::DeadLettered(error) => event("dead_lettered", time_ms, why(error)),
+        Event::Expired => event("expired", time_ms, ""),
+        Event::Skipped => event("skipped", time_ms, "the filter doesn't match, or the message was deleted"),
+        Event::Settled => event("settled", time_ms, "acknowledged, expired or skipped"),
+        Event::Seeked(true) => event("seeked", time_ms, "past this message"),
+        Event::Seeked(false) => event("seeked", time_ms, "to before this message"),
+    }
+}
+
+fn within(due_ms: u64, now_ms: u64) -> String {
+    match due_ms.saturating_sub(now_ms) {
+        0 => "now".to_owned(),
+        ms => format!("in {}", humantime::format_duration(Duration::from_millis(ms))),
+    }
+}
+
+fn event(kind: &str, time_ms: Option<u64>, detail: impl Into<String>) -> v1::TraceEvent {
+    v1::TraceEvent { kind: kind.to_owned(), time: time_ms.map(convert::timestamp), detail: detail.into() }
+}

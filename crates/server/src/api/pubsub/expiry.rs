@@ -1,0 +1,103 @@
+//! Deletes expired snapshots, and subscriptions that nobody has used for their `ttl`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_model::meta::catalog::{CatalogCommand, Kind};
+use quorate_model::{ClusterMap, GroupId, SubscriptionId};
+use quorate_pubsub::stored::{Snapshot, SubscriptionSettings};
+use tracing::info;
+
+use super::documents::{Stored, commit};
+use super::fields::HOUR_MS;
+use super::subscriptions::deletion;
+use crate::ingress::deadline::Deadline;
+use crate::limits::SETTLEMENT_TIME;
+use crate::routing::front::Front;
+
+const PERIOD: Duration = Duration::from_secs(60);
+
+/// Periods for which a node leads before it deletes anything: after an outage, subscribers get time to return.
+const GRACE_PERIODS: u32 = 10;
+
+/// Use is recorded once in this time, and a subscription expires that much later.
+const RESOLUTION_MS: u64 = HOUR_MS;
+
+/// Runs for as long as the node does.
+pub(crate) async fn run(front: Arc<Front>) {
+    let mut periods_led = 0_u32;
+    loop {
+        tokio::time::sleep(PERIOD).await;
+        let (map, now_ms) = (front.map.current(), front.env.wall_clock_ms());
+        for id in front.dispatch.take_used() {
+            if let Some(command) = renewal(&map, id, now_ms)
+                && !carry_out(&front, command).await
+            {
+                drop(front.dispatch.mark_used(id));
+            }
+        }
+        let metadata = front.router.groups().get(GroupId::METADATA);
+        let leads = metadata.is_some_and(|group| group.leadership().is_self && group.has_working_leader());
+        periods_led = if leads && !front.env.is_time_in_doubt() { periods_led.saturating_add(1) } else { 0 };
+        if periods_led < GRACE_PERIODS {
+            continue;
+        }
+        // A renewal since `map` changes the document's version, and the deletion is refused.
+        for command in expired(&map, now_ms) {
+            let (kind, name) = (command.kind, command.name.clone());
+            if carry_out(&front, command).await {
+                info!(?kind, name, "deleted because it has expired");
+            }
+        }
+    }
+}
+
+async fn carry_out(front: &Front, command: CatalogCommand) -> bool {
+    commit(front, command, Deadline::after(SETTLEMENT_TIME)).await.is_ok()
+}
+
+fn expiring(map: &ClusterMap, name: &str) -> Option<SubscriptionSettings> {
+    SubscriptionSettings::load(map, name).ok()?.filter(|settings| settings.ttl_ms > 0)
+}
+
+fn renewal(map: &ClusterMap, id: SubscriptionId, now_ms: u64) -> Option<CatalogCommand> {
+    let name = map.subscription_by_id(id)?.name.as_str();
+    let settings = expiring(map, name).filter(|settings| settings.active_ms + RESOLUTION_MS < now_ms)?;
+    Some(SubscriptionSettings { active_ms: now_ms, ..settings }.write(map, name, None))
+}
+
+fn expired(map: &ClusterMap, now_ms: u64) -> Vec<CatalogCommand> {
+    let names = |kind| map.catalog.all(kind).map(|(name, _)| name);
+    let is_unused = |name: &&str| {
+        expiring(map, name).is_some_and(|it| now_ms.saturating_sub(it.active_ms + RESOLUTION_MS) > it.ttl_ms)
+    };
+    let is_over = |name: &&str| Snapshot::load(map, name).ok().flatten().is_some_and(|it| it.expires_ms < now_ms);
+    let snapshots = names(Kind::Snapshot).filter(is_over).map(|name| Snapshot::delete(map, name, None));
+    names(Kind::Subscription).filter(is_unused).map(|name| deletion(map, name)).chain(snapshots).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_model::{MetaCommand, MetaMachine};
+
+    use super::*;
+
+    #[test]
+    fn only_what_has_outlived_its_time_expires_and_a_renewal_wins() {
+        let mut machine = MetaMachine::new();
+        let mut apply = |command| {
+            machine.apply(MetaCommand::Catalog(Box::new(command)));
+            machine.cluster_map()
+        };
+        let settings = |ttl_ms, active_ms| SubscriptionSettings { ttl_ms, active_ms, ..Default::default() };
+        let map = apply(settings(0, 5).write(&ClusterMap::default(), "never", None));
+        let map = apply(settings(100, 5).write(&map, "idle", None));
+        let map = apply(Snapshot { expires_ms: 7, ..Snapshot::default() }.write(&map, "monday", None));
+        let names = |now_ms| expired(&map, now_ms).into_iter().map(|command| command.name).collect::<Vec<_>>();
+        assert!(names(7).is_empty());
+        assert_eq!(names(RESOLUTION_MS + 105), ["monday"]);
+        assert_eq!(names(RESOLUTION_MS + 106), ["idle", "monday"]);
+        apply(settings(100, 9).write(&map, "idle", None));
+        assert!(expiring(&apply(deletion(&map, "idle")), "idle").is_some());
+    }
+}

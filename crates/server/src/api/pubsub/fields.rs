@@ -1,0 +1,86 @@
+//! Fields that many Pub/Sub requests have: names, durations, masks and pages.
+
+use std::ops::Bound::Unbounded;
+use std::ops::{RangeBounds, RangeInclusive};
+
+use prost_types::{Duration, FieldMask};
+use quorate_model::access::Permission;
+use quorate_model::meta::catalog::Kind;
+use quorate_model::{ClusterMap, Reason, TopicId};
+use quorate_pubsub::names::{Name, Project};
+
+use super::Result;
+use crate::api::paging::Paging;
+use crate::convert;
+use crate::error::ApiError;
+use crate::ingress::caller::Caller;
+use crate::limits::PAGE_SIZE_MAX;
+
+pub(super) const HOUR_MS: u64 = 3_600_000;
+pub(super) const DAY_MS: u64 = 24 * HOUR_MS;
+
+/// Google's range for the retention of topics and subscriptions.
+pub(super) const RETENTION_MS: RangeInclusive<u64> = HOUR_MS / 6..=31 * DAY_MS;
+
+pub(super) fn invalid(field: &str, value: &(impl ToString + ?Sized), expected: &str) -> ApiError {
+    ApiError::invalid(Reason::InvalidArgument, field, value, expected)
+}
+
+pub(super) fn name(kind: Kind, field: &str, text: &str) -> Result<Name> {
+    Name::parse(kind, text).map_err(|expected| ApiError::invalid(Reason::InvalidName, field, text, &expected))
+}
+
+pub(super) fn new_name(kind: Kind, text: &str) -> Result<Name> {
+    Name::parse_new(kind, text).map_err(|expected| ApiError::invalid(Reason::InvalidName, "name", text, &expected))
+}
+
+pub(super) fn project(text: &str) -> Result<Project> {
+    Project::parse(text).map_err(|expected| ApiError::invalid(Reason::InvalidName, "project", text, &expected))
+}
+
+/// The resource name of a topic, or Google's placeholder for a deleted one.
+pub(super) fn topic_name(map: &ClusterMap, project: &Project, id: TopicId) -> String {
+    let topic = map.topic_by_id(id).filter(|_| !map.catalog.is_retired(id));
+    topic.map_or_else(|| "_deleted-topic_".to_owned(), |topic| project.full(Kind::Topic, topic.name.as_str()))
+}
+
+pub(super) fn number(field: &str, value: i32, range: RangeInclusive<u32>) -> Result<u32> {
+    let valid = u32::try_from(value).ok().filter(|value| range.contains(value));
+    valid.ok_or_else(|| invalid(field, &value, &format!("{} to {}", range.start(), range.end())))
+}
+
+pub(super) fn millis(field: &str, value: Option<Duration>, range: RangeInclusive<u64>, default: u64) -> Result<u64> {
+    value.map_or(Ok(default), |value| convert::duration_ms(value, field, range))
+}
+
+pub(super) fn duration(ms: u64) -> Option<Duration> {
+    std::time::Duration::from_millis(ms).try_into().ok()
+}
+
+/// The paths of an update, which must name at least one.
+pub(super) fn paths(mask: Option<FieldMask>) -> Result<Vec<String>> {
+    mask.map(|mask| mask.paths).filter(|paths| !paths.is_empty()).ok_or_else(|| ApiError::missing("update_mask"))
+}
+
+pub(super) fn immutable(path: &str) -> ApiError {
+    invalid("update_mask", path, "a field that can be updated, in snake_case")
+}
+
+/// Refuses the first of these fields that isn't empty.
+pub(super) fn refuse_unless_empty(fields: &[(&str, bool)]) -> Result<()> {
+    fields.iter().find(|(_, is_empty)| !is_empty).map_or(Ok(()), |(field, _)| Err(ApiError::unsupported(field)))
+}
+
+/// Cuts a page out of sorted local names, as far as the caller may see them. Also returns the token of the next page.
+pub(super) fn page<'a>(
+    map: &ClusterMap,
+    permission: Permission,
+    names: impl Iterator<Item = &'a str>,
+    (size, token): (i32, &str),
+) -> Result<(Vec<&'a str>, String)> {
+    let size = number("page_size", size, 0..=u32::MAX)?.min(u32::try_from(PAGE_SIZE_MAX).unwrap_or(u32::MAX));
+    let (paging, caller) = (Paging::<String>::of(size, token)?, Caller::current().unwrap_or_default());
+    let rest = (paging.from().map(String::as_str), Unbounded);
+    let is_shown = |name: &&str| RangeBounds::<str>::contains(&rest, *name) && caller.may(map, permission, name);
+    Ok(paging.cut(names.filter(is_shown), str::to_owned))
+}

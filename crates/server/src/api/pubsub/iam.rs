@@ -1,0 +1,162 @@
+//! IAM policies: a view of the grants whose pattern is exactly the resource's name.
+
+use std::collections::BTreeSet;
+
+use quorate_model::access::{Caller as Identity, Grant, Pattern, Permission as P, Role};
+use quorate_model::meta::AccessChange;
+use quorate_model::meta::catalog::Kind;
+use quorate_model::{ClusterMap, Reason};
+use quorate_pubsub::iam;
+use quorate_pubsub::names::{Name, collection};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::documents::{newest, not_found};
+use super::{PubSub, Result, fields};
+use crate::api::access::Rights;
+use crate::error::ApiError;
+use crate::ingress::caller::Caller;
+use crate::ingress::deadline::Deadline;
+
+pub(super) const KINDS: [Kind; 4] = [Kind::Topic, Kind::Subscription, Kind::Snapshot, Kind::Schema];
+
+/// Google's kinds of members, and ours. `group:` and `cert:` are the same in both.
+const MEMBERS: [(&str, &str); 2] = [("serviceAccount:", "key:"), ("user:", "jwt:")];
+
+type Bindings = BTreeSet<(Role, Identity)>;
+
+struct Resource {
+    kind: Kind,
+    name: Name,
+}
+
+impl PubSub {
+    pub(super) async fn get_iam_policy(
+        &self,
+        request: iam::GetIamPolicyRequest,
+        deadline: Deadline,
+    ) -> Result<iam::Policy> {
+        let resource = Resource::parse(&request.resource)?;
+        Ok(resource.policy(&resource.bindings(&*newest(&self.front, deadline).await?)?))
+    }
+
+    /// Grants and revokes one binding after another. After a failure, the same request completes the rest.
+    pub(super) async fn set_iam_policy(
+        &self,
+        request: iam::SetIamPolicyRequest,
+        deadline: Deadline,
+    ) -> Result<iam::Policy> {
+        let (resource, policy) =
+            (Resource::parse(&request.resource)?, request.policy.ok_or_else(|| ApiError::missing("policy"))?);
+        let (wanted, present) = (resource.wanted(&policy)?, resource.bindings(&*newest(&self.front, deadline).await?)?);
+        if !policy.etag.is_empty() && policy.etag != resource.policy(&present).etag {
+            return Err(ApiError::new(
+                Reason::ResourceUnusable,
+                "policy.etag: the policy has changed since it was read",
+            ));
+        }
+        let pattern = Pattern::parse(&resource.name.local).map_err(|error| ApiError::internal(error.to_string()))?;
+        let grant = |(role, caller)| AccessChange::Grant { caller, grant: Grant { role, pattern: pattern.clone() } };
+        let revoke = |(role, caller)| AccessChange::Revoke { caller, role: Some(role), pattern: Some(pattern.clone()) };
+        let changes: Vec<_> =
+            (&wanted - &present).into_iter().map(grant).chain((&present - &wanted).into_iter().map(revoke)).collect();
+        let (rights, caller) = (Rights::new(self.front.clone()), Caller::current().unwrap_or_default());
+        for change in changes {
+            rights.change(&caller, change, deadline).await?;
+        }
+        Ok(resource.policy(&wanted))
+    }
+
+    pub(super) async fn test_iam_permissions(
+        &self,
+        request: iam::TestIamPermissionsRequest,
+        deadline: Deadline,
+    ) -> Result<iam::TestIamPermissionsResponse> {
+        let (resource, map) = (Resource::parse(&request.resource)?, newest(&self.front, deadline).await?);
+        let (caller, mut permissions) = (Caller::current().unwrap_or_default(), request.permissions);
+        permissions
+            .retain(|text| resource.permission(text).is_some_and(|it| caller.may(&map, it, &resource.name.local)));
+        Ok(iam::TestIamPermissionsResponse { permissions })
+    }
+}
+
+impl Resource {
+    fn parse(text: &str) -> Result<Self> {
+        let found = KINDS.into_iter().find_map(|kind| Some(Self { kind, name: Name::parse(kind, text).ok()? }));
+        found.ok_or_else(|| fields::invalid("resource", text, "the name of a topic, subscription, snapshot or schema"))
+    }
+
+    fn is_like_topic(&self) -> bool {
+        matches!(self.kind, Kind::Topic | Kind::Schema)
+    }
+
+    fn roles(&self) -> [(&'static str, Role); 3] {
+        let subscriber = if self.is_like_topic() { Role::Reader } else { Role::Subscriber };
+        [
+            ("roles/pubsub.publisher", Role::Publisher),
+            ("roles/pubsub.subscriber", subscriber),
+            ("roles/pubsub.admin", Role::Owner),
+        ]
+    }
+
+    fn permission(&self, text: &str) -> Option<P> {
+        let verb = match text.strip_prefix(&format!("pubsub.{}.", collection(self.kind)))? {
+            "getIamPolicy" | "setIamPolicy" => return Some(P::AccessGrant),
+            "attachSubscription" => "read",
+            "list" | "listRevisions" | "attach" | "validate" | "seek" => "get",
+            "commit" | "rollback" => "update",
+            verb => verb,
+        };
+        format!("{}.{verb}", if self.is_like_topic() { "topics" } else { "subscriptions" }).parse().ok()
+    }
+
+    fn bindings(&self, map: &ClusterMap) -> Result<Bindings> {
+        let name = self.name.local.as_str();
+        let is_native = (self.kind == Kind::Topic && map.topic(name).is_some())
+            || (self.kind == Kind::Subscription && map.subscription(name).is_some());
+        if !is_native && map.catalog.get(self.kind, name).is_none() {
+            return Err(not_found(&self.name.full(self.kind)));
+        }
+        let is_shown =
+            |grant: &&Grant| grant.pattern.as_str() == name && self.roles().iter().any(|(_, role)| *role == grant.role);
+        let grants = map.access.grants.iter();
+        Ok(grants
+            .flat_map(|(caller, grants)| grants.iter().filter(is_shown).map(|it| (it.role, caller.clone())))
+            .collect())
+    }
+
+    fn wanted(&self, policy: &iam::Policy) -> Result<Bindings> {
+        let mut wanted = Bindings::new();
+        for binding in &policy.bindings {
+            fields::refuse_unless_empty(&[("bindings.condition", binding.condition.is_empty())])?;
+            let role = self.roles().into_iter().find(|(name, _)| *name == binding.role);
+            let (_, role) = role.ok_or_else(|| ApiError::unsupported(&format!("the role {}", binding.role)))?;
+            for member in &binding.members {
+                let refused =
+                    |_| fields::invalid("members", member, "serviceAccount:API_KEY_NAME, user:SUBJECT or group:NAME");
+                wanted.insert((role, reprefixed(member, MEMBERS).parse().map_err(refused)?));
+            }
+        }
+        Ok(wanted)
+    }
+
+    fn policy(&self, all: &Bindings) -> iam::Policy {
+        let member = |(_, caller): &(Role, Identity)| {
+            reprefixed(&caller.to_string(), MEMBERS.map(|(google, own)| (own, google)))
+        };
+        let binding = |(name, role): (&str, Role)| {
+            let members: Vec<_> = all.iter().filter(|(granted, _)| *granted == role).map(member).collect();
+            (!members.is_empty()).then(|| iam::Binding { role: name.to_owned(), members, ..Default::default() })
+        };
+        let policy = iam::Policy {
+            version: 1,
+            bindings: self.roles().into_iter().filter_map(binding).collect(),
+            ..Default::default()
+        };
+        iam::Policy { etag: xxh3_64(&prost::Message::encode_to_vec(&policy)).to_be_bytes().to_vec().into(), ..policy }
+    }
+}
+
+fn reprefixed(text: &str, prefixes: [(&str, &str); 2]) -> String {
+    let replaced = prefixes.into_iter().find_map(|(from, to)| Some(format!("{to}{}", text.strip_prefix(from)?)));
+    replaced.unwrap_or_else(|| text.to_owned())
+}

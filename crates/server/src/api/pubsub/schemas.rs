@@ -1,0 +1,210 @@
+//! `SchemaService`: schemas and their revisions.
+
+use std::sync::Arc;
+
+use quorate_model::ClusterMap;
+use quorate_model::access::Permission;
+use quorate_model::meta::catalog::Kind;
+use quorate_pubsub::google::validate_message_request::SchemaSpec;
+use quorate_pubsub::google::{self as g, SchemaView};
+use quorate_pubsub::names::Name;
+use quorate_pubsub::stored::{Revision, Schema};
+
+use super::documents::{Stored, commit, newest, not_found};
+use super::validation::{compile, violation};
+use super::{PubSub, Result, fields};
+use crate::api::paging::invalid_token;
+use crate::convert;
+use crate::error::ApiError;
+use crate::ingress::deadline::Deadline;
+
+/// Google's limit.
+const REVISIONS_MAX: usize = 20;
+
+/// Schemas on a page with definitions: the largest ones fit gRPC's default limit of 4 MiB.
+const FULL_PAGE: i32 = 12;
+
+/// A schema, and the map that it was read from.
+struct Loaded {
+    map: Arc<ClusterMap>,
+    name: Name,
+    schema: Schema,
+}
+
+impl PubSub {
+    pub(super) async fn create_schema(&self, request: g::CreateSchemaRequest, deadline: Deadline) -> Result<g::Schema> {
+        let name = fields::new_name(Kind::Schema, &new_name(&request))?;
+        let given = self.valid(request.schema).await?;
+        let map = newest(&self.front, deadline).await?;
+        Schema::check_absent(&map, &name)?;
+        let schema = Schema { id: fastrand::u64(..), r#type: given.r#type, revisions: Vec::new() };
+        self.revise(Loaded { map, name, schema }, given.definition, deadline).await
+    }
+
+    pub(super) async fn get_schema(&self, request: g::GetSchemaRequest, deadline: Deadline) -> Result<g::Schema> {
+        let (name, id) = split_revision(&request.name);
+        let schema = self.load_schema(name, deadline).await?.schema;
+        Ok(shown(request.name.clone(), &schema, revision(&schema, id)?, request.view() != SchemaView::Basic))
+    }
+
+    pub(super) async fn list_schemas(
+        &self,
+        request: g::ListSchemasRequest,
+        deadline: Deadline,
+    ) -> Result<g::ListSchemasResponse> {
+        let (project, map) = (fields::project(&request.parent)?, newest(&self.front, deadline).await?);
+        let is_full = request.view() == SchemaView::Full;
+        let size = if is_full && !(1..FULL_PAGE).contains(&request.page_size) { FULL_PAGE } else { request.page_size };
+        let names = map.catalog.all(Kind::Schema).map(|(name, _)| name).filter(|name| project.contains(name));
+        let (names, next_page_token) = fields::page(&map, Permission::TopicsGet, names, (size, &request.page_token))?;
+        let one = |name| {
+            let schema = Schema::load(&map, name)?.unwrap_or_default();
+            Ok(shown(project.full(Kind::Schema, name), &schema, revision(&schema, None)?, is_full))
+        };
+        Ok(g::ListSchemasResponse { schemas: names.into_iter().map(one).collect::<Result<_>>()?, next_page_token })
+    }
+
+    /// Lists the newest first. A page token is the creation time of the page's first revision.
+    pub(super) async fn list_schema_revisions(
+        &self,
+        request: g::ListSchemaRevisionsRequest,
+        deadline: Deadline,
+    ) -> Result<g::ListSchemaRevisionsResponse> {
+        let (schema, token) = (self.load_schema(&request.name, deadline).await?.schema, &request.page_token);
+        let from_ms = if token.is_empty() { u64::MAX } else { token.parse().map_err(|_| invalid_token(token))? };
+        let size = usize::try_from(request.page_size).ok().filter(|size| *size > 0).unwrap_or(REVISIONS_MAX);
+        let mut rest = schema.revisions.iter().rev().filter(|revision| revision.created_ms <= from_ms);
+        let one = |it: &Revision| {
+            shown(format!("{}@{}", request.name, it.id), &schema, it, request.view() == SchemaView::Full)
+        };
+        let schemas = rest.by_ref().take(size).map(one).collect();
+        let next_page_token = rest.next().map(|next| next.created_ms.to_string()).unwrap_or_default();
+        Ok(g::ListSchemaRevisionsResponse { schemas, next_page_token })
+    }
+
+    pub(super) async fn commit_schema(&self, request: g::CommitSchemaRequest, deadline: Deadline) -> Result<g::Schema> {
+        let given = self.valid(request.schema).await?;
+        let loaded = self.load_schema(&request.name, deadline).await?;
+        if given.r#type != loaded.schema.r#type {
+            return Err(fields::invalid(
+                "schema.type",
+                given.r#type().as_str_name(),
+                loaded.schema.r#type().as_str_name(),
+            ));
+        }
+        self.revise(loaded, given.definition, deadline).await
+    }
+
+    pub(super) async fn rollback_schema(
+        &self,
+        request: g::RollbackSchemaRequest,
+        deadline: Deadline,
+    ) -> Result<g::Schema> {
+        let loaded = self.load_schema(&request.name, deadline).await?;
+        let definition = revision(&loaded.schema, Some(&request.revision_id))?.definition.clone();
+        self.revise(loaded, definition, deadline).await
+    }
+
+    pub(super) async fn delete_schema_revision(
+        &self,
+        request: g::DeleteSchemaRevisionRequest,
+        deadline: Deadline,
+    ) -> Result<g::Schema> {
+        let (text, id) = split_revision(&request.name);
+        let Loaded { map, name, mut schema } = self.load_schema(text, deadline).await?;
+        let id = revision(&schema, id.or(Some(&request.revision_id)))?.id.clone();
+        schema.revisions.retain(|revision| revision.id != id);
+        let last =
+            schema.revisions.last().ok_or_else(|| fields::invalid("name", &request.name, "not the only revision"))?;
+        commit(&self.front, schema.write(&map, &name.local, None), deadline).await?;
+        Ok(shown(text.to_owned(), &schema, last, true))
+    }
+
+    pub(super) async fn delete_schema(&self, request: g::DeleteSchemaRequest, deadline: Deadline) -> Result<()> {
+        let Loaded { map, name, .. } = self.load_schema(&request.name, deadline).await?;
+        commit(&self.front, Schema::delete(&map, &name.local, None), deadline).await.map(drop)
+    }
+
+    pub(super) async fn validate_schema(
+        &self,
+        request: g::ValidateSchemaRequest,
+        _: Deadline,
+    ) -> Result<g::ValidateSchemaResponse> {
+        self.valid(request.schema).await.map(|_| g::ValidateSchemaResponse {})
+    }
+
+    pub(super) async fn validate_message(
+        &self,
+        request: g::ValidateMessageRequest,
+        deadline: Deadline,
+    ) -> Result<g::ValidateMessageResponse> {
+        let encoding = request.encoding();
+        let schema = match request.schema_spec.ok_or_else(|| ApiError::missing("name or schema"))? {
+            SchemaSpec::Schema(schema) => schema,
+            SchemaSpec::Name(name) => {
+                self.get_schema(g::GetSchemaRequest { name, view: SchemaView::Full.into() }, deadline).await?
+            }
+        };
+        let check = move || {
+            let validator = compile(schema.r#type(), &schema.definition)?;
+            validator.check(encoding, &request.message).map_err(|why| violation("message", &why))
+        };
+        self.trials.run(check).await.map(|()| g::ValidateMessageResponse {})
+    }
+
+    async fn valid(&self, schema: Option<g::Schema>) -> Result<g::Schema> {
+        let schema = schema.ok_or_else(|| ApiError::missing("schema"))?;
+        self.trials.run(move || compile(schema.r#type(), &schema.definition).map(|_| schema)).await
+    }
+
+    async fn load_schema(&self, name: &str, deadline: Deadline) -> Result<Loaded> {
+        let (name, map) = (fields::name(Kind::Schema, "name", name)?, newest(&self.front, deadline).await?);
+        Ok(Loaded { schema: Schema::existing(&map, &name)?, map, name })
+    }
+
+    /// Adds a revision.
+    async fn revise(
+        &self,
+        Loaded { map, name, mut schema }: Loaded,
+        definition: String,
+        deadline: Deadline,
+    ) -> Result<g::Schema> {
+        if schema.revisions.len() >= REVISIONS_MAX {
+            return Err(fields::invalid(
+                "revisions",
+                &(REVISIONS_MAX + 1),
+                &format!("at most {REVISIONS_MAX}: delete one"),
+            ));
+        }
+        let created_ms =
+            self.front.env.wall_clock_ms().max(schema.revisions.last().map_or(0, |last| last.created_ms + 1));
+        schema.revisions.push(Revision { id: format!("{:08x}", fastrand::u32(..)), created_ms, definition });
+        commit(&self.front, schema.write(&map, &name.local, None), deadline).await?;
+        Ok(shown(name.full(Kind::Schema), &schema, revision(&schema, None)?, true))
+    }
+}
+
+pub(super) fn new_name(request: &g::CreateSchemaRequest) -> String {
+    format!("{}/schemas/{}", request.parent, request.schema_id)
+}
+
+/// Splits `NAME@REVISION`.
+pub(super) fn split_revision(name: &str) -> (&str, Option<&str>) {
+    name.split_once('@').map_or((name, None), |(name, id)| (name, Some(id)))
+}
+
+/// The revision with this id, or the newest.
+pub(super) fn revision<'a>(schema: &'a Schema, id: Option<&str>) -> Result<&'a Revision> {
+    let found = schema.revisions.iter().rfind(|revision| id.is_none_or(|id| revision.id == id));
+    found.ok_or_else(|| not_found(&format!("revision {:?}", id.unwrap_or_default())))
+}
+
+fn shown(name: String, schema: &Schema, revision: &Revision, is_full: bool) -> g::Schema {
+    g::Schema {
+        name,
+        r#type: schema.r#type,
+        definition: if is_full { revision.definition.clone() } else { String::new() },
+        revision_id: revision.id.clone(),
+        revision_create_time: Some(convert::timestamp(revision.created_ms)),
+    }
+}

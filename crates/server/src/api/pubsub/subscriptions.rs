@@ -1,0 +1,239 @@
+//! Creates, changes, detaches and deletes subscriptions for Google's clients.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use quorate_model::access::Permission;
+use quorate_model::meta::catalog::{CatalogCommand, Kind, ResourceChange};
+use quorate_model::{
+    ClusterMap, MetaCommand, NewSubscription, Reason, SubscriptionChange, SubscriptionInfo, SubscriptionName, TopicId,
+};
+use quorate_proto::v1;
+use quorate_pubsub::google as g;
+use quorate_pubsub::stored::SubscriptionSettings;
+
+use super::documents::{Stored, commit, newest};
+use super::{PubSub, Result, fields, settings, topics};
+use crate::error::ApiError;
+use crate::ingress::caller::Caller;
+use crate::ingress::deadline::Deadline;
+use crate::routing::fetch::Start;
+
+impl PubSub {
+    pub(super) async fn create_subscription(
+        &self,
+        given: g::Subscription,
+        deadline: Deadline,
+    ) -> Result<g::Subscription> {
+        let topic = fields::name(Kind::Topic, "topic", &given.topic)?;
+        let name = fields::new_name(Kind::Subscription, &given.name)?;
+        settings::check_supported(&given)?;
+        let (map, time_ms) = (newest(&self.front, deadline).await?, self.front.env.wall_clock_ms());
+        if settings::of(&map, &name.local).is_ok() {
+            return Err(ApiError::new(Reason::SubscriptionExists, format!("{} exists", given.name)));
+        }
+        let topic = topics::find(&map, &topic.local)?;
+        let stored = SubscriptionSettings {
+            exactly_once: given.enable_exactly_once_delivery,
+            retain_acked: given.retain_acked_messages,
+            retention_ms: settings::retention_ms(&given)?,
+            ttl_ms: settings::ttl_ms(&given)?,
+            active_ms: time_ms,
+            filter: given.filter.clone(),
+            detached_from: String::new(),
+        };
+        let new = NewSubscription {
+            time_ms,
+            request_id: String::new(),
+            name: SubscriptionName::parse(&name.local)?,
+            topic: topic.id,
+            ack_deadline_ms: settings::ack_deadline_ms(&given)?,
+            retry: settings::retry(given.retry_policy)?,
+            dead_letter: settings::dead_letter(&map, given.dead_letter_policy.as_ref())?,
+            ordered: given.enable_message_ordering,
+            filter: settings::cel(&given.filter)?,
+            labels: given.labels,
+            start: self.subscriptions.starts(topic, Start::Latest, deadline).await?,
+        };
+        new.check()?;
+        settings::check_ttl(&stored)?;
+        if given.message_retention_duration.is_some() {
+            self.retain(&map, topic.id, stored.retention_ms, deadline).await?;
+        }
+        let command = stored.write(&map, &name.local, Some(ResourceChange::CreateSubscription(new)));
+        settings::shown(&*commit(&self.front, command, deadline).await?, &name.project, &name.local)
+    }
+
+    pub(super) async fn get_subscription(
+        &self,
+        request: g::GetSubscriptionRequest,
+        deadline: Deadline,
+    ) -> Result<g::Subscription> {
+        let name = fields::name(Kind::Subscription, "subscription", &request.subscription)?;
+        settings::shown(&*newest(&self.front, deadline).await?, &name.project, &name.local)
+    }
+
+    pub(super) async fn update_subscription(
+        &self,
+        request: g::UpdateSubscriptionRequest,
+        deadline: Deadline,
+    ) -> Result<g::Subscription> {
+        let given = request.subscription.ok_or_else(|| ApiError::missing("subscription"))?;
+        let name = fields::name(Kind::Subscription, "subscription.name", &given.name)?;
+        settings::check_supported(&given)?;
+        let map = newest(&self.front, deadline).await?;
+        let (info, before) = attached(&map, &name.local)?;
+        let mut stored = SubscriptionSettings { active_ms: self.front.env.wall_clock_ms(), ..before };
+        let (paths, mut merged) =
+            (fields::paths(request.update_mask)?, settings::shown(&map, &name.project, &name.local)?);
+        paths.iter().try_for_each(|path| merge(path, &given, &mut merged, &mut stored))?;
+        settings::check_ttl(&stored)?;
+        // Other settings may be outside Google's ranges, and stay as they are.
+        let is_named = |field| paths.iter().any(|path| path.starts_with(field));
+        let change = SubscriptionChange {
+            request_id: String::new(),
+            name: info.name.clone(),
+            etag: Some(info.etag),
+            ack_deadline_ms: is_named("ack_deadline_seconds").then(|| settings::ack_deadline_ms(&given)).transpose()?,
+            retry: is_named("retry_policy").then(|| settings::retry(merged.retry_policy)).transpose()?,
+            dead_letter: is_named("dead_letter_policy")
+                .then(|| settings::dead_letter(&map, merged.dead_letter_policy.as_ref()))
+                .transpose()?,
+            filter: None,
+            labels: is_named("labels").then_some(given.labels),
+        };
+        if is_named("message_retention_duration") {
+            self.retain(&map, info.topic, stored.retention_ms, deadline).await?;
+        }
+        let command = stored.write(&map, &name.local, Some(ResourceChange::UpdateSubscription(change)));
+        settings::shown(&*commit(&self.front, command, deadline).await?, &name.project, &name.local)
+    }
+
+    /// Lengthens a topic's retention to that of a subscription, if it is shorter. That needs the right to update the topic.
+    async fn retain(&self, map: &ClusterMap, topic: TopicId, ms: u64, deadline: Deadline) -> Result<()> {
+        let change = map.topic_by_id(topic).map(|topic| topics::retaining(topic, ms));
+        let Some(change) = change.filter(|change| change.retention.is_some()) else { return Ok(()) };
+        let topic = Some(v1::Topic { name: change.name.to_string(), ..v1::Topic::default() });
+        let update = v1::UpdateTopicRequest { topic, ..Default::default() };
+        self.front.check(&Caller::current().unwrap_or_default(), &update, true).await?;
+        self.front.change(&MetaCommand::UpdateTopic(change), deadline).await.map(drop)
+    }
+
+    pub(super) async fn delete_subscription(
+        &self,
+        request: g::DeleteSubscriptionRequest,
+        deadline: Deadline,
+    ) -> Result<()> {
+        let name = fields::name(Kind::Subscription, "subscription", &request.subscription)?;
+        let map = newest(&self.front, deadline).await?;
+        settings::of(&map, &name.local)?;
+        commit(&self.front, deletion(&map, &name.local), deadline).await.map(drop)
+    }
+
+    /// Deletes the subscription and keeps its document.
+    pub(super) async fn detach_subscription(
+        &self,
+        request: g::DetachSubscriptionRequest,
+        deadline: Deadline,
+    ) -> Result<g::DetachSubscriptionResponse> {
+        let name = fields::name(Kind::Subscription, "subscription", &request.subscription)?;
+        let map = newest(&self.front, deadline).await?;
+        let mut stored = settings::of(&map, &name.local)?;
+        if let Some(topic) = map.subscription(&name.local).and_then(|info| map.topic_by_id(info.topic)) {
+            stored.detached_from = topic.name.to_string();
+            let command = stored.write(&map, &name.local, deletion(&map, &name.local).change);
+            commit(&self.front, CatalogCommand { owner: None, ..command }, deadline).await?;
+        }
+        Ok(g::DetachSubscriptionResponse {})
+    }
+
+    pub(super) async fn modify_push_config(
+        &self,
+        request: g::ModifyPushConfigRequest,
+        deadline: Deadline,
+    ) -> Result<()> {
+        settings::check_supported(&g::Subscription { push_config: request.push_config, ..Default::default() })?;
+        self.get_subscription(g::GetSubscriptionRequest { subscription: request.subscription }, deadline)
+            .await
+            .map(drop)
+    }
+
+    pub(super) async fn list_subscriptions(
+        &self,
+        request: g::ListSubscriptionsRequest,
+        deadline: Deadline,
+    ) -> Result<g::ListSubscriptionsResponse> {
+        let (project, map) = (fields::project(&request.project)?, newest(&self.front, deadline).await?);
+        let documented = map.catalog.all(Kind::Subscription).map(|(name, _)| name);
+        let all = map.subscriptions.keys().map(SubscriptionName::as_str).chain(documented);
+        let names = BTreeSet::from_iter(all.filter(|name| project.contains(name))).into_iter();
+        let (names, next_page_token) =
+            fields::page(&map, Permission::SubscriptionsGet, names, (request.page_size, &request.page_token))?;
+        let subscriptions =
+            names.into_iter().map(|name| settings::shown(&map, &project, name)).collect::<Result<_>>()?;
+        Ok(g::ListSubscriptionsResponse { subscriptions, next_page_token })
+    }
+
+    pub(super) async fn list_topic_subscriptions(
+        &self,
+        request: g::ListTopicSubscriptionsRequest,
+        deadline: Deadline,
+    ) -> Result<g::ListTopicSubscriptionsResponse> {
+        let (topic, map) = (fields::name(Kind::Topic, "topic", &request.topic)?, newest(&self.front, deadline).await?);
+        let names = map.subscriptions_of(topics::find(&map, &topic.local)?.id).iter().map(|info| info.name.as_str());
+        let (names, next_page_token) =
+            fields::page(&map, Permission::SubscriptionsGet, names, (request.page_size, &request.page_token))?;
+        let subscriptions = names.into_iter().map(|name| topic.project.full(Kind::Subscription, name)).collect();
+        Ok(g::ListTopicSubscriptionsResponse { subscriptions, next_page_token })
+    }
+}
+
+/// Looks up a subscription that isn't detached.
+pub(super) fn attached(map: &ClusterMap, name: &str) -> Result<(Arc<SubscriptionInfo>, SubscriptionSettings)> {
+    let settings = settings::of(map, name)?;
+    let detached =
+        || ApiError::new(Reason::ResourceUnusable, format!("subscription {name} is detached from its topic"));
+    Ok((map.subscription(name).cloned().ok_or_else(detached)?, settings))
+}
+
+/// The command that deletes a subscription, detached or not.
+pub(super) fn deletion(map: &ClusterMap, name: &str) -> CatalogCommand {
+    let change = map.subscription(name).map(|info| ResourceChange::DeleteSubscription(info.name.clone()));
+    SubscriptionSettings::delete(map, name, change)
+}
+
+/// Takes one path of an update: policies go into `merged`, Google's own settings into `stored`.
+fn merge(
+    path: &str,
+    given: &g::Subscription,
+    merged: &mut g::Subscription,
+    stored: &mut SubscriptionSettings,
+) -> Result<()> {
+    let (retry, dead) = (&mut merged.retry_policy, &mut merged.dead_letter_policy);
+    let (new_retry, new_dead) =
+        (given.retry_policy.unwrap_or_default(), given.dead_letter_policy.clone().unwrap_or_default());
+    match path {
+        "retry_policy" => *retry = given.retry_policy,
+        "retry_policy.minimum_backoff" => retry.get_or_insert_default().minimum_backoff = new_retry.minimum_backoff,
+        "retry_policy.maximum_backoff" => retry.get_or_insert_default().maximum_backoff = new_retry.maximum_backoff,
+        "dead_letter_policy" => *dead = Some(new_dead),
+        "dead_letter_policy.dead_letter_topic" => {
+            dead.get_or_insert_default().dead_letter_topic = new_dead.dead_letter_topic
+        }
+        "dead_letter_policy.max_delivery_attempts" => {
+            dead.get_or_insert_default().max_delivery_attempts = new_dead.max_delivery_attempts
+        }
+        "enable_exactly_once_delivery" => stored.exactly_once = given.enable_exactly_once_delivery,
+        "retain_acked_messages" => stored.retain_acked = given.retain_acked_messages,
+        "message_retention_duration" => stored.retention_ms = settings::retention_ms(given)?,
+        "expiration_policy" | "expiration_policy.ttl" => stored.ttl_ms = settings::ttl_ms(given)?,
+        "ack_deadline_seconds"
+        | "labels"
+        | "push_config"
+        | "bigquery_config"
+        | "cloud_storage_config"
+        | "message_transforms" => {}
+        _ => return Err(fields::immutable(path)),
+    }
+    Ok(())
+}

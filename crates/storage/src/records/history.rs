@@ -1,0 +1,58 @@
+//! Reads the log as commands, for the trace of a message.
+
+use std::ops::Range;
+
+use quorate_model::{IndexSegment, Offset, PartitionCommand};
+
+use super::{ReadRecordsError, RecordReader, StoredBatch, stored_batch};
+use crate::entry::{EntryKind, LogEntry};
+
+/// Log indices that one step looks at, and the bytes that it reads.
+const STEP_ENTRIES: usize = 2_048;
+const STEP_BYTES: u64 = 4 << 20;
+
+impl RecordReader {
+    /// Finds the log entry that holds a message, and its batch.
+    pub async fn entry_of(
+        &self,
+        offset: Offset,
+        open: &IndexSegment,
+    ) -> Result<(LogEntry, StoredBatch), ReadRecordsError> {
+        let segment = self.segments(offset, open).await?[0];
+        let mut base = segment.base_offset;
+        let indices: Vec<u64> = segment.accepted_indices().collect();
+        for entry in self.log.read_applied(&indices, u64::MAX).await?.into_iter().map_while(|entry| entry) {
+            let stored = stored_batch(&entry, base)?;
+            base = stored.end_offset();
+            if offset < base {
+                return Ok((entry, stored));
+            }
+        }
+        Err(ReadRecordsError::BeforeLogStart { offset })
+    }
+
+    /// Reads some commands from the start of `indices`, and advances it. With `appends`, an offset at or before that place, entries that
+    /// the offset index knows as appends aren't read; it advances too.
+    pub async fn commands(
+        &self,
+        indices: &mut Range<u64>,
+        appends: &mut Option<Offset>,
+        open: &IndexSegment,
+    ) -> Result<Vec<PartitionCommand>, ReadRecordsError> {
+        let segments = match *appends {
+            Some(offset) => self.segments(offset, open).await?,
+            None => Vec::new(),
+        };
+        let known = segments.last().filter(|last| *last != open).map_or(u64::MAX, |last| last.indices().end);
+        let end = indices.end.min(indices.start + STEP_ENTRIES as u64).min(known).max(indices.start);
+        let is_append = |index: &u64| segments.iter().any(|segment| segment.is_accepted(*index));
+        let wanted: Vec<u64> = (indices.start..end).filter(|index| !is_append(index)).collect();
+        let entries = self.log.read_applied(&wanted, STEP_BYTES).await?;
+        indices.start = wanted.get(entries.len()).copied().unwrap_or(end);
+        let passed = segments.iter().rfind(|segment| segment.indices().end <= indices.start);
+        *appends = passed.map(|segment| segment.end_offset).or(*appends);
+        let commands = entries.into_iter().flatten().filter(|entry| entry.kind == EntryKind::Command);
+        // A command that can't be decoded had no effect.
+        Ok(commands.filter_map(|entry| PartitionCommand::decode(&entry.body).ok()).collect())
+    }
+}
