@@ -8,6 +8,7 @@ use crate::commands::context::ContextCommand;
 use crate::commands::dev::Dev;
 use crate::commands::dlq::DlqCommand;
 use crate::commands::explain::Explain;
+use crate::commands::gateway::Gateway;
 use crate::commands::generate::GenerateCommand;
 use crate::commands::message::MessageCommand;
 use crate::commands::node::NodeCommand;
@@ -22,6 +23,7 @@ use crate::commands::stream::StreamCommand;
 use crate::commands::subscribe::Subscribe;
 use crate::commands::subscription::SubscriptionCommand;
 use crate::commands::topic::TopicCommand;
+use crate::commands::trace::TraceMessage;
 use crate::commands::transaction::TransactionCommand;
 use crate::connect::Connect;
 use crate::output::Format;
@@ -52,6 +54,7 @@ pub(crate) enum Command {
     Dev(Dev),
     /// Run a node of a cluster
     Server(Server),
+    Gateway(Gateway),
     /// Create, list, change and delete topics
     #[command(subcommand)]
     Topic(TopicCommand),
@@ -70,6 +73,7 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Message(MessageCommand),
     Read(Read),
+    Trace(TraceMessage),
     /// Publish to several topics, all or nothing
     #[command(subcommand)]
     Transaction(TransactionCommand),

@@ -4,7 +4,7 @@ use crate::arguments::COMMON;
 use crate::context::{self, Tls};
 use crate::failure::Failure;
 use clap::Args;
-use quorate_client::{Client, RetrySettings};
+use quorate_client::{Client, Proxy, RetrySettings};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -58,7 +58,22 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(60);
 impl Connect {
     /// A client that connects in the background; within a tokio runtime.
     pub(crate) fn client(&self) -> Result<Client, Failure> {
-        let retry = RetrySettings { total: self.timeout(), ..RetrySettings::default() };
+        self.client_with(RetrySettings { total: self.timeout(), ..RetrySettings::default() })
+    }
+
+    /// A proxy for requests of others, without this user's credentials.
+    pub(crate) fn proxy(&self) -> Result<Proxy, Failure> {
+        let target = context::target(&self.server)?;
+        let builder = Client::builder().servers(target.servers);
+        let builder = match self.tls(target.tls)? {
+            Some(tls) => builder.tls(Tls { cert_file: None, cert_key_file: None, ..tls }.settings()),
+            None => builder,
+        };
+        Ok(builder.build_proxy()?)
+    }
+
+    /// A client with other timeouts.
+    pub(crate) fn client_with(&self, retry: RetrySettings) -> Result<Client, Failure> {
         let target = context::target(&self.server)?;
         let builder = Client::builder().servers(target.servers).retry(retry);
         let builder = match self.tls(target.tls)? {

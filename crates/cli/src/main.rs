@@ -64,6 +64,8 @@ fn run(arguments: &Arguments) -> Result<(), Failure> {
         Command::Publish(publish) => block_on(publish.run(&arguments.connect, output)),
         Command::Subscribe(subscribe) => block_on(subscribe.run(&arguments.connect, output)),
         Command::Message(message) => block_on(message.run(&arguments.connect, output)),
+        Command::Trace(trace) => block_on(trace.run(&arguments.connect, output)),
+        Command::Gateway(gateway) => block_on(gateway.run(&arguments.connect, output)),
         Command::Dlq(dlq) => block_on(dlq.run(&arguments.connect, output)),
         Command::Read(read) => block_on(read.run(&arguments.connect, output)),
         Command::Transaction(transaction) => block_on(transaction.run(&arguments.connect, output)),

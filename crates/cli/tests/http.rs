@@ -3,9 +3,11 @@
 #![allow(clippy::unwrap_used)]
 
 use std::fs;
+use std::io::{BufRead, BufReader};
+use std::process::Command;
 
-use crate::support::{Cluster, blocks, page, shell};
-use serde_json::Value;
+use crate::support::{Cluster, Running, blocks, eventually, page, shell};
+use serde_json::{Value, json};
 
 #[test]
 fn curl_is_enough() {
@@ -28,4 +30,41 @@ fn curl_is_enough() {
         messages.sort_by_key(|message| message["message_id"].to_string());
     }
     assert_eq!((over_http.len(), over_http), (2, printed));
+}
+
+/// The JSON answer of `/v1/PATH`, with further arguments for curl.
+pub(crate) fn curl(address: &str, path: &str, arguments: &[&str]) -> Value {
+    let said =
+        Command::new("curl").args(["-s", "-m", "60", &format!("http://{address}/v1/{path}")]).args(arguments).output();
+    serde_json::from_slice(&said.unwrap().stdout).unwrap()
+}
+
+pub(crate) fn post(address: &str, path: &str, body: &Value) -> Value {
+    let answer = curl(address, path, &["-d", &body.to_string()]);
+    assert!(answer["error"].is_null(), "{path}: {answer}");
+    answer
+}
+
+#[test]
+fn a_gateway_outlives_a_node_and_lends_nobody_its_rights() {
+    let cluster = Cluster::start_with(3, &["--secure"]);
+    let file = cluster.user().home().join("shop.key");
+    cluster
+        .run(&["access", "key", "create", "shop", "--role", "owner", "--on", "books", "--file", file.to_str().unwrap()])
+        .ok();
+    let key = format!("Authorization: Bearer {}", fs::read_to_string(file).unwrap().trim());
+    cluster.run(&["gateway", "--set", "node.id=1"]).fails(2, &["only the sections http and limits"]);
+    let mut process = cluster.user().command(&["gateway", "--listen", "127.0.0.1:0", "-o", "json"]).spawn().unwrap();
+    let line = BufReader::new(process.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+    let (_running, started) = (Running(process), serde_json::from_str::<Value>(&line).unwrap());
+    let ask = |path: &str, arguments: &[&str]| curl(started["address"].as_str().unwrap(), path, arguments);
+
+    assert_eq!(ask("topics", &[])["error"]["reason"], "UNAUTHENTICATED");
+    assert_eq!(ask("topics", &["-H", &key, "-H", "Origin: http://other.example"])["error"]["reason"], "FOREIGN_ORIGIN");
+    assert_eq!(ask("topics", &["-H", &key, "-d", &json!({ "name": "books" }).to_string()])["topic"]["name"], "books");
+    cluster.run(&["dev", "kill", "leader"]).ok();
+    let send = || ask("topics/books:send", &["-H", &key, "-d", "hello"]);
+    eventually("20 requests in a row succeed", || (0..20).all(|_| send()["message_id"].is_string()).then_some(()));
+    cluster.run(&["dev", "kill", "all"]).ok();
+    eventually("it says that no node is left", || (send()["error"]["reason"] == "UNREACHABLE").then_some(()));
 }

@@ -29,4 +29,5 @@ mod streams;
 mod subscribe;
 mod support;
 mod tls;
+mod trace;
 mod transactions;

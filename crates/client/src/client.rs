@@ -18,6 +18,7 @@ use crate::connection::TlsSettings;
 use crate::connection::{Authorization, ConnectionSettings, Connector, KeySource, Links, check_address, tcp_connector};
 use crate::error::ClientError;
 use crate::messages::Messages;
+use crate::proxy::Proxy;
 use crate::publisher::PublisherBuilder;
 use crate::reader::ReaderBuilder;
 use crate::requests::{Replier, RequestBuilder};
@@ -356,7 +357,24 @@ impl ClientBuilder {
     ///
     /// # Panics
     /// Outside a tokio runtime.
-    pub fn build(self) -> Result<Client, ClientError> {
+    pub fn build(mut self) -> Result<Client, ClientError> {
+        let links = self.links()?;
+        let mut bootstrap: Vec<Arc<str>> = self.servers.iter().map(|server| server.as_str().into()).collect();
+        // Clients that were given the same list should not all choose the same node.
+        fastrand::shuffle(&mut bootstrap);
+        Ok(Client { router: Router::start(bootstrap, links, self.retry, self.startup_patience), clock: self.clock })
+    }
+
+    /// Makes a proxy to these servers instead of a client. It never sends this builder's API key.
+    ///
+    /// # Errors
+    /// As [`ClientBuilder::build`].
+    pub fn build_proxy(mut self) -> Result<Proxy, ClientError> {
+        self.key = None;
+        Ok(Proxy { links: Arc::new(self.links()?), servers: self.servers.into() })
+    }
+
+    fn links(&mut self) -> Result<Links, ClientError> {
         if self.servers.is_empty() {
             return Err(ClientError::invalid_setting("no server address was given"));
         }
@@ -364,15 +382,15 @@ impl ClientBuilder {
             check_address(server)?;
         }
         let has_own_connector = self.connector.is_some();
-        let connector = self.connector.unwrap_or_else(tcp_connector);
+        let connector = self.connector.take().unwrap_or_else(tcp_connector);
         #[cfg(feature = "tls")]
-        let (connector, is_secured) = match self.tls {
+        let (connector, is_secured) = match &self.tls {
             Some(tls) => (tls.over(connector)?, true),
             None => (connector, has_own_connector),
         };
         #[cfg(not(feature = "tls"))]
         let is_secured = has_own_connector;
-        let authorization = self.key.map(|key| Authorization::new(key, is_secured)).transpose()?;
+        let authorization = self.key.take().map(|key| Authorization::new(key, is_secured)).transpose()?;
         if let Some(authorization) = &authorization
             && let Some(server) = self.servers.iter().find(|server| !authorization.is_private(server))
         {
@@ -381,11 +399,7 @@ impl ClientBuilder {
             );
             return Err(ClientError::invalid_setting(why));
         }
-        let links = Links::new(self.connection, connector, authorization);
-        let mut bootstrap: Vec<Arc<str>> = self.servers.iter().map(|server| server.as_str().into()).collect();
-        // Clients that were given the same list should not all choose the same node.
-        fastrand::shuffle(&mut bootstrap);
-        Ok(Client { router: Router::start(bootstrap, links, self.retry, self.startup_patience), clock: self.clock })
+        Ok(Links::new(self.connection, connector, authorization))
     }
 }
 

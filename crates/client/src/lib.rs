@@ -60,6 +60,7 @@ mod json;
 mod message;
 mod messages;
 mod placement;
+mod proxy;
 mod publisher;
 mod reader;
 mod requests;
@@ -70,6 +71,7 @@ mod streams;
 mod subscriber;
 mod subscriptions;
 mod topics;
+mod trace;
 mod transaction;
 mod wire;
 
@@ -89,6 +91,7 @@ pub use error::{Cause, ClientError};
 pub use message::{Message, ReceivedMessage};
 pub use messages::{Deletion, MessagePage, MessageQuery, Messages};
 pub use placement::{ClusterStatus, NodeStatus, PartitionCondition, PlannedMove, ReplicaMove};
+pub use proxy::Proxy;
 pub use publisher::{PublishError, Published, Publisher, PublisherBuilder, Receipt, Totals};
 pub use reader::{Reader, ReaderBuilder, Start};
 pub use requests::{Gathered, Replier, Reply, Request, RequestBuilder};
@@ -103,6 +106,7 @@ pub use subscriptions::{
     DeadLetterPolicy, FilterFailure, FilterTest, FilterTested, RetryPolicy, Subscription, SubscriptionNumbers,
     SubscriptionPartitionStatus, SubscriptionSpec, SubscriptionUpdate, Subscriptions,
 };
+pub use trace::{SubscriptionTrace, Trace, TraceEvent};
 pub use transaction::{Committed, Decided, HalfMessage, Hold, PendingTransaction, PendingTransactions, Transaction};
 
 pub use topics::{CreatedTopic, PartitionStatus, Retention, Topic, TopicSpec, TopicUpdate, Topics};

@@ -28,6 +28,9 @@ const RESET_MEMORY_STREAMS: usize = 1024;
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
+/// A proxy passes on trailers that list thousands of Pub/Sub ack ids.
+const HEADER_LIST_BYTES: u32 = 2 << 20;
+
 /// A connection that stood when it was handed out.
 #[derive(Clone)]
 pub(crate) struct Connection {
@@ -272,6 +275,7 @@ fn endpoint(address: &str, settings: ConnectionSettings) -> Result<Endpoint, Cli
         .keep_alive_while_idle(true)
         .http2_reset_stream_duration(RESET_MEMORY)
         .http2_max_concurrent_reset_streams(RESET_MEMORY_STREAMS)
+        .http2_max_header_list_size(HEADER_LIST_BYTES)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES))
 }

@@ -1,0 +1,77 @@
+//! `quorate trace`: the history of a message, also after its leader is gone.
+
+#![allow(clippy::unwrap_used)]
+
+use serde_json::{Value, json};
+
+use crate::http::{curl, post};
+use crate::support::{Cluster, eventually};
+
+/// A subscription's events and state in one line.
+fn story(trace: &Value, subscription: &str) -> String {
+    let found =
+        trace["subscriptions"].as_array().unwrap().iter().find(|it| it["subscription"] == subscription).unwrap();
+    let kinds: Vec<_> = found["events"].as_array().unwrap().iter().map(|it| it["kind"].as_str().unwrap()).collect();
+    format!("{} → {}", kinds.join(" "), found["state"].as_str().unwrap())
+}
+
+#[test]
+fn every_step_is_told_across_a_failover_by_every_node() {
+    let cluster = Cluster::start(4);
+    for topic in ["orders", "copies"] {
+        cluster.run(&["topic", "create", topic]).ok();
+    }
+    for (name, filter) in [("billing", "true"), ("shipping", "size > 100"), ("audit", "true")] {
+        cluster.run(&["subscription", "create", name, "--topic", "orders", "--filter", filter]).ok();
+    }
+    cluster.run(&["route", "create", "copy", "--from", "orders", "--to", "copies"]).ok();
+    let leader = cluster.leader("orders", 0);
+    let address = &cluster.node(leader % 4 + 1).client;
+    // It is late for its time, and so has a place outside the log's order.
+    let sent = post(address, "topics/orders:send?priority=3&deliver_at=2020-01-01T00:00:00Z", &json!(7));
+    let id = sent["message_id"].as_str().unwrap();
+    let trace = || cluster.run(&["trace", id, "--search", "10s", "-o", "json"]).ok().object();
+    let pull = || post(address, "subscriptions/billing:pull", &json!({ "max_messages": 1, "wait": "20s" }));
+    let first = pull();
+    assert_eq!(story(&trace(), "billing"), "delivered → in_flight");
+    let nack = json!({ "ack_ids": [first["deliveries"][0]["ack_id"]], "error": "card declined", "pause": "0s" });
+    post(address, "subscriptions/billing:nack", &nack);
+    assert_eq!(story(&trace(), "billing"), "delivered returned → retrying");
+    // More segments of the offset index than one step of the search covers.
+    cluster
+        .run(&[
+            "bench",
+            "pub",
+            "--topic",
+            "orders",
+            "--messages",
+            "200",
+            "--size",
+            "100KiB",
+            "--payload",
+            "random",
+            "--in-flight",
+            "1",
+        ])
+        .ok();
+
+    cluster.run(&["dev", "kill", &leader.to_string()]).ok();
+    cluster.run(&["sub", "billing", "--exit"]).ok();
+    cluster.run(&["sub", "shipping", "--exit"]).ok();
+    cluster.run(&["subscription", "create", "late", "--topic", "orders"]).ok();
+    eventually("the filter has passed over it", || (story(&trace(), "shipping") == "skipped → settled").then_some(()));
+    for node in (1..=4).filter(|node| *node != leader) {
+        let told = curl(&cluster.node(node).client, &format!("messages/{id}:trace?search=10s"), &[]);
+        assert_eq!(story(&told, "billing"), "delivered returned delivered acknowledged → settled");
+        let others = ["audit", "late", "copy"].map(|name| story(&told, name));
+        assert_eq!(others, [" → waiting", " → before_start", "acknowledged → settled"]);
+    }
+    let told = trace();
+    assert!(told["subscriptions"][1]["events"].as_array().unwrap().is_sorted_by_key(|it| it["time"].as_str().unwrap()));
+    let text = cluster.run(&["trace", id]).ok().text();
+    assert!(text.contains("\"card declined\"") && text.contains("no subscriber is connected"), "{text}");
+
+    post(address, "subscriptions/billing:seek", &json!({ "position": { "earliest": {} } }));
+    assert_eq!(story(&trace(), "billing"), "delivered returned delivered acknowledged seeked → waiting");
+    cluster.run(&["trace", "no id"]).fails(1, &["message_id"]);
+}

@@ -1,0 +1,98 @@
+//! [`Trace`]: what happened to a message.
+
+use std::time::{Duration, SystemTime};
+
+use quorate_proto::v1 as pb;
+use quorate_proto::v1::message_service_client::MessageServiceClient;
+
+use crate::call::call;
+use crate::wire::wire_duration;
+use crate::{Client, ClientError};
+
+/// The history of a message; from [`Client::trace`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Trace {
+    /// Its topic.
+    pub topic: String,
+    /// Its partition.
+    pub partition: u32,
+    /// Its offset.
+    pub offset: u64,
+    /// Size of its data.
+    pub bytes: u64,
+    /// Empty: none.
+    pub ordering_key: String,
+    /// `created`, `stored`, and perhaps `deleted`.
+    pub events: Vec<TraceEvent>,
+    /// The subscriptions of its topic that the caller may see.
+    pub subscriptions: Vec<SubscriptionTrace>,
+    /// Log entries that the search didn't reach in time. Unless this is 0, events may be missing.
+    pub unsearched_entries: u64,
+}
+
+/// The history of a message in one subscription.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SubscriptionTrace {
+    /// The subscription's name.
+    pub subscription: String,
+    /// `waiting`, `delayed`, `in_flight`, `retrying`, `settled` or `before_start`.
+    pub state: String,
+    /// The state, for people.
+    pub detail: String,
+    /// The oldest first.
+    pub events: Vec<TraceEvent>,
+}
+
+/// One step in the history of a message.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TraceEvent {
+    /// Such as `delivered`, `returned` or `acknowledged`.
+    pub kind: String,
+    /// `None`: the log has no time for it.
+    pub time: Option<SystemTime>,
+    /// For people.
+    pub detail: String,
+}
+
+impl Client {
+    /// Tells what happened to a message. The leader searches its log for up to `search`, and no longer than one attempt may take.
+    ///
+    /// # Errors
+    /// `MESSAGE_NOT_FOUND`; `INVALID_ARGUMENT` for a malformed id, or a search of more than 25 s.
+    pub async fn trace(&self, message_id: impl Into<String>, search: Duration) -> Result<Trace, ClientError> {
+        let request = pb::TraceMessageRequest { message_id: message_id.into(), search: Some(wire_duration(search)) };
+        let response = call(self.router(), "TraceMessage", |channel| {
+            let request = request.clone();
+            Box::pin(async move { MessageServiceClient::new(channel).trace_message(request).await })
+        });
+        let wire = response.await.into_result()?;
+        let subscription = |it: pb::SubscriptionTrace| SubscriptionTrace {
+            subscription: it.subscription,
+            state: it.state,
+            detail: it.detail,
+            events: events(it.events),
+        };
+        Ok(Trace {
+            topic: wire.topic,
+            partition: wire.partition,
+            offset: wire.offset,
+            bytes: wire.bytes,
+            ordering_key: wire.ordering_key,
+            events: events(wire.events),
+            subscriptions: wire.subscriptions.into_iter().map(subscription).collect(),
+            unsearched_entries: wire.unsearched_entries,
+        })
+    }
+}
+
+fn events(wire: Vec<pb::TraceEvent>) -> Vec<TraceEvent> {
+    let event = |pb::TraceEvent { kind, time, detail }| TraceEvent {
+        kind,
+        time: time.and_then(|it| it.try_into().ok()),
+        detail,
+    };
+    wire.into_iter().map(event).collect()
+}
