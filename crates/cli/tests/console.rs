@@ -30,7 +30,7 @@ impl Browser {
         let port = port.expect("chromedriver says its port");
         let screen = json!({ "deviceMetrics": { "width": 400, "height": 800, "pixelRatio": 1.0 } });
         // Root has no sandbox, and the tests run as root where they can.
-        let options = json!({ "args": ["--headless=new", "--no-sandbox", "--disable-gpu"], "mobileEmulation": screen });
+        let options = json!({ "args": ["--headless=new", "--no-sandbox", "--disable-gpu", "--disable-background-networking"], "mobileEmulation": screen });
         let capabilities = json!({ "capabilities": { "alwaysMatch": { "goog:chromeOptions": options } } });
         let mut browser = Browser { driver, session: format!("http://127.0.0.1:{port}/session") };
         let session = browser.ask("", &capabilities);
@@ -112,7 +112,33 @@ fn a_cluster_is_watched_and_used_in_a_browser() {
     browser.wait_for("there is no subscriber");
     browser.run("location.hash = '#/topics/nowhere'");
     browser.wait_for("quorate explain TOPIC_NOT_FOUND");
+    browser.wait_for(quorate_client::Reason::TopicNotFound.advice());
+    a_dead_letter_is_traced_and_redriven(&cluster, &browser, hostile);
     browser.run("location.hash = '#/'");
     cluster.run(&["dev", "kill", "3"]).ok();
     browser.wait_for("Node 3 doesn't answer");
+}
+
+fn a_dead_letter_is_traced_and_redriven(cluster: &Cluster, browser: &Browser, hostile: &str) {
+    let post = |path: &str, body: Value| crate::http::post(&cluster.node(1).client, path, &body);
+    cluster.run(&["topic", "create", "dead"]).ok();
+    let policy = json!({ "topic": "dead", "max_delivery_attempts": 1 });
+    post("subscriptions?start.earliest", json!({ "name": "strict", "topic": "books", "dead_letter_policy": policy }));
+    let delivery = &post("subscriptions/strict:pull", json!({ "max_messages": 1, "wait": "20s" }))["deliveries"][0];
+    post("subscriptions/strict:nack", json!({ "ack_ids": [delivery["ack_id"]], "error": hostile }));
+    browser.run(&format!("location.hash = '#/messages/' + {}", delivery["message"]["message_id"]));
+    browser.wait_for("dead lettered");
+    assert_eq!(
+        browser.run("return [document.images.length, document.documentElement.scrollWidth <= 400]"),
+        json!([0, true])
+    );
+
+    browser.run("window.confirm = () => true; location.hash = '#/dead-letters/dead'");
+    browser.wait_for("Dead letters in dead");
+    browser.wait_for(hostile);
+    browser.run("document.querySelector('#view button').focus()");
+    browser.type_keys(&ENTER.to_string());
+    browser.wait_for("1 of 1 dead letters redriven");
+    assert_eq!(cluster.run(&["dlq", "redrive", "dead", "-o", "json"]).ok().object()["redriven"], 0);
+    assert_eq!(cluster.run(&["read", "books", "--exit", "-o", "raw"]).ok().text(), format!("{hostile}\n{hostile}\n"));
 }

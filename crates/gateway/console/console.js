@@ -2,17 +2,16 @@
 // The console of a Quorate cluster. It asks the node that served it, through the same HTTP interface that everybody has.
 // What comes from the cluster is shown as text and never as markup: see `element`.
 
-/** @typedef {string | number | Node | null} Child */
-/** @typedef {Record<string, any>} Answer What the HTTP interface answers: docs/http.md. */
+import { all, ask, attempt, byId, element, field, form, link, renew, report, size, sum, table, useKey } from "./page.js";
+import { redrive } from "./redrive.js";
+
+/** @typedef {import("./page.js").Answer} Answer */
 
 /** How often what is on the screen is asked for again, in ms. */
 const REFRESH = 2000;
 
 /** Messages on a page. */
 const MESSAGES = 50;
-
-/** The API key, kept in this page alone: it is gone after a reload. */
-let key = "";
 
 /** Counts what was navigated to, so that a late answer doesn't end up in another view. */
 let turn = 0;
@@ -22,181 +21,6 @@ let refresh = async () => {};
 
 /** @type {ReturnType<typeof setTimeout> | undefined} */
 let timer;
-
-/**
- * An element with attributes, listeners (`onclick`) and children. Strings become text, whatever they contain.
- * @param {string} name
- * @param {Record<string, any>} attributes
- * @param {...Child} children
- */
-function element(name, attributes, ...children) {
-  const made = document.createElement(name);
-  for (const [attribute, value] of Object.entries(attributes)) {
-    if (attribute.startsWith("on")) {
-      made.addEventListener(attribute.slice(2), value);
-    } else if (value !== false && value != null) {
-      made.setAttribute(attribute, value === true ? "" : String(value));
-    }
-  }
-  made.append(...children.filter((child) => child !== null).map((child) => (child instanceof Node ? child : String(child))));
-  return made;
-}
-
-/** @param {string} id */
-function byId(id) {
-  const found = document.getElementById(id);
-  if (!found) throw new Error(`index.html has no #${id}`);
-  return found;
-}
-
-/** A failed request, with the reason that docs/errors.md explains. */
-class Refused extends Error {
-  /** @param {string} reason @param {string} message */
-  constructor(reason, message) {
-    super(message);
-    this.reason = reason;
-  }
-}
-
-/**
- * Asks the cluster.
- * @param {string} path behind /v1/
- * @param {{method?: string, body?: unknown, raw?: string}} [options]
- * @returns {Promise<Answer>}
- */
-async function ask(path, options = {}) {
-  const { method, body, raw } = options;
-  /** @type {Record<string, string>} */
-  const headers = key ? { authorization: `Bearer ${key}` } : {};
-  const content = raw ?? (body === undefined ? undefined : JSON.stringify(body));
-  let response;
-  try {
-    response = await fetch(`/v1/${path}`, { method: method ?? (content === undefined ? "GET" : "POST"), headers, body: content });
-  } catch {
-    throw new Refused("", "This node doesn't answer. Others may: open the console there.");
-  }
-  const answer = await response.json();
-  if (answer.error) throw new Refused(answer.error.reason, answer.error.message);
-  return answer;
-}
-
-/**
- * Asks for a list, page by page.
- * @param {string} name such as `topics`
- * @returns {Promise<Answer[]>}
- */
-async function all(name) {
-  const found = [];
-  for (let token = ""; ;) {
-    const page = await ask(`${name}?${new URLSearchParams({ page_size: "1000", page_token: token })}`);
-    found.push(...page[name]);
-    token = page["next_page_token"];
-    if (!token) return found;
-  }
-}
-
-/**
- * Shows a problem, or that there is none.
- * @param {unknown} problem
- */
-function report(problem) {
-  const { reason, message } = problem instanceof Refused ? problem : { reason: "", message: problem instanceof Error ? problem.message : String(problem ?? "") };
-  const wantsKey = reason === "UNAUTHENTICATED";
-  byId("login").hidden = !wantsKey || !isSecureContext;
-  if (wantsKey && !isSecureContext) {
-    return byId("problem").replaceChildren("This cluster wants an API key, which is only sent encrypted: ", element("a", { href: `https://${location.host}/` }, "open the page with TLS"), ".");
-  }
-  const explain = reason ? element("div", { class: "quiet" }, "More: ", element("code", {}, `quorate explain ${reason}`)) : null;
-  byId("problem").replaceChildren(...(message ? [message, ...(explain ? [explain] : [])] : []));
-}
-
-/**
- * Does something that the user has asked for, and shows why it failed.
- * @param {() => Promise<unknown>} work
- */
-async function attempt(work) {
-  try {
-    await work();
-    report(null);
-  } catch (problem) {
-    report(problem);
-  }
-}
-
-/**
- * A table. Cells that are numbers are aligned as such.
- * @param {string[]} columns
- * @param {Child[][]} rows
- * @param {string} none what to say without rows
- */
-function table(columns, rows, none) {
-  if (rows.length === 0) return element("p", { class: "quiet" }, none);
-  const isNumber = columns.map((_, index) => rows.every((row) => typeof row[index] === "number"));
-  const cells = (/** @type {string} */ tag, /** @type {Child[]} */ row) =>
-    row.map((cell, index) => element(tag, { class: isNumber[index] ? "number" : null }, typeof cell === "number" ? cell.toLocaleString("en") : cell));
-  const head = element("thead", {}, element("tr", {}, ...cells("th", columns)));
-  const body = element("tbody", {}, ...rows.map((row) => element("tr", {}, ...cells("td", row))));
-  return element("div", { class: "scroll" }, element("table", {}, head, body));
-}
-
-/**
- * Part of a view that is asked for again and again. Keeps the focus where it is.
- * @param {HTMLElement} place
- * @param {Node[]} content
- */
-function renew(place, content) {
-  const focusable = () => /** @type {HTMLElement[]} */ ([...place.querySelectorAll("a, button, input, select, textarea")]);
-  const focused = focusable().findIndex((one) => one === document.activeElement);
-  place.replaceChildren(...content);
-  if (focused >= 0) focusable()[focused]?.focus();
-}
-
-/**
- * @param {string} text
- * @param {...string} path
- */
-const link = (text, ...path) => element("a", { href: `#/${path.map(encodeURIComponent).join("/")}` }, text);
-
-/** @param {number} bytes */
-function size(bytes) {
-  const units = ["bytes", "KiB", "MiB", "GiB", "TiB"];
-  const unit = bytes < 1024 ? 0 : Math.min(Math.floor(Math.log2(bytes) / 10), units.length - 1);
-  return `${(bytes / 1024 ** unit).toFixed(unit && bytes / 1024 ** unit < 10 ? 1 : 0)} ${units[unit]}`;
-}
-
-/**
- * @param {Answer[]} partitions
- * @param {string} field
- */
-const sum = (partitions, field) => partitions.reduce((total, partition) => total + (partition[field] ?? 0), 0);
-
-/**
- * A field of a form.
- * @param {string} text
- * @param {string} name
- * @param {Record<string, any>} [attributes]
- * @param {string} [tag]
- */
-const field = (text, name, attributes = {}, tag = "input") =>
-  element("label", { class: attributes["class"] }, text, element(tag, { name, ...attributes, class: null }));
-
-/**
- * A form that does something when it is sent.
- * @param {string} button
- * @param {(values: Record<string, string>, form: HTMLFormElement) => Promise<unknown>} send
- * @param {...Child} fields
- */
-function form(button, send, ...fields) {
-  return element("form", {
-    /** @param {SubmitEvent} event */
-    onsubmit: (event) => {
-      event.preventDefault();
-      const sent = /** @type {HTMLFormElement} */ (event.currentTarget);
-      const values = Object.fromEntries([...new FormData(sent)].map(([name, value]) => [name, String(value)]));
-      attempt(() => send(values, sent));
-    },
-  }, ...fields, element("button", {}, button));
-}
 
 /**
  * What is wrong with the cluster, in words.
@@ -235,7 +59,7 @@ function overview() {
       if (allSubscriptions.status === "fulfilled") {
         renew(subscriptions, [table(["name", "topic", "dead letters go to"], allSubscriptions.value.map((one) => {
           const dead = one["dead_letter_policy"]?.topic;
-          return [link(one["name"], "subscriptions", one["name"]), link(one["topic"], "topics", one["topic"]), dead ? link(dead, "topics", dead) : "–"];
+          return [link(one["name"], "subscriptions", one["name"]), link(one["topic"], "topics", one["topic"]), dead ? link(dead, "dead-letters", dead) : "–"];
         }), "There are no subscriptions yet.")]);
       }
       const failed = answers.find((answer) => answer.status === "rejected");
@@ -323,8 +147,7 @@ function subscription(name) {
       const all = it.partition_status;
       const dead = it.dead_letter_policy?.topic;
       renew(state, [
-        element("p", {}, "Of topic ", link(it.topic, "topics", it.topic), dead ? ". Dead letters go to " : null, dead ? link(dead, "topics", dead) : null,
-          dead ? "; " : null, dead ? element("code", {}, `quorate dlq redrive ${dead}`) : null, dead ? " publishes them again." : null),
+        element("p", {}, "Of topic ", link(it.topic, "topics", it.topic), dead ? ". Dead letters go to " : null, dead ? link(dead, "dead-letters", dead) : null),
         element("p", {}, `${sum(all, "backlog_messages").toLocaleString("en")} messages wait, ${sum(all, "in_flight_messages").toLocaleString("en")} of them in flight.`,
           sum(all, "subscribers") ? null : element("span", { class: "bad" }, " Nobody takes them: there is no subscriber.")),
         table(["partition", "backlog", "oldest", "in flight", "delayed", "acknowledged", "redelivered", "dead letters"], all.map((/** @type {Answer} */ one) => [
@@ -337,14 +160,55 @@ function subscription(name) {
 }
 
 /**
- * One message.
+ * The newest dead letters of a topic, and a button that redrives all.
+ * @param {string} name
+ * @returns {View}
+ */
+function deadLetters(name) {
+  const [letters, progress] = [element("div", {}), element("p", { role: "status" })];
+  const button = form("Redrive", async () => {
+    if (!confirm(`Publish the dead letters of ${name} again? Every subscription of their source topics gets them.`)) return;
+    await redrive(name, (done, total) => progress.replaceChildren(`${done} of ${total} dead letters redriven.`));
+  });
+  return {
+    content: [element("h1", {}, `Dead letters in ${name}`), button, progress, letters, link("Search all of them", "topics", name)],
+    refresh: async () => {
+      const { messages } = await ask(`topics/${encodeURIComponent(name)}/messages?start.last=${MESSAGES}&without_data=true`);
+      renew(letters, [table(["id", "topic", "subscription", "attempts", "last error"], messages.map((/** @type {Answer} */ it) => [
+        link(it.message_id, "messages", it.message_id),
+        ...["source_topic", "subscription", "attempts", "last_error"].map((fact) => it.attributes[`quorate.${fact}`] || "–"),
+      ]), "There are no dead letters.")]);
+    },
+  };
+}
+
+/**
+ * The events of a trace, the oldest first.
+ * @param {Answer[]} events
+ */
+function timeline(events) {
+  /** @type {Intl.DateTimeFormatOptions} */
+  const format = { month: "short", day: "numeric", hour: "2-digit", minute: "2-digit", second: "2-digit", fractionalSecondDigits: 3 };
+  return element("ol", { class: "timeline" }, ...events.map(({ kind, time, detail }) => element("li", {},
+    element("strong", {}, kind.replace("_", " ")), ` ${detail}`,
+    time ? element("div", { class: "quiet" }, new Date(time).toLocaleString(undefined, format)) : null)));
+}
+
+/**
+ * One message, and its trace.
  * @param {string} id
  * @returns {View}
  */
 function message(id) {
-  const shown = element("div", {});
+  const [shown, history] = [element("div", {}), element("div", {})];
   return {
-    content: [element("h1", {}, `Message ${id}`), shown],
+    content: [element("h1", {}, `Message ${id}`), shown, element("h2", {}, "Trace"), history],
+    refresh: async () => {
+      const trace = await ask(`messages/${encodeURIComponent(id)}:trace`);
+      renew(history, [timeline(trace.events), ...trace.subscriptions.flatMap((/** @type {Answer} */ it) => [
+        element("p", {}, link(it.subscription, "subscriptions", it.subscription), `: ${it.state.replace("_", " ")} (${it.detail})`), timeline(it.events),
+      ]), element("p", { class: "bad" }, trace.unsearched_entries ? `Events may be missing: try quorate trace ${id} --search 25s.` : null)]);
+    },
     start: async () => {
       const { message: it } = await ask(`messages/${encodeURIComponent(id)}`);
       let data = it.data ?? `${it.data_base64} (Base64)`;
@@ -367,6 +231,7 @@ function chosen() {
   const [kind, name] = location.hash.replace(/^#\//, "").split("/").map(decodeURIComponent);
   if (kind === "topics" && name) return topic(name);
   if (kind === "subscriptions" && name) return subscription(name);
+  if (kind === "dead-letters" && name) return deadLetters(name);
   if (kind === "messages" && name) return message(name);
   return overview();
 }
@@ -402,7 +267,7 @@ async function navigate() {
 
 byId("login").addEventListener("submit", (event) => {
   event.preventDefault();
-  key = /** @type {HTMLInputElement} */ (byId("key")).value.trim();
+  useKey(/** @type {HTMLInputElement} */ (byId("key")).value.trim());
   navigate();
 });
 addEventListener("hashchange", navigate);
