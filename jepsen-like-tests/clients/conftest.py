@@ -1,0 +1,42 @@
+"""Clusters of real processes for Google's clients. QUORATE_BIN names the binary."""
+
+import json
+import os
+import subprocess
+import time
+
+import pytest
+
+# Google's libraries otherwise probe for the metadata server of their cloud.
+os.environ.update(NO_GCE_CHECK="true", METADATA_SERVER_DETECTION="none", GCE_METADATA_HOST="127.0.0.1:1")
+os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "false"
+
+
+class Cluster:
+    def __init__(self, home, *options):
+        self.home = home
+        self.env = {"PATH": os.environ["PATH"], "HOME": str(home), "TMPDIR": str(home)}
+        self.servers = self.json("dev", "--ephemeral", "--detach", *options)[0]["servers"]
+
+    def run(self, *arguments):
+        done = subprocess.run([os.environ["QUORATE_BIN"], *arguments], env=self.env, capture_output=True, text=True)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    def json(self, *arguments):
+        return [json.loads(line) for line in self.run(*arguments, "-o", "json").splitlines()]
+
+
+@pytest.fixture(scope="module")
+def cluster(request, tmp_path_factory):
+    started = Cluster(tmp_path_factory.mktemp("home"), *getattr(request.module, "OPTIONS", []))
+    os.environ["PUBSUB_EMULATOR_HOST"] = started.servers[0]
+    yield started
+    started.run("dev", "stop")
+
+
+def eventually(look, what=None, seconds=120):
+    deadline = time.monotonic() + seconds
+    while not look():
+        assert time.monotonic() < deadline, what and what()
+        time.sleep(0.05)
