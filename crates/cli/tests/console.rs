@@ -126,7 +126,7 @@ fn a_dead_letter_is_traced_and_redriven(cluster: &Cluster, browser: &Browser, ho
     post("subscriptions?start.earliest", json!({ "name": "strict", "topic": "books", "dead_letter_policy": policy }));
     let delivery = &post("subscriptions/strict:pull", json!({ "max_messages": 1, "wait": "20s" }))["deliveries"][0];
     post("subscriptions/strict:nack", json!({ "ack_ids": [delivery["ack_id"]], "error": hostile }));
-    browser.run(&format!("location.hash = '#/messages/' + {}", delivery["message"]["message_id"]));
+    browser.run(&format!("location.hash = '#/messages/' + {}", delivery["message_id"]));
     browser.wait_for("dead lettered");
     assert_eq!(
         browser.run("return [document.images.length, document.documentElement.scrollWidth <= 400]"),

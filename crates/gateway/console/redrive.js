@@ -23,9 +23,9 @@ export async function redrive(topic, progress) {
   while (done < total) {
     const { deliveries } = await ask(`${path}:pull`, { body: { max_messages: Math.min(total - done, 20), wait: "2s" } });
     if (deliveries.length === 0) throw new Error("The remaining dead letters are in flight elsewhere. Try again in 10 seconds.");
-    for (const { message, ack_id } of deliveries) {
-      await republish(message);
-      await ask(`${path}:acknowledge`, { body: { ack_ids: [ack_id] } });
+    for (const letter of deliveries) {
+      await republish(letter);
+      await ask(`${path}:acknowledge`, { body: { ack_ids: [letter.ack_id] } });
       progress(++done, total);
     }
   }
