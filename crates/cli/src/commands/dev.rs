@@ -271,7 +271,12 @@ async fn stop(output: Output) -> Result<(), Failure> {
 impl Choice {
     async fn signal(&self, signal: Signal, done: &'static str, output: Output) -> Result<(), Failure> {
         let cluster = DevCluster::running()?;
-        let chosen = self.nodes(&cluster).await?;
+        let mut chosen = self.nodes(&cluster).await?;
+        // `all` skips stopped nodes, unless no other is left.
+        let is_there = |id: &u64| cluster.node(*id).is_ok_and(|node| node.state() != ProcessState::Gone);
+        if chosen.iter().any(is_there) {
+            chosen.retain(is_there);
+        }
         let mut rows = Vec::new();
         // All at once, before anything is waited for: that is what `all` is for.
         for id in &chosen {
