@@ -1,0 +1,26 @@
+# Build from the root of the repository. `--build-context package=FOLDER` takes FOLDER/quorate.deb instead of compiling.
+ARG BASE=debian:bookworm-slim
+
+FROM rust:1-bookworm AS package
+WORKDIR /source
+COPY . .
+RUN cargo xtask package --no-tests && cp target/package/quorate.deb /
+
+FROM ${BASE} AS unpacked
+COPY --from=package /quorate.deb /
+RUN dpkg-deb --extract /quorate.deb /files
+
+FROM ${BASE}
+RUN apt-get update \
+    && apt-get install --yes --no-install-recommends ca-certificates curl libstdc++6 \
+    && rm -rf /var/lib/apt/lists/* \
+    && install -d -o 10001 -g 10001 /data
+COPY --from=unpacked /files/usr/bin/quorate /usr/bin/
+USER 10001:10001
+ENV QUORATE_NODE_DATA_DIR=/data/node QUORATE_LISTEN_CLIENT=0.0.0.0:50051 QUORATE_LISTEN_METRICS=0.0.0.0:9090
+VOLUME /data
+EXPOSE 50051 9090
+HEALTHCHECK --interval=10s --start-period=1m CMD ["curl", "--fail", "--silent", "--noproxy", "*", "http://127.0.0.1:9090/readyz"]
+ENTRYPOINT ["quorate"]
+# A cluster of one node, for clients on the container's host.
+CMD ["server", "--set", "node.id=1", "--set", "cluster.voters=1=127.0.0.1:50052", "--set", "node.client_address=127.0.0.1:50051"]

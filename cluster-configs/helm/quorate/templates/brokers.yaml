@@ -1,0 +1,115 @@
+{{- $labels := include "quorate.labels" (list . "broker") }}
+{{- $peers := include "quorate.addresses" (list . .Values.founders 50052) }}
+{{- if lt (int .Values.replicas) (int .Values.founders) }}
+{{- fail (printf "replicas: %v is less than founders (%v)" .Values.replicas .Values.founders) }}
+{{- end }}
+{{- if and (eq (int .Values.founders) 1) (gt (int .Values.replicas) 1) }}
+{{- fail "founders: 1 allows one replica only: a sole founder that loses its volume would found a second cluster" }}
+{{- end }}
+# Outside the pod template, so that `rejoin` restarts no healthy broker.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{ $labels }}
+data:
+  start.sh: {{ .Files.Get "files/start.sh" | quote }}
+  founders: |
+    {{- range splitList " " (seq (int .Values.founders)) }}
+    {{- if not (has . (toStrings $.Values.rejoin)) }}
+    {{ . }}
+    {{- end }}
+    {{- end }}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{ $labels }}
+spec:
+  serviceName: {{ .Release.Name }}-nodes
+  replicas: {{ .Values.replicas }}
+  ordinals: { start: 1 }
+  # No founder is ready before all of them run.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: {{ $labels }}
+  template:
+    metadata:
+      labels: {{ $labels }}
+    spec:
+      {{- include "quorate.pod" . | nindent 6 }}
+      terminationGracePeriodSeconds: {{ mul 60 (add1 .Values.stopWaitMinutes) }}
+      {{- if .Values.oneBrokerPerMachine }}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector: { matchLabels: {{ $labels }} }
+      {{- end }}
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector: { matchLabels: {{ $labels }} }
+      containers:
+        - name: broker
+          {{- include "quorate.container" . | nindent 10 }}
+          command: [sh, /config/start.sh]
+          env:
+            - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+            - { name: DOMAIN, value: {{ include "quorate.domain" . | quote }} }
+            - { name: PEERS, value: {{ quote $peers }} }
+            - name: VOTERS
+              value: "{{ range $index, $peer := splitList "," $peers }}{{ if $index }},{{ end }}{{ add1 $index }}={{ $peer }}{{ end }}"
+            - { name: QUORATE_SERVER, value: "127.0.0.1:50051" }
+            {{- if .Values.secret }}
+            - { name: QUORATE_KEY_FILE, value: /secret/admin.key }
+            {{- end }}
+            {{- $defaults := dict "cluster.name" .Release.Name "limits.memory_bytes" (printf "%dMiB" (div .Values.memoryMiB 2)) }}
+            {{- range $key, $value := mergeOverwrite $defaults .Values.settings }}
+            - name: {{ printf "QUORATE_%s" $key | upper | replace "." "_" | quote }}
+              value: {{ kindIs "string" $value | ternary $value (toJson $value) | replace "$" "$$" | quote }}
+            {{- end }}
+          ports:
+            - { name: client, containerPort: 50051 }
+            - { name: peer, containerPort: 50052 }
+            - { name: metrics, containerPort: 9090 }
+          resources:
+            requests: { cpu: {{ quote .Values.cpu }} }
+            limits: { memory: {{ .Values.memoryMiB }}Mi }
+          startupProbe: { httpGet: { path: /livez, port: 9090 }, periodSeconds: 2, failureThreshold: 900 }
+          livenessProbe: { httpGet: { path: /livez, port: 9090 }, timeoutSeconds: 5, failureThreshold: 6 }
+          readinessProbe: { httpGet: { path: /readyz, port: 9090 }, timeoutSeconds: 5, periodSeconds: 5 }
+          lifecycle:
+            # Waits until the cluster can spare a node.
+            preStop: { httpGet: { path: "/readyz/replicas?wait={{ .Values.stopWaitMinutes }}m", port: 9090 } }
+          volumeMounts:
+            - { name: data, mountPath: /data }
+            - { name: config, mountPath: /config }
+            {{- if .Values.secret }}
+            - { name: secret, mountPath: /secret }
+            {{- end }}
+      volumes:
+        - { name: config, configMap: { name: {{ .Release.Name }} } }
+        {{- with .Values.secret }}
+        - { name: secret, secret: { secretName: {{ quote . }} } }
+        {{- end }}
+  volumeClaimTemplates:
+    - metadata: { name: data }
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources: { requests: { storage: {{ quote .Values.storage.size }} } }
+        {{- with .Values.storage.className }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{ $labels }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {{ $labels }}

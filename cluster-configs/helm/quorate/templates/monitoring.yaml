@@ -1,0 +1,37 @@
+{{- if .Values.monitoring.enabled }}
+apiVersion: monitoring.coreos.com/v1
+kind: ServiceMonitor
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{ toJson .Values.monitoring.labels }}
+spec:
+  # Names the job "quorate", as the dashboard expects.
+  jobLabel: app.kubernetes.io/name
+  selector:
+    matchLabels: {{ include "quorate.labels" (list . "broker") }}
+  endpoints: [{ port: metrics, interval: 15s }]
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{ toJson .Values.monitoring.labels }}
+{{- $own := printf `namespace=%q, service="%s-nodes"` .Release.Namespace .Release.Name }}
+spec: {{ .Files.Get "files/alerts.yml" | replace `job="quorate"` $own | nindent 2 }}
+    - name: quorate-pods
+      rules:
+        # A pod that can't be scheduled is no target, so QuorateNodeDown misses it.
+        - alert: QuoratePodMissing
+          expr: (count(up{ {{- $own -}} }) or vector(0)) < {{ .Values.replicas }}
+          for: 2m
+          labels: { severity: page }
+          annotations: { summary: "A broker of {{ .Release.Namespace }}/{{ .Release.Name }} isn't scheduled" }
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ .Release.Name }}-dashboard
+  labels: { grafana_dashboard: "1" }
+data:
+  quorate.json: {{ .Files.Get "files/quorate.json" | quote }}
+{{- end }}

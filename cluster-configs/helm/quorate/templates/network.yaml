@@ -1,0 +1,35 @@
+{{- $labels := include "quorate.labels" (list . "broker") }}
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{ $labels }}
+spec:
+  selector: {{ $labels }}
+  ports: [{ name: client, port: 50051 }]
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}-nodes
+  labels: {{ $labels }}
+spec:
+  clusterIP: None
+  # Brokers must find each other to become ready.
+  publishNotReadyAddresses: true
+  selector: {{ $labels }}
+  ports: [{ name: client, port: 50051 }, { name: peer, port: 50052 }, { name: metrics, port: 9090 }]
+---
+# Only brokers may reach the peer port.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{ $labels }}
+spec:
+  podSelector:
+    matchLabels: {{ $labels }}
+  ingress:
+    - ports: [{ port: 50051 }, { port: 9090 }]
+    - ports: [{ port: 50052 }]
+      from: [{ podSelector: { matchLabels: {{ $labels }} } }]

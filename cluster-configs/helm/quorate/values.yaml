@@ -1,0 +1,33 @@
+# Required: the image built from cluster-configs/docker/Dockerfile, such as registry.example/quorate:0.1.0.
+image: ""
+imagePullSecrets: []
+
+# Number of brokers. Before lowering it, drain and remove the nodes of the last pods.
+replicas: 3
+# The first 1, 3 or 5 pods found the cluster; later ones join it. A cluster of 1 cannot grow. Never change this after installing.
+founders: 3
+# Numbers of founding pods that have lost their volume, and join as new nodes. Leave them listed afterwards.
+rejoin: []
+
+# Name of a Secret that founds the cluster closed; docs/deployment.md lists its keys. Empty: the cluster is open.
+secret: ""
+# Settings of `quorate server template`, such as { cluster.heal_after_ms: 30min }.
+settings: {}
+
+# Memory of a broker. Half of it becomes limits.memory_bytes; replicas and the page cache use the rest.
+memoryMiB: 2048
+cpu: "1"
+storage: { size: 20Gi, className: "" }
+# Longest that a terminating pod waits until the cluster can spare it. Then it stops regardless.
+stopWaitMinutes: 10
+# false lets brokers share a machine, whose failure may then cost a majority.
+oneBrokerPerMachine: true
+nodeSelector: {}
+tolerations: []
+clusterDomain: cluster.local
+
+# Stateless front end for HTTP, gRPC and Pub/Sub clients, scaled by processor load.
+gateway: { enabled: false, minReplicas: 2, maxReplicas: 10, cpu: 500m, memory: 512Mi }
+
+# ServiceMonitor and alerts for the Prometheus Operator, and a dashboard for Grafana's sidecar. `labels` are those that Prometheus selects.
+monitoring: { enabled: false, labels: {} }

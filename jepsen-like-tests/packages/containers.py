@@ -1,0 +1,105 @@
+"""Runs the image without a container engine: as its user, on a read-only root, each host in a network namespace."""
+
+import json
+import shlex
+import shutil
+import subprocess
+import time
+import uuid
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+CONFIGS = ROOT / "cluster-configs"
+
+
+def run(*command):
+    if not shutil.which(command[0]):
+        pytest.skip(f"{command[0]} isn't installed")
+    done = subprocess.run(command, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def eventually(attempt):
+    deadline = time.monotonic() + 90
+    while True:
+        try:
+            return attempt()
+        except AssertionError:
+            if time.monotonic() > deadline:
+                raise
+            time.sleep(0.2)
+
+
+class Network:
+    def __init__(self, image, folder):
+        self.image, self.folder, self.switch, self.hosts = image, folder, f"package-{uuid.uuid4().hex[:8]}", {}
+        (folder / "hosts").write_text("127.0.0.1 localhost\n")
+        run("ip", "netns", "add", self.switch)
+        run("ip", "-n", self.switch, "link", "add", "name", "switch", "up", "type", "bridge")
+
+    def host(self, name):
+        if name not in self.hosts:
+            self.hosts[name] = Host(self, name, len(self.hosts) + 1)
+        return self.hosts[name]
+
+    def close(self):
+        for host in self.hosts.values():
+            host.kill()
+            run("ip", "netns", "delete", host.namespace)
+        run("ip", "netns", "delete", self.switch)
+
+
+class Host:
+    def __init__(self, network, name, number):
+        self.image, self.namespace, self.process = network.image, f"{network.switch}-{number}", None
+        self.env = dict(it.split("=", 1) for it in self.image.config["Env"])
+        self.data = network.folder / name
+        self.mounts = {"/data": self.data, "/etc/hosts": network.folder / "hosts", "/dev": Path("/dev"), "/proc": Path("/proc")}
+        self.replace_volume()
+        run("ip", "netns", "add", self.namespace)
+        run("ip", "-n", network.switch, *f"link add port{number} up master switch type veth peer eth0 netns {self.namespace}".split())
+        for setting in [f"address add 192.0.2.{number}/24 dev eth0", "link set eth0 up", "link set lo up"]:
+            run("ip", "-n", self.namespace, *setting.split())
+        with self.mounts["/etc/hosts"].open("a") as hosts:
+            print(f"192.0.2.{number} {name}", file=hosts)
+
+    def replace_volume(self):
+        shutil.rmtree(self.data, ignore_errors=True)
+        run("cp", "-a", self.image.root / "data", self.data)
+
+    def inside(self, command):
+        root = self.image.root
+        steps = [["mount", "--bind", "-o", "ro", root, root]]
+        for path, source in self.mounts.items():
+            target = root / path[1:]
+            (target.mkdir if source.is_dir() else target.touch)(exist_ok=True)
+            steps += [["mount", "--bind", source, target], ["mount", "-o", "remount,bind,rw", target]]
+        variables = map("=".join, self.env.items())
+        steps.append(["exec", "chroot", "--userspec", self.image.config["User"], root, "env", "-i", *variables, *command])
+        # `ip netns exec` gives the command a mount namespace of its own.
+        return ["ip", "netns", "exec", self.namespace, "sh", "-ec", "\n".join(shlex.join(map(str, it)) for it in steps)]
+
+    def run(self, *command):
+        return run(*self.inside(command))
+
+    def quorate(self, *arguments):
+        return [json.loads(line) for line in self.run("quorate", *arguments, "-o", "json").splitlines()]
+
+    def start(self, *command):
+        self.process = subprocess.Popen(self.inside(command))
+
+    def wait_until_healthy(self):
+        def check():
+            if self.process.poll() is not None:
+                pytest.fail(f"{self.data.name} ended with {self.process.returncode}")
+            self.run(*self.image.config["Healthcheck"]["Test"][1:])
+
+        eventually(check)
+
+    def kill(self):
+        if self.process:
+            self.process.kill()
+            self.process.wait()

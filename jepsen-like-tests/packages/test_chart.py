@@ -1,0 +1,127 @@
+"""The Helm chart: its objects against Kubernetes' schemas, and its pods as processes of the image."""
+
+import json
+import secrets
+
+import kubernetes_validate
+import pytest
+import yaml
+from containers import CONFIGS, eventually, run
+
+
+def render(*values):
+    values = [f"--set={it}" for it in ["image=quorate", *values]]
+    text = run("helm", "template", "bus", CONFIGS / "helm/quorate", "--namespace=shop", "--kube-version=1.31.0", *values)
+    return {(it["kind"], it["metadata"]["name"]): it for it in yaml.safe_load_all(text) if it}
+
+
+class Release:
+    def __init__(self, network, *values):
+        self.network, self.values = network, []
+        self.volumes = {name: network.folder / name for name in ["config", "secret"]}
+        for folder in self.volumes.values():
+            folder.mkdir()
+        self.upgrade(*values)
+
+    def upgrade(self, *values):
+        self.values += values
+        self.objects = render(*self.values)
+        for name, text in self.objects["ConfigMap", "bus"]["data"].items():
+            (self.volumes["config"] / name).write_text(text)
+
+    def start(self, name, pod):
+        host, (container,) = self.network.host(name), pod["spec"]["containers"]
+        host.env |= {it["name"]: it.get("value", name.split(".")[0]) for it in container.get("env", [])}
+        host.mounts |= {it["mountPath"]: self.volumes.get(it["name"], host.data) for it in container.get("volumeMounts", [])}
+        host.start(*container["command"])
+        return host
+
+    def start_brokers(self, *numbers):
+        brokers = self.objects["StatefulSet", "bus"]["spec"]
+        hosts = [self.start(f"bus-{it}.{brokers['serviceName']}.shop.svc.cluster.local", brokers["template"]) for it in numbers]
+        for host in hosts:
+            host.wait_until_healthy()
+        return hosts
+
+    def probe(self, host):
+        (container,) = self.objects["StatefulSet", "bus"]["spec"]["template"]["spec"]["containers"]
+        for probe in [container["lifecycle"]["preStop"], *(container[f"{it}Probe"] for it in ["startup", "liveness", "readiness"])]:
+            self.network.host("kubelet").run("curl", "--fail", "-m60", "{}:{port}{path}".format(host.data.name, **probe["httpGet"]))
+
+    def helm_test(self):
+        assert self.start("test", self.objects["Pod", "bus-test"]).process.wait() == 0
+
+
+@pytest.mark.parametrize("values", ["replicas=1,founders=1", "replicas=3", "replicas=7,founders=5,rejoin={2},secret=keys,storage.className=fast,oneBrokerPerMachine=false"])
+def test_objects_follow_the_schemas(values):
+    objects = render(values, "gateway.enabled=true,monitoring.enabled=true")
+    del objects["PrometheusRule", "bus"]
+    assert objects["Service", "bus-nodes"]["metadata"]["labels"][objects.pop(("ServiceMonitor", "bus"))["spec"]["jobLabel"]] == "quorate"
+    assert json.loads(objects["ConfigMap", "bus-dashboard"]["data"]["quorate.json"])["panels"]
+    for it in objects.values():
+        kubernetes_validate.validate(it, "1.33", strict=True)
+
+
+@pytest.mark.parametrize("value", ["replicas=2", "founders=2", "founders=1", "replica=5", "memoryMiB=100", "image="])
+def test_a_wrong_value_is_named(value):
+    with pytest.raises(AssertionError, match=value.split("=")[0]):
+        render(value)
+
+
+def test_a_missing_pod_raises_an_alert_and_another_release_does_not(tmp_path):
+    (tmp_path / "rules.yml").write_text(yaml.dump(render("monitoring.enabled=true")["PrometheusRule", "bus"]["spec"]))
+    pods = [("bus", 1, "1x20"), ("bus", 2, "1x20"), ("bus", 3, "1x10 stale"), ("other", 1, "0x20")]
+    series = [{"series": f'up{{job="quorate",namespace="shop",service="{name}-nodes",pod="{pod}"}}', "values": up} for name, pod, up in pods]
+    firing = {"10m": [], "15m": [{"labels": '{alertname="QuoratePodMissing"}', "value": 1}]}
+    cases = [{"expr": 'sum by (alertname) (ALERTS{alertstate="firing"})', "eval_time": at, "exp_samples": it} for at, it in firing.items()]
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": cases}
+    (tmp_path / "test.yml").write_text(yaml.dump({"rule_files": ["rules.yml"], "tests": [test]}))
+    run("promtool", "test", "rules", tmp_path / "test.yml")
+
+
+def test_scaling_and_rejoining_restart_no_broker():
+    before, after = (it["StatefulSet", "bus"]["spec"]["template"] for it in [render(), render("replicas=5,rejoin={2}")])
+    assert before == after
+
+
+def test_a_single_broker_can_be_stopped(network):
+    release = Release(network, "replicas=1,founders=1")
+    (broker,) = release.start_brokers(1)
+    release.helm_test()
+    release.probe(broker)
+
+
+@pytest.mark.parametrize("secret", ["", "keys"], ids=["open", "closed"])
+def test_pods_form_a_cluster_replace_a_lost_volume_and_grow(network, secret):
+    release, key = Release(network, f"secret={secret},gateway.enabled=true"), "qk_" + secrets.token_hex(32)
+    files = release.volumes["secret"]
+    (files / "admin.key").write_text(key)
+    first, second, _ = release.start_brokers(1, 2, 3)
+    if secret:
+        (files / "ca.pem").write_text(first.run("quorate", "access", "ca"))
+        first.env["QUORATE_CA_FILE"] = "/secret/ca.pem"
+        for number in [2, 4]:
+            (files / f"invitation-{number}").write_text(first.run("quorate", "node", "invite"))
+    release.helm_test()
+    release.probe(first)
+
+    first.quorate("topic", "create", "books")
+    release.start("gateway", release.objects["Deployment", "bus-gateway"]["spec"]["template"])
+    eventually(lambda: first.run("curl", "gateway:8080"))
+    send = ["curl", "--fail", "gateway:8080/v1/topics/books:send", "-d", "hello"]
+    if secret:
+        with pytest.raises(AssertionError, match="401"):
+            first.run(*send)
+        send += ["--oauth2-bearer", key]
+    first.run(*send)
+
+    second.kill()
+    second.replace_volume()
+    release.upgrade("rejoin={2}")
+    release.start_brokers(2)
+    first.quorate("node", "replace", "2", "4")
+    release.upgrade("replicas=4")
+    release.start_brokers(4)
+    first.quorate("cluster", "health", "--wait")
+    first.kill()
+    assert eventually(lambda: second.run("quorate", "read", "books", "--exit", "-o", "raw")) == "hello\n"
