@@ -40,6 +40,8 @@ enum Measurement {
     Neighbours(Rest),
     /// Loading a stream among millions of events, and the cost of an expected version
     Streams(Rest),
+    /// Google's Go client against Quorate and against Google's emulator and fake, and HTTP; needs go
+    Pubsub(Rest),
 }
 
 /// Passed on; `--help` lists what there is.
@@ -90,11 +92,17 @@ impl Bench {
             build(&["--workspace", "--bin", "quorate", "--bin", "measure"])?;
             match self.measurement {
                 Measurement::Peers(_) => build(&["--manifest-path", PEERS]),
+                Measurement::Pubsub(_) => {
+                    let mut go = workshop.command("go");
+                    go.args(["build", "-o"]).arg(workshop.built(profile, "measure-pubsub")).arg("./bench");
+                    run(go.current_dir(workshop.root.join(crate::clients::FOLDER).join("go")), "Install Go.")
+                }
                 _ => Ok(Done::Passed),
             }
         })?;
         let (program, name, rest) = match &self.measurement {
             Measurement::Peers(rest) => ("quorate-peers", None, &rest.arguments),
+            Measurement::Pubsub(rest) => ("measure-pubsub", None, &rest.arguments),
             Measurement::Compare(compare) => ("measure", Some("compare"), &compare.arguments),
             Measurement::Sweep(rest) => ("measure", Some("sweep"), &rest.arguments),
             Measurement::Failover(rest) => ("measure", Some("failover"), &rest.arguments),
@@ -105,7 +113,7 @@ impl Bench {
         let mut command = Command::new(workshop.built(profile, program));
         command.arg("--quorate").arg(workshop.built(profile, "quorate"));
         command.args(name).args(sides).args(rest).current_dir(&workshop.root);
-        steps.run(name.unwrap_or("peers"), || {
+        steps.run(name.unwrap_or(program), || {
             // It takes this process's place, so that Ctrl-C reaches it and it can stop what it started.
             let error = command.exec();
             Err(Failure::new(format!("`{program}` could not be started: {error}."), BUILD_ADVICE))

@@ -1,7 +1,10 @@
 //! All automation of the repository, in Rust: `cargo xtask <task>`.
 //!
 //! - [`bench`]: measurements of whole clusters
+//! - [`clients`]: tests with Google's Pub/Sub clients
 //! - [`jepsen`]: clusters under faults, simulated and real
+//! - [`package`]: the Debian package, the image and the Helm chart
+//! - [`pytest`]: tests written in Python
 //! - [`programs`]: test programs, and how all of them are run
 //! - [`rocksdb`]: the library that takes longest to compile, once for all clones
 //! - [`sabotage`]: planted bugs that the tests must catch
@@ -15,8 +18,11 @@ use clap::{Parser, Subcommand};
 use std::process::ExitCode;
 
 mod bench;
+mod clients;
 mod jepsen;
+mod package;
 mod programs;
+mod pytest;
 mod rocksdb;
 mod sabotage;
 mod setup;
@@ -45,6 +51,14 @@ enum Task {
     },
     /// Set up, build, and run every test of the workspace
     Test,
+    /// Test with Google's Pub/Sub clients for Python, Go, Node and Java; needs go, npm and mvn
+    Clients {
+        /// Passed on to pytest
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        arguments: Vec<String>,
+    },
+    /// Build the Debian package; test it, the container image, the Compose file and the Helm chart
+    Package(package::Package),
     /// Measure clusters of processes on this machine
     Bench(bench::Bench),
     /// Run clusters of processes under faults, and judge what clients were told
@@ -72,6 +86,8 @@ fn main() -> ExitCode {
         Task::Setup => tasks::set_up(),
         Task::Dev { arguments } => tasks::dev(&arguments),
         Task::Test => tasks::test(),
+        Task::Clients { arguments } => clients::all(&arguments),
+        Task::Package(package) => package.run(),
         Task::Bench(bench) => bench.run(),
         Task::Chaos(rest) => jepsen::hand_over("chaos", &rest),
         Task::Failover(rest) => jepsen::hand_over("failover", &rest),

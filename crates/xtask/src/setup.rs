@@ -14,7 +14,7 @@ const FOR_BUILDING: [&str; 6] = ["libclang-dev", "clang", "g++", "ccache", "pkg-
 
 /// Further packages for tests, which change networks, disks, clocks and system calls, run the programs that the manual prints, open the
 /// console in a browser, and check the alerts in `cluster-configs`.
-const FOR_TESTS: [&str; 18] = [
+const FOR_TESTS: [&str; 20] = [
     "iproute2",
     "nftables",
     "ethtool",
@@ -23,8 +23,10 @@ const FOR_TESTS: [&str; 18] = [
     "e2fsprogs",
     "curl",
     "python3",
+    "python3-venv",
     "mypy",
     "pyflakes3",
+    "shellcheck",
     "python3-grpcio",
     "ruby-grpc",
     "protobuf-compiler-grpc",
@@ -35,17 +37,27 @@ const FOR_TESTS: [&str; 18] = [
     "prometheus",
 ];
 
-/// Whether packages are needed to build programs, or also to run all tests.
+/// Further packages to build and run the Debian package and the image.
+const FOR_PACKAGES: [&str; 5] = ["dpkg-dev", "buildah", "mmdebstrap", "iproute2", "python3-venv"];
+
+/// What system packages are needed for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
     Building,
     Testing,
+    Packaging,
+    TestingPackages,
 }
 
 impl Purpose {
     fn packages(self) -> Vec<&'static str> {
-        let for_tests: &[&str] = if self == Purpose::Testing { &FOR_TESTS } else { &[] };
-        [&FOR_BUILDING, for_tests].concat()
+        let further: &[&str] = match self {
+            Purpose::Building => &[],
+            Purpose::Testing => &FOR_TESTS,
+            Purpose::Packaging => &["dpkg-dev"],
+            Purpose::TestingPackages => &FOR_PACKAGES,
+        };
+        [&FOR_BUILDING, further].concat()
     }
 }
 

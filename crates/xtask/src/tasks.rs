@@ -3,7 +3,7 @@
 use crate::setup::{self, Purpose, Workshop};
 use crate::steps::{Done, Failure, Steps, run};
 use crate::tidy;
-use crate::{programs, rocksdb, sabotage};
+use crate::{clients, package, programs, rocksdb, sabotage};
 use std::fs;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -15,7 +15,7 @@ const LOCKED_ADVICE: &str = "Mend the first error above; if Cargo.lock is out of
 
 /// The binary, with the same features of shared crates as all other builds here: another choice of
 /// packages would build half of them twice.
-const BUILD_QUORATE: [&str; 5] = ["build", "--locked", "--workspace", "--bin", "quorate"];
+pub(crate) const BUILD_QUORATE: [&str; 5] = ["build", "--locked", "--workspace", "--bin", "quorate"];
 
 /// The page that is generated from the table of errors in `quorate-model`.
 const ERRORS_PAGE: &str = "docs/errors.md";
@@ -46,7 +46,7 @@ pub(crate) fn dev(arguments: &[String]) -> Result<(), Failure> {
 
 pub(crate) fn test() -> Result<(), Failure> {
     let mut workshop = Workshop::find()?;
-    let mut steps = Steps::new(5);
+    let mut steps = Steps::new(7);
     steps.run("system packages", || setup::install_packages(Purpose::Testing))?;
     steps.run("RocksDB", || rocksdb::provide(&mut workshop))?;
     let cargo = |arguments: &[&str], advice: &str| run(&mut workshop.cargo(arguments), advice);
@@ -56,7 +56,17 @@ pub(crate) fn test() -> Result<(), Failure> {
         // Tests run the examples as programs.
         cargo(&["build", "--locked", "--workspace", "--examples"], LOCKED_ADVICE)
     })?;
+    // Not in `verify`, which would compile the server a second time: tests turn on more features of its dependencies.
+    steps.check("generated pages", || {
+        let generated = errors_page(&workshop)?;
+        let written = fs::read_to_string(workshop.root.join(ERRORS_PAGE)).unwrap_or_default();
+        if generated == written {
+            return Ok(Done::Passed);
+        }
+        Err(Failure::new(format!("{ERRORS_PAGE} is not what the table of errors says."), "Run `cargo xtask fix`."))
+    });
     steps.check("tests, among them clusters of real processes", || programs::run(&tests, &workshop.built("tests", "")));
+    steps.check("Google's Pub/Sub client for Python", || clients::quick(&workshop));
     steps.check("examples in the documentation", || {
         cargo(&["test", "--locked", "--workspace", "--doc"], "Mend the example named above.")
     });
@@ -94,18 +104,21 @@ pub(crate) fn verify() -> Result<(), Failure> {
         check.args(["--project", "crates/gateway/console/jsconfig.json"]).current_dir(&workshop.root);
         run(&mut check, "Mend the first error above; `cargo xtask setup` installs tsc.")
     });
-    steps.check("types and lints of the Python example", || {
+    steps.check("types and lints of Python code", || {
         let (example, advice) = (workshop.root.join("docs/examples/bus_worker.py"), "Mend the first error above.");
         run(Command::new("mypy").args(["--strict", "--cache-dir=/dev/null"]).arg(&example), advice)?;
-        run(Command::new("pyflakes3").arg(&example), advice)
+        run(
+            Command::new("pyflakes3").arg(&example).args([clients::FOLDER, package::TESTS]).current_dir(&workshop.root),
+            advice,
+        )
     });
-    steps.check("generated pages", || {
-        let generated = errors_page(&workshop)?;
-        let written = fs::read_to_string(workshop.root.join(ERRORS_PAGE)).unwrap_or_default();
-        if generated == written {
-            return Ok(Done::Passed);
-        }
-        Err(Failure::new(format!("{ERRORS_PAGE} is not what the table of errors says."), "Run `cargo xtask fix`."))
+    steps.check("lints of shell scripts", || {
+        let scripts =
+            ["../.ci/run", "debian/build.sh", "debian/postinst", "debian/prerm", "helm/quorate/files/start.sh"];
+        run(
+            Command::new("shellcheck").args(scripts).current_dir(workshop.root.join("cluster-configs")),
+            "Mend the first error above.",
+        )
     });
     steps.finish("verify", "Each failed step's own last line above says what to do.")
 }
@@ -125,6 +138,7 @@ pub(crate) fn fix() -> Result<(), Failure> {
         run(&mut workshop.cargo(&["fmt", "--all"]), "Run `rustup component add rustfmt` if it is missing.")
     })?;
     steps.run("generated pages", || {
+        run(&mut workshop.cargo(&BUILD_QUORATE), LOCKED_ADVICE)?;
         write_page(&workshop.root.join(ERRORS_PAGE), &errors_page(&workshop)?)?;
         Ok(Done::Passed)
     })?;
@@ -159,7 +173,6 @@ fn deny(workshop: &Workshop) -> Result<Done, Failure> {
 
 /// `docs/errors.md` as the built binary says it.
 fn errors_page(workshop: &Workshop) -> Result<String, Failure> {
-    run(&mut workshop.cargo(&BUILD_QUORATE), LOCKED_ADVICE)?;
     let mut explain = Command::new(workshop.quorate());
     explain.args(["explain", "--all", "--markdown"]);
     let failed = |why: String| Failure::new(format!("`quorate explain --all --markdown` failed: {why}."), BUILD_ADVICE);

@@ -1,0 +1,56 @@
+//! `cargo xtask package`: builds the Debian package, and tests it, the image, the Compose file and the Helm chart.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+
+use crate::setup::{self, Purpose, Workshop};
+use crate::steps::{Done, Failure, Steps, run};
+use crate::tasks::{BUILD_ADVICE, BUILD_QUORATE};
+use crate::{pytest, rocksdb};
+
+pub(crate) const TESTS: &str = "jepsen-like-tests/packages";
+
+#[derive(Args)]
+pub(crate) struct Package {
+    /// Pack this `quorate` binary instead of making a release build
+    #[arg(long, value_name = "FILE")]
+    binary: Option<PathBuf>,
+    /// Only build the Debian package
+    #[arg(long)]
+    no_tests: bool,
+}
+
+impl Package {
+    pub(crate) fn run(&self) -> Result<(), Failure> {
+        let mut workshop = Workshop::find()?;
+        let mut steps = Steps::new(4);
+        let purpose = if self.no_tests { Purpose::Packaging } else { Purpose::TestingPackages };
+        steps.run("system packages", || setup::install_packages(purpose))?;
+        steps.run("release build", || {
+            if self.binary.is_some() {
+                return Ok(Done::Skipped("--binary".to_owned()));
+            }
+            rocksdb::provide(&mut workshop)?;
+            run(workshop.cargo(&BUILD_QUORATE).arg("--release"), BUILD_ADVICE)
+        })?;
+        let binary = self.binary.clone().unwrap_or_else(|| workshop.built("release", "quorate"));
+        let package = workshop.built("package", "quorate.deb");
+        steps.run("Debian package", || pack(&workshop, &binary, &package))?;
+        steps.run("tests", || {
+            if self.no_tests {
+                return Ok(Done::Skipped("--no-tests".to_owned()));
+            }
+            run(pytest::command(&workshop, TESTS)?.env("QUORATE_DEB", &package), "Read the first failure above.")
+        })?;
+        steps.finish("package", "")
+    }
+}
+
+fn pack(workshop: &Workshop, binary: &Path, package: &Path) -> Result<Done, Failure> {
+    let binary = fs::canonicalize(binary)
+        .map_err(|error| Failure::new(format!("{}: {error}.", binary.display()), "Name a built `quorate` binary."))?;
+    let mut build = workshop.command(workshop.root.join("cluster-configs/debian/build.sh"));
+    run(build.arg(binary).arg(env!("CARGO_PKG_VERSION")).arg(package), "This needs Debian's dpkg-dev.")
+}
