@@ -99,7 +99,8 @@ def test_pods_form_a_cluster_replace_a_lost_volume_and_grow(network, secret):
     first, second, _ = release.start_brokers(1, 2, 3)
     if secret:
         (files / "ca.pem").write_text(first.run("quorate", "access", "ca"))
-        first.env["QUORATE_CA_FILE"] = "/secret/ca.pem"
+        for broker in [first, second]:
+            broker.env |= {"QUORATE_CA_FILE": "/secret/ca.pem", "QUORATE_SERVER_NAME": "nodes.quorate.internal"}
         for number in [2, 4]:
             (files / f"invitation-{number}").write_text(first.run("quorate", "node", "invite"))
     release.helm_test()
