@@ -49,7 +49,7 @@ pub struct SubscriptionTrace {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TraceEvent {
-    /// Such as `delivered`, `returned` or `acknowledged`.
+    /// The kind of event, such as `delivered`, `returned` or `acknowledged`.
     pub kind: String,
     /// `None`: the log has no time for it.
     pub time: Option<SystemTime>,

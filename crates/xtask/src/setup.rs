@@ -40,7 +40,7 @@ const FOR_TESTS: [&str; 20] = [
 /// Further packages to build and run the Debian package and the image.
 const FOR_PACKAGES: [&str; 5] = ["dpkg-dev", "buildah", "mmdebstrap", "iproute2", "python3-venv"];
 
-/// What system packages are needed for.
+/// Selects the system packages that a task needs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
     Building,

@@ -23,7 +23,7 @@ pub struct Catalog {
     retired: BTreeSet<TopicId>,
 }
 
-/// What a document describes. A new variant needs a new command tag.
+/// The kind of resource in a catalog document. A new variant needs a new command tag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Kind {
     /// Further settings of the topic with the same name.

@@ -10,7 +10,7 @@ use crate::ids::{Offset, SubscriptionId};
 /// Most notes in one settlement: more than the messages that can be in flight. Only expiry can exceed it.
 const NOTES_MAX: usize = 50_000;
 
-/// What a settlement tells traces beyond its effect.
+/// Delivery times and outcomes, logged with a settlement for traces only.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notes {
     /// The leader's clock when it proposed the settlement.

@@ -201,7 +201,7 @@ pub struct Dispatcher {
     /// What follows from the settlement that is being proposed.
     proposed: Option<Then>,
     answers: Vec<Answer>,
-    /// What traces should know of the settlement that is being proposed.
+    /// Trace notes for the settlement that is being proposed.
     observed: Vec<Observation>,
     /// Messages are due that were delivered by an earlier leader, and what lies before them isn't read yet.
     is_reading_up: bool,
