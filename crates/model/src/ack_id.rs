@@ -48,17 +48,20 @@ impl AckId {
 impl fmt::Display for AckId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Position { lane, place } = self.position;
-        f.pad(&opaque::format([
-            self.partition.topic.get(),
-            self.partition.index.into(),
-            self.subscription.get(),
-            self.generation.into(),
-            self.term,
-            self.lease.0,
-            u64::from(lane.to_byte()),
-            place.due_ms,
-            place.offset.get(),
-        ]))
+        opaque::format(
+            f,
+            [
+                self.partition.topic.get(),
+                self.partition.index.into(),
+                self.subscription.get(),
+                self.generation.into(),
+                self.term,
+                self.lease.0,
+                u64::from(lane.to_byte()),
+                place.due_ms,
+                place.offset.get(),
+            ],
+        )
     }
 }
 

@@ -44,7 +44,7 @@ impl MessageId {
 
 impl fmt::Display for MessageId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(&opaque::format([self.topic.get(), self.partition.into(), self.offset.get()]))
+        opaque::format(f, [self.topic.get(), self.partition.into(), self.offset.get()])
     }
 }
 

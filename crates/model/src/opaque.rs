@@ -3,6 +3,8 @@
 //! Each is a few numbers as varints, then one byte of their checksum, all in Crockford's base32 in lower case: short, safe
 //! in URLs and shells, and a typing error is noticed.
 
+use std::fmt;
+
 use crc_fast::crc32_iscsi;
 
 use crate::reason::Reason;
@@ -28,12 +30,22 @@ const fn characters_max(numbers: usize) -> usize {
     (numbers * varint::BYTES_MAX + 1) * 8 / 5 + 1
 }
 
-/// The text for some numbers.
-pub(crate) fn format<const N: usize>(numbers: [u64; N]) -> String {
-    let mut bytes = Vec::with_capacity(N * varint::BYTES_MAX + 1);
-    numbers.into_iter().for_each(|number| varint::put(&mut bytes, number));
-    bytes.push(checksum(&bytes));
-    encode_base32(&bytes)
+/// Numbers in the longest id. Ids are built on the stack: each delivery writes three and reads two.
+const NUMBERS_MAX: usize = 9;
+type Buffer = [u8; characters_max(NUMBERS_MAX)];
+
+/// Writes the text for some numbers.
+pub(crate) fn format<const N: usize>(f: &mut fmt::Formatter<'_>, numbers: [u64; N]) -> fmt::Result {
+    const { assert!(N <= NUMBERS_MAX) };
+    let (mut bytes, mut length): (Buffer, usize) = ([0; _], 0);
+    for number in numbers {
+        varint::emit(number, |byte| {
+            bytes[length] = byte;
+            length += 1;
+        });
+    }
+    bytes[length] = checksum(&bytes[..length]);
+    f.pad(encode_base32(&bytes[..=length], &mut [0; _]))
 }
 
 /// The numbers of a text; `what` names it in errors. Of all texts, only the one that [`format`] writes is read.
@@ -42,7 +54,8 @@ pub(crate) fn parse<const N: usize>(what: &'static str, text: &str) -> Result<[u
     if text.is_empty() || text.len() > limit {
         return Err(OpaqueIdError::Length { what, characters: text.len(), limit });
     }
-    let bytes = decode_base32(what, text)?;
+    let mut buffer = [0; _];
+    let bytes = decode_base32(what, text, &mut buffer)?;
     let (&check, mut rest) = bytes.split_last().ok_or(OpaqueIdError::malformed(what))?;
     if check != checksum(rest) {
         return Err(OpaqueIdError::Checksum { what });
@@ -58,29 +71,19 @@ fn checksum(numbers: &[u8]) -> u8 {
     crc32_iscsi(numbers).to_le_bytes()[0]
 }
 
-fn encode_base32(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity((bytes.len() * 8).div_ceil(5));
-    let (mut held, mut bits) = (0u32, 0);
-    for &byte in bytes {
-        held = held << 8 | u32::from(byte);
-        bits += 8;
-        while bits >= 5 {
-            bits -= 5;
-            text.push(digit(held >> bits));
+/// Five bytes make eight characters.
+fn encode_base32<'a>(bytes: &[u8], text: &'a mut Buffer) -> &'a str {
+    for (five, eight) in bytes.chunks(5).zip(text.chunks_mut(8)) {
+        let bits = five.iter().fold(0u64, |bits, byte| bits << 8 | u64::from(*byte)) << (8 * (5 - five.len()));
+        for (place, character) in eight.iter_mut().enumerate() {
+            *character = ALPHABET[(bits >> (35 - 5 * place) & 31) as usize];
         }
     }
-    if bits > 0 {
-        text.push(digit(held << (5 - bits)));
-    }
-    text
+    str::from_utf8(&text[..(bytes.len() * 8).div_ceil(5)]).expect("the alphabet is ASCII")
 }
 
-fn digit(value: u32) -> char {
-    char::from(ALPHABET[(value & 31) as usize])
-}
-
-fn decode_base32(what: &'static str, text: &str) -> Result<Vec<u8>, OpaqueIdError> {
-    let mut bytes = Vec::with_capacity(text.len() * 5 / 8);
+fn decode_base32<'a>(what: &'static str, text: &str, bytes: &'a mut Buffer) -> Result<&'a [u8], OpaqueIdError> {
+    let mut length = 0;
     let (mut held, mut bits) = (0u32, 0);
     for (position, character) in text.char_indices() {
         let value = VALUES.get(character as usize).copied().filter(|value| *value != NO_DIGIT);
@@ -89,14 +92,15 @@ fn decode_base32(what: &'static str, text: &str) -> Result<Vec<u8>, OpaqueIdErro
         bits += 5;
         if bits >= 8 {
             bits -= 8;
-            bytes.push((held >> bits & 0xff) as u8);
+            bytes[length] = (held >> bits & 0xff) as u8;
+            length += 1;
         }
     }
     // What is left must be the zeros that fill up the last character, and no character too many.
     if bits >= 5 || held & ((1 << bits) - 1) != 0 {
         return Err(OpaqueIdError::malformed(what));
     }
-    Ok(bytes)
+    Ok(&bytes[..length])
 }
 
 /// Why a text isn't an id.

@@ -7,12 +7,17 @@
 pub(crate) const BYTES_MAX: usize = 10;
 
 /// Appends `value`.
-pub(crate) fn put(out: &mut Vec<u8>, mut value: u64) {
+pub(crate) fn put(out: &mut Vec<u8>, value: u64) {
+    emit(value, |byte| out.push(byte));
+}
+
+/// Hands the bytes of `value` to `out`.
+pub(crate) fn emit(mut value: u64, mut out: impl FnMut(u8)) {
     while value >= 0x80 {
-        out.push((value & 0x7f) as u8 | 0x80);
+        out((value & 0x7f) as u8 | 0x80);
         value >>= 7;
     }
-    out.push((value & 0x7f) as u8);
+    out((value & 0x7f) as u8);
 }
 
 /// Bytes that [`put`] would append.
