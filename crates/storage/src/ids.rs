@@ -29,7 +29,7 @@ impl StateStore {
                 unwritten.fetch_sub(count, Ordering::AcqRel);
             }
         };
-        self.storage().write_ordered(puts.chain(deletion).collect(), Completion::call(written));
+        self.storage().write_deferred(puts.chain(deletion).collect(), Completion::call(written));
     }
 
     /// Finds the newest row of each id. May miss the last [`TRANSACTIONS_REMEMBERED`] ids, which the machine knows: waiting for their rows

@@ -1,5 +1,5 @@
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use quorate_model::sabotage::{Bug, is_planted};
@@ -15,6 +15,9 @@ use crate::error::StorageError;
 const COMMIT_OPS_MAX: usize = 4096;
 /// Most bytes in one commit. A single larger write is still committed whole.
 const COMMIT_BYTES_MAX: u64 = 8 << 20;
+
+/// Row operations that may wait for the next write.
+const DEFERRED_OPS_MAX: usize = 256;
 
 /// What to do when a write has been committed or has failed. Completions run on the writer, in the
 /// order in which the writes were enqueued, so they must be short and must not block.
@@ -79,12 +82,20 @@ enum Message {
 
 #[derive(Default)]
 struct Shared {
+    deferred: Mutex<Deferred>,
     queued_bytes: AtomicU64,
     commits: AtomicU64,
     syncs: AtomicU64,
     ops: AtomicU64,
     bytes: AtomicU64,
     observer: OnceLock<Box<dyn Fn(BatchReport) + Send + Sync>>,
+}
+
+/// Writes that go to the queue with the next one.
+#[derive(Default)]
+struct Deferred {
+    ops: Vec<RowOp>,
+    completions: Vec<Completion>,
 }
 
 /// Sums over the writer's life.
@@ -107,15 +118,37 @@ impl LogWriter {
     }
 
     /// Enqueues a write. Its completion runs exactly once, also when the writer has failed or is closed.
-    pub(crate) fn write(&self, ops: Vec<RowOp>, durability: Durability, done: Completion) {
+    pub(crate) fn write(&self, mut ops: Vec<RowOp>, durability: Durability, mut done: Completion) {
+        // Locked until the write is in the queue, so that no later one overtakes the deferred rows.
+        let mut deferred = self.shared.deferred.lock().unwrap_or_else(PoisonError::into_inner);
+        if !deferred.completions.is_empty() {
+            let Deferred { ops: earlier, completions } = std::mem::take(&mut *deferred);
+            ops.splice(..0, earlier);
+            done = Completion::call(move |result| {
+                completions.into_iter().chain([done]).for_each(|done| done.run(result.clone()))
+            });
+        }
         let bytes = ops.iter().map(RowOp::len_bytes).sum();
         self.shared.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
         let write = Write { ops, bytes, durability, done };
-        if let Err(mpsc::error::SendError(Message::Write(write))) = self.queue.send(Message::Write(write)) {
+        let sent = self.queue.send(Message::Write(write));
+        drop(deferred);
+        if let Err(mpsc::error::SendError(Message::Write(write))) = sent {
             self.shared.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
             let cause = self.failure.borrow().clone();
             write.done.run(Err(cause.unwrap_or(StorageError::Closed)));
         }
+    }
+
+    /// Adds rows to the next write, whenever that comes. Saves a wake-up and a system call.
+    pub(crate) fn defer(&self, ops: Vec<RowOp>, done: Completion) {
+        let mut deferred = self.shared.deferred.lock().unwrap_or_else(PoisonError::into_inner);
+        if deferred.ops.len() + ops.len() > DEFERRED_OPS_MAX {
+            drop(deferred);
+            return self.write(ops, Durability::Ordered, done);
+        }
+        deferred.ops.extend(ops);
+        deferred.completions.push(done);
     }
 
     /// Commits and syncs what is queued, then stops the loop. The device is gone when this returns.

@@ -199,3 +199,19 @@ fn every_commit_is_reported() {
     let report = reports.lock().unwrap()[0];
     assert_eq!((report.writes, report.ops, report.bytes, report.synced), (2, 2, 16, true));
 }
+
+#[test]
+fn deferred_rows_wait_for_the_next_write_and_precede_it() {
+    let (events, device) = device(None);
+    let (writer, run) = LogWriter::new(device);
+    let mut run = std::pin::pin!(run);
+    let mut step = || run.as_mut().now_or_never().map_or_else(|| taken(&events), |()| panic!("the writer ended"));
+    let seen = Arc::clone(&events);
+    writer.defer(vec![row(1)], Completion::call(move |result| seen.lock().unwrap().push(Done(1, result))));
+    assert_eq!(step(), []);
+    write(&writer, &events, 2, Durability::Synced);
+    assert_eq!(step(), [Commit(vec![1, 2], Durability::Synced), Done(1, Ok(())), Done(2, Ok(()))]);
+    let too_many = 0..=DEFERRED_OPS_MAX as u64;
+    too_many.clone().for_each(|number| writer.defer(vec![row(number)], Completion::None));
+    assert_eq!(step(), [Commit(too_many.collect(), Durability::Ordered)]);
+}

@@ -184,6 +184,12 @@ impl Storage {
         self.writer.write(ops, Durability::Ordered, done);
     }
 
+    /// Like [`Storage::write_ordered`], but the rows wait for the next write, and are lost if there is none. For rows that a restart derives
+    /// from the log: the checkpoint that would skip their entry is such a write.
+    pub(crate) fn write_deferred(&self, ops: Vec<RowOp>, done: Completion) {
+        self.writer.defer(ops, done);
+    }
+
     /// Like [`Storage::write`], and waits. If the future is dropped the rows are still written.
     pub async fn commit(&self, ops: Vec<RowOp>) -> Result<(), StorageError> {
         let (done, committed) = oneshot::channel();

@@ -55,7 +55,7 @@ impl StateStore {
                 places.iter().for_each(|place| _ = unwritten.remove(place));
             }
         };
-        self.storage().write_ordered(rows.iter().map(put).collect(), Completion::call(written));
+        self.storage().write_deferred(rows.iter().map(put).collect(), Completion::call(written));
     }
 
     /// Deletes the rows of all periods before `kept`.
