@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 /// The surface for clients.
-const PUBLIC: [&str; 12] = [
+const PUBLIC: [&str; 14] = [
     "quorate/v1/message.proto",
     "quorate/v1/messages.proto",
     "quorate/v1/publisher.proto",
@@ -17,6 +17,8 @@ const PUBLIC: [&str; 12] = [
     "quorate/v1/request.proto",
     "quorate/v1/transaction.proto",
     "quorate/v1/stream.proto",
+    "quorate/v1/archive.proto",
+    "quorate/v1/diagnostics.proto",
 ];
 
 /// Between nodes.
@@ -34,6 +36,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     descriptors.file.retain(|file| file.package() != "google.api");
     tonic_prost_build::configure()
         .skip_debug([".quorate.v1.CreateKeyResponse"])
+        .codec_path("crate::codec::Reserving")
         .bytes(".")
         .btree_map(".")
         .compile_fds(descriptors)?;

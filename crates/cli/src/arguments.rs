@@ -1,16 +1,19 @@
 //! The command line as a whole: options that every command has, and the commands.
 
 use crate::commands::access::AccessCommand;
+use crate::commands::backup::{BackupCommand, Restore};
 use crate::commands::bench::BenchCommand;
 use crate::commands::cluster::ClusterCommand;
 use crate::commands::completion::Completion;
 use crate::commands::context::ContextCommand;
 use crate::commands::dev::Dev;
+use crate::commands::diagnose::Diagnose;
 use crate::commands::dlq::DlqCommand;
 use crate::commands::explain::Explain;
 use crate::commands::gateway::Gateway;
 use crate::commands::generate::GenerateCommand;
 use crate::commands::message::MessageCommand;
+use crate::commands::mirror::MirrorCommand;
 use crate::commands::node::NodeCommand;
 use crate::commands::partition::PartitionCommand;
 use crate::commands::publish::Publish;
@@ -97,6 +100,14 @@ pub(crate) enum Command {
     /// List partitions, move their replicas, transfer their leadership
     #[command(subcommand)]
     Partition(PartitionCommand),
+    Diagnose(Diagnose),
+    /// Create, list, verify and prune backups in a folder or an S3 bucket
+    #[command(subcommand)]
+    Backup(BackupCommand),
+    Restore(Restore),
+    /// Keep copies of another cluster's topics in this one, and promote them after a disaster
+    #[command(subcommand)]
+    Mirror(MirrorCommand),
     /// Manage API keys, grants, quotas and the access mode
     #[command(subcommand)]
     Access(AccessCommand),

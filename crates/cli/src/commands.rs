@@ -1,16 +1,21 @@
 //! The commands, one file per noun.
 
 pub(crate) mod access;
+pub(crate) mod backup;
 pub(crate) mod bench;
+#[cfg(not(feature = "server"))]
+mod client_only;
 pub(crate) mod cluster;
 pub(crate) mod completion;
 pub(crate) mod context;
 pub(crate) mod dev;
+pub(crate) mod diagnose;
 pub(crate) mod dlq;
 pub(crate) mod explain;
 pub(crate) mod gateway;
 pub(crate) mod generate;
 pub(crate) mod message;
+pub(crate) mod mirror;
 pub(crate) mod node;
 pub(crate) mod partition;
 pub(crate) mod publish;

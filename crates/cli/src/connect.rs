@@ -1,10 +1,10 @@
 //! How client commands reach the cluster.
 
 use crate::arguments::COMMON;
-use crate::context::{self, Tls};
+use crate::context::{self, Target, Tls};
 use crate::failure::Failure;
 use clap::Args;
-use quorate_client::{Client, Proxy, RetrySettings};
+use quorate_client::{Client, RetrySettings};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -41,7 +41,7 @@ pub(crate) struct Connect {
     key_file: Option<PathBuf>,
 
     /// Timeout of a request or, with `pub`, of a message, including retries; where replicas move, the longest time without progress
-    /// [default: 15s; 60s for `pub`, and for moves, where it is also the minimum]
+    /// [default: 15s; 60s for `pub`, backups and mirrors, and for moves, where it is also the minimum]
     #[arg(long, global = true, help_heading = COMMON, value_name = "DURATION", value_parser = humantime::parse_duration)]
     timeout: Option<Duration>,
 }
@@ -61,8 +61,23 @@ impl Connect {
         self.client_with(RetrySettings { total: self.timeout(), ..RetrySettings::default() })
     }
 
+    /// A client for backups and mirrors, whose requests are large.
+    pub(crate) fn client_for_copies(&self) -> Result<Client, Failure> {
+        self.client_with(self.retry_for_copies())
+    }
+
+    /// A client of a second cluster, named by a context or by addresses. It never gets the credentials of the first.
+    pub(crate) fn other_client(&self, cluster: &str) -> Result<Client, Failure> {
+        build(context::named(cluster)?, self.retry_for_copies())
+    }
+
+    fn retry_for_copies(&self) -> RetrySettings {
+        RetrySettings { total: self.message_timeout(), attempt: self.message_timeout() / 2, ..RetrySettings::default() }
+    }
+
     /// A proxy for requests of others, without this user's credentials.
-    pub(crate) fn proxy(&self) -> Result<Proxy, Failure> {
+    #[cfg(feature = "server")]
+    pub(crate) fn proxy(&self) -> Result<quorate_client::Proxy, Failure> {
         let target = context::target(&self.server)?;
         let builder = Client::builder().servers(target.servers);
         let builder = match self.tls(target.tls)? {
@@ -75,16 +90,14 @@ impl Connect {
     /// A client with other timeouts.
     pub(crate) fn client_with(&self, retry: RetrySettings) -> Result<Client, Failure> {
         let target = context::target(&self.server)?;
-        let builder = Client::builder().servers(target.servers).retry(retry);
-        let builder = match self.tls(target.tls)? {
-            Some(tls) => builder.tls(tls.settings()),
-            None => builder,
-        };
-        let builder = match self.key_file().or(target.key_file) {
-            Some(key_file) => builder.api_key_file(key_file),
-            None => builder,
-        };
-        Ok(builder.build()?)
+        build(
+            Target {
+                tls: self.tls(target.tls)?,
+                key_file: self.key_file().or(target.key_file),
+                servers: target.servers,
+            },
+            retry,
+        )
     }
 
     /// How connections are secured: as the options say and, where they say nothing, as the context does.
@@ -123,4 +136,15 @@ impl Connect {
     pub(crate) fn move_timeout(&self) -> Duration {
         self.timeout.map_or(MOVE_TIMEOUT, |timeout| timeout.max(MOVE_TIMEOUT))
     }
+}
+
+fn build(Target { servers, tls, key_file }: Target, retry: RetrySettings) -> Result<Client, Failure> {
+    let mut builder = Client::builder().servers(servers).retry(retry);
+    if let Some(tls) = tls {
+        builder = builder.tls(tls.settings());
+    }
+    if let Some(key_file) = key_file {
+        builder = builder.api_key_file(key_file);
+    }
+    Ok(builder.build()?)
 }

@@ -172,6 +172,16 @@ pub(crate) fn target(given: &[String]) -> Result<Target, Failure> {
     Ok(target)
 }
 
+/// The context with this name, or these addresses, separated by commas.
+pub(crate) fn named(cluster: &str) -> Result<Target, Failure> {
+    if cluster.contains(':') {
+        return target(&cluster.split(',').map(str::to_owned).collect::<Vec<_>>());
+    }
+    let mut contexts = Contexts::load()?;
+    contexts.select(cluster)?;
+    Ok(contexts.selected().expect("it was just selected"))
+}
+
 /// An address is `host:port`; anything else would only fail later and say less.
 pub(crate) fn check_address(address: &str) -> Result<(), Failure> {
     let well_formed = address.rsplit_once(':').is_some_and(|(host, port)| {

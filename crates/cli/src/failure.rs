@@ -1,5 +1,6 @@
 //! How a command ends badly: an exit code, what went wrong, and what to do next.
 
+use crate::values::exact_time;
 use quorate_client::{Cause, ClientError, Executed};
 use std::fmt;
 use std::io;
@@ -38,6 +39,12 @@ impl Failure {
         Failure { kind: Kind::Unhealthy, ..Failure::new(what) }
     }
 
+    /// The command needs the feature `server`.
+    pub(crate) fn client_only() -> Failure {
+        Failure::usage("this build of quorate has only the client commands")
+            .advise("install it without --no-default-features")
+    }
+
     pub(crate) fn advise(self, advice: impl Into<String>) -> Failure {
         Failure { advice: Some(advice.into()), ..self }
     }
@@ -45,6 +52,12 @@ impl Failure {
     /// Puts what was being done before what went wrong.
     pub(crate) fn during(self, doing: impl fmt::Display) -> Failure {
         Failure { what: format!("{doing}: {}", self.what), ..self }
+    }
+
+    /// The fact and the advice.
+    #[cfg(feature = "server")]
+    pub(crate) fn into_parts(self) -> (String, String) {
+        (self.what, self.advice.unwrap_or_default())
     }
 
     /// Says it on standard error.
@@ -95,6 +108,20 @@ impl From<ClientError> for Failure {
             (advice, _) => advice,
         };
         Failure { advice, ..failure }
+    }
+}
+
+impl From<quorate_archive::Error> for Failure {
+    fn from(error: quorate_archive::Error) -> Failure {
+        match error {
+            quorate_archive::Error::Cluster(error) => error.into(),
+            quorate_archive::Error::OtherTime { until_ms, .. } => Failure::new(error.to_string())
+                .advise(format!("resume with --until {}, or delete the topic", exact_time(until_ms))),
+            quorate_archive::Error::Damaged { .. } => {
+                Failure::new(error.to_string()).advise("`quorate backup verify` lists all damage")
+            }
+            _ => Failure::new(error.to_string()),
+        }
     }
 }
 

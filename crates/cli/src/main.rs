@@ -58,6 +58,7 @@ fn run(arguments: &Arguments) -> Result<(), Failure> {
         Command::Generate(generate) => generate.run(),
         Command::Context(context) => context.run(&arguments.connect, output),
         Command::Completion(completion) => completion.run(),
+        Command::Dev(_) if cfg!(not(feature = "server")) => Err(Failure::client_only()),
         Command::Dev(dev) => block_on(dev.run(output)),
         Command::Topic(topic) => block_on(topic.run(&arguments.connect, output)),
         Command::Subscription(subscription) => block_on(subscription.run(&arguments.connect, output)),
@@ -77,6 +78,10 @@ fn run(arguments: &Arguments) -> Result<(), Failure> {
         Command::Cluster(cluster) => block_on(cluster.run(&arguments.connect, output)),
         Command::Node(node) => block_on(node.run(&arguments.connect, output)),
         Command::Partition(partition) => block_on(partition.run(&arguments.connect, output)),
+        Command::Diagnose(diagnose) => block_on(diagnose.run(&arguments.connect, output)),
+        Command::Backup(backup) => block_on(backup.run(&arguments.connect, output)),
+        Command::Restore(restore) => block_on(restore.run(&arguments.connect, output)),
+        Command::Mirror(mirror) => block_on(mirror.run(&arguments.connect, output)),
         Command::Access(access) => block_on(access.run(&arguments.connect, output)),
         Command::Bench(bench) => block_on(bench.run(&arguments.connect, output)),
     }

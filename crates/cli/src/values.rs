@@ -93,6 +93,12 @@ pub(crate) fn shown_time(since_epoch_ms: u64) -> String {
     format!("{} {}", zone.to_datetime(time).strftime("%Y-%m-%d %H:%M:%S"), zone.to_offset(time))
 }
 
+/// A time as `--until` takes it.
+pub(crate) fn exact_time(ms: u64) -> String {
+    let time = i64::try_from(ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
+    time.map_or_else(|| ms.to_string(), |time| format!("{time:.3}"))
+}
+
 /// A place in a topic: a word, an offset, or a time.
 pub(crate) fn position(text: &str) -> Result<Start, String> {
     match text {

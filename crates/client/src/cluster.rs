@@ -1,5 +1,6 @@
 //! [`Cluster`]: the cluster map, the health of nodes, leadership.
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,6 +10,7 @@ use futures::{Stream, StreamExt as _};
 use quorate_model::NodeId;
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::cluster_service_client::ClusterServiceClient;
+use quorate_proto::v1::diagnostics_service_client::DiagnosticsServiceClient;
 use tokio_stream::wrappers::WatchStream;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
@@ -38,6 +40,20 @@ pub struct NodeHealth {
     pub address: String,
     /// How it is.
     pub status: HealthStatus,
+}
+
+/// The metrics and settings of one node; from [`Cluster::metrics`].
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct NodeMetrics {
+    /// In the text format of Prometheus.
+    pub text: String,
+    /// By `section.key`, without URLs.
+    pub settings: BTreeMap<String, String>,
+    /// Processors that it may use.
+    pub processors: u32,
+    /// Time since it started.
+    pub uptime: Duration,
 }
 
 /// See [`NodeHealth`].
@@ -139,6 +155,19 @@ impl Cluster {
             NodeHealth { node_id: node.get(), address: known.address.clone(), status }
         });
         Ok(join_all(checks).await)
+    }
+
+    /// Reads the metrics and settings of a node, through any node.
+    ///
+    /// # Errors
+    /// `NODE_NOT_FOUND`, or why that node didn't answer.
+    pub async fn metrics(&self, node: NodeId) -> Result<NodeMetrics, ClientError> {
+        let response = call(self.client.router(), "GetMetrics", |channel| {
+            let mut client = DiagnosticsServiceClient::new(channel).max_decoding_message_size(crate::ANSWER_BYTES_MAX);
+            Box::pin(async move { client.get_metrics(pb::GetMetricsRequest { node_id: node.get() }).await })
+        });
+        let pb::GetMetricsResponse { metrics, settings, processors, uptime_ms } = response.await.into_result()?;
+        Ok(NodeMetrics { text: metrics, settings, processors, uptime: Duration::from_millis(uptime_ms) })
     }
 
     async fn check(&self, address: &str, timeout: Duration) -> HealthStatus {

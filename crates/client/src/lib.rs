@@ -39,6 +39,8 @@
 //! | `streams` | [`Streams`]: event sourcing on keyed topics; [`Projection`] |
 //! | `bus` | with the feature `bus`: requests, events, tasks and sagas between services |
 //! | `json` | with the feature `json`: values in messages, `Message::json` and `ReceivedMessage::json` |
+//! | `otel` | with the feature `otel`: OpenTelemetry traces from publisher to subscriber |
+//! | `archive` | [`Archive`]: the exports and imports behind backups and mirrors |
 //! | `error` | [`ClientError`]: reason, facts, whether carried out, whether to retry |
 //! | `routing` | the one cluster map, and over which connection a request goes |
 //! | `connection` | connections that are kept up in the background, over replaceable byte streams |
@@ -48,6 +50,7 @@
 //! table of errors: those are in `quorate-model`, and what users need of them is re-exported here.
 
 mod access;
+mod archive;
 #[cfg(feature = "bus")]
 mod bus;
 mod call;
@@ -59,6 +62,8 @@ mod error;
 mod json;
 mod message;
 mod messages;
+#[cfg(feature = "otel")]
+mod otel;
 mod placement;
 mod proxy;
 mod publisher;
@@ -78,12 +83,13 @@ mod wire;
 pub use access::{
     Access, AccessMode, AccessSettings, Grant, Identity, KeyInfo, NewKey, Quota, QuotaInfo, Refusal, RefusalReport,
 };
+pub use archive::Archive;
 #[cfg(feature = "bus")]
 pub use bus::{
     Bus, BusSettings, Saga, SagaCall, SagaFailure, SagaIntervention, SagaState, SagaStatus, SagaStep, Sagas, step,
 };
 pub use client::{Client, ClientBuilder};
-pub use cluster::{Cluster, HealthStatus, NodeHealth};
+pub use cluster::{Cluster, HealthStatus, NodeHealth, NodeMetrics};
 #[cfg(feature = "tls")]
 pub use connection::TlsSettings;
 pub use connection::{BoxIo, ConnectionSettings, Connector, Io, tcp_connector};

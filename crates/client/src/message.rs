@@ -108,7 +108,10 @@ impl Message {
             expire_at_ms: self.expire_after.map_or(self.options.expire_at_ms, then),
             ..self.options
         };
-        let record = Record::new(timestamp_ms, self.ordering_key, self.attributes, self.data);
+        let attributes = self.attributes;
+        #[cfg(feature = "otel")]
+        let attributes = crate::otel::with_trace(attributes);
+        let record = Record::new(timestamp_ms, self.ordering_key, attributes, self.data);
         Record { options, ..record }
     }
 }

@@ -17,6 +17,7 @@ use crate::limits::{BATCH_BYTES_MAX, DELETION_BYTES_MAX, SETTLEMENT_BYTES_MAX, T
 use crate::meta::Strategy;
 use crate::partition::Transaction;
 use crate::partition::commit::{Decision, GroupCommit};
+use crate::partition::import::{ImportStep, ImportedBatch};
 use crate::partition::subscription::{Settlement, Snapshot};
 use crate::partition::trace::Notes;
 use crate::policy::RetryPolicy;
@@ -39,6 +40,8 @@ const TAG_GROUP_COMMIT: u8 = Tag::GroupCommit as u8;
 const TAG_APPEND_STAGED: u8 = Tag::AppendStaged as u8;
 const TAG_CONDITIONAL_COMMIT: u8 = Tag::ConditionalCommit as u8;
 const TAG_SETTLE_NOTED: u8 = Tag::SettleNoted as u8;
+const TAG_IMPORT_BATCH: u8 = Tag::ImportBatch as u8;
+const TAG_IMPORT_STEP: u8 = Tag::ImportStep as u8;
 /// Metadata commands begin here, in whatever version.
 const TAGS_META: u8 = 128;
 
@@ -52,6 +55,8 @@ const NUMBER_BYTES: usize = 9;
 const TWO_NUMBERS_BYTES: usize = 17;
 /// Bytes of an encoded [`PartitionCommand::Seek`]: a tag and three numbers.
 const THREE_NUMBERS_BYTES: usize = 25;
+/// Bytes in front of the batch in an encoded [`PartitionCommand::ImportBatch`].
+const FOUR_NUMBERS_BYTES: usize = 33;
 
 /// Any command.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -155,6 +160,10 @@ pub enum PartitionCommand {
         /// The merged batch.
         batch: Bytes,
     },
+    /// Append a batch of another cluster at the offset that it has there.
+    ImportBatch(ImportedBatch),
+    /// Any other step of an import.
+    ImportStep(ImportStep),
 }
 
 impl Command {
@@ -232,6 +241,13 @@ impl PartitionCommand {
                 out.put_u64_le(*first_epoch);
                 out.put_slice(batch);
             }
+            PartitionCommand::ImportBatch(ImportedBatch { time_ms, base_offset, appended_ms, released_ms, batch }) => {
+                out.reserve(FOUR_NUMBERS_BYTES + batch.len());
+                out.put_u8(TAG_IMPORT_BATCH);
+                [*time_ms, base_offset.get(), *appended_ms, *released_ms].into_iter().for_each(|it| out.put_u64_le(it));
+                out.put_slice(batch);
+            }
+            PartitionCommand::ImportStep(step) => return codec::encode(TAG_IMPORT_STEP, step),
             PartitionCommand::BatchesSent { numbers } => return codec::encode(TAG_BATCHES_SENT, numbers),
             PartitionCommand::Restore { subscription, request, snapshot } => {
                 return codec::encode(TAG_RESTORE, &(subscription, request, snapshot));
@@ -244,7 +260,14 @@ impl PartitionCommand {
     pub fn is_append(encoded: &[u8]) -> bool {
         matches!(
             encoded.first(),
-            Some(&(TAG_APPEND | TAG_TRANSACT | TAG_GROUP_COMMIT | TAG_CONDITIONAL_COMMIT | TAG_APPEND_STAGED))
+            Some(
+                &(TAG_APPEND
+                    | TAG_TRANSACT
+                    | TAG_GROUP_COMMIT
+                    | TAG_CONDITIONAL_COMMIT
+                    | TAG_APPEND_STAGED
+                    | TAG_IMPORT_BATCH)
+            )
         )
     }
 
@@ -253,6 +276,17 @@ impl PartitionCommand {
         match self {
             PartitionCommand::Append { batch, .. } | PartitionCommand::AppendStaged { batch, .. } => Some(batch),
             PartitionCommand::GroupCommit(commit) => commit.here.map(|batch| batch.0),
+            PartitionCommand::ImportBatch(imported) => Some(imported.batch),
+            _ => None,
+        }
+    }
+
+    /// When the command's batch was first appended, by the clock of that leader.
+    pub fn appended_ms(&self) -> Option<u64> {
+        match self {
+            PartitionCommand::Append { time_ms, .. } | PartitionCommand::AppendStaged { time_ms, .. } => Some(*time_ms),
+            PartitionCommand::GroupCommit(commit) => Some(commit.time_ms),
+            PartitionCommand::ImportBatch(imported) => Some(imported.appended_ms),
             _ => None,
         }
     }
@@ -274,7 +308,8 @@ impl PartitionCommand {
     /// Reads a command. The batch is a slice of `bytes`, not a copy.
     pub fn decode(bytes: &Bytes) -> Result<PartitionCommand, CodecError> {
         const WHAT: &str = "partition command";
-        let limit = APPEND_PREFIX_BYTES + BATCH_BYTES_MAX;
+        let prefix = if bytes.first() == Some(&TAG_IMPORT_BATCH) { FOUR_NUMBERS_BYTES } else { APPEND_PREFIX_BYTES };
+        let limit = prefix + BATCH_BYTES_MAX;
         if bytes.len() > limit {
             return Err(CodecError::TooLarge { what: WHAT, bytes: bytes.len(), limit });
         }
@@ -345,6 +380,18 @@ impl PartitionCommand {
                     first_epoch,
                     batch: bytes.slice(TWO_NUMBERS_BYTES..),
                 });
+            }
+            Some(&TAG_IMPORT_BATCH) => {
+                return Ok(PartitionCommand::ImportBatch(ImportedBatch {
+                    time_ms: number_at(WHAT, bytes, 1)?,
+                    base_offset: Offset::new(number_at(WHAT, bytes, NUMBER_BYTES)?),
+                    appended_ms: number_at(WHAT, bytes, TWO_NUMBERS_BYTES)?,
+                    released_ms: number_at(WHAT, bytes, THREE_NUMBERS_BYTES)?,
+                    batch: bytes.slice(FOUR_NUMBERS_BYTES..),
+                }));
+            }
+            Some(&TAG_IMPORT_STEP) => {
+                return codec::decode("import", TAG_IMPORT_STEP, limit, bytes).map(PartitionCommand::ImportStep);
             }
             Some(&TAG_BATCHES_SENT) => {
                 let numbers = codec::decode("numbers of batches", TAG_BATCHES_SENT, TRANSACTION_BYTES_MAX, bytes)?;

@@ -115,6 +115,16 @@ impl TopicId {
         self.get() & Self::KEYED != 0
     }
 
+    /// The id without the mark of a keyed topic.
+    pub(crate) const fn unmarked(self) -> u64 {
+        self.get() & !Self::KEYED
+    }
+
+    /// Whether a cluster can have counted to this id, and can count on from it.
+    pub(crate) fn is_importable(self) -> bool {
+        (1..Self::KEYED / 2).contains(&self.unmarked())
+    }
+
     /// This id, marked as that of a keyed topic.
     #[must_use]
     pub const fn keyed(self) -> Self {

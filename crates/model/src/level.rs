@@ -35,6 +35,9 @@ pub const CATALOG_LEVEL: u32 = 2;
 /// From this level on a settlement says when its messages were delivered.
 pub const TRACE_LEVEL: u32 = 2;
 
+/// From this level on topics can be exported and imported.
+pub const IMPORT_LEVEL: u32 = 2;
+
 /// The first byte of a checkpoint or cluster map, and the level that introduced what follows. Nodes of earlier levels can't read it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Format {
@@ -106,6 +109,10 @@ tags! {
     ConditionalCommit = 17 since STREAMS_LEVEL;
     /// A settlement, followed by its notes for traces.
     SettleNoted = 18 since TRACE_LEVEL;
+    /// Time of the import, offset, time of the first append and of the last release, `u64` little-endian each, then the record batch.
+    ImportBatch = 19 since IMPORT_LEVEL;
+    /// Another step of an import, in the first version of its encoding.
+    ImportStep = 20 since IMPORT_LEVEL;
     /// A metadata command in the third version of its encoding. Its predecessors, 128 and 129, were never released.
     Meta = 130 since FIRST_LEVEL;
     /// A metadata command that came with the cluster id, in the same encoding.
@@ -120,6 +127,8 @@ tags! {
     MetaKeyed = 135 since STREAMS_LEVEL;
     /// A metadata command that changes the catalog, in the same encoding.
     MetaCatalog = 136 since CATALOG_LEVEL;
+    /// A metadata command about an import, in the same encoding.
+    MetaImport = 137 since IMPORT_LEVEL;
 }
 
 /// The level that introduced an encoded command; above every level if this build doesn't know the command.
@@ -149,7 +158,7 @@ mod tests {
 
     #[test]
     fn unknown_commands_are_above_every_level() {
-        for tag in [0, 19, 127, 128, 129, 137, 255] {
+        for tag in [0, 21, 127, 128, 129, 138, 255] {
             assert!(command_level(&[tag]) > FEATURE_LEVEL, "tag {tag}");
         }
     }

@@ -191,3 +191,10 @@ pub const REQUEST_BYTES_MAX: usize = 1 << 20;
 
 /// Most bytes of all Pub/Sub settings, schemas and snapshots. They are part of the cluster map.
 pub const CATALOG_BYTES_MAX: u64 = 8 << 20;
+
+/// Largest export of a partition's positions and pending transactions. It is imported as one log entry.
+pub const POSITIONS_BYTES_MAX: usize = 16 << 20;
+/// Most batches in one request to import, or in one exported page.
+pub const IMPORT_BATCHES_MAX: usize = 256;
+/// Such a request or page holds no further batch beyond this size.
+pub const IMPORT_BYTES: usize = 2 << 20;

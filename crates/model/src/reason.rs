@@ -281,6 +281,12 @@ reasons! {
     CatalogFull "CATALOG_FULL" FAILED_PRECONDITION No Surface
         "Pub/Sub settings, schemas and snapshots have reached their common size limit."
         "Delete snapshots and schema revisions that are no longer needed."
+    TopicImporting "TOPIC_IMPORTING" FAILED_PRECONDITION No Surface
+        "The topic is a mirror, or is being restored. It can be read, but takes no publishers and no subscribers."
+        "Wait for `quorate restore` to end, and run it again if it was interrupted. `quorate mirror promote` opens a mirror."
+    ImportRefused "IMPORT_REFUSED" FAILED_PRECONDITION No Surface
+        "The import doesn't fit the topic: it was promoted, its log ends at another offset, or another topic has its id."
+        "See `quorate mirror status`. To start over, delete the copy; `quorate restore --as` gives a topic a new id."
     Unsupported "UNSUPPORTED" UNIMPLEMENTED No Surface
         "The request uses a feature of Google Cloud that has no counterpart here."
         "Leave out the field that the error names; see docs/google-pubsub.md."

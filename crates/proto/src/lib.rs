@@ -1,9 +1,11 @@
-//! The wire: types and services generated from `proto/`, and nothing else.
+//! The wire: types and services generated from `proto/`, and their codec.
 //!
 //! - [`v1`]: the public surface, `quorate.v1`.
 //! - [`internal`]: node to node, `quorate.internal.v1`; no compatibility promise to clients.
 
 #![allow(missing_docs, unreachable_pub, unused_qualifications, clippy::all)]
+
+mod codec;
 
 // Nested as the packages are: generated code refers to other packages by their relative places.
 mod quorate {

@@ -4,12 +4,15 @@
 mod access;
 mod allowance;
 mod append;
+mod archive;
 pub(crate) mod cluster;
+pub(crate) mod diagnostics;
 pub(crate) mod gateway;
 mod health;
 mod listener;
 pub(crate) mod messages;
 mod node_dispatch;
+mod node_joining;
 pub(crate) mod node_service;
 mod paging;
 mod placement;
@@ -36,7 +39,9 @@ use quorate_gateway::{Gateway, Guard};
 use quorate_proto::FILE_DESCRIPTOR_SET;
 use quorate_proto::internal::node_service_server::NodeServiceServer;
 use quorate_proto::v1::access_service_server::AccessServiceServer;
+use quorate_proto::v1::archive_service_server::ArchiveServiceServer;
 use quorate_proto::v1::cluster_service_server::ClusterServiceServer;
+use quorate_proto::v1::diagnostics_service_server::DiagnosticsServiceServer;
 use quorate_proto::v1::message_service_server::MessageServiceServer;
 use quorate_proto::v1::publisher_service_server::PublisherServiceServer;
 use quorate_proto::v1::reader_service_server::ReaderServiceServer;
@@ -126,6 +131,12 @@ pub(crate) async fn serve_clients(
     let streams = StreamServiceServer::new(streams::Streams::new(Arc::clone(&front)))
         .max_decoding_message_size(TRANSACTION_MESSAGE_BYTES)
         .max_encoding_message_size(SENT_MESSAGE_BYTES);
+    let archive = ArchiveServiceServer::new(archive::Archive { front: Arc::clone(&front) })
+        .max_decoding_message_size(PUBLISH_MESSAGE_BYTES)
+        .max_encoding_message_size(SENT_MESSAGE_BYTES);
+    let diagnostics = DiagnosticsServiceServer::new(diagnostics::Diagnostics { front: Arc::clone(&front) })
+        .max_decoding_message_size(ADMIN_MESSAGE_BYTES)
+        .max_encoding_message_size(SENT_MESSAGE_BYTES);
     let google = pubsub::services(&front);
     let clusters = ClusterServiceServer::new(cluster::Clusters::new(front))
         .max_decoding_message_size(ADMIN_MESSAGE_BYTES)
@@ -153,6 +164,8 @@ pub(crate) async fn serve_clients(
         name(&requests),
         name(&transactions),
         name(&streams),
+        name(&archive),
+        name(&diagnostics),
         name(&google.0),
         name(&google.1),
         name(&google.2),
@@ -175,6 +188,8 @@ pub(crate) async fn serve_clients(
         .add_service(requests)
         .add_service(transactions)
         .add_service(streams)
+        .add_service(archive)
+        .add_service(diagnostics)
         .add_service(google.0)
         .add_service(google.1)
         .add_service(google.2)

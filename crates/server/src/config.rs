@@ -9,6 +9,7 @@ mod reading;
 mod together;
 mod units;
 
+use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 use std::path::{Path, PathBuf};
 
@@ -45,6 +46,10 @@ pub struct Config {
     pub limits: LimitsConfig,
     /// Logging.
     pub log: LogConfig,
+    /// Where the log goes; `None`: to standard error.
+    pub log_file: Option<LogFile>,
+    /// `tracing.endpoint`: the URL that spans are sent to; `None`: none are recorded.
+    pub tracing_endpoint: Option<String>,
     /// Each setting's value as written and its origin, for the report.
     settings: Vec<(&'static str, String, Origin)>,
     /// Warnings about environment variables that are ignored.
@@ -83,6 +88,10 @@ pub struct ClusterConfig {
     pub invitation_file: Option<PathBuf>,
     /// Time after which the replicas of a node that is down are created again elsewhere.
     pub heal_after_ms: u64,
+    /// Whether a node whose data folder was lost replaces its former self.
+    pub replace_lost_disk: bool,
+    /// File with the authority of a closed cluster, for such a node.
+    pub ca_file: Option<PathBuf>,
 }
 
 /// A node of the metadata group.
@@ -203,6 +212,17 @@ pub struct LogConfig {
     pub format: LogFormat,
 }
 
+/// The settings `log.file…`.
+#[derive(Clone, Debug)]
+pub struct LogFile {
+    /// The current file.
+    pub file: PathBuf,
+    /// Size at which the file is rotated.
+    pub file_bytes: u64,
+    /// Number of files that are kept, the current one included.
+    pub files: u64,
+}
+
 /// How log lines look.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
@@ -263,10 +283,23 @@ impl Config {
         self.cluster.voters.iter().any(|voter| voter.node == self.node.id)
     }
 
+    /// Whether a data folder of this node may be that of the configured node's replacement.
+    pub(crate) fn may_be_replaced_by(&self, node: NodeId) -> bool {
+        self.cluster.replace_lost_disk
+            && node > self.node.id
+            && self.cluster.voters.iter().all(|voter| voter.node != node)
+    }
+
     /// Settings that are accepted, and probably a mistake.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         self.misspelt.iter().cloned().chain(together::warnings(self)).collect()
+    }
+
+    /// Every setting with its value, except URLs, which may contain credentials. Other secrets are in files.
+    pub(crate) fn without_secrets(&self) -> BTreeMap<String, String> {
+        let shown = self.settings.iter().filter(|(_, value, _)| !value.contains("://"));
+        shown.map(|(name, value, _)| ((*name).to_owned(), value.clone())).collect()
     }
 
     /// Every setting with its value and origin, one per line, warnings last: what `quorate server check` prints.

@@ -51,4 +51,4 @@ pub use env::SystemEnv;
 pub use membership::identity;
 pub use membership::join::JoinError;
 pub use node::{Addresses, Node, NodeFailure, Runtimes, StartError};
-pub use run::{CheckError, RunError, check, run};
+pub use run::{CheckError, RunError, check, obstacles, run};

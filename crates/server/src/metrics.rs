@@ -2,10 +2,11 @@
 
 pub(crate) mod listener;
 pub(crate) mod publishing;
+pub(crate) mod spans;
 pub(crate) mod topics;
 mod transactions;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use prometheus::process_collector::ProcessCollector;
@@ -17,6 +18,7 @@ use quorate_consensus::{DiskSpace, RaftGroup, RaftGroups};
 use quorate_model::access::AccessMode;
 use quorate_model::{FEATURE_LEVEL, Replica};
 use quorate_storage::{BatchReport, Storage};
+use tracing_appender::non_blocking::ErrorCounter;
 
 use self::topics::Topics;
 use self::transactions::Transactions;
@@ -49,9 +51,15 @@ pub(crate) struct Metrics {
     tail_cache_bytes: IntGauge,
     rocksdb: IntGaugeVec,
     filtered: IntCounterVec,
+    leases_lost: IntCounterVec,
+    mirror_behind_seconds: IntGauge,
+    log_dropped_lines: IntGauge,
     access_refused: IntCounterVec,
     access_open: IntGauge,
 }
+
+/// Counts the lines that `log.file` was too slow for.
+pub(crate) static DROPPED_LINES: OnceLock<ErrorCounter> = OnceLock::new();
 
 /// Roles that a replica can have, so that a role which nobody has shows as 0.
 const ROLES: [&str; 5] = ["leader", "follower", "candidate", "learner", "shutdown"];
@@ -142,6 +150,16 @@ impl Metrics {
                 "Messages not delivered because of a subscription's filter: it returned false (skipped) or failed.",
                 &["subscription", "outcome"],
             )?,
+            leases_lost: make.counters(
+                "leases_lost_total",
+                "Deliveries that ended without ack or nack: the lease expired, or the subscriber disconnected.",
+                &["subscription", "cause"],
+            )?,
+            mirror_behind_seconds: make.gauge(
+                "mirror_behind_seconds",
+                "Time since the oldest sync of a mirrored topic; 0 if there is none.",
+            )?,
+            log_dropped_lines: make.gauge("log_dropped_lines", "Log lines dropped because log.file was too slow.")?,
             rocksdb: make.gauges("rocksdb", "Properties of the database, by RocksDB's names.", &["property"])?,
             access_refused,
             access_open: make.gauge("access_open", "1 while the cluster is open: clients need no key for anything.")?,
@@ -189,8 +207,18 @@ impl Metrics {
         Filtered { skipped, failed }
     }
 
+    /// Counts deliveries that ended without an answer of their subscriber.
+    pub(crate) fn leases_lost(&self, subscription: &str, cause: &str, count: u64) {
+        if count > 0 {
+            self.leases_lost.with_label_values(&[subscription, cause]).inc_by(count);
+        }
+    }
+
     /// A subscription was deleted.
     pub(crate) fn forget_subscription(&self, subscription: &str) {
+        for cause in ["expired", "disconnected"] {
+            let _ = self.leases_lost.remove_label_values(&[subscription, cause]);
+        }
         for outcome in FILTERED {
             // Fails if it was never counted, which is just as well.
             let _ = self.filtered.remove_label_values(&[subscription, outcome]);
@@ -205,6 +233,17 @@ impl Metrics {
         self.in_flight_bytes.set(gauge_value(bytes));
         self.in_flight_batches.set(gauge_value(batches));
         self.access_open.set(i64::from(front.map.current().access.mode == AccessMode::Open));
+        let synced = front
+            .map
+            .current()
+            .imports
+            .values()
+            .filter(|it| !it.is_finished && it.synced_ms > 0)
+            .map(|it| it.synced_ms)
+            .min();
+        let behind_ms = synced.map_or(0, |synced_ms| front.env.wall_clock_ms().saturating_sub(synced_ms));
+        self.mirror_behind_seconds.set(gauge_value(behind_ms / 1_000));
+        self.log_dropped_lines.set(gauge_value(DROPPED_LINES.get().map_or(0, ErrorCounter::dropped_lines)));
         let space = front.env.disk_space(&front.data_dir);
         text(encode(&self.registry))
             + &text(space.map_or_else(|| Ok(String::new()), disk))

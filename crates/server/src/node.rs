@@ -19,8 +19,8 @@ pub(crate) use crate::failure::Alarm;
 pub use crate::failure::NodeFailure;
 
 use crate::api::cluster::Clusters;
+use crate::api::diagnostics;
 use crate::config::{Config, NodeConfig};
-use crate::dispatch;
 use crate::ingress::deadline::Deadline;
 use crate::ingress::tls::Certificate;
 pub use crate::ingress::tls::CertificateError;
@@ -31,7 +31,6 @@ use crate::membership::closing::AdminKeyError;
 use crate::membership::identity::IdentityError;
 use crate::membership::join::JoinError;
 use crate::membership::readiness::Readiness;
-use crate::metrics::Metrics;
 use crate::routing::front::Front;
 
 /// Where a node's work runs. Clients and consensus are kept apart, so that a burst of requests can't delay a
@@ -231,18 +230,12 @@ impl Node {
 /// What the metrics listener shows.
 pub(crate) struct Probe {
     front: Arc<Front>,
-    storage: Storage,
     readiness: Readiness,
 }
 
 impl Probe {
-    pub(crate) fn metrics(&self) -> &Metrics {
-        &self.front.metrics
-    }
-
     pub(crate) async fn render(&self) -> String {
-        let front = &self.front;
-        front.metrics.render(front, &self.storage) + &dispatch::metrics::render(front).await
+        diagnostics::metrics(&self.front).await
     }
 
     pub(crate) fn not_ready(&self) -> Option<&'static str> {

@@ -9,7 +9,7 @@ use quorate_model::Reason;
 use quorate_storage::RocksOptions;
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tracing::{info, warn};
+use tracing::{error, info, warn};
 
 use crate::config::{self, Config, FolderError};
 use crate::env::SystemEnv;
@@ -40,7 +40,8 @@ pub enum RunError {
 /// # Errors
 /// [`RunError`]: the node didn't start, or its disk failed.
 pub fn run(mut config: Config) -> Result<(), RunError> {
-    telemetry::install(&config.log)?;
+    let _telemetry = telemetry::start(&config)?;
+    let logs_to_file = config.log_file.is_some();
     let files = OpenFiles::raise();
     if let Some(complaint) = files.complaint(config.limits.connections) {
         warn!("{complaint}");
@@ -54,6 +55,9 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     let front = runtime("quorate-front")?;
     let runtimes = Runtimes { consensus: consensus.handle().clone(), front: front.handle().clone() };
     let ended = front.block_on(run_until_told(config, runtimes, files));
+    if let Some(error) = ended.as_ref().err().filter(|_| logs_to_file) {
+        error!("{error}");
+    }
     // Connections of clients that never end must not keep the process.
     front.shutdown_background();
     consensus.shutdown_background();
@@ -118,6 +122,15 @@ pub fn check(config: &Config) -> Result<String, CheckError> {
     }
     let _ = writeln!(report, "data folder: {folder}");
     Ok(report)
+}
+
+/// Finds what keeps a node that isn't running from starting, beyond what [`check`] refuses: pairs of cause and remedy.
+#[must_use]
+pub fn obstacles(config: &Config) -> Vec<(String, &'static str)> {
+    let ports = config::machine::ports(config).into_iter();
+    let ports =
+        ports.map(|cause| (cause, "change the setting; `ss -ltnp` shows who has a port, `ip address` the addresses"));
+    config::machine::obstacles(config).into_iter().chain(ports).collect()
 }
 
 async fn run_until_told(config: Config, runtimes: Runtimes, files: OpenFiles) -> Result<(), RunError> {

@@ -1,10 +1,19 @@
-//! Logs, to standard error: people read it, and standard output belongs to commands.
+//! Sets up the logs and traces of the process.
 
 use std::io::IsTerminal;
+use std::path::{Path, PathBuf};
 
+use logroller::{LogRoller, LogRollerBuilder, Rotation, RotationSize};
+use tracing_appender::non_blocking::{NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::writer::BoxMakeWriter;
 
-use crate::config::{LogConfig, LogFormat};
+use crate::config::{Config, LogConfig, LogFile, LogFormat};
+use crate::metrics::DROPPED_LINES;
+use crate::metrics::spans::Exporter;
+
+/// Lines that may wait for `log.file`. Further ones are dropped: a slow disk must not stop consensus.
+const WAITING_LINES: usize = 16_384;
 
 /// Why logging could not be set up.
 #[derive(Debug, thiserror::Error)]
@@ -19,6 +28,17 @@ pub enum TelemetryError {
         /// What is wrong with it.
         why: String,
     },
+    /// `log.file` can't be opened.
+    #[error("log.file: {} can't be written: {why}", file.display())]
+    File {
+        /// As configured.
+        file: PathBuf,
+        /// The cause.
+        why: String,
+    },
+    /// The exporter of spans can't be started.
+    #[error("tracing.endpoint: {0}")]
+    Tracing(String),
 }
 
 /// Checks `log.level`.
@@ -31,17 +51,50 @@ pub(crate) fn filter(config: &LogConfig) -> Result<EnvFilter, TelemetryError> {
         .map_err(|error| TelemetryError::Level { level: config.level.clone(), why: error.to_string() })
 }
 
-/// Sets up the logs of this process. If they are set up already, leaves them as they are.
+/// Flushes spans and log lines when it is dropped.
+pub(crate) struct Telemetry {
+    _spans: Option<Exporter>,
+    _lines: Option<WorkerGuard>,
+}
+
+/// Sets up logs and traces as configured. Must be called outside a runtime.
+pub(crate) fn start(config: &Config) -> Result<Telemetry, TelemetryError> {
+    let mut lines = None;
+    if let Some(file) = &config.log_file {
+        let (writer, guard) = NonBlockingBuilder::default().buffered_lines_limit(WAITING_LINES).finish(rotating(file)?);
+        DROPPED_LINES.get_or_init(|| writer.error_counter());
+        write_to(BoxMakeWriter::new(writer), false, &config.log)?;
+        lines = Some(guard);
+    } else {
+        install(&config.log)?;
+    }
+    let instance = config.node.client_address.as_ref().unwrap_or(&config.listen.client);
+    let spans = config.tracing_endpoint.as_ref().map(|endpoint| Exporter::start(endpoint, instance)).transpose();
+    Ok(Telemetry { _spans: spans.map_err(|error| TelemetryError::Tracing(error.to_string()))?, _lines: lines })
+}
+
+fn rotating(LogFile { file, file_bytes, files }: &LogFile) -> Result<LogRoller, TelemetryError> {
+    let failed = |why: &dyn ToString| TelemetryError::File { file: file.to_owned(), why: why.to_string() };
+    let path = std::path::absolute(file).map_err(|error| failed(&error))?;
+    let (folder, name) = path.parent().zip(path.file_name()).ok_or_else(|| failed(&"it is a folder"))?;
+    let roller =
+        LogRollerBuilder::new(folder, Path::new(name)).rotation(Rotation::SizeBased(RotationSize::Bytes(*file_bytes)));
+    roller.max_keep_files(files - 1).graceful_shutdown(true).build().map_err(|error| failed(&error))
+}
+
+/// Sends the logs of this process to standard error. If they are set up already, leaves them as they are.
 ///
 /// # Errors
 /// [`TelemetryError::Level`].
 pub fn install(config: &LogConfig) -> Result<(), TelemetryError> {
-    let logs = tracing_subscriber::fmt().with_env_filter(filter(config)?).with_writer(std::io::stderr);
+    let colours = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
+    write_to(BoxMakeWriter::new(std::io::stderr), colours, config)
+}
+
+fn write_to(writer: BoxMakeWriter, colours: bool, config: &LogConfig) -> Result<(), TelemetryError> {
+    let logs = tracing_subscriber::fmt().with_env_filter(filter(config)?).with_writer(writer);
     let installed = match config.format {
-        LogFormat::Human => {
-            let colours = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-            logs.with_ansi(colours).try_init()
-        }
+        LogFormat::Human => logs.with_ansi(colours).try_init(),
         LogFormat::Json => logs.json().flatten_event(true).try_init(),
     };
     // An embedding program that logs in its own way keeps it.

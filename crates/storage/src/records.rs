@@ -35,6 +35,8 @@ pub struct StoredBatch {
     pub count: u32,
     /// The record batch: a slice of the log entry, not a copy.
     pub batch: Bytes,
+    /// When it was first appended, by the clock of that leader. 0 in a batch that was fetched from another node.
+    pub appended_ms: u64,
 }
 
 /// Why records could not be read.
@@ -302,10 +304,11 @@ fn stored_batch(entry: &LogEntry, base_offset: Offset) -> Result<StoredBatch, Re
     }
     let command =
         PartitionCommand::decode(&entry.body).map_err(|error: CodecError| not_an_append(error.to_string()))?;
+    let appended_ms = command.appended_ms().unwrap_or_default();
     let batch = command.into_batch().ok_or_else(|| not_an_append("it is a command without messages".to_owned()))?;
     let damaged = |cause| ReadRecordsError::Batch { offset: base_offset, cause };
     let header = RecordBatch::trusted(batch.clone()).map_err(damaged)?;
-    Ok(StoredBatch { base_offset, count: header.header().count, batch })
+    Ok(StoredBatch { base_offset, count: header.header().count, batch, appended_ms })
 }
 
 /// The offset of the batch's first record at or after `from` that is as new as `time_ms`.

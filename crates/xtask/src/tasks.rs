@@ -75,7 +75,7 @@ pub(crate) fn test() -> Result<(), Failure> {
 
 pub(crate) fn verify() -> Result<(), Failure> {
     let mut workshop = Workshop::find()?;
-    let mut steps = Steps::new(16);
+    let mut steps = Steps::new(17);
     steps.check("system packages", setup::check_packages);
     steps.check("flags of RocksDB", || rocksdb::check(&workshop));
     steps.check("RocksDB", || rocksdb::provide(&mut workshop));
@@ -98,6 +98,11 @@ pub(crate) fn verify() -> Result<(), Failure> {
         let advice = "Mend the warnings above (`cargo xtask fix` mends some); if clippy is missing, `rustup component add clippy`.";
         let arguments = ["clippy", "--locked", "--workspace", "--all-targets", "--", "--deny", "warnings"];
         run(&mut workshop.cargo(&arguments), advice)
+    });
+    steps.check("the command line without the server", || {
+        let arguments =
+            ["clippy", "--locked", "--package", "quorate-cli", "--no-default-features", "--", "--deny", "warnings"];
+        run(&mut workshop.cargo(&arguments), BUILD_ADVICE)
     });
     steps.check("types of the console", || {
         let mut check = Command::new("tsc");

@@ -1,17 +1,9 @@
 //! `quorate gateway`: a stateless front end for a cluster.
 
-use crate::connect::Connect;
-use crate::failure::Failure;
-use crate::output::Output;
-use crate::stop;
+#[cfg(feature = "server")]
+mod serve;
+
 use clap::Args;
-use quorate_client::{ClientError, Reason};
-use quorate_server::env::accepting;
-use quorate_server::{Config, Upstream, serve_gateway};
-use serde_json::json;
-use std::sync::Arc;
-use tokio::net::TcpListener;
-use tokio_util::sync::CancellationToken;
 
 /// Serve HTTP/JSON, the console, Pub/Sub and gRPC at one address, and forward to the nodes in --server
 ///
@@ -24,36 +16,4 @@ pub(crate) struct Gateway {
     /// Set one of a node's settings in `http` or `limits`, such as http.origins=https://shop.example; repeatable
     #[arg(long, value_name = "SECTION.KEY=VALUE")]
     set: Vec<String>,
-}
-
-impl Gateway {
-    pub(crate) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
-        if let Some(other) = self.set.iter().find(|it| !it.starts_with("http.") && !it.starts_with("limits.")) {
-            return Err(Failure::usage(format!("--set {other}: a gateway has only the sections http and limits")));
-        }
-        // A configuration needs these; the gateway never reads them.
-        let unused = ["node.id=1", "node.data_dir=unused", "cluster.voters=1=127.0.0.1:50052"].map(String::from);
-        let config = Config::load(None, [], &[&unused, &self.set[..]].concat())
-            .map_err(|error| Failure::usage(error.to_string()))?;
-        let proxy = connect.proxy()?;
-        let upstream: Upstream = Arc::new(move |request| {
-            let proxy = proxy.clone();
-            let failed = |error: ClientError| {
-                (Reason::parse(error.reason()).unwrap_or(Reason::Internal), error.message().to_owned())
-            };
-            Box::pin(async move { proxy.forward(request).await.map_err(failed) })
-        });
-        let socket = TcpListener::bind(&self.listen).await.and_then(accepting);
-        let socket = socket.map_err(|error| Failure::new(format!("--listen {}: {error}", self.listen)))?;
-        let (stopped, draining) = (stop::requested()?, CancellationToken::new());
-        let address = &socket.local_address;
-        output.result(&json!({ "address": address }), || format!("listening at http://{address}/"))?;
-        let stopping = async {
-            stopped.await;
-            draining.cancel();
-            Ok(())
-        };
-        tokio::try_join!(serve_gateway(socket, &config, upstream, draining.clone()), stopping)?;
-        Ok(())
-    }
 }

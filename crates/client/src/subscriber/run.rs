@@ -60,10 +60,15 @@ impl Subscriber {
             let Some(next) = turns.next(self).await else { return Ok(()) };
             let (delivery, turn) = next?;
             let (delivery, verdict) = Verdict::on(delivery);
+            #[cfg(feature = "otel")]
+            let span = crate::otel::process(&delivery.message);
             let handled = handler(delivery);
+            let handled = async move { handled.await.map_err(|error| format!("{error:#}")) };
+            #[cfg(feature = "otel")]
+            let handled = crate::otel::within(span, handled);
             let work = Work { verdict, _turn: turn, _place: place };
             tokio::spawn(async move {
-                let outcome = handled.await.map_err(|error| format!("{error:#}"));
+                let outcome = handled.await;
                 work.end(outcome);
             });
         }

@@ -290,13 +290,14 @@ impl Worker {
     fn settled(&mut self, settlement: &pb::Settlement) {
         let Some(hand) = self.by_ack_id.get(&settlement.ack_id).copied() else { return };
         let is_lost = matches!(settlement.outcome(), pb::Outcome::LeaseLost | pb::Outcome::Seeked);
-        if let Some(batch) = self.hands.get(&hand).and_then(|held| held.batch.as_ref()).filter(|_| is_lost) {
+        let held = self.hands.get(&hand);
+        if let Some(batch) = held.and_then(|held| held.batch.as_ref()).filter(|_| is_lost) {
             batch.end_at(hand);
         }
         if settlement.action() == pb::Action::Extend {
             return self.extended(hand, settlement.outcome());
         }
-        let asked = self.hands.get(&hand).and_then(|held| held.said);
+        let asked = held.and_then(|held| held.said);
         if asked != Some(settlement.action()) {
             return;
         }

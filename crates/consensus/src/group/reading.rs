@@ -11,6 +11,9 @@ use quorate_storage::{ReadRecordsError, RecordReader, StoredBatch};
 
 use super::{Progress, RaftGroup, ReadError};
 
+/// Rows that a search of a lane reads in one step, at most.
+const PLACES_AT_ONCE: usize = 4_096;
+
 impl RaftGroup {
     /// The reader of this replica's log. Callers must stay within the applied entries.
     #[must_use]
@@ -77,6 +80,23 @@ impl RaftGroup {
     pub async fn lane_rows(&self, positions: &[Position]) -> Result<Vec<Option<LaneRow>>, ReadError> {
         let store = self.running().store;
         Ok(store.lane_rows(positions).await.map_err(ReadRecordsError::from)?)
+    }
+
+    /// Finds the place of the delayed message at `from.offset`, which is `from` or later: a message that was published after its time is
+    /// due later than it says. `None`: retention has removed it.
+    ///
+    /// # Errors
+    /// If the storage can't be read.
+    pub async fn find_place(&self, lane: Lane, mut from: Place) -> Result<Option<Place>, ReadError> {
+        let (offset, mut most) = (from.offset, 1);
+        loop {
+            let places = self.places(lane, from..Place::LAST, most).await?;
+            match (places.iter().find(|(place, _)| place.offset == offset), places.last()) {
+                (Some((place, _)), _) => return Ok(Some(*place)),
+                (None, Some((last, _))) => (from, most) = (last.next(), PLACES_AT_ONCE.min(8 * most)),
+                (None, None) => return Ok(None),
+            }
+        }
     }
 
     /// Finds the first `most` messages of a lane within a range, including those applied a moment ago. The row is `None` if the first

@@ -68,6 +68,7 @@ words! {
     AccessGrant "access.grant" "Within the pattern: make keys, and grant others what one may do oneself."
     AccessChange "access.change" "Change the mode, all keys and all grants."
     AuditRead "audit.read" "Read the audit log."
+    ClusterImport "cluster.import" "Restore backups, write mirrors and promote them."
 }
 
 words! {
@@ -92,6 +93,7 @@ impl Permission {
                 | Permission::AccessGet
                 | Permission::AccessChange
                 | Permission::AuditRead
+                | Permission::ClusterImport
         )
     }
 }

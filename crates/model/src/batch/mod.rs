@@ -74,6 +74,12 @@ impl RecordBatch {
         Ok(RecordBatch { header, bytes })
     }
 
+    /// The same batch with the checksum of another partition.
+    pub fn moved_to(&self, partition: PartitionId) -> Result<RecordBatch, BatchError> {
+        let (header, bytes) = self.header.seal(self.bytes.to_vec(), partition)?;
+        Ok(RecordBatch { header, bytes })
+    }
+
     /// The records, decompressed if need be. The `n`-th record's offset is the batch's base offset plus `n`.
     ///
     /// Keys and data are slices of one buffer: of the batch itself where it isn't compressed.

@@ -8,6 +8,7 @@ use crate::ids::ClusterId;
 use crate::level::Tag;
 use crate::limits::META_COMMAND_BYTES_MAX;
 use crate::meta::catalog::CatalogCommand;
+use crate::meta::import::ImportCommand;
 use crate::meta::{
     AccessChange, AccessCommand, Asked, AuditNote, CertificateCommand, NewSubscription, NewTopic, NodeCommand,
     ReplicaCommand, RouteCommand, SubscriptionChange, TopicChange,
@@ -21,6 +22,7 @@ const TAG_META_ASKED: u8 = Tag::MetaAsked as u8;
 const TAG_META_ROUTE: u8 = Tag::MetaRoute as u8;
 const TAG_META_KEYED: u8 = Tag::MetaKeyed as u8;
 const TAG_META_CATALOG: u8 = Tag::MetaCatalog as u8;
+const TAG_META_IMPORT: u8 = Tag::MetaImport as u8;
 /// Bytes that the caller of a command takes at most.
 const ASKED_BYTES_MAX: usize = 1 << 10;
 
@@ -74,6 +76,8 @@ pub enum MetaCommand {
     CreateKeyedTopic(NewTopic),
     /// Change a document of the catalog.
     Catalog(Box<CatalogCommand>),
+    /// Create, change or open a copy of a topic.
+    Import(Box<ImportCommand>),
 }
 
 impl MetaCommand {
@@ -88,7 +92,7 @@ impl MetaCommand {
         let tag = match bytes.first() {
             Some(
                 &tag @ (TAG_META_CLUSTER_ID | TAG_META_ACCESS | TAG_META_ASKED | TAG_META_ROUTE | TAG_META_KEYED
-                | TAG_META_CATALOG),
+                | TAG_META_CATALOG | TAG_META_IMPORT),
             ) => tag,
             _ => TAG_META,
         };
@@ -160,6 +164,7 @@ impl MetaCommand {
             MetaCommand::Asked(_) => TAG_META_ASKED,
             MetaCommand::CreateKeyedTopic(_) => TAG_META_KEYED,
             MetaCommand::Catalog(_) => TAG_META_CATALOG,
+            MetaCommand::Import(_) => TAG_META_IMPORT,
             MetaCommand::Route(command) => match &**command {
                 RouteCommand::Create { .. } | RouteCommand::Update { .. } => TAG_META_ROUTE,
             },

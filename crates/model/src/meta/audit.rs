@@ -12,6 +12,7 @@ use crate::access::AccessMode;
 use crate::codec::CodecError;
 use crate::command::MetaCommand;
 use crate::machine::{Applied, Effect};
+use crate::meta::import::ImportCommand;
 use crate::meta::{
     AccessChange, AccessRejected, MetaMachine, MetaRejected, MetaReply, NodeCommand, ReplicaCommand, RouteCommand,
     TopicChange,
@@ -130,6 +131,10 @@ impl MetaMachine {
                 return Applied { reply: Reply::Refused(error.to_string()), changes: Vec::new(), effects: Vec::new() };
             }
         };
+        if matches!(&command, MetaCommand::Import(import) if matches!(**import, ImportCommand::Synced(..))) {
+            // A mirror reports its progress every few seconds.
+            return self.apply(command);
+        }
         let limit = match &command {
             // They come in numbers that callers choose, and must leave room for changes.
             MetaCommand::Note(_) => WAITING_MAX / 2,
@@ -212,6 +217,7 @@ fn described(command: &MetaCommand) -> (&'static str, String, String) {
         MetaCommand::CreateSubscription(new) => ("subscriptions.create", new.name.to_string(), none()),
         MetaCommand::UpdateSubscription(change) => ("subscriptions.update", change.name.to_string(), none()),
         MetaCommand::DeleteSubscription { name, .. } => ("subscriptions.delete", name.to_string(), none()),
+        MetaCommand::Import(command) => command.described(),
         MetaCommand::Catalog(command) => (command.action(), command.name.clone(), "Pub/Sub".to_owned()),
         MetaCommand::Route(command) => {
             let action = match **command {

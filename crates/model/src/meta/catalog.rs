@@ -171,7 +171,7 @@ impl MetaMachine {
         Ok(reply)
     }
 
-    fn change_resource(&mut self, change: ResourceChange) -> Result<MetaReply, MetaRejected> {
+    pub(super) fn change_resource(&mut self, change: ResourceChange) -> Result<MetaReply, MetaRejected> {
         match change {
             ResourceChange::CreateTopic(new) => self.create_topic(new, false),
             ResourceChange::UpdateTopic(change) => self.update_topic(change),

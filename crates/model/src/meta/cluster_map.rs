@@ -9,10 +9,11 @@ use serde::{Deserialize, Serialize};
 use crate::access::{Access, Caller, KeyHash, PrivateKey};
 use crate::codec::{self, CodecError};
 use crate::ids::{ClusterId, GroupId, NodeId, PartitionId, ReplicaId, SubscriptionId, TopicId};
-use crate::level::{CATALOG_LEVEL, CLUSTER_ID_LEVEL, FEATURE_LEVEL, FIRST_LEVEL, Format};
+use crate::level::{CATALOG_LEVEL, CLUSTER_ID_LEVEL, FEATURE_LEVEL, FIRST_LEVEL, Format, IMPORT_LEVEL};
 use crate::limits::CHECKPOINT_BYTES_MAX;
 use crate::machine::MachineKind;
 use crate::meta::catalog::Catalog;
+use crate::meta::import::Imports;
 use crate::meta::{AuditLog, MetaMachine, NodeInfo, PartitionState, Routes, SubscriptionInfo, Tombstones, TopicState};
 use crate::names::{KeyName, SubscriptionName, TopicName};
 use crate::sabotage::{Bug, is_planted};
@@ -23,6 +24,8 @@ const MAP: Format = Format { version: 4, since: FIRST_LEVEL };
 const MAP_WITH_ID: Format = Format { version: 5, since: CLUSTER_ID_LEVEL };
 /// [`MAP_WITH_ID`] followed by the catalog.
 const MAP_WITH_CATALOG: Format = Format { version: 6, since: CATALOG_LEVEL };
+/// [`MAP_WITH_CATALOG`] followed by the imports.
+const MAP_WITH_IMPORTS: Format = Format { version: 7, since: IMPORT_LEVEL };
 
 /// The cluster at one version. Made by the metadata machine or [`ClusterMap::decode`], and not changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,6 +56,8 @@ pub struct ClusterMap {
     pub routes: Arc<Routes>,
     /// Settings, schemas and snapshots of the Pub/Sub API.
     pub catalog: Arc<Catalog>,
+    /// The topics that are copies.
+    pub imports: Arc<Imports>,
     /// Groups whose data is to be removed.
     pub tombstones: Tombstones,
     /// The id that the next subscription will get.
@@ -101,6 +106,8 @@ pub(super) struct MapParts {
     pub(super) routes: Arc<Routes>,
     #[serde(skip)]
     pub(super) catalog: Arc<Catalog>,
+    #[serde(skip)]
+    pub(super) imports: Arc<Imports>,
 }
 
 impl Default for ClusterMap {
@@ -129,6 +136,7 @@ impl ClusterMap {
             audit,
             routes,
             catalog,
+            imports,
         } = parts;
         let keys_by_hash = super::access::names_by_hash(&access.keys);
         let by_id = topics.values().map(|topic| (topic.id, Arc::clone(topic))).collect();
@@ -154,6 +162,7 @@ impl ClusterMap {
             metadata,
             topics,
             subscriptions,
+            imports,
             catalog,
             routes,
             tombstones,
@@ -282,7 +291,12 @@ impl ClusterMap {
             audit: Arc::default(),
             routes: Arc::default(),
             catalog: Arc::default(),
+            imports: Arc::default(),
         };
+        if !self.imports.is_empty() {
+            let all = (parts, self.id, &self.access, &self.routes, &self.catalog, &self.imports);
+            return codec::encode(MAP_WITH_IMPORTS.version, &all);
+        }
         if !self.catalog.is_empty() {
             return codec::encode(
                 MAP_WITH_CATALOG.version,
@@ -300,6 +314,11 @@ impl ClusterMap {
         const WHAT: &str = "cluster map";
         if bytes.first() == Some(&MAP.version) {
             return codec::decode(WHAT, MAP.version, CHECKPOINT_BYTES_MAX, bytes).map(ClusterMap::new);
+        }
+        if bytes.first() == Some(&MAP_WITH_IMPORTS.version) {
+            let (parts, id, access, routes, catalog, imports) =
+                codec::decode(WHAT, MAP_WITH_IMPORTS.version, CHECKPOINT_BYTES_MAX, bytes)?;
+            return Ok(ClusterMap::new(MapParts { id, access, routes, catalog, imports, ..parts }));
         }
         if bytes.first() == Some(&MAP_WITH_CATALOG.version) {
             let (parts, id, access, routes, catalog) =

@@ -7,6 +7,7 @@ pub mod catalog;
 mod certificates;
 mod cluster_map;
 mod cluster_rejected;
+pub mod import;
 mod labels;
 mod moves;
 mod node;
@@ -52,6 +53,7 @@ pub use topic::{NewTopic, Retention, TopicChange, TopicState};
 
 use self::catalog::Catalog;
 use self::cluster_map::MapParts;
+use self::import::Imports;
 use self::nodes::Nodes;
 use self::requests::Requests;
 use self::subscriptions::Subscriptions;
@@ -59,7 +61,7 @@ use crate::access::{Access, PrivateKey};
 use crate::codec::{self, CodecError};
 use crate::command::MetaCommand;
 use crate::ids::{ClusterId, GroupId, NodeId, ReplicaId, SubscriptionId, TopicId};
-use crate::level::{CATALOG_LEVEL, CLUSTER_ID_LEVEL, FIRST_LEVEL, Format};
+use crate::level::{CATALOG_LEVEL, CLUSTER_ID_LEVEL, FIRST_LEVEL, Format, IMPORT_LEVEL};
 use crate::limits::CHECKPOINT_BYTES_MAX;
 use crate::machine::{Applied, Effect};
 use crate::names::TopicName;
@@ -72,6 +74,8 @@ const CHECKPOINT: Format = Format { version: 4, since: FIRST_LEVEL };
 const CHECKPOINT_WITH_ID: Format = Format { version: 5, since: CLUSTER_ID_LEVEL };
 /// [`CHECKPOINT_WITH_ID`] followed by the catalog.
 const CHECKPOINT_WITH_CATALOG: Format = Format { version: 6, since: CATALOG_LEVEL };
+/// [`CHECKPOINT_WITH_CATALOG`] followed by the imports.
+const CHECKPOINT_WITH_IMPORTS: Format = Format { version: 7, since: IMPORT_LEVEL };
 
 /// The answer to a metadata command that was carried out.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -156,9 +160,12 @@ pub struct MetaMachine {
     /// As the id.
     #[serde(skip)]
     routes: Arc<Routes>,
-    /// Encoded last, unless it is empty.
+    /// Encoded next, unless it is empty.
     #[serde(skip)]
     catalog: Arc<Catalog>,
+    /// Encoded last, unless there are none.
+    #[serde(skip)]
+    imports: Arc<Imports>,
 }
 
 impl Default for MetaMachine {
@@ -187,6 +194,7 @@ impl MetaMachine {
             audit: Arc::default(),
             routes: Arc::default(),
             catalog: Arc::default(),
+            imports: Arc::default(),
         }
     }
 
@@ -214,6 +222,7 @@ impl MetaMachine {
             audit: Arc::clone(&self.audit),
             routes: Arc::clone(&self.routes),
             catalog: Arc::clone(&self.catalog),
+            imports: Arc::clone(&self.imports),
         })
     }
 
@@ -239,6 +248,7 @@ impl MetaMachine {
             MetaCommand::Note(_) => Ok(self.arranged(false)),
             MetaCommand::Route(command) => self.apply_to_routes(*command),
             MetaCommand::Catalog(command) => self.change_catalog(*command),
+            MetaCommand::Import(command) => self.import(*command),
         };
         if self.version > before {
             self.settle_certificates();
@@ -258,6 +268,9 @@ impl MetaMachine {
     }
 
     fn format(&self) -> Format {
+        if !self.imports.is_empty() {
+            return CHECKPOINT_WITH_IMPORTS;
+        }
         if !self.catalog.is_empty() {
             return CHECKPOINT_WITH_CATALOG;
         }
@@ -275,7 +288,8 @@ impl MetaMachine {
         match format {
             CHECKPOINT => codec::encode(format.version, self),
             CHECKPOINT_WITH_ID => codec::encode(format.version, &parts),
-            _ => codec::encode(format.version, &(parts, &self.catalog)),
+            CHECKPOINT_WITH_CATALOG => codec::encode(format.version, &(parts, &self.catalog)),
+            _ => codec::encode(format.version, &(parts, &self.catalog, &self.imports)),
         }
     }
 
@@ -286,14 +300,20 @@ impl MetaMachine {
             return codec::decode(WHAT, CHECKPOINT.version, CHECKPOINT_BYTES_MAX, checkpoint);
         }
         type Parts = (MetaMachine, Option<ClusterId>, Access, Vec<PrivateKey>, AuditLog, Routes);
-        let (parts, catalog): (Parts, _) = if checkpoint.first() == Some(&CHECKPOINT_WITH_CATALOG.version) {
+        let mut imports = Arc::default();
+        let (parts, catalog): (Parts, _) = if checkpoint.first() == Some(&CHECKPOINT_WITH_IMPORTS.version) {
+            let earlier;
+            (earlier, imports) =
+                codec::decode(WHAT, CHECKPOINT_WITH_IMPORTS.version, CHECKPOINT_BYTES_MAX, checkpoint)?;
+            earlier
+        } else if checkpoint.first() == Some(&CHECKPOINT_WITH_CATALOG.version) {
             codec::decode(WHAT, CHECKPOINT_WITH_CATALOG.version, CHECKPOINT_BYTES_MAX, checkpoint)?
         } else {
             (codec::decode(WHAT, CHECKPOINT_WITH_ID.version, CHECKPOINT_BYTES_MAX, checkpoint)?, Arc::default())
         };
         let (machine, id, access, authority_keys, audit, routes) = parts;
         let (access, audit, routes) = (Arc::new(access), Arc::new(audit), Arc::new(routes));
-        Ok(Self { id, access, authority_keys, audit, routes, catalog, ..machine })
+        Ok(Self { id, access, authority_keys, audit, routes, catalog, imports, ..machine })
     }
 
     fn set_id(&mut self, id: ClusterId) -> MetaReply {

@@ -198,6 +198,12 @@ pub enum MetaRejected {
         /// Size allowed.
         limit: u64,
     },
+    /// An import doesn't fit the cluster.
+    #[error("{why}")]
+    ImportRefused {
+        /// The cause, for people.
+        why: String,
+    },
 }
 
 impl MetaRejected {
@@ -207,6 +213,7 @@ impl MetaRejected {
             MetaRejected::TopicExists { .. } => Reason::TopicExists,
             MetaRejected::TopicNotFound { .. } | MetaRejected::TopicGone { .. } => Reason::TopicNotFound,
             MetaRejected::CatalogFull { .. } => Reason::CatalogFull,
+            MetaRejected::ImportRefused { .. } => Reason::ImportRefused,
             MetaRejected::DocumentChanged { .. } | MetaRejected::EtagMismatch { .. } => Reason::EtagMismatch,
             MetaRejected::TooManyPartitions { .. } | MetaRejected::ClusterPartitionsFull { .. } => {
                 Reason::TooManyPartitions
@@ -248,6 +255,7 @@ impl MetaRejected {
                 ("etag", presented.to_string()),
             ],
             MetaRejected::DocumentChanged { name } => vec![("name", name.clone())],
+            MetaRejected::ImportRefused { .. } => Vec::new(),
             MetaRejected::CatalogFull { bytes, limit } => bounded("catalog", *bytes, *limit),
             MetaRejected::NoPartitions => bounded("partitions", 0, PARTITIONS_MAX.into()),
             MetaRejected::TooManyPartitions { asked } => bounded("partitions", (*asked).into(), PARTITIONS_MAX.into()),

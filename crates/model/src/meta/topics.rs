@@ -28,6 +28,22 @@ impl MetaMachine {
     }
 
     pub(super) fn create_topic(&mut self, new: NewTopic, is_keyed: bool) -> Result<MetaReply, MetaRejected> {
+        self.create_topic_as(new, None, is_keyed)
+    }
+
+    /// Makes sure that no later topic is given the id of an imported one.
+    fn reserve(&mut self, id: TopicId) -> TopicId {
+        self.next_topic = self.next_topic.max(TopicId::new((id.unmarked() >> CLUSTER_BITS) + 1));
+        id
+    }
+
+    /// Creates a topic with this id, or with a new one.
+    pub(super) fn create_topic_as(
+        &mut self,
+        new: NewTopic,
+        id: Option<TopicId>,
+        is_keyed: bool,
+    ) -> Result<MetaReply, MetaRejected> {
         let request = Request::new(RequestKind::Create, &new.name, &new.request_id)?;
         if let Some(made) = self.requests.subject(&request) {
             let topic = self.still_there(&new.name, made)?;
@@ -40,7 +56,7 @@ impl MetaMachine {
         let replication_factor = self.replication_factor(new.replication_factor)?;
         self.check_room(new.partitions)?;
 
-        let id = self.allocate_topic();
+        let id = if let Some(id) = id { self.reserve(id) } else { self.allocate_topic() };
         let id = if is_keyed { id.keyed() } else { id };
         let partitions = self.place(id, 0..new.partitions, replication_factor);
         self.version += 1;
@@ -124,6 +140,7 @@ impl MetaMachine {
         }
         self.topics.remove(name);
         self.subscriptions.remove_of(topic.id);
+        Arc::make_mut(&mut self.imports).remove(&topic.id);
         for partition in &topic.partitions {
             self.tombstones.insert(partition.group);
         }

@@ -4,10 +4,11 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
 use super::PartitionMachine;
+use super::import::Stage;
 use super::producers::Producers;
 use crate::codec::{self, CodecError};
 use crate::ids::PartitionId;
-use crate::level::{FIRST_LEVEL, Format, STREAMS_LEVEL, TRANSACTIONS_LEVEL};
+use crate::level::{FIRST_LEVEL, Format, IMPORT_LEVEL, STREAMS_LEVEL, TRANSACTIONS_LEVEL};
 use crate::limits::CHECKPOINT_BYTES_MAX;
 use crate::sabotage::{Bug, is_planted};
 
@@ -17,6 +18,7 @@ const FIRST: Format = Format { version: 4, since: FIRST_LEVEL };
 const WITH_OUTGOING: Format = Format { version: 5, since: TRANSACTIONS_LEVEL };
 const WITH_COMMITS: Format = Format { version: 6, since: TRANSACTIONS_LEVEL };
 const WITH_STREAMS: Format = Format { version: 7, since: STREAMS_LEVEL };
+const WITH_IMPORT: Format = Format { version: 8, since: IMPORT_LEVEL };
 
 impl PartitionMachine {
     /// The feature level that its checkpoint needs.
@@ -25,7 +27,9 @@ impl PartitionMachine {
     }
 
     fn format(&self) -> Format {
-        if self.partition.topic.is_keyed() {
+        if self.import != Stage::NotBegun {
+            WITH_IMPORT
+        } else if self.partition.topic.is_keyed() {
             WITH_STREAMS
         } else if !self.commits.is_unused() {
             WITH_COMMITS
@@ -43,6 +47,9 @@ impl PartitionMachine {
         }
         let format = self.format();
         match format {
+            WITH_IMPORT => {
+                codec::encode(format.version, &(self, &self.outgoing, &self.commits, &self.streams, self.import))
+            }
             WITH_STREAMS => codec::encode(format.version, &(self, &self.outgoing, &self.commits, &self.streams)),
             WITH_COMMITS => codec::encode(format.version, &(self, &self.outgoing, &self.commits)),
             WITH_OUTGOING => codec::encode(format.version, &(self, &self.outgoing)),
@@ -53,7 +60,10 @@ impl PartitionMachine {
     /// The machine as it was when it gave this checkpoint.
     pub fn restore(partition: PartitionId, checkpoint: &Bytes) -> Result<Self, CodecError> {
         let is = |format: Format| checkpoint.first() == Some(&format.version);
-        let machine = if is(WITH_STREAMS) {
+        let machine = if is(WITH_IMPORT) {
+            let (machine, outgoing, commits, streams, import) = decode(WITH_IMPORT, checkpoint)?;
+            Self { outgoing, commits, streams, import, ..machine }
+        } else if is(WITH_STREAMS) {
             let (machine, outgoing, commits, streams) = decode(WITH_STREAMS, checkpoint)?;
             Self { outgoing, commits, streams, ..machine }
         } else if is(WITH_COMMITS) {

@@ -55,12 +55,7 @@ impl Deleted {
         log: Range<Offset>,
     ) -> Result<u64, DeletionRejected> {
         let mut places = self.places.clone();
-        let mut deleted = 0;
-        for range in ranges {
-            let range = range.start.max(log.start)..range.end.min(log.end);
-            deleted += places.gaps(places_of(&range)).map(|gap| count(&gap)).sum::<u64>();
-            places.insert(places_of(&range));
-        }
+        let deleted = insert(&mut places, ranges, &log);
         if places.len() > DELETED_RANGES_MAX && places.len() > self.places.len() {
             return Err(DeletionRejected::TooScattered);
         }
@@ -68,6 +63,19 @@ impl Deleted {
         self.count += deleted;
         self.deletions += u64::from(deleted > 0);
         Ok(deleted)
+    }
+
+    /// Adds the deletions of another log. The limit doesn't apply, because this log may reach further back.
+    pub(super) fn import(&mut self, ranges: Vec<Range<Offset>>, log: Range<Offset>) {
+        let deleted = insert(&mut self.places, ranges, &log);
+        self.count += deleted;
+        self.deletions += u64::from(deleted > 0);
+    }
+
+    /// The deleted offsets that retention hasn't removed.
+    pub(super) fn ranges(&self) -> impl Iterator<Item = Range<Offset>> {
+        let kept = self.places.intervals().map(|places| places.start.offset.max(self.log_start)..places.end.offset);
+        kept.filter(|range| !range.is_empty())
     }
 
     /// Retention removed what lies before `log_start`.
@@ -107,6 +115,17 @@ impl Deleted {
     pub fn kept(&self, range: Range<Offset>) -> impl Iterator<Item = Range<Offset>> {
         self.places.gaps(places_of(&range)).map(|gap| offsets_of(&gap))
     }
+}
+
+/// Adds the offsets that the log holds. Returns how many were new.
+fn insert(places: &mut Settled, ranges: impl IntoIterator<Item = Range<Offset>>, log: &Range<Offset>) -> u64 {
+    let mut deleted = 0;
+    for range in ranges {
+        let range = range.start.max(log.start)..range.end.min(log.end);
+        deleted += places.gaps(places_of(&range)).map(|gap| count(&gap)).sum::<u64>();
+        places.insert(places_of(&range));
+    }
+    deleted
 }
 
 fn places_of(range: &Range<Offset>) -> Range<Place> {

@@ -6,6 +6,7 @@
 mod checkpoint;
 pub mod commit;
 mod deleted;
+pub mod import;
 mod lanes;
 mod outgoing;
 mod payload;
@@ -36,8 +37,9 @@ use crate::record::Record;
 use crate::reply::Reply;
 use crate::sabotage::{Bug, is_planted};
 use commit::Commits;
+use import::Stage;
 use producers::{Producers, Verdict};
-use streams::{IndexScope, Streams};
+use streams::{IndexScope, StreamKey, Streams, Unchanged};
 use stretches::Times;
 use subscription::{Lane, Place, SubscriptionChanged, SubscriptionRejected, Subscriptions};
 
@@ -76,9 +78,12 @@ pub struct PartitionMachine {
     /// Encoded next, and only if there ever was a group commit.
     #[serde(skip)]
     commits: Commits,
-    /// Encoded last, and only in a keyed topic.
+    /// Encoded next, and only in a keyed topic.
     #[serde(skip)]
     streams: Streams,
+    /// Encoded last, and only in a copy.
+    #[serde(skip)]
+    import: Stage,
 }
 
 impl PartitionMachine {
@@ -99,6 +104,7 @@ impl PartitionMachine {
             outgoing: Outgoing::default(),
             commits: Commits::default(),
             streams: Streams::default(),
+            import: Stage::NotBegun,
         }
     }
 
@@ -167,6 +173,11 @@ impl PartitionMachine {
         self.streams.scope(self.log_start()..self.next_offset)
     }
 
+    /// Whether a stream is known to have no message at `since` or later.
+    pub fn is_unchanged(&self, key: StreamKey, since: Offset) -> bool {
+        self.streams.confirms(&Unchanged { since, keys: vec![key] }, self.next_offset)
+    }
+
     /// How many producers are remembered.
     pub fn producer_count(&self) -> usize {
         self.producers.len()
@@ -179,24 +190,21 @@ impl PartitionMachine {
 
     /// Applies the command at `index`; see [`crate::machine::Machine::apply`].
     pub fn apply(&mut self, index: u64, command: PartitionCommand) -> Applied {
+        if let Some(reply) = self.refusal_while_importing(&command) {
+            return Applied { reply, changes: self.skip(index), effects: Vec::new() };
+        }
         match command {
             PartitionCommand::Append { time_ms, batch } => self.apply_append(index, time_ms, batch, None),
             PartitionCommand::AppendStaged { time_ms, first_epoch, batch } => {
                 self.apply_append(index, time_ms, batch, Some(first_epoch))
             }
             PartitionCommand::GroupCommit(commit) => self.apply_group_commit(index, commit),
+            PartitionCommand::ImportBatch(batch) => self.import_batch(index, batch),
+            PartitionCommand::ImportStep(step) => self.import_step(index, step),
             PartitionCommand::TrimTo { offset } => {
                 let mut changes = self.skip(index);
                 if self.stretches.trim_to(offset) {
-                    self.subscriptions.trim_to(self.log_start());
-                    self.deleted.trim_to(self.log_start());
-                    let trimmed = self.lanes.trimmed(self.log_start(), self.stretches.released_ms());
-                    changes.extend((!trimmed.is_empty()).then_some(Change::LanesTrimmed(trimmed)));
-                    if self.partition.topic.is_keyed() {
-                        changes.extend(
-                            self.streams.trim_to(self.log_start()..self.next_offset).map(Change::StreamsTrimmed),
-                        );
-                    }
+                    changes.extend(self.follow_log_start());
                 }
                 self.log_start_reply(changes)
             }
@@ -256,6 +264,19 @@ impl PartitionMachine {
         }
     }
 
+    /// Forgets what lies before the log start.
+    fn follow_log_start(&mut self) -> Vec<Change> {
+        let mut changes = Vec::new();
+        self.subscriptions.trim_to(self.log_start());
+        self.deleted.trim_to(self.log_start());
+        let trimmed = self.lanes.trimmed(self.log_start(), self.stretches.released_ms());
+        changes.extend((!trimmed.is_empty()).then_some(Change::LanesTrimmed(trimmed)));
+        if self.partition.topic.is_keyed() {
+            changes.extend(self.streams.trim_to(self.log_start()..self.next_offset).map(Change::StreamsTrimmed));
+        }
+        changes
+    }
+
     /// Checks everything, then does everything.
     fn transact(&mut self, transaction: Transaction) -> Result<Committed, TransactionRejected> {
         if let Some(batches) = self.outgoing.committed(transaction.id) {
@@ -277,12 +298,11 @@ impl PartitionMachine {
             .and_then(|batch| Ok((self.judge(batch.header(), first_epoch)?, to_index(&batch, is_keyed)?, batch)));
         let (outcome, changes) = match judged {
             Ok((Verdict::Expected, records, batch)) => {
-                let (appended, mut changes) = self.append(index, &batch);
-                let rows = self.lanes.append(index, appended.base_offset, &records);
-                changes.extend((!rows.is_empty()).then_some(Change::Lanes(rows)));
-                if is_keyed {
-                    changes.extend(self.streams.append(index, appended.base_offset, &records).map(Change::Streams));
+                let header = batch.header();
+                if let Some(stamp) = header.producer {
+                    self.producers.remember(stamp, header.count, header.crc, self.next_offset, index);
                 }
+                let (appended, changes) = self.append(index, time_ms, &batch, &records);
                 (Ok(appended), changes)
             }
             Ok((Verdict::Duplicate { base_offset }, _, batch)) => {
@@ -293,7 +313,6 @@ impl PartitionMachine {
         };
         let mut effects = Vec::new();
         if self.next_offset > before {
-            self.open_times = Some(Times::with(self.open_times, time_ms));
             effects.push(Effect::RecordsAvailable { end: self.next_offset });
         }
         Applied { reply: Reply::Partition(outcome), changes, effects }
@@ -355,19 +374,22 @@ impl PartitionMachine {
         verdict
     }
 
-    fn append(&mut self, index: u64, batch: &RecordBatch) -> (Appended, Vec<Change>) {
+    fn append(&mut self, index: u64, time_ms: u64, batch: &RecordBatch, records: &[Record]) -> (Appended, Vec<Change>) {
         let header = batch.header();
         let base_offset = self.next_offset;
         let end = base_offset.checked_add(u64::from(header.count)).expect("judged before");
         let bytes = batch.len_bytes() as u64;
-        if let Some(stamp) = header.producer {
-            self.producers.remember(stamp, header.count, header.crc, base_offset, index);
-        }
+        self.open_times = Some(Times::with(self.open_times, time_ms));
         let mut changes = self.begin_entry(index);
         self.open_segment.push_accepted(index, end, header.max_timestamp_ms, bytes);
         self.next_offset = end;
         self.appended_bytes += bytes;
         changes.extend(self.close_full_segment());
+        let rows = self.lanes.append(index, base_offset, records);
+        changes.extend((!rows.is_empty()).then_some(Change::Lanes(rows)));
+        if self.partition.topic.is_keyed() {
+            changes.extend(self.streams.append(index, base_offset, records).map(Change::Streams));
+        }
         let appended = Appended { base_offset, count: header.count, duplicate: false };
         (appended, changes)
     }

@@ -146,6 +146,14 @@ pub struct Outgoing {
 }
 
 impl Outgoing {
+    /// Stages the batches of a copy. Each `series` is another producer to their destinations, and none is the original's.
+    pub(super) fn imported(series: u32, batches: impl Iterator<Item = StagedBatch>) -> Self {
+        let first = u64::from(series >> 1 | 1 << 30) << 32;
+        let staged: BTreeMap<u64, StagedBatch> = (first..).zip(batches).collect();
+        let bytes = staged.values().map(|staged| staged.batch.0.len() as u64).sum();
+        Self { next: first + staged.len() as u64, staged, bytes, recent: VecDeque::new() }
+    }
+
     /// Whether there was no transaction yet.
     pub fn is_unused(&self) -> bool {
         self.next == 0 && self.recent.is_empty()

@@ -64,6 +64,20 @@ pub enum AppendRejected {
         /// The offset that the next record would get.
         next_offset: Offset,
     },
+    /// The partition is a copy that isn't open yet.
+    #[error("the partition is a mirror, or is being restored")]
+    Importing,
+    /// The partition serves clients.
+    #[error("the partition was opened to clients, and takes no more imports")]
+    NotImporting,
+    /// Messages before the import are missing.
+    #[error("the log ends at offset {next_offset}, and the import needs it to reach {offset}")]
+    ImportGap {
+        /// The offset that the next record would get.
+        next_offset: Offset,
+        /// The offset of the import.
+        offset: Offset,
+    },
 }
 
 impl AppendRejected {
@@ -77,6 +91,8 @@ impl AppendRejected {
             AppendRejected::SequenceConflict { .. } => Reason::SequenceConflict,
             AppendRejected::Malformed(error) => error.reason(),
             AppendRejected::OffsetsExhausted { .. } => Reason::Internal,
+            AppendRejected::Importing => Reason::TopicImporting,
+            AppendRejected::NotImporting | AppendRejected::ImportGap { .. } => Reason::ImportRefused,
         }
     }
 
@@ -103,7 +119,8 @@ impl AppendRejected {
                 ("sequence", actual.to_string()),
             ],
             AppendRejected::Malformed(error) => error.metadata(),
-            AppendRejected::OffsetsExhausted { next_offset } => {
+            AppendRejected::Importing | AppendRejected::NotImporting => Vec::new(),
+            AppendRejected::ImportGap { next_offset, .. } | AppendRejected::OffsetsExhausted { next_offset } => {
                 vec![("next_offset", next_offset.to_string())]
             }
         }

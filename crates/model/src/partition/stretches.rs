@@ -101,6 +101,11 @@ impl Stretches {
         count > 0
     }
 
+    /// Removes all stretches, and starts the log behind this one.
+    pub(super) fn start_after(&mut self, removed: Stretch) {
+        *self = Self { removed: Some(removed), kept: Vec::new() };
+    }
+
     /// End of the last stretch, in records and bytes: where the open one begins.
     fn open_begin(&self) -> (Offset, u64) {
         let last = self.kept.last().or(self.removed.as_ref());

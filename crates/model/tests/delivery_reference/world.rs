@@ -138,7 +138,7 @@ impl World {
                 self.purses.credit.remove(&session);
                 self.purses.late.remove(&session);
                 self.reference.leaves(session, *keeps, self.now_ms);
-                if *keeps { self.dispatcher.detach(session) } else { self.dispatcher.leave(session, self.now_ms) }
+                if *keeps { self.dispatcher.detach(session) } else { _ = self.dispatcher.leave(session, self.now_ms) }
             }
             Command::Deliver { reads, at_a_time } => self.deliver(*reads, *at_a_time),
             Command::Say { what, back, count } => {

@@ -99,6 +99,7 @@ impl Reference {
             | MetaCommand::Catalog(_)
             | MetaCommand::Note(_)
             | MetaCommand::CreateKeyedTopic(_)
+            | MetaCommand::Import(_)
             | MetaCommand::AuditPublished { .. } => {
                 unreachable!("not among the commands to try")
             }

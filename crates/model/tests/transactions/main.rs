@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod commits;
+mod imports;
 mod streams;
 
 use std::collections::BTreeSet;

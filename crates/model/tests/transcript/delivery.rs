@@ -91,7 +91,7 @@ impl Leader {
             "advance" => {
                 self.now_s += line.word(1).parse::<u64>().unwrap();
                 let now_ms = self.now_s * 1_000;
-                self.dispatcher.iter_mut().for_each(|dispatcher| dispatcher.expire(now_ms, || 0));
+                self.dispatcher.iter_mut().for_each(|dispatcher| _ = dispatcher.expire(now_ms, || 0));
                 return Some(format!("it is {} s\n", self.now_s));
             }
             "lead" => {
@@ -128,7 +128,7 @@ impl Leader {
                 let (lease, _) = self.leases[&offset];
                 self.dispatcher().begin(session(), lease);
             }
-            "leave" => self.dispatcher().leave(session(), now_ms),
+            "leave" => _ = self.dispatcher().leave(session(), now_ms),
             "ack" | "nack" | "release" | "extend" => self.say(line, now_ms),
             _ => return None,
         }

@@ -147,6 +147,7 @@ impl Messages {
         ranges: Vec<Range<Offset>>,
         deadline: Deadline,
     ) -> Result<u64, ApiError> {
+        self.front.check_open(partition.id.topic).await?;
         let (command, label) = (PartitionCommand::Delete { ranges }.encode(), partition.label());
         let executed = self.front.router.execute(partition.target(), command, Routing::Forward, deadline).await;
         match executed.map_err(|error| self.front.route_error(error, partition, Routing::Forward))? {

@@ -77,6 +77,7 @@ impl NodeQuestions {
         let id = SubscriptionId::new(subscription);
         let found = self.front().find(|map| map.subscription_by_id(id).cloned()).await?;
         let subscription: Arc<SubscriptionInfo> = found.ok_or_else(|| ApiError::subscription_not_found(&id))?;
+        self.front().check_open(subscription.topic).await?;
         Ok(self.front().dispatch.of(&led, &partition, &subscription))
     }
 }

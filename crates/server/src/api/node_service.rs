@@ -6,27 +6,22 @@ use futures::stream::{self, BoxStream, StreamExt};
 use quorate_consensus::RaftGroup;
 use quorate_consensus::env::CertifiedNode;
 use quorate_model::partition::commit;
-use quorate_model::{
-    AccessRejected, CertificateCommand, ClusterMap, GroupId, MetaCommand, MetaRejected, MetaReply, NodeCommand, NodeId,
-    Offset, PartitionId, Reason, ReplicaId, SubscriptionId, TopicId,
-};
+use quorate_model::{GroupId, NodeId, Offset, PartitionId, ReplicaId, SubscriptionId, TopicId};
 use quorate_proto::internal as wire;
 use quorate_proto::internal::fetch_response::Content;
 use quorate_proto::internal::node_service_server::NodeService;
-use quorate_proto::v1::{ReadStreamResponse, TraceMessageResponse};
+use quorate_proto::v1::{ExportPartitionResponse, GetMetricsResponse, ReadStreamResponse, TraceMessageResponse};
 use tokio_stream::wrappers::WatchStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::archive::export::export;
 use super::messages::trace::trace;
 use super::requests::pass_here;
 use super::service::{Responses, service};
-use super::{streams, transactions};
+use super::{diagnostics, streams, transactions};
 use crate::error::ApiError;
-use crate::ingress::caller::hash;
 use crate::ingress::deadline::Deadline;
-use crate::ingress::node_tls::PUBLIC_KEY_BYTES;
-use crate::limits::{IN_SYNC_ENTRIES, PEER_QUESTION_TIME, READ_BYTES_MIN, REQUEST_TIME_MAX, WATCH_PAUSE};
-use crate::membership::registration::{self, Registrant};
+use crate::limits::{IN_SYNC_ENTRIES, PEER_QUESTION_TIME, READ_BYTES_MIN, WATCH_PAUSE};
 use crate::routing::fetch::{self, Consistency, FetchOptions, Fetched, Start};
 use crate::routing::front::{Front, METADATA_GROUP};
 use crate::routing::leaders::known;
@@ -36,7 +31,7 @@ use crate::routing::router::Routing;
 
 /// Serves other nodes.
 pub(crate) struct NodeQuestions {
-    front: Arc<Front>,
+    pub(super) front: Arc<Front>,
 }
 
 impl NodeQuestions {
@@ -95,98 +90,6 @@ impl NodeQuestions {
         let content = fetch.content.map(|fetched| fetched.map(content));
         let responses = start.chain(content);
         Ok(responses.map(|content| Ok(wire::FetchResponse { content: Some(content?) })).boxed())
-    }
-
-    /// Takes a node into the cluster, or its new addresses.
-    async fn take_in(
-        &self,
-        request: wire::RegisterRequest,
-        is_itself: bool,
-    ) -> Result<wire::RegisterResponse, ApiError> {
-        self.front.accepting()?;
-        self.check_cluster(&request)?;
-        if is_itself {
-            self.front.map.relocate(NodeId::new(request.node_id), request.store_id, &request.peer_address);
-        }
-        let version = registration::propose(&self.front, registration::introduced(request)).await?;
-        Ok(wire::RegisterResponse { version })
-    }
-
-    fn check_cluster(&self, request: &wire::RegisterRequest) -> Result<(), ApiError> {
-        if request.cluster == self.front.cluster {
-            return Ok(());
-        }
-        let text = format!("this is cluster {:?}, and the node belongs to {:?}", self.front.cluster, request.cluster);
-        Err(ApiError::new(Reason::ClusterMismatch, text).with("cluster", &self.front.cluster))
-    }
-
-    /// Gives a new node a number. One that has joined before is told whether it still belongs here: a number that this cluster
-    /// never gave out is another cluster's, or that of a node that was removed.
-    async fn join_here(&self, request: wire::JoinRequest) -> Result<wire::JoinResponse, ApiError> {
-        self.front.accepting()?;
-        let has_joined = request.has_joined;
-        let request = request.node.ok_or_else(|| ApiError::missing("node"))?;
-        if !request.cluster.is_empty() {
-            self.check_cluster(&request)?;
-        }
-        // Whoever joins must be told whom to follow.
-        if self.front.map.find(|map| (!map.metadata.replicas.is_empty()).then_some(())).await.is_none() {
-            return Err(ApiError::no_leader(METADATA_GROUP));
-        }
-        let Registrant { id, info } = registration::introduced(request);
-        let command = if id == NodeId::default() {
-            NodeCommand::Join { info }
-        } else {
-            if has_joined && !self.front.map.current().nodes.contains_key(&id) {
-                // This node's own map may be old.
-                let map = self.front.newest_map(Deadline::after(PEER_QUESTION_TIME)).await;
-                if !map.ok_or_else(|| ApiError::no_leader(METADATA_GROUP))?.nodes.contains_key(&id) {
-                    let text = format!(
-                        "node {id} is none of this cluster: it was removed, or its data folder is another cluster's"
-                    );
-                    return Err(ApiError::new(Reason::NodeNotFound, text).with("node", &id));
-                }
-            }
-            NodeCommand::Register { node: id, info }
-        };
-        let (node, version) = registration::admit(&self.front, command).await?;
-        let map = self.front.map.reaching(version, Deadline::after(PEER_QUESTION_TIME)).await;
-        let map: Arc<ClusterMap> = map.ok_or_else(|| ApiError::no_leader(METADATA_GROUP))?;
-        let (cluster, cluster_map) = (self.front.cluster.clone(), map.encode());
-        Ok(wire::JoinResponse { cluster, node_id: node.get(), cluster_map })
-    }
-
-    /// Takes a node in that has an invitation, and answers once its certificate is signed.
-    async fn enroll_here(&self, request: wire::EnrollRequest) -> Result<wire::JoinResponse, ApiError> {
-        self.front.accepting()?;
-        let wire::EnrollRequest { node, secret, public_key } = request;
-        let node = node.ok_or_else(|| ApiError::missing("node"))?;
-        if !node.cluster.is_empty() {
-            self.check_cluster(&node)?;
-        }
-        let (invitation, time_ms, store_id) = (hash(&secret), self.front.env.wall_clock_ms(), node.store_id);
-        let is_valid = || self.front.map.current().access.certificates.admits(&invitation, time_ms, store_id);
-        if !is_valid() {
-            self.front.hear_of_access().await;
-        }
-        // Guesses shall not reach the log of the metadata group.
-        if !is_valid() || public_key.len() != PUBLIC_KEY_BYTES {
-            return Err(ApiError::from(MetaRejected::from(AccessRejected::InvitationInvalid)));
-        }
-        let asked = public_key.to_vec();
-        let Registrant { id: node, info } = registration::introduced(node);
-        let command = CertificateCommand::Enroll { invitation, time_ms, node, info, public_key: public_key.to_vec() };
-        let deadline = Deadline::after(REQUEST_TIME_MAX);
-        let changed = self.front.change(&MetaCommand::Certificates(command), deadline).await?;
-        let MetaReply::NodeRegistered { node, .. } = changed else { return Err(ApiError::out_of_turn()) };
-        let mut maps = self.front.map.watch();
-        let signed = maps.wait_for(|map| {
-            let known = map.access.certificates.nodes.get(&node);
-            known.is_some_and(|known| !known.certificate.is_empty() && known.public_key == asked)
-        });
-        let unsigned = || ApiError::no_leader(METADATA_GROUP);
-        let map = deadline.limit(signed).await.map_err(|_| unsigned())?.map_err(|_| unsigned())?.encode();
-        Ok(wire::JoinResponse { cluster: self.front.cluster.clone(), node_id: node.get(), cluster_map: map })
     }
 
     async fn subscription_status(
@@ -285,6 +188,29 @@ service!(
 
         async fn enroll(&self, request: Request<wire::EnrollRequest>) -> Result<Response<wire::JoinResponse>, Status> {
             self.front.unary_of_node::<wire::EnrollRequest, _>(self.enroll_here(request.into_inner())).await
+        }
+
+        async fn rejoin(&self, request: Request<wire::EnrollRequest>) -> Result<Response<wire::JoinResponse>, Status> {
+            // Silence would make the caller believe that there is no cluster.
+            let joining = tokio::time::timeout(2 * PEER_QUESTION_TIME, self.rejoin_here(request.into_inner()));
+            let joined = async { joining.await.unwrap_or_else(|_| Err(self.front.no_metadata_leader())) };
+            self.front.unary_of_node::<wire::EnrollRequest, _>(joined).await
+        }
+
+        async fn fetch_export(
+            &self,
+            request: Request<wire::FetchExportRequest>,
+        ) -> Result<Response<ExportPartitionResponse>, Status> {
+            let deadline = Deadline::of(request.metadata());
+            let page = export(&self.front, request.into_inner().request.unwrap_or_default(), Routing::Direct, deadline);
+            self.front.unary_of_node::<wire::FetchExportRequest, _>(page).await
+        }
+
+        async fn fetch_metrics(
+            &self,
+            _: Request<wire::FetchMetricsRequest>,
+        ) -> Result<Response<GetMetricsResponse>, Status> {
+            self.front.unary_of_node::<wire::FetchMetricsRequest, _>(diagnostics::of_this_node(&self.front)).await
         }
 
         async fn get_node_status(

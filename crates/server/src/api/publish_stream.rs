@@ -27,6 +27,7 @@ use crate::ingress::caller::Party;
 use crate::ingress::deadline::Deadline;
 use crate::ingress::visit::{Inbound, Judged};
 use crate::limits::{REQUEST_TIME_MAX, STREAM_ANSWERS, STREAM_STALL, STREAM_WINDOW};
+use crate::metrics::spans::Spans;
 use crate::routing::front::Front;
 use crate::routing::router::Routing;
 
@@ -142,7 +143,9 @@ impl Session {
         let arrived_at = Instant::now();
         let permit = self.front.admit(&self.party, request.batch.len())?;
         let partition = self.front.partition(TopicId::new(request.topic_id), request.partition).await?;
+        self.front.check_open(partition.id.topic).await?;
         let batch = append::check(request.batch, &partition)?;
+        let spans = Spans::store(&partition.topic, partition.id, &batch);
         let (arrival, command) = (Arrival::of(&batch, arrived_at), append::command(&self.front, &batch));
         let routing = self.routing;
         let deadline = Deadline::after(REQUEST_TIME_MAX);
@@ -157,6 +160,7 @@ impl Session {
             match deadline.limit(outcome).await {
                 Ok(Ok(reply)) => {
                     let appended = append::appended(reply)?;
+                    spans.stored();
                     arrival.count(&front, &partition, appended);
                     Ok(appended)
                 }

@@ -25,6 +25,7 @@ use crate::ingress::caller::Caller;
 use crate::ingress::deadline::Deadline;
 use crate::ingress::visit::Inbound;
 use crate::limits::{BUILT_BATCH_BYTES, PUBLISH_MESSAGES_MAX, REQUEST_ID_BYTES};
+use crate::metrics::spans::Spans;
 use crate::routing::front::{Front, Partition};
 use crate::routing::router::Routing;
 
@@ -58,6 +59,7 @@ impl Publisher {
         TopicName::parse(&request.topic)?;
         let topic = self.front.topic(&request.topic).await?;
         let partitions = self.front.partitions(&topic, request.partition.as_slice()).await?;
+        self.front.check_open(topic.id).await?;
         let count = topic.partition_count();
 
         // Each message that is in order goes to its partition's share; the others have their result already.
@@ -145,10 +147,12 @@ impl Publisher {
         let arrived = Instant::now();
         let party = Caller::current().unwrap_or_default().party(&self.front.map.current());
         let _permit = self.front.admit(&party, batch.len_bytes())?;
+        let spans = Spans::store(&partition.topic, partition.id, batch);
         let command = append::command(&self.front, batch);
         let reply = self.front.router.execute(partition.target(), command, routing, deadline).await;
         let reply = reply.map_err(|error| self.front.route_error(error, partition, routing))?;
         let appended = append::appended(reply)?;
+        spans.stored();
         Arrival::of(batch, arrived).count(&self.front, partition, appended);
         let offsets = (appended.base_offset.get()..).take(appended.count as usize);
         Ok(offsets.map(|offset| published(partition, offset, None)).collect())

@@ -85,6 +85,9 @@ fn wanted(front: &Front, map: &ClusterMap) -> BTreeMap<(SubscriptionId, u32), Fo
     for (id, route) in &*map.routes {
         let Some(subscription) = map.subscription_by_id(*id) else { continue };
         let Some(topic) = map.topic_by_id(subscription.topic) else { continue };
+        if map.is_importing(topic.id) || route.to.iter().any(|to| map.is_importing(to.topic)) {
+            continue;
+        }
         for partition in Partition::all(topic).unwrap_or_default() {
             let group = front.router.groups().get(partition.group).filter(|group| group.leadership().is_self);
             if let Some(group) = group {

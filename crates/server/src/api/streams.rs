@@ -89,7 +89,7 @@ pub(super) async fn read(
         match leader {
             Leader::Local(group) => {
                 let _place = front.reads.enter()?;
-                let page = stream.page(&group, after, request.last).await?;
+                let page = stream.page(front, &group, after, request.last).await?;
                 front.metrics.topic_out(&request.topic, &page.events);
                 Ok(page)
             }

@@ -109,6 +109,7 @@ impl Subscribers {
     ) -> Result<Vec<v1::Settlement>, ApiError> {
         check_count(&ack_ids)?;
         let subscription = self.front.subscription(subscription).await?;
+        self.front.check_open(subscription.topic).await?;
         let parsed: Vec<Result<AckId, OpaqueIdError>> = ack_ids.iter().map(|text| AckId::parse(text)).collect();
         let mine = |id: &AckId| id.subscription == subscription.id;
         let deliveries = parsed.iter().flatten().filter(|id| mine(id)).copied().collect();
@@ -135,6 +136,7 @@ pub(super) async fn find(
     indices: &[u32],
 ) -> Result<(Arc<SubscriptionInfo>, Vec<Partition>), ApiError> {
     let subscription = front.subscription(name).await?;
+    front.check_open(subscription.topic).await?;
     let map = front.map.current();
     if map.routes.contains_key(&subscription.id) {
         let text = format!("subscription {name} is a route: the broker takes its messages");

@@ -57,7 +57,7 @@ impl Topics {
 
     /// Waits until the cluster has an id, which is a moment after its founders have registered: topics from before have ids that
     /// another cluster may have too. One that is being upgraded has none and isn't waited for.
-    async fn wait_for_cluster_id(&self, soon: Deadline) {
+    pub(super) async fn wait_for_cluster_id(&self, soon: Deadline) {
         if self.front.metadata_quorum().missing().is_some() {
             return;
         }
@@ -125,7 +125,7 @@ impl Topics {
 
     /// Whether the nodes have room for so many replicas more. Seen from the map of this moment: topics that are
     /// created at the same time may pass together. The bounds of the cluster are the metadata group's to check.
-    fn room_for(&self, topic: &v1::Topic, replication_factor: Option<u32>) -> Result<(), ApiError> {
+    pub(super) fn room_for(&self, topic: &v1::Topic, replication_factor: Option<u32>) -> Result<(), ApiError> {
         let map = self.front.map.current();
         if map.topic(&topic.name).is_some() {
             // Perhaps the same create again: the metadata group knows.

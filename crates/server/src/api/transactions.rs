@@ -198,6 +198,7 @@ pub(super) async fn shares(
         let share = *by_partition.entry(partition).or_insert(positions.len());
         if share == positions.len() {
             front.partition(topic.id, index).await.map_err(place)?;
+            front.check_open(topic.id).await.map_err(place)?;
             positions.push((partition, Vec::new()));
             records.push(Vec::new());
         }

@@ -157,6 +157,21 @@ pub const KEYS: &[Key] = &[
                 changed. Empty: a new cluster is open, unless cluster.found is set.",
     },
     Key {
+        name: "cluster.replace_lost_disk",
+        kind: Kind::Choice(&["false", "true"]),
+        default: Some("false"),
+        about: "If the data folder is empty and the cluster knows this node's peer address with another folder, join \
+                under a new number, rebuild the lost replicas, and remove the old number. Leave it set afterwards. \
+                false: such a node is refused.",
+    },
+    Key {
+        name: "cluster.ca_file",
+        kind: Kind::Text,
+        default: Some(""),
+        about: "File with the output of `quorate access ca`; it may be created later. In a closed cluster, \
+                cluster.replace_lost_disk needs it and cluster.admin_key_file.",
+    },
+    Key {
         name: "cluster.invitation_file",
         kind: Kind::Text,
         default: Some(""),
@@ -390,6 +405,31 @@ pub const KEYS: &[Key] = &[
         kind: Kind::Choice(&["human", "json"]),
         default: Some("human"),
         about: "Log format: `human` for text, `json` for one JSON object per line.",
+    },
+    Key {
+        name: "log.file",
+        kind: Kind::Text,
+        default: Some(""),
+        about: "File to write the log to. Empty: standard error.",
+    },
+    Key {
+        name: "log.file_bytes",
+        kind: Kind::Integer { min: 4_096, max: 1 << 40 },
+        default: Some("100MiB"),
+        about: "Size at which log.file is renamed to FILE.1, and a new one begins.",
+    },
+    Key {
+        name: "log.files",
+        kind: Kind::Integer { min: 2, max: 1_000 },
+        default: Some("10"),
+        about: "Number of log files to keep, the current one included.",
+    },
+    Key {
+        name: "tracing.endpoint",
+        kind: Kind::Text,
+        default: Some(""),
+        about: "URL at which an OpenTelemetry collector takes traces by OTLP over HTTP, such as \
+                http://collector:4318/v1/traces. Empty: no spans are recorded.",
     },
 ];
 

@@ -5,12 +5,18 @@ use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::libc;
+use nix::sys::statvfs::statvfs;
 use nix::unistd::{AccessFlags, access};
-use quorate_model::NodeId;
+use quorate_model::{NodeId, Reason};
 use quorate_storage::{NodeIdentity, OpenError, peek_identity};
 
 use super::Config;
 use crate::membership::identity::{self, IdentityError};
+
+/// Below this much free space, the database may fail to open.
+const START_BYTES: u64 = 256 << 20;
 
 /// Why a node couldn't use its data folder.
 #[derive(Debug, thiserror::Error)]
@@ -73,10 +79,44 @@ pub(crate) fn folder(config: &Config) -> Result<String, FolderError> {
                 return Ok(format!("{shown} belongs to a node that hasn't joined its cluster yet"));
             }
             let text = format!("{shown} belongs to node {node} of cluster {cluster:?}");
-            identity::compare(&found, config)?;
+            let node = if config.may_be_replaced_by(*node) { config.node.id } else { *node };
+            identity::compare(&NodeIdentity { node, ..found }, config)?;
             Ok(text)
         }
     }
+}
+
+/// Looks for a lock on the data folder, a full disk, and a log file that can't be written. Returns pairs of cause and remedy.
+pub(crate) fn obstacles(config: &Config) -> Vec<(String, &'static str)> {
+    let dir = std::path::absolute(&config.node.data_dir).unwrap_or_default();
+    let locked = lock_holder(&dir).map(|process| {
+        (format!("node.data_dir: process {process} has locked {}", dir.display()), Reason::StoreInUse.advice())
+    });
+    let free = dir
+        .ancestors()
+        .find_map(|folder| statvfs(folder).ok())
+        .map(|disk| disk.blocks_available().saturating_mul(disk.fragment_size()));
+    let full = free.filter(|free| *free < START_BYTES).map(|free| {
+        (
+            format!("node.data_dir: only {free} bytes are free"),
+            "enlarge the disk; never delete files in the data folder",
+        )
+    });
+    let log = config.log_file.as_ref().map(|log| &log.file).filter(|file| {
+        file.parent().is_none_or(|folder| writable(folder).is_err())
+            || (file.exists() && access(*file, AccessFlags::W_OK).is_err())
+    });
+    let log = log.map(|file| {
+        (format!("log.file: {} can't be written to", file.display()), "give the node's user the file and its folder")
+    });
+    [locked, full, log].into_iter().flatten().collect()
+}
+
+/// The process that holds RocksDB's lock.
+fn lock_holder(dir: &Path) -> Option<i32> {
+    let mut lock = libc::flock { l_type: libc::F_WRLCK.try_into().ok()?, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 };
+    fcntl(std::fs::File::open(dir.join("db/LOCK")).ok()?, FcntlArg::F_GETLK(&mut lock)).ok()?;
+    (i32::from(lock.l_type) != libc::F_UNLCK).then_some(lock.l_pid)
 }
 
 /// The folder if it is there and can be written to; `None` if it can be created.

@@ -11,7 +11,7 @@ use super::layers::{Layers, expected};
 use super::problem::{ConfigError, Origin, Problem};
 use super::units::Unit;
 use super::{
-    ClusterConfig, Config, HttpConfig, JwtConfig, JwtKeys, LimitsConfig, ListenConfig, LogConfig, LogFormat,
+    ClusterConfig, Config, HttpConfig, JwtConfig, JwtKeys, LimitsConfig, ListenConfig, LogConfig, LogFile, LogFormat,
     NodeConfig, StorageConfig, TlsConfig, TlsFiles, Voter, together,
 };
 
@@ -54,8 +54,20 @@ impl Reading {
         let heal_after_ms = self.integer("cluster.heal_after_ms");
         let mut path = |name| self.text(name).filter(|text| !text.is_empty()).map(PathBuf::from);
         let (admin_key_file, invitation_file) = (path("cluster.admin_key_file"), path("cluster.invitation_file"));
+        let (ca_file, file) = (path("cluster.ca_file"), path("log.file"));
+        let replace_lost_disk = self.choice("cluster.replace_lost_disk") == "true";
         let name = self.cluster_name();
-        let cluster = ClusterConfig { name, voters, join, found, admin_key_file, invitation_file, heal_after_ms };
+        let cluster = ClusterConfig {
+            name,
+            voters,
+            join,
+            found,
+            admin_key_file,
+            invitation_file,
+            heal_after_ms,
+            replace_lost_disk,
+            ca_file,
+        };
         let listen = ListenConfig {
             client: self.address("listen.client").unwrap_or_else(|| self.missing("listen.client")),
             peer: self.address("listen.peer").unwrap_or_else(|| self.missing("listen.peer")),
@@ -87,7 +99,10 @@ impl Reading {
             drain_ms: self.integer("limits.drain_ms"),
         };
         let format = if self.choice("log.format") == "json" { LogFormat::Json } else { LogFormat::Human };
+        let (file_bytes, files) = (self.integer("log.file_bytes"), self.integer("log.files"));
         let log = LogConfig { level: self.required_text("log.level"), format };
+        let log_file = file.map(|file| LogFile { file, file_bytes, files });
+        let tracing_endpoint = self.tracing_endpoint();
         if self.layers.problems.is_empty() {
             // Problems of single values first: a check of two values of which one is missing would mislead.
             for (field, detail) in together::problems(&node, &cluster, &listen, detection) {
@@ -113,6 +128,8 @@ impl Reading {
             detection,
             limits,
             log,
+            log_file,
+            tracing_endpoint,
             settings,
             misspelt: self.layers.misspelt,
         })
@@ -204,6 +221,17 @@ impl Reading {
             }
         }
         Some(JwtConfig { keys, issuer, audience, groups_claim })
+    }
+
+    fn tracing_endpoint(&mut self) -> Option<String> {
+        let text = self.text("tracing.endpoint").filter(|text| !text.is_empty())?;
+        if !text
+            .parse::<http::Uri>()
+            .is_ok_and(|url| matches!(url.scheme_str(), Some("http" | "https")) && url.path() != "/")
+        {
+            self.invalid("tracing.endpoint", "a URL with a path, such as http://collector:4318/v1/traces".to_owned());
+        }
+        Some(text)
     }
 
     fn http(&mut self) -> HttpConfig {

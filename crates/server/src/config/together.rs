@@ -89,6 +89,11 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
         return warnings;
     }
     let voters = cluster.voters.len();
+    if voters == 1 && cluster.replace_lost_disk && config.is_voter() {
+        warnings.push(
+            "cluster.replace_lost_disk: no effect, because no other node is configured; set cluster.join".to_owned(),
+        );
+    }
     if voters == 1 && !cluster.found {
         warnings.push("cluster.voters: one voter: when its disk is lost, the cluster is lost".to_owned());
     } else if voters.is_multiple_of(2) {

@@ -234,7 +234,8 @@ impl Desk {
         let now_ms = self.clock.now_ms();
         self.follow_state();
         self.follow_taken();
-        self.dispatcher.expire(now_ms, || fastrand::u64(..));
+        let expired = self.dispatcher.expire(now_ms, || fastrand::u64(..));
+        self.metrics.leases_lost(self.filtering.subscription(), "expired", expired);
         self.follow_lanes().await?;
         let mut more = self.read_ahead().await?;
         // A lane that is ready mustn't be handed out because several higher ones have something new at a time. Subscribers are heard between
@@ -366,7 +367,8 @@ impl Desk {
                 if keeps {
                     self.dispatcher.detach(session);
                 } else {
-                    self.dispatcher.leave(session, self.clock.now_ms());
+                    let attempts = self.dispatcher.leave(session, self.clock.now_ms());
+                    self.metrics.leases_lost(self.filtering.subscription(), "disconnected", attempts);
                 }
             }
             Order::Settled(positions) => self.dispatcher.settled_by_transaction(&positions),

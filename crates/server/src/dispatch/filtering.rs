@@ -46,6 +46,11 @@ impl Filtering {
         filtering
     }
 
+    /// The name of the subscription.
+    pub(super) fn subscription(&self) -> &str {
+        &self.subscription
+    }
+
     /// The subscription may have another filter now. It counts for what is read from now on.
     pub(super) fn follow(&mut self, info: &SubscriptionInfo) {
         if info.filter == self.text {

@@ -138,6 +138,8 @@ from_nodes! {
     PassRequestRequest "PassRequest";
     CommitRequest "Commit";
     FetchEventsRequest "FetchEvents";
+    FetchExportRequest "FetchExport";
+    FetchMetricsRequest "FetchMetrics";
     FetchTraceRequest "FetchTrace";
     ListPendingRequest "ListPending";
 }

@@ -19,8 +19,8 @@ use crate::ingress::node_tls::node_of;
 use crate::limits::PEER_QUESTION_TIME;
 use crate::routing::front::{Front, METADATA_GROUP};
 
-/// The only call for which a node needs no certificate: it brings an invitation, and gets one.
-const ENROLL: &str = "/quorate.internal.v1.NodeService/Enroll";
+/// The calls for which a node needs no certificate: it brings an invitation or an administrator's key, and gets one.
+const ENROLLING: [&str; 2] = ["/quorate.internal.v1.NodeService/Enroll", "/quorate.internal.v1.NodeService/Rejoin"];
 
 /// How long a removed node stays connected: it learns from the cluster map that it was removed.
 const FAREWELL: Duration = Duration::from_secs(5);
@@ -54,7 +54,7 @@ impl MembersOnly {
                 connection.into_iter().for_each(|connection| connection.is_of(node));
                 Ok(Some(CertifiedNode(node)))
             }
-            _ if !map.access.certificates.required || request.uri().path() == ENROLL => Ok(None),
+            _ if !map.access.certificates.required || ENROLLING.contains(&request.uri().path()) => Ok(None),
             Some(None) => Err(Stranger::Unregistered(certificate.unwrap_or_default().to_vec())),
             None => Err(Stranger::Unknown),
         }

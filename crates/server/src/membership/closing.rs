@@ -181,7 +181,7 @@ fn is_new(map: &ClusterMap) -> bool {
     map.access.certificates.authority.is_empty() && map.topics.is_empty()
 }
 
-fn parse(text: &[u8]) -> Result<String, String> {
+pub(super) fn parse(text: &[u8]) -> Result<String, String> {
     let text = pem::text(text);
     let key = text.trim();
     let secret = key.strip_prefix(KEY_PREFIX).unwrap_or_default();

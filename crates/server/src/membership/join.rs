@@ -1,7 +1,8 @@
 //! A node with an empty data folder asks a cluster for a number; one that has joined makes sure that it is still wanted.
 
+pub(crate) mod lost_disk;
+
 use std::fmt::Display;
-use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -72,6 +73,9 @@ pub(crate) async fn settle(
     addresses: &Addresses,
     tls: &NodeTls,
 ) -> Result<Config, JoinError> {
+    if config.cluster.replace_lost_disk {
+        lost_disk::rejoin(env, storage, &mut config, addresses, tls).await?;
+    }
     if config.cluster.join.is_empty() {
         return Ok(config);
     }
@@ -102,12 +106,9 @@ pub(crate) async fn settle(
         level: env.feature_level(),
     };
     let invited = match &config.cluster.invitation_file {
-        Some(file) if !has_joined => Some(Invited::new(env, file, storage).await?),
+        Some(file) if !has_joined => Some(Invited::new(env, Invitation::read(file)?, storage).await?),
         _ => None,
     };
-    if let Some(invited) = &invited {
-        storage.save_credentials(invited.credentials(Vec::new()).encode()).await?;
-    }
     let request = Question::new(node, has_joined, invited.as_ref());
     let env = invited.as_ref().map_or(env, |invited| &invited.env);
     if !has_joined {
@@ -182,9 +183,8 @@ struct Invited {
 }
 
 impl Invited {
-    async fn new(env: &Arc<dyn Env>, file: &Path, storage: &Storage) -> Result<Self, JoinError> {
+    async fn new(env: &Arc<dyn Env>, invitation: Invitation, storage: &Storage) -> Result<Self, JoinError> {
         let failed = |error: &dyn Display| JoinError::Certificate(error.to_string());
-        let invitation = Invitation::read(file)?;
         // An earlier attempt may have come as far as to register its key.
         let (key, public_key) = match credentials::load(storage).await.map_err(|error| failed(&error))? {
             Some(own) => (own.key, own.public_key),
@@ -192,7 +192,9 @@ impl Invited {
         };
         let connector = anonymous_connector(&invitation.authority).map_err(|error| failed(&error))?;
         let env: Arc<dyn Env> = Arc::new(InvitedEnv { inner: Arc::clone(env), connector });
-        Ok(Self { invitation, env, key, public_key })
+        let invited = Self { invitation, env, key, public_key };
+        storage.save_credentials(invited.credentials(Vec::new()).encode()).await?;
+        Ok(invited)
     }
 
     fn credentials(&self, certificate: Vec<u8>) -> NodeCredentials {

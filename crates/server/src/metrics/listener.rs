@@ -41,7 +41,6 @@ impl MetricsListener {
 
     /// Serves until `stopping` is cancelled.
     pub(crate) async fn serve(self, probe: Probe, stopping: CancellationToken) -> io::Result<()> {
-        probe.metrics().observe_process();
         let routes = Router::new()
             .route("/metrics", get(metrics))
             .route("/livez", get(|| async { "ok\n" }))

@@ -129,6 +129,8 @@ async fn start_on(
         started_ms: env.wall_clock_ms(),
         env,
         data_dir: config.node.data_dir.clone(),
+        storage: storage.clone(),
+        settings: config.without_secrets(),
         admission: groups.admission().clone(),
         reads: Reads::new(&config.limits),
         partitions_per_node: config.limits.partitions_per_node,
@@ -208,10 +210,13 @@ async fn start_on(
     if admin_key.is_none() {
         parts.background(openness::warn_if_open(Arc::clone(&front), addresses.client.clone()));
     }
+    if config.cluster.replace_lost_disk {
+        parts.background(join::lost_disk::take_over(Arc::clone(&front)));
+    }
     parts.background(outgoing::go_on(Arc::clone(&front)));
     parts.background(half_messages::run(Arc::clone(&front)));
     parts.background(api::routes::run(Arc::clone(&front)));
-    let probe = Probe { front: Arc::clone(&front), storage: storage.clone(), readiness: readiness.clone() };
+    let probe = Probe { front: Arc::clone(&front), readiness: readiness.clone() };
     parts.serve(listeners, probe, tokens, &readiness, admin_key);
     parts.register(&addresses, &identity, readiness.clone());
     info!(node = %config.node.id, cluster = config.cluster.name, client = addresses.client, peer = addresses.peer, "node started");

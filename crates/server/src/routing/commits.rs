@@ -1,6 +1,7 @@
 //! The way of a transaction, half message or deduplicated publish to the leader of its partition, and of the answer back.
 
 mod committer;
+mod versions;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +17,7 @@ pub(crate) use self::committer::Commits;
 use self::committer::{Answer, Entry};
 use crate::error::ApiError;
 use crate::ingress::deadline::Deadline;
+use crate::metrics::spans::Spans;
 use crate::routing::front::{Front, Leader, Partition};
 use crate::routing::router::{RouteError, Routing};
 
@@ -35,9 +37,11 @@ impl Front {
         if self.map.current().writable_level() < TRANSACTIONS_LEVEL {
             return Err(self.route_error(RouteError::NotYetSupported { level: TRANSACTIONS_LEVEL }, home, routing));
         }
+        self.check_open(home.id.topic).await?;
         let _share = self.fair_share(request.bytes())?;
         let request = Arc::new(request);
-        self.ask_leader(home, routing, deadline, Executed::Maybe, |leader| async {
+        let spans = Spans::commit(&home.topic, home.id, request.batches());
+        let committed = self.ask_leader(home, routing, deadline, Executed::Maybe, |leader| async {
             match leader {
                 Leader::Local(group) => self.commit_here(&group, Arc::clone(&request), deadline).await,
                 Leader::Remote(leader, mut client) => {
@@ -48,8 +52,8 @@ impl Front {
                     response.map(tonic::Response::into_inner).map_err(|status| ApiError::lost(leader.node, &status))
                 }
             }
-        })
-        .await
+        });
+        committed.await.inspect(|_| spans.stored())
     }
 
     /// Carries out a request in a partition that this node leads, and waits until its messages are in their topics, but not beyond the

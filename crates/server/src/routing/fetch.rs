@@ -281,7 +281,12 @@ impl LogTail {
             from = range.end;
             let part = part.build().map_err(damaged)?;
             let (count, batch) = (part.header().count, part.bytes().clone());
-            parts.push(Fetched::Batch(StoredBatch { base_offset: range.start, count, batch }));
+            parts.push(Fetched::Batch(StoredBatch {
+                base_offset: range.start,
+                count,
+                batch,
+                appended_ms: stored.appended_ms,
+            }));
         }
         if from < whole.end {
             parts.push(Fetched::Deleted(from..whole.end));
@@ -358,7 +363,7 @@ fn end_of(stored: &StoredBatch) -> Result<Offset, ApiError> {
 fn stored(received: internal::FetchBatch) -> Result<StoredBatch, ApiError> {
     let base_offset = Offset::new(received.base_offset);
     let batch = RecordBatch::trusted(received.batch).map_err(|error| corrupt(base_offset, &error.to_string()))?;
-    Ok(StoredBatch { base_offset, count: batch.header().count, batch: batch.bytes().clone() })
+    Ok(StoredBatch { base_offset, count: batch.header().count, batch: batch.bytes().clone(), appended_ms: 0 })
 }
 
 /// A batch that was whole when it was stored isn't any more.

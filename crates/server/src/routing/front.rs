@@ -1,6 +1,6 @@
 //! [`Front`]: the state that all services for clients share, and their way to leaders.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,6 +15,7 @@ use quorate_model::{
     ReplicaId, Reply, SubscriptionInfo, TopicId, TopicName, TopicState, partition_for_key,
 };
 use quorate_proto::internal::GetMapVersionRequest;
+use quorate_storage::Storage;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Voter;
@@ -46,6 +47,9 @@ pub(crate) struct Front {
     pub(crate) node: NodeId,
     pub(crate) env: Arc<dyn Env>,
     pub(crate) data_dir: PathBuf,
+    pub(crate) storage: Storage,
+    /// The settings that operators may see.
+    pub(crate) settings: BTreeMap<String, String>,
     pub(crate) map: MapView,
     pub(crate) router: Router,
     pub(crate) peers: Peers,
@@ -166,6 +170,15 @@ impl Front {
     /// The topic of that name.
     pub(crate) async fn topic(&self, name: &str) -> Result<Arc<TopicState>, ApiError> {
         self.find(|map| map.topic(name).cloned()).await?.ok_or_else(|| ApiError::topic_not_found(name))
+    }
+
+    /// Refuses publishers and subscribers of a topic that is a mirror, or is being restored.
+    pub(crate) async fn check_open(&self, topic: TopicId) -> Result<(), ApiError> {
+        self.find(|map| (!map.is_importing(topic)).then_some(())).await?.ok_or_else(|| {
+            let name = self.map.current().topic_by_id(topic).map(|it| it.name.to_string()).unwrap_or_default();
+            ApiError::new(Reason::TopicImporting, format!("topic {name} is a mirror, or is being restored"))
+                .with("topic", &name)
+        })
     }
 
     /// The subscription of that name.

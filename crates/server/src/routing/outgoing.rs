@@ -77,7 +77,7 @@ impl Front {
 
     /// Sends what transactions have staged in a partition, if this node leads it and there is anything.
     pub(crate) fn send_outgoing(self: &Arc<Self>, group: &RaftGroup) {
-        let home = group.look(|machine| (!machine.outgoing().is_empty()).then(|| machine.partition())).flatten();
+        let home = group.look(|it| (!it.outgoing().is_empty() && !it.is_importing()).then(|| it.partition())).flatten();
         if let Some(home) = home.filter(|_| group.leadership().is_self) {
             // A sender that runs may not know of an entry whose proposal timed out.
             self.home(group, home, |home| home.wake.notify_one());
@@ -265,6 +265,7 @@ impl Sender {
 /// Appends a shipment to its destination. Any leader may repeat that without harm.
 async fn send(front: &Arc<Front>, home: PartitionId, to: PartitionId, shipment: &Shipment) -> Sent {
     let partition = match front.partition(to.topic, to.index).await {
+        Ok(_) if front.map.current().is_importing(to.topic) => return Sent::default(),
         Ok(partition) => partition,
         Err(error) if matches!(error.reason(), Reason::TopicNotFound | Reason::PartitionNotFound) => {
             let messages: u64 = shipment.batches().iter().map(|(_, staged)| u64::from(staged.batch.count())).sum();

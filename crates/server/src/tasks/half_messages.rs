@@ -78,7 +78,7 @@ fn take_overdue(front: &Front, attempts: &mut BTreeMap<Key, Attempts>, most: usi
     let mut overdue = Vec::new();
     for group in front.router.groups().list().into_iter().filter(|group| group.leadership().is_self) {
         let _ = group.look(|machine| {
-            for (&id, held) in machine.commits().held() {
+            for (&id, held) in machine.commits().held().iter().filter(|_| !machine.is_importing()) {
                 let so_far = earlier.get(&(group.id(), id)).copied().unwrap_or_default();
                 attempts.insert((group.id(), id), so_far);
                 let age_ms = now_ms.saturating_sub(held.time_ms);

@@ -4,12 +4,13 @@ use toml::{Table, Value};
 
 /// A crate and the crates of this workspace that it may depend on. What is not listed is forbidden;
 /// a new crate needs a row.
-const ARROWS: [(&str, &[&str]); 14] = [
+const ARROWS: [(&str, &[&str]); 15] = [
     ("quorate-model", &[]),
     ("quorate-proto", &[]),
     ("quorate-storage", &["quorate-model"]),
     ("quorate-consensus", &["quorate-storage", "quorate-model", "quorate-proto"]),
     ("quorate-client", &["quorate-proto", "quorate-model"]),
+    ("quorate-archive", &["quorate-client", "quorate-proto", "quorate-model"]),
     ("quorate-gateway", &["quorate-proto", "quorate-model"]),
     ("quorate-pubsub", &["quorate-model"]),
     (
@@ -23,7 +24,7 @@ const ARROWS: [(&str, &[&str]); 14] = [
             "quorate-proto",
         ],
     ),
-    ("quorate-cli", &["quorate-client", "quorate-server", "quorate-model"]),
+    ("quorate-cli", &["quorate-archive", "quorate-client", "quorate-server", "quorate-model"]),
     // The harness and the benchmarks build the simulated outside world, which lives below the server.
     ("quorate-jepsen", &["quorate-client", "quorate-server", "quorate-model", "quorate-consensus", "quorate-storage"]),
     ("quorate-benches", &["quorate-client", "quorate-server", "quorate-model", "quorate-consensus", "quorate-storage"]),

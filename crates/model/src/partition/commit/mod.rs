@@ -78,6 +78,10 @@ impl Commits {
         &self.held
     }
 
+    pub(super) fn held_mut(&mut self) -> &mut BTreeMap<u128, Held> {
+        &mut self.held
+    }
+
     pub(super) fn is_unused(&self) -> bool {
         self.count == 0
     }

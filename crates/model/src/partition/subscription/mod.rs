@@ -169,6 +169,24 @@ impl Subscriptions {
         self.seeks
     }
 
+    pub(super) fn states(&self) -> &BTreeMap<SubscriptionId, SubscriptionState> {
+        &self.states
+    }
+
+    /// Replaces all states by those of another partition.
+    pub(super) fn import(&mut self, states: BTreeMap<SubscriptionId, SubscriptionState>, log_start: Offset) {
+        self.states = states;
+        for state in self.states.values_mut() {
+            (state.generation, state.last_seek) = (1, None);
+            // The intervals come from outside, and may overlap.
+            for settled in state.lanes.values_mut() {
+                std::mem::take(settled).intervals().for_each(|places| settled.insert(places));
+            }
+            state.trim_to(log_start);
+        }
+        self.seeks += 1;
+    }
+
     /// Begins one, unless it has begun. What retention removed between `start` and `log_start` counts as lost.
     pub(super) fn begin(
         &mut self,
@@ -340,6 +358,11 @@ impl SubscriptionState {
     pub fn is_settled(&self, position: Position) -> bool {
         position.offset() < self.start
             || self.lanes.get(&position.lane).is_some_and(|settled| settled.contains(position.place))
+    }
+
+    /// Drops the dead letters that a later state has published.
+    pub(super) fn drop_sent_letters(&mut self, later: &Self) {
+        self.outbox.sent(later.outbox.letters().next().map_or(u32::MAX, |(number, _)| number));
     }
 
     fn settle(&mut self, settlement: Settlement) {

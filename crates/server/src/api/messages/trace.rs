@@ -20,7 +20,6 @@ use crate::convert;
 use crate::error::ApiError;
 use crate::ingress::caller::Caller;
 use crate::ingress::deadline::Deadline;
-use crate::limits::DEPTH_PLACES_AT_ONCE;
 use crate::routing::front::{Front, Leader, Partition};
 use crate::routing::router::Routing;
 
@@ -118,21 +117,13 @@ impl Tracer<'_> {
         (progress.log_start, progress.open_segment.unwrap_or(IndexSegment::empty(0, progress.log_start)))
     }
 
-    /// A delayed message that was published after its time is due later than it says: its lane is searched from there.
     async fn position(&self, record: &Record) -> Result<Option<Position>, ReadError> {
         let lane = Lane::of(record).unwrap_or(Lane::LOG);
-        let mut from = Place { due_ms: record.options.deliver_at_ms, offset: self.offset };
+        let from = Place { due_ms: record.options.deliver_at_ms, offset: self.offset };
         if !lane.delayed {
             return Ok(Some(Position { lane, place: from }));
         }
-        loop {
-            let places = self.group.places(lane, from..Place::LAST, DEPTH_PLACES_AT_ONCE).await?;
-            match (places.iter().find(|(place, _)| place.offset == self.offset), places.last()) {
-                (Some((place, _)), _) => return Ok(Some(Position { lane, place: *place })),
-                (None, Some((last, _))) => from = last.next(),
-                (None, None) => return Ok(None),
-            }
-        }
+        Ok(self.group.find_place(lane, from).await?.map(|place| Position { lane, place }))
     }
 
     fn present(&self, machine: &PartitionMachine, info: &SubscriptionInfo, position: Position) -> (History, State) {
@@ -183,13 +174,7 @@ impl Tracer<'_> {
     }
 
     fn head(&self, entry: &LogEntry, record: &Record) -> v1::TraceMessageResponse {
-        let stored_ms = match PartitionCommand::decode(&entry.body) {
-            Ok(PartitionCommand::Append { time_ms, .. } | PartitionCommand::AppendStaged { time_ms, .. }) => {
-                Some(time_ms)
-            }
-            Ok(PartitionCommand::GroupCommit(commit)) => Some(commit.time_ms),
-            _ => None,
-        };
+        let stored_ms = PartitionCommand::decode(&entry.body).ok().and_then(|command| command.appended_ms());
         let nodes: Vec<_> = self.partition.replicas.iter().map(|replica| replica.node.to_string()).collect();
         let stored = format!("on a quorum in term {}; replicas are on nodes {}", entry.id.term, nodes.join(" "));
         let mut traced = v1::TraceMessageResponse {

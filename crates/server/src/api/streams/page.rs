@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_consensus::RaftGroup;
-use quorate_model::partition::streams::{StreamRow, version};
+use quorate_model::partition::streams::{IndexScope, StreamRow, version};
 use quorate_model::{MessageId, Offset, Record, RecordBatch};
 use quorate_proto::v1;
 use quorate_storage::StoredBatch;
@@ -14,18 +14,22 @@ use crate::dispatch::encoded_bytes;
 use crate::error::ApiError;
 use crate::limits::{LIST_BYTES, STREAM_PAGE_EVENTS, STREAM_PAGE_READ_BYTES};
 use crate::routing::fetch::corrupt;
+use crate::routing::front::Front;
 
 impl Stream<'_> {
     /// Reads the events that follow `after`, or only the last one.
     pub(super) async fn page(
         &self,
+        front: &Front,
         group: &RaftGroup,
         after: Option<Offset>,
         only_last: bool,
     ) -> Result<v1::ReadStreamResponse, ApiError> {
         let (partition, label) = (&self.partition, self.partition.label());
         group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, &label))?;
-        let (mut reached, rows) = self.rows(group, after, only_last).await?;
+        let scope = group.index_scope();
+        let end = scope.offsets.end;
+        let (mut reached, rows) = self.rows(group, scope, after, only_last).await?;
         let entries: Vec<_> = rows[..rows.len().min(STREAM_PAGE_EVENTS)].chunk_by(|a, b| a.index == b.index).collect();
         let needs_log = |rows: &[StreamRow]| rows.iter().any(|row| row.copy.is_none());
         let places: Vec<_> =
@@ -55,6 +59,9 @@ impl Stream<'_> {
             tokio::task::consume_budget().await;
         }
         let more = rows.last().map(|row| row.offset) > reached;
+        if !more {
+            front.commits.versions.note(group.id(), self.hash(), reached, end);
+        }
         let trimmed = after.map_or(Offset::ZERO, Offset::next) < group.progress().borrow().log_start;
         Ok(v1::ReadStreamResponse { trimmed, events, version: version(partition.id, reached), more })
     }
@@ -63,11 +70,11 @@ impl Stream<'_> {
     async fn rows(
         &self,
         group: &RaftGroup,
+        mut scope: IndexScope,
         after: Option<Offset>,
         only_last: bool,
     ) -> Result<(Option<Offset>, Vec<StreamRow>), ApiError> {
         let unreadable = |error| ApiError::from_read(error, &self.partition.label());
-        let mut scope = group.index_scope();
         if only_last {
             return Ok((None, Vec::from_iter(group.last_event(self.hash(), &scope).await.map_err(unreadable)?)));
         }

@@ -30,6 +30,7 @@ impl Subscriptions {
         // With partitions that were added a moment ago.
         self.front.known_map(deadline).await?;
         let info = self.front.subscription(name.as_str()).await?;
+        self.front.check_open(info.topic).await?;
         let (all, subscription) = (self.partitions(&info).await?, info.id);
         let commands: Vec<(Partition, PartitionCommand)> = if snapshot.is_empty() {
             let whole = position.map(|position| convert::start(position, "position")).transpose()?;

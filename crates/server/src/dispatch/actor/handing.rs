@@ -12,6 +12,7 @@ use crate::convert;
 use crate::dispatch::session::{Credit, Event, Session};
 use crate::error::ApiError;
 use crate::limits::DISPATCH_DOUBT;
+use crate::metrics::spans;
 
 impl Desk {
     /// Tells the dispatcher how far applications have got what their clients keep in store.
@@ -133,6 +134,7 @@ impl Desk {
             position,
         };
         let topic = self.partition.topic.as_str();
+        spans::deliver(&self.partition.topic, self.filtering.subscription(), &ack_id, attempt, &record);
         v1::Delivery {
             message: Some(convert::received_message(topic, self.partition.id, position.offset(), record)),
             ack_id: ack_id.to_string(),

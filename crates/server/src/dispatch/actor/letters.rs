@@ -42,7 +42,7 @@ impl Desk {
         let info = map.subscription_by_id(subscription).ok_or(End::Deleted)?;
         // Without a policy there is nowhere to go; a change of the map wakes.
         let topic = info.dead_letter.as_ref().and_then(|policy| map.topic_by_id(policy.topic));
-        let Some(topic) = topic else { return Ok(()) };
+        let Some(topic) = topic.filter(|topic| !map.is_importing(topic.id)) else { return Ok(()) };
         let append = if letter.offset < self.progress.borrow().log_start {
             let (partition, offset) = (self.partition.label(), letter.offset);
             warn!(partition, %subscription, %offset, "retention removed a dead letter before it was published");

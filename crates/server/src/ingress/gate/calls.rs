@@ -122,6 +122,11 @@ governed! {
     GetClusterRequest "GetCluster" (WHILE_DRAINING) |_it, _needs| ();
     WatchClusterRequest "WatchCluster" |_it, _needs| ();
     GetStatusRequest "GetStatus" (WHILE_DRAINING) |_it, needs| needs.cluster(P::ClusterGet);
+    GetMetricsRequest "GetMetrics" (WHILE_DRAINING) |_it, needs| needs.cluster(P::ClusterGet);
+    ExportMetadataRequest "ExportMetadata" |_it, needs| export(needs);
+    ExportPartitionRequest "ExportPartition" (READS) |_it, needs| export(needs);
+    ImportMetadataRequest "ImportMetadata" |_it, needs| needs.cluster(P::ClusterImport);
+    ImportPartitionRequest "ImportPartition" |_it, needs| needs.cluster(P::ClusterImport);
     PlanMovesRequest "PlanMoves" (WHILE_DRAINING) |_it, needs| needs.cluster(P::ClusterGet);
     TransferLeaderRequest "TransferLeader" |_it, needs| needs.cluster(P::ClusterOperate);
     MoveReplicaRequest "MoveReplica" |_it, needs| needs.cluster(P::ClusterOperate);
@@ -145,6 +150,12 @@ governed! {
     };
     SetQuotaRequest "SetQuota" (EXEMPT) |_it, needs| needs.cluster(P::AccessChange);
     ListRefusalsRequest "ListRefusals" |_it, needs| needs.cluster(P::AccessGet);
+}
+
+/// An export shows deleted messages, and pending transactions for any topic.
+fn export(needs: &mut Needs<'_>) {
+    needs.cluster(P::ClusterGet);
+    needs.cluster(P::TopicsRead);
 }
 
 fn name(topic: &Option<v1::Topic>) -> &str {

@@ -12,6 +12,7 @@ use quorate_model::{Executed, GroupId, Offset, PartitionCommand, PartitionMachin
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
+use super::versions::Versions;
 use crate::error::ApiError;
 use crate::ingress::deadline::Deadline;
 use crate::limits::{GROUP_COMMIT_REQUESTS, SETTLEMENT_TIME, TIME_PATIENCE, TIME_POLL};
@@ -22,6 +23,7 @@ use crate::routing::router::Routing;
 /// The group commits of a node.
 #[derive(Default)]
 pub(crate) struct Commits {
+    pub(crate) versions: Versions,
     /// Requests that wait, by partition. A partition is listed while its task runs.
     queues: Mutex<BTreeMap<GroupId, VecDeque<Waiting>>>,
     /// When a commit first found the time in doubt; `None` while the time is known.
@@ -144,7 +146,8 @@ impl Committer {
         let streams: BTreeSet<_> = requests.iter().filter_map(|request| request.stream()).collect();
         // Before the ids: a repeat whose first attempt has changed the version must be recognised, not refused.
         let scope = self.group.index_scope();
-        let found = try_join(self.group.find_ids(&ids), self.group.versions(&streams, &scope)).await;
+        let found =
+            try_join(self.group.find_ids(&ids), self.front.commits.versions.find(&self.group, &streams, &scope)).await;
         let ((seen, ids), versions) = found.map_err(|error| ApiError::from_read(error, &home.label()))?;
         let known = Lookup { ids, versions, end: scope.offsets.end };
         let now_ms = self.front.env.wall_clock_ms();

@@ -142,12 +142,16 @@ impl Dispatcher {
 
     /// A subscriber is gone. What it had in hand is delivered again at once. What its application had got counts as an attempt,
     /// or a message that kills its subscribers would be tried for ever.
-    pub fn leave(&mut self, session: SessionId, now_ms: u64) {
+    /// Returns the number of attempts that ended.
+    pub fn leave(&mut self, session: SessionId, now_ms: u64) -> u64 {
+        let mut attempts = 0;
         for (lease, is_attempt) in self.sessions.remove(session).into_iter().flat_map(Hand::attempts) {
+            attempts += u64::from(is_attempt);
             let returned =
                 if is_attempt { Return::Failed { pause_ms: Some(0), error: String::new() } } else { Return::Untouched };
             self.comes_back(lease, returned, now_ms, 0);
         }
+        attempts
     }
 
     /// A subscriber is gone and keeps what it has in hand, until the time for that is over.
@@ -199,8 +203,9 @@ impl Dispatcher {
         }
     }
 
-    /// Takes back what was kept for too long. What its subscriber only had in store is no attempt.
-    pub fn expire(&mut self, now_ms: u64, mut chance: impl FnMut() -> u64) {
+    /// Takes back what was kept for too long. What its subscriber only had in store is no attempt. Returns the number of attempts that ended.
+    pub fn expire(&mut self, now_ms: u64, mut chance: impl FnMut() -> u64) -> u64 {
+        let mut attempts = 0;
         while let Some(lease) = self.leases.overdue(now_ms) {
             if self.leases.get(lease).is_some_and(|held| held.is_ack_deferred) {
                 self.review_deferred(lease, now_ms);
@@ -210,7 +215,9 @@ impl Dispatcher {
             let returned =
                 if has_begun { Return::Failed { pause_ms: None, error: String::new() } } else { Return::Untouched };
             self.comes_back(lease, returned, now_ms, chance());
+            attempts += u64::from(has_begun);
         }
+        attempts
     }
 
     fn holds(&self, lease: LeaseId, position: Position) -> bool {

@@ -1,0 +1,275 @@
+//! Creates, lists, verifies and prunes the runs of a backup.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use prost::Message;
+use quorate_client::Client;
+use quorate_model::{GroupId, PartitionId, Reason, RecordBatch, TopicName};
+use quorate_proto::v1::ExportPartitionResponse;
+use serde::Serialize;
+
+use crate::cluster::{Cluster, Cursor};
+use crate::original::Original;
+use crate::run::{DATA, FORMAT, Partition, Run, Segment};
+use crate::{Error, Result, Store, each};
+
+/// A segment ends once it has this size.
+const SEGMENT_BYTES: usize = 16 << 20;
+
+/// A last segment below this size is copied again with the new messages, so that frequent runs don't leave countless files.
+const SMALL_BYTES: u64 = 256 << 10;
+
+/// A file that no run lists may belong to one in progress until it is this old.
+const ORPHAN_AGE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+
+/// Attempts to read a map whose topics all still exist a moment later.
+const CUT_ATTEMPTS: usize = 5;
+
+/// The content of a run.
+#[derive(Debug, Serialize)]
+pub struct Summary {
+    /// The moment that it restores, in ms since 1970.
+    pub time_ms: u64,
+    /// Number of topics.
+    pub topics: u64,
+    /// Number of messages, including deleted ones that retention hadn't removed.
+    pub messages: u64,
+    /// Size of their files, which runs share.
+    pub bytes: u64,
+}
+
+/// The result of [`create`].
+#[derive(Debug, Serialize)]
+pub struct Created {
+    /// The new run.
+    #[serde(flatten)]
+    pub run: Summary,
+    /// Size of the files with messages that it added.
+    pub copied_bytes: u64,
+    /// Messages that retention removed before a run could copy them.
+    pub missed_messages: u64,
+    /// Topics that were left out, because their own import isn't whole yet.
+    pub skipped: Vec<TopicName>,
+}
+
+impl From<&Run> for Summary {
+    fn from(run: &Run) -> Self {
+        let partitions = || run.partitions.values();
+        Self {
+            time_ms: run.time_ms,
+            topics: partitions().filter(|it| it.id.index == 0).count() as u64,
+            messages: partitions().map(|it| it.end.saturating_sub(it.start)).sum(),
+            bytes: partitions().flat_map(|it| &it.segments).map(|it| it.bytes).sum(),
+        }
+    }
+}
+
+/// Adds a run with everything that was acknowledged before the call. Copies only what the last run lacks.
+///
+/// # Errors
+/// If a partition has no leader, the store fails, or it holds the backup of another cluster. Earlier runs stay whole.
+pub async fn create(client: &Client, store: &Store) -> Result<Created> {
+    let source = Cluster::new(client);
+    let last = match Run::list(store).await?.last() {
+        Some((_, file)) => Some(Run::load(store, file).await?),
+        None => None,
+    };
+    let present = store.list(DATA).await?;
+    let mut attempts = 1..CUT_ATTEMPTS;
+    let (map, time_ms, cut, partial) = loop {
+        let (map, time_ms) = source.map().await?;
+        // After a disaster, the empty new cluster must not become the newest run.
+        if last.as_ref().is_some_and(|last| Some(last.cluster) != map.id) {
+            return Err(Error::Refused(format!(
+                "{} holds the backup of another cluster; choose another location",
+                store.location
+            )));
+        }
+        let is_partial =
+            |it: &Original| map.imports.get(&it.topic.id).is_some_and(|it| !it.is_finished && it.synced_ms == 0);
+        let (partial, originals): (Vec<_>, Vec<_>) = Original::all(&map, None).into_iter().partition(is_partial);
+        match source.cut(&originals).await {
+            Ok(Some(cut)) => break (map, time_ms, cut, partial),
+            Ok(None) => {}
+            Err(Error::Cluster(error)) if error.is(Reason::TopicNotFound) => {}
+            Err(error) => return Err(error),
+        }
+        attempts.next().ok_or_else(|| Error::Refused("topics keep being deleted or changed; try again".to_owned()))?;
+    };
+    let reusable = last.iter().flat_map(Run::files).filter(|file| present.contains_key(*file)).collect();
+    let writer = Writer { source, store, reusable };
+    let earlier = |group: &GroupId| last.as_ref()?.partitions.get(group);
+    let listed = cut.iter().filter_map(|(group, cut)| Some((*group, map.partition(*group)?.0, cut)));
+    let copied =
+        each(listed.map(async |(group, id, cut)| match writer.partition(group, id, cut, earlier(&group)).await {
+            Err(Error::Cluster(error)) if error.is(Reason::TopicNotFound) => Ok((group, id, None)),
+            copied => Ok((group, id, Some(copied?))),
+        }));
+    let copied = copied.await?;
+    let deleted: BTreeSet<_> = copied.iter().filter(|(.., copy)| copy.is_none()).map(|(_, id, _)| id.topic).collect();
+    let kept = copied.into_iter().filter(|(_, id, _)| !deleted.contains(&id.topic));
+    let run = Run {
+        format: FORMAT,
+        cluster: map.id.unwrap_or_default(),
+        time_ms: cut
+            .values()
+            .map(|it| it.time_ms)
+            .chain(last.as_ref().map(|last| last.time_ms + 1))
+            .fold(time_ms, u64::max),
+        map: writer.put(&format!("{DATA}/map"), map.encode()).await?,
+        partitions: kept.filter_map(|(group, _, copy)| Some((group, copy?))).collect(),
+    };
+    let present = store.list(DATA).await?;
+    if let Some(file) = run.files().find(|file| !present.contains_key(*file)) {
+        return Err(Error::damaged(file, "it was deleted during the backup; run that again"));
+    }
+    run.save(store).await?;
+    let added = run.partitions.values().flat_map(|it| &it.segments).filter(|it| !writer.reusable.contains(&it.file));
+    let missed = run.partitions.iter().filter_map(|(group, now)| now.start.checked_sub(earlier(group)?.end));
+    Ok(Created {
+        run: Summary::from(&run),
+        copied_bytes: added.map(|it| it.bytes).sum(),
+        missed_messages: missed.sum(),
+        skipped: partial.into_iter().map(|it| it.name).collect(),
+    })
+}
+
+struct Writer<'a> {
+    source: Cluster,
+    store: &'a Store,
+    /// The files of the last run that are still there.
+    reusable: BTreeSet<&'a String>,
+}
+
+impl Writer<'_> {
+    async fn put(&self, stem: &str, content: Bytes) -> Result<String> {
+        let name = Store::name(stem, &content);
+        if self.reusable.contains(&name) { Ok(name) } else { self.store.put(stem, content).await }
+    }
+
+    async fn partition(
+        &self,
+        group: GroupId,
+        id: PartitionId,
+        cut: &ExportPartitionResponse,
+        earlier: Option<&Partition>,
+    ) -> Result<Partition> {
+        let retained = earlier.iter().flat_map(|it| &it.segments).filter(|it| it.end > cut.log_start_offset);
+        let mut segments: Vec<Segment> = retained.take_while(|it| self.reusable.contains(&it.file)).cloned().collect();
+        segments.pop_if(|last| last.bytes < SMALL_BYTES && last.end < cut.end_offset);
+        let mut start = cut.log_start_offset;
+        let mut cursor = segments.last().map_or(Cursor { offset: start, released_ms: 0 }, |last| Cursor {
+            offset: last.end,
+            released_ms: last.released_ms,
+        });
+        let mut content = Vec::new();
+        while cursor.offset < cut.end_offset {
+            let page = self.source.page(group, cursor).await?;
+            if page.log_start_offset > cursor.offset {
+                // Retention has overtaken the copy. A log has no holes, so the run starts there too.
+                (start, cursor.offset) = (page.log_start_offset, page.log_start_offset);
+                (segments, content) = Default::default();
+            }
+            for batch in page.batches.iter().take_while(|batch| batch.base_offset < cut.end_offset) {
+                let damaged = |error| {
+                    Error::Refused(format!(
+                        "the cluster's partition {id} is damaged at offset {}: {error}",
+                        batch.base_offset
+                    ))
+                };
+                RecordBatch::decode(batch.batch.clone(), id).map_err(damaged)?;
+                batch.encode_length_delimited(&mut content).expect("a vector grows");
+                cursor = Cursor::after(batch);
+                if content.len() >= SEGMENT_BYTES || cursor.offset >= cut.end_offset {
+                    let (start, bytes) = (segments.last().map_or(start, |last| last.end), content.len() as u64);
+                    let file = self
+                        .store
+                        .put(&format!("{DATA}/{group}/{start:020}"), std::mem::take(&mut content).into())
+                        .await?;
+                    segments.push(Segment { file, start, end: cursor.offset, bytes, released_ms: cursor.released_ms });
+                }
+            }
+        }
+        let positions = self.put(&format!("{DATA}/{group}/positions"), cut.positions.clone()).await?;
+        Ok(Partition { id, start, end: cursor.offset, positions, segments })
+    }
+}
+
+/// Lists the runs, the oldest first.
+///
+/// # Errors
+/// If there is none, or one can't be read.
+pub async fn list(store: &Store) -> Result<Vec<Summary>> {
+    let runs = Run::list_some(store).await?;
+    let mut summaries =
+        each(runs.iter().map(async |(_, file)| Ok(Summary::from(&Run::load(store, file).await?)))).await?;
+    summaries.sort_by_key(|run| run.time_ms);
+    Ok(summaries)
+}
+
+/// The runs and files that were verified or pruned.
+#[derive(Debug, Default, Serialize)]
+pub struct Tally {
+    /// Number of runs.
+    pub runs: u64,
+    /// Number of other files.
+    pub files: u64,
+}
+
+/// Reads every file of every run once. Returns the missing and damaged ones, each with its finding.
+///
+/// # Errors
+/// If there is no run, or the store fails.
+pub async fn verify(store: &Store) -> Result<(Tally, BTreeMap<String, String>)> {
+    let finding = |read: Result<()>| match read {
+        Err(Error::Damaged { file, why }) => Ok(Some((file, why))),
+        other => other.map(|()| None),
+    };
+    let (runs, mut seen, mut findings) = (Run::list_some(store).await?, BTreeSet::new(), Vec::new());
+    for (_, file) in &runs {
+        let run = match Run::load(store, file).await {
+            Ok(run) => run,
+            Err(error) => {
+                findings.push(finding(Err(error))?);
+                continue;
+            }
+        };
+        if !seen.contains(&run.map) {
+            findings.push(finding(run.map(store).await.map(drop))?);
+        }
+        let positions = run.partitions.values().filter(|it| !seen.contains(&it.positions));
+        findings.extend(each(positions.map(async |it| finding(it.positions(store).await.map(drop)))).await?);
+        let segments = run.partitions.values().flat_map(|it| it.segments.iter().map(|segment| (it.id, segment)));
+        let segments = segments.filter(|(_, it)| !seen.contains(&it.file));
+        findings.extend(each(segments.map(async |(id, it)| finding(it.batches(store, id).await.map(drop)))).await?);
+        seen.extend(run.files().cloned());
+    }
+    Ok((Tally { runs: runs.len() as u64, files: seen.len() as u64 }, findings.into_iter().flatten().collect()))
+}
+
+/// Deletes the runs and files that aren't needed to restore the time `keep` before the newest run, or any later one.
+///
+/// # Errors
+/// If a run that stays can't be read; then nothing is deleted.
+pub async fn prune(store: &Store, keep: Duration) -> Result<Tally> {
+    let (files, runs) = (store.list(DATA).await?, Run::list_some(store).await?);
+    let newest_ms = runs.last().map_or(0, |(time_ms, _)| *time_ms);
+    let outside =
+        runs.partition_point(|(time_ms, _)| Duration::from_millis(newest_ms.saturating_sub(*time_ms)) >= keep);
+    let (old, kept) = runs.split_at(outside.saturating_sub(1));
+    let is_old = |written: &SystemTime| written.elapsed().is_ok_and(|age| age > ORPHAN_AGE);
+    let mut unused: BTreeSet<String> =
+        files.into_iter().filter(|(_, written)| is_old(written)).map(|(file, _)| file).collect();
+    for (_, file) in old {
+        // The files of a damaged run are deleted once they are old.
+        unused.extend(Run::load(store, file).await.iter().flat_map(Run::files).cloned());
+    }
+    for (_, file) in kept {
+        Run::load(store, file).await?.files().for_each(|file| _ = unused.remove(file));
+    }
+    each(old.iter().map(|(_, file)| store.delete(file))).await?;
+    each(unused.iter().map(|file| store.delete(file))).await?;
+    Ok(Tally { runs: old.len() as u64, files: unused.len() as u64 })
+}

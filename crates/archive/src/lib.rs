@@ -1,0 +1,71 @@
+//! Copies of topics outside their cluster. Written on the SDK alone: brokers never see an object store or another cluster.
+//!
+//! ```text
+//!  source ─ export ─▶ backup ─▶ store ─▶ restore ─ import ─▶ target
+//!         └──────────────────▶ mirror ─────────────┘
+//! ```
+
+pub mod backup;
+mod cluster;
+pub mod mirror;
+mod original;
+pub mod restore;
+mod run;
+mod settings;
+mod store;
+
+use quorate_client::ClientError;
+use quorate_model::{CodecError, TopicName};
+
+pub use original::Selection;
+pub use store::Store;
+
+/// Partitions that are copied at the same time. Each holds one file in memory.
+const AT_ONCE: usize = 8;
+
+/// Why a backup, restore or mirror failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// A cluster refused, or didn't answer.
+    #[error(transparent)]
+    Cluster(#[from] ClientError),
+    /// The folder or bucket can't be read or written.
+    #[error(transparent)]
+    Store(#[from] object_store::Error),
+    /// A cluster's answer has a format that this version doesn't know.
+    #[error("{0}; use the version of quorate that the cluster runs")]
+    Format(#[from] CodecError),
+    /// A file of a backup is missing or damaged.
+    #[error("{file}: {why}")]
+    Damaged {
+        /// Its path within the backup.
+        file: String,
+        /// The finding.
+        why: String,
+    },
+    /// An interrupted restore goes to another point in time.
+    #[error("topic {topic} is partly restored, to another time")]
+    OtherTime {
+        /// The topic.
+        topic: TopicName,
+        /// That time, in ms since 1970.
+        until_ms: u64,
+    },
+    /// The request can't be met; the text says why, and what to do.
+    #[error("{0}")]
+    Refused(String),
+}
+
+type Result<T, E = Error> = std::result::Result<T, E>;
+
+impl Error {
+    fn damaged(file: &str, why: &(impl ToString + ?Sized)) -> Self {
+        Self::Damaged { file: file.to_owned(), why: why.to_string() }
+    }
+}
+
+/// Awaits `work`, [`AT_ONCE`] at a time, and stops at the first error. The results are in no particular order.
+async fn each<T>(work: impl IntoIterator<Item = impl Future<Output = Result<T>>>) -> Result<Vec<T>> {
+    use futures::{StreamExt, TryStreamExt};
+    futures::stream::iter(work).buffer_unordered(AT_ONCE).try_collect().await
+}

@@ -1,0 +1,196 @@
+//! Keeps copies of topics in a second cluster. The process has no state: it goes on where the target's logs end.
+//!
+//! A follower per partition copies messages as they come. A *sync* takes a cut of the source, waits until all followers have passed it,
+//! and then writes its subscriptions and positions. So no position is ever ahead of a log.
+
+mod follower;
+mod status;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_client::Client;
+use quorate_model::meta::import::ImportCommand;
+use quorate_model::partition::import::Positions;
+use quorate_model::{ClusterMap, GroupId, TopicName};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use self::follower::{Follower, Link};
+pub use self::status::{Status, promote, status};
+use crate::cluster::{Cluster, Cut, groups};
+use crate::original::Original;
+use crate::{AT_ONCE, Error, Result, Selection, each, settings};
+
+/// Unchanged positions are written again after this time, in case a slower mirror has overwritten them.
+const REWRITE_AFTER: Duration = Duration::from_secs(300);
+
+/// How a mirror runs.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The topics, including those that are created later.
+    pub topics: Selection,
+    /// Time between two syncs.
+    pub sync_every: Duration,
+    /// Where retention at the source has overtaken a copy, drop that partition's log and go on from the oldest message left.
+    pub accept_gap: bool,
+}
+
+/// Mirrors until it is dropped. Hands problems to `report`, again at every retry.
+///
+/// # Errors
+/// If at the start a cluster doesn't answer or refuses the caller, or both are the same.
+pub async fn run(
+    source: &Client,
+    target: &Client,
+    options: Options,
+    report: impl Fn(String) + Send + Sync + 'static,
+) -> Result<Infallible> {
+    let (source, target) = (Cluster::new(source), Cluster::new(target));
+    let (map, _) = source.map().await?;
+    if map.id == target.map().await?.0.id {
+        return Err(Error::Refused("source and target are the same cluster; name the target with --server".to_owned()));
+    }
+    // Tests the permission to import.
+    target.change(ImportCommand::Synced(Vec::new(), 0)).await?;
+    if let Err(error) = options.topics.check("topic", map.topics.keys()) {
+        report(format!("{error} yet"));
+    }
+    let link = Arc::new(Link { source, target, options, turns: Semaphore::new(AT_ONCE), report: Box::new(report) });
+    let mut mirror = Mirror {
+        link,
+        followers: BTreeMap::new(),
+        pending: None,
+        written: BTreeMap::new(),
+        cleared_at: Instant::now(),
+    };
+    loop {
+        let next = Instant::now() + mirror.link.options.sync_every;
+        if let Err(error) = mirror.round(next).await {
+            (mirror.link.report)(format!("no sync: {error}"));
+        }
+        sleep_until(next).await;
+    }
+}
+
+struct Mirror {
+    link: Arc<Link>,
+    /// By the groups at the source and at the target.
+    followers: BTreeMap<(GroupId, GroupId), Follower>,
+    /// The sync that waits for the followers.
+    pending: Option<PendingSync>,
+    /// The positions that each group of the target has. Spares idle partitions a log entry per sync.
+    written: BTreeMap<GroupId, Bytes>,
+    cleared_at: Instant,
+}
+
+struct PendingSync {
+    time_ms: u64,
+    originals: Vec<Original>,
+    cut: Cut,
+}
+
+/// The groups of a topic's partitions, at the source and at the target; none if the copy takes no imports.
+fn pairs(original: &Original, target: &ClusterMap) -> Vec<(GroupId, GroupId)> {
+    groups(&original.topic).zip(original.importing_in(target).into_iter().flat_map(|copy| groups(copy))).collect()
+}
+
+impl Mirror {
+    async fn round(&mut self, until: Instant) -> Result<()> {
+        let link = Arc::clone(&self.link);
+        let (map, time_ms) = link.source.map().await?;
+        let mut all = Original::all(&map, None);
+        all.retain(|it| !map.is_importing(it.topic.id));
+        let (target, _) = link.target.map().await?;
+        let mut originals = link.options.topics.with_destinations(all, |it| it.copy_in(&target).is_ok());
+        let (target, problems) = settings::reconcile(&link.target, &originals, settings::topic).await?;
+        self.leave_out(&mut originals, &problems);
+        originals.retain(|it| it.importing_in(&target).is_some());
+        self.follow(&originals, &target);
+
+        let mut sync = match self.pending.take() {
+            Some(sync) => sync,
+            None => {
+                let Some(cut) = link.source.cut(&originals).await? else { return Ok(()) };
+                PendingSync { time_ms, originals, cut }
+            }
+        };
+        let Ok(passed) = timeout_at(until, self.passed(&sync.cut)).await else {
+            self.pending = Some(sync);
+            return Ok(());
+        };
+        // A route's position must not count messages that the copy of its destination lacks.
+        let mut behind: BTreeSet<_> = sync
+            .originals
+            .extract_if(.., |it| !groups(&it.topic).all(|group| passed.contains(&group)))
+            .map(|it| it.topic.id)
+            .collect();
+        while !behind.is_empty() {
+            behind = sync
+                .originals
+                .extract_if(.., |it| !it.destinations().is_disjoint(&behind))
+                .map(|it| it.topic.id)
+                .collect();
+        }
+        self.write(sync).await
+    }
+
+    fn leave_out(&self, originals: &mut Vec<Original>, problems: &BTreeMap<TopicName, Error>) {
+        problems.iter().for_each(|(name, error)| (self.link.report)(format!("{name} isn't synced: {error}")));
+        originals.retain(|it| !problems.contains_key(&it.name));
+    }
+
+    /// Starts and stops followers.
+    fn follow(&mut self, originals: &[Original], target: &ClusterMap) {
+        let mut running = std::mem::take(&mut self.followers);
+        for original in originals {
+            let was_synced = target.imports.get(&original.topic.id).is_some_and(|import| import.synced_ms > 0);
+            for (index, pair) in pairs(original, target).into_iter().enumerate() {
+                let start = || Follower::start(&self.link, format!("{}/{index}", original.name), pair, was_synced);
+                self.followers.insert(pair, running.remove(&pair).unwrap_or_else(start));
+            }
+        }
+        running.keys().for_each(|(_, to)| _ = self.written.remove(to));
+    }
+
+    /// Waits until each follower has passed the cut or has stopped. Returns the source groups that have passed.
+    async fn passed(&self, cut: &Cut) -> BTreeSet<GroupId> {
+        let mut passed = BTreeSet::new();
+        for ((from, _), follower) in &self.followers {
+            if let Some(cut) = cut.get(from)
+                && follower.reaches(cut.end_offset).await
+            {
+                passed.insert(*from);
+            }
+        }
+        passed
+    }
+
+    async fn write(&mut self, PendingSync { time_ms, mut originals, cut }: PendingSync) -> Result<()> {
+        let target = &self.link.target;
+        // Another mirror may have written a newer sync.
+        let (map, _) = target.map().await?;
+        originals.retain(|it| map.imports.get(&it.topic.id).is_some_and(|import| import.synced_ms < time_ms));
+        if self.cleared_at.elapsed() > REWRITE_AFTER {
+            (self.written, self.cleared_at) = (BTreeMap::new(), Instant::now());
+        }
+        let (map, problems) = settings::reconcile(target, &originals, settings::subscriptions).await?;
+        self.leave_out(&mut originals, &problems);
+        let mut changed = Vec::new();
+        for original in &originals {
+            for (from, to) in pairs(original, &map) {
+                let positions = original.translate(Positions::decode(&cut[&from].positions)?, &map);
+                if self.written.get(&to) != Some(&positions) {
+                    self.written.remove(&to);
+                    changed.push((to, positions));
+                }
+            }
+        }
+        each(changed.iter().map(|(to, positions)| target.set_positions(*to, positions.clone()))).await?;
+        self.written.extend(changed);
+        target.change(ImportCommand::Synced(originals.iter().map(|it| it.topic.id).collect(), time_ms)).await
+    }
+}

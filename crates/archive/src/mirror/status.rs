@@ -1,0 +1,87 @@
+//! The status and the promotion of mirrors. Both work while the source is gone.
+
+use std::collections::BTreeMap;
+
+use quorate_client::Client;
+use quorate_model::TopicName;
+use serde::Serialize;
+
+use crate::cluster::{Cluster, groups};
+use crate::original::Original;
+use crate::{Error, Result, Selection};
+
+/// How far a copy has come.
+#[derive(Debug, Serialize)]
+pub struct Status {
+    /// The topic.
+    pub topic: TopicName,
+    /// Every message and acknowledgement from before this time is in the copy, in ms since 1970; `None`: the first copy isn't whole yet.
+    pub synced_ms: Option<u64>,
+    /// Time since then.
+    pub seconds_behind: Option<u64>,
+    /// Messages that only the source has; `None`: the source wasn't asked, or no longer has the topic.
+    pub messages_behind: Option<u64>,
+    /// By partition, the first offset that the copy lacks.
+    pub end_offsets: Vec<u64>,
+}
+
+/// Lists the topics that are mirrored or being restored.
+///
+/// # Errors
+/// If one of the given clusters doesn't answer.
+pub async fn status(source: Option<&Client>, target: &Client, topics: &Selection) -> Result<Vec<Status>> {
+    let target = Cluster::new(target);
+    let (map, now_ms) = target.map().await?;
+    let copies: Vec<_> = map.topics.values().filter(|it| map.is_importing(it.id) && topics.has(&it.name)).collect();
+    topics.check("mirrored topic", copies.iter().map(|it| &it.name))?;
+    let here = target.ends(copies.iter().flat_map(|it| groups(it))).await?;
+    let mut totals = BTreeMap::new();
+    if let Some(source) = source.map(Cluster::new) {
+        let mut originals = Original::all(&source.map().await?.0, None);
+        originals.retain(|it| it.importing_in(&map).is_some() && topics.has(&it.name));
+        let there = source.ends(originals.iter().flat_map(|it| groups(&it.topic))).await?;
+        totals.extend(
+            originals.iter().map(|it| (it.topic.id, groups(&it.topic).map(|group| there[&group]).sum::<u64>())),
+        );
+    }
+    let rows = copies.into_iter().map(|copy| {
+        let synced_ms = map.imports.get(&copy.id).map(|it| it.synced_ms).filter(|synced_ms| *synced_ms > 0);
+        let end_offsets: Vec<u64> = groups(copy).map(|group| here[&group]).collect();
+        Status {
+            topic: copy.name.clone(),
+            synced_ms,
+            seconds_behind: synced_ms.map(|synced_ms| now_ms.saturating_sub(synced_ms) / 1_000),
+            messages_behind: totals.get(&copy.id).map(|total| total.saturating_sub(end_offsets.iter().sum())),
+            end_offsets,
+        }
+    });
+    Ok(rows.collect())
+}
+
+/// Opens mirrors to publishers and subscribers, for good. Includes the destinations of their routes and dead letters.
+///
+/// # Errors
+/// Without `force`, if the first copy of one isn't whole; then none is promoted. After any other error, call it again.
+pub async fn promote(target: &Client, topics: &Selection, force: bool) -> Result<Vec<Status>> {
+    let cluster = Cluster::new(target);
+    let (map, _) = cluster.map().await?;
+    let all = Original::all(&map, None);
+    topics.check("topic", all.iter().map(|it| &it.name))?;
+    let mirrored = topics.with_destinations(all, |_| true).into_iter().filter(|it| map.is_importing(it.topic.id));
+    let names = Selection(mirrored.map(|it| it.name.to_string()).collect());
+    if names.0.is_empty() {
+        return Err(Error::Refused("none of these topics is a mirror; see `quorate mirror status`".to_owned()));
+    }
+    let mut rows = status(None, target, &names).await?;
+    if let Some(Status { topic, .. }) = rows.iter().find(|row| row.synced_ms.is_none() && !force) {
+        return Err(Error::Refused(format!(
+            "topic {topic} was never copied whole, and may lack its subscriptions; --force promotes it anyway"
+        )));
+    }
+    for row in &mut rows {
+        if let Some(topic) = map.topics.get(&row.topic) {
+            row.end_offsets = cluster.finish(topic).await?;
+        }
+    }
+    Ok(rows)
+}

@@ -1,0 +1,117 @@
+//! The topics that are to be copied, and how their copies are found.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_model::meta::import::Origin;
+use quorate_model::partition::import::Positions;
+use quorate_model::{ClusterMap, SubscriptionInfo, TopicId, TopicName, TopicState};
+
+use crate::cluster::groups;
+use crate::{Error, Result};
+
+/// Names of topics; one that ends in `*` is a prefix. None: all topics.
+#[derive(Clone, Debug, Default)]
+pub struct Selection(pub Vec<String>);
+
+/// A topic of the source.
+#[derive(Clone)]
+pub(crate) struct Original {
+    pub(crate) map: Arc<ClusterMap>,
+    pub(crate) topic: Arc<TopicState>,
+    /// The name of the copy.
+    pub(crate) name: TopicName,
+    pub(crate) origin: Origin,
+}
+
+fn matches(pattern: &str, name: &TopicName) -> bool {
+    pattern.strip_suffix('*').map_or(pattern == name.as_str(), |prefix| name.as_str().starts_with(prefix))
+}
+
+impl Selection {
+    pub(crate) fn has(&self, name: &TopicName) -> bool {
+        self.0.is_empty() || self.0.iter().any(|pattern| matches(pattern, name))
+    }
+
+    /// Refuses a name that selects none of these topics; `kind` describes them.
+    pub(crate) fn check<'a>(&self, kind: &str, names: impl Iterator<Item = &'a TopicName>) -> Result<()> {
+        let names: Vec<_> = names.collect();
+        let unknown = self.0.iter().find(|pattern| !names.iter().any(|name| matches(pattern, name)));
+        unknown.map_or(Ok(()), |pattern| Err(Error::Refused(format!("no {kind} matches {pattern:?}"))))
+    }
+
+    /// The selected topics, and those that their routes and dead letters go to, as far as `may_add` allows.
+    pub(crate) fn with_destinations(&self, all: Vec<Original>, may_add: impl Fn(&Original) -> bool) -> Vec<Original> {
+        let (mut next, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|it| self.has(&it.name));
+        let mut others: BTreeMap<_, _> = others.into_iter().filter(may_add).map(|it| (it.topic.id, it)).collect();
+        let mut chosen = Vec::new();
+        while let Some(original) = next.pop() {
+            next.extend(original.destinations().iter().filter_map(|id| others.remove(id)));
+            chosen.push(original);
+        }
+        chosen.sort_by(|one, other| one.name.cmp(&other.name));
+        chosen
+    }
+}
+
+impl Original {
+    /// All topics but those of the system.
+    pub(crate) fn all(map: &Arc<ClusterMap>, until_ms: Option<u64>) -> Vec<Self> {
+        let of = |topic: &Arc<TopicState>| {
+            let origin = Origin { cluster: map.id?, group: groups(topic).next()?, until_ms };
+            Some(Self { map: Arc::clone(map), topic: Arc::clone(topic), name: topic.name.clone(), origin })
+        };
+        map.topics.values().filter(|topic| !topic.name.is_of_system()).filter_map(of).collect()
+    }
+
+    /// Whether the copy is another topic, with the messages only.
+    pub(crate) fn is_renamed(&self) -> bool {
+        self.name != self.topic.name
+    }
+
+    pub(crate) fn subscriptions(&self) -> impl Iterator<Item = &Arc<SubscriptionInfo>> {
+        let all = self.map.subscriptions_of(self.topic.id).iter();
+        all.filter(|it| !self.is_renamed() && self.origin.until_ms.is_none_or(|until_ms| it.created_ms <= until_ms))
+    }
+
+    /// Whether the topic has more partitions or destinations in a later map.
+    pub(crate) fn has_grown_in(&self, later: &Arc<ClusterMap>) -> bool {
+        later.topic_by_id(self.topic.id).is_some_and(|now| now.partition_count() > self.topic.partition_count())
+            || !Self { map: Arc::clone(later), ..self.clone() }.destinations().is_subset(&self.destinations())
+    }
+
+    /// The topics that its routes and dead letters go to.
+    pub(crate) fn destinations(&self) -> BTreeSet<TopicId> {
+        let routes = self.subscriptions().filter_map(|it| self.map.routes.get(&it.id)).flat_map(|route| &route.to);
+        let dead_letters = self.subscriptions().filter_map(|it| Some(it.dead_letter.as_ref()?.topic));
+        routes.map(|to| to.topic).chain(dead_letters).collect()
+    }
+
+    /// Finds the copy. Fails if another topic has its name.
+    pub(crate) fn copy_in<'a>(&self, target: &'a ClusterMap) -> Result<Option<&'a Arc<TopicState>>> {
+        match target.topics.get(&self.name) {
+            Some(other) if target.imports.get(&other.id).is_none_or(|import| import.origin != self.origin) => {
+                Err(Error::Refused(format!(
+                    "topic {} exists already, with another history; choose others with --topic, restore beside it with --as, or delete it",
+                    self.name
+                )))
+            }
+            copy => Ok(copy),
+        }
+    }
+
+    /// Finds the copy, if it still takes imports.
+    pub(crate) fn importing_in<'a>(&self, target: &'a ClusterMap) -> Option<&'a Arc<TopicState>> {
+        self.copy_in(target).ok()?.filter(|copy| target.is_importing(copy.id))
+    }
+
+    /// Encodes positions with the subscription ids of the target.
+    pub(crate) fn translate(&self, mut positions: Positions, target: &ClusterMap) -> Bytes {
+        let states = self
+            .subscriptions()
+            .filter_map(|it| Some((target.subscriptions.get(&it.name)?.id, positions.subscriptions.remove(&it.id)?)));
+        positions.subscriptions = states.collect();
+        positions.encode()
+    }
+}

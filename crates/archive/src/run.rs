@@ -1,0 +1,121 @@
+//! The format of a backup (docs/data-layout.md). A run lists every file that it needs, and is written after them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use prost::Message;
+use quorate_model::partition::import::Positions;
+use quorate_model::{ClusterId, ClusterMap, GroupId, PartitionId, RecordBatch};
+use quorate_proto::v1::ExportedBatch;
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::Cursor;
+use crate::{Error, Result, Store};
+
+pub(crate) const FORMAT: u32 = 1;
+/// The folder of all files but runs.
+pub(crate) const DATA: &str = "data";
+const RUNS: &str = "runs";
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Run {
+    pub(crate) format: u32,
+    pub(crate) cluster: ClusterId,
+    /// Nothing in the run is newer than this, by the cluster's clock.
+    pub(crate) time_ms: u64,
+    /// The file with the cluster map.
+    pub(crate) map: String,
+    pub(crate) partitions: BTreeMap<GroupId, Partition>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Partition {
+    pub(crate) id: PartitionId,
+    pub(crate) start: u64,
+    pub(crate) end: u64,
+    /// The file with the positions.
+    pub(crate) positions: String,
+    /// Consecutive, up to `end`. The first may begin before `start`.
+    pub(crate) segments: Vec<Segment>,
+}
+
+/// A file of length-delimited [`ExportedBatch`]es.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Segment {
+    pub(crate) file: String,
+    pub(crate) start: u64,
+    pub(crate) end: u64,
+    pub(crate) bytes: u64,
+    /// Of its last batch.
+    pub(crate) released_ms: u64,
+}
+
+impl Run {
+    /// Time and file of each run, the oldest first.
+    pub(crate) async fn list(store: &Store) -> Result<Vec<(u64, String)>> {
+        let timed = |file: String| Some((file.split(['/', '.']).nth(1)?.parse().ok()?, file));
+        Ok(store.list(RUNS).await?.into_keys().filter_map(timed).collect())
+    }
+
+    /// Like [`Run::list`], but fails if there is none.
+    pub(crate) async fn list_some(store: &Store) -> Result<Vec<(u64, String)>> {
+        let none = || Error::Refused(format!("{} holds no backup; `quorate backup create` makes one", store.location));
+        Some(Self::list(store).await?).filter(|runs| !runs.is_empty()).ok_or_else(none)
+    }
+
+    pub(crate) async fn load(store: &Store, file: &str) -> Result<Self> {
+        #[derive(Deserialize)]
+        struct Head {
+            format: u32,
+        }
+        let content = store.get(file).await?;
+        let Head { format } = serde_json::from_slice(&content).map_err(|error| Error::damaged(file, &error))?;
+        if format != FORMAT {
+            return Err(Error::Refused(format!(
+                "{file} has format {format}, and this version reads {FORMAT}; use a newer one"
+            )));
+        }
+        serde_json::from_slice(&content).map_err(|error| Error::damaged(file, &error))
+    }
+
+    pub(crate) async fn save(&self, store: &Store) -> Result<()> {
+        let content = serde_json::to_vec(self).expect("all keys are numbers or text");
+        store.put(&format!("{RUNS}/{:015}", self.time_ms), content.into()).await.map(drop)
+    }
+
+    pub(crate) fn files(&self) -> impl Iterator<Item = &String> {
+        let of_partitions =
+            self.partitions.values().flat_map(|it| it.segments.iter().map(|it| &it.file).chain([&it.positions]));
+        of_partitions.chain([&self.map])
+    }
+
+    pub(crate) async fn map(&self, store: &Store) -> Result<Arc<ClusterMap>> {
+        ClusterMap::decode(&store.get(&self.map).await?)
+            .map(Arc::new)
+            .map_err(|error| Error::damaged(&self.map, &error))
+    }
+}
+
+impl Partition {
+    pub(crate) async fn positions(&self, store: &Store) -> Result<Positions> {
+        Positions::decode(&store.get(&self.positions).await?).map_err(|error| Error::damaged(&self.positions, &error))
+    }
+}
+
+impl Segment {
+    /// Reads the batches, and checks their checksums and offsets.
+    pub(crate) async fn batches(&self, store: &Store, partition: PartitionId) -> Result<Vec<ExportedBatch>> {
+        let (mut content, mut batches, mut next) = (store.get(&self.file).await?, Vec::new(), self.start);
+        while next < self.end {
+            let batch = ExportedBatch::decode_length_delimited(&mut content)
+                .map_err(|error| Error::damaged(&self.file, &error))?;
+            RecordBatch::decode(batch.batch.clone(), partition).map_err(|error| Error::damaged(&self.file, &error))?;
+            if batch.base_offset != next {
+                return Err(Error::damaged(&self.file, &format!("offset {next} is missing")));
+            }
+            next = Cursor::after(&batch).offset;
+            batches.push(batch);
+        }
+        Ok(batches)
+    }
+}

@@ -1,0 +1,249 @@
+//! Makes the topics, subscriptions, routes and Pub/Sub documents of the target equal to those of the source.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use prost::Message;
+use quorate_model::meta::catalog::{CatalogCommand, Kind, Owner, ResourceChange};
+use quorate_model::meta::import::{ImportChange, ImportCommand};
+use quorate_model::{
+    ClusterMap, NewSubscription, NewTopic, RouteCommand, SubscriptionChange, SubscriptionInfo, TopicChange, TopicId,
+    TopicName, TopicState,
+};
+
+use crate::cluster::Cluster;
+use crate::original::Original;
+use crate::{Error, Result};
+
+/// Rounds of planning. A replaced subscription takes three: deletion, creation, document. The rest are for lost answers and other mirrors.
+const ROUNDS: usize = 6;
+
+/// The commands that bring a copy closer to its original.
+type Plan = fn(&Original, &ClusterMap) -> Result<Vec<ImportCommand>>;
+
+/// Carries out a plan until nothing differs. Returns the target's map, and the topics that still differ.
+pub(crate) async fn reconcile(
+    target: &Cluster,
+    originals: &[Original],
+    plan: Plan,
+) -> Result<(Arc<ClusterMap>, BTreeMap<TopicName, Error>)> {
+    let mut rounds = 0..ROUNDS;
+    let mut failures = BTreeMap::new();
+    loop {
+        let ((map, _), is_last) = (target.map().await?, rounds.next().is_none());
+        let (mut problems, mut has_changed) = (BTreeMap::new(), false);
+        for original in originals {
+            let name = original.name.clone();
+            match plan(original, &map) {
+                Ok(commands) if commands.is_empty() => {}
+                Ok(_) if is_last => {
+                    let cause = failures
+                        .remove(&name)
+                        .unwrap_or_else(|| Error::Refused("its settings keep changing".to_owned()));
+                    problems.insert(name, cause);
+                }
+                Ok(commands) => {
+                    has_changed = true;
+                    for command in commands {
+                        match target.change(command).await {
+                            Err(Error::Cluster(error)) if error.retryable() => return Err(error.into()),
+                            outcome => failures.extend(outcome.err().map(|error| (name.clone(), error))),
+                        }
+                    }
+                }
+                Err(error) => _ = problems.insert(name, error),
+            }
+        }
+        if !has_changed {
+            return Ok((map, problems));
+        }
+    }
+}
+
+/// Plans the topic itself. Its replication factor is set once, and is the target's own from then on.
+pub(crate) fn topic(original: &Original, target: &ClusterMap) -> Result<Vec<ImportCommand>> {
+    let (name, partitions, request_id) = (original.name.clone(), original.topic.partition_count(), String::new());
+    let TopicState { id, retention, max_message_bytes, ref labels, replication_factor, created_ms: time_ms, .. } =
+        *original.topic;
+    let Some(copy) = original.copy_in(target)? else {
+        let nodes = u32::try_from(target.nodes.len() - target.draining.len()).unwrap_or(u32::MAX);
+        let (replication_factor, labels) = (Some(replication_factor.min(nodes)), labels.clone());
+        let topic = NewTopic {
+            time_ms,
+            request_id,
+            name,
+            partitions,
+            replication_factor,
+            retention,
+            max_message_bytes,
+            labels,
+        };
+        return Ok(vec![ImportCommand::Begin { topic, id, keeps_id: !original.is_renamed(), origin: original.origin }]);
+    };
+    let present = (copy.partition_count(), copy.retention, copy.max_message_bytes, &copy.labels);
+    if !target.is_importing(copy.id) || present == (partitions, retention, max_message_bytes, labels) {
+        return Ok(Vec::new());
+    }
+    let (partitions, retention, max_message_bytes, labels) =
+        (Some(partitions), Some(retention), Some(max_message_bytes), Some(labels.clone()));
+    let change = TopicChange {
+        request_id,
+        name,
+        etag: None,
+        partitions,
+        replication_factor: None,
+        retention,
+        max_message_bytes,
+        labels,
+    };
+    Ok(vec![ImportCommand::Change(copy.id, ImportChange::Resource(ResourceChange::UpdateTopic(change)))])
+}
+
+/// Plans the subscriptions and routes of a topic, and once those are equal, its documents.
+pub(crate) fn subscriptions(original: &Original, target: &ClusterMap) -> Result<Vec<ImportCommand>> {
+    let Some(copy) = original.importing_in(target).filter(|_| !original.is_renamed()) else { return Ok(Vec::new()) };
+    let created: BTreeMap<_, _> = original.subscriptions().map(|it| (&it.name, it.created_ms)).collect();
+    let ended = target.subscriptions_of(copy.id).iter().filter(|it| created.get(&it.name) != Some(&it.created_ms));
+    let mut changes: Vec<_> =
+        ended.map(|it| ImportChange::Resource(ResourceChange::DeleteSubscription(it.name.clone()))).collect();
+    if changes.is_empty() {
+        changes = original
+            .subscriptions()
+            .filter_map(|it| subscription(it, &original.map, target).transpose())
+            .collect::<Result<_>>()?;
+    }
+    if changes.is_empty() {
+        changes = documents(original, target)?.into_iter().map(ImportChange::Document).collect();
+    }
+    Ok(changes.into_iter().map(|change| ImportCommand::Change(copy.id, change)).collect())
+}
+
+fn subscription(wanted: &SubscriptionInfo, source: &ClusterMap, target: &ClusterMap) -> Result<Option<ImportChange>> {
+    let (mut wanted, mut route) = (wanted.clone(), source.routes.get(&wanted.id).cloned());
+    let routed = route.iter_mut().flat_map(|route| &mut route.to).map(|to| &mut to.topic);
+    for id in routed.chain(wanted.dead_letter.as_mut().map(|policy| &mut policy.topic)) {
+        *id = destination(*id, source, target)?;
+    }
+    let present = target.subscriptions.get(&wanted.name).filter(|it| it.topic == wanted.topic);
+    if present.is_some_and(|it| {
+        **it == SubscriptionInfo { id: it.id, etag: it.etag, ..wanted.clone() }
+            && target.routes.get(&it.id) == route.as_ref()
+    }) {
+        return Ok(None);
+    }
+    let SubscriptionInfo {
+        name,
+        topic,
+        start,
+        ack_deadline_ms,
+        retry,
+        dead_letter,
+        ordered,
+        filter,
+        labels,
+        created_ms: time_ms,
+        ..
+    } = wanted;
+    let request_id = String::new();
+    if present.is_none() {
+        let subscription = NewSubscription {
+            time_ms,
+            request_id,
+            name,
+            topic,
+            start,
+            ack_deadline_ms,
+            retry,
+            dead_letter,
+            ordered,
+            filter,
+            labels,
+        };
+        return Ok(Some(match route {
+            Some(route) => ImportChange::Route(RouteCommand::Create { subscription, route }),
+            None => ImportChange::Resource(ResourceChange::CreateSubscription(subscription)),
+        }));
+    }
+    let change = SubscriptionChange {
+        request_id,
+        name,
+        etag: None,
+        ack_deadline_ms: Some(ack_deadline_ms),
+        retry: Some(retry),
+        dead_letter: Some(dead_letter),
+        filter: Some(filter),
+        labels: Some(labels),
+    };
+    Ok(Some(match route {
+        Some(route) => ImportChange::Route(RouteCommand::Update { change, route }),
+        None => ImportChange::Resource(ResourceChange::UpdateSubscription(change)),
+    }))
+}
+
+/// The target's topic with the name that `id` has at the source.
+fn destination(id: TopicId, source: &ClusterMap, target: &ClusterMap) -> Result<TopicId> {
+    let name = source.topic_by_id(id).map(|topic| topic.name.as_str()).unwrap_or_default();
+    let missing =
+        || Error::Refused(format!("a route or dead letters go to topic {name}, which doesn't exist here; create it"));
+    target.topic(name).map(|topic| topic.id).ok_or_else(missing)
+}
+
+/// The fields of `quorate.catalog.v1.TopicSettings` that name its schema.
+#[derive(Message)]
+struct TopicSettings {
+    #[prost(message, tag = 2)]
+    schema: Option<SchemaBinding>,
+}
+
+#[derive(Message)]
+struct SchemaBinding {
+    #[prost(string, tag = 1)]
+    name: String,
+}
+
+/// The field of `quorate.catalog.v1.Schema` that tells schemas of one name apart.
+#[derive(PartialEq, Message)]
+struct Schema {
+    #[prost(uint64, tag = 1)]
+    id: u64,
+}
+
+/// Plans the Pub/Sub settings of a topic and its subscriptions, its snapshots, and its schema.
+fn documents(original: &Original, target: &ClusterMap) -> Result<Vec<CatalogCommand>> {
+    let (source, name, of_topic) =
+        (&original.map.catalog, original.name.as_str(), Some(Owner::Topic(original.topic.id)));
+    let snapshots =
+        source.all(Kind::Snapshot).chain(target.catalog.all(Kind::Snapshot)).filter(|(_, it)| it.owner == of_topic);
+    let mut owners: BTreeMap<_, _> = snapshots.map(|(name, _)| ((Kind::Snapshot, name), of_topic)).collect();
+    owners.insert((Kind::Topic, name), of_topic);
+    for it in target.subscriptions_of(original.topic.id) {
+        owners.insert((Kind::Subscription, it.name.as_str()), Some(Owner::Subscription(it.id)));
+    }
+    let schema = source.get(Kind::Topic, name).and_then(|it| TopicSettings::decode(&*it.bytes).ok()?.schema);
+    owners.extend(
+        schema
+            .iter()
+            .filter(|it| source.get(Kind::Schema, &it.name).is_some())
+            .map(|it| ((Kind::Schema, it.name.as_str()), None)),
+    );
+
+    let mut commands = Vec::new();
+    for ((kind, name), owner) in owners {
+        let wanted =
+            source.get(kind, name).filter(|it| kind != Kind::Snapshot || it.owner == owner).map(|it| it.bytes.clone());
+        let present = target.catalog.get(kind, name);
+        let is_other_schema =
+            |one: &[u8], other: &[u8]| kind == Kind::Schema && Schema::decode(one) != Schema::decode(other);
+        if present
+            .zip(wanted.as_ref())
+            .is_some_and(|(it, wanted)| it.owner != owner || is_other_schema(&it.bytes, wanted))
+        {
+            return Err(Error::Refused(format!("another Pub/Sub schema or snapshot has the name {name}; delete it")));
+        }
+        if present.map(|it| &it.bytes) != wanted.as_ref() {
+            let expected = present.map(|it| it.version);
+            commands.push(CatalogCommand { kind, name: name.to_owned(), expected, bytes: wanted, owner, change: None });
+        }
+    }
+    Ok(commands)
+}

@@ -1,0 +1,107 @@
+//! [`Store`]: the files of a backup. Each name ends in the SHA-256 of the content, so no file ever changes and every read is checked.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::DirBuilderExt;
+use std::time::{Duration, SystemTime};
+
+use aws_lc_rs::digest::{SHA256, digest};
+use bytes::Bytes;
+use futures::TryStreamExt;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::local::LocalFileSystem;
+use object_store::path::Path;
+use object_store::prefix::PrefixStore;
+use object_store::{ClientConfigKey, ObjectStore, ObjectStoreExt, RetryConfig};
+
+use crate::{Error, Result};
+
+/// How long a request to S3 is retried.
+const RETRY_TIME: Duration = Duration::from_secs(60);
+
+/// A folder, or a prefix in an S3 bucket.
+pub struct Store {
+    files: Box<dyn ObjectStore>,
+    pub(crate) location: String,
+}
+
+impl Store {
+    /// Opens a folder, or `s3://BUCKET/PREFIX` with the `AWS_…` variables of the environment.
+    ///
+    /// # Errors
+    /// If it is another kind of URL, or a folder that doesn't exist.
+    pub fn open(location: &str) -> Result<Self> {
+        let refused = |why: &str| Error::Refused(format!("{location}: {why}"));
+        let files: Box<dyn ObjectStore> = match location.split_once("://") {
+            Some(("s3", rest)) if !rest.is_empty() && !rest.starts_with('/') => {
+                let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
+                let s3 = AmazonS3Builder::from_env();
+                let setting = |key| s3.get_config_value(&key).unwrap_or_default();
+                if setting(AmazonS3ConfigKey::Endpoint).starts_with("http:")
+                    && setting(AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp)) == "false"
+                {
+                    return Err(refused("AWS_ENDPOINT_URL has no TLS; use https, or set AWS_ALLOW_HTTP=true"));
+                }
+                let retry = RetryConfig { retry_timeout: RETRY_TIME, ..RetryConfig::default() };
+                Box::new(PrefixStore::new(s3.with_bucket_name(bucket).with_retry(retry).build()?, prefix))
+            }
+            Some(_) => return Err(refused("expected a folder, or s3://BUCKET/PREFIX")),
+            None if !std::path::Path::new(location).is_dir() => return Err(refused("there is no such folder")),
+            None => Box::new(LocalFileSystem::new_with_prefix(location)?.with_fsync(true)),
+        };
+        Ok(Self { files, location: location.to_owned() })
+    }
+
+    /// Like [`Store::open`], but creates a missing folder, for its owner only.
+    ///
+    /// # Errors
+    /// If that fails.
+    pub fn create(location: &str) -> Result<Self> {
+        if !location.contains("://") {
+            let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(location);
+            created.map_err(|error| Error::Refused(format!("{location} can't be created: {error}")))?;
+        }
+        Self::open(location)
+    }
+
+    /// The name of a file with this content.
+    pub(crate) fn name(stem: &str, content: &[u8]) -> String {
+        let hash: String = digest(&SHA256, content).as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+        format!("{stem}.{hash}")
+    }
+
+    /// Writes a file durably, and returns its name.
+    pub(crate) async fn put(&self, stem: &str, content: Bytes) -> Result<String> {
+        let name = Self::name(stem, &content);
+        self.files.put(&Path::from(name.as_str()), content.into()).await?;
+        Ok(name)
+    }
+
+    pub(crate) async fn get(&self, name: &str) -> Result<Bytes> {
+        let content = match self.files.get(&Path::from(name)).await {
+            Err(object_store::Error::NotFound { .. }) => return Err(Error::damaged(name, "it is missing")),
+            found => found?.bytes().await?,
+        };
+        let is_intact = name.rsplit_once('.').is_some_and(|(stem, _)| Self::name(stem, &content) == name);
+        if is_intact { Ok(content) } else { Err(Error::damaged(name, "it is damaged: its SHA-256 differs")) }
+    }
+
+    /// The files below a folder, with the times at which they were written. Leaves out files that aren't a backup's.
+    pub(crate) async fn list(&self, folder: &str) -> Result<BTreeMap<String, SystemTime>> {
+        let listed = self
+            .files
+            .list(Some(&Path::from(folder)))
+            .map_ok(|file| (file.location.to_string(), SystemTime::from(file.last_modified)));
+        let mut files: BTreeMap<String, SystemTime> = listed.try_collect().await?;
+        let is_hash =
+            |text: &str| text.len() == 2 * SHA256.output_len() && text.bytes().all(|digit| digit.is_ascii_hexdigit());
+        files.retain(|name, _| name.rsplit('.').next().is_some_and(is_hash));
+        Ok(files)
+    }
+
+    pub(crate) async fn delete(&self, name: &str) -> Result<()> {
+        match self.files.delete(&Path::from(name)).await {
+            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! `quorate diagnose`: collects facts from every node, and names the causes of trouble with their remedies. Changes nothing.
+
+mod consumers;
+mod facts;
+mod nodes;
+
+use self::facts::Facts;
+use super::server::Settings;
+use crate::connect::Connect;
+use crate::failure::Failure;
+use crate::output::{Output, plain, print_line};
+use crate::values::counted;
+use clap::{Args, ValueEnum};
+use serde::Serialize;
+use std::fs::File;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// Find the causes of trouble, each with its remedy; exits with 10 if there is one
+///
+/// Watches all nodes for a moment. If a symptom is named and doesn't show then, looks at the time since the nodes started.
+#[derive(Debug, Args)]
+pub(crate) struct Diagnose {
+    /// The symptom to explain [default: all but start]
+    symptom: Option<Symptom>,
+    /// How long to watch
+    #[arg(long, value_name = "DURATION", default_value = "3s", value_parser = humantime::parse_duration)]
+    watch: Duration,
+    /// Age from which a waiting message or transaction counts as stuck
+    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = humantime::parse_duration)]
+    stuck_after: Duration,
+    /// Also write findings, settings, status and metrics to this new file, as JSON, without payloads or secrets
+    #[arg(long, value_name = "FILE")]
+    bundle: Option<PathBuf>,
+    #[command(flatten, next_help_heading = "For `start`: the options of the node")]
+    node: Settings,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+enum Symptom {
+    /// A node doesn't start. Run this on its machine, as its user
+    Start,
+    /// Publishing fails
+    Publishing,
+    /// Latency is high
+    Latency,
+    /// Messages pile up
+    Backlog,
+    /// Messages are consumed twice
+    Duplicates,
+    /// Transactions seem deadlocked
+    Transactions,
+    /// Throughput doesn't grow
+    Bottleneck,
+}
+
+#[derive(Debug, Serialize)]
+struct Finding {
+    symptom: Symptom,
+    cause: String,
+    remedy: String,
+}
+
+/// Pairs of cause and remedy, the likeliest first.
+type Causes = Vec<(String, String)>;
+
+impl Symptom {
+    fn look(self, facts: &Facts) -> Vec<Finding> {
+        self.findings(match self {
+            Self::Start => Vec::new(),
+            Self::Publishing => nodes::publishing(facts),
+            Self::Latency => nodes::latency(facts),
+            Self::Backlog => consumers::backlog(facts),
+            Self::Duplicates => consumers::duplicates(facts),
+            Self::Transactions => consumers::transactions(facts),
+            Self::Bottleneck => nodes::bottleneck(facts),
+        })
+    }
+
+    fn findings(self, causes: Causes) -> Vec<Finding> {
+        causes.into_iter().map(|(cause, remedy)| Finding { symptom: self, cause, remedy }).collect()
+    }
+}
+
+impl Diagnose {
+    pub(crate) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
+        let (findings, mut bundle, unknown) = if self.symptom == Some(Symptom::Start) {
+            (Symptom::Start.findings(self.node.obstacles()?), serde_json::json!({}), Vec::new())
+        } else {
+            let mut facts = Facts::collect(&connect.client()?, self.watch, self.stuck_after).await?;
+            (self.look(&mut facts), facts.bundle(), facts.unknown)
+        };
+        for finding @ Finding { symptom, cause, remedy } in &findings {
+            let cause: Vec<_> = cause.lines().map(plain).collect();
+            output.result(finding, || format!("{symptom:?}: {}\n  remedy: {remedy}", cause.join("\n")))?;
+        }
+        unknown.iter().for_each(|what| eprintln!("warning: couldn't read {what}"));
+        if let Some(file) = &self.bundle {
+            bundle["findings"] = serde_json::json!(findings);
+            save(file, &bundle)?;
+        }
+        match findings.len() as u64 {
+            0 if !unknown.is_empty() => Err(Failure::new("no cause found in what could be read")
+                .advise("see the warnings above, and `quorate cluster status`")),
+            0 if output.is_json() => Ok(()),
+            0 => print_line("no cause found"),
+            count => Err(Failure::unhealthy(format!("{} found", counted(count, "cause")))),
+        }
+    }
+
+    fn look(&self, facts: &mut Facts) -> Vec<Finding> {
+        let Some(symptom) = self.symptom else {
+            return Symptom::value_variants().iter().flat_map(|symptom| symptom.look(facts)).collect();
+        };
+        let present = symptom.look(facts);
+        if !present.is_empty() {
+            return present;
+        }
+        facts.look_back();
+        symptom.look(facts).into_iter().map(|it| Finding { cause: format!("earlier, {}", it.cause), ..it }).collect()
+    }
+}
+
+fn save(file: &Path, bundle: &serde_json::Value) -> Result<(), Failure> {
+    let saved = File::create_new(file).and_then(|mut file| file.write_all(format!("{bundle:#}\n").as_bytes()));
+    saved.map_err(|error| Failure::new(format!("--bundle {}: {error}", file.display())))
+}

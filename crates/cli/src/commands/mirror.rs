@@ -1,0 +1,107 @@
+//! `quorate mirror`: copies of another cluster's topics in this one.
+
+use crate::connect::Connect;
+use crate::failure::Failure;
+use crate::output::Output;
+use crate::stop;
+use crate::values::exact_time;
+use clap::Subcommand;
+use quorate_archive::Selection;
+use quorate_archive::mirror::{self, Options, Status};
+use std::collections::BTreeSet;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+/// A warning is printed once in this time.
+const REPEAT_AFTER: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum MirrorCommand {
+    /// Copy topics, subscriptions and positions from another cluster into this one, until stopped
+    Run {
+        /// The source: the name of a context, or HOST:PORT of an open cluster
+        #[arg(long, value_name = "CLUSTER")]
+        from: String,
+        /// Topic to mirror, or a prefix such as 'orders*'; repeatable [default: all]
+        #[arg(long)]
+        topic: Vec<String>,
+        /// How often new topics, subscriptions and positions are copied, 1s to 1h. Messages are copied as they come
+        #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = period)]
+        sync_every: Duration,
+        /// Where retention at the source has overtaken the mirror, drop that partition's copy and go on
+        #[arg(long)]
+        accept_gap: bool,
+    },
+    /// Show how far each mirrored topic is behind
+    Status {
+        /// Also ask the source, to count the missing messages
+        #[arg(long, value_name = "CLUSTER")]
+        from: Option<String>,
+    },
+    /// Stop mirroring topics for good, and open them to publishers and subscribers. Works while the source is gone
+    Promote {
+        /// Topics, or prefixes such as 'orders*'; '*' is all. The destinations of their routes and dead letters are promoted with them
+        #[arg(required = true)]
+        topics: Vec<String>,
+        /// Also promote topics whose first copy isn't whole
+        #[arg(long)]
+        force: bool,
+    },
+}
+
+impl MirrorCommand {
+    pub(crate) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
+        match self {
+            Self::Run { from, topic, sync_every, accept_gap } => {
+                let options =
+                    Options { topics: Selection(topic.clone()), sync_every: *sync_every, accept_gap: *accept_gap };
+                let (source, target) = (connect.other_client(from)?, connect.client_for_copies()?);
+                eprintln!("mirroring from {from}; `quorate mirror status` shows the progress");
+                tokio::select! {
+                    ended = mirror::run(&source, &target, options, warner()) => match ended? {},
+                    () = stop::requested()? => Ok(()),
+                }
+            }
+            Self::Status { from } => {
+                let source = from.as_ref().map(|from| connect.other_client(from)).transpose()?;
+                show(
+                    &mirror::status(source.as_ref(), &connect.client()?, &Selection::default()).await?,
+                    "topic",
+                    output,
+                )
+            }
+            Self::Promote { topics, force } => show(
+                &mirror::promote(&connect.client()?, &Selection(topics.clone()), *force).await?,
+                "promoted",
+                output,
+            ),
+        }
+    }
+}
+
+fn period(text: &str) -> Result<Duration, String> {
+    let period = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    if (1..=3_600).contains(&period.as_secs()) { Ok(period) } else { Err("expected 1s to 1h".to_owned()) }
+}
+
+fn warner() -> impl Fn(String) {
+    let recent = Mutex::new((Instant::now(), BTreeSet::new()));
+    move |warning| {
+        let mut recent = recent.lock().unwrap_or_else(PoisonError::into_inner);
+        if recent.0.elapsed() > REPEAT_AFTER {
+            *recent = (Instant::now(), BTreeSet::new());
+        }
+        if recent.1.insert(warning.clone()) {
+            eprintln!("warning: {warning}");
+        }
+    }
+}
+
+fn show(rows: &[Status], title: &str, output: Output) -> Result<(), Failure> {
+    let number = |number: Option<u64>| number.map_or_else(|| "?".to_owned(), |number| number.to_string());
+    output.list(&[title, "synced", "seconds behind", "messages behind", "end offsets"], rows, |row| {
+        let offsets: Vec<_> = row.end_offsets.iter().map(u64::to_string).collect();
+        let synced = row.synced_ms.map_or_else(|| "never".to_owned(), exact_time);
+        vec![row.topic.to_string(), synced, number(row.seconds_behind), number(row.messages_behind), offsets.join(",")]
+    })
+}

@@ -1,0 +1,63 @@
+//! Runs and checks a node. Needs the feature `server`.
+
+use super::{Server, ServerCommand, Settings};
+use crate::failure::Failure;
+use crate::output::print_line;
+use quorate_server::Config;
+use std::env;
+
+impl Server {
+    /// Blocks until the node has stopped: it brings runtimes of its own.
+    pub(crate) fn run(&self) -> Result<(), Failure> {
+        match &self.command {
+            None => {
+                let ended = quorate_server::run(self.settings.load()?);
+                if let Err(error) = &ended {
+                    let failure = Failure::new(error.to_string());
+                    match error.reason() {
+                        Some(reason) => failure.advise(format!("{} (`quorate explain {reason}`)", reason.advice())),
+                        None => failure,
+                    }
+                    .report();
+                }
+                // A node that couldn't go on, or was told twice to stop, leaves its database open. An exit in order
+                // would take the library's objects from under its threads, and could end in a crash.
+                signal_hook::low_level::exit(ended.is_err().into())
+            }
+            Some(ServerCommand::Check(settings)) => {
+                let report =
+                    quorate_server::check(&settings.load()?).map_err(|error| Failure::new(error.to_string()))?;
+                print_line(report.trim_end())
+            }
+            Some(ServerCommand::Template) => print_line(Config::template().trim_end()),
+        }
+    }
+}
+
+impl Settings {
+    /// Finds what keeps this node from starting: pairs of cause and remedy.
+    pub(in crate::commands) fn obstacles(&self) -> Result<Vec<(String, String)>, Failure> {
+        let config = match self.load() {
+            Ok(config) => config,
+            Err(failure) => return Ok(vec![failure.into_parts()]),
+        };
+        let refused = quorate_server::check(&config)
+            .err()
+            .map(|error| (error.to_string(), "correct that setting, or the file that it names"));
+        let all = refused.into_iter().chain(quorate_server::obstacles(&config));
+        Ok(all.map(|(cause, remedy)| (cause, remedy.to_owned())).collect())
+    }
+
+    fn load(&self) -> Result<Config, Failure> {
+        // A name or value that isn't UTF-8 can't be one of ours.
+        let environment =
+            env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+        let join = self.join.iter().map(|addresses| format!("cluster.join={addresses}"));
+        let host = self.host.iter().map(|host| format!("node.host={host}"));
+        let found = self.found.then(|| "cluster.found=true".to_owned());
+        let flags: Vec<String> = self.set.iter().cloned().chain(join).chain(host).chain(found).collect();
+        Config::load(self.config.as_deref(), environment, &flags).map_err(|error| {
+            Failure::new(error.to_string()).advise("`quorate server template` prints every setting with its meaning")
+        })
+    }
+}

@@ -1,0 +1,58 @@
+//! OpenTelemetry: a message carries its trace in the W3C attributes `traceparent` and `tracestate`.
+
+use std::collections::HashMap;
+
+use opentelemetry::propagation::TextMapPropagator;
+use opentelemetry::trace::{FutureExt, SpanKind, Status, TraceContextExt, Tracer};
+use opentelemetry::{Context, KeyValue, global};
+use opentelemetry_sdk::propagation::TraceContextPropagator;
+use quorate_model::limits::{ATTRIBUTE_VALUE_BYTES_MAX, ATTRIBUTES_MAX};
+
+use crate::ReceivedMessage;
+
+const NAMES: [&str; 2] = ["traceparent", "tracestate"];
+
+/// Adds the current span if it is sampled, unless the message has a trace already, or no room for one.
+pub(crate) fn with_trace(mut attributes: Vec<(String, String)>) -> Vec<(String, String)> {
+    if Context::map_current(|context| context.span().span_context().is_sampled())
+        && attributes.len() + NAMES.len() <= ATTRIBUTES_MAX
+        && !attributes.iter().any(|(name, _)| NAMES.contains(&name.as_str()))
+    {
+        let mut trace = HashMap::new();
+        TraceContextPropagator::new().inject(&mut trace);
+        attributes
+            .extend(trace.into_iter().filter(|(_, value)| (1..=ATTRIBUTE_VALUE_BYTES_MAX).contains(&value.len())));
+    }
+    attributes
+}
+
+impl ReceivedMessage {
+    /// The span that the message was published in, as a parent or link for the consumer's spans; `None`: it wasn't traced.
+    #[must_use]
+    pub fn trace_context(&self) -> Option<Context> {
+        let known = NAMES.iter().filter_map(|name| Some(((*name).to_owned(), self.attribute(name)?.to_owned())));
+        let context =
+            TraceContextPropagator::new().extract_with_context(&Context::new(), &known.collect::<HashMap<_, _>>());
+        Some(context).filter(Context::has_active_span)
+    }
+}
+
+/// Begins the `process` span of a traced message, with the global tracer.
+pub(crate) fn process(message: &ReceivedMessage) -> Context {
+    message.trace_context().map_or_else(Context::new, |parent| {
+        let tracer = global::tracer("quorate");
+        let span =
+            tracer.span_builder(format!("process {}", message.topic)).with_kind(SpanKind::Consumer).with_attributes([
+                KeyValue::new("messaging.system", "quorate"),
+                KeyValue::new("messaging.operation.name", "process"),
+                KeyValue::new("messaging.destination.name", message.topic.clone()),
+                KeyValue::new("messaging.message.id", message.message_id.to_string()),
+            ]);
+        parent.with_span(span.start_with_context(&tracer, &parent))
+    })
+}
+
+/// Runs a handler within its span, which ends with the handler's outcome.
+pub(crate) async fn within(context: Context, handled: impl Future<Output = Result<(), String>>) -> Result<(), String> {
+    handled.with_context(context.clone()).await.inspect_err(|why| context.span().set_status(Status::error(why.clone())))
+}

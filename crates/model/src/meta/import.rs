@@ -1,0 +1,145 @@
+//! Topics that are copies: mirrors, and topics from a backup. A copy serves only readers until its import is finished.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::catalog::{CatalogCommand, ResourceChange};
+use super::{ClusterMap, MetaMachine, MetaRejected, MetaReply, NewTopic, RouteCommand};
+use crate::ids::{ClusterId, GroupId, TopicId};
+use crate::names::TopicName;
+
+/// The topics that are or were imported.
+pub type Imports = BTreeMap<TopicId, Import>;
+
+/// The import of one topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Import {
+    /// The original.
+    pub origin: Origin,
+    /// The copy has everything that was acknowledged before this time, by the source's clock; 0: not yet.
+    pub synced_ms: u64,
+    /// The topic serves clients, and takes no more imports.
+    pub is_finished: bool,
+}
+
+/// One history of a topic. Copies share the topic's id and may diverge, so the id doesn't tell them apart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    /// The source cluster.
+    pub cluster: ClusterId,
+    /// The group of the topic's first partition there.
+    pub group: GroupId,
+    /// The copy ends at this time; `None`: it has no such end.
+    pub until_ms: Option<u64>,
+}
+
+/// A command about copies. A new variant needs a new command tag.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ImportCommand {
+    /// Create a copy.
+    Begin {
+        /// Its settings.
+        topic: NewTopic,
+        /// The id of the original.
+        id: TopicId,
+        /// Whether the copy gets that id too, and so the same message ids.
+        keeps_id: bool,
+        /// The original.
+        origin: Origin,
+    },
+    /// Follow a change of the original, unless the import of this topic is finished.
+    Change(TopicId, ImportChange),
+    /// Raise [`Import::synced_ms`] of these topics.
+    Synced(Vec<TopicId>, u64),
+    /// Open a topic to clients. This many partitions have finished their imports, which must be all.
+    Finish(TopicId, u32),
+}
+
+/// A change of a copy's settings. A new variant needs a new command tag.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ImportChange {
+    /// Of the topic or a subscription.
+    Resource(ResourceChange),
+    /// Of a route.
+    Route(RouteCommand),
+    /// Of a document of the Pub/Sub API.
+    Document(CatalogCommand),
+}
+
+impl ClusterMap {
+    /// Whether a topic is a mirror, or is being restored.
+    pub fn is_importing(&self, topic: TopicId) -> bool {
+        self.imports.get(&topic).is_some_and(|import| !import.is_finished)
+    }
+}
+
+impl ImportCommand {
+    /// Action, name and detail for the audit log.
+    pub(super) fn described(&self) -> (&'static str, String, String) {
+        match self {
+            Self::Begin { topic, id, .. } => ("topics.import", topic.name.to_string(), format!("topic id {id}")),
+            Self::Change(id, _) => ("topics.import", id.to_string(), "settings".to_owned()),
+            Self::Synced(..) => ("topics.import", String::new(), String::new()),
+            Self::Finish(id, _) => ("topics.promote", id.to_string(), String::new()),
+        }
+    }
+}
+
+impl MetaMachine {
+    pub(super) fn import(&mut self, command: ImportCommand) -> Result<MetaReply, MetaRejected> {
+        match command {
+            ImportCommand::Begin { topic, id, keeps_id, origin } => {
+                let topic = NewTopic { request_id: String::new(), ..topic };
+                if keeps_id {
+                    self.check_free(id, &topic.name)?;
+                }
+                let reply = self.create_topic_as(topic, keeps_id.then_some(id), id.is_keyed())?;
+                if let MetaReply::TopicCreated { topic, .. } = &reply {
+                    Arc::make_mut(&mut self.imports)
+                        .insert(topic.id, Import { origin, synced_ms: 0, is_finished: false });
+                }
+                Ok(reply)
+            }
+            ImportCommand::Change(topic, _) if self.imports.get(&topic).is_none_or(|import| import.is_finished) => {
+                Err(MetaRejected::ImportRefused { why: format!("topic {topic} was promoted or deleted") })
+            }
+            ImportCommand::Change(_, ImportChange::Resource(change)) => self.change_resource(change),
+            ImportCommand::Change(_, ImportChange::Route(command)) => self.apply_to_routes(command),
+            ImportCommand::Change(_, ImportChange::Document(command)) => self.change_catalog(command),
+            ImportCommand::Synced(topics, time_ms) => {
+                Ok(self.change_imports(&topics, |it| it.synced_ms = it.synced_ms.max(time_ms)))
+            }
+            ImportCommand::Finish(topic, partitions)
+                if self.topics.values().any(|it| it.id == topic && it.partition_count() != partitions) =>
+            {
+                Err(MetaRejected::ImportRefused {
+                    why: format!("topic {topic} has got more partitions meanwhile; try again"),
+                })
+            }
+            ImportCommand::Finish(topic, _) => Ok(self.change_imports(&[topic], |it| it.is_finished = true)),
+        }
+    }
+
+    fn check_free(&self, id: TopicId, name: &TopicName) -> Result<(), MetaRejected> {
+        let why = match self.topics.values().find(|other| other.id == id && other.name != *name) {
+            Some(other) => format!("topic {name} has the id {id}, as topic {} has in this cluster", other.name),
+            None if !id.is_importable() => format!("no topic can have the id {id}"),
+            None if self.id.is_none() => "the cluster has no id yet".to_owned(),
+            None => return Ok(()),
+        };
+        Err(MetaRejected::ImportRefused { why })
+    }
+
+    fn change_imports(&mut self, topics: &[TopicId], change: impl Fn(&mut Import)) -> MetaReply {
+        let mut changed = false;
+        for topic in topics {
+            if let Some(import) = Arc::make_mut(&mut self.imports).get_mut(topic).filter(|it| !it.is_finished) {
+                change(import);
+                changed = true;
+            }
+        }
+        self.arranged(changed)
+    }
+}

@@ -1,0 +1,221 @@
+//! A partition as a copy of another: it takes batches at their original offsets, and the positions of their subscriptions (ADR 0030).
+//!
+//! Producers aren't imported. The log may be newer than the positions, so a remembered producer would take the next dead letters and
+//! staged batches for duplicates.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::commit::Held;
+use super::subscription::SubscriptionState;
+use super::{AppendRejected, Appended, Outgoing, PartitionMachine, StagedBatch, Stretch, to_index};
+use crate::batch::RecordBatch;
+use crate::codec::{self, CodecError};
+use crate::command::PartitionCommand;
+use crate::ids::{Offset, SubscriptionId};
+use crate::limits::POSITIONS_BYTES_MAX;
+use crate::machine::{Applied, Change, Effect};
+use crate::reply::Reply;
+
+const POSITIONS_VERSION: u8 = 1;
+
+/// Imports start below this offset, which leaves room for all later messages.
+const OFFSET_MAX: Offset = Offset::new(1 << 62);
+
+/// How far the import into a partition is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Stage {
+    #[default]
+    NotBegun,
+    Importing,
+    Finished,
+}
+
+/// A batch with its place and times in the original log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ImportedBatch {
+    /// When it was imported. Retention counts from here.
+    pub time_ms: u64,
+    /// Offset of its first record.
+    pub base_offset: Offset,
+    /// When it was first appended.
+    pub appended_ms: u64,
+    /// Delayed messages had been released up to this time. Late ones get the same places by it, which positions refer to.
+    pub released_ms: u64,
+    /// The record batch.
+    pub batch: Bytes,
+}
+
+/// A step of an import. Repeating one does no harm. A new variant needs a new command tag.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ImportStep {
+    /// Drop the log and start at this offset, unless the log reaches it.
+    StartAt(Offset),
+    /// Replace all positions. The log must reach their end.
+    Positions(Positions),
+    /// Refuse further imports, and serve clients.
+    Finish {
+        /// Random. Numbers the staged batches, so that no destination takes them for those of the original.
+        series: u32,
+        /// Half messages count their age from here, so that their producers get the time to decide.
+        time_ms: u64,
+    },
+}
+
+/// The state of a partition apart from its log. Backups hold it, so its encoding stays readable for all time.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Positions {
+    /// The end of the log at that moment.
+    pub end: Offset,
+    /// Delayed messages had been released up to this time.
+    pub released_ms: u64,
+    /// Acknowledgements, attempts and unsent dead letters.
+    pub subscriptions: BTreeMap<SubscriptionId, SubscriptionState>,
+    /// Deleted messages.
+    pub deleted: Vec<Range<Offset>>,
+    /// Committed messages that aren't in their partitions yet, by number.
+    pub staged: BTreeMap<u64, StagedBatch>,
+    /// Half messages, by id.
+    pub held: BTreeMap<u128, Held>,
+}
+
+impl Positions {
+    /// The bytes in a backup and on the wire.
+    pub fn encode(&self) -> Bytes {
+        codec::encode(POSITIONS_VERSION, self)
+    }
+
+    /// Reads those bytes.
+    pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        codec::decode("positions", POSITIONS_VERSION, POSITIONS_BYTES_MAX, bytes)
+    }
+
+    /// Drops the staged batches and dead letters that have been sent since. Returns whether any are left.
+    pub fn drop_sent(&mut self, now: &PartitionMachine) -> bool {
+        self.staged.retain(|number, _| now.outgoing.get(*number).is_some());
+        for (id, state) in &mut self.subscriptions {
+            if let Some(now) = now.subscriptions.get(*id) {
+                state.drop_sent_letters(now);
+            }
+        }
+        !self.staged.is_empty() || self.subscriptions.values().any(|state| !state.outbox().is_empty())
+    }
+}
+
+impl PartitionMachine {
+    /// Whether an import has begun and isn't finished.
+    pub fn is_importing(&self) -> bool {
+        self.import == Stage::Importing
+    }
+
+    /// Whether an import was finished.
+    pub fn is_imported(&self) -> bool {
+        self.import == Stage::Finished
+    }
+
+    /// The state to export with the log.
+    pub fn positions(&self) -> Positions {
+        Positions {
+            end: self.next_offset,
+            released_ms: self.lanes.released_ms(),
+            subscriptions: self.subscriptions.states().clone(),
+            deleted: self.deleted.ranges().collect(),
+            staged: self.outgoing.staged().map(|(number, batch)| (number, batch.clone())).collect(),
+            held: self.commits.held().clone(),
+        }
+    }
+
+    /// The answer to a command that would make a copy differ from its original.
+    pub(super) fn refusal_while_importing(&self, command: &PartitionCommand) -> Option<Reply> {
+        use PartitionCommand as C;
+        match command {
+            _ if !self.is_importing() => None,
+            C::ImportBatch(_) | C::ImportStep(_) | C::Mark | C::TrimTo { .. } | C::EndSubscription { .. } => None,
+            C::Append { .. } | C::AppendStaged { .. } => Some(Reply::Partition(Err(AppendRejected::Importing))),
+            _ => Some(Reply::Refused(AppendRejected::Importing.to_string())),
+        }
+    }
+
+    pub(super) fn import_batch(&mut self, index: u64, imported: ImportedBatch) -> Applied {
+        let ImportedBatch { time_ms, base_offset, released_ms, batch, .. } = imported;
+        let read = self.begin_import(base_offset).and_then(|()| {
+            let batch = RecordBatch::trusted(batch).map_err(AppendRejected::Malformed)?;
+            Ok((to_index(&batch, self.partition.topic.is_keyed())?, batch))
+        });
+        match read {
+            Ok((records, batch)) if base_offset == self.next_offset => {
+                self.lanes.release(released_ms);
+                let (appended, changes) = self.append(index, time_ms, &batch, &records);
+                let effects = vec![Effect::RecordsAvailable { end: self.next_offset }];
+                Applied { reply: Reply::Partition(Ok(appended)), changes, effects }
+            }
+            other => {
+                let repeat =
+                    other.map(|(_, batch)| Appended { base_offset, count: batch.header().count, duplicate: true });
+                Applied { reply: Reply::Partition(repeat), changes: self.skip(index), effects: Vec::new() }
+            }
+        }
+    }
+
+    pub(super) fn import_step(&mut self, index: u64, step: ImportStep) -> Applied {
+        let mut changes = self.skip(index);
+        let outcome = match step {
+            ImportStep::StartAt(next_offset) if next_offset > OFFSET_MAX => {
+                Err(AppendRejected::OffsetsExhausted { next_offset })
+            }
+            ImportStep::StartAt(offset) => {
+                self.begin_import(Offset::ZERO).map(|()| changes.extend(self.start_at(index, offset)))
+            }
+            ImportStep::Positions(positions) => self.begin_import(positions.end).map(|()| self.take_over(positions)),
+            ImportStep::Finish { series, time_ms } => {
+                if self.begin_import(Offset::ZERO).is_ok() {
+                    self.commits.held_mut().values_mut().for_each(|held| held.time_ms = time_ms);
+                    self.outgoing = Outgoing::imported(series, self.outgoing.staged().map(|(_, batch)| batch.clone()));
+                }
+                self.import = Stage::Finished;
+                Ok(())
+            }
+        };
+        let end = outcome.map(|()| Appended { base_offset: self.next_offset, count: 0, duplicate: false });
+        Applied { reply: Reply::Partition(end), changes, effects: Vec::new() }
+    }
+
+    /// Checks that the partition takes imports, and that its log reaches `offset`.
+    fn begin_import(&mut self, offset: Offset) -> Result<(), AppendRejected> {
+        if self.import == Stage::NotBegun && self.next_offset == Offset::ZERO {
+            self.import = Stage::Importing;
+        }
+        if !self.is_importing() {
+            return Err(AppendRejected::NotImporting);
+        }
+        if offset > self.next_offset {
+            return Err(AppendRejected::ImportGap { next_offset: self.next_offset, offset });
+        }
+        Ok(())
+    }
+
+    /// Marks the log and trims it in one entry.
+    fn start_at(&mut self, index: u64, offset: Offset) -> Vec<Change> {
+        if offset <= self.next_offset {
+            return Vec::new();
+        }
+        (self.next_offset, self.open_times) = (offset, None);
+        let (end_bytes, released_ms) = (self.appended_bytes, self.lanes.released_ms());
+        self.stretches.start_after(Stretch { last_index: index, end: offset, end_bytes, newest_ms: 0, released_ms });
+        let mut changes = self.close_segment(index + 1);
+        changes.extend(self.follow_log_start());
+        changes.push(Change::Checkpoint);
+        changes
+    }
+
+    fn take_over(&mut self, Positions { released_ms, subscriptions, deleted, staged, held, .. }: Positions) {
+        self.lanes.release(released_ms);
+        self.subscriptions.import(subscriptions, self.log_start());
+        self.deleted.import(deleted, self.log_start()..self.next_offset);
+        self.outgoing = Outgoing::imported(0, staged.into_values());
+        *self.commits.held_mut() = held;
+    }
+}

@@ -1,0 +1,153 @@
+//! Copies of a partition and of a topic, with their pending transactions.
+
+use quorate_model::meta::import::{ImportCommand, Origin};
+use quorate_model::partition::import::{ImportStep, ImportedBatch, Positions};
+use quorate_model::{
+    AppendRejected, ClusterId, ClusterMap, GroupId, Machine, MetaCommand, MetaMachine, NewTopic, NodeCommand, NodeInfo,
+    Offset, PartitionCommand, Reason, Reply, Retention, TopicId,
+};
+
+use super::{HOME, Partition, THERE, batch};
+
+fn batch_at(offset: u64) -> PartitionCommand {
+    let (base_offset, batch) = (Offset::new(offset), batch(HOME, "", "input").bytes().clone());
+    PartitionCommand::ImportBatch(ImportedBatch { time_ms: 1, base_offset, appended_ms: 2, released_ms: 3, batch })
+}
+
+fn step(step: ImportStep) -> PartitionCommand {
+    PartitionCommand::ImportStep(step)
+}
+
+/// Applies a command and restarts from a checkpoint. Returns the end of the log.
+fn import(copy: &mut Partition, command: &PartitionCommand) -> Result<u64, AppendRejected> {
+    let Reply::Partition(outcome) = copy.apply(command) else { panic!("no answer to {command:?}") };
+    assert_eq!(Machine::restore(copy.machine.kind(), &copy.machine.checkpoint()).unwrap(), copy.machine);
+    outcome.map(|_| positions(copy).end.get())
+}
+
+fn positions(of: &Partition) -> Positions {
+    of.machine.as_partition().unwrap().positions()
+}
+
+#[test]
+fn a_copy_takes_each_offset_once_and_never_together_with_clients() {
+    assert_eq!(import(&mut Partition::home(), &batch_at(10)), Err(AppendRejected::NotImporting));
+    let mut copy = Partition::new(HOME);
+    for (command, end) in [
+        (step(ImportStep::StartAt(Offset::new(7))), 7),
+        (batch_at(7), 8),
+        (batch_at(7), 8),
+        (step(ImportStep::StartAt(Offset::new(8))), 8),
+    ] {
+        assert_eq!(import(&mut copy, &command), Ok(end));
+    }
+    assert_eq!(copy.machine.as_partition().unwrap().log_start(), Offset::new(7));
+    for early in [batch_at(9), step(ImportStep::Positions(positions(&Partition::home())))] {
+        assert!(matches!(import(&mut copy, &early), Err(AppendRejected::ImportGap { .. })));
+    }
+    assert_eq!(copy.append(&batch(HOME, "", "new")), Err(AppendRejected::Importing));
+    import(&mut copy, &step(ImportStep::Finish { series: 1, time_ms: 6 })).unwrap();
+    for late in
+        [batch_at(8), step(ImportStep::StartAt(Offset::new(99))), step(ImportStep::Positions(Positions::default()))]
+    {
+        assert_eq!(import(&mut copy, &late), Err(AppendRejected::NotImporting));
+    }
+    assert_eq!(copy.append(&batch(HOME, "", "new")), Ok(Offset::new(8)));
+}
+
+#[test]
+fn a_destination_that_knows_the_original_takes_the_transactions_of_its_copy() {
+    let (mut home, mut copy, mut there) = (Partition::home(), Partition::new(HOME), Partition::new(THERE));
+    home.commit(1, &[0], &["pending"]).unwrap();
+    for command in (0..10)
+        .map(batch_at)
+        .chain([ImportStep::Positions(positions(&home)), ImportStep::Finish { series: 0, time_ms: 6 }].map(step))
+    {
+        import(&mut copy, &command).unwrap();
+    }
+    home.commit(2, &[1], &["after", "the backup"]).unwrap();
+    assert!(copy.commit(3, &[0], &["twice"]).is_err(), "the acknowledgement was imported");
+    copy.commit(4, &[1], &["new"]).unwrap();
+    for (sender, end) in [(home, 3), (copy, 5)] {
+        let shipment =
+            sender.machine.as_partition().unwrap().outgoing().shipment(positions(&sender).staged.into_keys()).unwrap();
+        assert_eq!(import(&mut there, &shipment.command(HOME, 0).unwrap().0), Ok(end));
+    }
+}
+
+const ID: TopicId = TopicId::new(1 << 16 | 5);
+
+fn topic(name: &str) -> NewTopic {
+    let (name, request_id, retention, labels) = (name.parse().unwrap(), String::new(), Retention::default(), [].into());
+    NewTopic {
+        time_ms: 1,
+        request_id,
+        name,
+        partitions: 1,
+        replication_factor: None,
+        retention,
+        max_message_bytes: 9,
+        labels,
+    }
+}
+
+fn begin(name: &str) -> MetaCommand {
+    let origin = Origin { cluster: ClusterId::new(7), group: GroupId::new(8), until_ms: Some(9) };
+    MetaCommand::Import(Box::new(ImportCommand::Begin { topic: topic(name), id: ID, keeps_id: true, origin }))
+}
+
+/// A cluster whose first topic would get [`ID`], with a copy that has it.
+fn cluster() -> MetaMachine {
+    let info = NodeInfo {
+        client_address: "a:1".into(),
+        peer_address: "a:2".into(),
+        store_id: 1,
+        zone: String::new(),
+        level: 2,
+    };
+    let mut machine = MetaMachine::new();
+    for command in
+        [MetaCommand::Node(NodeCommand::Join { info }), MetaCommand::SetClusterId(ClusterId::new(5)), begin("copy")]
+    {
+        machine.apply(command);
+    }
+    machine
+}
+
+#[test]
+fn no_two_topics_share_an_imported_id() {
+    let mut machine = cluster();
+    assert!(
+        matches!(machine.apply(begin("other")).reply, Reply::Meta(Err(why)) if why.reason() == Reason::ImportRefused)
+    );
+    machine.apply(MetaCommand::CreateTopic(topic("own")));
+    let map = ClusterMap::decode(&machine.cluster_map().encode()).unwrap();
+    assert!(map.is_importing(ID) && !map.is_importing(map.topic("own").unwrap().id));
+    assert_eq!(MetaMachine::restore(&machine.checkpoint()).unwrap(), machine);
+}
+
+#[test]
+fn formats_of_imports_never_change() {
+    let (mut home, mut copy) = (Partition::home(), Partition::new(HOME));
+    home.commit(1, &[3], &["pending"]).unwrap();
+    home.apply(&PartitionCommand::Delete { ranges: vec![Offset::new(5)..Offset::new(7)] });
+    copy.apply(&batch_at(0));
+    let steps = [
+        ImportStep::StartAt(Offset::new(7)),
+        ImportStep::Positions(positions(&home)),
+        ImportStep::Finish { series: 9, time_ms: 6 },
+    ]
+    .map(|it| step(it).encode());
+    let metadata = [ImportCommand::Synced(vec![ID], 3), ImportCommand::Finish(ID, 1)]
+        .map(|it| MetaCommand::Import(Box::new(it)).encode());
+    let others = [
+        batch_at(4).encode(),
+        begin("copy").encode(),
+        positions(&home).encode(),
+        copy.machine.checkpoint(),
+        cluster().checkpoint(),
+        cluster().cluster_map().encode(),
+    ];
+    let lines = steps.iter().chain(&metadata).chain(&others).map(|bytes| format!("{bytes:x}\n"));
+    insta::assert_snapshot!(lines.collect::<String>());
+}

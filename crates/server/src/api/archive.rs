@@ -1,0 +1,193 @@
+//! `ArchiveService`: exports for backups and mirrors, and the imports that make copies of them.
+
+pub(super) mod export;
+
+use std::sync::Arc;
+
+use quorate_model::level::IMPORT_LEVEL;
+use quorate_model::limits::{IMPORT_BATCHES_MAX, MESSAGE_BYTES_CAP};
+use quorate_model::meta::import::ImportCommand;
+use quorate_model::partition::import::{ImportStep, ImportedBatch, Positions};
+use quorate_model::{
+    ClusterMap, CodecError, GroupId, MetaCommand, Offset, PartitionCommand, PartitionId, Reason, RecordBatch, TopicName,
+};
+use quorate_proto::v1;
+use quorate_proto::v1::archive_service_server::ArchiveService;
+use tonic::{Request, Response, Status};
+
+use super::append;
+use super::service::service;
+use super::topic::Topics;
+use crate::error::ApiError;
+use crate::ingress::caller::Caller;
+use crate::ingress::deadline::Deadline;
+use crate::routing::front::{Front, Partition};
+use crate::routing::router::{LEADER_WAIT, RouteError, Routing};
+
+/// Serves `quorate backup`, `restore` and `mirror`.
+pub(super) struct Archive {
+    pub(super) front: Arc<Front>,
+}
+
+impl Archive {
+    async fn export_map(&self, deadline: Deadline) -> Result<v1::ExportMetadataResponse, ApiError> {
+        let (time_ms, soon) = (self.front.env.wall_clock_ms(), deadline.within(LEADER_WAIT));
+        Topics::new(Arc::clone(&self.front)).wait_for_cluster_id(soon).await;
+        let map = self.front.newest_map(soon).await.ok_or_else(|| self.front.no_metadata_leader())?;
+        if map.id.is_none() || map.writable_level() < IMPORT_LEVEL {
+            return Err(ApiError::not_yet_supported(IMPORT_LEVEL, &map));
+        }
+        let mut map = ClusterMap::clone(&map);
+        map.access = Arc::default();
+        Ok(v1::ExportMetadataResponse { cluster_map: map.encode(), time_ms })
+    }
+
+    async fn import_settings(
+        &self,
+        request: v1::ImportMetadataRequest,
+        deadline: Deadline,
+    ) -> Result<v1::ImportMetadataResponse, ApiError> {
+        let command = MetaCommand::decode(&request.command).map_err(|error| malformed("command", &error))?;
+        let MetaCommand::Import(import) = &command else {
+            return Err(ApiError::new(Reason::InvalidArgument, "command: expected one about an import")
+                .with("field", &"command"));
+        };
+        if let ImportCommand::Begin { topic, .. } = &**import {
+            let name = TopicName::parse(topic.name.as_str())?.to_string();
+            let wanted = v1::Topic { name, partitions: Some(topic.partitions), ..v1::Topic::default() };
+            Topics::new(Arc::clone(&self.front)).room_for(&wanted, topic.replication_factor)?;
+        }
+        self.front.change(&command, deadline).await?;
+        Ok(v1::ImportMetadataResponse {})
+    }
+
+    /// Proposes all commands at once. If one fails, those behind it find a gap and change nothing.
+    async fn import(
+        &self,
+        request: v1::ImportPartitionRequest,
+        deadline: Deadline,
+    ) -> Result<v1::ImportPartitionResponse, ApiError> {
+        let (front, partition) = (&self.front, partition_of(&self.front, request.group_id).await?);
+        let map = front.map.current();
+        if !map.imports.get(&partition.id.topic).is_some_and(|import| request.finish || !import.is_finished) {
+            return Err(ApiError::new(
+                Reason::ImportRefused,
+                format!("topic {} isn't being imported", partition.topic),
+            ));
+        }
+        let party = Caller::current().unwrap_or_default().party(&map);
+        let _permit = front.admit(&party, prost::Message::encoded_len(&request))?;
+        let commands = commands(request, partition.id, front.env.wall_clock_ms())?;
+        let failed = |error| front.route_error(error, &partition, Routing::Forward);
+        let applied = async {
+            let mut pending = Vec::with_capacity(commands.len());
+            for command in commands {
+                pending.push(
+                    front
+                        .router
+                        .submit(partition.target(), command.encode(), Routing::Forward, deadline)
+                        .await
+                        .map_err(failed)?,
+                );
+            }
+            for reply in pending {
+                append::appended(front.router.outcome(partition.group, reply).await.map_err(failed)?)?;
+            }
+            Ok(v1::ImportPartitionResponse {})
+        };
+        deadline
+            .limit(applied)
+            .await
+            .map_err(|_| failed(RouteError::Unknown("no reply before the deadline".to_owned())))?
+    }
+}
+
+/// Checks a request, and turns it into log entries.
+fn commands(
+    request: v1::ImportPartitionRequest,
+    partition: PartitionId,
+    time_ms: u64,
+) -> Result<Vec<PartitionCommand>, ApiError> {
+    let v1::ImportPartitionRequest { start_offset, batches, positions, finish, .. } = request;
+    if batches.len() > IMPORT_BATCHES_MAX {
+        return Err(ApiError::invalid(
+            Reason::InvalidArgument,
+            "batches",
+            &batches.len(),
+            &format!("at most {IMPORT_BATCHES_MAX}"),
+        ));
+    }
+    let step = PartitionCommand::ImportStep;
+    let mut commands = Vec::from_iter(start_offset.map(|offset| step(ImportStep::StartAt(Offset::new(offset)))));
+    for v1::ExportedBatch { base_offset, appended_ms, released_ms, batch } in batches {
+        // The topic's own limit may have been higher when the batch was published.
+        RecordBatch::decode(batch.clone(), partition)?.check_records(MESSAGE_BYTES_CAP)?;
+        let base_offset = Offset::new(base_offset);
+        commands.push(PartitionCommand::ImportBatch(ImportedBatch {
+            time_ms,
+            base_offset,
+            appended_ms,
+            released_ms,
+            batch,
+        }));
+    }
+    if !positions.is_empty() {
+        commands.push(step(ImportStep::Positions(
+            Positions::decode(&positions).map_err(|error| malformed("positions", &error))?,
+        )));
+    }
+    if finish && !commands.is_empty() {
+        return Err(ApiError::invalid(Reason::InvalidArgument, "finish", &finish, "it in a request of its own"));
+    }
+    commands.extend(finish.then(|| step(ImportStep::Finish { series: fastrand::u32(..), time_ms })));
+    Ok(commands)
+}
+
+fn malformed(field: &str, error: &CodecError) -> ApiError {
+    ApiError::new(Reason::InvalidArgument, format!("{field}: {error}")).with("field", &field)
+}
+
+async fn partition_of(front: &Front, group: u64) -> Result<Partition, ApiError> {
+    let found = front.find(|map| Some(map.partition(GroupId::new(group))?.0)).await?;
+    let id = found.ok_or_else(|| {
+        ApiError::new(Reason::TopicNotFound, format!("group_id: no topic has group {group}; it may have been deleted"))
+    })?;
+    front.partition(id.topic, id.index).await
+}
+
+service!(
+    /// Serves the calls of [`ArchiveService`].
+    impl ArchiveService for Archive {
+        async fn export_metadata(
+            &self,
+            request: Request<v1::ExportMetadataRequest>,
+        ) -> Result<Response<v1::ExportMetadataResponse>, Status> {
+            self.front.unary(request, |_, deadline| self.export_map(deadline)).await
+        }
+
+        async fn export_partition(
+            &self,
+            request: Request<v1::ExportPartitionRequest>,
+        ) -> Result<Response<v1::ExportPartitionResponse>, Status> {
+            self.front
+                .unary(request, |request, deadline| {
+                    export::export(&self.front, request.into_inner(), Routing::Forward, deadline)
+                })
+                .await
+        }
+
+        async fn import_metadata(
+            &self,
+            request: Request<v1::ImportMetadataRequest>,
+        ) -> Result<Response<v1::ImportMetadataResponse>, Status> {
+            self.front.unary(request, |request, deadline| self.import_settings(request.into_inner(), deadline)).await
+        }
+
+        async fn import_partition(
+            &self,
+            request: Request<v1::ImportPartitionRequest>,
+        ) -> Result<Response<v1::ImportPartitionResponse>, Status> {
+            self.front.unary(request, |request, deadline| self.import(request.into_inner(), deadline)).await
+        }
+    }
+);

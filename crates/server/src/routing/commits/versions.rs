@@ -1,0 +1,57 @@
+//! [`Versions`]: the versions of streams that were read lately. An append usually follows a read, and then needs no lookup in the index.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, PoisonError};
+
+use quorate_consensus::{RaftGroup, ReadError};
+use quorate_model::partition::streams::{IndexScope, StreamKey};
+use quorate_model::{GroupId, Offset};
+
+/// Streams that a node remembers. When there are more, it starts over.
+const STREAMS_MAX: usize = 16_384;
+
+/// Beyond this many newer messages, asking the index is faster than comparing their keys.
+const NEWER_MAX: u64 = 4_096;
+
+#[derive(Default)]
+pub(crate) struct Versions(Mutex<BTreeMap<(GroupId, StreamKey), Seen>>);
+
+struct Seen {
+    version: Option<Offset>,
+    /// The end of the log at that time.
+    end: Offset,
+}
+
+impl Versions {
+    /// Remembers the version that a stream had when the applied log ended at `end`.
+    pub(crate) fn note(&self, group: GroupId, key: StreamKey, version: Option<Offset>, end: Offset) {
+        let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if seen.len() >= STREAMS_MAX {
+            seen.clear();
+        }
+        seen.insert((group, key), Seen { version, end });
+    }
+
+    /// Gives the same answer as [`RaftGroup::versions`].
+    pub(super) async fn find(
+        &self,
+        group: &RaftGroup,
+        keys: &BTreeSet<StreamKey>,
+        scope: &IndexScope,
+    ) -> Result<BTreeMap<StreamKey, Offset>, ReadError> {
+        let (mut versions, mut unknown) = (BTreeMap::new(), BTreeSet::new());
+        for &key in keys {
+            let seen = self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&(group.id(), key));
+            let recent =
+                seen.filter(|seen| scope.offsets.end.checked_since(seen.end).is_some_and(|newer| newer <= NEWER_MAX));
+            match recent.filter(|seen| group.look(|machine| machine.is_unchanged(key, seen.end)) == Some(true)) {
+                Some(seen) => {
+                    versions.extend(seen.version.filter(|last| scope.offsets.contains(last)).map(|last| (key, last)))
+                }
+                None => _ = unknown.insert(key),
+            }
+        }
+        versions.extend(group.versions(&unknown, scope).await?);
+        Ok(versions)
+    }
+}
