@@ -9,7 +9,7 @@ from pathlib import Path
 
 import grpc
 import pytest
-from conftest import eventually
+from conftest import Cluster, eventually
 from google import pubsub_v1 as api
 from google.api_core import exceptions as errors
 from google.pubsub_v1.services.publisher.transports import PublisherGrpcTransport
@@ -329,3 +329,29 @@ def test_an_update_leaves_a_native_topic_its_retention(cluster, p):
     cluster.run("topic", "create", f"{p.id}.native")
     topic = {"name": f"{p.path}/topics/native", "labels": {"a": "b"}}
     assert p.publisher.update_topic(topic=topic, update_mask={"paths": ["labels"]}).message_retention_duration.days == 7
+
+
+def test_a_restore_brings_back_settings_schemas_and_snapshots(cluster, p, tmp_path):
+    schema = p.schemas.create_schema(parent=p.path, schema_id="number", schema={"type_": "AVRO", "definition": '"int"'})
+    p.topic = p.new_topic("typed", labels={"team": "a"}, schema_settings={"schema": schema.name, "encoding": "JSON"})
+    name = p.subscribe(labels={"team": "b"}, filter="NOT attributes:skip")
+    p.publish(b"1", b"2", b"3")
+    first, second, _ = p.pull(name, 3)
+    p.ack(name, [second])
+    snapshot = p.subscriber.create_snapshot(name=f"{p.path}/snapshots/monday", subscription=name).name
+    p.ack(name, [first])
+    cluster.run("backup", "create", tmp_path / "backup")
+
+    target = Cluster(tmp_path)
+    try:
+        target.run("restore", tmp_path / "backup")
+        q = Project(target)
+        assert q.publisher.get_topic(topic=p.topic) == p.publisher.get_topic(topic=p.topic)
+        assert q.subscriber.get_subscription(subscription=name) == p.subscriber.get_subscription(subscription=name)
+        assert data(q.pull(name)) == b"3"
+        q.subscriber.seek({"subscription": name, "snapshot": snapshot})
+        assert data(q.pull(name, 2)) == b"1 3"
+        with pytest.raises(errors.InvalidArgument, match="schema validation"):
+            q.publish(b"x", topic=p.topic)
+    finally:
+        target.run("dev", "stop")

@@ -2,11 +2,14 @@
 //! takes minutes.
 
 mod access;
+mod backup;
 mod bench;
 mod cli;
 mod cluster_life;
 mod console;
 mod delivery;
+mod diagnose;
+mod disasters;
 mod durability;
 mod examples;
 mod founding;
@@ -28,6 +31,7 @@ mod slow_link;
 mod streams;
 mod subscribe;
 mod support;
+mod telemetry;
 mod tls;
 mod trace;
 mod transactions;

@@ -56,6 +56,23 @@ fn the_commands_of_the_page_work_and_mistakes_are_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_plain_publish_outdates_a_version_that_was_just_read() {
+    let cluster = Cluster::start(1);
+    let client = cluster.client();
+    client.topics().create_keyed(TopicSpec::named("sums")).await.unwrap();
+    let sums = client.streams("sums");
+    // First for an empty stream, then for one with events.
+    for _ in 0..2 {
+        let (_, read) = sums.last("a").await.unwrap();
+        cluster.run(&["pub", "sums", "1", "--key", "a"]).ok();
+        let current = sums.append("a", read, numbers([2])).await.unwrap_err().current_version().unwrap();
+        assert_eq!(sums.last("a").await.unwrap().1, current);
+        sums.append("a", current, numbers([2])).await.unwrap();
+    }
+    assert_eq!(sums.load("a").await.unwrap().0, Sum(6));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn one_writer_wins_and_a_long_stream_survives_the_death_of_all_nodes() {
     let cluster = Cluster::start(3);
     let client = cluster.client();

@@ -40,7 +40,7 @@ pub(crate) struct Cluster {
     // Before the turn, because values are dropped in this order.
     user: User,
     pub(crate) nodes: Vec<Node>,
-    _turn: MutexGuard<'static, ()>,
+    _turn: Option<MutexGuard<'static, ()>>,
 }
 
 #[derive(Clone, Debug)]
@@ -168,7 +168,15 @@ impl Cluster {
 
     /// Starts a new cluster with options of `quorate dev`.
     pub(crate) fn start_with(nodes: usize, options: &[&str]) -> Cluster {
-        let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+        Cluster::launch(nodes, options, Some(TURN.lock().unwrap_or_else(PoisonError::into_inner)))
+    }
+
+    /// Starts a second cluster, of another user, during this one's turn.
+    pub(crate) fn another(&self, nodes: usize) -> Cluster {
+        Cluster::launch(nodes, &[], None)
+    }
+
+    fn launch(nodes: usize, options: &[&str], turn: Option<MutexGuard<'static, ()>>) -> Cluster {
         let user = User::new();
         let count = nodes.to_string();
         let start = ["dev", "--nodes", &count, "--ephemeral", "--detach", "-o", "json"];
@@ -183,6 +191,33 @@ impl Cluster {
 
     pub(crate) fn run(&self, arguments: &[&str]) -> Said {
         self.user.run(arguments)
+    }
+
+    /// Runs a command whose arguments contain no blanks.
+    pub(crate) fn line(&self, line: &str) -> Said {
+        self.run(&line.split(' ').collect::<Vec<_>>())
+    }
+
+    /// Starts such a command in the background. Its standard error goes to a file of the home folder.
+    pub(crate) fn background(&self, line: &str, log: &str) -> Running {
+        let log = fs::File::create(self.user.home().join(log)).expect("a log file");
+        let mut command = self.user.command(&line.split(' ').collect::<Vec<_>>());
+        Running(command.stdout(Stdio::null()).stderr(log).spawn().expect("quorate starts"))
+    }
+
+    /// Starts a node that was killed, with further settings.
+    pub(crate) fn start_by_hand(&self, id: u64, settings: &[&str]) -> Running {
+        let settings: String = settings.iter().map(|setting| format!(" --set {setting}")).collect();
+        self.background(
+            &format!("server --config {}{settings}", self.node(id).config.display()),
+            &format!("node-{id}.log"),
+        )
+    }
+
+    /// The data folder of a node.
+    pub(crate) fn data_dir(&self, id: u64) -> PathBuf {
+        let config: toml::Table = fs::read_to_string(&self.node(id).config).expect("its file").parse().expect("TOML");
+        config["node"]["data_dir"].as_str().expect("a path").into()
     }
 
     /// The sum of a series over the nodes that answer.

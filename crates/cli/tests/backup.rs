@@ -1,0 +1,87 @@
+//! `quorate backup` and `restore`: increments, damage, points in time, permissions.
+
+#![allow(clippy::unwrap_used)]
+
+use std::fs;
+
+use crate::disasters::{consume, messages};
+use crate::support::{Cluster, shell};
+
+#[test]
+fn runs_are_incremental_and_damage_is_named_and_never_served() {
+    let (cluster, folder) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    let run = |line: &str| cluster.line(&line.replace("DIR", folder.path().to_str().unwrap()));
+    let copied = || run("backup create DIR -o json").ok().object()["copied_bytes"].as_u64().unwrap();
+    run("backup ls DIR").fails(1, &["holds no backup"]);
+    run("backup create ftp://x").fails(1, &["s3://BUCKET"]);
+    run("topic create big").ok();
+    shell(&cluster, folder.path(), "seq -f %0100000g 200 | quorate pub big --compression none");
+    assert!(copied() > 20_000_000);
+    assert_eq!(copied(), 0);
+    run("pub big more").ok();
+    assert!((1..1_000).contains(&copied()));
+    run("restore DIR").fails(1, &["big exists already"]);
+    run("restore DIR --topic bog").fails(1, &["bog"]);
+
+    let second = folder.path().join(shell(&cluster, folder.path(), "ls data/*/0* | sed -n 2p").trim());
+    let (name, mut content) = (second.file_name().unwrap().to_str().unwrap(), fs::read(&second).unwrap());
+    content[5_000] ^= 1;
+    fs::write(&second, content).unwrap();
+    run("backup verify DIR").fails(1, &[name, "SHA-256"]);
+    run("restore DIR --topic big --as copy").fails(1, &[name]);
+    run("pub copy x").fails(1, &["TOPIC_IMPORTING"]);
+    run("mirror promote copy").fails(1, &["never copied whole"]);
+
+    fs::remove_file(&second).unwrap();
+    assert!((1_000_000..10_000_000).contains(&copied()), "the missing file is copied, the partial topic is not");
+    fs::write(folder.path().join("data/notes.txt"), "not ours").unwrap();
+    assert_eq!(run("backup prune DIR --keep 1d -o json").ok().object()["runs"], 0);
+    assert_eq!(run("backup prune DIR --keep 0s -o json").ok().object()["runs"], 3);
+    assert!(folder.path().join("data/notes.txt").exists());
+    run("backup verify DIR").ok();
+    let resumed = run("restore DIR --topic big --as copy -o json").ok().object();
+    assert!(resumed["messages"].as_u64().unwrap() < 100, "{resumed}");
+    assert!(run("read copy --exit -o raw").ok().out == run("read big --exit -o raw").ok().out);
+}
+
+#[test]
+fn a_deleted_topic_comes_back_as_it_was_between_two_runs() {
+    let (cluster, folder) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    let run = |commands: &str| shell(&cluster, folder.path(), commands);
+    run("quorate topic create orders; quorate subscription create billing --topic orders; quorate pub orders a b
+quorate sub billing --count 1; quorate backup create b; quorate pub orders c; quorate sub billing --count 2");
+    let (time, then) = (jiff::Timestamp::now(), messages(&cluster, "orders"));
+    run(&format!(
+        "quorate pub orders wrong; quorate message purge orders --before latest; quorate backup create b
+quorate topic delete orders; quorate restore b --until {time:.3}"
+    ));
+    assert_eq!(messages(&cluster, "orders"), then);
+    assert!(consume(&cluster, "billing", 2).iter().eq(["b", "c"]));
+    // The topic has the same id, and another message at that offset.
+    run("quorate pub orders right; quorate backup create b; quorate restore b --topic orders --as copy");
+    assert_eq!(run("quorate read copy --exit -o raw"), "a\nb\nc\nright\n");
+}
+
+#[test]
+fn backing_up_takes_reader_and_operator_and_restoring_takes_admin() {
+    let (cluster, folder) = (Cluster::start_with(1, &["--secure"]), tempfile::tempdir().unwrap());
+    let run = |line: &str| cluster.line(&line.replace("DIR", folder.path().to_str().unwrap()));
+    run("topic create orders").ok();
+    run("access key create nightly --role operator --on * --file DIR/key").ok();
+    run("backup create DIR/b --key-file DIR/key").fails(1, &["topics.read"]);
+    run("access grant key:nightly reader --on *").ok();
+    run("backup create DIR/b --key-file DIR/key").ok();
+    shell(&cluster, folder.path(), "! grep -r nightly b");
+    run("restore DIR/b --topic orders --as copy --key-file DIR/key").fails(1, &["cluster.import"]);
+    run("restore DIR/b --topic orders --as copy").ok();
+}
+
+/// The folder is never rewritten: a later format gets one of its own.
+#[test]
+fn a_backup_of_the_first_format_is_restored() {
+    let cluster = Cluster::start(1);
+    cluster.run(&["restore", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/backup-format-1")]).ok();
+    assert_eq!(cluster.line("read orders --exit -o raw").ok().text(), "acknowledged\nwaiting\n");
+    assert!(consume(&cluster, "billing", 1).iter().eq(["waiting"]));
+    assert_eq!(cluster.line("transaction ls -o json").ok().object()["messages"], 1);
+}

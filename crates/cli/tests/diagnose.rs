@@ -1,0 +1,83 @@
+//! `quorate diagnose`: each symptom is caused on real nodes, and named with its remedy.
+
+#![allow(clippy::unwrap_used)]
+
+use std::fs;
+use std::time::Duration;
+
+use serde_json::json;
+
+use crate::http::post;
+use crate::support::{Cluster, eventually, shell};
+
+/// Waits until the diagnosis contains all these texts.
+#[track_caller]
+fn names(cluster: &Cluster, arguments: &str, texts: &[&str]) {
+    eventually(&format!("diagnose {arguments} says {texts:?}"), || {
+        let said = cluster.line(&format!("diagnose --watch 0s --stuck-after 0s {arguments}"));
+        (said.code == Some(10) && texts.iter().all(|text| said.text().contains(text))).then_some(())
+    });
+}
+
+#[test]
+fn causes_in_applications_are_named_and_the_bundle_has_no_secrets() {
+    let cluster = Cluster::start_with(1, &["--secure"]);
+    let run = |commands: &str| shell(&cluster, cluster.user().home(), commands);
+    run("quorate topic create orders --partitions 4; quorate topic create jobs
+quorate subscription create billing --topic orders; quorate subscription create workers --topic jobs --filter 'attributes[\"s3cret\"] == \"x\"'");
+    for symptom in ["backlog", "duplicates", "transactions"] {
+        assert_eq!(run(&format!("quorate diagnose {symptom} --watch 0s --stuck-after 0s")), "no cause found\n");
+    }
+    run("quorate pub orders s3cret -k s3cret --count 2000; quorate pub jobs x; quorate sub workers --exit");
+    names(&cluster, "backlog", &["billing has a backlog of 2000", "no subscriber", "start one"]);
+    names(&cluster, "bottleneck", &["hot partition orders/", "ordering keys"]);
+    run("echo '{\"topic\":\"orders\",\"data\":\"s3cret\"}' | quorate transaction hold --id s3cret");
+    names(&cluster, "transactions", &["half message", "quorate transaction publish orders~"]);
+
+    let bundle = run("quorate diagnose --watch 0s --stuck-after 0s --bundle bundle.json || cat bundle.json");
+    assert!(
+        ["quorate_build_info", "limits.memory_bytes", "\"remedy\""].iter().all(|text| bundle.contains(text)),
+        "{bundle}"
+    );
+    assert!(["s3cret", "qk_", "PRIVATE"].iter().all(|text| !bundle.contains(text)), "{bundle}");
+    run("quorate subscription delete billing");
+    names(&cluster, "backlog", &["filter of subscription workers failed", "test-filter"]);
+}
+
+#[test]
+fn causes_in_nodes_are_named() {
+    let cluster = Cluster::start(3);
+    let start = format!("start --config {}", cluster.node(1).config.display());
+    names(&cluster, &start, &[&format!("process {} has locked", cluster.pid(1).unwrap()), "port is in use"]);
+    names(&cluster, &format!("{start} --set node.id=2"), &["NODE_MISMATCH"]);
+    names(&cluster, &format!("{start} --set log.files=0"), &["log.files", "server template"]);
+
+    cluster.line("topic create orders").ok();
+    cluster.line("subscription create billing --topic orders --ack-deadline 1s").ok();
+    let leader = cluster.leader("orders", 0);
+    let (address, followers) =
+        (&cluster.node(leader).client, (1..=3).filter(|node| *node != leader).collect::<Vec<_>>());
+    let to_followers =
+        |verb: &str| followers.iter().for_each(|node| drop(cluster.line(&format!("dev {verb} {node}")).ok()));
+    // A leader that notices the pause first refuses the message instead.
+    eventually("a message has waited for its quorum", || {
+        to_followers("pause");
+        let mut publisher = cluster.background(&format!("pub orders slow --server {address}"), "log");
+        std::thread::sleep(Duration::from_secs(1));
+        to_followers("resume");
+        assert!(publisher.0.wait().unwrap().success(), "{:?}", fs::read_to_string(cluster.user().home().join("log")));
+        cluster.line("diagnose latency --watch 0s").text().find("waited over 500 ms for a quorum\n  remedy")
+    });
+
+    post(address, "subscriptions/billing:pull", &json!({ "max_messages": 1, "wait": "20s" }));
+    names(&cluster, "duplicates", &["leases of subscription billing expired", "--ack-deadline"]);
+
+    to_followers("kill");
+    cluster.line("pub orders lost --timeout 2s").fails(1, &[]);
+    names(
+        &cluster,
+        "publishing --timeout 3s",
+        &["no leader for", "orders/0", &format!("node {} at", followers[0]), "majority"],
+    );
+    cluster.line(&format!("diagnose start --config {}", cluster.node(followers[0]).config.display())).ok();
+}

@@ -1,0 +1,247 @@
+//! Disasters on real clusters: all disks lost, a region lost, one disk lost.
+
+#![allow(clippy::unwrap_used)]
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use serde_json::{Value, json};
+
+use crate::support::{Cluster, blocks, eventually, page, shell};
+
+/// Topics with every kind of state: retention, keys, routes, dead letters, acknowledgements, late and future messages, a half message.
+const SHOP: &str = r#"
+quorate topic create orders --partitions 3; quorate topic create invoices; quorate topic create dead; quorate topic create jobs
+quorate topic create accounts --keyed; quorate topic create load --partitions 2
+quorate subscription create billing --topic orders --dead-letter-topic dead --max-attempts 1
+quorate subscription create workers --topic jobs
+quorate route create invoicing --from orders --to invoices
+seq 1000 | quorate pub orders; quorate sub billing --count 400; quorate sub billing --count 2 --nack broken
+quorate pub jobs done --delay 1ms; quorate sub workers --count 1
+quorate pub jobs late --deliver-at 2020-01-01T00:00:00Z; quorate pub jobs future --delay 1d; quorate pub jobs urgent --priority 9
+quorate pub accounts opened -k ada; quorate message purge accounts --before latest; quorate pub accounts paid -k ada
+echo '{"topic":"invoices","data":"held"}' | quorate transaction hold
+"#;
+
+const LOAD: &str = "bench pub --topic load --rate 500 --size 100 --duration 10m";
+
+/// The messages of a topic as JSON, with ids and times.
+pub(crate) fn messages(cluster: &Cluster, topic: &str) -> BTreeSet<String> {
+    cluster.line(&format!("read {topic} --exit -o json")).ok().text().lines().map(str::to_owned).collect()
+}
+
+/// Consumes and acknowledges the whole backlog that is due, which must be `count` messages.
+#[track_caller]
+pub(crate) fn consume(cluster: &Cluster, subscription: &str, count: usize) -> BTreeSet<String> {
+    let got = cluster.line(&format!("sub {subscription} --count {count} -o raw")).ok().text();
+    assert_eq!(cluster.line(&format!("sub {subscription} --exit -o raw")).ok().text(), "");
+    got.lines().map(str::to_owned).collect()
+}
+
+fn open_shop() -> Cluster {
+    let cluster = Cluster::start(3);
+    shell(&cluster, cluster.user().home(), SHOP);
+    eventually("all is routed", || {
+        (messages(&cluster, "invoices").len() == 1000 && messages(&cluster, "dead").len() == 2).then_some(())
+    });
+    cluster
+}
+
+/// Everything that readers and subscribers of the shop get.
+fn take_stock(cluster: &Cluster) -> Vec<BTreeSet<String>> {
+    let topics = ["orders", "invoices", "dead", "jobs", "accounts"].map(|topic| messages(cluster, topic));
+    let stream = BTreeSet::from([cluster.line("stream read accounts ada -o json").ok().text()]);
+    [topics.to_vec(), vec![stream, consume(cluster, "billing", 598), consume(cluster, "workers", 2)]].concat()
+}
+
+/// Routes, dead letters and half messages go on, and none of their messages is taken for a duplicate.
+fn assert_goes_on(cluster: &Cluster) {
+    let held = cluster.line("transaction ls -o json").ok().object();
+    cluster.run(&["transaction", "publish", held["handle"].as_str().unwrap()]).ok();
+    cluster.line("pub orders a b c").ok();
+    cluster.line("sub billing --count 3 --nack broken").ok();
+    eventually("new messages are passed on", || {
+        (messages(cluster, "invoices").len() == 1004 && messages(cluster, "dead").len() == 5).then_some(())
+    });
+}
+
+fn destroy(cluster: &Cluster) {
+    cluster.line("dev kill all").ok();
+    cluster.nodes.iter().for_each(|node| fs::remove_dir_all(cluster.data_dir(node.id)).unwrap());
+}
+
+#[test]
+fn a_destroyed_cluster_is_restored_into_five_nodes() {
+    let (first, folder) = (open_shop(), tempfile::tempdir().unwrap());
+    let at = folder.path().display();
+    let load = first.background(LOAD, "load.log");
+    first.line(&format!("backup create {at}")).ok();
+    let acknowledged = eventually("there is load", || Some(messages(&first, "load")).filter(|all| all.len() > 500));
+    let mut backup = first.background(&format!("backup create {at}"), "backup.log");
+    first.line("dev kill leader").ok();
+    assert!(backup.0.wait().unwrap().success(), "{:?}", fs::read_to_string(first.user().home().join("backup.log")));
+    let (stock, later) = (take_stock(&first), messages(&first, "load"));
+    destroy(&first);
+    drop(load);
+
+    let second = first.another(5);
+    second.line(&format!("backup create {at}")).fails(1, &["another cluster"]);
+    println!("{}", second.line(&format!("restore {at}")).ok().text());
+    second.line("dev kill all").ok();
+    second.line("dev restart all").ok();
+    second.wait_healthy();
+    assert_eq!(take_stock(&second), stock);
+    let restored = messages(&second, "load");
+    assert!(acknowledged.is_subset(&restored) && restored.is_subset(&later));
+    assert_goes_on(&second);
+    assert_eq!(second.line(&format!("restore {at} -o json")).ok().object()["topics"], json!([]));
+}
+
+fn status(cluster: &Cluster, options: &str, topic: &str) -> Option<Value> {
+    cluster
+        .line(&format!("mirror status -o json{options}"))
+        .ok()
+        .objects()
+        .into_iter()
+        .find(|row| row["topic"] == topic)
+}
+
+/// Waits for a sync that began after this call.
+fn wait_for_sync(cluster: &Cluster, topic: &str) {
+    let now_ms = jiff::Timestamp::now().as_millisecond();
+    eventually("a sync", || status(cluster, "", topic)?["synced_ms"].as_i64().filter(|synced_ms| *synced_ms > now_ms));
+}
+
+#[test]
+fn a_promoted_mirror_lacks_exactly_what_its_status_said() {
+    let first = open_shop();
+    let (second, from) = (first.another(3), format!(" --from {}", first.servers().join(",")));
+    first.line(&format!("mirror run{from}")).fails(1, &["same cluster"]);
+    let load = first.background(LOAD, "load.log");
+    let mirrors = ["a.log", "b.log"].map(|log| second.background(&format!("mirror run --sync-every 1s{from}"), log));
+    wait_for_sync(&second, "load");
+    for refused in [
+        "pub orders x",
+        "sub billing --exit",
+        "subscription seek billing --to earliest",
+        "message purge jobs --before latest",
+    ] {
+        second.line(refused).fails(1, &["TOPIC_IMPORTING"]);
+    }
+    for cluster in [&first, &second] {
+        cluster.line("dev kill leader").ok();
+    }
+    first.line("subscription update billing --ack-deadline 77s").ok();
+    wait_for_sync(&second, "load");
+    drop((mirrors, load));
+    first.line("pub load unmirrored --count 7").ok();
+    let (stock, all) = (take_stock(&first), messages(&first, "load"));
+    let said = status(&second, &from, "load").unwrap();
+    destroy(&first);
+
+    assert_eq!(status(&second, "", "load").unwrap()["end_offsets"], said["end_offsets"]);
+    let began = std::time::Instant::now();
+    println!(
+        "{}promoted in {:?}",
+        second.line("mirror promote orders* jobs accounts load").ok().text(),
+        began.elapsed()
+    );
+    let kept = messages(&second, "load");
+    assert!(kept.is_subset(&all) && all.len() >= kept.len() + 7);
+    assert_eq!(said["messages_behind"], all.len() - kept.len());
+    assert_eq!(take_stock(&second), stock);
+    assert!(second.line("subscription get billing").ok().text().contains("1m17s"));
+    assert_goes_on(&second);
+}
+
+#[test]
+fn a_mirror_stops_at_a_gap_and_never_mixes_histories() {
+    let first = Cluster::start(1);
+    let second = first.another(1);
+    let run = format!("mirror run --sync-every 1s --from {}", first.node(1).client);
+    let warns =
+        |text: &str| eventually(text, || fs::read_to_string(second.user().home().join("log")).unwrap().find(text));
+    let start = || {
+        first.line("topic get logs -o json").ok().object()["partition_status"][0]["log_start_offset"].as_u64().unwrap()
+    };
+    let trim_beyond = |offset| {
+        eventually("retention", || {
+            first.line("pub logs line --count 40").ok();
+            (start() > offset).then_some(())
+        });
+    };
+    first.line("topic create logs --retention-messages 32").ok();
+    first.line("pub logs old").ok();
+    let mirror = second.background(&run, "log");
+    wait_for_sync(&second, "logs");
+    drop(mirror);
+    trim_beyond(1);
+    first.line("topic update logs --retention-messages forever").ok();
+    let mirror = second.background(&run, "log");
+    warns("removed offsets 1 to");
+    assert_eq!(messages(&second, "logs").len(), 1);
+    drop(mirror);
+
+    let _mirror = second.background(&format!("{run} --accept-gap"), "log");
+    wait_for_sync(&second, "logs");
+    second.line("dev restart all").ok();
+    let copied = messages(&second, "logs");
+    assert_eq!(copied, messages(&first, "logs"));
+    shell(
+        &first,
+        first.user().home(),
+        "quorate topic delete logs; quorate topic create logs; seq 5000 | quorate pub logs",
+    );
+    warns("another history");
+    assert_eq!(messages(&second, "logs"), copied);
+}
+
+#[test]
+fn a_node_replaces_its_lost_disk_by_itself_again_and_again() {
+    let cluster = Cluster::start(3);
+    shell(
+        &cluster,
+        cluster.user().home(),
+        "quorate topic create orders --partitions 3; seq 100 | quorate pub orders; quorate dev kill 2",
+    );
+    let start = || cluster.start_by_hand(2, &["cluster.replace_lost_disk=true"]);
+    for number in [4, 5] {
+        fs::remove_dir_all(cluster.data_dir(2)).unwrap();
+        let _node = start();
+        eventually("the old number is gone", || {
+            let nodes = cluster.line("node ls -o json").ok().objects();
+            nodes.iter().map(|node| node["node_id"].as_u64().unwrap()).eq([1, 3, number]).then_some(())
+        });
+        cluster.wait_healthy();
+    }
+    cluster
+        .line(&format!(
+            "diagnose start --config {} --set cluster.replace_lost_disk=true",
+            cluster.node(2).config.display()
+        ))
+        .ok();
+    let _node = start();
+    cluster.wait_healthy();
+    cluster.line("dev kill 1").ok();
+    cluster.line("pub orders a b c").ok();
+    assert_eq!(messages(&cluster, "orders").len(), 103);
+}
+
+#[test]
+fn the_commands_of_the_disasters_page_work_as_printed() {
+    let (first, folder) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    let [backup, restore, undo, connect, promote] = blocks(&page("docs/disasters.md"), "sh").try_into().unwrap();
+    shell(
+        &first,
+        folder.path(),
+        &format!("quorate topic create orders; quorate pub orders tea\n{backup}{}", undo.replace("2h ago", "0s ago")),
+    );
+    let second = first.another(1);
+    shell(&second, folder.path(), &format!("{restore}quorate topic delete orders"));
+    let (context, run) = connect.split_once("\nquorate ").unwrap();
+    shell(&second, folder.path(), &context.replace("eu-1:50051", &first.node(1).client));
+    let _mirror = second.background(&run.split("  ").next().unwrap().replace('\'', ""), "log");
+    eventually("a sync", || status(&second, "", "orders")?["synced_ms"].as_u64());
+    shell(&second, folder.path(), &format!("{promote}quorate pub orders cake"));
+    assert_eq!(messages(&second, "orders").len(), 2);
+}
