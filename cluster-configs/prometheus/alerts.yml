@@ -115,6 +115,13 @@ groups:
           summary: "A half message at {{ $labels.instance }} has waited for its decision for 15 minutes"
           runbook: docs/transactions.md#what-is-pending
 
+      - alert: QuorateMirrorBehind
+        expr: max(quorate_mirror_behind_seconds{job="quorate"}) > 300
+        labels: { severity: ticket }
+        annotations:
+          summary: A mirrored topic hasn't been synced for five minutes
+          runbook: docs/disasters.md#mirrors
+
       - alert: QuorateVersionsDiffer
         expr: count(count by (version) (quorate_build_info{job="quorate"})) > 1
         for: 1d

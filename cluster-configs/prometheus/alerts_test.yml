@@ -317,3 +317,24 @@ tests:
     alert_rule_test:
       - alertname: QuorateHalfMessageUndecided
         eval_time: 3m
+
+  - name: QuorateMirrorBehind fires
+    interval: 15s
+    input_series:
+      - { series: 'quorate_mirror_behind_seconds{job="quorate", instance="b1"}', values: '400x20' }
+    alert_rule_test:
+      - alertname: QuorateMirrorBehind
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: { severity: ticket }
+            exp_annotations:
+              summary: A mirrored topic hasn't been synced for five minutes
+              runbook: 'docs/disasters.md#mirrors'
+
+  - name: QuorateMirrorBehind is silent
+    interval: 15s
+    input_series:
+      - { series: 'quorate_mirror_behind_seconds{job="quorate", instance="b1"}', values: '12x20' }
+    alert_rule_test:
+      - alertname: QuorateMirrorBehind
+        eval_time: 3m

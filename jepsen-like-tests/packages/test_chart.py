@@ -1,12 +1,16 @@
 """The Helm chart: its objects against Kubernetes' schemas, and its pods as processes of the image."""
 
 import json
+import re
 import secrets
+import shlex
+import subprocess
+import sys
 
 import kubernetes_validate
 import pytest
 import yaml
-from containers import CONFIGS, eventually, run
+from containers import CONFIGS, ROOT, eventually, run
 
 
 def render(*values):
@@ -52,9 +56,9 @@ class Release:
         assert self.start("test", self.objects["Pod", "bus-test"]).process.wait() == 0
 
 
-@pytest.mark.parametrize("values", ["replicas=1,founders=1", "replicas=3", "replicas=7,founders=5,rejoin={2},secret=keys,storage.className=fast,oneBrokerPerMachine=false"])
+@pytest.mark.parametrize("values", ["replicas=1,founders=1", "replicas=3", "replicas=7,founders=5,backup.secret=s3,secret=keys,storage.className=fast,oneBrokerPerMachine=false"])
 def test_objects_follow_the_schemas(values):
-    objects = render(values, "gateway.enabled=true,monitoring.enabled=true")
+    objects = render(values, "gateway.enabled=true,monitoring.enabled=true,backup.location=s3://b")
     del objects["PrometheusRule", "bus"]
     assert objects["Service", "bus-nodes"]["metadata"]["labels"][objects.pop(("ServiceMonitor", "bus"))["spec"]["jobLabel"]] == "quorate"
     assert json.loads(objects["ConfigMap", "bus-dashboard"]["data"]["quorate.json"])["panels"]
@@ -79,8 +83,8 @@ def test_a_missing_pod_raises_an_alert_and_another_release_does_not(tmp_path):
     run("promtool", "test", "rules", tmp_path / "test.yml")
 
 
-def test_scaling_and_rejoining_restart_no_broker():
-    before, after = (it["StatefulSet", "bus"]["spec"]["template"] for it in [render(), render("replicas=5,rejoin={2}")])
+def test_scaling_restarts_no_broker():
+    before, after = (it["StatefulSet", "bus"]["spec"]["template"] for it in [render(), render("replicas=5")])
     assert before == after
 
 
@@ -101,8 +105,7 @@ def test_pods_form_a_cluster_replace_a_lost_volume_and_grow(network, secret):
         (files / "ca.pem").write_text(first.run("quorate", "access", "ca"))
         for broker in [first, second]:
             broker.env |= {"QUORATE_CA_FILE": "/secret/ca.pem", "QUORATE_SERVER_NAME": "nodes.quorate.internal"}
-        for number in [2, 4]:
-            (files / f"invitation-{number}").write_text(first.run("quorate", "node", "invite"))
+        (files / "invitation-4").write_text(first.run("quorate", "node", "invite"))
     release.helm_test()
     release.probe(first)
 
@@ -116,13 +119,65 @@ def test_pods_form_a_cluster_replace_a_lost_volume_and_grow(network, secret):
         send += ["--oauth2-bearer", key]
     first.run(*send)
 
+    def has_nodes(*numbers):
+        assert tuple(it["node_id"] for it in first.quorate("node", "ls")) == numbers
+
     second.kill()
     second.replace_volume()
-    release.upgrade("rejoin={2}")
     release.start_brokers(2)
-    first.quorate("node", "replace", "2", "4")
+    eventually(lambda: has_nodes(1, 3, 4))
     release.upgrade("replicas=4")
+    (fourth,) = release.start_brokers(4)
+    first.quorate("cluster", "health", "--wait")
+    fourth.kill()
+    fourth.replace_volume()
     release.start_brokers(4)
+    eventually(lambda: has_nodes(1, 3, 4, 6))
     first.quorate("cluster", "health", "--wait")
     first.kill()
     assert eventually(lambda: second.run("quorate", "read", "books", "--exit", "-o", "raw")) == "hello\n"
+
+
+def test_the_backup_job_writes_to_s3_and_an_empty_cluster_is_restored_from_there(network):
+    release, store = Release(network, "replicas=1,founders=1,backup.location=s3://backups/eu,backup.keep=0s"), network.host("s3")
+    store.process = subprocess.Popen(["ip", "netns", "exec", store.namespace, sys.executable, "-m", "moto.server", "-H", "0.0.0.0"])
+    (broker,), job = release.start_brokers(1), network.host("backup")
+    job.env |= {"AWS_ENDPOINT_URL": "http://s3:5000", "AWS_ALLOW_HTTP": "true", "AWS_ACCESS_KEY_ID": "test", "AWS_SECRET_ACCESS_KEY": "test"}
+    eventually(lambda: job.run("curl", "--fail", "-X", "PUT", "s3:5000/backups"))
+    broker.quorate("topic", "create", "books")
+    for text in ["one", "two"]:
+        broker.quorate("pub", "books", text)
+        assert release.start("backup", release.objects["CronJob", "bus-backup"]["spec"]["jobTemplate"]["spec"]["template"]).process.wait() == 0
+    assert job.quorate("backup", "verify", "s3://backups/eu") == [{"runs": 1, "files": 3, "damaged": {}}]
+    published = broker.quorate("read", "books", "--exit")
+
+    broker.kill()
+    broker.replace_volume()
+    release.start_brokers(1)
+    job.quorate("restore", "s3://backups/eu")
+    assert broker.quorate("read", "books", "--exit") == published and len(published) == 2
+
+
+@pytest.mark.parametrize("is_closed", [False, True], ids=["open", "closed"])
+def test_the_commands_of_the_kubernetes_page(network, is_closed):
+    page = (ROOT / "docs/deployment.md").read_text().split("## Kubernetes")[1]
+    install, create_secret, use_tls = (it.splitlines() for it in re.findall("```sh\n(.*?)```", page, re.S))
+    release = Release(network)
+    for line in [*create_secret, *install[:2], *use_tls] if is_closed else install:
+        match shlex.split(line, comments=True):
+            case ["helm", "install", "bus", "cluster-configs/helm/quorate", "--set", value, "--wait"]:
+                release.upgrade(value)
+                first, *_ = release.start_brokers(1, 2, 3)
+                if is_closed:
+                    (release.volumes["secret"] / "ca.pem").write_text(first.run("quorate", "access", "ca"))
+            case ["helm", "test", "bus"]:
+                release.helm_test()
+            case ["kubectl", "exec", "bus-1", "--", *command]:
+                assert "bus-3" in first.run(*command)
+            case ["kubectl", "create", "secret", "generic", name, "--from-file", source]:
+                key, file = source.split("=$HOME/")
+                (release.volumes["secret"] / key).write_text((network.folder / file).read_text())
+                release.upgrade(f"secret={name}")
+            case [program, *_]:
+                assert program not in ["helm", "kubectl"], f"no stand-in for {line}"
+                run("env", f"HOME={network.folder}", "sh", "-ec", line)

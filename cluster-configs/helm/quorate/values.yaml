@@ -6,8 +6,6 @@ imagePullSecrets: []
 replicas: 3
 # The first 1, 3 or 5 pods found the cluster; later ones join it. A cluster of 1 cannot grow. Never change this after installing.
 founders: 3
-# Numbers of founding pods that have lost their volume, and join as new nodes. Leave them listed afterwards.
-rejoin: []
 
 # Name of a Secret that founds the cluster closed; docs/deployment.md lists its keys. Empty: the cluster is open.
 secret: ""
@@ -31,3 +29,6 @@ gateway: { enabled: false, minReplicas: 2, maxReplicas: 10, cpu: 500m, memory: 5
 
 # ServiceMonitor and alerts for the Prometheus Operator, and a dashboard for Grafana's sidecar. `labels` are those that Prometheus selects.
 monitoring: { enabled: false, labels: {} }
+
+# Backups to `location`, such as s3://backups/eu; empty: none. `secret` names a Secret with AWS_… variables. `keep` stays restorable.
+backup: { location: "", secret: "", schedule: "0 * * * *", keep: 30d, memory: 1Gi }

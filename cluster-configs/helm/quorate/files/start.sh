@@ -2,9 +2,10 @@
 # Starts the broker of a pod as a founder, or as a node that joins.
 set -eu
 number=${POD_NAME##*-}
-set -- --host "$POD_NAME.$DOMAIN"
-if grep -qx "$number" /config/founders; then
-    exec quorate server "$@" --set "node.id=$number" --set "cluster.voters=$VOTERS" --set "cluster.admin_key_file=${QUORATE_KEY_FILE:-}"
+set -- --host "$POD_NAME.$DOMAIN" --set cluster.replace_lost_disk=true \
+    --set "cluster.admin_key_file=${QUORATE_KEY_FILE:-}" --set cluster.ca_file=/secret/ca.pem
+if [ "$number" -le "$FOUNDERS" ]; then
+    exec quorate server "$@" --set "node.id=$number" --set "cluster.voters=$VOTERS"
 fi
 if [ -e "/secret/invitation-$number" ]; then
     set -- "$@" --set "cluster.invitation_file=/secret/invitation-$number"

@@ -6,7 +6,6 @@
 {{- if and (eq (int .Values.founders) 1) (gt (int .Values.replicas) 1) }}
 {{- fail "founders: 1 allows one replica only: a sole founder that loses its volume would found a second cluster" }}
 {{- end }}
-# Outside the pod template, so that `rejoin` restarts no healthy broker.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -14,12 +13,6 @@ metadata:
   labels: {{ $labels }}
 data:
   start.sh: {{ .Files.Get "files/start.sh" | quote }}
-  founders: |
-    {{- range splitList " " (seq (int .Values.founders)) }}
-    {{- if not (has . (toStrings $.Values.rejoin)) }}
-    {{ . }}
-    {{- end }}
-    {{- end }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -59,6 +52,7 @@ spec:
           env:
             - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
             - { name: DOMAIN, value: {{ include "quorate.domain" . | quote }} }
+            - { name: FOUNDERS, value: {{ quote .Values.founders }} }
             - { name: PEERS, value: {{ quote $peers }} }
             - name: VOTERS
               value: "{{ range $index, $peer := splitList "," $peers }}{{ if $index }},{{ end }}{{ add1 $index }}={{ $peer }}{{ end }}"
