@@ -69,7 +69,7 @@ async fn a_plain_publish_outdates_a_version_that_was_just_read() {
         assert_eq!(sums.last("a").await.unwrap().1, current);
         sums.append("a", current, numbers([2])).await.unwrap();
     }
-    assert_eq!(sums.load("a").await.unwrap().0, Sum(6));
+    assert_eq!(sums.load::<Sum>("a").await.unwrap().0, Sum(6));
 }
 
 #[tokio::test(flavor = "multi_thread")]
