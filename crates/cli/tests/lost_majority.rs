@@ -23,6 +23,22 @@ fn get(address: &str, path: &str) -> String {
 }
 
 #[test]
+fn a_follower_that_still_hears_its_leader_reports_the_lost_majority() {
+    let cluster = Cluster::start(5);
+    cluster.run(&["topic", "create", "tea", "--partitions", "5", "--replication-factor", "5"]).ok();
+    cluster.wait_healthy();
+    for node in ["3", "4", "5"] {
+        cluster.run(&["dev", "kill", node]).ok();
+    }
+    for node in [1, 2] {
+        eventually("all partitions and the metadata group lack a leader", || {
+            let metrics = get(&cluster.node(node).metrics, "/metrics");
+            metrics.contains(r#"quorate_raft_impaired_groups{lacks="leader"} 6"#).then_some(())
+        });
+    }
+}
+
+#[test]
 fn without_a_majority_nothing_says_that_all_is_well_and_every_command_ends() {
     let cluster = Cluster::start(3);
     cluster.run(&["topic", "create", "tea", "--partitions", "3"]).ok();

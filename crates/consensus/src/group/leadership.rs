@@ -185,19 +185,18 @@ impl RaftGroup {
         let _ = raft.trigger().heartbeat().await;
     }
 
-    /// Whether the group has a leader that can commit: this replica while this node hears from a majority, or one on a node that
-    /// it hears from. A leader that lost its followers, and followers that lost their leader, remember it.
+    /// Whether the group has a leader that can commit: this node hears from it and from a majority of the voters. A leader that lost its
+    /// majority is still remembered, by itself and by its remaining followers.
     #[must_use]
     pub fn has_working_leader(&self) -> bool {
         let leadership = self.leadership();
         let Some(leader) = leadership.leader else { return false };
         let hears = |node: NodeId| self.inner.peers.is_reachable(node);
-        if !leadership.is_self {
-            return hears(leader.node);
-        }
         let voters = self.voter_nodes();
         let up = voters.iter().filter(|node| hears(NodeId::new(**node))).count();
-        up > voters.len() / 2
+        // A learner may not know today's voters yet.
+        let is_learner = !leadership.is_self && self.members().iter().all(|voter| voter.id != self.inner.replica);
+        hears(leader.node) && (is_learner || up > voters.len() / 2)
     }
 
     /// The nodes of all voters, in the order of placement.
