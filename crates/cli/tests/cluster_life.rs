@@ -209,7 +209,7 @@ fn a_dead_node_is_replaced_and_every_node_is_restarted_in_turn() {
     cluster.run(&leaves_it_running).fails(10, &["node 1 wasn't restarted", "the same process"]);
 
     let restart = format!("{} dev restart {{node}}", env!("CARGO_BIN_EXE_quorate"));
-    let rolled = while_metadata_leader_dies(&cluster, &["cluster", "roll", "--run", &restart]);
+    let rolled = while_metadata_leader_dies(&cluster, &["cluster", "roll", "--run", &restart, "--patience", "1m"]);
     assert_eq!(rolled.matches(" restarted\n").count(), 6, "three nodes, told by both commands: {rolled}");
     // A command that returns while the node still runs.
     let restart_later = format!("(sleep 1; {restart}) > /dev/null 2>&1 &");
@@ -227,6 +227,16 @@ fn a_roll_does_not_take_an_earlier_restart_for_the_one_it_ordered() {
     // The command for node 1 restarts node 2 as well; that for node 2 does nothing.
     let command = format!("test {{node}} != 1 || ({quorate} dev restart 2 && {quorate} dev restart 1)");
     cluster.run(&["cluster", "roll", "--run", &command, "--patience", "5s"]).fails(10, &["node 2 wasn't restarted"]);
+}
+
+#[test]
+fn a_roll_ends_in_time_and_names_what_it_waited_for() {
+    let cluster = Cluster::start(3);
+    let roll = ["cluster", "roll", "--run", "exec sleep 600", "--patience", "3s"];
+    cluster.wait_healthy();
+    cluster.run(&roll).fails(1, &["didn't end within 3s"]);
+    cluster.run(&["dev", "kill", "2"]).ok();
+    cluster.run(&roll).fails(10, &["node 2 isn't ready"]);
 }
 
 #[test]

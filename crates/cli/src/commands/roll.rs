@@ -4,13 +4,16 @@ use super::node::say;
 use crate::failure::Failure;
 use crate::output::Output;
 use clap::Args;
-use quorate_client::{Client, HealthStatus, NodeId};
+use quorate_client::{Client, ClientError, HealthStatus, NodeId};
 use std::time::{Duration, SystemTime};
 use tokio::process::Command;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 /// How often the cluster is asked how it is.
 const ASK_EVERY: Duration = Duration::from_millis(250);
+
+/// How often a long wait prints its reason.
+const REPORT_EVERY: Duration = Duration::from_secs(15);
 
 /// Longest that one node may take to say how it is.
 const NODE_PATIENCE: Duration = Duration::from_secs(1);
@@ -26,7 +29,7 @@ pub(crate) struct Roll {
     /// It may return before the node is restarted.
     #[arg(long, value_name = "COMMAND")]
     run: String,
-    /// Maximum time for a node to come back and its replicas to catch up
+    /// Maximum time for each wait: for the command to end, the node to come back, and its replicas to catch up
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = humantime::parse_duration)]
     patience: Duration,
 }
@@ -38,9 +41,14 @@ impl Roll {
         for node in status.nodes.into_iter().map(|status| status.node_id) {
             hand_over(client, node).await?;
             // Read just before the command: a node may have restarted by itself since the roll began.
-            let started = process_start(client, node).await?;
+            let started = self.process_start(client, node).await?;
             let command = self.run.replace("{node}", &node.to_string());
-            let ended = Command::new("sh").arg("-c").arg(&command).status().await?;
+            let running =
+                timeout(self.patience, Command::new("sh").arg("-c").arg(&command).kill_on_drop(true).status());
+            let ended = running.await.map_err(|_| {
+                Failure::new(format!("`{command}` didn't end within {:?}", self.patience))
+                    .advise("the remaining nodes weren't restarted; check this one, or raise --patience")
+            })??;
             if !ended.success() {
                 return Err(Failure::new(format!("`{command}` ended with {ended}"))
                     .advise("the remaining nodes weren't restarted; run the command again when this works"));
@@ -93,38 +101,54 @@ impl Roll {
         }
     }
 
-    /// Every node serves, and no partition lacks anything.
+    /// Waits until every node serves, and no partition lacks anything.
     async fn wait_until_complete(&self, client: &Client) -> Result<(), Failure> {
         let deadline = Instant::now() + self.patience;
-        loop {
-            let health = client.cluster().health(NODE_PATIENCE).await?;
-            let status = client.cluster().status().await?;
-            let ready = health.iter().all(|node| matches!(node.status, HealthStatus::Ready));
-            if ready && status.conditions.is_empty() {
-                return Ok(());
-            }
+        let mut next_report = Instant::now() + REPORT_EVERY;
+        while let Some(why) = incomplete(client).await? {
             if Instant::now() >= deadline {
-                let incomplete = status.conditions.len();
-                return Err(Failure::unhealthy(format!(
-                    "replicas of {incomplete} partitions aren't up to date after {:?}",
-                    self.patience
-                ))
-                .advise("see `quorate cluster status`"));
+                return Err(Failure::unhealthy(format!("{why} after {:?}", self.patience))
+                    .advise("see `quorate cluster status`"));
+            }
+            if Instant::now() >= next_report {
+                eprintln!("waiting: {why}");
+                next_report += REPORT_EVERY;
             }
             sleep(ASK_EVERY).await;
         }
+        Ok(())
     }
-}
 
-/// When a node's process started; `None`: it runs the first release, which doesn't say. Asks twice, so that one missed answer isn't taken
-/// for that.
-async fn process_start(client: &Client, node: NodeId) -> Result<Option<SystemTime>, Failure> {
-    for _ in 0..2 {
+    /// When a node's process started; `None`: it runs the first release, which doesn't say.
+    async fn process_start(&self, client: &Client, node: NodeId) -> Result<Option<SystemTime>, Failure> {
         if let Some(started) = client.cluster().process_starts().await?.get(&node) {
             return Ok(Some(*started));
         }
+        // A node that is down doesn't say either, and its return must not count as the restart.
+        self.wait_until_complete(client).await?;
+        Ok(client.cluster().process_starts().await?.get(&node).copied())
     }
-    Ok(None)
+}
+
+/// Names the first reason why the cluster can't spare a node.
+async fn incomplete(client: &Client) -> Result<Option<String>, ClientError> {
+    let health = client.cluster().health(NODE_PATIENCE).await?;
+    if let Some(node) = health.iter().find(|node| !matches!(node.status, HealthStatus::Ready)) {
+        return Ok(Some(format!("node {} isn't ready", node.node_id)));
+    }
+    let conditions = client.cluster().status().await?.conditions;
+    Ok(conditions.first().map(|first| {
+        let group = first
+            .topic
+            .as_ref()
+            .map_or_else(|| "the metadata group".to_owned(), |topic| format!("{topic}/{}", first.partition));
+        let problem = match (first.leader, first.lagging.first()) {
+            (None, _) => "has no leader".to_owned(),
+            (_, Some(node)) => format!("lags on node {node}"),
+            _ => "is being moved".to_owned(),
+        };
+        format!("{group} {problem} (incomplete partitions: {})", conditions.len())
+    }))
 }
 
 /// Gives the partitions that a node leads other leaders, until it is back.
