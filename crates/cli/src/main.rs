@@ -47,8 +47,10 @@ fn main() -> ExitCode {
 
 fn run(arguments: &Arguments) -> Result<(), Failure> {
     let output = Output { format: arguments.output };
-    if output.format == Format::Raw && !matches!(arguments.command, Command::Read(_) | Command::Subscribe(_)) {
-        return Err(Failure::usage("only `quorate read` and `quorate sub` print raw messages")
+    if output.format == Format::Raw
+        && !matches!(arguments.command, Command::Read(_) | Command::Subscribe(_) | Command::Request(_))
+    {
+        return Err(Failure::usage("only `quorate read`, `quorate sub` and `quorate request` print raw messages")
             .advise("choose -o text or -o json"));
     }
     match &arguments.command {

@@ -13,7 +13,7 @@ pub(crate) enum Format {
     Text,
     /// One JSON object per line, with stable fields
     Json,
-    /// Only the data of each message and a newline, for `read` and `sub`
+    /// Only the data of each message and a newline, for `read` and `sub`; the exact bytes of the reply, for `request`
     Raw,
 }
 

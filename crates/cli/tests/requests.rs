@@ -2,11 +2,12 @@
 
 #![allow(clippy::unwrap_used)]
 
+use std::os::unix::process::CommandExt;
 use std::process::Stdio;
 use std::time::Duration;
 
-use crate::support::{Cluster, eventually, finish};
-use nix::sys::signal::{Signal, kill};
+use crate::support::{Cluster, Running, eventually, finish};
+use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use quorate_client::{Client, Reason, Reply, Request};
 
@@ -18,7 +19,7 @@ fn a_command_answers_requests_until_it_is_stopped() {
     let script = "read -r text; test \"$text\" != no || { echo 'I will not' >&2; exit 3; }; \
         test \"$text\" != slow || { touch \"$HOME/begun$ATTRIBUTE_RUN\"; sleep 2; }; echo \"$text$ATTRIBUTE_END_MARK\" | tr a-z A-Z";
     let mut replying = cluster.user().command(&["reply", "up", "--exec", script]);
-    let replying = replying.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let replying = replying.process_group(0).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let pid = Pid::from_raw(i32::try_from(replying.id()).unwrap());
     let answer = eventually("somebody answers", || {
         let said = cluster.run(&["request", "up", "hello", "-H", "end-mark=!"]);
@@ -30,15 +31,30 @@ fn a_command_answers_requests_until_it_is_stopped() {
     cluster.run(&["request", "up", "no"]).fails(1, &["I will not"]);
     cluster.run(&["request", "up", "slow", "--timeout", "300ms"]).fails(1, &["in time"]);
 
-    // What it has begun it finishes.
+    // Requests in flight are answered after Ctrl-C, which a terminal sends to the whole group.
     std::thread::scope(|scope| {
         let slow = scope.spawn(|| cluster.run(&["request", "up", "slow", "-H", "run=2"]).ok().text());
         eventually("it has begun", || cluster.user().home().join("begun2").exists().then_some(()));
-        kill(pid, Signal::SIGTERM).unwrap();
+        killpg(pid, Signal::SIGINT).unwrap();
         assert_eq!(slow.join().unwrap().trim(), "SLOW");
     });
     finish(replying, &["reply"]).ok();
     cluster.run(&["request", "up", "hello"]).fails(1, &["no program answers"]);
+}
+
+#[test]
+fn a_command_is_bounded_in_output_and_time_with_its_children() {
+    let cluster = Cluster::start(1);
+    let _replying = Running(cluster.user().command(&["reply", "sh", "--exec", "sh"]).spawn().unwrap());
+    let reply = eventually("somebody answers", || {
+        let said = cluster.run(&["request", "sh", r"printf '\377\000'", "-o", "raw"]);
+        (said.code == Some(0)).then_some(said.out)
+    });
+    assert_eq!(reply, [0xff, 0]);
+    let endless = r#"flock "$HOME/held" sh -c 'yes; sleep 600'"#;
+    cluster.run(&["request", "sh", endless]).fails(1, &["too long", "1048576"]);
+    cluster.run(&["request", "sh", r#"flock "$HOME/held" sleep 600"#, "--timeout", "1s"]).fails(1, &[]);
+    cluster.run(&["request", "sh", r#"flock "$HOME/held" true"#]).ok();
 }
 
 #[tokio::test(flavor = "multi_thread")]

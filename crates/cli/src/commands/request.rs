@@ -2,24 +2,30 @@
 
 use crate::connect::Connect;
 use crate::failure::Failure;
-use crate::output::{Output, plain};
+use crate::output::{Format, Output, plain};
 use crate::stop;
 use crate::values::pair;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
 use quorate_client::{Reply, Request};
+use quorate_model::limits::REQUEST_BYTES_MAX;
 use serde::Serialize;
 use std::collections::BTreeMap;
-use std::io::Read as _;
+use std::io::{Read as _, Write as _};
 use std::process::Stdio;
 use std::sync::Arc;
-use tokio::io::AsyncWriteExt;
-use tokio::process::Command;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::process::{Child, Command};
+
+/// Bytes of a command's standard error that the sender of the request gets.
+const ERROR_BYTES_MAX: u64 = 64 * 1024;
 
 /// Send a request to a program that answers this name, and print its reply
 ///
-/// Nothing is stored, and a request is executed at most once: --timeout says how long to wait. `quorate reply` answers requests.
+/// Nothing is stored, and a request is executed at most once: --timeout says how long to wait, up to 30s. `quorate reply` answers requests.
 #[derive(Debug, Args)]
 pub(crate) struct SendRequest {
     /// Name of the request
@@ -79,10 +85,11 @@ impl SendRequest {
         let (count, failed, silent) = (gathered.replies.len(), gathered.errors.len(), gathered.unanswered);
         gathered.replies.into_iter().try_for_each(|reply| print(reply, output))?;
         gathered.errors.iter().for_each(|error| eprintln!("warning: {}", plain(error)));
-        let wanted = self.replies.map_or(count + failed + silent as usize, |wanted| wanted as usize);
+        let asked = count + failed + silent as usize;
+        let wanted = self.replies.map_or(asked, |wanted| wanted as usize);
         if count < wanted {
             return Err(Failure::new(format!(
-                "{count} of {wanted} replies: {failed} failed, {silent} didn't come in time"
+                "{count} of {wanted} replies: {failed} failed, {silent} didn't come in time; repliers asked: {asked}"
             )));
         }
         Ok(())
@@ -90,6 +97,10 @@ impl SendRequest {
 }
 
 fn print(Reply { data, attributes }: Reply, output: Output) -> Result<(), Failure> {
+    if output.format == Format::Raw {
+        let mut out = std::io::stdout().lock();
+        return Ok(out.write_all(&data).and_then(|()| out.flush())?);
+    }
     let row = match str::from_utf8(&data) {
         Ok(text) => ("data", text.to_owned()),
         Err(_) => ("data_base64", STANDARD.encode(&data)),
@@ -130,23 +141,55 @@ async fn execute(command: Arc<str>, request: Request) -> Result<Vec<u8>, String>
         (format!("ATTRIBUTE_{}", name.to_ascii_uppercase()), value)
     });
     let mut child = Command::new("sh");
-    child.arg("-c").arg(&*command).envs(variables).kill_on_drop(true);
+    // In a group of its own, Ctrl-C in the terminal doesn't reach it.
+    child.arg("-c").arg(&*command).envs(variables).process_group(0);
     child.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = child.spawn().map_err(|error| format!("sh: {error}"))?;
-    let mut stdin = child.stdin.take().ok_or("the command has no standard input")?;
-    // A command needn't read what it is given.
-    let (_, ended) = tokio::join!(
-        async move {
-            let written = stdin.write_all(&request.data).await;
-            drop(stdin);
-            written
-        },
-        child.wait_with_output()
-    );
-    let ended = ended.map_err(|error| error.to_string())?;
-    if ended.status.success() {
-        return Ok(ended.stdout);
+    let mut group = ProcessGroup(child.spawn().map_err(|error| format!("sh: {error}"))?);
+    converse(&mut group.0, &request.data).await.map_err(|error| error.to_string())
+}
+
+/// Feeds a command its input, and returns its output once it has succeeded.
+async fn converse(child: &mut Child, input: &[u8]) -> std::io::Result<Vec<u8>> {
+    let (Some(mut stdin), Some(stdout), Some(mut stderr)) =
+        (child.stdin.take(), child.stdout.take(), child.stderr.take())
+    else {
+        return Err(std::io::Error::other("the command has no pipes"));
+    };
+    let (mut output, mut errors) = (Vec::new(), Vec::new());
+    let writing = async move {
+        // A command needn't read its input.
+        let _ = stdin.write_all(input).await;
+        Ok(())
+    };
+    let reading = async {
+        if stdout.take(REQUEST_BYTES_MAX as u64 + 1).read_to_end(&mut output).await? > REQUEST_BYTES_MAX {
+            return Err(std::io::Error::other(format!(
+                "the command's output is too long; the limit is {REQUEST_BYTES_MAX} bytes"
+            )));
+        }
+        Ok(())
+    };
+    let reading_errors = async {
+        (&mut stderr).take(ERROR_BYTES_MAX).read_to_end(&mut errors).await?;
+        tokio::io::copy(&mut stderr, &mut tokio::io::sink()).await
+    };
+    tokio::try_join!(writing, reading, reading_errors)?;
+    let status = child.wait().await?;
+    if status.success() {
+        return Ok(output);
     }
-    let said = String::from_utf8_lossy(&ended.stderr).trim().to_owned();
-    Err(if said.is_empty() { format!("the command failed: {}", ended.status) } else { said })
+    let said = String::from_utf8_lossy(&errors).trim().to_owned();
+    Err(std::io::Error::other(if said.is_empty() { format!("the command failed: {status}") } else { said }))
+}
+
+/// The leader of a process group. Dropping it before it has been waited for kills the whole group.
+struct ProcessGroup(Child);
+
+impl Drop for ProcessGroup {
+    fn drop(&mut self) {
+        if let Some(leader) = self.0.id().and_then(|id| i32::try_from(id).ok()) {
+            // Fails only if all have ended.
+            let _ = killpg(Pid::from_raw(leader), Signal::SIGKILL);
+        }
+    }
 }
