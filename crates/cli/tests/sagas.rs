@@ -250,6 +250,20 @@ async fn services_ask_tell_and_work_for_each_other() {
     mails.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_state_beyond_its_steps_becomes_a_dead_letter() {
+    let cluster = Cluster::start(1);
+    let bus = Bus::open(cluster.client(), "shop", "orders").await.unwrap();
+    bus.register_action_handler("reserve", |(), _| async { Ok::<_, String>(()) }).unwrap();
+    bus.start().await.unwrap();
+    let mut state = SagaState::default();
+    (state.id, state.steps, state.position) = ("o".to_owned(), vec![step("reserve")], 7);
+    let event = Message::new(serde_json::to_vec(&state).unwrap()).attribute("next", "do:reserve");
+    cluster.client().streams("shop.sagas").append("o", Expected::Any, [event]).await.unwrap();
+    assert!(dead_letter(&cluster).contains("position: 7"));
+    bus.stop().await;
+}
+
 /// The reason of the first dead letter of the bus.
 fn dead_letter(cluster: &Cluster) -> String {
     let first = || cluster.run(&["message", "ls", "shop.failed", "-o", "json"]).ok().objects().into_iter().next();

@@ -75,6 +75,9 @@ pub struct SagaState {
     pub deadline_ms: Option<u64>,
     /// The last 16 retries and skips by operators.
     pub interventions: Vec<SagaIntervention>,
+    /// Fields that workers of other versions or languages have added.
+    #[serde(flatten)]
+    pub(super) unknown: BTreeMap<String, Value>,
 }
 
 /// A retry or skip by an operator.
@@ -334,6 +337,15 @@ mod tests {
         assert_eq!((saga.last_error.len(), saga.interventions.len()), (TEXT_BYTES_MAX, INTERVENTIONS_KEPT));
         let saga = saga.intervened(true, "refunded by hand", 0);
         assert_eq!((saga.next().as_str(), saga.is_stuck(), saga.compensations), ("undo:release", false, 0));
+    }
+
+    #[test]
+    fn unknown_fields_are_copied_to_the_next_state() -> serde_json::Result<()> {
+        let mut stored = serde_json::to_value(order())?;
+        stored["tenant"] = json!("a");
+        let next = serde_json::from_value::<SagaState>(stored)?.succeeded(Value::Null);
+        assert_eq!(serde_json::to_value(next)?["tenant"], "a");
+        Ok(())
     }
 
     fn at_charge() -> SagaState {

@@ -155,6 +155,9 @@ fn event(state: &SagaState) -> Result<Message, ClientError> {
 
 pub(super) fn state_of(event: &crate::ReceivedMessage) -> Result<SagaState, String> {
     let state: SagaState = event.json().map_err(|error| error.to_string())?;
+    if !state.is_over() && state.position >= state.steps.len() {
+        return Err(format!("position: {} must be below the number of steps, {}", state.position, state.steps.len()));
+    }
     if state.id == event.ordering_key() { Ok(state) } else { Err("the ordering key isn't the saga's id".to_owned()) }
 }
 
