@@ -197,16 +197,23 @@ impl Writer<'_> {
     }
 }
 
-/// Lists the runs, the oldest first.
+/// Lists the readable runs, the oldest first, and the error of an unreadable one.
 ///
 /// # Errors
-/// If there is none, or one can't be read.
-pub async fn list(store: &Store) -> Result<Vec<Summary>> {
+/// If there is no run.
+pub async fn list(store: &Store) -> Result<(Vec<Summary>, Option<Error>)> {
     let runs = Run::list_some(store).await?;
-    let mut summaries =
-        each(runs.iter().map(async |(_, file)| Ok(Summary::from(&Run::load(store, file).await?)))).await?;
+    let loaded =
+        each(runs.iter().map(async |(_, file)| Ok(Run::load(store, file).await.map(|run| Summary::from(&run)))));
+    let (mut summaries, mut unreadable) = (Vec::new(), None);
+    for run in loaded.await? {
+        match run {
+            Ok(summary) => summaries.push(summary),
+            Err(error) => unreadable = Some(error),
+        }
+    }
     summaries.sort_by_key(|run| run.time_ms);
-    Ok(summaries)
+    Ok((summaries, unreadable))
 }
 
 /// The runs and files that were verified or pruned.

@@ -20,7 +20,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use self::follower::{Follower, Link};
-pub use self::status::{Status, promote, status};
+pub use self::status::{Status, copies, promote, status};
 use crate::cluster::{Cluster, Cut, groups};
 use crate::original::Original;
 use crate::{AT_ONCE, Error, Result, Selection, each, settings};
@@ -108,7 +108,11 @@ impl Mirror {
         let mut originals = link.options.topics.with_destinations(all, |it| it.copy_in(&target).is_ok());
         let (target, problems) = settings::reconcile(&link.target, &originals, settings::topic).await?;
         self.leave_out(&mut originals, &problems);
-        originals.retain(|it| it.importing_in(&target).is_some());
+        for Original { name, .. } in originals.extract_if(.., |it| it.importing_in(&target).is_none()) {
+            (link.report)(format!(
+                "{name} isn't synced: it was restored or promoted here; delete it here to mirror it"
+            ));
+        }
         self.follow(&originals, &target);
 
         let mut sync = match self.pending.take() {

@@ -13,6 +13,7 @@ use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{ClientConfigKey, ObjectStore, ObjectStoreExt, RetryConfig};
 
+use crate::run::DATA;
 use crate::{Error, Result};
 
 /// How long a request to S3 is retried.
@@ -51,13 +52,13 @@ impl Store {
         Ok(Self { files, location: location.to_owned() })
     }
 
-    /// Like [`Store::open`], but creates a missing folder, for its owner only.
+    /// Like [`Store::open`], but creates missing folders, for their owner only. Messages are thus private in an existing folder too.
     ///
     /// # Errors
     /// If that fails.
     pub fn create(location: &str) -> Result<Self> {
-        if !location.contains("://") {
-            let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(location);
+        if !location.is_empty() && !location.contains("://") {
+            let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(format!("{location}/{DATA}"));
             created.map_err(|error| Error::Refused(format!("{location} can't be created: {error}")))?;
         }
         Self::open(location)

@@ -18,6 +18,7 @@ fn runs_are_incremental_and_damage_is_named_and_never_served() {
     shell(&cluster, folder.path(), "seq -f %0100000g 200 | quorate pub big --compression none");
     assert!(copied() > 20_000_000);
     assert_eq!(copied(), 0);
+    assert_eq!(shell(&cluster, folder.path(), "stat -c %a data"), "700\n");
     run("pub big more").ok();
     assert!((1..1_000).contains(&copied()));
     run("restore DIR").fails(1, &["big exists already"]);
@@ -30,6 +31,7 @@ fn runs_are_incremental_and_damage_is_named_and_never_served() {
     run("backup verify DIR").fails(1, &[name, "SHA-256"]);
     run("restore DIR --topic big --as copy").fails(1, &[name]);
     run("pub copy x").fails(1, &["TOPIC_IMPORTING"]);
+    run("diagnose --watch 0s").fails(10, &[]).text().find("topic copy is closed").unwrap();
     run("mirror promote copy").fails(1, &["never copied whole"]);
 
     fs::remove_file(&second).unwrap();
@@ -60,6 +62,9 @@ quorate topic delete orders; quorate restore b --until {time:.3}"
     // The topic has the same id, and another message at that offset.
     run("quorate pub orders right; quorate backup create b; quorate restore b --topic orders --as copy");
     assert_eq!(run("quorate read copy --exit -o raw"), "a\nb\nc\nright\n");
+    run("echo x >> $(ls b/runs/* | sed -n 1p)");
+    let listed = cluster.line(&format!("backup ls {}/b -o json", folder.path().display())).fails(1, &["SHA-256"]);
+    assert_eq!(listed.objects().len(), 2, "a damaged run hides no other");
 }
 
 #[test]

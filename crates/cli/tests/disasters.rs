@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::support::{Cluster, blocks, eventually, page, shell};
 
@@ -94,7 +94,7 @@ fn a_destroyed_cluster_is_restored_into_five_nodes() {
     let restored = messages(&second, "load");
     assert!(acknowledged.is_subset(&restored) && restored.is_subset(&later));
     assert_goes_on(&second);
-    assert_eq!(second.line(&format!("restore {at} -o json")).ok().object()["topics"], json!([]));
+    second.line(&format!("restore {at}")).fails(1, &["nothing was restored"]);
 }
 
 fn status(cluster: &Cluster, options: &str, topic: &str) -> Option<Value> {
@@ -152,6 +152,35 @@ fn a_promoted_mirror_lacks_exactly_what_its_status_said() {
     assert_eq!(take_stock(&second), stock);
     assert!(second.line("subscription get billing").ok().text().contains("1m17s"));
     assert_goes_on(&second);
+}
+
+#[test]
+fn a_standby_says_what_is_not_being_mirrored() {
+    let first = Cluster::start(1);
+    let second = first.another(1);
+    let (from, folder) = (format!("--from {}", first.node(1).client), first.user().home());
+    shell(
+        &first,
+        folder,
+        "quorate topic create seeded; quorate backup create b; quorate topic create orders
+quorate subscription create billing --topic orders; quorate pub orders a",
+    );
+    shell(&second, folder, "quorate restore b");
+    let _mirror = second.background(&format!("mirror run --sync-every 1s {from}"), "log");
+    wait_for_sync(&second, "orders");
+    assert!(fs::read_to_string(second.user().home().join("log")).unwrap().contains("seeded isn't synced"));
+
+    first.line("dev kill all").ok();
+    first.line(&format!("diagnose --server {}", first.node(1).client)).fails(1, &["diagnose start"]);
+    assert!(
+        second
+            .line(&format!("mirror status --timeout 3s {from}"))
+            .fails(1, &["without --from"])
+            .text()
+            .contains("orders")
+    );
+    let found = second.line("diagnose backlog --watch 0s --stuck-after 0s").fails(10, &["1 cause"]).text();
+    assert!(found.contains("the mirror of orders"), "{found}");
 }
 
 #[test]
@@ -239,7 +268,7 @@ fn the_commands_of_the_disasters_page_work_as_printed() {
     let second = first.another(1);
     shell(&second, folder.path(), &format!("{restore}quorate topic delete orders"));
     let (context, run) = connect.split_once("\nquorate ").unwrap();
-    shell(&second, folder.path(), &context.replace("eu-1:50051", &first.node(1).client));
+    shell(&second, folder.path(), &context.replace("eu-1:50051,eu-2:50051", &first.node(1).client));
     let _mirror = second.background(&run.split("  ").next().unwrap().replace('\'', ""), "log");
     eventually("a sync", || status(&second, "", "orders")?["synced_ms"].as_u64());
     shell(&second, folder.path(), &format!("{promote}quorate pub orders cake"));

@@ -61,18 +61,18 @@ impl BackupCommand {
                     )
                 })
             }
-            Self::Ls(at) => output.list(
-                &["time", "topics", "messages", "size"],
-                &backup::list(&Store::open(&at.location)?).await?,
-                |run| {
+            Self::Ls(at) => {
+                let (runs, unreadable) = backup::list(&Store::open(&at.location)?).await?;
+                output.list(&["time", "topics", "messages", "size"], &runs, |run| {
                     vec![
                         exact_time(run.time_ms),
                         run.topics.to_string(),
                         run.messages.to_string(),
                         ByteSize(run.bytes).to_string(),
                     ]
-                },
-            ),
+                })?;
+                unreadable.map_or(Ok(()), |error| Err(error.into()))
+            }
             Self::Verify(at) => {
                 let (read, damaged) = backup::verify(&Store::open(&at.location)?).await?;
                 let object = json!({ "runs": read.runs, "files": read.files, "damaged": damaged });
@@ -132,6 +132,10 @@ impl Restore {
         done.skipped.iter().for_each(|topic| {
             eprintln!("warning: topic {topic} was restored or promoted before, and is left as it is")
         });
+        if done.topics.is_empty() {
+            return Err(Failure::new("nothing was restored")
+                .advise("delete these topics first, or restore beside them with --as"));
+        }
         done.incomplete.iter().for_each(|topic| {
             eprintln!(
                 "warning: topic {topic} may lack messages of that time: it was deleted or trimmed before the next run"

@@ -64,11 +64,16 @@ impl MirrorCommand {
             }
             Self::Status { from } => {
                 let source = from.as_ref().map(|from| connect.other_client(from)).transpose()?;
-                show(
-                    &mirror::status(source.as_ref(), &connect.client()?, &Selection::default()).await?,
-                    "topic",
-                    output,
-                )
+                let (target, all) = (connect.client()?, Selection::default());
+                match mirror::status(source.as_ref(), &target, &all).await {
+                    Err(error) if source.is_some() => {
+                        show(&mirror::status(None, &target, &all).await?, "topic", output)?;
+                        Err(Failure::from(error)
+                            .during("counting the missing messages")
+                            .advise("without --from, no source is needed"))
+                    }
+                    rows => show(&rows?, "topic", output),
+                }
             }
             Self::Promote { topics, force } => show(
                 &mirror::promote(&connect.client()?, &Selection(topics.clone()), *force).await?,

@@ -6,7 +6,13 @@ use quorate_client::{Subscription, SubscriptionNumbers};
 
 pub(super) fn backlog(facts: &Facts) -> Causes {
     let mut causes = Causes::new();
-    for subscription in &facts.subscriptions {
+    for (topic, behind) in &facts.copies {
+        if let Some(behind) = behind.filter(|behind| *behind >= facts.stuck_after) {
+            let cause = format!("the mirror of {topic} was last synced {} s ago", behind.as_secs());
+            causes.push((cause, "start `quorate mirror run`, or read its warnings".to_owned()));
+        }
+    }
+    for subscription in facts.subscriptions.iter().filter(|it| !facts.copies.contains_key(&it.topic)) {
         let numbers = subscription.numbers();
         let scheduled: u64 = numbers.depths.values().map(|(_, waiting)| waiting).sum();
         let count = numbers.backlog_messages.saturating_sub(scheduled);

@@ -3,7 +3,7 @@
 use crate::failure::Failure;
 use futures::{StreamExt, stream};
 use quorate_client::{
-    Client, ClientError, ClusterStatus, NodeId, NodeMetrics, PendingTransaction, Reason, Subscription, Topic,
+    Cause, Client, ClientError, ClusterStatus, NodeId, NodeMetrics, PendingTransaction, Reason, Subscription, Topic,
 };
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -11,6 +11,9 @@ use std::time::Duration;
 
 /// Questions in flight.
 const AT_ONCE: usize = 32;
+
+/// Longest wait for the list of mirrors, which a cluster without a majority never gives.
+const COPIES_TIME: Duration = Duration::from_secs(5);
 
 /// Values by series, such as `quorate_refused_total{limit="limits.readers"}`.
 type Series = BTreeMap<String, f64>;
@@ -23,6 +26,8 @@ pub(super) struct Facts {
     earlier_ends: BTreeMap<u64, Vec<Option<u64>>>,
     pub(super) subscriptions: Vec<Subscription>,
     pub(super) pending: Vec<PendingTransaction>,
+    /// Topics that are mirrored or being restored, with the time since their last sync.
+    pub(super) copies: BTreeMap<String, Option<Duration>>,
     pub(super) stuck_after: Duration,
     /// The questions that got no answer.
     pub(super) unknown: Vec<String>,
@@ -39,7 +44,12 @@ pub(super) struct Node {
 impl Facts {
     pub(super) async fn collect(client: &Client, watch: Duration, stuck_after: Duration) -> Result<Self, Failure> {
         let (cluster, topics, subscriptions) = (client.cluster(), client.topics(), client.subscriptions());
-        let (status, mut unknown) = (cluster.status().await?, Vec::new());
+        let status = cluster.status().await.map_err(|error| match error.cause() {
+            Cause::Unreachable => Failure::from(error)
+                .advise("check the address; if no node runs, `quorate diagnose start` on its machine says why"),
+            _ => error.into(),
+        })?;
+        let mut unknown = Vec::new();
         let ids: Vec<NodeId> = status.nodes.iter().filter(|node| node.answers).map(|node| node.node_id).collect();
         unknown.extend(status.nodes.iter().filter(|node| !node.answers).map(|node| format!("node {}", node.node_id)));
         let metrics = || ids.iter().map(async |id| Ok((*id, cluster.metrics(*id).await?)));
@@ -61,8 +71,11 @@ impl Facts {
             ask("a subscription", listed.iter().map(|it| subscriptions.get(&it.name)), &mut unknown).await;
         let pending = ask("transactions", [client.pending_transactions(None)], &mut unknown).await;
         let pending = pending.into_iter().flat_map(|it| it.transactions).collect();
+        // Needs the role `reader` and a cluster that knows imports; the other findings don't.
+        let copies = tokio::time::timeout(COPIES_TIME, quorate_archive::mirror::copies(client)).await;
+        let copies = copies.ok().and_then(Result::ok).unwrap_or_default();
         unknown.dedup();
-        Ok(Self { status, nodes, topics, earlier_ends, subscriptions, pending, stuck_after, unknown })
+        Ok(Self { status, nodes, topics, earlier_ends, subscriptions, pending, copies, stuck_after, unknown })
     }
 
     /// Counts from the start of each node and topic instead of from the first look.

@@ -33,6 +33,10 @@ pub(super) fn publishing(facts: &Facts) -> Causes {
             "bring back a majority of their replicas; `quorate cluster status` names the nodes".to_owned(),
         ));
     }
+    for (topic, _) in facts.copies.iter().filter(|(_, behind)| behind.is_none()) {
+        let cause = format!("topic {topic} is closed: its restore or first mirror sync hasn't finished");
+        causes.push((cause, "wait for that command, run it again, or delete the topic".to_owned()));
+    }
     for node in &facts.status.nodes {
         let id = node.node_id;
         if !node.answers {
