@@ -241,7 +241,7 @@ async fn every_call_is_answered_alike_by_grpc_and_by_http() {
             }
             let (value, text) = match last {
                 "partition" => (Value::U32(9), "9"),
-                "node_id" => (Value::U64(9), "9"),
+                "node_id" | "group_id" => (Value::U64(9), "9"),
                 _ => (Value::String("nothing".to_owned()), "nothing"),
             };
             message.set_field_by_name(last, value);

@@ -191,6 +191,10 @@ fn a_cluster_with_everything_looks_the_same_for_all_time() {
 /// Replicas decide by roles which changes of access they accept: another table needs a feature level of its own.
 #[test]
 fn roles_permit_the_same_for_all_time() {
+    // `cluster.import` changes no such decision: exactly those who have `access.change` have it.
+    assert!(
+        Role::ALL.iter().all(|role| role.permits(Permission::ClusterImport) == role.permits(Permission::AccessChange))
+    );
     let table = Role::ALL.iter().map(|role| {
         let permitted = Permission::ALL.iter().filter(|permission| role.permits(**permission));
         format!("{role}: {}", permitted.map(ToString::to_string).collect::<Vec<_>>().join(" "))
@@ -201,7 +205,7 @@ fn roles_permit_the_same_for_all_time() {
         subscriber: subscriptions.get subscriptions.consume
         owner: topics.get topics.create topics.update topics.delete topics.publish topics.read topics.erase subscriptions.get subscriptions.create subscriptions.update subscriptions.delete subscriptions.seek subscriptions.consume access.grant
         operator: topics.get subscriptions.get cluster.get cluster.operate
-        admin: topics.get topics.create topics.update topics.delete topics.publish topics.read topics.erase subscriptions.get subscriptions.create subscriptions.update subscriptions.delete subscriptions.seek subscriptions.consume cluster.get cluster.operate access.get access.grant access.change audit.read
+        admin: topics.get topics.create topics.update topics.delete topics.publish topics.read topics.erase subscriptions.get subscriptions.create subscriptions.update subscriptions.delete subscriptions.seek subscriptions.consume cluster.get cluster.operate access.get access.grant access.change audit.read cluster.import
         auditor: access.get audit.read
         ");
 }
