@@ -15,6 +15,7 @@ fn engine(c: &mut Criterion) {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let dir = tempfile::tempdir().unwrap();
     let storage = Storage::open_rocks(dir.path(), &RocksOptions::default()).unwrap();
+    storage.admit_level(quorate_model::level::FIRST_LEVEL + 1);
     let key = |row: u64| [b"bench".as_slice(), &row.to_be_bytes()].concat();
     let value = Bytes::from(vec![b'x'; ROW_BYTES]);
     let put = |row: u64| RowOp::Put { table: Table::State, key: key(row), value: value.clone() };

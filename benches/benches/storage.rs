@@ -14,6 +14,7 @@ fn group_commit(c: &mut Criterion) {
     for groups in [1u64, 16, 256] {
         let dir = tempfile::tempdir().unwrap();
         let storage = Storage::open_rocks(dir.path(), &RocksOptions::default()).unwrap();
+        storage.admit_level(quorate_model::level::FIRST_LEVEL + 1);
         let logs: Vec<RaftLog> = (0..groups)
             .map(|replica| {
                 let open = RaftLog::open(&storage, ReplicaId::new(replica), TailCacheLimits::default());

@@ -320,6 +320,7 @@ impl RaftGroups {
     /// Says whether the disk of this node is nearly full. A partition takes no messages unless a majority of its replicas has room.
     pub fn set_disk_is_low(&self, is_low: bool) {
         self.inner.peers.sentinel().set_disk_is_low(self.inner.config.node.get(), is_low);
+        self.inner.storage.set_disk_is_low(is_low);
     }
 
     /// Says whether the disk of this node has reached its reserve. Its replicas take no messages from their leaders then. That must come

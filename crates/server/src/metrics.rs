@@ -160,7 +160,11 @@ impl Metrics {
                 "Time since the oldest sync of a mirrored topic; 0 if there is none.",
             )?,
             log_dropped_lines: make.gauge("log_dropped_lines", "Log lines dropped because log.file was too slow.")?,
-            rocksdb: make.gauges("rocksdb", "Properties of the database, by RocksDB's names.", &["property"])?,
+            rocksdb: make.gauges(
+                "rocksdb",
+                "Properties of the database by RocksDB's names, and journal.total-file-size.",
+                &["property"],
+            )?,
             access_refused,
             access_open: make.gauge("access_open", "1 while the cluster is open: clients need no key for anything.")?,
             registry,

@@ -13,7 +13,7 @@ pub enum Table {
     Node,
     /// Votes, purge points and commit points.
     Raft,
-    /// Log entries with their payloads; payloads live in blob files and are never compacted.
+    /// Log entries with their payloads; payloads live in journal or blob files and are never compacted.
     Log,
     /// The offset index.
     Index,
@@ -22,7 +22,7 @@ pub enum Table {
 }
 
 impl Table {
-    /// Every table, in the order of their column families.
+    /// Every table, in the order of their column families. The journal stores a table's index in this array: never change it.
     pub const ALL: [Table; 5] = [Table::Node, Table::Raft, Table::Log, Table::Index, Table::State];
 
     /// The name of the column family. Persisted: never change one.

@@ -84,6 +84,9 @@ impl StorageError {
     }
 }
 
+const REBUILD: &str = "rebuild this node from its peers, do not repair it: move the folder aside, then start the node with \
+    cluster.replace_lost_disk, or join it as a new node and run `quorate node replace`";
+
 /// Why a data folder could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
@@ -94,7 +97,7 @@ pub enum OpenError {
         dir: PathBuf,
     },
     /// The database in the folder is damaged.
-    #[error("the data folder {} is corrupt: {detail}; rebuild this node from its peers, do not repair it", dir.display())]
+    #[error("the data folder {} is corrupt: {detail}; {REBUILD}", dir.display())]
     Corrupt {
         /// The data folder.
         dir: PathBuf,
@@ -104,7 +107,7 @@ pub enum OpenError {
     /// Recovery ended before writes that were known to be durable.
     #[error(
         "the data folder {} lost durable writes: {recovered} were recovered where at least {floor} had been synced; \
-         rebuild this node from its peers", dir.display()
+         {REBUILD}", dir.display()
     )]
     LostWrites {
         /// The data folder.

@@ -5,6 +5,9 @@
 //! node   [0x00]                                   layout version
 //! node   [0x01]                                   identity
 //! node   [0x02]                                   cluster map
+//! node   [0x03]                                   credentials
+//! node   [0x04]                                   progress of the journal
+//! node   [0x05][file u64]                         summary of a journal file
 //! raft   [replica u64][0x01]                      vote
 //! raft   [replica u64][0x02]                      last purged entry
 //! raft   [replica u64][0x03]                      committed
@@ -27,15 +30,17 @@ use quorate_model::{Offset, ReplicaId};
 
 /// The version of all that `docs/data-layout.md` describes, as long as the folder holds only what the first release knows.
 pub(crate) const LAYOUT_FIRST: u8 = 3;
-/// The same layout with newer commands and formats in its rows. Builds that know this version stop at a command that they don't
-/// know, so that it needn't rise with every feature level.
-pub(crate) const LAYOUT_NEWER: u8 = 4;
+/// The version of a folder with a journal and with commands above the first feature level; version 4 had only the commands. Builds
+/// that know it stop at a command that they don't know, so it needn't rise with every feature level.
+pub(crate) const LAYOUT_JOURNAL: u8 = 5;
 
 /// Tags are on disk: never change one, never use a retired one again.
 const NODE_LAYOUT: u8 = 0x00;
 const NODE_IDENTITY: u8 = 0x01;
 const NODE_CLUSTER_MAP: u8 = 0x02;
 const NODE_CREDENTIALS: u8 = 0x03;
+const NODE_JOURNAL_PROGRESS: u8 = 0x04;
+const NODE_JOURNAL_FILE: u8 = 0x05;
 const RAFT_VOTE: u8 = 0x01;
 const RAFT_PURGED: u8 = 0x02;
 const RAFT_COMMITTED: u8 = 0x03;
@@ -61,6 +66,19 @@ pub(crate) fn cluster_map() -> Vec<u8> {
 
 pub(crate) fn credentials() -> Vec<u8> {
     vec![NODE_CREDENTIALS]
+}
+
+pub(crate) fn journal_progress() -> Vec<u8> {
+    vec![NODE_JOURNAL_PROGRESS]
+}
+
+pub(crate) fn journal_file(file: u64) -> Vec<u8> {
+    [&[NODE_JOURNAL_FILE][..], &file.to_be_bytes()].concat()
+}
+
+/// The file number in a [`journal_file`] key.
+pub(crate) fn journal_file_of(key: &[u8]) -> Option<u64> {
+    Some(u64::from_be_bytes(key.get(1..)?.try_into().ok()?))
 }
 
 pub(crate) fn vote(replica: ReplicaId) -> Vec<u8> {

@@ -151,8 +151,16 @@ impl LogWriter {
         deferred.completions.push(done);
     }
 
+    /// Enqueues the deferred rows, if there are any.
+    pub(crate) fn flush_deferred(&self) {
+        if !self.shared.deferred.lock().unwrap_or_else(PoisonError::into_inner).completions.is_empty() {
+            self.write(Vec::new(), Durability::Ordered, Completion::None);
+        }
+    }
+
     /// Commits and syncs what is queued, then stops the loop. The device is gone when this returns.
     pub(crate) async fn close(&self) {
+        self.flush_deferred();
         // If the loop has ended already there is nobody to tell, and nothing left to wait for.
         let _ = self.queue.send(Message::Close);
         let mut failure = self.failure.clone();

@@ -214,4 +214,9 @@ fn deferred_rows_wait_for_the_next_write_and_precede_it() {
     let too_many = 0..=DEFERRED_OPS_MAX as u64;
     too_many.clone().for_each(|number| writer.defer(vec![row(number)], Completion::None));
     assert_eq!(step(), [Commit(too_many.collect(), Durability::Ordered)]);
+    writer.defer(vec![row(3)], Completion::None);
+    for expected in [vec![Commit(vec![3], Durability::Ordered)], Vec::new()] {
+        writer.flush_deferred();
+        assert_eq!(step(), expected);
+    }
 }

@@ -129,7 +129,7 @@ impl RaftLog {
         self.lock().committed
     }
 
-    /// Notes the commit point. Causes no fsync: after a crash an older one is as good.
+    /// Notes the commit point with the next write. After a crash an older one is as good.
     pub fn save_committed(&self, committed: Option<EntryId>) {
         let mut state = self.lock();
         state.committed = committed;
@@ -138,7 +138,7 @@ impl RaftLog {
             Some(id) => RowOp::Put { table, key, value: Bytes::copy_from_slice(&id.to_bytes()) },
             None => RowOp::Delete { table, key },
         };
-        self.storage.write_ordered(vec![op], Completion::None);
+        self.storage.write_deferred(vec![op], Completion::None);
     }
 
     /// Appends entries after the last one. They can be read when this returns, and `done` runs when they

@@ -39,6 +39,9 @@ pub(crate) trait EngineControl: Send + Sync + 'static {
     /// Named gauges.
     fn properties(&self) -> Vec<(&'static str, u64)>;
 
+    /// See [`Storage::set_disk_is_low`].
+    fn set_disk_is_low(&self, _is_low: bool) {}
+
     /// Called after the writer has stopped; frees all that keeps the folder in use.
     fn close(&self) -> BoxFuture<'static, ()>;
 }
@@ -97,6 +100,11 @@ impl Storage {
     /// that are not durable yet are kept beyond it.
     pub fn limit_tail_caches(&self, bytes: u64) {
         self.tails.set_bytes_max(bytes);
+    }
+
+    /// Says whether the disk is nearly full. While it is, the space of removed entries is reclaimed even if that takes much copying.
+    pub fn set_disk_is_low(&self, is_low: bool) {
+        self.control.set_disk_is_low(is_low);
     }
 
     pub(crate) fn tails(&self) -> &Arc<TailBudget> {
@@ -161,11 +169,11 @@ impl Storage {
 
     /// Allows rows of a feature level from now on. The first release skips commands that it doesn't know, which would make its
     /// state differ from that of other replicas. So the folder gets a layout version that it refuses, before anything newer than
-    /// the first level is written.
+    /// the first level is written. With that version, commits go to the journal.
     pub fn admit_level(&self, level: u32) {
         if level > FIRST_LEVEL {
             self.newer.get_or_init(|| {
-                let value = Bytes::from_static(&[keys::LAYOUT_NEWER]);
+                let value = Bytes::from_static(&[keys::LAYOUT_JOURNAL]);
                 let layout = RowOp::Put { table: Table::Node, key: keys::layout(), value };
                 self.write_ordered(vec![layout], Completion::None);
             });
@@ -184,10 +192,15 @@ impl Storage {
         self.writer.write(ops, Durability::Ordered, done);
     }
 
-    /// Like [`Storage::write_ordered`], but the rows wait for the next write, and are lost if there is none. For rows that a restart derives
-    /// from the log: the checkpoint that would skip their entry is such a write.
+    /// Like [`Storage::write_ordered`], but the rows wait for the next write or [`Storage::flush_deferred`]. For rows that a restart can
+    /// derive from the log: the checkpoint that would skip their entry is such a write.
     pub(crate) fn write_deferred(&self, ops: Vec<RowOp>, done: Completion) {
         self.writer.defer(ops, done);
+    }
+
+    /// Enqueues the rows that wait for a write to ride along with, such as commit indices. Call it regularly, for idle nodes.
+    pub fn flush_deferred(&self) {
+        self.writer.flush_deferred();
     }
 
     /// Like [`Storage::write`], and waits. If the future is dropped the rows are still written.

@@ -151,7 +151,7 @@ async fn a_folder_of_another_layout_is_refused() {
     storage.commit(vec![layout]).await.unwrap();
     storage.close().await;
     let error = open(dir.path()).err().unwrap();
-    assert!(matches!(error, OpenError::Layout { found: 9, supported: 4, .. }), "{error}");
+    assert!(matches!(error, OpenError::Layout { found: 9, supported: 5, .. }), "{error}");
 }
 
 #[tokio::test]
@@ -168,7 +168,7 @@ async fn a_folder_is_closed_to_the_first_release_before_it_holds_anything_newer(
     storage.admit_level(2);
     // Committed with whatever comes behind it.
     storage.commit(Vec::new()).await.unwrap();
-    assert_eq!(layout(&storage).await, [4][..]);
+    assert_eq!(layout(&storage).await, [5][..]);
     storage.close().await;
     open(dir.path()).unwrap().close().await;
 }
@@ -213,6 +213,7 @@ async fn the_identity_is_read_beside_a_storage_that_writes() {
     for entry in entries(2_000) {
         let index = entry.id.index;
         log.append(vec![entry], Completion::None);
+        storage.admit_level(if index < 1_000 { 1 } else { 2 });
         if index % 100 == 0 {
             assert_eq!(peek_identity(dir.path()).unwrap().as_ref(), Some(&identity));
         }

@@ -60,6 +60,9 @@ struct Arguments {
     /// Also close the storage, and measure how long it takes to open it again.
     #[arg(long)]
     reopen: bool,
+    /// Write as the first release does, without the journal.
+    #[arg(long)]
+    no_journal: bool,
     /// Words for the line of results.
     #[arg(long, default_value = "")]
     label: String,
@@ -70,6 +73,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let folder = tempfile::Builder::new().prefix("storage-log-").tempdir_in(&arguments.dir)?;
     let runtime = tokio::runtime::Builder::new_current_thread().build()?;
     let storage = Storage::open_rocks(folder.path(), &options(&arguments))?;
+    if !arguments.no_journal {
+        storage.admit_level(quorate_model::level::FIRST_LEVEL + 1);
+    }
 
     let meter = Meter::start()?;
     let mut load = runtime.block_on(Load::open(&storage, &arguments))?;

@@ -177,6 +177,7 @@ impl Watch {
         // The others wait for our word before they act: a new suspicion isn't kept until the next heartbeat.
         if now >= self.beat_at || word != self.word {
             self.say(&word, groups);
+            groups.storage().flush_deferred();
             self.beat_at = now + heartbeat;
         }
         for id in &changed {

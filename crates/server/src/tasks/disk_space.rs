@@ -31,7 +31,7 @@ pub(crate) async fn watch(env: Arc<dyn Env>, data_dir: PathBuf, storage: Storage
             tokio::time::sleep(LOOK_AFTER_FAILURE).await;
             continue;
         };
-        // What the database holds in memory stands in its write-ahead log, and is written once more.
+        // What the database holds in memory takes disk space when it is flushed.
         let engine = storage.metrics().engine;
         let in_memory = engine.iter().find(|(property, _)| *property == IN_MEMORY).map_or(0, |(_, bytes)| *bytes);
         space.free = space.free.saturating_sub(in_memory);

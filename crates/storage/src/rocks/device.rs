@@ -4,29 +4,61 @@ use rocksdb::{DB, WriteBatch, WriteOptions};
 
 use super::Families;
 use super::floor::Floor;
+use super::journal::{JournalFiles, JournalWriter};
 use super::reclaim::Trims;
 use super::wal;
-use crate::engine::{Durability, LogDevice, RowOp};
+use crate::engine::{Durability, LogDevice, RowOp, Table};
 use crate::error::StorageError;
+use crate::keys;
 
 /// Blocks inside `commit`: it runs on the writer's own thread, which has nothing else to do.
 pub(crate) struct RocksDevice {
     /// Before the database: it is written once more when it is dropped, still under the database's lock.
     floor: Floor,
     trims: Trims,
-    /// Everything up to this number has been synced.
+    /// The last sequence number that was synced in RocksDB's write-ahead log.
     synced: u64,
+    files: Arc<JournalFiles>,
+    /// `None` as long as the first release must be able to open the folder.
+    journal: Option<JournalWriter>,
+    has_failed: bool,
     db: Arc<DB>,
 }
 
 impl RocksDevice {
-    pub(super) fn new(db: Arc<DB>, floor: Floor, trims: Trims) -> RocksDevice {
+    pub(super) fn new(
+        db: Arc<DB>,
+        floor: Floor,
+        trims: Trims,
+        files: Arc<JournalFiles>,
+        journal: Option<JournalWriter>,
+    ) -> RocksDevice {
         // What recovery found it has written to files and synced.
         let synced = db.latest_sequence_number();
-        RocksDevice { floor, trims, synced, db }
+        RocksDevice { floor, trims, synced, files, journal, has_failed: false, db }
     }
 
     fn write(&mut self, ops: &[RowOp], durability: Durability) -> Result<(), StorageError> {
+        if let Some(journal) = &mut self.journal {
+            journal.commit(ops, durability)?;
+            if durability == Durability::Synced {
+                self.floor.raise(journal.synced())?;
+            }
+            if journal.is_full() {
+                journal.seal()?;
+                self.trims.note_sealed_file();
+            }
+        } else {
+            self.write_through_wal(ops, durability)?;
+            if ops.iter().any(allows_journal) {
+                self.journal = Some(JournalWriter::start(&self.db, &self.files)?);
+            }
+        }
+        self.trims.note(ops);
+        Ok(())
+    }
+
+    fn write_through_wal(&mut self, ops: &[RowOp], durability: Durability) -> Result<(), StorageError> {
         let families = Families::of(&self.db)?;
         let mut batch = WriteBatch::default();
         // First, where `wal` looks for it; kept by the write-ahead log only.
@@ -51,20 +83,29 @@ impl RocksDevice {
             self.synced = self.db.latest_sequence_number();
             self.floor.raise(self.synced)?;
         }
-        self.trims.note(ops);
         Ok(())
     }
+}
+
+fn allows_journal(op: &RowOp) -> bool {
+    matches!(op, RowOp::Put { table: Table::Node, key, value } if *key == keys::layout() && **value == [keys::LAYOUT_JOURNAL])
 }
 
 impl Drop for RocksDevice {
     /// No flush and no compaction may end after the floor was written for the last time: the floor wouldn't know of it.
     fn drop(&mut self) {
+        if !self.has_failed
+            && let Some(Err(error)) = self.journal.as_mut().map(JournalWriter::seal)
+        {
+            tracing::warn!(%error, "the journal could not be sealed; the next start replays it");
+        }
+        // Also flushes the rows that were written without the write-ahead log.
         self.db.cancel_all_background_work(true);
     }
 }
 
 impl LogDevice for RocksDevice {
     async fn commit(&mut self, ops: Vec<RowOp>, durability: Durability) -> Result<(), StorageError> {
-        self.write(&ops, durability)
+        self.write(&ops, durability).inspect_err(|_| self.has_failed = true)
     }
 }

@@ -1,12 +1,14 @@
 //! The engine of production: one RocksDB for all groups of a node.
 //!
 //! ```text
-//! DIR/db/       the database: column families node, raft, log, index, state, and one WAL for all
+//! DIR/db/       the database: column families node, raft, log, index, state
+//! DIR/journal/  recent commits and large log entries (see `journal`)
 //! DIR/floor     how many writes are known to be durable (see `floor`)
 //! ```
 
 mod device;
 mod floor;
+mod journal;
 mod manifest;
 mod open;
 mod peek;
@@ -20,7 +22,7 @@ pub(crate) use open::open;
 pub use peek::peek_identity;
 pub use settings::RocksOptions;
 
-use rocksdb::{ColumnFamily, DB};
+use rocksdb::{ColumnFamily, DB, FlushOptions};
 
 use crate::engine::Table;
 use crate::error::StorageError;
@@ -38,6 +40,37 @@ impl<'db> Families<'db> {
 
     fn get(&self, table: Table) -> &'db ColumnFamily {
         self.0[table as usize]
+    }
+}
+
+/// Flushes all tables atomically, and waits. A table must never be flushed alone: it would be ahead of the journal's progress.
+fn flush(db: &DB) -> Result<(), StorageError> {
+    // Twice, because RocksDB 11 waits for the wrong memtable ids in an atomic flush: the first call may return when an earlier flush
+    // has ended. The second call then waits for the first one's.
+    for _ in 0..2 {
+        db.flush_cfs_opt(&Families::of(db)?.0, &FlushOptions::default())?;
+    }
+    Ok(())
+}
+
+/// RocksDB slows writes down from 20 files on level 0.
+const LEVEL_0_FILES_MAX: u64 = 16;
+
+/// Starts a [`flush`] in the background. Returns false if the database is too busy for it.
+fn start_flush(db: &DB) -> Result<bool, StorageError> {
+    // Even a flush in the background makes its caller wait until it would stall no writes.
+    for family in Families::of(db)?.0 {
+        let count = |property: &str| db.property_int_value_cf(family, property).map(Option::unwrap_or_default);
+        if count("rocksdb.num-immutable-mem-table")? > 0 || count("rocksdb.num-files-at-level0")? >= LEVEL_0_FILES_MAX {
+            return Ok(false);
+        }
+    }
+    let mut options = FlushOptions::default();
+    options.set_wait(false);
+    match db.flush_cfs_opt(&Families::of(db)?.0, &options) {
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == rocksdb::ErrorKind::TryAgain => Ok(false),
+        Err(error) => Err(error.into()),
     }
 }
 

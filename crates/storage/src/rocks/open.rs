@@ -13,6 +13,7 @@ use rocksdb::{Cache, DB, WriteOptions};
 use super::Families;
 use super::device::RocksDevice;
 use super::floor::Floor;
+use super::journal::{JournalFiles, Recovery};
 use super::manifest::{Manifest, ManifestFloor};
 use super::reader::RocksReader;
 use super::reclaim::Reclaimer;
@@ -49,21 +50,29 @@ pub(crate) fn open(dir: &Path, options: &RocksOptions) -> Result<RocksParts, Ope
 
     // Only now, under the database's lock, is the floor ours to read and write.
     let mut floor = Floor::open(&dir.join("floor")).map_err(io)?;
-    let recovered = db.latest_sequence_number();
+    let db = Arc::new(db);
+    let files = Arc::new(JournalFiles::open(dir, options.journal_file_bytes()).map_err(io)?);
+    let recovery = Recovery::replay(&db, &files).map_err(|error| refusal(dir, error))?;
+    let (recovered, proved) = match &recovery {
+        Some(journal) => (journal.recovered, journal.proved),
+        None => (db.latest_sequence_number(), proved),
+    };
     if (recovered < floor.noted() || recovered < proved) && !is_planted(Bug::FlipTakenForTornTail) {
         // Recovery has dropped the proof, and the next attempt must be refused as well.
         floor.keep(proved).map_err(io)?;
         return Err(OpenError::LostWrites { dir: dir.to_owned(), floor: floor.noted(), recovered });
     }
 
+    let journal = recovery.map(Recovery::finish).transpose().map_err(|error| refusal(dir, error))?;
     floor.watch(Manifest::of(&database)).map_err(io)?;
 
-    let db = Arc::new(db);
-    let reader = Arc::new(RocksReader::start(&db, options.reader_threads).map_err(io)?);
-    let reclaimer =
-        Arc::new(Reclaimer::start(&db, options.reclaim_delay, options.log_buffer_bytes() as u64).map_err(io)?);
-    let device = RocksDevice::new(Arc::clone(&db), floor, reclaimer.trims());
-    Ok(RocksParts { device, control: RocksControl { db: Arc::downgrade(&db), reader, reclaimer } })
+    let reader = Arc::new(RocksReader::start(&db, &files, options.reader_threads).map_err(io)?);
+    let reclaimer = Arc::new(
+        Reclaimer::start(&db, Arc::clone(&files), options.reclaim_delay, options.log_buffer_bytes() as u64)
+            .map_err(io)?,
+    );
+    let device = RocksDevice::new(Arc::clone(&db), floor, reclaimer.trims(), Arc::clone(&files), journal);
+    Ok(RocksParts { device, control: RocksControl { db: Arc::downgrade(&db), files, reader, reclaimer } })
 }
 
 /// Whether files in `dir` can bypass the page cache. Some file systems, such as older tmpfs, have nothing else.
@@ -174,14 +183,18 @@ fn blob_files(database: &Path) -> std::io::Result<(u64, u64)> {
 }
 
 pub(super) fn open_error(dir: &Path, error: rocksdb::Error) -> OpenError {
-    let dir = dir.to_owned();
     // The engine has no kind of its own for a lock that somebody holds; these are its two sentences,
     // for a lock held by another process and by this one.
     let text = error.to_string();
     if text.contains("While lock file") || text.contains("lock hold by current process") {
-        return OpenError::InUse { dir };
+        return OpenError::InUse { dir: dir.to_owned() };
     }
-    match StorageError::from(error) {
+    refusal(dir, error.into())
+}
+
+fn refusal(dir: &Path, error: StorageError) -> OpenError {
+    let dir = dir.to_owned();
+    match error {
         StorageError::Corruption { detail } => OpenError::Corrupt { dir, detail },
         other => OpenError::Io { dir, detail: other.to_string() },
     }
@@ -199,12 +212,9 @@ fn check_layout(dir: &Path, db: &DB) -> Result<(), OpenError> {
         db.put_cf_opt(node, keys::layout(), [keys::LAYOUT_FIRST], &synced)?;
         Ok(Some(keys::LAYOUT_FIRST))
     };
-    let dir = dir.to_owned();
-    match check() {
-        Ok(Some(keys::LAYOUT_FIRST | keys::LAYOUT_NEWER)) => Ok(()),
-        Ok(found) => Err(OpenError::Layout { dir, found: found.unwrap_or(0), supported: keys::LAYOUT_NEWER }),
-        Err(StorageError::Corruption { detail }) => Err(OpenError::Corrupt { dir, detail }),
-        Err(error) => Err(OpenError::Io { dir, detail: error.to_string() }),
+    match check().map_err(|error| refusal(dir, error))?.unwrap_or(0) {
+        keys::LAYOUT_FIRST..=keys::LAYOUT_JOURNAL => Ok(()),
+        found => Err(OpenError::Layout { dir: dir.to_owned(), found, supported: keys::LAYOUT_JOURNAL }),
     }
 }
 
@@ -212,6 +222,7 @@ fn check_layout(dir: &Path, db: &DB) -> Result<(), OpenError> {
 pub(crate) struct RocksControl {
     /// Weak, so that the database closes with its writer and readers.
     db: Weak<DB>,
+    files: Arc<JournalFiles>,
     reader: Arc<RocksReader>,
     reclaimer: Arc<Reclaimer>,
 }
@@ -250,7 +261,12 @@ impl EngineControl for RocksControl {
         };
         let whole = |name| Some((name, db.property_int_value(name).ok().flatten()?));
         let sums = FAMILY_PROPERTIES.into_iter().map(family_sum);
-        sums.chain(DATABASE_PROPERTIES.into_iter().filter_map(whole)).collect()
+        let journal = ("journal.total-file-size", self.files.total_bytes());
+        sums.chain(DATABASE_PROPERTIES.into_iter().filter_map(whole)).chain([journal]).collect()
+    }
+
+    fn set_disk_is_low(&self, is_low: bool) {
+        self.reclaimer.set_disk_is_low(is_low);
     }
 
     fn close(&self) -> BoxFuture<'static, ()> {

@@ -10,10 +10,11 @@ use rocksdb::{DB, ReadOptions};
 use tokio::sync::oneshot;
 
 use super::Families;
+use super::journal::{JournalFiles, Resolver};
 use crate::engine::{Direction, RowReader, ScanLimit, Table, get_many};
 use crate::error::StorageError;
 
-type Job = Box<dyn FnOnce(&DB) + Send>;
+type Job = Box<dyn FnOnce(&DB, &mut Resolver<'_>) + Send>;
 
 /// A few threads that do nothing but read, so that a slow disk never holds up a heartbeat.
 pub(super) struct RocksReader {
@@ -23,16 +24,16 @@ pub(super) struct RocksReader {
 }
 
 impl RocksReader {
-    pub(super) fn start(db: &Arc<DB>, threads: usize) -> io::Result<RocksReader> {
+    pub(super) fn start(db: &Arc<DB>, files: &Arc<JournalFiles>, threads: usize) -> io::Result<RocksReader> {
         let (jobs, queue) = mpsc::channel();
         let queue = Arc::new(Mutex::new(queue));
         let mut ended = Vec::new();
         for number in 0..threads.max(1) {
             let (end, at_end) = oneshot::channel();
-            let (queue, db) = (Arc::clone(&queue), Arc::clone(db));
+            let (queue, db, files) = (Arc::clone(&queue), Arc::clone(db), Arc::clone(files));
             thread::Builder::new().name(format!("quorate-read-{number}")).spawn(move || {
                 while let Some(job) = next_job(&queue) {
-                    job(&db);
+                    job(&db, &mut files.resolver());
                 }
                 drop(db);
                 // Nobody waits for the end if the storage was dropped without being closed.
@@ -54,12 +55,12 @@ impl RocksReader {
 
     fn run<T: Send + 'static>(
         &self,
-        read: impl FnOnce(&DB) -> Result<T, StorageError> + Send + 'static,
+        read: impl FnOnce(&DB, &mut Resolver<'_>) -> Result<T, StorageError> + Send + 'static,
     ) -> BoxFuture<'static, Result<T, StorageError>> {
         let (answer, answered) = oneshot::channel();
-        let job: Job = Box::new(move |db| {
+        let job: Job = Box::new(move |db, resolver| {
             // The caller may have given up; its answer is then dropped.
-            let _ = answer.send(read(db));
+            let _ = answer.send(read(db, resolver));
         });
         if let Some(jobs) = &*self.jobs.lock().unwrap_or_else(PoisonError::into_inner) {
             // If no thread is left the job is dropped, and the caller sees `Closed` just as well.
@@ -71,9 +72,9 @@ impl RocksReader {
 
 impl RowReader for RocksReader {
     fn get(&self, table: Table, key: Vec<u8>) -> BoxFuture<'static, Result<Option<Bytes>, StorageError>> {
-        self.run(move |db| {
-            let value = db.get_cf(Families::of(db)?.get(table), key)?;
-            Ok(value.map(Bytes::from))
+        self.run(move |db, resolver| {
+            let row = db.get_pinned_cf(Families::of(db)?.get(table), key)?;
+            row.map(|row| resolver.value(table, &row)).transpose()
         })
     }
 
@@ -83,9 +84,11 @@ impl RowReader for RocksReader {
         keys: Vec<Vec<u8>>,
         bytes_max: u64,
     ) -> BoxFuture<'static, Result<Vec<Option<Bytes>>, StorageError>> {
-        self.run(move |db| {
+        self.run(move |db, resolver| {
             let family = Families::of(db)?.get(table);
-            get_many(keys, bytes_max, |key| Ok(db.get_cf(family, key)?))
+            get_many(keys, bytes_max, |key| {
+                db.get_pinned_cf(family, key)?.map(|row| resolver.value(table, &row)).transpose()
+            })
         })
     }
 
@@ -96,12 +99,13 @@ impl RowReader for RocksReader {
         limit: ScanLimit,
         direction: Direction,
     ) -> BoxFuture<'static, Result<Vec<(Bytes, Bytes)>, StorageError>> {
-        self.run(move |db| scan(db, table, range, limit, direction))
+        self.run(move |db, resolver| scan(db, resolver, table, range, limit, direction))
     }
 }
 
 fn scan(
     db: &DB,
+    resolver: &mut Resolver<'_>,
     table: Table,
     range: Range<Vec<u8>>,
     limit: ScanLimit,
@@ -123,8 +127,9 @@ fn scan(
     while rows.len() < limit.rows.max(1)
         && let Some((key, value)) = cursor.item()
     {
+        let value = resolver.value(table, value)?;
         bytes += value.len() as u64;
-        rows.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
+        rows.push((Bytes::copy_from_slice(key), value));
         if bytes >= limit.bytes {
             break;
         }

@@ -9,12 +9,14 @@ use rocksdb::{BottommostLevelCompaction, CompactOptions, DB};
 use tokio::sync::oneshot;
 use tracing::{debug, warn};
 
-use super::Families;
+use super::journal::{self, JournalFiles};
+use super::{Families, flush};
 use crate::engine::{RowOp, Table};
 use crate::error::StorageError;
 use crate::keys;
 
-/// Gives the space of deleted log entries back to the file system, in two steps that are both driven by need.
+/// Gives the space of deleted log entries back to the file system: that of journal files ([`journal::collect`]), then that of blob
+/// files, in two steps that are both driven by need.
 ///
 /// ```text
 ///   range deletion ──▶ memtable ─ 1. flush, compact keys ─▶ the blob files of its entries are garbage:
@@ -62,6 +64,13 @@ struct State {
     deleted: bool,
     /// Nobody knows what went before the last stop.
     fresh: bool,
+    /// Minimum wait before the next pass, unless replicas were deleted.
+    pause: Duration,
+    /// Journal files sealed since the last survey.
+    sealed_files: u32,
+    /// The garbage share that an interrupted collection of the journal aimed at.
+    unfinished: Option<f64>,
+    disk_is_low: bool,
     closing: bool,
 }
 
@@ -70,12 +79,29 @@ struct State {
 const GARBAGE_SHARE_MAX: f64 = 1.0 / 3.0;
 /// The same after the deletion of whole replicas: rare, and asked for by somebody who may need the space.
 const GARBAGE_SHARE_AFTER_DELETION: f64 = 1.0 / 8.0;
+/// Garbage share of the journal while the disk is nearly full: its files mix all topics, so shortening one frees nothing otherwise.
+const GARBAGE_SHARE_ON_LOW_DISK: f64 = 1.0 / 50.0;
 /// How often to look whether enough has been moved.
 const POLL_EVERY: Duration = Duration::from_millis(50);
 /// An engine that has been idle for so long finds nothing more to move.
 const IDLE_MAX: Duration = Duration::from_secs(1);
 
+/// Choosing journal files reads a row for each file. The pause after it is this many times as long, so that a large journal costs
+/// at most 2 % of a processor.
+const PAUSE_PER_SURVEY: u32 = 50;
+
+/// Sealed journal files after which a pass starts without its delay, and interrupts the moving of entries.
+const SEALED_FILES_MAX: u32 = 8;
+
 impl Trims {
+    /// Asks for a pass: a journal file without large entries is garbage as soon as it is sealed.
+    pub(super) fn note_sealed_file(&self) {
+        let mut state = self.0.lock();
+        state.since.get_or_insert_with(Instant::now);
+        state.sealed_files += 1;
+        self.0.changed.notify_one();
+    }
+
     /// Notes what a commit deleted from the log.
     pub(super) fn note(&self, ops: &[RowOp]) {
         for op in ops {
@@ -109,7 +135,9 @@ impl Shared {
             if state.closing {
                 return None;
             }
-            let left = state.since.map(|since| self.delay.saturating_sub(since.elapsed()));
+            let delay = if state.sealed_files < SEALED_FILES_MAX { self.delay } else { Duration::ZERO };
+            let delay = if state.deleted || state.disk_is_low { delay } else { delay.max(state.pause) };
+            let left = state.since.map(|since| delay.saturating_sub(since.elapsed()));
             state = match left {
                 Some(Duration::ZERO) => break,
                 Some(left) => self.changed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0,
@@ -131,13 +159,26 @@ impl Shared {
         state.deleted |= task.garbage_share_max == GARBAGE_SHARE_AFTER_DELETION;
     }
 
+    fn is_journal_due(&self) -> bool {
+        self.lock().sealed_files >= SEALED_FILES_MAX
+    }
+
+    fn is_closing(&self) -> bool {
+        self.lock().closing
+    }
+
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Reclaimer {
-    pub(super) fn start(db: &Arc<DB>, delay: Duration, bytes_min: u64) -> io::Result<Reclaimer> {
+    pub(super) fn start(
+        db: &Arc<DB>,
+        files: Arc<JournalFiles>,
+        delay: Duration,
+        bytes_min: u64,
+    ) -> io::Result<Reclaimer> {
         // What went shortly before the last stop is not known any more, so the first pass looks at everything.
         let state = State { since: Some(Instant::now()), fresh: true, ..State::default() };
         let shared = Arc::new(Shared { state: Mutex::new(state), changed: Condvar::new(), delay, bytes_min });
@@ -148,7 +189,7 @@ impl Reclaimer {
             while let Some(task) = work.next()
                 && let Some(db) = db.upgrade()
             {
-                match reclaim(&db, &task, &work) {
+                match reclaim(&db, &files, &task, &work) {
                     Ok(true) => work.lock().trimmed.retain(|replica, range| task.trimmed.get(replica) != Some(range)),
                     Ok(false) => {}
                     Err(StorageError::Closed) => break,
@@ -170,6 +211,14 @@ impl Reclaimer {
         Trims(Arc::clone(&self.shared))
     }
 
+    pub(super) fn set_disk_is_low(&self, is_low: bool) {
+        let mut state = self.shared.lock();
+        if !std::mem::replace(&mut state.disk_is_low, is_low) && is_low {
+            state.since.get_or_insert_with(Instant::now);
+            self.shared.changed.notify_one();
+        }
+    }
+
     /// Ends the thread; compactions under way are given up, and cost nothing but their work.
     pub(super) async fn close(&self, db: Option<Arc<DB>>) {
         self.shared.lock().closing = true;
@@ -184,8 +233,27 @@ impl Reclaimer {
     }
 }
 
+/// Collects the journal until its garbage is within bounds, or until newly sealed files need a look.
+fn collect_journal(db: &DB, files: &JournalFiles, task: &Task, shared: &Shared) -> Result<(), StorageError> {
+    let (unfinished, disk_is_low) = {
+        let state = shared.lock();
+        (state.unfinished, state.disk_is_low)
+    };
+    let share = task.garbage_share_max.min(unfinished.unwrap_or(1.0));
+    let started = Instant::now();
+    let chosen = journal::plan(db, files, if disk_is_low { GARBAGE_SHARE_ON_LOW_DISK } else { share });
+    let pause = started.elapsed() * PAUSE_PER_SURVEY;
+    shared.lock().sealed_files = 0;
+    let is_done = journal::collect(db, files, chosen?, || shared.is_closing() || shared.is_journal_due())?;
+    let mut state = shared.lock();
+    (state.unfinished, state.pause) = if is_done { (None, pause) } else { (Some(share), Duration::ZERO) };
+    Ok(())
+}
+
 /// True if the rows were worth a compaction.
-fn reclaim(db: &DB, task: &Task, shared: &Shared) -> Result<bool, StorageError> {
+fn reclaim(db: &DB, files: &JournalFiles, task: &Task, shared: &Shared) -> Result<bool, StorageError> {
+    collect_journal(db, files, task, shared)?;
+
     let families = Families::of(db)?;
     let log = families.get(Table::Log);
     let property = |name: &str| db.property_int_value_cf(log, name).ok().flatten().unwrap_or(0);
@@ -203,7 +271,7 @@ fn reclaim(db: &DB, task: &Task, shared: &Shared) -> Result<bool, StorageError> 
 
     let started = Instant::now();
     let blob_bytes = property("rocksdb.total-blob-file-size");
-    db.flush_cf(log)?;
+    flush(db)?;
     let mut options = CompactOptions::default();
     options.set_exclusive_manual_compaction(false);
     options.set_bottommost_level_compaction(BottommostLevelCompaction::Skip);
@@ -215,7 +283,11 @@ fn reclaim(db: &DB, task: &Task, shared: &Shared) -> Result<bool, StorageError> 
     };
     let garbage = garbage_share();
     if garbage > task.garbage_share_max {
-        let enough = || shared.lock().closing || garbage_share() <= task.garbage_share_max;
+        let enough = || {
+            // Moving may take minutes, in which the journal must not grow unchecked.
+            let has_failed = shared.is_journal_due() && collect_journal(db, files, task, shared).is_err();
+            has_failed || shared.is_closing() || garbage_share() <= task.garbage_share_max
+        };
         move_payloads(db, &families, task.garbage_share_max, enough)?;
     }
     debug!(

@@ -44,6 +44,11 @@ impl RocksOptions {
         self.log_buffer_bytes() as u64 / 32
     }
 
+    /// Size at which a journal file is sealed: 32 MiB by default.
+    pub(super) fn journal_file_bytes(&self) -> u64 {
+        self.log_buffer_bytes() as u64 / 2
+    }
+
     fn small_buffer_bytes(&self) -> usize {
         self.log_buffer_bytes() / 16
     }
@@ -81,6 +86,8 @@ pub(super) fn database_options(settings: &RocksOptions, cache: &Cache, direct_io
     options.create_if_missing(true);
     options.create_missing_column_families(true);
     options.set_paranoid_checks(true);
+    // Recovery from the journal needs all tables at the same commit.
+    options.set_atomic_flush(true);
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     options.set_track_and_verify_wals_in_manifest(true);
     // Recycled files gained nothing that could be measured any more, and would mix records of two lives.
@@ -125,8 +132,8 @@ pub(super) fn column_families(settings: &RocksOptions, cache: &Cache) -> Vec<Col
     Table::ALL.into_iter().map(family).collect()
 }
 
-/// Payloads go to blob files, which compaction does not rewrite: each byte is written to the WAL and to one
-/// blob file. They are not compressed here because batches come compressed.
+/// Entries that don't stay in the journal go to blob files, which compaction does not rewrite.
+/// They are not compressed here because batches come compressed.
 fn log_family(family: &mut Options, settings: &RocksOptions) {
     family.set_write_buffer_size(settings.log_buffer_bytes());
     family.set_compression_type(DBCompressionType::None);

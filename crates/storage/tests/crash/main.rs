@@ -15,7 +15,7 @@ use crate::world::{History, World};
 
 /// How many runs it takes until the rarest thing below has happened many times.
 const SIM_RUNS: u64 = 300;
-const ROCKS_RUNS: u64 = 6;
+const ROCKS_RUNS: u64 = 12;
 
 /// What the runs must have seen; a suite that never lost a write has shown nothing.
 #[derive(Debug, Default)]
@@ -112,8 +112,9 @@ fn rocksdb_closed_and_opened_again_has_everything() {
         runtime.block_on(async {
             let mut rng = Rng::with_seed(seed);
             let mut history = History::new();
-            for _life in 0..4 {
+            for life in 0..4 {
                 let storage = open(dir.path()).unwrap();
+                storage.admit_level(if life == 0 { 1 } else { level(seed) });
                 let world = World::open(&storage).await.unwrap();
                 assert_eq!(history.recovered(&world.found().await), 0);
                 run_steps(&world, &mut history, &mut rng).await;
@@ -137,6 +138,7 @@ fn rocksdb_killed_or_cut_short_recovers_a_prefix_or_refuses() {
             let mut rng = Rng::with_seed(seed);
             let mut history = History::new();
             let storage = open(dir.path()).unwrap();
+            storage.admit_level(level(seed));
             let world = World::open(&storage).await.unwrap();
             run_steps(&world, &mut history, &mut rng).await;
             // So that the copies are of files at rest.
@@ -150,7 +152,7 @@ fn rocksdb_killed_or_cut_short_recovers_a_prefix_or_refuses() {
             assert_eq!(&world.found().await, history.latest(), "the page cache keeps everything");
             storage.close().await;
 
-            shorten_wal(cut.path(), &mut rng);
+            shorten_log(cut.path(), &mut rng);
             // The disk lied about the last writes, so none of them counts as acknowledged here.
             history.forget_acknowledgements();
             match open(cut.path()) {
@@ -170,6 +172,11 @@ fn rocksdb_killed_or_cut_short_recovers_a_prefix_or_refuses() {
     assert!(shortened + refused > 0);
 }
 
+/// Every second run uses the journal.
+fn level(seed: u64) -> u32 {
+    1 + (seed % 2) as u32
+}
+
 fn open(dir: &Path) -> Result<Storage, OpenError> {
     // A small buffer, so that rows also come back from files and blobs.
     Storage::open_rocks(dir, &RocksOptions { memory_bytes: 1 << 20, ..RocksOptions::default() })
@@ -186,8 +193,8 @@ async fn run_steps(world: &World, history: &mut History, rng: &mut Rng) {
 
 fn copy(dir: &Path) -> tempfile::TempDir {
     let copy = tempfile::tempdir().unwrap();
-    std::fs::create_dir(copy.path().join("db")).unwrap();
-    for part in ["", "db"] {
+    for part in ["", "db", "journal"] {
+        std::fs::create_dir_all(copy.path().join(part)).unwrap();
         for file in std::fs::read_dir(dir.join(part)).unwrap() {
             let file = file.unwrap();
             if file.file_type().unwrap().is_file() {
@@ -198,11 +205,12 @@ fn copy(dir: &Path) -> tempfile::TempDir {
     copy
 }
 
-/// Takes some bytes off the end of the newest write-ahead log.
-fn shorten_wal(dir: &Path, rng: &mut Rng) {
-    let files = std::fs::read_dir(dir.join("db")).unwrap().map(|file| file.unwrap().path());
-    let newest = files.filter(|path| path.extension().is_some_and(|extension| extension == "log")).max().unwrap();
-    let file = std::fs::OpenOptions::new().read(true).write(true).open(&newest).unwrap();
-    let len = file.metadata().unwrap().len();
+/// Takes some bytes off the end of the newest journal file, or else of the newest write-ahead log.
+fn shorten_log(dir: &Path, rng: &mut Rng) {
+    let files = |part| std::fs::read_dir(dir.join(part)).unwrap().map(|file| file.unwrap().path());
+    let logs = files("db").filter(|path| path.extension().is_some_and(|extension| extension == "log"));
+    let newest = files("journal").max().or(logs.max()).unwrap();
+    let len = std::fs::read(&newest).unwrap().iter().rposition(|byte| *byte != 0).unwrap() as u64 + 1;
+    let file = std::fs::OpenOptions::new().write(true).open(&newest).unwrap();
     file.set_len(len - rng.u64(1..=len.min(20_000))).unwrap();
 }

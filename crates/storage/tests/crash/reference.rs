@@ -106,7 +106,7 @@ impl Reference {
         let entry = |index| {
             let kind = rng.choice([EntryKind::Blank, EntryKind::Command, EntryKind::Membership]).unwrap();
             // Some bodies become blobs in the real engine, some don't.
-            let body = if kind == EntryKind::Command { random_bytes(rng, 0..=3000) } else { Bytes::new() };
+            let body = if kind == EntryKind::Command { random_bytes(rng, 0..=6000) } else { Bytes::new() };
             LogEntry { id: EntryId { term, index }, kind, body }
         };
         (first..).take(count).map(entry).collect()

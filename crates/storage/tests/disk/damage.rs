@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use fastrand::Rng;
-use quorate_storage::{Completion, OpenError, Storage};
+use quorate_storage::{Completion, OpenError, RocksOptions, RowOp, Storage, Table};
 
-use crate::journal::{self, Promises, Refusal, entry, next_index, verify, vote};
+use crate::logs::{self, Promises, Refusal, entry, next_index, verify, vote};
 
 const CASES: u64 = 12;
 
@@ -22,10 +23,10 @@ struct Folder {
 impl Folder {
     /// With rows in all kinds of files, closed in peace.
     async fn closed() -> Folder {
-        let dir = journal::folder_in_memory();
+        let dir = logs::folder_in_memory();
         let mut promises = Promises::new();
         for _ in 0..2 {
-            let storage = journal::open(dir.path()).unwrap();
+            let storage = logs::open(dir.path()).unwrap();
             write(&storage, &mut promises, 150).await;
             storage.close().await;
         }
@@ -35,11 +36,24 @@ impl Folder {
     /// As a kill leaves it: the newest rows are in the write-ahead log only.
     async fn killed() -> Folder {
         let Folder { dir, mut promises } = Folder::closed().await;
-        let storage = journal::open(dir.path()).unwrap();
+        let storage = logs::open(dir.path()).unwrap();
         write(&storage, &mut promises, 20).await;
         let killed = copy(dir.path());
         storage.close().await;
         Folder { dir: killed, promises }
+    }
+
+    /// Switched to the journal after it was written to: as a kill leaves it, and closed in peace.
+    async fn with_journal() -> [Folder; 2] {
+        let Folder { dir, mut promises } = Folder::closed().await;
+        // Enough memory for the last commits to be in the journal only.
+        let options = RocksOptions { memory_bytes: 4 << 20, reclaim_delay: Duration::MAX, ..RocksOptions::default() };
+        let storage = Storage::open_rocks(dir.path(), &options).unwrap();
+        storage.admit_level(logs::JOURNAL);
+        write(&storage, &mut promises, 250).await;
+        let killed = Folder { dir: copy(dir.path()), promises: promises.clone() };
+        storage.close().await;
+        [killed, Folder { dir, promises }]
     }
 
     fn copy(&self) -> Folder {
@@ -47,7 +61,7 @@ impl Folder {
     }
 
     fn files(&self, kind: &str) -> Vec<PathBuf> {
-        let all = std::fs::read_dir(self.dir.path().join("db")).unwrap().map(|file| file.unwrap().path());
+        let all = listing(self.dir.path()).into_keys().map(|file| self.dir.path().join(file));
         let is_kind = |path: &PathBuf| {
             let name = path.file_name().unwrap().to_string_lossy().into_owned();
             name.ends_with(kind) || name.starts_with(kind)
@@ -63,7 +77,7 @@ impl Folder {
 }
 
 async fn write(storage: &Storage, promises: &mut Promises, entries: u64) {
-    for log in journal::open_logs(storage).await.unwrap() {
+    for log in logs::open_logs(storage).await.unwrap() {
         let promised = promises.entry(log.replica()).or_default();
         promised.vote += 1;
         log.save_vote(vote(promised.vote)).await.unwrap();
@@ -84,8 +98,10 @@ async fn write(storage: &Storage, promises: &mut Promises, entries: u64) {
 fn copy(dir: &Path) -> tempfile::TempDir {
     loop {
         let before = listing(dir);
-        let copy = journal::folder_in_memory();
-        std::fs::create_dir(copy.path().join("db")).unwrap();
+        let copy = logs::folder_in_memory();
+        for part in ["db", "journal"] {
+            std::fs::create_dir(copy.path().join(part)).unwrap();
+        }
         let copied = before.keys().all(|file| std::fs::copy(dir.join(file), copy.path().join(file)).is_ok());
         if copied && listing(dir) == before {
             return copy;
@@ -95,7 +111,7 @@ fn copy(dir: &Path) -> tempfile::TempDir {
 
 fn listing(dir: &Path) -> BTreeMap<PathBuf, Option<u64>> {
     let mut files = BTreeMap::new();
-    for part in ["", "db"] {
+    for part in ["", "db", "journal"] {
         for file in std::fs::read_dir(dir.join(part)).unwrap() {
             let file = file.unwrap();
             if file.file_type().is_ok_and(|kind| kind.is_file()) {
@@ -172,7 +188,7 @@ async fn a_flip_in_the_length_of_any_record_of_the_manifest_is_refused() {
 async fn a_flip_in_the_length_of_the_last_record_of_the_manifest_is_refused_whenever_it_was_written() {
     let mut folder = Folder::closed().await;
     for _ in 0..10 {
-        let storage = journal::open(folder.dir.path()).unwrap();
+        let storage = logs::open(folder.dir.path()).unwrap();
         while !is_flushing(&storage) {
             write(&storage, &mut folder.promises, 10).await;
         }
@@ -258,12 +274,12 @@ async fn damage_before_a_later_commit_is_proved_by_that_commit() {
 #[tokio::test]
 async fn a_torn_end_opens() {
     let Folder { dir, promises } = Folder::killed().await;
-    let storage = journal::open(dir.path()).unwrap();
-    let log = journal::open_logs(&storage).await.unwrap().remove(0);
+    let storage = logs::open(dir.path()).unwrap();
+    let log = logs::open_logs(&storage).await.unwrap().remove(0);
     storage.commit(Vec::new()).await.unwrap();
     let killed = Folder { dir: copy(dir.path()), promises: promises.clone() };
     let before = len(&killed.files(".log").pop().unwrap());
-    log.save_committed(Some(journal::id(7)));
+    log.save_committed(Some(logs::id(7)));
     // In the file as soon as it can be read, and not synced.
     let (done, readable) = tokio::sync::oneshot::channel();
     storage.write_ordered(Vec::new(), Completion::call(|result| done.send(result).unwrap()));
@@ -281,5 +297,103 @@ async fn a_torn_end_opens() {
         let case = torn.copy();
         flip(&case.files(".log").pop().unwrap(), end);
         case.verify().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn damage_to_a_folder_with_a_journal_is_named_or_harmless() {
+    let [killed, closed] = Folder::with_journal().await;
+    killed.verify().await.unwrap();
+    for kind in [".journal", ".sst", ".blob", "MANIFEST"] {
+        let flipped = refusals(&closed, kind, |file, rng| (0..3).for_each(|_| flip(file, rng.u64(0..len(file))))).await;
+        let cut = refusals(&closed, kind, |file, rng| truncate(file, rng.u64(0..len(file)))).await;
+        let missing = refusals(&closed, kind, |file, _| std::fs::remove_file(file).unwrap()).await;
+        assert!(flipped > 0 && cut > 0 && missing > 0, "{kind}: {flipped}, {cut}, {missing}");
+    }
+}
+
+#[tokio::test]
+async fn a_journal_without_its_database_is_not_taken_for_a_new_folder() {
+    let [_, folder] = Folder::with_journal().await;
+    std::fs::remove_dir_all(folder.dir.path().join("db")).unwrap();
+    std::fs::remove_file(folder.dir.path().join("floor")).unwrap();
+    assert!(matches!(folder.verify().await, Err(Refusal::Open(OpenError::Corrupt { .. }))));
+}
+
+#[tokio::test]
+async fn an_older_copy_of_a_sealed_journal_file_is_refused() {
+    let mut folder = Folder::closed().await;
+    let storage = Storage::open_rocks(folder.dir.path(), &RocksOptions::default()).unwrap();
+    storage.admit_level(logs::JOURNAL);
+    write(&storage, &mut folder.promises, 5).await;
+    let file = folder.files(".journal").remove(0);
+    let older = std::fs::read(&file).unwrap();
+    write(&storage, &mut folder.promises, 5).await;
+    storage.close().await;
+    std::fs::write(file, older).unwrap();
+    assert!(matches!(folder.verify().await, Err(Refusal::Open(OpenError::Corrupt { .. }))));
+}
+
+/// Length of a journal file without its preallocated end.
+fn used(file: &Path) -> u64 {
+    std::fs::read(file).unwrap().iter().rposition(|byte| *byte != 0).unwrap() as u64 + 1
+}
+
+#[tokio::test]
+async fn damage_in_the_journal_is_proved_by_a_later_commit_or_file() {
+    let [folder, _] = Folder::with_journal().await;
+    std::fs::write(folder.dir.path().join("floor"), []).unwrap();
+    let newest = folder.files(".journal").len() - 1;
+    let mut rng = Rng::with_seed(1);
+    for case in 0..CASES {
+        let damaged = folder.copy();
+        let files = damaged.files(".journal");
+        let (before, last) = (&files[newest - 1], &files[newest]);
+        match case % 3 {
+            // The last commit with entries is at most 25 kB.
+            0 => flip(last, rng.u64(0..used(last) - (32 << 10))),
+            1 => truncate(before, rng.u64(0..len(before))),
+            _ => std::fs::remove_file(before).unwrap(),
+        }
+        for attempt in 1..=2 {
+            assert!(matches!(damaged.verify().await, Err(Refusal::Open(_))), "case {case}, attempt {attempt}");
+        }
+    }
+}
+
+/// Also if RocksDB has flushed the torn commit, so that the database is ahead of the journal.
+#[tokio::test]
+async fn a_torn_end_of_the_journal_opens_and_is_written_to_again() {
+    for is_flushed in [false, true] {
+        let dir = logs::folder_in_memory();
+        let options = RocksOptions { memory_bytes: 4 << 20, reclaim_delay: Duration::MAX, ..RocksOptions::default() };
+        let (storage, mut promises) = (Storage::open_rocks(dir.path(), &options).unwrap(), Promises::new());
+        storage.admit_level(logs::JOURNAL);
+        write(&storage, &mut promises, 5).await;
+        let running = Folder { dir, promises };
+        // The last frame may end in zeros.
+        let (synced, tables) = (used(&running.files(".journal")[0]) + 40, running.files(".sst"));
+        let unsynced = async |bytes: usize| {
+            let row = RowOp::Put { table: Table::Index, key: vec![9], value: vec![9; bytes].into() };
+            let (done, readable) = tokio::sync::oneshot::channel();
+            storage.write_ordered(vec![row], Completion::call(|result| done.send(result).unwrap()));
+            readable.await.unwrap().unwrap();
+        };
+        // The large row fills its write buffer, and the next write starts the flush.
+        unsynced(if is_flushed { 100_000 } else { 100 }).await;
+        unsynced(100).await;
+        while is_flushed && (running.files(".sst") == tables || is_flushing(&storage)) {
+            tokio::task::yield_now().await;
+        }
+        for tear in [truncate, flip] {
+            let mut torn = running.copy();
+            tear(&torn.files(".journal")[0], synced);
+            let reopened = Storage::open_rocks(torn.dir.path(), &options).unwrap();
+            assert_eq!(reopened.reader().get(Table::Index, vec![9]).await.unwrap().is_some(), is_flushed);
+            write(&reopened, &mut torn.promises, 5).await;
+            torn.copy().verify().await.unwrap();
+            reopened.close().await;
+        }
+        storage.close().await;
     }
 }

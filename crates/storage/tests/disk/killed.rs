@@ -10,12 +10,15 @@ use fastrand::Rng;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
-use quorate_storage::{Checkpoint, Completion, StateStore};
+use quorate_storage::{Checkpoint, Completion, RocksOptions, StateStore, Storage};
 
-use crate::journal::{self, KEPT, Promises, REPLICAS, entry, id, next_index, verify, vote};
+use crate::logs::{self, KEPT, Promises, REPLICAS, entry, id, next_index, verify, vote};
 
 const FOLDER: &str = "QUORATE_TEST_WRITER_FOLDER";
-const LIVES: usize = 10;
+const LEVEL: &str = "QUORATE_TEST_WRITER_LEVEL";
+/// Lives of a writer: the first ones use the write-ahead log, the others the journal.
+pub(crate) const LIVES: usize = 16;
+const LIVES_WITH_WAL: usize = 6;
 
 #[tokio::test]
 async fn a_killed_process_leaves_everything_acknowledged() {
@@ -24,7 +27,7 @@ async fn a_killed_process_leaves_everything_acknowledged() {
     let mut rng = Rng::with_seed(3);
     let mut acknowledged = 0;
     for life in 0..LIVES {
-        let writer = Writer::start(dir.path());
+        let writer = Writer::start(dir.path(), life);
         // Any moment will do: it says what it has done until then.
         thread::sleep(Duration::from_millis(rng.u64(30..400)));
         acknowledged += writer.kill(&mut promises);
@@ -42,11 +45,12 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    pub(crate) fn start(dir: &Path) -> Writer {
+    pub(crate) fn start(dir: &Path, life: usize) -> Writer {
         // The test program once more, with this one test that is none.
         let process = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "killed::writer", "--nocapture"])
             .env(FOLDER, dir)
+            .env(LEVEL, if life < LIVES_WITH_WAL { logs::WAL } else { logs::JOURNAL }.to_string())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .spawn()
@@ -96,8 +100,11 @@ fn writer() {
 }
 
 async fn write_for_ever(dir: &Path) {
-    let storage = journal::open(dir).unwrap();
-    let logs = journal::open_logs(&storage).await.unwrap();
+    // Garbage is collected all the time, so that kills interrupt that too.
+    let options = RocksOptions { memory_bytes: 1 << 20, reclaim_delay: Duration::ZERO, ..RocksOptions::default() };
+    let storage = Storage::open_rocks(dir, &options).unwrap();
+    storage.admit_level(std::env::var(LEVEL).unwrap().parse().unwrap());
+    let logs = logs::open_logs(&storage).await.unwrap();
     let mut rng = Rng::new();
     loop {
         let log = rng.choice(&logs).unwrap();

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::cast_possible_truncation)]
 
 mod damage;
-mod journal;
 mod killed;
+mod logs;
 mod mounted;
 mod space;

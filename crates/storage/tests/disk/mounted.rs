@@ -8,8 +8,8 @@ use std::time::Duration;
 use fastrand::Rng;
 use quorate_storage::{Completion, StorageError};
 
-use crate::journal::{self, Promises, entry, next_index, verify};
-use crate::killed::Writer;
+use crate::killed::{LIVES, Writer};
+use crate::logs::{self, Promises, entry, next_index, verify};
 
 /// Stops the file system as a power loss would: nothing more is written, not even its own journal.
 const CUT: &str = "import fcntl, os, struct, sys; \
@@ -73,8 +73,8 @@ async fn a_power_cut_takes_nothing_acknowledged() {
     let mut promises = Promises::new();
     let mut rng = Rng::with_seed(5);
     let mut acknowledged = 0;
-    for life in 0..6 {
-        let writer = Writer::start(&disk.path());
+    for life in 0..LIVES {
+        let writer = Writer::start(&disk.path(), life);
         thread::sleep(Duration::from_millis(rng.u64(50..500)));
         writer.freeze();
         if !run(Command::new("python3").args(["-c", CUT]).arg(disk.path())) {
@@ -94,18 +94,21 @@ async fn a_power_cut_takes_nothing_acknowledged() {
 
 #[tokio::test]
 async fn a_full_disk_stops_the_writer_by_name_and_keeps_what_was_acknowledged() {
-    let Some(disk) = Mounted::new(48) else { return };
-    // What an administrator deletes when it has come to this.
-    let ballast = disk.path().join("ballast");
-    std::fs::write(&ballast, vec![1; 16 << 20]).unwrap();
-    let promises = fill(&disk.path()).await;
-    std::fs::remove_file(ballast).unwrap();
-    verify(&disk.path(), &promises).await.unwrap();
+    for level in [logs::WAL, logs::JOURNAL] {
+        let Some(disk) = Mounted::new(48) else { return };
+        // What an administrator deletes when it has come to this.
+        let ballast = disk.path().join("ballast");
+        std::fs::write(&ballast, vec![1; 16 << 20]).unwrap();
+        let promises = fill(&disk.path(), level).await;
+        std::fs::remove_file(ballast).unwrap();
+        verify(&disk.path(), &promises).await.unwrap();
+    }
 }
 
-async fn fill(dir: &Path) -> Promises {
-    let storage = journal::open(dir).unwrap();
-    let logs = journal::open_logs(&storage).await.unwrap();
+async fn fill(dir: &Path, level: u32) -> Promises {
+    let storage = logs::open(dir).unwrap();
+    storage.admit_level(level);
+    let logs = logs::open_logs(&storage).await.unwrap();
     let mut promises = Promises::new();
     let failure = 'full: loop {
         for log in &logs {

@@ -1,13 +1,14 @@
 //! The space of deleted entries comes back, also if they shared their files with others that stay.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_model::ReplicaId;
-use quorate_storage::{Completion, EntryKind, LogEntry, RaftLog, RocksOptions, Storage, TailCacheLimits};
+use quorate_storage::{Completion, EntryId, EntryKind, LogEntry, RaftLog, RocksOptions, Storage, TailCacheLimits};
 
-use crate::journal::{folder_in_memory, id};
+use crate::logs::{JOURNAL, WAL, folder_in_memory, id};
 
 const ENTRY_BYTES: u64 = 16 << 10;
 const ENTRIES: u64 = 100;
@@ -20,13 +21,14 @@ struct Logs {
 }
 
 impl Logs {
-    async fn written(replicas: u64) -> Logs {
+    async fn written(replicas: u64, level: u32) -> Logs {
         let dir = folder_in_memory();
         // Long enough for one pass to cover the purges of all logs: a pass leaves small remains to the next one.
         let delay = Duration::from_millis(500);
         // Buffers of 1 MiB and blob files of 32 KiB.
         let options = RocksOptions { memory_bytes: 4 << 20, reclaim_delay: delay, ..RocksOptions::default() };
         let storage = Storage::open_rocks(dir.path(), &options).unwrap();
+        storage.admit_level(level);
         let mut logs = Vec::new();
         for replica in 1..=replicas {
             let cache = TailCacheLimits { bytes: 0 };
@@ -47,10 +49,13 @@ impl Logs {
 
     /// Waits until the log's files hold at most `kept` bytes and the share of garbage that is allowed.
     async fn shrink_to(&self, kept: u64) {
+        self.shrink_below(kept * 3 / 2 + (2 << 20)).await;
+    }
+
+    async fn shrink_below(&self, most: u64) {
         let started = Instant::now();
-        let most = kept * 3 / 2 + (2 << 20);
-        while blob_bytes(self.dir.path()) > most {
-            let now = blob_bytes(self.dir.path());
+        while payload_bytes(self.dir.path()) > most {
+            let now = payload_bytes(self.dir.path());
             assert!(started.elapsed() < Duration::from_secs(60), "{now} bytes are left, where {most} would do");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -73,58 +78,150 @@ fn entry(log: &RaftLog, index: u64) -> LogEntry {
     LogEntry { id: id(index), kind: EntryKind::Command, body }
 }
 
-fn blob_bytes(dir: &Path) -> u64 {
-    let files = std::fs::read_dir(dir.join("db")).unwrap().filter_map(Result::ok);
-    let blobs = files.filter(|file| file.path().extension().is_some_and(|extension| extension == "blob"));
-    blobs.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum()
+fn payload_bytes(dir: &Path) -> u64 {
+    let files = ["db", "journal"]
+        .into_iter()
+        .flat_map(|part| std::fs::read_dir(dir.join(part)).unwrap())
+        .filter_map(Result::ok);
+    let payloads = files
+        .filter(|file| file.path().extension().is_some_and(|extension| extension == "blob" || extension == "journal"));
+    payloads.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum()
 }
 
 #[tokio::test]
 async fn partitions_that_age_alike_give_their_space_back() {
-    let logs = Logs::written(8).await;
-    for log in &logs.logs {
-        log.purge(id(ENTRIES * 3 / 4 - 1));
+    for level in [WAL, JOURNAL] {
+        let logs = Logs::written(8, level).await;
+        for log in &logs.logs {
+            log.purge(id(ENTRIES * 3 / 4 - 1));
+        }
+        logs.shrink_to(logs.written_bytes() / 4).await;
+        logs.close_after_reading(0..8).await;
     }
-    logs.shrink_to(logs.written_bytes() / 4).await;
-    logs.close_after_reading(0..8).await;
+}
+
+/// Every journal file keeps most of its entries, so nothing would come back on a disk with room.
+#[tokio::test]
+async fn a_nearly_full_disk_gets_back_even_a_small_share() {
+    let logs = Logs::written(16, JOURNAL).await;
+    for log in &logs.logs[..3] {
+        log.purge(id(ENTRIES - 2));
+    }
+    logs.storage.set_disk_is_low(true);
+    logs.shrink_below(logs.written_bytes() * 14 / 16 + (1 << 20)).await;
+    logs.close_after_reading(0..16).await;
 }
 
 /// So many that every file holds entries of several, of which every second one keeps everything.
 #[tokio::test]
 async fn partitions_that_do_not_age_alike_give_their_space_back() {
-    let logs = Logs::written(64).await;
-    for log in logs.logs.iter().step_by(2) {
-        log.purge(id(ENTRIES - 2));
+    for level in [WAL, JOURNAL] {
+        let logs = Logs::written(64, level).await;
+        for log in logs.logs.iter().step_by(2) {
+            log.purge(id(ENTRIES - 2));
+        }
+        logs.shrink_to(logs.written_bytes() / 2).await;
+        logs.close_after_reading(0..64).await;
     }
-    logs.shrink_to(logs.written_bytes() / 2).await;
-    logs.close_after_reading(0..64).await;
 }
 
 #[tokio::test]
 async fn deleted_replicas_give_their_space_back_and_leave_their_neighbours_alone() {
-    let logs = Logs::written(64).await;
-    for log in logs.logs.iter().skip(1).step_by(4) {
-        logs.storage.destroy_replica(log.replica()).await.unwrap();
+    for level in [WAL, JOURNAL] {
+        let logs = Logs::written(64, level).await;
+        for log in logs.logs.iter().skip(1).step_by(4) {
+            logs.storage.destroy_replica(log.replica()).await.unwrap();
+        }
+        logs.shrink_to(logs.written_bytes() * 3 / 4 * 4 / 5).await;
+        let left = (0..64).filter(|number| number % 4 != 1);
+        logs.close_after_reading(left).await;
     }
-    logs.shrink_to(logs.written_bytes() * 3 / 4 * 4 / 5).await;
-    let left = (0..64).filter(|number| number % 4 != 1);
-    logs.close_after_reading(left).await;
 }
 
 /// What went before a stop is not forgotten by it.
 #[tokio::test]
 async fn space_that_was_not_back_at_the_stop_comes_back_after_the_start() {
-    let logs = Logs::written(8).await;
-    let kept = logs.written_bytes() / 2;
-    for log in logs.logs.iter().skip(4) {
+    for level in [WAL, JOURNAL] {
+        let logs = Logs::written(8, level).await;
+        let kept = logs.written_bytes() / 2;
+        for log in logs.logs.iter().skip(4) {
+            logs.storage.destroy_replica(log.replica()).await.unwrap();
+        }
+        let Logs { dir, storage, .. } = logs;
+        storage.close().await;
+
+        let options =
+            RocksOptions { memory_bytes: 4 << 20, reclaim_delay: Duration::from_millis(20), ..RocksOptions::default() };
+        let storage = Storage::open_rocks(dir.path(), &options).unwrap();
+        let logs = Logs { dir, storage, logs: Vec::new() };
+        logs.shrink_to(kept).await;
+        logs.close_after_reading([]).await;
+    }
+}
+
+/// The collector moves entries and deletes their files while they are read and replaced.
+#[tokio::test]
+async fn collecting_never_fails_a_read_or_restores_a_replaced_entry() {
+    let logs = Logs::written(16, JOURNAL).await;
+    for log in &logs.logs[4..] {
         logs.storage.destroy_replica(log.replica()).await.unwrap();
     }
-    let Logs { dir, storage, .. } = logs;
+    let kept = &logs.logs[..4];
+    let mut expected: Vec<Vec<_>> = kept.iter().map(|log| (0..ENTRIES).map(|at| entry(log, at)).collect()).collect();
+    let churn = async {
+        for term in 2_u64.. {
+            for (log, expected) in kept.iter().zip(&mut expected) {
+                let index = ENTRIES.saturating_sub(term).max(ENTRIES / 2);
+                let new = LogEntry { id: EntryId { term, index }, kind: EntryKind::Blank, body: Bytes::new() };
+                log.truncate_after(Some(id(index - 1)));
+                log.append(vec![new.clone()], Completion::None);
+                expected.splice(index as usize.., [new]);
+                logs.storage.commit(Vec::new()).await.unwrap();
+                assert!(log.read(0..ENTRIES, u64::MAX).await.unwrap() == *expected, "term {term}");
+            }
+        }
+    };
+    tokio::select! {
+        () = churn => {}
+        () = logs.shrink_to(logs.written_bytes() / 4) => {}
+    }
+    logs.storage.close().await;
+    let storage = crate::logs::open(logs.dir.path()).unwrap();
+    for (log, expected) in kept.iter().zip(expected) {
+        let log = RaftLog::open(&storage, log.replica(), TailCacheLimits::default()).await.unwrap();
+        assert!(log.read(0..ENTRIES, u64::MAX).await.unwrap() == expected);
+    }
     storage.close().await;
+}
 
-    let options = RocksOptions { reclaim_delay: Duration::from_millis(20), ..RocksOptions::default() };
+#[tokio::test]
+async fn large_entries_are_written_once() {
+    let logs = Logs::written(8, JOURNAL).await;
+    let written = logs.written_bytes();
+    logs.storage.close().await;
+    let storage = crate::logs::open(logs.dir.path()).unwrap();
+    let gauges: BTreeMap<_, _> = storage.metrics().engine.into_iter().collect();
+    // The first commit may have been shared with the switch to the journal.
+    assert!(gauges["rocksdb.total-blob-file-size"] < written / 50, "{gauges:?}");
+    assert!(gauges["journal.total-file-size"].abs_diff(written) < written / 50, "{gauges:?}");
+    storage.close().await;
+}
+
+#[tokio::test]
+async fn journal_files_of_small_entries_do_not_wait_for_the_delay() {
+    let dir = folder_in_memory();
+    let options = RocksOptions { memory_bytes: 1 << 20, reclaim_delay: Duration::MAX, ..RocksOptions::default() };
     let storage = Storage::open_rocks(dir.path(), &options).unwrap();
+    storage.admit_level(JOURNAL);
+    let log = RaftLog::open(&storage, ReplicaId::new(1), TailCacheLimits::default()).await.unwrap();
+    for index in 0..4_000 {
+        log.append(
+            vec![LogEntry { id: id(index), kind: EntryKind::Command, body: vec![1; 2_000].into() }],
+            Completion::None,
+        );
+        storage.commit(Vec::new()).await.unwrap();
+    }
     let logs = Logs { dir, storage, logs: Vec::new() };
-    logs.shrink_to(kept).await;
+    logs.shrink_to(4_000 * 2_000).await;
     logs.close_after_reading([]).await;
 }

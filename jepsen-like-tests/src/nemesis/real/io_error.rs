@@ -36,11 +36,13 @@ pub(super) fn begin(world: &mut RealWorld, rng: &mut Rng) -> Result<Begun, Strin
     Ok((Box::new(IoError { node, outcome: String::new() }), detail))
 }
 
-/// The database's own log, which every append is written to.
+/// The files that appends are written to: the journal, or the write-ahead log before the node has one.
 fn log_files(world: &RealWorld, node: u64) -> Result<Vec<String>, String> {
     let data = world.data(node);
     let files = files(&data).map_err(|error| format!("{}: {error}", data.display()))?;
-    let logs = files.into_iter().filter(|path| path.extension().is_some_and(|extension| extension == "log"));
+    let logs = files
+        .into_iter()
+        .filter(|path| path.extension().is_some_and(|extension| extension == "log" || extension == "journal"));
     Ok(logs.map(|path| path.display().to_string()).collect())
 }
 

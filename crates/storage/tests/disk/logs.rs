@@ -15,6 +15,10 @@ pub(crate) const REPLICAS: [ReplicaId; 3] = [ReplicaId::new(65_536), ReplicaId::
 /// Entries that stay when the head of a log is purged.
 pub(crate) const KEPT: u64 = 100;
 
+/// The feature level at which commits go to RocksDB's write-ahead log, and one at which they go to the journal.
+pub(crate) const WAL: u32 = 1;
+pub(crate) const JOURNAL: u32 = 2;
+
 /// Buffers so small that rows are in every kind of file soon.
 pub(crate) fn open(dir: &Path) -> Result<Storage, OpenError> {
     Storage::open_rocks(dir, &RocksOptions { memory_bytes: 1 << 20, ..RocksOptions::default() })
@@ -39,10 +43,10 @@ pub(crate) fn next_index(log: &RaftLog) -> u64 {
     log.bounds().last.map_or(0, |last| last.index + 1)
 }
 
-/// Some are blobs, some lie with their keys.
+/// Some stay in the journal, some are blobs, some lie with their keys.
 pub(crate) fn entry(replica: ReplicaId, index: u64) -> LogEntry {
     let mut rng = Rng::with_seed(replica.get() << 32 | index);
-    let len = rng.usize(0..4000);
+    let len = rng.usize(0..5000);
     let body: Bytes = std::iter::repeat_with(|| rng.u8(..)).take(len).collect();
     LogEntry { id: id(index), kind: EntryKind::Command, body }
 }

@@ -1,0 +1,162 @@
+//! Garbage collection of journal files.
+//!
+//! A file whose entries were all removed is deleted. If too much garbage remains, the live entries of the emptiest files move into
+//! RocksDB, which sorts them by replica into blob files. Estimates only choose the files: the rows decide what is live.
+
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::atomic::Ordering;
+
+use quorate_model::ReplicaId;
+use rocksdb::{DB, DBIterator, IteratorMode, ReadOptions, WriteBatch};
+use tracing::warn;
+
+use super::files::JournalFiles;
+use super::rows::{Extent, Pointer, Summary};
+use crate::engine::Table;
+use crate::error::StorageError;
+use crate::keys;
+use crate::rocks::{Families, flush};
+
+/// The size of a sealed file, and an estimate of its live entries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::rocks) struct Usage {
+    file: u64,
+    bytes: u64,
+    live: u64,
+}
+
+/// Chooses the files that must go so that at most `garbage_share_max` of the journal is garbage.
+pub(in crate::rocks) fn plan(
+    db: &DB,
+    files: &JournalFiles,
+    garbage_share_max: f64,
+) -> Result<Vec<Usage>, StorageError> {
+    Ok(choose(survey(db)?, garbage_share_max, files.file_bytes))
+}
+
+/// Empties and deletes the files of a [`plan`]. Moves no more entries once `should_stop` says so, and then returns false.
+pub(in crate::rocks) fn collect(
+    db: &DB,
+    files: &JournalFiles,
+    chosen: Vec<Usage>,
+    should_stop: impl Fn() -> bool,
+) -> Result<bool, StorageError> {
+    let (mut emptied, mut moved) = (Vec::new(), 0);
+    for usage in chosen {
+        if usage.live > 0 && should_stop() {
+            return delete(db, files, &emptied).map(|()| false);
+        }
+        // Free space before using more: the disk may be nearly full.
+        if usage.live > 0 && (moved == 0 || moved + usage.live > files.file_bytes) {
+            delete(db, files, &std::mem::take(&mut emptied))?;
+            moved = 0;
+        }
+        moved += usage.live;
+        match evacuate(db, files, usage.file) {
+            Ok(()) => emptied.push(usage),
+            Err(error @ (StorageError::Closed | StorageError::DiskFull { .. })) => return Err(error),
+            Err(error) => warn!(%error, "a journal file is kept because one of its entries can't be moved"),
+        }
+    }
+    delete(db, files, &emptied).map(|()| true)
+}
+
+fn survey(db: &DB) -> Result<Vec<Usage>, StorageError> {
+    let mut starts = HashMap::new();
+    let mut usage = |(file, summary): (u64, Summary)| {
+        let live = summary.extents.into_iter().map(|(replica, Extent { first, last, bytes })| {
+            // A log that can't be read counts as untrimmed.
+            let start = *starts.entry(replica).or_insert_with(|| log_start(db, replica).unwrap_or(0));
+            (bytes * (last + 1).saturating_sub(start.max(first))).div_ceil(last + 1 - first)
+        });
+        Usage { file, bytes: summary.bytes, live: live.sum() }
+    };
+    Summary::load(db, 0..u64::MAX)?.map(|sealed| sealed.map(&mut usage)).collect()
+}
+
+/// Index of a replica's first entry; `u64::MAX` if it has none.
+fn log_start(db: &DB, replica: ReplicaId) -> Result<u64, StorageError> {
+    let first = entries(db, replica, 0..u64::MAX)?.next().transpose()?;
+    Ok(first.and_then(|(key, _)| keys::entry_index(&key)).unwrap_or(u64::MAX))
+}
+
+fn entries(db: &DB, replica: ReplicaId, indices: Range<u64>) -> Result<DBIterator<'_>, StorageError> {
+    let mut options = ReadOptions::default();
+    options.set_iterate_range(keys::entries(replica, indices));
+    Ok(db.iterator_cf_opt(Families::of(db)?.get(Table::Log), options, IteratorMode::Start))
+}
+
+/// Chooses the files to delete, emptiest first. Up to `slack` bytes of garbage aren't worth moving entries.
+fn choose(mut files: Vec<Usage>, garbage_share_max: f64, slack: u64) -> Vec<Usage> {
+    let live_share = |usage: &Usage| usage.live as f64 / usage.bytes as f64;
+    files.sort_by(|a, b| live_share(a).total_cmp(&live_share(b)));
+    let mut total: u64 = files.iter().map(|usage| usage.bytes).sum();
+    let mut garbage: u64 = files.iter().map(|usage| usage.bytes - usage.live).sum();
+    let chosen = files.into_iter().take_while(|usage| {
+        let is_too_much = garbage > slack && garbage as f64 > total as f64 * garbage_share_max;
+        total -= usage.bytes;
+        garbage -= usage.bytes - usage.live;
+        usage.live == 0 || is_too_much
+    });
+    chosen.collect()
+}
+
+/// Replaces every pointer into a file with the entry itself.
+fn evacuate(db: &DB, files: &JournalFiles, file: u64) -> Result<(), StorageError> {
+    let log = Families::of(db)?.get(Table::Log);
+    let mut resolver = files.resolver();
+    let Some((_, summary)) = Summary::load(db, file..file + 1)?.next().transpose()? else { return Ok(()) };
+    for (replica, extent) in summary.extents {
+        for row in entries(db, replica, extent.first..extent.last + 1)? {
+            let (key, row) = row?;
+            if Pointer::from_row(&row).is_none_or(|pointer| pointer.file != file) {
+                continue;
+            }
+            let mut batch = WriteBatch::default();
+            batch.put_cf(log, &key, resolver.value(Table::Log, &row)?);
+            let _rows = files.lock_rows();
+            if db.get_pinned_cf(log, &key)?.is_some_and(|current| *current == *row) {
+                db.write_without_wal(batch)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn delete(db: &DB, files: &JournalFiles, emptied: &[Usage]) -> Result<(), StorageError> {
+    if emptied.is_empty() {
+        return Ok(());
+    }
+    let (mut batch, node) = (WriteBatch::default(), Families::of(db)?.get(Table::Node));
+    for usage in emptied {
+        batch.delete_cf(node, keys::journal_file(usage.file));
+    }
+    db.write_without_wal(batch)?;
+    flush(db)?;
+    for usage in emptied {
+        if let Err(error) = files.remove(usage.file) {
+            warn!(%error, "an unused journal file is kept until the next start");
+        }
+        files.total_bytes.fetch_sub(usage.bytes, Ordering::Relaxed);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn chosen(live: &[u64]) -> Vec<u64> {
+        let files = (0..).zip(live).map(|(file, &live)| Usage { file, bytes: 100, live }).collect();
+        choose(files, 1.0 / 3.0, 100).iter().map(|usage| usage.file).collect()
+    }
+
+    #[test]
+    fn empty_files_are_always_deleted_and_entries_move_only_for_much_garbage() {
+        assert_eq!(chosen(&[100, 0, 100, 100, 100]), [1]);
+        assert_eq!(chosen(&[0, 10, 100]), [0], "within the slack");
+        assert_eq!(chosen(&[70; 10]), [0; 0], "within the share");
+        assert_eq!(chosen(&[20, 10, 30, 60, 100, 100]), [1, 0]);
+    }
+}

@@ -1,0 +1,132 @@
+//! The folder of journal files, shared by the writer, the readers and the collector.
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+
+use bytes::Bytes;
+
+use super::checksum;
+use super::rows::Pointer;
+use crate::engine::Table;
+use crate::error::StorageError;
+
+const SUFFIX: &str = ".journal";
+
+pub(in crate::rocks) struct JournalFiles {
+    folder: PathBuf,
+    /// Size at which a file is sealed.
+    pub(super) file_bytes: u64,
+    /// Length of all files, for metrics.
+    pub(super) total_bytes: AtomicU64,
+    reading: RwLock<()>,
+    writing: Mutex<()>,
+}
+
+impl JournalFiles {
+    /// Creates the folder in the data folder `dir` if it is missing.
+    pub(in crate::rocks) fn open(dir: &Path, file_bytes: u64) -> io::Result<JournalFiles> {
+        let folder = dir.join("journal");
+        // Private, because it holds messages and keys.
+        DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
+        File::open(dir)?.sync_all()?;
+        let (total_bytes, reading, writing) = Default::default();
+        Ok(JournalFiles { folder, file_bytes, total_bytes, reading, writing })
+    }
+
+    pub(in crate::rocks) fn total_bytes(&self) -> u64 {
+        self.total_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn path(&self, file: u64) -> PathBuf {
+        self.folder.join(format!("{file:020}{SUFFIX}"))
+    }
+
+    /// Returns the length of each file, by its number.
+    pub(super) fn list(&self) -> Result<BTreeMap<u64, u64>, StorageError> {
+        let list = || {
+            let mut files = BTreeMap::new();
+            for entry in fs::read_dir(&self.folder)? {
+                let entry = entry?;
+                let number = entry.file_name().to_str().and_then(|name| name.strip_suffix(SUFFIX)?.parse().ok());
+                if let Some(number) = number {
+                    files.insert(number, entry.metadata()?.len());
+                }
+            }
+            Ok(files)
+        };
+        list().map_err(|error| failure(&self.folder, &error))
+    }
+
+    /// Makes the creation and deletion of files durable.
+    pub(super) fn sync_folder(&self) -> io::Result<()> {
+        File::open(&self.folder)?.sync_all()
+    }
+
+    /// Deletes a file that no row points into, after the reads that may still hold such a pointer.
+    pub(super) fn remove(&self, file: u64) -> Result<(), StorageError> {
+        drop(self.reading.write().unwrap_or_else(PoisonError::into_inner));
+        fs::remove_file(self.path(file)).map_err(|error| self.failure(file, &error))
+    }
+
+    /// Excludes other writers of log rows, so that the collector never restores an entry that was just deleted or replaced.
+    pub(super) fn lock_rows(&self) -> MutexGuard<'_, ()> {
+        self.writing.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Must be called before the rows are read: it keeps the files that they point into from being deleted.
+    pub(in crate::rocks) fn resolver(&self) -> Resolver<'_> {
+        Resolver { files: self, open: None, _reading: self.reading.read().unwrap_or_else(PoisonError::into_inner) }
+    }
+
+    pub(super) fn failure(&self, file: u64, error: &io::Error) -> StorageError {
+        failure(&self.path(file), error)
+    }
+}
+
+fn failure(path: &Path, error: &io::Error) -> StorageError {
+    let detail = format!("{}: {error}", path.display());
+    match error.kind() {
+        io::ErrorKind::StorageFull => StorageError::DiskFull { detail },
+        io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData => {
+            StorageError::Corruption { detail }
+        }
+        _ => StorageError::Io { detail },
+    }
+}
+
+/// Follows pointers for the duration of one read.
+pub(in crate::rocks) struct Resolver<'a> {
+    files: &'a JournalFiles,
+    /// The file that was read last.
+    open: Option<(u64, File)>,
+    _reading: RwLockReadGuard<'a, ()>,
+}
+
+impl Resolver<'_> {
+    /// Returns the value that was committed for a row.
+    pub(in crate::rocks) fn value(&mut self, table: Table, row: &[u8]) -> Result<Bytes, StorageError> {
+        match (table == Table::Log).then(|| Pointer::from_row(row)).flatten() {
+            Some(pointer) => self.read(pointer).map_err(|error| self.files.failure(pointer.file, &error)),
+            None => Ok(Bytes::copy_from_slice(row)),
+        }
+    }
+
+    fn read(&mut self, Pointer { file, offset, len, crc }: Pointer) -> io::Result<Bytes> {
+        let (_, open) = match &mut self.open {
+            Some(open) if open.0 == file => open,
+            other => other.insert((file, File::open(self.files.path(file))?)),
+        };
+        let mut value = vec![0; len];
+        open.read_exact_at(&mut value, offset)?;
+        if checksum(&value) != crc {
+            let detail = format!("checksum mismatch in the {len} bytes at offset {offset}");
+            return Err(io::Error::new(io::ErrorKind::InvalidData, detail));
+        }
+        Ok(value.into())
+    }
+}

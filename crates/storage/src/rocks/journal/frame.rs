@@ -1,0 +1,171 @@
+//! The encoding of one commit in a journal file.
+//!
+//! ```text
+//! header     salt u64 · number u64 · last synced commit u64 · body length u64 · CRC of the body u32 · CRC of the header u32
+//! operation  kind u8 · table u8 · key length u32 · value length u32 · key · value
+//! ```
+
+use bytes::{Buf as _, BufMut as _};
+
+use super::checksum;
+use crate::engine::{RowOp, Table};
+use crate::error::StorageError;
+
+const HEADER_BYTES: usize = 40;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Header {
+    /// A random number of the data folder. Publishers don't know it, so no payload is mistaken for a header.
+    pub(super) salt: u64,
+    pub(super) number: u64,
+    /// The last commit that was durable when this one was written.
+    pub(super) synced: u64,
+}
+
+/// An intact frame.
+pub(super) struct Frame<'a> {
+    pub(super) header: Header,
+    pub(super) bytes: &'a [u8],
+}
+
+/// The numbers are on disk: never change one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    Put = 0,
+    Delete = 1,
+    /// The value is the end of the range.
+    DeleteRange = 2,
+}
+
+/// A [`RowOp`] inside a frame.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Operation<'a> {
+    pub(super) kind: Kind,
+    pub(super) table: Table,
+    pub(super) key: &'a [u8],
+    pub(super) value: &'a [u8],
+    /// Offset of the value from the start of the frame.
+    pub(super) value_at: usize,
+}
+
+impl<'a> Frame<'a> {
+    /// Replaces the content of `buffer` with the frame of a commit.
+    pub(super) fn encode(header: Header, ops: &[RowOp], buffer: &'a mut Vec<u8>) -> Result<Self, StorageError> {
+        buffer.clear();
+        buffer.resize(HEADER_BYTES, 0);
+        for op in ops {
+            let (kind, table, key, value) = match op {
+                RowOp::Put { table, key, value } => (Kind::Put, *table, key, &value[..]),
+                RowOp::Delete { table, key } => (Kind::Delete, *table, key, &[][..]),
+                RowOp::DeleteRange { table, from, to } => (Kind::DeleteRange, *table, from, &to[..]),
+            };
+            buffer.extend([kind as u8, table as u8]);
+            for len in [key.len(), value.len()] {
+                buffer.put_u32_le(len.try_into().map_err(|_| StorageError::malformed(table, "larger than 4 GiB"))?);
+            }
+            buffer.put_slice(key);
+            buffer.put_slice(value);
+        }
+        let (head, body) = buffer.split_at_mut(HEADER_BYTES);
+        let (fields, mut crc) = head.split_at_mut(HEADER_BYTES - 4);
+        let mut rest = &mut *fields;
+        for field in [header.salt, header.number, header.synced, body.len() as u64] {
+            rest.put_u64_le(field);
+        }
+        rest.put_u32_le(checksum(body));
+        crc.put_u32_le(checksum(fields));
+        Ok(Frame { header, bytes: buffer })
+    }
+
+    /// Reads the frame at the start of `bytes`; `None` if it is torn or damaged.
+    pub(super) fn decode(salt: u64, bytes: &'a [u8]) -> Option<Self> {
+        let (header, len, crc) = decode_header(salt, bytes)?;
+        let bytes = bytes.get(..len.checked_add(HEADER_BYTES)?)?;
+        (checksum(&bytes[HEADER_BYTES..]) == crc).then_some(Frame { header, bytes })
+    }
+
+    pub(super) fn operations(&self) -> Result<Vec<Operation<'a>>, StorageError> {
+        let (mut rest, mut operations) = (&self.bytes[HEADER_BYTES..], Vec::new());
+        while !rest.is_empty() {
+            operations.push(self.take_operation(&mut rest).ok_or_else(|| StorageError::Corruption {
+                detail: format!("commit {} of the journal has an unknown operation", self.header.number),
+            })?);
+        }
+        Ok(operations)
+    }
+
+    fn take_operation(&self, rest: &mut &'a [u8]) -> Option<Operation<'a>> {
+        let kind = *[Kind::Put, Kind::Delete, Kind::DeleteRange].get(usize::from(rest.try_get_u8().ok()?))?;
+        let table = *Table::ALL.get(usize::from(rest.try_get_u8().ok()?))?;
+        let (key_len, value_len) = (rest.try_get_u32_le().ok()?, rest.try_get_u32_le().ok()?);
+        let key = rest.split_off(..key_len as usize)?;
+        let value_at = self.bytes.len() - rest.len();
+        Some(Operation { kind, table, key, value: rest.split_off(..value_len as usize)?, value_at })
+    }
+}
+
+/// Returns the header at the start of `bytes`, and the length and CRC of its body.
+fn decode_header(salt: u64, bytes: &[u8]) -> Option<(Header, usize, u32)> {
+    let (mut fields, mut crc) = bytes.get(..HEADER_BYTES)?.split_at(HEADER_BYTES - 4);
+    if checksum(fields) != crc.get_u32_le() || fields.get_u64_le() != salt {
+        return None;
+    }
+    let header = Header { salt, number: fields.get_u64_le(), synced: fields.get_u64_le() };
+    Some((header, fields.get_u64_le().try_into().ok()?, fields.get_u32_le()))
+}
+
+/// The last commit that any intact header in `bytes` reports as synced. Tells damage from a torn write.
+pub(super) fn last_synced(salt: u64, bytes: &[u8]) -> u64 {
+    let salt_bytes = salt.to_le_bytes();
+    let headers = memchr::memmem::find_iter(bytes, &salt_bytes).filter_map(|at| decode_header(salt, &bytes[at..]));
+    headers.map(|(header, ..)| header.synced).max().unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    const SALT: u64 = u64::from_le_bytes(*b"saltsalt");
+
+    fn encoded(salt: u64, synced: u64) -> Vec<u8> {
+        let ops = [
+            RowOp::Put { table: Table::Log, key: b"k".into(), value: "vv".into() },
+            RowOp::Delete { table: Table::Raft, key: b"d".into() },
+            RowOp::DeleteRange { table: Table::State, from: b"a".into(), to: b"z".into() },
+        ];
+        Frame::encode(Header { salt, number: 9, synced }, &ops, &mut Vec::new()).unwrap().bytes.to_vec()
+    }
+
+    #[test]
+    fn a_frame_is_fixed_for_ever() {
+        let golden = [
+            &b"saltsalt\x09\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x24\0\0\0\0\0\0\0\x37\x36\x6f\x1a\x4c\x2d\xaf\xe7"[..],
+            b"\0\x02\x01\0\0\0\x02\0\0\0kvv",
+            b"\x01\x01\x01\0\0\0\0\0\0\0d",
+            b"\x02\x04\x01\0\0\0\x01\0\0\0az",
+        ]
+        .concat();
+        assert_eq!(encoded(SALT, 7), golden);
+        let put = Operation { kind: Kind::Put, table: Table::Log, key: b"k", value: b"vv", value_at: 51 };
+        assert_eq!(Frame::decode(SALT, &golden).unwrap().operations().unwrap()[0], put);
+        assert_eq!(Table::ALL.map(Table::name), ["node", "raft", "log", "index", "state"]);
+    }
+
+    #[test]
+    fn every_flip_and_every_cut_is_noticed() {
+        let whole = encoded(SALT, 7);
+        for bit in 0..whole.len() * 8 {
+            let mut flipped = whole.clone();
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            assert!(Frame::decode(SALT, &flipped).is_none(), "bit {bit}");
+            assert!(Frame::decode(SALT, &whole[..bit / 8]).is_none(), "byte {}", bit / 8);
+        }
+    }
+
+    #[test]
+    fn headers_are_found_behind_damage_and_forged_ones_are_ignored() {
+        let bytes = [vec![1; 13], encoded(SALT, 7), encoded(SALT + 1, 99), encoded(SALT, 5)].concat();
+        assert_eq!(last_synced(SALT, &bytes), 7);
+    }
+}

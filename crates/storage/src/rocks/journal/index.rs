@@ -1,0 +1,91 @@
+//! Turns frames into rows of RocksDB, for the writer and for recovery alike.
+
+use std::sync::Arc;
+
+use rocksdb::{DB, WriteBatch};
+
+use super::checksum;
+use super::files::JournalFiles;
+use super::frame::{Frame, Kind, Operation};
+use super::rows::{Pointer, Progress, Summary};
+use crate::engine::Table;
+use crate::error::StorageError;
+use crate::keys;
+use crate::rocks::Families;
+
+/// Smaller entries are copied into RocksDB, which sorts them by replica: in the journal each would cost its reader a whole page.
+const POINTED_BYTES_MIN: usize = 4096;
+
+pub(super) struct Indexer {
+    pub(super) db: Arc<DB>,
+    pub(super) files: Arc<JournalFiles>,
+    pub(super) progress: Progress,
+    /// Summary of the open file so far.
+    summary: Summary,
+}
+
+impl Indexer {
+    pub(super) fn new(db: &Arc<DB>, files: &Arc<JournalFiles>, progress: Progress) -> Indexer {
+        Indexer { db: Arc::clone(db), files: Arc::clone(files), progress, summary: Summary::default() }
+    }
+
+    /// Offset of the next frame in the open file.
+    pub(super) fn offset(&self) -> u64 {
+        self.summary.bytes
+    }
+
+    /// Adds the next frame of the open file to its summary, and writes its rows unless the database has them already.
+    pub(super) fn apply(&mut self, frame: &Frame<'_>, is_synced: bool) -> Result<(), StorageError> {
+        let db = Arc::clone(&self.db);
+        let families = Families::of(&db)?;
+        let mut batch = WriteBatch::default();
+        for op in frame.operations()? {
+            let family = families.get(op.table);
+            match op.kind {
+                Kind::Put => match is_synced.then(|| self.point_at(&op)).flatten() {
+                    Some(pointer) => batch.put_cf(family, op.key, pointer.to_row()),
+                    None => batch.put_cf(family, op.key, op.value),
+                },
+                Kind::Delete => batch.delete_cf(family, op.key),
+                Kind::DeleteRange => batch.delete_range_cf(family, op.key, op.value),
+            }
+        }
+        self.summary.bytes += frame.bytes.len() as u64;
+        if frame.header.number <= self.progress.applied {
+            return Ok(());
+        }
+        self.progress.applied = frame.header.number;
+        if is_synced {
+            self.progress.synced = frame.header.number;
+        }
+        self.write(&families, batch)
+    }
+
+    /// Returns a pointer to the value if it is a large log entry.
+    fn point_at(&mut self, op: &Operation<'_>) -> Option<Pointer> {
+        let len = op.value.len();
+        if op.table != Table::Log || len < POINTED_BYTES_MIN {
+            return None;
+        }
+        self.summary.add(keys::replica_of(op.key)?, keys::entry_index(op.key)?, len as u64);
+        let offset = self.offset() + op.value_at as u64;
+        Some(Pointer { file: self.progress.open_file, offset, len, crc: checksum(op.value) })
+    }
+
+    /// Stores the summary of the open file, which must be synced, and moves on to the file `next`.
+    pub(super) fn seal(&mut self, next: u64) -> Result<(), StorageError> {
+        let families = Families::of(&self.db)?;
+        let (mut batch, summary) = (WriteBatch::default(), std::mem::take(&mut self.summary));
+        if summary.bytes > 0 {
+            batch.put_cf(families.get(Table::Node), keys::journal_file(self.progress.open_file), summary.to_row());
+        }
+        self.progress.open_file = next;
+        self.write(&families, batch)
+    }
+
+    fn write(&self, families: &Families<'_>, mut batch: WriteBatch) -> Result<(), StorageError> {
+        batch.put_cf(families.get(Table::Node), keys::journal_progress(), self.progress.to_row());
+        let _rows = self.files.lock_rows();
+        Ok(self.db.write_without_wal(batch)?)
+    }
+}

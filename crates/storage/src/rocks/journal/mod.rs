@@ -1,0 +1,31 @@
+//! The journal: append-only files that replace RocksDB's write-ahead log, so that large log entries are written once.
+//!
+//! ```text
+//!   commit ──▶ a frame at the end of the open file ── fdatasync ──▶ rows in RocksDB, without its WAL
+//!                     ▲                                                 │
+//!                     └──────── the row of a large entry is a pointer ──┘
+//! ```
+//!
+//! Commits are numbered without gaps, and a file is named after its first commit. Three rules make a crash safe:
+//! - RocksDB flushes all tables atomically, together with the number of the last commit in them. Recovery replays the later ones.
+//! - A pointer is stored only after its bytes were synced.
+//! - A file is deleted only after a flush that left no pointer to it.
+//!
+//! `docs/adr/0031-journal.md` has the reasons, `docs/data-layout.md` the formats.
+
+mod collect;
+mod files;
+mod frame;
+mod index;
+mod recover;
+mod rows;
+mod writer;
+
+pub(super) use collect::{collect, plan};
+pub(super) use files::{JournalFiles, Resolver};
+pub(super) use recover::Recovery;
+pub(super) use writer::JournalWriter;
+
+fn checksum(bytes: &[u8]) -> u32 {
+    crc_fast::crc32_iscsi(bytes)
+}

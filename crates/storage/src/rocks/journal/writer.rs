@@ -1,0 +1,142 @@
+//! Appends commits to the open journal file, and seals it when it is full.
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use nix::fcntl::{FallocateFlags, PosixFadviseAdvice, fallocate, posix_fadvise};
+use rocksdb::DB;
+
+use super::files::JournalFiles;
+use super::frame::{Frame, Header};
+use super::index::Indexer;
+use super::rows::Progress;
+use crate::engine::{Durability, RowOp};
+use crate::error::StorageError;
+use crate::rocks::{flush, start_flush};
+
+/// Sealed files between two flushes of the database. Bounds what recovery replays.
+const FILES_PER_FLUSH: u32 = 8;
+/// Sealed files that stay in the page cache, for readers just behind the tail caches.
+const CACHED_FILES: usize = 8;
+/// Zeros written ahead of small commits. A sync of blocks that were written before needs no update of the file system's metadata.
+static ZEROS: [u8; 256 << 10] = [0; 256 << 10];
+/// Average bytes per sync above which writing zeros first costs more than it saves.
+const SMALL_SYNC_BYTES: u64 = 16 << 10;
+
+/// Must not be used after an error.
+pub(in crate::rocks) struct JournalWriter {
+    indexer: Indexer,
+    /// Created by its first commit.
+    file: Option<OpenFile>,
+    buffer: Vec<u8>,
+    sealed_since_flush: u32,
+    cached: VecDeque<u64>,
+}
+
+impl JournalWriter {
+    /// Switches a database from its own write-ahead log to the journal. Commit numbers continue its sequence numbers.
+    pub(in crate::rocks) fn start(db: &Arc<DB>, files: &Arc<JournalFiles>) -> Result<JournalWriter, StorageError> {
+        let applied = db.latest_sequence_number();
+        let progress = Progress { salt: fastrand::u64(1..), open_file: applied + 1, applied, synced: applied };
+        JournalWriter::resume(Indexer::new(db, files, progress))
+    }
+
+    /// Flushes the database so that no replay is needed, and continues with a new file.
+    pub(super) fn resume(mut indexer: Indexer) -> Result<JournalWriter, StorageError> {
+        indexer.seal(indexer.progress.applied + 1)?;
+        flush(&indexer.db)?;
+        Ok(JournalWriter { indexer, file: None, buffer: Vec::new(), sealed_since_flush: 0, cached: VecDeque::new() })
+    }
+
+    /// The last commit known to be durable.
+    pub(in crate::rocks) fn synced(&self) -> u64 {
+        self.indexer.progress.synced
+    }
+
+    pub(in crate::rocks) fn commit(&mut self, ops: &[RowOp], durability: Durability) -> Result<(), StorageError> {
+        let Progress { salt, open_file, applied, synced } = self.indexer.progress;
+        let frame = Frame::encode(Header { salt, number: applied + 1, synced }, ops, &mut self.buffer)?;
+        let (files, sync) = (&self.indexer.files, durability == Durability::Synced);
+        let failure = |error| files.failure(open_file, &error);
+        let file = match &mut self.file {
+            Some(file) => file,
+            none => none.insert(OpenFile::create(files, open_file).map_err(failure)?),
+        };
+        file.append(frame.bytes).map_err(failure)?;
+        if sync {
+            file.sync().map_err(failure)?;
+        }
+        files.total_bytes.fetch_add(frame.bytes.len() as u64, Ordering::Relaxed);
+        self.indexer.apply(&frame, sync)
+    }
+
+    pub(in crate::rocks) fn is_full(&self) -> bool {
+        self.indexer.offset() >= self.indexer.files.file_bytes
+    }
+
+    /// Syncs and closes the open file.
+    pub(in crate::rocks) fn seal(&mut self) -> Result<(), StorageError> {
+        let Some(OpenFile { file, end, .. }) = self.file.take() else { return Ok(()) };
+        let Progress { open_file, applied, .. } = self.indexer.progress;
+        let closed = file.set_len(end).and_then(|()| file.sync_data());
+        closed.map_err(|error| self.indexer.files.failure(open_file, &error))?;
+        self.evict_old_file(open_file);
+        self.indexer.seal(applied + 1)?;
+        self.sealed_since_flush += 1;
+        if self.sealed_since_flush >= FILES_PER_FLUSH && start_flush(&self.indexer.db)? {
+            self.sealed_since_flush = 0;
+        }
+        Ok(())
+    }
+
+    /// Keeps only the newest sealed files in the page cache, which would otherwise fill up with data that nobody reads.
+    fn evict_old_file(&mut self, sealed: u64) {
+        self.cached.push_back(sealed);
+        if self.cached.len() > CACHED_FILES
+            && let Some(Ok(file)) = self.cached.pop_front().map(|old| File::open(self.indexer.files.path(old)))
+        {
+            // Advice only: the file may have been deleted, and a failure costs nothing but memory.
+            let _ = posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
+        }
+    }
+}
+
+struct OpenFile {
+    file: File,
+    /// End of the last frame.
+    end: u64,
+    synced_end: u64,
+    zeroed_end: u64,
+    /// Moving average.
+    bytes_per_sync: u64,
+}
+
+impl OpenFile {
+    fn create(files: &JournalFiles, number: u64) -> io::Result<OpenFile> {
+        let file = File::create_new(files.path(number))?;
+        // Preallocation only saves time. If the disk is full, the write reports it.
+        let _ = fallocate(&file, FallocateFlags::empty(), 0, files.file_bytes.cast_signed());
+        files.sync_folder()?;
+        Ok(OpenFile { file, end: 0, synced_end: 0, zeroed_end: 0, bytes_per_sync: 2 * SMALL_SYNC_BYTES })
+    }
+
+    fn append(&mut self, frame: &[u8]) -> io::Result<()> {
+        self.file.write_all_at(frame, self.end)?;
+        self.end += frame.len() as u64;
+        Ok(())
+    }
+
+    fn sync(&mut self) -> io::Result<()> {
+        self.bytes_per_sync = (self.bytes_per_sync * 15 + (self.end - self.synced_end)) / 16;
+        self.synced_end = self.end;
+        if self.end >= self.zeroed_end && self.bytes_per_sync < SMALL_SYNC_BYTES {
+            self.file.write_all_at(&ZEROS, self.end)?;
+            self.zeroed_end = self.end + ZEROS.len() as u64;
+        }
+        self.file.sync_data()
+    }
+}
