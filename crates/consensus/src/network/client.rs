@@ -3,10 +3,11 @@
 use std::collections::VecDeque;
 use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use futures::stream::{self, BoxStream, Stream, StreamExt};
+use futures::stream::{self, BoxStream, FusedStream, Stream, StreamExt};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{
     Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption, RaftNetworkFactory,
@@ -15,9 +16,11 @@ use openraft::raft::{
     AppendEntriesRequest, SnapshotResponse, StreamAppendError, StreamAppendResult, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
+use quorate_model::GroupId;
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_proto::internal::{self as wire, envelope::Body};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, timeout_at};
 
 use super::link::{Link, SessionSender};
 use super::peers::Peers;
@@ -27,6 +30,9 @@ use crate::codec;
 use crate::types::{Entry, Member, Snapshot, Types, Vote};
 
 type AppendResponses<'s> = BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>;
+
+/// Longest that the announcement of a commit waits for entries to ride along with. Followers apply that much later at most.
+const COMMIT_HOLD: Duration = Duration::from_millis(20);
 
 /// Makes the clients of one group.
 pub(crate) struct NetworkFactory {
@@ -131,7 +137,9 @@ impl Client {
         });
         let window = Window::new(self.link.budget(), self.throttle.clone(), self.target);
         // openraft holds a lock inside the input stream: the pump must die with the response stream.
-        let task = tokio::spawn(pump(input, session.questions.clone(), window.clone()));
+        // Every node acts on the metadata that it has applied, so its commits are announced at once.
+        let hold = (self.group != GroupId::METADATA.get()).then_some(COMMIT_HOLD);
+        let task = tokio::spawn(pump(input.fuse(), hold, session.questions.clone(), window.clone()));
         let pump = Pump { task, questions: session.questions.clone() };
         let node_lost = Unreachable::from_string("connection lost during replication");
         let responses = stream::unfold(Some((session, pump)), move |state| {
@@ -167,12 +175,15 @@ impl Client {
 
 /// Forwards requests until openraft's stream ends, then half-closes the session. The half-close matters:
 /// openraft's first stream to a follower is a finite probe, and it waits for the end of the answers.
-async fn pump<S>(mut input: S, questions: SessionSender, window: Window)
+async fn pump<S>(mut input: S, hold: Option<Duration>, questions: SessionSender, window: Window)
 where
-    S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin,
+    S: FusedStream<Item = AppendEntriesRequest<Types>> + Send + Unpin,
 {
     let mut part = Part::First;
-    while let Some(request) = input.next().await {
+    while let Some(mut request) = input.next().await {
+        if let (Part::Later, Some(hold)) = (part, hold) {
+            request = supersede_commit(request, &mut input, hold).await;
+        }
         window.wait_for_room(&request).await;
         if questions.send(Body::Append(append_to_wire(request, part))).await.is_err() {
             return;
@@ -180,6 +191,25 @@ where
         part = Part::Later;
     }
     let _ = questions.send(Body::SessionEnd(wire::SessionEnd {})).await;
+}
+
+/// Holds back a request without entries, which only announces a commit, and returns a later request instead if one comes in time.
+/// Every request carries the newest commit index, and openraft matches answers by log id, so nothing misses the dropped one.
+async fn supersede_commit<S>(
+    mut request: AppendEntriesRequest<Types>,
+    input: &mut S,
+    hold: Duration,
+) -> AppendEntriesRequest<Types>
+where
+    S: Stream<Item = AppendEntriesRequest<Types>> + Unpin,
+{
+    let until = Instant::now() + hold;
+    while request.entries.is_empty()
+        && let Ok(Some(later)) = timeout_at(until, input.next()).await
+    {
+        request = later;
+    }
+    request
 }
 
 /// What a session may have unanswered: a number of requests, which is what the other side buffers for it, so
@@ -383,4 +413,32 @@ fn vote_request_to_wire(request: &VoteRequest<Types>) -> wire::Vote {
 
 fn unexpected() -> RPCError<Types> {
     Unreachable::from_string("unexpected answer").into()
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::EntryPayload;
+
+    use super::*;
+
+    fn request(commit: u64, entries: std::ops::Range<u64>) -> AppendEntriesRequest<Types> {
+        let id = |index| codec::entry_id_to_log_id(quorate_storage::EntryId { term: 1, index });
+        let entries = entries.map(|index| Entry { log_id: id(index), payload: EntryPayload::Blank }).collect();
+        AppendEntriesRequest { vote: Vote::new(1, 1), prev_log_id: None, entries, leader_commit: Some(id(commit)) }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_commit_rides_with_the_next_entries_or_goes_alone_after_the_hold() {
+        // The first request and those behind it; then the commit index and entries that are sent, and the wait.
+        let cases = [
+            (request(1, 2..3), vec![request(2, 0..0)], (1, 1, Duration::ZERO)),
+            (request(1, 0..0), vec![request(2, 0..0), request(2, 3..5), request(4, 0..0)], (2, 2, Duration::ZERO)),
+            (request(1, 0..0), vec![request(2, 0..0)], (2, 0, COMMIT_HOLD)),
+        ];
+        for (first, later, expected) in cases {
+            let (mut input, began) = (stream::iter(later).chain(stream::pending()), Instant::now());
+            let sent = supersede_commit(first, &mut input, COMMIT_HOLD).await;
+            assert_eq!((sent.leader_commit.map_or(0, |id| id.index), sent.entries.len(), began.elapsed()), expected);
+        }
+    }
 }
