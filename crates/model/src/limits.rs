@@ -196,5 +196,5 @@ pub const CATALOG_BYTES_MAX: u64 = 8 << 20;
 pub const POSITIONS_BYTES_MAX: usize = 16 << 20;
 /// Most batches in one request to import, or in one exported page.
 pub const IMPORT_BATCHES_MAX: usize = 256;
-/// Such a request or page holds no further batch beyond this size.
+/// Size at which an import request or an exported page takes no further batch.
 pub const IMPORT_BYTES: usize = 2 << 20;

@@ -74,7 +74,7 @@ impl RecordBatch {
         Ok(RecordBatch { header, bytes })
     }
 
-    /// The same batch with the checksum of another partition.
+    /// Copies the batch for another partition, whose id is part of the checksum.
     pub fn moved_to(&self, partition: PartitionId) -> Result<RecordBatch, BatchError> {
         let (header, bytes) = self.header.seal(self.bytes.to_vec(), partition)?;
         Ok(RecordBatch { header, bytes })

@@ -67,11 +67,14 @@ impl Desk {
                 return Err(End::Read(error));
             }
         };
+        // The read may have waited for a stalled disk.
+        self.dispatcher.set_time_of_day(self.clock.time_of_day_ms());
+        let any_recalled = self.dispatcher.recall_expired(&deliveries, now_ms);
         for ((delivery, credit), record) in deliveries.into_iter().zip(spent).zip(records) {
             let session = delivery.session;
             // The credit that was asked for has come, perhaps just now, and may be gone again: the next is asked for.
             self.asked.remove(&session);
-            match record {
+            match record.filter(|_| !any_recalled || self.dispatcher.holds(delivery.lease, delivery.position)) {
                 Some(record) => by_session.entry(session).or_default().push(self.wire(delivery, record)),
                 None => self.return_credit(session, credit),
             }
@@ -82,7 +85,7 @@ impl Desk {
             }
         }
         self.tell_lenders(self.dispatcher.has_ready(now_ms));
-        Ok(self.dispatcher.gauges().ready < before)
+        Ok(any_recalled || self.dispatcher.gauges().ready < before)
     }
 
     /// The messages of deliveries. `None` stands for one that retention has removed since: there is nothing to deliver, and nothing to settle.

@@ -114,6 +114,12 @@ pub struct Parcel {
     pub expires_ms: u64,
 }
 
+impl Parcel {
+    fn has_expired(self, time_of_day_ms: u64) -> bool {
+        (1..=time_of_day_ms).contains(&self.expires_ms) && !is_planted(Bug::ExpiredDelivered)
+    }
+}
+
 /// How a delivery follows others of its ordering key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum KeyOrder {
@@ -355,7 +361,7 @@ impl Dispatcher {
                 self.let_go(position);
                 continue;
             }
-            if (1..=time_of_day_ms).contains(&next.parcel.expires_ms) && !is_planted(Bug::ExpiredDelivered) {
+            if next.parcel.has_expired(time_of_day_ms) {
                 self.let_expire(position);
                 continue;
             }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::leases::Lease;
 use super::pending::{Answer, Outcome, Pending, Then};
 use super::sessions::Hand;
-use super::{Dispatcher, KeyHash, Lane, LeaseId, Parcel, Place, Position, Return, SessionId, WaiterId};
+use super::{Delivery, Dispatcher, KeyHash, Lane, LeaseId, Parcel, Place, Position, Return, SessionId, WaiterId};
 use crate::ids::Offset;
 use crate::partition::subscription::{DeadLetter, Retry, Settlement};
 use crate::partition::trace::{Fate, Notes};
@@ -220,7 +220,20 @@ impl Dispatcher {
         attempts
     }
 
-    fn holds(&self, lease: LeaseId, position: Position) -> bool {
+    /// Takes back deliveries that aren't sent yet and have expired since [`Dispatcher::take`], and those ordered behind them. No attempt is
+    /// charged. Returns whether there were any.
+    pub fn recall_expired(&mut self, deliveries: &[Delivery], now_ms: u64) -> bool {
+        let (time_of_day_ms, before) = (self.time_of_day_ms.unwrap_or(now_ms), self.leases.len());
+        for delivery in deliveries {
+            if self.leases.get(delivery.lease).is_some_and(|held| held.parcel.has_expired(time_of_day_ms)) {
+                self.comes_back(delivery.lease, Return::Untouched, now_ms, 0);
+            }
+        }
+        self.leases.len() < before
+    }
+
+    /// Whether a message is in flight under this lease.
+    pub fn holds(&self, lease: LeaseId, position: Position) -> bool {
         self.leases.get(lease).is_some_and(|lease| lease.position == position)
     }
 

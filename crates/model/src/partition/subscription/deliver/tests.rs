@@ -60,3 +60,24 @@ fn an_ack_in_order_waits_for_earlier_messages_of_its_key_and_falls_with_them() {
         assert_eq!((acknowledged, redelivered), if is_first_acked { (3, 0) } else { (0, 3) });
     }
 }
+
+#[test]
+fn a_message_that_expires_while_it_is_read_is_recalled_and_holds_up_no_other() {
+    for ordered in [false, true] {
+        let rules = Rules { ack_deadline_ms: 1_000, retry: RetryPolicy::Immediate, ordered, max_attempts: Some(1) };
+        let state = SubscriptionState::new(Offset::ZERO);
+        let mut dispatcher = Dispatcher::new(SubscriptionId::new(1), rules, Bounds::among(1), &state, LeaseId(1));
+        dispatcher.join_with_store(SessionId(1), true);
+        let (place, key) = (|at| Place::at(Offset::new(at)), KeyHash::of(b"k"));
+        let candidate = |(at, expires_ms)| Candidate { place: place(at), parcel: Parcel { bytes: 5, expires_ms }, key };
+        dispatcher.offer(Lane::LOG, place(0)..place(2), &[(0, 50), (1, 0)].map(candidate));
+        let mut sent = dispatcher.take(0, &mut Endless, |_| false);
+        assert!(!dispatcher.recall_expired(&sent, 49));
+        assert!(dispatcher.recall_expired(&sent, 50));
+        sent.retain(|it| dispatcher.holds(it.lease, it.position));
+        sent.extend(dispatcher.take(50, &mut Endless, |_| false));
+        let sent: Vec<_> = sent.iter().map(|it| (it.position.place, it.attempt)).collect();
+        assert_eq!(sent, [(place(1), 1)], "ordered: {ordered}");
+        assert_eq!(dispatcher.settlement(true).map(|it| (it.expired, it.dead.len())), Some((1, 0)));
+    }
+}
