@@ -9,7 +9,8 @@ use std::net::TcpStream;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use crate::support::{Cluster, Running, eventually};
+use crate::support::{Cluster, Running, eventually, finish};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::json;
 
 /// The answer to an HTTP request.
@@ -36,6 +37,21 @@ fn a_follower_that_still_hears_its_leader_reports_the_lost_majority() {
             metrics.contains(r#"quorate_raft_impaired_groups{lacks="leader"} 6"#).then_some(())
         });
     }
+}
+
+#[test]
+fn sub_fails_if_its_acknowledgements_are_not_confirmed() {
+    let cluster = Cluster::start(3);
+    for line in ["topic create tea --partitions 1", "subscription create drinkers --topic tea", "pub tea a"] {
+        cluster.line(line).ok();
+    }
+    let arguments = ["sub", "drinkers", "--count", "1", "--timeout", "5s"];
+    let sub = cluster.user().command(&arguments).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    // The message is acknowledged only once its line is read from the pipe.
+    poll(&mut [PollFd::new(sub.stdout.as_ref().unwrap(), PollFlags::IN)], Some(&Timespec { tv_sec: 60, tv_nsec: 0 }))
+        .unwrap();
+    cluster.line("dev kill all").ok();
+    finish(sub, &arguments).fails(1, &["acknowledgements weren't confirmed"]);
 }
 
 #[test]

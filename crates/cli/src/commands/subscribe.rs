@@ -27,7 +27,7 @@ const ONE_BY_ONE: u64 = 1_000;
 /// With --exit: how long no message may arrive.
 const QUIET: Duration = Duration::from_secs(1);
 
-/// Time for acknowledgements to be confirmed at the end.
+/// Longest wait for acknowledgements to be confirmed at the end, unless --timeout is shorter.
 const CLOSE: Duration = Duration::from_secs(10);
 
 /// Consume messages of a subscription, and acknowledge them
@@ -68,6 +68,7 @@ struct Taken {
     /// Whether the output is a pipe, and how many messages were read from it.
     is_pipe: bool,
     read: u64,
+    has_acknowledged: bool,
 }
 
 impl Subscribe {
@@ -83,8 +84,15 @@ impl Subscribe {
             () = stopped => Ok(()),
         };
         taken.printed.into_iter().chain(taken.kept).for_each(Delivery::release);
-        subscriber.close(CLOSE).await;
-        ended
+        let closed = subscriber.try_close(CLOSE.min(connect.timeout())).await;
+        ended?;
+        match closed {
+            Err(error) if taken.has_acknowledged => {
+                Err(Failure::new(format!("acknowledgements weren't confirmed: {}", error.message()))
+                    .advise("printed messages may be redelivered; see `quorate cluster health`"))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Messages beyond --count should go to others.
@@ -193,6 +201,7 @@ impl Taken {
             pipe::read_by_other_end().await?;
             self.read += self.printed.len().max(1) as u64;
         }
+        self.has_acknowledged |= self.nack.is_none() && !self.printed.is_empty();
         for delivery in self.printed.drain(..) {
             match &self.nack {
                 Some(reason) => _ = delivery.nack(reason).await?,

@@ -57,7 +57,7 @@ pub(super) enum Said {
     /// Deliver nothing more, or deliver again.
     Pause(bool),
     /// Fetch nothing more, and end when nothing is in hand.
-    Close(oneshot::Sender<()>),
+    Close(oneshot::Sender<Result<(), ClientError>>),
 }
 
 /// A delivery by the names that the broker knows.

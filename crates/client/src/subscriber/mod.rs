@@ -30,7 +30,7 @@ pub(crate) use self::answers::received;
 use self::hands::Said;
 use self::worker::{Worker, WorkerSettings};
 use crate::client::Client;
-use crate::error::ClientError;
+use crate::error::{Cause, ClientError};
 
 /// Builds a [`Subscriber`]; from [`Client::subscriber`].
 #[derive(Debug, Clone)]
@@ -141,15 +141,23 @@ impl Subscriber {
 
     /// Stops fetching, gives back what wasn't taken from the stream, without counting it as an attempt, and waits until
     /// everything that was taken is settled or `patience` is over.
-    pub async fn close(mut self, patience: Duration) {
+    pub async fn close(self, patience: Duration) {
+        // The caller accepts redeliveries.
+        let _ = self.try_close(patience).await;
+    }
+
+    /// Like [`close`](Self::close), and reports whether the acknowledgements of [`Delivery::ack_later`] were confirmed.
+    ///
+    /// # Errors
+    /// If one failed, `patience` ran out, or the subscriber had ended with an error. Messages may then be redelivered.
+    pub async fn try_close(mut self, patience: Duration) -> Result<(), ClientError> {
         let (done, closed) = oneshot::channel();
         // First, so that the worker knows that this is no drop.
         let told = self.control.say(Said::Close(done));
         self.release_untaken();
-        if told.is_ok() {
-            // Without an answer the worker has ended, or time is over.
-            let _ = tokio::time::timeout(patience, closed).await;
-        }
+        told.map_err(|_| ClientError::closed("subscriber"))?;
+        let late = |_| ClientError::new(Cause::Deadline, format!("no confirmation within {patience:?}"));
+        tokio::time::timeout(patience, closed).await.map_err(late)?.map_err(|_| ClientError::closed("subscriber"))?
     }
 
     fn release_untaken(&mut self) {

@@ -4,7 +4,7 @@ mod leases;
 mod pause;
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use quorate_model::Reason;
@@ -13,6 +13,7 @@ use quorate_proto::v1::subscribe_request::{Open, Request};
 use quorate_proto::v1::subscribe_response::Response;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
+use tokio_util::task::TaskTracker;
 use tracing::debug;
 
 use super::answers::{acknowledge, meaning, received, shortened};
@@ -57,7 +58,11 @@ pub(super) struct Worker {
     /// What is to be said on each stream.
     outbox: BTreeMap<StreamId, Outbox>,
     extend_at: Instant,
-    closing: Option<oneshot::Sender<()>>,
+    closing: Option<oneshot::Sender<Result<(), ClientError>>>,
+    /// Acknowledgements in flight through other nodes, because their stream is gone.
+    rerouted: TaskTracker,
+    /// The first failure of an acknowledgement that nobody awaited.
+    unconfirmed: Arc<OnceLock<ClientError>>,
 }
 
 #[derive(Default)]
@@ -92,6 +97,8 @@ impl Worker {
             outbox: BTreeMap::new(),
             extend_at,
             closing: None,
+            rerouted: TaskTracker::new(),
+            unconfirmed: Arc::default(),
         }
     }
 
@@ -99,8 +106,13 @@ impl Worker {
     pub(super) async fn run(mut self, mut orders: mpsc::UnboundedReceiver<Said>) {
         let mut routes = self.router.watch_routes();
         loop {
-            if self.closing.is_some() && self.hands.is_empty() {
-                self.closing.take().map(|closed| closed.send(()));
+            if let Some(closed) = self.closing.take_if(|_| self.hands.is_empty()) {
+                let (rerouted, unconfirmed) = (self.rerouted.clone(), Arc::clone(&self.unconfirmed));
+                // Ends the streams first.
+                drop(self);
+                rerouted.close();
+                rerouted.wait().await;
+                let _ = closed.send(unconfirmed.get().cloned().map_or(Ok(()), Err));
                 return;
             }
             self.assign();
@@ -278,11 +290,13 @@ impl Worker {
     fn acknowledge_elsewhere(&mut self, hand: HandId) {
         let Some(held) = self.forget(hand) else { return };
         let (router, subscription) = (Arc::clone(&self.router), self.settings.subscription.clone());
-        tokio::spawn(async move {
-            let outcome = acknowledge(&router, subscription, held.ack_id).await;
-            if let Some(answer) = held.answer {
-                // Whoever doesn't wait any more has dropped the other end.
-                let _ = answer.send(outcome);
+        let unconfirmed = Arc::clone(&self.unconfirmed);
+        self.rerouted.spawn(async move {
+            match (acknowledge(&router, subscription, held.ack_id).await, held.answer) {
+                // The caller may have stopped waiting.
+                (outcome, Some(answer)) => _ = answer.send(outcome),
+                (Err(error), None) => _ = unconfirmed.set(error),
+                (Ok(_), None) => {}
             }
         });
     }
