@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 use std::process::Stdio;
 
@@ -88,6 +88,7 @@ fn messages_go_where_a_rule_says_and_change_on_the_way() {
     cluster.run(&["pub", "orders", "short"]).ok();
     eventually("the short one is in both", || (read(&cluster, "small").len() == 1).then_some(()));
     eventually("the long one is in one", || (read(&cluster, "rest").len() == before + 2).then_some(()));
+    assert_eq!(cluster.metric("quorate_route_left_out_total{route=\"all\",topic=\"small\"}"), 1);
     assert_eq!(route(&["ls", "-o", "json"]).ok().objects().len(), 2);
     route(&["delete", "all"]).ok();
     cluster.run(&["topic", "delete", "rest"]).ok();
@@ -157,4 +158,49 @@ fn a_route_is_tried_without_effect_and_counts_by_destination() {
     let routed = |topic| cluster.metric(&format!("quorate_route_messages_total{{route=\"r\",topic=\"{topic}\"}}"));
     eventually("each topic has got one", || (["a", "b"].map(routed) == [1, 1]).then_some(()));
     assert!(run("route test r --data json.n").ok().text().starts_with("4 messages: 3 routed, 1 skipped, 0 failed"));
+}
+
+#[test]
+fn weights_share_the_messages_and_a_key_stays_in_one_topic() {
+    let cluster = Cluster::start(1);
+    for topic in ["from", "most", "few", "left", "right"] {
+        cluster.line(&format!("topic create {topic} --partitions 1")).ok();
+    }
+    cluster.line("route create weighed --from from --to most=9 --to few=1 --by weight").ok();
+    cluster.line("route create keyed --from from --to left --to right --by key").ok();
+    let lines: String = (0..2_000).map(|number| format!("k{}:{number}\n", number % 50)).collect();
+    cluster.user().run_with_input(&["pub", "from", "--file", "-", "--key-separator", ":"], lines.as_bytes()).ok();
+    let arrived = |topics: [&str; 2]| {
+        let both = || Some(topics.map(|topic| read(&cluster, topic))).filter(|[a, b]| a.len() + b.len() == 2_000);
+        eventually("all messages are routed", both)
+    };
+    // 200 are expected, with a standard deviation of 13.
+    let few = arrived(["most", "few"])[1].len();
+    assert!((100..300).contains(&few), "{few}");
+    let [left, right] =
+        arrived(["left", "right"]).map(|all| BTreeSet::from_iter(all.iter().map(|it| it["ordering_key"].to_string())));
+    assert!(left.is_disjoint(&right) && !left.is_empty() && !right.is_empty(), "{left:?}, {right:?}");
+}
+
+#[test]
+fn a_route_fails_over_from_a_topic_without_a_leader_and_returns_to_it() {
+    let cluster = Cluster::start(3);
+    for topic in ["from", "spare", "main --replication-factor 1"] {
+        cluster.line(&format!("topic create {topic} --partitions 1")).ok();
+    }
+    cluster.line("route create r --from from --to main --to spare").ok();
+    let node = cluster.leader("main", 0);
+    // Messages that are routed before the change is noticed still go the old way.
+    let gets_new_messages = |topic: &str, data: &str| {
+        eventually(&format!("{topic} gets new messages"), || {
+            cluster.run(&["pub", "from", data]).ok();
+            read(&cluster, topic).iter().any(|it| it["data"] == data).then_some(())
+        });
+    };
+    cluster.line(&format!("dev kill {node}")).ok();
+    gets_new_messages("spare", "during");
+    cluster.line(&format!("dev restart {node}")).ok();
+    gets_new_messages("main", "after");
+    let count = |topic| read(&cluster, topic).len();
+    eventually("each message is in one topic", || (count("main") + count("spare") == count("from")).then_some(()));
 }

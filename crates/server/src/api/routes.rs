@@ -245,13 +245,18 @@ impl Carrier {
         let source = self.partition.id;
         let record = self.rule.transform(self.partition.topic.as_str(), source, offset, record)?;
         let record = Record { timestamp_ms: now_ms, ..record };
-        let partitions = self.rule.partitions(&self.front, source, &record)?;
+        let chosen = self.rule.partitions(&self.front, source, &record)?;
+        for (topic, why) in chosen.left_out {
+            let (route, partition) = (&self.subscription.name, self.partition.label());
+            warn!(%route, partition, %offset, %why, "a topic of a route is left out");
+            self.front.metrics.transactions.count_left_out(self.subscription.id, topic);
+        }
         let new = |partition: Partition| New {
             topic: partition.topic.to_string(),
             partition: Some(partition.id.index),
             record: record.clone(),
         };
-        Ok(partitions.into_iter().map(new).collect())
+        Ok(chosen.to.into_iter().map(new).collect())
     }
 
     /// Nacks a message without a pause. It becomes a dead letter once the policy's attempts are used up.

@@ -13,8 +13,15 @@ use crate::routing::front::Front;
 
 const OUTCOMES: [&str; 7] = ["committed", "held", "published", "discarded", "expired", "repeated", "refused"];
 
-/// Messages and bytes, by route and destination.
-type Routed = BTreeMap<(SubscriptionId, TopicId), (u64, u64)>;
+/// Totals by route and destination.
+type Routed = BTreeMap<(SubscriptionId, TopicId), Totals>;
+
+#[derive(Clone, Copy, Default)]
+struct Totals {
+    messages: u64,
+    bytes: u64,
+    left_out: u64,
+}
 
 pub(crate) struct Transactions {
     outcomes: IntCounterVec,
@@ -59,7 +66,13 @@ impl Transactions {
     pub(crate) fn count_routed(&self, route: SubscriptionId, to: TopicId, messages: u32, bytes: u32) {
         let mut routed = self.routed();
         let total = routed.entry((route, to)).or_default();
-        *total = (total.0 + u64::from(messages), total.1 + u64::from(bytes));
+        total.messages += u64::from(messages);
+        total.bytes += u64::from(bytes);
+    }
+
+    /// Counts a copy that a topic refused while other topics of the route took theirs.
+    pub(crate) fn count_left_out(&self, route: SubscriptionId, to: TopicId) {
+        self.routed().entry((route, to)).or_default().left_out += 1;
     }
 
     /// The series that are collected at every scrape, in the text format of Prometheus.
@@ -78,6 +91,8 @@ impl Transactions {
             make.counters("route_messages_total", "Messages that a route committed for a topic.", &labels)?;
         let bytes =
             make.counters("route_bytes_total", "Bytes that a route committed for a topic, uncompressed.", &labels)?;
+        let left_out =
+            make.counters("route_left_out_total", "Copies that a topic refused while others took theirs.", &labels)?;
         let mut routed = self.routed();
         routed.retain(|(route, _), _| map.routes.contains_key(route));
         let pairs = map.routes.iter().flat_map(|(id, route)| route.to.iter().map(|to| (*id, to.topic)));
@@ -87,8 +102,9 @@ impl Transactions {
             };
             let (labels, total) =
                 ([route.name.as_str(), topic.name.as_str()], routed.get(&pair).copied().unwrap_or_default());
-            messages.with_label_values(&labels).inc_by(total.0);
-            bytes.with_label_values(&labels).inc_by(total.1);
+            messages.with_label_values(&labels).inc_by(total.messages);
+            bytes.with_label_values(&labels).inc_by(total.bytes);
+            left_out.with_label_values(&labels).inc_by(total.left_out);
         }
         Ok(())
     }

@@ -8,8 +8,6 @@ use quorate_model::{
     partition_for_key,
 };
 
-use tracing::warn;
-
 use crate::error::ApiError;
 use crate::filter::{FilterError, FilterFailure, Message, Template};
 use crate::limits::TRANSACTION_DATA_BYTES;
@@ -37,6 +35,14 @@ pub(super) enum Unroutable {
     TooLarge,
     #[error("topic {topic} doesn't take it: {}", .error.message())]
     Refused { topic: TopicName, error: ApiError },
+}
+
+/// Where a message goes.
+#[derive(Default)]
+pub(super) struct Chosen {
+    pub(super) to: Vec<Partition>,
+    /// Topics that refuse their copy while others take theirs.
+    pub(super) left_out: Vec<(TopicId, Unroutable)>,
 }
 
 impl Rule {
@@ -99,14 +105,14 @@ impl Rule {
         front: &Front,
         source: PartitionId,
         record: &Record,
-    ) -> Result<Vec<Partition>, Unroutable> {
+    ) -> Result<Chosen, Unroutable> {
         let map = front.map.current();
         // A topic that routes lead to can't be deleted.
         let known = self.to.iter().filter_map(|to| Some((map.topic_by_id(to.topic)?, to.weight)));
         let mut known: Vec<(Partition, u32)> =
             known.filter_map(|(topic, weight)| Some((place(topic, source, record).ok()?, weight))).collect();
         if known.is_empty() {
-            return Ok(Vec::new());
+            return Ok(Chosen::default());
         }
         let usable = || {
             known.iter().map(|(partition, _)| {
@@ -129,29 +135,26 @@ impl Rule {
         };
         // If none has a leader, the message waits on its way to the first.
         let (partition, _) = known.swap_remove(chosen.unwrap_or(0));
-        Ok(vec![accepted(partition, record)?])
+        Ok(Chosen { to: vec![accepted(partition, record)?], left_out: Vec::new() })
     }
 }
 
 /// The topics that take a message. One that doesn't, because the message is too large for it, doesn't keep it from the others.
-fn all_that_accept(known: Vec<(Partition, u32)>, record: &Record) -> Result<Vec<Partition>, Unroutable> {
+fn all_that_accept(known: Vec<(Partition, u32)>, record: &Record) -> Result<Chosen, Unroutable> {
     if known.len() * size(record) > TRANSACTION_DATA_BYTES {
         return Err(Unroutable::TooLarge);
     }
-    let (mut accepting, mut refusal) = (Vec::new(), None);
+    let mut chosen = Chosen::default();
     for (partition, _) in known {
+        let topic = partition.id.topic;
         match accepted(partition, record) {
-            Ok(partition) => accepting.push(partition),
-            Err(why) => refusal = Some(why),
+            Ok(partition) => chosen.to.push(partition),
+            Err(why) => chosen.left_out.push((topic, why)),
         }
     }
-    match refusal {
-        Some(why) if accepting.is_empty() => Err(why),
-        Some(why) => {
-            warn!(%why, "a topic of a route is left out");
-            Ok(accepting)
-        }
-        None => Ok(accepting),
+    match chosen.left_out.pop_if(|_| chosen.to.is_empty()) {
+        Some((_, why)) => Err(why),
+        None => Ok(chosen),
     }
 }
 

@@ -60,7 +60,7 @@ impl<'a> Trial<'a> {
             return Ok(());
         }
         let record = self.rule.transform(topic, source.id, offset, record).map_err(|why| why.to_string())?;
-        let partitions = self.rule.partitions(self.front, source.id, &record).map_err(|why| why.to_string())?;
+        let partitions = self.rule.partitions(self.front, source.id, &record).map_err(|why| why.to_string())?.to;
         let to: Vec<String> = partitions.iter().map(|partition| partition.topic.to_string()).collect();
         self.result.routed += 1;
         to.iter().for_each(|topic| *self.result.destinations.entry(topic.clone()).or_default() += 1);
