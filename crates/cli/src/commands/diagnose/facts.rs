@@ -71,9 +71,8 @@ impl Facts {
             ask("a subscription", listed.iter().map(|it| subscriptions.get(&it.name)), &mut unknown).await;
         let pending = ask("transactions", [client.pending_transactions(None)], &mut unknown).await;
         let pending = pending.into_iter().flat_map(|it| it.transactions).collect();
-        // Needs the role `reader` and a cluster that knows imports; the other findings don't.
-        let copies = tokio::time::timeout(COPIES_TIME, quorate_archive::mirror::copies(client)).await;
-        let copies = copies.ok().and_then(Result::ok).unwrap_or_default();
+        let copies =
+            copies(client).await.inspect_err(|why| unknown.push(format!("mirrors: {why}"))).unwrap_or_default();
         unknown.dedup();
         Ok(Self { status, nodes, topics, earlier_ends, subscriptions, pending, copies, stuck_after, unknown })
     }
@@ -130,6 +129,23 @@ async fn ask<T>(
     let errors = errors.filter(|error| !error.is(Reason::TopicNotFound) && !error.is(Reason::SubscriptionNotFound));
     unknown.extend(errors.map(|error| format!("{what}: {error}")));
     answers.into_iter().flatten().collect()
+}
+
+/// Lists mirrored and restored topics. That needs the role `reader` and a cluster that knows imports, which the other findings don't:
+/// without them the list is empty.
+async fn copies(client: &Client) -> Result<BTreeMap<String, Option<Duration>>, String> {
+    let listed = tokio::time::timeout(COPIES_TIME, quorate_archive::mirror::copies(client)).await;
+    match listed.map_err(|_| format!("no answer within {COPIES_TIME:?}"))? {
+        Err(quorate_archive::Error::Cluster(error))
+            if matches!(
+                error.cause(),
+                Cause::Known(Reason::PermissionDenied | Reason::NotYetSupported) | Cause::Unrecognised { .. }
+            ) =>
+        {
+            Ok(BTreeMap::new())
+        }
+        listed => listed.map_err(|error| error.to_string()),
+    }
 }
 
 fn ends(topic: &Topic) -> Vec<Option<u64>> {
