@@ -217,6 +217,10 @@ fn a_dead_node_is_replaced_and_every_node_is_restarted_in_turn() {
     assert_eq!(rolled.matches(" restarted\n").count(), 3, "each node, once: {rolled}");
     cluster.wait_healthy();
     cluster.run(&["cluster", "rebalance", "--dry-run"]).ok();
+    for node in [1, 2] {
+        let log = std::fs::read_to_string(cluster.node(node).config.with_file_name("server.log")).unwrap();
+        assert!(!log.contains("group died"), "node {node}: {log}");
+    }
     traffic.judge("a node replaced, then all restarted");
 }
 

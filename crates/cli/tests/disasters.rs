@@ -7,14 +7,14 @@ use std::fs;
 
 use serde_json::Value;
 
-use crate::support::{Cluster, blocks, eventually, page, shell};
+use crate::support::{Cluster, Running, blocks, eventually, page, shell};
 
 /// Topics with every kind of state: retention, keys, routes, dead letters, acknowledgements, late and future messages, a half message.
 const SHOP: &str = r#"
 quorate topic create orders --partitions 3; quorate topic create invoices; quorate topic create dead; quorate topic create jobs
 quorate topic create accounts --keyed; quorate topic create load --partitions 2
 quorate subscription create billing --topic orders --dead-letter-topic dead --max-attempts 1
-quorate subscription create workers --topic jobs
+quorate subscription create workers --topic jobs; quorate subscription create loaded --topic load
 quorate route create invoicing --from orders --to invoices
 seq 1000 | quorate pub orders; quorate sub billing --count 400; quorate sub billing --count 2 --nack broken
 quorate pub jobs done --delay 1ms; quorate sub workers --count 1
@@ -76,13 +76,17 @@ fn a_destroyed_cluster_is_restored_into_five_nodes() {
     let at = folder.path().display();
     let load = first.background(LOAD, "load.log");
     first.line(&format!("backup create {at}")).ok();
+    // A subscriber whose position moves while the next backup is made.
+    let printed = first.user().home().join("printed");
+    let mut subscriber = first.user().command(&["sub", "loaded", "-o", "json"]);
+    let subscriber = Running(subscriber.stdout(fs::File::create(&printed).unwrap()).spawn().unwrap());
     let acknowledged = eventually("there is load", || Some(messages(&first, "load")).filter(|all| all.len() > 500));
     let mut backup = first.background(&format!("backup create {at}"), "backup.log");
     first.line("dev kill leader").ok();
     assert!(backup.0.wait().unwrap().success(), "{:?}", fs::read_to_string(first.user().home().join("backup.log")));
     let (stock, later) = (take_stock(&first), messages(&first, "load"));
     destroy(&first);
-    drop(load);
+    drop((load, subscriber));
 
     let second = first.another(5);
     second.line(&format!("backup create {at}")).fails(1, &["another cluster"]);
@@ -93,6 +97,10 @@ fn a_destroyed_cluster_is_restored_into_five_nodes() {
     assert_eq!(take_stock(&second), stock);
     let restored = messages(&second, "load");
     assert!(acknowledged.is_subset(&restored) && restored.is_subset(&later));
+    let id = |line: &str| Some(serde_json::from_str::<Value>(line).ok()?["message_id"].as_str()?.to_owned());
+    let delivered = fs::read_to_string(printed).unwrap() + "\n" + &second.line("sub loaded --exit -o json").ok().text();
+    let delivered: BTreeSet<String> = delivered.lines().filter_map(id).collect();
+    assert!(restored.iter().all(|message| delivered.contains(&id(message).unwrap())), "no message is skipped");
     assert_goes_on(&second);
     second.line(&format!("restore {at}")).fails(1, &["nothing was restored"]);
 }
@@ -134,6 +142,9 @@ fn a_promoted_mirror_lacks_exactly_what_its_status_said() {
     first.line("subscription update billing --ack-deadline 77s").ok();
     wait_for_sync(&second, "load");
     drop((mirrors, load));
+    eventually("the metric shows that syncs have stopped", || {
+        (second.metric("quorate_mirror_behind_seconds") > 0).then_some(())
+    });
     first.line("pub load unmirrored --count 7").ok();
     let (stock, all) = (take_stock(&first), messages(&first, "load"));
     let said = status(&second, &from, "load").unwrap();

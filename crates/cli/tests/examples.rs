@@ -1,4 +1,4 @@
-//! The examples of docs/patterns.md as processes, while they and the leaders are killed.
+//! The examples of docs/patterns.md and docs/transactions.md as processes, while they and the leaders are killed.
 
 #![allow(clippy::unwrap_used)]
 
@@ -104,4 +104,24 @@ fn both_stores_count_every_change_once() {
     let _sync = example.start("sync stores");
     let counts = || ["shop/tea", "search/tea", "shop/rice", "search/rice"].map(count);
     eventually("both stores have everything", || (counts() == [200, 200, 100, 100].map(Some)).then_some(()));
+}
+
+#[test]
+fn every_number_is_doubled_once() {
+    const COUNT: u64 = 2_000;
+    let example = Example::new("copy_once");
+    let cluster = &example.cluster;
+    for line in ["topic create numbers", "topic create doubles", "subscription create double --topic numbers"] {
+        cluster.line(line).ok();
+    }
+    let numbers: String = (1..=COUNT).map(|number| format!("{number}\n")).collect();
+    cluster.user().run_with_input(&["pub", "numbers"], numbers.as_bytes()).ok();
+    let _worker = example.work_under_fire("", "numbers", "doubled");
+    eventually("all numbers are doubled", || {
+        (cluster.line("read doubles --exit -o raw").ok().text().lines().count() as u64 >= COUNT).then_some(())
+    });
+    let read = cluster.line("read doubles --exit -o raw").ok().text();
+    let mut doubles: Vec<u64> = read.lines().map(|line| line.parse().unwrap()).collect();
+    doubles.sort_unstable();
+    assert_eq!(doubles, Vec::from_iter((1..=COUNT).map(|number| 2 * number)));
 }

@@ -81,6 +81,7 @@ fn a_topic_without_a_leader_delays_its_own_messages_only() {
     cluster.run(&["transaction", "ls"]).fails(10, &["no leader answered for 1 partition"]);
     cluster.run(&["topic", "delete", "home"]).fails(1, &["TOPIC_IN_USE", "lost/0"]);
     assert_eq!(cluster.metric("quorate_outgoing_messages"), 400);
+    eventually("their age shows", || (cluster.metric("quorate_outgoing_oldest_seconds") > 0).then_some(()));
     cluster.run(&["dev", "restart", &node]).ok();
     eventually("the others follow", || (numbers_of(&cluster, "lost") == 400).then_some(()));
 }
@@ -115,6 +116,7 @@ fn a_half_message_is_published_or_discarded_and_never_both() {
         check["attributes"],
         serde_json::json!({"quorate.transaction": forgotten, "quorate.transaction_id": "three"})
     );
+    assert!(cluster.metric("quorate_half_messages_oldest_seconds") > 0);
     run(&format!("transaction publish {forgotten}")).ok();
     eventually("one expires", || {
         (cluster.metric("quorate_transactions_total{outcome=\"expired\"}") == 1).then_some(())
@@ -142,6 +144,7 @@ fn ids_are_recognised_after_a_failover_and_a_restart() {
     assert_eq!(publish(6_001)["message_ids"], first["message_ids"]);
     run("dev restart all", "").ok();
     assert_eq!(publish(6_001)["duplicates_recognised"], 6_001);
+    assert!(cluster.metric("quorate_deduplicated_total") >= 6_001);
     commit();
     assert!(numbers(&cluster, "a") == Vec::from_iter(0..=6_001), "each number once");
 

@@ -5,7 +5,7 @@
 //! quorate topic create numbers && quorate topic create doubles && quorate subscription create double --topic numbers
 //! cargo run -p quorate-client --example copy_once &
 //! seq 1000 | quorate pub numbers
-//! quorate read doubles --from earliest --exit -o raw | sort -n | uniq | wc -l
+//! quorate read doubles --from earliest --exit -o raw | sort -n | diff - <(seq 2 2 2000)    # prints nothing
 //! ```
 
 use futures::StreamExt;
@@ -23,9 +23,10 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         transaction.publish("doubles", Message::new(double.to_string()));
         transaction.ack(number);
         match transaction.commit().await {
-            // Another process has doubled it already.
-            Err(error) if error.is(Reason::DeliveryLost) => {}
-            outcome => _ = outcome?,
+            Ok(_) => println!("doubled to {double}"),
+            // Another process has doubled it already, or it is redelivered unless the commit went through.
+            Err(error) if error.is(Reason::DeliveryLost) || error.retryable() => {}
+            Err(error) => return Err(error.into()),
         }
     }
     Ok(())

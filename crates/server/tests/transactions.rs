@@ -151,3 +151,34 @@ async fn what_is_committed_arrives_when_its_topic_has_a_leader_again() {
     tokio::time::timeout(nodes::PATIENCE, there).await.expect("it follows");
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_beyond_a_bound_is_refused_by_name_and_does_nothing() {
+    let cluster = Cluster::start(1).await;
+    let address = cluster.place(1).client;
+    create(&address, "orders", 2).await;
+    create(&address, "invoices", 1).await;
+    subscribe(&address, "orders", "billing").await;
+    for partition in 0..2 {
+        publish(&address, "orders", Some(partition), &["tea"]).await;
+    }
+    let mut worker = Stream::open(&address, "billing", 10).await;
+    let ack_ids = ids(&worker.at_least(2).await);
+    let one = |id: &str| named(id, vec![to("invoices", "x")]);
+    let acknowledging =
+        |ack_ids| v1::CommitTransactionRequest { subscription: "billing".to_owned(), ack_ids, ..one("1") };
+    for (request, words) in [
+        (named("1", vec![to("invoices", "x"); 1_001]), ["messages", "1000"]),
+        (named("1", vec![to("invoices", &"x".repeat(4_200)); 1_000]), ["messages", "4194304"]),
+        (one(&"x".repeat(129)), ["transaction_id", "128"]),
+        (acknowledging(vec![ack_ids[0].clone(); 1_001]), ["ack_ids", "1000"]),
+        (acknowledging(ack_ids), ["ack_ids", "one partition"]),
+    ] {
+        let refused = commit(&address, request).await.unwrap_err();
+        assert!(words.iter().all(|word| refused.message().contains(word)), "{words:?}: {}", refused.message());
+        assert_eq!(refusal(&refused).2["executed"], "no");
+    }
+    assert_eq!(all(&address, "invoices").await, [""; 0]);
+    drop(worker);
+    cluster.stop().await;
+}
