@@ -13,7 +13,7 @@
 //! - [`neighbours`]: latency of a small caller beside a greedy one
 //! - [`streams`]: loading a stream among millions of events, and the cost of an expected version
 //! - [`sweep`]: throughput and latency against one thing that grows; with plots
-//! - [`cluster`], [`usage`], [`figures`]: the processes, what they use, and how figures are printed
+//! - [`cluster`], [`usage`], [`machine`], [`figures`]: the processes, what they use, and how figures are printed
 //!
 //! The same load on other brokers is in `peers/`, a workspace of its own.
 
@@ -23,6 +23,7 @@ pub mod failover;
 pub mod failure;
 pub mod figures;
 pub mod idle;
+pub mod machine;
 pub mod neighbours;
 mod plot;
 pub mod streams;

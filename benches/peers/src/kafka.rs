@@ -43,7 +43,8 @@ impl Kafka {
     }
 
     pub(crate) fn durability() -> String {
-        "acks=all, min.insync.replicas=2, no fsync before the acknowledgement (its default)".to_owned()
+        "idempotent producer, acks=all, min.insync.replicas=2, no fsync before the acknowledgement (its default)"
+            .to_owned()
     }
 
     pub(crate) fn at(bootstrap: &str) -> Kafka {
@@ -103,6 +104,7 @@ impl Kafka {
         let linger_ms = if workload.in_flight == 1 { "0" } else { LINGER_MS };
         let mut config = ClientConfig::new();
         config.set("bootstrap.servers", self.bootstrap.join(",")).set("acks", "all").set("linger.ms", linger_ms);
+        config.set("enable.idempotence", "true");
         let admin: AdminClient<DefaultClientContext> = config.create().map_err(failed)?;
         let admin = knows_all_brokers(admin).await?;
         let partitions = i32::try_from(workload.logs).unwrap_or(i32::MAX);

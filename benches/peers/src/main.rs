@@ -2,6 +2,7 @@
 //! everything, rounds interleaved. Only ratios of one run mean anything. Run by `cargo xtask bench peers`.
 //!
 //! - [`workload`]: the load, the same code for all
+//! - [`payload`]: the payloads of `quorate bench`
 //! - [`followed`]: messages on their way to a subscriber
 //! - [`quorate`], [`nats`], [`rabbitmq`], [`kafka`]: starting three nodes, and publishing with the usual client; the first
 //!   two also consume
@@ -11,6 +12,8 @@
 mod followed;
 mod kafka;
 mod nats;
+#[path = "../../../crates/cli/src/commands/bench/payload.rs"]
+mod payload;
 mod processes;
 mod quorate;
 mod rabbitmq;
@@ -21,8 +24,10 @@ use clap::{Parser, ValueEnum};
 use followed::Followed;
 use kafka::Kafka;
 use nats::Nats;
+use payload::Payload;
 use quorate::Quorate;
 use quorate_benches::failure::Failure;
+use quorate_benches::machine;
 use rabbitmq::RabbitMq;
 use report::Results;
 use std::path::{Path, PathBuf};
@@ -42,6 +47,9 @@ struct Arguments {
     /// Only these; Quorate always takes part [default: all that are found]
     #[arg(long, value_enum, value_delimiter = ',')]
     only: Vec<Peer>,
+    /// Only the loads whose title contains this text; may be given several times [default: all]
+    #[arg(long, value_name = "TEXT")]
+    load: Vec<String>,
     /// Every broker is started afresh in each round
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
@@ -60,9 +68,9 @@ struct Arguments {
     /// Measure transactions and routes instead; Quorate and Kafka only
     #[arg(long)]
     transactions: bool,
-/// Measure requests and replies instead; Quorate and NATS only
-#[arg(long, conflicts_with = "transactions")]
-requests: bool,
+    /// Measure requests and replies instead; Quorate and NATS only
+    #[arg(long, conflicts_with = "transactions")]
+    requests: bool,
     /// One JSON object per measurement instead of tables
     #[arg(long)]
     json: bool,
@@ -92,6 +100,8 @@ requests: bool,
 enum Peer {
     Quorate,
     Nats,
+    /// NATS with `sync_interval: always`, which promises what Quorate does
+    NatsFsync,
     Rabbitmq,
     Kafka,
 }
@@ -128,18 +138,23 @@ async fn stoppable(run: impl Future<Output = Result<(), Failure>>) -> Result<(),
 
 impl Arguments {
     async fn run(&self) -> Result<(), Failure> {
-        let mut results = Results::default();
-        for peer in [Peer::Quorate, Peer::Nats, Peer::Rabbitmq, Peer::Kafka] {
+        let mut results = Results::new(machine::describe(&std::env::temp_dir())?);
+        for peer in Peer::value_variants().iter().copied() {
             let wanted = self.only.is_empty() || self.only.contains(&peer) || peer == Peer::Quorate;
             let wanted = wanted && (!self.transactions || matches!(peer, Peer::Quorate | Peer::Kafka));
-let wanted = wanted && (!self.requests || matches!(peer, Peer::Quorate | Peer::Nats));
+            let wanted = wanted && (!self.requests || matches!(peer, Peer::Quorate | Peer::Nats));
             match self.about(peer)? {
                 Some(about) if wanted => results.take_part(peer, about),
                 None if wanted => eprintln!("{} is left out: {}", peer.name(), peer.how_to_install()),
                 _ => {}
             }
         }
-        let workloads = self.workloads();
+        let mut workloads = self.workloads();
+        workloads.retain(|it| self.load.is_empty() || self.load.iter().any(|text| it.title.contains(text)));
+        if workloads.is_empty() {
+            let titles: Vec<_> = self.workloads().iter().map(|it| it.title).collect();
+            return Err(Failure::new(format!("--load matches none of the loads: {}", titles.join("; "))));
+        }
         let mut peers = results.peers();
         for round in 1..=self.rounds {
             for peer in peers.clone() {
@@ -193,16 +208,17 @@ let wanted = wanted && (!self.requests || matches!(peer, Peer::Quorate | Peer::N
             in_flight: 256,
             consumed: false,
             kind: Kind::Publish,
+            payload: Payload::Random,
             message_bytes: self.size as usize,
             warm_up: Duration::from_secs(self.warm_up),
             duration: Duration::from_secs(self.duration),
         };
-let one = Workload { title: "one publish in flight", logs: 1, connections: 1, in_flight: 1, ..full };
-if self.requests {
-let request = Workload { title: "one request in flight", kind: Kind::Request, ..one };
-return vec![one, request, Workload { title: "64 requests in flight", in_flight: 64, ..request }];
-}
-if self.transactions {
+        let one = Workload { title: "one publish in flight", logs: 1, connections: 1, in_flight: 1, ..full };
+        if self.requests {
+            let request = Workload { title: "one request in flight", kind: Kind::Request, ..one };
+            return vec![one, request, Workload { title: "64 requests in flight", in_flight: 64, ..request }];
+        }
+        if self.transactions {
             let many = Workload {
                 title: "64 transactions over two topics in flight",
                 in_flight: 64,
@@ -229,7 +245,12 @@ if self.transactions {
         let consumed = Workload { title, consumed: true, ..full };
         let title = "4 publishers × 1 in flight, taken and acknowledged one by one";
         let consumed_single = Workload { title, consumed: true, ..single };
-        [full, single, sparse, consumed, consumed_single].into_iter().filter(|workload| workload.logs > 0).collect()
+        let json = Workload { title: "4 publishers × 256 in flight, JSON", payload: Payload::Json, ..full };
+        // The many logs come last: their heartbeats would burden the later loads.
+        [full, json, single, consumed, consumed_single, sparse]
+            .into_iter()
+            .filter(|workload| workload.logs > 0)
+            .collect()
     }
 
     /// Version and durability; `None` if it can't be had here.
@@ -238,7 +259,7 @@ if self.transactions {
         Ok(match peer {
             Peer::Quorate => Some(Quorate::about(&self.quorate)?),
             Peer::Nats if self.nats.is_some() => running("as it is configured".to_owned()),
-            Peer::Nats => Nats::about(&self.nats_server),
+            Peer::Nats | Peer::NatsFsync => Nats::about(&self.nats_server, peer == Peer::NatsFsync),
             Peer::Rabbitmq if self.rabbitmq.is_some() => running(RabbitMq::durability()),
             Peer::Rabbitmq => RabbitMq::script(self.rabbitmq_server.as_deref()).as_deref().map(RabbitMq::about),
             Peer::Kafka if self.kafka.is_some() => running(Kafka::durability()),
@@ -252,8 +273,9 @@ if self.transactions {
             Peer::Quorate => Running::Quorate(Quorate::start(&self.quorate)?),
             Peer::Nats => Running::Nats(match &self.nats {
                 Some(servers) => Nats::at(servers),
-                None => Nats::start(&self.nats_server).await?,
+                None => Nats::start(&self.nats_server, false).await?,
             }),
+            Peer::NatsFsync => Running::Nats(Nats::start(&self.nats_server, true).await?),
             Peer::Rabbitmq => Running::RabbitMq(match &self.rabbitmq {
                 Some(uris) => RabbitMq::at(uris),
                 None => {
@@ -272,8 +294,8 @@ if self.transactions {
 impl Running {
     async fn lanes(&self, name: &str, workload: &Workload) -> Result<Vec<Publish>, Failure> {
         match self {
-Running::Quorate(quorate) if workload.kind == Kind::Request => Ok(vec![quorate.requests(name).await?]),
-Running::Nats(nats) if workload.kind == Kind::Request => Ok(vec![nats.requests(name).await?]),
+            Running::Quorate(quorate) if workload.kind == Kind::Request => Ok(vec![quorate.requests(name).await?]),
+            Running::Nats(nats) if workload.kind == Kind::Request => Ok(vec![nats.requests(name).await?]),
             Running::Quorate(quorate) => quorate.lanes(name, workload).await,
             Running::Nats(nats) => nats.lanes(name, workload).await,
             Running::RabbitMq(rabbitmq) => rabbitmq.lanes(name, workload).await,
@@ -296,6 +318,7 @@ impl Peer {
         match self {
             Peer::Quorate => "Quorate",
             Peer::Nats => "NATS JetStream",
+            Peer::NatsFsync => "NATS with fsync",
             Peer::Rabbitmq => "RabbitMQ",
             Peer::Kafka => "Kafka",
         }
@@ -304,16 +327,21 @@ impl Peer {
     fn how_to_install(self) -> &'static str {
         match self {
             Peer::Quorate => "build it with `cargo xtask dev`",
-            Peer::Nats => "`apt-get install nats-server` on Debian, or name one with --nats-server",
+            Peer::Nats | Peer::NatsFsync => {
+                "`go install github.com/nats-io/nats-server/v2@latest`, or name one with --nats-server"
+            }
             Peer::Rabbitmq => "`apt-get install rabbitmq-server` on Debian, or name one with --rabbitmq-server",
             Peer::Kafka => "unpack Kafka, install a Java runtime, and name the folder with --kafka-home or KAFKA_HOME",
         }
     }
 
-    /// Thousands of queues are not what the other two are made for; and Kafka acknowledges no single messages.
+    /// Hundreds of logs are compared with NATS in its faster mode only, and consuming with NATS only.
     fn does(self, workload: &Workload) -> bool {
         if workload.kind == Kind::Routed {
             return self == Peer::Quorate;
+        }
+        if self == Peer::NatsFsync {
+            return workload.logs <= 4;
         }
         (workload.logs <= 4 && !workload.consumed) || matches!(self, Peer::Quorate | Peer::Nats)
     }

@@ -32,24 +32,27 @@ pub(crate) struct Nats {
 
 impl Nats {
     /// Version and durability; `None` if it isn't installed.
-    pub(crate) fn about(binary: &str) -> Option<[String; 2]> {
+    pub(crate) fn about(binary: &str, fsync: bool) -> Option<[String; 2]> {
         let version = said_by(Command::new(binary).arg("--version"))?;
-        Some([version, "file storage, no fsync before the acknowledgement (its default)".to_owned()])
+        let mode = if fsync { "sync_interval: always" } else { "no fsync before the acknowledgement (its default)" };
+        Some([version, format!("file storage, {mode}")])
     }
 
     pub(crate) fn at(servers: &str) -> Nats {
         Nats { servers: servers.split(',').map(str::to_owned).collect(), _processes: None }
     }
 
-    pub(crate) async fn start(binary: &str) -> Result<Nats, Failure> {
+    pub(crate) async fn start(binary: &str, fsync: bool) -> Result<Nats, Failure> {
         let mut processes = Processes::new()?;
+        // Known since NATS 2.10; older versions refuse to start with it.
+        let sync = if fsync { ", sync_interval: always" } else { "" };
         let ports: [u16; 6] = free_ports()?;
         let (client_ports, cluster_ports) = ports.split_at(3);
         let routes: Vec<String> = cluster_ports.iter().map(|port| format!("nats://127.0.0.1:{port}")).collect();
         for (node, (client, cluster)) in (1..).zip(client_ports.iter().zip(cluster_ports)) {
             let store = processes.folder().join(format!("store-{node}"));
             let text = format!(
-                "server_name: n{node}\nlisten: 127.0.0.1:{client}\njetstream {{ store_dir: \"{}\" }}\n\
+                "server_name: n{node}\nlisten: 127.0.0.1:{client}\njetstream {{ store_dir: \"{}\"{sync} }}\n\
                  cluster {{ name: bench, listen: 127.0.0.1:{cluster}, routes: [{}] }}\n",
                 store.display(),
                 routes.join(", ")
@@ -84,29 +87,32 @@ impl Nats {
         Ok(names.into_iter().enumerate().map(lane).collect())
     }
 
-/// A lane of requests by core NATS, with a replier that ends with the lane.
-pub(crate) async fn requests(&self, name: &str) -> Result<Publish, Failure> {
-let failed = |error: &dyn std::fmt::Display| Failure::new(format!("requests to {name}: {error}"));
-let connect = async |node: usize| async_nats::connect(&self.servers[node % self.servers.len()]).await.map_err(|error| failed(&error));
-let (client, replier, subject) = (connect(0).await?, connect(1).await?, name.to_owned());
-let mut requests = replier.queue_subscribe(subject.clone(), subject.clone()).await.map_err(|error| failed(&error))?;
-let mut replying = JoinSet::new();
-replying.spawn(async move {
-while let Some(async_nats::Message { reply: Some(to), payload, .. }) = requests.next().await {
-// The lane counts a missing reply as an error.
-let _ = replier.publish(to, payload).await;
-}
-});
-// Until the other node has heard of the replier.
-let begun = Instant::now();
-while client.request(subject.clone(), "".into()).await.is_err() && begun.elapsed() < START_PATIENCE {
-sleep(Duration::from_millis(10)).await;
-}
-Ok(Arc::new(move |payload| {
-let (client, subject, _kept) = (client.clone(), subject.clone(), &replying);
-Box::pin(async move { client.request(subject, payload).await.map(drop).map_err(|error| error.to_string()) })
-}))
-}
+    /// A lane of requests by core NATS, with a replier that ends with the lane.
+    pub(crate) async fn requests(&self, name: &str) -> Result<Publish, Failure> {
+        let failed = |error: &dyn std::fmt::Display| Failure::new(format!("requests to {name}: {error}"));
+        let connect = async |node: usize| {
+            async_nats::connect(&self.servers[node % self.servers.len()]).await.map_err(|error| failed(&error))
+        };
+        let (client, replier, subject) = (connect(0).await?, connect(1).await?, name.to_owned());
+        let mut requests =
+            replier.queue_subscribe(subject.clone(), subject.clone()).await.map_err(|error| failed(&error))?;
+        let mut replying = JoinSet::new();
+        replying.spawn(async move {
+            while let Some(async_nats::Message { reply: Some(to), payload, .. }) = requests.next().await {
+                // The lane counts a missing reply as an error.
+                let _ = replier.publish(to, payload).await;
+            }
+        });
+        // Until the other node has heard of the replier.
+        let begun = Instant::now();
+        while client.request(subject.clone(), "".into()).await.is_err() && begun.elapsed() < START_PATIENCE {
+            sleep(Duration::from_millis(10)).await;
+        }
+        Ok(Arc::new(move |payload| {
+            let (client, subject, _kept) = (client.clone(), subject.clone(), &replying);
+            Box::pin(async move { client.request(subject, payload).await.map(drop).map_err(|error| error.to_string()) })
+        }))
+    }
 
     /// Each stream has a durable pull consumer with explicit acknowledgements, whose answers are waited for.
     pub(crate) async fn subscribe(

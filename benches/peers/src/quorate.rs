@@ -57,18 +57,19 @@ impl Quorate {
         Ok((0..partitions).map(lane).collect())
     }
 
-/// A lane of requests, with a replier that ends with the lane.
-pub(crate) async fn requests(&self, name: &str) -> Result<Publish, Failure> {
-let (servers, name) = (self.cluster.servers(), name.to_owned());
-let (client, replier) = (Client::connect(&servers[0])?, Client::connect(&servers[1])?.replier(&name).concurrency(1_000));
-let (mut replying, running) = (JoinSet::new(), replier.clone());
-replying.spawn(async move { running.run(|request: Request| async { Ok::<_, String>(request.data) }).await });
-replier.ready().await;
-Ok(Arc::new(move |payload| {
-let (request, _kept) = (client.request(&name, payload), &replying);
-Box::pin(async move { request.await.map(drop).map_err(|error| error.reason().to_owned()) })
-}))
-}
+    /// A lane of requests, with a replier that ends with the lane.
+    pub(crate) async fn requests(&self, name: &str) -> Result<Publish, Failure> {
+        let (servers, name) = (self.cluster.servers(), name.to_owned());
+        let (client, replier) =
+            (Client::connect(&servers[0])?, Client::connect(&servers[1])?.replier(&name).concurrency(1_000));
+        let (mut replying, running) = (JoinSet::new(), replier.clone());
+        replying.spawn(async move { running.run(|request: Request| async { Ok::<_, String>(request.data) }).await });
+        replier.ready().await;
+        Ok(Arc::new(move |payload| {
+            let (request, _kept) = (client.request(&name, payload), &replying);
+            Box::pin(async move { request.await.map(drop).map_err(|error| error.reason().to_owned()) })
+        }))
+    }
 
     /// Measures a new route until all messages of a topic are in another.
     pub(crate) async fn route(&self, name: &str, workload: &Workload) -> Result<Measured, Failure> {

@@ -3,12 +3,14 @@
 use crate::Peer;
 use crate::workload::{Measured, Workload};
 use quorate_benches::figures::{largest, markdown, median};
+use quorate_benches::machine::bottleneck;
 use serde_json::json;
 use std::collections::BTreeMap;
 
 /// Everything that was measured in the run.
 #[derive(Default)]
 pub(crate) struct Results {
+    machine: String,
     about: BTreeMap<Peer, [String; 2]>,
     /// By workload and peer, one per round.
     measured: BTreeMap<(usize, Peer), Vec<Measured>>,
@@ -16,13 +18,17 @@ pub(crate) struct Results {
 
 /// A line for whoever waits.
 pub(crate) fn line(peer: Peer, round: u32, workload: &Workload, measured: &Measured) -> String {
-    let Measured { per_second, p50_ms, p99_ms, errors } = measured;
+    let Measured { per_second, p50_ms, p99_ms, errors, .. } = measured;
     let (name, title) = (peer.name(), workload.title);
     let errors = if errors.is_empty() { String::new() } else { format!(", errors {errors:?}") };
     format!("round {round}, {name}, {title}: {per_second:.0}/s, p50 {p50_ms:.2} ms, p99 {p99_ms:.2} ms{errors}")
 }
 
 impl Results {
+    pub(crate) fn new(machine: String) -> Results {
+        Results { machine, ..Results::default() }
+    }
+
     pub(crate) fn take_part(&mut self, peer: Peer, about: [String; 2]) {
         self.about.insert(peer, about);
     }
@@ -41,11 +47,17 @@ impl Results {
             return;
         }
         let rows: Vec<Vec<String>> = self.about.iter().map(|(peer, about)| with(peer.name(), about.clone())).collect();
+        println!("{}\n", self.machine);
         println!("{}", markdown(&["broker", "version", "durability"], &rows));
         for (number, workload) in workloads.iter().enumerate() {
             println!("### {}", workload.title);
             let what = if workload.consumed { "; from sending to taking" } else { "" };
-            println!("\n{} logs × 3 replicas, {} bytes per message{what}\n", workload.logs, workload.message_bytes);
+            println!(
+                "\n{} logs × 3 replicas, {} bytes per message ({}){what}\n",
+                workload.logs,
+                workload.message_bytes,
+                workload.payload.name()
+            );
             let rows: Vec<Vec<String>> = self.peers().iter().filter_map(|peer| self.row(number, *peer)).collect();
             let header = [
                 "broker",
@@ -56,6 +68,9 @@ impl Results {
                 "p50",
                 "p99",
                 "errors",
+                "disk bytes each",
+                "flushes each",
+                "limit (processors, disk busy)",
             ];
             println!("{}", markdown(&header, &rows));
         }
@@ -76,6 +91,9 @@ impl Results {
             Some(median(&all(of))).filter(|ms| *ms > 0.0).map_or_else(|| "–".to_owned(), |ms| format!("{ms:.2}"))
         };
         let errors: u64 = measured.iter().flat_map(|one| one.errors.values()).sum();
+        let (cpu, disk) = (median(&all(|one| one.cost.cpu_busy)), median(&all(|one| one.cost.disk_busy)));
+        // A route's cost isn't measured.
+        let cost = |text: String| if cpu > 0.0 { text } else { "–".to_owned() };
         Some(with(
             peer.name(),
             [
@@ -86,6 +104,9 @@ impl Results {
                 ratio(|one| one.p50_ms),
                 ratio(|one| one.p99_ms),
                 errors.to_string(),
+                cost(format!("{:.0}", median(&all(Measured::disk_bytes_each)))),
+                cost(format!("{:.3}", median(&all(Measured::flushes_each)))),
+                cost(format!("{} ({:.0} %, {:.0} %)", bottleneck(cpu, disk), cpu * 100.0, disk * 100.0)),
             ],
         ))
     }
@@ -102,11 +123,13 @@ impl Results {
         for ((workload, peer), rounds) in &self.measured {
             let [version, durability] = &self.about[peer];
             for (round, one) in (1..).zip(rounds) {
-                let Measured { per_second, p50_ms, p99_ms, errors } = one;
+                let Measured { per_second, p50_ms, p99_ms, errors, .. } = one;
                 let row: serde_json::Value = json!({
                     "bench": "peers", "broker": peer.name(), "version": version, "durability": durability,
                     "workload": workloads[*workload].title, "logs": workloads[*workload].logs, "round": round,
                     "messages_per_second": per_second, "p50_ms": p50_ms, "p99_ms": p99_ms, "errors": errors,
+                    "disk_bytes_per_message": one.disk_bytes_each(), "flushes_per_message": one.flushes_each(),
+                    "cpu_busy": one.cost.cpu_busy, "disk_busy": one.cost.disk_busy, "machine": self.machine,
                 });
                 println!("{row}");
             }

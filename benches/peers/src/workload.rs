@@ -1,11 +1,13 @@
 //! The load, the same for every broker: lanes that publish to one log each, so many messages in flight.
 
 use crate::followed::Followed;
+use crate::payload::Payload;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use hdrhistogram::Histogram;
 use quorate_benches::failure::Failure;
+use quorate_benches::machine::{Cost, Meter};
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
@@ -31,6 +33,7 @@ pub(crate) struct Workload {
     /// taking. Otherwise both end when the broker has acknowledged it.
     pub(crate) consumed: bool,
     pub(crate) kind: Kind,
+    pub(crate) payload: Payload,
     pub(crate) message_bytes: usize,
     pub(crate) warm_up: Duration,
     pub(crate) duration: Duration,
@@ -48,12 +51,17 @@ pub(crate) enum Kind {
     Request,
 }
 
-/// Random bytes. Each payload is a slice from another place, so that compression gains next to nothing within a batch.
-static RANDOM: LazyLock<Bytes> = LazyLock::new(|| std::iter::repeat_with(|| fastrand::u8(..)).take(16 << 20).collect());
+/// Size of the text that payloads are cut from: so large that those of one batch hardly overlap.
+const TEXT_BYTES: usize = 16 << 20;
+static RANDOM: LazyLock<Bytes> = LazyLock::new(|| Payload::Random.text(TEXT_BYTES));
 
 pub(crate) fn random_payload(bytes: usize) -> Bytes {
-    let start = fastrand::usize(..RANDOM.len() - bytes);
-    RANDOM.slice(start..start + bytes)
+    cut(&RANDOM, bytes)
+}
+
+fn cut(text: &Bytes, bytes: usize) -> Bytes {
+    let start = fastrand::usize(..text.len() - bytes);
+    text.slice(start..start + bytes)
 }
 
 /// What was measured in one round.
@@ -62,10 +70,24 @@ pub(crate) struct Measured {
     pub(crate) per_second: f64,
     pub(crate) p50_ms: f64,
     pub(crate) p99_ms: f64,
+    /// The cost of the whole load, warm-up included, and the operations that succeeded in that time.
+    pub(crate) cost: Cost,
+    pub(crate) operations: u64,
     pub(crate) errors: BTreeMap<String, u64>,
 }
 
+impl Measured {
+    pub(crate) fn disk_bytes_each(&self) -> f64 {
+        self.cost.disk_bytes / self.operations.max(1) as f64
+    }
+
+    pub(crate) fn flushes_each(&self) -> f64 {
+        self.cost.flushes / self.operations.max(1) as f64
+    }
+}
+
 struct Lane {
+    operations: u64,
     latency: Histogram<u64>,
     errors: BTreeMap<String, u64>,
 }
@@ -73,15 +95,24 @@ struct Lane {
 impl Workload {
     /// Runs the load on the lanes, all at once. Somebody else takes what is `followed`.
     pub(crate) async fn run(self, lanes: Vec<Publish>, followed: Option<Followed>) -> Result<Measured, Failure> {
+        let text = self.payload.text(TEXT_BYTES);
+        let meter = Meter::start(&std::env::temp_dir())?;
         let begin = Instant::now();
         let (from, until) = (begin + self.warm_up, begin + self.warm_up + self.duration);
         let mut running = JoinSet::new();
         for publish in lanes {
-            running.spawn(lane((publish, followed.clone()), self.message_bytes, self.in_flight, from, until));
+            running.spawn(lane(
+                (publish, followed.clone()),
+                (text.clone(), self.message_bytes),
+                self.in_flight,
+                from,
+                until,
+            ));
         }
-        let (mut latency, mut errors) = (histogram()?, BTreeMap::new());
+        let (mut latency, mut errors, mut operations) = (histogram()?, BTreeMap::new(), 0);
         while let Some(ended) = running.join_next().await {
             let ended = ended.map_err(|error| Failure::new(error.to_string()))??;
+            operations += ended.operations;
             latency.add(&ended.latency).map_err(|error| Failure::new(error.to_string()))?;
             for (reason, count) in ended.errors {
                 *errors.entry(reason).or_default() += count;
@@ -91,21 +122,21 @@ impl Workload {
         // Counted are acknowledgements that came within the time, whenever their message was sent.
         #[expect(clippy::cast_precision_loss, reason = "far below 2^53")]
         let per_second = latency.len() as f64 / self.duration.as_secs_f64();
-        Ok(Measured { per_second, p50_ms: ms(0.5), p99_ms: ms(0.99), errors })
+        Ok(Measured { per_second, p50_ms: ms(0.5), p99_ms: ms(0.99), cost: meter.stop()?, operations, errors })
     }
 }
 
 async fn lane(
     (publish, followed): (Publish, Option<Followed>),
-    message_bytes: usize,
+    (text, message_bytes): (Bytes, usize),
     in_flight: usize,
     from: Instant,
     until: Instant,
 ) -> Result<Lane, Failure> {
-    let mut lane = Lane { latency: histogram()?, errors: BTreeMap::new() };
+    let mut lane = Lane { operations: 0, latency: histogram()?, errors: BTreeMap::new() };
     let mut under_way = FuturesUnordered::new();
     let send = || {
-        let (payload, sent) = (random_payload(message_bytes), Instant::now());
+        let (payload, sent) = (cut(&text, message_bytes), Instant::now());
         let (payload, taken) = match &followed {
             Some(followed) => {
                 let (payload, taken) = followed.send(&payload);
@@ -125,6 +156,7 @@ async fn lane(
     (0..in_flight).for_each(|_| under_way.push(send()));
     while let Some((sent, outcome)) = under_way.next().await {
         let now = Instant::now();
+        lane.operations += u64::from(outcome.is_ok());
         match outcome {
             Ok(at) if (from..until).contains(&now) => {
                 let micros = u64::try_from((at - sent).as_micros()).unwrap_or(u64::MAX);

@@ -14,7 +14,7 @@ const PEERS: &str = "benches/peers/Cargo.toml";
 
 #[derive(Args)]
 pub(crate) struct Bench {
-    /// Build and measure with all optimisations [default: if such a build was made before]
+    /// Measure a release build [default: the same without link-time optimisation, which takes minutes]
     #[arg(long)]
     release: bool,
     /// Measure the build that tests use: only ratios mean anything then
@@ -68,7 +68,7 @@ struct Compare {
 impl Bench {
     pub(crate) fn run(&self) -> Result<(), Failure> {
         let mut workshop = Workshop::find()?;
-        let (profile, flags) = self.profile(&workshop);
+        let (profile, flags) = self.profile();
         let (older, secure) = match &self.measurement {
             Measurement::Compare(compare) => (Some(&compare.from).filter(|_| !compare.secure), compare.secure),
             _ => (None, false),
@@ -121,18 +121,12 @@ impl Bench {
     }
 
     /// The folder of the binaries, and the options of `cargo build` that put them there.
-    fn profile(&self, workshop: &Workshop) -> (&'static str, &'static [&'static str]) {
-        if matches!(self.measurement, Measurement::Compare(_)) {
-            return (versions::FOLDER, versions::FLAGS);
+    fn profile(&self) -> (&'static str, &'static [&'static str]) {
+        match self.measurement {
+            Measurement::Compare(_) => (versions::FOLDER, versions::FLAGS),
+            _ if self.release => ("release", &["--release"]),
+            _ if self.dev => ("debug", &[]),
+            _ => (versions::FOLDER, versions::FLAGS),
         }
-        if self.release || (!self.dev && workshop.built("release", "quorate").exists()) {
-            return ("release", &["--release"]);
-        }
-        if !self.dev {
-            println!(
-                "no release build is there: measuring the one that tests use; `cargo xtask bench --release` makes one"
-            );
-        }
-        ("debug", &[])
     }
 }

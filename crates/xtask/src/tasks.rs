@@ -81,6 +81,7 @@ pub(crate) fn verify() -> Result<(), Failure> {
     steps.check("RocksDB", || rocksdb::provide(&mut workshop));
     steps.check("format", || {
         let advice = "Run `cargo xtask fix`; if rustfmt is missing, `rustup component add rustfmt`.";
+        run(&mut workshop.cargo(&["fmt", "--check", PEERS[0], PEERS[1]]), advice)?;
         run(&mut workshop.cargo(&["fmt", "--all", "--check"]), advice)
     });
     steps.check("arrows between crates", || tidy::arrows(&workshop.root));
@@ -140,7 +141,9 @@ pub(crate) fn fix() -> Result<(), Failure> {
         run(&mut workshop.cargo(&arguments), BUILD_ADVICE)
     })?;
     steps.run("format", || {
-        run(&mut workshop.cargo(&["fmt", "--all"]), "Run `rustup component add rustfmt` if it is missing.")
+        let advice = "Run `rustup component add rustfmt` if it is missing.";
+        run(&mut workshop.cargo(&["fmt", PEERS[0], PEERS[1]]), advice)?;
+        run(&mut workshop.cargo(&["fmt", "--all"]), advice)
     })?;
     steps.run("generated pages", || {
         run(&mut workshop.cargo(&BUILD_QUORATE), LOCKED_ADVICE)?;

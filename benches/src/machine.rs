@@ -1,0 +1,146 @@
+//! What a load costs the whole machine: processor time, disk writes and cache flushes, from the kernel's counters.
+
+use crate::failure::Failure;
+use crate::figures::median;
+use nix::sys::stat::{major, minor};
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+/// A resource that is busy for this share of the time limits the load.
+const SATURATED: f64 = 0.85;
+/// The kernel counts in these, whatever the disk's own sectors are.
+const SECTOR_BYTES: f64 = 512.0;
+
+/// The cost of a load. The disk's figures are 0 if the data isn't on a block device.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Cost {
+    /// Share of the time in which the processors worked.
+    pub cpu_busy: f64,
+    /// Share of the time in which the disk had requests.
+    pub disk_busy: f64,
+    /// Bytes written, including those that were still in the page cache at the end.
+    pub disk_bytes: f64,
+    /// Flushes of the disk's cache.
+    pub flushes: f64,
+}
+
+/// Names what limits a load, given how busy processors and disk were.
+#[must_use]
+pub fn bottleneck(cpu_busy: f64, disk_busy: f64) -> &'static str {
+    match (cpu_busy >= SATURATED, disk_busy >= SATURATED) {
+        (true, _) => "processors",
+        (false, true) => "disk",
+        (false, false) => "round trips",
+    }
+}
+
+/// Measures the machine, and the disk of one folder.
+pub struct Meter {
+    folder: File,
+    /// The statistics of the folder's block device.
+    device: PathBuf,
+    started: Instant,
+    before: Counters,
+}
+
+impl Meter {
+    /// Writes out the page cache, and starts measuring.
+    ///
+    /// # Errors
+    /// If the folder or the counters can't be read.
+    pub fn start(folder: &Path) -> Result<Meter, Failure> {
+        let folder = File::open(folder)?;
+        let device = folder.metadata()?.dev();
+        let mut device = PathBuf::from(format!("/sys/dev/block/{}:{}", major(device), minor(device)));
+        // Flushes are counted for whole disks only.
+        device.push(if device.join("partition").exists() { "../stat" } else { "stat" });
+        sync(&folder)?;
+        Ok(Meter { before: Counters::read(&device)?, folder, device, started: Instant::now() })
+    }
+
+    /// Returns the cost since the start.
+    ///
+    /// # Errors
+    /// If the counters can't be read.
+    pub fn stop(self) -> Result<Cost, Failure> {
+        let (before, after, elapsed) = (self.before, Counters::read(&self.device)?, self.started.elapsed());
+        sync(&self.folder)?;
+        Ok(Cost {
+            cpu_busy: 1.0 - (after.idle_ticks - before.idle_ticks) / (after.ticks - before.ticks).max(1.0),
+            disk_busy: (after.disk_ms - before.disk_ms) / 1e3 / elapsed.as_secs_f64(),
+            disk_bytes: (Counters::read(&self.device)?.sectors - before.sectors) * SECTOR_BYTES,
+            flushes: after.flushes - before.flushes,
+        })
+    }
+}
+
+fn sync(folder: &File) -> std::io::Result<()> {
+    Ok(nix::unistd::syncfs(folder)?)
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct Counters {
+    ticks: f64,
+    idle_ticks: f64,
+    sectors: f64,
+    disk_ms: f64,
+    flushes: f64,
+}
+
+impl Counters {
+    fn read(device: &Path) -> Result<Counters, Failure> {
+        Ok(Counters::parse(&fs::read_to_string("/proc/stat")?, &fs::read_to_string(device).unwrap_or_default()))
+    }
+
+    /// The fields are described in `proc_stat(5)` and in the kernel's `Documentation/block/stat.rst`.
+    fn parse(cpu: &str, disk: &str) -> Counters {
+        let sum = |text: &str, first: usize, count: usize| {
+            text.split_whitespace().skip(first).take(count).filter_map(|field| field.parse::<f64>().ok()).sum()
+        };
+        let [sectors, disk_ms, flushes] = [6, 9, 15].map(|field| sum(disk, field, 1));
+        Counters { ticks: sum(cpu, 1, 8), idle_ticks: sum(cpu, 4, 2), sectors, disk_ms, flushes }
+    }
+}
+
+/// Measures plain appends with `fdatasync` in a folder for two seconds, and describes the machine in a sentence.
+///
+/// # Errors
+/// If the folder can't be written to.
+pub fn describe(folder: &Path) -> Result<String, Failure> {
+    let (small, large) = (synced_append_seconds(folder, 4 << 10)?, synced_append_seconds(folder, 1 << 20)?);
+    Ok(format!(
+        "{} processors. Data in {} (TMPDIR): a synced append of 4 KiB takes {:.2} ms; those of 1 MiB write {:.0} MiB/s.",
+        std::thread::available_parallelism()?,
+        folder.display(),
+        small * 1e3,
+        1.0 / large
+    ))
+}
+
+fn synced_append_seconds(folder: &Path, bytes: usize) -> Result<f64, Failure> {
+    let (mut file, mut block, mut seconds) = (tempfile::tempfile_in(folder)?, vec![0; bytes], Vec::new());
+    fastrand::fill(&mut block);
+    let started = Instant::now();
+    while started.elapsed() < Duration::from_secs(1) && seconds.len() < 256 {
+        let at = Instant::now();
+        file.write_all(&block)?;
+        file.sync_data()?;
+        seconds.push(at.elapsed().as_secs_f64());
+    }
+    Ok(median(&seconds))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn waiting_for_the_disk_counts_as_idle_and_guests_are_not_counted_twice() {
+        let counters =
+            Counters::parse("cpu  1 2 3 40 50 0 4 0 7 7\ncpu0 9", "0 1 2 3 4 5 60 7 8 90 10 11 12 13 14 150 16");
+        assert_eq!(counters, Counters { ticks: 100.0, idle_ticks: 90.0, sectors: 60.0, disk_ms: 90.0, flushes: 150.0 });
+    }
+}
