@@ -11,7 +11,7 @@ use crate::history::{Action, Phase};
 use crate::world::World;
 
 /// Its name in the history.
-const PROCESS: &str = "operator";
+pub(crate) const PROCESS: &str = "operator";
 
 /// Nodes that a partition has replicas on.
 const HOLDERS: usize = 3;

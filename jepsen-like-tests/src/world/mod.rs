@@ -24,6 +24,14 @@ pub trait World {
         false
     }
 
+    /// Gives that machine an empty disk, with which it joins as a new node.
+    ///
+    /// # Errors
+    /// If the system refuses.
+    fn replace_failed_disk(&mut self) -> Result<(), String> {
+        Ok(())
+    }
+
     /// Whether no log grows and no replica lacks anything, as far as that can be seen.
     fn is_at_rest(&self) -> bool {
         true

@@ -358,6 +358,11 @@ impl World for RealWorld {
         self.nodes.iter().any(|node| node.is_out)
     }
 
+    fn replace_failed_disk(&mut self) -> Result<(), String> {
+        let failed = self.nodes.iter().find(|node| node.is_out).map(|node| node.id);
+        failed.map_or(Ok(()), |node| self.replace_disk(node).map(drop))
+    }
+
     fn is_at_rest(&self) -> bool {
         self.incomplete().is_empty()
     }
