@@ -183,7 +183,11 @@ pub(crate) async fn wait_for_others_to_lead(
 pub fn build_of(quorate: &Path) -> Result<String, Failure> {
     let output = Command::new(quorate).arg("--version").stdin(Stdio::null()).output()?;
     let version = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-    let is_release = quorate.components().any(|part| part.as_os_str() == "release");
-    let profile = if is_release { "release build" } else { "development build: only ratios mean anything" };
+    let is_in = |profile: &str| quorate.components().any(|part| part.as_os_str().to_string_lossy().ends_with(profile));
+    let profile = match (is_in("release"), is_in("compared")) {
+        (true, _) => "release build",
+        (_, true) => "release build without link-time optimisation",
+        _ => "development build: only ratios mean anything",
+    };
     Ok(format!("{version}, {profile}"))
 }
