@@ -1,4 +1,4 @@
-//! What a load costs the whole machine: processor time, disk writes and cache flushes, from the kernel's counters.
+//! The cost of a load for the whole machine: processor time, disk writes and cache flushes, from the kernel's counters.
 
 use crate::failure::Failure;
 use crate::figures::median;
