@@ -37,10 +37,12 @@ fn real_queues_are_emptied_while_leaders_are_killed_and_stopped() {
 }
 
 #[test]
-fn machines_that_lose_their_disks_come_back_as_other_nodes() {
-    let faults = ["--faults", "replace,kill", "--duration", "20s", "--load", "light"];
-    let (passed, said) = chaos(&faults);
-    assert!(passed && said.contains("\nverdict: pass\n"), "{said}");
+fn machines_that_lose_their_disks_or_databases_come_back_as_other_nodes() {
+    for (seed, lost) in [("1", "lost its disk"), ("2", "lost its database")] {
+        let (passed, said) =
+            chaos(&["--faults", "replace,kill", "--duration", "10s", "--load", "light", "--seed", seed]);
+        assert!(passed && said.contains("\nverdict: pass\n") && said.contains(lost), "{said}");
+    }
 }
 
 #[test]

@@ -268,6 +268,42 @@ fn a_node_replaces_its_lost_disk_by_itself_again_and_again() {
 }
 
 #[test]
+fn a_node_sets_a_damaged_database_aside_and_rebuilds_from_the_others() {
+    let cluster = Cluster::start(3);
+    shell(
+        &cluster,
+        cluster.user().home(),
+        "quorate topic create orders; seq 100 | quorate pub orders; quorate dev kill all",
+    );
+    let (data, config) = (cluster.data_dir(2), cluster.node(2).config.display());
+    let settings = ["cluster.replace_lost_disk=true", "cluster.replace_damaged_disk=true"];
+    fs::remove_file(data.join("db/CURRENT")).unwrap();
+    cluster.line(&format!("server --config {config} --set {}", settings[0])).fails(1, &["CORRUPT_LOG", settings[1]]);
+    cluster.line(&format!("server check --config {config} --set {}", settings[1])).fails(2, &[settings[0]]);
+    assert!(data.join("db").exists());
+    // Founders that are all damaged must not found an empty cluster.
+    for _ in 0..2 {
+        let alone = cluster.line(&format!("server --config {config} --set {}", settings.join(" --set ")));
+        alone.fails(1, &["Start the other nodes", "damaged-1"]);
+    }
+
+    shell(&cluster, cluster.user().home(), "quorate dev restart 1; quorate dev restart 3");
+    for number in [4, 5] {
+        let node = cluster.start_by_hand(2, &settings);
+        eventually("the old number is gone", || {
+            let nodes = cluster.line("node ls -o json").ok().objects();
+            nodes.iter().map(|node| node["node_id"].as_u64().unwrap()).eq([1, 3, number]).then_some(())
+        });
+        cluster.wait_healthy();
+        assert_eq!(messages(&cluster, "orders").len(), 100);
+        drop(node);
+        // The note of a database that a compaction has stopped.
+        fs::write(data.join("damage"), "Corruption: block checksum mismatch").unwrap();
+    }
+    assert!(["damaged-1/db", "damaged-2/db/CURRENT"].iter().all(|kept| data.join(kept).exists()));
+}
+
+#[test]
 fn the_commands_of_the_disasters_page_work_as_printed() {
     let (first, folder) = (Cluster::start(1), tempfile::tempdir().unwrap());
     let [backup, restore, undo, connect, promote] = blocks(&page("docs/disasters.md"), "sh").try_into().unwrap();

@@ -90,6 +90,8 @@ pub struct ClusterConfig {
     pub heal_after_ms: u64,
     /// Whether a node whose data folder was lost replaces its former self.
     pub replace_lost_disk: bool,
+    /// Whether a database that damage has stopped is set aside, and counts as lost.
+    pub replace_damaged_disk: bool,
     /// File with the authority of a closed cluster, for such a node.
     pub ca_file: Option<PathBuf>,
 }

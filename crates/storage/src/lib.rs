@@ -46,7 +46,7 @@ pub use identity::NodeIdentity;
 pub use log_writer::{BatchReport, Completion};
 pub use raft_log::{LogBounds, PurgeOutcome, RaftLog};
 pub use records::{ReadRecordsError, RecordReader, StoredBatch};
-pub use rocks::{RocksOptions, peek_identity};
+pub use rocks::{RocksOptions, folders_set_aside, noted_damage, peek_identity, set_aside};
 pub use sim::SimDisk;
 pub use state_store::StateStore;
 pub use storage::{Storage, StorageMetrics};

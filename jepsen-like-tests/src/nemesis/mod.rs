@@ -200,9 +200,7 @@ impl<W: World> Nemesis<W> {
     }
 
     fn begin_fault(&mut self, world: &mut W) -> Result<(), String> {
-        // Until a node that gave up is replaced, no other files can be damaged.
-        let replace = self.kinds.iter().find(|kind| kind.name == REPLACE && world.needs_an_empty_disk()).cloned();
-        let Some(kind) = replace.or_else(|| self.next_kind()) else { return Ok(()) };
+        let Some(kind) = self.next_kind() else { return Ok(()) };
         let number = self.number;
         self.number += self.step;
         let until_ms = world.now_ms() + self.rng.u64(kind.lasts_ms.clone());

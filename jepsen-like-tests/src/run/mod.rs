@@ -106,7 +106,8 @@ fn follow_course<W: World>(world: &mut W, course: &Course, schedule: &Schedule<W
     step_until(world, pace.calm_ms + 1_000, "time stands still", |world| world.now_ms() >= drained_from)?;
 
     course.enter(Stage::Drain);
-    drain(world, course, pace).map_err(|why| format!("{why}: {}", course.at_work().join(", ")))?;
+    step_until(world, pace.drain_ms, "clients don't finish", |_| course.at_work().is_empty())
+        .map_err(|why| format!("{why}: {}", course.at_work().join(", ")))?;
 
     course.enter(Stage::Final);
     let deadline = world.now_ms() + pace.final_ms;
@@ -125,19 +126,6 @@ fn follow_course<W: World>(world: &mut W, course: &Course, schedule: &Schedule<W
         }
     }
     Ok(())
-}
-
-/// Waits until all clients have finished. Moves to a node that damage has stopped for good never end, so that node's disk is replaced
-/// if the operator still waits after the calm time.
-fn drain<W: World>(world: &mut W, course: &Course, pace: &Pace) -> Result<(), String> {
-    let (complaint, stuck_at) = ("clients don't finish", world.now_ms() + pace.calm_ms);
-    let is_stuck =
-        |world: &W| world.now_ms() > stuck_at && world.needs_an_empty_disk() && course.at_work() == [operator::PROCESS];
-    step_until(world, pace.drain_ms, complaint, |world| course.at_work().is_empty() || is_stuck(world))?;
-    if is_stuck(world) {
-        world.replace_failed_disk()?;
-    }
-    step_until(world, pace.drain_ms, complaint, |_| course.at_work().is_empty())
 }
 
 fn step_until<W: World>(

@@ -66,7 +66,7 @@ pub fn run(options: &Options, host: &Host) -> Result<Outcome, String> {
     if play(&mut world, &recorder, (options.job, &options.load), &options.schedule, &REAL) {
         let incomplete = world.incomplete();
         if !incomplete.is_empty() {
-            let what = format!("damaged replicas weren't made anew: {}", incomplete.join(", "));
+            let what = format!("damaged replicas weren't rebuilt: {}", incomplete.join(", "));
             recorder.remark("world", Action::Broken { what });
         }
         world.read_logs()?.iter().for_each(|group| recorder.remark("world", group.compared()));

@@ -19,19 +19,6 @@ pub trait World {
         true
     }
 
-    /// Whether a node whose files were damaged has given up for good, so that its machine needs an empty disk.
-    fn needs_an_empty_disk(&self) -> bool {
-        false
-    }
-
-    /// Gives that machine an empty disk, with which it joins as a new node.
-    ///
-    /// # Errors
-    /// If the system refuses.
-    fn replace_failed_disk(&mut self) -> Result<(), String> {
-        Ok(())
-    }
-
     /// Whether no log grows and no replica lacks anything, as far as that can be seen.
     fn is_at_rest(&self) -> bool {
         true

@@ -165,6 +165,14 @@ pub const KEYS: &[Key] = &[
                 false: such a node is refused.",
     },
     Key {
+        name: "cluster.replace_damaged_disk",
+        kind: Kind::Choice(&["false", "true"]),
+        default: Some("false"),
+        about: "If damage keeps the database from opening, or stopped it in the last run, move it to damaged-N in the data \
+                folder and replace it like a lost one. Needs cluster.replace_lost_disk. Partitions with one replica on this \
+                node become unavailable. false: such a node ends with CORRUPT_LOG.",
+    },
+    Key {
         name: "cluster.ca_file",
         kind: Kind::Text,
         default: Some(""),

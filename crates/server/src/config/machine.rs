@@ -113,7 +113,7 @@ pub(crate) fn obstacles(config: &Config) -> Vec<(String, &'static str)> {
 }
 
 /// The process that holds RocksDB's lock.
-fn lock_holder(dir: &Path) -> Option<i32> {
+pub(crate) fn lock_holder(dir: &Path) -> Option<i32> {
     let mut lock = libc::flock { l_type: libc::F_WRLCK.try_into().ok()?, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 };
     fcntl(std::fs::File::open(dir.join("db/LOCK")).ok()?, FcntlArg::F_GETLK(&mut lock)).ok()?;
     (i32::from(lock.l_type) != libc::F_UNLCK).then_some(lock.l_pid)

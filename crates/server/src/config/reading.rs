@@ -56,6 +56,7 @@ impl Reading {
         let (admin_key_file, invitation_file) = (path("cluster.admin_key_file"), path("cluster.invitation_file"));
         let (ca_file, file) = (path("cluster.ca_file"), path("log.file"));
         let replace_lost_disk = self.choice("cluster.replace_lost_disk") == "true";
+        let replace_damaged_disk = self.choice("cluster.replace_damaged_disk") == "true";
         let name = self.cluster_name();
         let cluster = ClusterConfig {
             name,
@@ -66,6 +67,7 @@ impl Reading {
             invitation_file,
             heal_after_ms,
             replace_lost_disk,
+            replace_damaged_disk,
             ca_file,
         };
         let listen = ListenConfig {

@@ -27,6 +27,15 @@ pub(super) fn problems(
             ),
         ));
     }
+    if cluster.replace_damaged_disk {
+        let is_alone = cluster.join.is_empty() && cluster.voters.iter().all(|voter| voter.node == node.id);
+        let missing = match (cluster.replace_lost_disk, is_alone) {
+            (false, _) => Some("cluster.replace_lost_disk=true"),
+            (_, true) => Some("another node to rebuild from, in cluster.voters or cluster.join"),
+            _ => None,
+        };
+        problems.extend(missing.map(|missing| ("cluster.replace_damaged_disk", format!("true needs {missing}"))));
+    }
     // The founders know this machine by a name already.
     let own = cluster.voters.iter().find(|voter| voter.node == node.id).map(|voter| host(&voter.peer_address));
     for (advertised, bound, field, listener) in [

@@ -1,8 +1,10 @@
 //! A node with an empty data folder asks a cluster for a number; one that has joined makes sure that it is still wanted.
 
+pub(crate) mod damaged_disk;
 pub(crate) mod lost_disk;
 
 use std::fmt::Display;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -52,6 +54,18 @@ pub enum JoinError {
         asked: String,
         /// What the last one said or didn't.
         why: String,
+    },
+    /// A founder has set its damaged database aside, and must not found the cluster a second time.
+    #[error(
+        "cluster.replace_damaged_disk: no node answered for the cluster at {asked}, so the damaged database in {} can't be \
+         replaced yet. Start the other nodes, then this one again. To found an empty cluster instead, remove that folder",
+        aside.display()
+    )]
+    NoClusterToRebuildFrom {
+        /// Who was asked.
+        asked: String,
+        /// Where the database is.
+        aside: PathBuf,
     },
     /// There is no invitation where the configuration says.
     #[error(transparent)]

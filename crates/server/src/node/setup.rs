@@ -55,7 +55,7 @@ use crate::tasks::subscription_cleanup::Endings;
 /// Sets up a node, step by step; a failure takes down what the earlier steps set up.
 pub(super) async fn start(env: Arc<dyn Env>, config: Config, runtimes: Runtimes) -> Result<Node, StartError> {
     let metrics = Arc::new(Metrics::new()?);
-    let storage = env.open_storage(&config.node.data_dir).await?;
+    let storage = join::damaged_disk::open(&env, &config).await?;
     metrics.observe_storage(&storage);
     let started = start_on(env, config, runtimes, metrics, storage.clone()).await;
     if started.is_err() {

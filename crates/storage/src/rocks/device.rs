@@ -1,12 +1,12 @@
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use rocksdb::{DB, WriteBatch, WriteOptions};
 
-use super::Families;
 use super::floor::Floor;
 use super::journal::{JournalFiles, JournalWriter};
 use super::reclaim::Trims;
-use super::wal;
+use super::{Families, aside, wal};
 use crate::engine::{Durability, LogDevice, RowOp, Table};
 use crate::error::StorageError;
 use crate::keys;
@@ -22,11 +22,13 @@ pub(crate) struct RocksDevice {
     /// `None` as long as the first release must be able to open the folder.
     journal: Option<JournalWriter>,
     has_failed: bool,
+    dir: PathBuf,
     db: Arc<DB>,
 }
 
 impl RocksDevice {
     pub(super) fn new(
+        dir: PathBuf,
         db: Arc<DB>,
         floor: Floor,
         trims: Trims,
@@ -35,7 +37,7 @@ impl RocksDevice {
     ) -> RocksDevice {
         // What recovery found it has written to files and synced.
         let synced = db.latest_sequence_number();
-        RocksDevice { floor, trims, synced, files, journal, has_failed: false, db }
+        RocksDevice { floor, trims, synced, files, journal, has_failed: false, dir, db }
     }
 
     fn write(&mut self, ops: &[RowOp], durability: Durability) -> Result<(), StorageError> {
@@ -106,6 +108,9 @@ impl Drop for RocksDevice {
 
 impl LogDevice for RocksDevice {
     async fn commit(&mut self, ops: Vec<RowOp>, durability: Durability) -> Result<(), StorageError> {
-        self.write(&ops, durability).inspect_err(|_| self.has_failed = true)
+        self.write(&ops, durability).inspect_err(|error| {
+            self.has_failed = true;
+            aside::note(&self.dir, error);
+        })
     }
 }

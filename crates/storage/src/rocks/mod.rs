@@ -4,8 +4,10 @@
 //! DIR/db/       the database: column families node, raft, log, index, state
 //! DIR/journal/  recent commits and large log entries (see `journal`)
 //! DIR/floor     how many writes are known to be durable (see `floor`)
+//! DIR/damage    what stopped the database, if damage did (see `aside`)
 //! ```
 
+mod aside;
 mod device;
 mod floor;
 mod journal;
@@ -18,6 +20,7 @@ mod records;
 mod settings;
 mod wal;
 
+pub use aside::{folders_set_aside, noted_damage, set_aside};
 pub(crate) use open::open;
 pub use peek::peek_identity;
 pub use settings::RocksOptions;

@@ -10,7 +10,6 @@ use nix::fcntl::OFlag;
 use quorate_model::sabotage::{Bug, is_planted};
 use rocksdb::{Cache, DB, WriteOptions};
 
-use super::Families;
 use super::device::RocksDevice;
 use super::floor::Floor;
 use super::journal::{JournalFiles, Recovery};
@@ -18,7 +17,7 @@ use super::manifest::{Manifest, ManifestFloor};
 use super::reader::RocksReader;
 use super::reclaim::Reclaimer;
 use super::settings::{RocksOptions, column_families, database_options};
-use super::wal;
+use super::{Families, aside, wal};
 use crate::engine::Table;
 use crate::error::{OpenError, StorageError};
 use crate::keys;
@@ -65,13 +64,15 @@ pub(crate) fn open(dir: &Path, options: &RocksOptions) -> Result<RocksParts, Ope
 
     let journal = recovery.map(Recovery::finish).transpose().map_err(|error| refusal(dir, error))?;
     floor.watch(Manifest::of(&database)).map_err(io)?;
+    aside::forget(dir).map_err(io)?;
 
     let reader = Arc::new(RocksReader::start(&db, &files, options.reader_threads).map_err(io)?);
     let reclaimer = Arc::new(
         Reclaimer::start(&db, Arc::clone(&files), options.reclaim_delay, options.log_buffer_bytes() as u64)
             .map_err(io)?,
     );
-    let device = RocksDevice::new(Arc::clone(&db), floor, reclaimer.trims(), Arc::clone(&files), journal);
+    let device =
+        RocksDevice::new(dir.to_owned(), Arc::clone(&db), floor, reclaimer.trims(), Arc::clone(&files), journal);
     Ok(RocksParts { device, control: RocksControl { db: Arc::downgrade(&db), files, reader, reclaimer } })
 }
 

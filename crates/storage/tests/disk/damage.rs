@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use fastrand::Rng;
-use quorate_storage::{Completion, OpenError, RocksOptions, RowOp, Storage, Table};
+use quorate_storage::{
+    Completion, OpenError, RocksOptions, RowOp, Storage, Table, folders_set_aside, noted_damage, set_aside,
+};
 
 use crate::logs::{self, Promises, Refusal, entry, next_index, verify, vote};
 
@@ -396,4 +398,40 @@ async fn a_torn_end_of_the_journal_opens_and_is_written_to_again() {
         }
         storage.close().await;
     }
+}
+
+#[tokio::test]
+async fn a_table_that_stops_a_compaction_is_noted_and_the_database_can_be_set_aside() {
+    let dir = logs::folder_in_memory();
+    let folder = Folder { dir, promises: Promises::new() };
+    let (dir, mut rng) = (folder.dir.path(), Rng::with_seed(1));
+    let mut random = |bytes| std::iter::repeat_with(|| rng.u8(..)).take(bytes).collect::<Vec<u8>>();
+    let put = |key: u8, value: Vec<u8>| RowOp::Put { table: Table::Index, key: vec![key], value: value.into() };
+    let (storage, marked) = (logs::open(dir).unwrap(), random(2_000));
+    storage.commit(vec![put(5, marked.clone())]).await.unwrap();
+    storage.close().await;
+    // Opening moves the row from the write-ahead log to a table.
+    logs::open(dir).unwrap().close().await;
+    let find = |file: PathBuf| {
+        let at = std::fs::read(&file).unwrap().windows(64).position(|bytes| bytes == &marked[..64])?;
+        Some((file, at as u64))
+    };
+    let (file, at) = folder.files(".sst").into_iter().find_map(find).unwrap();
+    flip(&file, at);
+
+    let storage = logs::open(dir).unwrap();
+    let mut commits = 0;
+    while storage.commit(vec![put(1, random(20_000)), put(9, random(20_000))]).await.is_ok() {
+        commits += 1;
+        assert!(commits < 10_000, "no compaction read the table");
+    }
+    storage.close().await;
+    assert!(noted_damage(dir).unwrap().contains(file.file_name().unwrap().to_str().unwrap()));
+
+    let aside = set_aside(dir).unwrap();
+    assert!(aside.join(file.strip_prefix(dir).unwrap()).exists());
+    assert_eq!((noted_damage(dir), folders_set_aside(dir)), (None, vec![aside]));
+    let storage = logs::open(dir).unwrap();
+    assert_eq!(storage.reader().get(Table::Index, vec![1]).await.unwrap(), None);
+    storage.close().await;
 }

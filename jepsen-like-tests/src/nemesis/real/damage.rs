@@ -2,8 +2,8 @@
 //! refuse them by name, or do as well with them as without the damage; it must never serve something else.
 //!
 //! A node that refuses to start has promised nothing since: it gets the files that it had, and goes on. One that starts
-//! keeps its damaged files. Replicas in which it finds damage are made anew from the others', which must be done at the end
-//! of the run; if the damage ends it, it must say so, and is started again.
+//! keeps its damaged files. Replicas in which it finds damage are rebuilt from the others', which must be done at the end
+//! of the run; if the damage ends it, it must say so, and is started again (`world/real/replacement.rs`).
 
 use std::fs::{self, File};
 use std::io;
@@ -44,9 +44,6 @@ pub(super) fn begin_stale(world: &mut RealWorld, rng: &mut Rng) -> Result<Begun,
 
 fn begin(world: &mut RealWorld, rng: &mut Rng, spoil: Spoil) -> Result<Begun, String> {
     let node = world.damaged_node().unwrap_or_else(|| any_node(world, rng));
-    if !world.nodes().contains(&node) {
-        return Ok((Box::new(Nothing), format!("node {node} is away already")));
-    }
     if world.lacks_a_disk() {
         return Ok((Box::new(Nothing), "a disk is still to be replaced".to_owned()));
     }

@@ -129,7 +129,7 @@ fn any_node(world: &RealWorld, rng: &mut fastrand::Rng) -> u64 {
 fn any_minority(world: &RealWorld, rng: &mut fastrand::Rng) -> Vec<u64> {
     let mut nodes = world.nodes();
     rng.shuffle(&mut nodes);
-    nodes.truncate((world.size() - 1) / 2);
+    nodes.truncate((nodes.len() - 1) / 2);
     nodes
 }
 

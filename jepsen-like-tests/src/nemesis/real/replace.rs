@@ -1,6 +1,8 @@
 //! A machine loses its disk for good, and comes back with an empty one, as another node. Somebody has to tell the cluster
 //! that it takes the place of the lost one (`workload/operator.rs`); until that is done no other disk is lost or damaged, but
 //! all else may happen. If the files of a machine are damaged already, it is that one.
+//!
+//! Every other time, on average, the machine keeps a database that won't open, and replaces its node without an operator.
 
 use fastrand::Rng;
 use quorate_client::NodeId;
@@ -24,11 +26,11 @@ pub(super) fn begin(world: &mut RealWorld, rng: &mut Rng) -> Result<Begun, Strin
     if world.lacks_a_disk() {
         return Ok((Box::new(Nothing), "another disk is still to be replaced".to_owned()));
     }
-    let Some(lost) = world.replace_disk(node)? else {
-        return Ok((Box::new(Nothing), "nobody knows the nodes".to_owned()));
-    };
+    let (lost, what) =
+        if rng.bool() { (world.replace_disk(node)?, "disk") } else { (world.ruin_database(node)?, "database") };
+    let Some(lost) = lost else { return Ok((Box::new(Nothing), format!("machine {node} has never started"))) };
     let replacement = Replacement { lost, look_at_ms: 0, is_done: false };
-    Ok((Box::new(replacement), format!("machine {node} lost its disk, and with it node {lost}")))
+    Ok((Box::new(replacement), format!("machine {node} lost its {what}, and with it node {lost}")))
 }
 
 impl Fault<RealWorld> for Replacement {

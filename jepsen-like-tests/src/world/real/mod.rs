@@ -148,26 +148,20 @@ impl RealWorld {
         Ok(world)
     }
 
-    /// The nodes' numbers, without those whose disk is lost.
+    /// The machines' numbers.
     #[must_use]
     pub fn nodes(&self) -> Vec<u64> {
-        self.nodes.iter().filter(|node| !node.is_out).map(|node| node.id).collect()
+        self.ids.clone()
     }
 
-    /// Number of nodes, with those whose disk is lost.
-    #[must_use]
-    pub fn size(&self) -> usize {
-        self.nodes.len()
-    }
-
-    /// Starts a node's process, if it has none and its disk is there.
+    /// Starts a node's process, if it has none.
     ///
     /// # Errors
     /// If the system refuses.
     pub fn start(&mut self, node: u64) -> Result<(), String> {
         let quorate = self.program_of(self.node(node)).to_owned();
         let node = self.node_mut(node);
-        if node.process.is_some() || node.is_out {
+        if node.process.is_some() {
             return Ok(());
         }
         node.start(&quorate).map_err(|error| format!("node {} can't be started: {error}", node.id))
@@ -252,16 +246,16 @@ impl RealWorld {
     }
 
     /// From now on a node may find damage on its disk at any time. If that ends it, it must say so by name, and is started
-    /// again; if it can't serve any more, it stays away.
+    /// again; if its whole database is affected, with the setting that replaces it.
     pub fn mark_damaged(&mut self, node: u64) {
         let node = self.node_mut(node);
         node.damaged_lives = node.damaged_lives.max(1);
     }
 
-    /// The node whose disk is damaged or lost, if there is one.
+    /// The node whose files are damaged, if there is one.
     #[must_use]
     pub fn damaged_node(&self) -> Option<u64> {
-        self.nodes.iter().find(|node| node.is_damaged() || node.is_out).map(|node| node.id)
+        self.nodes.iter().find(|node| node.is_damaged()).map(|node| node.id)
     }
 
     /// Whether a node's last process came so far as to serve.
@@ -323,8 +317,7 @@ impl RealWorld {
                 Storage::open_rocks(&data, &RocksOptions::default()).map_err(|error| format!("node {node}: {error}"))
             })
         };
-        let (damaged, sound): (Vec<&Node>, Vec<&Node>) =
-            self.nodes.iter().filter(|node| !node.is_out).partition(|node| node.is_damaged());
+        let (damaged, sound): (Vec<&Node>, Vec<&Node>) = self.nodes.iter().partition(|node| node.is_damaged());
         let numbers = |nodes: &[&Node]| nodes.iter().map(|node| node.id).collect::<Vec<u64>>();
         let all = numbers(&[sound.clone(), damaged.clone()].concat());
         // Damage that is found only now is found nevertheless.
@@ -351,16 +344,7 @@ impl World for RealWorld {
     }
 
     fn is_complete(&self) -> bool {
-        self.nodes.iter().all(|node| !node.is_out && !node.is_damaged()) && !self.lacks_a_disk()
-    }
-
-    fn needs_an_empty_disk(&self) -> bool {
-        self.nodes.iter().any(|node| node.is_out)
-    }
-
-    fn replace_failed_disk(&mut self) -> Result<(), String> {
-        let failed = self.nodes.iter().find(|node| node.is_out).map(|node| node.id);
-        failed.map_or(Ok(()), |node| self.replace_disk(node).map(drop))
+        self.nodes.iter().all(|node| !node.is_damaged()) && !self.lacks_a_disk()
     }
 
     fn is_at_rest(&self) -> bool {
@@ -380,28 +364,16 @@ impl World for RealWorld {
     fn step(&mut self) -> Result<bool, String> {
         thread::sleep(STEP);
         self.steps += 1;
-        for node in &mut self.nodes {
-            node.look().map_err(|error| format!("node {}: {error}", node.id))?;
-            if self.steps.is_multiple_of(STEPS_PER_MEASUREMENT) {
+        for id in self.nodes() {
+            let measures = self.steps.is_multiple_of(STEPS_PER_MEASUREMENT);
+            let node = self.node_mut(id);
+            node.look().map_err(|error| format!("node {id}: {error}"))?;
+            if measures {
                 node.measure();
             }
-            if let Some(ended) = node.ended.filter(|_| !node.may_give_up && !node.is_out) {
-                if node.found_nobody() || node.ended_by_full_disk() {
-                    // Whoever watches over processes starts it again.
-                    node.start(self.older.as_ref().filter(|_| node.runs_older).unwrap_or(&self.quorate))
-                        .map_err(|error| format!("node {}: {error}", node.id))?;
-                    continue;
-                }
-                if node.is_damaged() && node.refusal().is_some() {
-                    if node.may_recover() {
-                        node.damaged_lives += 1;
-                        node.start(&self.quorate).map_err(|error| format!("node {}: {error}", node.id))?;
-                    } else {
-                        node.is_out = true;
-                    }
-                    continue;
-                }
-                return Err(format!("node {} gave up ({ended}):\n{}", node.id, node.last_words()));
+            node.delete_what_was_set_aside().map_err(|error| format!("node {id}: {error}"))?;
+            if let Some(ended) = node.ended.filter(|_| !node.may_give_up) {
+                self.restart_ended(id, ended)?;
             }
         }
         let Some(runtime) = &self.runtime else { return Ok(true) };

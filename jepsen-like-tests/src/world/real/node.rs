@@ -16,6 +16,8 @@ use std::time::Instant;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use quorate_client::NodeId;
+use quorate_storage::{folders_set_aside, noted_damage};
 
 use super::clock::Clock;
 use super::disk::Disk;
@@ -49,12 +51,12 @@ pub(super) struct Node {
     pub(super) may_give_up: bool,
     /// Until when a write that failed while its disk was full may still end it, after room was made.
     pub(super) recovers_from_full_disk_until: Option<Instant>,
-    /// Lives that it began with damaged files; 0: they are sound.
+    /// How often damaged files have ended it, plus one; 0: they are sound.
     pub(super) damaged_lives: u32,
     /// Whether it runs the older version.
     pub(super) runs_older: bool,
-    /// Its disk is lost: it doesn't come back in this run.
-    pub(super) is_out: bool,
+    /// Whether it starts with `cluster.replace_damaged_disk`.
+    pub(super) sets_aside: bool,
     pub(super) peak: Peak,
     /// Where in its log the words of its present life begin.
     log_from: u64,
@@ -66,11 +68,9 @@ pub(super) enum Membership<'a> {
     Founders(&'a [String]),
     /// Addresses of nodes that may let it in.
     Join(&'a [String]),
+    /// The same, for a node that takes over from its former self without an operator.
+    Rejoin(&'a [String]),
 }
-
-/// Lives that a node with damaged files may begin. A replica whose damage stopped it is made anew in the next; damage that
-/// the database itself meets stops it every time, and its disk is lost.
-const DAMAGED_LIVES_MAX: u32 = 4;
 
 /// How a node names what is wrong with its disk.
 const REFUSALS: [&str; 11] = [
@@ -107,7 +107,7 @@ impl Node {
             clock: None,
             memory: None,
             damaged_lives: 0,
-            is_out: false,
+            sets_aside: false,
             runs_older: false,
             process: None,
             ended: None,
@@ -137,6 +137,7 @@ impl Node {
         let (id, cluster) = match membership {
             Membership::Founders(voters) => (format!("id = {id}\n"), format!("name = \"chaos\"\nvoters = {voters:?}")),
             Membership::Join(others) => (String::new(), format!("join = {others:?}")),
+            Membership::Rejoin(others) => (String::new(), format!("join = {others:?}\nreplace_lost_disk = true")),
         };
         let text = format!(
             "[node]\n{id}data_dir = {data:?}\n\n[cluster]\n{cluster}\n\n\
@@ -159,6 +160,9 @@ impl Node {
         words.extend(self.clock.iter().flat_map(Clock::variables));
         words.extend([quorate.display().to_string(), "server".to_owned(), "--config".to_owned()]);
         words.push(self.folder.join("config.toml").display().to_string());
+        if self.sets_aside {
+            words.extend(["--set", "cluster.replace_damaged_disk=true"].map(str::to_owned));
+        }
         let mut command = Command::new(&words[0]);
         let ours =
             std::env::vars_os().map(|(name, _)| name).filter(|name| name.to_string_lossy().starts_with("QUORATE_"));
@@ -251,9 +255,26 @@ impl Node {
         self.damaged_lives > 0
     }
 
-    /// Whether it gave up because of its damaged files, but may do better in its next life.
-    pub(super) fn may_recover(&self) -> bool {
-        self.has_served() && self.damaged_lives < DAMAGED_LIVES_MAX
+    /// Whether its last process ended because damage had stopped the whole database, or kept it from opening.
+    pub(super) fn lost_its_database(&self) -> bool {
+        let is_refused = !self.has_served() && self.last_words().contains("CORRUPT_LOG: the data folder");
+        is_refused || noted_damage(&self.data()).is_some()
+    }
+
+    /// Deletes a database that it has set aside, as its log advises. Its files are sound from then on.
+    pub(super) fn delete_what_was_set_aside(&mut self) -> io::Result<()> {
+        if self.sets_aside && self.has_served() {
+            folders_set_aside(&self.data()).iter().try_for_each(fs::remove_dir_all)?;
+            (self.sets_aside, self.damaged_lives) = (false, 0);
+        }
+        Ok(())
+    }
+
+    /// The number under which it last started.
+    pub(super) fn number(&self) -> Option<NodeId> {
+        let said = self.said_from(0);
+        let (_, after) = said.rsplit_once("node started node=")?;
+        after.split_whitespace().next()?.parse().ok().map(NodeId::new)
     }
 
     /// Whether its last process ended because nobody was there to let it into the cluster.

@@ -1,4 +1,4 @@
-//! Whether the cluster has made anew what was damaged, as its nodes themselves say.
+//! Whether the cluster has rebuilt what was damaged, as its nodes themselves say.
 
 use std::collections::BTreeSet;
 
@@ -7,10 +7,13 @@ use quorate_client::{Client, ClusterStatus};
 use super::RealWorld;
 
 impl RealWorld {
-    /// Replicas of nodes that run, but lack something, while a node has damaged files: `topic/partition on node`.
+    /// Replicas of nodes that run, but lack something, while a node has damaged files or is being replaced: `topic/partition on node`.
     #[must_use]
     pub fn incomplete(&self) -> Vec<String> {
-        let damaged: Vec<_> = self.nodes.iter().filter(|node| node.is_damaged() && !node.is_out).collect();
+        let damaged: Vec<_> = self.nodes.iter().filter(|node| node.is_damaged()).collect();
+        if let Some(lost) = self.lost.filter(|_| self.lacks_a_disk()) {
+            return vec![format!("all of node {lost}")];
+        }
         if damaged.is_empty() {
             return Vec::new();
         }

@@ -1,33 +1,79 @@
-//! Machines that lose their disks for good, and the nodes that come in the place of the lost ones.
+//! Machines that lose their disks or databases for good, and the nodes that come in the place of the lost ones.
 
 use std::fs;
+use std::process::ExitStatus;
 
 use quorate_client::NodeId;
 
 use super::RealWorld;
 use super::node::Membership;
 
+/// Damage may end a node this often. Each time it must give up a replica or its database; more means that it doesn't.
+const DAMAGED_LIVES_MAX: u32 = 12;
+
 impl RealWorld {
     /// Takes a machine's disk for good: it comes back with an empty one, and joins the cluster as another node. Returns the one
-    /// that is lost; `None` if nobody could say which that is, and nothing was done.
+    /// that is lost; `None` if it has never started, and nothing was done.
     ///
     /// # Errors
     /// If the system refuses.
     pub fn replace_disk(&mut self, node: u64) -> Result<Option<NodeId>, String> {
-        let Some(lost) = self.number_of(node) else { return Ok(None) };
+        let Some(lost) = self.node(node).number() else { return Ok(None) };
         self.kill(node)?;
-        let others: Vec<String> =
-            self.nodes.iter().filter(|other| other.id != node).map(|other| other.peer.clone()).collect();
-        let suspect_after_ms = self.suspect_after_ms;
-        let machine = self.node(node);
-        let emptied = fs::remove_dir_all(machine.data())
-            .and_then(|()| machine.write_config(&Membership::Join(&others), suspect_after_ms));
-        emptied.map_err(|error| format!("{}: {error}", machine.folder.display()))?;
-        self.lost = Some(lost);
-        let machine = self.node_mut(node);
-        (machine.damaged_lives, machine.is_out) = (0, false);
+        let data = self.node(node).data();
+        fs::remove_dir_all(&data).map_err(|error| format!("{}: {error}", data.display()))?;
+        self.node_mut(node).damaged_lives = 0;
+        self.succeed(node, lost, &Membership::Join(&self.peers_of(node)))?;
+        Ok(Some(lost))
+    }
+
+    /// Damages a machine's database so that it can't be opened. Returns the node that is lost with it, as [`Self::replace_disk`] does.
+    ///
+    /// # Errors
+    /// If the system refuses.
+    pub fn ruin_database(&mut self, node: u64) -> Result<Option<NodeId>, String> {
+        let Some(lost) = self.node(node).number() else { return Ok(None) };
+        self.kill(node)?;
+        let current = self.node(node).data().join("db").join("CURRENT");
+        fs::remove_file(&current).map_err(|error| format!("{}: {error}", current.display()))?;
+        self.keep(node)?;
+        self.mark_damaged(node);
         self.start(node)?;
         Ok(Some(lost))
+    }
+
+    /// Starts a node again that has ended by itself, as a supervisor would.
+    ///
+    /// # Errors
+    /// If no fault explains its end.
+    pub(super) fn restart_ended(&mut self, id: u64, ended: ExitStatus) -> Result<(), String> {
+        let node = self.node_mut(id);
+        if node.found_nobody() || node.ended_by_full_disk() {
+            return self.start(id);
+        }
+        if !node.is_damaged() || node.refusal().is_none() || node.damaged_lives >= DAMAGED_LIVES_MAX {
+            return Err(format!("node {id} gave up ({ended}):\n{}", node.last_words()));
+        }
+        node.damaged_lives += 1;
+        match node.lost_its_database().then(|| node.number()).flatten() {
+            Some(lost) => {
+                (node.sets_aside, node.runs_older) = (true, false);
+                self.succeed(id, lost, &Membership::Rejoin(&self.peers_of(id)))
+            }
+            None => self.start(id),
+        }
+    }
+
+    /// Starts a machine as the successor of the node that it was.
+    fn succeed(&mut self, machine: u64, lost: NodeId, membership: &Membership<'_>) -> Result<(), String> {
+        let written = self.node(machine).write_config(membership, self.suspect_after_ms);
+        written.map_err(|error| format!("the configuration of machine {machine}: {error}"))?;
+        self.lost = Some(lost);
+        self.start(machine)
+    }
+
+    fn peers_of(&self, machine: u64) -> Vec<String> {
+        self.nodes.iter().filter(|other| other.id != machine).map(|other| other.peer.clone()).collect()
     }
 
     /// Whether a node whose disk is lost is still to be replaced.
@@ -41,13 +87,5 @@ impl RealWorld {
     pub fn has_forgotten(&self, node: NodeId) -> bool {
         let views = self.views();
         views.iter().max_by_key(|view| view.version).is_some_and(|view| !view.nodes.contains_key(&node))
-    }
-
-    /// What the cluster calls a machine's node.
-    fn number_of(&self, machine: u64) -> Option<NodeId> {
-        let address = &self.node(machine).client;
-        let views = self.views();
-        let newest = views.iter().max_by_key(|view| view.version)?;
-        newest.nodes.iter().rev().find(|(_, node)| node.address == *address).map(|(number, _)| *number)
     }
 }

@@ -1,0 +1,38 @@
+//! `cluster.replace_damaged_disk`: a node sets an unusable database aside, and then replaces it like a lost one.
+
+use std::sync::Arc;
+
+use quorate_consensus::Env;
+use quorate_storage::{OpenError, Storage, noted_damage, set_aside};
+use tracing::error;
+
+use crate::config::Config;
+use crate::config::machine::lock_holder;
+
+/// Opens the data folder; an empty one if it is damaged and may be replaced.
+pub(crate) async fn open(env: &Arc<dyn Env>, config: &Config) -> Result<Storage, OpenError> {
+    let dir = &config.node.data_dir;
+    if !config.cluster.replace_damaged_disk {
+        return env.open_storage(dir).await;
+    }
+    let damage = match noted_damage(dir) {
+        Some(damage) => damage,
+        None => match env.open_storage(dir).await {
+            Err(OpenError::Corrupt { detail, .. }) => detail,
+            Err(OpenError::LostWrites { .. }) => "durable writes were lost".to_owned(),
+            other => return other,
+        },
+    };
+    // Files that another process is writing can look damaged.
+    if lock_holder(dir).is_some() {
+        return Err(OpenError::InUse { dir: dir.clone() });
+    }
+    let failed = |error| OpenError::Io { dir: dir.clone(), detail: format!("setting damaged files aside: {error}") };
+    let aside = set_aside(dir).map_err(failed)?;
+    error!(
+        damage,
+        folder = %aside.display(),
+        "the database is damaged and was set aside; rebuilding from the other nodes. Delete that folder once the cluster is healthy"
+    );
+    env.open_storage(dir).await
+}
