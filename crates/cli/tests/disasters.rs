@@ -280,11 +280,13 @@ fn a_node_sets_a_damaged_database_aside_and_rebuilds_from_the_others() {
     fs::remove_file(data.join("db/CURRENT")).unwrap();
     cluster.line(&format!("server --config {config} --set {}", settings[0])).fails(1, &["CORRUPT_LOG", settings[1]]);
     cluster.line(&format!("server check --config {config} --set {}", settings[1])).fails(2, &[settings[0]]);
+    let both = format!("--config {config} --set {}", settings.join(" --set "));
+    cluster.line(&format!("server check --config {config}")).fails(1, &["db/CURRENT is missing"]);
+    assert!(cluster.line(&format!("server check {both}")).ok().text().contains("will be set aside"));
     assert!(data.join("db").exists());
-    // Founders that are all damaged must not found an empty cluster.
-    for _ in 0..2 {
-        let alone = cluster.line(&format!("server --config {config} --set {}", settings.join(" --set ")));
-        alone.fails(1, &["Start the other nodes", "damaged-1"]);
+    // Founders that are all damaged must not found an empty cluster, whatever their settings are afterwards.
+    for options in [both, format!("--config {config}")] {
+        cluster.line(&format!("server {options}")).fails(1, &["Start the other nodes", "damaged-1"]);
     }
 
     shell(&cluster, cluster.user().home(), "quorate dev restart 1; quorate dev restart 3");

@@ -84,8 +84,8 @@ impl StorageError {
     }
 }
 
-const REBUILD: &str = "rebuild this node from its peers, do not repair it: start it with cluster.replace_lost_disk=true \
-    and cluster.replace_damaged_disk=true, or move the folder aside, join as a new node and run `quorate node replace`";
+const REBUILD: &str = "rebuild this node from its peers, do not repair it: configure cluster.replace_lost_disk=true \
+    (permanently) and cluster.replace_damaged_disk=true, or move the folder aside, join as a new node and run `quorate node replace`";
 
 /// Why a data folder could not be opened.
 #[derive(Debug, thiserror::Error)]

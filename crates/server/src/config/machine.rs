@@ -10,7 +10,7 @@ use nix::libc;
 use nix::sys::statvfs::statvfs;
 use nix::unistd::{AccessFlags, access};
 use quorate_model::{NodeId, Reason};
-use quorate_storage::{NodeIdentity, OpenError, peek_identity};
+use quorate_storage::{NodeIdentity, OpenError, noted_damage, peek_identity};
 
 use super::Config;
 use crate::membership::identity::{self, IdentityError};
@@ -71,7 +71,15 @@ pub(crate) fn folder(config: &Config) -> Result<String, FolderError> {
     let shown = std::path::absolute(dir).unwrap_or_else(|_| dir.clone());
     let shown = shown.display();
     let Some(existing) = writable(dir)? else { return Ok(format!("{shown} will be created")) };
-    match peek_identity(existing)? {
+    let found = match (noted_damage(existing), peek_identity(existing)) {
+        (Some(damage), _) | (_, Err(OpenError::Corrupt { detail: damage, .. }))
+            if config.cluster.replace_damaged_disk =>
+        {
+            return Ok(format!("{shown} is damaged, and will be set aside: {damage}"));
+        }
+        (_, found) => found?,
+    };
+    match found {
         None => Ok(format!("{shown} has no data yet")),
         Some(found) => {
             let NodeIdentity { cluster, node, .. } = &found;
@@ -86,7 +94,7 @@ pub(crate) fn folder(config: &Config) -> Result<String, FolderError> {
     }
 }
 
-/// Looks for a lock on the data folder, a full disk, and a log file that can't be written. Returns pairs of cause and remedy.
+/// Looks for a lock on the data folder, a full disk, noted damage, and a log file that can't be written. Returns pairs of cause and remedy.
 pub(crate) fn obstacles(config: &Config) -> Vec<(String, &'static str)> {
     let dir = std::path::absolute(&config.node.data_dir).unwrap_or_default();
     let locked = lock_holder(&dir).map(|process| {
@@ -109,7 +117,11 @@ pub(crate) fn obstacles(config: &Config) -> Vec<(String, &'static str)> {
     let log = log.map(|file| {
         (format!("log.file: {} can't be written to", file.display()), "give the node's user the file and its folder")
     });
-    [locked, full, log].into_iter().flatten().collect()
+    let damaged = noted_damage(&dir).filter(|_| !config.cluster.replace_damaged_disk).map(|damage| {
+        let remedy = "set cluster.replace_lost_disk and cluster.replace_damaged_disk to true";
+        (format!("node.data_dir: damage stopped the database in its last run: {damage}"), remedy)
+    });
+    [locked, full, damaged, log].into_iter().flatten().collect()
 }
 
 /// The process that holds RocksDB's lock.

@@ -57,13 +57,11 @@ pub enum JoinError {
     },
     /// A founder has set its damaged database aside, and must not found the cluster a second time.
     #[error(
-        "cluster.replace_damaged_disk: no node answered for the cluster at {asked}, so the damaged database in {} can't be \
-         replaced yet. Start the other nodes, then this one again. To found an empty cluster instead, remove that folder",
+        "a damaged database was set aside in {}, and this node has not rejoined its cluster yet. Start the other nodes, then this \
+         one again with cluster.replace_lost_disk=true. To found an empty cluster instead, remove that folder",
         aside.display()
     )]
-    NoClusterToRebuildFrom {
-        /// Who was asked.
-        asked: String,
+    NotRejoined {
         /// Where the database is.
         aside: PathBuf,
     },
@@ -91,6 +89,7 @@ pub(crate) async fn settle(
         lost_disk::rejoin(env, storage, &mut config, addresses, tls).await?;
     }
     if config.cluster.join.is_empty() {
+        damaged_disk::refuse_founding(storage, &config).await?;
         return Ok(config);
     }
     // Kept before anybody is asked: whoever asks again with the same one gets the same number.

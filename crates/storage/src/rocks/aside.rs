@@ -58,7 +58,10 @@ pub fn set_aside(dir: &Path) -> io::Result<PathBuf> {
 #[must_use]
 pub fn folders_set_aside(dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(ASIDE)).map(|entry| entry.path()).collect()
+    let aside = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(ASIDE));
+    let mut folders: Vec<PathBuf> = aside.map(|entry| entry.path()).collect();
+    folders.sort();
+    folders
 }
 
 fn unless_missing(done: io::Result<()>) -> io::Result<()> {

@@ -1,4 +1,5 @@
 use std::fs::DirBuilder;
+use std::io::ErrorKind;
 use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
@@ -63,6 +64,7 @@ pub(crate) fn open(dir: &Path, options: &RocksOptions) -> Result<RocksParts, Ope
     }
 
     let journal = recovery.map(Recovery::finish).transpose().map_err(|error| refusal(dir, error))?;
+    check_node_rows(&db).map_err(|error| refusal(dir, error))?;
     floor.watch(Manifest::of(&database)).map_err(io)?;
     aside::forget(dir).map_err(io)?;
 
@@ -83,10 +85,10 @@ fn takes_direct_io(dir: &Path) -> std::io::Result<bool> {
     options.write(true).create(true).truncate(true).custom_flags(OFlag::O_DIRECT.bits());
     match options.open(&probe) {
         Ok(_) => std::fs::remove_file(&probe).map(|()| true),
-        Err(error) if error.kind() == std::io::ErrorKind::InvalidInput => {
+        Err(error) if error.kind() == ErrorKind::InvalidInput => {
             // The file may have been made before the flag was refused.
             std::fs::remove_file(&probe).or_else(|gone| match gone.kind() {
-                std::io::ErrorKind::NotFound => Ok(()),
+                ErrorKind::NotFound => Ok(()),
                 _ => Err(gone),
             })?;
             tracing::warn!(dir = %dir.display(), "the file system has no direct I/O: flushes go through the page cache");
@@ -124,7 +126,13 @@ fn check_manifest(dir: &Path, database: &Path) -> Result<(), OpenError> {
     let io = |error: std::io::Error| OpenError::Io { dir: dir.to_owned(), detail: error.to_string() };
     let corrupt = |detail| OpenError::Corrupt { dir: dir.to_owned(), detail };
     let noted = Floor::open(&dir.join("floor")).map_err(io)?.manifest();
-    let found = ManifestFloor::found(database).map_err(|error| corrupt(format!("the manifest: {error}")))?;
+    let found = ManifestFloor::found(database).map_err(|error| match error.kind() {
+        ErrorKind::NotFound | ErrorKind::InvalidData | ErrorKind::UnexpectedEof => {
+            corrupt(format!("the manifest: {error}"))
+        }
+        // A missing permission or a failed read says nothing about the data.
+        _ => OpenError::Io { dir: dir.to_owned(), detail: format!("the manifest: {error}") },
+    })?;
     if found.number < noted.number || (found.number == noted.number && found.bytes < noted.bytes) {
         return Err(corrupt(format!(
             "manifest {} with {} intact bytes is there, where manifest {} with at least {} should be",
@@ -149,10 +157,11 @@ fn check_blob_files(dir: &Path, database: &Path, db: &DB) -> Result<(), OpenErro
         let property = |name: &str| db.property_int_value_cf(log, name);
         Ok((property("rocksdb.num-blob-files")?.unwrap_or(0), property("rocksdb.live-blob-file-size")?.unwrap_or(0)))
     };
-    let known = || known().map_err(|error| corrupt(error.to_string()));
+    let known = || known().map_err(|error| refusal(dir, error));
     let mut expected = known()?;
     loop {
-        let found = blob_files(database).map_err(|error| corrupt(error.to_string()))?;
+        let found =
+            blob_files(database).map_err(|error| OpenError::Io { dir: dir.to_owned(), detail: error.to_string() })?;
         // Compactions after opening may remove files under our eyes, but then they aren't expected any more.
         let still_expected = known()?;
         if still_expected != expected {
@@ -217,6 +226,15 @@ fn check_layout(dir: &Path, db: &DB) -> Result<(), OpenError> {
         keys::LAYOUT_FIRST..=keys::LAYOUT_JOURNAL => Ok(()),
         found => Err(OpenError::Layout { dir: dir.to_owned(), found, supported: keys::LAYOUT_JOURNAL }),
     }
+}
+
+/// Reads the rows without which no node starts, so that damage to them counts as damage to the whole folder.
+fn check_node_rows(db: &DB) -> Result<(), StorageError> {
+    let node = Families::of(db)?.get(Table::Node);
+    for key in [keys::identity(), keys::cluster_map(), keys::credentials()] {
+        db.get_pinned_cf(node, key)?;
+    }
+    Ok(())
 }
 
 /// What the storage may ask of the engine besides rows.

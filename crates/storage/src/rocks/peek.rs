@@ -18,8 +18,11 @@ const ATTEMPTS: usize = 5;
 /// # Errors
 /// [`OpenError`] if there is a database that can't be read.
 pub fn peek_identity(dir: &Path) -> Result<Option<NodeIdentity>, OpenError> {
+    // In this order, because a node that starts makes the floor after the database.
+    let has_floor = dir.join("floor").exists();
     if !dir.join("db").join("CURRENT").exists() {
-        return Ok(None);
+        let detail = "the file db/CURRENT is missing from a database that is not new".to_owned();
+        return if has_floor { Err(OpenError::Corrupt { dir: dir.to_owned(), detail }) } else { Ok(None) };
     }
     let mut found = read(dir);
     for _ in 1..ATTEMPTS {

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use quorate_consensus::Env;
-use quorate_storage::{OpenError, Storage, noted_damage, set_aside};
+use quorate_storage::{OpenError, Storage, folders_set_aside, noted_damage, set_aside};
 use tracing::error;
 
+use super::JoinError;
 use crate::config::Config;
 use crate::config::machine::lock_holder;
 
@@ -35,4 +36,12 @@ pub(crate) async fn open(env: &Arc<dyn Env>, config: &Config) -> Result<Storage,
         "the database is damaged and was set aside; rebuilding from the other nodes. Delete that folder once the cluster is healthy"
     );
     env.open_storage(dir).await
+}
+
+/// Keeps a founder whose database was set aside from founding the cluster again: if all founders were damaged, clients would find it empty.
+pub(super) async fn refuse_founding(storage: &Storage, config: &Config) -> Result<(), JoinError> {
+    match folders_set_aside(&config.node.data_dir).pop() {
+        Some(aside) if storage.load_cluster_map().await?.is_none() => Err(JoinError::NotRejoined { aside }),
+        _ => Ok(()),
+    }
 }

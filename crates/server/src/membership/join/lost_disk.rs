@@ -12,7 +12,7 @@ use quorate_consensus::{Env, Repeats};
 use quorate_model::{ClusterMap, MetaCommand, NodeCommand, NodeId, Reason, pem};
 use quorate_proto::internal::node_service_client::NodeServiceClient;
 use quorate_proto::internal::{EnrollRequest, JoinResponse, RegisterRequest};
-use quorate_storage::{NodeIdentity, Storage, folders_set_aside};
+use quorate_storage::{NodeIdentity, Storage};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
@@ -70,10 +70,7 @@ pub(super) async fn rejoin(
             let (secret, public_key) = proof.unwrap_or_default();
             let env = invited.as_ref().map_or(env, |invited| &invited.env);
             let Some(joined) = ask(env, &others, &EnrollRequest { node, secret, public_key }).await? else {
-                return match folders_set_aside(&config.node.data_dir).pop().filter(|_| config.is_voter()) {
-                    Some(aside) => Err(JoinError::NoClusterToRebuildFrom { asked: others.join(", "), aside }),
-                    None => Ok(()),
-                };
+                return Ok(());
             };
             identity = NodeIdentity { cluster: joined.cluster, node: NodeId::new(joined.node_id), store_id };
             if let Some(invited) = &invited {
