@@ -36,13 +36,20 @@ fn real_queues_are_emptied_while_leaders_are_killed_and_stopped() {
     assert!(passed && said.contains("\nverdict: pass\n"), "{said}");
 }
 
+/// The seed decides what the first `replace` takes away.
+fn assert_replaced(seed: &str, lost: &str) {
+    let (passed, said) = chaos(&["--faults", "replace,kill", "--duration", "10s", "--load", "light", "--seed", seed]);
+    assert!(passed && said.contains("\nverdict: pass\n") && said.contains(lost), "{said}");
+}
+
 #[test]
-fn machines_that_lose_their_disks_or_databases_come_back_as_other_nodes() {
-    for (seed, lost) in [("1", "lost its disk"), ("2", "lost its database")] {
-        let (passed, said) =
-            chaos(&["--faults", "replace,kill", "--duration", "10s", "--load", "light", "--seed", seed]);
-        assert!(passed && said.contains("\nverdict: pass\n") && said.contains(lost), "{said}");
-    }
+fn machines_that_lose_their_disks_come_back_as_other_nodes() {
+    assert_replaced("2", "lost its disk");
+}
+
+#[test]
+fn a_machine_whose_database_is_damaged_replaces_its_node_by_itself() {
+    assert_replaced("1", "lost its database");
 }
 
 #[test]

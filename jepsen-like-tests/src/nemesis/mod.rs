@@ -16,6 +16,9 @@ use crate::world::World;
 /// A machine loses its disk, and another node takes its place: the fault that somebody has to do something about.
 pub const REPLACE: &str = "replace";
 
+/// Faults that damage a node's files, which may cost it its whole database.
+pub const DAMAGE: [&str; 3] = ["bit-flip", "truncated-file", "stale-file"];
+
 /// A node's wall clock is wrong.
 pub const CLOCK: &str = "clock";
 
@@ -143,6 +146,7 @@ pub struct Nemesis<W> {
     in_vain: BTreeMap<&'static str, u32>,
     times: u32,
     next_ms: u64,
+    is_in_overtime: bool,
 }
 
 /// A fault that came in vain so often waits until every other kind has had its turn: it may be one that can't take effect now.
@@ -182,6 +186,7 @@ impl<W: World> Nemesis<W> {
             in_vain: BTreeMap::new(),
             times: *times,
             next_ms,
+            is_in_overtime: false,
         }
     }
 
@@ -225,6 +230,12 @@ impl<W: World> Nemesis<W> {
     }
 
     fn next_kind(&mut self) -> Option<Kind<W>> {
+        if self.is_in_overtime {
+            let mut missing: Vec<Kind<W>> = self.kinds.iter().filter(|kind| !self.has_covered(kind)).cloned().collect();
+            if !missing.is_empty() {
+                return Some(missing.swap_remove(self.rng.usize(..missing.len())));
+            }
+        }
         let Rhythm { at_a_time, rounds, .. } = self.rhythm;
         if self.bag.is_empty() {
             if self.deck.is_empty() {
@@ -243,8 +254,16 @@ impl<W: World> Nemesis<W> {
 
     /// Whether every kind took effect as often as it should.
     pub fn has_covered_all(&self) -> bool {
-        let times = |kind: &Kind<W>| self.effective.get(kind.name).copied().unwrap_or(0);
-        self.kinds.iter().all(|kind| times(kind) >= self.times) || !self.skipped.is_empty()
+        self.kinds.iter().all(|kind| self.has_covered(kind)) || !self.skipped.is_empty()
+    }
+
+    fn has_covered(&self, kind: &Kind<W>) -> bool {
+        self.effective.get(kind.name).copied().unwrap_or(0) >= self.times
+    }
+
+    /// From now on, prefers the kinds that haven't taken effect often enough.
+    pub fn begin_overtime(&mut self) {
+        self.is_in_overtime = true;
     }
 
     fn pause_ms(&mut self) -> u64 {

@@ -5,7 +5,7 @@ pub mod sim;
 
 use crate::checker::{Expected, Verdict};
 use crate::history::{Action, History, Recorder};
-use crate::nemesis::{Harm, Kind, Nemesis, REPLACE, Schedule};
+use crate::nemesis::{DAMAGE, Harm, Kind, Nemesis, REPLACE, Schedule};
 use crate::workload::log::Load;
 use crate::workload::{Course, Job, Stage, administrator, operator};
 use crate::world::World;
@@ -35,6 +35,8 @@ struct Pace {
     final_ms: u64,
     /// Time for the last entries to reach all replicas.
     rest_ms: u64,
+    /// Whether the time after a run's duration goes to the faults that are still missing. Simulated time is cheap enough to wait for their turn.
+    hurries: bool,
 }
 
 /// In the simulated world.
@@ -45,6 +47,7 @@ const SIMULATED: Pace = Pace {
     drain_ms: 40_000,
     final_ms: 180_000,
     rest_ms: 5_000,
+    hurries: false,
 };
 
 /// In the real world processes start slowly, and what is left is a thousand times as much. A partition has as long as in
@@ -57,6 +60,7 @@ const REAL: Pace = Pace {
     drain_ms: 300_000,
     final_ms: 600_000,
     rest_ms: 5_000,
+    hurries: true,
 };
 
 /// What a run must cover.
@@ -75,7 +79,8 @@ fn play<W: World>(
     pace: &Pace,
 ) -> bool {
     let course = Course::new(recorder.clone(), world.access());
-    operator::start(world, &course, schedule.kinds.iter().any(|kind| kind.name == REPLACE));
+    let disks_are_lost = schedule.kinds.iter().any(|kind| kind.name == REPLACE || DAMAGE.contains(&kind.name));
+    operator::start(world, &course, disks_are_lost);
     administrator::start(world, &course);
     job.start(world, &course, load);
     recorder.remark("run", Action::Plan(expected(world, job, &schedule.kinds, load)));
@@ -96,6 +101,9 @@ fn follow_course<W: World>(world: &mut W, course: &Course, schedule: &Schedule<W
     let mut nemeses = Harm::ALL.map(|harm| Nemesis::new(harm, schedule, from_ms, course.recorder().clone()));
     let covered = |nemeses: &[Nemesis<W>]| nemeses.iter().all(Nemesis::has_covered_all);
     while world.now_ms() < healed_at || (!covered(&nemeses) && world.now_ms() < at_last) {
+        if pace.hurries && world.now_ms() >= healed_at {
+            nemeses.iter_mut().for_each(Nemesis::begin_overtime);
+        }
         nemeses.iter_mut().try_for_each(|nemesis| nemesis.act(world))?;
         world.step()?;
     }

@@ -24,7 +24,7 @@ mod upgrade;
 pub use close::close;
 pub use upgrade::upgrade;
 
-use super::{Begin, Fault, Harm, REPLACE, any};
+use super::{Begin, DAMAGE, Fault, Harm, REPLACE, any};
 use crate::world::real::{Host, Need, RealWorld, Way};
 
 type Begun = super::Begun<RealWorld>;
@@ -50,6 +50,7 @@ fn table() -> Vec<(&'static [Need], Kind)> {
     };
     let (process, network) = (of(Harm::Processes), of(Harm::Network));
     let minority = |name, begin, lasts_ms| Kind { spares_majority: true, ..process(name, begin, lasts_ms) };
+    let [flip, truncate, stale] = DAMAGE;
     const STRACE: &[Need] = &[Need::Root, Need::Program("strace")];
     vec![
         (&[], minority("kill", |world, rng| of_one(world, rng, kill::begin), 100..=8_000)),
@@ -66,9 +67,9 @@ fn table() -> Vec<(&'static [Need], Kind)> {
         (&[Need::Disk], minority("full-disk", full_disk::begin, 20_000..=20_000)),
         (STRACE, minority("io-error", io_error::begin, 8_000..=8_000)),
         (STRACE, minority("slow-disk", slow_disk::begin, 2_000..=10_000)),
-        (&[], minority("bit-flip", damage::begin_flip, 3_000..=6_000)),
-        (&[], minority("truncated-file", damage::begin_truncate, 3_000..=6_000)),
-        (&[], minority("stale-file", damage::begin_stale, 3_000..=6_000)),
+        (&[], minority(flip, damage::begin_flip, 3_000..=6_000)),
+        (&[], minority(truncate, damage::begin_truncate, 3_000..=6_000)),
+        (&[], minority(stale, damage::begin_stale, 3_000..=6_000)),
         (&[Need::MemoryGroups], minority("memory", memory::begin, 4_000..=10_000)),
         (&[Need::FakeClock], minority("clock", clock::begin, 4_000..=10_000)),
         (&[Need::Network], network("partition", partition::begin, 500..=8_000)),

@@ -2,7 +2,7 @@
 //! that it takes the place of the lost one (`workload/operator.rs`); until that is done no other disk is lost or damaged, but
 //! all else may happen. If the files of a machine are damaged already, it is that one.
 //!
-//! Every other time, on average, the machine keeps a database that won't open, and replaces its node without an operator.
+//! Every other time, on average, the machine keeps a database that won't open, sets it aside, and joins by itself.
 
 use fastrand::Rng;
 use quorate_client::NodeId;

@@ -248,8 +248,7 @@ impl RealWorld {
     /// From now on a node may find damage on its disk at any time. If that ends it, it must say so by name, and is started
     /// again; if its whole database is affected, with the setting that replaces it.
     pub fn mark_damaged(&mut self, node: u64) {
-        let node = self.node_mut(node);
-        node.damaged_lives = node.damaged_lives.max(1);
+        self.node_mut(node).damaged_lives = 1;
     }
 
     /// The node whose files are damaged, if there is one.

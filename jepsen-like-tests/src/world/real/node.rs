@@ -51,7 +51,7 @@ pub(super) struct Node {
     pub(super) may_give_up: bool,
     /// Until when a write that failed while its disk was full may still end it, after room was made.
     pub(super) recovers_from_full_disk_until: Option<Instant>,
-    /// How often damaged files have ended it, plus one; 0: they are sound.
+    /// How often the last damage to its files has ended it, plus one; 0: they are sound.
     pub(super) damaged_lives: u32,
     /// Whether it runs the older version.
     pub(super) runs_older: bool,
