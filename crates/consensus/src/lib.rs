@@ -45,6 +45,8 @@ mod replica_tests;
 #[cfg(test)]
 mod retention_tests;
 mod runtime;
+#[cfg(test)]
+mod runtime_tests;
 mod snapshot;
 mod supervisor;
 mod types;

@@ -149,6 +149,8 @@ impl Peers {
     fn connect(&self, state: &mut State, node: u64, address: &str) -> Vec<AbortHandle> {
         let mut tasks = Vec::new();
         for class in Class::ALL {
+            // A channel runs its connection on the runtime in which it is made, and the caller's may be busy with clients.
+            let _inside = self.shared.runtime.enter();
             match channel(&self.shared.env, address, Some(NodeId::new(node)), ChannelSettings::default()) {
                 Ok(channel) => {
                     let run = state.link(node, class).run(class, self.clone(), channel, address.to_owned());
