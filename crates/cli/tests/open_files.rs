@@ -1,4 +1,4 @@
-//! Open files: a node asks for all that the system allows, and says when those are too few.
+//! Open files and threads: a node asks for all files that the system allows, and says when those are too few.
 
 #![allow(clippy::unwrap_used)]
 
@@ -36,4 +36,16 @@ fn connections_are_refused_before_the_files_run_out() {
     drop(idle);
     eventually("the node serves again", || (cluster.run(&["pub", "a", "1"]).code == Some(0)).then_some(()));
     assert_eq!(cluster.pid(1), Some(pid));
+}
+
+#[test]
+fn a_node_has_as_many_worker_threads_as_it_is_told() {
+    let cluster = Cluster::start(1);
+    cluster.line("dev kill 1").ok();
+    let node = cluster.start_by_hand(1, &["limits.threads=7"]);
+    eventually("seven threads run consensus", || {
+        let threads = fs::read_dir(format!("/proc/{}/task", node.0.id())).ok()?.flatten();
+        let names = threads.filter_map(|thread| fs::read_to_string(thread.path().join("comm")).ok());
+        (names.filter(|name| name.starts_with("quorate-consens")).count() == 7).then_some(())
+    });
 }

@@ -203,6 +203,8 @@ pub struct LimitsConfig {
     pub catch_up_bytes_per_second: u64,
     /// Time that open requests have to finish when the node is stopped.
     pub drain_ms: u64,
+    /// Worker threads for clients, and as many for consensus; 0: by the number of processors.
+    pub threads: usize,
 }
 
 /// Section `log`.

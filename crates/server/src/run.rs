@@ -51,8 +51,8 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     for warning in quorate_model::sabotage::warning().into_iter().chain(config.warnings()).chain(exposed_key) {
         warn!("{warning}");
     }
-    let consensus = runtime("quorate-consensus")?;
-    let front = runtime("quorate-front")?;
+    let consensus = runtime("quorate-consensus", config.limits.threads)?;
+    let front = runtime("quorate-front", config.limits.threads)?;
     let runtimes = Runtimes { consensus: consensus.handle().clone(), front: front.handle().clone() };
     let ended = front.block_on(run_until_told(config, runtimes, files));
     if let Some(error) = ended.as_ref().err().filter(|_| logs_to_file) {
@@ -176,6 +176,10 @@ impl Signals {
     }
 }
 
-fn runtime(name: &str) -> io::Result<Runtime> {
-    Builder::new_multi_thread().thread_name(name).enable_all().build()
+/// A runtime with `threads` workers. 0 leaves one processor to the other runtime and the log writer: a worker without a processor is
+/// woken for every task, and only takes time from the others.
+fn runtime(name: &str, threads: usize) -> io::Result<Runtime> {
+    let automatic = thread::available_parallelism().map_or(1, |processors| processors.get() - 1).max(1);
+    let workers = if threads == 0 { automatic } else { threads };
+    Builder::new_multi_thread().worker_threads(workers).thread_name(name).enable_all().build()
 }

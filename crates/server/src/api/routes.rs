@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use prost::Message as _;
 use quorate_consensus::{RaftGroup, Repeats};
 use quorate_model::partition::subscription::deliver::Return;
 use quorate_model::partition::{Acknowledged, Transaction, TransactionRejected};
@@ -40,6 +41,9 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// Messages that a carrier may have in flight: those of the transaction that is being committed, and of the next.
 const CREDIT: Credit =
     Credit { messages: 2 * TRANSACTION_MESSAGES_MAX as u64, bytes: 2 * TRANSACTION_DATA_BYTES as u64 };
+
+/// Input that a carrier transforms before it lets other tasks run.
+const YIELD_BYTES: usize = 256 << 10;
 
 /// Has a carrier for each partition that this node leads and that a route begins in.
 pub(crate) async fn run(front: Arc<Front>) {
@@ -189,8 +193,13 @@ impl Carrier {
     async fn carry(&mut self, deliveries: Vec<v1::Delivery>) -> Result<(), ApiError> {
         self.rule.blocked = self.blocked();
         let mut load: Vec<Carried> = Vec::new();
-        let (mut count, mut bytes) = (0, 0);
+        let (mut count, mut bytes, mut unyielded) = (0, 0, 0);
         for delivery in deliveries {
+            unyielded += delivery.encoded_len();
+            if unyielded > YIELD_BYTES {
+                unyielded = 0;
+                tokio::task::yield_now().await;
+            }
             let Ok(ack) = AckId::parse(&delivery.ack_id) else { continue };
             let messages = match self.route(delivery) {
                 Ok(messages) => messages,

@@ -402,6 +402,13 @@ pub const KEYS: &[Key] = &[
         about: "Time that open requests have to finish when the node is stopped.",
     },
     Key {
+        name: "limits.threads",
+        kind: Kind::Integer { min: 0, max: 1_024 },
+        default: Some("0"),
+        about: "Number of threads that serve clients; consensus gets as many. 0: one less than there are processors, \
+                at least 1.",
+    },
+    Key {
         name: "log.level",
         kind: Kind::Text,
         default: Some("info,openraft=error"),

@@ -99,6 +99,7 @@ impl Reading {
             streams_per_connection: u32::try_from(self.integer("limits.streams_per_connection")).unwrap_or(u32::MAX),
             catch_up_bytes_per_second: self.integer("limits.catch_up_bytes_per_second"),
             drain_ms: self.integer("limits.drain_ms"),
+            threads: self.size("limits.threads"),
         };
         let format = if self.choice("log.format") == "json" { LogFormat::Json } else { LogFormat::Human };
         let (file_bytes, files) = (self.integer("log.file_bytes"), self.integer("log.files"));

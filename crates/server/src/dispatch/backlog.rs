@@ -12,6 +12,7 @@ use quorate_consensus::RaftGroup;
 use quorate_model::partition::subscription::SubscriptionState;
 use quorate_model::{GroupId, Offset, PartitionMachine, SubscriptionId};
 use roaring::RoaringTreemap;
+use tokio::runtime::Handle;
 use tokio::sync::{OwnedMutexGuard, Semaphore};
 use tokio::task::consume_budget;
 use tokio::time::{Instant, timeout_at};
@@ -49,6 +50,7 @@ pub(super) struct Evaluations {
     /// Held by those that read.
     turns: Arc<Semaphore>,
     draining: CancellationToken,
+    runtime: Handle,
 }
 
 /// One filter, evaluated for the messages of a partition that a subscription hasn't settled.
@@ -71,8 +73,8 @@ struct Found {
 
 impl Evaluations {
     /// None yet; none goes on once the node drains.
-    pub(super) fn new(draining: CancellationToken) -> Self {
-        Self { all: Mutex::default(), turns: Arc::new(Semaphore::new(EVALUATIONS_AT_ONCE)), draining }
+    pub(super) fn new(draining: CancellationToken, runtime: Handle) -> Self {
+        Self { all: Mutex::default(), turns: Arc::new(Semaphore::new(EVALUATIONS_AT_ONCE)), draining, runtime }
     }
 
     /// Evaluates a filter for what isn't settled. What isn't done by `until` goes on without the caller, and counts as
@@ -108,7 +110,7 @@ impl Evaluations {
             let draining = self.draining.clone();
             let working = async {
                 let turn = turn.lock_owned().await;
-                tokio::spawn(draining.run_until_cancelled_owned(work.run(turn))).await
+                self.runtime.spawn(draining.run_until_cancelled_owned(work.run(turn))).await
             };
             // What isn't done in time goes on by itself.
             let _ = timeout_at(until, working).await;

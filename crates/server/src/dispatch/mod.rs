@@ -61,6 +61,8 @@ pub(crate) struct Dispatch {
     router: Router,
     metrics: Arc<Metrics>,
     draining: CancellationToken,
+    /// That of clients, whoever asks for an actor: filters take processor time, which must not delay heartbeats.
+    runtime: tokio::runtime::Handle,
 }
 
 /// The way to an actor. It may have ended: then what is sent is lost, and whoever waits for an answer is told so.
@@ -140,10 +142,11 @@ impl Dispatch {
         router: Router,
         metrics: Arc<Metrics>,
         draining: CancellationToken,
+        runtime: tokio::runtime::Handle,
     ) -> Self {
         let (actors, sessions, used, oldest) = Default::default();
-        let evaluations = Evaluations::new(draining.clone());
-        Self { actors, sessions, used, oldest, evaluations, env, map, router, metrics, draining }
+        let evaluations = Evaluations::new(draining.clone(), runtime.clone());
+        Self { actors, sessions, used, oldest, evaluations, env, map, router, metrics, draining, runtime }
     }
 
     /// Tells the actor of a subscription that a transaction has settled messages. One that isn't there needn't know.
@@ -220,7 +223,7 @@ impl Dispatch {
             metrics: Arc::clone(&self.metrics),
         };
         let draining = self.draining.clone();
-        tokio::spawn(async move { draining.run_until_cancelled(actor.run()).await });
+        self.runtime.spawn(async move { draining.run_until_cancelled(actor.run()).await });
         handle
     }
 

@@ -8,6 +8,7 @@ use quorate_consensus::{AdmissionLimits, ClusterTime, Env, GroupSpec, GroupsConf
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{ClusterMap, GroupId, MachineKind, NodeInfo, Reason, ReplicaId};
 use quorate_storage::{NodeIdentity, Storage, TailCacheLimits};
+use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{error, info, warn};
@@ -121,7 +122,14 @@ async fn start_on(
         map: map.clone(),
         peers: Peers::new(Arc::clone(&env), &config.cluster.voters),
         node_tls,
-        dispatch: Dispatch::new(Arc::clone(&env), map.watch(), router.clone(), Arc::clone(&metrics), draining.clone()),
+        dispatch: Dispatch::new(
+            Arc::clone(&env),
+            map.watch(),
+            router.clone(),
+            Arc::clone(&metrics),
+            draining.clone(),
+            runtimes.front.clone(),
+        ),
         router,
         repliers: Arc::default(),
         outgoing: Outgoing::default(),
@@ -215,7 +223,8 @@ async fn start_on(
     }
     parts.background(outgoing::go_on(Arc::clone(&front)));
     parts.background(half_messages::run(Arc::clone(&front)));
-    parts.background(api::routes::run(Arc::clone(&front)));
+    // Beside clients, because their expressions take processor time.
+    parts.background_on(&runtimes.front, api::routes::run(Arc::clone(&front)));
     let probe = Probe { front: Arc::clone(&front), readiness: readiness.clone() };
     parts.serve(listeners, probe, tokens, &readiness, admin_key);
     parts.register(&addresses, &identity, readiness.clone());
@@ -287,11 +296,15 @@ struct Parts<'a> {
 impl Parts<'_> {
     /// Runs `work` beside consensus until the node stops.
     fn background(&self, work: impl Future<Output = ()> + Send + 'static) {
+        self.background_on(&self.runtimes.consensus, work);
+    }
+
+    fn background_on(&self, runtime: &Handle, work: impl Future<Output = ()> + Send + 'static) {
         let stopping = self.stopping.clone();
         let until_stopped = async move {
             stopping.run_until_cancelled(work).await;
         };
-        self.tasks.spawn_on(until_stopped, &self.runtimes.consensus);
+        self.tasks.spawn_on(until_stopped, runtime);
     }
 
     fn watch_for_failures(&self, storage: &Storage) {
