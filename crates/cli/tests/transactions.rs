@@ -7,7 +7,8 @@ use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
 use crate::support::{Cluster, blocks, eventually, page, shell};
-use quorate_client::{Client, Message, Reason, SubscriptionSpec, TopicSpec};
+use futures::stream::{FuturesUnordered, StreamExt as _};
+use quorate_client::{Client, Executed, Message, Reason, SubscriptionSpec, TopicSpec};
 
 fn numbers(cluster: &Cluster, topic: &str) -> Vec<u64> {
     let read = cluster.run(&["read", topic, "--exit", "-o", "raw"]).ok().text();
@@ -196,7 +197,7 @@ async fn every_input_has_its_result_once() {
         let client = client.clone();
         async move {
             let mut jobs = client.subscriber("double").outstanding_messages(30).build().await.unwrap();
-            while let Some(Ok(job)) = futures::StreamExt::next(&mut jobs).await {
+            while let Some(Ok(job)) = jobs.next().await {
                 let number_of_job: u64 = std::str::from_utf8(&job.message.data).unwrap().parse().unwrap();
                 if number == 0 && fastrand::u8(..10) == 0 {
                     tokio::time::sleep(Duration::from_millis(1_500)).await;
@@ -238,4 +239,35 @@ fn the_commands_of_the_transactions_page_work_as_printed() {
         blocks(&page("docs/transactions.md"), "sh").join("\n").replace("127.0.0.1:50051", &cluster.node(1).client);
     shell(&cluster, cluster.user().home(), &format!("set -e\n{commands}"));
     assert_eq!([numbers_of(&cluster, "invoices"), numbers_of(&cluster, "audit")], [1_004, 1_002]);
+}
+
+#[tokio::test]
+async fn concurrent_commits_share_a_call_and_nothing_else() {
+    let cluster = Cluster::start(3);
+    cluster.line("topic create home --partitions 1").ok();
+    cluster.line("topic create lost --partitions 1 --replication-factor 1").ok();
+    cluster.line(&format!("dev kill {}", cluster.leader("lost", 0))).ok();
+    cluster.line("pub home first").ok();
+    let client = cluster.client();
+    let commit = async |second: &str| {
+        let mut transaction = client.transaction();
+        ["home", second].into_iter().for_each(|topic| transaction.publish(topic, Message::new("x")));
+        transaction.commit().await
+    };
+    commit("home").await.unwrap();
+
+    let mut commits: FuturesUnordered<_> =
+        ["home", "lost", "nowhere"].into_iter().chain(["home"; 149]).map(commit).collect();
+    let (mut ids, mut refused) = (BTreeSet::new(), Vec::new());
+    for _ in 0..151 {
+        match commits.next().await.unwrap() {
+            Ok(committed) => ids.extend(committed.message_ids.into_iter().map(Option::unwrap)),
+            Err(error) => refused.push((error.reason().to_owned(), error.executed())),
+        }
+    }
+    assert_eq!((ids.len(), refused), (300, vec![("TOPIC_NOT_FOUND".to_owned(), Executed::No)]));
+    assert_eq!(commits.next().await.unwrap().unwrap().pending, 1, "the one for the lost topic ends last");
+    let calls = |rpc, code| cluster.metric(&format!("quorate_rpcs_total{{code=\"{code}\",rpc=\"{rpc}\"}}"));
+    eventually("both calls have ended", || (calls("BatchCommitTransactions", "OK") >= 2).then_some(()));
+    assert_eq!(calls("CommitTransaction", "NOT_FOUND"), 1);
 }

@@ -1,8 +1,10 @@
 //! One request with one answer, to any node: tried again, elsewhere and later, until the deadline.
 
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::HeaderValue;
 use quorate_model::{Executed, Reason};
@@ -28,6 +30,7 @@ const TIMEOUT_HEADER: &str = "grpc-timeout";
 #[derive(Clone)]
 pub(crate) struct TimedChannel {
     channel: KeyedChannel,
+    patience: Duration,
     timeout: HeaderValue,
 }
 
@@ -37,7 +40,12 @@ impl TimedChannel {
         let ms = u32::try_from(patience.as_millis()).unwrap_or(u32::MAX).saturating_add(1);
         // gRPC allows eight digits.
         let timeout = HeaderValue::try_from(format!("{}m", ms.min(99_999_999)));
-        Self { channel, timeout: timeout.expect("digits and a letter are a valid header") }
+        Self { channel, patience, timeout: timeout.expect("digits and a letter are a valid header") }
+    }
+
+    /// How long the caller waits for an answer.
+    pub(crate) fn patience(&self) -> Duration {
+        self.patience
     }
 }
 
@@ -87,6 +95,22 @@ pub(crate) async fn call_leader<T>(
     deadline: Deadline,
     attempt: impl Fn(TimedChannel) -> BoxFuture<'static, Result<Response<T>, Status>>,
 ) -> Answered<T> {
+    try_nodes(router, what, partition, deadline, |_, channel| attempt(channel).map(answer_of)).await
+}
+
+/// Unwraps the answer of a unary call.
+pub(crate) fn answer_of<T>(answered: Result<Response<T>, Status>) -> Result<T, ClientError> {
+    answered.map(Response::into_inner).map_err(|status| ClientError::from_status(&status))
+}
+
+/// Like [`call_leader`], for attempts that need to know the address of their node.
+pub(crate) async fn try_nodes<T, A: Future<Output = Result<T, ClientError>>>(
+    router: &Router,
+    what: &'static str,
+    partition: Option<(TopicRef, u32)>,
+    deadline: Deadline,
+    mut attempt: impl FnMut(Arc<str>, TimedChannel) -> A,
+) -> Answered<T> {
     let retry = router.retry();
     let mut leader = partition.and_then(|(topic, partition)| router.partition(&topic, partition));
     let mut backoff = Backoff::new(retry);
@@ -101,9 +125,10 @@ pub(crate) async fn call_leader<T>(
         };
         let patience = retry.attempt.min(deadline.remaining());
         let channel = TimedChannel::new(route.connection.channel.clone(), patience);
-        let error = match tokio::time::timeout(patience, attempt(channel)).await {
-            Ok(Ok(response)) => return Answered { outcome: Ok(response.into_inner()), earlier_attempt_lost },
-            Ok(Err(status)) => ClientError::from_status(&status),
+        let error = match tokio::time::timeout(patience, attempt(Arc::clone(&route.connection.address), channel)).await
+        {
+            Ok(Ok(answer)) => return Answered { outcome: Ok(answer), earlier_attempt_lost },
+            Ok(Err(error)) => error,
             Err(_) => ClientError::new(
                 Cause::ConnectionLost,
                 format!("{} didn't answer {what} in time", route.connection.address),

@@ -29,7 +29,7 @@ use crate::streams::{Projection, Streams};
 use crate::subscriber::SubscriberBuilder;
 use crate::subscriptions::Subscriptions;
 use crate::topics::Topics;
-use crate::transaction::Transaction;
+use crate::transaction::{Batches, Transaction};
 use crate::wire::since_epoch_ms;
 
 /// A topic that one node knows reaches the map of another within this time, or it isn't there.
@@ -66,6 +66,7 @@ impl fmt::Debug for WallClock {
 #[derive(Clone)]
 pub struct Client {
     router: Arc<Router>,
+    batches: Arc<Batches>,
     clock: WallClock,
 }
 
@@ -218,6 +219,10 @@ impl Client {
         Cluster::new(self.clone())
     }
 
+    pub(crate) fn batches(&self) -> &Arc<Batches> {
+        &self.batches
+    }
+
     pub(crate) fn router(&self) -> &Arc<Router> {
         &self.router
     }
@@ -362,7 +367,8 @@ impl ClientBuilder {
         let mut bootstrap: Vec<Arc<str>> = self.servers.iter().map(|server| server.as_str().into()).collect();
         // Clients that were given the same list should not all choose the same node.
         fastrand::shuffle(&mut bootstrap);
-        Ok(Client { router: Router::start(bootstrap, links, self.retry, self.startup_patience), clock: self.clock })
+        let router = Router::start(bootstrap, links, self.retry, self.startup_patience);
+        Ok(Client { router, batches: Arc::new(Batches::new()), clock: self.clock })
     }
 
     /// Makes a proxy to these servers instead of a client. It never sends this builder's API key.

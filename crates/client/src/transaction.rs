@@ -1,15 +1,18 @@
 //! [`Transaction`]: messages for several topics, and deliveries that are acknowledged with them. All of it happens, or nothing.
 
+mod batching;
 mod pending;
 
+use futures::FutureExt as _;
 use quorate_model::Executed;
 use quorate_model::partition::commit::{partition_in_transaction, transaction_key};
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::transaction_service_client::TransactionServiceClient;
 use tokio::sync::oneshot;
 
+pub(crate) use self::batching::Batches;
 pub use self::pending::{Decided, HalfMessage, Hold, PendingTransaction, PendingTransactions};
-use crate::call::call_leader;
+use crate::call::{answer_of, try_nodes};
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::message::Message;
@@ -89,7 +92,7 @@ impl Transaction {
     }
 
     /// Commits it, and tries again until the deadline of requests. If it fails, the deliveries are still in hand: dropping the
-    /// transaction returns them.
+    /// transaction returns them. Small transactions that are committed concurrently share a call, and still succeed or fail on their own.
     ///
     /// # Errors
     /// Nothing happened if [`ClientError::executed`] is [`Executed::No`]: `DELIVERY_LOST` if a delivery had been acknowledged before,
@@ -130,18 +133,31 @@ impl Transaction {
     }
 
     async fn send(&mut self, hold: Option<pb::Hold>) -> Result<pb::CommitTransactionResponse, ClientError> {
-        let request = match &self.request {
-            Some(request) => request.clone(),
-            None => self.request.insert(self.first_request().await?).clone(),
+        let home = self.home();
+        let request = match &mut self.request {
+            Some(request) => request,
+            None => self.request.insert(self.first_request().await?),
         };
-        let (request, router) = (pb::CommitTransactionRequest { hold, ..request }, self.client.router());
+        request.hold = hold;
+        let (request, router, batches) = (&*request, self.client.router(), self.client.batches());
         let deadline = Deadline::after(router.retry().total);
-        let answered = call_leader(router, "CommitTransaction", self.home(), deadline, |channel| {
-            let request = request.clone();
-            Box::pin(async move { TransactionServiceClient::new(channel).commit_transaction(request).await })
+        let in_progress = batches.begin();
+        let mut may_batch = in_progress.has_company;
+        let answered = try_nodes(router, "CommitTransaction", home, deadline, |address, channel| {
+            // Retries go alone: they have less time left than new commits.
+            let may_batch = std::mem::take(&mut may_batch);
+            async move {
+                if may_batch && let Some(outcome) = batches.commit(&address, &channel, request).await {
+                    return outcome;
+                }
+                let mut client = TransactionServiceClient::new(channel);
+                answer_of(client.commit_transaction(request.clone()).boxed().await)
+            }
         });
+        // Set before the wait, which the caller may cancel.
+        let was_in_doubt = std::mem::replace(&mut self.is_in_doubt, true);
         let mut answered = answered.await;
-        answered.earlier_attempt_lost |= self.is_in_doubt;
+        answered.earlier_attempt_lost |= was_in_doubt;
         answered.into_result().inspect_err(|error| self.is_in_doubt = error.executed() == Executed::Maybe)
     }
 

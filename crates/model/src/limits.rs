@@ -146,6 +146,9 @@ pub const OUTGOING_BATCHES_MAX: usize = 10_000;
 pub const TRANSACTION_BYTES_MAX: usize = 5 << 20;
 /// Ids of transactions and messages that a partition keeps in its checkpoint. Older ones are rows of storage.
 pub const TRANSACTIONS_REMEMBERED: usize = 4_096;
+
+/// Transactions in one `BatchCommitTransactions` call.
+pub const BATCHED_TRANSACTIONS_MAX: usize = 100;
 /// How long a deduplication id counts, and how long the id of a transaction counts at least: 10 minutes.
 pub const DEDUPLICATION_MS: u64 = 10 * 60 * 1_000;
 /// Most half messages of one partition.

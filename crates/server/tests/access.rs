@@ -24,7 +24,8 @@ use tonic_prost::ProstCodec;
 
 /// What a caller gets who has a key and no rights: the cluster without its topics, word about itself, and errors of requests that name
 /// nothing. Everything else is denied.
-const FOR_EVERY_KEY: [&str; 15] = [
+const FOR_EVERY_KEY: [&str; 16] = [
+    "BatchCommitTransactions",
     "CommitTransaction",
     "DecideTransaction",
     "DeleteMessages",

@@ -4,9 +4,12 @@
 
 use std::time::Duration;
 
+use crate::access::{close, grant, key, with_key};
 use crate::nodes::stream::{Stream, ids, subscribers};
 use crate::nodes::{self, Cluster, create, message, publish, read_from, refusal, subscriptions, texts};
+use futures::TryStreamExt as _;
 use quorate_proto::v1;
+use quorate_proto::v1::transaction_result::Outcome;
 use quorate_proto::v1::transaction_service_client::TransactionServiceClient;
 use tonic::{Code, Request, Status};
 
@@ -180,5 +183,43 @@ async fn a_transaction_beyond_a_bound_is_refused_by_name_and_does_nothing() {
     }
     assert_eq!(all(&address, "invoices").await, [""; 0]);
     drop(worker);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_transaction_of_a_batch_is_checked_and_answered_on_its_own() {
+    let cluster = Cluster::start(1).await;
+    let address = cluster.place(1).client;
+    for topic in ["invoices", "salaries"] {
+        create(&address, topic, 1).await;
+    }
+    let admin = close(&address).await;
+    let clerk = key(&address, &admin, "clerk").await;
+    grant(&address, &admin, "key:clerk", "publisher", "invoices").await.unwrap();
+    let client = TransactionServiceClient::new(nodes::channel(&address).await);
+    let batch = async |transactions| {
+        let request = with_key(&clerk, v1::BatchCommitTransactionsRequest { transactions });
+        let responses: Vec<_> =
+            client.clone().batch_commit_transactions(request).await?.into_inner().try_collect().await?;
+        let mut results: Vec<_> = responses.into_iter().flat_map(|response| response.results).collect();
+        results.sort_by_key(|result| result.index);
+        let told = results.into_iter().map(|result| match result.outcome.unwrap() {
+            Outcome::Committed(committed) if committed.duplicate => "duplicate".to_owned(),
+            Outcome::Committed(committed) => format!("offset {}", committed.published[0].offset),
+            Outcome::Error(error) => error.reason,
+        });
+        Ok::<Vec<String>, Status>(told.collect())
+    };
+    let invoice = |id| named(id, vec![to("invoices", id)]);
+    let forbidden = named("2", vec![to("invoices", "2"), to("salaries", "2")]);
+    let told = batch(vec![invoice("1"), forbidden, named("3", Vec::new()), invoice("1"), invoice("4")]).await.unwrap();
+    assert_eq!(told, ["offset 0", "PERMISSION_DENIED", "INVALID_ARGUMENT", "duplicate", "offset 1"]);
+
+    assert_eq!(batch(vec![invoice("1"); 100]).await.unwrap(), ["duplicate"; 100]);
+    for count in [0, 101] {
+        let (_, reason, facts) = refusal(&batch(vec![invoice("5"); count]).await.unwrap_err());
+        assert_eq!((reason.as_str(), facts["limit"].as_str()), ("INVALID_ARGUMENT", "100"));
+    }
+    assert_eq!(batch(vec![invoice("5")]).await.unwrap(), ["offset 2"]);
     cluster.stop().await;
 }

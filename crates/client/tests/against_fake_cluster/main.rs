@@ -10,3 +10,4 @@ mod keys;
 mod publishing;
 mod reading;
 mod subscriptions;
+mod transactions;

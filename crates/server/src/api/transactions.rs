@@ -1,5 +1,6 @@
 //! `TransactionService`: what happens in several partitions, or in none. `routing/outgoing` brings the messages to their topics.
 
+mod batch;
 mod half_messages;
 pub(super) mod pending;
 
@@ -14,7 +15,7 @@ use quorate_proto::v1;
 use quorate_proto::v1::transaction_service_server::TransactionService;
 use tonic::{Request, Response, Status};
 
-use super::service::service;
+use super::service::{Responses, service};
 use crate::convert;
 use crate::error::ApiError;
 use crate::ingress::caller::Caller;
@@ -212,6 +213,15 @@ pub(super) async fn shares(
 service!(
     /// Serves the calls of [`TransactionService`].
     impl TransactionService for Transactions {
+        type BatchCommitTransactionsStream = Responses<v1::BatchCommitTransactionsResponse>;
+
+        async fn batch_commit_transactions(
+            &self,
+            request: Request<v1::BatchCommitTransactionsRequest>,
+        ) -> Result<Response<Responses<v1::BatchCommitTransactionsResponse>>, Status> {
+            self.front.streaming(request, |request, _| async { self.commit_batch(request) }).await
+        }
+
         async fn commit_transaction(
             &self,
             request: Request<v1::CommitTransactionRequest>,

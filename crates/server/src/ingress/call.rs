@@ -170,6 +170,22 @@ impl Metrics {
         }
     }
 
+    /// Counts one request of a batch like a unary call.
+    pub(in crate::ingress) async fn batched<T>(
+        self: &Arc<Self>,
+        caller: Caller,
+        rpc: &'static str,
+        work: impl Future<Output = Result<T, ApiError>>,
+    ) -> Result<T, ApiError> {
+        let mut call = Call::new(Arc::clone(self), caller, rpc, Kind::Unary);
+        let outcome = work.await;
+        match &outcome {
+            Ok(_) => call.code = Code::Ok,
+            Err(error) => drop(call.failed(error.clone())),
+        }
+        outcome
+    }
+
     /// Answers a streaming call with the stream, or with why there is none.
     pub(in crate::ingress) fn streaming<T: Send + 'static>(
         self: &Arc<Self>,

@@ -317,6 +317,19 @@ impl Front {
         self.metrics.unary(caller.clone(), Q::RPC, answering).await
     }
 
+    /// Answers one request of a batch. It is checked and counted like a unary call.
+    pub(crate) async fn batched<Q: Governed, A, W>(
+        &self,
+        request: Request<Q>,
+        work: impl FnOnce(Request<Q>, Deadline) -> W,
+    ) -> Result<A, ApiError>
+    where
+        W: Future<Output = Result<A, ApiError>> + Send,
+    {
+        let caller = self.caller(&request);
+        self.metrics.batched(caller.clone(), Q::RPC, self.pass(&caller, request, work)).await
+    }
+
     /// Answers a call with a stream, which ends when the caller loses the right to it.
     pub(crate) async fn streaming<Q: Governed, A: Message + 'static, W>(
         self: &Arc<Self>,

@@ -9,6 +9,7 @@ mod nodes;
 mod requests;
 mod subscriptions;
 mod topics;
+mod transactions;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;

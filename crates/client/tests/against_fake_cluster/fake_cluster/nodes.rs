@@ -16,6 +16,7 @@ use quorate_proto::v1::request_service_server::RequestServiceServer;
 use quorate_proto::v1::subscriber_service_server::SubscriberServiceServer;
 use quorate_proto::v1::subscription_service_server::SubscriptionServiceServer;
 use quorate_proto::v1::topic_service_server::TopicServiceServer;
+use quorate_proto::v1::transaction_service_server::TransactionServiceServer;
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::{ReceiverStream, UnboundedReceiverStream, WatchStream};
@@ -47,6 +48,7 @@ pub(super) fn serve(id: u64, cluster: FakeCluster, visitors: mpsc::UnboundedRece
         .add_service(RequestServiceServer::new(node.clone()))
         .add_service(SubscriberServiceServer::new(node.clone()))
         .add_service(SubscriptionServiceServer::new(node.clone()))
+        .add_service(TransactionServiceServer::new(node.clone()))
         .add_service(TopicServiceServer::new(node))
         .serve_with_incoming(incoming);
     tokio::spawn(server);

@@ -91,8 +91,11 @@ impl Ids {
     pub fn find(&self, ids: &BTreeSet<u128>) -> BTreeMap<u128, Remembered> {
         let mut found = BTreeMap::new();
         if !ids.is_empty() {
+            // Ids are hashes: one byte rules out most, which is much quicker than a search.
+            let (mut may_be_wanted, byte) = ([false; 256], |id: &u128| usize::from(id.to_le_bytes()[0]));
+            ids.iter().for_each(|id| may_be_wanted[byte(id)] = true);
             // Of two entries for an id the later one stays.
-            found.extend(self.newest.iter().filter(|(id, _)| ids.contains(id)).copied());
+            found.extend(self.newest.iter().filter(|(id, _)| may_be_wanted[byte(id)] && ids.contains(id)).copied());
         }
         found
     }

@@ -105,6 +105,8 @@ governed! {
             needs.on(P::TopicsPublish, &hold.check_topic);
         }
     };
+    // Each of its transactions passes the gate as a CommitTransaction.
+    BatchCommitTransactionsRequest "BatchCommitTransactions" (EXEMPT) |_it, _needs| ();
     DecideTransactionRequest "DecideTransaction" |it, needs| if let Some(handle) = Handle::parse(&it.handle) {
         handle.topics.iter().for_each(|topic| needs.on(P::TopicsPublish, topic.as_str()));
     };

@@ -1,0 +1,135 @@
+//! Sends transactions that are committed at the same moment to a node in one call. Each still succeeds or fails on its own.
+//!
+//! The first commit for a node starts a task that yields once, and sends all that were queued meanwhile. No commit waits for a timer.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use prost::Message as _;
+use quorate_model::Executed;
+use quorate_model::limits::BATCHED_TRANSACTIONS_MAX;
+use quorate_proto::v1 as pb;
+use quorate_proto::v1::transaction_service_client::TransactionServiceClient;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+
+use crate::call::TimedChannel;
+use crate::error::{Cause, ClientError};
+
+/// Larger transactions gain nothing by sharing a call.
+const BATCHED_BYTES_MAX: usize = 16 << 10;
+
+type Outcome = Result<pb::CommitTransactionResponse, ClientError>;
+
+/// The commits of a client that are about to be sent, by address of their node.
+pub(crate) struct Batches {
+    /// The client's own: that of a caller may end while the commits of others are in its batch.
+    runtime: Handle,
+    queues: Mutex<BTreeMap<Arc<str>, Vec<Queued>>>,
+    in_progress: AtomicUsize,
+}
+
+/// Counts a commit as in progress until it is dropped.
+pub(super) struct InProgress<'a> {
+    batches: &'a Batches,
+    /// Whether others were in progress when it began. If not, there is most likely nothing to share a call with.
+    pub(super) has_company: bool,
+}
+
+impl Drop for InProgress<'_> {
+    fn drop(&mut self) {
+        self.batches.in_progress.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+struct Queued {
+    request: pb::CommitTransactionRequest,
+    /// Dropped without an outcome only if the request wasn't carried out.
+    outcome: oneshot::Sender<Outcome>,
+}
+
+impl Batches {
+    pub(crate) fn new() -> Self {
+        Self { runtime: Handle::current(), queues: Mutex::default(), in_progress: AtomicUsize::new(0) }
+    }
+
+    pub(super) fn begin(&self) -> InProgress<'_> {
+        InProgress { batches: self, has_company: self.in_progress.fetch_add(1, Ordering::Relaxed) > 0 }
+    }
+
+    /// Commits a transaction together with others. `None`: nothing was done, and the caller must send it in a call of its own.
+    pub(super) async fn commit(
+        self: &Arc<Self>,
+        address: &Arc<str>,
+        channel: &TimedChannel,
+        request: &pb::CommitTransactionRequest,
+    ) -> Option<Outcome> {
+        if request.encoded_len() > BATCHED_BYTES_MAX {
+            return None;
+        }
+        let (outcome, answered) = oneshot::channel();
+        let queued = Queued { request: request.clone(), outcome };
+        // In a task, because a caller may stop polling its commit while others are queued behind it.
+        let start = || {
+            self.runtime.spawn(Arc::clone(self).flush(Arc::clone(address), channel.clone()));
+            Vec::new()
+        };
+        self.queues().entry(Arc::clone(address)).or_insert_with(start).push(queued);
+        answered.await.ok()
+    }
+
+    /// Sends the queue of a node, once the tasks that are ready to run have had their turn.
+    async fn flush(self: Arc<Self>, address: Arc<str>, channel: TimedChannel) {
+        tokio::task::yield_now().await;
+        let mut queue = self.queues().remove(&address).unwrap_or_default();
+        queue.retain(|queued| !queued.outcome.is_closed());
+        while queue.len() > 1 {
+            let batch = queue.drain(..queue.len().min(BATCHED_TRANSACTIONS_MAX)).collect();
+            tokio::spawn(send(Arc::clone(&address), channel.clone(), batch));
+        }
+    }
+
+    fn queues(&self) -> MutexGuard<'_, BTreeMap<Arc<str>, Vec<Queued>>> {
+        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Makes one call, and hands out each outcome as it arrives.
+async fn send(address: Arc<str>, channel: TimedChannel, batch: Vec<Queued>) {
+    let (transactions, mut waiting): (Vec<_>, Vec<_>) =
+        batch.into_iter().map(|queued| (queued.request, Some(queued.outcome))).unzip();
+    let (patience, mut client) = (channel.patience(), TransactionServiceClient::new(channel));
+    let mut is_accepted = false;
+    let call = async {
+        let request = pb::BatchCommitTransactionsRequest { transactions };
+        let mut responses = client.batch_commit_transactions(request).await?.into_inner();
+        is_accepted = true;
+        while let Some(response) = responses.message().await? {
+            for result in response.results {
+                let Some(outcome) = waiting.get_mut(result.index as usize).and_then(Option::take) else { continue };
+                // The caller may have given up.
+                let _ = outcome.send(outcome_of(result));
+            }
+        }
+        Ok(())
+    };
+    let error = match tokio::time::timeout(patience, call).await {
+        Ok(Err(status)) => ClientError::from_status(&status),
+        _ => ClientError::new(Cause::ConnectionLost, format!("{address} didn't answer CommitTransaction in time")),
+    };
+    // Refused as a whole, for example by an older node.
+    if !is_accepted && error.executed() == Executed::No {
+        return;
+    }
+    let error = error.with_executed(Executed::Maybe);
+    waiting.into_iter().flatten().for_each(|outcome| drop(outcome.send(Err(error.clone()))));
+}
+
+fn outcome_of(result: pb::TransactionResult) -> Outcome {
+    match result.outcome {
+        Some(pb::transaction_result::Outcome::Committed(response)) => Ok(response),
+        Some(pb::transaction_result::Outcome::Error(error)) => Err(ClientError::from_publish_error(error)),
+        None => Err(ClientError::new(Cause::Protocol, "the result of a transaction is empty")),
+    }
+}

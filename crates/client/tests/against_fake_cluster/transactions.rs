@@ -1,0 +1,43 @@
+//! What a commit reports when its batch is refused or breaks off, or when its caller stops waiting.
+#![allow(clippy::unwrap_used)]
+
+use std::time::Duration;
+
+use crate::fake_cluster::{FakeCluster, TOPIC};
+use futures::future::join_all;
+use quorate_client::{Client, Executed, Hold, Message, Transaction};
+
+fn transaction(client: &Client, id: &str) -> Transaction {
+    let mut transaction = client.transaction().with_id(id);
+    transaction.publish(TOPIC, Message::new("x"));
+    transaction
+}
+
+/// Commits all at once; the first goes alone. For each: whether the batch answered it, or how far it may have got.
+async fn commit_all(ids: &[&str]) -> Vec<Result<bool, Executed>> {
+    let cluster = FakeCluster::start(1, 1);
+    let client = cluster.client(&[1]);
+    transaction(&client, "connects").commit().await.unwrap();
+    let commit = async |id: &&str| transaction(&client, id).commit().await;
+    let outcomes = join_all(ids.iter().map(commit)).await.into_iter();
+    outcomes.map(|outcome| outcome.map(|committed| committed.duplicate).map_err(|error| error.executed())).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_without_batches_gets_each_transaction_alone() {
+    assert_eq!(commit_all(&["a", "no-batches", "refused-alone"]).await, [Ok(false), Ok(false), Err(Executed::No)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn transactions_that_a_batch_did_not_answer_are_repeated_and_stay_in_doubt() {
+    let expected = [Ok(false), Ok(true), Ok(false), Err(Executed::Maybe)];
+    assert_eq!(commit_all(&["a", "b", "c", "refused-alone"]).await, expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refusal_after_a_cancelled_attempt_is_not_certain() {
+    let cluster = FakeCluster::start(1, 1);
+    let mut transaction = transaction(&cluster.client(&[1]), "held-silently");
+    assert!(tokio::time::timeout(Duration::from_secs(1), transaction.hold(Hold::default())).await.is_err());
+    assert_eq!(transaction.commit().await.unwrap_err().executed(), Executed::Maybe);
+}
