@@ -279,7 +279,7 @@ fn a_node_sets_a_damaged_database_aside_and_rebuilds_from_the_others() {
     let settings = ["cluster.replace_lost_disk=true", "cluster.replace_damaged_disk=true"];
     fs::remove_file(data.join("db/CURRENT")).unwrap();
     cluster.line(&format!("server --config {config} --set {}", settings[0])).fails(1, &["CORRUPT_LOG", settings[1]]);
-    cluster.line(&format!("server check --config {config} --set {}", settings[1])).fails(2, &[settings[0]]);
+    cluster.line(&format!("server check --config {config} --set {}", settings[1])).fails(1, &[settings[0]]);
     let both = format!("--config {config} --set {}", settings.join(" --set "));
     cluster.line(&format!("server check --config {config}")).fails(1, &["db/CURRENT is missing"]);
     assert!(cluster.line(&format!("server check {both}")).ok().text().contains("will be set aside"));
