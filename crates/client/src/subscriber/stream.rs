@@ -3,13 +3,16 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
+use futures::FutureExt as _;
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::subscribe_request::Request;
 use quorate_proto::v1::subscriber_service_client::SubscriberServiceClient;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::task::TaskTracker;
 
 use super::hands::HandId;
 use crate::error::ClientError;
@@ -18,6 +21,9 @@ use crate::routing::{Route, StreamId};
 /// Ack ids in one request.
 pub(super) const ACK_IDS_MAX: usize = 1_000;
 
+/// Longest wait for a node to end a stream that the client has closed.
+const GOODBYE: Duration = Duration::from_millis(500);
+
 /// What happened on a stream.
 #[derive(Debug)]
 pub(super) enum StreamEvent {
@@ -25,7 +31,8 @@ pub(super) enum StreamEvent {
     Ended(StreamId, Option<ClientError>),
 }
 
-/// Dropping it ends the call.
+/// Dropping it closes the call in order: the requests end, and responses are discarded until the node ends them too. A node whose
+/// responses are cut off takes the client for dead, and charges a delivery that was on its way with an attempt.
 pub(super) struct SubscribeStream {
     /// As much waits here as there are messages in hand.
     requests: mpsc::UnboundedSender<pb::SubscribeRequest>,
@@ -44,11 +51,18 @@ impl SubscribeStream {
         route: Route,
         open: pb::subscribe_request::Open,
         events: mpsc::Sender<StreamEvent>,
+        tasks: &TaskTracker,
     ) -> Self {
         let (requests, outbound) = mpsc::unbounded_channel();
         let stop = CancellationToken::new();
-        let task = run(id, route, UnboundedReceiverStream::new(outbound), events);
-        tokio::spawn(stop.clone().run_until_cancelled_owned(task));
+        let dropped = stop.clone();
+        tasks.spawn(async move {
+            tokio::select! {
+                biased;
+                () = run(id, route, UnboundedReceiverStream::new(outbound), events, &dropped) => {}
+                () = dropped.cancelled().then(|()| tokio::time::sleep(GOODBYE)) => {}
+            }
+        });
         let stands = Arc::new(AtomicBool::new(true));
         let stream = Self { requests, stands, waiting: VecDeque::new(), taken: 0, _ends_task: stop.drop_guard() };
         stream.send(Request::Open(open));
@@ -93,7 +107,14 @@ async fn run(
     route: Route,
     outbound: UnboundedReceiverStream<pb::SubscribeRequest>,
     events: mpsc::Sender<StreamEvent>,
+    dropped: &CancellationToken,
 ) {
+    let tell = async |event| {
+        if !dropped.is_cancelled() {
+            // The worker may have ended.
+            let _ = events.send(event).await;
+        }
+    };
     let channel = route.connection.channel.clone();
     let mut client = SubscriberServiceClient::new(channel).max_decoding_message_size(crate::ANSWER_BYTES_MAX);
     let error = match client.subscribe(route.request(outbound)).await {
@@ -102,9 +123,7 @@ async fn run(
             loop {
                 match responses.message().await {
                     Ok(Some(pb::SubscribeResponse { response: Some(response) })) => {
-                        if events.send(StreamEvent::Response(id, response)).await.is_err() {
-                            return;
-                        }
+                        tell(StreamEvent::Response(id, response)).await;
                     }
                     // Content of a kind that this client doesn't know.
                     Ok(Some(_)) => {}
@@ -115,5 +134,5 @@ async fn run(
         }
         Err(status) => Some(ClientError::from_status(&status)),
     };
-    let _ = events.send(StreamEvent::Ended(id, error)).await;
+    tell(StreamEvent::Ended(id, error)).await;
 }

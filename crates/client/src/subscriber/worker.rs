@@ -59,8 +59,8 @@ pub(super) struct Worker {
     outbox: BTreeMap<StreamId, Outbox>,
     extend_at: Instant,
     closing: Option<oneshot::Sender<Result<(), ClientError>>>,
-    /// Acknowledgements in flight through other nodes, because their stream is gone.
-    rerouted: TaskTracker,
+    /// What a close waits for: the streams, and acknowledgements that go through other nodes because their stream is gone.
+    tasks: TaskTracker,
     /// The first failure of an acknowledgement that nobody awaited.
     unconfirmed: Arc<OnceLock<ClientError>>,
 }
@@ -97,7 +97,7 @@ impl Worker {
             outbox: BTreeMap::new(),
             extend_at,
             closing: None,
-            rerouted: TaskTracker::new(),
+            tasks: TaskTracker::new(),
             unconfirmed: Arc::default(),
         }
     }
@@ -107,11 +107,11 @@ impl Worker {
         let mut routes = self.router.watch_routes();
         loop {
             if let Some(closed) = self.closing.take_if(|_| self.hands.is_empty()) {
-                let (rerouted, unconfirmed) = (self.rerouted.clone(), Arc::clone(&self.unconfirmed));
+                let (tasks, unconfirmed) = (self.tasks.clone(), Arc::clone(&self.unconfirmed));
                 // Ends the streams first.
                 drop(self);
-                rerouted.close();
-                rerouted.wait().await;
+                tasks.close();
+                tasks.wait().await;
                 let _ = closed.send(unconfirmed.get().cloned().map_or(Ok(()), Err));
                 return;
             }
@@ -129,6 +129,8 @@ impl Worker {
                     }
                     // Dropped, and not closed: its streams end, and what it had is delivered to others.
                     if self.closing.is_none() {
+                        // The node must know what the application has taken: that counts as an attempt.
+                        self.send_outbox();
                         return;
                     }
                     Ok(())
@@ -178,7 +180,8 @@ impl Worker {
             let subscription = self.settings.subscription.clone();
             let open = Open { subscription, partitions: partitions.clone(), credit: Some(credit), has_store: true };
             let events = self.event_sender.clone();
-            self.assignment.open(route, &partitions, |id, route| SubscribeStream::open(id, route, open, events));
+            let stream = |id, route| SubscribeStream::open(id, route, open, events, &self.tasks);
+            self.assignment.open(route, &partitions, stream);
         }
     }
 
@@ -291,7 +294,7 @@ impl Worker {
         let Some(held) = self.forget(hand) else { return };
         let (router, subscription) = (Arc::clone(&self.router), self.settings.subscription.clone());
         let unconfirmed = Arc::clone(&self.unconfirmed);
-        self.rerouted.spawn(async move {
+        self.tasks.spawn(async move {
             match (acknowledge(&router, subscription, held.ack_id).await, held.answer) {
                 // The caller may have stopped waiting.
                 (outcome, Some(answer)) => _ = answer.send(outcome),

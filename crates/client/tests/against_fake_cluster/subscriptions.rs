@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::fake_cluster::{FakeCluster, Fault, TOPIC};
+use futures::StreamExt as _;
 use quorate_client::{
-    DeadLetterPolicy, Executed, Reason, RetryPolicy, Start, SubscriptionSpec, SubscriptionUpdate, TopicSpec,
+    DeadLetterPolicy, Executed, Message, Reason, RetryPolicy, Start, SubscriptionSpec, SubscriptionUpdate, TopicSpec,
 };
 use quorate_proto::v1::position::Position;
 
@@ -108,4 +109,24 @@ async fn a_seek_that_moved_only_a_part_is_repeated_as_the_same_request() {
     let asked = cluster.seeks();
     assert_ne!(asked[3].request_id, asked[0].request_id);
     assert_eq!(asked[3].position.and_then(|position| position.position), Some(Position::Earliest(Default::default())));
+}
+
+/// A node whose responses are cut off would charge a delivery that was on its way.
+#[tokio::test(start_paused = true)]
+async fn a_subscriber_that_ends_listens_until_the_node_has_ended_its_stream() {
+    let cluster = FakeCluster::start(1, 1);
+    let client = cluster.client(&[1]);
+    client.subscriptions().create(SubscriptionSpec::named("billing", TOPIC)).await.unwrap();
+    let publisher = client.publisher(TOPIC).build().await.unwrap();
+    let served = async || {
+        let mut subscriber = client.subscriber("billing").build().await.unwrap();
+        publisher.publish(Message::new("job")).await.unwrap();
+        subscriber.next().await.unwrap().unwrap().ack().await.unwrap();
+        subscriber
+    };
+    served().await.try_close(Duration::from_secs(5)).await.unwrap();
+    assert_eq!(cluster.goodbyes(), 1, "a program may exit once its subscriber is closed");
+    drop(served().await);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(cluster.goodbyes(), 2);
 }

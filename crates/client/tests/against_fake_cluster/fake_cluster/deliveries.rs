@@ -1,6 +1,7 @@
 //! Deliveries as the nodes make them: each stream brings every message that wasn't acknowledged.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use quorate_model::RecordBatch;
 use quorate_proto::v1 as pb;
@@ -33,7 +34,7 @@ impl Node {
             }
             tokio::select! {
                 request = requests.message() => {
-                    let Ok(Some(request)) = request else { return };
+                    let Ok(Some(request)) = request else { return self.say_goodbye(&answers).await };
                     match request.request {
                         Some(Said::Open(open)) => positions.extend(open.partitions.into_iter().map(|it| (it, 0))),
                         Some(Said::Ack(ack)) => {
@@ -47,6 +48,12 @@ impl Node {
                 () = answers.closed() => return,
             }
         }
+    }
+
+    /// Counts a client that still listens a moment after its last request.
+    async fn say_goodbye<T>(&self, answers: &mpsc::UnboundedSender<T>) {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        self.cluster.state().goodbyes += usize::from(!answers.is_closed());
     }
 
     fn unacknowledged(&self, partition: u32, from: u64) -> Vec<pb::Delivery> {

@@ -74,6 +74,8 @@ struct State {
     acknowledged: BTreeSet<String>,
     /// How many requests were answered by a replier.
     replies: usize,
+    /// How many streams of subscribers were closed in order.
+    goodbyes: usize,
     /// The only API key that is accepted. `None`: requests need none.
     key: Option<String>,
     /// Cancelled when the key changes: ends the streams that were opened before.
@@ -126,6 +128,7 @@ impl FakeCluster {
             reads: Vec::new(),
             acknowledged: BTreeSet::new(),
             replies: 0,
+            goodbyes: 0,
             key: None,
             revoked: CancellationToken::new(),
         };
@@ -280,6 +283,11 @@ impl FakeCluster {
     /// The nodes that answered reads by themselves, in turn.
     pub(crate) fn local_reads(&self) -> Vec<u64> {
         self.state().local_reads.clone()
+    }
+
+    /// How many streams of subscribers were closed in order.
+    pub(crate) fn goodbyes(&self) -> usize {
+        self.state().goodbyes
     }
 
     /// How many requests were answered by a replier.
