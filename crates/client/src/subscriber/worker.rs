@@ -59,7 +59,7 @@ pub(super) struct Worker {
     outbox: BTreeMap<StreamId, Outbox>,
     extend_at: Instant,
     closing: Option<oneshot::Sender<Result<(), ClientError>>>,
-    /// What a close waits for: the streams, and acknowledgements that go through other nodes because their stream is gone.
+    /// Tasks that a close waits for: the streams, and acknowledgements rerouted because their stream is gone.
     tasks: TaskTracker,
     /// The first failure of an acknowledgement that nobody awaited.
     unconfirmed: Arc<OnceLock<ClientError>>,

@@ -24,7 +24,7 @@ type Outcome = Result<pb::CommitTransactionResponse, ClientError>;
 
 /// The commits of a client that are about to be sent, by address of their node.
 pub(crate) struct Batches {
-    /// The client's own: that of a caller may end while the commits of others are in its batch.
+    /// The runtime that built the client. A caller's runtime may shut down while its batch holds other callers' commits.
     runtime: Handle,
     queues: Mutex<BTreeMap<Arc<str>, Vec<Queued>>>,
     in_progress: AtomicUsize,
@@ -33,7 +33,7 @@ pub(crate) struct Batches {
 /// Counts a commit as in progress until it is dropped.
 pub(super) struct InProgress<'a> {
     batches: &'a Batches,
-    /// Whether others were in progress when it began. If not, there is most likely nothing to share a call with.
+    /// Whether other commits were in progress when this one began. If not, it skips batching.
     pub(super) has_company: bool,
 }
 

@@ -1,4 +1,4 @@
-//! What a commit reports when its batch is refused or breaks off, or when its caller stops waiting.
+//! Outcomes of commits whose batch is refused or breaks off, or whose caller stops waiting.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;

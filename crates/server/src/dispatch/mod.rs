@@ -61,7 +61,7 @@ pub(crate) struct Dispatch {
     router: Router,
     metrics: Arc<Metrics>,
     draining: CancellationToken,
-    /// That of clients, whoever asks for an actor: filters take processor time, which must not delay heartbeats.
+    /// The client runtime, on which all actors run: filters take processor time, and must not delay heartbeats.
     runtime: tokio::runtime::Handle,
 }
 

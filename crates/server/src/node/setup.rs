@@ -223,7 +223,7 @@ async fn start_on(
     }
     parts.background(outgoing::go_on(Arc::clone(&front)));
     parts.background(half_messages::run(Arc::clone(&front)));
-    // Beside clients, because their expressions take processor time.
+    // Routes run on the client runtime: their expressions must not delay heartbeats.
     parts.background_on(&runtimes.front, api::routes::run(Arc::clone(&front)));
     let probe = Probe { front: Arc::clone(&front), readiness: readiness.clone() };
     parts.serve(listeners, probe, tokens, &readiness, admin_key);

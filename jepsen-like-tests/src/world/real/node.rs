@@ -68,7 +68,7 @@ pub(super) enum Membership<'a> {
     Founders(&'a [String]),
     /// Addresses of nodes that may let it in.
     Join(&'a [String]),
-    /// The same, for a node that takes over from its former self without an operator.
+    /// Addresses to join at, with `cluster.replace_lost_disk` set: the node replaces its old number without an operator.
     Rejoin(&'a [String]),
 }
 

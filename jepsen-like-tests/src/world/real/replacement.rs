@@ -8,7 +8,7 @@ use quorate_client::NodeId;
 use super::RealWorld;
 use super::node::Membership;
 
-/// Damage may end a node this often. Each time it must give up a replica or its database; more means that it doesn't.
+/// Maximum number of restarts after one damage fault. Each must discard a replica or the database; more is a crash loop.
 const DAMAGED_LIVES_MAX: u32 = 12;
 
 impl RealWorld {
@@ -64,7 +64,7 @@ impl RealWorld {
         }
     }
 
-    /// Starts a machine as the successor of the node that it was.
+    /// Starts a machine as a new node that replaces `lost`.
     fn succeed(&mut self, machine: u64, lost: NodeId, membership: &Membership<'_>) -> Result<(), String> {
         let written = self.node(machine).write_config(membership, self.suspect_after_ms);
         written.map_err(|error| format!("the configuration of machine {machine}: {error}"))?;

@@ -1,4 +1,4 @@
-//! Transactions, whose ids say what happens to them.
+//! A fake transaction service: the id of a transaction selects its outcome.
 
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::transaction_result::Outcome;
