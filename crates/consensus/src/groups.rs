@@ -365,6 +365,7 @@ impl RaftGroups {
     /// Hands every leadership to another node, then stops every replica.
     pub async fn shutdown(&self) {
         self.inner.shut_down.store(true, Ordering::Release);
+        self.inner.peers.sentinel().announce_leaving(self);
         // Wait for groups that are being opened; later calls see the flag.
         for lock in &self.inner.locks {
             drop(lock.lock().await);

@@ -210,7 +210,29 @@ async fn a_leader_whose_log_has_a_hole_that_a_follower_needs_is_given_up_for_goo
     assert!(storage.refuse_given_up(replica).await.unwrap_err().is_damage());
 }
 
-/// A node that shuts down closes its groups while it still answers heartbeats.
+/// The transfer would be repeated until the node is back, and leave the group without a leader until then.
+#[tokio::test(flavor = "multi_thread")]
+async fn leadership_is_not_handed_back_to_a_node_that_has_announced_its_shutdown() {
+    let cluster = Cluster::start().await;
+    let leaving = cluster.leader().await;
+    cluster.publish(leaving, "a").await.unwrap();
+    for node in NODES {
+        wait_until_end(&cluster.group(node), 1).await;
+        if node != leaving {
+            cluster.nodes[&leaving].groups.peers().link(node, crate::network::Class::Control).wait_until_up().await;
+        }
+    }
+    // The first steps of a shutdown: its connections are still open.
+    let groups = &cluster.nodes[&leaving].groups;
+    groups.peers().sentinel().announce_leaving(groups);
+    cluster.group(leaving).transfer_leader(None).await.unwrap();
+
+    let group = cluster.group(cluster.leader().await);
+    assert_eq!(group.transfer_leader(Some(replica_of(leaving).id)).await, Err(crate::TransferError::Unreachable));
+    assert!(group.leadership().is_self);
+}
+
+/// A node of an older version doesn't announce its shutdown, and closes its groups while it still answers heartbeats.
 #[tokio::test]
 async fn another_voter_takes_over_if_the_target_is_shutting_down() {
     let cluster = Cluster::start().await;

@@ -30,6 +30,8 @@ struct Shared {
     low_disks: RwLock<Nodes>,
     /// Whether this node's own disk has reached its reserve.
     disk_is_full: AtomicBool,
+    /// Whether this node is shutting down. Locked while a heartbeat is sent, so that an older one can't overtake the news.
+    is_leaving: Mutex<bool>,
 }
 
 struct Inbox {
@@ -38,14 +40,17 @@ struct Inbox {
     changed: BTreeSet<GroupId>,
     /// Nodes to which a data link was opened.
     linked: Nodes,
+    /// Nodes whose last heartbeat said that they are shutting down.
+    leaving: Nodes,
 }
 
 impl Sentinel {
     pub(crate) fn new(me: u64, settings: DetectionSettings) -> Self {
         let suspicions = Suspicions::new(me, settings.suspect_after(), Instant::now());
-        let inbox = Inbox { suspicions, changed: BTreeSet::new(), linked: Nodes::new() };
+        let inbox = Inbox { suspicions, changed: BTreeSet::new(), linked: Nodes::new(), leaving: Nodes::new() };
         let (inbox, urgent, low_disks) = (Mutex::new(inbox), Notify::new(), RwLock::default());
-        Self { shared: Arc::new(Shared { inbox, urgent, low_disks, disk_is_full: AtomicBool::new(false) }) }
+        let (disk_is_full, is_leaving) = (AtomicBool::new(false), Mutex::new(false));
+        Self { shared: Arc::new(Shared { inbox, urgent, low_disks, disk_is_full, is_leaving }) }
     }
 
     /// Notes whether the disk of a node is nearly full.
@@ -102,11 +107,45 @@ impl Sentinel {
 
     /// A node's heartbeat arrived.
     pub(crate) fn heartbeat(&self, node: u64, heartbeat: NodeHeartbeat) {
-        let NodeHeartbeat { unheard, suspected, disk_is_low, .. } = heartbeat;
+        let NodeHeartbeat { unheard, suspected, disk_is_low, is_leaving, .. } = heartbeat;
         self.set_disk_is_low(node, disk_is_low);
         let word = Word { unheard: unheard.into_iter().collect(), suspected: suspected.into_iter().collect() };
-        if self.inbox().suspicions.heartbeat(Instant::now(), node, word) {
+        let mut inbox = self.inbox();
+        if is_leaving {
+            inbox.leaving.insert(node);
+        } else {
+            inbox.leaving.remove(&node);
+        }
+        if inbox.suspicions.heartbeat(Instant::now(), node, word) {
             self.shared.urgent.notify_one();
+        }
+    }
+
+    /// Tells the other nodes that this one is shutting down. They hear it before any leadership transfer that is started later.
+    pub(crate) fn announce_leaving(&self, groups: &RaftGroups) {
+        *self.shared.is_leaving.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        let word = self.inbox().suspicions.word(Instant::now());
+        self.send_heartbeat(&word, groups);
+    }
+
+    /// Whether another node has announced that it is shutting down.
+    pub(crate) fn is_leaving(&self, node: u64) -> bool {
+        self.inbox().leaving.contains(&node)
+    }
+
+    fn send_heartbeat(&self, word: &Word, groups: &RaftGroups) {
+        let is_leaving = self.shared.is_leaving.lock().unwrap_or_else(PoisonError::into_inner);
+        let heartbeat = NodeHeartbeat {
+            unheard: word.unheard.iter().copied().collect(),
+            suspected: word.suspected.iter().copied().collect(),
+            disk_is_low: groups.peers().has_low_disk(),
+            clock_ms: groups.peers().env().own_clock_ms(),
+            agreed_time_ms: groups.peers().env().agreed_time_ms().unwrap_or_default(),
+            is_leaving: *is_leaving,
+        };
+        for node in groups.peers().nodes() {
+            // If the link is down or full, the other node notices the silence.
+            let _ = groups.peers().link(node, Class::Control).post(Body::NodeHeartbeat(heartbeat.clone()));
         }
     }
 
@@ -176,7 +215,7 @@ impl Watch {
         };
         // The others wait for our word before they act: a new suspicion isn't kept until the next heartbeat.
         if now >= self.beat_at || word != self.word {
-            self.say(&word, groups);
+            sentinel.send_heartbeat(&word, groups);
             groups.storage().flush_deferred();
             self.beat_at = now + heartbeat;
         }
@@ -205,20 +244,6 @@ impl Watch {
         }
         (self.word, self.down) = (word, down);
         [next_silence, self.elections.next_due(now)].into_iter().flatten().fold(self.beat_at, Instant::min)
-    }
-
-    fn say(&self, word: &Word, groups: &RaftGroups) {
-        let heartbeat = NodeHeartbeat {
-            unheard: word.unheard.iter().copied().collect(),
-            suspected: word.suspected.iter().copied().collect(),
-            disk_is_low: groups.peers().has_low_disk(),
-            clock_ms: groups.peers().env().own_clock_ms(),
-            agreed_time_ms: groups.peers().env().agreed_time_ms().unwrap_or_default(),
-        };
-        for node in groups.peers().nodes() {
-            // A link that is down or full is what the other side's silence is made of.
-            let _ = groups.peers().link(node, Class::Control).post(Body::NodeHeartbeat(heartbeat.clone()));
-        }
     }
 }
 

@@ -35,8 +35,8 @@ pub enum TransferError {
     /// The group has no other voter, or the one named isn't one.
     #[error("no such other replica to hand the leadership to")]
     NoTarget,
-    /// Nobody hears from the one that was named.
-    #[error("the node of that replica can't be reached")]
+    /// The node of the named replica is silent, or shutting down.
+    #[error("the node of that replica can't be reached, or is shutting down")]
     Unreachable,
     /// The target didn't take over in time. Another voter has, or an election will settle it.
     #[error("the target did not take over within {0:?}")]
@@ -65,7 +65,7 @@ impl RaftGroup {
         };
         let target = target.ok_or(TransferError::NoTarget)?;
         // One that is down would not take over, and asking it would cost the group its leader.
-        if !self.is_reachable(target) {
+        if !self.can_take_over(target) {
             return Err(TransferError::Unreachable);
         }
         let group = self.clone();
@@ -75,7 +75,7 @@ impl RaftGroup {
 
     async fn transfer_to(&self, target: ReplicaId) -> Result<ReplicaId, TransferError> {
         let mut leadership = self.watch_leadership();
-        let raft = self.raft();
+        let (raft, me, term) = (self.raft(), self.inner.replica, leadership.borrow().term);
         let (begun, mut asked) = (tokio::time::Instant::now(), target);
         let asking = async {
             loop {
@@ -91,16 +91,17 @@ impl RaftGroup {
                 tokio::time::sleep(TRANSFER_REPEAT).await;
             }
         };
-        let elsewhere = |now: &Leadership| now.leader.is_some_and(|leader| leader.id != self.inner.replica);
+        // A later term ends the transfer also if this replica leads again: the target may have handed the leadership back already.
+        let has_ended = |now: &Leadership| now.leader.is_some_and(|leader| leader.id != me || now.term > term);
         let moved = async {
             tokio::select! {
-                now = leadership.wait_for(elsewhere) => now.ok().map(|now| *now),
+                now = leadership.wait_for(has_ended) => now.ok().map(|now| *now),
                 () = asking => None,
             }
         };
         let moved = tokio::time::timeout(TRANSFER_TIMEOUT, moved).await;
         match moved {
-            Ok(Some(now)) if asked != target && now.leader.is_some_and(|leader| leader.id != target) => {
+            Ok(Some(now)) if now.leader.is_some_and(|it| it.id == me || (asked != target && it.id != target)) => {
                 Err(TransferError::Timeout(TRANSFER_TARGET_TIME))
             }
             Ok(Some(now)) => Ok(now.leader.map_or(target, |leader| leader.id)),
@@ -204,10 +205,10 @@ impl RaftGroup {
         self.inner.members.borrow().iter().map(|member| member.node.get()).collect()
     }
 
-    /// The voter with most of the log, among those that this node has a connection to.
+    /// The voter with most of the log, among those that can take over.
     fn most_caught_up(&self, except: Option<ReplicaId>) -> Option<ReplicaId> {
         let mut others = self.others();
-        others.retain(|replica| Some(*replica) != except && self.is_reachable(*replica));
+        others.retain(|replica| Some(*replica) != except && self.can_take_over(*replica));
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
         let matched =
@@ -218,6 +219,12 @@ impl RaftGroup {
     /// Whether this node has a connection to that of a voter.
     pub(super) fn is_reachable(&self, replica: ReplicaId) -> bool {
         self.node_of(replica).is_some_and(|node| self.inner.peers.is_reachable(node))
+    }
+
+    /// Whether the node of a voter is reachable and isn't shutting down.
+    fn can_take_over(&self, replica: ReplicaId) -> bool {
+        let is_leaving = |node: NodeId| self.inner.peers.sentinel().is_leaving(node.get());
+        self.is_reachable(replica) && !self.node_of(replica).is_some_and(is_leaving)
     }
 
     /// The voters other than this replica.
