@@ -150,6 +150,34 @@ async fn a_program_that_dies_is_reported_and_nobody_else_is_asked() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_program_that_gives_up_at_the_timeout_never_beats_the_deadline() {
+    let cluster = Cluster::start(1).await;
+    let address = cluster.place(1).client;
+    let mut program = Program::open(&address, "up", 1000).await.unwrap();
+    let giving_up = tokio::spawn(async move {
+        while let Ok(Some(request)) = program.requests.message().await {
+            let says = program.says.clone();
+            // A thread sleeps more exactly than the runtime's timer, and wins the race more often.
+            std::thread::spawn(move || {
+                std::thread::sleep(Duration::from_millis(request.timeout_ms));
+                let answer = Answer { number: request.number, error: "too slow".to_owned(), ..Default::default() };
+                says.send(v1::ReplyRequest { message: Some(Message::Answer(answer)) }).is_ok()
+            });
+        }
+    });
+    let mut client = RequestServiceClient::new(nodes::channel(&address).await);
+    for _ in 0..40 {
+        let mut request = Request::new(v1::SendRequestRequest { name: "up".to_owned(), ..Default::default() });
+        request.set_timeout(Duration::from_millis(50));
+        let failed = client.send_request(request).await.unwrap_err();
+        // Cancelled: the client's own timer fired before the node's answer arrived.
+        assert!(matches!(failed.code(), Code::DeadlineExceeded | Code::Cancelled), "{failed}");
+    }
+    giving_up.abort();
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn bad_input_names_the_field_and_the_limit() {
     let cluster = Cluster::start(1).await;
     let address = cluster.place(1).client;

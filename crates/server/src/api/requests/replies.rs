@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Request;
 
-use super::check_size;
+use super::{check_size, no_reply};
 use crate::error::ApiError;
 use crate::ingress::deadline::Deadline;
 use crate::ingress::visit::{Inbound, Judged};
@@ -103,7 +103,8 @@ impl Stream {
     async fn pass_on(&mut self, asked: Asked) -> bool {
         self.last += 1;
         let v1::SendRequestRequest { data, attributes, .. } = asked.request.clone();
-        let timeout_ms = u64::try_from(asked.deadline.remaining().as_millis()).unwrap_or(u64::MAX);
+        // Rounded up: a program that gives up after this time must not do so before the deadline.
+        let timeout_ms = u64::try_from(asked.deadline.remaining().as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
         let request = v1::ReplyResponse { number: self.last, data, attributes, timeout_ms };
         self.asked.insert(self.last, asked);
         self.outbound.send_timeout(Ok(request), STREAM_STALL).await.is_ok()
@@ -126,13 +127,17 @@ impl Stream {
             let expected = "the number of a request without an answer";
             return Err(ApiError::invalid(Reason::InvalidArgument, "answer.number", &number, expected));
         };
-        // Whoever asked may have stopped waiting.
-        asked.answer(if error.is_empty() {
+        let replied = if error.is_empty() {
             Ok(v1::SendRequestResponse { data, attributes, node_id: self.node_id })
+        } else if asked.deadline.expired() {
+            // The program gave up at the deadline. The sender gets the same error whichever timer fires first.
+            Err(no_reply(&asked.request.name))
         } else {
             let most = error.floor_char_boundary(REPLY_ERROR_BYTES_MAX);
             Err(ApiError::new(Reason::RequestFailed, &error[..most]))
-        });
+        };
+        // The sender may have stopped waiting.
+        asked.answer(replied);
         Ok(())
     }
 }
