@@ -1,5 +1,6 @@
 """Clusters of real processes for Google's clients. QUORATE_BIN names the binary."""
 
+import contextlib
 import json
 import os
 import subprocess
@@ -10,6 +11,9 @@ import pytest
 # Google's libraries otherwise probe for the metadata server of their cloud.
 os.environ.update(NO_GCE_CHECK="true", METADATA_SERVER_DETECTION="none", GCE_METADATA_HOST="127.0.0.1:1")
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "false"
+
+# Keeps Google's code on the loopback interface: connections to any other host go to this proxy, and fail.
+DEAD_PROXY = "http://127.0.0.1:1"
 
 
 class Cluster:
@@ -40,3 +44,21 @@ def eventually(look, what=None, seconds=120):
     while not look():
         assert time.monotonic() < deadline, what and what()
         time.sleep(0.05)
+
+
+@contextlib.contextmanager
+def running(command, folder, env):
+    """Runs a program that doesn't end by itself. Yields a function that returns its output so far, and fails if it has ended."""
+    output = folder / "output.txt"
+    with output.open("w") as file:
+        process = subprocess.Popen(command, cwd=folder, env=env, stdout=file)
+
+    def printed():
+        assert process.poll() is None, output.read_text()
+        return output.read_text()
+
+    try:
+        yield printed
+    finally:
+        process.kill()
+        process.wait()

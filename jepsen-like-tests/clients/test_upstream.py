@@ -11,11 +11,9 @@ from importlib.metadata import version
 from pathlib import Path
 
 import pytest
+from conftest import DEAD_PROXY
 
 pytestmark = [pytest.mark.all_clients, pytest.mark.timeout(1800)]
-
-# Keeps the tests on the loopback interface: connections to any other host go to this proxy, and fail.
-DEAD_PROXY = "http://127.0.0.1:1"
 
 # Stands in for the project that the tests would get from Google's credentials.
 CONFTEST = "import google.auth\ngoogle.auth.default = lambda *_, **__: (None, 'upstream')\n"
