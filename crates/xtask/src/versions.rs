@@ -3,6 +3,7 @@
 use crate::setup::Workshop;
 use crate::steps::{Failure, run};
 use std::fs;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,12 +11,12 @@ use std::process::Command;
 /// The newest commit whose data folders and programs every later version must get along with.
 pub(crate) const RELEASED: &str = "46d3ce5";
 
-/// Options of `cargo build` with which all versions are built alike, whatever profiles they have: optimised, but without link-time
-/// optimisation, which takes minutes.
+/// Options of `cargo build` with which all versions are built alike, whatever profiles they have: optimised as Cargo does by default,
+/// without link-time optimisation across crates, which takes minutes. `lto = "off"` would also prevent inlining within a crate.
 pub(crate) const FLAGS: &[&str] = &[
     "--profile=compared",
     "--config=profile.compared.inherits=\"release\"",
-    "--config=profile.compared.lto=\"off\"",
+    "--config=profile.compared.lto=false",
     "--config=profile.compared.codegen-units=16",
     "--config=profile.compared.debug=false",
 ];
@@ -29,7 +30,9 @@ pub(crate) fn build(workshop: &Workshop, revision: &str) -> Result<PathBuf, Fail
     let commit = git(&workshop.root, &["rev-parse", "--verify", "--quiet", &format!("{revision}^{{commit}}")])
         .ok_or_else(|| Failure::new(format!("git knows no commit {revision}."), advice))?;
     let versions = workshop.cache.join("versions");
-    let (sources, program) = (versions.join(&commit), versions.join(format!("quorate-{commit}-{FOLDER}")));
+    // A build with other flags would distort a comparison.
+    let flags = BuildHasherDefault::<DefaultHasher>::default().hash_one(FLAGS);
+    let (sources, program) = (versions.join(&commit), versions.join(format!("quorate-{commit}-{flags:x}")));
     if program.is_file() {
         println!("  built before: {}", program.display());
         return Ok(program);
