@@ -51,6 +51,7 @@
 
 mod access;
 mod archive;
+mod burst;
 #[cfg(feature = "bus")]
 mod bus;
 mod call;

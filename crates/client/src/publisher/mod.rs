@@ -42,7 +42,10 @@ const MESSAGE_OVERHEAD_BYTES: usize = 128;
 ///
 /// When the last clone is dropped, what was accepted is still sent, in the background and within its deadline.
 #[derive(Debug, Clone)]
-pub struct Publisher {
+pub struct Publisher(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
     topic: TopicRef,
     /// At first. A topic may get more.
     partitions: u32,
@@ -73,19 +76,19 @@ impl Publisher {
         tokio::spawn(worker.run());
         let budget = Arc::new(Semaphore::new(settings.buffer_bytes as usize));
         let message_bytes_max = view.max_message_bytes;
-        Ok(Self { topic, partitions, router, message_bytes_max, settings, clock, requests, budget })
+        Ok(Self(Arc::new(Shared { topic, partitions, router, message_bytes_max, settings, clock, requests, budget })))
     }
 
     /// The topic's name.
     #[must_use]
     pub fn topic(&self) -> &str {
-        &self.topic.name
+        &self.0.topic.name
     }
 
     /// The id of the topic that it publishes to: never another topic's, not even one's of the same name later.
     #[must_use]
     pub fn topic_id(&self) -> u64 {
-        self.topic.id.get()
+        self.0.topic.id.get()
     }
 
     /// Hands a message over, and returns as soon as the buffer has room for it: waiting here is the
@@ -100,16 +103,17 @@ impl Publisher {
     /// or names a partition that the topic doesn't have.
     pub async fn send(&self, mut message: Message) -> Result<Receipt, PublishError> {
         let (partition, id) = (message.partition, message.deduplication_id.take());
-        let record = message.into_record(self.clock.now_ms());
+        let record = message.into_record(self.0.clock.now_ms());
         self.check(partition, &record).map_err(|error| PublishError::Failed { error })?;
         let bytes = record_bytes(&record);
-        let share = u32::try_from(bytes).unwrap_or(u32::MAX).min(self.settings.buffer_bytes);
+        let share = u32::try_from(bytes).unwrap_or(u32::MAX).min(self.0.settings.buffer_bytes);
         let closed = || PublishError::Failed { error: ClientError::closed("publisher") };
-        let budget = Arc::clone(&self.budget).acquire_many_owned(share).await.map_err(|_| closed())?;
+        let budget = Arc::clone(&self.0.budget).acquire_many_owned(share).await.map_err(|_| closed())?;
         let (reply, receipt) = Receipt::new();
-        let deadline = Instant::now() + self.settings.delivery_timeout;
+        let deadline = Instant::now() + self.0.settings.delivery_timeout;
         let ticket = Ticket { reply, _budget: budget };
-        self.requests
+        self.0
+            .requests
             .send(Request::Publish { record, partition, id, bytes, deadline, ticket })
             .map_err(|_| closed())?;
         Ok(receipt)
@@ -149,24 +153,24 @@ impl Publisher {
     pub async fn flush(&self) -> Totals {
         let (reply, totals) = oneshot::channel();
         // A worker that is gone has no buffered messages either.
-        let _ = self.requests.send(Request::Flush(reply));
+        let _ = self.0.requests.send(Request::Flush(reply));
         totals.await.unwrap_or_default()
     }
 
     /// Refuses new messages, from all clones, then does as [`flush`](Self::flush).
     pub async fn close(self) -> Totals {
-        self.budget.close();
+        self.0.budget.close();
         self.flush().await
     }
 
     fn check(&self, partition: Option<u32>, record: &Record) -> Result<(), ClientError> {
-        let partitions = || self.router.view().partition_count(&self.topic).unwrap_or(self.partitions);
-        if let Some(partition) = partition.filter(|partition| *partition >= partitions()) {
+        let partitions = || self.0.router.view().partition_count(&self.0.topic).unwrap_or(self.0.partitions);
+        if let Some(partition) = partition.filter(|named| *named >= self.0.partitions && *named >= partitions()) {
             let message =
-                format!("topic {:?} has partitions 0 to {}, not {partition}", self.topic.name, partitions() - 1);
+                format!("topic {:?} has partitions 0 to {}, not {partition}", self.0.topic.name, partitions() - 1);
             return Err(ClientError::known(Reason::PartitionNotFound, message).with_fact("partition", partition));
         }
-        record.validate(self.message_bytes_max).map_err(|error| {
+        record.validate(self.0.message_bytes_max).map_err(|error| {
             let refused = ClientError::known(error.reason(), error.to_string()).with_executed(Executed::No);
             error.metadata().into_iter().fold(refused, |refused, (name, value)| refused.with_fact(name, value))
         })

@@ -42,7 +42,7 @@ pub(super) struct Settings {
 impl PublisherBuilder {
     pub(crate) fn new(client: Client, topic: String) -> Self {
         let settings = Settings {
-            batch_records: 100,
+            batch_records: 500,
             batch_bytes: 1_000_000,
             linger: Duration::from_millis(5),
             buffer_bytes: 64 << 20,
@@ -54,7 +54,7 @@ impl PublisherBuilder {
         Self { client, topic, settings }
     }
 
-    /// Messages in a full batch, 1 to 10,000. Default 100.
+    /// Messages in a full batch, 1 to 10,000. Default 500.
     pub fn batch_records(mut self, records: usize) -> Self {
         self.settings.batch_records = records;
         self

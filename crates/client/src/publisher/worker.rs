@@ -18,6 +18,7 @@ use super::lane::{Effect, Lane, LaneSettings, Outcome, Queued};
 use super::outcome::{PublishError, Published, Totals};
 use super::partitioner::{Load, Partitioner};
 use super::stream::{StreamEvent, StreamId, Streams};
+use crate::burst::Burst;
 use crate::error::{Cause, ClientError};
 use crate::message::message_id;
 use crate::retry::Backoff;
@@ -128,7 +129,7 @@ impl Worker {
         let mut routes = self.router.watch_routes();
         let mut open = true;
         while open || self.slots.iter().any(|slot| !slot.lane.is_empty() || !slot.sequencer.is_empty()) {
-            let timer = self.timers.first().map(|(at, _)| *at);
+            let (timer, before) = (self.timers.first().map(|(at, _)| *at), self.totals);
             tokio::select! {
                 request = self.requests.recv(), if open => match request {
                     Some(request) => self.take_requests(request),
@@ -144,6 +145,14 @@ impl Worker {
                     self.touch_busy();
                 }
                 () = sleep_until(timer) => self.touch_due(),
+            }
+            let accepted = |totals: &Totals| usize::try_from(totals.accepted - before.accepted).unwrap_or(usize::MAX);
+            let published = usize::try_from(self.totals.published - before.published).unwrap_or(usize::MAX);
+            let mut burst = Burst::after(accepted(&self.totals).max(published));
+            while accepted(&self.totals) < self.settings.lane.batch_records
+                && let Some(request) = burst.next(&mut self.requests).await
+            {
+                self.take_requests(request);
             }
             for partition in std::mem::take(&mut self.touched) {
                 self.service(partition);
@@ -162,12 +171,11 @@ impl Worker {
     }
 
     fn take_requests(&mut self, first: Request) {
-        let mut next = Some(first);
-        let mut taken = 0;
+        let (mut next, mut taken, accepted_at) = (Some(first), 0, Instant::now());
         while let Some(request) = next {
             match request {
                 Request::Publish { record, partition, id, bytes, deadline, ticket } => {
-                    let queued = Queued { record, bytes, accepted_at: Instant::now(), deadline, ticket };
+                    let queued = Queued { record, bytes, accepted_at, deadline, ticket };
                     self.accept(partition, id, queued);
                 }
                 Request::Flush(reply) => {

@@ -22,6 +22,7 @@ use super::hands::{HandId, Held, Named, Said};
 use super::intake::SubscriberControl;
 use super::stream::{StreamEvent, SubscribeStream};
 use super::{Delivery, Settled};
+use crate::burst::Burst;
 use crate::error::{Cause, ClientError};
 use crate::routing::{Assignment, Router, StreamId, TopicRef};
 use crate::wire::wire_duration;
@@ -136,9 +137,11 @@ impl Worker {
                     Ok(())
                 }
                 Some(said) = orders.recv() => {
-                    self.hear(said);
-                    while let Ok(said) = orders.try_recv() {
+                    let mut burst = Burst::after(1 + orders.len());
+                    let mut next = Some(said);
+                    while let Some(said) = next {
                         self.hear(said);
+                        next = if orders.is_empty() { burst.next(&mut orders).await } else { orders.try_recv().ok() };
                     }
                     Ok(())
                 }

@@ -57,7 +57,7 @@ pub(super) struct Load {
     /// Compression of batches
     #[arg(long, value_enum, default_value_t = Codec::Auto)]
     pub(super) compression: Codec,
-    /// Maximum number of messages in a batch [default: 100]
+    /// Maximum number of messages in a batch [default: 500]
     #[arg(long, value_name = "COUNT")]
     pub(super) batch_records: Option<usize>,
     /// Maximum size of a batch, such as 64KiB [default: 1MB]
