@@ -8,6 +8,7 @@ use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 
+use futures::FutureExt as _;
 use futures::stream::{self, Stream, StreamExt};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
@@ -16,6 +17,7 @@ use quorate_model::sabotage::{Bug, is_planted};
 use quorate_storage::{Completion, EntryKind, LogEntry, RaftLog, StateStore, StorageError};
 
 use crate::codec;
+use crate::runtime::after_ready_tasks;
 use crate::snapshot::Cut;
 use crate::types::{Entry, LogId, Types, Vote};
 
@@ -173,6 +175,10 @@ impl RaftLogStorage<Types> for LogStore {
             self.log.append(entries, Completion::None);
             callback.io_completed(Ok(()));
             return Ok(());
+        }
+        // Groups that are ready to run share the fsync. If there are none, the write starts at once.
+        if let Some(cork) = self.log.cork() {
+            tokio::spawn(after_ready_tasks().map(|()| drop(cork)));
         }
         let done = Completion::call(move |result| callback.io_completed(result.map_err(storage_io)));
         self.log.append(entries, done);

@@ -4,10 +4,25 @@
 
 use std::convert::Infallible;
 use std::future::Future;
+use std::task::Poll;
 use std::time::Duration;
 
 use openraft_rt::{AsyncRuntime, OptionalSend};
 use openraft_rt_tokio::TokioRuntime;
+
+/// Moves the calling task to the end of the run queue. Unlike `yield_now`, it costs no system call and doesn't wait for tasks that
+/// become ready later.
+pub(crate) async fn after_ready_tasks() {
+    let mut has_waited = false;
+    std::future::poll_fn(|context| {
+        if std::mem::replace(&mut has_waited, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
 
 #[derive(Debug)]
 pub(crate) struct SeedableRuntime(TokioRuntime);

@@ -43,7 +43,7 @@ pub use engine::{Direction, Durability, LogDevice, RowOp, RowReader, ScanLimit, 
 pub use entry::{EntryId, EntryKind, LogEntry};
 pub use error::{OpenError, StorageError};
 pub use identity::NodeIdentity;
-pub use log_writer::{BatchReport, Completion};
+pub use log_writer::{BatchReport, Completion, Cork};
 pub use raft_log::{LogBounds, PurgeOutcome, RaftLog};
 pub use records::{ReadRecordsError, RecordReader, StoredBatch};
 pub use rocks::{RocksOptions, folders_set_aside, noted_damage, peek_identity, set_aside};

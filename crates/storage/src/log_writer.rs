@@ -1,5 +1,5 @@
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use quorate_model::sabotage::{Bug, is_planted};
@@ -18,6 +18,11 @@ const COMMIT_BYTES_MAX: u64 = 8 << 20;
 
 /// Row operations that may wait for the next write.
 const DEFERRED_OPS_MAX: usize = 256;
+
+/// Writes that a [`Cork`] holds back at most. So many are worth an fsync of their own.
+const CORKED_WRITES_MAX: usize = 256;
+/// The same in bytes.
+const CORKED_BYTES_MAX: u64 = 1 << 20;
 
 /// What to do when a write has been committed or has failed. Completions run on the writer, in the
 /// order in which the writes were enqueued, so they must be short and must not block.
@@ -75,20 +80,41 @@ struct Write {
 }
 
 enum Message {
-    Write(Write),
+    Writes(Vec<Write>),
     /// Commit what is queued, then stop.
     Close,
 }
 
 #[derive(Default)]
 struct Shared {
-    deferred: Mutex<Deferred>,
+    waiting: Mutex<Waiting>,
     queued_bytes: AtomicU64,
     commits: AtomicU64,
     syncs: AtomicU64,
     ops: AtomicU64,
     bytes: AtomicU64,
     observer: OnceLock<Box<dyn Fn(BatchReport) + Send + Sync>>,
+}
+
+/// Writes that aren't in the queue yet. Locked until they are, so that no later write overtakes them.
+#[derive(Default)]
+struct Waiting {
+    deferred: Deferred,
+    is_corked: bool,
+    corked: Vec<Write>,
+    corked_bytes: u64,
+}
+
+/// Holds writes back from the writer until it is dropped, so that they share one commit.
+#[must_use = "dropping it lets the writes go"]
+pub struct Cork(LogWriter);
+
+impl Drop for Cork {
+    fn drop(&mut self) {
+        let mut waiting = self.0.waiting();
+        waiting.is_corked = false;
+        self.0.enqueue(waiting);
+    }
 }
 
 /// Writes that go to the queue with the next one.
@@ -119,10 +145,9 @@ impl LogWriter {
 
     /// Enqueues a write. Its completion runs exactly once, also when the writer has failed or is closed.
     pub(crate) fn write(&self, mut ops: Vec<RowOp>, durability: Durability, mut done: Completion) {
-        // Locked until the write is in the queue, so that no later one overtakes the deferred rows.
-        let mut deferred = self.shared.deferred.lock().unwrap_or_else(PoisonError::into_inner);
-        if !deferred.completions.is_empty() {
-            let Deferred { ops: earlier, completions } = std::mem::take(&mut *deferred);
+        let mut waiting = self.waiting();
+        if !waiting.deferred.completions.is_empty() {
+            let Deferred { ops: earlier, completions } = std::mem::take(&mut waiting.deferred);
             ops.splice(..0, earlier);
             done = Completion::call(move |result| {
                 completions.into_iter().chain([done]).for_each(|done| done.run(result.clone()))
@@ -130,30 +155,51 @@ impl LogWriter {
         }
         let bytes = ops.iter().map(RowOp::len_bytes).sum();
         self.shared.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
-        let write = Write { ops, bytes, durability, done };
-        let sent = self.queue.send(Message::Write(write));
-        drop(deferred);
-        if let Err(mpsc::error::SendError(Message::Write(write))) = sent {
-            self.shared.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
-            let cause = self.failure.borrow().clone();
-            write.done.run(Err(cause.unwrap_or(StorageError::Closed)));
+        waiting.corked.push(Write { ops, bytes, durability, done });
+        waiting.corked_bytes += bytes;
+        if !waiting.is_corked || waiting.corked.len() >= CORKED_WRITES_MAX || waiting.corked_bytes >= CORKED_BYTES_MAX {
+            self.enqueue(waiting);
         }
+    }
+
+    /// Starts holding writes back, unless another cork already does.
+    pub(crate) fn cork(&self) -> Option<Cork> {
+        let was_corked = std::mem::replace(&mut self.waiting().is_corked, true);
+        (!was_corked).then(|| Cork(self.clone()))
+    }
+
+    /// Hands the corked writes to the writer, or fails them if it has ended.
+    fn enqueue(&self, mut waiting: MutexGuard<'_, Waiting>) {
+        if waiting.corked.is_empty() {
+            return;
+        }
+        waiting.corked_bytes = 0;
+        let sent = self.queue.send(Message::Writes(std::mem::take(&mut waiting.corked)));
+        drop(waiting);
+        if let Err(mpsc::error::SendError(Message::Writes(writes))) = sent {
+            let cause = self.failure.borrow().clone();
+            self.shared.fail(writes, &cause.unwrap_or(StorageError::Closed));
+        }
+    }
+
+    fn waiting(&self) -> MutexGuard<'_, Waiting> {
+        self.shared.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Adds rows to the next write, whenever that comes. Saves a wake-up and a system call.
     pub(crate) fn defer(&self, ops: Vec<RowOp>, done: Completion) {
-        let mut deferred = self.shared.deferred.lock().unwrap_or_else(PoisonError::into_inner);
-        if deferred.ops.len() + ops.len() > DEFERRED_OPS_MAX {
-            drop(deferred);
+        let mut waiting = self.waiting();
+        if waiting.deferred.ops.len() + ops.len() > DEFERRED_OPS_MAX {
+            drop(waiting);
             return self.write(ops, Durability::Ordered, done);
         }
-        deferred.ops.extend(ops);
-        deferred.completions.push(done);
+        waiting.deferred.ops.extend(ops);
+        waiting.deferred.completions.push(done);
     }
 
     /// Enqueues the deferred rows, if there are any.
     pub(crate) fn flush_deferred(&self) {
-        if !self.shared.deferred.lock().unwrap_or_else(PoisonError::into_inner).completions.is_empty() {
+        if !self.waiting().deferred.completions.is_empty() {
             self.write(Vec::new(), Durability::Ordered, Completion::None);
         }
     }
@@ -161,6 +207,7 @@ impl LogWriter {
     /// Commits and syncs what is queued, then stops the loop. The device is gone when this returns.
     pub(crate) async fn close(&self) {
         self.flush_deferred();
+        self.enqueue(self.waiting());
         // If the loop has ended already there is nobody to tell, and nothing left to wait for.
         let _ = self.queue.send(Message::Close);
         let mut failure = self.failure.clone();
@@ -216,7 +263,7 @@ async fn writer_loop<D: LogDevice>(
         let mut next = Some(message);
         while let Some(message) = next {
             match message {
-                Message::Write(write) => batch.push(write),
+                Message::Writes(writes) => writes.into_iter().for_each(|write| batch.push(write)),
                 Message::Close => {
                     // No more writes are accepted; those already queued are still committed.
                     messages.close();
@@ -231,9 +278,8 @@ async fn writer_loop<D: LogDevice>(
             signal.failed.send_replace(Some(error.clone()));
             messages.close();
             while let Some(message) = messages.recv().await {
-                if let Message::Write(write) = message {
-                    shared.queued_bytes.fetch_sub(write.bytes, Ordering::Relaxed);
-                    write.done.run(Err(error.clone()));
+                if let Message::Writes(writes) = message {
+                    shared.fail(writes, &error);
                 }
             }
             return;
@@ -293,6 +339,13 @@ impl Batch {
 }
 
 impl Shared {
+    fn fail(&self, writes: Vec<Write>, error: &StorageError) {
+        for write in writes {
+            self.queued_bytes.fetch_sub(write.bytes, Ordering::Relaxed);
+            write.done.run(Err(error.clone()));
+        }
+    }
+
     fn record(&self, report: BatchReport) {
         self.commits.fetch_add(1, Ordering::Relaxed);
         self.syncs.fetch_add(u64::from(report.synced), Ordering::Relaxed);

@@ -84,6 +84,43 @@ fn writes_that_wait_together_share_one_commit_and_complete_in_order() {
 }
 
 #[test]
+fn corked_writes_share_one_commit_when_the_cork_is_dropped() {
+    let (events, device) = device(None);
+    let (writer, run) = LogWriter::new(device);
+    let mut run = Box::pin(run);
+    let cork = writer.cork().unwrap();
+    for number in 0..2 {
+        assert!(writer.cork().is_none());
+        write(&writer, &events, number, Durability::Synced);
+        assert!(run.as_mut().now_or_never().is_none());
+    }
+    assert_eq!((taken(&events), writer.queued_bytes()), (Vec::new(), 2 * 8));
+
+    drop(cork);
+    // The next cork doesn't hold back what the last one has let go.
+    let _cork = writer.cork().unwrap();
+    write(&writer, &events, 2, Durability::Synced);
+    assert!(run.as_mut().now_or_never().is_none());
+    assert_eq!(taken(&events), [Commit(vec![0, 1], Durability::Synced), Done(0, Ok(())), Done(1, Ok(()))]);
+
+    block_on(futures::future::join(writer.close(), run));
+    assert_eq!(taken(&events), [Commit(vec![2], Durability::Synced), Done(2, Ok(())), Event::DeviceDropped]);
+}
+
+#[test]
+fn a_cork_holds_back_a_bounded_number_of_writes_and_fails_them_with_the_writer() {
+    let (events, device) = device(Some(0));
+    let (writer, run) = LogWriter::new(device);
+    let cork = writer.cork().unwrap();
+    let last = CORKED_WRITES_MAX as u64;
+    (0..=last).for_each(|number| write(&writer, &events, number, Durability::Synced));
+    block_on(run);
+    assert_eq!(taken(&events)[0], Commit((0..last).collect(), Durability::Synced));
+    drop(cork);
+    assert_eq!((taken(&events), writer.queued_bytes()), (vec![Done(last, Err(injected()))], 0));
+}
+
+#[test]
 fn only_a_write_that_asks_for_it_causes_a_sync() {
     let (events, device) = device(None);
     let (writer, run) = LogWriter::new(device);

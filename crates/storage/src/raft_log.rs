@@ -89,6 +89,11 @@ impl RaftLog {
         &self.storage
     }
 
+    /// Holds the writes of all replicas of the node back until the cork is dropped. `None`: another cork already does.
+    pub fn cork(&self) -> Option<crate::Cork> {
+        self.storage.cork()
+    }
+
     /// See [`Storage::admit_level`].
     pub fn admit_level(&self, level: u32) {
         self.storage.admit_level(level);

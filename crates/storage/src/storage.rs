@@ -13,7 +13,7 @@ use crate::engine::{Direction, Durability, LogDevice, RowOp, RowReader, ScanLimi
 use crate::error::{OpenError, StorageError};
 use crate::identity::NodeIdentity;
 use crate::keys;
-use crate::log_writer::{BatchReport, Completion, LogWriter};
+use crate::log_writer::{BatchReport, Completion, Cork, LogWriter};
 use crate::rocks::{self, RocksOptions};
 use crate::tail_cache::TailBudget;
 
@@ -196,6 +196,11 @@ impl Storage {
     /// derive from the log: the checkpoint that would skip their entry is such a write.
     pub(crate) fn write_deferred(&self, ops: Vec<RowOp>, done: Completion) {
         self.writer.defer(ops, done);
+    }
+
+    /// Holds all writes back until the cork is dropped, or until they fill a commit. `None`: another cork already does.
+    pub(crate) fn cork(&self) -> Option<Cork> {
+        self.writer.cork()
     }
 
     /// Enqueues the rows that wait for a write to ride along with, such as commit indices. Call it regularly, for idle nodes.

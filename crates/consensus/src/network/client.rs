@@ -31,8 +31,11 @@ use crate::types::{Entry, Member, Snapshot, Types, Vote};
 
 type AppendResponses<'s> = BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>;
 
-/// Longest that the announcement of a commit waits for entries to ride along with. Followers apply that much later at most.
+/// How long the announcement of a commit waits for entries to ride along with, unless commits are slow.
 const COMMIT_HOLD: Duration = Duration::from_millis(20);
+
+/// The longest wait when commits are slow. Followers apply that much later at most.
+const COMMIT_HOLD_MAX: Duration = Duration::from_millis(500);
 
 /// Makes the clients of one group.
 pub(crate) struct NetworkFactory {
@@ -138,8 +141,8 @@ impl Client {
         let window = Window::new(self.link.budget(), self.throttle.clone(), self.target);
         // openraft holds a lock inside the input stream: the pump must die with the response stream.
         // Every node acts on the metadata that it has applied, so its commits are announced at once.
-        let hold = (self.group != GroupId::METADATA.get()).then_some(COMMIT_HOLD);
-        let task = tokio::spawn(pump(input.fuse(), hold, session.questions.clone(), window.clone()));
+        let holds_commits = self.group != GroupId::METADATA.get();
+        let task = tokio::spawn(pump(input.fuse(), holds_commits, session.questions.clone(), window.clone()));
         let pump = Pump { task, questions: session.questions.clone() };
         let node_lost = Unreachable::from_string("connection lost during replication");
         let responses = stream::unfold(Some((session, pump)), move |state| {
@@ -175,14 +178,17 @@ impl Client {
 
 /// Forwards requests until openraft's stream ends, then half-closes the session. The half-close matters:
 /// openraft's first stream to a follower is a finite probe, and it waits for the end of the answers.
-async fn pump<S>(mut input: S, hold: Option<Duration>, questions: SessionSender, window: Window)
+async fn pump<S>(mut input: S, holds_commits: bool, questions: SessionSender, window: Window)
 where
     S: FusedStream<Item = AppendEntriesRequest<Types>> + Send + Unpin,
 {
-    let mut part = Part::First;
+    let (mut part, mut entries_at) = (Part::First, Instant::now());
     while let Some(mut request) = input.next().await {
-        if let (Part::Later, Some(hold)) = (part, hold) {
-            request = supersede_commit(request, &mut input, hold).await;
+        if holds_commits && matches!(part, Part::Later) {
+            request = supersede_commit(request, &mut input, commit_hold(entries_at.elapsed())).await;
+        }
+        if !request.entries.is_empty() {
+            entries_at = Instant::now();
         }
         window.wait_for_room(&request).await;
         if questions.send(Body::Append(append_to_wire(request, part))).await.is_err() {
@@ -191,6 +197,12 @@ where
         part = Part::Later;
     }
     let _ = questions.send(Body::SessionEnd(wire::SessionEnd {})).await;
+}
+
+/// How long to hold back the announcement of a commit that took `latency`. On a busy node the next entry takes longer to arrive, and an
+/// announcement by itself costs about half as much as an entry.
+fn commit_hold(latency: Duration) -> Duration {
+    (2 * latency).clamp(COMMIT_HOLD, COMMIT_HOLD_MAX)
 }
 
 /// Holds back a request without entries, which only announces a commit, and returns a later request instead if one comes in time.
@@ -440,5 +452,11 @@ mod tests {
             let sent = supersede_commit(first, &mut input, COMMIT_HOLD).await;
             assert_eq!((sent.leader_commit.map_or(0, |id| id.index), sent.entries.len(), began.elapsed()), expected);
         }
+    }
+
+    #[test]
+    fn the_hold_grows_with_the_latency_of_commits_within_its_bounds() {
+        let holds = [1, 10, 60, 250, 10_000].map(|ms| commit_hold(Duration::from_millis(ms)).as_millis());
+        assert_eq!(holds, [20, 20, 120, 500, 500]);
     }
 }

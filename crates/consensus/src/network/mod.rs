@@ -101,11 +101,14 @@ fn refusal(reason: &impl ToString) -> envelope::Body {
     envelope::Body::Refusal(Refusal { reason: reason.to_string() })
 }
 
-/// Packs whatever is waiting into frames, in order, without ever waiting for more.
+/// Packs envelopes into frames, in order. A frame waits only for tasks that are ready to run, which may add to it.
 fn frames(outbox: mpsc::Receiver<Envelope>) -> impl Stream<Item = Frame> + Send + 'static {
     stream::unfold(outbox, |mut outbox| async move {
         let mut envelopes = vec![outbox.recv().await?];
         let mut bytes = body_bytes(&envelopes[0]);
+        if bytes < FRAME_BYTES_TARGET && outbox.len() < FRAME_ENVELOPES_MAX {
+            crate::runtime::after_ready_tasks().await;
+        }
         while bytes < FRAME_BYTES_TARGET && envelopes.len() < FRAME_ENVELOPES_MAX {
             let Ok(next) = outbox.try_recv() else { break };
             bytes += body_bytes(&next);
