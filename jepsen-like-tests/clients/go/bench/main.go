@@ -13,8 +13,10 @@ import (
 	"net/http"
 	"os"
 	"os/exec"
+	"runtime"
 	"slices"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"cloud.google.com/go/pubsub/v2"
@@ -48,7 +50,7 @@ func main() {
 
 	payloads := make([]byte, *messages*size)
 	must(rand.Read(payloads))
-	names := []string{"publish, Google's fake in memory", "publish, Quorate", "streaming pull", "Quorate's own subscriber", "HTTP :send"}
+	names := []string{"publish, Google's fake in memory", "publish, Quorate", "streaming pull", "Quorate's own subscriber", "HTTP :send", "publish, limit of the client if servers cost nothing"}
 	emulated, stop := startEmulator()
 	defer stop()
 	if emulated != "" {
@@ -61,7 +63,10 @@ func main() {
 		faked := publish(connect(fake.Addr, name), name, payloads)
 		check(fake.Close())
 		client := connect(cluster.Servers[0], name)
-		all := []float64{faked, publish(client, name, payloads), pull(client, name), subscribe(home, name), send(cluster.Servers[0], name, payloads)}
+		before := processorSeconds()
+		published := publish(client, name, payloads)
+		limit := float64(*messages*runtime.NumCPU()) / (processorSeconds() - before)
+		all := []float64{faked, published, pull(client, name), subscribe(home, name), send(cluster.Servers[0], name, payloads), limit}
 		if emulated != "" {
 			all = append(all, emulate(emulated, name, payloads))
 		}
@@ -77,8 +82,15 @@ func main() {
 	}
 	fmt.Printf("\npublish / fake: %.2f\nstreaming pull / own subscriber: %.2f\n", rates[1][middle]/rates[0][middle], rates[2][middle]/rates[3][middle])
 	if emulated != "" {
-		fmt.Printf("publish / emulator: %.2f\n", rates[1][middle]/rates[5][middle])
+		fmt.Printf("publish / emulator: %.2f\n", rates[1][middle]/rates[6][middle])
 	}
+}
+
+// processorSeconds returns the processor time that this process has used.
+func processorSeconds() float64 {
+	var usage syscall.Rusage
+	check(syscall.Getrusage(syscall.RUSAGE_SELF, &usage))
+	return time.Duration(usage.Utime.Nano() + usage.Stime.Nano()).Seconds()
 }
 
 // startEmulator returns no address if the emulator isn't installed. The client retries until it listens.
