@@ -370,14 +370,17 @@ impl RaftGroups {
         for lock in &self.inner.locks {
             drop(lock.lock().await);
         }
-        let led: Vec<RaftGroup> = self.list().into_iter().filter(|group| group.leadership().is_self).collect();
-        stream::iter(led)
-            .for_each_concurrent(TRANSFERS_AT_ONCE, |group| async move {
-                if let Err(error) = group.transfer_leader(None).await {
-                    tracing::debug!(group = %group.id(), %error, "leadership stays until the election");
-                }
-            })
-            .await;
+        // Twice: a transfer to this node that was under way may have ended in between.
+        for _ in 0..2 {
+            let led: Vec<RaftGroup> = self.list().into_iter().filter(|group| group.leadership().is_self).collect();
+            stream::iter(led)
+                .for_each_concurrent(TRANSFERS_AT_ONCE, |group| async move {
+                    if let Err(error) = group.transfer_leader(None).await {
+                        tracing::debug!(group = %group.id(), %error, "leadership stays until the election");
+                    }
+                })
+                .await;
+        }
         for group in self.list() {
             self.close(group.id()).await;
         }

@@ -121,7 +121,7 @@ impl Sentinel {
         }
     }
 
-    /// Tells the other nodes that this one is shutting down. They hear it before any leadership transfer that is started later.
+    /// Tells the other nodes that this one is shutting down. Transfers use the same link, so they can't overtake it.
     pub(crate) fn announce_leaving(&self, groups: &RaftGroups) {
         *self.shared.is_leaving.lock().unwrap_or_else(PoisonError::into_inner) = true;
         let word = self.inbox().suspicions.word(Instant::now());

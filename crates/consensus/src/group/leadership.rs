@@ -75,11 +75,11 @@ impl RaftGroup {
 
     async fn transfer_to(&self, target: ReplicaId) -> Result<ReplicaId, TransferError> {
         let mut leadership = self.watch_leadership();
-        let (raft, me, term) = (self.raft(), self.inner.replica, leadership.borrow().term);
+        let raft = self.raft();
         let (begun, mut asked) = (tokio::time::Instant::now(), target);
         let asking = async {
             loop {
-                if asked == target && begun.elapsed() >= TRANSFER_TARGET_TIME {
+                if asked == target && (begun.elapsed() >= TRANSFER_TARGET_TIME || !self.can_take_over(target)) {
                     asked = self.most_caught_up(Some(target)).unwrap_or(target);
                 }
                 // A target that has written nothing since its start learns from it how far its log is on disk, and can take over.
@@ -91,18 +91,18 @@ impl RaftGroup {
                 tokio::time::sleep(TRANSFER_REPEAT).await;
             }
         };
-        // A later term ends the transfer also if this replica leads again: the target may have handed the leadership back already.
-        let has_ended = |now: &Leadership| now.leader.is_some_and(|leader| leader.id != me || now.term > term);
+        let elsewhere = |now: &Leadership| now.leader.is_some_and(|leader| leader.id != self.inner.replica);
         let moved = async {
             tokio::select! {
-                now = leadership.wait_for(has_ended) => now.ok().map(|now| *now),
+                now = leadership.wait_for(elsewhere) => now.ok().map(|now| *now),
                 () = asking => None,
             }
         };
         let moved = tokio::time::timeout(TRANSFER_TIMEOUT, moved).await;
         match moved {
-            Ok(Some(now)) if now.leader.is_some_and(|it| it.id == me || (asked != target && it.id != target)) => {
-                Err(TransferError::Timeout(TRANSFER_TARGET_TIME))
+            Ok(Some(now)) if asked != target && now.leader.is_some_and(|leader| leader.id != target) => {
+                let is_late = begun.elapsed() >= TRANSFER_TARGET_TIME;
+                Err(if is_late { TransferError::Timeout(TRANSFER_TARGET_TIME) } else { TransferError::Unreachable })
             }
             Ok(Some(now)) => Ok(now.leader.map_or(target, |leader| leader.id)),
             Ok(None) => Err(TransferError::Stopped),
@@ -222,7 +222,7 @@ impl RaftGroup {
     }
 
     /// Whether the node of a voter is reachable and isn't shutting down.
-    fn can_take_over(&self, replica: ReplicaId) -> bool {
+    pub(super) fn can_take_over(&self, replica: ReplicaId) -> bool {
         let is_leaving = |node: NodeId| self.inner.peers.sentinel().is_leaving(node.get());
         self.is_reachable(replica) && !self.node_of(replica).is_some_and(is_leaving)
     }

@@ -134,7 +134,7 @@ impl RaftGroup {
         }
         self.inner.peers.throttle().release(&wanted);
         if !wanted.contains(&me) {
-            let heirs = target.iter().filter(|replica| votes(&replica.id.get()) && self.is_reachable(replica.id));
+            let heirs = target.iter().filter(|replica| votes(&replica.id.get()) && self.can_take_over(replica.id));
             let heir = heirs.min_by_key(|replica| lag.get(&replica.id.get()).copied().unwrap_or(u64::MAX));
             if let Some(heir) = heir {
                 self.transfer_leader(Some(heir.id)).await?;
