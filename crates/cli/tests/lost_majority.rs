@@ -17,7 +17,7 @@ use serde_json::json;
 fn get(address: &str, path: &str) -> String {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-    write!(stream, "GET {path} HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n").unwrap();
+    write!(stream, "GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").unwrap();
     let mut answer = String::new();
     stream.read_to_string(&mut answer).unwrap();
     answer
@@ -64,6 +64,11 @@ fn without_a_majority_nothing_says_that_all_is_well_and_every_command_ends() {
     cluster.run(&["pub", "tea", "a", "b", "c"]).ok();
     assert_eq!(cluster.run(&["sub", "drinkers", "--exit", "-o", "raw"]).ok().text().len(), 6);
     cluster.run(&["pub", "tea", "d"]).ok();
+    // A follower hears of a commit a moment after the publisher.
+    eventually("node 1 serves all four messages", || {
+        let local = "/v1/topics/tea:read?consistency=CONSISTENCY_LOCAL&start.last=10&stop_at_end=true";
+        (get(&cluster.node(1).client, local).matches(r#""message_id""#).count() == 4).then_some(())
+    });
     let metrics = cluster.node(1).metrics.clone();
     assert!(get(&metrics, "/readyz").starts_with("HTTP/1.1 200"));
     for node in ["2", "3"] {
