@@ -17,7 +17,7 @@ pub(crate) struct Burst {
 }
 
 impl Burst {
-    /// The burst that begins with so many items, or with so many outcomes that the application may react to.
+    /// Starts a burst. `items` counts what was just received from the application, or the receipts that were just resolved.
     pub(crate) fn after(items: usize) -> Self {
         Self { yields_left: if items >= BURST_MIN { YIELDS_MAX } else { 0 } }
     }

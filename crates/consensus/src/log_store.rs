@@ -176,7 +176,7 @@ impl RaftLogStorage<Types> for LogStore {
             callback.io_completed(Ok(()));
             return Ok(());
         }
-        // Groups that are ready to run share the fsync. If there are none, the write starts at once.
+        // The write waits until the tasks that are runnable now have run, so that other groups share its fsync.
         if let Some(cork) = self.log.cork() {
             tokio::spawn(after_ready_tasks().map(|()| drop(cork)));
         }

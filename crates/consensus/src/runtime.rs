@@ -10,8 +10,8 @@ use std::time::Duration;
 use openraft_rt::{AsyncRuntime, OptionalSend};
 use openraft_rt_tokio::TokioRuntime;
 
-/// Moves the calling task to the end of the run queue. Unlike `yield_now`, it costs no system call and doesn't wait for tasks that
-/// become ready later.
+/// Moves the calling task to the end of the run queue. Unlike `yield_now`, it waits neither for a poll of the I/O driver nor for
+/// tasks that become ready later.
 pub(crate) async fn after_ready_tasks() {
     let mut has_waited = false;
     std::future::poll_fn(|context| {

@@ -19,13 +19,14 @@ const COMMIT_BYTES_MAX: u64 = 8 << 20;
 /// Row operations that may wait for the next write.
 const DEFERRED_OPS_MAX: usize = 256;
 
-/// Writes that a [`Cork`] holds back at most. So many are worth an fsync of their own.
+/// Maximum number of writes that a [`Cork`] holds back.
 const CORKED_WRITES_MAX: usize = 256;
-/// The same in bytes.
+/// Maximum bytes that a [`Cork`] holds back.
 const CORKED_BYTES_MAX: u64 = 1 << 20;
 
 /// What to do when a write has been committed or has failed. Completions run on the writer, in the
-/// order in which the writes were enqueued, so they must be short and must not block.
+/// order in which the writes were enqueued, so they must be short and must not block. Once the writer has ended they run on
+/// whichever thread enqueues, perhaps under another replica's lock: on an error they must take no lock of the storage.
 pub enum Completion {
     /// Nothing.
     None,
@@ -105,7 +106,7 @@ struct Waiting {
     corked_bytes: u64,
 }
 
-/// Holds writes back from the writer until it is dropped, so that they share one commit.
+/// Holds writes back from the writer so that they share one commit: until it is dropped, or until many are waiting.
 #[must_use = "dropping it lets the writes go"]
 pub struct Cork(LogWriter);
 
@@ -249,8 +250,8 @@ impl LogWriter {
 }
 
 /// Group commit: whatever is queued while one commit runs shares the next one, whichever group it
-/// belongs to. So an fsync costs a busy node no more often than the disk can bear, and an idle node
-/// never waits for company.
+/// belongs to. So an fsync costs a busy node no more often than the disk can bear, and no timer
+/// delays a write. A [`Cork`] lets a busy caller enqueue several writes at once.
 async fn writer_loop<D: LogDevice>(
     // First, so that it is dropped last: whoever sees the signal's end may open the device again.
     signal: FailureSignal,

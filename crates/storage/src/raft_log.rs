@@ -89,7 +89,7 @@ impl RaftLog {
         &self.storage
     }
 
-    /// Holds the writes of all replicas of the node back until the cork is dropped. `None`: another cork already does.
+    /// Starts holding back the writes of all replicas of the node. `None`: another [`Cork`](crate::Cork) already does.
     pub fn cork(&self) -> Option<crate::Cork> {
         self.storage.cork()
     }

@@ -198,7 +198,7 @@ impl Storage {
         self.writer.defer(ops, done);
     }
 
-    /// Holds all writes back until the cork is dropped, or until they fill a commit. `None`: another cork already does.
+    /// Starts holding writes back. `None`: another [`Cork`] already does.
     pub(crate) fn cork(&self) -> Option<Cork> {
         self.writer.cork()
     }

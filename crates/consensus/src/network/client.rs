@@ -199,8 +199,8 @@ where
     let _ = questions.send(Body::SessionEnd(wire::SessionEnd {})).await;
 }
 
-/// How long to hold back the announcement of a commit that took `latency`. On a busy node the next entry takes longer to arrive, and an
-/// announcement by itself costs about half as much as an entry.
+/// How long to hold back a commit that comes `latency` after the last entries for this follower. On a busy node the next entries take
+/// longer to arrive, and an announcement by itself is one more request and answer for each follower.
 fn commit_hold(latency: Duration) -> Duration {
     (2 * latency).clamp(COMMIT_HOLD, COMMIT_HOLD_MAX)
 }
