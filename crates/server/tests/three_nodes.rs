@@ -105,7 +105,10 @@ async fn a_change_is_seen_at_every_node_once_it_was_answered() {
 async fn what_was_acknowledged_survives_the_stop_of_any_node_and_of_all() {
     let mut cluster = Cluster::start(3).await;
     create(&cluster.place(1).client, "books", 3).await;
-    let mut expected = 0;
+    publish_patiently(&cluster.place(1).client, "books", 0, "x").await;
+    let mut expected = 1;
+    // First, because no other replica can hide a loss here.
+    restart_all_and_read(&mut cluster, expected).await;
     for down in 1..=3 {
         cluster.stop_node(down).await;
         let up = cluster.places.iter().find(|place| place.id != down).unwrap().client.clone();
@@ -117,7 +120,12 @@ async fn what_was_acknowledged_survives_the_stop_of_any_node_and_of_all() {
         cluster.start_node(down).await;
         nodes::ready(&cluster.place(down).client).await;
     }
+    restart_all_and_read(&mut cluster, expected).await;
+    cluster.stop().await;
+}
 
+/// Stops all nodes together, and expects the same placement and number of messages in "books" afterwards.
+async fn restart_all_and_read(cluster: &mut Cluster, expected: usize) {
     let placed = |map: &v1::ClusterMap| {
         let partitions = &map.topics[0].partitions;
         partitions.iter().map(|it| it.replica_node_ids.clone()).collect::<Vec<_>>()
@@ -135,5 +143,4 @@ async fn what_was_acknowledged_survives_the_stop_of_any_node_and_of_all() {
     }
     let after = placed(&watch_until(&cluster.place(2).client, |map| !map.topics.is_empty()).await);
     assert_eq!(before, after);
-    cluster.stop().await;
 }
