@@ -210,7 +210,7 @@ async fn a_leader_whose_log_has_a_hole_that_a_follower_needs_is_given_up_for_goo
     assert!(storage.refuse_given_up(replica).await.unwrap_err().is_damage());
 }
 
-/// The transfer would be repeated until the node is back, and leave the group without a leader until then.
+/// A transfer to a node that is shutting down can't succeed, and the group refuses writes while it is retried.
 #[tokio::test(flavor = "multi_thread")]
 async fn leadership_is_not_handed_back_to_a_node_that_has_announced_its_shutdown() {
     let cluster = Cluster::start().await;

@@ -107,7 +107,7 @@ async fn what_was_acknowledged_survives_the_stop_of_any_node_and_of_all() {
     create(&cluster.place(1).client, "books", 3).await;
     publish_patiently(&cluster.place(1).client, "books", 0, "x").await;
     let mut expected = 1;
-    // First, because no other replica can hide a loss here.
+    // The full restart comes first: in a rolling restart, the other replicas would hide a loss.
     restart_all_and_read(&mut cluster, expected).await;
     for down in 1..=3 {
         cluster.stop_node(down).await;
