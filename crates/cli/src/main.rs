@@ -33,6 +33,11 @@ use output::{Format, Output};
 use std::process::ExitCode;
 use tokio::runtime::Builder;
 
+/// Faster than the system's allocator for a node's many small allocations (ADR 0032).
+#[cfg(feature = "server")]
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     let arguments = match Arguments::try_parse() {
         Ok(arguments) => arguments,

@@ -1,6 +1,11 @@
 //! openraft's runtime: tokio, except that randomness comes from `fastrand`, whose generator is
 //! per thread and can be seeded. One simulation runs on one thread, so one seed decides every election
 //! timeout and back-off; in production the generator seeds itself from the system.
+//!
+//! Its channels are smaller than tokio's, which pays with many groups (ADR 0032).
+
+mod queue;
+mod watch;
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -35,8 +40,8 @@ impl AsyncRuntime for SeedableRuntime {
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
     type ThreadLocalRng = ThreadRandom;
-    type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
-    type Watch = <TokioRuntime as AsyncRuntime>::Watch;
+    type Mpsc = queue::CompactQueue;
+    type Watch = watch::CompactWatch;
     type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
     type Mutex<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
 
