@@ -64,9 +64,10 @@ use crate::ingress::members::MembersOnly;
 use crate::ingress::requests::RequestBounds;
 use crate::ingress::tokens::Tokens;
 use crate::limits::{
-    ADMIN_MESSAGE_BYTES, CONNECTION_WINDOW_BYTES, HEADER_LIST_BYTES, PEER_CONNECTIONS, PEER_KEEPALIVE_INTERVAL,
-    PEER_KEEPALIVE_TIMEOUT, PEER_MESSAGE_BYTES, PEER_STREAMS, PUBLISH_MESSAGE_BYTES, REQUEST_MESSAGE_BYTES,
-    SENT_MESSAGE_BYTES, STREAM_WINDOW_BYTES, SUBSCRIPTION_MESSAGE_BYTES, TRANSACTION_MESSAGE_BYTES,
+    ADMIN_MESSAGE_BYTES, CONNECTION_WINDOW_BYTES, HEADER_LIST_BYTES, PEER_CONNECTIONS, PEER_FRAME_BYTES,
+    PEER_KEEPALIVE_INTERVAL, PEER_KEEPALIVE_TIMEOUT, PEER_MESSAGE_BYTES, PEER_STREAMS, PUBLISH_MESSAGE_BYTES,
+    REQUEST_MESSAGE_BYTES, SENT_MESSAGE_BYTES, STREAM_WINDOW_BYTES, SUBSCRIPTION_MESSAGE_BYTES,
+    TRANSACTION_MESSAGE_BYTES,
 };
 use crate::membership::readiness::{LIVE_SERVICE, READY_SERVICE, Readiness};
 use crate::routing::front::Front;
@@ -231,6 +232,7 @@ pub(crate) async fn serve_peers(
         .http2_keepalive_interval(Some(PEER_KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(PEER_KEEPALIVE_TIMEOUT))
         .http2_max_header_list_size(HEADER_LIST_BYTES)
+        .max_frame_size(PEER_FRAME_BYTES)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .add_service(groups.raft_service())

@@ -23,9 +23,9 @@ pub struct SystemEnv {
 /// and a loop without pause would take the processor from those who could close some.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Bytes to another node that wait in the system to be sent.
+/// Unsent bytes that the kernel buffers for another node. A keepalive ping waits behind these and one HTTP/2 frame.
 #[cfg(target_os = "linux")]
-const UNSENT_BYTES: u32 = 256 << 10;
+const UNSENT_BYTES: u32 = 128 << 10;
 
 impl Env for SystemEnv {
     fn listen(&self, address: &str) -> BoxFuture<'static, io::Result<Listener>> {

@@ -196,6 +196,10 @@ pub(crate) const PEER_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long another node's ping may stay unanswered.
 pub(crate) const PEER_KEEPALIVE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
+/// Largest HTTP/2 frame from another node. Each frame costs a system call, but a keepalive ping waits behind one.
+/// Clients keep HTTP/2's 16 KiB, because their links may be slow.
+pub(crate) const PEER_FRAME_BYTES: u32 = 128 << 10;
+
 /// gRPC message size accepted from another node: a frame holds several batches.
 pub(crate) const PEER_MESSAGE_BYTES: usize = 64 << 20;
 
