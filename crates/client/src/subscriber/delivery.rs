@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use quorate_model::Reason;
 use quorate_model::limits::{ACK_DEADLINE_MS_MAX, ACK_DEADLINE_MS_MIN, RETRY_PAUSE_MS_MAX};
 use tokio::sync::oneshot;
 
 use super::batch::Batch;
-use super::hands::{HandId, Named, Said};
+use super::hands::{Answer, HandId, Named, Said};
 use super::intake::SubscriberControl;
 use crate::error::ClientError;
 use crate::message::ReceivedMessage;
@@ -83,16 +84,12 @@ impl Delivery {
     /// # Errors
     /// The first reason why it isn't known of one; the others are acknowledged all the same.
     pub async fn ack_all(deliveries: impl IntoIterator<Item = Self>) -> Result<Vec<Settled>, ClientError> {
-        let say = |mut delivery: Self| {
-            let (answer, answered) = oneshot::channel();
-            delivery.tell(|hand| Said::Ack { hand, answer: Some(answer) });
-            answered
-        };
+        let say = |delivery: Self| delivery.say(|hand, answer| Said::Ack { hand, answer: Some(answer) });
         // All are said before the first answer is waited for: they travel together.
         let answers: Vec<_> = deliveries.into_iter().map(say).collect();
         let mut outcomes = Vec::with_capacity(answers.len());
         for answered in answers {
-            outcomes.push(answered.await.unwrap_or_else(|_| Err(ClientError::closed("subscriber"))));
+            outcomes.push(answered.await);
         }
         outcomes.into_iter().collect()
     }
@@ -143,13 +140,14 @@ impl Delivery {
         control.say(Said::Name { hand: self.hand, answer }).map_err(|_| closed())
     }
 
-    async fn say(
+    /// Sends an ack or nack, and returns the wait for its outcome. That future is small: it doesn't hold the message.
+    fn say<F: FnOnce(HandId, Answer) -> Said>(
         mut self,
-        what: impl FnOnce(HandId, oneshot::Sender<Result<Settled, ClientError>>) -> Said,
-    ) -> Result<Settled, ClientError> {
+        what: F,
+    ) -> impl Future<Output = Result<Settled, ClientError>> + use<F> {
         let (answer, answered) = oneshot::channel();
         self.tell(|hand| what(hand, answer));
-        answered.await.unwrap_or_else(|_| Err(ClientError::closed("subscriber")))
+        answered.map(|outcome| outcome.unwrap_or_else(|_| Err(ClientError::closed("subscriber"))))
     }
 
     /// Whether it may be given to the application, which has it from then on.

@@ -26,7 +26,7 @@ pub(crate) async fn say_here(
     session: &Session,
 ) -> bool {
     let Some(Route::Local(group)) = front.router.route(partition.target(), 0) else { return false };
-    let order = Order::say(say.clone(), deliveries, &Answers::Session(session.clone()));
+    let order = Order::say(say.clone(), deliveries, &session.answers());
     front.dispatch.of(&group, partition, subscription).send(order).await
 }
 

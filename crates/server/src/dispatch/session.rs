@@ -47,8 +47,8 @@ pub(crate) struct Answered {
 /// Where answers go.
 #[derive(Clone)]
 pub(crate) enum Answers {
-    /// To a subscriber's stream, among all else.
-    Session(Session),
+    /// To a subscriber's stream, among its other events.
+    Session(mpsc::UnboundedSender<Event>),
     /// To whoever waits for them alone.
     Alone(mpsc::UnboundedSender<Answered>),
 }
@@ -72,9 +72,9 @@ impl Question {
 
     fn say(&mut self, outcome: v1::Outcome) {
         let answered = Answered { delivery: self.delivery, action: self.action, outcome };
+        // The receiver may be gone.
         match self.answers.take() {
-            Some(Answers::Session(session)) => session.send(Event::Answered(answered)),
-            // Nobody may be waiting any more.
+            Some(Answers::Session(events)) => _ = events.send(Event::Answered(answered)),
             Some(Answers::Alone(waiting)) => _ = waiting.send(answered),
             None => {}
         }
@@ -150,6 +150,11 @@ impl Session {
     pub(super) fn new(id: SessionId, purse: Purse, taken: Option<Taken>) -> (Self, mpsc::UnboundedReceiver<Event>) {
         let (events, receiver) = mpsc::unbounded_channel();
         (Self { id, purse, taken, follows_leases: false, events }, receiver)
+    }
+
+    /// Directs answers to this session's stream.
+    pub(super) fn answers(&self) -> Answers {
+        Answers::Session(self.events.clone())
     }
 
     /// A session whose receiver is gone has left, or is about to.

@@ -1,7 +1,6 @@
 //! The settled part of a lane.
 
 use std::collections::BTreeMap;
-use std::ops::Bound::{Excluded, Unbounded};
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
@@ -20,25 +19,22 @@ pub struct Settled {
 impl Settled {
     /// Adds an interval. Adding what is there changes nothing.
     pub fn insert(&mut self, places: Range<Place>) {
-        let Range { mut start, mut end } = places;
+        let Range { start, mut end } = places;
         if start >= end {
             return;
         }
-        if let Some((&before, &its_end)) = self.intervals.range(..=start).next_back()
-            && its_end >= start
+        // Goes backwards through the intervals that overlap or touch the new one, and absorbs them.
+        while let Some((&its_start, its_end)) = self.intervals.range_mut(..=end).next_back()
+            && *its_end >= start
         {
-            start = before;
-            end = end.max(its_end);
-        }
-        while let Some((&next, &its_end)) = self.intervals.range(start..=end).next() {
-            end = end.max(its_end);
-            self.intervals.remove(&next);
+            end = end.max(*its_end);
+            if its_start <= start {
+                *its_end = end;
+                return;
+            }
+            self.intervals.remove(&its_start);
         }
         self.intervals.insert(start, end);
-        let before = self.intervals.range(..start).next_back();
-        let behind = self.intervals.range((Excluded(start), Unbounded)).next();
-        debug_assert!(before.is_none_or(|(_, before)| *before < start), "two intervals touch or overlap");
-        debug_assert!(behind.is_none_or(|(behind, _)| *behind > end), "two intervals touch or overlap");
     }
 
     /// Whether a place is settled.

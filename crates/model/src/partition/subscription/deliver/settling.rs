@@ -68,7 +68,7 @@ impl Dispatcher {
     }
 
     fn acknowledge_lease(&mut self, lease: LeaseId) {
-        if let Some(held) = self.take_back(lease) {
+        if let Some(held) = self.end_lease(lease) {
             self.acknowledged(held.position, held.key, Some(held.delivered_ms));
         }
     }
@@ -237,9 +237,15 @@ impl Dispatcher {
         self.leases.get(lease).is_some_and(|lease| lease.position == position)
     }
 
-    fn take_back(&mut self, lease: LeaseId) -> Option<Lease> {
+    fn end_lease(&mut self, lease: LeaseId) -> Option<Lease> {
         let held = self.leases.remove(lease)?;
         self.sessions.took_back(held.session, lease, held.parcel.bytes);
+        Some(held)
+    }
+
+    /// Ends a lease, and remembers it for an acknowledgement that arrives late.
+    fn take_back(&mut self, lease: LeaseId) -> Option<Lease> {
+        let held = self.end_lease(lease)?;
         self.came_back.insert(held.position, (lease, held.key.filter(|_| self.rules.ordered)));
         Some(held)
     }
