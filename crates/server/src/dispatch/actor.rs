@@ -1,6 +1,7 @@
 //! One subscription in one partition, for as long as this node leads it.
 
 mod delays;
+mod gathering;
 mod handing;
 mod letters;
 mod proposing;
@@ -26,6 +27,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tracing::debug;
 
 use self::delays::Delays;
+use self::gathering::Gathering;
 pub(super) use self::proposing::Succession;
 use self::proposing::{Tenure, beside, confirm, confirmed, propose};
 use super::filtering::Filtering;
@@ -116,6 +118,7 @@ struct Desk {
     metrics: Arc<Metrics>,
     /// The settlement that is being proposed.
     proposed: Option<BoxFuture<'static, Result<Reply, End>>>,
+    gathering: Gathering,
     router: Router,
     /// When delayed messages are due.
     delays: Delays,
@@ -212,6 +215,7 @@ impl Desk {
             map,
             metrics,
             proposed: None,
+            gathering: Gathering::new(info.ordered),
             delays: Delays::default(),
             router,
             letter: None,
@@ -256,8 +260,8 @@ impl Desk {
         // While a letter is under way its answer says when to look for the next one.
         let letters_at = self.letters_at.filter(|_| self.letter.is_none());
         // The same holds for a settlement.
-        let settle_all_at = self.settle_all_at.filter(|_| self.proposed.is_none());
-        let wake_at = due_at.into_iter().chain(settle_all_at).chain(letters_at).chain(self.due_at()).min();
+        let settle_at = self.gathering.until().or(self.settle_all_at).filter(|_| self.proposed.is_none());
+        let wake_at = due_at.into_iter().chain(settle_at).chain(letters_at).chain(self.due_at()).min();
         tokio::select! {
             biased;
             changed = self.leadership.changed() => {
@@ -267,6 +271,7 @@ impl Desk {
             _ = self.map.changed() => self.follow_map()?,
             reply = finished(&mut self.proposed) => {
                 self.proposed = None;
+                self.gathering.committed(Instant::now());
                 match reply? {
                     Reply::Subscription(Err(SubscriptionRejected::Moved { .. })) => self.begin_anew()?,
                     reply => {
@@ -324,12 +329,12 @@ impl Desk {
         self.dispatcher.set_dead_letters(dead_letters);
     }
 
-    /// Proposes what was decided, unless something is being proposed.
+    /// Proposes the pending settlement, unless another is being proposed or more acknowledgements are about to arrive.
     fn settle(&mut self) {
-        if self.proposed.is_some() {
+        let (now, in_flight) = (Instant::now(), self.dispatcher.gauges().in_flight);
+        if self.proposed.is_some() || self.gathering.holds(now, self.waiters.len(), in_flight) {
             return;
         }
-        let now = Instant::now();
         let all = self.settle_all_at.is_some_and(|at| at <= now);
         match self.dispatcher.settlement(all) {
             Some(settlement) => {
@@ -342,6 +347,7 @@ impl Desk {
                 let (group, command) = (self.group.clone(), command.encode());
                 let proposing = self.tenure.clone().settle(async move { group.submit(command).await });
                 self.proposed = Some(proposing.boxed());
+                self.gathering.proposed(now);
             }
             None if self.dispatcher.has_pending() => {
                 self.settle_all_at.get_or_insert(now + SETTLEMENT_PAUSE);
