@@ -2,7 +2,7 @@
 //! per thread and can be seeded. One simulation runs on one thread, so one seed decides every election
 //! timeout and back-off; in production the generator seeds itself from the system.
 //!
-//! Its channels are smaller than tokio's, which pays with many groups (ADR 0032).
+//! Its channels are smaller than tokio's, which saves cache misses with many groups (ADR 0032).
 
 mod queue;
 mod watch;

@@ -1,4 +1,4 @@
-//! The runtime that openraft is given, and that consensus depends on no other.
+//! Tests openraft's channels, and that consensus runs independently of its caller's runtime.
 
 #![allow(clippy::unwrap_used)]
 
