@@ -17,6 +17,7 @@ mod grpc;
 mod http;
 mod lost_majority;
 mod main_job;
+mod memory;
 mod monitoring;
 mod open_files;
 mod operations;

@@ -1,0 +1,24 @@
+//! Resident memory of a node's process.
+
+#![allow(clippy::unwrap_used)]
+
+use std::fs;
+
+use crate::support::Cluster;
+
+/// A replica took 1.9 MiB while huge pages made its reserved buffers resident.
+#[test]
+fn an_idle_replica_takes_well_under_a_mebibyte() {
+    const PARTITIONS: u64 = 200;
+    let cluster = Cluster::start(1);
+    let resident_kib = || {
+        let status = fs::read_to_string(format!("/proc/{}/status", cluster.pid(1).unwrap())).unwrap();
+        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
+        line.split_whitespace().next().unwrap().parse::<u64>().unwrap()
+    };
+    let before = resident_kib();
+    cluster.line(&format!("topic create many --partitions {PARTITIONS}")).ok();
+    cluster.wait_healthy();
+    let each_kib = resident_kib().saturating_sub(before) / PARTITIONS;
+    assert!(each_kib < 600, "{each_kib} KiB per replica");
+}
