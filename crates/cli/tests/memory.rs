@@ -11,14 +11,15 @@ use crate::support::Cluster;
 fn an_idle_replica_takes_well_under_a_mebibyte() {
     const PARTITIONS: u64 = 200;
     let cluster = Cluster::start(1);
-    let resident_kib = || {
+    let status = |field: &str| {
         let status = fs::read_to_string(format!("/proc/{}/status", cluster.pid(1).unwrap())).unwrap();
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
+        let line = status.lines().find_map(|line| line.strip_prefix(field)).unwrap();
         line.split_whitespace().next().unwrap().parse::<u64>().unwrap()
     };
-    let before = resident_kib();
+    assert_eq!(status("THP_enabled:"), 0);
+    let before = status("VmRSS:");
     cluster.line(&format!("topic create many --partitions {PARTITIONS}")).ok();
     cluster.wait_healthy();
-    let each_kib = resident_kib().saturating_sub(before) / PARTITIONS;
+    let each_kib = status("VmRSS:").saturating_sub(before) / PARTITIONS;
     assert!(each_kib < 600, "{each_kib} KiB per replica");
 }
