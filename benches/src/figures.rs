@@ -1,5 +1,7 @@
 //! Figures: medians, percentiles, and the tables in which they are printed.
 
+use serde_json::Value;
+
 /// The middle of some figures; of two middles the upper one. 0 if there are none.
 #[must_use]
 pub fn median(figures: &[f64]) -> f64 {
@@ -25,6 +27,11 @@ pub fn percentile(figures: &[f64], share: f64) -> f64 {
 #[must_use]
 pub fn largest(figures: &[f64]) -> f64 {
     figures.iter().copied().fold(0.0, f64::max)
+}
+
+/// A number of a JSON report with so many decimal digits, or a dash if it is missing.
+pub(crate) fn figure(value: &Value, digits: usize) -> String {
+    value.as_f64().map_or_else(|| "–".to_owned(), |value| format!("{value:.digits$}"))
 }
 
 /// A Markdown table, which reads well in a terminal and goes into a page as it is.

@@ -10,6 +10,7 @@
 //! - [`compare`]: an older version and this one, or an open cluster and a closed one, in turns
 //! - [`failover`]: how long publishing stops when nodes die, freeze, or are restarted
 //! - [`idle`]: what an unused cluster costs
+//! - [`memory`]: peak memory of a node under load and overload, and a restart after a crash
 //! - [`neighbours`]: latency of a small caller beside a greedy one
 //! - [`streams`]: loading a stream among millions of events, and the cost of an expected version
 //! - [`sweep`]: throughput and latency against one thing that grows; with plots
@@ -24,6 +25,7 @@ pub mod failure;
 pub mod figures;
 pub mod idle;
 pub mod machine;
+pub mod memory;
 pub mod neighbours;
 mod plot;
 pub mod streams;

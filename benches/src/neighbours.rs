@@ -2,7 +2,7 @@
 
 use crate::cluster::{Cluster, build_of};
 use crate::failure::Failure;
-use crate::figures::markdown;
+use crate::figures::{figure, markdown};
 use clap::Args;
 use serde_json::Value;
 use std::path::Path;
@@ -77,9 +77,6 @@ impl Neighbours {
 }
 
 fn row(case: &str, small: &Value, greedy: &Value) -> Vec<String> {
-    let figure = |value: &Value, digits: usize| {
-        value.as_f64().map_or_else(|| "–".to_owned(), |value| format!("{value:.digits$}"))
-    };
     let [p50, p99] = ["p50", "p99"].map(|quantile| figure(&small["latency_ms"][quantile], 1));
     vec![case.to_owned(), figure(&greedy["messages_per_second"], 0), p50, p99, figure(&small["failed"], 0)]
 }

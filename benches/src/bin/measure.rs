@@ -5,6 +5,7 @@ use quorate_benches::compare::Compare;
 use quorate_benches::failover::Failover;
 use quorate_benches::failure::Failure;
 use quorate_benches::idle::Idle;
+use quorate_benches::memory::Memory;
 use quorate_benches::neighbours::Neighbours;
 use quorate_benches::streams::Streams;
 use quorate_benches::sweep::Sweep;
@@ -30,6 +31,8 @@ enum Measurement {
     Failover(Failover),
     /// What an unused cluster costs
     Idle(Idle),
+    /// Peak memory of a node under load and overload, and the time of a restart after a crash
+    Memory(Memory),
     /// Latency of a small caller beside a greedy one
     Neighbours(Neighbours),
     /// Loading a stream among millions of events, and the cost of an expected version
@@ -65,6 +68,7 @@ async fn run(arguments: &Arguments) -> Result<(), Failure> {
         Measurement::Compare(compare) => compare.run(&arguments.quorate).await,
         Measurement::Failover(failover) => failover.run(&arguments.quorate).await,
         Measurement::Idle(idle) => idle.run(&arguments.quorate).await,
+        Measurement::Memory(memory) => memory.run(&arguments.quorate).await,
         Measurement::Neighbours(neighbours) => neighbours.run(&arguments.quorate).await,
         Measurement::Streams(streams) => streams.run(&arguments.quorate).await,
         Measurement::Sweep(sweep) => sweep.run(&arguments.quorate).await,

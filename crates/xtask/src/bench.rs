@@ -36,6 +36,8 @@ enum Measurement {
     Failover(Rest),
     /// Processor and memory of a cluster that nobody uses
     Idle(Rest),
+    /// Peak memory of a node under load and overload, and the time of a restart after a crash
+    Memory(Rest),
     /// Latency of a small caller beside a greedy one
     Neighbours(Rest),
     /// Loading a stream among millions of events, and the cost of an expected version
@@ -109,6 +111,7 @@ impl Bench {
             Measurement::Neighbours(rest) => ("measure", Some("neighbours"), &rest.arguments),
             Measurement::Streams(rest) => ("measure", Some("streams"), &rest.arguments),
             Measurement::Idle(rest) => ("measure", Some("idle"), &rest.arguments),
+            Measurement::Memory(rest) => ("measure", Some("memory"), &rest.arguments),
         };
         let mut command = Command::new(workshop.built(profile, program));
         command.arg("--quorate").arg(workshop.built(profile, "quorate"));
@@ -123,7 +126,7 @@ impl Bench {
     /// The folder of the binaries, and the options of `cargo build` that put them there.
     fn profile(&self) -> (&'static str, &'static [&'static str]) {
         match self.measurement {
-            Measurement::Compare(_) => (versions::FOLDER, versions::FLAGS),
+            Measurement::Compare(Compare { secure: false, .. }) => (versions::FOLDER, versions::FLAGS),
             _ if self.release => ("release", &["--release"]),
             _ if self.dev => ("debug", &[]),
             _ => (versions::FOLDER, versions::FLAGS),
