@@ -34,12 +34,15 @@ impl RabbitMq {
         asked.map(str::to_owned).filter(|path| Path::new(path).exists()).or_else(debian).or_else(on_path)
     }
 
-    /// Version and durability. The version is in the path of the installation: asking the broker's tools would
+    /// Version and durability. The version is in the name of the broker's own plugin folder: asking the broker's tools would
     /// leave an Erlang name server behind.
     pub(crate) fn about(script: &str) -> [String; 2] {
-        let path = std::fs::canonicalize(script).unwrap_or_default();
-        let folders = path.iter().filter_map(|part| part.to_str()?.strip_prefix("rabbitmq_server-"));
-        [format!("RabbitMQ {}", folders.last().unwrap_or("of an unknown version")), RabbitMq::durability()]
+        let version = || {
+            let plugins = std::fs::canonicalize(script).ok()?.parent()?.with_file_name("plugins");
+            let mut names = plugins.read_dir().ok()?.flatten().map(|entry| entry.file_name());
+            names.find_map(|name| Some(name.to_str()?.strip_prefix("rabbit-")?.to_owned()))
+        };
+        [format!("RabbitMQ {}", version().as_deref().unwrap_or("of an unknown version")), RabbitMq::durability()]
     }
 
     pub(crate) fn durability() -> String {
