@@ -218,15 +218,18 @@ impl Cluster {
             serving.await.unwrap();
         });
         groups.set_peers(peers(&self.known(), |peer| Some(100 + peer)));
-        let spec = GroupSpec {
+        groups.open(self.spec(node)).await.unwrap();
+        self.nodes.insert(node, Node { groups, runtime: Some(runtime) });
+    }
+
+    pub(crate) fn spec(&self, node: u64) -> GroupSpec {
+        GroupSpec {
             group: GROUP,
             replica: replica_of(node).id,
             kind: self.kind,
             placement: NODES.map(replica_of).to_vec(),
             is_new: NODES.contains(&node),
-        };
-        groups.open(spec).await.unwrap();
-        self.nodes.insert(node, Node { groups, runtime: Some(runtime) });
+        }
     }
 
     /// The first nodes, and those that came later.

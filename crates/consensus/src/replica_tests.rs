@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used)]
 
+use std::time::Duration;
+
 use quorate_model::{NodeId, Replica};
 use quorate_storage::{RowOp, Table};
 
@@ -250,4 +252,23 @@ async fn another_voter_takes_over_if_the_target_is_shutting_down() {
     assert!(matches!(moved, Err(crate::TransferError::Timeout(_))), "{moved:?}");
     assert!(core.with_raft_state(|_| ()).await.is_ok(), "the group was stopped and rebuilt");
     assert_eq!(group.leadership().leader, Some(replica_of(spare)));
+}
+
+/// In a rolling restart, a node is connected before it has opened all its replicas, and their leaders back off.
+#[tokio::test]
+async fn a_follower_that_opened_late_is_used_as_soon_as_the_other_is_down() {
+    let mut cluster = Cluster::start().await;
+    let leader = cluster.leader().await;
+    let (late, other) = (1 + leader % 3, 1 + (leader + 1) % 3);
+    cluster.publish(leader, "a").await.unwrap();
+    wait_until_end(&cluster.group(late), 1).await;
+    cluster.nodes[&late].groups.close(GROUP).await;
+    cluster.publish(leader, "b").await.unwrap();
+    // Let the back-off of `openraft_config` reach its maximum: retries come after 0.2, 0.6, 1.4, 3 and 6.2 s, and then not before 11.2 s.
+    tokio::time::sleep(Duration::from_millis(6_700)).await;
+    cluster.nodes[&late].groups.open(cluster.spec(late)).await.unwrap();
+
+    cluster.kill(other);
+    let published = tokio::time::timeout(Duration::from_secs(3), cluster.publish(leader, "c")).await;
+    published.expect("the leader waited for the end of its back-off").unwrap();
 }

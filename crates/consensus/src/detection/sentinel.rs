@@ -231,6 +231,7 @@ impl Watch {
         for node in down.difference(&self.down) {
             tracing::warn!(node, led = self.elections.led_by(*node).len(), "node is down");
             drop_leases(&self.elections.led_by(*node), groups);
+            end_backoffs(&self.elections.led_here_with(*node), &down, groups);
         }
         for node in self.down.difference(&down) {
             tracing::info!(node, "node is back");
@@ -260,6 +261,15 @@ fn drop_leases(led: &[GroupId], groups: &RaftGroups) {
 fn resume_replication(node: u64, led: &[GroupId], groups: &RaftGroups) {
     for group in led.iter().filter_map(|id| groups.get(*id)) {
         tokio::spawn(async move { group.resume_replication_to(node).await });
+    }
+}
+
+/// Ends the back-off towards the remaining followers of groups that lost one: the majority may now depend on them. A follower
+/// that was slow to open its replica after a restart may otherwise not be contacted for seconds.
+fn end_backoffs(led: &[GroupId], down: &Nodes, groups: &RaftGroups) {
+    for group in led.iter().filter_map(|id| groups.get(*id)) {
+        let down = down.clone();
+        tokio::spawn(async move { group.end_backoff(|node| !down.contains(&node)).await });
     }
 }
 
