@@ -22,12 +22,12 @@ const FREEZE_AFTER: Duration = Duration::from_secs(1);
 /// Options of the measurement.
 #[derive(Debug, Args)]
 pub struct Memory {
-    /// Seconds per load; each second may take 2 GB of disk
+    /// Seconds per load; the run needs about 2 GB of disk for each
     #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u64).range(2..=600))]
     seconds: u64,
 }
 
-/// What happens in addition to publishing.
+/// A disturbance that runs during a load: readers far behind, or a frozen node.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Meanwhile {
     Nothing,
@@ -35,7 +35,7 @@ enum Meanwhile {
     NodeIsFrozen,
 }
 
-/// The window is wide, so that it does not limit the rate when latency rises.
+/// A fixed rate, with enough messages in flight to keep it when latency rises.
 const STEADY: &[&str] = &["--rate", "10000", "--in-flight", "4096"];
 const OVERLOAD: &[&str] = &["--publishers", "16", "--in-flight", "1024"];
 

@@ -6,7 +6,7 @@ use std::fs;
 
 use crate::support::Cluster;
 
-/// A replica took 1.9 MiB while huge pages made its reserved buffers resident.
+/// Huge pages would make the reserved buffers of each replica resident: about 1.9 MiB.
 #[test]
 fn an_idle_replica_takes_well_under_a_mebibyte() {
     const PARTITIONS: u64 = 200;

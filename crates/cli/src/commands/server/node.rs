@@ -66,7 +66,7 @@ impl Settings {
 /// Turns transparent huge pages off for this process. openraft reserves about 2 MiB per replica that it hardly touches, and huge
 /// pages would make all of that resident (ADR 0032).
 fn disable_huge_pages() {
-    // A sandbox may refuse the call. The node then works all the same, with more memory.
+    // A sandbox may refuse the call. The node then still works, with more memory.
     #[cfg(target_os = "linux")]
     let _ = nix::sys::prctl::set_thp_disable(true);
 }
