@@ -1,14 +1,11 @@
 //! Messages that are followed until somebody has taken them and is certain that they don't come again.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use futures::TryFutureExt;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use tokio::sync::oneshot;
-use tokio::time::timeout;
-
-/// A message that hasn't come by then is counted as an error.
-const PATIENCE: Duration = Duration::from_secs(30);
 
 /// The messages of one load that are on their way. Clones are the same.
 #[derive(Clone, Default)]
@@ -32,11 +29,7 @@ impl Followed {
         let mut numbered = BytesMut::with_capacity(payload.len());
         numbered.put_u64(number);
         numbered.put_slice(&payload[size_of::<u64>().min(payload.len())..]);
-        let taken = async {
-            let taken = timeout(PATIENCE, taken).await;
-            taken.ok().and_then(Result::ok).ok_or_else(|| "never taken".to_owned())
-        };
-        (numbered.freeze(), taken)
+        (numbered.freeze(), taken.map_err(|_| "never taken".to_owned()))
     }
 
     /// A message was taken then, and its acknowledgement is certain now.
@@ -44,7 +37,7 @@ impl Followed {
         let Some(number) = data.first_chunk().copied().map(u64::from_be_bytes) else { return };
         let mut on_their_way = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(waiting) = on_their_way.waiting.remove(&number) {
-            // Whoever has lost patience doesn't listen.
+            // The lane may have given up waiting.
             let _ = waiting.send(taken_at);
         }
     }

@@ -12,7 +12,7 @@ use quorate_benches::failure::Failure;
 use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, unconstrained};
 use tokio::time::sleep;
 
 /// Streams created at once.
@@ -135,7 +135,8 @@ impl Nats {
             let messages = consumer.stream().expires(PULL_TIME).heartbeat(PULL_TIME / 2).messages();
             let messages = messages.await.map_err(|error| failed(&error))?;
             let followed = followed.clone();
-            subscribers.spawn(messages.for_each_concurrent(None, move |message| {
+            // Exempt from cooperative scheduling, like the lanes that publish.
+            subscribers.spawn(unconstrained(messages.for_each_concurrent(None, move |message| {
                 let (taken_at, followed) = (Instant::now(), followed.clone());
                 async move {
                     let Ok(message) = message else { return };
@@ -143,7 +144,7 @@ impl Nats {
                         followed.settled(&message.payload, taken_at);
                     }
                 }
-            }));
+            })));
         }
         Ok(subscribers)
     }

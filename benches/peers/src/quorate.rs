@@ -9,7 +9,7 @@ use quorate_client::{Client, Message, Request, Route, Start, SubscriptionSpec, T
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, unconstrained};
 
 pub(crate) struct Quorate {
     cluster: Cluster,
@@ -104,7 +104,8 @@ impl Quorate {
             let client = Client::builder().servers(self.cluster.servers()).build()?;
             let deliveries = client.subscriber(name).build().await?;
             let followed = followed.clone();
-            subscribers.spawn(deliveries.for_each_concurrent(None, move |delivery| {
+            // Exempt from cooperative scheduling, like the lanes that publish.
+            subscribers.spawn(unconstrained(deliveries.for_each_concurrent(None, move |delivery| {
                 let (taken_at, followed) = (Instant::now(), followed.clone());
                 async move {
                     let Ok(delivery) = delivery else { return };
@@ -113,7 +114,7 @@ impl Quorate {
                         followed.settled(&data, taken_at);
                     }
                 }
-            }));
+            })));
         }
         Ok(subscribers)
     }

@@ -3,18 +3,22 @@
 use crate::followed::Followed;
 use crate::payload::Payload;
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, Either, select};
 use futures::stream::{FuturesUnordered, StreamExt};
 use hdrhistogram::Histogram;
 use quorate_benches::failure::Failure;
 use quorate_benches::machine::{Cost, Meter};
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, unconstrained};
 
 /// The longest latency told apart, in µs: a minute.
 const LATENCY_MAX_US: u64 = 60_000_000;
+
+/// How long after the end of a load its last messages may take. Those still in flight then count as errors.
+const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Publishes to one log; resolves when the broker has acknowledged the message, or why it has not.
 pub(crate) type Publish = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
@@ -101,13 +105,9 @@ impl Workload {
         let (from, until) = (begin + self.warm_up, begin + self.warm_up + self.duration);
         let mut running = JoinSet::new();
         for publish in lanes {
-            running.spawn(lane(
-                (publish, followed.clone()),
-                (text.clone(), self.message_bytes),
-                self.in_flight,
-                from,
-                until,
-            ));
+            let payloads = (text.clone(), self.message_bytes);
+            // tokio's cooperative scheduling would interrupt a lane every few dozen messages, and the rest would be polled for nothing.
+            running.spawn(unconstrained(lane((publish, followed.clone()), payloads, self.in_flight, from, until)));
         }
         let (mut latency, mut errors, mut operations) = (histogram()?, BTreeMap::new(), 0);
         while let Some(ended) = running.join_next().await {
@@ -154,7 +154,8 @@ async fn lane(
         }
     };
     (0..in_flight).for_each(|_| under_way.push(send()));
-    while let Some((sent, outcome)) = under_way.next().await {
+    let mut given_up = pin!(tokio::time::sleep_until((until + PATIENCE).into()));
+    while let Either::Left((Some((sent, outcome)), _)) = select(under_way.next(), &mut given_up).await {
         let now = Instant::now();
         lane.operations += u64::from(outcome.is_ok());
         match outcome {
@@ -163,11 +164,18 @@ async fn lane(
                 lane.latency.saturating_record(micros);
             }
             Ok(_) => {}
-            Err(reason) => *lane.errors.entry(reason).or_default() += 1,
+            Err(reason) => {
+                *lane.errors.entry(reason).or_default() += 1;
+                // A client that fails at once needs a turn to reconnect.
+                tokio::task::yield_now().await;
+            }
         }
         if now < until {
             under_way.push(send());
         }
+    }
+    if !under_way.is_empty() {
+        lane.errors.insert("unanswered".to_owned(), under_way.len() as u64);
     }
     Ok(lane)
 }
