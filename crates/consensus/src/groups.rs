@@ -147,7 +147,7 @@ impl RaftGroups {
         let supervisor = tokio::spawn(supervisor::run(self.clone(), group.clone(), spec.clone(), closing.subscribe()));
         // Registered before anyone votes, so that no peer is refused on the way.
         self.write_open().insert(spec.group, Open { group: group.clone(), supervisor, closing });
-        self.inner.peers.sentinel().group_changed(spec.group);
+        self.inner.peers.sentinel().group_opened(spec.group, &self.inner.peers.nodes());
         tokio::spawn(supervisor::initialize(group.clone(), spec, self.inner.config.detection));
         Ok(group)
     }

@@ -256,10 +256,10 @@ async fn another_voter_takes_over_if_the_target_is_shutting_down() {
 
 /// In a rolling restart, a node is connected before it has opened all its replicas, and their leaders back off.
 #[tokio::test]
-async fn a_follower_that_opened_late_is_used_as_soon_as_the_other_is_down() {
-    let mut cluster = Cluster::start().await;
+async fn a_follower_that_opens_late_is_used_at_once() {
+    let cluster = Cluster::start().await;
     let leader = cluster.leader().await;
-    let (late, other) = (1 + leader % 3, 1 + (leader + 1) % 3);
+    let late = 1 + leader % 3;
     cluster.publish(leader, "a").await.unwrap();
     wait_until_end(&cluster.group(late), 1).await;
     cluster.nodes[&late].groups.close(GROUP).await;
@@ -268,7 +268,6 @@ async fn a_follower_that_opened_late_is_used_as_soon_as_the_other_is_down() {
     tokio::time::sleep(Duration::from_millis(6_700)).await;
     cluster.nodes[&late].groups.open(cluster.spec(late)).await.unwrap();
 
-    cluster.kill(other);
-    let published = tokio::time::timeout(Duration::from_secs(3), cluster.publish(leader, "c")).await;
-    published.expect("the leader waited for the end of its back-off").unwrap();
+    let caught_up = tokio::time::timeout(Duration::from_secs(3), wait_until_end(&cluster.group(late), 2)).await;
+    caught_up.expect("the leader waited for the end of its back-off");
 }

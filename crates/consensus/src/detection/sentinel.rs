@@ -1,6 +1,6 @@
 //! The one task of a node that watches the others: exchanges heartbeats, and sees to the groups of those that are down.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, Weak};
 use std::time::Duration;
@@ -32,6 +32,8 @@ struct Shared {
     disk_is_full: AtomicBool,
     /// Whether this node is shutting down. Locked while a heartbeat is sent, so that an older one can't overtake the news.
     is_leaving: Mutex<bool>,
+    /// Groups opened here that each other node hasn't been told of.
+    unannounced: Mutex<BTreeMap<u64, BTreeSet<GroupId>>>,
 }
 
 struct Inbox {
@@ -42,15 +44,18 @@ struct Inbox {
     linked: Nodes,
     /// Nodes whose last heartbeat said that they are shutting down.
     leaving: Nodes,
+    /// Replicas that other nodes have opened: the node and the group.
+    opened: Vec<(u64, GroupId)>,
 }
 
 impl Sentinel {
     pub(crate) fn new(me: u64, settings: DetectionSettings) -> Self {
         let suspicions = Suspicions::new(me, settings.suspect_after(), Instant::now());
-        let inbox = Inbox { suspicions, changed: BTreeSet::new(), linked: Nodes::new(), leaving: Nodes::new() };
+        let (linked, leaving) = (Nodes::new(), Nodes::new());
+        let inbox = Inbox { suspicions, changed: BTreeSet::new(), linked, leaving, opened: Vec::new() };
         let (inbox, urgent, low_disks) = (Mutex::new(inbox), Notify::new(), RwLock::default());
-        let (disk_is_full, is_leaving) = (AtomicBool::new(false), Mutex::new(false));
-        Self { shared: Arc::new(Shared { inbox, urgent, low_disks, disk_is_full, is_leaving }) }
+        let (disk_is_full, is_leaving, unannounced) = (AtomicBool::new(false), Mutex::new(false), Mutex::default());
+        Self { shared: Arc::new(Shared { inbox, urgent, low_disks, disk_is_full, is_leaving, unannounced }) }
     }
 
     /// Notes whether the disk of a node is nearly full.
@@ -107,7 +112,7 @@ impl Sentinel {
 
     /// A node's heartbeat arrived.
     pub(crate) fn heartbeat(&self, node: u64, heartbeat: NodeHeartbeat) {
-        let NodeHeartbeat { unheard, suspected, disk_is_low, is_leaving, .. } = heartbeat;
+        let NodeHeartbeat { unheard, suspected, disk_is_low, is_leaving, opened_group_ids, .. } = heartbeat;
         self.set_disk_is_low(node, disk_is_low);
         let word = Word { unheard: unheard.into_iter().collect(), suspected: suspected.into_iter().collect() };
         let mut inbox = self.inbox();
@@ -116,7 +121,8 @@ impl Sentinel {
         } else {
             inbox.leaving.remove(&node);
         }
-        if inbox.suspicions.heartbeat(Instant::now(), node, word) {
+        inbox.opened.extend(opened_group_ids.iter().map(|id| (node, GroupId::new(*id))));
+        if inbox.suspicions.heartbeat(Instant::now(), node, word) || !opened_group_ids.is_empty() {
             self.shared.urgent.notify_one();
         }
     }
@@ -142,11 +148,32 @@ impl Sentinel {
             clock_ms: groups.peers().env().own_clock_ms(),
             agreed_time_ms: groups.peers().env().agreed_time_ms().unwrap_or_default(),
             is_leaving: *is_leaving,
+            opened_group_ids: Vec::new(),
         };
+        let mut unannounced = std::mem::take(&mut *self.unannounced());
         for node in groups.peers().nodes() {
-            // If the link is down or full, the other node notices the silence.
-            let _ = groups.peers().link(node, Class::Control).post(Body::NodeHeartbeat(heartbeat.clone()));
+            let opened = unannounced.remove(&node).unwrap_or_default();
+            let opened_group_ids = opened.iter().map(|id| id.get()).collect();
+            let heartbeat = Body::NodeHeartbeat(NodeHeartbeat { opened_group_ids, ..heartbeat.clone() });
+            // If the link is down or full, the other node notices the silence. A dead node restarts without back-offs.
+            if groups.peers().link(node, Class::Control).post(heartbeat).is_err() && !self.is_gone(node) {
+                self.unannounced()
+                    .entry(node)
+                    .or_default()
+                    .extend(opened.into_iter().filter(|id| groups.get(*id).is_some()));
+            }
         }
+    }
+
+    fn unannounced(&self) -> MutexGuard<'_, BTreeMap<u64, BTreeSet<GroupId>>> {
+        self.shared.unannounced.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notes that a replica was opened here, and tells the other nodes with the next heartbeat. A restarted node is connected
+    /// before it has opened its replicas, so their leaders may be backing off from it.
+    pub(crate) fn group_opened(&self, group: GroupId, nodes: &[u64]) {
+        nodes.iter().for_each(|node| _ = self.unannounced().entry(*node).or_default().insert(group));
+        self.group_changed(group);
     }
 
     /// A node's connection was lost, and nobody listens at its address.
@@ -231,13 +258,16 @@ impl Watch {
         for node in down.difference(&self.down) {
             tracing::warn!(node, led = self.elections.led_by(*node).len(), "node is down");
             drop_leases(&self.elections.led_by(*node), groups);
-            end_backoffs(&self.elections.led_here_with(*node), &down, groups);
         }
         for node in self.down.difference(&down) {
             tracing::info!(node, "node is back");
         }
         for node in linked {
             resume_replication(node, &self.elections.led_here_with(node), groups);
+        }
+        let opened = std::mem::take(&mut sentinel.inbox().opened);
+        for (node, group) in opened {
+            resume_replication(node, &[group], groups);
         }
         self.elections.review(now, &changed, &down, &word.suspected);
         for id in self.elections.due(now, &word.suspected, random_below) {
@@ -258,18 +288,9 @@ fn drop_leases(led: &[GroupId], groups: &RaftGroups) {
 
 /// A follower that is back shouldn't have to wait until openraft's back-off is over; and one that missed a commit in a
 /// group that has been idle since would otherwise hear of it with the next write.
-fn resume_replication(node: u64, led: &[GroupId], groups: &RaftGroups) {
-    for group in led.iter().filter_map(|id| groups.get(*id)) {
+fn resume_replication(node: u64, ids: &[GroupId], groups: &RaftGroups) {
+    for group in ids.iter().filter_map(|id| groups.get(*id)).filter(|group| group.leadership().is_self) {
         tokio::spawn(async move { group.resume_replication_to(node).await });
-    }
-}
-
-/// Ends the back-off towards the remaining followers of groups that lost one: the majority may now depend on them. A follower
-/// that was slow to open its replica after a restart may otherwise not be contacted for seconds.
-fn end_backoffs(led: &[GroupId], down: &Nodes, groups: &RaftGroups) {
-    for group in led.iter().filter_map(|id| groups.get(*id)) {
-        let down = down.clone();
-        tokio::spawn(async move { group.end_backoff(|node| !down.contains(&node)).await });
     }
 }
 

@@ -173,26 +173,17 @@ impl RaftGroup {
 
     /// Has the leader send at once what the replica on `node` lacks, the commit index in any case.
     pub(crate) async fn resume_replication_to(&self, node: u64) {
-        if self.end_backoff(|other| other == node).await {
-            let _ = self.raft().trigger().heartbeat().await;
-        }
-    }
-
-    /// Has the leader retry failed replication to the chosen nodes at once. False if none of them has a replica.
-    pub(crate) async fn end_backoff(&self, is_chosen: impl Fn(u64) -> bool) -> bool {
         let raft = self.raft();
-        let chosen: Vec<u64> = {
+        let there: Vec<u64> = {
             let server = raft.server_metrics();
             let membership = Arc::clone(&server.borrow_watched().membership_config);
-            let others = membership.nodes().filter(|(id, _)| **id != self.inner.replica.get());
-            others.filter(|(_, member)| is_chosen(member.node)).map(|(id, _)| *id).collect()
+            membership.nodes().filter(|(_, member)| member.node == node).map(|(id, _)| *id).collect()
         };
-        // openraft takes an empty list to mean all followers.
-        if chosen.is_empty() {
-            return false;
+        if there.is_empty() {
+            return;
         }
-        let _ = raft.trigger().reset_backoff(chosen).await;
-        true
+        let _ = raft.trigger().reset_backoff(there).await;
+        let _ = raft.trigger().heartbeat().await;
     }
 
     /// Whether the group has a leader that can commit: this node hears from it and from a majority of the voters. A leader that lost its
