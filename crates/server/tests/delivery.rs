@@ -90,6 +90,29 @@ async fn every_subscription_gets_every_message_and_its_subscribers_share_them() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_quiet_partition_at_another_node_keeps_none_of_a_streams_credit() {
+    let cluster = Cluster::start(3).await;
+    create(&cluster.place(1).client, "orders", 2).await;
+    publish_patiently(&cluster.place(1).client, "orders", 0, "first").await;
+    // At least two of the nodes don't lead partition 0, and lend it all bytes with their only message.
+    let mut streams = Vec::new();
+    for id in 1..=3 {
+        let (address, name) = (cluster.place(id).client, format!("at-{id}"));
+        subscribe(&address, &name, "orders").await;
+        let mut stream = Stream::open(&address, &name, 1).await;
+        let first = stream.at_least(1).await;
+        stream.say(Request::Ack(v1::Ack { ack_ids: ids(&first) })).await;
+        streams.push(stream);
+    }
+    publish_patiently(&cluster.place(1).client, "orders", 1, "second").await;
+    for mut stream in streams {
+        stream.say(Request::Credit(v1::Credit { messages: 1, bytes: 0, taken: 0 })).await;
+        assert_eq!(texts(&stream.at_least(1).await), BTreeSet::from(["second".to_owned()]));
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn nothing_acknowledged_comes_again_when_leaders_go_and_all_else_does() {
     let mut cluster = Cluster::start(3).await;
     let address = cluster.place(1).client;

@@ -135,7 +135,8 @@ impl Lent {
                 for response in packed(deliveries) {
                     self.send(Content::Deliveries(response)).await?;
                 }
-                return Ok(());
+                // A loan runs out of messages or of bytes first. Other partitions need the rest, also if this one stays quiet.
+                return if self.purse.has_credit() { Ok(()) } else { self.return_credit().await };
             }
             Event::InFlight(_, Credit { messages, bytes }) => {
                 Content::InFlight(v1::Credit { messages: u32::try_from(messages).unwrap_or(u32::MAX), bytes, taken: 0 })
@@ -155,7 +156,7 @@ impl Lent {
 
     async fn return_credit(&self) -> Result<(), ()> {
         let Credit { messages, bytes } = self.purse.empty();
-        if messages == 0 {
+        if messages == 0 && bytes == 0 {
             return Ok(());
         }
         let messages = u32::try_from(messages).unwrap_or(u32::MAX);
