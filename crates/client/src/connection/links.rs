@@ -24,6 +24,9 @@ use crate::error::ClientError;
 const RESET_MEMORY: Duration = Duration::from_secs(60);
 const RESET_MEMORY_STREAMS: usize = 1024;
 
+/// Largest HTTP/2 frame from a node. Larger frames save system calls, but delay keepalive answers on a slow link.
+const FRAME_BYTES: u32 = 64 << 10;
+
 /// Flow-control windows large enough for several full batches in flight.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
@@ -276,6 +279,7 @@ fn endpoint(address: &str, settings: ConnectionSettings) -> Result<Endpoint, Cli
         .http2_reset_stream_duration(RESET_MEMORY)
         .http2_max_concurrent_reset_streams(RESET_MEMORY_STREAMS)
         .http2_max_header_list_size(HEADER_LIST_BYTES)
+        .max_frame_size(FRAME_BYTES)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES))
 }
