@@ -102,8 +102,8 @@ impl<S> Assignment<S> {
         self.streams.get_mut(&id).map(|open| &mut open.stream)
     }
 
-    pub(crate) fn streams_mut(&mut self) -> impl Iterator<Item = (StreamId, &mut S)> {
-        self.streams.iter_mut().map(|(id, open)| (*id, &mut open.stream))
+    pub(crate) fn streams_mut(&mut self) -> impl Iterator<Item = &mut S> {
+        self.streams.values_mut().map(|open| &mut open.stream)
     }
 
     pub(crate) fn partition(&mut self, partition: u32) -> Option<&mut Serving> {

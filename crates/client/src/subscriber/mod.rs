@@ -12,6 +12,7 @@ mod intake;
 mod run;
 mod stream;
 mod turns;
+mod window;
 mod worker;
 
 pub use delivery::{Delivery, Settled};

@@ -15,6 +15,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 use super::hands::HandId;
+use super::window::Window;
 use crate::error::ClientError;
 use crate::routing::{Route, StreamId};
 
@@ -42,6 +43,9 @@ pub(super) struct SubscribeStream {
     waiting: VecDeque<HandId>,
     /// How many it knows to be.
     taken: u64,
+    pub(super) window: Window,
+    /// Ack ids that wait for the next flush.
+    pub(super) acks: Vec<String>,
     _ends_task: DropGuard,
 }
 
@@ -54,7 +58,7 @@ impl SubscribeStream {
         tasks: &TaskTracker,
     ) -> Self {
         let (requests, outbound) = mpsc::unbounded_channel();
-        let stop = CancellationToken::new();
+        let (stop, window) = (CancellationToken::new(), Window::new(open.credit.unwrap_or_default(), route.mode));
         let dropped = stop.clone();
         tasks.spawn(async move {
             tokio::select! {
@@ -64,25 +68,40 @@ impl SubscribeStream {
             }
         });
         let stands = Arc::new(AtomicBool::new(true));
-        let stream = Self { requests, stands, waiting: VecDeque::new(), taken: 0, _ends_task: stop.drop_guard() };
+        let (waiting, _ends_task) = (VecDeque::new(), stop.drop_guard());
+        let stream = Self { requests, stands, waiting, taken: 0, window, acks: Vec::new(), _ends_task };
         stream.send(Request::Open(open));
         stream
     }
 
-    /// A delivery came.
-    pub(super) fn arrived(&mut self, hand: HandId) {
+    /// Notes a delivery with so many bytes of data.
+    pub(super) fn arrived(&mut self, hand: HandId, bytes: u64) {
+        self.window.spend(bytes);
         self.waiting.push_back(hand);
     }
 
     /// How many deliveries of this stream have been taken, if the node doesn't know yet. All before `done` are.
-    pub(super) fn newly_taken(&mut self, done: HandId) -> Option<u64> {
+    fn newly_taken(&mut self, done: HandId) -> Option<u64> {
         let more = self.waiting.partition_point(|hand| *hand < done);
         self.waiting.drain(..more);
         self.taken += more as u64;
         (more > 0).then_some(self.taken)
     }
 
-    pub(super) fn acknowledge(&self, mut ack_ids: Vec<String>) {
+    /// Sends the queued acks, how many deliveries were taken (all before `done`), and credit if the subscriber is fetching.
+    pub(super) fn flush(&mut self, done: HandId, is_fetching: bool) {
+        let taken = self.newly_taken(done);
+        let is_sending = taken.is_some() || !self.acks.is_empty();
+        self.send_acks();
+        let granted = if is_fetching { self.window.grant(is_sending) } else { pb::Credit::default() };
+        let credit = pb::Credit { taken: taken.unwrap_or_default(), ..granted };
+        if credit != pb::Credit::default() {
+            self.send(Request::Credit(credit));
+        }
+    }
+
+    pub(super) fn send_acks(&mut self) {
+        let mut ack_ids = std::mem::take(&mut self.acks);
         while !ack_ids.is_empty() {
             let rest = ack_ids.split_off(ack_ids.len().min(ACK_IDS_MAX));
             self.send(Request::Ack(pb::Ack { ack_ids }));

@@ -56,20 +56,12 @@ pub(super) struct Worker {
     /// For the deliveries that are handed out. Knows what the application has taken of them.
     control: SubscriberControl,
     paused: bool,
-    /// What is to be said on each stream.
-    outbox: BTreeMap<StreamId, Outbox>,
     extend_at: Instant,
     closing: Option<oneshot::Sender<Result<(), ClientError>>>,
     /// Tasks that a close waits for: the streams, and acknowledgements rerouted because their stream is gone.
     tasks: TaskTracker,
     /// The first failure of an acknowledgement that nobody awaited.
     unconfirmed: Arc<OnceLock<ClientError>>,
-}
-
-#[derive(Default)]
-struct Outbox {
-    acks: Vec<String>,
-    credit: pb::Credit,
 }
 
 impl Worker {
@@ -95,7 +87,6 @@ impl Worker {
             next_hand: HandId::default(),
             control,
             paused: false,
-            outbox: BTreeMap::new(),
             extend_at,
             closing: None,
             tasks: TaskTracker::new(),
@@ -117,7 +108,7 @@ impl Worker {
                 return;
             }
             self.assign();
-            self.send_outbox();
+            self.flush_streams();
             if let Some(error) = self.out_of_patience() {
                 let _ = self.output.send(Err(error));
                 return;
@@ -131,7 +122,7 @@ impl Worker {
                     // Dropped, and not closed: its streams end, and what it had is delivered to others.
                     if self.closing.is_none() {
                         // The node must know what the application has taken: that counts as an attempt.
-                        self.send_outbox();
+                        self.flush_streams();
                         return;
                     }
                     Ok(())
@@ -230,14 +221,15 @@ impl Worker {
         let hand = self.next_hand;
         self.next_hand = hand.next();
         let Some(from) = self.assignment.stream_mut(stream) else { return Ok(()) };
-        from.arrived(hand);
+        let bytes = message.data.len() as u64;
+        from.arrived(hand, bytes);
         let stands = Arc::clone(&from.stands);
         let batch = self.batches.of(hand, message.partition, &message.ordering_key, order);
         if let Some(batch) = batch.as_ref().filter(|_| is_late) {
             // The partition has another leader since, which delivers it again.
             batch.end_at(hand);
         }
-        self.hands.insert(hand, Held::new(ack_id.clone(), stream, message.data.len() as u64, batch.clone()));
+        self.hands.insert(hand, Held::new(ack_id.clone(), stream, bytes, batch.clone()));
         self.by_ack_id.insert(ack_id, hand);
         let control = Some(self.control.clone());
         let delivery =
@@ -278,12 +270,11 @@ impl Worker {
         held.answer = answer;
         held.said = Some(if request.is_some() { pb::Action::Nack } else { pb::Action::Ack });
         let ack_id = held.ack_id.clone();
-        match (self.assignment.stream(held.stream), request) {
-            (Some(_), None) => self.outbox.entry(held.stream).or_default().acks.push(ack_id),
+        match (self.assignment.stream_mut(held.stream), request) {
+            (Some(stream), None) => stream.acks.push(ack_id),
             (Some(stream), Some(nack)) => {
                 // What was acknowledged first must arrive first: the nack takes back later messages of its key.
-                let acks = self.outbox.get_mut(&held.stream).map(|outbox| std::mem::take(&mut outbox.acks));
-                stream.acknowledge(acks.unwrap_or_default());
+                stream.send_acks();
                 stream.send(Request::Nack(pb::Nack { ack_ids: vec![ack_id], ..nack }));
             }
             (None, None) => self.acknowledge_elsewhere(hand),
@@ -337,33 +328,15 @@ impl Worker {
     fn forget(&mut self, hand: HandId) -> Option<Held> {
         let held = self.hands.remove(&hand)?;
         self.by_ack_id.remove(&held.ack_id);
-        if self.closing.is_none() && self.assignment.is_open(held.stream) {
-            let credit = &mut self.outbox.entry(held.stream).or_default().credit;
-            credit.messages += 1;
-            credit.bytes += held.bytes;
+        if let Some(stream) = self.assignment.stream_mut(held.stream) {
+            stream.window.free(held.bytes);
         }
         Some(held)
     }
 
-    fn send_outbox(&mut self) {
-        let done = self.control.intake.done_upto();
-        for (id, stream) in self.assignment.streams_mut() {
-            if let Some(taken) = stream.newly_taken(done) {
-                self.outbox.entry(id).or_default().credit.taken = taken;
-            }
-        }
-        for (id, Outbox { acks, mut credit }) in std::mem::take(&mut self.outbox) {
-            let Some(stream) = self.assignment.stream(id) else { continue };
-            stream.acknowledge(acks);
-            if self.paused {
-                let taken = std::mem::take(&mut credit.taken);
-                self.outbox.entry(id).or_default().credit = credit;
-                credit = pb::Credit { taken, ..pb::Credit::default() };
-            }
-            if credit != pb::Credit::default() {
-                stream.send(Request::Credit(credit));
-            }
-        }
+    fn flush_streams(&mut self) {
+        let (done, is_fetching) = (self.control.intake.done_upto(), self.is_fetching());
+        self.assignment.streams_mut().for_each(|stream| stream.flush(done, is_fetching));
     }
 
     /// One partition of a stream has another leader.
@@ -392,7 +365,6 @@ impl Worker {
 
     /// Sends the acknowledgements that a stream didn't answer another way. What was returned on it is delivered again.
     fn stream_ended(&mut self, id: StreamId) {
-        self.outbox.remove(&id);
         for held in self.hands.values_mut().filter(|held| held.stream == id) {
             held.lose_lease();
         }

@@ -45,19 +45,19 @@ impl Worker {
 
     /// Returns what came although the subscriber is paused. Its credit is granted again afterwards.
     pub(super) fn turn_away(&mut self, stream: StreamId, deliveries: Vec<pb::Delivery>) {
-        let credit = &mut self.outbox.entry(stream).or_default().credit;
         for delivery in &deliveries {
             let hand = self.next_hand;
             self.next_hand = hand.next();
+            let message = delivery.message.as_ref().and_then(|received| received.message.as_ref());
+            let bytes = message.map_or(0, |message| message.data.len() as u64);
             if let Some(from) = self.assignment.stream_mut(stream) {
                 // The node counts them too.
-                from.arrived(hand);
+                from.arrived(hand, bytes);
+                from.window.free(bytes);
             }
             let Some(pb::ReceivedMessage { partition, message: Some(message), .. }) = &delivery.message else {
                 continue;
             };
-            credit.messages += 1;
-            credit.bytes += message.data.len() as u64;
             let key = Bytes::from(message.ordering_key.clone());
             if let Some(batch) = self.batches.of(hand, *partition, &key, delivery.key_order()) {
                 batch.end_at(hand);

@@ -1,0 +1,104 @@
+//! [`Window`]: the credit of one stream. While the node has plenty, credit is returned together with the next acks, because a request
+//! of its own costs both sides a wake-up.
+
+use quorate_proto::v1 as pb;
+
+use crate::routing::RoutingMode;
+
+/// Once this much is spent, nothing is withheld, however large the window: a node caps the credit that it accepts.
+const SHORT_AT_MAX: pb::Credit = pb::Credit { messages: 256, bytes: 4 << 20, taken: 0 };
+
+#[derive(Debug)]
+pub(super) struct Window {
+    /// Once this much is spent, the node counts as running short.
+    short_at: pb::Credit,
+    /// Credit spent on deliveries and not granted again.
+    spent: pb::Credit,
+    /// The part of `spent` whose messages are settled.
+    freed: pb::Credit,
+}
+
+impl Window {
+    pub(super) fn new(size: pb::Credit, mode: RoutingMode) -> Self {
+        // A node that forwards lends credit to other nodes, so it may run short at any time.
+        let size = if mode == RoutingMode::Direct { size } else { pb::Credit::default() };
+        let messages = SHORT_AT_MAX.messages.min(size.messages / 4);
+        let short_at = pb::Credit { messages, bytes: SHORT_AT_MAX.bytes.min(size.bytes / 4), taken: 0 };
+        Self { short_at, spent: pb::Credit::default(), freed: pb::Credit::default() }
+    }
+
+    /// Notes a delivery.
+    pub(super) fn spend(&mut self, bytes: u64) {
+        self.spent.messages += 1;
+        self.spent.bytes += bytes;
+    }
+
+    /// Notes that a delivery is settled.
+    pub(super) fn free(&mut self, bytes: u64) {
+        self.freed.messages += 1;
+        self.freed.bytes += bytes;
+    }
+
+    /// Takes the credit to grant now: all that is freed if a request is being sent anyway, or if the node is running short.
+    pub(super) fn grant(&mut self, is_sending: bool) -> pb::Credit {
+        let is_short = self.spent.messages >= self.short_at.messages || self.spent.bytes >= self.short_at.bytes;
+        if !is_sending && !is_short {
+            return pb::Credit::default();
+        }
+        self.spent.messages -= self.freed.messages;
+        self.spent.bytes -= self.freed.bytes;
+        std::mem::take(&mut self.freed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn credit(messages: u32, bytes: u64) -> pb::Credit {
+        pb::Credit { messages, bytes, taken: 0 }
+    }
+
+    /// A window in which one message of 10 bytes was delivered and settled.
+    fn with_one_freed(size: pb::Credit) -> Window {
+        let mut window = Window::new(size, RoutingMode::Direct);
+        window.spend(10);
+        window.free(10);
+        window
+    }
+
+    #[test]
+    fn a_little_credit_waits_for_the_next_request_and_is_granted_once() {
+        let mut window = with_one_freed(credit(100, 1_000));
+        assert_eq!(
+            [false, true, true].map(|is_sending| window.grant(is_sending)),
+            [credit(0, 0), credit(1, 10), credit(0, 0)]
+        );
+    }
+
+    #[test]
+    fn a_small_window_withholds_nothing() {
+        for size in [credit(1, 1_000), credit(7, 1_000), credit(100, 1), credit(100, 40)] {
+            assert_eq!(with_one_freed(size).grant(false), credit(1, 10), "{size:?}");
+        }
+    }
+
+    #[test]
+    fn nothing_is_withheld_from_a_node_that_forwards() {
+        let mut window = Window::new(credit(100, 1_000), RoutingMode::Forwarded);
+        window.spend(10);
+        window.free(10);
+        assert_eq!(window.grant(false), credit(1, 10));
+    }
+
+    #[test]
+    fn later_deliveries_release_the_credit_so_that_an_application_can_hold_a_whole_window() {
+        let (small, huge) = (credit(100, 1_000), credit(u32::MAX, u64::MAX));
+        for (size, deliveries, bytes) in [(small, 24, 0), (small, 1, 240), (huge, 255, 0), (huge, 1, 4 << 20)] {
+            let mut window = with_one_freed(size);
+            assert_eq!(window.grant(false), credit(0, 0));
+            (0..deliveries).for_each(|_| window.spend(bytes));
+            assert_eq!(window.grant(false), credit(1, 10));
+        }
+    }
+}
