@@ -229,7 +229,10 @@ impl Node {
         let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
         let most = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
         let most = most.and_then(|most| most.trim().strip_suffix("kB")?.trim().parse().ok());
-        let open = fs::read_dir(format!("/proc/{pid}/fd")).map_or(0, |files| files.count() as u64);
+        let open = fs::read_dir(format!("/proc/{pid}/fd")).map_or(0, |files| {
+            let targets = files.flatten().filter_map(|file| fs::read_link(file.path()).ok());
+            targets.filter(|target| !is_table_file(target)).count() as u64
+        });
         self.peak.resident_kib = self.peak.resident_kib.max(most.unwrap_or(0));
         self.peak.open_files = self.peak.open_files.max(open);
     }
@@ -314,8 +317,25 @@ impl Node {
     }
 }
 
+/// Whether an open file is a table or blob file of RocksDB, which keeps thousands of them open by design. One that was deleted doesn't
+/// count as such: the kernel appends ` (deleted)` to its name.
+fn is_table_file(target: &Path) -> bool {
+    target.extension().is_some_and(|extension| extension == "sst" || extension == "blob")
+}
+
 fn state_in(stat: &str) -> Option<char> {
     // The second field is the program's name in brackets and may hold anything, even brackets.
     let (_, after_name) = stat.rsplit_once(')')?;
     after_name.trim_start().chars().next()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_live_table_files_are_exempt_from_the_limit_on_open_files() {
+        let targets = ["/db/7.sst", "/db/8.blob", "/db/7.sst (deleted)", "/db/9.log", "socket:[12]"];
+        assert_eq!(targets.map(|target| is_table_file(Path::new(target))), [true, true, false, false, false]);
+    }
 }
