@@ -61,3 +61,25 @@ async fn a_node_without_metadata_or_replicas_creates_publishes_and_reads() {
     assert_eq!(refusal(&responses.message().await.unwrap_err()).1, "TOPIC_NOT_FOUND");
     cluster.stop().await;
 }
+
+/// Registering the new address needs a majority of the metadata group, and that majority may need the node that has moved.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_is_reached_at_its_new_address_before_it_has_registered() {
+    let mut cluster = Cluster::start_with_voters(5, 3).await;
+    let outsider = cluster.place(4).client;
+    let topic =
+        v1::Topic { name: "books".to_owned(), partitions: Some(20), replication_factor: Some(1), ..Default::default() };
+    let request = v1::CreateTopicRequest { topic: Some(topic), request_id: String::new() };
+    nodes::topics(&outsider).await.create_topic(request).await.unwrap();
+    let map = watch_until(&outsider, |map| !map.topics.is_empty()).await;
+    let partition = map.topics[0].partitions.iter().find(|placed| placed.replica_node_ids == [5]).unwrap().partition;
+    nodes::publish_patiently(&outsider, "books", partition, "before").await;
+
+    for id in [1, 2, 3, 5] {
+        cluster.stop_node(id).await;
+    }
+    cluster.change_peer_address(5);
+    cluster.start_node(5).await;
+    nodes::publish_at_least_once(&outsider, "books", partition, "after").await;
+    cluster.stop().await;
+}

@@ -1,5 +1,6 @@
-//! A node says where it is, at every start, until the metadata group has taken it down.
+//! Registration: at every start, a node reports its addresses until the metadata group has recorded them.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use futures::StreamExt;
@@ -30,38 +31,56 @@ pub(crate) struct Registrant {
 /// # Errors
 /// What the cluster says if it doesn't want the node, such as that its disk is another one than before.
 pub(crate) async fn register(front: Arc<Front>, node: Registrant) -> Result<u64, NodeFailure> {
-    let mut pause = RETRY_PAUSE.start;
     let before = front.map.current().nodes.get(&node.id).map(|known| known.peer_address.clone());
-    let has_moved = before.is_some_and(|address| address != node.info.peer_address);
+    if before.is_none_or(|address| address == node.info.peer_address) {
+        return register_until_answered(&front, &node).await;
+    }
+    let version = tokio::select! {
+        biased;
+        registered = register_until_answered(&front, &node) => registered?,
+        never = keep_announcing(&front, &node) => match never {},
+    };
+    announce(&front, &node).await;
+    Ok(version)
+}
+
+async fn register_until_answered(front: &Front, node: &Registrant) -> Result<u64, NodeFailure> {
+    let mut pause = RETRY_PAUSE.start;
     loop {
         let mut attempt = Err(ApiError::no_leader(METADATA_GROUP));
         if front.router.groups().get(GroupId::METADATA).is_some() {
-            attempt = propose(&front, node.clone()).await;
+            attempt = propose(front, node.clone()).await;
         }
         // The leader can't reach a replica whose node has another address than before, so that one never hears who leads.
         if attempt.as_ref().is_err_and(|error| !is_final(error.reason())) {
-            attempt = ask_voters(&front, &node).await;
+            attempt = ask_voters(front, node).await;
         }
         match attempt {
             Ok(version) => {
                 info!("node registered");
-                if has_moved {
-                    announce(&front, &node).await;
-                }
                 return Ok(version);
             }
-            Err(error) if is_final(error.reason()) && !is_passing(&front, error.reason()) => {
+            Err(error) if is_final(error.reason()) && !is_passing(front, error.reason()) => {
                 return Err(NodeFailure::new(error.reason(), error.message()));
             }
             Err(error) => debug!(reason = %error.reason(), "not registered yet; trying again"),
         }
         // Other nodes don't talk consensus with a disk that they don't know, so that a node whose disk was replaced
         // would wait for ever; their maps tell it why.
-        if let Some(rejected) = rejected_elsewhere(&front, &node).await {
+        if let Some(rejected) = rejected_elsewhere(front, node).await {
             return Err(rejected);
         }
         tokio::time::sleep(jittered(pause)).await;
         pause = (pause * 2).min(RETRY_PAUSE.end);
+    }
+}
+
+/// Announces a new address again and again. The majority that has to record it may need this node, and may include a voter that the
+/// cluster map doesn't list yet. A newer map with the old address undoes an announcement.
+async fn keep_announcing(front: &Front, node: &Registrant) -> Infallible {
+    loop {
+        announce(front, node).await;
+        tokio::time::sleep(jittered(RETRY_PAUSE.end)).await;
     }
 }
 

@@ -240,6 +240,11 @@ impl Cluster {
         self.folder.path().join(format!("node-{id}"))
     }
 
+    /// Gives a stopped node another peer address for its next start.
+    pub fn change_peer_address(&mut self, id: u64) {
+        self.places.iter_mut().find(|place| place.id == id).unwrap().peer = self.env.reserve();
+    }
+
     /// Empties the data folder of a node that is stopped.
     pub fn lose_disk(&self, id: u64) {
         std::fs::remove_dir_all(self.data_dir(id)).unwrap();
