@@ -82,6 +82,12 @@ async fn founders_that_were_replaced_found_no_second_cluster() {
 
     cluster.start_node(2).await;
     cluster.start_node(3).await;
+    for id in [2, 3] {
+        let refused = tokio::time::timeout(nodes::PATIENCE, cluster.nodes[&id].failed()).await;
+        let failure = refused.expect("the node was accepted by a second cluster");
+        assert_eq!(failure.reason.as_str(), "NODE_REMOVED", "{failure}");
+    }
+    nodes::create(&first, "papers", 1).await;
     for attempt in 0..4 {
         let topic = v1::Topic { name: format!("new-{attempt}"), partitions: Some(1), ..Default::default() };
         let request = v1::CreateTopicRequest { topic: Some(topic), request_id: String::new() };

@@ -297,7 +297,7 @@ pub(crate) const ROWS: &[Row] = &[
     test(
         "founded-unasked",
         (5, "server", "identity::founders_that_were_replaced_found_no_second_cluster"),
-        "a second cluster takes topics",
+        "accepted by a second cluster",
         180,
     ),
     test(
