@@ -330,7 +330,7 @@ pub enum Action {
         node: u64,
         /// Memory that a process of it held.
         resident_kib: u64,
-        /// Files and connections that a process of it had open, without RocksDB's table files.
+        /// Files and connections that a process of it had open, without RocksDB's table and blob files.
         open_files: u64,
         /// Panics in its log.
         panics: u64,

@@ -250,6 +250,9 @@ impl Sent {
 /// Longest pause after a read that found nothing. The first read may precede the first message, and a short run needs one with content.
 const EMPTY_READ_PAUSE_MAX: Duration = Duration::from_secs(7);
 
+/// A pause of this length or more ends with the load, so that it doesn't hold up the end of the run.
+const LONG_PAUSE: Duration = Duration::from_secs(20);
+
 /// Reads everything to the end, again and again.
 async fn read_snapshots(course: Course, process: &'static str, load: Load) {
     let _work = course.begin_work(process);
@@ -258,7 +261,12 @@ async fn read_snapshots(course: Course, process: &'static str, load: Load) {
         let messages = read(&course, process, Purpose::Snapshot, PATIENCE).await;
         let pause = Duration::from_millis(fastrand::u64(load.snapshot_pause_ms.clone()));
         let pause = if messages == 0 { pause.min(EMPTY_READ_PAUSE_MAX) } else { pause };
-        tokio::time::sleep(pause + load.snapshot_pause_each * messages).await;
+        let pause = pause + load.snapshot_pause_each * messages;
+        if pause < LONG_PAUSE {
+            tokio::time::sleep(pause).await;
+        } else {
+            let _ = tokio::time::timeout(pause, course.reached(Stage::Drain)).await;
+        }
     }
 }
 

@@ -317,8 +317,8 @@ impl Node {
     }
 }
 
-/// Whether an open file is a table or blob file of RocksDB, which keeps thousands of them open by design. One that was deleted doesn't
-/// count as such: the kernel appends ` (deleted)` to its name.
+/// Whether an open file is a table or blob file of RocksDB, which keeps thousands of them open by design. A deleted one is not, and
+/// counts towards the limit: the kernel appends ` (deleted)` to its name.
 fn is_table_file(target: &Path) -> bool {
     target.extension().is_some_and(|extension| extension == "sst" || extension == "blob")
 }
