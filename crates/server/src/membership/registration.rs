@@ -75,8 +75,8 @@ async fn register_until_answered(front: &Front, node: &Registrant) -> Result<u64
     }
 }
 
-/// Announces a new address again and again. The majority that has to record it may need this node, and may include a voter that the
-/// cluster map doesn't list yet. A newer map with the old address undoes an announcement.
+/// Announces a new address to all nodes: the majority that has to record it may need this node, and a voter that the cluster map doesn't
+/// list yet. Repeats, because a newer map with the old address undoes an announcement.
 async fn keep_announcing(front: &Front, node: &Registrant) -> Infallible {
     loop {
         announce(front, node).await;
