@@ -3,7 +3,7 @@
 mod leases;
 mod pause;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use quorate_model::Reason;
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::subscribe_request::{Open, Request};
 use quorate_proto::v1::subscribe_response::Response;
+use rustc_hash::FxHashMap;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
@@ -50,7 +51,7 @@ pub(super) struct Worker {
     events: mpsc::Receiver<StreamEvent>,
     output: mpsc::UnboundedSender<Result<Delivery, ClientError>>,
     hands: BTreeMap<HandId, Held>,
-    by_ack_id: HashMap<String, HandId>,
+    by_ack_id: FxHashMap<String, HandId>,
     batches: Batches,
     next_hand: HandId,
     /// For the deliveries that are handed out. Knows what the application has taken of them.
@@ -82,7 +83,7 @@ impl Worker {
             events,
             output,
             hands: BTreeMap::new(),
-            by_ack_id: HashMap::new(),
+            by_ack_id: FxHashMap::default(),
             batches: Batches::default(),
             next_hand: HandId::default(),
             control,

@@ -1,7 +1,7 @@
 //! One subscriber's stream: deliveries and answers out, credit and what became of deliveries in.
 
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use futures::stream::{BoxStream, StreamExt};
@@ -9,6 +9,7 @@ use quorate_model::{AckId, ClusterMap, PartitionId, Reason, SubscriptionInfo};
 use quorate_proto::v1;
 use quorate_proto::v1::subscribe_request::Request as Wire;
 use quorate_proto::v1::subscribe_response::Response as Content;
+use rustc_hash::FxHashSet;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
@@ -91,7 +92,7 @@ struct Stored {
     /// Number of deliveries that the application has taken.
     taken: u64,
     /// Those of them that it hasn't settled.
-    in_work: HashSet<Lease>,
+    in_work: FxHashSet<Lease>,
 }
 
 /// A delivery, among those of one subscription: its partition, and the leader's term and number for it.

@@ -137,6 +137,10 @@ impl Records {
 
     /// Reads the messages at these positions, in the same order. Each has a result of its own.
     pub(super) async fn at(&mut self, positions: &[Position]) -> Result<Vec<Result<Record, ApiError>>, ApiError> {
+        let recent = positions.iter().map(|position| self.kept(position.offset()).cloned().map(Ok));
+        if let Some(records) = recent.collect() {
+            return Ok(records);
+        }
         let is_sought = |position: &&Position| position.lane != Lane::LOG && self.kept(position.offset()).is_none();
         let sought: Vec<Position> = positions.iter().filter(is_sought).copied().collect();
         let mut rows = BTreeMap::new();
