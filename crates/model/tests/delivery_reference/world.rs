@@ -272,7 +272,10 @@ impl World {
             self.reference.at(position.offset()).certain.failed + u32::from(expected.outcomes == [Outcome::Done]);
         self.asked.insert(waiter, Asked { what, position, outcomes: expected.outcomes, failed });
         match what {
-            Saying::Ack => self.dispatcher.acknowledge(lease, position, waiter),
+            Saying::Ack => {
+                lease.into_iter().for_each(|lease| self.dispatcher.time_ack(lease, now_ms));
+                self.dispatcher.acknowledge(lease, position, waiter);
+            }
             Saying::Nack { pause_ms } => {
                 let returned = Return::Failed { pause_ms, error: String::new() };
                 self.dispatcher.give_back(lease, position, returned, (now_ms, 0), waiter);

@@ -378,11 +378,14 @@ impl Desk {
                 }
             }
             Order::Settled(positions) => self.dispatcher.settled_by_transaction(&positions),
-            Order::Say { say, questions } => questions.into_iter().for_each(|question| self.hear(&say, question)),
+            Order::Say { say, questions } => {
+                let now_ms = self.clock.now_ms();
+                questions.into_iter().for_each(|question| self.hear(&say, question, now_ms));
+            }
         }
     }
 
-    fn hear(&mut self, say: &Say, question: Question) {
+    fn hear(&mut self, say: &Say, question: Question, now_ms: u64) {
         let delivery = question.delivery;
         let AckId { position, generation, term, .. } = delivery;
         // Whoever delivered it leads in this node's place, which will hear of it.
@@ -400,7 +403,9 @@ impl Desk {
         let waiter = WaiterId(self.last_waiter);
         self.waiters.insert(waiter, question);
         let lease: Option<LeaseId> = (term == self.term).then_some(delivery.lease);
-        let now_ms = self.clock.now_ms();
+        if let (Say::Ack | Say::AckInOrder, Some(lease)) = (say, lease) {
+            self.dispatcher.time_ack(lease, now_ms);
+        }
         match say {
             Say::Ack => self.dispatcher.acknowledge(lease, position, waiter),
             Say::AckInOrder => {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
+use super::pace::Pace;
 use super::{LeaseId, SessionId};
 use crate::sabotage::{Bug, is_planted};
 
@@ -24,6 +25,7 @@ pub(super) struct Hand {
     has_store: bool,
     /// Whether the first delivery counts as an attempt although the application wasn't heard to have got it.
     first_counts: bool,
+    pace: Pace,
 }
 
 impl Hand {
@@ -39,8 +41,12 @@ impl Hand {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Sessions {
     sessions: BTreeMap<SessionId, Hand>,
-    /// Who got a message last: the next one is the next one's.
+    /// The session that got the last message.
     last: SessionId,
+    /// Messages left in its turn.
+    turn_left: u64,
+    /// Messages in a turn. The same for all sessions, which keeps their shares even.
+    turn: u64,
 }
 
 impl Sessions {
@@ -56,6 +62,7 @@ impl Sessions {
             begun,
             has_store,
             first_counts,
+            pace: Pace::default(),
         });
     }
 
@@ -88,18 +95,38 @@ impl Sessions {
 
     /// Whose turn it is, leaving out some.
     pub(super) fn next(&self, without: &BTreeSet<SessionId>) -> Option<SessionId> {
-        let behind = (Bound::Excluded(self.last), Bound::Unbounded);
+        let from = if self.turn_left > 0 { Bound::Included(self.last) } else { Bound::Excluded(self.last) };
+        let behind = (from, Bound::Unbounded);
         let mut turns = self.sessions.range(behind).chain(self.sessions.range(..=self.last));
         turns.find(|(session, _)| !without.contains(session)).map(|(session, _)| *session)
     }
 
-    /// A session gets a message.
+    /// Passes the turn to the next session, and sets the length of turns by the slowest one.
+    pub(super) fn begin_round(&mut self, now_ms: u64) {
+        self.turn = self.sessions.values_mut().map(|hand| hand.pace.longest_turn(now_ms)).min().unwrap_or(1);
+        self.turn_left = 0;
+    }
+
+    /// Counts a message that goes to `receiver` in the turn of `due`. One that follows its ordering key to another session ends the turn.
+    pub(super) fn advance(&mut self, due: SessionId, receiver: SessionId) {
+        let left = if receiver == self.last && self.turn_left > 0 { self.turn_left } else { self.turn };
+        self.turn_left = if receiver == due { left.saturating_sub(1) } else { 0 };
+        self.last = receiver;
+    }
+
+    /// Counts an ack towards a session's speed.
+    pub(super) fn count_ack(&mut self, session: SessionId, delivered_ms: u64, now_ms: u64) {
+        if let Some(hand) = self.sessions.get_mut(&session) {
+            hand.pace.count_ack(delivered_ms, now_ms);
+        }
+    }
+
+    /// Records a delivery to a session.
     pub(super) fn hand(&mut self, session: SessionId, lease: LeaseId, bytes: u32) {
         if let Some(hand) = self.sessions.get_mut(&session) {
             hand.leases.insert(lease);
             hand.bytes += u64::from(bytes);
         }
-        self.last = session;
     }
 
     /// A session has a message no more.

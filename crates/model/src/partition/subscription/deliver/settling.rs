@@ -33,6 +33,13 @@ impl Dispatcher {
         self.answer_when_certain(waiter, Outcome::Done);
     }
 
+    /// Measures the speed of a subscriber by an ack that arrives at `now_ms`. Called before the ack ends its lease.
+    pub fn time_ack(&mut self, lease: LeaseId, now_ms: u64) {
+        if let Some(held) = self.leases.get(lease) {
+            self.sessions.count_ack(held.session, held.delivered_ms, now_ms);
+        }
+    }
+
     /// Acknowledges a message only while its lease lasts, and only after the earlier ones of its ordering key. Returns `false` if it has
     /// to wait for those: the waiter gets no answer then, and the acknowledgement takes effect with theirs.
     pub fn acknowledge_in_order(&mut self, lease: Option<LeaseId>, position: Position, waiter: WaiterId) -> bool {

@@ -81,3 +81,76 @@ fn a_message_that_expires_while_it_is_read_is_recalled_and_holds_up_no_other() {
         assert_eq!(dispatcher.settlement(true).map(|it| (it.expired, it.dead.len())), Some((1, 0)));
     }
 }
+
+/// A subscription whose subscribers have unlimited credit.
+struct Queue {
+    dispatcher: Dispatcher,
+    /// The time that each subscriber needs for a message.
+    handling_us: Vec<u64>,
+    published: u64,
+    now_ms: u64,
+}
+
+impl Queue {
+    /// A queue that has had a batch of `batch` messages every 30 ms for three seconds.
+    fn busy(handling_us: &[u64], batch: u64) -> Self {
+        let rules =
+            Rules { ack_deadline_ms: 60_000, retry: RetryPolicy::Immediate, ordered: false, max_attempts: None };
+        let state = SubscriptionState::new(Offset::ZERO);
+        let dispatcher = Dispatcher::new(SubscriptionId::new(1), rules, Bounds::among(1), &state, LeaseId(1));
+        let mut queue = Self { dispatcher, handling_us: Vec::new(), published: 0, now_ms: 0 };
+        handling_us.iter().for_each(|handling_us| queue.join(*handling_us));
+        (0..100).for_each(|_| _ = queue.shares(30, batch));
+        queue
+    }
+
+    fn join(&mut self, handling_us: u64) {
+        self.handling_us.push(handling_us);
+        self.dispatcher.join(SessionId(self.handling_us.len() as u64));
+    }
+
+    /// Delivers and acknowledges a batch after a pause. Returns the subscribers' shares of it, smallest first.
+    fn shares(&mut self, pause_ms: u64, batch: u64) -> Vec<u64> {
+        let (place, parcel) = (|at| Place::at(Offset::new(at)), Parcel { bytes: 5, expires_ms: 0 });
+        let offsets = self.published..self.published + batch;
+        (self.published, self.now_ms) = (offsets.end, self.now_ms + pause_ms);
+        let candidates: Vec<_> = offsets.clone().map(|at| Candidate { place: place(at), parcel, key: None }).collect();
+        self.dispatcher.offer(Lane::LOG, place(offsets.start)..place(offsets.end), &candidates);
+        let mut shares = vec![0; self.handling_us.len()];
+        for delivery in self.dispatcher.take(self.now_ms, &mut Endless, |_| false) {
+            let index = usize::try_from(delivery.session.0 - 1).expect("a small number");
+            shares[index] += 1;
+            self.dispatcher.time_ack(delivery.lease, self.now_ms + 1 + shares[index] * self.handling_us[index] / 1_000);
+            self.dispatcher.acknowledge(Some(delivery.lease), delivery.position, WaiterId(0));
+        }
+        shares.sort_unstable();
+        shares
+    }
+}
+
+#[test]
+fn fast_and_busy_subscribers_get_whole_batches() {
+    assert_eq!(Queue::busy(&[10; 4], 100).shares(30, 100), [0, 0, 0, 100]);
+}
+
+#[test]
+fn a_turn_is_no_more_than_20_ms_of_work() {
+    assert_eq!(Queue::busy(&[1_000; 4], 76).shares(30, 40), [0, 2, 19, 19]);
+}
+
+#[test]
+fn one_slow_subscriber_keeps_turns_short_for_all() {
+    assert_eq!(Queue::busy(&[10, 10, 10, 20_000], 100).shares(30, 100), [25; 4]);
+}
+
+#[test]
+fn a_new_subscriber_gets_an_even_share_at_once() {
+    let mut queue = Queue::busy(&[10], 100);
+    queue.join(10);
+    assert_eq!(queue.shares(30, 100), [50, 50]);
+}
+
+#[test]
+fn jobs_after_a_pause_are_spread_evenly_although_earlier_ones_were_quick() {
+    assert_eq!(Queue::busy(&[10; 4], 100).shares(500, 8), [2; 4]);
+}

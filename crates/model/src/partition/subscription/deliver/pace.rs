@@ -1,0 +1,56 @@
+//! How many messages a subscriber can be given in a row (ADR 0033).
+//!
+//! Round robin by single messages splits each batch among all subscribers, and every part costs a delivery, an ack and an answer on the
+//! network. So turns grow longer while all subscribers are fast and busy.
+
+/// The longest time that a subscriber should need for the messages of one turn.
+const WORK_MS: u64 = 20;
+
+/// The period over which acks are counted. A turn has no more messages than a period had acks, so the jobs of a quiet queue are spread one
+/// by one, however quick the previous job was.
+const SAMPLE_MS: u64 = 250;
+
+/// The speed at which one session acknowledges the messages of one partition.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Pace {
+    /// Consecutive acks of messages that were delivered at the same time.
+    delivery: Acks,
+    /// Messages that the session has shown to handle in [`WORK_MS`].
+    speed: u64,
+    /// Acks of the current period.
+    sample: Acks,
+    /// Acks of the previous period.
+    load: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Acks {
+    since_ms: u64,
+    count: u64,
+}
+
+impl Pace {
+    /// Counts an ack that arrives at `now_ms`.
+    pub(super) fn count_ack(&mut self, delivered_ms: u64, now_ms: u64) {
+        if self.delivery.since_ms != delivered_ms {
+            self.delivery = Acks { since_ms: delivered_ms, count: 0 };
+        }
+        self.delivery.count += 1;
+        self.sample.count += 1;
+        let elapsed_ms = now_ms.saturating_sub(delivered_ms).max(1);
+        let speed = self.delivery.count * WORK_MS / elapsed_ms;
+        // The time of a short delivery is mostly the network's, so only a late ack lowers the estimate.
+        self.speed = if elapsed_ms > WORK_MS { speed } else { speed.max(self.speed) };
+    }
+
+    /// The longest turn that suits the session at `now_ms`: at least 1.
+    pub(super) fn longest_turn(&mut self, now_ms: u64) -> u64 {
+        let elapsed_ms = now_ms.saturating_sub(self.sample.since_ms);
+        if elapsed_ms >= SAMPLE_MS {
+            let was_idle = elapsed_ms >= 2 * SAMPLE_MS;
+            self.load = if was_idle { 0 } else { self.sample.count * SAMPLE_MS / elapsed_ms };
+            self.sample = Acks { since_ms: now_ms, count: 0 };
+        }
+        self.speed.min(self.load).max(1)
+    }
+}
