@@ -216,7 +216,7 @@ fn load(seed: u64, job: Job, weight: Weight) -> Load {
         attempt_ms: if job == Job::Retries { 1..=20 } else { 3_000..=3_000 },
         // Each reads everything, and all of it is kept for the checkers.
         snapshot_pause_ms: if light { 1_000..3_000 } else { 10_000..20_000 },
-        snapshot_pause_each: Duration::from_micros(if light { 100 } else { 0 }),
+        snapshot_pause_each: Duration::from_micros(100),
     }
 }
 

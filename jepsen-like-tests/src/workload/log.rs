@@ -250,7 +250,7 @@ impl Sent {
 /// Longest pause after a read that found nothing. The first read may precede the first message, and a short run needs one with content.
 const EMPTY_READ_PAUSE_MAX: Duration = Duration::from_secs(7);
 
-/// A pause of this length or more ends with the load, so that it doesn't hold up the end of the run.
+/// A pause of this length or more is cut short when the drain begins, so that it doesn't hold up the end of the run.
 const LONG_PAUSE: Duration = Duration::from_secs(20);
 
 /// Reads everything to the end, again and again.
