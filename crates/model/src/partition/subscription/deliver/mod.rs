@@ -352,7 +352,7 @@ impl Dispatcher {
         is_deleted: impl Fn(Offset) -> bool,
     ) -> Vec<Delivery> {
         self.round += 1;
-        self.sessions.begin_round(now_ms);
+        self.sessions.begin_round(now_ms, self.rules.ordered);
         self.make_due(now_ms);
         let time_of_day_ms = self.time_of_day_ms.unwrap_or(now_ms);
         let (mut deliveries, mut without, mut keys_in_vain) = (Vec::new(), BTreeSet::new(), None);
@@ -377,7 +377,7 @@ impl Dispatcher {
             }
             match (self.who_gets(next.key, session), next.key) {
                 (Some(gets), _) if credits.spend(gets, next.parcel.bytes) => {
-                    self.sessions.advance(session, gets);
+                    self.sessions.advance(gets);
                     deliveries.push(self.deliver(gets, position, next, now_ms));
                 }
                 (Some(gets), None) => {

@@ -15,7 +15,7 @@ const SAMPLE_MS: u64 = 250;
 pub(super) struct Pace {
     /// Consecutive acks of messages that were delivered at the same time.
     delivery: Acks,
-    /// Messages that the session has shown to handle in [`WORK_MS`].
+    /// Messages that the session would acknowledge in [`WORK_MS`], at the rate of its recent deliveries.
     speed: u64,
     /// Acks of the current period.
     sample: Acks,

@@ -45,7 +45,7 @@ pub(super) struct Sessions {
     last: SessionId,
     /// Messages left in its turn.
     turn_left: u64,
-    /// Messages in a turn. The same for all sessions, which keeps their shares even.
+    /// Messages in a turn. The same for all sessions.
     turn: u64,
 }
 
@@ -101,17 +101,18 @@ impl Sessions {
         turns.find(|(session, _)| !without.contains(session)).map(|(session, _)| *session)
     }
 
-    /// Passes the turn to the next session, and sets the length of turns by the slowest one.
-    pub(super) fn begin_round(&mut self, now_ms: u64) {
-        self.turn = self.sessions.values_mut().map(|hand| hand.pace.longest_turn(now_ms)).min().unwrap_or(1);
+    /// Passes the turn to the next session, and sets the length of turns by the slowest one. With ordering keys a turn is one message:
+    /// later messages follow their key, so a longer turn could claim all keys.
+    pub(super) fn begin_round(&mut self, now_ms: u64, is_ordered: bool) {
+        let longest = self.sessions.values_mut().map(|hand| hand.pace.longest_turn(now_ms));
+        self.turn = if is_ordered { 1 } else { longest.min().unwrap_or(1) };
         self.turn_left = 0;
     }
 
-    /// Counts a message that goes to `receiver` in the turn of `due`. One that follows its ordering key to another session ends the turn.
-    pub(super) fn advance(&mut self, due: SessionId, receiver: SessionId) {
-        let left = if receiver == self.last && self.turn_left > 0 { self.turn_left } else { self.turn };
-        self.turn_left = if receiver == due { left.saturating_sub(1) } else { 0 };
-        self.last = receiver;
+    /// Counts a message towards the turn of the session that gets it.
+    pub(super) fn advance(&mut self, session: SessionId) {
+        let left = if session == self.last && self.turn_left > 0 { self.turn_left } else { self.turn };
+        (self.last, self.turn_left) = (session, left.saturating_sub(1));
     }
 
     /// Counts an ack towards a session's speed.

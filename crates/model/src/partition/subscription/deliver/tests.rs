@@ -139,6 +139,13 @@ fn a_turn_is_no_more_than_20_ms_of_work() {
 }
 
 #[test]
+fn an_ordered_subscription_hands_out_one_message_per_turn() {
+    let mut queue = Queue::busy(&[10; 4], 100);
+    queue.dispatcher.set_rules(Rules { ordered: true, ..queue.dispatcher.rules.clone() });
+    assert_eq!(queue.shares(30, 100), [25; 4]);
+}
+
+#[test]
 fn one_slow_subscriber_keeps_turns_short_for_all() {
     assert_eq!(Queue::busy(&[10, 10, 10, 20_000], 100).shares(30, 100), [25; 4]);
 }
