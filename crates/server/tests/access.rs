@@ -137,6 +137,7 @@ async fn no_call_is_answered_without_a_key_or_beyond_its_rights() {
     }
     for_every_key.sort_unstable();
     assert_eq!(for_every_key, FOR_EVERY_KEY);
+    cluster.stop().await;
 }
 
 /// Tokens of an identity provider count as long as they are valid, with the rights of the caller's groups.
@@ -239,6 +240,7 @@ async fn a_refusal_reads_the_same_whether_the_thing_exists_or_not() {
     assert_eq!(names, ["pay.in"]);
     let request = with_key(&clerk, v1::ListTopicsRequest::default());
     assert_eq!(nodes::topics(&address).await.list_topics(request).await.unwrap().into_inner().topics.len(), 1);
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -259,6 +261,7 @@ async fn keys_and_grants_count_at_every_node_at_once_and_end_streams_when_they_g
         let ended = tokio::time::timeout(PATIENCE, messages.message()).await.unwrap().unwrap_err();
         assert_eq!(refusal(&ended).1, "UNAUTHENTICATED", "{ended}");
     }
+    cluster.stop().await;
 }
 
 /// Opens a stream of the topic `orders` that stays open. When a cluster is closed, its nodes change over to TLS, which interrupts the
@@ -320,6 +323,7 @@ async fn a_stream_needs_its_grant_from_the_first_message_to_the_last() {
     for ended in ends {
         assert_eq!(refusal(&ended).1, "PERMISSION_DENIED", "{ended}");
     }
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -333,6 +337,7 @@ async fn a_node_that_was_down_while_the_cluster_was_closed_lets_nobody_in() {
     let request = v1::DeleteTopicRequest { name: "orders".to_owned(), ..Default::default() };
     let refused = nodes::topics(&third.client).await.delete_topic(request).await.unwrap_err();
     assert_eq!(refusal(&refused).1, "UNAUTHENTICATED");
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -355,4 +360,5 @@ async fn an_auditor_loses_the_audit_log_with_the_role_in_every_mode() {
         let ended = nodes::eventually("the stream ends", async || events.message().await.err()).await;
         assert!(ended.message().contains("quorate access grant key:auditor auditor --on '*'"), "{ended}");
     }
+    cluster.stop().await;
 }
