@@ -344,7 +344,7 @@ impl Dispatcher {
         self.sessions.begin(session, upto);
     }
 
-    /// Hands out what is ready, by turns to those with credit; what was deleted is done with, and costs nobody's.
+    /// Delivers ready messages round robin to sessions with credit. Deleted messages are settled, and use no credit.
     pub fn take(
         &mut self,
         now_ms: u64,

@@ -39,7 +39,7 @@ impl Pace {
         self.sample.count += 1;
         let elapsed_ms = now_ms.saturating_sub(delivered_ms).max(1);
         let speed = self.delivery.count * WORK_MS / elapsed_ms;
-        // The time of a short delivery is mostly the network's, so only a late ack lowers the estimate.
+        // Network latency makes a few messages look slow, so only an ack later than `WORK_MS` lowers the estimate.
         self.speed = if elapsed_ms > WORK_MS { speed } else { speed.max(self.speed) };
     }
 

@@ -101,7 +101,7 @@ impl Sessions {
         turns.find(|(session, _)| !without.contains(session)).map(|(session, _)| *session)
     }
 
-    /// Passes the turn to the next session, and sets the length of turns by the slowest one. With ordering keys a turn is one message:
+    /// Passes the turn to the next session, and sets the length of turns by the slowest one. In an ordered subscription it is one message:
     /// later messages follow their key, so a longer turn could claim all keys.
     pub(super) fn begin_round(&mut self, now_ms: u64, is_ordered: bool) {
         let longest = self.sessions.values_mut().map(|hand| hand.pace.longest_turn(now_ms));
