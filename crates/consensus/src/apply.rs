@@ -8,11 +8,11 @@
 //! A partition's snapshot is not its newest checkpoint but the one that was kept where the log begins: a follower
 //! that the log no longer reaches gets that one and then the log, as any other follower does (ADR 0011).
 
-use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{io, iter};
 
 use bytes::Bytes;
-use futures::{Stream, StreamExt};
+use futures::{FutureExt as _, Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use quorate_model::level::command_level;
@@ -345,11 +345,13 @@ impl RaftStateMachine<Types> for StateMachine {
     where
         S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
     {
-        let mut chunks = entries.ready_chunks(APPLY_CHUNK);
-        while let Some(chunk) = chunks.next().await {
-            let mut segments = Vec::new();
-            let mut replies = Vec::with_capacity(chunk.len());
-            for item in chunk {
+        let mut entries = entries.fuse();
+        while let Some(first) = entries.next().await {
+            let (mut segments, mut replies) = (Vec::new(), Vec::new());
+            // Add the entries that are ready now; the `await` above polls a pending read again. `ready_chunks` would allocate room for
+            // a whole chunk, and most chunks are one entry.
+            let ready = iter::from_fn(|| entries.next().now_or_never().flatten());
+            for item in iter::once(first).chain(ready).take(APPLY_CHUNK) {
                 let (entry, responder) = item?;
                 let reply = self.apply_entry(entry, &mut segments)?;
                 if let (None, Machine::Partition(partition)) = (&responder, &mut *self.machine()) {

@@ -51,7 +51,7 @@ struct Inner {
     members: watch::Sender<Vec<Replica>>,
     /// Commands are submitted in turn. Holds until when the last refusal to renew the lease stands.
     turn: tokio::sync::Mutex<Option<Instant>>,
-    running: RwLock<Running>,
+    running: RwLock<Arc<Running>>,
     published: Arc<Published>,
     leadership: watch::Sender<Leadership>,
     /// The last term whose leader is gone for good.
@@ -61,8 +61,7 @@ struct Inner {
     peers: Peers,
 }
 
-/// What a rebuild replaces.
-#[derive(Clone)]
+/// The parts of a replica that a rebuild replaces.
 pub(crate) struct Running {
     pub(crate) raft: Raft,
     pub(crate) records: RecordReader,
@@ -191,7 +190,7 @@ impl RaftGroup {
         let leadership = watch::Sender::new(Leadership::default());
         let (id, replica) = (spec.group, spec.replica);
         let (placement, members) = (RwLock::new(spec.placement.clone()), watch::Sender::new(Vec::new()));
-        let (turn, running) = (tokio::sync::Mutex::default(), RwLock::new(running));
+        let (turn, running) = (tokio::sync::Mutex::default(), RwLock::new(Arc::new(running)));
         let (abandoned_term, doubted_term) = (AtomicU64::new(0), AtomicU64::new(0));
         let inner = Inner {
             id,
@@ -233,7 +232,8 @@ impl RaftGroup {
         {
             let mut refused_until = self.inner.turn.lock().await;
             self.renew_lease(&mut refused_until).await;
-            self.raft().client_write_ff(Command(command), Some(responder)).await.map_err(|_| ProposeError::Stopped)?;
+            let raft = &self.running().raft;
+            raft.client_write_ff(Command(command), Some(responder)).await.map_err(|_| ProposeError::Stopped)?;
         }
         let group = self.clone();
         let pending = async move {
@@ -259,14 +259,14 @@ impl RaftGroup {
         if self.lease_is_fresh() || refused_until.is_some_and(|until| now < until) {
             return;
         }
-        let renewed = tokio::time::timeout(LEASE_RENEWAL_TIMEOUT, self.read_barrier()).await;
+        // Boxed: this wait is rare, and would make the future of every write larger.
+        let renewed = Box::pin(tokio::time::timeout(LEASE_RENEWAL_TIMEOUT, self.read_barrier())).await;
         // Without a majority the write itself will be refused; those that wait behind it needn't ask again.
         *refused_until = (!matches!(renewed, Ok(Ok(())))).then(|| Instant::now() + LEASE_RENEWAL_TIMEOUT);
     }
 
     fn lease_is_fresh(&self) -> bool {
-        let raft = self.raft();
-        let metrics = raft.metrics();
+        let metrics = self.running().raft.metrics();
         let metrics = metrics.borrow_watched();
         let half = Duration::from_millis(LEASE_MS / 2);
         metrics.state != openraft::ServerState::Leader
@@ -405,15 +405,15 @@ impl RaftGroup {
     }
 
     pub(crate) fn raft(&self) -> Raft {
-        self.running().raft
+        self.running().raft.clone()
     }
 
-    pub(crate) fn running(&self) -> Running {
-        self.inner.running.read().unwrap_or_else(PoisonError::into_inner).clone()
+    pub(crate) fn running(&self) -> Arc<Running> {
+        Arc::clone(&self.inner.running.read().unwrap_or_else(PoisonError::into_inner))
     }
 
     pub(crate) fn replace_running(&self, running: Running) {
-        *self.inner.running.write().unwrap_or_else(PoisonError::into_inner) = running;
+        *self.inner.running.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(running);
     }
 
     pub(crate) fn published(&self) -> &Arc<Published> {

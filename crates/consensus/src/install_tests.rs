@@ -28,7 +28,7 @@ use crate::{DetectionSettings, RaftGroup};
 
 /// A leader with a log of its own, over what the follower had when it was left alone.
 struct MadeUp {
-    follower: Running,
+    follower: Arc<Running>,
     replica: u64,
     term: u64,
     membership: StoredMembership,
@@ -133,7 +133,7 @@ fn watch_openraft() -> Arc<Mutex<Vec<String>>> {
 }
 
 /// The Raft of the group, once it runs.
-async fn running(group: &RaftGroup) -> Running {
+async fn running(group: &RaftGroup) -> Arc<Running> {
     let running = async {
         loop {
             let running = group.running();

@@ -9,7 +9,7 @@ use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 
 use futures::FutureExt as _;
-use futures::stream::{self, Stream, StreamExt};
+use futures::stream::{self, Stream, StreamExt, TryStreamExt};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
 use quorate_model::level::command_level;
@@ -41,7 +41,8 @@ impl LogStore {
     async fn read_some(&self, start: u64, end: u64, bytes_max: u64) -> io::Result<Vec<Entry>> {
         let stored = match self.log.cached(start..end, bytes_max) {
             Some(entries) => entries,
-            None => self.log.read(start..end, bytes_max).await.map_err(storage_io)?,
+            // Boxed, so that reads from the cache don't carry the large future of a disk read.
+            None => Box::pin(self.log.read(start..end, bytes_max)).await.map_err(storage_io)?,
         };
         stored.into_iter().map(codec::stored_to_entry).collect()
     }
@@ -115,25 +116,19 @@ impl RaftLogReader<Types> for LogStore {
         // there, and one that was purged is an error too.
         let Range { start, end } = asked(&range);
         let end = end.min(self.held().end);
-        let store = self.clone();
-        let chunks = stream::try_unfold(start, move |next| {
-            let store = store.clone();
-            async move {
-                if next >= end {
-                    return Ok(None);
-                }
-                let entries = store.read_some(next, end, APPLY_BYTES_MAX).await?;
-                let expected = next..next + entries.len() as u64;
-                if entries.is_empty() || !expected.clone().eq(entries.iter().map(|entry| entry.log_id.index)) {
-                    return Err(io::Error::other(format!("the log lacks entries of {expected:?}, up to {end}")));
-                }
-                Ok(Some((entries, expected.end)))
+        let store = &*self;
+        let chunks = stream::try_unfold(start, move |next| async move {
+            if next >= end {
+                return Ok(None);
             }
+            let entries = store.read_some(next, end, APPLY_BYTES_MAX).await?;
+            let expected = next..next + entries.len() as u64;
+            if entries.is_empty() || !expected.clone().eq(entries.iter().map(|entry| entry.log_id.index)) {
+                return Err(io::Error::other(format!("the log lacks entries of {expected:?}, up to {end}")));
+            }
+            Ok(Some((stream::iter(entries).map(io::Result::Ok), expected.end)))
         });
-        Box::pin(chunks.flat_map(|chunk: io::Result<Vec<Entry>>| match chunk {
-            Ok(entries) => stream::iter(entries.into_iter().map(Ok).collect::<Vec<_>>()),
-            Err(error) => stream::iter(vec![Err(error)]),
-        }))
+        Box::pin(chunks.try_flatten())
     }
 }
 

@@ -18,7 +18,7 @@ impl RaftGroup {
     /// The reader of this replica's log. Callers must stay within the applied entries.
     #[must_use]
     pub fn records(&self) -> RecordReader {
-        self.running().records
+        self.running().records.clone()
     }
 
     /// Applied record batches from the one that holds `from` on, about `bytes_max` bytes of them, at least one
@@ -67,7 +67,7 @@ impl RaftGroup {
         let (seen, mut found, periods) = looked.unwrap_or_default();
         let missing: Vec<u128> = ids.iter().copied().filter(|id| !found.contains_key(id)).collect();
         if let Some(periods) = periods.filter(|_| !missing.is_empty()) {
-            let store = self.running().store;
+            let store = &self.running().store;
             found.extend(store.find_ids(periods, &missing).await.map_err(ReadRecordsError::from)?);
         }
         Ok((seen, found))
@@ -78,7 +78,7 @@ impl RaftGroup {
     /// # Errors
     /// If the storage can't be read.
     pub async fn lane_rows(&self, positions: &[Position]) -> Result<Vec<Option<LaneRow>>, ReadError> {
-        let store = self.running().store;
+        let store = &self.running().store;
         Ok(store.lane_rows(positions).await.map_err(ReadRecordsError::from)?)
     }
 
@@ -110,7 +110,7 @@ impl RaftGroup {
         places: Range<Place>,
         most: usize,
     ) -> Result<Vec<(Place, Option<LaneRow>)>, ReadError> {
-        let store = self.running().store;
+        let store = &self.running().store;
         Ok(store.places(lane, places, most).await.map_err(ReadRecordsError::from)?)
     }
 }

@@ -35,7 +35,7 @@ impl RaftGroup {
     /// # Errors
     /// If the storage can't be read.
     pub async fn last_event(&self, key: StreamKey, scope: &IndexScope) -> Result<Option<StreamRow>, ReadError> {
-        let store = self.running().store;
+        let store = &self.running().store;
         Ok(store.last_event(key, scope).await.map_err(ReadRecordsError::from)?)
     }
 
@@ -44,7 +44,7 @@ impl RaftGroup {
     /// # Errors
     /// If the storage can't be read.
     pub async fn events(&self, key: StreamKey, scope: &IndexScope, most: usize) -> Result<Vec<StreamRow>, ReadError> {
-        let store = self.running().store;
+        let store = &self.running().store;
         Ok(store.events(key, scope, most).await.map_err(ReadRecordsError::from)?)
     }
 

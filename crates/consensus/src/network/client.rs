@@ -144,33 +144,22 @@ impl Client {
         let holds_commits = self.group != GroupId::METADATA.get();
         let task = tokio::spawn(pump(input.fuse(), holds_commits, session.questions.clone(), window.clone()));
         let pump = Pump { task, questions: session.questions.clone() };
-        let node_lost = Unreachable::from_string("connection lost during replication");
-        let responses = stream::unfold(Some((session, pump)), move |state| {
-            let window = window.clone();
-            let node_lost = node_lost.clone();
-            let sent = sent.clone();
-            async move {
-                let (mut session, pump) = state?;
-                let Some(answer) = session.answers.recv().await else {
-                    return Some((Err(node_lost.into()), None));
-                };
-                match answer.body {
-                    Some(Body::AppendReply(reply)) => {
-                        window.answered();
-                        match append_result(reply) {
-                            Ok(Ok(matching)) => {
-                                let sent = sent.and_then(|sent| *sent.lock().unwrap_or_else(PoisonError::into_inner));
-                                Some((Ok(Ok(matching.max(sent))), Some((session, pump))))
-                            }
-                            Ok(result) => Some((Ok(result), None)),
-                            Err(error) => Some((Err(error), None)),
-                        }
-                    }
-                    Some(Body::SessionEnd(_)) => None,
-                    Some(Body::Refusal(refusal)) => Some((Err(Unreachable::from_string(refusal.reason).into()), None)),
-                    _ => Some((Err(unexpected()), None)),
+        let responses = stream::unfold(Some((session, window, sent, pump)), |mut state| async move {
+            let (session, window, sent, _pump) = state.as_mut()?;
+            let result = match session.answers.recv().await.map(|answer| answer.body) {
+                Some(Some(Body::AppendReply(reply))) => {
+                    window.answered();
+                    append_result(reply)
                 }
-            }
+                Some(Some(Body::SessionEnd(_))) => return None,
+                Some(Some(Body::Refusal(refusal))) => Err(Unreachable::from_string(refusal.reason).into()),
+                Some(_) => Err(unexpected()),
+                None => Err(Unreachable::from_string("connection lost during replication").into()),
+            };
+            // The session goes on only if the follower accepted the entries.
+            let Ok(Ok(matching)) = result else { return Some((result, None)) };
+            let sent = sent.as_ref().and_then(|sent| *sent.lock().unwrap_or_else(PoisonError::into_inner));
+            Some((Ok(Ok(matching.max(sent))), state))
         });
         Ok(responses.boxed())
     }
