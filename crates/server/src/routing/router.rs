@@ -185,7 +185,8 @@ impl Router {
                 return Err(RouteError::NotLeader(Some(leader)));
             }
             Some(Route::Remote(leader)) => {
-                self.groups.propose_at(leader.as_replica(), target.group, command, deadline.remaining()).await
+                // Boxed, so that the futures of local writes stay small.
+                Box::pin(self.groups.propose_at(leader.as_replica(), target.group, command, deadline.remaining())).await
             }
         };
         submitted.map_err(|error| self.refused(target.group, error))
