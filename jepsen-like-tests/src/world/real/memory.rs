@@ -14,16 +14,19 @@ const KERNEL_BYTES_MAX: u64 = 64 << 20;
 /// A group that a node's processes belong to from their start.
 pub(super) struct MemoryGroup {
     path: PathBuf,
+    /// Processes that had been killed for want of memory when the current one was added.
+    earlier_kills: u64,
 }
 
 impl MemoryGroup {
     pub(super) fn new(name: &str) -> io::Result<Self> {
         let path = Path::new(MEMORY_GROUPS).join(name);
         fs::create_dir(&path)?;
-        Ok(Self { path })
+        Ok(Self { path, earlier_kills: 0 })
     }
 
-    pub(super) fn add(&self, pid: u32) -> io::Result<()> {
+    pub(super) fn add(&mut self, pid: u32) -> io::Result<()> {
+        self.earlier_kills = self.failures().map_err(io::Error::other)?.1;
         fs::write(self.path.join("cgroup.procs"), pid.to_string())
     }
 
@@ -48,6 +51,11 @@ impl MemoryGroup {
     /// How often the limit was met, and how often a process was killed for it.
     pub(super) fn failures(&self) -> Result<(u64, u64), String> {
         Ok((self.figure("memory.failcnt", "")?, self.figure("memory.oom_control", "oom_kill ")?))
+    }
+
+    /// Whether the current process was killed for want of memory. A kill that is under way can end it after the limit was lifted.
+    pub(super) fn killed_process(&self) -> bool {
+        self.failures().is_ok_and(|(_, kills)| kills > self.earlier_kills)
     }
 
     fn figure(&self, file: &str, label: &str) -> Result<u64, String> {

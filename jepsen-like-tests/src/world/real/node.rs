@@ -171,7 +171,7 @@ impl Node {
         ours.for_each(|name| _ = command.env_remove(name));
         command.args(&words[1..]).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let process = command.spawn()?;
-        if let Some(memory) = &self.memory {
+        if let Some(memory) = &mut self.memory {
             memory.add(process.id())?;
         }
         self.process = Some(process);

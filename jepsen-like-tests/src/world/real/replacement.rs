@@ -48,7 +48,8 @@ impl RealWorld {
     /// If no fault explains its end.
     pub(super) fn restart_ended(&mut self, id: u64, ended: ExitStatus) -> Result<(), String> {
         let node = self.node_mut(id);
-        if node.found_nobody() || node.ended_by_full_disk() {
+        let lacked_memory = node.memory.as_ref().is_some_and(|memory| memory.killed_process());
+        if node.found_nobody() || node.ended_by_full_disk() || lacked_memory {
             return self.start(id);
         }
         if !node.is_damaged() || node.refusal().is_none() || node.damaged_lives >= DAMAGED_LIVES_MAX {
