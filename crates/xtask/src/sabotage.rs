@@ -52,7 +52,9 @@ impl Sabotage {
         let mut lines = Vec::new();
         for row in rows {
             steps.check(&format!("{}: {}", row.bug, row.rung), || {
-                let caught = trial.row(row)?;
+                let Some(caught) = trial.row(row)? else {
+                    return Ok(Done::Skipped("its test can't run on this machine; it may need root".to_owned()));
+                };
                 println!("  caught by `{}` after {:.1} s{}", row.caught_by, caught.took.as_secs_f64(), caught.seed());
                 lines.push(line(row, &caught, &bugs));
                 Ok(Done::Passed)
@@ -93,8 +95,8 @@ struct Trial {
     simulation: PathBuf,
     /// Test programs, by the name of their target.
     tests: BTreeMap<String, PathBuf>,
-    /// Whether a test passes without a bug.
-    controls: BTreeMap<(&'static str, &'static str), bool>,
+    /// How each test ends without a bug.
+    controls: BTreeMap<(&'static str, &'static str), Ended>,
 }
 
 impl Trial {
@@ -119,34 +121,38 @@ impl Trial {
         run(&mut workshop.cargo(&build), BUILD_ADVICE)
     }
 
-    fn row(&mut self, row: &Row) -> Result<Caught, Failure> {
+    /// `None`: the row's test skips itself on this machine.
+    fn row(&mut self, row: &Row) -> Result<Option<Caught>, Failure> {
         match row.rung {
             Rung::Test { target, test, .. } => self.test(row, target, test),
-            Rung::Simulation { seeds, options } => self.simulate(row, seeds, options),
+            Rung::Simulation { seeds, options } => self.simulate(row, seeds, options).map(Some),
         }
     }
 
-    fn test(&mut self, row: &Row, target: &'static str, test: &'static str) -> Result<Caught, Failure> {
+    fn test(&mut self, row: &Row, target: &'static str, test: &'static str) -> Result<Option<Caught>, Failure> {
         let missing = || Failure::new(format!("There is no test program {target}."), "Look at the table of rungs.");
         let program = self.tests.get(target).ok_or_else(missing)?.clone();
         let run = |bug: Option<&str>, outputs: &Path| {
             let mut command = Command::new(&program);
             // Not in the repository: proptest would keep what it has found beside the sources.
-            command.args([test, "--exact", "--test-threads=1"]).current_dir(outputs);
+            command.args([test, "--exact", "--test-threads=1", "--nocapture"]).current_dir(outputs);
             ended(&mut command, bug, row.limit(), &outputs.join(format!("{target}-{}.txt", bug.unwrap_or("honest"))))
         };
         if !self.controls.contains_key(&(target, test)) {
-            let control = run(None, &self.outputs)?;
-            // With a name that doesn't exist nothing runs, and that passes.
-            self.controls.insert((target, test), control.passed && control.output.contains("1 passed"));
+            self.controls.insert((target, test), run(None, &self.outputs)?);
         }
-        if !self.controls[&(target, test)] {
+        let control = &self.controls[&(target, test)];
+        // With a name that doesn't exist nothing runs, and that passes.
+        if !(control.passed && control.output.contains("1 passed")) {
             let kept = self.outputs.display();
             return Err(Failure::new(format!("{test} fails without any bug."), format!("Its output is in {kept}.")));
         }
+        if control.output.contains("skipped: ") {
+            return Ok(None);
+        }
         let sabotaged = run(Some(row.bug), &self.outputs)?;
         match judge(&sabotaged, row) {
-            Judged::Caught => Ok(Caught { took: sabotaged.took, seed: None }),
+            Judged::Caught => Ok(Some(Caught { took: sabotaged.took, seed: None })),
             other => Err(other.survived(row, &self.outputs)),
         }
     }

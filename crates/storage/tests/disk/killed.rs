@@ -18,7 +18,7 @@ const FOLDER: &str = "QUORATE_TEST_WRITER_FOLDER";
 const LEVEL: &str = "QUORATE_TEST_WRITER_LEVEL";
 /// Lives of a writer: the first ones use the write-ahead log, the others the journal.
 pub(crate) const LIVES: usize = 16;
-const LIVES_WITH_WAL: usize = 6;
+pub(crate) const LIVES_WITH_WAL: usize = 6;
 
 #[tokio::test]
 async fn a_killed_process_leaves_everything_acknowledged() {

@@ -1,5 +1,6 @@
 //! A file system of our own, as root: one that loses its power, and one that is full.
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::thread;
@@ -8,7 +9,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use quorate_storage::{Completion, StorageError};
 
-use crate::killed::{LIVES, Writer};
+use crate::killed::{LIVES, LIVES_WITH_WAL, Writer};
 use crate::logs::{self, Promises, entry, next_index, verify};
 
 /// Stops the file system as a power loss would: nothing more is written, not even its own journal.
@@ -69,11 +70,21 @@ fn run(command: &mut Command) -> bool {
 
 #[tokio::test]
 async fn a_power_cut_takes_nothing_acknowledged() {
+    cut_power(0..LIVES).await;
+}
+
+#[tokio::test]
+async fn a_power_cut_takes_nothing_from_a_folder_that_began_with_a_journal() {
+    cut_power(LIVES_WITH_WAL..LIVES).await;
+}
+
+/// Cuts the power once in each of these lives of a writer, and checks what it has acknowledged.
+async fn cut_power(lives: Range<usize>) {
     let Some(disk) = Mounted::new(512) else { return };
     let mut promises = Promises::new();
     let mut rng = Rng::with_seed(5);
     let mut acknowledged = 0;
-    for life in 0..LIVES {
+    for life in lives {
         let writer = Writer::start(&disk.path(), life);
         thread::sleep(Duration::from_millis(rng.u64(50..500)));
         writer.freeze();

@@ -87,6 +87,12 @@ const PREFIX: &str = "the recovered state is after none of the writes";
 
 pub(crate) const ROWS: &[Row] = &[
     test("ack-before-fsync", CRASH, PREFIX, 60),
+    test(
+        "ack-before-fsync",
+        (2, "disk", "mounted::a_power_cut_takes_nothing_from_a_folder_that_began_with_a_journal"),
+        "was acknowledged",
+        120,
+    ),
     test("vote-not-synced", CRASH, PREFIX, 60),
     test(
         "fsync-error-ignored",
@@ -99,6 +105,12 @@ pub(crate) const ROWS: &[Row] = &[
     test(
         "flip-taken-for-torn-tail",
         (2, "disk", "damage::damage_before_a_later_commit_is_proved_by_that_commit"),
+        "was acknowledged",
+        120,
+    ),
+    test(
+        "flip-taken-for-torn-tail",
+        (2, "disk", "damage::damage_in_the_journal_is_proved_by_a_later_commit_or_file"),
         "was acknowledged",
         120,
     ),
