@@ -9,7 +9,10 @@ use std::time::{Duration, Instant};
 
 use crate::support::{self, Cluster};
 use futures::StreamExt;
-use quorate_client::{Client, Delivery, Message, RetryPolicy, Settled, Subscriber, SubscriptionSpec, TopicSpec};
+use quorate_client::{
+    Client, Compression, Delivery, Message, PublisherBuilder, RetryPolicy, Settled, Subscriber, SubscriptionSpec,
+    TopicSpec,
+};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -26,6 +29,23 @@ async fn a_program_works_through_a_subscription() {
     a_lease_is_extended_for_one_message(&client).await;
     messages_of_a_key_are_handled_in_order(&client).await;
     a_few_messages_reach_several_partitions(&cluster);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn json_is_stored_compressed_unless_the_publisher_turns_that_off() {
+    let cluster = Cluster::start(1);
+    let client = Client::builder().servers(cluster.servers()).build().unwrap();
+    let orders = (0..200).map(|number| format!(r#"{{"order":{number},"currency":"EUR","status":"paid"}}"#));
+    let json: String = orders.collect();
+    let stored_bytes = async |topic: &str, publisher: PublisherBuilder| {
+        client.topics().create(TopicSpec { partitions: Some(1), ..TopicSpec::named(topic) }).await.unwrap();
+        publisher.build().await.unwrap().publish(Message::new(json.clone())).await.unwrap();
+        client.topics().get(topic).await.unwrap().partition_status[0].bytes
+    };
+    let plain = stored_bytes("plain", client.publisher("plain").compression(Compression::None)).await;
+    let default = stored_bytes("default", client.publisher("default")).await;
+    assert!(plain > json.len() as u64, "{plain} bytes for {}", json.len());
+    assert!((1..plain / 3).contains(&default), "{default} bytes instead of {plain}");
 }
 
 /// A topic and a subscription of the same name; messages that fail are delivered again at once.
