@@ -7,6 +7,7 @@ use crate::figures::{markdown, median, percentile};
 use clap::Args;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 /// Options of the comparison.
 #[derive(Debug, Args)]
@@ -50,11 +51,17 @@ enum Figure {
     P50(&'static str),
 }
 
-/// The options are those of the released version: payloads that lz4 doesn't shrink, without compression.
-const LOADS: [Load; 5] = [
+/// Each version is measured with its own SDK. Only the JSON load is compressed.
+const LOADS: [Load; 7] = [
     Load {
         name: "`bench pub`, 4 publishers × 256 in flight",
         arguments: &["pub", "--publishers", "4", "--compression", "none"],
+        has_end: false,
+        figure: Figure::MessagesPerSecond,
+    },
+    Load {
+        name: "`bench pub`, 4 × 256, JSON",
+        arguments: &["pub", "--publishers", "4", "--payload", "json"],
         has_end: false,
         figure: Figure::MessagesPerSecond,
     },
@@ -80,6 +87,13 @@ const LOADS: [Load; 5] = [
         name: "`bench sub`, 4 subscribers",
         arguments: &["sub", "--messages", "300000", "--subscribers", "4"],
         has_end: true,
+        figure: Figure::MessagesPerSecond,
+    },
+    // Last, because deleting its partitions would disturb the next load.
+    Load {
+        name: "`bench pub`, 500 unbatched messages in flight on 500 partitions",
+        arguments: &["pub", "--partitions", "500", "--unbatched", "--in-flight", "500", "--compression", "none"],
+        has_end: false,
         figure: Figure::MessagesPerSecond,
     },
 ];
@@ -108,6 +122,12 @@ impl Compare {
         let sides = [start(first)?, start(second)?];
         let mut rows = Vec::new();
         for load in LOADS.iter().filter(|load| self.only.iter().any(|only| only == load.arguments[0])) {
+            if let Some(before) = &self.before
+                && let Some(option) = load.unknown_option(&help_of(before, load.arguments[0])?)
+            {
+                eprintln!("{}: left out, because the older version has no {option}", load.name);
+                continue;
+            }
             let mut figures = [Vec::new(), Vec::new()];
             for round in 0..self.rounds {
                 // Neither side always comes first: what one leaves on the disk the other has to wait for.
@@ -128,7 +148,19 @@ impl Compare {
     }
 }
 
+/// The help text of a `quorate bench` command.
+fn help_of(quorate: &Path, command: &str) -> Result<String, Failure> {
+    let output = Command::new(quorate).args(["bench", command, "--help"]).output()?;
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
 impl Load {
+    /// The first option of this load that a version's help text doesn't list.
+    fn unknown_option(&self, help: &str) -> Option<&'static str> {
+        let is_listed = |option: &str| help.split_whitespace().any(|word| word == option);
+        self.arguments.iter().copied().find(|argument| argument.starts_with("--") && !is_listed(argument))
+    }
+
     fn measure(&self, cluster: &Cluster, seconds: u64) -> Result<f64, Failure> {
         let duration = format!("{seconds}s");
         let until: &[&str] = if self.has_end { &[] } else { &["--duration", &duration, "--warm-up", "1s"] };
@@ -173,6 +205,12 @@ impl Figure {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_load_names_the_option_that_an_older_version_lacks() {
+        assert_eq!(LOADS[1].unknown_option("--publishers <COUNT> --payload-file <FILE>"), Some("--payload"));
+        assert_eq!(LOADS[1].unknown_option("--publishers <COUNT> --payload <KIND>"), None);
+    }
 
     #[test]
     fn a_row_compares_the_measurements_of_each_round() {

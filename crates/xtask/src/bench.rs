@@ -54,10 +54,10 @@ struct Rest {
     arguments: Vec<String>,
 }
 
-/// Further options are passed on; `--help` after one of them lists what there is.
+/// Further options are passed on: `--only pub,e2e,sub`, `--rounds` and `--seconds`.
 #[derive(Args)]
 struct Compare {
-    /// The older version: any commit that git knows
+    /// The older version: any commit that git knows. Both versions are built without link-time optimisation
     #[arg(long, value_name = "REV", default_value = RELEASED)]
     from: String,
     /// Compare a closed cluster with an open one instead of an older version
