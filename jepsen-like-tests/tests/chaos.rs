@@ -25,7 +25,7 @@ fn real_nodes_lose_nothing_when_they_are_killed_and_cut_off() {
     // Where everything that faults need is there, none may be skipped: `.ci/run` says so as root.
     assert!(skipped.is_empty() || std::env::var_os("QUORATE_SKIP_NOTHING").is_none(), "{skipped:#?}");
     let faults = if skipped.is_empty() { "kill-leader,power,partition" } else { "kill-leader,pause" };
-    let (passed, said) = chaos(&["--faults", faults, "--duration", "25s", "--load", "light"]);
+    let (passed, said) = chaos(&["--faults", faults, "--duration", "25s", "--load", "light", "--large-bytes", "32000"]);
     assert!(passed && said.contains("\nverdict: pass\n"), "{said}");
 }
 

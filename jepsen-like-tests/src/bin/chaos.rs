@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use clap::builder::RangedU64ValueParser;
 use clap::{Parser, ValueEnum};
 use quorate_jepsen::checker::Verdict;
 use quorate_jepsen::history::{Action, Phase};
@@ -58,6 +59,10 @@ struct Arguments {
     /// `light` leaves the machine time for other things.
     #[arg(long, value_enum, default_value_t = Weight::Heavy)]
     load: Weight,
+    /// One message in 20 has up to so many bytes, 1 to 1,000,000. Uncompressed batches of 4 KiB or more are stored in the journal only.
+    #[arg(long, value_name = "BYTES", default_value_t = Load::LARGE_BYTES,
+          value_parser = RangedU64ValueParser::<usize>::new().range(1..=1_000_000))]
+    large_bytes: usize,
     /// Lists the faults that can be had here, and why others can't; runs nothing.
     #[arg(long)]
     list: bool,
@@ -133,7 +138,7 @@ fn chaos(arguments: &Arguments) -> Result<Verdict, String> {
     let quorate = arguments.quorate.clone().map_or_else(quorate_beside_this_program, Ok)?;
     let seconds = duration..=2 * duration;
     let schedule = Schedule { kinds: faults, rhythm: RHYTHM, seed, seconds, times: 1, skipped: BTreeSet::new() };
-    let load = load(seed, job, arguments.load);
+    let load = load(seed, job, arguments.load, arguments.large_bytes);
     let (suspect_after_ms, older) = (SUSPECT_AFTER_MS, arguments.upgrade_from.clone());
     // The first release can't.
     let encrypts = older.is_none() && seed.is_multiple_of(2);
@@ -192,7 +197,7 @@ fn choose(
 const KEYS: usize = 50;
 
 /// Some thousands of messages per second, or a tenth of that. In every third run the log loses its head as it goes.
-fn load(seed: u64, job: Job, weight: Weight) -> Load {
+fn load(seed: u64, job: Job, weight: Weight, large_bytes: usize) -> Load {
     let mut rng = fastrand::Rng::with_seed(seed ^ 0x10ad);
     let light = weight == Weight::Light;
     Load {
@@ -204,6 +209,7 @@ fn load(seed: u64, job: Job, weight: Weight) -> Load {
             (Job::Queue, Weight::Heavy) => KEYS * 10,
             _ => 0,
         },
+        large_bytes,
         window: rng.usize(200..=1_000),
         burst: match (job, weight) {
             (_, Weight::Light) => 2..=6,

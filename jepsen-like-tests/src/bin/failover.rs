@@ -122,6 +122,7 @@ fn options(arguments: &Arguments, kinds: Vec<Kind<RealWorld>>) -> Result<Options
         partitions: 1,
         keep_messages: None,
         keys: 0,
+        large_bytes: Load::LARGE_BYTES,
         // More than a publisher sends while its messages may be without an outcome, so that nothing else holds it up.
         window: 10_000,
         burst: 1..=1,

@@ -145,6 +145,7 @@ fn load(seed: u64, job: Job) -> Load {
         partitions,
         keep_messages: seed.is_multiple_of(3).then_some(kept),
         keys: if job == Job::Queue { keys } else { 0 },
+        large_bytes: Load::LARGE_BYTES,
         window,
         burst: 1..=4,
         pause_ms: 5 * tempo..80 * tempo,

@@ -29,6 +29,8 @@ pub struct Load {
     pub keep_messages: Option<u64>,
     /// Ordering keys of messages; 0: they have none.
     pub keys: usize,
+    /// Most bytes of padding in a large message; one message in 20 is large.
+    pub large_bytes: usize,
     /// Messages of one publisher that may be without an outcome.
     pub window: usize,
     /// Messages that a publisher sends without a pause.
@@ -48,6 +50,9 @@ pub struct Load {
 impl Load {
     /// Final reads of everything: one from each replica of every partition.
     pub const FINAL_READS: usize = REPLICAS as usize;
+
+    /// The usual [`Load::large_bytes`].
+    pub const LARGE_BYTES: usize = 4_000;
 
     /// Whether clients have little to do now.
     pub(super) fn is_quiet(&self, course: &Course) -> bool {
@@ -136,7 +141,7 @@ pub(super) async fn publish(course: Course, process: &'static str, deadline: Dur
                 // What has a key says so, so that whoever gets it can tell whether it is the right one.
                 let at_key = if key.is_empty() { "" } else { "@" };
                 let message = format!("{process}-{number}{at_key}{key}");
-                let sent = Sent { message, partition, key, priority, terms };
+                let sent = Sent { message, partition, key, priority, terms, large_bytes: load.large_bytes };
                 send(&course, process, sent, &publisher, &window).await;
             }
             let pause_ms = if load.is_quiet(&course) { QUIET_PAUSE_MS } else { load.pause_ms.clone() };
@@ -189,6 +194,7 @@ struct Sent {
     key: String,
     priority: u8,
     terms: Terms,
+    large_bytes: usize,
 }
 
 /// The attribute that filters ask for.
@@ -219,7 +225,7 @@ fn any_terms() -> (u8, Terms) {
 
 impl Sent {
     fn to_message(&self) -> Message {
-        let bytes = if fastrand::u8(..20) == 0 { 4_000 } else { 80 };
+        let bytes = if fastrand::u8(..20) == 0 { self.large_bytes } else { 80 };
         let data = format!("{} {}", self.message, "x".repeat(fastrand::usize(..bytes)));
         let mut message = Message::new(data).partition(self.partition).ordering_key(self.key.clone());
         message = message.priority(self.priority);
