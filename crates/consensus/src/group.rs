@@ -35,6 +35,7 @@ use crate::codec;
 use crate::groups::{GroupSpec, LEASE_MS};
 use crate::network::peers::Peers;
 use crate::types::{Command, LogId, Raft, Snapshot, Types, Vote};
+use crate::voters::VoterSets;
 
 /// One replica of one group. Cheap to clone; stays valid while the supervisor rebuilds the group.
 #[derive(Clone)]
@@ -49,6 +50,7 @@ struct Inner {
     placement: RwLock<Vec<Replica>>,
     /// The voters, in that order.
     members: watch::Sender<Vec<Replica>>,
+    voter_sets: RwLock<VoterSets>,
     /// Commands are submitted in turn. Holds until when the last refusal to renew the lease stands.
     turn: tokio::sync::Mutex<Option<Instant>>,
     running: RwLock<Arc<Running>>,
@@ -197,6 +199,7 @@ impl RaftGroup {
             replica,
             placement,
             members,
+            voter_sets: RwLock::default(),
             turn,
             running,
             published,
@@ -284,7 +287,7 @@ impl RaftGroup {
             return Err(ProposeError::DiskFull { node: NodeId::new(me) });
         }
         let is_up = |node| self.inner.peers.is_reachable(NodeId::new(node));
-        match self.inner.peers.sentinel().lacks_room(|| self.voter_nodes(), is_up) {
+        match self.inner.peers.sentinel().lacks_room(|| self.voter_sets(), is_up) {
             Some(node) => Err(ProposeError::DiskFull { node: NodeId::new(node) }),
             None => Ok(()),
         }

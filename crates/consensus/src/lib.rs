@@ -15,6 +15,7 @@
 //! - `snapshot`: where the log is cut, and when.
 //! - `runtime`: openraft's runtime with seedable randomness.
 //! - `supervisor`: rebuilds a group that died, reports storage failures.
+//! - `voters`: which nodes make a majority, also while the voters change.
 //!
 //! This crate knows nothing of topics, clients or configuration files: that is the server's.
 
@@ -50,6 +51,7 @@ mod runtime_tests;
 mod snapshot;
 mod supervisor;
 mod types;
+mod voters;
 
 pub use admission::{Admission, AdmissionLimits, Overload, Permit};
 pub use cluster_time::ClusterTime;

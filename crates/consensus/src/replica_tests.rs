@@ -2,8 +2,10 @@
 
 #![allow(clippy::unwrap_used)]
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use quorate_model::{NodeId, Replica};
 use quorate_storage::{RowOp, Table};
 
@@ -40,12 +42,7 @@ impl Cluster {
         let down = NODES.into_iter().find(|node| *node != leader).unwrap();
         self.kill(down);
         let groups = &self.nodes[&leader].groups;
-        let gone = async {
-            while groups.reachable(NodeId::new(down)) {
-                tokio::task::yield_now().await;
-            }
-        };
-        tokio::time::timeout(PATIENCE, gone).await.expect("it is missed");
+        wait_until(|| !groups.reachable(NodeId::new(down))).await;
         (leader, down)
     }
 
@@ -121,6 +118,39 @@ async fn a_change_is_finished_by_the_next_leader() {
     cluster.change_to(&[stay[0], stay[1], 4]).await;
     cluster.publish_through_leader(10).await;
     cluster.expect(&[stay[0], stay[1], 4], 20).await;
+}
+
+/// The two replicas that stay are only half of all four voters, but a majority of both the old and the new ones.
+#[tokio::test]
+async fn the_replicas_that_stay_elect_a_leader_in_the_middle_of_a_change() {
+    let mut cluster = Cluster::start().await;
+    cluster.publish_through_leader(10).await;
+    cluster.join(4).await;
+    let leader = cluster.leader().await;
+    let stay: Vec<u64> = (1..=3).filter(|node| *node != leader).collect();
+    let target = [stay[0], stay[1], 4].map(replica_of);
+    assert_eq!(cluster.group(leader).change_replicas(&target).await, Ok(Change::UnderWay));
+    // A change that is dropped after its first step leaves the group in joint consensus.
+    let voters: BTreeSet<u64> = target.iter().map(|replica| replica.id.get()).collect();
+    assert!(cluster.group(leader).raft().change_membership(voters, false).now_or_never().is_none());
+    let is_joint = |node: &u64| cluster.group(*node).members().len() == 4;
+    wait_until(|| stay.iter().all(is_joint)).await;
+
+    cluster.kill(4);
+    wait_until(|| stay.iter().all(|node| !cluster.nodes[node].groups.reachable(NodeId::new(4)))).await;
+    cluster.kill(leader);
+    cluster.publish_through_leader(10).await;
+    cluster.expect(&stay, 20).await;
+    assert!(cluster.group(cluster.leader().await).has_working_leader());
+}
+
+async fn wait_until(condition: impl Fn() -> bool) {
+    let met = async {
+        while !condition() {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, met).await.expect("the condition is met in time");
 }
 
 #[tokio::test(flavor = "multi_thread")]

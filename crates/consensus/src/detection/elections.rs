@@ -12,6 +12,7 @@ use quorate_model::GroupId;
 use tokio::time::Instant;
 
 use super::suspicions::Nodes;
+use crate::voters::VoterSets;
 
 /// Before the first attempt: the other survivors must drop the dead leader's lease too.
 const FIRST_PAUSE: Duration = Duration::from_millis(5);
@@ -26,9 +27,11 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(2);
 pub(super) const ELECTIONS_AT_ONCE: usize = 32;
 
 /// A replica of this node, and where the others of its group are.
+#[derive(Default)]
 struct Group {
     /// The nodes of all voters in the order of placement, and this one among them if it votes.
     nodes: Vec<u64>,
+    voters: VoterSets,
     leader: Option<u64>,
 }
 
@@ -54,8 +57,9 @@ impl Elections {
     }
 
     /// What a replica now says of its leader; also how a group becomes known.
-    pub(super) fn leader_is(&mut self, group: GroupId, nodes: &[u64], leader: Option<u64>) {
-        let known = self.groups.entry(group).or_insert_with(|| Group { nodes: Vec::new(), leader: None });
+    pub(super) fn leader_is(&mut self, group: GroupId, nodes: &[u64], voters: VoterSets, leader: Option<u64>) {
+        let known = self.groups.entry(group).or_default();
+        known.voters = voters;
         nodes.clone_into(&mut known.nodes);
         let before = std::mem::replace(&mut known.leader, leader);
         if let Some(led) = before.and_then(|before| self.led_by.get_mut(&before)) {
@@ -68,7 +72,7 @@ impl Elections {
 
     /// A replica was closed.
     pub(super) fn closed(&mut self, group: GroupId) {
-        self.leader_is(group, &[], None);
+        self.leader_is(group, &[], VoterSets::default(), None);
         self.groups.remove(&group);
         self.orphans.remove(&group);
     }
@@ -156,7 +160,6 @@ impl Elections {
 
 impl Group {
     fn has_majority(&self, suspected: &Nodes) -> bool {
-        let up = self.nodes.iter().filter(|node| !suspected.contains(node)).count();
-        up * 2 > self.nodes.len()
+        self.voters.has_majority(|node| !suspected.contains(&node))
     }
 }

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use super::elections::{ELECTIONS_AT_ONCE, Elections};
 use super::suspicions::Nodes;
+use crate::voters::VoterSets;
 
 const NOBODY: Nodes = Nodes::new();
 
@@ -25,7 +26,7 @@ impl Story {
         nodes.insert(rank, 1);
         let mut elections = Elections::new(1);
         for group in 0..groups {
-            elections.leader_is(GroupId::new(group), &nodes, Some(3));
+            elections.leader_is(GroupId::new(group), &nodes, VoterSets(vec![nodes.clone()]), Some(3));
         }
         Self { began: Instant::now(), now_ms: 0, elections, down: NOBODY }
     }
@@ -45,7 +46,7 @@ impl Story {
     }
 
     fn leader_is(&mut self, group: u64, leader: Option<u64>) {
-        self.elections.leader_is(GroupId::new(group), &[1, 2, 3], leader);
+        self.elections.leader_is(GroupId::new(group), &[1, 2, 3], VoterSets(vec![vec![1, 2, 3]]), leader);
         self.review(&[group]);
     }
 

@@ -15,6 +15,7 @@ use super::elections::Elections;
 use super::suspicions::{Nodes, Suspicions, Word};
 use crate::groups::{Inner, RaftGroups};
 use crate::network::Class;
+use crate::voters::VoterSets;
 
 /// Where the rest of the crate reports what it hears. Cheap to clone.
 #[derive(Clone)]
@@ -82,15 +83,15 @@ impl Sentinel {
         self.shared.disk_is_full.load(Ordering::Relaxed)
     }
 
-    /// A node whose disk is nearly full, if no majority of some nodes has room.
-    pub(crate) fn lacks_room(&self, nodes: impl FnOnce() -> Vec<u64>, is_up: impl Fn(u64) -> bool) -> Option<u64> {
+    /// A node whose disk is nearly full, if no majority of a group's voters has room.
+    pub(crate) fn lacks_room(&self, voters: impl FnOnce() -> VoterSets, is_up: impl Fn(u64) -> bool) -> Option<u64> {
         let low = self.low_disks();
         if low.is_empty() {
             return None;
         }
-        let nodes = nodes();
-        let with_room = nodes.iter().filter(|node| !low.contains(node) && is_up(**node)).count();
-        if with_room > nodes.len() / 2 { None } else { nodes.into_iter().find(|node| low.contains(node)) }
+        let voters = voters();
+        let has_room = voters.has_majority(|node| !low.contains(&node) && is_up(node));
+        voters.nodes().find(|node| !has_room && low.contains(node))
     }
 
     fn low_disks(&self) -> RwLockReadGuard<'_, Nodes> {
@@ -250,7 +251,7 @@ impl Watch {
             match groups.get(*id) {
                 Some(group) => {
                     let leader = group.leadership().leader.map(|leader| leader.node.get());
-                    self.elections.leader_is(*id, &group.voter_nodes(), leader);
+                    self.elections.leader_is(*id, &group.voter_nodes(), group.voter_sets(), leader);
                 }
                 None => self.elections.closed(*id),
             }

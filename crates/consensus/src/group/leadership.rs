@@ -1,7 +1,7 @@
 //! Who leads a group: elections, transfers, and what this replica believes.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
@@ -10,6 +10,7 @@ use quorate_model::{NodeId, Replica, ReplicaId};
 use thiserror::Error;
 
 use super::{Leadership, RaftGroup};
+use crate::voters::VoterSets;
 
 /// A replica id that is never given out.
 const NO_REPLICA: u64 = 0;
@@ -193,16 +194,18 @@ impl RaftGroup {
         let leadership = self.leadership();
         let Some(leader) = leadership.leader else { return false };
         let hears = |node: NodeId| self.inner.peers.is_reachable(node);
-        let voters = self.voter_nodes();
-        let up = voters.iter().filter(|node| hears(NodeId::new(**node))).count();
         // A learner may not know today's voters yet.
         let is_learner = !leadership.is_self && self.members().iter().all(|voter| voter.id != self.inner.replica);
-        hears(leader.node) && (is_learner || up > voters.len() / 2)
+        hears(leader.node) && (is_learner || self.voter_sets().has_majority(|node| hears(NodeId::new(node))))
     }
 
     /// The nodes of all voters, in the order of placement.
     pub(crate) fn voter_nodes(&self) -> Vec<u64> {
         self.inner.members.borrow().iter().map(|member| member.node.get()).collect()
+    }
+
+    pub(crate) fn voter_sets(&self) -> VoterSets {
+        self.inner.voter_sets.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// The voter with most of the log, among those that can take over.
@@ -249,7 +252,13 @@ impl RaftGroup {
             (server.current_leader, server.vote.leader_id.term, server.state, Arc::clone(&server.membership_config))
         };
         let voters = self.in_order(membership.membership());
+        let sets = self.voter_sets_of(membership.membership());
+        let old_sets = {
+            let mut known = self.inner.voter_sets.write().unwrap_or_else(PoisonError::into_inner);
+            std::mem::replace(&mut *known, sets.clone())
+        };
         let others = self.inner.members.send_if_modified(|old| std::mem::replace(old, voters.clone()) != voters);
+        let voters_changed = others || old_sets != sets;
         let leader = leader.and_then(|replica| {
             let id = ReplicaId::new(replica);
             Some(Replica { id, node: self.node_of(id)? })
@@ -263,7 +272,7 @@ impl RaftGroup {
             [&self.inner.abandoned_term, &self.inner.doubted_term].map(|lost| lost.load(Ordering::Acquire) == term);
         let leader = leader.filter(|_| is_self || !is_lost.contains(&true));
         let now = Leadership { leader, term, is_self };
-        if self.inner.leadership.send_if_modified(|old| std::mem::replace(old, now) != now) || others {
+        if self.inner.leadership.send_if_modified(|old| std::mem::replace(old, now) != now) || voters_changed {
             self.inner.peers.sentinel().group_changed(self.inner.id);
         }
     }

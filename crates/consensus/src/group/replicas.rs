@@ -10,6 +10,7 @@ use thiserror::Error;
 
 use super::{RaftGroup, TransferError};
 use crate::types::{Member, Membership};
+use crate::voters::VoterSets;
 
 /// A replica that lacks at most so many committed entries may vote: the others are hardly closer under load.
 const CAUGHT_UP_ENTRIES: u64 = 128;
@@ -201,6 +202,15 @@ impl RaftGroup {
         }
         voters.sort_by_key(|voter| placement.iter().position(|placed| placed == voter).unwrap_or(usize::MAX));
         voters
+    }
+
+    /// The nodes of a membership's voters; before there is one, those of the placement.
+    pub(super) fn voter_sets_of(&self, membership: &Membership) -> VoterSets {
+        if membership.voter_ids().next().is_none() {
+            return VoterSets(vec![self.placement().iter().map(|placed| placed.node.get()).collect()]);
+        }
+        let nodes = |ids: &BTreeSet<u64>| ids.iter().filter_map(|id| Some(membership.get_node(id)?.node)).collect();
+        VoterSets(membership.get_joint_config().iter().map(nodes).collect())
     }
 
     fn placement(&self) -> Vec<Replica> {
