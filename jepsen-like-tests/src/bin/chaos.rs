@@ -1,6 +1,7 @@
 //! Runs real nodes with faults. Exit code 0: pass; 1: a property doesn't hold, or too little happened to tell.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::io::{self, Write as _};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -43,7 +44,7 @@ struct Arguments {
     /// Draws acknowledged messages per second and the faults into this file, as SVG.
     #[arg(long)]
     plot: Option<PathBuf>,
-    /// Keeps the nodes' logs in this folder.
+    /// Keeps the nodes' logs and the list of faults in this folder. Without it, a run that doesn't pass keeps them in a temporary one.
     #[arg(long)]
     logs: Option<PathBuf>,
     /// The program that nodes run [default: the one next to this program].
@@ -145,6 +146,8 @@ fn chaos(arguments: &Arguments) -> Result<Verdict, String> {
     if encrypts {
         say("nodes encrypt the connections between them".to_owned())?;
     }
+    let folder = logs.unwrap_or_else(|| std::env::temp_dir().join(format!("chaos-logs-{}", std::process::id())));
+    let logs = Some(folder.clone());
     let options = Options { job, load, schedule, suspect_after_ms, encrypts, nodes, quorate, older, logs };
     let outcome = run(&options, &host)?;
     if let Some(path) = &arguments.history {
@@ -153,10 +156,15 @@ fn chaos(arguments: &Arguments) -> Result<Verdict, String> {
     if let Some(path) = &arguments.plot {
         plot::draw(path, &title, &outcome.history).map_err(|error| format!("{}: {error}", path.display()))?;
     }
+    let mut faults = String::new();
     for event in outcome.history.events.iter().filter(|event| event.phase != Phase::Invoke) {
         match &event.action {
-            Action::Fault { fault, detail, .. } if arguments.verbose => {
-                say(format!("{:>7} ms: {fault} {}: {detail}", event.at_ms, effect(event.phase)))?;
+            Action::Fault { fault, detail, .. } => {
+                let line = format!("{:>7} ms: {fault} {}: {detail}", event.at_ms, effect(event.phase));
+                faults.extend([line.as_str(), "\n"]);
+                if arguments.verbose {
+                    say(line)?;
+                }
             }
             Action::Resources { node, resident_kib, open_files, panics } => {
                 let mib = resident_kib >> 10;
@@ -164,6 +172,13 @@ fn chaos(arguments: &Arguments) -> Result<Verdict, String> {
             }
             _ => {}
         }
+    }
+    let failed = |error: io::Error| format!("{}: {error}", folder.display());
+    if arguments.logs.is_none() && matches!(outcome.verdict, Verdict::Pass) {
+        fs::remove_dir_all(&folder).map_err(failed)?;
+    } else {
+        fs::write(folder.join("faults.txt"), faults).map_err(failed)?;
+        say(format!("logs of the nodes and list of faults: {}", folder.display()))?;
     }
     say(Report::of(&outcome.history, outcome.took_ms).to_string())?;
     say(format!("verdict: {}", outcome.verdict))?;

@@ -63,18 +63,20 @@ pub fn run(options: &Options, host: &Host) -> Result<Outcome, String> {
         world.client("operator", encrypt(access).boxed());
     }
 
+    let mut on_disks = Ok(Vec::new());
     if play(&mut world, &recorder, (options.job, &options.load), &options.schedule, &REAL) {
         let incomplete = world.incomplete();
         if !incomplete.is_empty() {
             let what = format!("damaged replicas weren't rebuilt: {}", incomplete.join(", "));
             recorder.remark("world", Action::Broken { what });
         }
-        world.read_logs()?.iter().for_each(|group| recorder.remark("world", group.compared()));
+        on_disks = world.read_logs();
     }
-    world.resources().into_iter().for_each(|used| recorder.remark("world", used));
     if let Some(folder) = &options.logs {
         world.keep_logs(folder)?;
     }
+    on_disks?.iter().for_each(|group| recorder.remark("world", group.compared()));
+    world.resources().into_iter().for_each(|used| recorder.remark("world", used));
     drop(world);
     let history = recorder.history();
     let verdict = judge(&history);
