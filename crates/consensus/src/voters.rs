@@ -23,7 +23,8 @@ mod tests {
 
     #[test]
     fn a_change_of_voters_needs_a_majority_of_the_old_and_of_the_new_ones() {
-        let cases: [(&[&[u64]], &[u64], bool); 6] = [
+        type Nodes = &'static [u64];
+        let cases: [(&[Nodes], Nodes, bool); 6] = [
             (&[&[1, 2, 3]], &[1, 2], true),
             (&[&[1, 2, 3]], &[1], false),
             (&[&[1, 2, 3], &[1, 2, 4]], &[1, 2], true),
