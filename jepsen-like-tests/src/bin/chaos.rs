@@ -60,7 +60,7 @@ struct Arguments {
     /// `light` leaves the machine time for other things.
     #[arg(long, value_enum, default_value_t = Weight::Heavy)]
     load: Weight,
-    /// One message in 20 has up to so many bytes, 1 to 1,000,000. Uncompressed batches of 4 KiB or more are stored in the journal only.
+    /// Maximum size of the large messages (one in 20), 1 to 1,000,000. Raise it to test log entries of 4 KiB or more, which only the journal holds.
     #[arg(long, value_name = "BYTES", default_value_t = Load::LARGE_BYTES,
           value_parser = RangedU64ValueParser::<usize>::new().range(1..=1_000_000))]
     large_bytes: usize,

@@ -14,19 +14,19 @@ const KERNEL_BYTES_MAX: u64 = 64 << 20;
 /// A group that a node's processes belong to from their start.
 pub(super) struct MemoryGroup {
     path: PathBuf,
-    /// Processes that had been killed for want of memory when the current one was added.
-    earlier_kills: u64,
+    /// [`Self::failures`] at the start of the current process.
+    failures_at_start: (u64, u64),
 }
 
 impl MemoryGroup {
     pub(super) fn new(name: &str) -> io::Result<Self> {
         let path = Path::new(MEMORY_GROUPS).join(name);
         fs::create_dir(&path)?;
-        Ok(Self { path, earlier_kills: 0 })
+        Ok(Self { path, failures_at_start: (0, 0) })
     }
 
     pub(super) fn add(&mut self, pid: u32) -> io::Result<()> {
-        self.earlier_kills = self.failures().map_err(io::Error::other)?.1;
+        self.failures_at_start = self.failures().map_err(io::Error::other)?;
         fs::write(self.path.join("cgroup.procs"), pid.to_string())
     }
 
@@ -53,9 +53,11 @@ impl MemoryGroup {
         Ok((self.figure("memory.failcnt", "")?, self.figure("memory.oom_control", "oom_kill ")?))
     }
 
-    /// Whether the current process was killed for want of memory. A kill that is under way can end it after the limit was lifted.
+    /// Whether the current process hit this group's limit and was OOM-killed, which can happen just after the limit was lifted.
+    /// The kill counter alone would also count a machine that has run out of memory.
     pub(super) fn killed_process(&self) -> bool {
-        self.failures().is_ok_and(|(_, kills)| kills > self.earlier_kills)
+        let (hits_before, kills_before) = self.failures_at_start;
+        self.failures().is_ok_and(|(hits, kills)| hits > hits_before && kills > kills_before)
     }
 
     fn figure(&self, file: &str, label: &str) -> Result<u64, String> {
