@@ -41,9 +41,10 @@ pub(crate) fn consume(cluster: &Cluster, subscription: &str, count: usize) -> BT
 fn open_shop() -> Cluster {
     let cluster = Cluster::start(3);
     shell(&cluster, cluster.user().home(), SHOP);
-    eventually("all is routed", || {
-        (messages(&cluster, "invoices").len() == 1000 && messages(&cluster, "dead").len() == 2).then_some(())
-    });
+    for (topic, count) in [("invoices", 1000), ("dead", 2)] {
+        let arrived = eventually(topic, || Some(messages(&cluster, topic).len()).filter(|arrived| *arrived >= count));
+        assert_eq!(arrived, count, "messages in {topic}");
+    }
     cluster
 }
 

@@ -89,6 +89,29 @@ async fn every_subscription_gets_every_message_and_its_subscribers_share_them() 
     cluster.stop().await;
 }
 
+/// Two of the three nodes forward the stream to the leader.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_that_is_closed_is_charged_only_for_what_its_application_took_at_any_node() {
+    let cluster = Cluster::start(3).await;
+    create(&cluster.place(1).client, "orders", 1).await;
+    for data in ["first", "second"] {
+        publish_patiently(&cluster.place(1).client, "orders", 0, data).await;
+    }
+    for (id, taken, attempts) in (1..=3).flat_map(|id| [(id, 0, [1, 1]), (id, 1, [2, 1])]) {
+        let (address, name) = (cluster.place(id).client, format!("at-{id}-took-{taken}"));
+        subscribe(&address, &name, "orders").await;
+        let mut stream = Stream::open_with_store(&address, &name, 2).await;
+        stream.at_least(2).await;
+        stream.say(Request::Credit(v1::Credit { taken, ..Default::default() })).await;
+        stream.close().await;
+
+        let mut again = Stream::open_with_store(&address, &name, 2).await.at_least(2).await;
+        again.sort_by_key(|delivery| delivery.message.as_ref().unwrap().offset);
+        assert_eq!([again[0].delivery_attempt, again[1].delivery_attempt], attempts, "{name}");
+    }
+    cluster.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_quiet_partition_at_another_node_keeps_none_of_a_streams_credit() {
     let cluster = Cluster::start(3).await;

@@ -138,7 +138,11 @@ impl World {
                 self.purses.credit.remove(&session);
                 self.purses.late.remove(&session);
                 self.reference.leaves(session, *keeps, self.now_ms);
-                if *keeps { self.dispatcher.detach(session) } else { _ = self.dispatcher.leave(session, self.now_ms) }
+                if *keeps {
+                    self.dispatcher.detach(session)
+                } else {
+                    _ = self.dispatcher.leave(session, true, self.now_ms)
+                }
             }
             Command::Deliver { reads, at_a_time } => self.deliver(*reads, *at_a_time),
             Command::Say { what, back, count } => {
@@ -232,7 +236,7 @@ impl World {
         if session.0.is_multiple_of(2) {
             self.dispatcher.join(session);
         } else {
-            self.dispatcher.join_with_store(session, true);
+            self.dispatcher.join_with_store(session);
             // Its application takes every message at once.
             self.dispatcher.begin(session, LeaseId(u64::MAX));
         }

@@ -116,7 +116,7 @@ impl Leader {
                 let number = |name| line.number(name).unwrap_or(0);
                 let bytes = line.number("bytes").unwrap_or(1 << 20);
                 if line.words.contains(&"store") {
-                    self.dispatcher().join_with_store(session(), true);
+                    self.dispatcher().join_with_store(session());
                 } else {
                     self.dispatcher().join(session());
                 }
@@ -128,7 +128,7 @@ impl Leader {
                 let (lease, _) = self.leases[&offset];
                 self.dispatcher().begin(session(), lease);
             }
-            "leave" => _ = self.dispatcher().leave(session(), now_ms),
+            "leave" => _ = self.dispatcher().leave(session(), true, now_ms),
             "ack" | "nack" | "release" | "extend" => self.say(line, now_ms),
             _ => return None,
         }

@@ -14,7 +14,7 @@ use tonic::Streaming;
 
 use super::node_service::NodeQuestions;
 use super::subscriber::{Said, settlement};
-use crate::dispatch::{Answers, Credit, Event, Handle, Order, Purse, Say, Taken, packed};
+use crate::dispatch::{Answers, Credit, Event, Handle, Leaving, Order, Purse, Say, Taken, packed};
 use crate::error::ApiError;
 use crate::ingress::deadline::Deadline;
 use crate::limits::{REQUEST_TIME_MAX, STREAM_ANSWERS, STREAM_STALL};
@@ -93,7 +93,7 @@ struct Lent {
 
 impl Lent {
     async fn run(self, mut inbound: Streaming<wire::DispatchRequest>, mut events: mpsc::UnboundedReceiver<Event>) {
-        let keeps = loop {
+        let how = loop {
             let sent = tokio::select! {
                 event = events.recv() => match event {
                     Some(event) => self.pass_on(event).await,
@@ -111,18 +111,20 @@ impl Lent {
                         }
                         Ok(())
                     }
-                    Ok(Some(Wire::Detach(keeps))) => break keeps,
-                    Ok(Some(Wire::Open(_)) | None) | Err(_) => break false,
+                    Ok(Some(Wire::Detach(keeps))) => break Leaving::announced(keeps),
+                    Ok(Some(Wire::Open(_)) | None) | Err(_) => break Leaving::CutOff,
                 },
                 () = self.handle.ended() => return self.gone().await,
             };
             if sent.is_err() {
-                break false;
+                break Leaving::CutOff;
             }
         };
-        self.handle.send(Order::Leave { session: self.id, keeps }).await;
+        self.handle.send(Order::Leave { session: self.id, how }).await;
         // What was handed out before the actor heard of it belongs to the subscriber.
-        while keeps && let Some(event) = events.recv().await {
+        while how == Leaving::Keeps
+            && let Some(event) = events.recv().await
+        {
             if self.pass_on(event).await.is_err() {
                 return;
             }

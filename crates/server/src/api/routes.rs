@@ -148,7 +148,7 @@ impl Carrier {
     async fn run(mut self) {
         let purse = Purse::new(CREDIT);
         // Messages that it returns don't count as delivery attempts, because it never reports having taken one.
-        let (session, mut events) = self.front.dispatch.session(purse.clone(), Some(Taken::of_stream()));
+        let (session, mut events) = self.front.dispatch.session(purse.clone(), Some(Taken::default()));
         let partitions = vec![self.partition.clone()];
         let mut attached = Attachments::of(&self.front, &self.subscription, partitions, &session, Routing::Direct);
         drop(session);

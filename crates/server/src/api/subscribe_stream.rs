@@ -46,7 +46,7 @@ pub(super) async fn serve(
     let by_id = partitions.iter().map(|partition| (partition.id, partition.clone())).collect();
     let mut allowance = Allowance::new(front, inbound.caller(), &subscription.name);
     allowance.put(credit(open.credit.unwrap_or_default()));
-    let (session, events) = front.dispatch.session(allowance.purse().clone(), open.has_store.then(Taken::of_stream));
+    let (session, events) = front.dispatch.session(allowance.purse().clone(), open.has_store.then(Taken::default));
     let attached = Attachments::of(front, &subscription, partitions, &session, routing);
     let (answers, outbound) = mpsc::channel(STREAM_ANSWERS);
     let stream = Stream {

@@ -32,7 +32,7 @@ pub(super) use self::proposing::Succession;
 use self::proposing::{Tenure, beside, confirm, confirmed, propose};
 use super::filtering::Filtering;
 use super::records::Records;
-use super::session::{Question, Session};
+use super::session::{Leaving, Question, Session};
 use super::{Order, Say};
 use crate::error::ApiError;
 use crate::limits::{DISPATCH_ORDERS_AT_ONCE, DISPATCH_READS_AT_ONCE, SETTLEMENT_PAUSE, TIME_PATIENCE, TIME_POLL};
@@ -365,15 +365,15 @@ impl Desk {
             }
             Order::Granted => {}
             Order::Inspect(position, answer) => _ = answer.send(self.dispatcher.delivery_of(position)),
-            Order::Leave { session, keeps } => {
+            Order::Leave { session, how } => {
                 self.follow_taken();
                 self.sessions.remove(&session);
                 self.asked.remove(&session);
                 self.in_flight.remove(&session);
-                if keeps {
+                if how == Leaving::Keeps {
                     self.dispatcher.detach(session);
                 } else {
-                    let attempts = self.dispatcher.leave(session, self.clock.now_ms());
+                    let attempts = self.dispatcher.leave(session, how == Leaving::CutOff, self.clock.now_ms());
                     self.metrics.leases_lost(self.filtering.subscription(), "disconnected", attempts);
                 }
             }
@@ -440,7 +440,7 @@ impl Desk {
 
 fn join(dispatcher: &mut Dispatcher, session: &Session) {
     match &session.taken {
-        Some(taken) => dispatcher.join_with_store(session.id, !taken.tells_first),
+        Some(_) => dispatcher.join_with_store(session.id),
         None => dispatcher.join(session.id),
     }
 }

@@ -13,7 +13,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 
-use super::session::{Credit, Taken};
+use super::session::{Credit, Leaving, Taken};
 use super::{Event, Handle, Order, Session};
 use crate::error::ApiError;
 use crate::limits::CREDIT_LENT;
@@ -182,7 +182,9 @@ impl Attachment {
                 },
             }
         }
-        handle.send(Order::Leave { session: self.session.id, keeps: self.keeping.is_cancelled() }).await;
+        handle
+            .send(Order::Leave { session: self.session.id, how: Leaving::announced(self.keeping.is_cancelled()) })
+            .await;
     }
 
     /// Another dispatcher numbers its deliveries in its own way.
@@ -259,12 +261,9 @@ impl Lending<'_> {
                 () = changed(&mut taken) => self.tell_taken().await,
                 () = leaving.cancelled(), if !detached => {
                     self.tell_taken().await;
-                    if !keeping.is_cancelled() {
-                        return Ok(());
-                    }
-                    // What is under way is still delivered before the stream ends.
+                    // The leader ends the stream: one that breaks off charges an attempt, and drops deliveries that the session keeps.
                     detached = true;
-                    let _ = self.requests.send(request(Request::Detach(true))).await;
+                    let _ = self.requests.send(request(Request::Detach(keeping.is_cancelled()))).await;
                 }
             }
             if self.waiting && !detached {

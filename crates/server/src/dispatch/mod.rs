@@ -36,7 +36,7 @@ use tokio_util::sync::CancellationToken;
 pub(crate) use attach::{Attachments, Lost};
 pub(crate) use packing::{encoded_bytes, packed, split};
 pub(crate) use say::{say, say_here};
-pub(crate) use session::{Answered, Answers, Credit, Event, Purse, Question, Session, Taken};
+pub(crate) use session::{Answered, Answers, Credit, Event, Leaving, Purse, Question, Session, Taken};
 
 use self::actor::{Actor, Succession};
 use self::backlog::Evaluations;
@@ -83,8 +83,8 @@ pub(crate) enum Order {
     Leave {
         /// Which.
         session: SessionId,
-        /// It keeps what it has in hand, until the time for that is over.
-        keeps: bool,
+        /// What becomes of its messages in flight.
+        how: Leaving,
     },
     /// A transaction has settled messages.
     Settled(Vec<Position>),

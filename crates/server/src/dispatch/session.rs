@@ -22,6 +22,24 @@ pub(crate) struct Session {
     events: mpsc::UnboundedSender<Event>,
 }
 
+/// How a session ends, which decides what becomes of its messages in flight.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Leaving {
+    /// They stay in flight until their ack deadlines.
+    Keeps,
+    /// They are redelivered. The subscriber's node has reported which of them count as attempts.
+    Returns,
+    /// They are redelivered. The subscriber's node is cut off, so the oldest counts as an attempt in any case.
+    CutOff,
+}
+
+impl Leaving {
+    /// The end of a session that its own node announces.
+    pub(crate) fn announced(keeps: bool) -> Self {
+        if keeps { Self::Keeps } else { Self::Returns }
+    }
+}
+
 /// What a subscriber gets. As many wait for it as it has granted credit for.
 #[derive(Debug)]
 pub(crate) enum Event {
@@ -102,17 +120,9 @@ pub(crate) struct Purse {
 pub(crate) struct Taken {
     last: Arc<Mutex<BTreeMap<PartitionId, AckId>>>,
     changed: Arc<watch::Sender<()>>,
-    /// When the client is gone, the one message is noted that its application may have got without saying so. Otherwise each partition
-    /// has to take its first one for that.
-    pub(crate) tells_first: bool,
 }
 
 impl Taken {
-    /// That of a stream which knows all partitions.
-    pub(crate) fn of_stream() -> Self {
-        Self { tells_first: true, ..Self::default() }
-    }
-
     /// The application has got a delivery, and all of its partition before it.
     pub(crate) fn note(&self, delivery: AckId) {
         self.lock().insert(delivery.partition, delivery);

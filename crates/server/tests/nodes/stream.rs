@@ -65,6 +65,14 @@ impl Stream {
         }
     }
 
+    /// Ends the requests, and waits until the node ends the responses.
+    pub async fn close(self) {
+        let Self { requests, mut responses, .. } = self;
+        drop(requests);
+        let ended = async { while responses.message().await.unwrap().is_some() {} };
+        tokio::time::timeout(PATIENCE, ended).await.expect("the node ends the stream");
+    }
+
     pub async fn at_least(&mut self, count: usize) -> Vec<v1::Delivery> {
         let mut all = Vec::new();
         while all.len() < count {

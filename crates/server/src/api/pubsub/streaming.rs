@@ -81,7 +81,7 @@ impl Stream {
         let (lease_ms, (_, partitions)) = (lease_ms(&first)?, find(front, &consumer.name.local, &[]).await?);
         let limit = |given: i64| u64::try_from(given).ok().filter(|given| *given > 0).unwrap_or(u64::MAX);
         let allowance = Allowance::new(front, requests.caller(), &consumer.info.name);
-        let taken = consumer.info.ordered.then(Taken::of_stream);
+        let taken = consumer.info.ordered.then(Taken::default);
         let (mut session, events) = front.dispatch.session(allowance.purse().clone(), taken.clone());
         session.follows_leases = true;
         let (in_flight, bytes_max) = (vec![Credit::default(); partitions.len()], limit(first.max_outstanding_bytes));

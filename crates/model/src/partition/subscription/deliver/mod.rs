@@ -330,13 +330,12 @@ impl Dispatcher {
 impl Dispatcher {
     /// A session wants messages. What it gets counts as an attempt at once.
     pub fn join(&mut self, session: SessionId) {
-        self.sessions.insert(session, false, true);
+        self.sessions.insert(session, false);
     }
 
-    /// A session wants messages and keeps some in store. Each counts as an attempt once [`Dispatcher::begin`] was called for it; with
-    /// `first_counts` the first one does in any case.
-    pub fn join_with_store(&mut self, session: SessionId, first_counts: bool) {
-        self.sessions.insert(session, true, first_counts);
+    /// A session wants messages and keeps some in store. Each counts as an attempt once [`Dispatcher::begin`] was called for it.
+    pub fn join_with_store(&mut self, session: SessionId) {
+        self.sessions.insert(session, true);
     }
 
     /// The application of a session has got every message that was delivered to it up to this lease.

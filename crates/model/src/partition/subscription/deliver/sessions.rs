@@ -23,16 +23,14 @@ pub(super) struct Hand {
     /// Up to here its application has got the messages; later ones are in store.
     begun: LeaseId,
     has_store: bool,
-    /// Whether the first delivery counts as an attempt although the application wasn't heard to have got it.
-    first_counts: bool,
     pace: Pace,
 }
 
 impl Hand {
-    /// The deliveries, oldest first, and whether each counts as an attempt: its application has got it, or was about to. If it
-    /// has none in work, it may not have lived to say that it got the first one.
-    pub(super) fn attempts(self) -> impl Iterator<Item = (LeaseId, bool)> {
-        let first = self.leases.first().copied().filter(|_| self.first_counts);
+    /// The deliveries, oldest first, and whether each counts as an attempt: its application has got it. With `first_counts`
+    /// the oldest one counts in any case.
+    pub(super) fn attempts(self, first_counts: bool) -> impl Iterator<Item = (LeaseId, bool)> {
+        let first = self.leases.first().copied().filter(|_| first_counts);
         let begun = if is_planted(Bug::StoredCountsAsTried) { LeaseId(u64::MAX) } else { self.begun };
         self.leases.into_iter().map(move |lease| (lease, lease <= begun || Some(lease) == first))
     }
@@ -54,14 +52,13 @@ impl Sessions {
         self.sessions.len()
     }
 
-    pub(super) fn insert(&mut self, session: SessionId, has_store: bool, first_counts: bool) {
+    pub(super) fn insert(&mut self, session: SessionId, has_store: bool) {
         let begun = LeaseId(if has_store { 0 } else { u64::MAX });
         self.sessions.entry(session).or_insert_with(|| Hand {
             leases: BTreeSet::new(),
             bytes: 0,
             begun,
             has_store,
-            first_counts,
             pace: Pace::default(),
         });
     }

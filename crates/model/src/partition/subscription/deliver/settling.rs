@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use super::leases::Lease;
 use super::pending::{Answer, Outcome, Pending, Then};
-use super::sessions::Hand;
 use super::{Delivery, Dispatcher, KeyHash, Lane, LeaseId, Parcel, Place, Position, Return, SessionId, WaiterId};
 use crate::ids::Offset;
 use crate::partition::subscription::{DeadLetter, Retry, Settlement};
@@ -149,10 +148,13 @@ impl Dispatcher {
 
     /// A subscriber is gone. What it had in hand is delivered again at once. What its application had got counts as an attempt,
     /// or a message that kills its subscribers would be tried for ever.
+    /// `first_counts` is for a session that was cut off: its application may have got the oldest delivery without a report arriving.
     /// Returns the number of attempts that ended.
-    pub fn leave(&mut self, session: SessionId, now_ms: u64) -> u64 {
+    pub fn leave(&mut self, session: SessionId, first_counts: bool, now_ms: u64) -> u64 {
         let mut attempts = 0;
-        for (lease, is_attempt) in self.sessions.remove(session).into_iter().flat_map(Hand::attempts) {
+        for (lease, is_attempt) in
+            self.sessions.remove(session).into_iter().flat_map(|hand| hand.attempts(first_counts))
+        {
             attempts += u64::from(is_attempt);
             let returned =
                 if is_attempt { Return::Failed { pause_ms: Some(0), error: String::new() } } else { Return::Untouched };

@@ -22,7 +22,7 @@ fn what_is_due_and_taken_by_nobody_wakes_nobody() {
     let parcel = Parcel { bytes: 1, expires_ms: 0 };
     dispatcher.offer(Lane::LOG, place..place.next(), &[Candidate { place, parcel, key: None }]);
     assert_eq!(dispatcher.take(5, &mut Endless, |_| false).len(), 1);
-    dispatcher.leave(SessionId(1), 10);
+    dispatcher.leave(SessionId(1), true, 10);
     assert!(dispatcher.settlement(false).is_some());
     dispatcher.confirmed();
     assert_eq!(dispatcher.next_due_ms(9), Some(10));
@@ -35,7 +35,7 @@ fn an_ack_in_order_waits_for_earlier_messages_of_its_key_and_falls_with_them() {
         let rules = Rules { ack_deadline_ms: 1_000, retry: RetryPolicy::Immediate, ordered: true, max_attempts: None };
         let state = SubscriptionState::new(Offset::ZERO);
         let mut dispatcher = Dispatcher::new(SubscriptionId::new(1), rules, Bounds::among(1), &state, LeaseId(1));
-        dispatcher.join_with_store(SessionId(1), true);
+        dispatcher.join_with_store(SessionId(1));
         let (place, parcel) = (|at| Place::at(Offset::new(at)), Parcel { bytes: 5, expires_ms: 0 });
         let all = [0, 1, 2].map(|at| Candidate { place: place(at), parcel, key: KeyHash::of(b"k") });
         dispatcher.offer(Lane::LOG, place(0)..place(3), &all);
@@ -67,7 +67,7 @@ fn a_message_that_expires_while_it_is_read_is_recalled_and_holds_up_no_other() {
         let rules = Rules { ack_deadline_ms: 1_000, retry: RetryPolicy::Immediate, ordered, max_attempts: Some(1) };
         let state = SubscriptionState::new(Offset::ZERO);
         let mut dispatcher = Dispatcher::new(SubscriptionId::new(1), rules, Bounds::among(1), &state, LeaseId(1));
-        dispatcher.join_with_store(SessionId(1), true);
+        dispatcher.join_with_store(SessionId(1));
         let (place, key) = (|at| Place::at(Offset::new(at)), KeyHash::of(b"k"));
         let candidate = |(at, expires_ms)| Candidate { place: place(at), parcel: Parcel { bytes: 5, expires_ms }, key };
         dispatcher.offer(Lane::LOG, place(0)..place(2), &[(0, 50), (1, 0)].map(candidate));
