@@ -15,12 +15,16 @@ use crate::cluster_tests::{Cluster, GROUP, NODES, PATIENCE, contents, replica_of
 impl Cluster {
     /// Takes steps at whichever replica leads, until these are the replicas.
     async fn change_to(&self, nodes: &[u64]) {
+        self.change_with(nodes, None).await;
+    }
+
+    async fn change_with(&self, nodes: &[u64], returning: Option<Replica>) {
         let target: Vec<Replica> = nodes.iter().copied().map(replica_of).collect();
         let steps = async {
             loop {
                 let leader = self.leader().await;
                 // What fails at one leader is the next one's to go on with.
-                if self.group(leader).change_replicas(&target).await == Ok(Change::Done) {
+                if self.group(leader).change_replicas(&target, returning).await == Ok(Change::Done) {
                     return;
                 }
                 tokio::task::yield_now().await;
@@ -113,7 +117,7 @@ async fn a_change_is_finished_by_the_next_leader() {
     let leader = cluster.leader().await;
     let stay: Vec<u64> = (1..=3).filter(|node| *node != leader).collect();
     let target = [replica_of(stay[0]), replica_of(stay[1]), replica_of(4)];
-    assert_eq!(cluster.group(leader).change_replicas(&target).await, Ok(Change::UnderWay));
+    assert_eq!(cluster.group(leader).change_replicas(&target, None).await, Ok(Change::UnderWay));
     cluster.kill(leader);
     cluster.change_to(&[stay[0], stay[1], 4]).await;
     cluster.publish_through_leader(10).await;
@@ -129,7 +133,7 @@ async fn the_replicas_that_stay_elect_a_leader_in_the_middle_of_a_change() {
     let leader = cluster.leader().await;
     let stay: Vec<u64> = (1..=3).filter(|node| *node != leader).collect();
     let target = [stay[0], stay[1], 4].map(replica_of);
-    assert_eq!(cluster.group(leader).change_replicas(&target).await, Ok(Change::UnderWay));
+    assert_eq!(cluster.group(leader).change_replicas(&target, None).await, Ok(Change::UnderWay));
     // A change that is dropped after its first step leaves the group in joint consensus.
     let voters: BTreeSet<u64> = target.iter().map(|replica| replica.id.get()).collect();
     assert!(cluster.group(leader).raft().change_membership(voters, false).now_or_never().is_none());
@@ -142,6 +146,23 @@ async fn the_replicas_that_stay_elect_a_leader_in_the_middle_of_a_change() {
     cluster.publish_through_leader(10).await;
     cluster.expect(&stay, 20).await;
     assert!(cluster.group(cluster.leader().await).has_working_leader());
+}
+
+/// The old replica had already lost its vote when the move was undone, and its node never returns.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_move_is_undone_although_the_old_replica_is_down() {
+    let mut cluster = Cluster::start().await;
+    cluster.publish_through_leader(10).await;
+    cluster.join(4).await;
+    let (_, down) = cluster.lose_a_follower().await;
+    let stay: Vec<u64> = NODES.into_iter().filter(|node| *node != down).collect();
+    cluster.change_to(&[stay[0], stay[1], 4]).await;
+    cluster.kill(4);
+
+    cluster.change_with(&NODES, Some(replica_of(down))).await;
+    cluster.publish_through_leader(10).await;
+    cluster.expect(&stay, 20).await;
+    assert_eq!(cluster.group(cluster.leader().await).members(), NODES.map(replica_of));
 }
 
 async fn wait_until(condition: impl Fn() -> bool) {
@@ -202,7 +223,7 @@ async fn voters_of_whom_too_few_are_up_are_not_accepted() {
     let mut cluster = Cluster::start().await;
     let (leader, down) = cluster.lose_a_follower().await;
     let group = cluster.group(leader);
-    let refused = group.change_replicas(&[replica_of(leader), replica_of(down)]).await;
+    let refused = group.change_replicas(&[replica_of(leader), replica_of(down)], None).await;
     assert_eq!(refused, Err(crate::ChangeError::NoMajority));
     cluster.publish(leader, "goes on").await.unwrap();
 }

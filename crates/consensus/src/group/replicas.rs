@@ -98,9 +98,11 @@ impl RaftGroup {
     /// that go, which is one change (joint consensus). A leader that goes hands over first. Safe to repeat, and to leave
     /// to the next leader.
     ///
+    /// `returning` is the old replica of a move that is undone. It votes again without catching up, because its node may be gone for good.
+    ///
     /// # Errors
     /// See [`ChangeError`].
-    pub async fn change_replicas(&self, target: &[Replica]) -> Result<Change, ChangeError> {
+    pub async fn change_replicas(&self, target: &[Replica], returning: Option<Replica>) -> Result<Change, ChangeError> {
         let wanted: BTreeSet<u64> = target.iter().map(|replica| replica.id.get()).collect();
         let Standing { membership, committed, lag } = self.standing()?;
         let members: BTreeMap<u64, Member> = membership.nodes().map(|(id, member)| (*id, *member)).collect();
@@ -118,7 +120,8 @@ impl RaftGroup {
             return self.change_membership(ChangeMembers::AddNodes(missing), true).await;
         }
         let votes = |id: &u64| voters.iter().any(|config| config.contains(id));
-        let joining: BTreeSet<u64> = wanted.iter().copied().filter(|id| !votes(id)).collect();
+        let is_returning = |id: &u64| returning.is_some_and(|replica| replica.id.get() == *id);
+        let joining: BTreeSet<u64> = wanted.iter().copied().filter(|id| !votes(id) && !is_returning(id)).collect();
         let entries = joining.iter().map(|id| lag.get(id).copied().unwrap_or(u64::MAX)).max().unwrap_or_default();
         if entries > CAUGHT_UP_ENTRIES {
             self.inner.peers.throttle().hold(&joining);

@@ -53,8 +53,9 @@ pub(crate) async fn run(front: Arc<Front>, readiness: Readiness) {
 /// Takes steps until one has to wait. What fails is tried again, here or by the next leader.
 async fn go_on(front: &Front, group: RaftGroup, state: &PartitionState) {
     let target = state.target();
+    let returning = state.moving.filter(|moving| moving.turned_back).and_then(|moving| moving.leaving);
     for _ in 0..STEPS_AT_ONCE {
-        match group.change_replicas(&target).await {
+        match group.change_replicas(&target, returning).await {
             Ok(Change::Done) => return tell(front, state, target.iter().map(|replica| replica.id).collect()).await,
             Ok(Change::UnderWay) => tokio::time::sleep(STEP_PAUSE).await,
             Ok(Change::CatchingUp { entries }) => {
