@@ -40,8 +40,8 @@ use crate::types::Raft;
 /// heard from its leader within it votes for nobody else, unless that leader's node is down. Longer than a disk stalls.
 pub(crate) const LEASE_MS: u64 = 2_000;
 
-/// A group of so many replicas can do without one for as long as it takes to make it anew.
-const REPLACEABLE_FROM: usize = 3;
+/// So many other replicas keep a group working while a damaged one is rebuilt.
+const OTHERS_TO_REBUILD: usize = 2;
 
 /// Leaderships handed over at the same time when a node shuts down.
 const TRANSFERS_AT_ONCE: usize = 16;
@@ -157,7 +157,7 @@ impl RaftGroups {
         let storage = &self.inner.storage;
         let failed = |source| OpenGroupError::Storage { group: spec.group, source };
         let invalid = |reason: String| OpenGroupError::State { group: spec.group, reason };
-        if spec.placement.len() >= REPLACEABLE_FROM {
+        if spec.placement.iter().filter(|other| other.id != spec.replica).count() >= OTHERS_TO_REBUILD {
             storage.refuse_given_up(spec.replica).await.map_err(failed)?;
         }
         let log = RaftLog::open(storage, spec.replica, self.inner.config.tail_cache).await.map_err(failed)?;

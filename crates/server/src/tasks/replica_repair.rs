@@ -30,6 +30,11 @@ pub(crate) async fn check(front: &Front, state: &PartitionState, node: NodeId) -
     Ok(())
 }
 
+/// Whether the move under way adds this replica.
+pub(crate) fn is_joining(state: &PartitionState, replica: ReplicaId) -> bool {
+    state.moving.and_then(|moving| moving.joining).is_some_and(|joining| joining.id == replica)
+}
+
 /// Has a damaged replica of this node rebuilt from the others. Harmless to repeat; true if that begins.
 pub(crate) async fn rebuild(
     front: &Front,
@@ -39,10 +44,9 @@ pub(crate) async fn rebuild(
     failures: &Repeats,
 ) -> bool {
     let (group, node) = (state.group, front.node);
-    let is_joining = state.moving.and_then(|moving| moving.joining).is_some_and(|joining| joining.id == replica);
     let asked = async {
-        let order = if is_joining {
-            // It has no vote yet. The next one that comes is another.
+        let order = if is_joining(state, replica) {
+            // Undoing the move deletes it. The balancer then adds a new one.
             ReplicaCommand::TurnBack { group }
         } else {
             // Led without this replica, the others are a majority.
