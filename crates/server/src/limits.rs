@@ -225,6 +225,9 @@ pub(crate) const RETENTION_PROPOSAL_TIME: Duration = Duration::from_secs(5);
 /// How long a node waits for a map that another one has before it asks for it.
 pub(crate) const MAP_PATIENCE: Duration = Duration::from_secs(1);
 
+/// How often a node checks that the leaders it follows on another node still run.
+pub(crate) const LOST_LEADER_PERIOD: Duration = Duration::from_secs(1);
+
 /// How often a leader looks at replicas that it has to move, and how far they are.
 pub(crate) const MOVE_PERIOD: Duration = Duration::from_millis(200);
 

@@ -175,6 +175,91 @@ async fn damaged_replicas_step_aside_and_are_made_anew_also_that_of_the_metadata
     cluster.stop().await;
 }
 
+/// Stops the cluster with the leader of `group` last, gives that replica up, and expects the group to heal after the restart.
+async fn restart_with_a_damaged_leader(group: GroupId) {
+    let mut cluster = Cluster::start(3).await;
+    create(&cluster.place(1).client, "books", 1).await;
+    publish_patiently(&cluster.place(1).client, "books", 0, "before").await;
+    let leader = nodes::eventually("all replicas follow one leader", async || {
+        let leaders = cluster.nodes.values().map(|node| Some(node.groups().get(group)?.leadership().leader?.node));
+        let leaders: BTreeSet<_> = leaders.collect::<Option<_>>()?;
+        leaders.first().filter(|_| leaders.len() == 1).map(|node| node.get())
+    })
+    .await;
+    for id in (1..=3).filter(|id| *id != leader).chain([leader]) {
+        cluster.stop_node(id).await;
+    }
+    let storage = cluster.storage(leader).await;
+    let damaged = replica_of(&storage, group).await;
+    storage.give_up(damaged, &StorageError::Hole { replica: damaged, expected: 3 }).await.unwrap();
+    storage.close().await;
+
+    // Its node is up first, so the others never see it down.
+    for id in [leader].into_iter().chain((1..=3).filter(|id| *id != leader)) {
+        cluster.start_node(id).await;
+    }
+    let address = cluster.place(leader).client;
+    nodes::ready(&address).await;
+    let is_rebuilt = async || cluster.nodes[&leader].groups().get(group).filter(|open| open.replica() != damaged);
+    nodes::eventually("the replica is rebuilt", is_rebuilt).await;
+    settled(&address).await;
+    publish_patiently(&address, "books", 0, "after").await;
+    assert_eq!(texts(&read_from(&address, "books", None).await.unwrap()), ["before", "after"]);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_partition_replaces_a_leader_that_restarts_with_a_damaged_replica() {
+    restart_with_a_damaged_leader(GroupId::new(1)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_metadata_group_replaces_a_leader_that_restarts_with_a_damaged_replica() {
+    restart_with_a_damaged_leader(GroupId::METADATA).await;
+}
+
+/// A node takes four replicas at a time, and all of those are damaged before they vote.
+#[tokio::test(flavor = "multi_thread")]
+async fn replicas_that_are_damaged_while_they_join_are_rebuilt_again() {
+    let mut cluster = Cluster::start(3).await;
+    let first = cluster.place(1).client;
+    create(&first, "books", 4).await;
+    for partition in 0..4 {
+        publish_patiently(&first, "books", partition, "before").await;
+    }
+    cluster.stop_node(3).await;
+    for partition in 0..4 {
+        publish_patiently(&first, "books", partition, "meanwhile").await;
+        let (topic, node) = ("books".to_owned(), 3);
+        let rebuild =
+            v1::MoveReplicaRequest { topic, partition, from_node_id: node, to_node_id: node, turn_back: false };
+        clusters(&first).await.move_replica(rebuild).await.unwrap();
+    }
+    let maps = cluster.nodes[&1].groups().get(GroupId::METADATA).unwrap().cluster_map().unwrap();
+    let damaged = nodes::eventually("four replicas join", async || {
+        let joining: Vec<_> = maps.borrow().groups().filter_map(|state| Some(state.moving?.joining?.id)).collect();
+        (joining.len() == 4).then_some(joining)
+    })
+    .await;
+    let storage = cluster.storage(3).await;
+    for replica in damaged {
+        storage.give_up(replica, &StorageError::Hole { replica, expected: 3 }).await.unwrap();
+    }
+    storage.close().await;
+
+    cluster.start_node(3).await;
+    let is_rebuilt = async || {
+        let has_both = |id| {
+            cluster.nodes[&3].groups().get(GroupId::new(id)).is_some_and(|it| it.progress().borrow().end.get() == 2)
+        };
+        let map = maps.borrow();
+        let is_complete = map.groups().all(|state| state.replicas.len() == 3 && state.moving.is_none());
+        (is_complete && (1..=4).all(has_both)).then_some(())
+    };
+    nodes::eventually("node 3 has every partition again", is_rebuilt).await;
+    cluster.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_whose_damage_is_found_by_a_reader_is_made_anew_while_the_node_runs() {
     let mut cluster = Cluster::start(3).await;

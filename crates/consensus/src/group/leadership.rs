@@ -126,8 +126,16 @@ impl RaftGroup {
     /// it was restarted, so quickly perhaps that nobody noticed, and may lack what it needs to be elected again.
     pub(crate) async fn hear_candidate(&self, candidate: ReplicaId, term: u64) {
         let now = self.leadership();
-        if now.leader.is_some_and(|leader| leader.id == candidate) && !now.is_self && now.term < term {
-            self.inner.doubted_term.store(now.term, Ordering::Release);
+        if now.leader.is_some_and(|leader| leader.id == candidate) && now.term < term {
+            self.doubt_leader(now.term).await;
+        }
+    }
+
+    /// Stops following the leader of `term`, so that an election begins. Any message from that leader undoes it.
+    pub async fn doubt_leader(&self, term: u64) {
+        let now = self.leadership();
+        if now.term == term && !now.is_self {
+            self.inner.doubted_term.store(term, Ordering::Release);
             self.refresh_leadership();
             self.drop_lease().await;
         }

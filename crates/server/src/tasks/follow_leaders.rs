@@ -4,8 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use futures::future::join;
 use quorate_model::{GroupId, NodeId, Reason, ReplicaId};
 use quorate_proto::internal::{WatchLeadersRequest, WatchLeadersResponse};
+use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 use tracing::debug;
@@ -18,6 +20,7 @@ use crate::routing::front::Front;
 use crate::routing::leaders::KnownLeader;
 use crate::routing::map::{ask, jittered};
 use crate::routing::peers::Traffic;
+use crate::tasks::lost_leaders;
 
 /// Listens to every other node of the map, for as long as the node runs.
 pub(crate) async fn listen(front: Arc<Front>, tasks: TaskTracker, alarm: Alarm) {
@@ -29,7 +32,11 @@ pub(crate) async fn listen(front: Arc<Front>, tasks: TaskTracker, alarm: Alarm) 
         for node in nodes.into_iter().filter(|node| *node != front.node) {
             heard.entry(node).or_insert_with(|| {
                 let ending = CancellationToken::new();
-                let listening = listen_to(Arc::clone(&front), node, alarm.clone());
+                let (front, alarm) = (Arc::clone(&front), alarm.clone());
+                let listening = async move {
+                    let (report, reported) = watch::channel(BTreeSet::new());
+                    join(listen_to(&front, node, &alarm, &report), lost_leaders::watch(&front, node, reported)).await
+                };
                 tasks.spawn(ending.clone().run_until_cancelled_owned(listening));
                 ending.drop_guard()
             });
@@ -40,8 +47,8 @@ pub(crate) async fn listen(front: Arc<Front>, tasks: TaskTracker, alarm: Alarm) 
     }
 }
 
-/// Listens to one node, again and again.
-async fn listen_to(front: Arc<Front>, node: NodeId, alarm: Alarm) {
+/// Listens to one node, reconnecting as needed, and keeps the groups that it leads in `report`.
+async fn listen_to(front: &Front, node: NodeId, alarm: &Alarm, report: &watch::Sender<BTreeSet<GroupId>>) {
     let mut pause = RETRY_PAUSE.start;
     loop {
         match front.peers.client(node, Traffic::Questions) {
@@ -50,8 +57,8 @@ async fn listen_to(front: Arc<Front>, node: NodeId, alarm: Alarm) {
                     let mut responses = responses.into_inner();
                     while let Ok(Some(response)) = responses.message().await {
                         pause = RETRY_PAUSE.start;
-                        take_over(&front, node, &response);
-                        catch_up(&front, node, response.map_version).await;
+                        report.send_replace(record_leaders(front, node, &response));
+                        catch_up(front, node, response.map_version).await;
                     }
                 }
                 // Its map, which would say so too, comes from nodes that no longer talk to this one.
@@ -64,7 +71,7 @@ async fn listen_to(front: Arc<Front>, node: NodeId, alarm: Alarm) {
             None => debug!(%node, "no usable address yet"),
         }
         // A node that is gone leads nothing that anybody should be sent to.
-        take_over(&front, node, &WatchLeadersResponse::default());
+        report.send_replace(record_leaders(front, node, &WatchLeadersResponse::default()));
         tokio::time::sleep(jittered(pause)).await;
         pause = (pause * 2).min(RETRY_PAUSE.end);
     }
@@ -82,7 +89,8 @@ async fn catch_up(front: &Front, node: NodeId, version: u64) {
     }
 }
 
-fn take_over(front: &Front, node: NodeId, response: &WatchLeadersResponse) {
+/// Records `node` as the leader of the groups that have no replica here. Returns all groups that it leads.
+fn record_leaders(front: &Front, node: NodeId, response: &WatchLeadersResponse) -> BTreeSet<GroupId> {
     let leaders = front.router.leaders();
     let is_here = |group: GroupId| front.router.groups().get(group).is_some();
     let mut led = BTreeSet::new();
@@ -99,4 +107,5 @@ fn take_over(front: &Front, node: NodeId, response: &WatchLeadersResponse) {
             leaders.forget(group);
         }
     }
+    led
 }

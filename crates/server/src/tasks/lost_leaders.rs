@@ -1,0 +1,47 @@
+//! Starts an election where a leader's node is up but its replica isn't running, for instance because it is too damaged to open.
+//! Failure detection watches nodes only, so the followers would wait for that leader for ever, also after their own restart.
+
+use std::collections::BTreeSet;
+
+use quorate_consensus::RaftGroup;
+use quorate_model::{GroupId, NodeId};
+use tokio::sync::watch;
+use tracing::warn;
+
+use crate::api::node_service::status_of;
+use crate::limits::LOST_LEADER_PERIOD;
+use crate::routing::front::Front;
+
+/// Checks the groups that follow a leader on `node` against `reported`, the groups that the node itself says it leads.
+pub(crate) async fn watch(front: &Front, node: NodeId, reported: watch::Receiver<BTreeSet<GroupId>>) {
+    loop {
+        tokio::time::sleep(LOST_LEADER_PERIOD).await;
+        let suspects = unconfirmed(front, node, &reported.borrow());
+        if suspects.is_empty() || !front.is_up(node) {
+            continue;
+        }
+        // A replica may have been elected just before it was deleted, and its successor on that node is sound.
+        let map = front.map.current();
+        for (group, _) in &suspects {
+            group.leave_leader_if(|leader| map.is_buried(group.id(), leader)).await;
+        }
+        // The report may only be late: a healthy leader must not be deposed for that.
+        let Some(status) = status_of(front, node).await else { continue };
+        let unsound: BTreeSet<u64> = status.unsound_group_ids.into_iter().collect();
+        for (group, term) in suspects.into_iter().filter(|(group, _)| unsound.contains(&group.id().get())) {
+            warn!(group = %group.id(), %node, "the leader's replica isn't running, electing another leader");
+            group.doubt_leader(term).await;
+        }
+    }
+}
+
+/// The local replicas that follow a leader on `node` which that node doesn't report, each with the leader's term.
+fn unconfirmed(front: &Front, node: NodeId, reported: &BTreeSet<GroupId>) -> Vec<(RaftGroup, u64)> {
+    let unreported = front.router.leaders().led_by(node).into_iter().filter(|group| !reported.contains(group));
+    let following = unreported.filter_map(|group| {
+        let group = front.router.groups().get(group)?;
+        let now = group.leadership();
+        (now.leader?.node == node).then_some((group, now.term))
+    });
+    following.collect()
+}
