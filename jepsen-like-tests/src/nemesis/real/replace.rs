@@ -36,7 +36,7 @@ pub(super) fn begin(world: &mut RealWorld, rng: &mut Rng) -> Result<Begun, Strin
 impl Fault<RealWorld> for Replacement {
     fn go_on(&mut self, world: &mut RealWorld) -> Result<bool, String> {
         if world.now_ms() >= self.look_at_ms {
-            self.is_done = world.has_forgotten(self.lost);
+            self.is_done = world.has_replaced(self.lost);
             self.look_at_ms = world.now_ms() + LOOK_EVERY_MS;
         }
         Ok(self.is_done)

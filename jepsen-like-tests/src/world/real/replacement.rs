@@ -3,13 +3,16 @@
 use std::fs;
 use std::process::ExitStatus;
 
-use quorate_client::NodeId;
+use quorate_client::{ClusterView, NodeId};
 
 use super::RealWorld;
 use super::node::Membership;
 
 /// Maximum number of restarts after one damage fault. Each must discard a replica or the database; more is a crash loop.
 const DAMAGED_LIVES_MAX: u32 = 12;
+
+/// Replicas of every group in a run: the default.
+const REPLICAS: usize = 3;
 
 impl RealWorld {
     /// Takes a machine's disk for good: it comes back with an empty one, and joins the cluster as another node. Returns the one
@@ -80,13 +83,42 @@ impl RealWorld {
     /// Whether a node whose disk is lost is still to be replaced.
     #[must_use]
     pub fn lacks_a_disk(&self) -> bool {
-        self.lost.is_some_and(|lost| !self.has_forgotten(lost))
+        self.lost.is_some_and(|lost| !self.has_replaced(lost))
     }
 
-    /// Whether the cluster has no such node any more.
+    /// Whether the cluster has removed a node and can afford to lose the next disk.
     #[must_use]
-    pub fn has_forgotten(&self, node: NodeId) -> bool {
-        let views = self.views();
-        views.iter().max_by_key(|view| view.version).is_some_and(|view| !view.nodes.contains_key(&node))
+    pub fn has_replaced(&self, node: NodeId) -> bool {
+        self.views().iter().max_by_key(|view| view.version).is_some_and(|view| is_replaced(view, node))
+    }
+}
+
+/// Whether a node is gone and every group has all its replicas. A node that was lost while one of its replicas was being rebuilt
+/// can be removed before that group is complete again.
+fn is_replaced(view: &ClusterView, node: NodeId) -> bool {
+    let metadata = view.nodes.values().filter(|node| node.metadata_voter).count();
+    let partitions = view.topics.values().flat_map(|topic| &topic.partitions).map(|partition| partition.replicas.len());
+    !view.nodes.contains_key(&node) && partitions.chain([metadata]).all(|replicas| replicas >= REPLICAS)
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_client::{NodeView, PartitionView, TopicId, TopicView};
+
+    use super::*;
+
+    #[test]
+    fn a_node_is_not_replaced_while_a_partition_lacks_a_replica() {
+        let view = |replicas: &[u64]| {
+            let voter = NodeView { address: String::new(), reachable: true, metadata_voter: true };
+            let replicas = replicas.iter().copied().map(NodeId::new).collect();
+            let partitions = vec![PartitionView { replicas, ..PartitionView::default() }];
+            let topic = TopicView { id: TopicId::new(1), partitions, max_message_bytes: 1 };
+            let nodes = [1, 2, 4].map(|node| (NodeId::new(node), voter.clone())).into();
+            ClusterView { nodes, topics: [("log".to_owned(), topic)].into(), ..ClusterView::default() }
+        };
+        assert!(is_replaced(&view(&[1, 2, 4]), NodeId::new(3)));
+        assert!(!is_replaced(&view(&[1, 2, 4]), NodeId::new(4)));
+        assert!(!is_replaced(&view(&[1, 2]), NodeId::new(3)));
     }
 }
