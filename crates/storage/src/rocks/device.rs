@@ -6,7 +6,7 @@ use rocksdb::{DB, WriteBatch, WriteOptions};
 use super::floor::Floor;
 use super::journal::{JournalFiles, JournalWriter};
 use super::reclaim::Trims;
-use super::{Families, aside, wal};
+use super::{Families, aside, stall, wal};
 use crate::engine::{Durability, LogDevice, RowOp, Table};
 use crate::error::StorageError;
 use crate::keys;
@@ -79,7 +79,7 @@ impl RocksDevice {
         } else {
             let mut options = WriteOptions::default();
             options.set_sync(synced);
-            self.db.write_opt(batch, &options)?;
+            stall::write(&self.db, batch, options)?;
         }
         if synced {
             self.synced = self.db.latest_sequence_number();

@@ -18,6 +18,7 @@ mod reader;
 mod reclaim;
 mod records;
 mod settings;
+mod stall;
 mod wal;
 
 pub use aside::{folders_set_aside, noted_damage, set_aside};

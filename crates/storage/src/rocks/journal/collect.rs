@@ -16,7 +16,7 @@ use super::rows::{Extent, Pointer, Summary};
 use crate::engine::Table;
 use crate::error::StorageError;
 use crate::keys;
-use crate::rocks::{Families, flush};
+use crate::rocks::{Families, flush, stall};
 
 /// The size of a sealed file, and an estimate of its live entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -117,7 +117,7 @@ fn evacuate(db: &DB, files: &JournalFiles, file: u64) -> Result<(), StorageError
             batch.put_cf(log, &key, resolver.value(Table::Log, &row)?);
             let _rows = files.lock_rows();
             if db.get_pinned_cf(log, &key)?.is_some_and(|current| *current == *row) {
-                db.write_without_wal(batch)?;
+                stall::write_without_wal(db, batch)?;
             }
         }
     }
@@ -132,7 +132,7 @@ fn delete(db: &DB, files: &JournalFiles, emptied: &[Usage]) -> Result<(), Storag
     for usage in emptied {
         batch.delete_cf(node, keys::journal_file(usage.file));
     }
-    db.write_without_wal(batch)?;
+    stall::write_without_wal(db, batch)?;
     flush(db)?;
     for usage in emptied {
         if let Err(error) = files.remove(usage.file) {

@@ -11,7 +11,7 @@ use super::rows::{Pointer, Progress, Summary};
 use crate::engine::Table;
 use crate::error::StorageError;
 use crate::keys;
-use crate::rocks::Families;
+use crate::rocks::{Families, stall};
 
 /// Smaller entries are copied into RocksDB, which sorts them by replica: in the journal each would cost its reader a whole page.
 const POINTED_BYTES_MIN: usize = 4096;
@@ -86,6 +86,6 @@ impl Indexer {
     fn write(&self, families: &Families<'_>, mut batch: WriteBatch) -> Result<(), StorageError> {
         batch.put_cf(families.get(Table::Node), keys::journal_progress(), self.progress.to_row());
         let _rows = self.files.lock_rows();
-        Ok(self.db.write_without_wal(batch)?)
+        stall::write_without_wal(&self.db, batch)
     }
 }
