@@ -104,7 +104,7 @@ fn queues_are_emptied_and_nothing_comes_again() {
 /// holds back delayed ones.
 #[test]
 fn wrong_clocks_do_no_harm() {
-    // `queue` needs longer to cover everything: its subscribers let only one lease in fifty expire.
+    // `queue` needs longer to cover everything.
     for (job, seconds) in [("queue", "40"), ("transactions", "20")] {
         let options = ["--workload", job, "--faults", "clock,crash", "--seconds", seconds, "--tick", "2"];
         simulate_all(&[7_000_001, 7_000_002], &options).iter().for_each(Run::assert_passed);

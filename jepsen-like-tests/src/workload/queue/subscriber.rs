@@ -48,6 +48,9 @@ const PATIENCE: Duration = Duration::from_secs(8);
 /// Messages that a subscriber may have in flight once the faults are over.
 const LAST_WINDOW: u32 = 1_000;
 
+/// Deliveries that a forgetful subscriber forgets at the start of each stream.
+const FORGOTTEN_FIRST: u64 = 2;
+
 /// How long one that leaves in good order waits for answers.
 const GOODBYE: Duration = Duration::from_secs(2);
 
@@ -61,10 +64,15 @@ impl Manners {
         Duration::from_secs(fastrand::u64(seconds))
     }
 
-    fn deed(self, stage: Stage, role: &Role) -> Deed {
+    /// Chooses what to do with the delivery that a subscriber takes after `taken` others.
+    fn deed(self, stage: Stage, role: &Role, taken: u64) -> Deed {
         // In the end everybody does what is asked: then nothing may be left.
         if stage >= Stage::Final {
             return Deed::Acknowledge { after: Duration::ZERO };
+        }
+        // Every run must let leases expire, and chance alone doesn't ensure that in a subscription with few messages.
+        if self == Self::Forgetful && taken < FORGOTTEN_FIRST {
+            return Deed::Forget;
         }
         if fastrand::u8(..100) < role.returned_percent {
             return Deed::Return { pause: None };
@@ -97,7 +105,7 @@ pub(super) async fn subscribe(
     while !*over.borrow() {
         life += 1;
         let name: Arc<str> = format!("{process}/{life}").into();
-        let mut one = Life { course: &course, name, role, manners, deeds: &mut deeds, forgotten: Vec::new() };
+        let mut one = Life { course: &course, name, role, manners, deeds: &mut deeds, forgotten: Vec::new(), taken: 0 };
         // Why it ended doesn't matter: it begins anew.
         let _ = one.live(&mut over).await;
         while deeds.try_join_next().is_some() {}
@@ -116,6 +124,8 @@ struct Life<'a> {
     deeds: &'a mut JoinSet<()>,
     /// Until when each is kept.
     forgotten: Vec<(Instant, Delivery)>,
+    /// Number of deliveries so far.
+    taken: u64,
 }
 
 impl Life<'_> {
@@ -182,7 +192,9 @@ impl Life<'_> {
             message,
             number,
         };
-        match self.manners.deed(self.course.stage(), &self.role) {
+        let deed = self.manners.deed(self.course.stage(), &self.role, self.taken);
+        self.taken += 1;
+        match deed {
             Deed::Acknowledge { after } => {
                 self.deeds.spawn(async move {
                     if !after.is_zero() {
