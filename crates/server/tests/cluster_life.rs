@@ -175,15 +175,28 @@ async fn damaged_replicas_step_aside_and_are_made_anew_also_that_of_the_metadata
     cluster.stop().await;
 }
 
+/// Starts rebuilding a node's replica of a partition of `books`, as soon as the other replicas allow it.
+async fn rebuild(address: &str, partition: u32, node: u64) {
+    let topic = "books".to_owned();
+    let request = v1::MoveReplicaRequest { topic, partition, from_node_id: node, to_node_id: node, turn_back: false };
+    let accepted = async || {
+        let answer = clusters(address).await.move_replica(request.clone()).await;
+        answer.inspect_err(|refused| assert_eq!(refusal(refused).1, "MOVE_REFUSED", "{refused}")).ok()
+    };
+    nodes::eventually("the other replicas are sound", accepted).await;
+}
+
 /// Stops the cluster with the leader of `group` last, gives that replica up, and expects the group to heal after the restart.
 async fn restart_with_a_damaged_leader(group: GroupId) {
     let mut cluster = Cluster::start(3).await;
     create(&cluster.place(1).client, "books", 1).await;
     publish_patiently(&cluster.place(1).client, "books", 0, "before").await;
-    let leader = nodes::eventually("all replicas follow one leader", async || {
-        let leaders = cluster.nodes.values().map(|node| Some(node.groups().get(group)?.leadership().leader?.node));
-        let leaders: BTreeSet<_> = leaders.collect::<Option<_>>()?;
-        leaders.first().filter(|_| leaders.len() == 1).map(|node| node.get())
+    let maps = cluster.nodes[&1].groups().get(GroupId::METADATA).unwrap().cluster_map().unwrap();
+    // Any other leader would hand over while the nodes stop.
+    let leader = nodes::eventually("all replicas follow the preferred leader", async || {
+        let preferred = maps.borrow().group(group)?.preferred_leader()?;
+        let mut leaders = cluster.nodes.values().map(|node| node.groups().get(group)?.leadership().leader);
+        leaders.all(|leader| leader == Some(preferred)).then_some(preferred.node.get())
     })
     .await;
     for id in (1..=3).filter(|id| *id != leader).chain([leader]) {
@@ -230,10 +243,7 @@ async fn replicas_that_are_damaged_while_they_join_are_rebuilt_again() {
     cluster.stop_node(3).await;
     for partition in 0..4 {
         publish_patiently(&first, "books", partition, "meanwhile").await;
-        let (topic, node) = ("books".to_owned(), 3);
-        let rebuild =
-            v1::MoveReplicaRequest { topic, partition, from_node_id: node, to_node_id: node, turn_back: false };
-        clusters(&first).await.move_replica(rebuild).await.unwrap();
+        rebuild(&first, partition, 3).await;
     }
     let maps = cluster.nodes[&1].groups().get(GroupId::METADATA).unwrap().cluster_map().unwrap();
     let damaged = nodes::eventually("four replicas join", async || {
@@ -311,17 +321,7 @@ async fn a_leader_whose_replica_is_rebuilt_in_place_is_followed_by_another() {
     for round in &rounds {
         let map = watch_until(&address, |map| map.topics[0].partitions[0].leader_node_id != 0).await;
         let leader = map.topics[0].partitions[0].leader_node_id;
-        let (from_node_id, to_node_id) = (leader, leader);
-        let request =
-            v1::MoveReplicaRequest { topic: "books".to_owned(), from_node_id, to_node_id, ..Default::default() };
-        let moved = async {
-            // Refused while another replica hasn't caught up.
-            while let Err(refused) = clusters(&address).await.move_replica(request.clone()).await {
-                assert_eq!(refusal(&refused).1, "MOVE_REFUSED", "{refused}");
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        };
-        tokio::time::timeout(PATIENCE, moved).await.expect("the others catch up");
+        rebuild(&address, 0, leader).await;
         publish_at_least_once(&address, "books", 0, round).await;
         settled(&address).await;
     }
