@@ -40,7 +40,7 @@ use crate::types::Raft;
 /// heard from its leader within it votes for nobody else, unless that leader's node is down. Longer than a disk stalls.
 pub(crate) const LEASE_MS: u64 = 2_000;
 
-/// So many other replicas keep a group working while a damaged one is rebuilt.
+/// Minimum number of other replicas needed to rebuild a damaged one.
 const OTHERS_TO_REBUILD: usize = 2;
 
 /// Leaderships handed over at the same time when a node shuts down.

@@ -261,7 +261,7 @@ impl Lending<'_> {
                 () = changed(&mut taken) => self.tell_taken().await,
                 () = leaving.cancelled(), if !detached => {
                     self.tell_taken().await;
-                    // The leader ends the stream: one that breaks off charges an attempt, and drops deliveries that the session keeps.
+                    // Wait for the leader to end the stream. Dropping it looks like a crash, which charges an attempt.
                     detached = true;
                     let _ = self.requests.send(request(Request::Detach(keeping.is_cancelled()))).await;
                 }

@@ -29,7 +29,7 @@ pub(crate) enum Leaving {
     Keeps,
     /// They are redelivered. The subscriber's node has reported which of them count as attempts.
     Returns,
-    /// They are redelivered. The subscriber's node is cut off, so the oldest counts as an attempt in any case.
+    /// They are redelivered. The stream from the subscriber's node broke or stalled, so the oldest counts as an attempt in any case.
     CutOff,
 }
 

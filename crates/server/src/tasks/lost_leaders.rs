@@ -20,7 +20,7 @@ pub(crate) async fn watch(front: &Front, node: NodeId, reported: watch::Receiver
         if suspects.is_empty() || !front.is_up(node) {
             continue;
         }
-        // A replica may have been elected just before it was deleted, and its successor on that node is sound.
+        // Stop following a leader that the map has deleted. Its node doesn't report it as unsound if a healthy replica replaced it.
         let map = front.map.current();
         for (group, _) in &suspects {
             group.leave_leader_if(|leader| map.is_buried(group.id(), leader)).await;

@@ -145,7 +145,7 @@ impl Reconciler {
         let comes_here = |state: &&PartitionState| state.moving.and_then(|moving| moving.joining).map(|it| it.node);
         let mut under_way = map.groups().filter(|state| comes_here(state) == Some(self.front.node)).count();
         for (local, damage) in here.into_iter().filter(|_| is_current) {
-            // A damaged replica that is still joining counts as under way, and only undoing its move makes room.
+            // Undoing the move of a damaged joining replica frees a slot, so the limit doesn't apply.
             let is_joining = replica_repair::is_joining(local.state, local.replica);
             let asked = (is_joining || under_way < MOVES_AT_ONCE)
                 && replica_repair::rebuild(&self.front, local.state, local.replica, damage, failures).await;
