@@ -28,7 +28,9 @@ fn build(codec: Codec, producer: Option<ProducerStamp>, records: &[Record]) -> R
     for record in records {
         builder.push(record.clone()).unwrap();
     }
-    builder.build().unwrap()
+    let batch = builder.build().unwrap();
+    assert_eq!(RecordBatchBuilder::new(HERE, codec, producer).build_with(records).as_ref(), Ok(&batch));
+    batch
 }
 
 /// The batch with some bytes changed and its checksum made to match again, as a faulty maker would send it.
@@ -395,7 +397,10 @@ fn a_batch_has_one_to_ten_thousand_records() {
         builder.push(data(n.to_le_bytes().to_vec())).unwrap();
     }
     assert!(!builder.has_room(&data("")));
-    assert_eq!(builder.push(data("")), Err(BatchError::TooManyRecords { count: BATCH_RECORDS_MAX as u64 + 1 }));
+    let too_many = BatchError::TooManyRecords { count: BATCH_RECORDS_MAX as u64 + 1 };
+    let borrowed = RecordBatchBuilder::new(HERE, Codec::None, None).build_with(&vec![data(""); BATCH_RECORDS_MAX + 1]);
+    assert_eq!(borrowed.as_ref(), Err(&too_many));
+    assert_eq!(builder.push(data("")), Err(too_many));
     let batch = builder.build().unwrap();
     assert_eq!(batch.records().unwrap().len(), BATCH_RECORDS_MAX);
 }

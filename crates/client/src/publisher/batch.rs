@@ -71,6 +71,11 @@ impl<T> Batch<T> {
         }
     }
 
+    pub(crate) fn reserve(&mut self, records: usize) {
+        self.records.reserve(records);
+        self.tickets.reserve(records);
+    }
+
     pub(crate) fn push(&mut self, queued: Queued<T>) {
         self.records.push(queued.record);
         self.tickets.push(queued.ticket);

@@ -408,6 +408,8 @@ impl<T> Lane<T> {
     fn cut(&mut self, deadline: Instant) -> Batch<T> {
         let mut batch = Batch::new(self.next_batch, self.next_stamp, deadline);
         self.next_batch += 1;
+        let fitting = self.settings.batch_bytes / self.queue.front().map_or(1, |front| front.bytes.max(1));
+        batch.reserve(self.queue.len().min(self.settings.batch_records).min(fitting));
         let mut bytes = 0;
         while let Some(front) = self.queue.front() {
             let full =

@@ -480,12 +480,9 @@ fn encode(
     records: &[Record],
 ) -> Result<Bytes, ClientError> {
     let producer = producer.map(|id| ProducerStamp { id, epoch: stamp.epoch, base_sequence: stamp.sequence });
-    let mut builder = RecordBatchBuilder::new(partition, codec, producer);
+    let builder = RecordBatchBuilder::new(partition, codec, producer);
     let refused = |error: quorate_model::BatchError| ClientError::known(error.reason(), error.to_string());
-    for record in records {
-        builder.push(record.clone()).map_err(refused)?;
-    }
-    Ok(builder.build().map_err(refused)?.bytes().clone())
+    Ok(builder.build_with(records).map_err(refused)?.bytes().clone())
 }
 
 async fn sleep_until(at: Option<Instant>) {

@@ -25,16 +25,7 @@ impl RecordBatchBuilder {
     /// Adds a record. On an error the batch is as before; ask [`RecordBatchBuilder::has_room`] first to
     /// keep the record.
     pub fn push(&mut self, record: Record) -> Result<(), BatchError> {
-        let index = u32::try_from(self.records.len()).expect("a batch's record count is bounded");
-        record.validate(MESSAGE_BYTES_CAP).map_err(|error| BatchError::Record { index, error })?;
-        if self.records.len() == BATCH_RECORDS_MAX {
-            return Err(BatchError::TooManyRecords { count: BATCH_RECORDS_MAX as u64 + 1 });
-        }
-        let bytes = self.bytes_estimate + payload::record_bytes_max(&record);
-        if bytes > BATCH_BYTES_MAX {
-            return Err(BatchError::TooLarge { bytes: bytes as u64, limit: BATCH_BYTES_MAX as u64 });
-        }
-        self.bytes_estimate = bytes;
+        self.bytes_estimate = admit(self.records.len(), self.bytes_estimate, &record)?;
         self.records.push(record);
         Ok(())
     }
@@ -62,15 +53,24 @@ impl RecordBatchBuilder {
 
     /// Encodes, compresses and seals the batch.
     pub fn build(self) -> Result<RecordBatch, BatchError> {
-        let timestamps = || self.records.iter().map(|record| record.timestamp_ms);
+        self.build_with(&[])
+    }
+
+    /// Like [`build`](Self::build), with `more` records after those that were pushed. They are checked in the same way, and not cloned.
+    pub fn build_with(mut self, more: &[Record]) -> Result<RecordBatch, BatchError> {
+        for (index, record) in (self.records.len()..).zip(more) {
+            self.bytes_estimate = admit(index, self.bytes_estimate, record)?;
+        }
+        let records = || self.records.iter().chain(more);
+        let timestamps = || records().map(|record| record.timestamp_ms);
         let (Some(base_timestamp_ms), Some(max_timestamp_ms)) = (timestamps().min(), timestamps().max()) else {
             return Err(BatchError::Empty);
         };
         let mut batch = Vec::with_capacity(self.bytes_estimate);
         batch.resize(HEADER_BYTES, 0);
-        let flags = payload::flags(self.records.iter().map(|record| &record.options));
+        let flags = payload::flags(records().map(|record| &record.options));
         let mut count = 0;
-        for record in &self.records {
+        for record in records() {
             payload::put_record(&mut batch, record, count, base_timestamp_ms, flags);
             count += 1;
         }
@@ -97,4 +97,18 @@ impl RecordBatchBuilder {
         let (header, bytes) = header.seal(batch, self.partition)?;
         Ok(RecordBatch { header, bytes })
     }
+}
+
+/// Checks a record that follows `count` others of `bytes` in all. Returns the new estimate of the batch's size.
+fn admit(count: usize, bytes: usize, record: &Record) -> Result<usize, BatchError> {
+    let index = u32::try_from(count).expect("a batch's record count is bounded");
+    record.validate(MESSAGE_BYTES_CAP).map_err(|error| BatchError::Record { index, error })?;
+    if count == BATCH_RECORDS_MAX {
+        return Err(BatchError::TooManyRecords { count: BATCH_RECORDS_MAX as u64 + 1 });
+    }
+    let bytes = bytes + payload::record_bytes_max(record);
+    if bytes > BATCH_BYTES_MAX {
+        return Err(BatchError::TooLarge { bytes: bytes as u64, limit: BATCH_BYTES_MAX as u64 });
+    }
+    Ok(bytes)
 }
