@@ -197,8 +197,10 @@ pub(crate) const PEER_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) const PEER_KEEPALIVE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Largest HTTP/2 frame from another node. Each frame costs a system call, but a keepalive ping waits behind one.
-/// Clients keep HTTP/2's 16 KiB, because their links may be slow.
 pub(crate) const PEER_FRAME_BYTES: u32 = 128 << 10;
+
+/// Largest HTTP/2 frame from a client. Smaller than [`PEER_FRAME_BYTES`], because its link may be slow.
+pub(crate) const CLIENT_FRAME_BYTES: u32 = 64 << 10;
 
 /// gRPC message size accepted from another node: a frame holds several batches.
 pub(crate) const PEER_MESSAGE_BYTES: usize = 64 << 20;

@@ -19,10 +19,10 @@ pub type BoxIo = Box<dyn Io>;
 /// Opens a byte stream to `host:port`. The client applies its own connect timeout around it.
 pub type Connector = Arc<dyn Fn(String) -> BoxFuture<'static, io::Result<BoxIo>> + Send + Sync>;
 
-/// Bytes that wait in the system to be sent. With more, the ping that tells whether the node lives would wait behind a large message:
-/// on a slow link for longer than it may take.
+/// Unsent bytes that the kernel buffers. A keepalive ping waits behind these and one HTTP/2 frame of up to 64 KiB, and must not time out
+/// on a slow link.
 #[cfg(target_os = "linux")]
-const UNSENT_BYTES: u32 = 64 << 10;
+const UNSENT_BYTES: u32 = 16 << 10;
 
 #[cfg(target_os = "linux")]
 fn keep_queue_short(stream: &TcpStream) -> io::Result<()> {

@@ -12,9 +12,9 @@ use tonic::transport::server::Connected;
 use crate::config::LimitsConfig;
 use crate::ingress::connections::{ConnectionLimits, guarded};
 use crate::limits::{
-    CLIENT_KEEPALIVE_INTERVAL, CLIENT_KEEPALIVE_TIMEOUT, CONNECTION_AGE, CONNECTION_GRACE, CONNECTION_IDLE,
-    CONNECTION_WINDOW_BYTES, HEADER_LIST_BYTES, LOCAL_RESETS_MAX, PENDING_RESETS_MAX, STREAM_WINDOW_BYTES,
-    STREAMS_TO_REFUSE,
+    CLIENT_FRAME_BYTES, CLIENT_KEEPALIVE_INTERVAL, CLIENT_KEEPALIVE_TIMEOUT, CONNECTION_AGE, CONNECTION_GRACE,
+    CONNECTION_IDLE, CONNECTION_WINDOW_BYTES, HEADER_LIST_BYTES, LOCAL_RESETS_MAX, PENDING_RESETS_MAX,
+    STREAM_WINDOW_BYTES, STREAMS_TO_REFUSE,
 };
 use crate::metrics::Metrics;
 
@@ -45,6 +45,7 @@ pub(super) fn server(limits: &LimitsConfig) -> Server {
         .http2_max_header_list_size(HEADER_LIST_BYTES)
         .http2_max_local_error_reset_streams(Some(LOCAL_RESETS_MAX))
         .http2_max_pending_accept_reset_streams(Some(PENDING_RESETS_MAX))
+        .max_frame_size(CLIENT_FRAME_BYTES)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_connection_age(CONNECTION_AGE)
