@@ -8,6 +8,7 @@ use crate::nodes::{self, Cluster, PATIENCE, create, message, position, published
 use bytes::Bytes;
 use prost_types::Timestamp;
 use quorate_proto::v1;
+use quorate_proto::v1::Outcome;
 use quorate_proto::v1::position::{Earliest, Position};
 use quorate_proto::v1::subscriber_service_client::SubscriberServiceClient;
 use quorate_storage::{Direction, RowOp, ScanLimit, Table};
@@ -30,7 +31,7 @@ async fn publish(
     response.into_inner().results.into_iter().map(published).collect()
 }
 
-/// What can be had within the time, in its order; acknowledged.
+/// Pulls and acknowledges messages, and returns them in their order. One whose leader changed in between is left out: it is redelivered.
 async fn take(address: &str, subscription: &str, wait: Duration) -> Vec<String> {
     let mut client = SubscriberServiceClient::new(nodes::channel(address).await);
     let wait = Some(wait.try_into().unwrap());
@@ -42,9 +43,19 @@ async fn take(address: &str, subscription: &str, wait: Duration) -> Vec<String> 
     }
     let ack_ids = deliveries.iter().map(|delivery| delivery.ack_id.clone()).collect();
     let request = v1::AcknowledgeRequest { subscription: subscription.to_owned(), ack_ids };
-    let settlements = client.acknowledge(request).await.unwrap().into_inner().settlements;
-    assert!(settlements.iter().all(|settlement| settlement.outcome() == v1::Outcome::Done));
-    let messages: Vec<_> = deliveries.into_iter().map(|delivery| delivery.message.unwrap()).collect();
+    let mut outcomes = vec![Outcome::Unknown; deliveries.len()];
+    nodes::eventually("every outcome is known", async || {
+        let settlements = client.acknowledge(request.clone()).await.unwrap().into_inner().settlements;
+        for (outcome, settlement) in outcomes.iter_mut().zip(settlements) {
+            *outcome = if *outcome == Outcome::Unknown { settlement.outcome() } else { *outcome };
+        }
+        (!outcomes.contains(&Outcome::Unknown)).then_some(())
+    })
+    .await;
+    let expected = [Outcome::Done, Outcome::AlreadySettled, Outcome::LeaseLost];
+    assert!(outcomes.iter().all(|outcome| expected.contains(outcome)), "{outcomes:?}");
+    let settled = deliveries.into_iter().zip(outcomes).filter(|(_, outcome)| *outcome != Outcome::LeaseLost);
+    let messages: Vec<_> = settled.map(|(delivery, _)| delivery.message.unwrap()).collect();
     nodes::texts(&messages)
 }
 
@@ -160,11 +171,11 @@ async fn a_delayed_message_is_delivered_in_time_also_when_its_leader_is_gone() {
     while late.len() < 9 {
         let some = take(&address(&cluster, 1), "billing", Duration::from_secs(10)).await;
         assert!(some.is_empty() || SystemTime::now() >= due, "too early: {some:?}");
+        assert!(SystemTime::now() < due + PATIENCE, "too late: only {late:?} came in time");
         late.extend(some);
     }
     late.sort();
     assert_eq!(late, (0..9).map(|number| format!("later {number}")).collect::<Vec<_>>());
-    assert!(SystemTime::now() < due + PATIENCE, "in time");
     cluster.start_node(2).await;
     cluster.stop().await;
 }
