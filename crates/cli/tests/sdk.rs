@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use crate::support::{self, Cluster};
 use futures::StreamExt;
@@ -25,6 +25,7 @@ async fn a_program_works_through_a_subscription() {
     let client = Client::builder().servers(cluster.servers()).build().unwrap();
     handlers_settle_what_they_get(&client).await;
     many_are_acknowledged_at_once(&client).await;
+    ranges_of_deliveries_keep_every_field(&client).await;
     a_paused_subscriber_leaves_messages_to_others(&client).await;
     a_lease_is_extended_for_one_message(&client).await;
     messages_of_a_key_are_handled_in_order(&client).await;
@@ -80,6 +81,28 @@ async fn next(subscriber: &mut Subscriber) -> Delivery {
 
 async fn backlog(client: &Client, name: &str) -> u64 {
     client.subscriptions().get(name).await.unwrap().numbers().backlog_messages
+}
+
+async fn ranges_of_deliveries_keep_every_field(client: &Client) {
+    queue(client, "varied", Duration::from_secs(600)).await;
+    let tomorrow = SystemTime::now() + Duration::from_secs(86_400);
+    let varied = |number: u8| {
+        let message = Message::new(vec![number; number.into()]).partition(1).priority(number / 30);
+        let message =
+            (0..number % 3).fold(message, |message, name| message.attribute(name.to_string(), number.to_string()));
+        let message = message.ordering_key("k".repeat(usize::from(number % 4)));
+        if number % 10 > 5 { message.expire_at(tomorrow) } else { message }
+    };
+    let outcomes = client.publisher("varied").build().await.unwrap().publish_all((0..40).map(varied)).await;
+    assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+
+    let (mut subscriber, mut deliveries) = (client.subscriber("varied").build().await.unwrap(), Vec::new());
+    for _ in 0..40 {
+        let delivery = next(&mut subscriber).await;
+        assert_eq!(delivery.message, client.messages().get(delivery.message.message_id).await.unwrap());
+        deliveries.push(delivery);
+    }
+    assert_eq!(Delivery::ack_all(deliveries).await.unwrap(), [Settled::Done; 40]);
 }
 
 async fn handlers_settle_what_they_get(client: &Client) {

@@ -1,5 +1,5 @@
 //! Ack ids: opaque to subscribers, and enough for the broker to tell one delivery from any other, also after its leader
-//! is gone.
+//! is gone. The SDK derives the ids within a range of deliveries, so nodes must keep this format on streams with ranges.
 
 use std::fmt;
 
@@ -11,7 +11,7 @@ use crate::partition::subscription::{Lane, Place, Position};
 const WHAT: &str = "ack_id";
 
 /// One delivery of one message to one subscription.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct AckId {
     /// The partition in which the message stands.
     pub partition: PartitionId,
@@ -42,6 +42,26 @@ impl AckId {
             lease: LeaseId(lease),
             position: Position { lane, place: Place { due_ms, offset: Offset::new(offset) } },
         })
+    }
+
+    /// The id that follows in a range of deliveries: the next lease, for the next offset. `None` if either would overflow.
+    #[inline]
+    pub fn next_in_range(&self) -> Option<AckId> {
+        let mut next = *self;
+        next.lease = LeaseId(self.lease.0.checked_add(1)?);
+        next.position.place.offset = Offset::new(self.position.place.offset.get().checked_add(1)?);
+        Some(next)
+    }
+
+    /// Whether `next` follows this id in a range of deliveries.
+    #[inline]
+    pub fn is_followed_by(&self, next: &AckId) -> bool {
+        self.next_in_range().as_ref() == Some(next)
+    }
+
+    /// This id and the `following` ones of its range. Ends early where a number would overflow.
+    pub fn range(self, following: u32) -> impl Iterator<Item = AckId> {
+        std::iter::successors(Some(self), AckId::next_in_range).take((following as usize).saturating_add(1))
     }
 }
 

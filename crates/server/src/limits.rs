@@ -333,6 +333,9 @@ pub(crate) const SETTLEMENT_PAUSE: Duration = Duration::from_secs(1);
 /// Encoded deliveries in one response: gRPC clients refuse more than 4 MiB unless they are told otherwise.
 pub(crate) const DELIVERIES_BYTES: usize = 3 << 20;
 
+/// Encoded bytes at which a range of deliveries ends. A range is never split between responses.
+pub(crate) const RANGE_BYTES: usize = 1 << 20;
+
 /// Messages that a subscriber's stream may have credit for.
 pub(crate) const CREDIT_MESSAGES_MAX: u64 = 100_000;
 

@@ -13,7 +13,7 @@ use quorate_proto::v1::subscribe_request::Request;
 use tonic::Code;
 
 /// A subscription to everything that the topic holds. Retries come at once.
-async fn subscribe(address: &str, name: &str, topic: &str) {
+pub(crate) async fn subscribe(address: &str, name: &str, topic: &str) {
     subscribe_with(address, name, topic, None).await;
 }
 

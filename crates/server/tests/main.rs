@@ -9,6 +9,7 @@ mod config;
 mod config_together;
 mod delivery;
 mod delivery_order;
+mod delivery_ranges;
 mod disk_full;
 mod filters;
 mod follower_reads;

@@ -211,7 +211,7 @@ impl Stream {
     async fn open(address: &str, subscription: &str) -> Self {
         let (requests, receiver) = tokio::sync::mpsc::channel(10);
         let credit = Some(v1::Credit { messages: 100, bytes: 1 << 20, taken: 0 });
-        let open = Open { subscription: subscription.to_owned(), partitions: vec![], credit, has_store: false };
+        let open = Open { subscription: subscription.to_owned(), partitions: vec![], credit, ..Open::default() };
         requests.send(v1::SubscribeRequest { request: Some(Say::Open(open)) }).await.unwrap();
         let receiver = tokio_stream::wrappers::ReceiverStream::new(receiver);
         let responses = subscribers(address).await.subscribe(receiver).await.unwrap().into_inner();
@@ -231,7 +231,7 @@ impl Stream {
                 self.outcomes.extend(heard.settlements.iter().map(v1::Settlement::outcome));
                 Vec::new()
             }
-            Heard::Ended(ended) => panic!("a subscriber doesn't lose its partitions by a seek: {ended:?}"),
+            other => panic!("a subscriber doesn't lose its partitions by a seek: {other:?}"),
         }
     }
 

@@ -9,12 +9,13 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::Settled;
+use super::ack_ids::DeliveryId;
 use super::batch::Batch;
 use crate::error::ClientError;
 use crate::routing::StreamId;
 
 /// A message that the application has, or will get. Numbers rise.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct HandId(pub(super) u64);
 
 impl HandId {
@@ -69,7 +70,7 @@ pub(crate) struct Named {
 
 /// A message in hand.
 pub(super) struct Held {
-    pub(super) ack_id: String,
+    pub(super) ack_id: DeliveryId,
     pub(super) stream: StreamId,
     pub(super) bytes: u64,
     pub(super) batch: Option<Arc<Batch>>,
@@ -84,9 +85,15 @@ pub(super) struct Held {
 }
 
 impl Held {
-    pub(super) fn new(ack_id: String, stream: StreamId, bytes: u64, batch: Option<Arc<Batch>>) -> Self {
+    pub(super) fn new(
+        ack_id: DeliveryId,
+        stream: StreamId,
+        bytes: u64,
+        batch: Option<Arc<Batch>>,
+        since: Instant,
+    ) -> Self {
         let (keep_until, extensions) = (None, VecDeque::new());
-        Self { ack_id, stream, bytes, batch, since: Instant::now(), keep_until, extensions, said: None, answer: None }
+        Self { ack_id, stream, bytes, batch, since, keep_until, extensions, said: None, answer: None }
     }
 
     /// Tells who waits for an extension that it came too late.

@@ -4,7 +4,9 @@
 //! asked for elsewhere: what was in hand comes again, unless it was acknowledged. Deadlines of what is in hand are
 //! extended in the background.
 
+mod ack_ids;
 mod answers;
+mod arrival;
 mod batch;
 mod delivery;
 mod hands;

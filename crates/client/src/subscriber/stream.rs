@@ -14,6 +14,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
+use super::ack_ids::{Acks, DeliveryId};
 use super::hands::HandId;
 use super::window::Window;
 use crate::error::ClientError;
@@ -44,8 +45,10 @@ pub(super) struct SubscribeStream {
     /// How many it knows to be.
     taken: u64,
     pub(super) window: Window,
-    /// Ack ids that wait for the next flush.
-    pub(super) acks: Vec<String>,
+    /// Acks that wait for the next flush.
+    acks: Acks,
+    /// Whether the node has delivered ranges, and so understands acks for ranges.
+    pub(super) has_ranges: bool,
     _ends_task: DropGuard,
 }
 
@@ -69,7 +72,8 @@ impl SubscribeStream {
         });
         let stands = Arc::new(AtomicBool::new(true));
         let (waiting, _ends_task) = (VecDeque::new(), stop.drop_guard());
-        let stream = Self { requests, stands, waiting, taken: 0, window, acks: Vec::new(), _ends_task };
+        let stream =
+            Self { requests, stands, waiting, taken: 0, window, acks: Acks::default(), has_ranges: false, _ends_task };
         stream.send(Request::Open(open));
         stream
     }
@@ -91,7 +95,7 @@ impl SubscribeStream {
     /// Sends the queued acks, how many deliveries were taken (all before `done`), and credit if the subscriber is fetching.
     pub(super) fn flush(&mut self, done: HandId, is_fetching: bool) {
         let taken = self.newly_taken(done);
-        let is_sending = taken.is_some() || !self.acks.is_empty();
+        let is_sending = taken.is_some() || self.acks.len() > 0;
         self.send_acks();
         let granted = if is_fetching { self.window.grant(is_sending) } else { pb::Credit::default() };
         let credit = pb::Credit { taken: taken.unwrap_or_default(), ..granted };
@@ -100,12 +104,17 @@ impl SubscribeStream {
         }
     }
 
+    /// Queues an ack for the next flush.
+    pub(super) fn ack(&mut self, id: &DeliveryId) {
+        if self.acks.len() == ACK_IDS_MAX {
+            self.send_acks();
+        }
+        self.acks.push(id, self.has_ranges);
+    }
+
     pub(super) fn send_acks(&mut self) {
-        let mut ack_ids = std::mem::take(&mut self.acks);
-        while !ack_ids.is_empty() {
-            let rest = ack_ids.split_off(ack_ids.len().min(ACK_IDS_MAX));
-            self.send(Request::Ack(pb::Ack { ack_ids }));
-            ack_ids = rest;
+        if let Some(request) = self.acks.take() {
+            self.send(request);
         }
     }
 

@@ -3,7 +3,6 @@
 mod leases;
 mod pause;
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -17,14 +16,16 @@ use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 use tracing::debug;
 
-use super::answers::{acknowledge, meaning, received, shortened};
+use super::ack_ids::DeliveryId;
+use super::answers::{acknowledge, meaning, shortened};
+use super::arrival::Arrival;
 use super::batch::Batches;
 use super::hands::{HandId, Held, Named, Said};
 use super::intake::SubscriberControl;
 use super::stream::{StreamEvent, SubscribeStream};
 use super::{Delivery, Settled};
 use crate::burst::Burst;
-use crate::error::{Cause, ClientError};
+use crate::error::ClientError;
 use crate::routing::{Assignment, Router, StreamId, TopicRef};
 use crate::wire::wire_duration;
 
@@ -50,8 +51,8 @@ pub(super) struct Worker {
     event_sender: mpsc::Sender<StreamEvent>,
     events: mpsc::Receiver<StreamEvent>,
     output: mpsc::UnboundedSender<Result<Delivery, ClientError>>,
-    hands: BTreeMap<HandId, Held>,
-    by_ack_id: FxHashMap<String, HandId>,
+    hands: FxHashMap<HandId, Held>,
+    by_ack_id: FxHashMap<DeliveryId, HandId>,
     batches: Batches,
     next_hand: HandId,
     /// For the deliveries that are handed out. Knows what the application has taken of them.
@@ -82,7 +83,7 @@ impl Worker {
             event_sender,
             events,
             output,
-            hands: BTreeMap::new(),
+            hands: FxHashMap::default(),
             by_ack_id: FxHashMap::default(),
             batches: Batches::default(),
             next_hand: HandId::default(),
@@ -173,7 +174,13 @@ impl Worker {
                 bytes: (self.settings.outstanding_bytes / u64::from(streams)).max(1),
             };
             let subscription = self.settings.subscription.clone();
-            let open = Open { subscription, partitions: partitions.clone(), credit: Some(credit), has_store: true };
+            let open = Open {
+                subscription,
+                partitions: partitions.clone(),
+                credit: Some(credit),
+                has_store: true,
+                ranges: true,
+            };
             let events = self.event_sender.clone();
             let stream = |id, route| SubscribeStream::open(id, route, open, events, &self.tasks);
             self.assignment.open(route, &partitions, stream);
@@ -182,15 +189,25 @@ impl Worker {
 
     fn take(&mut self, event: StreamEvent) -> Result<(), ClientError> {
         match event {
-            StreamEvent::Response(id, Response::Deliveries(pb::Deliveries { deliveries })) if self.paused => {
-                self.turn_away(id, deliveries);
+            StreamEvent::Response(id, Response::DeliveryRanges(pb::DeliveryRanges { ranges })) => {
+                if let Some(stream) = self.assignment.stream_mut(id) {
+                    stream.has_ranges = true;
+                }
+                self.receive(id, ranges)
+            }
+            StreamEvent::Response(_, Response::SettlementRanges(pb::SettlementRanges { ranges })) => {
+                ranges
+                    .into_iter()
+                    .for_each(|range| self.settled_range(range.first.unwrap_or_default(), range.following));
                 Ok(())
             }
+            // An older node sends no ranges.
             StreamEvent::Response(id, Response::Deliveries(pb::Deliveries { deliveries })) => {
-                deliveries.into_iter().try_for_each(|delivery| self.hand_over(id, delivery))
+                let single = |first| pb::DeliveryRange { first: Some(first), following: Vec::new() };
+                self.receive(id, deliveries.into_iter().map(single))
             }
             StreamEvent::Response(_, Response::Settlements(pb::Settlements { settlements })) => {
-                settlements.iter().for_each(|settlement| self.settled(settlement));
+                settlements.into_iter().for_each(|settlement| self.settled_range(settlement, 0));
                 Ok(())
             }
             StreamEvent::Response(id, Response::Ended(ended)) => {
@@ -206,14 +223,29 @@ impl Worker {
         }
     }
 
-    fn hand_over(&mut self, stream: StreamId, delivery: pb::Delivery) -> Result<(), ClientError> {
-        let order = delivery.key_order();
-        let pb::Delivery { message, ack_id, delivery_attempt, last_error, .. } = delivery;
-        if !self.assignment.is_open(stream) {
-            return Ok(());
+    /// Hands deliveries to the application, or returns them if the subscriber is paused.
+    fn receive(
+        &mut self,
+        stream: StreamId,
+        ranges: impl IntoIterator<Item = pb::DeliveryRange>,
+    ) -> Result<(), ClientError> {
+        let (topic, now, mut unwanted) = (Arc::clone(&self.settings.topic.name), Instant::now(), Vec::new());
+        for range in ranges {
+            Arrival::unpack(&topic, range, |arrival| {
+                if self.paused { unwanted.push(arrival) } else { self.hand_over(stream, arrival, now) }
+            })?;
         }
-        let message = message.ok_or_else(|| ClientError::new(Cause::Protocol, "a delivery without a message"))?;
-        let message = received(&self.settings.topic.name, message)?;
+        if self.paused {
+            self.turn_away(stream, &unwanted);
+        }
+        Ok(())
+    }
+
+    fn hand_over(&mut self, stream: StreamId, arrival: Arrival, now: Instant) {
+        let Arrival { message, ack_id, attempt, last_error, order } = arrival;
+        if !self.assignment.is_open(stream) {
+            return;
+        }
         let serving = self.assignment.partition(message.partition);
         let is_late = serving.as_ref().is_some_and(|serving| serving.stream != Some(stream));
         if let Some(serving) = serving {
@@ -221,7 +253,7 @@ impl Worker {
         }
         let hand = self.next_hand;
         self.next_hand = hand.next();
-        let Some(from) = self.assignment.stream_mut(stream) else { return Ok(()) };
+        let Some(from) = self.assignment.stream_mut(stream) else { return };
         let bytes = message.data.len() as u64;
         from.arrived(hand, bytes);
         let stands = Arc::clone(&from.stands);
@@ -230,17 +262,15 @@ impl Worker {
             // The partition has another leader since, which delivers it again.
             batch.end_at(hand);
         }
-        self.hands.insert(hand, Held::new(ack_id.clone(), stream, bytes, batch.clone()));
+        self.hands.insert(hand, Held::new(ack_id.clone(), stream, bytes, batch.clone(), now));
         self.by_ack_id.insert(ack_id, hand);
         let control = Some(self.control.clone());
-        let delivery =
-            Delivery { message, attempt: delivery_attempt, last_error, hand, batch, stands, control, entrusted: None };
+        let delivery = Delivery { message, attempt, last_error, hand, batch, stands, control, entrusted: None };
         if let Err(unwanted) = self.output.send(Ok(delivery))
             && let Ok(delivery) = unwanted.0
         {
             delivery.release();
         }
-        Ok(())
     }
 
     /// What the application says goes out on the stream that brought the message, or over any node if that is gone.
@@ -253,7 +283,7 @@ impl Worker {
             Said::Extend { hand, time, answer } => return self.extend_one(hand, time, answer),
             Said::Name { hand, answer } => {
                 let subscription = &self.settings.subscription;
-                let name = |held: &Held| Named { subscription: subscription.clone(), ack_id: held.ack_id.clone() };
+                let name = |held: &Held| Named { subscription: subscription.clone(), ack_id: held.ack_id.to_string() };
                 // Whoever doesn't wait any more has dropped the other end.
                 let _ = answer.send(self.hands.get(&hand).map(name));
                 return;
@@ -270,13 +300,12 @@ impl Worker {
         let Some(held) = self.hands.get_mut(&hand) else { return };
         held.answer = answer;
         held.said = Some(if request.is_some() { pb::Action::Nack } else { pb::Action::Ack });
-        let ack_id = held.ack_id.clone();
         match (self.assignment.stream_mut(held.stream), request) {
-            (Some(stream), None) => stream.acks.push(ack_id),
+            (Some(stream), None) => stream.ack(&held.ack_id),
             (Some(stream), Some(nack)) => {
                 // What was acknowledged first must arrive first: the nack takes back later messages of its key.
                 stream.send_acks();
-                stream.send(Request::Nack(pb::Nack { ack_ids: vec![ack_id], ..nack }));
+                stream.send(Request::Nack(pb::Nack { ack_ids: vec![held.ack_id.to_string()], ..nack }));
             }
             (None, None) => self.acknowledge_elsewhere(hand),
             // Its stream is gone, and with it the lease: the message is delivered again as it is.
@@ -290,7 +319,7 @@ impl Worker {
         let (router, subscription) = (Arc::clone(&self.router), self.settings.subscription.clone());
         let unconfirmed = Arc::clone(&self.unconfirmed);
         self.tasks.spawn(async move {
-            match (acknowledge(&router, subscription, held.ack_id).await, held.answer) {
+            match (acknowledge(&router, subscription, held.ack_id.to_string()).await, held.answer) {
                 // The caller may have stopped waiting.
                 (outcome, Some(answer)) => _ = answer.send(outcome),
                 (Err(error), None) => _ = unconfirmed.set(error),
@@ -299,21 +328,28 @@ impl Worker {
         });
     }
 
-    fn settled(&mut self, settlement: &pb::Settlement) {
-        let Some(hand) = self.by_ack_id.get(&settlement.ack_id).copied() else { return };
-        let is_lost = matches!(settlement.outcome(), pb::Outcome::LeaseLost | pb::Outcome::Seeked);
+    /// Applies a settlement to its delivery and the `following` ones.
+    fn settled_range(&mut self, first: pb::Settlement, following: u32) {
+        let (action, outcome) = (first.action(), first.outcome());
+        let ids = std::iter::successors(Some(DeliveryId::of(first.ack_id)), DeliveryId::next_in_range);
+        ids.zip(0..=following).for_each(|(id, _)| self.settled(&id, action, outcome));
+    }
+
+    fn settled(&mut self, id: &DeliveryId, action: pb::Action, outcome: pb::Outcome) {
+        let Some(hand) = self.by_ack_id.get(id).copied() else { return };
+        let is_lost = matches!(outcome, pb::Outcome::LeaseLost | pb::Outcome::Seeked);
         let held = self.hands.get(&hand);
         if let Some(batch) = held.and_then(|held| held.batch.as_ref()).filter(|_| is_lost) {
             batch.end_at(hand);
         }
-        if settlement.action() == pb::Action::Extend {
-            return self.extended(hand, settlement.outcome());
+        if action == pb::Action::Extend {
+            return self.extended(hand, outcome);
         }
         let asked = held.and_then(|held| held.said);
-        if asked != Some(settlement.action()) {
+        if asked != Some(action) {
             return;
         }
-        match settlement.outcome() {
+        match outcome {
             pb::Outcome::Unknown if asked == Some(pb::Action::Ack) => self.acknowledge_elsewhere(hand),
             outcome => self.settle(hand, meaning(outcome)),
         }
@@ -370,7 +406,8 @@ impl Worker {
             held.lose_lease();
         }
         let orphans = self.hands.iter().filter(|(_, held)| held.stream == id);
-        let orphans: Vec<_> = orphans.filter_map(|(hand, held)| Some((*hand, held.said?))).collect();
+        let mut orphans: Vec<_> = orphans.filter_map(|(hand, held)| Some((*hand, held.said?))).collect();
+        orphans.sort_unstable();
         for (hand, said) in orphans {
             match said {
                 pb::Action::Ack => self.acknowledge_elsewhere(hand),

@@ -151,7 +151,7 @@ impl Lent {
                 Content::Waiting(true)
             }
             Event::Idle => return self.return_credit().await,
-            Event::Answered(_) => return Ok(()),
+            Event::Answered(_) | Event::Ranges(_) => return Ok(()),
         };
         self.send(content).await
     }

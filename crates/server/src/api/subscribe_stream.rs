@@ -1,7 +1,7 @@
 //! One subscriber's stream: deliveries and answers out, credit and what became of deliveries in.
 
+use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use futures::stream::{BoxStream, StreamExt};
@@ -9,15 +9,16 @@ use quorate_model::{AckId, ClusterMap, PartitionId, Reason, SubscriptionInfo};
 use quorate_proto::v1;
 use quorate_proto::v1::subscribe_request::Request as Wire;
 use quorate_proto::v1::subscribe_response::Response as Content;
-use rustc_hash::FxHashSet;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Request;
 
 use super::allowance::Allowance;
+use super::ranges;
+use super::stored::Stored;
 use super::subscriber::{Said, check_count, find, settlement};
-use crate::dispatch::{self, Answered, Attachments, Credit, Event, Lost, Say, Session, Taken, packed};
+use crate::dispatch::{self, Answered, Attachments, Credit, Event, Lost, Say, Session, Taken, packed, packed_ranges};
 use crate::error::ApiError;
 use crate::ingress::deadline::Deadline;
 use crate::ingress::visit::{Inbound, Judged};
@@ -46,7 +47,8 @@ pub(super) async fn serve(
     let by_id = partitions.iter().map(|partition| (partition.id, partition.clone())).collect();
     let mut allowance = Allowance::new(front, inbound.caller(), &subscription.name);
     allowance.put(credit(open.credit.unwrap_or_default()));
-    let (session, events) = front.dispatch.session(allowance.purse().clone(), open.has_store.then(Taken::default));
+    let (mut session, events) = front.dispatch.session(allowance.purse().clone(), open.has_store.then(Taken::default));
+    session.takes_ranges = open.ranges && open.has_store;
     let attached = Attachments::of(front, &subscription, partitions, &session, routing);
     let (answers, outbound) = mpsc::channel(STREAM_ANSWERS);
     let stream = Stream {
@@ -84,55 +86,6 @@ struct Stream {
     answers: mpsc::Sender<Answer>,
 }
 
-/// Deliveries that the client has fetched and its application hasn't taken, in the order of the stream.
-#[derive(Default)]
-struct Stored {
-    /// `None`: this node can't read the ack id, because a newer one made it.
-    deliveries: VecDeque<Option<AckId>>,
-    /// Number of deliveries that the application has taken.
-    taken: u64,
-    /// Those of them that it hasn't settled.
-    in_work: FxHashSet<Lease>,
-}
-
-/// A delivery, among those of one subscription: its partition, and the leader's term and number for it.
-type Lease = (PartitionId, u64, u64);
-
-fn lease(delivery: &AckId) -> Lease {
-    (delivery.partition, delivery.term, delivery.lease.0)
-}
-
-impl Stored {
-    fn add(&mut self, deliveries: &[v1::Delivery]) {
-        self.deliveries.extend(deliveries.iter().map(|delivery| AckId::parse(&delivery.ack_id).ok()));
-    }
-
-    /// Notes that the application has taken `total` deliveries. Returns the last one of each partition among those that are new.
-    fn take(&mut self, total: u64) -> Result<Vec<AckId>, ApiError> {
-        let more = total.checked_sub(self.taken).and_then(|more| usize::try_from(more).ok());
-        let Some(more) = more.filter(|more| *more <= self.deliveries.len()) else {
-            let expected = format!("{} to {}", self.taken, self.taken + self.deliveries.len() as u64);
-            return Err(ApiError::invalid(Reason::InvalidArgument, "credit.taken", &total, &expected));
-        };
-        self.taken = total;
-        let mut last = BTreeMap::new();
-        for delivery in self.deliveries.drain(..more).flatten() {
-            self.in_work.insert(lease(&delivery));
-            last.insert(delivery.partition, delivery);
-        }
-        Ok(last.into_values().collect())
-    }
-
-    fn settle(&mut self, delivery: &AckId) {
-        self.in_work.remove(&lease(delivery));
-    }
-
-    /// The delivery that an application without work may have got before it died.
-    fn first(&self) -> Option<AckId> {
-        self.deliveries.front().copied().flatten().filter(|_| self.in_work.is_empty())
-    }
-}
-
 impl Stream {
     async fn run(mut self, mut inbound: Inbound<v1::SubscribeRequest>, mut events: mpsc::UnboundedReceiver<Event>) {
         let draining = self.front.draining.clone();
@@ -160,7 +113,7 @@ impl Stream {
                 },
                 Some(answered) = self.elsewhere.join_next() => {
                     let answered = answered.unwrap_or_default();
-                    self.send(settlements(&answered)).await
+                    self.answer(&answered).await
                 }
                 Lost { partition, error } = self.attached.lost() => {
                     if !error.is_about_leadership() {
@@ -209,30 +162,53 @@ impl Stream {
 
     /// Sends an event, and with it the answers that came at the same time.
     async fn pass_on(&mut self, event: Event, events: &mut mpsc::UnboundedReceiver<Event>) -> Result<(), ()> {
-        let (mut deliveries, mut answered) = (Vec::new(), Vec::new());
+        let (mut deliveries, mut ranges, mut answered) = (Vec::new(), Vec::new(), Vec::new());
         let mut next = Some(event);
         while let Some(event) = next.take() {
             match event {
+                // Partitions that another node leads deliver single messages.
+                Event::Delivered(more) if self.session.takes_ranges => {
+                    ranges.extend(more.into_iter().map(ranges::single))
+                }
                 Event::Delivered(more) => deliveries.extend(more),
+                Event::Ranges(more) => ranges.extend(more),
                 Event::Answered(one) => answered.push(one),
                 Event::Waiting | Event::Idle | Event::InFlight(..) => {}
             }
-            if deliveries.len() + answered.len() < DISPATCH_ORDERS_AT_ONCE {
+            if deliveries.len() + ranges.len() + answered.len() < DISPATCH_ORDERS_AT_ONCE {
                 next = events.try_recv().ok();
             }
         }
         if !answered.is_empty() {
-            self.send(settlements(&answered)).await?;
+            self.answer(&answered).await?;
         }
         if self.session.taken.is_some() {
-            self.stored.add(&deliveries);
+            deliveries.iter().for_each(|delivery| self.stored.add(delivery, 0));
+            for v1::DeliveryRange { first, following } in &ranges {
+                first.iter().for_each(|first| self.stored.add(first, following.len()));
+            }
         }
         self.front.metrics.delivered(&deliveries);
         for response in packed(deliveries) {
             self.allowance.charge(&response);
             self.send(Content::Deliveries(response)).await?;
         }
+        self.front.metrics.delivered_ranges(&ranges);
+        for response in packed_ranges(ranges) {
+            self.allowance.charge(&response);
+            self.send(Content::DeliveryRanges(response)).await?;
+        }
         Ok(())
+    }
+
+    /// Sends the outcomes of acks, nacks and extensions.
+    async fn answer(&self, answered: &[Answered]) -> Result<(), ()> {
+        self.send(if self.session.takes_ranges {
+            Content::SettlementRanges(v1::SettlementRanges { ranges: ranges::settlements(answered) })
+        } else {
+            Content::Settlements(v1::Settlements { settlements: answered.iter().map(settlement).collect() })
+        })
+        .await
     }
 
     /// A client that doesn't read what it has granted credit for is given up after a while.
@@ -267,40 +243,65 @@ impl Stream {
                 self.allowance.put(credit(more));
                 return Ok(());
             }
+            Some(Wire::AckRanges(acks)) => {
+                if !self.session.takes_ranges {
+                    let expected = "none, because `open.ranges` and `open.has_store` weren't both set";
+                    return Err(ApiError::invalid(Reason::InvalidArgument, "ack_ranges", &acks.ranges.len(), expected));
+                }
+                ranges::check_count(&acks.ranges)?;
+                self.pass_to_leaders(&Say::Ack, acks.ranges).await;
+                return Ok(());
+            }
             Some(Wire::Ack(ack)) => Said::Ack(ack),
             Some(Wire::Nack(nack)) => Said::Nack(nack),
             Some(Wire::Extend(extend)) => Said::Extend(extend),
             Some(Wire::Open(_)) | None => {
-                let expected = "credit, ack, nack or extend after the first request";
+                let expected = "credit, ack, ack_ranges, nack or extend after the first request";
                 return Err(ApiError::invalid(Reason::InvalidArgument, "request", "", expected));
             }
         };
         let (say, ack_ids) = said.check()?;
         check_count(&ack_ids)?;
+        self.pass_to_leaders(&say, ack_ids.into_iter().map(|ack_id| v1::AckRange { ack_id, following: 0 })).await;
+        Ok(())
+    }
+
+    /// Passes acks, nacks or extensions to the leaders of their partitions. Invalid ids are answered at once.
+    async fn pass_to_leaders(&mut self, say: &Say, ranges: impl IntoIterator<Item = v1::AckRange>) {
         let settles = !matches!(say, Say::Extend { .. });
         let (mut by_partition, mut invalid) = (BTreeMap::<PartitionId, Vec<AckId>>::new(), Vec::new());
-        for ack_id in ack_ids {
+        for v1::AckRange { ack_id, following } in ranges {
             match AckId::parse(&ack_id) {
-                Ok(id) if id.subscription == self.subscription.id => {
+                Ok(first)
+                    if first.subscription == self.subscription.id && self.stored.has_following(first, following) =>
+                {
                     if settles {
-                        self.stored.settle(&id);
+                        first.range(following).for_each(|id| self.stored.settle(&id));
                     }
-                    by_partition.entry(id.partition).or_default().push(id);
+                    by_partition.entry(first.partition).or_default().extend(first.range(following));
                 }
                 _ => {
                     let (action, outcome) = (say.action().into(), v1::Outcome::Invalid.into());
-                    invalid.push(v1::Settlement { ack_id, action, outcome });
+                    invalid.push(v1::SettlementRange {
+                        first: Some(v1::Settlement { ack_id, action, outcome }),
+                        following,
+                    });
                 }
             }
         }
         if !invalid.is_empty() {
+            let content = if self.session.takes_ranges {
+                Content::SettlementRanges(v1::SettlementRanges { ranges: invalid })
+            } else {
+                let settlements = invalid.into_iter().filter_map(|range| range.first).collect();
+                Content::Settlements(v1::Settlements { settlements })
+            };
             // Whether the client still reads shows with the next event.
-            let _ = self.send(Content::Settlements(v1::Settlements { settlements: invalid })).await;
+            let _ = self.send(content).await;
         }
         for (partition, deliveries) in by_partition {
-            self.say(partition, &say, deliveries).await;
+            self.say(partition, say, deliveries).await;
         }
-        Ok(())
     }
 
     /// Tells the actor of this node, or has the node that leads told.
@@ -325,8 +326,4 @@ async fn changed(maps: &mut Option<watch::Receiver<Arc<ClusterMap>>>) {
     if !newer {
         std::future::pending::<()>().await;
     }
-}
-
-fn settlements(answered: &[Answered]) -> Content {
-    Content::Settlements(v1::Settlements { settlements: answered.iter().map(settlement).collect() })
 }

@@ -17,6 +17,7 @@ mod depth;
 mod filtering;
 pub(crate) mod metrics;
 mod packing;
+mod ranges;
 mod records;
 mod say;
 mod session;
@@ -34,7 +35,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use attach::{Attachments, Lost};
-pub(crate) use packing::{encoded_bytes, packed, split};
+pub(crate) use packing::{encoded_bytes, packed, packed_ranges, split};
 pub(crate) use say::{say, say_here};
 pub(crate) use session::{Answered, Answers, Credit, Event, Leaving, Purse, Question, Session, Taken};
 

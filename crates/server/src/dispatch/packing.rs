@@ -8,8 +8,16 @@ use crate::limits::DELIVERIES_BYTES;
 
 /// Splits deliveries into responses that stay within what gRPC clients accept by default, unless a message alone is larger.
 pub(crate) fn packed(deliveries: Vec<v1::Delivery>) -> Vec<v1::Deliveries> {
-    let most = if is_planted(Bug::ResponsesUnbounded) { usize::MAX } else { DELIVERIES_BYTES };
-    split(deliveries, most).into_iter().map(|deliveries| v1::Deliveries { deliveries }).collect()
+    split(deliveries, response_bytes()).into_iter().map(|deliveries| v1::Deliveries { deliveries }).collect()
+}
+
+/// Splits ranges of deliveries into responses, within the bound of [`packed`].
+pub(crate) fn packed_ranges(ranges: Vec<v1::DeliveryRange>) -> Vec<v1::DeliveryRanges> {
+    split(ranges, response_bytes()).into_iter().map(|ranges| v1::DeliveryRanges { ranges }).collect()
+}
+
+fn response_bytes() -> usize {
+    if is_planted(Bug::ResponsesUnbounded) { usize::MAX } else { DELIVERIES_BYTES }
 }
 
 /// Splits messages into lists of at most `most` encoded bytes. A message that is larger by itself is alone in its list.

@@ -19,6 +19,8 @@ pub(crate) struct Session {
     pub(crate) taken: Option<Taken>,
     /// Whether it gets [`Event::InFlight`].
     pub(crate) follows_leases: bool,
+    /// Whether actors of this node send it [`Event::Ranges`] instead of [`Event::Delivered`].
+    pub(crate) takes_ranges: bool,
     events: mpsc::UnboundedSender<Event>,
 }
 
@@ -44,6 +46,7 @@ impl Leaving {
 #[derive(Debug)]
 pub(crate) enum Event {
     Delivered(Vec<v1::Delivery>),
+    Ranges(Vec<v1::DeliveryRange>),
     /// Messages are ready, and there is no credit.
     Waiting,
     /// Nothing is ready, and there is credit left.
@@ -159,7 +162,7 @@ pub(crate) struct Credit {
 impl Session {
     pub(super) fn new(id: SessionId, purse: Purse, taken: Option<Taken>) -> (Self, mpsc::UnboundedReceiver<Event>) {
         let (events, receiver) = mpsc::unbounded_channel();
-        (Self { id, purse, taken, follows_leases: false, events }, receiver)
+        (Self { id, purse, taken, follows_leases: false, takes_ranges: false, events }, receiver)
     }
 
     /// Directs answers to this session's stream.

@@ -108,11 +108,10 @@ impl Metrics {
     pub(crate) fn topic_out<'a>(&self, topic: &str, messages: impl IntoIterator<Item = &'a v1::ReceivedMessage>) {
         let (mut count, mut bytes) = (0, 0);
         for message in messages.into_iter().filter_map(|received| received.message.as_ref()) {
-            let attributes = message.attributes.iter().map(|(name, value)| name.len() + value.len());
             count += 1;
-            bytes += message.data.len() + message.ordering_key.len() + attributes.sum::<usize>();
+            bytes += content_bytes(&message.data, &message.ordering_key, &message.attributes);
         }
-        self.count_out(topic, count, bytes as u64);
+        self.count_out(topic, count, bytes);
     }
 
     /// A client gets deliveries of a subscription to a topic.
@@ -121,6 +120,16 @@ impl Metrics {
         if let Some(first) = messages().next() {
             self.topic_out(&first.topic, messages());
         }
+    }
+
+    /// Counts ranges of deliveries that a client gets.
+    pub(crate) fn delivered_ranges(&self, ranges: &[v1::DeliveryRange]) {
+        let firsts = || ranges.iter().filter_map(|range| range.first.as_ref()?.message.as_ref());
+        let Some(first) = firsts().next() else { return };
+        self.topic_out(&first.topic, firsts());
+        let following = || ranges.iter().flat_map(|range| &range.following);
+        let bytes = following().map(|next| content_bytes(&next.data, &next.ordering_key, &next.attributes));
+        self.count_out(&first.topic, following().count() as u64, bytes.sum());
     }
 
     /// A reader of a topic gets this.
@@ -144,6 +153,11 @@ impl Metrics {
             traffic.bytes_out.fetch_add(bytes, Ordering::Relaxed);
         }
     }
+}
+
+fn content_bytes(data: &[u8], ordering_key: &str, attributes: &BTreeMap<String, String>) -> u64 {
+    let attributes: usize = attributes.iter().map(|(name, value)| name.len() + value.len()).sum();
+    (data.len() + ordering_key.len() + attributes) as u64
 }
 
 #[cfg(test)]

@@ -8,8 +8,8 @@ use quorate_proto::v1::subscribe_response::Response;
 use quorate_proto::v1::subscriber_service_client::SubscriberServiceClient;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Streaming;
 use tonic::transport::Channel;
+use tonic::{Status, Streaming};
 
 use super::PATIENCE;
 
@@ -28,18 +28,23 @@ pub struct Stream {
 impl Stream {
     /// Of a client that is charged for all that it is sent, and gets one message of an ordering key at a time.
     pub async fn open(address: &str, subscription: &str, messages: u32) -> Self {
-        Self::open_as(address, subscription, messages, false).await
+        Self::open_as(address, subscription, messages, Open::default()).await
     }
 
     /// Of a client that keeps messages in store, as the SDK does.
     pub async fn open_with_store(address: &str, subscription: &str, messages: u32) -> Self {
-        Self::open_as(address, subscription, messages, true).await
+        Self::open_as(address, subscription, messages, Open { has_store: true, ..Open::default() }).await
     }
 
-    async fn open_as(address: &str, subscription: &str, messages: u32, has_store: bool) -> Self {
+    /// With a store, and with ranges instead of single deliveries and settlements.
+    pub async fn open_with_ranges(address: &str, subscription: &str, messages: u32) -> Self {
+        Self::open_as(address, subscription, messages, Open { has_store: true, ranges: true, ..Open::default() }).await
+    }
+
+    async fn open_as(address: &str, subscription: &str, messages: u32, options: Open) -> Self {
         let (requests, receiver) = mpsc::channel(100);
         let credit = Some(v1::Credit { taken: 0, messages, bytes: 1 << 30 });
-        let open = Open { has_store, subscription: subscription.to_owned(), partitions: vec![], credit };
+        let open = Open { subscription: subscription.to_owned(), credit, ..options };
         requests.send(v1::SubscribeRequest { request: Some(Request::Open(open)) }).await.unwrap();
         let responses = subscribers(address).await.subscribe(ReceiverStream::new(receiver)).await.unwrap();
         Self { requests, responses: responses.into_inner(), settled: BTreeMap::new() }
@@ -49,18 +54,23 @@ impl Stream {
         self.requests.send(v1::SubscribeRequest { request: Some(request) }).await.unwrap();
     }
 
+    /// The next response, or the error that ends the stream.
+    pub async fn next(&mut self) -> Result<Response, Status> {
+        let next = tokio::time::timeout(PATIENCE, self.responses.message()).await.expect("something comes");
+        Ok(next?.expect("the stream goes on").response.unwrap())
+    }
+
     /// The next deliveries; notes what became of acknowledgements meanwhile.
     pub async fn deliveries(&mut self) -> Vec<v1::Delivery> {
         loop {
-            let next = tokio::time::timeout(PATIENCE, self.responses.message()).await.expect("something comes");
-            match next.unwrap().expect("the stream goes on").response.unwrap() {
+            match self.next().await.unwrap() {
                 Response::Deliveries(deliveries) => return deliveries.deliveries,
                 Response::Settlements(settlements) => {
                     for settlement in settlements.settlements {
                         self.settled.insert(settlement.ack_id.clone(), settlement.outcome());
                     }
                 }
-                Response::Ended(ended) => panic!("a forwarded stream keeps its partitions: {ended:?}"),
+                other => panic!("a forwarded stream keeps its partitions, and gets no ranges unasked: {other:?}"),
             }
         }
     }

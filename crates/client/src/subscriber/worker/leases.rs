@@ -34,7 +34,10 @@ impl Worker {
         self.extend_at = now + self.settings.time_between_extensions();
         let extended = now + self.settings.ack_deadline;
         let mut by_stream: BTreeMap<StreamId, Vec<String>> = BTreeMap::new();
-        for (hand, held) in &mut self.hands {
+        // In the order of delivery, so that the answers form ranges.
+        let mut hands: Vec<_> = self.hands.iter_mut().collect();
+        hands.sort_unstable_by_key(|(hand, _)| **hand);
+        for (hand, held) in hands {
             // A deadline is replaced, so one that the application moved further away must stay.
             let is_kept_longer = held.keep_until.is_some_and(|until| until > extended);
             let age = held.since.elapsed();
@@ -49,7 +52,7 @@ impl Worker {
             }
             if held.said.is_none() && may_be_extended && self.assignment.is_open(held.stream) {
                 held.extensions.push_back(None);
-                by_stream.entry(held.stream).or_default().push(held.ack_id.clone());
+                by_stream.entry(held.stream).or_default().push(held.ack_id.to_string());
             }
         }
         for (stream, ack_ids) in by_stream {
@@ -69,7 +72,7 @@ impl Worker {
         };
         held.keep_until = Some(Instant::now() + time);
         held.extensions.push_back(Some(answer));
-        let (stream, ack_id) = (held.stream, held.ack_id.clone());
+        let (stream, ack_id) = (held.stream, held.ack_id.to_string());
         self.request_extension(stream, vec![ack_id], time);
     }
 

@@ -4,12 +4,13 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::subscribe_request::Request;
 
 use super::Worker;
 use crate::routing::StreamId;
+use crate::subscriber::arrival::Arrival;
+use crate::subscriber::hands::HandId;
 use crate::subscriber::stream::ACK_IDS_MAX;
 
 impl Worker {
@@ -29,13 +30,15 @@ impl Worker {
 
     fn give_back_untaken(&mut self) {
         let mut by_stream: BTreeMap<StreamId, Vec<String>> = BTreeMap::new();
-        for (hand, held) in self.hands.range_mut(self.control.intake.recall(self.next_hand)) {
+        let recalled = self.control.intake.recall(self.next_hand);
+        for hand in (recalled.start.0..recalled.end.0).map(HandId) {
+            let Some(held) = self.hands.get_mut(&hand) else { continue };
             if let Some(batch) = &held.batch {
-                batch.end_at(*hand);
+                batch.end_at(hand);
             }
             if held.said.is_none() && self.assignment.is_open(held.stream) {
                 held.said = Some(pb::Action::Nack);
-                by_stream.entry(held.stream).or_default().push(held.ack_id.clone());
+                by_stream.entry(held.stream).or_default().push(held.ack_id.to_string());
             }
         }
         for (stream, ack_ids) in by_stream {
@@ -44,27 +47,22 @@ impl Worker {
     }
 
     /// Returns what came although the subscriber is paused. Its credit is granted again afterwards.
-    pub(super) fn turn_away(&mut self, stream: StreamId, deliveries: Vec<pb::Delivery>) {
-        for delivery in &deliveries {
+    pub(super) fn turn_away(&mut self, stream: StreamId, arrivals: &[Arrival]) {
+        for Arrival { message, order, .. } in arrivals {
             let hand = self.next_hand;
             self.next_hand = hand.next();
-            let message = delivery.message.as_ref().and_then(|received| received.message.as_ref());
-            let bytes = message.map_or(0, |message| message.data.len() as u64);
+            let bytes = message.data.len() as u64;
             if let Some(from) = self.assignment.stream_mut(stream) {
                 // The node counts them too.
                 from.arrived(hand, bytes);
                 from.window.free(bytes);
             }
-            let Some(pb::ReceivedMessage { partition, message: Some(message), .. }) = &delivery.message else {
-                continue;
-            };
-            let key = Bytes::from(message.ordering_key.clone());
-            if let Some(batch) = self.batches.of(hand, *partition, &key, delivery.key_order()) {
+            if let Some(batch) = self.batches.of(hand, message.partition, &message.ordering_key, *order) {
                 batch.end_at(hand);
             }
         }
         self.control.intake.recall(self.next_hand);
-        let ack_ids: Vec<String> = deliveries.into_iter().map(|delivery| delivery.ack_id).collect();
+        let ack_ids: Vec<String> = arrivals.iter().map(|arrival| arrival.ack_id.to_string()).collect();
         self.return_untouched(stream, &ack_ids);
     }
 

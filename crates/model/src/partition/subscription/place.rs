@@ -10,7 +10,7 @@ use crate::record::Record;
 
 /// Messages of one partition that have an order of their own: those of one priority that were ready when they were
 /// published, or those that were not.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Lane {
     /// 0 to 9; what is ready in a higher one is delivered first.
     pub priority: u8,
@@ -42,7 +42,7 @@ impl Lane {
 
 /// A message's place in its lane. Once a place can be delivered, nothing is ever published before it: an offset is above
 /// all earlier ones, and a message whose time has come when it is published isn't a delayed one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Place {
     /// When the message becomes ready; 0 if that was when it was published.
     pub due_ms: u64,
@@ -70,7 +70,7 @@ impl Place {
 }
 
 /// A place and its lane: enough to name a message of the partition, to whoever delivers it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Position {
     /// The lane.
     pub lane: Lane,

@@ -189,7 +189,7 @@ impl Stream {
                     ended += held.messages.saturating_sub(left.messages);
                     *held = Credit { messages: held.messages.min(left.messages), bytes: held.bytes.min(left.bytes) };
                 }
-                Event::Waiting | Event::Idle | Event::Answered(_) => {}
+                Event::Waiting | Event::Idle | Event::Answered(_) | Event::Ranges(_) => {}
             }
         }
         self.grant(ended);

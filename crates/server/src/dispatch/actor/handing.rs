@@ -9,6 +9,7 @@ use quorate_proto::v1;
 
 use super::{Desk, End, confirm};
 use crate::convert;
+use crate::dispatch::ranges::Ranges;
 use crate::dispatch::session::{Credit, Event, Session};
 use crate::error::ApiError;
 use crate::limits::DISPATCH_DOUBT;
@@ -55,7 +56,7 @@ impl Desk {
         let mut purses = Purses { sessions: &self.sessions, spent: Vec::new() };
         let deliveries = self.dispatcher.take(now_ms, &mut purses, |offset| group.is_deleted(offset));
         let spent = purses.spent;
-        let mut by_session: BTreeMap<SessionId, Vec<v1::Delivery>> = BTreeMap::new();
+        let mut by_session: BTreeMap<SessionId, Ranges> = BTreeMap::new();
         let records = match self.records_of(&deliveries).await {
             Ok(records) => records,
             Err(error) => {
@@ -75,13 +76,13 @@ impl Desk {
             // The credit that was asked for has come, perhaps just now, and may be gone again: the next is asked for.
             self.asked.remove(&session);
             match record.filter(|_| !any_recalled || self.dispatcher.holds(delivery.lease, delivery.position)) {
-                Some(record) => by_session.entry(session).or_default().push(self.wire(delivery, record)),
+                Some(record) => self.add_to(by_session.entry(session).or_default(), delivery, record),
                 None => self.return_credit(session, credit),
             }
         }
-        for (session, deliveries) in by_session {
+        for (session, ranges) in by_session {
             if let Some(session) = self.sessions.get(&session) {
-                session.send(Event::Delivered(deliveries));
+                session.send(ranges.into_event(session.takes_ranges));
             }
         }
         self.tell_lenders(self.dispatcher.has_ready(now_ms));
@@ -121,8 +122,9 @@ impl Desk {
         }
     }
 
-    fn wire(&self, delivery: Delivery, record: Record) -> v1::Delivery {
-        let Delivery { lease, position, attempt, error, key_order, .. } = delivery;
+    /// Adds a delivery to those of its session: to the last range if it can, or else in full.
+    fn add_to(&self, ranges: &mut Ranges, delivery: Delivery, mut record: Record) {
+        let Delivery { session, lease, position, attempt, error, key_order, .. } = delivery;
         let key_order = match key_order {
             KeyOrder::None => v1::KeyOrder::Unspecified,
             KeyOrder::First => v1::KeyOrder::First,
@@ -138,13 +140,20 @@ impl Desk {
         };
         let topic = self.partition.topic.as_str();
         spans::deliver(&self.partition.topic, self.filtering.subscription(), &ack_id, attempt, &record);
-        v1::Delivery {
+        let is_plain = attempt == 1 && error.is_empty() && key_order == v1::KeyOrder::Unspecified;
+        if is_plain && ranges.follow(&ack_id, &mut record) {
+            return;
+        }
+        let takes_ranges = self.sessions.get(&session).is_some_and(|session| session.takes_ranges);
+        let open = (is_plain && takes_ranges).then_some((ack_id, record.options));
+        let first = v1::Delivery {
             message: Some(convert::received_message(topic, self.partition.id, position.offset(), record)),
             ack_id: ack_id.to_string(),
             delivery_attempt: attempt,
             last_error: error,
             key_order: key_order.into(),
-        }
+        };
+        ranges.begin(first, open);
     }
 }
 

@@ -45,7 +45,7 @@ use crate::sabotage::{Bug, is_planted};
 pub struct SessionId(pub u64);
 
 /// A delivery, unique for as long as its leader leads.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LeaseId(pub u64);
 
 /// Somebody who waits for an [`Answer`].

@@ -1,0 +1,108 @@
+//! [`DeliveryId`]: an ack id, parsed if possible so that ids in a range can be derived without any text.
+
+use std::fmt;
+
+use quorate_model::AckId;
+use quorate_proto::v1 as pb;
+
+/// The node's name for one delivery. `Display` writes the ack id exactly as the node does.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(super) enum DeliveryId {
+    Parsed(AckId),
+    /// An ack id in a form that this version doesn't know. It is never part of a longer range.
+    Opaque(String),
+}
+
+impl DeliveryId {
+    pub(super) fn of(ack_id: String) -> Self {
+        AckId::parse(&ack_id).map_or(Self::Opaque(ack_id), Self::Parsed)
+    }
+
+    /// The id that follows in a range; `None` if it can't be derived.
+    pub(super) fn next_in_range(&self) -> Option<Self> {
+        match self {
+            Self::Parsed(id) => id.next_in_range().map(Self::Parsed),
+            Self::Opaque(_) => None,
+        }
+    }
+}
+
+impl fmt::Display for DeliveryId {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Parsed(id) => id.fmt(out),
+            Self::Opaque(text) => text.fmt(out),
+        }
+    }
+}
+
+/// Acks for one request, in their order.
+#[derive(Debug, Default)]
+pub(super) struct Acks {
+    ranges: Vec<pb::AckRange>,
+    /// The id that would continue the last range.
+    next: Option<DeliveryId>,
+    count: usize,
+}
+
+impl Acks {
+    pub(super) fn len(&self) -> usize {
+        self.count
+    }
+
+    /// Adds an ack. With `as_range` it continues the last range if it can.
+    pub(super) fn push(&mut self, id: &DeliveryId, as_range: bool) {
+        match self.ranges.last_mut().filter(|_| self.next.as_ref() == Some(id)) {
+            Some(range) => range.following += 1,
+            None => self.ranges.push(pb::AckRange { ack_id: id.to_string(), following: 0 }),
+        }
+        self.next = id.next_in_range().filter(|_| as_range);
+        self.count += 1;
+    }
+
+    /// Takes all acks as one request. Without any longer range it is a plain one, which every node understands.
+    pub(super) fn take(&mut self) -> Option<pb::subscribe_request::Request> {
+        use pb::subscribe_request::Request;
+
+        let Self { ranges, count, .. } = std::mem::take(self);
+        match ranges.len() {
+            0 => None,
+            singles if singles == count => {
+                Some(Request::Ack(pb::Ack { ack_ids: ranges.into_iter().map(|range| range.ack_id).collect() }))
+            }
+            _ => Some(Request::AckRanges(pb::AckRanges { ranges })),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pb::subscribe_request::Request;
+
+    use super::*;
+
+    /// Consecutive ack ids. Released SDKs derive one from another, so these texts must stay valid.
+    const IDS: [&str; 3] = ["04106105fr001p1ppw", "04106105fw001p9pdg", "04106105g00g006t6vb0"];
+
+    fn request(ids: &[&str], as_ranges: bool) -> Option<Request> {
+        let mut acks = Acks::default();
+        ids.iter().for_each(|id| acks.push(&DeliveryId::of((*id).to_owned()), as_ranges));
+        let request = acks.take();
+        assert_eq!((acks.len(), acks.take()), (0, None));
+        request
+    }
+
+    #[test]
+    fn consecutive_acks_become_ranges_and_keep_their_order() {
+        let [a, b, c] = IDS;
+        let ranges = [(b, 1), ("unknown form", 0), (a, 2), (a, 0)];
+        let ranges = ranges.map(|(id, following)| pb::AckRange { ack_id: id.to_owned(), following }).to_vec();
+        let expected = Request::AckRanges(pb::AckRanges { ranges });
+        assert_eq!(request(&[b, c, "unknown form", a, b, c, a], true), Some(expected));
+    }
+
+    #[test]
+    fn a_node_that_has_sent_no_ranges_gets_plain_acks() {
+        assert_eq!(request(&IDS, false), Some(Request::Ack(pb::Ack { ack_ids: IDS.map(String::from).to_vec() })));
+    }
+}

@@ -1,0 +1,57 @@
+//! [`Arrival`]: one delivery as it comes from a node, by itself or in a range.
+
+use std::sync::Arc;
+
+use quorate_model::{MessageId, Offset};
+use quorate_proto::v1 as pb;
+
+use super::ack_ids::DeliveryId;
+use super::answers::received;
+use crate::error::{Cause, ClientError};
+use crate::message::ReceivedMessage;
+
+pub(super) struct Arrival {
+    pub(super) message: ReceivedMessage,
+    pub(super) ack_id: DeliveryId,
+    pub(super) attempt: u32,
+    pub(super) last_error: String,
+    pub(super) order: pb::KeyOrder,
+}
+
+impl Arrival {
+    /// Decodes the deliveries of a range, and gives them to `each` in their order.
+    pub(super) fn unpack(
+        topic: &Arc<str>,
+        range: pb::DeliveryRange,
+        mut each: impl FnMut(Self),
+    ) -> Result<(), ClientError> {
+        let malformed = |what| ClientError::new(Cause::Protocol, what);
+        let first = range.first.unwrap_or_default();
+        let order = first.key_order();
+        let message = received(topic, first.message.ok_or_else(|| malformed("a delivery without a message"))?)?;
+        let ReceivedMessage { message_id, partition, mut offset, priority, deliver_at_ms, expire_at_ms, .. } = message;
+        let ack_id = DeliveryId::of(first.ack_id);
+        let mut next_id = ack_id.next_in_range();
+        each(Self { message, ack_id, attempt: first.delivery_attempt, last_error: first.last_error, order });
+        for next in range.following {
+            let ack_id = next_id.ok_or_else(|| malformed("a range of deliveries with a wrong ack id"))?;
+            offset = offset.checked_add(1).ok_or_else(|| malformed("a range of deliveries with a wrong offset"))?;
+            next_id = ack_id.next_in_range();
+            let message = ReceivedMessage {
+                topic: Arc::clone(topic),
+                message_id: MessageId { offset: Offset::new(offset), ..message_id },
+                partition,
+                offset,
+                publish_time_ms: next.publish_time_ms,
+                ordering_key: next.ordering_key.into(),
+                attributes: next.attributes.into_iter().collect(),
+                priority,
+                deliver_at_ms,
+                expire_at_ms,
+                data: next.data,
+            };
+            each(Self { message, ack_id, attempt: 1, last_error: String::new(), order: pb::KeyOrder::Unspecified });
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,36 @@
+//! Ranges of deliveries, acks and settlements on a subscriber's stream.
+
+use quorate_model::Reason;
+use quorate_proto::v1;
+
+use super::subscriber::settlement;
+use crate::dispatch::Answered;
+use crate::error::ApiError;
+use crate::limits::ACK_IDS_MAX;
+
+/// A range of one delivery.
+pub(super) fn single(delivery: v1::Delivery) -> v1::DeliveryRange {
+    v1::DeliveryRange { first: Some(delivery), following: Vec::new() }
+}
+
+/// Applies the limit on ack ids in one request to the deliveries in ranges.
+pub(super) fn check_count(ranges: &[v1::AckRange]) -> Result<(), ApiError> {
+    let count: u64 = ranges.iter().map(|range| 1 + u64::from(range.following)).sum();
+    if count == 0 || count > ACK_IDS_MAX as u64 {
+        let expected = format!("1 to {ACK_IDS_MAX} deliveries in all");
+        return Err(ApiError::invalid(Reason::InvalidArgument, "ack_ranges", &count, &expected));
+    }
+    Ok(())
+}
+
+/// Joins consecutive answers with the same action and outcome, and keeps their order.
+pub(super) fn settlements(answered: &[Answered]) -> Vec<v1::SettlementRange> {
+    let continues = |one: &Answered, next: &Answered| {
+        (one.action, one.outcome) == (next.action, next.outcome) && one.delivery.is_followed_by(&next.delivery)
+    };
+    let range = |alike: &[Answered]| v1::SettlementRange {
+        first: alike.first().map(settlement),
+        following: u32::try_from(alike.len() - 1).expect("a response answers a bounded number of deliveries"),
+    };
+    answered.chunk_by(continues).map(range).collect()
+}

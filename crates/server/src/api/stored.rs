@@ -1,0 +1,111 @@
+//! [`Stored`]: which deliveries of a stream the application has taken from its client's store, and which it has settled.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use quorate_model::{AckId, PartitionId, Reason};
+use quorate_proto::v1;
+use rustc_hash::FxHashSet;
+
+use crate::error::ApiError;
+
+/// An ack may arrive before the report that its delivery was taken, so the two are tracked separately.
+#[derive(Default)]
+pub(super) struct Stored {
+    /// Deliveries that aren't reported as taken, in the order of the stream. `None`: a newer node made an ack id that this one can't read.
+    untaken: VecDeque<Option<AckId>>,
+    /// Number of deliveries that the application has taken.
+    taken: u64,
+    /// Deliveries, taken or not, that were neither acked nor nacked on this stream.
+    unsettled: FxHashSet<Lease>,
+}
+
+/// A delivery, among those of one subscription: its partition, and the leader's term and number for it.
+type Lease = (PartitionId, u64, u64);
+
+fn lease(delivery: &AckId) -> Lease {
+    (delivery.partition, delivery.term, delivery.lease.0)
+}
+
+impl Stored {
+    /// Records that a delivery is sent, with so many following messages in its range.
+    pub(super) fn add(&mut self, delivery: &v1::Delivery, following: usize) {
+        let mut id = AckId::parse(&delivery.ack_id).ok();
+        for _ in 0..=following {
+            self.untaken.push_back(id);
+            self.unsettled.extend(id.as_ref().map(lease));
+            id = id.and_then(|id| id.next_in_range());
+        }
+    }
+
+    /// Notes that the application has taken `total` deliveries. Returns the last one of each partition among those that are new.
+    pub(super) fn take(&mut self, total: u64) -> Result<Vec<AckId>, ApiError> {
+        let more = total.checked_sub(self.taken).and_then(|more| usize::try_from(more).ok());
+        let Some(more) = more.filter(|more| *more <= self.untaken.len()) else {
+            let expected = format!("{} to {}", self.taken, self.taken + self.untaken.len() as u64);
+            return Err(ApiError::invalid(Reason::InvalidArgument, "credit.taken", &total, &expected));
+        };
+        self.taken = total;
+        let mut last = BTreeMap::new();
+        for delivery in self.untaken.drain(..more).flatten() {
+            last.insert(delivery.partition, delivery);
+        }
+        Ok(last.into_values().collect())
+    }
+
+    pub(super) fn settle(&mut self, delivery: &AckId) {
+        self.unsettled.remove(&lease(delivery));
+    }
+
+    /// Whether the `following` ids after `first` are all unsettled deliveries of this stream. A range that is too long would otherwise
+    /// acknowledge the messages of another subscriber.
+    pub(super) fn has_following(&self, first: AckId, following: u32) -> bool {
+        let own = first.range(following).skip(1).take_while(|id| self.unsettled.contains(&lease(id)));
+        own.count() == following as usize
+    }
+
+    /// The delivery that an idle application may have taken just before it died. `None` if it was busy with an earlier one.
+    pub(super) fn first(&self) -> Option<AckId> {
+        let waiting = || self.untaken.iter().flatten().filter(|id| self.unsettled.contains(&lease(id)));
+        waiting().next().copied().filter(|_| waiting().count() == self.unsettled.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_model::partition::subscription::Position;
+    use quorate_model::partition::subscription::deliver::LeaseId;
+    use quorate_model::{Offset, SubscriptionId, TopicId};
+
+    use super::*;
+
+    fn id(number: u64) -> AckId {
+        let (partition, subscription) = (PartitionId::new(TopicId::new(1), 0), SubscriptionId::new(1));
+        let (lease, position) = (LeaseId(number), Position::at(Offset::new(number)));
+        AckId { partition, subscription, generation: 1, term: 1, lease, position }
+    }
+
+    fn with_three() -> Stored {
+        let mut stored = Stored::default();
+        stored.add(&v1::Delivery { ack_id: id(0).to_string(), ..v1::Delivery::default() }, 2);
+        stored
+    }
+
+    #[test]
+    fn an_ack_that_overtakes_the_report_of_its_delivery_leaves_nothing_behind() {
+        let mut stored = with_three();
+        stored.settle(&id(0));
+        assert_eq!(stored.first(), Some(id(1)));
+        assert_eq!(stored.take(1).ok(), Some(vec![id(0)]));
+        assert_eq!((stored.first(), stored.unsettled.len()), (Some(id(1)), 2));
+    }
+
+    #[test]
+    fn a_busy_application_is_not_charged_for_the_next_delivery() {
+        let mut stored = with_three();
+        assert_eq!(stored.take(2).ok(), Some(vec![id(1)]));
+        stored.settle(&id(1));
+        assert_eq!(stored.first(), None);
+        stored.settle(&id(0));
+        assert_eq!(stored.first(), Some(id(2)));
+    }
+}

@@ -1,0 +1,110 @@
+//! Joins deliveries of consecutive messages into ranges, which carry ids and shared fields only once.
+
+use quorate_model::{AckId, DeliveryOptions, Record};
+use quorate_proto::v1;
+
+use super::packing::encoded_bytes;
+use super::session::Event;
+use crate::limits::RANGE_BYTES;
+
+/// The deliveries for one session, in their order.
+#[derive(Default)]
+pub(super) struct Ranges {
+    ranges: Vec<v1::DeliveryRange>,
+    /// The last ack id and the options of the last range, if messages may be added to it.
+    open: Option<(AckId, DeliveryOptions)>,
+    /// Encoded size of that range.
+    bytes: usize,
+}
+
+impl Ranges {
+    /// Starts a range. With `open`, the ack id and options of `first`, later messages may follow it.
+    pub(super) fn begin(&mut self, first: v1::Delivery, open: Option<(AckId, DeliveryOptions)>) {
+        self.bytes = open.map_or(0, |_| encoded_bytes(&first));
+        self.open = open;
+        self.ranges.push(v1::DeliveryRange { first: Some(first), following: Vec::new() });
+    }
+
+    /// Moves the content of a record into the last range, if it continues that range and fits. Returns whether it did.
+    pub(super) fn follow(&mut self, id: &AckId, record: &mut Record) -> bool {
+        let (Some((last, options)), Some(range)) = (&mut self.open, self.ranges.last_mut()) else { return false };
+        let bytes = self.bytes + following_bytes_max(record);
+        if !last.is_followed_by(id) || *options != record.options || bytes > RANGE_BYTES {
+            return false;
+        }
+        (*last, self.bytes) = (*id, bytes);
+        let Record { timestamp_ms, ordering_key, attributes, data, .. } = std::mem::take(record);
+        range.following.push(v1::FollowingMessage {
+            data,
+            attributes: attributes.into_iter().collect(),
+            // Publishing accepts only UTF-8 keys.
+            ordering_key: String::from_utf8_lossy(&ordering_key).into_owned(),
+            publish_time_ms: timestamp_ms,
+        });
+        true
+    }
+
+    /// Makes the event for the session. If it takes no ranges, each of them must have been begun without `open`.
+    pub(super) fn into_event(self, takes_ranges: bool) -> Event {
+        if takes_ranges {
+            return Event::Ranges(self.ranges);
+        }
+        debug_assert!(self.ranges.iter().all(|range| range.following.is_empty()));
+        Event::Delivered(self.ranges.into_iter().filter_map(|range| range.first).collect())
+    }
+}
+
+/// An upper bound for the encoded size of a following message, with its tags and lengths.
+fn following_bytes_max(record: &Record) -> usize {
+    let attributes: usize = record.attributes.iter().map(|(key, value)| key.len() + value.len() + 9).sum();
+    record.data.len() + record.ordering_key.len() + attributes + 32
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+    use quorate_model::partition::subscription::Position;
+    use quorate_model::partition::subscription::deliver::LeaseId;
+    use quorate_model::{Offset, PartitionId, SubscriptionId, TopicId};
+
+    use super::*;
+
+    fn id(lease: u64, offset: u64) -> AckId {
+        let (partition, subscription) = (PartitionId::new(TopicId::new(1), 0), SubscriptionId::new(1));
+        let (lease, position) = (LeaseId(lease), Position::at(Offset::new(offset)));
+        AckId { partition, subscription, generation: 1, term: 1, lease, position }
+    }
+
+    fn begun() -> Ranges {
+        let mut ranges = Ranges::default();
+        ranges.begin(v1::Delivery::default(), Some((id(5, 70), DeliveryOptions::default())));
+        ranges
+    }
+
+    #[test]
+    fn only_the_next_lease_and_offset_with_equal_options_follow() {
+        let plain = Record::new(1, "key", [], "data");
+        let expiring = Record { options: DeliveryOptions { expire_at_ms: 9, ..plain.options }, ..plain.clone() };
+        for (id, record) in [(id(7, 71), &plain), (id(6, 72), &plain), (id(5, 70), &plain), (id(6, 71), &expiring)] {
+            let mut offered = record.clone();
+            assert!(!begun().follow(&id, &mut offered));
+            assert_eq!(&offered, record, "it is still there to be sent in full");
+        }
+        let mut ranges = begun();
+        assert!(ranges.follow(&id(6, 71), &mut plain.clone()) && ranges.follow(&id(7, 72), &mut plain.clone()));
+        ranges.begin(v1::Delivery::default(), None);
+        assert!(!ranges.follow(&id(8, 73), &mut plain.clone()));
+    }
+
+    #[test]
+    fn a_range_stays_within_its_size_whatever_fills_it() {
+        let attributes = || (0..100).map(|number| (format!("{number:0200}"), "v".repeat(200)));
+        let (empty, large) = (Record::new(u64::MAX, "", [], ""), Record::new(u64::MAX, "", [], vec![0; 300_000]));
+        for record in [empty, large, Record::new(u64::MAX, "k".repeat(1_000), attributes(), "")] {
+            let mut ranges = begun();
+            let count = (1..).take_while(|step| ranges.follow(&id(5 + step, 70 + step), &mut record.clone())).count();
+            assert!(count >= 3);
+            assert!(ranges.ranges[0].encoded_len() <= RANGE_BYTES);
+        }
+    }
+}

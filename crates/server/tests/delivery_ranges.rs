@@ -1,0 +1,148 @@
+//! Streams that get their deliveries and settlements as ranges.
+
+#![allow(clippy::unwrap_used, clippy::cast_possible_truncation)]
+
+use quorate_model::AckId;
+use quorate_proto::v1;
+use quorate_proto::v1::subscribe_request::Request;
+use quorate_proto::v1::subscribe_response::Response;
+use tonic::Code;
+
+use crate::delivery::subscribe;
+use crate::nodes::stream::{Stream, texts};
+use crate::nodes::{self, Cluster, create, publish, publish_patiently, refusal};
+
+/// Reads ranges until they hold `count` deliveries.
+async fn ranges(stream: &mut Stream, count: usize) -> Vec<v1::DeliveryRange> {
+    let mut all = Vec::new();
+    while lengths(&all).iter().sum::<usize>() < count {
+        let Response::DeliveryRanges(more) = stream.next().await.unwrap() else { panic!("expected deliveries") };
+        all.extend(more.ranges);
+    }
+    all
+}
+
+fn lengths(ranges: &[v1::DeliveryRange]) -> Vec<usize> {
+    ranges.iter().map(|range| 1 + range.following.len()).collect()
+}
+
+fn whole(range: &v1::DeliveryRange) -> v1::AckRange {
+    v1::AckRange { ack_id: range.first.clone().unwrap().ack_id, following: range.following.len() as u32 }
+}
+
+/// Acknowledges ranges, and returns the outcome of each delivery in the order of the answers.
+async fn acknowledge(stream: &mut Stream, ranges: Vec<v1::AckRange>) -> Vec<v1::Outcome> {
+    let (count, mut outcomes) = (ranges.iter().map(|range| 1 + range.following as usize).sum(), Vec::new());
+    stream.say(Request::AckRanges(v1::AckRanges { ranges })).await;
+    while outcomes.len() < count {
+        let Response::SettlementRanges(more) = stream.next().await.unwrap() else { panic!("expected settlements") };
+        for range in more.ranges {
+            outcomes.extend(vec![range.first.unwrap().outcome(); 1 + range.following as usize]);
+        }
+    }
+    outcomes
+}
+
+async fn one_node_with(data: &[&str]) -> (Cluster, String) {
+    let cluster = Cluster::start(1).await;
+    let address = cluster.place(1).client;
+    create(&address, "orders", 1).await;
+    publish_patiently(&address, "orders", 0, data[0]).await;
+    publish(&address, "orders", Some(0), &data[1..]).await;
+    subscribe_for_long(&address, "billing").await;
+    (cluster, address)
+}
+
+/// Subscribes with an ack deadline that no test reaches.
+async fn subscribe_for_long(address: &str, name: &str) {
+    subscribe(address, name, "orders").await;
+    let ack_deadline = Some(prost_types::Duration { seconds: 600, nanos: 0 });
+    let request = v1::UpdateSubscriptionRequest {
+        subscription: Some(v1::Subscription { name: name.to_owned(), ack_deadline, ..Default::default() }),
+        update_mask: Some(prost_types::FieldMask { paths: vec!["ack_deadline".to_owned()] }),
+        ..Default::default()
+    };
+    nodes::subscriptions(address).await.update_subscription(request).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_leader_joins_consecutive_messages_and_every_node_settles_ranges() {
+    let cluster = Cluster::start(3).await;
+    create(&cluster.place(1).client, "orders", 1).await;
+    publish_patiently(&cluster.place(1).client, "orders", 0, "a").await;
+    publish(&cluster.place(1).client, "orders", Some(0), &["b", "c", "d"]).await;
+    let mut counts = Vec::new();
+    for id in 1..=3 {
+        let (address, name) = (cluster.place(id).client, format!("at-{id}"));
+        subscribe_for_long(&address, &name).await;
+        let mut stream = Stream::open_with_ranges(&address, &name, 4).await;
+        let delivered = ranges(&mut stream, 4).await;
+        counts.push(delivered.len());
+        let all: Vec<_> = delivered.iter().map(whole).collect();
+        assert_eq!(acknowledge(&mut stream, all).await, [v1::Outcome::Done; 4]);
+    }
+    counts.sort_unstable();
+    assert_eq!(counts, [1, 4, 4], "the two other nodes forward single deliveries");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_message_of_a_range_is_taken_and_acknowledged_by_itself() {
+    let (cluster, address) = one_node_with(&["a", "b", "c", "d", "e"]).await;
+    let mut stream = Stream::open_with_ranges(&address, "billing", 5).await;
+    let delivered = ranges(&mut stream, 5).await;
+    assert_eq!(lengths(&delivered), [5]);
+    stream.say(Request::Credit(v1::Credit { taken: 4, ..Default::default() })).await;
+    let second = AckId::parse(&whole(&delivered[0]).ack_id).unwrap().next_in_range().unwrap();
+    let middle = v1::AckRange { ack_id: second.to_string(), following: 1 };
+    assert_eq!(acknowledge(&mut stream, vec![middle]).await, [v1::Outcome::Done; 2]);
+    stream.close().await;
+
+    let mut again = Stream::open_with_store(&address, "billing", 5).await.at_least(3).await;
+    again.sort_by_key(|delivery| delivery.message.as_ref().unwrap().offset);
+    assert_eq!(Vec::from_iter(texts(&again)), ["a", "d", "e"]);
+    assert_eq!(again.iter().map(|delivery| delivery.delivery_attempt).collect::<Vec<_>>(), [2, 2, 1]);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_range_is_invalid_if_it_reaches_beyond_the_unsettled_deliveries_of_its_stream() {
+    use v1::Outcome::{Done, Invalid};
+
+    let (cluster, address) = one_node_with(&["a", "b", "c"]).await;
+    let mut stream = Stream::open_with_ranges(&address, "billing", 2).await;
+    let own = whole(&ranges(&mut stream, 2).await[0]);
+    let mut other = Stream::open_with_ranges(&address, "billing", 1).await;
+    let foreign = whole(&ranges(&mut other, 1).await[0]);
+    let mut overflowing = AckId::parse(&own.ack_id).unwrap();
+    assert_eq!(overflowing.range(2).last().unwrap().to_string(), foreign.ack_id);
+    overflowing.lease.0 = u64::MAX;
+    for ack_id in [own.ack_id.clone(), "nonsense".to_owned(), overflowing.to_string()] {
+        assert_eq!(acknowledge(&mut stream, vec![v1::AckRange { ack_id, following: 2 }]).await, [Invalid; 3]);
+    }
+    assert_eq!(acknowledge(&mut stream, vec![own.clone()]).await, [Done; 2]);
+    assert_eq!(acknowledge(&mut stream, vec![own]).await, [Invalid; 2]);
+    assert_eq!(acknowledge(&mut other, vec![foreign]).await, [Done]);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ack_ranges_are_refused_beyond_the_limit_or_if_the_stream_has_none() {
+    let (cluster, address) = one_node_with(&["a", "b"]).await;
+    let request = |following: &[u32]| {
+        let ranges = following.iter().map(|&following| v1::AckRange { ack_id: "x".to_owned(), following });
+        Request::AckRanges(v1::AckRanges { ranges: ranges.collect() })
+    };
+    let mut cases = vec![(Stream::open(&address, "billing", 0).await, request(&[0]), "open.ranges")];
+    for following in [&[][..], &[1_000], &[499, 500], &[u32::MAX, u32::MAX]] {
+        cases.push((Stream::open_with_ranges(&address, "billing", 0).await, request(following), "1 to 1000"));
+    }
+    for (mut stream, request, expected) in cases {
+        stream.say(request).await;
+        let status = stream.next().await.unwrap_err();
+        let (code, _, facts) = refusal(&status);
+        assert_eq!((code, facts["field"].as_str()), (Code::InvalidArgument, "ack_ranges"));
+        assert!(status.message().contains(expected), "{status}");
+    }
+    cluster.stop().await;
+}
