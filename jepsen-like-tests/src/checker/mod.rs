@@ -41,6 +41,7 @@ pub(crate) mod script;
 mod settled;
 mod stale;
 mod streams;
+mod timeline;
 mod torn;
 mod trimmed;
 mod unbroken;

@@ -1,10 +1,12 @@
 //! Retention leaves what it promises: where the head of a log is gone, at least the newest messages that are to be kept
 //! are there.
 
+use super::timeline::Timeline;
 use super::{Operations, Read};
 
 pub(super) fn check(operations: &Operations<'_>) -> Vec<String> {
     let Some(keep) = operations.keep_messages else { return Vec::new() };
+    let timelines = Timeline::by_partition(operations);
     let mut found = Vec::new();
     for read in operations.reads.iter().filter(|read| read.is_complete()) {
         let mut partitions: Vec<u32> = read.seen.iter().map(|seen| seen.partition).collect();
@@ -12,7 +14,7 @@ pub(super) fn check(operations: &Operations<'_>) -> Vec<String> {
         partitions.dedup();
         for partition in partitions {
             let start = read.log_start(partition, Some(keep));
-            let left = end(operations, read, partition).saturating_sub(start);
+            let left = end(read, partition, timelines.get(&partition)).saturating_sub(start);
             if start > 0 && left < keep {
                 found.push(format!(
                     "{} found partition {partition} from offset {start} on, at most {left} messages, where {keep} are kept",
@@ -24,11 +26,10 @@ pub(super) fn check(operations: &Operations<'_>) -> Vec<String> {
     found
 }
 
-/// Where the log ended at most when the read did. A read ends where the log did when it began, and may by then be
-/// overtaken by retention: what was published after it tells where the log ended at last.
-fn end(operations: &Operations<'_>, read: &Read<'_>, partition: u32) -> u64 {
-    let later = operations.acknowledged().filter(|(_, publish, _)| publish.began > read.end.at);
-    let later = later.filter(|(_, publish, _)| publish.partition == partition).map(|(_, _, offset)| offset).min();
+/// An upper bound for the end of the log when the read ended. The read itself stops at the end that it found when it began, and retention
+/// may overtake it, so the next publish gives the bound.
+fn end(read: &Read<'_>, partition: u32, timeline: Option<&Timeline<'_>>) -> u64 {
+    let later = timeline.and_then(|timeline| timeline.lowest_after(read.end.at));
     let seen = read.seen.iter().filter(|seen| seen.partition == partition).map(|seen| seen.offset + 1).max();
     later.max(seen).unwrap_or(0)
 }
