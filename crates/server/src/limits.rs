@@ -342,6 +342,9 @@ pub(crate) const CREDIT_MESSAGES_MAX: u64 = 100_000;
 /// Bytes that a subscriber's stream may have credit for.
 pub(crate) const CREDIT_BYTES_MAX: u64 = 1 << 30;
 
+/// Deliveries that a stream with `Open.has_store` may leave unreported as taken, or unsettled. Tracking that many takes up to 70 MB.
+pub(crate) const TRACKED_DELIVERIES_MAX: usize = 500_000;
+
 /// Credit that is lent to another node at a time, in messages.
 pub(crate) const CREDIT_LENT: u64 = 100;
 

@@ -146,3 +146,31 @@ async fn ack_ranges_are_refused_beyond_the_limit_or_if_the_stream_has_none() {
     }
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_that_never_reports_what_it_took_is_ended_and_loses_nothing() {
+    const LIMIT: usize = 500_000;
+    let (cluster, address) = one_node_with(&["a", "b"]).await;
+    for _ in 0..LIMIT / 10_000 {
+        publish(&address, "orders", Some(0), &vec!["x"; 10_000]).await;
+    }
+    let credit = |messages| Request::Credit(v1::Credit { taken: 0, messages, bytes: 1 << 30 });
+    let mut stream = Stream::open_with_ranges(&address, "billing", 0).await;
+    for _ in 0..LIMIT / 1_000 {
+        stream.say(credit(1_000)).await;
+        let delivered = ranges(&mut stream, 1_000).await;
+        assert_eq!(acknowledge(&mut stream, delivered.iter().map(whole).collect()).await, [v1::Outcome::Done; 1_000]);
+    }
+    stream.say(credit(1)).await;
+    ranges(&mut stream, 1).await;
+    let status = stream.next().await.unwrap_err();
+    let (_, reason, facts) = refusal(&status);
+    assert_eq!((reason.as_str(), facts["limit"].parse()), ("OVERLOADED", Ok(LIMIT)));
+    assert!(status.message().contains("credit.taken"), "{status}");
+
+    let rest = Stream::open(&address, "billing", 10).await.at_least(2).await;
+    let mut offsets: Vec<u64> = rest.iter().map(|delivery| delivery.message.as_ref().unwrap().offset).collect();
+    offsets.sort_unstable();
+    assert_eq!(offsets, [LIMIT as u64, LIMIT as u64 + 1]);
+    cluster.stop().await;
+}

@@ -7,6 +7,7 @@ use quorate_proto::v1;
 use rustc_hash::FxHashSet;
 
 use crate::error::ApiError;
+use crate::limits::TRACKED_DELIVERIES_MAX;
 
 /// An ack may arrive before the report that its delivery was taken, so the two are tracked separately.
 #[derive(Default)]
@@ -35,6 +36,22 @@ impl Stored {
             self.unsettled.extend(id.as_ref().map(lease));
             id = id.and_then(|id| id.next_in_range());
         }
+    }
+
+    /// Fails once the client has left too many deliveries unreported or unsettled: they would be tracked until the stream ends.
+    pub(super) fn check_size(&self) -> Result<(), ApiError> {
+        let (count, problem) = if self.untaken.len() > TRACKED_DELIVERIES_MAX {
+            (self.untaken.len(), "reported in `credit.taken`")
+        } else if self.unsettled.len() > TRACKED_DELIVERIES_MAX {
+            (self.unsettled.len(), "acked or nacked on this stream")
+        } else {
+            return Ok(());
+        };
+        let message = format!(
+            "{count} deliveries weren't {problem}; the limit with `open.has_store` is {TRACKED_DELIVERIES_MAX}. Open a new stream"
+        );
+        let error = ApiError::new(Reason::Overloaded, message);
+        Err(error.with("limit_name", &"deliveries of a stream").with("limit", &TRACKED_DELIVERIES_MAX))
     }
 
     /// Notes that the application has taken `total` deliveries. Returns the last one of each partition among those that are new.
@@ -84,9 +101,13 @@ mod tests {
         AckId { partition, subscription, generation: 1, term: 1, lease, position }
     }
 
+    fn delivery(number: u64) -> v1::Delivery {
+        v1::Delivery { ack_id: id(number).to_string(), ..v1::Delivery::default() }
+    }
+
     fn with_three() -> Stored {
         let mut stored = Stored::default();
-        stored.add(&v1::Delivery { ack_id: id(0).to_string(), ..v1::Delivery::default() }, 2);
+        stored.add(&delivery(0), 2);
         stored
     }
 
@@ -97,6 +118,27 @@ mod tests {
         assert_eq!(stored.first(), Some(id(1)));
         assert_eq!(stored.take(1).ok(), Some(vec![id(0)]));
         assert_eq!((stored.first(), stored.unsettled.len()), (Some(id(1)), 2));
+    }
+
+    #[test]
+    fn only_deliveries_that_are_taken_and_settled_stop_counting_towards_the_limit() {
+        for (takes, settles, problem) in [(false, true, "credit.taken"), (true, false, "acked or nacked")] {
+            let mut stored = Stored::default();
+            let limit = TRACKED_DELIVERIES_MAX as u64;
+            stored.add(&delivery(0), TRACKED_DELIVERIES_MAX - 1);
+            assert!(stored.check_size().is_ok(), "at the limit");
+            stored.add(&delivery(limit), 0);
+            if takes {
+                assert!(stored.take(1).is_ok());
+            }
+            if settles {
+                stored.settle(&id(0));
+            }
+            assert!(stored.check_size().is_err_and(|error| error.message().contains(problem)), "{problem}");
+            assert!(stored.take(1).is_ok());
+            stored.settle(&id(0));
+            assert!(stored.check_size().is_ok());
+        }
     }
 
     #[test]

@@ -137,6 +137,9 @@ impl Stream {
                 self.note_first();
                 return;
             }
+            if let Err(error) = self.stored.check_size() {
+                break Some(error);
+            }
             if !reading && self.elsewhere.is_empty() {
                 break None;
             }
