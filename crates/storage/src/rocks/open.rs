@@ -41,7 +41,7 @@ pub(crate) fn open(dir: &Path, options: &RocksOptions) -> Result<RocksParts, Ope
     let proved = wal::proved(&database).map_err(io)?;
 
     let cache = Cache::new_lru_cache(options.memory());
-    let families = column_families(options, &cache);
+    let families = column_families(options, &cache).map_err(|error| open_error(dir, error))?;
     let direct_io = takes_direct_io(dir).map_err(io)?;
     let db = DB::open_cf_descriptors(&database_options(options, &cache, direct_io), &database, families)
         .map_err(|error| open_error(dir, error))?;

@@ -108,7 +108,10 @@ pub(super) fn database_options(settings: &RocksOptions, cache: &Cache, direct_io
     options
 }
 
-pub(super) fn column_families(settings: &RocksOptions, cache: &Cache) -> Vec<ColumnFamilyDescriptor> {
+pub(super) fn column_families(
+    settings: &RocksOptions,
+    cache: &Cache,
+) -> Result<Vec<ColumnFamilyDescriptor>, rocksdb::Error> {
     let family = |table: Table| {
         let mut blocks = BlockBasedOptions::default();
         blocks.set_block_cache(cache);
@@ -119,7 +122,7 @@ pub(super) fn column_families(settings: &RocksOptions, cache: &Cache) -> Vec<Col
             // Nearly every id that is looked up is new.
             blocks.set_bloom_filter(10.0, false);
         }
-        let mut family = Options::default();
+        let mut family = if matches!(table, Table::Log | Table::Raft) { hinted_options()? } else { Options::default() };
         family.set_block_based_table_factory(&blocks);
         match table {
             Table::Log => log_family(&mut family, settings),
@@ -127,9 +130,15 @@ pub(super) fn column_families(settings: &RocksOptions, cache: &Cache) -> Vec<Col
             Table::Index => small_family(&mut family, settings, DBCompressionType::Lz4),
             Table::State => state_family(&mut family, settings),
         }
-        ColumnFamilyDescriptor::new(table.name(), family)
+        Ok(ColumnFamilyDescriptor::new(table.name(), family))
     };
     Table::ALL.into_iter().map(family).collect()
+}
+
+/// Options for a table in which a replica's next row lies beside its previous one. The write buffer keeps an insert hint per 8-byte
+/// key prefix (the replica id), which saves a search. The bindings have no setter for this.
+fn hinted_options() -> Result<Options, rocksdb::Error> {
+    Options::default().get_options_from_string("memtable_insert_with_hint_prefix_extractor=fixed:8")
 }
 
 /// Entries that don't stay in the journal go to blob files, which compaction does not rewrite.
