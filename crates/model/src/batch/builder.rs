@@ -1,5 +1,6 @@
 //! Making a batch out of records.
 
+use crate::batch::compression::Lz4Encoder;
 use crate::batch::header::{BatchHeader, HEADER_BYTES};
 use crate::batch::{BatchError, Codec, CodecChoice, ProducerStamp, RecordBatch, compression, payload};
 use crate::ids::PartitionId;
@@ -11,6 +12,7 @@ use crate::record::Record;
 pub struct RecordBatchBuilder {
     partition: PartitionId,
     codec: CodecChoice,
+    lz4: Lz4Encoder,
     producer: Option<ProducerStamp>,
     records: Vec<Record>,
     bytes_estimate: usize,
@@ -19,7 +21,13 @@ pub struct RecordBatchBuilder {
 impl RecordBatchBuilder {
     /// Starts an empty batch. `codec` is a wish: a payload that compression doesn't make smaller is stored as it is.
     pub fn new(partition: PartitionId, codec: impl Into<CodecChoice>, producer: Option<ProducerStamp>) -> Self {
-        Self { partition, codec: codec.into(), producer, records: Vec::new(), bytes_estimate: HEADER_BYTES }
+        let (codec, lz4) = (codec.into(), Lz4Encoder::Fastest);
+        Self { partition, codec, lz4, producer, records: Vec::new(), bytes_estimate: HEADER_BYTES }
+    }
+
+    /// Starts a batch that has the same bytes on every replica and in every version.
+    pub(crate) fn reproducible(partition: PartitionId) -> Self {
+        Self { lz4: Lz4Encoder::Reproducible, ..Self::new(partition, CodecChoice::WhenItPays, None) }
     }
 
     /// Adds a record. On an error the batch is as before; ask [`RecordBatchBuilder::has_room`] first to
@@ -75,11 +83,11 @@ impl RecordBatchBuilder {
             count += 1;
         }
         let uncompressed_len = u32::try_from(batch.len() - HEADER_BYTES).expect("the estimate bounds the payload");
-        let compressed = compression::compress(self.codec, &batch[HEADER_BYTES..])?;
+        let compressed = compression::compress(self.codec, self.lz4, &batch[HEADER_BYTES..])?;
         let codec = match compressed {
             Some((codec, compressed)) => {
-                batch.truncate(HEADER_BYTES);
-                batch.extend_from_slice(&compressed);
+                // A buffer of its own size: the batch is kept until it is acknowledged.
+                batch = [&batch[..HEADER_BYTES], &compressed].concat();
                 codec
             }
             None => Codec::None,

@@ -21,7 +21,12 @@ const SAMPLE_PIECES: usize = 4;
 /// Level 1 compresses typical messages nearly as well as the default of 3, at about twice the speed.
 const ZSTD_LEVEL: i32 = 1;
 
+/// Largest buffer that a thread keeps: room for a full batch of the SDK.
+const SCRATCH_BYTES_MAX: usize = 1 << 20;
+
 thread_local! {
+    /// Reused, so that it needs no zeroing and tends to stay in the processor's cache.
+    static SCRATCH: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
     /// Making one costs more than most batches: a sixth of the processor time of reading small ones.
     static ZSTD: RefCell<Option<Decompressor<'static>>> = const { RefCell::new(None) };
     /// The same for writing them.
@@ -48,25 +53,55 @@ fn compress_zstd(payload: &[u8]) -> std::io::Result<Vec<u8>> {
     })
 }
 
+/// Lends out a buffer of `len` bytes with any content. `work` must not ask for another.
+fn with_scratch<T>(len: usize, work: impl FnOnce(&mut [u8]) -> T) -> T {
+    if len > SCRATCH_BYTES_MAX {
+        return work(&mut vec![0; len]);
+    }
+    SCRATCH.with_borrow_mut(|scratch| {
+        if scratch.len() < len {
+            *scratch = vec![0; len.next_power_of_two()];
+        }
+        work(&mut scratch[..len])
+    })
+}
+
 /// The payload as it was before compression.
 pub(super) fn decompress(codec: Codec, payload: Bytes, uncompressed_len: u32) -> Result<Bytes, BatchError> {
-    let expected = uncompressed_len as usize;
-    let failed = |detail: String| BatchError::Decompress { expected: u64::from(uncompressed_len), detail };
-    let mut out = match codec {
-        Codec::None => return Ok(payload),
-        Codec::Lz4 | Codec::Zstd => vec![0u8; expected],
-    };
+    if codec == Codec::None {
+        return Ok(payload);
+    }
+    let mut out = vec![0u8; uncompressed_len as usize];
+    decompress_into(codec, &payload, &mut out)?;
+    Ok(out.into())
+}
+
+/// Like [`decompress`], for a caller that keeps nothing of the payload.
+pub(super) fn inspect(
+    codec: Codec,
+    payload: &[u8],
+    uncompressed_len: u32,
+    look: impl FnOnce(&[u8]) -> Result<(), BatchError>,
+) -> Result<(), BatchError> {
+    if codec == Codec::None {
+        return look(payload);
+    }
+    with_scratch(uncompressed_len as usize, |out| decompress_into(codec, payload, out).and_then(|()| look(out)))
+}
+
+/// Fails unless a compressed payload fills `out` exactly.
+fn decompress_into(codec: Codec, payload: &[u8], out: &mut [u8]) -> Result<(), BatchError> {
+    let expected = out.len();
+    let failed = |detail: String| BatchError::Decompress { expected: expected as u64, detail };
     let written = match codec {
-        Codec::None => expected,
-        Codec::Lz4 => {
-            lz4_flex::block::decompress_into(&payload, &mut out).map_err(|error| failed(error.to_string()))?
-        }
-        Codec::Zstd => decompress_zstd(&payload, &mut out).map_err(|error| failed(error.to_string()))?,
+        Codec::None => 0,
+        Codec::Lz4 => lz4_flex::block::decompress_into(payload, out).map_err(|error| failed(error.to_string()))?,
+        Codec::Zstd => decompress_zstd(payload, out).map_err(|error| failed(error.to_string()))?,
     };
     if written != expected {
         return Err(failed(format!("it gives {written}")));
     }
-    Ok(out.into())
+    Ok(())
 }
 
 /// How a batch is compressed when it is built.
@@ -85,42 +120,63 @@ impl From<Codec> for CodecChoice {
     }
 }
 
-/// Compresses what follows the header; `None` if it is to be stored as it is.
-pub(super) fn compress(choice: CodecChoice, payload: &[u8]) -> Result<Option<(Codec, Vec<u8>)>, BatchError> {
-    match choice {
-        CodecChoice::Always(codec) => Ok(compress_with(codec, payload)?.map(|compressed| (codec, compressed))),
-        CodecChoice::WhenItPays => Ok(compress_when_it_pays(payload).map(|compressed| (Codec::Lz4, compressed))),
+/// Which implementation writes LZ4. Both write the same format, but not the same bytes.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Lz4Encoder {
+    Fastest,
+    /// For batches that every replica builds by itself. Its output must never change: their sizes are replicated state,
+    /// and their checksums identify duplicates. It is the same on all 64-bit little-endian machines.
+    Reproducible,
+}
+
+impl Lz4Encoder {
+    /// Returns `None` if the result would exceed `bytes_max`.
+    fn compress(self, payload: &[u8], bytes_max: usize) -> Option<Vec<u8>> {
+        match self {
+            Lz4Encoder::Fastest => with_scratch(bytes_max, |out| {
+                // Fails only for lack of room, or for an input of 2 GiB.
+                let len = lz4::block::compress_to_buffer(payload, None, false, out).ok()?;
+                Some(out[..len].to_vec())
+            }),
+            Lz4Encoder::Reproducible => Some(lz4_flex::block::compress(payload)).filter(|out| out.len() <= bytes_max),
+        }
     }
 }
 
-fn compress_when_it_pays(payload: &[u8]) -> Option<Vec<u8>> {
-    let pays = |before: usize, after: usize| after <= before / 8 * (8 - SAVED_EIGHTHS_MIN);
+/// Compresses what follows the header; `None` if it is to be stored as it is.
+pub(super) fn compress(
+    choice: CodecChoice,
+    lz4: Lz4Encoder,
+    payload: &[u8],
+) -> Result<Option<(Codec, Vec<u8>)>, BatchError> {
+    let (codec, compressed) = match choice {
+        CodecChoice::WhenItPays => (Codec::Lz4, compress_when_it_pays(lz4, payload)),
+        CodecChoice::Always(Codec::None) => return Ok(None),
+        CodecChoice::Always(Codec::Lz4) => (Codec::Lz4, lz4.compress(payload, payload.len().saturating_sub(1))),
+        CodecChoice::Always(Codec::Zstd) => {
+            let compressed =
+                compress_zstd(payload).map_err(|error| BatchError::Compress { detail: error.to_string() })?;
+            (Codec::Zstd, Some(compressed).filter(|compressed| compressed.len() < payload.len()))
+        }
+    };
+    Ok(compressed.map(|compressed| (codec, compressed)))
+}
+
+fn compress_when_it_pays(lz4: Lz4Encoder, payload: &[u8]) -> Option<Vec<u8>> {
+    let compress_if_it_pays = |bytes: &[u8]| lz4.compress(bytes, bytes.len() / 8 * (8 - SAVED_EIGHTHS_MIN));
     if payload.len() < AUTOMATIC_BYTES_MIN {
         return None;
     }
     if payload.len() > 2 * SAMPLE_PIECES * SAMPLE_PIECE_BYTES {
-        let sample = sample(payload);
-        if !pays(sample.len(), lz4_flex::block::compress(&sample).len()) {
-            return None;
-        }
+        compress_if_it_pays(&sample(payload))?;
     }
-    let compressed = lz4_flex::block::compress(payload);
-    pays(payload.len(), compressed.len()).then_some(compressed)
+    compress_if_it_pays(payload)
 }
 
 /// Pieces from all over the payload, so that one message of another kind doesn't decide alone.
 fn sample(payload: &[u8]) -> Vec<u8> {
     let pieces = payload.chunks(payload.len() / SAMPLE_PIECES).take(SAMPLE_PIECES);
-    pieces.flat_map(|piece| &piece[..SAMPLE_PIECE_BYTES]).copied().collect()
-}
-
-fn compress_with(codec: Codec, payload: &[u8]) -> Result<Option<Vec<u8>>, BatchError> {
-    let compressed = match codec {
-        Codec::None => return Ok(None),
-        Codec::Lz4 => lz4_flex::block::compress(payload),
-        Codec::Zstd => compress_zstd(payload).map_err(|error| BatchError::Compress { detail: error.to_string() })?,
-    };
-    Ok((compressed.len() < payload.len()).then_some(compressed))
+    pieces.map(|piece| &piece[..SAMPLE_PIECE_BYTES]).collect::<Vec<_>>().concat()
 }
 
 #[cfg(test)]
@@ -149,7 +205,7 @@ mod tests {
     }
 
     fn shrinks_to(payload: &[u8]) -> Option<usize> {
-        let (codec, compressed) = compress(CodecChoice::WhenItPays, payload).unwrap()?;
+        let (codec, compressed) = compress(CodecChoice::WhenItPays, Lz4Encoder::Fastest, payload).unwrap()?;
         let length = u32::try_from(payload.len()).unwrap();
         assert_eq!(decompress(codec, compressed.clone().into(), length).unwrap(), payload);
         Some(compressed.len())
@@ -168,6 +224,39 @@ mod tests {
     }
 
     #[test]
+    fn a_reused_buffer_shows_nothing_of_an_earlier_payload() {
+        for codec in [Codec::Lz4, Codec::Zstd] {
+            // The third is too large for the buffer that is kept.
+            for payload in [orders(1000), vec![7; 5000], orders(20_000), orders(10)] {
+                let (_, compressed) = compress(codec.into(), Lz4Encoder::Fastest, &payload).unwrap().unwrap();
+                let length = u32::try_from(payload.len()).unwrap();
+                let mut seen = Vec::new();
+                let keep = |bytes: &[u8]| {
+                    seen.extend_from_slice(bytes);
+                    Ok(())
+                };
+                inspect(codec, &compressed, length, keep).unwrap();
+                assert!(seen == payload);
+                let too_short = inspect(codec, &compressed, length + 1, |_| Ok(()));
+                assert!(matches!(too_short, Err(BatchError::Decompress { .. })), "{too_short:?}");
+            }
+        }
+        assert!(SCRATCH.with_borrow(Vec::len) <= SCRATCH_BYTES_MAX);
+    }
+
+    /// A new version of `lz4_flex` that fails this test would make replicas differ during an upgrade.
+    #[test]
+    fn the_reproducible_encoder_is_fixed_forever() {
+        let written = |payload: Vec<u8>| {
+            let (_, bytes) = compress(CodecChoice::WhenItPays, Lz4Encoder::Reproducible, &payload).unwrap()?;
+            Some((bytes.len(), crc_fast::crc32_iscsi(&bytes)))
+        };
+        let payloads = [orders(10), orders(500), orders(10_000), random(10_000)];
+        let golden = [Some((231, 604_903_912)), Some((7213, 3_141_642_418)), Some((145_614, 1_327_859_474)), None];
+        assert_eq!(payloads.map(written), golden);
+    }
+
+    #[test]
     fn one_picture_among_texts_does_not_decide() {
         let mut mixed = orders(1000);
         let middle = mixed.len() / 2;
@@ -182,8 +271,8 @@ mod tests {
     fn a_codec_that_was_asked_for_is_used_from_the_first_byte_saved() {
         let text = [b'a'; 100];
         assert_eq!(shrinks_to(&text), None, "too short to be worth it");
-        let (codec, compressed) = compress(Codec::Lz4.into(), &text).unwrap().unwrap();
+        let (codec, compressed) = compress(Codec::Lz4.into(), Lz4Encoder::Fastest, &text).unwrap().unwrap();
         assert_eq!((codec, compressed.len() < text.len()), (Codec::Lz4, true));
-        assert_eq!(compress(Codec::None.into(), &text).unwrap(), None);
+        assert_eq!(compress(Codec::None.into(), Lz4Encoder::Fastest, &text).unwrap(), None);
     }
 }

@@ -95,7 +95,8 @@ impl RecordBatch {
     /// Whether every record can be read and keeps every limit, including the topic's own on the size of a
     /// message.
     pub fn check_records(&self, message_bytes_max: u64) -> Result<(), BatchError> {
-        payload::check_records(&self.header, &self.payload()?, message_bytes_max)
+        let check = |payload: &[u8]| payload::check_records(&self.header, payload, message_bytes_max);
+        compression::inspect(self.header.codec, &self.bytes[HEADER_BYTES..], self.header.uncompressed_len, check)
     }
 
     fn payload(&self) -> Result<Bytes, BatchError> {

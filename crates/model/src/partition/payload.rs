@@ -5,7 +5,7 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use crate::batch::{BatchError, CodecChoice, RecordBatch, RecordBatchBuilder};
+use crate::batch::{BatchError, RecordBatch, RecordBatchBuilder};
 use crate::ids::PartitionId;
 use crate::limits::{BATCH_RECORDS_MAX, MERGED_BYTES_MAX};
 use crate::record::Record;
@@ -17,7 +17,7 @@ pub struct Payload(pub Bytes);
 impl Payload {
     /// Builds the batch of these records.
     pub fn of(partition: PartitionId, records: impl IntoIterator<Item = Record>) -> Result<Payload, BatchError> {
-        let mut batch = RecordBatchBuilder::new(partition, CodecChoice::WhenItPays, None);
+        let mut batch = RecordBatchBuilder::reproducible(partition);
         records.into_iter().try_for_each(|record| batch.push(record))?;
         Ok(Payload(batch.build()?.bytes().clone()))
     }
