@@ -162,6 +162,14 @@ pub(crate) fn entry_to_wire(entry: Entry) -> wire::Entry {
     wire::Entry { log_id, kind: u32::from(stored.kind as u8), body: stored.body }
 }
 
+/// The size of an entry's command; 0 for other entries.
+pub(crate) fn entry_bytes(entry: &Entry) -> usize {
+    match &entry.payload {
+        EntryPayload::Normal(command) => command.0.len(),
+        _ => 0,
+    }
+}
+
 /// Whether an entry holds messages of a partition.
 pub(crate) fn is_append(entry: &wire::Entry) -> bool {
     let kind = u8::try_from(entry.kind).ok().and_then(EntryKind::from_byte);

@@ -1,4 +1,4 @@
-//! What a leader takes in: no more than its budgets, whoever it comes from and however slow its disk.
+//! Flow control: a leader takes in no more than its budgets, however slow its disk, and its followers keep up.
 
 #![allow(clippy::unwrap_used)]
 
@@ -114,4 +114,20 @@ async fn a_follower_shows_nothing_that_no_quorum_has() {
     let shown = tokio::time::timeout(Duration::from_millis(500), progress.wait_for(|now| now.end > Offset::new(1)));
     assert!(shown.await.is_err(), "a follower shows what one of three disks has");
     assert_eq!(contents(&group).await, ["before"]);
+}
+
+/// A leader delays the commit index while small entries keep coming, and must not forget it when they stop.
+#[tokio::test(flavor = "multi_thread")]
+async fn followers_apply_the_end_of_every_burst() {
+    let cluster = Cluster::start().await;
+    let (leader, mut end) = (cluster.leader().await, 0);
+    for (rounds, at_once) in [(1, 1), (30, 1), (10, 8), (1, 100)] {
+        for _ in 0..rounds {
+            futures::future::try_join_all((0..at_once).map(|_| cluster.publish(leader, "small"))).await.unwrap();
+        }
+        end += rounds * at_once;
+        for node in NODES {
+            wait_until_end(&cluster.group(node), end).await;
+        }
+    }
 }

@@ -173,18 +173,19 @@ impl RaftGroups {
         })?;
         let trimmed = machine.watch_trims();
         storage.note_group(spec.replica, spec.group);
-        let network = NetworkFactory::new(spec.group.get(), self.inner.peers.clone());
+        let log = LogStore::new(log, store.clone(), cut);
+        let network = NetworkFactory::new(spec.group.get(), self.inner.peers.clone(), log.watch_appends());
         let config = match spec.kind {
             MachineKind::Partition(_) => Arc::clone(&self.inner.openraft),
             MachineKind::Meta => Arc::clone(&self.inner.openraft_meta),
         };
-        let raft = Raft::new(spec.replica.get(), config, network, LogStore::new(log, store.clone(), cut), machine)
-            .await
-            .map_err(|fatal| match storage.damaged().borrow().get(&spec.replica) {
+        let raft = Raft::new(spec.replica.get(), config, network, log, machine).await.map_err(|fatal| {
+            match storage.damaged().borrow().get(&spec.replica) {
                 // It read the log, and on its way through Raft the error lost its type.
                 Some(damage) => failed(damage.clone()),
                 None => invalid(fatal.to_string()),
-            })?;
+            }
+        })?;
         tokio::spawn(snapshot::cut_when_trimmed(raft.clone(), trimmed));
         Ok(Running { raft, records, store })
     }

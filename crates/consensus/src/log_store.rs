@@ -12,12 +12,14 @@ use futures::FutureExt as _;
 use futures::stream::{self, Stream, StreamExt, TryStreamExt};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
+use openraft_rt::{Watch as _, WatchSender as _};
 use quorate_model::level::command_level;
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_storage::{Completion, EntryKind, LogEntry, RaftLog, StateStore, StorageError};
 
 use crate::codec;
 use crate::runtime::after_ready_tasks;
+use crate::runtime::watch::{self, CompactWatch};
 use crate::snapshot::Cut;
 use crate::types::{Entry, LogId, Types, Vote};
 
@@ -26,16 +28,24 @@ const APPEND_BYTES_MAX: u64 = 1 << 20;
 /// Most bytes of entries read at once for applying.
 const APPLY_BYTES_MAX: u64 = 4 << 20;
 
+/// Follows the index of the entry that was appended last.
+pub(crate) type LastAppended = watch::Receiver<Option<u64>>;
+
 #[derive(Clone)]
 pub(crate) struct LogStore {
     log: RaftLog,
     store: StateStore,
     cut: Arc<Cut>,
+    appended: watch::Sender<Option<u64>>,
 }
 
 impl LogStore {
     pub(crate) fn new(log: RaftLog, store: StateStore, cut: Arc<Cut>) -> Self {
-        Self { log, store, cut }
+        Self { log, store, cut, appended: CompactWatch::channel(None).0 }
+    }
+
+    pub(crate) fn watch_appends(&self) -> LastAppended {
+        self.appended.subscribe()
     }
 
     async fn read_some(&self, start: u64, end: u64, bytes_max: u64) -> io::Result<Vec<Entry>> {
@@ -176,7 +186,9 @@ impl RaftLogStorage<Types> for LogStore {
             tokio::spawn(after_ready_tasks().map(|()| drop(cork)));
         }
         let done = Completion::call(move |result| callback.io_completed(result.map_err(storage_io)));
+        let last = entries.last().map(|entry| entry.id.index);
         self.log.append(entries, done);
+        self.appended.send_if_different(last);
         Ok(())
     }
 

@@ -4,8 +4,8 @@
 //!
 //! Its channels are smaller than tokio's, which saves cache misses with many groups (ADR 0032).
 
-mod queue;
-mod watch;
+pub(crate) mod queue;
+pub(crate) mod watch;
 
 use std::convert::Infallible;
 use std::future::Future;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use futures::stream::{self, BoxStream, FusedStream, Stream, StreamExt};
+use futures::stream::{self, BoxStream, Stream, StreamExt};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{
     Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption, RaftNetworkFactory,
@@ -20,32 +20,29 @@ use quorate_model::GroupId;
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_proto::internal::{self as wire, envelope::Body};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
+use super::commits::CommitPacer;
 use super::link::{Link, SessionSender};
 use super::peers::Peers;
 use super::throttle::Throttle;
 use super::{Class, SESSION_BYTES, SESSION_WINDOW};
 use crate::codec;
-use crate::types::{Entry, Member, Snapshot, Types, Vote};
+use crate::log_store::LastAppended;
+use crate::types::{Member, Snapshot, Types, Vote};
 
 type AppendResponses<'s> = BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>;
-
-/// How long the announcement of a commit waits for entries to ride along with, unless commits are slow.
-const COMMIT_HOLD: Duration = Duration::from_millis(20);
-
-/// The longest wait when commits are slow. Followers apply that much later at most.
-const COMMIT_HOLD_MAX: Duration = Duration::from_millis(500);
 
 /// Makes the clients of one group.
 pub(crate) struct NetworkFactory {
     group: u64,
     peers: Peers,
+    appended: LastAppended,
 }
 
 impl NetworkFactory {
-    pub(crate) fn new(group: u64, peers: Peers) -> Self {
-        Self { group, peers }
+    pub(crate) fn new(group: u64, peers: Peers, appended: LastAppended) -> Self {
+        Self { group, peers, appended }
     }
 
     fn client(&self, target: u64, member: Member, class: Class) -> Client {
@@ -56,6 +53,7 @@ impl NetworkFactory {
             link: self.peers.link(member.node, class),
             throttle: self.peers.throttle().clone(),
             control: self.peers.link(member.node, Class::Control),
+            appended: self.appended.clone(),
         }
     }
 }
@@ -82,6 +80,7 @@ pub(crate) struct Client {
     throttle: Throttle,
     /// Votes always go here.
     control: Link,
+    appended: LastAppended,
 }
 
 impl Client {
@@ -139,14 +138,14 @@ impl Client {
             }
         });
         let window = Window::new(self.link.budget(), self.throttle.clone(), self.target);
-        // openraft holds a lock inside the input stream: the pump must die with the response stream.
         // Every node acts on the metadata that it has applied, so its commits are announced at once.
-        let holds_commits = self.group != GroupId::METADATA.get();
-        let task = tokio::spawn(pump(input.fuse(), holds_commits, session.questions.clone(), window.clone()));
+        let pacer = (self.group != GroupId::METADATA.get()).then(|| CommitPacer::new(self.appended.clone()));
+        // openraft holds a lock inside the input stream: the pump must die with the response stream.
+        let task = tokio::spawn(pump(input, pacer, session.questions.clone(), window.clone()));
         let pump = Pump { task, questions: session.questions.clone() };
         let responses = stream::unfold(Some((session, window, sent, pump)), |mut state| async move {
             let (session, window, sent, _pump) = state.as_mut()?;
-            let result = match session.answers.recv().await.map(|answer| answer.body) {
+            let result = match session.answers.next().await.map(|answer| answer.body) {
                 Some(Some(Body::AppendReply(reply))) => {
                     window.answered();
                     append_result(reply)
@@ -167,50 +166,27 @@ impl Client {
 
 /// Forwards requests until openraft's stream ends, then half-closes the session. The half-close matters:
 /// openraft's first stream to a follower is a finite probe, and it waits for the end of the answers.
-async fn pump<S>(mut input: S, holds_commits: bool, questions: SessionSender, window: Window)
+async fn pump<S>(mut input: S, mut pacer: Option<CommitPacer>, questions: SessionSender, window: Window)
 where
-    S: FusedStream<Item = AppendEntriesRequest<Types>> + Send + Unpin,
+    S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin,
 {
-    let (mut part, mut entries_at) = (Part::First, Instant::now());
+    let mut part = Part::First;
     while let Some(mut request) = input.next().await {
-        if holds_commits && matches!(part, Part::Later) {
-            request = supersede_commit(request, &mut input, commit_hold(entries_at.elapsed())).await;
-        }
-        if !request.entries.is_empty() {
-            entries_at = Instant::now();
+        let (round_trip, last) = (window.round_trip(), request.entries.last().map(|entry| entry.log_id.index));
+        if let Some(pacer) = &mut pacer {
+            pacer.delay_commit(&mut request, round_trip);
         }
         window.wait_for_room(&request).await;
         if questions.send(Body::Append(append_to_wire(request, part))).await.is_err() {
             return;
         }
+        // The first request may be a probe. openraft sends no more entries until its stream has ended.
+        if let (Some(pacer), Some(last), Part::Later) = (&mut pacer, last, part) {
+            pacer.wait_for_entries(last, round_trip).await;
+        }
         part = Part::Later;
     }
     let _ = questions.send(Body::SessionEnd(wire::SessionEnd {})).await;
-}
-
-/// How long to hold back a commit that comes `latency` after the last entries for this follower. On a busy node the next entries take
-/// longer to arrive, and an announcement by itself is one more request and answer for each follower.
-fn commit_hold(latency: Duration) -> Duration {
-    (2 * latency).clamp(COMMIT_HOLD, COMMIT_HOLD_MAX)
-}
-
-/// Holds back a request without entries, which only announces a commit, and returns a later request instead if one comes in time.
-/// Every request carries the newest commit index, and openraft matches answers by log id, so nothing misses the dropped one.
-async fn supersede_commit<S>(
-    mut request: AppendEntriesRequest<Types>,
-    input: &mut S,
-    hold: Duration,
-) -> AppendEntriesRequest<Types>
-where
-    S: Stream<Item = AppendEntriesRequest<Types>> + Unpin,
-{
-    let until = Instant::now() + hold;
-    while request.entries.is_empty()
-        && let Ok(Some(later)) = timeout_at(until, input.next()).await
-    {
-        request = later;
-    }
-    request
 }
 
 /// What a session may have unanswered: a number of requests, which is what the other side buffers for it, so
@@ -221,9 +197,17 @@ struct Window {
     requests: Arc<Semaphore>,
     session_bytes: Arc<Semaphore>,
     link_bytes: Arc<Semaphore>,
-    in_flight: Arc<Mutex<VecDeque<[OwnedSemaphorePermit; 3]>>>,
+    in_flight: Arc<Mutex<InFlight>>,
     throttle: Throttle,
     target: u64,
+}
+
+#[derive(Default)]
+struct InFlight {
+    /// When each unanswered request was sent, and its share of the window.
+    requests: VecDeque<(Instant, [OwnedSemaphorePermit; 3])>,
+    /// How long the last answer took.
+    round_trip: Duration,
 }
 
 impl Window {
@@ -239,7 +223,7 @@ impl Window {
     }
 
     async fn wait_for_room(&self, request: &AppendEntriesRequest<Types>) {
-        let bytes: usize = request.entries.iter().map(entry_bytes).sum();
+        let bytes: usize = request.entries.iter().map(codec::entry_bytes).sum();
         self.throttle.wait(self.target, bytes).await;
         // A request beyond the budget goes alone.
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).clamp(1, SESSION_BYTES);
@@ -247,23 +231,23 @@ impl Window {
         let Ok(slot) = Arc::clone(&self.requests).acquire_owned().await else { return };
         let Ok(of_session) = Arc::clone(&self.session_bytes).acquire_many_owned(bytes).await else { return };
         let Ok(of_link) = Arc::clone(&self.link_bytes).acquire_many_owned(bytes).await else { return };
-        self.lock().push_back([slot, of_session, of_link]);
+        self.lock().requests.push_back((Instant::now(), [slot, of_session, of_link]));
     }
 
     /// Answers come in the order of the requests.
     fn answered(&self) {
-        self.lock().pop_front();
+        let mut in_flight = self.lock();
+        if let Some((sent_at, _)) = in_flight.requests.pop_front() {
+            in_flight.round_trip = sent_at.elapsed();
+        }
     }
 
-    fn lock(&self) -> MutexGuard<'_, VecDeque<[OwnedSemaphorePermit; 3]>> {
+    fn round_trip(&self) -> Duration {
+        self.lock().round_trip
+    }
+
+    fn lock(&self) -> MutexGuard<'_, InFlight> {
         self.in_flight.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-fn entry_bytes(entry: &Entry) -> usize {
-    match &entry.payload {
-        openraft::EntryPayload::Normal(command) => command.0.len(),
-        _ => 0,
     }
 }
 
@@ -414,38 +398,4 @@ fn vote_request_to_wire(request: &VoteRequest<Types>) -> wire::Vote {
 
 fn unexpected() -> RPCError<Types> {
     Unreachable::from_string("unexpected answer").into()
-}
-
-#[cfg(test)]
-mod tests {
-    use openraft::EntryPayload;
-
-    use super::*;
-
-    fn request(commit: u64, entries: std::ops::Range<u64>) -> AppendEntriesRequest<Types> {
-        let id = |index| codec::entry_id_to_log_id(quorate_storage::EntryId { term: 1, index });
-        let entries = entries.map(|index| Entry { log_id: id(index), payload: EntryPayload::Blank }).collect();
-        AppendEntriesRequest { vote: Vote::new(1, 1), prev_log_id: None, entries, leader_commit: Some(id(commit)) }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_commit_rides_with_the_next_entries_or_goes_alone_after_the_hold() {
-        // The first request and those behind it; then the commit index and entries that are sent, and the wait.
-        let cases = [
-            (request(1, 2..3), vec![request(2, 0..0)], (1, 1, Duration::ZERO)),
-            (request(1, 0..0), vec![request(2, 0..0), request(2, 3..5), request(4, 0..0)], (2, 2, Duration::ZERO)),
-            (request(1, 0..0), vec![request(2, 0..0)], (2, 0, COMMIT_HOLD)),
-        ];
-        for (first, later, expected) in cases {
-            let (mut input, began) = (stream::iter(later).chain(stream::pending()), Instant::now());
-            let sent = supersede_commit(first, &mut input, COMMIT_HOLD).await;
-            assert_eq!((sent.leader_commit.map_or(0, |id| id.index), sent.entries.len(), began.elapsed()), expected);
-        }
-    }
-
-    #[test]
-    fn the_hold_grows_with_the_latency_of_commits_within_its_bounds() {
-        let holds = [1, 10, 60, 250, 10_000].map(|ms| commit_hold(Duration::from_millis(ms)).as_millis());
-        assert_eq!(holds, [20, 20, 120, 500, 500]);
-    }
 }

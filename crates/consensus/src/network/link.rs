@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::StreamExt;
+use futures::channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded};
 use quorate_proto::internal::raft_service_client::RaftServiceClient;
 use quorate_proto::internal::{Envelope, Frame, envelope};
 use thiserror::Error;
@@ -63,7 +64,8 @@ struct State {
 
 enum Waiter {
     Call(oneshot::Sender<Envelope>),
-    Session(mpsc::UnboundedSender<Envelope>),
+    /// Not tokio's channel, whose blocks of slots cost cache misses (ADR 0032).
+    Session(UnboundedSender<Envelope>),
 }
 
 impl Link {
@@ -141,7 +143,7 @@ impl Link {
 
     /// Opens an append session: many questions, answers in order, one call id.
     pub(crate) fn open_session(&self, group: u64, to_replica: u64) -> Result<Session, LinkError> {
-        let (answers, receiver) = mpsc::unbounded_channel();
+        let (answers, receiver) = unbounded();
         let (call_id, outbox) = self.register(Waiter::Session(answers))?;
         Ok(Session {
             questions: SessionSender { group, to_replica, call_id, outbox, node: self.shared.node },
@@ -168,7 +170,7 @@ impl Link {
                 }
             }
             Some(Waiter::Session(waiter)) => {
-                let _ = waiter.send(answer);
+                let _ = waiter.unbounded_send(answer);
             }
             None => {}
         }
@@ -316,7 +318,7 @@ enum StreamError {
 pub(crate) struct Session {
     pub(crate) questions: SessionSender,
     /// Closed when the link is lost.
-    pub(crate) answers: mpsc::UnboundedReceiver<Envelope>,
+    pub(crate) answers: UnboundedReceiver<Envelope>,
     _forget: Forget,
 }
 

@@ -12,11 +12,13 @@
 //! - `link`: the asking side of one stream: connect, greet, pair answers with calls, fail them all on loss.
 //! - `peers`: the links to every peer, and who they are.
 //! - `client`: openraft's network traits over links.
+//! - `commits`: when a follower is told the commit index.
 //! - `service`: the answering side.
 //! - `repeats`: log lines that would come again and again.
 //! - `throttle`: the pace at which replicas that join are sent the log.
 
 pub(crate) mod client;
+mod commits;
 pub(crate) mod link;
 pub(crate) mod peers;
 pub(crate) mod repeats;

@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::time::Duration;
 
-use futures::stream::{Stream, StreamExt};
+use futures::stream::{self, Stream, StreamExt};
 use openraft::raft::{
     AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
+use openraft_rt::{Mpsc as _, MpscReceiver as _, MpscSender as _};
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{Appended, GroupId, PartitionCommand, ReplicaId};
 use quorate_proto::internal::raft_service_server::{RaftService, RaftServiceServer};
 use quorate_proto::internal::{self as wire, Envelope, Frame, envelope::Body};
 use tokio::sync::mpsc;
 use tokio::task::unconstrained;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
@@ -26,6 +26,7 @@ use crate::codec;
 use crate::env::CertifiedNode;
 use crate::group::{ProposeError, RaftGroup};
 use crate::groups::RaftGroups;
+use crate::runtime::queue::{self, CompactQueue};
 use crate::types::{Snapshot, SnapshotMeta, Types};
 
 type Answers = Pin<Box<dyn Stream<Item = Result<Frame, Status>> + Send>>;
@@ -75,7 +76,7 @@ impl RaftService for Service {
 struct Inbound {
     groups: RaftGroups,
     outbox: mpsc::Sender<Envelope>,
-    sessions: BTreeMap<u64, mpsc::Sender<AppendEntriesRequest<Types>>>,
+    sessions: BTreeMap<u64, queue::Sender<AppendEntriesRequest<Types>>>,
     /// The node that the peer's certificate is for, if it has shown one.
     certified: Option<CertifiedNode>,
 }
@@ -227,8 +228,9 @@ impl Inbound {
             Err(error) => return reply.send(refusal(&error)).await,
         };
         let requests = self.sessions.entry(call_id).or_insert_with(|| {
-            let (requests, receiver) = mpsc::channel(SESSION_WINDOW);
-            let results = group.raft().stream_append(ReceiverStream::new(receiver));
+            let (requests, receiver) = CompactQueue::channel(SESSION_WINDOW);
+            let received = stream::unfold(receiver, |mut receiver| async { Some((receiver.recv().await?, receiver)) });
+            let results = group.raft().stream_append(received);
             tokio::spawn(answer_session(results, reply));
             requests
         });
