@@ -274,19 +274,20 @@ impl ApiError {
         Self::new(reason, format!("the request can't be read: {}", status.message()))
     }
 
-    /// Another node failed to answer: its own words if it had any, else it can't be reached.
+    /// Converts the failure of a call to another node. One that is unreachable or shutting down counts as a missing leader, so
+    /// that the call is retried, and the client isn't told to leave this node.
     pub(crate) fn from_peer(node: NodeId, status: &Status) -> Self {
         match reason_of(status) {
+            Some(Reason::Draining) => Self::new(Reason::NoLeader, format!("node {node} is shutting down")),
             Some(_) => Self::received(status),
             None => Self::new(Reason::NoLeader, format!("node {node} doesn't answer: {}", status.message())),
         }
     }
 
-    /// The same for a request that changes something: whoever can't be heard may have done it, so that it must not
-    /// be asked again.
+    /// Like [`Self::from_peer`] for a call that changes something: without an answer it may have been executed, and must not be retried.
     pub(crate) fn lost(node: NodeId, status: &Status) -> Self {
         match reason_of(status) {
-            Some(_) => Self::received(status),
+            Some(_) => Self::from_peer(node, status),
             None => {
                 let text = format!(
                     "node {node} didn't answer, so it is unknown whether the request was executed: {}",

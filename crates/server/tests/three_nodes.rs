@@ -2,6 +2,9 @@
 
 #![allow(clippy::unwrap_used, clippy::cast_possible_truncation)]
 
+use std::time::{Duration, Instant};
+
+use crate::nodes::stream::{self, Stream};
 use crate::nodes::{
     self, Cluster, create, direct, message, publish, publish_patiently, read_from, refusal, texts, watch_until,
 };
@@ -143,4 +146,33 @@ async fn restart_all_and_read(cluster: &mut Cluster, expected: usize) {
     }
     let after = placed(&watch_until(&cluster.place(2).client, |map| !map.topics.is_empty()).await);
     assert_eq!(before, after);
+}
+
+/// A node that shuts down refuses forwarded calls while it still leads. Clients of the other nodes must not be sent away.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forwarded_subscriber_outlasts_the_shutdown_of_the_leader() {
+    let mut cluster = Cluster::start(3).await;
+    let first = cluster.place(1).client;
+    create(&first, "books", 1).await;
+    crate::delivery::subscribe(&first, "billing", "books").await;
+    publish_patiently(&first, "books", 0, "before").await;
+    let leader = leaders(&first, "books").await[0];
+    let follower = cluster.place(leader % 3 + 1).client;
+    let mut forwarded = Stream::open(&follower, "billing", 1_000).await;
+    forwarded.at_least(1).await;
+
+    // An unfinished request keeps the leader draining for all of `limits.drain_ms`. The call behind it proves that it has arrived.
+    let mut client = stream::subscribers(&cluster.place(leader).client).await;
+    let mut silent = client.clone();
+    let mut unfinished = Box::pin(silent.subscribe(futures::stream::pending()));
+    assert!(futures::poll!(&mut unfinished).is_pending());
+    client.pull(v1::PullRequest::default()).await.unwrap_err();
+    let began = Instant::now();
+    cluster.stop_node(leader).await;
+    assert!(began.elapsed() >= Duration::from_secs(5), "the leader drained for only {:?}", began.elapsed());
+
+    publish_patiently(&follower, "books", 0, "after").await;
+    while !stream::texts(&forwarded.deliveries().await).contains("after") {}
+    drop((forwarded, unfinished));
+    cluster.stop().await;
 }

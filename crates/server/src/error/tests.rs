@@ -39,3 +39,11 @@ fn a_status_of_another_node_passes_unchanged() {
     assert_eq!(passed.reason(), Reason::TopicNotFound);
     assert_eq!(passed.into_status().details(), made.details());
 }
+
+#[test]
+fn the_shutdown_of_another_node_is_reported_as_a_missing_leader() {
+    let (node, draining) = (NodeId::new(2), ApiError::draining().into_status());
+    for error in [ApiError::from_peer(node, &draining), ApiError::lost(node, &draining)] {
+        assert_eq!((error.reason(), error.message()), (Reason::NoLeader, "node 2 is shutting down"));
+    }
+}
