@@ -395,21 +395,26 @@ async fn partitions_that_a_topic_gets_are_read_and_delivered_by_the_streams_that
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_was_restarted_leads_nothing_until_it_has_been_well_for_a_while() {
     let mut cluster = Cluster::start(3).await;
-    let (first, second) = (cluster.place(1).client, cluster.place(2).client);
+    let first = cluster.place(1).client;
     create(&first, "books", 1).await;
+    publish_patiently(&first, "books", 0, "a").await;
     let led_by = |map: &v1::ClusterMap| map.topics[0].partitions[0].leader_node_id;
     let map = watch_until(&first, |map| led_by(map) != 0).await;
-    let (preferred, other) = (led_by(&map), if led_by(&map) == 1 { second } else { first });
+    let [preferred, next, _] = map.topics[0].partitions[0].replica_node_ids[..] else { panic!("three replicas") };
+    let other = cluster.place(next).client;
 
-    // The second time it had been well for long, and is away for a moment only.
-    for _ in 0..2 {
-        cluster.stop_node(preferred).await;
-        let begun = Instant::now();
-        cluster.start_node(preferred).await;
-        watch_until(&other, |map| ![0, preferred].contains(&led_by(map))).await;
-        watch_until(&other, |map| led_by(map) == preferred).await;
-        // One that isn't ready to take over would leave the partition without a leader for seconds.
-        assert!(begun.elapsed() >= Duration::from_secs(4), "it leads after {:?}", begun.elapsed());
-    }
+    // Let the leadership settle first: during a handover between the other two, any replica with the whole log may win an election.
+    cluster.stop_node(preferred).await;
+    watch_until(&other, |map| led_by(map) == next).await;
+    cluster.start_node(preferred).await;
+
+    // A brief second restart, halfway through the waiting time, begins that time again.
+    tokio::time::sleep(Duration::from_millis(2_500)).await;
+    cluster.stop_node(preferred).await;
+    let begun = Instant::now();
+    cluster.start_node(preferred).await;
+    watch_until(&other, |map| led_by(map) == preferred).await;
+    // A replica that isn't ready to take over would leave the partition without a leader for seconds.
+    assert!(begun.elapsed() >= Duration::from_secs(4), "it leads after {:?}", begun.elapsed());
     cluster.stop().await;
 }

@@ -6,12 +6,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::nodes::{self, Cluster, create, message, position, publish, published, read_from, refusal, texts};
+use prost::Message as _;
 use quorate_model::{Codec, PartitionId, ProducerId, ProducerStamp, Record, RecordBatch, RecordBatchBuilder, TopicId};
 use quorate_proto::v1;
 use quorate_proto::v1::position::Position;
 use quorate_proto::v1::publish_stream_response::Outcome;
 use quorate_proto::v1::publisher_service_client::PublisherServiceClient;
 use quorate_proto::v1::read_response::Content;
+use tokio::net::TcpStream;
 use tokio_stream::StreamExt;
 use tonic::Code;
 
@@ -366,9 +368,17 @@ async fn a_deadline_that_cannot_be_met_is_answered_in_time() {
     };
     let address = cluster.place(1).client;
     let topic = v1::Topic { name: "books".to_owned(), ..Default::default() };
-    let mut request = tonic::Request::new(v1::CreateTopicRequest { topic: Some(topic), request_id: String::new() });
-    request.set_timeout(Duration::from_millis(500));
-    let refused = nodes::topics(&address).await.create_topic(request).await.unwrap_err();
+    let body = v1::CreateTopicRequest { topic: Some(topic), request_id: String::new() }.encode_to_vec();
+
+    // Plain HTTP/2, because tonic's client has a timer of its own, which wins on a busy machine. A handler that ignored the
+    // deadline would still be cut off by the server, with a status that has no reason.
+    let (mut client, connection) = h2::client::handshake(TcpStream::connect(&address).await.unwrap()).await.unwrap();
+    tokio::spawn(connection);
+    let request = http::Request::post(format!("http://{address}/quorate.v1.TopicService/CreateTopic"));
+    let request = request.header("content-type", "application/grpc").header("grpc-timeout", "500m");
+    let (response, mut sending) = client.send_request(request.body(()).unwrap(), false).unwrap();
+    sending.send_data([&[0][..], &(body.len() as u32).to_be_bytes(), &body].concat().into(), true).unwrap();
+    let refused = tonic::Status::from_header_map(response.await.unwrap().headers()).unwrap();
     let (code, reason, facts) = refusal(&refused);
     assert_eq!((code, reason.as_str(), facts["executed"].as_str()), (Code::Unavailable, "NO_LEADER", "no"));
     cluster.stop().await;

@@ -5,7 +5,7 @@
 
 pub mod stream;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::iter::repeat_with;
 use std::ops::Range;
@@ -53,11 +53,14 @@ pub struct TestEnv {
 /// restarted.
 const PORTS: Range<u16> = 10_000..20_000;
 
+/// Ports that any test has had. They aren't reused, because their node may be restarting.
+static RESERVED: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
+
 impl TestEnv {
     /// An address of our own.
     pub fn reserve(&self) -> String {
-        let mut sockets = repeat_with(|| std::net::TcpListener::bind(("127.0.0.1", fastrand::u16(PORTS))));
-        let socket = sockets.find_map(Result::ok).unwrap();
+        let mut ports = repeat_with(|| fastrand::u16(PORTS)).filter(|port| RESERVED.lock().unwrap().insert(*port));
+        let socket = ports.find_map(|port| std::net::TcpListener::bind(("127.0.0.1", port)).ok()).unwrap();
         let address = socket.local_addr().unwrap().to_string();
         self.bound.lock().unwrap().insert(address.clone(), socket);
         address
