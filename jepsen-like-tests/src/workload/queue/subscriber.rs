@@ -48,7 +48,7 @@ const PATIENCE: Duration = Duration::from_secs(8);
 /// Messages that a subscriber may have in flight once the faults are over.
 const LAST_WINDOW: u32 = 1_000;
 
-/// Deliveries that a forgetful subscriber forgets at the start of each stream.
+/// Redeliverable messages that a forgetful subscriber forgets at the start of each stream.
 const FORGOTTEN_FIRST: u64 = 2;
 
 /// How long one that leaves in good order waits for answers.
@@ -64,14 +64,14 @@ impl Manners {
         Duration::from_secs(fastrand::u64(seconds))
     }
 
-    /// Chooses what to do with the delivery that a subscriber takes after `taken` others.
-    fn deed(self, stage: Stage, role: &Role, taken: u64) -> Deed {
+    /// Chooses what to do with a delivery. `is_early`: it is among the first redeliverable ones of its stream.
+    fn deed(self, stage: Stage, role: &Role, is_early: bool) -> Deed {
         // In the end everybody does what is asked: then nothing may be left.
         if stage >= Stage::Final {
             return Deed::Acknowledge { after: Duration::ZERO };
         }
         // Every run must let leases expire, and chance alone doesn't ensure that in a subscription with few messages.
-        if self == Self::Forgetful && taken < FORGOTTEN_FIRST {
+        if self == Self::Forgetful && is_early {
             return Deed::Forget;
         }
         if fastrand::u8(..100) < role.returned_percent {
@@ -105,7 +105,8 @@ pub(super) async fn subscribe(
     while !*over.borrow() {
         life += 1;
         let name: Arc<str> = format!("{process}/{life}").into();
-        let mut one = Life { course: &course, name, role, manners, deeds: &mut deeds, forgotten: Vec::new(), taken: 0 };
+        let mut one =
+            Life { course: &course, name, role, manners, deeds: &mut deeds, forgotten: Vec::new(), redeliverable: 0 };
         // Why it ended doesn't matter: it begins anew.
         let _ = one.live(&mut over).await;
         while deeds.try_join_next().is_some() {}
@@ -124,8 +125,8 @@ struct Life<'a> {
     deeds: &'a mut JoinSet<()>,
     /// Until when each is kept.
     forgotten: Vec<(Instant, Delivery)>,
-    /// Number of deliveries so far.
-    taken: u64,
+    /// Number of deliveries so far that are redelivered if their lease expires.
+    redeliverable: u64,
 }
 
 impl Life<'_> {
@@ -192,8 +193,11 @@ impl Life<'_> {
             message,
             number,
         };
-        let deed = self.manners.deed(self.course.stage(), &self.role, self.taken);
-        self.taken += 1;
+        let is_redeliverable =
+            delivery.message.expire_at_ms.is_none() && self.role.max_attempts.is_none_or(|max| delivery.attempt < max);
+        let is_early = is_redeliverable && self.redeliverable < FORGOTTEN_FIRST;
+        self.redeliverable += u64::from(is_redeliverable);
+        let deed = self.manners.deed(self.course.stage(), &self.role, is_early);
         match deed {
             Deed::Acknowledge { after } => {
                 self.deeds.spawn(async move {
