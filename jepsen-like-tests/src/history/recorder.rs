@@ -128,10 +128,16 @@ impl Recorder {
         self.trace.now_ms()
     }
 
-    /// What was recorded so far.
-    #[must_use]
-    pub fn history(&self) -> History {
+    /// A copy of what was recorded so far.
+    #[cfg(test)]
+    pub(crate) fn history(&self) -> History {
         self.lock().history.clone()
+    }
+
+    /// Ends the recording. Moves the history out, because that of a long run is too large to copy.
+    #[must_use]
+    pub fn into_history(self) -> History {
+        std::mem::take(&mut self.lock().history)
     }
 
     /// The time is taken while nobody else can record, so that it never goes back from one event to the next.
@@ -185,7 +191,8 @@ mod tests {
         let settled = Some(Settled::Already);
         recorder.remark("s", Action::Acknowledge { subscription, message, delivery, settled, why: String::new() });
         recorder.remark("nemesis", Action::Healed);
-        let history = recorder.history();
+        let history = recorder.clone().into_history();
+        assert!(recorder.history().events.is_empty(), "no copy stays behind");
         let mut text = Vec::new();
         history.write_to(&mut text).unwrap();
         let text = String::from_utf8(text).unwrap();

@@ -78,7 +78,7 @@ pub fn run(options: &Options, host: &Host) -> Result<Outcome, String> {
     on_disks?.iter().for_each(|group| recorder.remark("world", group.compared()));
     world.resources().into_iter().for_each(|used| recorder.remark("world", used));
     drop(world);
-    let history = recorder.history();
+    let history = recorder.into_history();
     let verdict = judge(&history);
     Ok(Outcome { history, verdict, took_ms: trace.now_ms() })
 }

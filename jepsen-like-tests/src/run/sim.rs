@@ -126,7 +126,7 @@ pub fn run(options: &Options, trace: &Trace) -> Result<Outcome, String> {
     if at_end {
         world.into_logs()?.iter().for_each(|group| recorder.remark("world", group.compared()));
     }
-    let history = recorder.history();
+    let history = recorder.into_history();
     let verdict = judge(&history);
     Ok(Outcome { history, verdict, took_ms: trace.now_ms() })
 }
