@@ -274,8 +274,8 @@ impl ApiError {
         Self::new(reason, format!("the request can't be read: {}", status.message()))
     }
 
-    /// Converts the failure of a call to another node. One that is unreachable or shutting down counts as a missing leader, so
-    /// that the call is retried, and the client isn't told to leave this node.
+    /// Converts the failure of a call to another node. One that is unreachable or shutting down counts as a missing leader,
+    /// because `DRAINING` would tell the client to leave this node.
     pub(crate) fn from_peer(node: NodeId, status: &Status) -> Self {
         match reason_of(status) {
             Some(Reason::Draining) => Self::new(Reason::NoLeader, format!("node {node} is shutting down")),
@@ -355,7 +355,7 @@ impl ApiError {
 
     /// Whether another replica may answer where this one can't.
     pub(crate) fn is_about_replicas(&self) -> bool {
-        self.is_about_leadership() || matches!(self.reason, Reason::NoReplica | Reason::Draining)
+        self.is_about_leadership() || self.reason == Reason::NoReplica
     }
 
     pub(crate) fn internal(message: impl Into<String>) -> Self {
