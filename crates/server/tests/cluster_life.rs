@@ -411,6 +411,7 @@ async fn a_node_that_was_restarted_leads_nothing_until_it_has_been_well_for_a_wh
     // A brief second restart, halfway through the waiting time, begins that time again.
     tokio::time::sleep(Duration::from_millis(2_500)).await;
     cluster.stop_node(preferred).await;
+    watch_until(&other, |map| led_by(map) == next).await;
     let begun = Instant::now();
     cluster.start_node(preferred).await;
     watch_until(&other, |map| led_by(map) == preferred).await;

@@ -149,7 +149,7 @@ async fn restart_all_and_read(cluster: &mut Cluster, expected: usize) {
 }
 
 /// A node that shuts down refuses forwarded calls while it still leads. Clients of the other nodes must not be sent away.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn a_forwarded_subscriber_outlasts_the_shutdown_of_the_leader() {
     let mut cluster = Cluster::start(3).await;
     let first = cluster.place(1).client;
@@ -161,7 +161,8 @@ async fn a_forwarded_subscriber_outlasts_the_shutdown_of_the_leader() {
     let mut forwarded = Stream::open(&follower, "billing", 1_000).await;
     forwarded.at_least(1).await;
 
-    // An unfinished request keeps the leader draining for all of `limits.drain_ms`. The call behind it proves that it has arrived.
+    // An unfinished request keeps the leader draining for all of `limits.drain_ms`. On this test's single thread, it is
+    // admitted before a later call on the same connection is answered.
     let mut client = stream::subscribers(&cluster.place(leader).client).await;
     let mut silent = client.clone();
     let mut unfinished = Box::pin(silent.subscribe(futures::stream::pending()));

@@ -53,7 +53,7 @@ pub struct TestEnv {
 /// restarted.
 const PORTS: Range<u16> = 10_000..20_000;
 
-/// Ports that any test has had. They aren't reused, because their node may be restarting.
+/// Ports that any test of this process has had. They aren't reused, because their node may be restarting.
 static RESERVED: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 
 impl TestEnv {
