@@ -206,7 +206,7 @@ impl Node {
         self.readiness.missing()
     }
 
-    /// Shuts down without losing or delaying anything: refuses new requests, finishes those under way, hands its
+    /// Shuts down without losing anything: refuses new requests, finishes those under way, hands its
     /// leaderships to other nodes, stops its groups, and closes its disk.
     pub async fn shutdown(self) {
         info!("draining");
