@@ -7,7 +7,7 @@ use quorate_model::{AckId, Executed, SubscriptionInfo};
 use quorate_proto::{internal as wire, v1};
 use tokio::sync::mpsc;
 
-use crate::convert;
+use super::remote_leader::RemoteLeader;
 use crate::deadline::Deadline;
 use crate::dispatch::{AckAction, AckOutcome, AckResult, AckSink, ConsumerSession, Dispatch, DispatchCommand};
 use crate::error::ApiError;
@@ -86,25 +86,20 @@ async fn ask(
                     }
                     Ok(all)
                 }
-                Leader::Remote(leader, mut client) => {
-                    let request = wire::SettleRequest {
-                        group_id: partition.group.get(),
-                        topic_id: partition.id.topic.get(),
-                        partition: partition.id.index,
-                        subscription_id: subscription.id.get(),
-                        say: Some(to_wire(say, deliveries)),
-                    };
-                    let response = client.settle(request).await;
-                    let response = response.map_err(|status| ApiError::from_peer(leader.node, &status))?;
-                    let read = |settlement| convert::delivery::result_from_wire(settlement, say.action());
-                    Ok(response.get_ref().settlements.iter().filter_map(read).collect())
+                Leader::Remote(leader, client) => {
+                    let (group, partition, subscription) = (partition.group, partition.id, subscription.id);
+                    let to = RemoteLeader { client, node: leader.node, group, partition, subscription };
+                    match say {
+                        AckAction::Ack => to.acknowledge(dispatch, deliveries).await,
+                        _ => to.settle(say, deliveries).await,
+                    }
                 }
             }
         })
         .await
 }
 
-fn to_wire(say: &AckAction, deliveries: &[AckId]) -> wire::settle_request::Say {
+pub(super) fn to_wire(say: &AckAction, deliveries: &[AckId]) -> wire::settle_request::Say {
     use quorate_model::partition::subscription::deliver::Return;
 
     let ack_ids = deliveries.iter().map(ToString::to_string).collect();
@@ -116,8 +111,12 @@ fn to_wire(say: &AckAction, deliveries: &[AckId]) -> wire::settle_request::Say {
             ack_ids,
             pause: pause_ms.and_then(duration),
             error: error.clone(),
-            untouched: false,
+            ..v1::Nack::default()
         }),
+        AckAction::Nack(Return::DeadLetter { error }) => {
+            let error = error.clone();
+            wire::settle_request::Say::Nack(v1::Nack { ack_ids, error, dead_letter: true, ..v1::Nack::default() })
+        }
         AckAction::Nack(Return::Untouched) => {
             wire::settle_request::Say::Nack(v1::Nack { ack_ids, untouched: true, ..v1::Nack::default() })
         }

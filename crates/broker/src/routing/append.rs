@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_model::partition::MergedAppend;
 use quorate_model::{AppendRejected, Appended, BatchHeader, PartitionCommand, Reason, RecordBatch, Reply};
 use tokio::time::Instant;
 
@@ -47,16 +48,28 @@ impl Append {
         time_ms: u64,
         arrived: Instant,
     ) -> Self {
-        let spans = Spans::store(&partition.topic, partition.id, batch);
-        let (header, bytes) = (*batch.header(), batch.bytes().clone());
-        let command = match scope.filter(|_| header.producer.is_some()) {
+        let bytes = batch.bytes().clone();
+        let command = match scope.filter(|_| batch.header().producer.is_some()) {
             Some(scope) => PartitionCommand::AppendScoped { time_ms, scope, batch: bytes },
             None => PartitionCommand::Append { time_ms, batch: bytes },
         };
-        Self {
-            client: Some(ClientAppend { bytes: batch.len_bytes(), arrived, spans }),
-            ..Self::of_command(&command, header)
-        }
+        Self::measured(partition, batch, &command, arrived)
+    }
+
+    /// The merged batches of several producers.
+    pub(crate) fn of_producers(
+        partition: &Partition,
+        batch: &RecordBatch,
+        merged: MergedAppend,
+        arrived: Instant,
+    ) -> Self {
+        Self::measured(partition, batch, &PartitionCommand::AppendMerged(merged), arrived)
+    }
+
+    fn measured(partition: &Partition, batch: &RecordBatch, command: &PartitionCommand, arrived: Instant) -> Self {
+        let spans = Spans::store(&partition.topic, partition.id, batch);
+        let client = Some(ClientAppend { bytes: batch.len_bytes(), arrived, spans });
+        Self { client, ..Self::of_command(command, *batch.header()) }
     }
 
     /// A batch that the broker publishes: a dead letter, an audit event or the check of a half message.
@@ -87,9 +100,7 @@ impl Cluster {
                     let pending = self.router.submit(partition.target(), command, routing, deadline).await?;
                     self.router.outcome(partition.group, pending).await
                 };
-                deadline.limit(committed).await.map_err(|_| {
-                    ApiError::new(Reason::CommitUnknown, format!("{}: no quorum answered in time", partition.label()))
-                })?
+                deadline.limit(committed).await.map_err(|_| commit_unknown(partition))?
             }
         };
         let answer = append_reply(reply.map_err(|error| self.route_error(error, partition, routing))?)?;
@@ -115,6 +126,11 @@ impl Cluster {
     ) -> Result<Result<Appended, AppendRejected>, ApiError> {
         self.append(partition, append, Routing::Forward, OnElection::Wait, Deadline::after(timeout)).await
     }
+}
+
+/// The error of an append whose deadline has passed.
+pub(super) fn commit_unknown(partition: &Partition) -> ApiError {
+    ApiError::new(Reason::CommitUnknown, format!("{}: no quorum answered in time", partition.label()))
 }
 
 /// Extracts the partition's answer to an append from its reply.

@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::fetch::{self, Consistency, Fetch, FetchOptions};
 use super::leaders::KnownLeader;
 use super::map::MapView;
+use super::merged_appends::AppendMerger;
 use super::peers::{PeerClient, Peers, Traffic};
 use super::read_budget::Reads;
 use super::router::{LEADER_POLL, LEADER_WAIT, NextHop, RouteError, Router, Routing, Target};
@@ -44,6 +45,8 @@ pub(crate) struct Cluster {
     pub(crate) node_tls: Arc<NodeTls>,
     pub(crate) admission: Admission,
     pub(crate) reads: Reads,
+    pub(crate) blobs: crate::blobs::Blobs,
+    pub(crate) appends: AppendMerger,
     pub(crate) metrics: Arc<Metrics>,
     /// Whether the metadata group has had no leader for a while, and can't elect one.
     pub(crate) metadata_lacks_quorum: AtomicBool,

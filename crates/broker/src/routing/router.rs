@@ -22,7 +22,7 @@ pub(crate) const LEADER_WAIT: Duration = Duration::from_secs(4);
 pub(crate) const LEADER_POLL: Duration = Duration::from_millis(25);
 
 /// What the caller wants if another node leads.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Routing {
     /// Forward the request, at most once.
     Forward,

@@ -1,5 +1,7 @@
 //! [`Appender`]: appends batches that a client has built, in the order in which they arrive.
 
+mod submission;
+
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
@@ -14,18 +16,16 @@ use quorate_model::{Appended, PartitionId, RecordBatch, TopicId};
 use tokio::task::unconstrained;
 use tokio::time::Instant;
 
+use self::submission::{PartitionLocks, Submission};
 use super::Session;
 use crate::access::caller::FairnessKey;
 use crate::access::control::Ask;
 use crate::access::fairness::InFlight;
 use crate::access::needs::{Need, Needs};
 use crate::access::quotas::Meters;
-use crate::deadline::Deadline;
 use crate::error::ApiError;
-use crate::limits::REQUEST_TIME_MAX;
 use crate::pacing::pace_decompression;
 use crate::partition::Partition;
-use crate::routing::append::{Append, OnElection};
 
 /// How long after a refusal further batches are refused without refreshing keys and grants.
 const REFUSED_FOR: Duration = Duration::from_secs(1);
@@ -46,6 +46,7 @@ pub struct Appender {
     meters: Meters,
     /// Since when batches have had to wait for these quotas.
     delayed_since: Option<Instant>,
+    locks: PartitionLocks,
 }
 
 impl Session {
@@ -60,6 +61,7 @@ impl Session {
             refused_by: None,
             meters: Meters::default(),
             delayed_since: None,
+            locks: PartitionLocks::default(),
         }
     }
 
@@ -93,11 +95,7 @@ impl Appender {
         let (cluster, routing) = (Arc::clone(&self.session.cluster), self.session.routing);
         let mut appended = Box::pin(async move {
             let result = match prepared {
-                Ok((partition, append, _permit)) => {
-                    let deadline = Deadline::after(REQUEST_TIME_MAX);
-                    let answer = cluster.append(&partition, append, routing, OnElection::Fail, deadline).await;
-                    answer.and_then(|answer| answer.map_err(ApiError::from))
-                }
+                Ok((submission, _permit)) => submission.append(cluster, routing).await,
                 Err(error) => Err(error),
             };
             publishing.batch_ended(result.as_ref().err());
@@ -115,7 +113,7 @@ impl Appender {
         &mut self,
         to: PartitionId,
         batch: Bytes,
-    ) -> Result<(Partition, Append, (InFlight, Permit)), ApiError> {
+    ) -> Result<(Submission, (InFlight, Permit)), ApiError> {
         self.authorize(to.topic, batch.len()).await?;
         let Session { broker, cluster, .. } = &self.session;
         cluster.accepting()?;
@@ -132,17 +130,24 @@ impl Appender {
             self.meters.charge(Resource::In, batch.len_bytes() - received);
         }
         let scope = (cluster.map.current().writable_level() >= OWNERS_LEVEL).then_some(self.producer_scope);
-        let append = Append::of_client(&partition, &batch, scope, cluster.env.wall_clock_ms(), arrived);
-        Ok((partition, append, permit))
+        let batch = match self.session.publisher() {
+            Some(publisher) => batch.published_by(&publisher)?,
+            None => batch,
+        };
+        Ok((Submission { partition, batch, scope, arrived, lock: self.locks.of(to) }, permit))
     }
 
     /// Checks a client's batch: its checksum (which covers the partition), its structure, and each of its messages
     /// against the limits.
     async fn check_batch(&self, bytes: Bytes, partition: &Partition) -> Result<RecordBatch, ApiError> {
         partition.check_writable()?;
-        let batch = RecordBatch::decode(bytes, partition.id)?;
+        let batch = RecordBatch::decode_from_client(bytes, partition.id)?;
         pace_decompression(batch.header()).await;
         let has_source_topic = batch.check_records_for_source(partition.max_message_bytes)?;
+        let (cluster, topic) = (&self.session.cluster, partition.id.topic);
+        if has_source_topic && batch.records()?.iter().any(|record| cluster.blobs.needs_registration(topic, record)) {
+            cluster.blobs.register(cluster.map.current(), topic).await?;
+        }
         if partition.id.topic.is_keyed() {
             batch.records()?.iter().try_for_each(|record| partition.check_key(&record.ordering_key))?;
         }

@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
+use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
 use quorate_model::access::{Permission, Resource};
+use quorate_model::batch::HEADER_BYTES;
 use quorate_model::partition::Payload;
 use quorate_model::partition::commit::{self, deduplication_key};
 use quorate_model::{
-    CodecChoice, MessageId, Offset, Reason, Record, RecordBatch, RecordBatchBuilder, TopicName, partition_for_key,
+    Appended, CodecChoice, MessageId, Offset, PartitionId, Reason, Record, RecordBatch, RecordBatchBuilder, TopicName, partition_for_key,
 };
 use tokio::time::Instant;
 
@@ -16,9 +18,11 @@ use super::{Admission, Session};
 use crate::access::quotas::Meters;
 use crate::dispatch::content_bytes;
 use crate::error::ApiError;
-use crate::limits::{BUILT_BATCH_BYTES, PUBLISH_MESSAGES_MAX, QUOTA_OVERHEAD_BYTES, REQUEST_ID_BYTES};
+use crate::limits::{BUILT_BATCH_BYTES, PUBLISH_MESSAGES_MAX, QUOTA_OVERHEAD_BYTES, REQUEST_ID_BYTES, SMALL_PUBLISH_BYTES, SMALL_PUBLISH_MESSAGES};
 use crate::partition::Partition;
 use crate::routing::append::{Append, OnElection};
+use crate::routing::merged_appends::{MergeKey, Merged, SmallPublish};
+use crate::routing::router::Routing;
 
 /// Messages to publish to one topic.
 pub struct Publish {
@@ -95,7 +99,10 @@ impl Session {
         meters.charge(Resource::In, sizes.sum());
         TopicName::parse(&topic)?;
         let topic = self.cluster.topic(&topic).await?;
-        let partitions = self.cluster.partitions(&topic, named.as_slice()).await?;
+        let chosen = match named {
+            Some(index) => Some(self.cluster.partition(topic.id, index).await?),
+            None => None,
+        };
         self.cluster.check_open(topic.id).await?;
         let count = topic.partition_count();
 
@@ -104,13 +111,14 @@ impl Session {
         let mut results = vec![None; messages.len()];
         let mut ids = vec![None; messages.len()];
         let mut shares: BTreeMap<u32, Share> = BTreeMap::new();
+        // Whether the messages need a certain partition.
+        let mut is_placed = named.is_some();
         for (position, message) in messages.into_iter().enumerate() {
             let valid = message.and_then(|mut message| {
                 self.check_provenance(&mut message.record);
                 check_id(message.deduplication_id.as_deref())?;
                 message.record.validate(topic.max_message_bytes)?;
-                let named = named.and(partitions.first());
-                named.map_or(Ok(()), |named| named.check_key(&message.record.ordering_key)).map(|()| message)
+                chosen.as_ref().map_or(Ok(()), |named| named.check_key(&message.record.ordering_key)).map(|()| message)
             });
             let NewMessage { record, deduplication_id: id } = match valid {
                 Ok(message) => message,
@@ -120,6 +128,7 @@ impl Session {
                     continue;
                 }
             };
+            is_placed |= id.is_some() || !record.ordering_key.is_empty();
             ids[position] = id.as_deref().map(deduplication_key);
             let partition = match named {
                 Some(named) => named,
@@ -129,16 +138,60 @@ impl Session {
             shares.entry(partition).or_default().push((position, record));
         }
 
+        if shares.values().flatten().any(|(_, record)| self.cluster.blobs.needs_registration(topic.id, record)) {
+            self.cluster.blobs.register(self.cluster.map.current(), topic.id).await?;
+        }
         let batch_bytes = if is_atomic { usize::MAX } else { BUILT_BATCH_BYTES };
-        let appends = shares.into_iter().filter_map(|(index, share)| {
-            let found = partitions.binary_search_by_key(&index, |partition| partition.id.index).ok()?;
-            Some(self.append_share(partitions.get(found)?, share, &ids, batch_bytes))
+        let partition = |index: &u32| chosen.clone().map_or_else(|| Partition::of(&topic, *index), Ok);
+        let partitions: Vec<Partition> = shares.keys().map(partition).collect::<Result<_, _>>()?;
+        let appends = partitions.iter().zip(shares.into_values()).map(|(partition, share)| {
+            let bytes = share.iter().map(|(_, record)| content_bytes(record)).sum();
+            let is_small = bytes <= SMALL_PUBLISH_BYTES && share.len() <= SMALL_PUBLISH_MESSAGES;
+            if is_small && share.iter().all(|(position, _)| ids[*position].is_none()) {
+                self.append_small(partition, is_placed, share, bytes).left_future()
+            } else {
+                // Boxed, so that the future of a small publish stays small.
+                Box::pin(self.append_share(partition, share, &ids, batch_bytes)).right_future()
+            }
         });
         for (position, result) in join_all(appends).await.into_iter().flatten() {
             results[position] = Some(result);
         }
         let unanswered = || Err(ApiError::internal("the message was given to no partition"));
         Ok(results.into_iter().map(|result| result.unwrap_or_else(unanswered)).collect())
+    }
+
+    /// Appends a few messages, in one log entry with those of other clients if some are in flight.
+    async fn append_small(
+        &self,
+        partition: &Partition,
+        is_placed: bool,
+        share: Share,
+        bytes: usize,
+    ) -> Vec<(usize, Result<Published, ApiError>)> {
+        let (positions, mut records): (Vec<usize>, Vec<Record>) = share.into_iter().unzip();
+        let appended = async {
+            let PartitionId { topic, index } = partition.id;
+            let is_placed = is_placed || self.routing == Routing::Direct;
+            let key = MergeKey { topic, partition: is_placed.then_some(index), routing: self.routing };
+            let alone = self.cluster.append_alone(key);
+            if alone.is_none() && !self.deadline.expired() {
+                let _permit = self.reserve(HEADER_BYTES + bytes)?;
+                let publish = SmallPublish { records, bytes, producer: None, deadline: self.deadline };
+                records = match self.cluster.append_merged(key, partition, publish).await {
+                    Merged::Stored(partition, appended) => return Ok(all_published(partition, appended)),
+                    Merged::Unknown(error) => return Err(error),
+                    Merged::Refused(records) => records,
+                };
+            }
+            let batch = RecordBatchBuilder::new(partition.id, CodecChoice::WhenItPays, None).build_with(&records)?;
+            drop(records);
+            Box::pin(self.append_batch(partition, &batch)).await
+        };
+        match appended.await {
+            Ok(published) => positions.into_iter().zip(published.into_iter().map(Ok)).collect(),
+            Err(error) => positions.into_iter().map(|position| (position, Err(error.clone()))).collect(),
+        }
     }
 
     /// Appends one partition's messages, batch after batch, so that they keep their order. `ids` has the deduplication
@@ -174,8 +227,7 @@ impl Session {
         let _permit = self.reserve(batch.len_bytes())?;
         let append = Append::of_client(partition, batch, None, self.now_ms(), arrived);
         let appended = self.cluster.append(partition, append, self.routing, OnElection::Wait, self.deadline).await??;
-        let offsets = (appended.base_offset.get()..).take(appended.count as usize);
-        Ok(offsets.map(|offset| published(partition, offset, None)).collect())
+        Ok(all_published(partition.id, appended))
     }
 
     /// Asks the leader to append the messages whose deduplication ids are new.
@@ -190,11 +242,11 @@ impl Session {
         let places = self.commit(partition, request, self.routing, self.deadline).await?.places;
         self.cluster.metrics.appended(batch.len_bytes(), arrived.elapsed());
         let places = places.iter().zip(ids);
-        Ok(places.map(|(placed, id)| published(partition, placed.offset(), id.map(|_| placed.duplicate))).collect())
+        Ok(places.map(|(placed, id)| published(partition.id, placed.offset(), id.map(|_| placed.duplicate))).collect())
     }
 }
 
-fn check_id(id: Option<&str>) -> Result<(), ApiError> {
+pub(super) fn check_id(id: Option<&str>) -> Result<(), ApiError> {
     let Some(bytes) = id.map(str::len).filter(|bytes| !(1..=REQUEST_ID_BYTES).contains(bytes)) else { return Ok(()) };
     let (value, expected) = (format!("{bytes} bytes"), format!("1 to {REQUEST_ID_BYTES} bytes"));
     Err(ApiError::invalid(Reason::InvalidArgument, "deduplication_id", &value, &expected)
@@ -245,6 +297,11 @@ fn batches(
     done
 }
 
-fn published(partition: &Partition, offset: u64, duplicate: Option<bool>) -> Published {
-    Published { id: MessageId::new(partition.id, Offset::new(offset)), duplicate }
+fn all_published(partition: PartitionId, appended: Appended) -> Vec<Published> {
+    let offsets = (appended.base_offset.get()..).take(appended.count as usize);
+    offsets.map(|offset| published(partition, offset, None)).collect()
+}
+
+fn published(partition: PartitionId, offset: u64, duplicate: Option<bool>) -> Published {
+    Published { id: MessageId::new(partition, Offset::new(offset)), duplicate }
 }

@@ -25,7 +25,8 @@ use crate::sabotage::{Bug, is_planted};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Producers {
     by_id: BTreeMap<ProducerId, Producer>,
-    /// Log index of each producer's last append. Indices are unique, so this orders the producers.
+    /// Orders the producers by their last append. The key is its log index, or the next free number if producers have
+    /// shared an entry.
     by_last_append: BTreeMap<u64, ProducerId>,
 }
 
@@ -125,9 +126,9 @@ impl Producers {
         }
     }
 
-    /// The stamp to pass to [`Producers::remember`] next. Copies a client's state from the plain id, and leaves the
-    /// original, which may be the broker's.
-    pub(super) fn tracked(&mut self, stamp: ProducerStamp, source: Source, index: u64) -> ProducerStamp {
+    /// The stamp under which a producer is tracked. Copies a client's state from the plain id, and leaves the original,
+    /// which may be the broker's.
+    fn tracked(&mut self, stamp: ProducerStamp, source: Source, index: u64) -> ProducerStamp {
         let id = source.key(stamp.id);
         if !self.by_id.contains_key(&id)
             && let Some(earlier) = self.by_id.get(&stamp.id)
@@ -138,7 +139,16 @@ impl Producers {
     }
 
     /// Records an append that [`Producers::check_sequence`] accepted.
-    pub(super) fn remember(&mut self, stamp: ProducerStamp, count: u32, crc: u32, base_offset: Offset, index: u64) {
+    pub(super) fn remember(
+        &mut self,
+        stamp: ProducerStamp,
+        source: Source,
+        (count, crc): (u32, u32),
+        base_offset: Offset,
+        index: u64,
+    ) {
+        let index = self.by_last_append.last_key_value().map_or(index, |(last, _)| index.max(last.saturating_add(1)));
+        let stamp = self.tracked(stamp, source, index);
         let producer = self.by_id.entry(stamp.id).or_insert_with(|| Producer {
             epoch: stamp.epoch,
             next_sequence: 0,

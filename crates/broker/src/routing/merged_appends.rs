@@ -1,0 +1,135 @@
+//! Appends the small publishes of concurrent clients as one batch, in one log entry (ADR 0057).
+
+use std::sync::Arc;
+
+use quorate_model::partition::{MergedAppend, MergedPart};
+use quorate_model::{
+    AppendRejected, Appended, CodecChoice, Offset, PartitionId, Record, RecordBatch, RecordBatchBuilder, TopicId,
+};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::append::{Append, OnElection, commit_unknown};
+use super::cluster::Cluster;
+use super::merger::{Collecting, InFlight, Merger};
+use super::router::Routing;
+use crate::deadline::Deadline;
+use crate::error::ApiError;
+use crate::partition::Partition;
+
+/// The small publishes that are in flight or waiting at this node.
+pub(crate) type AppendMerger = Merger<MergeKey, Waiter>;
+
+/// Publishes with equal keys can share a log entry.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct MergeKey {
+    pub(crate) topic: TopicId,
+    /// `None`: the messages may go to any partition.
+    pub(crate) partition: Option<u32>,
+    pub(crate) routing: Routing,
+}
+
+/// The records of one call or client batch.
+pub(crate) struct SmallPublish {
+    pub(crate) records: Vec<Record>,
+    /// Their size, uncompressed.
+    pub(crate) bytes: usize,
+    /// Set for a batch with a producer stamp. Its position is filled in when the merged batch is built.
+    pub(crate) producer: Option<MergedPart>,
+    pub(crate) deadline: Deadline,
+}
+
+/// A publish that waits for its result.
+pub(crate) struct Waiter {
+    publish: SmallPublish,
+    result: oneshot::Sender<Merged>,
+}
+
+/// The result of a publish that was to share a log entry.
+pub(crate) enum Merged {
+    /// The records are on disk on a quorum.
+    Stored(PartitionId, Appended),
+    /// The records may have been stored.
+    Unknown(ApiError),
+    /// Nothing was stored. The caller appends the records by themselves, and so gets its own result.
+    Refused(Vec<Record>),
+}
+
+impl Cluster {
+    /// Returns a guard if no publish with this key is in flight. Hold it while appending alone.
+    pub(crate) fn append_alone(&self, key: MergeKey) -> Option<InFlight<MergeKey, Waiter>> {
+        self.appends.begin_if_idle(key)
+    }
+
+    /// Appends records together with those of other clients. If the key names no partition, they may go to another one
+    /// than `partition`.
+    pub(crate) async fn append_merged(
+        self: &Arc<Self>,
+        key: MergeKey,
+        partition: &Partition,
+        publish: SmallPublish,
+    ) -> Merged {
+        let (bytes, deadline, (result, merged)) = (publish.bytes, publish.deadline, oneshot::channel());
+        if let Some(collecting) = self.appends.add(key, Waiter { publish, result }, bytes) {
+            tokio::spawn(Arc::clone(self).send_merged(partition.clone(), key.routing, collecting));
+        }
+        match deadline.limit(merged).await {
+            Ok(Ok(merged)) => merged,
+            Ok(Err(_)) | Err(_) => Merged::Unknown(commit_unknown(partition)),
+        }
+    }
+
+    async fn send_merged(self: Arc<Self>, partition: Partition, routing: Routing, all: Collecting<MergeKey, Waiter>) {
+        let arrived = Instant::now();
+        let (mut waiters, in_flight) = all.finish().await;
+        waiters.retain(|waiter| !waiter.result.is_closed());
+        let Some(longest) = waiters.iter().map(|waiter| waiter.publish.deadline).max() else { return };
+        let (mut records, mut parts, mut results) = (Vec::new(), Vec::new(), Vec::with_capacity(waiters.len()));
+        for Waiter { publish, result } in waiters {
+            parts.extend(publish.producer.map(|part| MergedPart { position: count(&records), ..part }));
+            results.push((count(&records), count(&publish.records), result));
+            records.extend(publish.records);
+        }
+        let outcome = self.append_records(&partition, &records, parts, (routing, longest, arrived)).await;
+        drop(in_flight);
+        let mut records = records.into_iter();
+        for (position, count, result) in results {
+            let merged = match &outcome {
+                Ok(Ok(appended)) => {
+                    let base_offset = Offset::new(appended.base_offset.get() + u64::from(position));
+                    Merged::Stored(partition.id, Appended { base_offset, count, duplicate: false })
+                }
+                Err(error) if error.may_be_executed() => Merged::Unknown(error.clone()),
+                Ok(Err(_)) | Err(_) => Merged::Refused(records.by_ref().take(count as usize).collect()),
+            };
+            // The caller may have stopped waiting.
+            let _ = result.send(merged);
+        }
+    }
+
+    async fn append_records(
+        &self,
+        partition: &Partition,
+        records: &[Record],
+        parts: Vec<MergedPart>,
+        (routing, deadline, arrived): (Routing, Deadline, Instant),
+    ) -> Result<Result<Appended, AppendRejected>, ApiError> {
+        let append = {
+            let batch: RecordBatch =
+                RecordBatchBuilder::new(partition.id, CodecChoice::WhenItPays, None).build_with(records)?;
+            let time_ms = self.env.wall_clock_ms();
+            if parts.is_empty() {
+                Append::of_client(partition, &batch, None, time_ms, arrived)
+            } else {
+                let merged = MergedAppend { time_ms, parts, batch: batch.bytes().clone() };
+                Append::of_producers(partition, &batch, merged, arrived)
+            }
+        };
+        // One attempt: after a refusal, each caller waits for a leader by its own deadline.
+        self.append(partition, append, routing, OnElection::Fail, deadline).await
+    }
+}
+
+fn count(records: &[Record]) -> u32 {
+    u32::try_from(records.len()).unwrap_or(u32::MAX)
+}

@@ -1,0 +1,162 @@
+//! Collects the small requests that arrive while an earlier one is in flight, so that they are sent as one.
+//!
+//! A request to an idle destination never waits. Otherwise it waits until nothing is in flight there, until enough
+//! requests have collected, or for [`MERGE_WAIT_MAX`].
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use quorate_model::limits::MERGED_PARTS_MAX;
+use tokio::sync::Notify;
+
+use crate::limits::MERGE_WAIT_MAX;
+
+/// The destinations `K` with requests in flight, and the requests `T` that wait for them.
+pub(crate) struct Merger<K, T> {
+    queues: Arc<Queues<K, T>>,
+    /// The total size of the requests that are sent as one, in the caller's unit.
+    size_max: usize,
+}
+
+type Queues<K, T> = Mutex<BTreeMap<K, Queue<T>>>;
+
+struct Queue<T> {
+    /// The number of [`InFlight`] guards, including that of `open`.
+    in_flight: usize,
+    /// The requests to which the next one is added, and their total size.
+    open: Option<(Arc<Waiting<T>>, usize)>,
+}
+
+struct Waiting<T> {
+    requests: Mutex<Vec<T>>,
+    closed: Notify,
+}
+
+/// Marks a destination as busy until it is dropped.
+pub(crate) struct InFlight<K: Ord, T> {
+    queues: Arc<Queues<K, T>>,
+    key: K,
+}
+
+/// Requests that are being collected. The caller that gets this value sends them, in a task that can't be cancelled.
+pub(crate) struct Collecting<K: Ord, T> {
+    waiting: Arc<Waiting<T>>,
+    in_flight: InFlight<K, T>,
+}
+
+impl<K: Ord + Copy, T> Merger<K, T> {
+    pub(crate) fn new(size_max: usize) -> Self {
+        Self { queues: Arc::default(), size_max }
+    }
+
+    /// Returns a guard if the destination is idle. The caller then sends its request by itself.
+    pub(crate) fn begin_if_idle(&self, key: K) -> Option<InFlight<K, T>> {
+        let mut queues = lock(&self.queues);
+        let Entry::Vacant(idle) = queues.entry(key) else { return None };
+        idle.insert(Queue { in_flight: 1, open: None });
+        Some(InFlight { queues: Arc::clone(&self.queues), key })
+    }
+
+    /// Adds a request to those that wait. Returns them if it is the first.
+    pub(crate) fn add(&self, key: K, request: T, size: usize) -> Option<Collecting<K, T>> {
+        let mut queues = lock(&self.queues);
+        let queue = queues.entry(key).or_insert(Queue { in_flight: 0, open: None });
+        if let Some((waiting, total)) = &mut queue.open {
+            let mut requests = lock(&waiting.requests);
+            if requests.len() < MERGED_PARTS_MAX && *total + size <= self.size_max {
+                *total += size;
+                requests.push(request);
+                return None;
+            }
+        }
+        queue.close();
+        let waiting = Arc::new(Waiting { requests: Mutex::new(vec![request]), closed: Notify::new() });
+        queue.open = Some((Arc::clone(&waiting), size));
+        queue.in_flight += 1;
+        queue.close_if_next();
+        Some(Collecting { waiting, in_flight: InFlight { queues: Arc::clone(&self.queues), key } })
+    }
+}
+
+impl<T> Queue<T> {
+    fn close(&mut self) {
+        if let Some((waiting, _)) = self.open.take() {
+            waiting.closed.notify_one();
+        }
+    }
+
+    fn close_if_next(&mut self) {
+        if self.in_flight == 1 {
+            self.close();
+        }
+    }
+}
+
+impl<K: Ord, T> Collecting<K, T> {
+    /// Waits until the requests should be sent, and returns them in the order of their arrival.
+    pub(crate) async fn finish(self) -> (Vec<T>, InFlight<K, T>) {
+        let Self { waiting, in_flight } = self;
+        if tokio::time::timeout(MERGE_WAIT_MAX, waiting.closed.notified()).await.is_err()
+            && let Some(queue) = lock(&in_flight.queues).get_mut(&in_flight.key)
+        {
+            queue.open.take_if(|(open, _)| Arc::ptr_eq(open, &waiting));
+        }
+        let requests = std::mem::take(&mut *lock(&waiting.requests));
+        (requests, in_flight)
+    }
+}
+
+impl<K: Ord, T> Drop for InFlight<K, T> {
+    fn drop(&mut self) {
+        let mut queues = lock(&self.queues);
+        let Some(queue) = queues.get_mut(&self.key) else { return };
+        queue.in_flight -= 1;
+        queue.close_if_next();
+        if queue.in_flight == 0 {
+            queues.remove(&self.key);
+        }
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+    use tokio::time::Instant;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_wait_only_while_another_is_in_flight() {
+        let merger = Merger::new(10);
+        let first = merger.begin_if_idle(1).expect("idle");
+        assert!(merger.begin_if_idle(1).is_none() && merger.begin_if_idle(2).is_some());
+        let mut collected = merger.add(1, "a", 1).expect("the first").finish().boxed();
+        assert!(merger.add(1, "b", 1).is_none());
+        assert!((&mut collected).now_or_never().is_none());
+        drop(first);
+        let (requests, in_flight) = collected.now_or_never().expect("nothing is in flight");
+        assert_eq!(requests, ["a", "b"]);
+        assert!(merger.begin_if_idle(1).is_none());
+        drop(in_flight);
+        assert!(lock(&merger.queues).is_empty());
+        assert!(merger.add(1, "c", 1).expect("the first").finish().now_or_never().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_request_delays_others_only_up_to_the_size_and_time_limits() {
+        let merger = Merger::new(10);
+        let _slow = merger.begin_if_idle(1);
+        let full = merger.add(1, "a", 6).expect("the first");
+        let next = merger.add(1, "b", 6).expect("too large to join");
+        assert_eq!(full.finish().now_or_never().expect("full").0, ["a"]);
+        let began = Instant::now();
+        assert_eq!(next.finish().await.0, ["b"]);
+        assert_eq!(began.elapsed(), MERGE_WAIT_MAX);
+        assert!(merger.add(1, "c", 1).is_some(), "requests that were sent take no more");
+    }
+}
