@@ -1,5 +1,7 @@
 //! Joins deliveries of consecutive messages into ranges, which carry ids and shared fields only once.
 
+use std::sync::Arc;
+
 use quorate_broker::convert::packing::encoded_bytes;
 use quorate_broker::limits::RANGE_BYTES;
 use quorate_broker::{Delivery, convert};
@@ -13,36 +15,43 @@ pub(crate) fn join(topic: &str, deliveries: Vec<Delivery>) -> Vec<v1::DeliveryRa
     for mut delivery in deliveries {
         let is_plain = delivery.attempt == 1 && delivery.last_error.is_empty() && delivery.key_order == KeyOrder::None;
         if !is_plain || !ranges.follow(&delivery.ack_id, &mut delivery.record) {
-            let open = is_plain.then_some((delivery.ack_id, delivery.record.options));
+            let open = is_plain.then(|| (delivery.ack_id, shared_fields(&delivery.record)));
             ranges.begin(convert::delivery::to_wire(topic, delivery), open);
         }
     }
     ranges.ranges
 }
 
+/// The options and the publisher, which all messages of a range have in common.
+type SharedFields = (DeliveryOptions, Option<Arc<str>>);
+
+fn shared_fields(record: &Record) -> SharedFields {
+    (record.options, record.publisher.clone())
+}
+
 /// The ranges built so far.
 #[derive(Default)]
 struct Ranges {
     ranges: Vec<v1::DeliveryRange>,
-    /// The last ack id and the options of the last range, if messages may be added to it.
-    open: Option<(AckId, DeliveryOptions)>,
+    /// The last ack id and the shared fields of the last range, if messages may be added to it.
+    open: Option<(AckId, SharedFields)>,
     /// Encoded size of that range.
     bytes: usize,
 }
 
 impl Ranges {
-    /// Starts a range. With `open`, the ack id and options of `first`, later messages may follow it.
-    fn begin(&mut self, first: v1::Delivery, open: Option<(AckId, DeliveryOptions)>) {
-        self.bytes = open.map_or(0, |_| encoded_bytes(&first));
+    /// Starts a range. With `open`, the ack id and shared fields of `first`, later messages may follow it.
+    fn begin(&mut self, first: v1::Delivery, open: Option<(AckId, SharedFields)>) {
+        self.bytes = open.as_ref().map_or(0, |_| encoded_bytes(&first));
         self.open = open;
         self.ranges.push(v1::DeliveryRange { first: Some(first), following: Vec::new() });
     }
 
     /// Moves the content of a record into the last range, if it continues that range and fits. Returns whether it did.
     fn follow(&mut self, id: &AckId, record: &mut Record) -> bool {
-        let (Some((last, options)), Some(range)) = (&mut self.open, self.ranges.last_mut()) else { return false };
+        let (Some((last, (options, publisher))), Some(range)) = (&mut self.open, self.ranges.last_mut()) else { return false };
         let bytes = self.bytes + following_bytes_max(record);
-        if !last.is_followed_by(id) || *options != record.options || bytes > RANGE_BYTES {
+        if !last.is_followed_by(id) || *options != record.options || *publisher != record.publisher || bytes > RANGE_BYTES {
             return false;
         }
         (*last, self.bytes) = (*id, bytes);
@@ -81,7 +90,7 @@ mod tests {
 
     fn begun() -> Ranges {
         let mut ranges = Ranges::default();
-        ranges.begin(v1::Delivery::default(), Some((id(5, 70), DeliveryOptions::default())));
+        ranges.begin(v1::Delivery::default(), Some((id(5, 70), SharedFields::default())));
         ranges
     }
 
@@ -89,7 +98,9 @@ mod tests {
     fn a_delivery_range_joins_only_consecutive_deliveries_with_equal_options() {
         let plain = Record::new(1, "key", [], "data");
         let expiring = Record { options: DeliveryOptions { expire_at_ms: 9, ..plain.options }, ..plain.clone() };
-        for (id, record) in [(id(7, 71), &plain), (id(6, 72), &plain), (id(5, 70), &plain), (id(6, 71), &expiring)] {
+        let foreign = Record { publisher: Some("key:other".into()), ..plain.clone() };
+        let misplaced = [id(7, 71), id(6, 72), id(5, 70)].map(|id| (id, &plain));
+        for (id, record) in misplaced.into_iter().chain([(id(6, 71), &expiring), (id(6, 71), &foreign)]) {
             let mut offered = record.clone();
             assert!(!begun().follow(&id, &mut offered));
             assert_eq!(&offered, record, "it is still there to be sent in full");

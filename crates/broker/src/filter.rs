@@ -44,7 +44,7 @@ impl Filter {
     /// Compiles a stored filter. Rejects syntax and type errors, but no cost: earlier versions stored filters of any
     /// cost, and these must load. They fail for each message that exceeds the cost limit.
     pub(crate) fn compile(text: &str) -> Result<Self, FilterError> {
-        let (program, check::References { attributes, reads_json }) = Program::parse(text, Cost::of_filter)?;
+        let (program, check::References { attributes, reads_json, .. }) = Program::parse(text, Cost::of_filter)?;
         let filter = Self { program, reads_json };
         filter.check_types(&Message::sample(&Default::default()))?;
         filter.check_types(&Message::sample(&message::record_with(attributes)))?;
@@ -57,9 +57,9 @@ impl Filter {
         filter.program.check_estimate().map(|()| filter)
     }
 
-    /// Whether the filter uses `exists` or `all`.
-    pub(crate) fn has_loops(&self) -> bool {
-        self.program.has_loops()
+    /// The feature level from which nodes can evaluate the filter.
+    pub(crate) fn level(&self) -> u32 {
+        self.program.level()
     }
 
     /// Whether the filter parses the data of messages, which is its most expensive step.

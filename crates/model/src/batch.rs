@@ -1,11 +1,12 @@
-//! The record batch: what a producer sends, what the log stores, what replicas exchange and what a
-//! reader receives are the same bytes. The layout is in `docs/internals/record-batch.md`.
+//! The record batch: the format that producers send, the log stores, replicas exchange and readers
+//! receive. The layout is in `docs/internals/record-batch.md`.
 
 mod builder;
 mod compression;
 mod error;
 mod header;
 mod payload;
+mod publishers;
 
 pub use builder::RecordBatchBuilder;
 pub use compression::CodecChoice;
@@ -16,10 +17,10 @@ pub(crate) use payload::{decode_alone, encode_alone};
 use bytes::Bytes;
 
 use crate::ids::PartitionId;
-use crate::limits::{BATCH_BYTES_MAX, MESSAGE_BYTES_CAP};
+use crate::limits::{BATCH_BYTES_MAX, MESSAGE_BYTES_CAP, STORED_BATCH_BYTES_MAX};
 use crate::record::Record;
 
-/// A record batch whose header has been read. Cheap to clone.
+/// A record batch whose header has been read, and the publishers of its records if it has any. Cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecordBatch {
     header: BatchHeader,
@@ -34,7 +35,7 @@ impl RecordBatch {
     /// [`RecordBatch::check_records`] on batches from clients.
     pub fn decode(bytes: Bytes, partition: PartitionId) -> Result<RecordBatch, BatchError> {
         let batch = RecordBatch::trusted(bytes)?;
-        let actual = header::checksum(&batch.bytes, partition);
+        let actual = header::checksum(batch.parts().0, partition);
         let expected = batch.header.crc;
         if actual != expected {
             return Err(BatchError::Crc { expected, actual });
@@ -45,14 +46,55 @@ impl RecordBatch {
     /// Reads bytes that were verified before: checks the structure of the header only.
     pub fn trusted(bytes: Bytes) -> Result<RecordBatch, BatchError> {
         // Checked first, so that no later step sees an oversized batch.
-        if bytes.len() > BATCH_BYTES_MAX {
+        let (batch, list) = bytes.split_at(length_of(&bytes));
+        if batch.len() > BATCH_BYTES_MAX || bytes.len() > STORED_BATCH_BYTES_MAX {
             return Err(BatchError::TooLarge { bytes: bytes.len() as u64, limit: BATCH_BYTES_MAX as u64 });
         }
-        let header = BatchHeader::read(&bytes)?;
+        let header = BatchHeader::read(batch)?;
+        if !list.is_empty() && publishers::runs(list, header.count).is_none() {
+            return Err(BatchError::Trailing { need: batch.len() as u64, extra: list.len() as u64 });
+        }
         Ok(RecordBatch { header, bytes })
     }
 
-    /// The batch as it is stored and sent.
+    /// Like [`RecordBatch::decode`], for a batch that a client publishes. It may not name its publishers.
+    pub fn decode_from_client(bytes: Bytes, partition: PartitionId) -> Result<RecordBatch, BatchError> {
+        let batch = RecordBatch::decode(bytes, partition)?;
+        match batch.parts() {
+            (_, []) => Ok(batch),
+            (own, list) => Err(BatchError::Trailing { need: own.len() as u64, extra: list.len() as u64 }),
+        }
+    }
+
+    /// Whether a stored batch is followed by a list of publishers.
+    pub fn names_publishers(stored: &[u8]) -> bool {
+        length_of(stored) < stored.len()
+    }
+
+    /// Splits a stored batch into the batch of version 1 that clients read, and its list of publishers.
+    pub fn split_stored(mut stored: Bytes) -> (Bytes, Bytes) {
+        let list = stored.split_off(length_of(&stored));
+        (stored, list)
+    }
+
+    /// Applies [`RecordBatch::split_stored`] to this batch.
+    pub fn split(&self) -> (Bytes, Bytes) {
+        Self::split_stored(self.bytes.clone())
+    }
+
+    /// Replaces the list of publishers with one from [`RecordBatch::split`], which may be empty.
+    pub fn with_publishers(self, list: &[u8]) -> Result<RecordBatch, BatchError> {
+        let (batch, present) = self.parts();
+        if present == list { Ok(self) } else { Self::trusted([batch, list].concat().into()) }
+    }
+
+    /// Sets the publisher of all records.
+    pub fn published_by(self, publisher: &str) -> Result<RecordBatch, BatchError> {
+        let list = publishers::encode_runs(&[(self.header.count, publisher)]);
+        self.with_publishers(&list)
+    }
+
+    /// The batch as it is stored, with its list of publishers.
     pub fn bytes(&self) -> &Bytes {
         &self.bytes
     }
@@ -62,34 +104,46 @@ impl RecordBatch {
         &self.header
     }
 
-    /// Size as it is stored and sent.
+    /// Size as it is stored.
     pub fn len_bytes(&self) -> usize {
         self.bytes.len()
     }
 
     /// Copies the batch for `partition`, with this producer stamp.
     pub fn stamped(&self, partition: PartitionId, producer: ProducerStamp) -> Result<RecordBatch, BatchError> {
-        let header = BatchHeader { producer: Some(producer), ..self.header };
-        let (header, bytes) = header.seal(self.bytes.to_vec(), partition)?;
-        Ok(RecordBatch { header, bytes })
+        self.resealed(BatchHeader { producer: Some(producer), ..self.header }, partition)
     }
 
     /// Copies the batch for another partition, whose id is part of the checksum.
     pub fn moved_to(&self, partition: PartitionId) -> Result<RecordBatch, BatchError> {
-        let (header, bytes) = self.header.seal(self.bytes.to_vec(), partition)?;
-        Ok(RecordBatch { header, bytes })
+        self.resealed(self.header, partition)
+    }
+
+    fn resealed(&self, header: BatchHeader, partition: PartitionId) -> Result<RecordBatch, BatchError> {
+        let (batch, list) = self.parts();
+        let (header, bytes) = header.seal(batch.to_vec(), partition)?;
+        RecordBatch { header, bytes }.with_publishers(list)
     }
 
     /// The records, decompressed if need be. The `n`-th record's offset is the batch's base offset plus `n`.
     ///
     /// Keys and data are slices of one buffer: of the batch itself where it isn't compressed.
     pub fn records(&self) -> Result<Vec<Record>, BatchError> {
-        payload::read_records(&self.header, &self.payload()?, MESSAGE_BYTES_CAP)
+        let mut records = payload::read_records(&self.header, &self.payload()?, MESSAGE_BYTES_CAP)?;
+        for (record, publisher) in records.iter_mut().zip(publishers::each(self.parts().1, self.header.count)) {
+            record.publisher = publisher;
+        }
+        Ok(records)
     }
 
     /// The records with an ordering key, each with its position in the batch.
     pub fn records_with_key(&self, ordering_key: &[u8]) -> Result<Vec<(u32, Record)>, BatchError> {
-        payload::read_key(&self.header, &self.payload()?, ordering_key)
+        let mut records = payload::read_key(&self.header, &self.payload()?, ordering_key)?;
+        let mut publishers = (0..).zip(publishers::each(self.parts().1, self.header.count));
+        for (position, record) in &mut records {
+            record.publisher = publishers.find(|(at, _)| at == position).and_then(|(_, publisher)| publisher);
+        }
+        Ok(records)
     }
 
     /// Checks that every record decodes and is within all limits, including the topic's message size limit.
@@ -97,14 +151,26 @@ impl RecordBatch {
         self.check_records_for_source(message_bytes_max).map(drop)
     }
 
-    /// Like [`RecordBatch::check_records`]. Returns whether any record has a [`Record::source_topic`].
+    /// Like [`RecordBatch::check_records`]. Returns whether any record has a [`Record::source_topic`] or a blob.
     pub fn check_records_for_source(&self, message_bytes_max: u64) -> Result<bool, BatchError> {
         let check = |payload: &[u8]| payload::check_records(&self.header, payload, message_bytes_max);
-        compression::inspect(self.header.codec, &self.bytes[HEADER_BYTES..], self.header.uncompressed_len, check)
+        compression::inspect(self.header.codec, &self.parts().0[HEADER_BYTES..], self.header.uncompressed_len, check)
     }
 
     fn payload(&self) -> Result<Bytes, BatchError> {
-        let stored = self.bytes.slice(HEADER_BYTES..);
+        let stored = self.bytes.slice(HEADER_BYTES..length_of(&self.bytes));
         compression::decompress(self.header.codec, stored, self.header.uncompressed_len)
     }
+
+    /// The batch and its list of publishers.
+    fn parts(&self) -> (&[u8], &[u8]) {
+        self.bytes.split_at(length_of(&self.bytes))
+    }
+}
+
+/// The length of a stored batch without its list of publishers. If the header's length is impossible, returns the whole
+/// length, so that reading the header reports it.
+fn length_of(stored: &[u8]) -> usize {
+    let length = stored.first_chunk().map(|length| u32::from_le_bytes(*length) as usize);
+    length.filter(|length| (HEADER_BYTES..stored.len()).contains(length)).unwrap_or(stored.len())
 }

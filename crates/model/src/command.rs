@@ -1,6 +1,7 @@
 //! The commands that are proposed to a Raft group. The first byte of each is its [`Tag`], which determines its layout
 //! and feature level. Partition commands have tags below 128, metadata commands have the others.
 
+mod decode;
 mod meta;
 mod variants;
 
@@ -9,15 +10,15 @@ use std::ops::Range;
 use bytes::{BufMut, Bytes, BytesMut};
 
 pub use self::meta::MetaCommand;
+use crate::batch::RecordBatch;
 use crate::codec::{self, CodecError};
-use crate::ids::{Offset, SubscriptionId};
+use crate::ids::{Offset, PartitionId, SubscriptionId};
 use crate::level::Tag;
-use crate::limits::{BATCH_BYTES_MAX, DELETION_BYTES_MAX, SETTLEMENT_BYTES_MAX, TRANSACTION_BYTES_MAX};
 use crate::partition::commit::GroupCommit;
 use crate::partition::import::{ImportStep, ImportedBatch};
 use crate::partition::subscription::{Accounting, Settlement, Snapshot};
 use crate::partition::trace::Notes;
-use crate::partition::{RouteTransaction, Transaction};
+use crate::partition::{MergedAppend, Payload, RouteTransaction, Transaction};
 
 const TAG_APPEND: u8 = Tag::Append as u8;
 const TAG_TRIM_TO: u8 = Tag::TrimTo as u8;
@@ -37,25 +38,24 @@ const TAG_GROUP_COMMIT: u8 = Tag::GroupCommit as u8;
 const TAG_APPEND_OUTBOX_BATCH: u8 = Tag::AppendOutboxBatch as u8;
 const TAG_CONDITIONAL_COMMIT: u8 = Tag::ConditionalCommit as u8;
 const TAG_SETTLE_NOTED: u8 = Tag::SettleNoted as u8;
+const TAG_REDRIVE: u8 = Tag::Redrive as u8;
 const TAG_ACCOUNT: u8 = Tag::Account as u8;
 const TAG_TRANSACT_ROUTE: u8 = Tag::TransactRoute as u8;
 const TAG_IMPORT_BATCH: u8 = Tag::ImportBatch as u8;
 const TAG_IMPORT_STEP: u8 = Tag::ImportStep as u8;
 const TAG_APPEND_SCOPED: u8 = Tag::AppendScoped as u8;
 const TAG_WINDOWED_COMMIT: u8 = Tag::WindowedCommit as u8;
+const TAG_COMMIT_WITH_OUTPUTS: u8 = Tag::CommitWithOutputs as u8;
+const TAG_APPEND_MERGED: u8 = Tag::AppendMerged as u8;
+const TAG_WITH_PUBLISHERS: u8 = Tag::WithPublishers as u8;
 /// The lowest tag of a metadata command, in every version.
 const TAGS_META: u8 = 128;
 
 /// Bytes in front of the batch in an encoded [`PartitionCommand::Append`].
 pub const APPEND_PREFIX_BYTES: usize = 9;
-/// Bytes of an encoded [`PartitionCommand::TrimTo`], [`PartitionCommand::EndSubscription`] or
-/// [`PartitionCommand::Release`]: a tag and a number.
-const NUMBER_BYTES: usize = 9;
 /// Bytes of an encoded [`PartitionCommand::BeginSubscription`] or [`PartitionCommand::DeadLettersSent`]: a tag and two
 /// numbers.
 const TWO_NUMBERS_BYTES: usize = 17;
-/// Bytes of an encoded [`PartitionCommand::Seek`]: a tag and three numbers.
-const THREE_NUMBERS_BYTES: usize = 25;
 /// Bytes in front of the batch in an encoded [`PartitionCommand::ImportBatch`].
 const FOUR_NUMBERS_BYTES: usize = 33;
 
@@ -88,6 +88,8 @@ pub enum PartitionCommand {
         /// The batch, already validated by the node that received it.
         batch: Bytes,
     },
+    /// Append the small batches of several producers as one, if each is next in its producer's sequence.
+    AppendMerged(MergedAppend),
     /// Remove the log segments that end at or before `offset`. On every replica, the log start moves to the end of the
     /// last one removed. Does nothing if there is no such segment.
     TrimTo {
@@ -158,6 +160,8 @@ pub enum PartitionCommand {
     Transact(Transaction),
     /// Commit a route's transaction that has large copies or failed messages.
     TransactRoute(RouteTransaction),
+    /// Deliver dead-lettered messages again, to one subscription.
+    Redrive(crate::partition::subscription::Redrive),
     /// Count a subscription's filtered, failed or lost messages.
     Account(Accounting),
     /// Drop outbox entries that were committed at their destination, or whose destination is deleted.
@@ -205,8 +209,32 @@ impl Command {
 impl PartitionCommand {
     /// Encodes the command for the Raft log.
     pub fn encode(&self) -> Bytes {
+        let encoded = self.encode_plain();
+        if self.names_publishers() { [&[TAG_WITH_PUBLISHERS], &encoded[..]].concat().into() } else { encoded }
+    }
+
+    /// Whether an older replica would misread one of the command's batches, and must stop at the command instead.
+    fn names_publishers(&self) -> bool {
+        let any = |batches: &[(PartitionId, Payload)]| batches.iter().any(|(_, it)| RecordBatch::names_publishers(&it.0));
+        match self {
+            Self::Append { batch, .. }
+            | Self::AppendOutboxBatch { batch, .. }
+            | Self::ImportBatch(ImportedBatch { batch, .. }) => RecordBatch::names_publishers(batch),
+            Self::Transact(transaction) => any(&transaction.batches),
+            Self::GroupCommit(commit) => {
+                commit.here.iter().any(|here| RecordBatch::names_publishers(&here.0))
+                    || any(&commit.elsewhere)
+                    || commit.held.iter().any(|(_, held)| any(&held.batches))
+            }
+            // The other commands with batches have tags of the same feature level.
+            _ => false,
+        }
+    }
+
+    fn encode_plain(&self) -> Bytes {
         let mut out = BytesMut::new();
         match self {
+            PartitionCommand::AppendMerged(merged) => merged.encode(TAG_APPEND_MERGED, &mut out),
             PartitionCommand::Append { time_ms, batch } => {
                 out.reserve(APPEND_PREFIX_BYTES + batch.len());
                 out.put_u8(TAG_APPEND);
@@ -256,7 +284,12 @@ impl PartitionCommand {
             PartitionCommand::Delete { ranges } => return codec::encode(TAG_DELETE, ranges),
             PartitionCommand::Transact(transaction) => return codec::encode(TAG_TRANSACT, transaction),
             PartitionCommand::TransactRoute(route) => return codec::encode(TAG_TRANSACT_ROUTE, route),
+            PartitionCommand::Redrive(redrive) => return codec::encode(TAG_REDRIVE, redrive),
             PartitionCommand::Account(accounting) => return codec::encode(TAG_ACCOUNT, accounting),
+            PartitionCommand::GroupCommit(commit) if !commit.outputs.is_empty() => {
+                let parts = (commit, &commit.unchanged, commit.window_ms, &commit.outputs);
+                return codec::encode(TAG_COMMIT_WITH_OUTPUTS, &parts);
+            }
             PartitionCommand::GroupCommit(commit @ GroupCommit { window_ms: Some(window_ms), .. }) => {
                 return codec::encode(TAG_WINDOWED_COMMIT, &(commit, &commit.unchanged, window_ms));
             }
@@ -293,11 +326,14 @@ impl PartitionCommand {
             Some(
                 &(TAG_APPEND
                     | TAG_APPEND_SCOPED
+                    | TAG_APPEND_MERGED
+                    | TAG_WITH_PUBLISHERS
                     | TAG_TRANSACT
                     | TAG_TRANSACT_ROUTE
                     | TAG_GROUP_COMMIT
                     | TAG_CONDITIONAL_COMMIT
                     | TAG_WINDOWED_COMMIT
+                    | TAG_COMMIT_WITH_OUTPUTS
                     | TAG_APPEND_OUTBOX_BATCH
                     | TAG_IMPORT_BATCH)
             )
@@ -310,6 +346,7 @@ impl PartitionCommand {
             PartitionCommand::Append { batch, .. }
             | PartitionCommand::AppendScoped { batch, .. }
             | PartitionCommand::AppendOutboxBatch { batch, .. } => Some(batch),
+            PartitionCommand::AppendMerged(merged) => Some(merged.batch),
             PartitionCommand::GroupCommit(commit) => commit.here.map(|batch| batch.0),
             PartitionCommand::ImportBatch(imported) => Some(imported.batch),
             _ => None,
@@ -322,6 +359,7 @@ impl PartitionCommand {
             PartitionCommand::Append { time_ms, .. }
             | PartitionCommand::AppendScoped { time_ms, .. }
             | PartitionCommand::AppendOutboxBatch { time_ms, .. } => Some(*time_ms),
+            PartitionCommand::AppendMerged(merged) => Some(merged.time_ms),
             PartitionCommand::GroupCommit(commit) => Some(commit.time_ms),
             PartitionCommand::ImportBatch(imported) => Some(imported.appended_ms),
             _ => None,
@@ -340,137 +378,11 @@ impl PartitionCommand {
             Ok(PartitionCommand::AppendOutboxBatch { first_epoch, batch, .. }) => {
                 PartitionCommand::AppendOutboxBatch { time_ms, first_epoch, batch }.encode()
             }
+            Ok(PartitionCommand::AppendMerged(merged)) => {
+                PartitionCommand::AppendMerged(MergedAppend { time_ms, ..merged }).encode()
+            }
             // Other commands aren't restamped. An undecodable one is rejected when it is applied.
             _ => encoded,
         }
     }
-
-    /// Reads a command. The batch is a slice of `bytes`, not a copy.
-    pub fn decode(bytes: &Bytes) -> Result<PartitionCommand, CodecError> {
-        const WHAT: &str = "partition command";
-        let prefix = match bytes.first() {
-            Some(&TAG_IMPORT_BATCH) => FOUR_NUMBERS_BYTES,
-            Some(&TAG_APPEND_SCOPED) => TWO_NUMBERS_BYTES,
-            _ => APPEND_PREFIX_BYTES,
-        };
-        let limit = prefix + BATCH_BYTES_MAX;
-        if bytes.len() > limit {
-            return Err(CodecError::TooLarge { what: WHAT, bytes: bytes.len(), limit });
-        }
-        let (command, length) = match bytes.first() {
-            None => return Err(CodecError::Empty { what: WHAT }),
-            Some(&TAG_APPEND) => {
-                let time_ms = number_at(WHAT, bytes, 1)?;
-                return Ok(PartitionCommand::Append { time_ms, batch: bytes.slice(APPEND_PREFIX_BYTES..) });
-            }
-            Some(&TAG_APPEND_SCOPED) => {
-                let (time_ms, scope) = (number_at(WHAT, bytes, 1)?, number_at(WHAT, bytes, NUMBER_BYTES)?);
-                return Ok(PartitionCommand::AppendScoped { time_ms, scope, batch: bytes.slice(TWO_NUMBERS_BYTES..) });
-            }
-            Some(&TAG_TRIM_TO) => {
-                let offset = Offset::new(number_at(WHAT, bytes, 1)?);
-                (PartitionCommand::TrimTo { offset }, NUMBER_BYTES)
-            }
-            Some(&TAG_CLOSE_SEGMENT) => (PartitionCommand::CloseSegment, 1),
-            Some(&tag @ (TAG_BEGIN_SUBSCRIPTION | TAG_BEGIN_SUBSCRIPTION_COUNTING)) => {
-                let subscription = SubscriptionId::new(number_at(WHAT, bytes, 1)?);
-                let start = Offset::new(number_at(WHAT, bytes, NUMBER_BYTES)?);
-                let counts_removed = tag == TAG_BEGIN_SUBSCRIPTION_COUNTING;
-                (PartitionCommand::BeginSubscription { subscription, start, counts_removed }, TWO_NUMBERS_BYTES)
-            }
-            Some(&TAG_END_SUBSCRIPTION) => {
-                let subscription = SubscriptionId::new(number_at(WHAT, bytes, 1)?);
-                (PartitionCommand::EndSubscription { subscription }, NUMBER_BYTES)
-            }
-            Some(&TAG_RELEASE) => (PartitionCommand::Release { time_ms: number_at(WHAT, bytes, 1)? }, NUMBER_BYTES),
-            Some(&TAG_DEAD_LETTERS_SENT) => {
-                let subscription = SubscriptionId::new(number_at(WHAT, bytes, 1)?);
-                let next = number_at(WHAT, bytes, NUMBER_BYTES)?;
-                let too_large =
-                    |_| CodecError::Malformed { what: WHAT, detail: format!("no letter has number {next}") };
-                let next = u32::try_from(next).map_err(too_large)?;
-                (PartitionCommand::DeadLettersSent { subscription, next }, TWO_NUMBERS_BYTES)
-            }
-            Some(&TAG_SEEK) => {
-                let subscription = SubscriptionId::new(number_at(WHAT, bytes, 1)?);
-                let request = number_at(WHAT, bytes, NUMBER_BYTES)?;
-                let to = Offset::new(number_at(WHAT, bytes, TWO_NUMBERS_BYTES)?);
-                (PartitionCommand::Seek { subscription, request, to }, THREE_NUMBERS_BYTES)
-            }
-            Some(&TAG_SETTLE) => {
-                let settlement = codec::decode("settlement", TAG_SETTLE, SETTLEMENT_BYTES_MAX, bytes)?;
-                return Ok(PartitionCommand::Settle(settlement));
-            }
-            Some(&TAG_SETTLE_NOTED) => {
-                let (settlement, notes) = codec::decode("settlement", TAG_SETTLE_NOTED, limit, bytes)?;
-                return Ok(PartitionCommand::SettleNoted(settlement, notes));
-            }
-            Some(&TAG_DELETE) => {
-                let ranges = codec::decode("deletion", TAG_DELETE, DELETION_BYTES_MAX, bytes)?;
-                return Ok(PartitionCommand::Delete { ranges });
-            }
-            Some(&TAG_ACCOUNT) => return codec::decode("accounting", TAG_ACCOUNT, limit, bytes).map(Self::Account),
-            Some(&TAG_TRANSACT_ROUTE) => {
-                return codec::decode("transaction", TAG_TRANSACT_ROUTE, limit, bytes).map(Self::TransactRoute);
-            }
-            Some(&TAG_TRANSACT) => {
-                let transaction = codec::decode("transaction", TAG_TRANSACT, TRANSACTION_BYTES_MAX, bytes)?;
-                return Ok(PartitionCommand::Transact(transaction));
-            }
-            Some(&TAG_GROUP_COMMIT) => {
-                return codec::decode("group commit", TAG_GROUP_COMMIT, limit, bytes)
-                    .map(PartitionCommand::GroupCommit);
-            }
-            Some(&TAG_CONDITIONAL_COMMIT) => {
-                let (commit, unchanged) = codec::decode("group commit", TAG_CONDITIONAL_COMMIT, limit, bytes)?;
-                return Ok(PartitionCommand::GroupCommit(GroupCommit { unchanged: Some(unchanged), ..commit }));
-            }
-            Some(&TAG_WINDOWED_COMMIT) => {
-                let (commit, unchanged, ms) = codec::decode("group commit", TAG_WINDOWED_COMMIT, limit, bytes)?;
-                return Ok(PartitionCommand::GroupCommit(GroupCommit { unchanged, window_ms: Some(ms), ..commit }));
-            }
-            Some(&TAG_APPEND_OUTBOX_BATCH) => {
-                let (time_ms, first_epoch) = (number_at(WHAT, bytes, 1)?, number_at(WHAT, bytes, NUMBER_BYTES)?);
-                return Ok(PartitionCommand::AppendOutboxBatch {
-                    time_ms,
-                    first_epoch,
-                    batch: bytes.slice(TWO_NUMBERS_BYTES..),
-                });
-            }
-            Some(&TAG_IMPORT_BATCH) => {
-                return Ok(PartitionCommand::ImportBatch(ImportedBatch {
-                    time_ms: number_at(WHAT, bytes, 1)?,
-                    base_offset: Offset::new(number_at(WHAT, bytes, NUMBER_BYTES)?),
-                    appended_ms: number_at(WHAT, bytes, TWO_NUMBERS_BYTES)?,
-                    released_ms: number_at(WHAT, bytes, THREE_NUMBERS_BYTES)?,
-                    batch: bytes.slice(FOUR_NUMBERS_BYTES..),
-                }));
-            }
-            Some(&TAG_IMPORT_STEP) => {
-                return codec::decode("import", TAG_IMPORT_STEP, limit, bytes).map(PartitionCommand::ImportStep);
-            }
-            Some(&TAG_OUTBOX_ENTRIES_SENT) => {
-                let numbers =
-                    codec::decode("numbers of batches", TAG_OUTBOX_ENTRIES_SENT, TRANSACTION_BYTES_MAX, bytes)?;
-                return Ok(PartitionCommand::OutboxEntriesSent { numbers });
-            }
-            Some(&TAG_RESTORE) => {
-                let (subscription, request, snapshot) =
-                    codec::decode("restore", TAG_RESTORE, SETTLEMENT_BYTES_MAX, bytes)?;
-                return Ok(PartitionCommand::Restore { subscription, request, snapshot });
-            }
-            Some(&actual) => return Err(CodecError::Tag { what: WHAT, actual }),
-        };
-        match bytes.len() - length {
-            0 => Ok(command),
-            extra => Err(CodecError::Trailing { what: WHAT, extra }),
-        }
-    }
-}
-
-/// Reads the little-endian `u64` at byte `at`.
-fn number_at(what: &'static str, bytes: &Bytes, at: usize) -> Result<u64, CodecError> {
-    let number = bytes.get(at..).and_then(|rest| rest.first_chunk());
-    let truncated = CodecError::Truncated { what, need: at + size_of::<u64>(), have: bytes.len() };
-    number.map(|number| u64::from_le_bytes(*number)).ok_or(truncated)
 }

@@ -55,6 +55,21 @@ pub const SCHEMA_IMPORTS_LEVEL: u32 = 3;
 /// From this feature level on, a deduplication id counts per ordering key, and a topic can set the window.
 pub const DEDUPLICATION_WINDOW_LEVEL: u32 = 3;
 
+/// From this feature level on, leaders time the claims of sagas and enforce their deadlines.
+pub const SAGAS_LEVEL: u32 = 3;
+
+/// From this feature level on, messages name their publisher, and batches of several producers can share a log entry.
+pub const PUBLISHERS_LEVEL: u32 = 3;
+
+/// From this feature level on, subscriptions can be paused, have a circuit breaker, push, and redrive dead letters.
+pub const CONTROLS_LEVEL: u32 = 3;
+
+/// From this feature level on, messages can have blobs: dead letters keep the attributes that name them.
+pub const BLOBS_LEVEL: u32 = 3;
+
+/// From this feature level on, a group commit records which messages each of its transactions has published.
+pub const OUTPUTS_LEVEL: u32 = 3;
+
 /// The version byte of a checkpoint or cluster map, and the feature level needed to read that format.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Format {
@@ -139,6 +154,14 @@ tags! {
     Account = 32 since EXCLUSIONS_LEVEL;
     /// A transaction, followed by a route's copies and failed messages.
     TransactRoute = 33 since EXCLUSIONS_LEVEL;
+    /// Time in ms, `u64` little-endian, the merged client batches' producer stamps, then one batch with their records.
+    AppendMerged = 34 since PUBLISHERS_LEVEL;
+    /// Another partition command, in which a batch is followed by a list of publishers.
+    WithPublishers = 35 since PUBLISHERS_LEVEL;
+    /// Dead-lettered messages to deliver again, in the first version of their encoding.
+    Redrive = 37 since CONTROLS_LEVEL;
+    /// A group commit, followed by its optional streams, its optional deduplication window, and its outputs.
+    CommitWithOutputs = 41 since OUTPUTS_LEVEL;
     /// A metadata command in the third version of its encoding. Its predecessors, 128 and 129, were never released.
     Meta = 130 since FIRST_LEVEL;
     /// A metadata command that sets the cluster id, encoded like [`Tag::Meta`].
@@ -161,6 +184,8 @@ tags! {
     MetaCountQuota = 139 since OWNERS_LEVEL;
     /// A metadata command that sets a topic's deduplication window, encoded like [`Tag::Meta`].
     MetaWindow = 150 since DEDUPLICATION_WINDOW_LEVEL;
+    /// A metadata command that pauses a subscription, or sets its circuit breaker or push, encoded like [`Tag::Meta`].
+    MetaControls = 151 since CONTROLS_LEVEL;
 }
 
 /// The feature level that an encoded command requires. `u32::MAX` if this build doesn't know the command.
@@ -171,6 +196,7 @@ pub fn command_level(command: &[u8]) -> u32 {
         [tag, _, asked, ..] if *tag == Tag::MetaAudited as u8 || *tag == Tag::MetaAttributed as u8 => {
             level(Some(tag)).max(level(Some(asked)))
         }
+        [tag, inner, ..] if *tag == Tag::WithPublishers as u8 => level(Some(tag)).max(level(Some(inner))),
         _ => level(command.first()),
     }
 }

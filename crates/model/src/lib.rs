@@ -14,7 +14,9 @@
 //! | [`limits`] | all limits, by name |
 //! | [`record`] | one message as stored in the log |
 //! | [`batch`] | the record batch: stored, replicated and delivered as the same bytes |
+//! | [`blob`], [`provenance`] | the attributes that name a blob, and those of a dead letter |
 //! | [`policy`] | retries and dead letters |
+//! | [`controls`] | pausing, circuit breakers and push |
 //! | [`partitioner`] | ordering key → partition |
 //! | [`pubsub_names`] | the Pub/Sub project and id in a local name |
 //! | [`pem`] | tolerant reading of PEM files |
@@ -26,14 +28,19 @@
 //! | [`machine`] | the replicated state machine: a partition or the metadata |
 //! | [`partition`] | appends, idempotent producers, the offset index, subscriptions and their deliveries |
 //! | [`meta`] | nodes, topics, subscriptions, placement on a hash ring, the cluster map |
+//! | `saga` | with the feature `sagas`: the stored state of a saga, and its transitions |
 //! | [`reason`] | the one table of errors that a caller can see |
+//! | [`diagnosis`] | the rules that find causes of problems in status and metrics |
 //! | [`sabotage`] | injected bugs that the tests must catch |
 
 pub mod access;
 pub mod ack_id;
 pub mod batch;
+pub mod blob;
 pub mod codec;
 pub mod command;
+pub mod controls;
+pub mod diagnosis;
 pub mod ids;
 pub mod level;
 pub mod limits;
@@ -47,11 +54,14 @@ pub mod partitioner;
 pub mod pem;
 pub mod period;
 pub mod policy;
+pub mod provenance;
 pub mod pubsub_names;
 pub mod reason;
 pub mod record;
 pub mod reply;
 pub mod sabotage;
+#[cfg(feature = "sagas")]
+pub mod saga;
 
 mod varint;
 

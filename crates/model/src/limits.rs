@@ -10,6 +10,15 @@ pub const MESSAGE_BYTES_CAP: u64 = 16 << 20;
 /// Largest record batch, as it is stored and sent, and also before compression: one message at the cap
 /// with the largest key and attributes fits.
 pub const BATCH_BYTES_MAX: usize = 17 << 20;
+
+/// Bytes of a publisher's name, with its prefix.
+pub const PUBLISHER_BYTES_MAX: usize = 512;
+
+/// Bytes of a stored batch with its list of publishers. The largest batch can still be given one publisher.
+pub const STORED_BATCH_BYTES_MAX: usize = BATCH_BYTES_MAX + 2 * PUBLISHER_BYTES_MAX;
+
+/// Client batches that share one log entry.
+pub const MERGED_PARTS_MAX: usize = 256;
 /// Maximum number of records in one batch.
 pub const BATCH_RECORDS_MAX: usize = 10_000;
 
@@ -153,6 +162,8 @@ pub const TRANSACTIONS_REMEMBERED: usize = 4_096;
 
 /// Maximum number of transactions in one `BatchCommitTransactions` call.
 pub const BATCHED_TRANSACTIONS_MAX: usize = 100;
+/// Maximum number of requests in one `BatchSendRequests` call.
+pub const BATCHED_REQUESTS_MAX: usize = 100;
 /// The default deduplication window, and the minimum time for which a transaction id is remembered: 10 minutes.
 pub const DEDUPLICATION_MS: u64 = 10 * 60 * 1_000;
 /// Shortest deduplication window of a topic: 1 s.
@@ -215,3 +226,24 @@ pub const POSITIONS_BYTES_MAX: usize = 16 << 20;
 pub const IMPORT_BATCHES_MAX: usize = 256;
 /// Size at which an import request or an exported page takes no further batch.
 pub const IMPORT_BYTES: usize = 2 << 20;
+
+/// Most messages that a circuit breaker's window may hold.
+pub const BREAKER_WINDOW_MAX: u32 = 1_000;
+/// Shortest time between the probes of a circuit breaker.
+pub const PROBE_INTERVAL_MS_MIN: u64 = 100;
+/// Longest time between the probes of a circuit breaker: 1 h.
+pub const PROBE_INTERVAL_MS_MAX: u64 = 60 * 60 * 1_000;
+/// Longest URL of a push subscription.
+pub const PUSH_URL_BYTES_MAX: usize = 2_048;
+/// Most concurrent requests of one push subscription at one node.
+pub const PUSH_CONCURRENCY_MAX: u32 = 256;
+/// Shortest key that signs push requests.
+pub const PUSH_KEY_BYTES_MIN: usize = 16;
+/// Longest key that signs push requests.
+pub const PUSH_KEY_BYTES_MAX: usize = 128;
+/// Maximum number of bytes of the URLs and keys of all push subscriptions. They are part of the cluster map.
+pub const PUSH_BYTES_MAX: u64 = 4 << 20;
+/// Most messages that one request or command redrives.
+pub const REDRIVE_MESSAGES_MAX: usize = 1_000;
+/// Number of redriven dead letters that a partition remembers, to recognise a repeated redrive.
+pub const REDRIVES_REMEMBERED: usize = 4_096;

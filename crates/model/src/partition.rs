@@ -11,6 +11,7 @@ pub mod import;
 mod index_block;
 mod lanes;
 mod log_segments;
+mod merged;
 mod outbox;
 mod payload;
 mod producers;
@@ -27,6 +28,7 @@ pub use deleted::{Deleted, DeletionRejected};
 pub use index_block::IndexBlock;
 pub use lanes::{LaneRow, Lanes};
 pub use log_segments::{LogSegment, LogSegments, RetentionInputs};
+pub use merged::{MergedAppend, MergedPart};
 pub use outbox::{
     Acknowledged, Committed, OutboxBatch, OutboxEntry, Transaction, TransactionOutbox, TransactionRejected,
 };
@@ -206,6 +208,7 @@ impl PartitionMachine {
             PartitionCommand::AppendOutboxBatch { time_ms, first_epoch, batch } => {
                 self.apply_append(index, time_ms, batch, Source::Outbox { first_epoch })
             }
+            PartitionCommand::AppendMerged(merged) => self.apply_merged(index, merged),
             PartitionCommand::GroupCommit(commit) => self.apply_group_commit(index, commit),
             PartitionCommand::ImportBatch(batch) => self.import_batch(index, batch),
             PartitionCommand::ImportStep(step) => self.import_step(index, step),
@@ -268,6 +271,10 @@ impl PartitionMachine {
                 let changes = self.skip(index);
                 Applied { reply: Reply::Transacted(self.transact_route(route)), changes, effects: Vec::new() }
             }
+            PartitionCommand::Redrive(redrive) => {
+                let changes = self.skip(index);
+                subscription_reply(self.subscriptions.redrive(redrive, self.next_offset), changes)
+            }
             PartitionCommand::Account(accounting) => self.account(index, accounting),
             PartitionCommand::OutboxEntriesSent { numbers } => {
                 let changes = self.skip(index);
@@ -313,8 +320,7 @@ impl PartitionMachine {
             Ok((SequenceCheck::Expected, records, batch)) => {
                 let header = batch.header();
                 if let Some(stamp) = header.producer {
-                    let stamp = self.producers.tracked(stamp, source, index);
-                    self.producers.remember(stamp, header.count, header.crc, self.next_offset, index);
+                    self.producers.remember(stamp, source, (header.count, header.crc), self.next_offset, index);
                 }
                 let (appended, changes) = self.append(index, time_ms, &batch, &records);
                 (Ok(appended), changes)

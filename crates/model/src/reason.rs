@@ -266,6 +266,15 @@ reasons! {
     VersionNotFound "VERSION_NOT_FOUND" NOT_FOUND No Surface
         "The stream never had this version. It may be that of another stream, or of a deleted topic with the same name."
         "Use a version that reading or appending to this stream returned."
+    SagaNotFound "SAGA_NOT_FOUND" NOT_FOUND No Surface
+        "The bus has no saga with this id: none was started, its states were deleted, or its stream has no valid state."
+        "`quorate saga ls` lists the sagas. If the error names a field, correct the program that appended the state."
+    SagaConflict "SAGA_CONFLICT" FAILED_PRECONDITION No Surface
+        "The saga has ended, is at another step than the request names, or has no compensation to skip."
+        "Look at it with `quorate saga get`, and decide on its current state."
+    SagaBusy "SAGA_BUSY" ABORTED No Surface
+        "An attempt of the saga's current step may be running, and didn't end during the request."
+        "Send the request again. The attempt ends soon after its step's timeout, at the latest."
     ResourceNotFound "RESOURCE_NOT_FOUND" NOT_FOUND No Surface
         "There is no Pub/Sub schema, schema revision or snapshot with this name. Snapshots expire."
         "Check the project and the name."
@@ -341,6 +350,9 @@ reasons! {
     NodeMismatch "NODE_MISMATCH" FAILED_PRECONDITION No Surface
         "The data directory belongs to another node of the cluster."
         "Check `node.id` and `node.data_dir` in the configuration; `quorate server check` says whose directory it is."
+    StoreKeyMismatch "STORE_KEY_MISMATCH" FAILED_PRECONDITION No Surface
+        "The node can't read its key file, or lacks the master key that encrypts its data directory. The data is intact."
+        "Set `storage.key_file` to a file with that key. `quorate master-key ls FILE` prints the ids of a file's keys."
     StoreInUse "STORE_IN_USE" FAILED_PRECONDITION No Surface
         "Another process is using the data directory."
         "Stop the other process, or choose another directory in `node.data_dir`."
@@ -383,6 +395,15 @@ reasons! {
     AuditFull "AUDIT_FULL" RESOURCE_EXHAUSTED No HonourDelay
         "Changes of topics, subscriptions and access are refused, because the audit log can't be written and too many events wait for it."
         "Find out what its topic `_audit` lacks with `quorate cluster health`. Changes to nodes and replicas are still accepted."
+    BlobNotFound "BLOB_NOT_FOUND" NOT_FOUND NotApplicable Surface
+        "The message has no blob, or the blob isn't in this cluster's store."
+        "Backups and mirrors copy only messages. Check that all nodes have the same `blobs.store`."
+    BlobDamaged "BLOB_DAMAGED" DATA_LOSS NotApplicable Surface
+        "A blob is incomplete, or doesn't match its checksum."
+        "Restore it from a copy of the blob store, or publish the file again."
+    BlobStoreUnavailable "BLOB_STORE_UNAVAILABLE" UNAVAILABLE No BackOff
+        "The node can't read or write the store that `blobs.store` names."
+        "Retry. The node's log has the store's error."
     CorruptLog "CORRUPT_LOG" DATA_LOSS NotApplicable Surface
         "Stored bytes don't match their checksum."
         "The node rebuilds the damaged replica from the other replicas. If the error persists, run `quorate diagnose`."

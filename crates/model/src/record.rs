@@ -1,5 +1,7 @@
 //! One message as stored in the log.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +25,8 @@ pub struct Record {
     pub options: DeliveryOptions,
     /// The payload, opaque to the broker.
     pub data: Bytes,
+    /// The authenticated caller that published the message. Only the broker sets it.
+    pub publisher: Option<Arc<str>>,
 }
 
 /// A producer's options for delivery to subscriptions. They don't affect readers of the log.

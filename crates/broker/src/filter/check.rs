@@ -5,7 +5,7 @@ use cel::parser::Expression;
 
 use super::error::{FilterError, Position, Problem};
 use super::loops::{NESTED_LOOPS_MAX, predicate_of};
-use super::message::{ATTRIBUTES, JSON, VARIABLES};
+use super::message::{ATTRIBUTES, JSON, PUBLISHER, VARIABLES};
 use super::pubsub::SOURCE_PREFIX;
 use crate::limits::FILTER_NESTING_MAX;
 
@@ -62,11 +62,12 @@ pub(super) const FUNCTIONS: &[&str] = &[
 pub(super) struct References {
     pub(super) attributes: Vec<String>,
     pub(super) reads_json: bool,
+    pub(super) reads_publisher: bool,
 }
 
 /// Checks a whole expression.
 pub(super) fn expression(root: &Expression, source: &SourceInfo) -> Result<References, FilterError> {
-    let (mut attributes, mut reads_json) = (Vec::new(), false);
+    let (mut attributes, mut reads_json, mut reads_publisher) = (Vec::new(), false, false);
     // Not recursive: the parser doesn't limit the depth of a chain such as 1 + 1 + 1.
     let mut rest = vec![(root, 1, Vec::new())];
     while let Some((node, depth, in_scope)) = rest.pop() {
@@ -77,6 +78,7 @@ pub(super) fn expression(root: &Expression, source: &SourceInfo) -> Result<Refer
         }
         attributes.extend(attribute_of(&node.expr).map(str::to_owned));
         reads_json |= matches!(&node.expr, Expr::Ident(name) if name == JSON);
+        reads_publisher |= matches!(&node.expr, Expr::Ident(name) if name == PUBLISHER);
         if let Expr::Comprehension(expansion) = &node.expr {
             let inner = [in_scope.as_slice(), &[expansion.iter_var.as_str()]].concat();
             rest.extend(predicate_of(expansion).map(|(predicate, _)| (predicate, depth + 1, inner)));
@@ -84,7 +86,7 @@ pub(super) fn expression(root: &Expression, source: &SourceInfo) -> Result<Refer
         }
         rest.extend(children(&node.expr).into_iter().rev().map(|part| (part, depth + 1, in_scope.clone())));
     }
-    Ok(References { attributes, reads_json })
+    Ok(References { attributes, reads_json, reads_publisher })
 }
 
 /// Whether an expression without loops names an attribute that Pub/Sub gives to dead letters.

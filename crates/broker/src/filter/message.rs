@@ -16,10 +16,11 @@ use crate::limits::FILTER_JSON_BYTES_MAX;
 
 pub(super) const ATTRIBUTES: &str = "attributes";
 pub(super) const JSON: &str = "json";
+pub(super) const PUBLISHER: &str = "publisher_id";
 
 /// The names of all variables.
 pub(super) const VARIABLES: &[&str] =
-    &[ATTRIBUTES, "ordering_key", "topic", "partition", "offset", "publish_time", "priority", "size", JSON];
+    &[ATTRIBUTES, "ordering_key", "topic", "partition", "offset", "publish_time", PUBLISHER, "priority", "size", JSON];
 
 /// The input of expressions. All expressions evaluated on one instance share one cost limit.
 pub(crate) struct Message<'a> {
@@ -123,6 +124,7 @@ impl VariableResolver for Message<'_> {
             "partition" => number(self.partition.index),
             "offset" => number(self.offset.get()),
             "publish_time" => CowVal::owned(CelTimestamp::from(time(self.record.timestamp_ms).fixed_offset())),
+            PUBLISHER => text(self.record.publisher.as_deref().unwrap_or_default()),
             "priority" => number(self.record.options.priority),
             "size" => number(self.record.data.len()),
             JSON => CowVal::Borrowed(self.json()?),

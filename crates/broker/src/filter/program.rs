@@ -10,6 +10,7 @@ use cel::common::value::{CowVal, Val};
 use cel::context::VariableResolver;
 use cel::parser::Expression;
 use cel::{Context, Env, ExecutionError, Value};
+use quorate_model::level::{FIRST_LEVEL, LOOPS_LEVEL, PUBLISHERS_LEVEL};
 use quorate_model::limits::FILTER_BYTES_MAX;
 
 use super::check::{self, References};
@@ -39,6 +40,8 @@ pub(super) struct Program {
     loops: Vec<Loop>,
     /// Whether the expression names an attribute that Pub/Sub gives to dead letters.
     names_pubsub_source: bool,
+    /// Whether the expression names `publisher_id`. Set only for a whole expression, not for the body of a loop.
+    reads_publisher: bool,
 }
 
 /// Resolves the variables of one evaluation. The costs that depend on `json` or on a loop's item are charged when that
@@ -65,7 +68,8 @@ impl Program {
         let (expression, source) =
             parsed.map_err(|_| Problem::Unreadable)?.map_err(|errors| FilterError::syntax(&errors))?;
         let references = check::expression(&expression, &source)?;
-        Ok((Self::build(expression, &[JSON.to_owned()], analyse).0, references))
+        let (program, _) = Self::build(expression, &[JSON.to_owned()], analyse);
+        Ok((Self { reads_publisher: references.reads_publisher, ..program }, references))
     }
 
     /// Prepares a checked expression for evaluation. Also returns whether its value may be JSON data.
@@ -78,11 +82,13 @@ impl Program {
         loops::extract(&mut expression, json_variables, &mut loops);
         let (cost, names_pubsub_source) = (analyse(&expression), check::names_pubsub_source(&expression));
         let is_json = numbers::rewrite(&mut expression, json_variables);
-        (Self { expression, cost, loops, names_pubsub_source }, is_json)
+        (Self { expression, cost, loops, names_pubsub_source, reads_publisher: false }, is_json)
     }
 
-    pub(super) fn has_loops(&self) -> bool {
-        !self.loops.is_empty()
+    /// The feature level from which nodes can evaluate the expression.
+    pub(super) fn level(&self) -> u32 {
+        let uses = [(!self.loops.is_empty(), LOOPS_LEVEL), (self.reads_publisher, PUBLISHERS_LEVEL)];
+        uses.into_iter().filter_map(|(is_used, level)| is_used.then_some(level)).max().unwrap_or(FIRST_LEVEL)
     }
 
     /// The cost for the worst possible message, with one iteration of each loop.

@@ -13,9 +13,9 @@ use super::{FilterError, FilterFailure, Message, json};
 pub(crate) struct Template(Program);
 
 impl Template {
-    /// Whether the expression uses `exists` or `all`.
-    pub(crate) fn has_loops(&self) -> bool {
-        self.0.has_loops()
+    /// The feature level from which nodes can evaluate the expression.
+    pub(crate) fn level(&self) -> u32 {
+        self.0.level()
     }
 
     /// Compiles a stored template, whatever its cost. It fails for each message that exceeds the cost limit.

@@ -1,15 +1,29 @@
-//! Keeps clients from forging the provenance of dead letters. A redrive publishes a message to the topic in its
-//! attribute `quorate.source_topic`, with the permissions of whoever runs the redrive.
+//! Records who published a message, and keeps clients from forging the provenance of dead letters. A redrive publishes
+//! a message to the topic in its attribute `quorate.source_topic`, with the permissions of the caller that runs it.
+
+use std::sync::Arc;
 
 use quorate_model::access::{AccessMode, Permission};
+use quorate_model::level::PUBLISHERS_LEVEL;
 use quorate_model::{Codec, PartitionId, Record, RecordBatch, RecordBatchBuilder};
 
 use super::Session;
 use crate::error::ApiError;
 
 impl Session {
-    /// Renames the attribute to `quorate.claimed_source_topic` if the caller may not publish to that topic itself.
+    /// The `publisher_id` of the caller's messages. `None` in an open cluster, and while a node has an older version.
+    pub(super) fn publisher(&self) -> Option<Arc<str>> {
+        let map = self.cluster.map.current();
+        if map.access.mode == AccessMode::Open || map.writable_level() < PUBLISHERS_LEVEL {
+            return None;
+        }
+        self.caller.identity(&map).map(|identity| identity.to_string().into())
+    }
+
+    /// Sets the caller as the publisher. Renames the attribute to `quorate.claimed_source_topic` if the caller may not
+    /// publish to that topic itself.
     pub(super) fn check_provenance(&self, record: &mut Record) {
+        record.publisher = self.publisher();
         if self.is_forged(record) {
             record.distrust_source_topic();
         }

@@ -2,7 +2,7 @@
 
 use crate::batch::compression::Lz4Encoder;
 use crate::batch::header::{BatchHeader, HEADER_BYTES};
-use crate::batch::{BatchError, Codec, CodecChoice, ProducerStamp, RecordBatch, compression, payload};
+use crate::batch::{BatchError, Codec, CodecChoice, ProducerStamp, RecordBatch, compression, payload, publishers};
 use crate::ids::PartitionId;
 use crate::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, MESSAGE_BYTES_CAP};
 use crate::record::Record;
@@ -33,7 +33,7 @@ impl RecordBatchBuilder {
     /// Adds a record. An error leaves the batch unchanged but drops the record; call [`RecordBatchBuilder::has_room`]
     /// first to avoid that.
     pub fn push(&mut self, record: Record) -> Result<(), BatchError> {
-        self.bytes_estimate = admit(self.records.len(), self.bytes_estimate, &record)?;
+        self.bytes_estimate = admit(self.records.len(), self.bytes_estimate, self.records.last(), &record)?;
         self.records.push(record);
         Ok(())
     }
@@ -41,7 +41,7 @@ impl RecordBatchBuilder {
     /// Whether the record fits within the batch's size and count limits.
     pub fn has_room(&self, record: &Record) -> bool {
         self.records.len() < BATCH_RECORDS_MAX
-            && self.bytes_estimate + payload::record_bytes_max(record) <= BATCH_BYTES_MAX
+            && self.bytes_estimate + bytes_max(self.records.last(), record) <= BATCH_BYTES_MAX
     }
 
     /// Number of records so far.
@@ -67,8 +67,9 @@ impl RecordBatchBuilder {
     /// Like [`build`](Self::build), with `more` records after those that were pushed. They are checked in the same way,
     /// and not cloned.
     pub fn build_with(mut self, more: &[Record]) -> Result<RecordBatch, BatchError> {
+        let mut previous = self.records.last();
         for (index, record) in (self.records.len()..).zip(more) {
-            self.bytes_estimate = admit(index, self.bytes_estimate, record)?;
+            self.bytes_estimate = admit(index, self.bytes_estimate, previous.replace(record), record)?;
         }
         let records = || self.records.iter().chain(more);
         let timestamps = || records().map(|record| record.timestamp_ms);
@@ -104,20 +105,28 @@ impl RecordBatchBuilder {
             uncompressed_len,
         };
         let (header, bytes) = header.seal(batch, self.partition)?;
-        Ok(RecordBatch { header, bytes })
+        let batch = RecordBatch { header, bytes };
+        if records().all(|record| record.publisher.is_none()) {
+            return Ok(batch);
+        }
+        batch.with_publishers(&publishers::encode(records()))
     }
 }
 
 /// Validates a record for a batch that already has `count` records and `bytes` bytes. Returns the new size estimate.
-fn admit(count: usize, bytes: usize, record: &Record) -> Result<usize, BatchError> {
+fn admit(count: usize, bytes: usize, previous: Option<&Record>, record: &Record) -> Result<usize, BatchError> {
     let index = u32::try_from(count).expect("a batch's record count is bounded");
     record.validate(MESSAGE_BYTES_CAP).map_err(|error| BatchError::Record { index, error })?;
     if count == BATCH_RECORDS_MAX {
         return Err(BatchError::TooManyRecords { count: BATCH_RECORDS_MAX as u64 + 1 });
     }
-    let bytes = bytes + payload::record_bytes_max(record);
+    let bytes = bytes + bytes_max(previous, record);
     if bytes > BATCH_BYTES_MAX {
         return Err(BatchError::TooLarge { bytes: bytes as u64, limit: BATCH_BYTES_MAX as u64 });
     }
     Ok(bytes)
+}
+
+fn bytes_max(previous: Option<&Record>, record: &Record) -> usize {
+    payload::record_bytes_max(record) + publishers::run_bytes_max(previous, record)
 }

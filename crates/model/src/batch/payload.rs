@@ -48,16 +48,23 @@ pub(super) fn put_record(out: &mut Vec<u8>, record: &Record, index: u32, base_ti
 /// Flags for a record that is encoded outside a batch: its delivery options are always included.
 const ALONE: BatchFlags = BatchFlags { options: true, lanes: false };
 
-/// Encodes a record by itself, as the first of a batch whose base timestamp is 0. `None` if it may exceed `bytes_max`.
+/// Encodes a record by itself, as the first of a batch whose base timestamp is 0, followed by its publisher's name.
+/// `None` if it may exceed `bytes_max`.
 pub(crate) fn encode_alone(record: &Record, bytes_max: usize) -> Option<Bytes> {
-    let mut out = Vec::with_capacity(Some(record_bytes_max(record)).filter(|bytes| *bytes <= bytes_max)?);
+    let publisher = record.publisher.as_deref().unwrap_or_default().as_bytes();
+    let bytes = record_bytes_max(record) + publisher.len();
+    let mut out = Vec::with_capacity(Some(bytes).filter(|bytes| *bytes <= bytes_max)?);
     put_record(&mut out, record, 0, 0, ALONE);
+    out.extend_from_slice(publisher);
     Some(out.into())
 }
 
 /// Decodes the result of [`encode_alone`].
 pub(crate) fn decode_alone(bytes: &Bytes) -> Result<Record, BatchError> {
-    Ok(RecordReader { rest: bytes, index: 0 }.record(0, MESSAGE_BYTES_CAP, ALONE)?.into_record(bytes))
+    let mut reader = RecordReader { rest: bytes, index: 0 };
+    let record = reader.record(0, MESSAGE_BYTES_CAP, ALONE)?.into_record(bytes);
+    let publisher = (!reader.rest.is_empty()).then(|| String::from_utf8_lossy(reader.rest).into());
+    Ok(Record { publisher, ..record })
 }
 
 /// Maximum number of bytes that [`put_record`] appends for this record, at any position in a batch.
@@ -106,7 +113,7 @@ pub(super) fn read_key(header: &BatchHeader, payload: &Bytes, key: &[u8]) -> Res
 /// The same checks as [`read_records`], without keeping the records. Returns whether any names a source topic.
 pub(super) fn check_records(header: &BatchHeader, payload: &[u8], message_bytes_max: u64) -> Result<bool, BatchError> {
     let mut has_source = false;
-    let look = |parts: Parts<'_>| has_source |= parts.attributes.iter().any(|(name, _)| is_source_topic(name));
+    let look = |parts: Parts<'_>| has_source |= parts.attributes.iter().any(|(name, _)| is_source_topic(name) || *name == crate::blob::ID_ATTRIBUTE);
     walk(header, payload, message_bytes_max, look)?;
     Ok(has_source)
 }
@@ -127,6 +134,7 @@ impl Parts<'_> {
             attributes: self.attributes,
             options: self.options,
             data: payload.slice_ref(self.data),
+            publisher: None,
         }
     }
 }

@@ -147,7 +147,7 @@ impl PartitionMachine {
             C::ImportBatch(_) | C::ImportStep(_) | C::CloseSegment | C::TrimTo { .. } | C::EndSubscription { .. } => {
                 None
             }
-            C::Append { .. } | C::AppendScoped { .. } | C::AppendOutboxBatch { .. } => {
+            C::Append { .. } | C::AppendScoped { .. } | C::AppendMerged(_) | C::AppendOutboxBatch { .. } => {
                 Some(Reply::Partition(Err(AppendRejected::Importing)))
             }
             _ => Some(Reply::Refused(AppendRejected::Importing.to_string())),

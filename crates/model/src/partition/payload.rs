@@ -54,7 +54,7 @@ impl MergeBudget {
     pub fn take<'a>(&mut self, batches: impl IntoIterator<Item = &'a Payload>) -> bool {
         let is_first = self.records == 0;
         for batch in batches.into_iter().filter_map(|batch| batch.batch().ok()) {
-            self.bytes += batch.header().uncompressed_len as usize;
+            self.bytes += batch.header().uncompressed_len as usize + batch.split().1.len();
             self.records += batch.header().count as usize;
         }
         is_first || (self.bytes <= MERGED_BYTES_MAX && self.records <= BATCH_RECORDS_MAX)

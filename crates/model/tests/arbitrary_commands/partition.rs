@@ -24,6 +24,7 @@ const COMMANDS: &[Make] = &[
     append,
     append,
     |g| PartitionCommand::AppendScoped { time_ms: g.value("time_ms"), scope: g.pick(&[0, 1]), batch: g.batch() },
+    merged_append,
     |g| PartitionCommand::TrimTo { offset: g.value("offset") },
     |_| PartitionCommand::CloseSegment,
     |g| PartitionCommand::BeginSubscription {
@@ -46,6 +47,7 @@ const COMMANDS: &[Make] = &[
     |g| PartitionCommand::Transact(g.value("")),
     |g| PartitionCommand::TransactRoute(g.value("")),
     |g| PartitionCommand::Account(g.value("")),
+    |g| PartitionCommand::Redrive(g.value("")),
     |g| PartitionCommand::OutboxEntriesSent { numbers: g.value("numbers") },
     |g| PartitionCommand::GroupCommit(g.value("")),
     |g| PartitionCommand::GroupCommit(GroupCommit { unchanged: Some(g.value("")), ..g.value("") }),
@@ -64,6 +66,19 @@ const IMPORT_COMMANDS: &[Make] = &[
 
 fn append(g: &mut Generator) -> PartitionCommand {
     PartitionCommand::Append { time_ms: g.value("time_ms"), batch: g.batch() }
+}
+
+fn merged_append(g: &mut Generator) -> PartitionCommand {
+    let part = |g: &mut Generator| quorate_model::partition::MergedPart {
+        scope: g.pick(&[0, 1]),
+        stamp: g.value(""),
+        position: g.pick(&[0, 1, u32::MAX]),
+        count: g.pick(&[0, 1, 1, u32::MAX]),
+        crc: g.value(""),
+    };
+    let parts = (0..g.pick(&[0, 1, 2])).map(|_| part(g)).collect();
+    let (time_ms, batch) = (g.value("time_ms"), g.batch());
+    PartitionCommand::AppendMerged(quorate_model::partition::MergedAppend { time_ms, parts, batch })
 }
 
 fn import_batch(g: &mut Generator) -> PartitionCommand {

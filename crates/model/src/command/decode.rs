@@ -1,0 +1,155 @@
+//! Decodes the commands of partitions.
+
+#[expect(clippy::wildcard_imports, reason = "the decoder needs every tag and every type of a command")]
+use super::*;
+use crate::limits::{DELETION_BYTES_MAX, SETTLEMENT_BYTES_MAX, STORED_BATCH_BYTES_MAX, TRANSACTION_BYTES_MAX};
+
+/// Bytes of an encoded [`PartitionCommand::TrimTo`], [`PartitionCommand::EndSubscription`] or
+/// [`PartitionCommand::Release`]: a tag and a number.
+const NUMBER_BYTES: usize = 9;
+/// Bytes of an encoded [`PartitionCommand::Seek`]: a tag and three numbers.
+const THREE_NUMBERS_BYTES: usize = 25;
+
+impl PartitionCommand {
+    /// Reads a command. The batch is a slice of `bytes`, not a copy.
+    pub fn decode(bytes: &Bytes) -> Result<PartitionCommand, CodecError> {
+        match bytes.first() {
+            Some(&TAG_WITH_PUBLISHERS) => Self::decode_plain(&bytes.slice(1..)),
+            _ => Self::decode_plain(bytes),
+        }
+    }
+
+    fn decode_plain(bytes: &Bytes) -> Result<PartitionCommand, CodecError> {
+        const WHAT: &str = "partition command";
+        let prefix = match bytes.first() {
+            Some(&TAG_IMPORT_BATCH) => FOUR_NUMBERS_BYTES,
+            Some(&TAG_APPEND_SCOPED) => TWO_NUMBERS_BYTES,
+            _ => APPEND_PREFIX_BYTES,
+        };
+        let limit = prefix + STORED_BATCH_BYTES_MAX;
+        if bytes.len() > limit {
+            return Err(CodecError::TooLarge { what: WHAT, bytes: bytes.len(), limit });
+        }
+        let (command, length) = match bytes.first() {
+            None => return Err(CodecError::Empty { what: WHAT }),
+            Some(&TAG_APPEND) => {
+                let time_ms = number_at(WHAT, bytes, 1)?;
+                return Ok(PartitionCommand::Append { time_ms, batch: bytes.slice(APPEND_PREFIX_BYTES..) });
+            }
+            Some(&TAG_APPEND_SCOPED) => {
+                let (time_ms, scope) = (number_at(WHAT, bytes, 1)?, number_at(WHAT, bytes, NUMBER_BYTES)?);
+                return Ok(PartitionCommand::AppendScoped { time_ms, scope, batch: bytes.slice(TWO_NUMBERS_BYTES..) });
+            }
+            Some(&TAG_APPEND_MERGED) => return MergedAppend::decode(bytes).map(Self::AppendMerged),
+            Some(&TAG_TRIM_TO) => {
+                let offset = Offset::new(number_at(WHAT, bytes, 1)?);
+                (PartitionCommand::TrimTo { offset }, NUMBER_BYTES)
+            }
+            Some(&TAG_CLOSE_SEGMENT) => (PartitionCommand::CloseSegment, 1),
+            Some(&tag @ (TAG_BEGIN_SUBSCRIPTION | TAG_BEGIN_SUBSCRIPTION_COUNTING)) => {
+                let subscription = SubscriptionId::new(number_at(WHAT, bytes, 1)?);
+                let start = Offset::new(number_at(WHAT, bytes, NUMBER_BYTES)?);
+                let counts_removed = tag == TAG_BEGIN_SUBSCRIPTION_COUNTING;
+                (PartitionCommand::BeginSubscription { subscription, start, counts_removed }, TWO_NUMBERS_BYTES)
+            }
+            Some(&TAG_END_SUBSCRIPTION) => {
+                let subscription = SubscriptionId::new(number_at(WHAT, bytes, 1)?);
+                (PartitionCommand::EndSubscription { subscription }, NUMBER_BYTES)
+            }
+            Some(&TAG_RELEASE) => (PartitionCommand::Release { time_ms: number_at(WHAT, bytes, 1)? }, NUMBER_BYTES),
+            Some(&TAG_DEAD_LETTERS_SENT) => {
+                let subscription = SubscriptionId::new(number_at(WHAT, bytes, 1)?);
+                let next = number_at(WHAT, bytes, NUMBER_BYTES)?;
+                let too_large =
+                    |_| CodecError::Malformed { what: WHAT, detail: format!("no letter has number {next}") };
+                let next = u32::try_from(next).map_err(too_large)?;
+                (PartitionCommand::DeadLettersSent { subscription, next }, TWO_NUMBERS_BYTES)
+            }
+            Some(&TAG_SEEK) => {
+                let subscription = SubscriptionId::new(number_at(WHAT, bytes, 1)?);
+                let request = number_at(WHAT, bytes, NUMBER_BYTES)?;
+                let to = Offset::new(number_at(WHAT, bytes, TWO_NUMBERS_BYTES)?);
+                (PartitionCommand::Seek { subscription, request, to }, THREE_NUMBERS_BYTES)
+            }
+            Some(&TAG_SETTLE) => {
+                let settlement = codec::decode("settlement", TAG_SETTLE, SETTLEMENT_BYTES_MAX, bytes)?;
+                return Ok(PartitionCommand::Settle(settlement));
+            }
+            Some(&TAG_SETTLE_NOTED) => {
+                let (settlement, notes) = codec::decode("settlement", TAG_SETTLE_NOTED, limit, bytes)?;
+                return Ok(PartitionCommand::SettleNoted(settlement, notes));
+            }
+            Some(&TAG_DELETE) => {
+                let ranges = codec::decode("deletion", TAG_DELETE, DELETION_BYTES_MAX, bytes)?;
+                return Ok(PartitionCommand::Delete { ranges });
+            }
+            Some(&TAG_REDRIVE) => return codec::decode("redrive", TAG_REDRIVE, limit, bytes).map(Self::Redrive),
+            Some(&TAG_ACCOUNT) => return codec::decode("accounting", TAG_ACCOUNT, limit, bytes).map(Self::Account),
+            Some(&TAG_TRANSACT_ROUTE) => {
+                return codec::decode("transaction", TAG_TRANSACT_ROUTE, limit, bytes).map(Self::TransactRoute);
+            }
+            Some(&TAG_TRANSACT) => {
+                let transaction = codec::decode("transaction", TAG_TRANSACT, TRANSACTION_BYTES_MAX, bytes)?;
+                return Ok(PartitionCommand::Transact(transaction));
+            }
+            Some(&TAG_GROUP_COMMIT) => {
+                return codec::decode("group commit", TAG_GROUP_COMMIT, limit, bytes)
+                    .map(PartitionCommand::GroupCommit);
+            }
+            Some(&TAG_CONDITIONAL_COMMIT) => {
+                let (commit, unchanged) = codec::decode("group commit", TAG_CONDITIONAL_COMMIT, limit, bytes)?;
+                return Ok(PartitionCommand::GroupCommit(GroupCommit { unchanged: Some(unchanged), ..commit }));
+            }
+            Some(&tag @ TAG_COMMIT_WITH_OUTPUTS) => {
+                let (commit, unchanged, window_ms, outputs) = codec::decode("group commit", tag, limit, bytes)?;
+                return Ok(PartitionCommand::GroupCommit(GroupCommit { unchanged, window_ms, outputs, ..commit }));
+            }
+            Some(&TAG_WINDOWED_COMMIT) => {
+                let (commit, unchanged, ms) = codec::decode("group commit", TAG_WINDOWED_COMMIT, limit, bytes)?;
+                return Ok(PartitionCommand::GroupCommit(GroupCommit { unchanged, window_ms: Some(ms), ..commit }));
+            }
+            Some(&TAG_APPEND_OUTBOX_BATCH) => {
+                let (time_ms, first_epoch) = (number_at(WHAT, bytes, 1)?, number_at(WHAT, bytes, NUMBER_BYTES)?);
+                return Ok(PartitionCommand::AppendOutboxBatch {
+                    time_ms,
+                    first_epoch,
+                    batch: bytes.slice(TWO_NUMBERS_BYTES..),
+                });
+            }
+            Some(&TAG_IMPORT_BATCH) => {
+                return Ok(PartitionCommand::ImportBatch(ImportedBatch {
+                    time_ms: number_at(WHAT, bytes, 1)?,
+                    base_offset: Offset::new(number_at(WHAT, bytes, NUMBER_BYTES)?),
+                    appended_ms: number_at(WHAT, bytes, TWO_NUMBERS_BYTES)?,
+                    released_ms: number_at(WHAT, bytes, THREE_NUMBERS_BYTES)?,
+                    batch: bytes.slice(FOUR_NUMBERS_BYTES..),
+                }));
+            }
+            Some(&TAG_IMPORT_STEP) => {
+                return codec::decode("import", TAG_IMPORT_STEP, limit, bytes).map(PartitionCommand::ImportStep);
+            }
+            Some(&TAG_OUTBOX_ENTRIES_SENT) => {
+                let numbers =
+                    codec::decode("numbers of batches", TAG_OUTBOX_ENTRIES_SENT, TRANSACTION_BYTES_MAX, bytes)?;
+                return Ok(PartitionCommand::OutboxEntriesSent { numbers });
+            }
+            Some(&TAG_RESTORE) => {
+                let (subscription, request, snapshot) =
+                    codec::decode("restore", TAG_RESTORE, SETTLEMENT_BYTES_MAX, bytes)?;
+                return Ok(PartitionCommand::Restore { subscription, request, snapshot });
+            }
+            Some(&actual) => return Err(CodecError::Tag { what: WHAT, actual }),
+        };
+        match bytes.len() - length {
+            0 => Ok(command),
+            extra => Err(CodecError::Trailing { what: WHAT, extra }),
+        }
+    }
+}
+
+/// Reads the little-endian `u64` at byte `at`.
+fn number_at(what: &'static str, bytes: &Bytes, at: usize) -> Result<u64, CodecError> {
+    let number = bytes.get(at..).and_then(|rest| rest.first_chunk());
+    let truncated = CodecError::Truncated { what, need: at + size_of::<u64>(), have: bytes.len() };
+    number.map(|number| u64::from_le_bytes(*number)).ok_or(truncated)
+}
