@@ -7,6 +7,9 @@ const (
 	ErrAuditFull                Reason = "AUDIT_FULL"
 	ErrAuthorityNotReady        Reason = "AUTHORITY_NOT_READY"
 	ErrBatchTooLarge            Reason = "BATCH_TOO_LARGE"
+	ErrBlobDamaged              Reason = "BLOB_DAMAGED"
+	ErrBlobNotFound             Reason = "BLOB_NOT_FOUND"
+	ErrBlobStoreUnavailable     Reason = "BLOB_STORE_UNAVAILABLE"
 	ErrCatalogFull              Reason = "CATALOG_FULL"
 	ErrCertificateRequired      Reason = "CERTIFICATE_REQUIRED"
 	ErrClusterMismatch          Reason = "CLUSTER_MISMATCH"
@@ -67,12 +70,16 @@ const (
 	ErrResourceNotFound         Reason = "RESOURCE_NOT_FOUND"
 	ErrResourceUnusable         Reason = "RESOURCE_UNUSABLE"
 	ErrRouteLoop                Reason = "ROUTE_LOOP"
+	ErrSagaBusy                 Reason = "SAGA_BUSY"
+	ErrSagaConflict             Reason = "SAGA_CONFLICT"
+	ErrSagaNotFound             Reason = "SAGA_NOT_FOUND"
 	ErrSchemaViolation          Reason = "SCHEMA_VIOLATION"
 	ErrSequenceConflict         Reason = "SEQUENCE_CONFLICT"
 	ErrSequenceGap              Reason = "SEQUENCE_GAP"
 	ErrSequenceTooOld           Reason = "SEQUENCE_TOO_OLD"
 	ErrSnapshotTooLarge         Reason = "SNAPSHOT_TOO_LARGE"
 	ErrStoreInUse               Reason = "STORE_IN_USE"
+	ErrStoreKeyMismatch         Reason = "STORE_KEY_MISMATCH"
 	ErrStoreMismatch            Reason = "STORE_MISMATCH"
 	ErrSubscriptionExists       Reason = "SUBSCRIPTION_EXISTS"
 	ErrSubscriptionNotFound     Reason = "SUBSCRIPTION_NOT_FOUND"
@@ -106,6 +113,9 @@ var executedByReason = map[Reason]Executed{
 	ErrAuditFull:                NotExecuted,
 	ErrAuthorityNotReady:        NotExecuted,
 	ErrBatchTooLarge:            NotExecuted,
+	ErrBlobDamaged:              NotExecuted,
+	ErrBlobNotFound:             NotExecuted,
+	ErrBlobStoreUnavailable:     NotExecuted,
 	ErrCatalogFull:              NotExecuted,
 	ErrCertificateRequired:      NotExecuted,
 	ErrClusterMismatch:          NotExecuted,
@@ -166,12 +176,16 @@ var executedByReason = map[Reason]Executed{
 	ErrResourceNotFound:         NotExecuted,
 	ErrResourceUnusable:         NotExecuted,
 	ErrRouteLoop:                NotExecuted,
+	ErrSagaBusy:                 NotExecuted,
+	ErrSagaConflict:             NotExecuted,
+	ErrSagaNotFound:             NotExecuted,
 	ErrSchemaViolation:          NotExecuted,
 	ErrSequenceConflict:         NotExecuted,
 	ErrSequenceGap:              NotExecuted,
 	ErrSequenceTooOld:           MaybeExecuted,
 	ErrSnapshotTooLarge:         NotExecuted,
 	ErrStoreInUse:               NotExecuted,
+	ErrStoreKeyMismatch:         NotExecuted,
 	ErrStoreMismatch:            NotExecuted,
 	ErrSubscriptionExists:       NotExecuted,
 	ErrSubscriptionNotFound:     NotExecuted,

@@ -87,8 +87,10 @@ type ExportMetadataResponse struct {
 	Ca        *CertificateAuthority `protobuf:"bytes,4,opt,name=ca,proto3" json:"ca,omitempty"`
 	// The topics whose window isn't the default. They aren't in `cluster_map`, so that older commands can decode it.
 	DeduplicationWindows []*ExportedWindow `protobuf:"bytes,5,rep,name=deduplication_windows,json=deduplicationWindows,proto3" json:"deduplication_windows,omitempty"`
-	unknownFields        protoimpl.UnknownFields
-	sizeCache            protoimpl.SizeCache
+	// The pauses, circuit breakers and push destinations of subscriptions, with their secrets. Empty: there are none.
+	DeliveryControls []byte `protobuf:"bytes,6,opt,name=delivery_controls,json=deliveryControls,proto3" json:"delivery_controls,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *ExportMetadataResponse) Reset() {
@@ -152,6 +154,13 @@ func (x *ExportMetadataResponse) GetCa() *CertificateAuthority {
 func (x *ExportMetadataResponse) GetDeduplicationWindows() []*ExportedWindow {
 	if x != nil {
 		return x.DeduplicationWindows
+	}
+	return nil
+}
+
+func (x *ExportMetadataResponse) GetDeliveryControls() []byte {
+	if x != nil {
+		return x.DeliveryControls
 	}
 	return nil
 }
@@ -439,8 +448,10 @@ type ExportedBatch struct {
 	// When it was first appended, in ms since 1970.
 	AppendedMs uint64 `protobuf:"varint,2,opt,name=appended_ms,json=appendedMs,proto3" json:"appended_ms,omitempty"`
 	// The batch's delayed messages become due after this time, even if their delivery time is earlier.
-	ReleasedMs    uint64 `protobuf:"varint,3,opt,name=released_ms,json=releasedMs,proto3" json:"released_ms,omitempty"`
-	Batch         []byte `protobuf:"bytes,4,opt,name=batch,proto3" json:"batch,omitempty"`
+	ReleasedMs uint64 `protobuf:"varint,3,opt,name=released_ms,json=releasedMs,proto3" json:"released_ms,omitempty"`
+	Batch      []byte `protobuf:"bytes,4,opt,name=batch,proto3" json:"batch,omitempty"`
+	// As in `ReadResponse.Batch`.
+	Publishers    []byte `protobuf:"bytes,5,opt,name=publishers,proto3" json:"publishers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -499,6 +510,13 @@ func (x *ExportedBatch) GetReleasedMs() uint64 {
 func (x *ExportedBatch) GetBatch() []byte {
 	if x != nil {
 		return x.Batch
+	}
+	return nil
+}
+
+func (x *ExportedBatch) GetPublishers() []byte {
+	if x != nil {
+		return x.Publishers
 	}
 	return nil
 }
@@ -818,7 +836,7 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"\x15ExportMetadataRequest\x12\x1f\n" +
 	"\vwith_access\x18\x01 \x01(\bR\n" +
 	"withAccess\x12\x17\n" +
-	"\awith_ca\x18\x02 \x01(\bR\x06withCa\"\xf4\x01\n" +
+	"\awith_ca\x18\x02 \x01(\bR\x06withCa\"\xa1\x02\n" +
 	"\x16ExportMetadataResponse\x12\x1f\n" +
 	"\vcluster_map\x18\x01 \x01(\fR\n" +
 	"clusterMap\x12\x17\n" +
@@ -826,7 +844,8 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"\n" +
 	"has_access\x18\x03 \x01(\bR\thasAccess\x120\n" +
 	"\x02ca\x18\x04 \x01(\v2 .quorate.v1.CertificateAuthorityR\x02ca\x12O\n" +
-	"\x15deduplication_windows\x18\x05 \x03(\v2\x1a.quorate.v1.ExportedWindowR\x14deduplicationWindows\"H\n" +
+	"\x15deduplication_windows\x18\x05 \x03(\v2\x1a.quorate.v1.ExportedWindowR\x14deduplicationWindows\x12+\n" +
+	"\x11delivery_controls\x18\x06 \x01(\fR\x10deliveryControls\"H\n" +
 	"\x0eExportedWindow\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\x04R\atopicId\x12\x1b\n" +
 	"\twindow_ms\x18\x02 \x01(\x04R\bwindowMs\"J\n" +
@@ -850,7 +869,7 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"releasedMs\x123\n" +
 	"\abatches\x18\x05 \x03(\v2\x19.quorate.v1.ExportedBatchR\abatches\x12\x1c\n" +
 	"\tpositions\x18\x06 \x01(\fR\tpositions\x12\x1a\n" +
-	"\bfinished\x18\a \x01(\bR\bfinished\"\x88\x01\n" +
+	"\bfinished\x18\a \x01(\bR\bfinished\"\xa8\x01\n" +
 	"\rExportedBatch\x12\x1f\n" +
 	"\vbase_offset\x18\x01 \x01(\x04R\n" +
 	"baseOffset\x12\x1f\n" +
@@ -858,7 +877,10 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"appendedMs\x12\x1f\n" +
 	"\vreleased_ms\x18\x03 \x01(\x04R\n" +
 	"releasedMs\x12\x14\n" +
-	"\x05batch\x18\x04 \x01(\fR\x05batch\"1\n" +
+	"\x05batch\x18\x04 \x01(\fR\x05batch\x12\x1e\n" +
+	"\n" +
+	"publishers\x18\x05 \x01(\fR\n" +
+	"publishers\"1\n" +
 	"\x15ImportMetadataRequest\x12\x18\n" +
 	"\acommand\x18\x01 \x01(\fR\acommand\"F\n" +
 	"\x16ImportMetadataResponse\x12,\n" +

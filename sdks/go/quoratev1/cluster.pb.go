@@ -103,7 +103,13 @@ func (x *GetClusterResponse) GetCluster() *ClusterMap {
 }
 
 type WatchClusterRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Asks for `changes` instead of `cluster` in every response but the first.
+	Changes bool `protobuf:"varint,1,opt,name=changes,proto3" json:"changes,omitempty"`
+	// Leaves out the topics that `topics` doesn't name. To watch other topics, open another stream.
+	OnlyTopics bool `protobuf:"varint,2,opt,name=only_topics,json=onlyTopics,proto3" json:"only_topics,omitempty"`
+	// Only with `only_topics`: at most 1,000 names. A topic that doesn't exist yet appears once it is created.
+	Topics        []string `protobuf:"bytes,3,rep,name=topics,proto3" json:"topics,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -138,9 +144,41 @@ func (*WatchClusterRequest) Descriptor() ([]byte, []int) {
 	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{2}
 }
 
+func (x *WatchClusterRequest) GetChanges() bool {
+	if x != nil {
+		return x.Changes
+	}
+	return false
+}
+
+func (x *WatchClusterRequest) GetOnlyTopics() bool {
+	if x != nil {
+		return x.OnlyTopics
+	}
+	return false
+}
+
+func (x *WatchClusterRequest) GetTopics() []string {
+	if x != nil {
+		return x.Topics
+	}
+	return nil
+}
+
+// Has either `cluster` or `changes`. A change of nothing but the version is sent only to a stream that asks for the
+// `changes` of all topics.
 type WatchClusterResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Cluster       *ClusterMap            `protobuf:"bytes,1,opt,name=cluster,proto3" json:"cluster,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Replaces all that this stream has sent.
+	Cluster *ClusterMap `protobuf:"bytes,1,opt,name=cluster,proto3" json:"cluster,omitempty"`
+	// The difference from the map that this stream has sent so far:
+	// - `nodes` is empty if no node has changed. Otherwise it lists all.
+	// - `topics` lists the new and the changed topics, each with only its new and changed partitions.
+	// - The other fields are always set.
+	Changes *ClusterMap `protobuf:"bytes,2,opt,name=changes,proto3" json:"changes,omitempty"`
+	// Only with `changes`, and applied before them: the topics that were deleted, or that the caller may no longer see.
+	// A topic that was created again is in both.
+	RemovedTopics []string `protobuf:"bytes,3,rep,name=removed_topics,json=removedTopics,proto3" json:"removed_topics,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -178,6 +216,20 @@ func (*WatchClusterResponse) Descriptor() ([]byte, []int) {
 func (x *WatchClusterResponse) GetCluster() *ClusterMap {
 	if x != nil {
 		return x.Cluster
+	}
+	return nil
+}
+
+func (x *WatchClusterResponse) GetChanges() *ClusterMap {
+	if x != nil {
+		return x.Changes
+	}
+	return nil
+}
+
+func (x *WatchClusterResponse) GetRemovedTopics() []string {
+	if x != nil {
+		return x.RemovedTopics
 	}
 	return nil
 }
@@ -1479,10 +1531,16 @@ const file_quorate_v1_cluster_proto_rawDesc = "" +
 	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\"\x13\n" +
 	"\x11GetClusterRequest\"F\n" +
 	"\x12GetClusterResponse\x120\n" +
-	"\acluster\x18\x01 \x01(\v2\x16.quorate.v1.ClusterMapR\acluster\"\x15\n" +
-	"\x13WatchClusterRequest\"H\n" +
+	"\acluster\x18\x01 \x01(\v2\x16.quorate.v1.ClusterMapR\acluster\"h\n" +
+	"\x13WatchClusterRequest\x12\x18\n" +
+	"\achanges\x18\x01 \x01(\bR\achanges\x12\x1f\n" +
+	"\vonly_topics\x18\x02 \x01(\bR\n" +
+	"onlyTopics\x12\x16\n" +
+	"\x06topics\x18\x03 \x03(\tR\x06topics\"\xa1\x01\n" +
 	"\x14WatchClusterResponse\x120\n" +
-	"\acluster\x18\x01 \x01(\v2\x16.quorate.v1.ClusterMapR\acluster\"\x8b\x02\n" +
+	"\acluster\x18\x01 \x01(\v2\x16.quorate.v1.ClusterMapR\acluster\x120\n" +
+	"\achanges\x18\x02 \x01(\v2\x16.quorate.v1.ClusterMapR\achanges\x12%\n" +
+	"\x0eremoved_topics\x18\x03 \x03(\tR\rremovedTopics\"\x8b\x02\n" +
 	"\n" +
 	"ClusterMap\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x12\x18\n" +
@@ -1645,34 +1703,35 @@ var file_quorate_v1_cluster_proto_goTypes = []any{
 var file_quorate_v1_cluster_proto_depIdxs = []int32{
 	4,  // 0: quorate.v1.GetClusterResponse.cluster:type_name -> quorate.v1.ClusterMap
 	4,  // 1: quorate.v1.WatchClusterResponse.cluster:type_name -> quorate.v1.ClusterMap
-	5,  // 2: quorate.v1.ClusterMap.nodes:type_name -> quorate.v1.Node
-	6,  // 3: quorate.v1.ClusterMap.topics:type_name -> quorate.v1.TopicPlacement
-	7,  // 4: quorate.v1.TopicPlacement.partitions:type_name -> quorate.v1.PartitionPlacement
-	12, // 5: quorate.v1.GetStatusResponse.nodes:type_name -> quorate.v1.NodeStatus
-	13, // 6: quorate.v1.GetStatusResponse.conditions:type_name -> quorate.v1.PartitionCondition
-	14, // 7: quorate.v1.PartitionCondition.move:type_name -> quorate.v1.ReplicaMove
-	19, // 8: quorate.v1.PlanMovesResponse.moves:type_name -> quorate.v1.PlannedMove
-	0,  // 9: quorate.v1.ClusterService.GetCluster:input_type -> quorate.v1.GetClusterRequest
-	2,  // 10: quorate.v1.ClusterService.WatchCluster:input_type -> quorate.v1.WatchClusterRequest
-	8,  // 11: quorate.v1.ClusterService.TransferLeader:input_type -> quorate.v1.TransferLeaderRequest
-	10, // 12: quorate.v1.ClusterService.GetStatus:input_type -> quorate.v1.GetStatusRequest
-	15, // 13: quorate.v1.ClusterService.MoveReplica:input_type -> quorate.v1.MoveReplicaRequest
-	17, // 14: quorate.v1.ClusterService.PlanMoves:input_type -> quorate.v1.PlanMovesRequest
-	20, // 15: quorate.v1.ClusterService.DrainNode:input_type -> quorate.v1.DrainNodeRequest
-	22, // 16: quorate.v1.ClusterService.RemoveNode:input_type -> quorate.v1.RemoveNodeRequest
-	1,  // 17: quorate.v1.ClusterService.GetCluster:output_type -> quorate.v1.GetClusterResponse
-	3,  // 18: quorate.v1.ClusterService.WatchCluster:output_type -> quorate.v1.WatchClusterResponse
-	9,  // 19: quorate.v1.ClusterService.TransferLeader:output_type -> quorate.v1.TransferLeaderResponse
-	11, // 20: quorate.v1.ClusterService.GetStatus:output_type -> quorate.v1.GetStatusResponse
-	16, // 21: quorate.v1.ClusterService.MoveReplica:output_type -> quorate.v1.MoveReplicaResponse
-	18, // 22: quorate.v1.ClusterService.PlanMoves:output_type -> quorate.v1.PlanMovesResponse
-	21, // 23: quorate.v1.ClusterService.DrainNode:output_type -> quorate.v1.DrainNodeResponse
-	23, // 24: quorate.v1.ClusterService.RemoveNode:output_type -> quorate.v1.RemoveNodeResponse
-	17, // [17:25] is the sub-list for method output_type
-	9,  // [9:17] is the sub-list for method input_type
-	9,  // [9:9] is the sub-list for extension type_name
-	9,  // [9:9] is the sub-list for extension extendee
-	0,  // [0:9] is the sub-list for field type_name
+	4,  // 2: quorate.v1.WatchClusterResponse.changes:type_name -> quorate.v1.ClusterMap
+	5,  // 3: quorate.v1.ClusterMap.nodes:type_name -> quorate.v1.Node
+	6,  // 4: quorate.v1.ClusterMap.topics:type_name -> quorate.v1.TopicPlacement
+	7,  // 5: quorate.v1.TopicPlacement.partitions:type_name -> quorate.v1.PartitionPlacement
+	12, // 6: quorate.v1.GetStatusResponse.nodes:type_name -> quorate.v1.NodeStatus
+	13, // 7: quorate.v1.GetStatusResponse.conditions:type_name -> quorate.v1.PartitionCondition
+	14, // 8: quorate.v1.PartitionCondition.move:type_name -> quorate.v1.ReplicaMove
+	19, // 9: quorate.v1.PlanMovesResponse.moves:type_name -> quorate.v1.PlannedMove
+	0,  // 10: quorate.v1.ClusterService.GetCluster:input_type -> quorate.v1.GetClusterRequest
+	2,  // 11: quorate.v1.ClusterService.WatchCluster:input_type -> quorate.v1.WatchClusterRequest
+	8,  // 12: quorate.v1.ClusterService.TransferLeader:input_type -> quorate.v1.TransferLeaderRequest
+	10, // 13: quorate.v1.ClusterService.GetStatus:input_type -> quorate.v1.GetStatusRequest
+	15, // 14: quorate.v1.ClusterService.MoveReplica:input_type -> quorate.v1.MoveReplicaRequest
+	17, // 15: quorate.v1.ClusterService.PlanMoves:input_type -> quorate.v1.PlanMovesRequest
+	20, // 16: quorate.v1.ClusterService.DrainNode:input_type -> quorate.v1.DrainNodeRequest
+	22, // 17: quorate.v1.ClusterService.RemoveNode:input_type -> quorate.v1.RemoveNodeRequest
+	1,  // 18: quorate.v1.ClusterService.GetCluster:output_type -> quorate.v1.GetClusterResponse
+	3,  // 19: quorate.v1.ClusterService.WatchCluster:output_type -> quorate.v1.WatchClusterResponse
+	9,  // 20: quorate.v1.ClusterService.TransferLeader:output_type -> quorate.v1.TransferLeaderResponse
+	11, // 21: quorate.v1.ClusterService.GetStatus:output_type -> quorate.v1.GetStatusResponse
+	16, // 22: quorate.v1.ClusterService.MoveReplica:output_type -> quorate.v1.MoveReplicaResponse
+	18, // 23: quorate.v1.ClusterService.PlanMoves:output_type -> quorate.v1.PlanMovesResponse
+	21, // 24: quorate.v1.ClusterService.DrainNode:output_type -> quorate.v1.DrainNodeResponse
+	23, // 25: quorate.v1.ClusterService.RemoveNode:output_type -> quorate.v1.RemoveNodeResponse
+	18, // [18:26] is the sub-list for method output_type
+	10, // [10:18] is the sub-list for method input_type
+	10, // [10:10] is the sub-list for extension type_name
+	10, // [10:10] is the sub-list for extension extendee
+	0,  // [0:10] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_cluster_proto_init() }

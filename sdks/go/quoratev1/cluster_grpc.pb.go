@@ -37,7 +37,8 @@ const (
 // node. While the metadata group has no leader, they show the called node's local state, which may be stale.
 type ClusterServiceClient interface {
 	GetCluster(ctx context.Context, in *GetClusterRequest, opts ...grpc.CallOption) (*GetClusterResponse, error)
-	// The current map at once, then a whole new map after every change. This is how clients discover leaders.
+	// The current map at once, then a response after each change of nodes, topics or leaders. This is how clients
+	// discover leaders. Older nodes ignore the request's fields, and always send the whole map.
 	WatchCluster(ctx context.Context, in *WatchClusterRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchClusterResponse], error)
 	// Transfers the leadership of a partition to another of its replicas.
 	TransferLeader(ctx context.Context, in *TransferLeaderRequest, opts ...grpc.CallOption) (*TransferLeaderResponse, error)
@@ -159,7 +160,8 @@ func (c *clusterServiceClient) RemoveNode(ctx context.Context, in *RemoveNodeReq
 // node. While the metadata group has no leader, they show the called node's local state, which may be stale.
 type ClusterServiceServer interface {
 	GetCluster(context.Context, *GetClusterRequest) (*GetClusterResponse, error)
-	// The current map at once, then a whole new map after every change. This is how clients discover leaders.
+	// The current map at once, then a response after each change of nodes, topics or leaders. This is how clients
+	// discover leaders. Older nodes ignore the request's fields, and always send the whole map.
 	WatchCluster(*WatchClusterRequest, grpc.ServerStreamingServer[WatchClusterResponse]) error
 	// Transfers the leadership of a partition to another of its replicas.
 	TransferLeader(context.Context, *TransferLeaderRequest) (*TransferLeaderResponse, error)

@@ -10,6 +10,8 @@ import (
 	_ "google.golang.org/genproto/googleapis/api/annotations"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
+	durationpb "google.golang.org/protobuf/types/known/durationpb"
+	timestamppb "google.golang.org/protobuf/types/known/timestamppb"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
@@ -71,9 +73,11 @@ type GetMetricsResponse struct {
 	// In the text format of Prometheus.
 	Metrics string `protobuf:"bytes,1,opt,name=metrics,proto3" json:"metrics,omitempty"`
 	// By `section.key`. URLs are left out, because they may contain credentials.
-	Settings      map[string]string `protobuf:"bytes,2,rep,name=settings,proto3" json:"settings,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	Processors    uint32            `protobuf:"varint,3,opt,name=processors,proto3" json:"processors,omitempty"`
-	UptimeMs      uint64            `protobuf:"varint,4,opt,name=uptime_ms,json=uptimeMs,proto3" json:"uptime_ms,omitempty"`
+	Settings   map[string]string `protobuf:"bytes,2,rep,name=settings,proto3" json:"settings,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Processors uint32            `protobuf:"varint,3,opt,name=processors,proto3" json:"processors,omitempty"`
+	UptimeMs   uint64            `protobuf:"varint,4,opt,name=uptime_ms,json=uptimeMs,proto3" json:"uptime_ms,omitempty"`
+	// Unset if the node's data directory is not encrypted.
+	Encryption    *NodeEncryption `protobuf:"bytes,5,opt,name=encryption,proto3" json:"encryption,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -136,27 +140,1207 @@ func (x *GetMetricsResponse) GetUptimeMs() uint64 {
 	return 0
 }
 
+func (x *GetMetricsResponse) GetEncryption() *NodeEncryption {
+	if x != nil {
+		return x.Encryption
+	}
+	return nil
+}
+
+// The keys of an encrypted data directory. Holds no secret.
+type NodeEncryption struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The id of the master key that encrypts the data keys, as `quorate master-key ls` prints it.
+	MasterKeyId string `protobuf:"bytes,1,opt,name=master_key_id,json=masterKeyId,proto3" json:"master_key_id,omitempty"`
+	// When each data key was created, in ms since 1970, the oldest first. The last one encrypts new data.
+	DataKeysCreatedMs []uint64 `protobuf:"varint,2,rep,packed,name=data_keys_created_ms,json=dataKeysCreatedMs,proto3" json:"data_keys_created_ms,omitempty"`
+	// Why the node can't read its key file or store its data keys. Empty if it can.
+	Problem       string `protobuf:"bytes,3,opt,name=problem,proto3" json:"problem,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *NodeEncryption) Reset() {
+	*x = NodeEncryption{}
+	mi := &file_quorate_v1_diagnostics_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *NodeEncryption) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*NodeEncryption) ProtoMessage() {}
+
+func (x *NodeEncryption) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_diagnostics_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use NodeEncryption.ProtoReflect.Descriptor instead.
+func (*NodeEncryption) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_diagnostics_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *NodeEncryption) GetMasterKeyId() string {
+	if x != nil {
+		return x.MasterKeyId
+	}
+	return ""
+}
+
+func (x *NodeEncryption) GetDataKeysCreatedMs() []uint64 {
+	if x != nil {
+		return x.DataKeysCreatedMs
+	}
+	return nil
+}
+
+func (x *NodeEncryption) GetProblem() string {
+	if x != nil {
+		return x.Problem
+	}
+	return ""
+}
+
+type ListTopicSummariesRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// 1 to 1,000. Default 100.
+	PageSize      uint32 `protobuf:"varint,1,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	PageToken     string `protobuf:"bytes,2,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListTopicSummariesRequest) Reset() {
+	*x = ListTopicSummariesRequest{}
+	mi := &file_quorate_v1_diagnostics_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListTopicSummariesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListTopicSummariesRequest) ProtoMessage() {}
+
+func (x *ListTopicSummariesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_diagnostics_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListTopicSummariesRequest.ProtoReflect.Descriptor instead.
+func (*ListTopicSummariesRequest) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_diagnostics_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *ListTopicSummariesRequest) GetPageSize() uint32 {
+	if x != nil {
+		return x.PageSize
+	}
+	return 0
+}
+
+func (x *ListTopicSummariesRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+type ListTopicSummariesResponse struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Topics []*TopicSummary        `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
+	// Empty: this was the last page.
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListTopicSummariesResponse) Reset() {
+	*x = ListTopicSummariesResponse{}
+	mi := &file_quorate_v1_diagnostics_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListTopicSummariesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListTopicSummariesResponse) ProtoMessage() {}
+
+func (x *ListTopicSummariesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_diagnostics_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListTopicSummariesResponse.ProtoReflect.Descriptor instead.
+func (*ListTopicSummariesResponse) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_diagnostics_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *ListTopicSummariesResponse) GetTopics() []*TopicSummary {
+	if x != nil {
+		return x.Topics
+	}
+	return nil
+}
+
+func (x *ListTopicSummariesResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+// Sums over the partitions of a topic whose leader answered.
+type TopicSummary struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// Partitions that the numbers leave out.
+	UnavailablePartitions uint32 `protobuf:"varint,2,opt,name=unavailable_partitions,json=unavailablePartitions,proto3" json:"unavailable_partitions,omitempty"`
+	Messages              uint64 `protobuf:"varint,3,opt,name=messages,proto3" json:"messages,omitempty"`
+	Bytes                 uint64 `protobuf:"varint,4,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	// An average over 10 seconds, like all rates of summaries.
+	PublishedPerSecond float64 `protobuf:"fixed64,5,opt,name=published_per_second,json=publishedPerSecond,proto3" json:"published_per_second,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
+}
+
+func (x *TopicSummary) Reset() {
+	*x = TopicSummary{}
+	mi := &file_quorate_v1_diagnostics_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TopicSummary) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TopicSummary) ProtoMessage() {}
+
+func (x *TopicSummary) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_diagnostics_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TopicSummary.ProtoReflect.Descriptor instead.
+func (*TopicSummary) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_diagnostics_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *TopicSummary) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *TopicSummary) GetUnavailablePartitions() uint32 {
+	if x != nil {
+		return x.UnavailablePartitions
+	}
+	return 0
+}
+
+func (x *TopicSummary) GetMessages() uint64 {
+	if x != nil {
+		return x.Messages
+	}
+	return 0
+}
+
+func (x *TopicSummary) GetBytes() uint64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
+func (x *TopicSummary) GetPublishedPerSecond() float64 {
+	if x != nil {
+		return x.PublishedPerSecond
+	}
+	return 0
+}
+
+type ListSubscriptionSummariesRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// 1 to 1,000. Default 100.
+	PageSize      uint32 `protobuf:"varint,1,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	PageToken     string `protobuf:"bytes,2,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListSubscriptionSummariesRequest) Reset() {
+	*x = ListSubscriptionSummariesRequest{}
+	mi := &file_quorate_v1_diagnostics_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListSubscriptionSummariesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListSubscriptionSummariesRequest) ProtoMessage() {}
+
+func (x *ListSubscriptionSummariesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_diagnostics_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListSubscriptionSummariesRequest.ProtoReflect.Descriptor instead.
+func (*ListSubscriptionSummariesRequest) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_diagnostics_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *ListSubscriptionSummariesRequest) GetPageSize() uint32 {
+	if x != nil {
+		return x.PageSize
+	}
+	return 0
+}
+
+func (x *ListSubscriptionSummariesRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+type ListSubscriptionSummariesResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Subscriptions []*SubscriptionSummary `protobuf:"bytes,1,rep,name=subscriptions,proto3" json:"subscriptions,omitempty"`
+	// Empty: this was the last page.
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListSubscriptionSummariesResponse) Reset() {
+	*x = ListSubscriptionSummariesResponse{}
+	mi := &file_quorate_v1_diagnostics_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListSubscriptionSummariesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListSubscriptionSummariesResponse) ProtoMessage() {}
+
+func (x *ListSubscriptionSummariesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_diagnostics_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListSubscriptionSummariesResponse.ProtoReflect.Descriptor instead.
+func (*ListSubscriptionSummariesResponse) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_diagnostics_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *ListSubscriptionSummariesResponse) GetSubscriptions() []*SubscriptionSummary {
+	if x != nil {
+		return x.Subscriptions
+	}
+	return nil
+}
+
+func (x *ListSubscriptionSummariesResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+// Sums over the partitions of a subscription whose leader answered. SubscriptionPartitionStatus describes the fields
+// of the same name.
+type SubscriptionSummary struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// Partitions that the numbers leave out.
+	UnavailablePartitions   uint32               `protobuf:"varint,2,opt,name=unavailable_partitions,json=unavailablePartitions,proto3" json:"unavailable_partitions,omitempty"`
+	BacklogMessages         uint64               `protobuf:"varint,3,opt,name=backlog_messages,json=backlogMessages,proto3" json:"backlog_messages,omitempty"`
+	OldestUnacknowledgedAge *durationpb.Duration `protobuf:"bytes,4,opt,name=oldest_unacknowledged_age,json=oldestUnacknowledgedAge,proto3" json:"oldest_unacknowledged_age,omitempty"`
+	InFlightMessages        uint64               `protobuf:"varint,5,opt,name=in_flight_messages,json=inFlightMessages,proto3" json:"in_flight_messages,omitempty"`
+	DelayedMessages         uint64               `protobuf:"varint,6,opt,name=delayed_messages,json=delayedMessages,proto3" json:"delayed_messages,omitempty"`
+	// Messages of the backlog that wait for their `deliver_at`.
+	ScheduledMessages uint64 `protobuf:"varint,7,opt,name=scheduled_messages,json=scheduledMessages,proto3" json:"scheduled_messages,omitempty"`
+	// Messages of the backlog that have a failed attempt.
+	FailingMessages   uint64 `protobuf:"varint,8,opt,name=failing_messages,json=failingMessages,proto3" json:"failing_messages,omitempty"`
+	AcknowledgedTotal uint64 `protobuf:"varint,9,opt,name=acknowledged_total,json=acknowledgedTotal,proto3" json:"acknowledged_total,omitempty"`
+	RedeliveredTotal  uint64 `protobuf:"varint,10,opt,name=redelivered_total,json=redeliveredTotal,proto3" json:"redelivered_total,omitempty"`
+	DeadLetteredTotal uint64 `protobuf:"varint,11,opt,name=dead_lettered_total,json=deadLetteredTotal,proto3" json:"dead_lettered_total,omitempty"`
+	LostTotal         uint64 `protobuf:"varint,12,opt,name=lost_total,json=lostTotal,proto3" json:"lost_total,omitempty"`
+	// The highest number of any partition.
+	Subscribers uint32 `protobuf:"varint,13,opt,name=subscribers,proto3" json:"subscribers,omitempty"`
+	// Messages are in flight, or were delivered or settled in the last minute.
+	Active                bool    `protobuf:"varint,14,opt,name=active,proto3" json:"active,omitempty"`
+	AcknowledgedPerSecond float64 `protobuf:"fixed64,15,opt,name=acknowledged_per_second,json=acknowledgedPerSecond,proto3" json:"acknowledged_per_second,omitempty"`
+	DeadLetteredPerSecond float64 `protobuf:"fixed64,16,opt,name=dead_lettered_per_second,json=deadLetteredPerSecond,proto3" json:"dead_lettered_per_second,omitempty"`
+	// For a route: messages per second, by destination topic.
+	RoutedPerSecond map[string]float64 `protobuf:"bytes,17,rep,name=routed_per_second,json=routedPerSecond,proto3" json:"routed_per_second,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"fixed64,2,opt,name=value"`
+	// The highest number of any partition. It includes workers that use Pull.
+	ConsumerCount uint32 `protobuf:"varint,18,opt,name=consumer_count,json=consumerCount,proto3" json:"consumer_count,omitempty"`
+	// Partitions whose circuit breaker is open or probing.
+	OpenBreakers  uint32 `protobuf:"varint,19,opt,name=open_breakers,json=openBreakers,proto3" json:"open_breakers,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SubscriptionSummary) Reset() {
+	*x = SubscriptionSummary{}
+	mi := &file_quorate_v1_diagnostics_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SubscriptionSummary) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SubscriptionSummary) ProtoMessage() {}
+
+func (x *SubscriptionSummary) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_diagnostics_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SubscriptionSummary.ProtoReflect.Descriptor instead.
+func (*SubscriptionSummary) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_diagnostics_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *SubscriptionSummary) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *SubscriptionSummary) GetUnavailablePartitions() uint32 {
+	if x != nil {
+		return x.UnavailablePartitions
+	}
+	return 0
+}
+
+func (x *SubscriptionSummary) GetBacklogMessages() uint64 {
+	if x != nil {
+		return x.BacklogMessages
+	}
+	return 0
+}
+
+func (x *SubscriptionSummary) GetOldestUnacknowledgedAge() *durationpb.Duration {
+	if x != nil {
+		return x.OldestUnacknowledgedAge
+	}
+	return nil
+}
+
+func (x *SubscriptionSummary) GetInFlightMessages() uint64 {
+	if x != nil {
+		return x.InFlightMessages
+	}
+	return 0
+}
+
+func (x *SubscriptionSummary) GetDelayedMessages() uint64 {
+	if x != nil {
+		return x.DelayedMessages
+	}
+	return 0
+}
+
+func (x *SubscriptionSummary) GetScheduledMessages() uint64 {
+	if x != nil {
+		return x.ScheduledMessages
+	}
+	return 0
+}
+
+func (x *SubscriptionSummary) GetFailingMessages() uint64 {
+	if x != nil {
+		return x.FailingMessages
+	}
+	return 0
+}
+
+func (x *SubscriptionSummary) GetAcknowledgedTotal() uint64 {
+	if x != nil {
+		return x.AcknowledgedTotal
+	}
+	return 0
+}
+
+func (x *SubscriptionSummary) GetRedeliveredTotal() uint64 {
+	if x != nil {
+		return x.RedeliveredTotal
+	}
+	return 0
+}
+
+func (x *SubscriptionSummary) GetDeadLetteredTotal() uint64 {
+	if x != nil {
+		return x.DeadLetteredTotal
+	}
+	return 0
+}
+
+func (x *SubscriptionSummary) GetLostTotal() uint64 {
+	if x != nil {
+		return x.LostTotal
+	}
+	return 0
+}
+
+func (x *SubscriptionSummary) GetSubscribers() uint32 {
+	if x != nil {
+		return x.Subscribers
+	}
+	return 0
+}
+
+func (x *SubscriptionSummary) GetActive() bool {
+	if x != nil {
+		return x.Active
+	}
+	return false
+}
+
+func (x *SubscriptionSummary) GetAcknowledgedPerSecond() float64 {
+	if x != nil {
+		return x.AcknowledgedPerSecond
+	}
+	return 0
+}
+
+func (x *SubscriptionSummary) GetDeadLetteredPerSecond() float64 {
+	if x != nil {
+		return x.DeadLetteredPerSecond
+	}
+	return 0
+}
+
+func (x *SubscriptionSummary) GetRoutedPerSecond() map[string]float64 {
+	if x != nil {
+		return x.RoutedPerSecond
+	}
+	return nil
+}
+
+func (x *SubscriptionSummary) GetConsumerCount() uint32 {
+	if x != nil {
+		return x.ConsumerCount
+	}
+	return 0
+}
+
+func (x *SubscriptionSummary) GetOpenBreakers() uint32 {
+	if x != nil {
+		return x.OpenBreakers
+	}
+	return 0
+}
+
+type GetHistoryRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Absent: all topics and subscriptions that the caller may see.
+	//
+	// Types that are valid to be assigned to Scope:
+	//
+	//	*GetHistoryRequest_Topic
+	//	*GetHistoryRequest_Subscription
+	Scope isGetHistoryRequest_Scope `protobuf_oneof:"scope"`
+	// How far back to go: 1 s to 1 h. Absent: 1 h.
+	Period        *durationpb.Duration `protobuf:"bytes,3,opt,name=period,proto3" json:"period,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetHistoryRequest) Reset() {
+	*x = GetHistoryRequest{}
+	mi := &file_quorate_v1_diagnostics_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetHistoryRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetHistoryRequest) ProtoMessage() {}
+
+func (x *GetHistoryRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_diagnostics_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetHistoryRequest.ProtoReflect.Descriptor instead.
+func (*GetHistoryRequest) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_diagnostics_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *GetHistoryRequest) GetScope() isGetHistoryRequest_Scope {
+	if x != nil {
+		return x.Scope
+	}
+	return nil
+}
+
+func (x *GetHistoryRequest) GetTopic() string {
+	if x != nil {
+		if x, ok := x.Scope.(*GetHistoryRequest_Topic); ok {
+			return x.Topic
+		}
+	}
+	return ""
+}
+
+func (x *GetHistoryRequest) GetSubscription() string {
+	if x != nil {
+		if x, ok := x.Scope.(*GetHistoryRequest_Subscription); ok {
+			return x.Subscription
+		}
+	}
+	return ""
+}
+
+func (x *GetHistoryRequest) GetPeriod() *durationpb.Duration {
+	if x != nil {
+		return x.Period
+	}
+	return nil
+}
+
+type isGetHistoryRequest_Scope interface {
+	isGetHistoryRequest_Scope()
+}
+
+type GetHistoryRequest_Topic struct {
+	// A topic, and those of its subscriptions that the caller may see.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3,oneof"`
+}
+
+type GetHistoryRequest_Subscription struct {
+	Subscription string `protobuf:"bytes,2,opt,name=subscription,proto3,oneof"`
+}
+
+func (*GetHistoryRequest_Topic) isGetHistoryRequest_Scope() {}
+
+func (*GetHistoryRequest_Subscription) isGetHistoryRequest_Scope() {}
+
+type GetHistoryResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One every 5 seconds, the oldest first. There are none for times that no node has a sample of.
+	Points []*HistoryPoint `protobuf:"bytes,1,rep,name=points,proto3" json:"points,omitempty"`
+	// Nodes that didn't answer. All points lack the partitions that they led.
+	MissingNodeIds []uint64 `protobuf:"varint,2,rep,packed,name=missing_node_ids,json=missingNodeIds,proto3" json:"missing_node_ids,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *GetHistoryResponse) Reset() {
+	*x = GetHistoryResponse{}
+	mi := &file_quorate_v1_diagnostics_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetHistoryResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetHistoryResponse) ProtoMessage() {}
+
+func (x *GetHistoryResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_diagnostics_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetHistoryResponse.ProtoReflect.Descriptor instead.
+func (*GetHistoryResponse) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_diagnostics_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *GetHistoryResponse) GetPoints() []*HistoryPoint {
+	if x != nil {
+		return x.Points
+	}
+	return nil
+}
+
+func (x *GetHistoryResponse) GetMissingNodeIds() []uint64 {
+	if x != nil {
+		return x.MissingNodeIds
+	}
+	return nil
+}
+
+type HistoryPoint struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The end of the 5 seconds, by the clock of the called node.
+	Time                  *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=time,proto3" json:"time,omitempty"`
+	PublishedPerSecond    float64                `protobuf:"fixed64,2,opt,name=published_per_second,json=publishedPerSecond,proto3" json:"published_per_second,omitempty"`
+	AcknowledgedPerSecond float64                `protobuf:"fixed64,3,opt,name=acknowledged_per_second,json=acknowledgedPerSecond,proto3" json:"acknowledged_per_second,omitempty"`
+	DeadLetteredPerSecond float64                `protobuf:"fixed64,4,opt,name=dead_lettered_per_second,json=deadLetteredPerSecond,proto3" json:"dead_lettered_per_second,omitempty"`
+	BacklogMessages       uint64                 `protobuf:"varint,5,opt,name=backlog_messages,json=backlogMessages,proto3" json:"backlog_messages,omitempty"`
+	InFlightMessages      uint64                 `protobuf:"varint,6,opt,name=in_flight_messages,json=inFlightMessages,proto3" json:"in_flight_messages,omitempty"`
+	// The median time from the arrival of a batch to its acknowledgement, estimated from a histogram. Absent: nothing
+	// was published, the request has a scope, or the caller lacks the permission `cluster.get`.
+	PublishP50Seconds *float64 `protobuf:"fixed64,7,opt,name=publish_p50_seconds,json=publishP50Seconds,proto3,oneof" json:"publish_p50_seconds,omitempty"`
+	// The 99th percentile of that time.
+	PublishP99Seconds *float64 `protobuf:"fixed64,8,opt,name=publish_p99_seconds,json=publishP99Seconds,proto3,oneof" json:"publish_p99_seconds,omitempty"`
+	// A node has no sample of this time: it was down, or has restarted or joined since.
+	Partial       bool `protobuf:"varint,9,opt,name=partial,proto3" json:"partial,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HistoryPoint) Reset() {
+	*x = HistoryPoint{}
+	mi := &file_quorate_v1_diagnostics_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HistoryPoint) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HistoryPoint) ProtoMessage() {}
+
+func (x *HistoryPoint) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_diagnostics_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HistoryPoint.ProtoReflect.Descriptor instead.
+func (*HistoryPoint) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_diagnostics_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *HistoryPoint) GetTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Time
+	}
+	return nil
+}
+
+func (x *HistoryPoint) GetPublishedPerSecond() float64 {
+	if x != nil {
+		return x.PublishedPerSecond
+	}
+	return 0
+}
+
+func (x *HistoryPoint) GetAcknowledgedPerSecond() float64 {
+	if x != nil {
+		return x.AcknowledgedPerSecond
+	}
+	return 0
+}
+
+func (x *HistoryPoint) GetDeadLetteredPerSecond() float64 {
+	if x != nil {
+		return x.DeadLetteredPerSecond
+	}
+	return 0
+}
+
+func (x *HistoryPoint) GetBacklogMessages() uint64 {
+	if x != nil {
+		return x.BacklogMessages
+	}
+	return 0
+}
+
+func (x *HistoryPoint) GetInFlightMessages() uint64 {
+	if x != nil {
+		return x.InFlightMessages
+	}
+	return 0
+}
+
+func (x *HistoryPoint) GetPublishP50Seconds() float64 {
+	if x != nil && x.PublishP50Seconds != nil {
+		return *x.PublishP50Seconds
+	}
+	return 0
+}
+
+func (x *HistoryPoint) GetPublishP99Seconds() float64 {
+	if x != nil && x.PublishP99Seconds != nil {
+		return *x.PublishP99Seconds
+	}
+	return 0
+}
+
+func (x *HistoryPoint) GetPartial() bool {
+	if x != nil {
+		return x.Partial
+	}
+	return false
+}
+
+type DiagnoseRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Examines only the backlog of this subscription. Empty: everything.
+	Subscription string `protobuf:"bytes,1,opt,name=subscription,proto3" json:"subscription,omitempty"`
+	// The age from which a waiting message or transaction counts as stuck: 0 to 7 days. Absent: 1 minute.
+	StuckAfter    *durationpb.Duration `protobuf:"bytes,2,opt,name=stuck_after,json=stuckAfter,proto3" json:"stuck_after,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DiagnoseRequest) Reset() {
+	*x = DiagnoseRequest{}
+	mi := &file_quorate_v1_diagnostics_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DiagnoseRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DiagnoseRequest) ProtoMessage() {}
+
+func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_diagnostics_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DiagnoseRequest.ProtoReflect.Descriptor instead.
+func (*DiagnoseRequest) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_diagnostics_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *DiagnoseRequest) GetSubscription() string {
+	if x != nil {
+		return x.Subscription
+	}
+	return ""
+}
+
+func (x *DiagnoseRequest) GetStuckAfter() *durationpb.Duration {
+	if x != nil {
+		return x.StuckAfter
+	}
+	return nil
+}
+
+type DiagnoseResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The critical ones first. At most 100 of each kind.
+	Findings []*Finding `protobuf:"bytes,1,rep,name=findings,proto3" json:"findings,omitempty"`
+	// The number of findings that were left out, by kind.
+	Omitted map[string]uint32 `protobuf:"bytes,2,rep,name=omitted,proto3" json:"omitted,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	// Nodes whose metrics or partitions couldn't be read.
+	MissingNodeIds []uint64 `protobuf:"varint,3,rep,packed,name=missing_node_ids,json=missingNodeIds,proto3" json:"missing_node_ids,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *DiagnoseResponse) Reset() {
+	*x = DiagnoseResponse{}
+	mi := &file_quorate_v1_diagnostics_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DiagnoseResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DiagnoseResponse) ProtoMessage() {}
+
+func (x *DiagnoseResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_diagnostics_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DiagnoseResponse.ProtoReflect.Descriptor instead.
+func (*DiagnoseResponse) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_diagnostics_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *DiagnoseResponse) GetFindings() []*Finding {
+	if x != nil {
+		return x.Findings
+	}
+	return nil
+}
+
+func (x *DiagnoseResponse) GetOmitted() map[string]uint32 {
+	if x != nil {
+		return x.Omitted
+	}
+	return nil
+}
+
+func (x *DiagnoseResponse) GetMissingNodeIds() []uint64 {
+	if x != nil {
+		return x.MissingNodeIds
+	}
+	return nil
+}
+
+type Finding struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The symptom that `quorate diagnose` lists it under, such as `backlog`.
+	Symptom string `protobuf:"bytes,1,opt,name=symptom,proto3" json:"symptom,omitempty"`
+	// Names the rule, such as `no_subscriber`.
+	Kind string `protobuf:"bytes,2,opt,name=kind,proto3" json:"kind,omitempty"`
+	// Messages are refused, stopped or at risk.
+	Critical bool `protobuf:"varint,3,opt,name=critical,proto3" json:"critical,omitempty"`
+	// Human-readable, like `remedy`. Commands are between backticks.
+	Cause  string `protobuf:"bytes,4,opt,name=cause,proto3" json:"cause,omitempty"`
+	Remedy string `protobuf:"bytes,5,opt,name=remedy,proto3" json:"remedy,omitempty"`
+	// Absent: the cluster.
+	//
+	// Types that are valid to be assigned to Subject:
+	//
+	//	*Finding_NodeId
+	//	*Finding_Topic
+	//	*Finding_Subscription
+	Subject       isFinding_Subject `protobuf_oneof:"subject"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Finding) Reset() {
+	*x = Finding{}
+	mi := &file_quorate_v1_diagnostics_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Finding) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Finding) ProtoMessage() {}
+
+func (x *Finding) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_diagnostics_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Finding.ProtoReflect.Descriptor instead.
+func (*Finding) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_diagnostics_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *Finding) GetSymptom() string {
+	if x != nil {
+		return x.Symptom
+	}
+	return ""
+}
+
+func (x *Finding) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *Finding) GetCritical() bool {
+	if x != nil {
+		return x.Critical
+	}
+	return false
+}
+
+func (x *Finding) GetCause() string {
+	if x != nil {
+		return x.Cause
+	}
+	return ""
+}
+
+func (x *Finding) GetRemedy() string {
+	if x != nil {
+		return x.Remedy
+	}
+	return ""
+}
+
+func (x *Finding) GetSubject() isFinding_Subject {
+	if x != nil {
+		return x.Subject
+	}
+	return nil
+}
+
+func (x *Finding) GetNodeId() uint64 {
+	if x != nil {
+		if x, ok := x.Subject.(*Finding_NodeId); ok {
+			return x.NodeId
+		}
+	}
+	return 0
+}
+
+func (x *Finding) GetTopic() string {
+	if x != nil {
+		if x, ok := x.Subject.(*Finding_Topic); ok {
+			return x.Topic
+		}
+	}
+	return ""
+}
+
+func (x *Finding) GetSubscription() string {
+	if x != nil {
+		if x, ok := x.Subject.(*Finding_Subscription); ok {
+			return x.Subscription
+		}
+	}
+	return ""
+}
+
+type isFinding_Subject interface {
+	isFinding_Subject()
+}
+
+type Finding_NodeId struct {
+	NodeId uint64 `protobuf:"varint,6,opt,name=node_id,json=nodeId,proto3,oneof"`
+}
+
+type Finding_Topic struct {
+	Topic string `protobuf:"bytes,7,opt,name=topic,proto3,oneof"`
+}
+
+type Finding_Subscription struct {
+	Subscription string `protobuf:"bytes,8,opt,name=subscription,proto3,oneof"`
+}
+
+func (*Finding_NodeId) isFinding_Subject() {}
+
+func (*Finding_Topic) isFinding_Subject() {}
+
+func (*Finding_Subscription) isFinding_Subject() {}
+
 var File_quorate_v1_diagnostics_proto protoreflect.FileDescriptor
 
 const file_quorate_v1_diagnostics_proto_rawDesc = "" +
 	"\n" +
 	"\x1cquorate/v1/diagnostics.proto\x12\n" +
-	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\",\n" +
+	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\",\n" +
 	"\x11GetMetricsRequest\x12\x17\n" +
-	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"\xf2\x01\n" +
+	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"\xae\x02\n" +
 	"\x12GetMetricsResponse\x12\x18\n" +
 	"\ametrics\x18\x01 \x01(\tR\ametrics\x12H\n" +
 	"\bsettings\x18\x02 \x03(\v2,.quorate.v1.GetMetricsResponse.SettingsEntryR\bsettings\x12\x1e\n" +
 	"\n" +
 	"processors\x18\x03 \x01(\rR\n" +
 	"processors\x12\x1b\n" +
-	"\tuptime_ms\x18\x04 \x01(\x04R\buptimeMs\x1a;\n" +
+	"\tuptime_ms\x18\x04 \x01(\x04R\buptimeMs\x12:\n" +
+	"\n" +
+	"encryption\x18\x05 \x01(\v2\x1a.quorate.v1.NodeEncryptionR\n" +
+	"encryption\x1a;\n" +
 	"\rSettingsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\x86\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x7f\n" +
+	"\x0eNodeEncryption\x12\"\n" +
+	"\rmaster_key_id\x18\x01 \x01(\tR\vmasterKeyId\x12/\n" +
+	"\x14data_keys_created_ms\x18\x02 \x03(\x04R\x11dataKeysCreatedMs\x12\x18\n" +
+	"\aproblem\x18\x03 \x01(\tR\aproblem\"W\n" +
+	"\x19ListTopicSummariesRequest\x12\x1b\n" +
+	"\tpage_size\x18\x01 \x01(\rR\bpageSize\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x02 \x01(\tR\tpageToken\"v\n" +
+	"\x1aListTopicSummariesResponse\x120\n" +
+	"\x06topics\x18\x01 \x03(\v2\x18.quorate.v1.TopicSummaryR\x06topics\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xbd\x01\n" +
+	"\fTopicSummary\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
+	"\x16unavailable_partitions\x18\x02 \x01(\rR\x15unavailablePartitions\x12\x1a\n" +
+	"\bmessages\x18\x03 \x01(\x04R\bmessages\x12\x14\n" +
+	"\x05bytes\x18\x04 \x01(\x04R\x05bytes\x120\n" +
+	"\x14published_per_second\x18\x05 \x01(\x01R\x12publishedPerSecond\"^\n" +
+	" ListSubscriptionSummariesRequest\x12\x1b\n" +
+	"\tpage_size\x18\x01 \x01(\rR\bpageSize\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x02 \x01(\tR\tpageToken\"\x92\x01\n" +
+	"!ListSubscriptionSummariesResponse\x12E\n" +
+	"\rsubscriptions\x18\x01 \x03(\v2\x1f.quorate.v1.SubscriptionSummaryR\rsubscriptions\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xdd\a\n" +
+	"\x13SubscriptionSummary\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
+	"\x16unavailable_partitions\x18\x02 \x01(\rR\x15unavailablePartitions\x12)\n" +
+	"\x10backlog_messages\x18\x03 \x01(\x04R\x0fbacklogMessages\x12U\n" +
+	"\x19oldest_unacknowledged_age\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x17oldestUnacknowledgedAge\x12,\n" +
+	"\x12in_flight_messages\x18\x05 \x01(\x04R\x10inFlightMessages\x12)\n" +
+	"\x10delayed_messages\x18\x06 \x01(\x04R\x0fdelayedMessages\x12-\n" +
+	"\x12scheduled_messages\x18\a \x01(\x04R\x11scheduledMessages\x12)\n" +
+	"\x10failing_messages\x18\b \x01(\x04R\x0ffailingMessages\x12-\n" +
+	"\x12acknowledged_total\x18\t \x01(\x04R\x11acknowledgedTotal\x12+\n" +
+	"\x11redelivered_total\x18\n" +
+	" \x01(\x04R\x10redeliveredTotal\x12.\n" +
+	"\x13dead_lettered_total\x18\v \x01(\x04R\x11deadLetteredTotal\x12\x1d\n" +
+	"\n" +
+	"lost_total\x18\f \x01(\x04R\tlostTotal\x12 \n" +
+	"\vsubscribers\x18\r \x01(\rR\vsubscribers\x12\x16\n" +
+	"\x06active\x18\x0e \x01(\bR\x06active\x126\n" +
+	"\x17acknowledged_per_second\x18\x0f \x01(\x01R\x15acknowledgedPerSecond\x127\n" +
+	"\x18dead_lettered_per_second\x18\x10 \x01(\x01R\x15deadLetteredPerSecond\x12`\n" +
+	"\x11routed_per_second\x18\x11 \x03(\v24.quorate.v1.SubscriptionSummary.RoutedPerSecondEntryR\x0froutedPerSecond\x12%\n" +
+	"\x0econsumer_count\x18\x12 \x01(\rR\rconsumerCount\x12#\n" +
+	"\ropen_breakers\x18\x13 \x01(\rR\fopenBreakers\x1aB\n" +
+	"\x14RoutedPerSecondEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x01R\x05value:\x028\x01\"\x8d\x01\n" +
+	"\x11GetHistoryRequest\x12\x16\n" +
+	"\x05topic\x18\x01 \x01(\tH\x00R\x05topic\x12$\n" +
+	"\fsubscription\x18\x02 \x01(\tH\x00R\fsubscription\x121\n" +
+	"\x06period\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x06periodB\a\n" +
+	"\x05scope\"p\n" +
+	"\x12GetHistoryResponse\x120\n" +
+	"\x06points\x18\x01 \x03(\v2\x18.quorate.v1.HistoryPointR\x06points\x12(\n" +
+	"\x10missing_node_ids\x18\x02 \x03(\x04R\x0emissingNodeIds\"\xee\x03\n" +
+	"\fHistoryPoint\x12.\n" +
+	"\x04time\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\x04time\x120\n" +
+	"\x14published_per_second\x18\x02 \x01(\x01R\x12publishedPerSecond\x126\n" +
+	"\x17acknowledged_per_second\x18\x03 \x01(\x01R\x15acknowledgedPerSecond\x127\n" +
+	"\x18dead_lettered_per_second\x18\x04 \x01(\x01R\x15deadLetteredPerSecond\x12)\n" +
+	"\x10backlog_messages\x18\x05 \x01(\x04R\x0fbacklogMessages\x12,\n" +
+	"\x12in_flight_messages\x18\x06 \x01(\x04R\x10inFlightMessages\x123\n" +
+	"\x13publish_p50_seconds\x18\a \x01(\x01H\x00R\x11publishP50Seconds\x88\x01\x01\x123\n" +
+	"\x13publish_p99_seconds\x18\b \x01(\x01H\x01R\x11publishP99Seconds\x88\x01\x01\x12\x18\n" +
+	"\apartial\x18\t \x01(\bR\apartialB\x16\n" +
+	"\x14_publish_p50_secondsB\x16\n" +
+	"\x14_publish_p99_seconds\"q\n" +
+	"\x0fDiagnoseRequest\x12\"\n" +
+	"\fsubscription\x18\x01 \x01(\tR\fsubscription\x12:\n" +
+	"\vstuck_after\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\n" +
+	"stuckAfter\"\xee\x01\n" +
+	"\x10DiagnoseResponse\x12/\n" +
+	"\bfindings\x18\x01 \x03(\v2\x13.quorate.v1.FindingR\bfindings\x12C\n" +
+	"\aomitted\x18\x02 \x03(\v2).quorate.v1.DiagnoseResponse.OmittedEntryR\aomitted\x12(\n" +
+	"\x10missing_node_ids\x18\x03 \x03(\x04R\x0emissingNodeIds\x1a:\n" +
+	"\fOmittedEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01\"\xe5\x01\n" +
+	"\aFinding\x12\x18\n" +
+	"\asymptom\x18\x01 \x01(\tR\asymptom\x12\x12\n" +
+	"\x04kind\x18\x02 \x01(\tR\x04kind\x12\x1a\n" +
+	"\bcritical\x18\x03 \x01(\bR\bcritical\x12\x14\n" +
+	"\x05cause\x18\x04 \x01(\tR\x05cause\x12\x16\n" +
+	"\x06remedy\x18\x05 \x01(\tR\x06remedy\x12\x19\n" +
+	"\anode_id\x18\x06 \x01(\x04H\x00R\x06nodeId\x12\x16\n" +
+	"\x05topic\x18\a \x01(\tH\x00R\x05topic\x12$\n" +
+	"\fsubscription\x18\b \x01(\tH\x00R\fsubscriptionB\t\n" +
+	"\asubject2\xf9\x04\n" +
 	"\x12DiagnosticsService\x12p\n" +
 	"\n" +
-	"GetMetrics\x12\x1d.quorate.v1.GetMetricsRequest\x1a\x1e.quorate.v1.GetMetricsResponse\"#\x82\xd3\xe4\x93\x02\x1d\x12\x1b/v1/nodes/{node_id}:metricsBK\n" +
+	"GetMetrics\x12\x1d.quorate.v1.GetMetricsRequest\x1a\x1e.quorate.v1.GetMetricsResponse\"#\x82\xd3\xe4\x93\x02\x1d\x12\x1b/v1/nodes/{node_id}:metrics\x12\x81\x01\n" +
+	"\x12ListTopicSummaries\x12%.quorate.v1.ListTopicSummariesRequest\x1a&.quorate.v1.ListTopicSummariesResponse\"\x1c\x82\xd3\xe4\x93\x02\x16\x12\x14/v1/topics:summaries\x12\x9d\x01\n" +
+	"\x19ListSubscriptionSummaries\x12,.quorate.v1.ListSubscriptionSummariesRequest\x1a-.quorate.v1.ListSubscriptionSummariesResponse\"#\x82\xd3\xe4\x93\x02\x1d\x12\x1b/v1/subscriptions:summaries\x12h\n" +
+	"\n" +
+	"GetHistory\x12\x1d.quorate.v1.GetHistoryRequest\x1a\x1e.quorate.v1.GetHistoryResponse\"\x1b\x82\xd3\xe4\x93\x02\x15\x12\x13/v1/cluster:history\x12c\n" +
+	"\bDiagnose\x12\x1b.quorate.v1.DiagnoseRequest\x1a\x1c.quorate.v1.DiagnoseResponse\"\x1c\x82\xd3\xe4\x93\x02\x16\x12\x14/v1/cluster:diagnoseBK\n" +
 	"\x16com.example.quorate.v1P\x01Z/example.com/quorate/sdks/go/quoratev1;quoratev1b\x06proto3"
 
 var (
@@ -171,21 +1355,57 @@ func file_quorate_v1_diagnostics_proto_rawDescGZIP() []byte {
 	return file_quorate_v1_diagnostics_proto_rawDescData
 }
 
-var file_quorate_v1_diagnostics_proto_msgTypes = make([]protoimpl.MessageInfo, 3)
+var file_quorate_v1_diagnostics_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_quorate_v1_diagnostics_proto_goTypes = []any{
-	(*GetMetricsRequest)(nil),  // 0: quorate.v1.GetMetricsRequest
-	(*GetMetricsResponse)(nil), // 1: quorate.v1.GetMetricsResponse
-	nil,                        // 2: quorate.v1.GetMetricsResponse.SettingsEntry
+	(*GetMetricsRequest)(nil),                 // 0: quorate.v1.GetMetricsRequest
+	(*GetMetricsResponse)(nil),                // 1: quorate.v1.GetMetricsResponse
+	(*NodeEncryption)(nil),                    // 2: quorate.v1.NodeEncryption
+	(*ListTopicSummariesRequest)(nil),         // 3: quorate.v1.ListTopicSummariesRequest
+	(*ListTopicSummariesResponse)(nil),        // 4: quorate.v1.ListTopicSummariesResponse
+	(*TopicSummary)(nil),                      // 5: quorate.v1.TopicSummary
+	(*ListSubscriptionSummariesRequest)(nil),  // 6: quorate.v1.ListSubscriptionSummariesRequest
+	(*ListSubscriptionSummariesResponse)(nil), // 7: quorate.v1.ListSubscriptionSummariesResponse
+	(*SubscriptionSummary)(nil),               // 8: quorate.v1.SubscriptionSummary
+	(*GetHistoryRequest)(nil),                 // 9: quorate.v1.GetHistoryRequest
+	(*GetHistoryResponse)(nil),                // 10: quorate.v1.GetHistoryResponse
+	(*HistoryPoint)(nil),                      // 11: quorate.v1.HistoryPoint
+	(*DiagnoseRequest)(nil),                   // 12: quorate.v1.DiagnoseRequest
+	(*DiagnoseResponse)(nil),                  // 13: quorate.v1.DiagnoseResponse
+	(*Finding)(nil),                           // 14: quorate.v1.Finding
+	nil,                                       // 15: quorate.v1.GetMetricsResponse.SettingsEntry
+	nil,                                       // 16: quorate.v1.SubscriptionSummary.RoutedPerSecondEntry
+	nil,                                       // 17: quorate.v1.DiagnoseResponse.OmittedEntry
+	(*durationpb.Duration)(nil),               // 18: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil),             // 19: google.protobuf.Timestamp
 }
 var file_quorate_v1_diagnostics_proto_depIdxs = []int32{
-	2, // 0: quorate.v1.GetMetricsResponse.settings:type_name -> quorate.v1.GetMetricsResponse.SettingsEntry
-	0, // 1: quorate.v1.DiagnosticsService.GetMetrics:input_type -> quorate.v1.GetMetricsRequest
-	1, // 2: quorate.v1.DiagnosticsService.GetMetrics:output_type -> quorate.v1.GetMetricsResponse
-	2, // [2:3] is the sub-list for method output_type
-	1, // [1:2] is the sub-list for method input_type
-	1, // [1:1] is the sub-list for extension type_name
-	1, // [1:1] is the sub-list for extension extendee
-	0, // [0:1] is the sub-list for field type_name
+	15, // 0: quorate.v1.GetMetricsResponse.settings:type_name -> quorate.v1.GetMetricsResponse.SettingsEntry
+	2,  // 1: quorate.v1.GetMetricsResponse.encryption:type_name -> quorate.v1.NodeEncryption
+	5,  // 2: quorate.v1.ListTopicSummariesResponse.topics:type_name -> quorate.v1.TopicSummary
+	8,  // 3: quorate.v1.ListSubscriptionSummariesResponse.subscriptions:type_name -> quorate.v1.SubscriptionSummary
+	18, // 4: quorate.v1.SubscriptionSummary.oldest_unacknowledged_age:type_name -> google.protobuf.Duration
+	16, // 5: quorate.v1.SubscriptionSummary.routed_per_second:type_name -> quorate.v1.SubscriptionSummary.RoutedPerSecondEntry
+	18, // 6: quorate.v1.GetHistoryRequest.period:type_name -> google.protobuf.Duration
+	11, // 7: quorate.v1.GetHistoryResponse.points:type_name -> quorate.v1.HistoryPoint
+	19, // 8: quorate.v1.HistoryPoint.time:type_name -> google.protobuf.Timestamp
+	18, // 9: quorate.v1.DiagnoseRequest.stuck_after:type_name -> google.protobuf.Duration
+	14, // 10: quorate.v1.DiagnoseResponse.findings:type_name -> quorate.v1.Finding
+	17, // 11: quorate.v1.DiagnoseResponse.omitted:type_name -> quorate.v1.DiagnoseResponse.OmittedEntry
+	0,  // 12: quorate.v1.DiagnosticsService.GetMetrics:input_type -> quorate.v1.GetMetricsRequest
+	3,  // 13: quorate.v1.DiagnosticsService.ListTopicSummaries:input_type -> quorate.v1.ListTopicSummariesRequest
+	6,  // 14: quorate.v1.DiagnosticsService.ListSubscriptionSummaries:input_type -> quorate.v1.ListSubscriptionSummariesRequest
+	9,  // 15: quorate.v1.DiagnosticsService.GetHistory:input_type -> quorate.v1.GetHistoryRequest
+	12, // 16: quorate.v1.DiagnosticsService.Diagnose:input_type -> quorate.v1.DiagnoseRequest
+	1,  // 17: quorate.v1.DiagnosticsService.GetMetrics:output_type -> quorate.v1.GetMetricsResponse
+	4,  // 18: quorate.v1.DiagnosticsService.ListTopicSummaries:output_type -> quorate.v1.ListTopicSummariesResponse
+	7,  // 19: quorate.v1.DiagnosticsService.ListSubscriptionSummaries:output_type -> quorate.v1.ListSubscriptionSummariesResponse
+	10, // 20: quorate.v1.DiagnosticsService.GetHistory:output_type -> quorate.v1.GetHistoryResponse
+	13, // 21: quorate.v1.DiagnosticsService.Diagnose:output_type -> quorate.v1.DiagnoseResponse
+	17, // [17:22] is the sub-list for method output_type
+	12, // [12:17] is the sub-list for method input_type
+	12, // [12:12] is the sub-list for extension type_name
+	12, // [12:12] is the sub-list for extension extendee
+	0,  // [0:12] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_diagnostics_proto_init() }
@@ -193,13 +1413,23 @@ func file_quorate_v1_diagnostics_proto_init() {
 	if File_quorate_v1_diagnostics_proto != nil {
 		return
 	}
+	file_quorate_v1_diagnostics_proto_msgTypes[9].OneofWrappers = []any{
+		(*GetHistoryRequest_Topic)(nil),
+		(*GetHistoryRequest_Subscription)(nil),
+	}
+	file_quorate_v1_diagnostics_proto_msgTypes[11].OneofWrappers = []any{}
+	file_quorate_v1_diagnostics_proto_msgTypes[14].OneofWrappers = []any{
+		(*Finding_NodeId)(nil),
+		(*Finding_Topic)(nil),
+		(*Finding_Subscription)(nil),
+	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorate_v1_diagnostics_proto_rawDesc), len(file_quorate_v1_diagnostics_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   3,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -19,17 +19,30 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	DiagnosticsService_GetMetrics_FullMethodName = "/quorate.v1.DiagnosticsService/GetMetrics"
+	DiagnosticsService_GetMetrics_FullMethodName                = "/quorate.v1.DiagnosticsService/GetMetrics"
+	DiagnosticsService_ListTopicSummaries_FullMethodName        = "/quorate.v1.DiagnosticsService/ListTopicSummaries"
+	DiagnosticsService_ListSubscriptionSummaries_FullMethodName = "/quorate.v1.DiagnosticsService/ListSubscriptionSummaries"
+	DiagnosticsService_GetHistory_FullMethodName                = "/quorate.v1.DiagnosticsService/GetHistory"
+	DiagnosticsService_Diagnose_FullMethodName                  = "/quorate.v1.DiagnosticsService/Diagnose"
 )
 
 // DiagnosticsServiceClient is the client API for DiagnosticsService service.
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// The data that `quorate diagnose` analyses.
+// Metrics, summaries, recent history and findings. These calls also work while the metadata group has no leader.
 type DiagnosticsServiceClient interface {
 	// Returns the metrics and settings of any node. The called node forwards the request.
 	GetMetrics(ctx context.Context, in *GetMetricsRequest, opts ...grpc.CallOption) (*GetMetricsResponse, error)
+	// Lists the size and rate of the topics that the caller may see. A page takes one call to each node.
+	ListTopicSummaries(ctx context.Context, in *ListTopicSummariesRequest, opts ...grpc.CallOption) (*ListTopicSummariesResponse, error)
+	// Lists the backlog and rates of the subscriptions that the caller may see. A page takes one call to each node.
+	ListSubscriptionSummaries(ctx context.Context, in *ListSubscriptionSummariesRequest, opts ...grpc.CallOption) (*ListSubscriptionSummariesResponse, error)
+	// Returns rates, backlog and latency for up to the last hour. Each node keeps its part in memory until it stops.
+	GetHistory(ctx context.Context, in *GetHistoryRequest, opts ...grpc.CallOption) (*GetHistoryResponse, error)
+	// Applies the rules of `quorate diagnose` to the last 30 to 60 seconds. Without the permission `cluster.get`, the
+	// findings cover only the topics and subscriptions that the caller may see.
+	Diagnose(ctx context.Context, in *DiagnoseRequest, opts ...grpc.CallOption) (*DiagnoseResponse, error)
 }
 
 type diagnosticsServiceClient struct {
@@ -50,14 +63,63 @@ func (c *diagnosticsServiceClient) GetMetrics(ctx context.Context, in *GetMetric
 	return out, nil
 }
 
+func (c *diagnosticsServiceClient) ListTopicSummaries(ctx context.Context, in *ListTopicSummariesRequest, opts ...grpc.CallOption) (*ListTopicSummariesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListTopicSummariesResponse)
+	err := c.cc.Invoke(ctx, DiagnosticsService_ListTopicSummaries_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *diagnosticsServiceClient) ListSubscriptionSummaries(ctx context.Context, in *ListSubscriptionSummariesRequest, opts ...grpc.CallOption) (*ListSubscriptionSummariesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListSubscriptionSummariesResponse)
+	err := c.cc.Invoke(ctx, DiagnosticsService_ListSubscriptionSummaries_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *diagnosticsServiceClient) GetHistory(ctx context.Context, in *GetHistoryRequest, opts ...grpc.CallOption) (*GetHistoryResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetHistoryResponse)
+	err := c.cc.Invoke(ctx, DiagnosticsService_GetHistory_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *diagnosticsServiceClient) Diagnose(ctx context.Context, in *DiagnoseRequest, opts ...grpc.CallOption) (*DiagnoseResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DiagnoseResponse)
+	err := c.cc.Invoke(ctx, DiagnosticsService_Diagnose_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // DiagnosticsServiceServer is the server API for DiagnosticsService service.
 // All implementations must embed UnimplementedDiagnosticsServiceServer
 // for forward compatibility.
 //
-// The data that `quorate diagnose` analyses.
+// Metrics, summaries, recent history and findings. These calls also work while the metadata group has no leader.
 type DiagnosticsServiceServer interface {
 	// Returns the metrics and settings of any node. The called node forwards the request.
 	GetMetrics(context.Context, *GetMetricsRequest) (*GetMetricsResponse, error)
+	// Lists the size and rate of the topics that the caller may see. A page takes one call to each node.
+	ListTopicSummaries(context.Context, *ListTopicSummariesRequest) (*ListTopicSummariesResponse, error)
+	// Lists the backlog and rates of the subscriptions that the caller may see. A page takes one call to each node.
+	ListSubscriptionSummaries(context.Context, *ListSubscriptionSummariesRequest) (*ListSubscriptionSummariesResponse, error)
+	// Returns rates, backlog and latency for up to the last hour. Each node keeps its part in memory until it stops.
+	GetHistory(context.Context, *GetHistoryRequest) (*GetHistoryResponse, error)
+	// Applies the rules of `quorate diagnose` to the last 30 to 60 seconds. Without the permission `cluster.get`, the
+	// findings cover only the topics and subscriptions that the caller may see.
+	Diagnose(context.Context, *DiagnoseRequest) (*DiagnoseResponse, error)
 	mustEmbedUnimplementedDiagnosticsServiceServer()
 }
 
@@ -70,6 +132,18 @@ type UnimplementedDiagnosticsServiceServer struct{}
 
 func (UnimplementedDiagnosticsServiceServer) GetMetrics(context.Context, *GetMetricsRequest) (*GetMetricsResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method GetMetrics not implemented")
+}
+func (UnimplementedDiagnosticsServiceServer) ListTopicSummaries(context.Context, *ListTopicSummariesRequest) (*ListTopicSummariesResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method ListTopicSummaries not implemented")
+}
+func (UnimplementedDiagnosticsServiceServer) ListSubscriptionSummaries(context.Context, *ListSubscriptionSummariesRequest) (*ListSubscriptionSummariesResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method ListSubscriptionSummaries not implemented")
+}
+func (UnimplementedDiagnosticsServiceServer) GetHistory(context.Context, *GetHistoryRequest) (*GetHistoryResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method GetHistory not implemented")
+}
+func (UnimplementedDiagnosticsServiceServer) Diagnose(context.Context, *DiagnoseRequest) (*DiagnoseResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method Diagnose not implemented")
 }
 func (UnimplementedDiagnosticsServiceServer) mustEmbedUnimplementedDiagnosticsServiceServer() {}
 func (UnimplementedDiagnosticsServiceServer) testEmbeddedByValue()                            {}
@@ -110,6 +184,78 @@ func _DiagnosticsService_GetMetrics_Handler(srv interface{}, ctx context.Context
 	return interceptor(ctx, in, info, handler)
 }
 
+func _DiagnosticsService_ListTopicSummaries_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListTopicSummariesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(DiagnosticsServiceServer).ListTopicSummaries(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: DiagnosticsService_ListTopicSummaries_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(DiagnosticsServiceServer).ListTopicSummaries(ctx, req.(*ListTopicSummariesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _DiagnosticsService_ListSubscriptionSummaries_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListSubscriptionSummariesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(DiagnosticsServiceServer).ListSubscriptionSummaries(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: DiagnosticsService_ListSubscriptionSummaries_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(DiagnosticsServiceServer).ListSubscriptionSummaries(ctx, req.(*ListSubscriptionSummariesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _DiagnosticsService_GetHistory_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetHistoryRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(DiagnosticsServiceServer).GetHistory(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: DiagnosticsService_GetHistory_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(DiagnosticsServiceServer).GetHistory(ctx, req.(*GetHistoryRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _DiagnosticsService_Diagnose_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DiagnoseRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(DiagnosticsServiceServer).Diagnose(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: DiagnosticsService_Diagnose_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(DiagnosticsServiceServer).Diagnose(ctx, req.(*DiagnoseRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // DiagnosticsService_ServiceDesc is the grpc.ServiceDesc for DiagnosticsService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -120,6 +266,22 @@ var DiagnosticsService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetMetrics",
 			Handler:    _DiagnosticsService_GetMetrics_Handler,
+		},
+		{
+			MethodName: "ListTopicSummaries",
+			Handler:    _DiagnosticsService_ListTopicSummaries_Handler,
+		},
+		{
+			MethodName: "ListSubscriptionSummaries",
+			Handler:    _DiagnosticsService_ListSubscriptionSummaries_Handler,
+		},
+		{
+			MethodName: "GetHistory",
+			Handler:    _DiagnosticsService_GetHistory_Handler,
+		},
+		{
+			MethodName: "Diagnose",
+			Handler:    _DiagnosticsService_Diagnose_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -136,7 +136,10 @@ type ReceivedMessage struct {
 	// Position in the partition; strictly increasing, never reused.
 	Offset uint64 `protobuf:"varint,5,opt,name=offset,proto3" json:"offset,omitempty"`
 	// When the producer's batch was made, by the producer's clock.
-	PublishTime   *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=publish_time,json=publishTime,proto3" json:"publish_time,omitempty"`
+	PublishTime *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=publish_time,json=publishTime,proto3" json:"publish_time,omitempty"`
+	// The authenticated caller that published the message, such as `key:billing`. Set by the broker, and kept by routes,
+	// dead letters, backups and mirrors. Empty in an open cluster.
+	PublisherId   string `protobuf:"bytes,7,opt,name=publisher_id,json=publisherId,proto3" json:"publisher_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -213,6 +216,13 @@ func (x *ReceivedMessage) GetPublishTime() *timestamppb.Timestamp {
 	return nil
 }
 
+func (x *ReceivedMessage) GetPublisherId() string {
+	if x != nil {
+		return x.PublisherId
+	}
+	return ""
+}
+
 var File_quorate_v1_message_proto protoreflect.FileDescriptor
 
 const file_quorate_v1_message_proto_rawDesc = "" +
@@ -233,7 +243,7 @@ const file_quorate_v1_message_proto_rawDesc = "" +
 	"\x0fAttributesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x13\n" +
-	"\x11_deduplication_id\"\xea\x01\n" +
+	"\x11_deduplication_id\"\x8d\x02\n" +
 	"\x0fReceivedMessage\x12-\n" +
 	"\amessage\x18\x01 \x01(\v2\x13.quorate.v1.MessageR\amessage\x12\x1d\n" +
 	"\n" +
@@ -241,7 +251,8 @@ const file_quorate_v1_message_proto_rawDesc = "" +
 	"\x05topic\x18\x03 \x01(\tR\x05topic\x12\x1c\n" +
 	"\tpartition\x18\x04 \x01(\rR\tpartition\x12\x16\n" +
 	"\x06offset\x18\x05 \x01(\x04R\x06offset\x12=\n" +
-	"\fpublish_time\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\vpublishTimeBK\n" +
+	"\fpublish_time\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\vpublishTime\x12!\n" +
+	"\fpublisher_id\x18\a \x01(\tR\vpublisherIdBK\n" +
 	"\x16com.example.quorate.v1P\x01Z/example.com/quorate/sdks/go/quoratev1;quoratev1b\x06proto3"
 
 var (

@@ -279,7 +279,12 @@ type SubscriptionTrace struct {
 	Detail string `protobuf:"bytes,3,opt,name=detail,proto3" json:"detail,omitempty"`
 	// `delivered`, `returned`, `acknowledged`, `dead_lettered`, `expired`, `skipped`, `failed`, `seeked`, or `settled`
 	// where the log doesn't say how. The newest 100 at most.
-	Events        []*TraceEvent `protobuf:"bytes,4,rep,name=events,proto3" json:"events,omitempty"`
+	Events []*TraceEvent `protobuf:"bytes,4,rep,name=events,proto3" json:"events,omitempty"`
+	// The messages that were made of this one, in topics that the caller may read. At most 20. Trace their ids to follow
+	// the message further.
+	Copies []*TraceCopy `protobuf:"bytes,5,rep,name=copies,proto3" json:"copies,omitempty"`
+	// Further copies beyond that limit.
+	OmittedCopies uint64 `protobuf:"varint,6,opt,name=omitted_copies,json=omittedCopies,proto3" json:"omitted_copies,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -342,6 +347,90 @@ func (x *SubscriptionTrace) GetEvents() []*TraceEvent {
 	return nil
 }
 
+func (x *SubscriptionTrace) GetCopies() []*TraceCopy {
+	if x != nil {
+		return x.Copies
+	}
+	return nil
+}
+
+func (x *SubscriptionTrace) GetOmittedCopies() uint64 {
+	if x != nil {
+		return x.OmittedCopies
+	}
+	return 0
+}
+
+type TraceCopy struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// `route`, `transaction` or `dead_letter`.
+	Kind      string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
+	Topic     string `protobuf:"bytes,2,opt,name=topic,proto3" json:"topic,omitempty"`
+	Partition uint32 `protobuf:"varint,3,opt,name=partition,proto3" json:"partition,omitempty"`
+	// Empty if the copy wasn't found: it hasn't arrived yet, it was removed, or the search ran out of time.
+	MessageId     string `protobuf:"bytes,4,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TraceCopy) Reset() {
+	*x = TraceCopy{}
+	mi := &file_quorate_v1_messages_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TraceCopy) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TraceCopy) ProtoMessage() {}
+
+func (x *TraceCopy) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_messages_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TraceCopy.ProtoReflect.Descriptor instead.
+func (*TraceCopy) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *TraceCopy) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *TraceCopy) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *TraceCopy) GetPartition() uint32 {
+	if x != nil {
+		return x.Partition
+	}
+	return 0
+}
+
+func (x *TraceCopy) GetMessageId() string {
+	if x != nil {
+		return x.MessageId
+	}
+	return ""
+}
+
 type TraceEvent struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Kind  string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
@@ -355,7 +444,7 @@ type TraceEvent struct {
 
 func (x *TraceEvent) Reset() {
 	*x = TraceEvent{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[5]
+	mi := &file_quorate_v1_messages_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -367,7 +456,7 @@ func (x *TraceEvent) String() string {
 func (*TraceEvent) ProtoMessage() {}
 
 func (x *TraceEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[5]
+	mi := &file_quorate_v1_messages_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -380,7 +469,7 @@ func (x *TraceEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceEvent.ProtoReflect.Descriptor instead.
 func (*TraceEvent) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{5}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *TraceEvent) GetKind() string {
@@ -431,7 +520,7 @@ type ListMessagesRequest struct {
 
 func (x *ListMessagesRequest) Reset() {
 	*x = ListMessagesRequest{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[6]
+	mi := &file_quorate_v1_messages_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -443,7 +532,7 @@ func (x *ListMessagesRequest) String() string {
 func (*ListMessagesRequest) ProtoMessage() {}
 
 func (x *ListMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[6]
+	mi := &file_quorate_v1_messages_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -456,7 +545,7 @@ func (x *ListMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMessagesRequest.ProtoReflect.Descriptor instead.
 func (*ListMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{6}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ListMessagesRequest) GetTopic() string {
@@ -533,7 +622,7 @@ type ListMessagesResponse struct {
 
 func (x *ListMessagesResponse) Reset() {
 	*x = ListMessagesResponse{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[7]
+	mi := &file_quorate_v1_messages_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -545,7 +634,7 @@ func (x *ListMessagesResponse) String() string {
 func (*ListMessagesResponse) ProtoMessage() {}
 
 func (x *ListMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[7]
+	mi := &file_quorate_v1_messages_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -558,7 +647,7 @@ func (x *ListMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMessagesResponse.ProtoReflect.Descriptor instead.
 func (*ListMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{7}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ListMessagesResponse) GetMessages() []*ReceivedMessage {
@@ -586,7 +675,7 @@ type DeleteMessagesRequest struct {
 
 func (x *DeleteMessagesRequest) Reset() {
 	*x = DeleteMessagesRequest{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[8]
+	mi := &file_quorate_v1_messages_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -598,7 +687,7 @@ func (x *DeleteMessagesRequest) String() string {
 func (*DeleteMessagesRequest) ProtoMessage() {}
 
 func (x *DeleteMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[8]
+	mi := &file_quorate_v1_messages_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -611,7 +700,7 @@ func (x *DeleteMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteMessagesRequest.ProtoReflect.Descriptor instead.
 func (*DeleteMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{8}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *DeleteMessagesRequest) GetMessageIds() []string {
@@ -633,7 +722,7 @@ type DeleteMessagesResponse struct {
 
 func (x *DeleteMessagesResponse) Reset() {
 	*x = DeleteMessagesResponse{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[9]
+	mi := &file_quorate_v1_messages_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -645,7 +734,7 @@ func (x *DeleteMessagesResponse) String() string {
 func (*DeleteMessagesResponse) ProtoMessage() {}
 
 func (x *DeleteMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[9]
+	mi := &file_quorate_v1_messages_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -658,7 +747,7 @@ func (x *DeleteMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteMessagesResponse.ProtoReflect.Descriptor instead.
 func (*DeleteMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{9}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *DeleteMessagesResponse) GetDeleted() uint64 {
@@ -688,7 +777,7 @@ type PurgeMessagesRequest struct {
 
 func (x *PurgeMessagesRequest) Reset() {
 	*x = PurgeMessagesRequest{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[10]
+	mi := &file_quorate_v1_messages_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -700,7 +789,7 @@ func (x *PurgeMessagesRequest) String() string {
 func (*PurgeMessagesRequest) ProtoMessage() {}
 
 func (x *PurgeMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[10]
+	mi := &file_quorate_v1_messages_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -713,7 +802,7 @@ func (x *PurgeMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeMessagesRequest.ProtoReflect.Descriptor instead.
 func (*PurgeMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{10}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *PurgeMessagesRequest) GetTopic() string {
@@ -747,7 +836,7 @@ type PurgeMessagesResponse struct {
 
 func (x *PurgeMessagesResponse) Reset() {
 	*x = PurgeMessagesResponse{}
-	mi := &file_quorate_v1_messages_proto_msgTypes[11]
+	mi := &file_quorate_v1_messages_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -759,7 +848,7 @@ func (x *PurgeMessagesResponse) String() string {
 func (*PurgeMessagesResponse) ProtoMessage() {}
 
 func (x *PurgeMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_messages_proto_msgTypes[11]
+	mi := &file_quorate_v1_messages_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -772,7 +861,7 @@ func (x *PurgeMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeMessagesResponse.ProtoReflect.Descriptor instead.
 func (*PurgeMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{11}
+	return file_quorate_v1_messages_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *PurgeMessagesResponse) GetDeleted() uint64 {
@@ -805,12 +894,20 @@ const file_quorate_v1_messages_proto_rawDesc = "" +
 	"\fordering_key\x18\x05 \x01(\tR\vorderingKey\x12.\n" +
 	"\x06events\x18\x06 \x03(\v2\x16.quorate.v1.TraceEventR\x06events\x12C\n" +
 	"\rsubscriptions\x18\a \x03(\v2\x1d.quorate.v1.SubscriptionTraceR\rsubscriptions\x12-\n" +
-	"\x12unsearched_entries\x18\b \x01(\x04R\x11unsearchedEntries\"\x95\x01\n" +
+	"\x12unsearched_entries\x18\b \x01(\x04R\x11unsearchedEntries\"\xeb\x01\n" +
 	"\x11SubscriptionTrace\x12\"\n" +
 	"\fsubscription\x18\x01 \x01(\tR\fsubscription\x12\x14\n" +
 	"\x05state\x18\x02 \x01(\tR\x05state\x12\x16\n" +
 	"\x06detail\x18\x03 \x01(\tR\x06detail\x12.\n" +
-	"\x06events\x18\x04 \x03(\v2\x16.quorate.v1.TraceEventR\x06events\"h\n" +
+	"\x06events\x18\x04 \x03(\v2\x16.quorate.v1.TraceEventR\x06events\x12-\n" +
+	"\x06copies\x18\x05 \x03(\v2\x15.quorate.v1.TraceCopyR\x06copies\x12%\n" +
+	"\x0eomitted_copies\x18\x06 \x01(\x04R\romittedCopies\"r\n" +
+	"\tTraceCopy\x12\x12\n" +
+	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x14\n" +
+	"\x05topic\x18\x02 \x01(\tR\x05topic\x12\x1c\n" +
+	"\tpartition\x18\x03 \x01(\rR\tpartition\x12\x1d\n" +
+	"\n" +
+	"message_id\x18\x04 \x01(\tR\tmessageId\"h\n" +
 	"\n" +
 	"TraceEvent\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12.\n" +
@@ -867,53 +964,55 @@ func file_quorate_v1_messages_proto_rawDescGZIP() []byte {
 	return file_quorate_v1_messages_proto_rawDescData
 }
 
-var file_quorate_v1_messages_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
+var file_quorate_v1_messages_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
 var file_quorate_v1_messages_proto_goTypes = []any{
 	(*GetMessageRequest)(nil),      // 0: quorate.v1.GetMessageRequest
 	(*GetMessageResponse)(nil),     // 1: quorate.v1.GetMessageResponse
 	(*TraceMessageRequest)(nil),    // 2: quorate.v1.TraceMessageRequest
 	(*TraceMessageResponse)(nil),   // 3: quorate.v1.TraceMessageResponse
 	(*SubscriptionTrace)(nil),      // 4: quorate.v1.SubscriptionTrace
-	(*TraceEvent)(nil),             // 5: quorate.v1.TraceEvent
-	(*ListMessagesRequest)(nil),    // 6: quorate.v1.ListMessagesRequest
-	(*ListMessagesResponse)(nil),   // 7: quorate.v1.ListMessagesResponse
-	(*DeleteMessagesRequest)(nil),  // 8: quorate.v1.DeleteMessagesRequest
-	(*DeleteMessagesResponse)(nil), // 9: quorate.v1.DeleteMessagesResponse
-	(*PurgeMessagesRequest)(nil),   // 10: quorate.v1.PurgeMessagesRequest
-	(*PurgeMessagesResponse)(nil),  // 11: quorate.v1.PurgeMessagesResponse
-	(*ReceivedMessage)(nil),        // 12: quorate.v1.ReceivedMessage
-	(*durationpb.Duration)(nil),    // 13: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil),  // 14: google.protobuf.Timestamp
-	(*Position)(nil),               // 15: quorate.v1.Position
-	(*PartitionPosition)(nil),      // 16: quorate.v1.PartitionPosition
+	(*TraceCopy)(nil),              // 5: quorate.v1.TraceCopy
+	(*TraceEvent)(nil),             // 6: quorate.v1.TraceEvent
+	(*ListMessagesRequest)(nil),    // 7: quorate.v1.ListMessagesRequest
+	(*ListMessagesResponse)(nil),   // 8: quorate.v1.ListMessagesResponse
+	(*DeleteMessagesRequest)(nil),  // 9: quorate.v1.DeleteMessagesRequest
+	(*DeleteMessagesResponse)(nil), // 10: quorate.v1.DeleteMessagesResponse
+	(*PurgeMessagesRequest)(nil),   // 11: quorate.v1.PurgeMessagesRequest
+	(*PurgeMessagesResponse)(nil),  // 12: quorate.v1.PurgeMessagesResponse
+	(*ReceivedMessage)(nil),        // 13: quorate.v1.ReceivedMessage
+	(*durationpb.Duration)(nil),    // 14: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil),  // 15: google.protobuf.Timestamp
+	(*Position)(nil),               // 16: quorate.v1.Position
+	(*PartitionPosition)(nil),      // 17: quorate.v1.PartitionPosition
 }
 var file_quorate_v1_messages_proto_depIdxs = []int32{
-	12, // 0: quorate.v1.GetMessageResponse.message:type_name -> quorate.v1.ReceivedMessage
-	13, // 1: quorate.v1.TraceMessageRequest.search:type_name -> google.protobuf.Duration
-	5,  // 2: quorate.v1.TraceMessageResponse.events:type_name -> quorate.v1.TraceEvent
+	13, // 0: quorate.v1.GetMessageResponse.message:type_name -> quorate.v1.ReceivedMessage
+	14, // 1: quorate.v1.TraceMessageRequest.search:type_name -> google.protobuf.Duration
+	6,  // 2: quorate.v1.TraceMessageResponse.events:type_name -> quorate.v1.TraceEvent
 	4,  // 3: quorate.v1.TraceMessageResponse.subscriptions:type_name -> quorate.v1.SubscriptionTrace
-	5,  // 4: quorate.v1.SubscriptionTrace.events:type_name -> quorate.v1.TraceEvent
-	14, // 5: quorate.v1.TraceEvent.time:type_name -> google.protobuf.Timestamp
-	15, // 6: quorate.v1.ListMessagesRequest.start:type_name -> quorate.v1.Position
-	14, // 7: quorate.v1.ListMessagesRequest.end_time:type_name -> google.protobuf.Timestamp
-	12, // 8: quorate.v1.ListMessagesResponse.messages:type_name -> quorate.v1.ReceivedMessage
-	15, // 9: quorate.v1.PurgeMessagesRequest.before:type_name -> quorate.v1.Position
-	16, // 10: quorate.v1.PurgeMessagesRequest.partitions:type_name -> quorate.v1.PartitionPosition
-	0,  // 11: quorate.v1.MessageService.GetMessage:input_type -> quorate.v1.GetMessageRequest
-	2,  // 12: quorate.v1.MessageService.TraceMessage:input_type -> quorate.v1.TraceMessageRequest
-	6,  // 13: quorate.v1.MessageService.ListMessages:input_type -> quorate.v1.ListMessagesRequest
-	8,  // 14: quorate.v1.MessageService.DeleteMessages:input_type -> quorate.v1.DeleteMessagesRequest
-	10, // 15: quorate.v1.MessageService.PurgeMessages:input_type -> quorate.v1.PurgeMessagesRequest
-	1,  // 16: quorate.v1.MessageService.GetMessage:output_type -> quorate.v1.GetMessageResponse
-	3,  // 17: quorate.v1.MessageService.TraceMessage:output_type -> quorate.v1.TraceMessageResponse
-	7,  // 18: quorate.v1.MessageService.ListMessages:output_type -> quorate.v1.ListMessagesResponse
-	9,  // 19: quorate.v1.MessageService.DeleteMessages:output_type -> quorate.v1.DeleteMessagesResponse
-	11, // 20: quorate.v1.MessageService.PurgeMessages:output_type -> quorate.v1.PurgeMessagesResponse
-	16, // [16:21] is the sub-list for method output_type
-	11, // [11:16] is the sub-list for method input_type
-	11, // [11:11] is the sub-list for extension type_name
-	11, // [11:11] is the sub-list for extension extendee
-	0,  // [0:11] is the sub-list for field type_name
+	6,  // 4: quorate.v1.SubscriptionTrace.events:type_name -> quorate.v1.TraceEvent
+	5,  // 5: quorate.v1.SubscriptionTrace.copies:type_name -> quorate.v1.TraceCopy
+	15, // 6: quorate.v1.TraceEvent.time:type_name -> google.protobuf.Timestamp
+	16, // 7: quorate.v1.ListMessagesRequest.start:type_name -> quorate.v1.Position
+	15, // 8: quorate.v1.ListMessagesRequest.end_time:type_name -> google.protobuf.Timestamp
+	13, // 9: quorate.v1.ListMessagesResponse.messages:type_name -> quorate.v1.ReceivedMessage
+	16, // 10: quorate.v1.PurgeMessagesRequest.before:type_name -> quorate.v1.Position
+	17, // 11: quorate.v1.PurgeMessagesRequest.partitions:type_name -> quorate.v1.PartitionPosition
+	0,  // 12: quorate.v1.MessageService.GetMessage:input_type -> quorate.v1.GetMessageRequest
+	2,  // 13: quorate.v1.MessageService.TraceMessage:input_type -> quorate.v1.TraceMessageRequest
+	7,  // 14: quorate.v1.MessageService.ListMessages:input_type -> quorate.v1.ListMessagesRequest
+	9,  // 15: quorate.v1.MessageService.DeleteMessages:input_type -> quorate.v1.DeleteMessagesRequest
+	11, // 16: quorate.v1.MessageService.PurgeMessages:input_type -> quorate.v1.PurgeMessagesRequest
+	1,  // 17: quorate.v1.MessageService.GetMessage:output_type -> quorate.v1.GetMessageResponse
+	3,  // 18: quorate.v1.MessageService.TraceMessage:output_type -> quorate.v1.TraceMessageResponse
+	8,  // 19: quorate.v1.MessageService.ListMessages:output_type -> quorate.v1.ListMessagesResponse
+	10, // 20: quorate.v1.MessageService.DeleteMessages:output_type -> quorate.v1.DeleteMessagesResponse
+	12, // 21: quorate.v1.MessageService.PurgeMessages:output_type -> quorate.v1.PurgeMessagesResponse
+	17, // [17:22] is the sub-list for method output_type
+	12, // [12:17] is the sub-list for method input_type
+	12, // [12:12] is the sub-list for extension type_name
+	12, // [12:12] is the sub-list for extension extendee
+	0,  // [0:12] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_messages_proto_init() }
@@ -929,7 +1028,7 @@ func file_quorate_v1_messages_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorate_v1_messages_proto_rawDesc), len(file_quorate_v1_messages_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   12,
+			NumMessages:   13,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -696,11 +696,13 @@ func (x *ReadResponse_Messages) GetMessages() []*ReceivedMessage {
 }
 
 type ReadResponse_Batch struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	TopicId       uint64                 `protobuf:"varint,1,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
-	Partition     uint32                 `protobuf:"varint,2,opt,name=partition,proto3" json:"partition,omitempty"`
-	BaseOffset    uint64                 `protobuf:"varint,3,opt,name=base_offset,json=baseOffset,proto3" json:"base_offset,omitempty"`
-	Batch         []byte                 `protobuf:"bytes,4,opt,name=batch,proto3" json:"batch,omitempty"`
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	TopicId    uint64                 `protobuf:"varint,1,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
+	Partition  uint32                 `protobuf:"varint,2,opt,name=partition,proto3" json:"partition,omitempty"`
+	BaseOffset uint64                 `protobuf:"varint,3,opt,name=base_offset,json=baseOffset,proto3" json:"base_offset,omitempty"`
+	Batch      []byte                 `protobuf:"bytes,4,opt,name=batch,proto3" json:"batch,omitempty"`
+	// The `publisher_id` of each record, as in docs/internals/record-batch.md. Empty if none has one.
+	Publishers    []byte `protobuf:"bytes,5,opt,name=publishers,proto3" json:"publishers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -759,6 +761,13 @@ func (x *ReadResponse_Batch) GetBaseOffset() uint64 {
 func (x *ReadResponse_Batch) GetBatch() []byte {
 	if x != nil {
 		return x.Batch
+	}
+	return nil
+}
+
+func (x *ReadResponse_Batch) GetPublishers() []byte {
+	if x != nil {
+		return x.Publishers
 	}
 	return nil
 }
@@ -965,7 +974,7 @@ const file_quorate_v1_reader_proto_rawDesc = "" +
 	"\bEarliest\x1a\b\n" +
 	"\x06LatestB\n" +
 	"\n" +
-	"\bposition\"\x84\b\n" +
+	"\bposition\"\xa5\b\n" +
 	"\fReadResponse\x12?\n" +
 	"\bmessages\x18\x01 \x01(\v2!.quorate.v1.ReadResponse.MessagesH\x00R\bmessages\x126\n" +
 	"\x05batch\x18\x02 \x01(\v2\x1e.quorate.v1.ReadResponse.BatchH\x00R\x05batch\x12;\n" +
@@ -979,13 +988,16 @@ const file_quorate_v1_reader_proto_rawDesc = "" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1aC\n" +
 	"\bMessages\x127\n" +
-	"\bmessages\x18\x01 \x03(\v2\x1b.quorate.v1.ReceivedMessageR\bmessages\x1aw\n" +
+	"\bmessages\x18\x01 \x03(\v2\x1b.quorate.v1.ReceivedMessageR\bmessages\x1a\x97\x01\n" +
 	"\x05Batch\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\x04R\atopicId\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12\x1f\n" +
 	"\vbase_offset\x18\x03 \x01(\x04R\n" +
 	"baseOffset\x12\x14\n" +
-	"\x05batch\x18\x04 \x01(\fR\x05batch\x1ag\n" +
+	"\x05batch\x18\x04 \x01(\fR\x05batch\x12\x1e\n" +
+	"\n" +
+	"publishers\x18\x05 \x01(\fR\n" +
+	"publishers\x1ag\n" +
 	"\aDeleted\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x1f\n" +
 	"\vbase_offset\x18\x02 \x01(\x04R\n" +

@@ -146,6 +146,186 @@ func (x *SendRequestResponse) GetNodeId() uint64 {
 	return 0
 }
 
+type BatchSendRequestsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// 1 to 100.
+	Requests      []*SendRequestRequest `protobuf:"bytes,1,rep,name=requests,proto3" json:"requests,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BatchSendRequestsRequest) Reset() {
+	*x = BatchSendRequestsRequest{}
+	mi := &file_quorate_v1_request_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BatchSendRequestsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BatchSendRequestsRequest) ProtoMessage() {}
+
+func (x *BatchSendRequestsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_request_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BatchSendRequestsRequest.ProtoReflect.Descriptor instead.
+func (*BatchSendRequestsRequest) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_request_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *BatchSendRequestsRequest) GetRequests() []*SendRequestRequest {
+	if x != nil {
+		return x.Requests
+	}
+	return nil
+}
+
+type BatchSendRequestsResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Results       []*RequestResult       `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BatchSendRequestsResponse) Reset() {
+	*x = BatchSendRequestsResponse{}
+	mi := &file_quorate_v1_request_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BatchSendRequestsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BatchSendRequestsResponse) ProtoMessage() {}
+
+func (x *BatchSendRequestsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_request_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BatchSendRequestsResponse.ProtoReflect.Descriptor instead.
+func (*BatchSendRequestsResponse) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_request_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *BatchSendRequestsResponse) GetResults() []*RequestResult {
+	if x != nil {
+		return x.Results
+	}
+	return nil
+}
+
+type RequestResult struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The position of the request in the batch, from 0.
+	Index uint32 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
+	// Types that are valid to be assigned to Outcome:
+	//
+	//	*RequestResult_Reply
+	//	*RequestResult_Error
+	Outcome       isRequestResult_Outcome `protobuf_oneof:"outcome"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RequestResult) Reset() {
+	*x = RequestResult{}
+	mi := &file_quorate_v1_request_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RequestResult) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RequestResult) ProtoMessage() {}
+
+func (x *RequestResult) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_request_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RequestResult.ProtoReflect.Descriptor instead.
+func (*RequestResult) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_request_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *RequestResult) GetIndex() uint32 {
+	if x != nil {
+		return x.Index
+	}
+	return 0
+}
+
+func (x *RequestResult) GetOutcome() isRequestResult_Outcome {
+	if x != nil {
+		return x.Outcome
+	}
+	return nil
+}
+
+func (x *RequestResult) GetReply() *SendRequestResponse {
+	if x != nil {
+		if x, ok := x.Outcome.(*RequestResult_Reply); ok {
+			return x.Reply
+		}
+	}
+	return nil
+}
+
+func (x *RequestResult) GetError() *PublishError {
+	if x != nil {
+		if x, ok := x.Outcome.(*RequestResult_Error); ok {
+			return x.Error
+		}
+	}
+	return nil
+}
+
+type isRequestResult_Outcome interface {
+	isRequestResult_Outcome()
+}
+
+type RequestResult_Reply struct {
+	Reply *SendRequestResponse `protobuf:"bytes,2,opt,name=reply,proto3,oneof"`
+}
+
+type RequestResult_Error struct {
+	Error *PublishError `protobuf:"bytes,3,opt,name=error,proto3,oneof"`
+}
+
+func (*RequestResult_Reply) isRequestResult_Outcome() {}
+
+func (*RequestResult_Error) isRequestResult_Outcome() {}
+
 type GatherRepliesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// As in SendRequestRequest.
@@ -162,7 +342,7 @@ type GatherRepliesRequest struct {
 
 func (x *GatherRepliesRequest) Reset() {
 	*x = GatherRepliesRequest{}
-	mi := &file_quorate_v1_request_proto_msgTypes[2]
+	mi := &file_quorate_v1_request_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -174,7 +354,7 @@ func (x *GatherRepliesRequest) String() string {
 func (*GatherRepliesRequest) ProtoMessage() {}
 
 func (x *GatherRepliesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_request_proto_msgTypes[2]
+	mi := &file_quorate_v1_request_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -187,7 +367,7 @@ func (x *GatherRepliesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GatherRepliesRequest.ProtoReflect.Descriptor instead.
 func (*GatherRepliesRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_request_proto_rawDescGZIP(), []int{2}
+	return file_quorate_v1_request_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *GatherRepliesRequest) GetName() string {
@@ -240,7 +420,7 @@ type GatherRepliesResponse struct {
 
 func (x *GatherRepliesResponse) Reset() {
 	*x = GatherRepliesResponse{}
-	mi := &file_quorate_v1_request_proto_msgTypes[3]
+	mi := &file_quorate_v1_request_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -252,7 +432,7 @@ func (x *GatherRepliesResponse) String() string {
 func (*GatherRepliesResponse) ProtoMessage() {}
 
 func (x *GatherRepliesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_request_proto_msgTypes[3]
+	mi := &file_quorate_v1_request_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -265,7 +445,7 @@ func (x *GatherRepliesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GatherRepliesResponse.ProtoReflect.Descriptor instead.
 func (*GatherRepliesResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_request_proto_rawDescGZIP(), []int{3}
+	return file_quorate_v1_request_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *GatherRepliesResponse) GetReplies() []*SendRequestResponse {
@@ -303,7 +483,7 @@ type ReplyRequest struct {
 
 func (x *ReplyRequest) Reset() {
 	*x = ReplyRequest{}
-	mi := &file_quorate_v1_request_proto_msgTypes[4]
+	mi := &file_quorate_v1_request_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -315,7 +495,7 @@ func (x *ReplyRequest) String() string {
 func (*ReplyRequest) ProtoMessage() {}
 
 func (x *ReplyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_request_proto_msgTypes[4]
+	mi := &file_quorate_v1_request_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -328,7 +508,7 @@ func (x *ReplyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplyRequest.ProtoReflect.Descriptor instead.
 func (*ReplyRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_request_proto_rawDescGZIP(), []int{4}
+	return file_quorate_v1_request_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ReplyRequest) GetMessage() isReplyRequest_Message {
@@ -404,7 +584,7 @@ type ReplyResponse struct {
 
 func (x *ReplyResponse) Reset() {
 	*x = ReplyResponse{}
-	mi := &file_quorate_v1_request_proto_msgTypes[5]
+	mi := &file_quorate_v1_request_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -416,7 +596,7 @@ func (x *ReplyResponse) String() string {
 func (*ReplyResponse) ProtoMessage() {}
 
 func (x *ReplyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_request_proto_msgTypes[5]
+	mi := &file_quorate_v1_request_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -429,7 +609,7 @@ func (x *ReplyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplyResponse.ProtoReflect.Descriptor instead.
 func (*ReplyResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_request_proto_rawDescGZIP(), []int{5}
+	return file_quorate_v1_request_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ReplyResponse) GetNumber() uint64 {
@@ -471,7 +651,7 @@ type ReplyRequest_Open struct {
 
 func (x *ReplyRequest_Open) Reset() {
 	*x = ReplyRequest_Open{}
-	mi := &file_quorate_v1_request_proto_msgTypes[9]
+	mi := &file_quorate_v1_request_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -483,7 +663,7 @@ func (x *ReplyRequest_Open) String() string {
 func (*ReplyRequest_Open) ProtoMessage() {}
 
 func (x *ReplyRequest_Open) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_request_proto_msgTypes[9]
+	mi := &file_quorate_v1_request_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -496,7 +676,7 @@ func (x *ReplyRequest_Open) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplyRequest_Open.ProtoReflect.Descriptor instead.
 func (*ReplyRequest_Open) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_request_proto_rawDescGZIP(), []int{4, 0}
+	return file_quorate_v1_request_proto_rawDescGZIP(), []int{7, 0}
 }
 
 func (x *ReplyRequest_Open) GetName() string {
@@ -528,7 +708,7 @@ type ReplyRequest_Answer struct {
 
 func (x *ReplyRequest_Answer) Reset() {
 	*x = ReplyRequest_Answer{}
-	mi := &file_quorate_v1_request_proto_msgTypes[10]
+	mi := &file_quorate_v1_request_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -540,7 +720,7 @@ func (x *ReplyRequest_Answer) String() string {
 func (*ReplyRequest_Answer) ProtoMessage() {}
 
 func (x *ReplyRequest_Answer) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_request_proto_msgTypes[10]
+	mi := &file_quorate_v1_request_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -553,7 +733,7 @@ func (x *ReplyRequest_Answer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplyRequest_Answer.ProtoReflect.Descriptor instead.
 func (*ReplyRequest_Answer) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_request_proto_rawDescGZIP(), []int{4, 1}
+	return file_quorate_v1_request_proto_rawDescGZIP(), []int{7, 1}
 }
 
 func (x *ReplyRequest_Answer) GetNumber() uint64 {
@@ -592,7 +772,7 @@ type ReplyRequest_Close struct {
 
 func (x *ReplyRequest_Close) Reset() {
 	*x = ReplyRequest_Close{}
-	mi := &file_quorate_v1_request_proto_msgTypes[11]
+	mi := &file_quorate_v1_request_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -604,7 +784,7 @@ func (x *ReplyRequest_Close) String() string {
 func (*ReplyRequest_Close) ProtoMessage() {}
 
 func (x *ReplyRequest_Close) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_request_proto_msgTypes[11]
+	mi := &file_quorate_v1_request_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -617,7 +797,7 @@ func (x *ReplyRequest_Close) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplyRequest_Close.ProtoReflect.Descriptor instead.
 func (*ReplyRequest_Close) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_request_proto_rawDescGZIP(), []int{4, 2}
+	return file_quorate_v1_request_proto_rawDescGZIP(), []int{7, 2}
 }
 
 var File_quorate_v1_request_proto protoreflect.FileDescriptor
@@ -625,7 +805,7 @@ var File_quorate_v1_request_proto protoreflect.FileDescriptor
 const file_quorate_v1_request_proto_rawDesc = "" +
 	"\n" +
 	"\x18quorate/v1/request.proto\x12\n" +
-	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\"\xcb\x01\n" +
+	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1aquorate/v1/publisher.proto\"\xcb\x01\n" +
 	"\x12SendRequestRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04data\x18\x02 \x01(\fR\x04data\x12N\n" +
@@ -643,7 +823,16 @@ const file_quorate_v1_request_proto_rawDesc = "" +
 	"\anode_id\x18\x03 \x01(\x04R\x06nodeId\x1a=\n" +
 	"\x0fAttributesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x9f\x02\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"V\n" +
+	"\x18BatchSendRequestsRequest\x12:\n" +
+	"\brequests\x18\x01 \x03(\v2\x1e.quorate.v1.SendRequestRequestR\brequests\"P\n" +
+	"\x19BatchSendRequestsResponse\x123\n" +
+	"\aresults\x18\x01 \x03(\v2\x19.quorate.v1.RequestResultR\aresults\"\x9b\x01\n" +
+	"\rRequestResult\x12\x14\n" +
+	"\x05index\x18\x01 \x01(\rR\x05index\x127\n" +
+	"\x05reply\x18\x02 \x01(\v2\x1f.quorate.v1.SendRequestResponseH\x00R\x05reply\x120\n" +
+	"\x05error\x18\x03 \x01(\v2\x18.quorate.v1.PublishErrorH\x00R\x05errorB\t\n" +
+	"\aoutcome\"\x9f\x02\n" +
 	"\x14GatherRepliesRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04data\x18\x02 \x01(\fR\x04data\x12P\n" +
@@ -691,9 +880,10 @@ const file_quorate_v1_request_proto_rawDesc = "" +
 	"timeout_ms\x18\x04 \x01(\x04R\ttimeoutMs\x1a=\n" +
 	"\x0fAttributesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\xbf\x02\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\xc7\x03\n" +
 	"\x0eRequestService\x12n\n" +
-	"\vSendRequest\x12\x1e.quorate.v1.SendRequestRequest\x1a\x1f.quorate.v1.SendRequestResponse\"\x1e\x82\xd3\xe4\x93\x02\x18:\x01*\"\x13/v1/requests/{name}\x12{\n" +
+	"\vSendRequest\x12\x1e.quorate.v1.SendRequestRequest\x1a\x1f.quorate.v1.SendRequestResponse\"\x1e\x82\xd3\xe4\x93\x02\x18:\x01*\"\x13/v1/requests/{name}\x12\x85\x01\n" +
+	"\x11BatchSendRequests\x12$.quorate.v1.BatchSendRequestsRequest\x1a%.quorate.v1.BatchSendRequestsResponse\"!\x82\xd3\xe4\x93\x02\x1b:\x01*\"\x16/v1/requests:batchSend0\x01\x12{\n" +
 	"\rGatherReplies\x12 .quorate.v1.GatherRepliesRequest\x1a!.quorate.v1.GatherRepliesResponse\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/v1/requests/{name}:gather\x12@\n" +
 	"\x05Reply\x12\x18.quorate.v1.ReplyRequest\x1a\x19.quorate.v1.ReplyResponse(\x010\x01BK\n" +
 	"\x16com.example.quorate.v1P\x01Z/example.com/quorate/sdks/go/quoratev1;quoratev1b\x06proto3"
@@ -710,46 +900,56 @@ func file_quorate_v1_request_proto_rawDescGZIP() []byte {
 	return file_quorate_v1_request_proto_rawDescData
 }
 
-var file_quorate_v1_request_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
+var file_quorate_v1_request_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
 var file_quorate_v1_request_proto_goTypes = []any{
-	(*SendRequestRequest)(nil),    // 0: quorate.v1.SendRequestRequest
-	(*SendRequestResponse)(nil),   // 1: quorate.v1.SendRequestResponse
-	(*GatherRepliesRequest)(nil),  // 2: quorate.v1.GatherRepliesRequest
-	(*GatherRepliesResponse)(nil), // 3: quorate.v1.GatherRepliesResponse
-	(*ReplyRequest)(nil),          // 4: quorate.v1.ReplyRequest
-	(*ReplyResponse)(nil),         // 5: quorate.v1.ReplyResponse
-	nil,                           // 6: quorate.v1.SendRequestRequest.AttributesEntry
-	nil,                           // 7: quorate.v1.SendRequestResponse.AttributesEntry
-	nil,                           // 8: quorate.v1.GatherRepliesRequest.AttributesEntry
-	(*ReplyRequest_Open)(nil),     // 9: quorate.v1.ReplyRequest.Open
-	(*ReplyRequest_Answer)(nil),   // 10: quorate.v1.ReplyRequest.Answer
-	(*ReplyRequest_Close)(nil),    // 11: quorate.v1.ReplyRequest.Close
-	nil,                           // 12: quorate.v1.ReplyRequest.Answer.AttributesEntry
-	nil,                           // 13: quorate.v1.ReplyResponse.AttributesEntry
-	(*durationpb.Duration)(nil),   // 14: google.protobuf.Duration
+	(*SendRequestRequest)(nil),        // 0: quorate.v1.SendRequestRequest
+	(*SendRequestResponse)(nil),       // 1: quorate.v1.SendRequestResponse
+	(*BatchSendRequestsRequest)(nil),  // 2: quorate.v1.BatchSendRequestsRequest
+	(*BatchSendRequestsResponse)(nil), // 3: quorate.v1.BatchSendRequestsResponse
+	(*RequestResult)(nil),             // 4: quorate.v1.RequestResult
+	(*GatherRepliesRequest)(nil),      // 5: quorate.v1.GatherRepliesRequest
+	(*GatherRepliesResponse)(nil),     // 6: quorate.v1.GatherRepliesResponse
+	(*ReplyRequest)(nil),              // 7: quorate.v1.ReplyRequest
+	(*ReplyResponse)(nil),             // 8: quorate.v1.ReplyResponse
+	nil,                               // 9: quorate.v1.SendRequestRequest.AttributesEntry
+	nil,                               // 10: quorate.v1.SendRequestResponse.AttributesEntry
+	nil,                               // 11: quorate.v1.GatherRepliesRequest.AttributesEntry
+	(*ReplyRequest_Open)(nil),         // 12: quorate.v1.ReplyRequest.Open
+	(*ReplyRequest_Answer)(nil),       // 13: quorate.v1.ReplyRequest.Answer
+	(*ReplyRequest_Close)(nil),        // 14: quorate.v1.ReplyRequest.Close
+	nil,                               // 15: quorate.v1.ReplyRequest.Answer.AttributesEntry
+	nil,                               // 16: quorate.v1.ReplyResponse.AttributesEntry
+	(*PublishError)(nil),              // 17: quorate.v1.PublishError
+	(*durationpb.Duration)(nil),       // 18: google.protobuf.Duration
 }
 var file_quorate_v1_request_proto_depIdxs = []int32{
-	6,  // 0: quorate.v1.SendRequestRequest.attributes:type_name -> quorate.v1.SendRequestRequest.AttributesEntry
-	7,  // 1: quorate.v1.SendRequestResponse.attributes:type_name -> quorate.v1.SendRequestResponse.AttributesEntry
-	8,  // 2: quorate.v1.GatherRepliesRequest.attributes:type_name -> quorate.v1.GatherRepliesRequest.AttributesEntry
-	14, // 3: quorate.v1.GatherRepliesRequest.wait:type_name -> google.protobuf.Duration
-	1,  // 4: quorate.v1.GatherRepliesResponse.replies:type_name -> quorate.v1.SendRequestResponse
-	9,  // 5: quorate.v1.ReplyRequest.open:type_name -> quorate.v1.ReplyRequest.Open
-	10, // 6: quorate.v1.ReplyRequest.answer:type_name -> quorate.v1.ReplyRequest.Answer
-	11, // 7: quorate.v1.ReplyRequest.close:type_name -> quorate.v1.ReplyRequest.Close
-	13, // 8: quorate.v1.ReplyResponse.attributes:type_name -> quorate.v1.ReplyResponse.AttributesEntry
-	12, // 9: quorate.v1.ReplyRequest.Answer.attributes:type_name -> quorate.v1.ReplyRequest.Answer.AttributesEntry
-	0,  // 10: quorate.v1.RequestService.SendRequest:input_type -> quorate.v1.SendRequestRequest
-	2,  // 11: quorate.v1.RequestService.GatherReplies:input_type -> quorate.v1.GatherRepliesRequest
-	4,  // 12: quorate.v1.RequestService.Reply:input_type -> quorate.v1.ReplyRequest
-	1,  // 13: quorate.v1.RequestService.SendRequest:output_type -> quorate.v1.SendRequestResponse
-	3,  // 14: quorate.v1.RequestService.GatherReplies:output_type -> quorate.v1.GatherRepliesResponse
-	5,  // 15: quorate.v1.RequestService.Reply:output_type -> quorate.v1.ReplyResponse
-	13, // [13:16] is the sub-list for method output_type
-	10, // [10:13] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	9,  // 0: quorate.v1.SendRequestRequest.attributes:type_name -> quorate.v1.SendRequestRequest.AttributesEntry
+	10, // 1: quorate.v1.SendRequestResponse.attributes:type_name -> quorate.v1.SendRequestResponse.AttributesEntry
+	0,  // 2: quorate.v1.BatchSendRequestsRequest.requests:type_name -> quorate.v1.SendRequestRequest
+	4,  // 3: quorate.v1.BatchSendRequestsResponse.results:type_name -> quorate.v1.RequestResult
+	1,  // 4: quorate.v1.RequestResult.reply:type_name -> quorate.v1.SendRequestResponse
+	17, // 5: quorate.v1.RequestResult.error:type_name -> quorate.v1.PublishError
+	11, // 6: quorate.v1.GatherRepliesRequest.attributes:type_name -> quorate.v1.GatherRepliesRequest.AttributesEntry
+	18, // 7: quorate.v1.GatherRepliesRequest.wait:type_name -> google.protobuf.Duration
+	1,  // 8: quorate.v1.GatherRepliesResponse.replies:type_name -> quorate.v1.SendRequestResponse
+	12, // 9: quorate.v1.ReplyRequest.open:type_name -> quorate.v1.ReplyRequest.Open
+	13, // 10: quorate.v1.ReplyRequest.answer:type_name -> quorate.v1.ReplyRequest.Answer
+	14, // 11: quorate.v1.ReplyRequest.close:type_name -> quorate.v1.ReplyRequest.Close
+	16, // 12: quorate.v1.ReplyResponse.attributes:type_name -> quorate.v1.ReplyResponse.AttributesEntry
+	15, // 13: quorate.v1.ReplyRequest.Answer.attributes:type_name -> quorate.v1.ReplyRequest.Answer.AttributesEntry
+	0,  // 14: quorate.v1.RequestService.SendRequest:input_type -> quorate.v1.SendRequestRequest
+	2,  // 15: quorate.v1.RequestService.BatchSendRequests:input_type -> quorate.v1.BatchSendRequestsRequest
+	5,  // 16: quorate.v1.RequestService.GatherReplies:input_type -> quorate.v1.GatherRepliesRequest
+	7,  // 17: quorate.v1.RequestService.Reply:input_type -> quorate.v1.ReplyRequest
+	1,  // 18: quorate.v1.RequestService.SendRequest:output_type -> quorate.v1.SendRequestResponse
+	3,  // 19: quorate.v1.RequestService.BatchSendRequests:output_type -> quorate.v1.BatchSendRequestsResponse
+	6,  // 20: quorate.v1.RequestService.GatherReplies:output_type -> quorate.v1.GatherRepliesResponse
+	8,  // 21: quorate.v1.RequestService.Reply:output_type -> quorate.v1.ReplyResponse
+	18, // [18:22] is the sub-list for method output_type
+	14, // [14:18] is the sub-list for method input_type
+	14, // [14:14] is the sub-list for extension type_name
+	14, // [14:14] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_request_proto_init() }
@@ -757,7 +957,12 @@ func file_quorate_v1_request_proto_init() {
 	if File_quorate_v1_request_proto != nil {
 		return
 	}
+	file_quorate_v1_publisher_proto_init()
 	file_quorate_v1_request_proto_msgTypes[4].OneofWrappers = []any{
+		(*RequestResult_Reply)(nil),
+		(*RequestResult_Error)(nil),
+	}
+	file_quorate_v1_request_proto_msgTypes[7].OneofWrappers = []any{
 		(*ReplyRequest_Open_)(nil),
 		(*ReplyRequest_Answer_)(nil),
 		(*ReplyRequest_Close_)(nil),
@@ -768,7 +973,7 @@ func file_quorate_v1_request_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorate_v1_request_proto_rawDesc), len(file_quorate_v1_request_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   14,
+			NumMessages:   17,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

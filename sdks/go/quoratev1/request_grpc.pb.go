@@ -19,9 +19,10 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	RequestService_SendRequest_FullMethodName   = "/quorate.v1.RequestService/SendRequest"
-	RequestService_GatherReplies_FullMethodName = "/quorate.v1.RequestService/GatherReplies"
-	RequestService_Reply_FullMethodName         = "/quorate.v1.RequestService/Reply"
+	RequestService_SendRequest_FullMethodName       = "/quorate.v1.RequestService/SendRequest"
+	RequestService_BatchSendRequests_FullMethodName = "/quorate.v1.RequestService/BatchSendRequests"
+	RequestService_GatherReplies_FullMethodName     = "/quorate.v1.RequestService/GatherReplies"
+	RequestService_Reply_FullMethodName             = "/quorate.v1.RequestService/Reply"
 )
 
 // RequestServiceClient is the client API for RequestService service.
@@ -34,6 +35,10 @@ type RequestServiceClient interface {
 	// Sends a request to one replier of this name, on any node, and returns its reply. A request is executed at most
 	// once. NO_REPLIER: it wasn't executed. REPLIER_LOST, DEADLINE_EXCEEDED: it may have been.
 	SendRequest(ctx context.Context, in *SendRequestRequest, opts ...grpc.CallOption) (*SendRequestResponse, error)
+	// Sends several requests, each as SendRequest would, at less cost than a call for each. They are independent, and
+	// each result is sent as soon as it is known. A request that has no result when the stream ends may have been
+	// executed.
+	BatchSendRequests(ctx context.Context, in *BatchSendRequestsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[BatchSendRequestsResponse], error)
 	// Sends a request to every replier of a name, once, and collects the replies. Returns when there are enough, when all
 	// repliers have answered, or after `wait`. NO_REPLIER: there is none.
 	GatherReplies(ctx context.Context, in *GatherRepliesRequest, opts ...grpc.CallOption) (*GatherRepliesResponse, error)
@@ -60,6 +65,25 @@ func (c *requestServiceClient) SendRequest(ctx context.Context, in *SendRequestR
 	return out, nil
 }
 
+func (c *requestServiceClient) BatchSendRequests(ctx context.Context, in *BatchSendRequestsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[BatchSendRequestsResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &RequestService_ServiceDesc.Streams[0], RequestService_BatchSendRequests_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[BatchSendRequestsRequest, BatchSendRequestsResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type RequestService_BatchSendRequestsClient = grpc.ServerStreamingClient[BatchSendRequestsResponse]
+
 func (c *requestServiceClient) GatherReplies(ctx context.Context, in *GatherRepliesRequest, opts ...grpc.CallOption) (*GatherRepliesResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GatherRepliesResponse)
@@ -72,7 +96,7 @@ func (c *requestServiceClient) GatherReplies(ctx context.Context, in *GatherRepl
 
 func (c *requestServiceClient) Reply(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ReplyRequest, ReplyResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &RequestService_ServiceDesc.Streams[0], RequestService_Reply_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &RequestService_ServiceDesc.Streams[1], RequestService_Reply_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -93,6 +117,10 @@ type RequestServiceServer interface {
 	// Sends a request to one replier of this name, on any node, and returns its reply. A request is executed at most
 	// once. NO_REPLIER: it wasn't executed. REPLIER_LOST, DEADLINE_EXCEEDED: it may have been.
 	SendRequest(context.Context, *SendRequestRequest) (*SendRequestResponse, error)
+	// Sends several requests, each as SendRequest would, at less cost than a call for each. They are independent, and
+	// each result is sent as soon as it is known. A request that has no result when the stream ends may have been
+	// executed.
+	BatchSendRequests(*BatchSendRequestsRequest, grpc.ServerStreamingServer[BatchSendRequestsResponse]) error
 	// Sends a request to every replier of a name, once, and collects the replies. Returns when there are enough, when all
 	// repliers have answered, or after `wait`. NO_REPLIER: there is none.
 	GatherReplies(context.Context, *GatherRepliesRequest) (*GatherRepliesResponse, error)
@@ -111,6 +139,9 @@ type UnimplementedRequestServiceServer struct{}
 
 func (UnimplementedRequestServiceServer) SendRequest(context.Context, *SendRequestRequest) (*SendRequestResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method SendRequest not implemented")
+}
+func (UnimplementedRequestServiceServer) BatchSendRequests(*BatchSendRequestsRequest, grpc.ServerStreamingServer[BatchSendRequestsResponse]) error {
+	return status.Errorf(codes.Unimplemented, "method BatchSendRequests not implemented")
 }
 func (UnimplementedRequestServiceServer) GatherReplies(context.Context, *GatherRepliesRequest) (*GatherRepliesResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method GatherReplies not implemented")
@@ -157,6 +188,17 @@ func _RequestService_SendRequest_Handler(srv interface{}, ctx context.Context, d
 	return interceptor(ctx, in, info, handler)
 }
 
+func _RequestService_BatchSendRequests_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(BatchSendRequestsRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(RequestServiceServer).BatchSendRequests(m, &grpc.GenericServerStream[BatchSendRequestsRequest, BatchSendRequestsResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type RequestService_BatchSendRequestsServer = grpc.ServerStreamingServer[BatchSendRequestsResponse]
+
 func _RequestService_GatherReplies_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(GatherRepliesRequest)
 	if err := dec(in); err != nil {
@@ -199,6 +241,11 @@ var RequestService_ServiceDesc = grpc.ServiceDesc{
 		},
 	},
 	Streams: []grpc.StreamDesc{
+		{
+			StreamName:    "BatchSendRequests",
+			Handler:       _RequestService_BatchSendRequests_Handler,
+			ServerStreams: true,
+		},
 		{
 			StreamName:    "Reply",
 			Handler:       _RequestService_Reply_Handler,

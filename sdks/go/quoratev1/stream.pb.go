@@ -290,6 +290,121 @@ func (x *ReadStreamResponse) GetTrimmed() bool {
 	return false
 }
 
+type DeleteStreamRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Topic string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	Key   string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	// The version that the stream must have; otherwise VERSION_MISMATCH. Empty or `any`: no condition.
+	ExpectedVersion string `protobuf:"bytes,3,opt,name=expected_version,json=expectedVersion,proto3" json:"expected_version,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *DeleteStreamRequest) Reset() {
+	*x = DeleteStreamRequest{}
+	mi := &file_quorate_v1_stream_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteStreamRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteStreamRequest) ProtoMessage() {}
+
+func (x *DeleteStreamRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_stream_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteStreamRequest.ProtoReflect.Descriptor instead.
+func (*DeleteStreamRequest) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_stream_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *DeleteStreamRequest) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *DeleteStreamRequest) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *DeleteStreamRequest) GetExpectedVersion() string {
+	if x != nil {
+		return x.ExpectedVersion
+	}
+	return ""
+}
+
+type DeleteStreamResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of events that this request deleted.
+	Deleted uint64 `protobuf:"varint,1,opt,name=deleted,proto3" json:"deleted,omitempty"`
+	// The version up to which the stream is deleted.
+	Version       string `protobuf:"bytes,2,opt,name=version,proto3" json:"version,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteStreamResponse) Reset() {
+	*x = DeleteStreamResponse{}
+	mi := &file_quorate_v1_stream_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteStreamResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteStreamResponse) ProtoMessage() {}
+
+func (x *DeleteStreamResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_stream_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteStreamResponse.ProtoReflect.Descriptor instead.
+func (*DeleteStreamResponse) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_stream_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *DeleteStreamResponse) GetDeleted() uint64 {
+	if x != nil {
+		return x.Deleted
+	}
+	return 0
+}
+
+func (x *DeleteStreamResponse) GetVersion() string {
+	if x != nil {
+		return x.Version
+	}
+	return ""
+}
+
 var File_quorate_v1_stream_proto protoreflect.FileDescriptor
 
 const file_quorate_v1_stream_proto_rawDesc = "" +
@@ -314,11 +429,19 @@ const file_quorate_v1_stream_proto_rawDesc = "" +
 	"\x06events\x18\x01 \x03(\v2\x1b.quorate.v1.ReceivedMessageR\x06events\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\tR\aversion\x12\x12\n" +
 	"\x04more\x18\x03 \x01(\bR\x04more\x12\x18\n" +
-	"\atrimmed\x18\x04 \x01(\bR\atrimmed2\x8d\x02\n" +
+	"\atrimmed\x18\x04 \x01(\bR\atrimmed\"h\n" +
+	"\x13DeleteStreamRequest\x12\x14\n" +
+	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n" +
+	"\x03key\x18\x02 \x01(\tR\x03key\x12)\n" +
+	"\x10expected_version\x18\x03 \x01(\tR\x0fexpectedVersion\"J\n" +
+	"\x14DeleteStreamResponse\x12\x18\n" +
+	"\adeleted\x18\x01 \x01(\x04R\adeleted\x12\x18\n" +
+	"\aversion\x18\x02 \x01(\tR\aversion2\x8a\x03\n" +
 	"\rStreamService\x12\x84\x01\n" +
 	"\x0eAppendToStream\x12!.quorate.v1.AppendToStreamRequest\x1a\".quorate.v1.AppendToStreamResponse\"+\x82\xd3\xe4\x93\x02%:\x01*\" /v1/topics/{topic}/streams/{key}\x12u\n" +
 	"\n" +
-	"ReadStream\x12\x1d.quorate.v1.ReadStreamRequest\x1a\x1e.quorate.v1.ReadStreamResponse\"(\x82\xd3\xe4\x93\x02\"\x12 /v1/topics/{topic}/streams/{key}BK\n" +
+	"ReadStream\x12\x1d.quorate.v1.ReadStreamRequest\x1a\x1e.quorate.v1.ReadStreamResponse\"(\x82\xd3\xe4\x93\x02\"\x12 /v1/topics/{topic}/streams/{key}\x12{\n" +
+	"\fDeleteStream\x12\x1f.quorate.v1.DeleteStreamRequest\x1a .quorate.v1.DeleteStreamResponse\"(\x82\xd3\xe4\x93\x02\"* /v1/topics/{topic}/streams/{key}BK\n" +
 	"\x16com.example.quorate.v1P\x01Z/example.com/quorate/sdks/go/quoratev1;quoratev1b\x06proto3"
 
 var (
@@ -333,24 +456,28 @@ func file_quorate_v1_stream_proto_rawDescGZIP() []byte {
 	return file_quorate_v1_stream_proto_rawDescData
 }
 
-var file_quorate_v1_stream_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
+var file_quorate_v1_stream_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
 var file_quorate_v1_stream_proto_goTypes = []any{
 	(*AppendToStreamRequest)(nil),  // 0: quorate.v1.AppendToStreamRequest
 	(*AppendToStreamResponse)(nil), // 1: quorate.v1.AppendToStreamResponse
 	(*ReadStreamRequest)(nil),      // 2: quorate.v1.ReadStreamRequest
 	(*ReadStreamResponse)(nil),     // 3: quorate.v1.ReadStreamResponse
-	(*Message)(nil),                // 4: quorate.v1.Message
-	(*ReceivedMessage)(nil),        // 5: quorate.v1.ReceivedMessage
+	(*DeleteStreamRequest)(nil),    // 4: quorate.v1.DeleteStreamRequest
+	(*DeleteStreamResponse)(nil),   // 5: quorate.v1.DeleteStreamResponse
+	(*Message)(nil),                // 6: quorate.v1.Message
+	(*ReceivedMessage)(nil),        // 7: quorate.v1.ReceivedMessage
 }
 var file_quorate_v1_stream_proto_depIdxs = []int32{
-	4, // 0: quorate.v1.AppendToStreamRequest.events:type_name -> quorate.v1.Message
-	5, // 1: quorate.v1.ReadStreamResponse.events:type_name -> quorate.v1.ReceivedMessage
+	6, // 0: quorate.v1.AppendToStreamRequest.events:type_name -> quorate.v1.Message
+	7, // 1: quorate.v1.ReadStreamResponse.events:type_name -> quorate.v1.ReceivedMessage
 	0, // 2: quorate.v1.StreamService.AppendToStream:input_type -> quorate.v1.AppendToStreamRequest
 	2, // 3: quorate.v1.StreamService.ReadStream:input_type -> quorate.v1.ReadStreamRequest
-	1, // 4: quorate.v1.StreamService.AppendToStream:output_type -> quorate.v1.AppendToStreamResponse
-	3, // 5: quorate.v1.StreamService.ReadStream:output_type -> quorate.v1.ReadStreamResponse
-	4, // [4:6] is the sub-list for method output_type
-	2, // [2:4] is the sub-list for method input_type
+	4, // 4: quorate.v1.StreamService.DeleteStream:input_type -> quorate.v1.DeleteStreamRequest
+	1, // 5: quorate.v1.StreamService.AppendToStream:output_type -> quorate.v1.AppendToStreamResponse
+	3, // 6: quorate.v1.StreamService.ReadStream:output_type -> quorate.v1.ReadStreamResponse
+	5, // 7: quorate.v1.StreamService.DeleteStream:output_type -> quorate.v1.DeleteStreamResponse
+	5, // [5:8] is the sub-list for method output_type
+	2, // [2:5] is the sub-list for method input_type
 	2, // [2:2] is the sub-list for extension type_name
 	2, // [2:2] is the sub-list for extension extendee
 	0, // [0:2] is the sub-list for field type_name
@@ -368,7 +495,7 @@ func file_quorate_v1_stream_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorate_v1_stream_proto_rawDesc), len(file_quorate_v1_stream_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   4,
+			NumMessages:   6,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -21,6 +21,7 @@ const _ = grpc.SupportPackageIsVersion9
 const (
 	StreamService_AppendToStream_FullMethodName = "/quorate.v1.StreamService/AppendToStream"
 	StreamService_ReadStream_FullMethodName     = "/quorate.v1.StreamService/ReadStream"
+	StreamService_DeleteStream_FullMethodName   = "/quorate.v1.StreamService/DeleteStream"
 )
 
 // StreamServiceClient is the client API for StreamService service.
@@ -35,6 +36,10 @@ type StreamServiceClient interface {
 	AppendToStream(ctx context.Context, in *AppendToStreamRequest, opts ...grpc.CallOption) (*AppendToStreamResponse, error)
 	// Reads a stream through the index of keys. Includes every event that was acknowledged before the call.
 	ReadStream(ctx context.Context, in *ReadStreamRequest, opts ...grpc.CallOption) (*ReadStreamResponse, error)
+	// Deletes the events of a stream, as DeleteMessages does. The stream keeps its version, so a writer that expects
+	// `none` can't create it again. Events after the returned version are kept. Up to 1,000 events are deleted
+	// atomically. A longer stream may be deleted in part after an error; repeat the call.
+	DeleteStream(ctx context.Context, in *DeleteStreamRequest, opts ...grpc.CallOption) (*DeleteStreamResponse, error)
 }
 
 type streamServiceClient struct {
@@ -65,6 +70,16 @@ func (c *streamServiceClient) ReadStream(ctx context.Context, in *ReadStreamRequ
 	return out, nil
 }
 
+func (c *streamServiceClient) DeleteStream(ctx context.Context, in *DeleteStreamRequest, opts ...grpc.CallOption) (*DeleteStreamResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DeleteStreamResponse)
+	err := c.cc.Invoke(ctx, StreamService_DeleteStream_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // StreamServiceServer is the server API for StreamService service.
 // All implementations must embed UnimplementedStreamServiceServer
 // for forward compatibility.
@@ -77,6 +92,10 @@ type StreamServiceServer interface {
 	AppendToStream(context.Context, *AppendToStreamRequest) (*AppendToStreamResponse, error)
 	// Reads a stream through the index of keys. Includes every event that was acknowledged before the call.
 	ReadStream(context.Context, *ReadStreamRequest) (*ReadStreamResponse, error)
+	// Deletes the events of a stream, as DeleteMessages does. The stream keeps its version, so a writer that expects
+	// `none` can't create it again. Events after the returned version are kept. Up to 1,000 events are deleted
+	// atomically. A longer stream may be deleted in part after an error; repeat the call.
+	DeleteStream(context.Context, *DeleteStreamRequest) (*DeleteStreamResponse, error)
 	mustEmbedUnimplementedStreamServiceServer()
 }
 
@@ -92,6 +111,9 @@ func (UnimplementedStreamServiceServer) AppendToStream(context.Context, *AppendT
 }
 func (UnimplementedStreamServiceServer) ReadStream(context.Context, *ReadStreamRequest) (*ReadStreamResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method ReadStream not implemented")
+}
+func (UnimplementedStreamServiceServer) DeleteStream(context.Context, *DeleteStreamRequest) (*DeleteStreamResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method DeleteStream not implemented")
 }
 func (UnimplementedStreamServiceServer) mustEmbedUnimplementedStreamServiceServer() {}
 func (UnimplementedStreamServiceServer) testEmbeddedByValue()                       {}
@@ -150,6 +172,24 @@ func _StreamService_ReadStream_Handler(srv interface{}, ctx context.Context, dec
 	return interceptor(ctx, in, info, handler)
 }
 
+func _StreamService_DeleteStream_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DeleteStreamRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(StreamServiceServer).DeleteStream(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: StreamService_DeleteStream_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(StreamServiceServer).DeleteStream(ctx, req.(*DeleteStreamRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // StreamService_ServiceDesc is the grpc.ServiceDesc for StreamService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -164,6 +204,10 @@ var StreamService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ReadStream",
 			Handler:    _StreamService_ReadStream_Handler,
+		},
+		{
+			MethodName: "DeleteStream",
+			Handler:    _StreamService_DeleteStream_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -568,7 +568,10 @@ type Nack struct {
 	// await a retry.
 	Error string `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
 	// The messages weren't processed: this attempt doesn't count, and they are redelivered at once.
-	Untouched     bool `protobuf:"varint,4,opt,name=untouched,proto3" json:"untouched,omitempty"`
+	Untouched bool `protobuf:"varint,4,opt,name=untouched,proto3" json:"untouched,omitempty"`
+	// Another attempt is useless: the messages become dead letters at once, with `error`. Without a dead-letter policy,
+	// or at an older node, this is an ordinary nack. Not together with `untouched`.
+	DeadLetter    bool `protobuf:"varint,5,opt,name=dead_letter,json=deadLetter,proto3" json:"dead_letter,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -627,6 +630,13 @@ func (x *Nack) GetError() string {
 func (x *Nack) GetUntouched() bool {
 	if x != nil {
 		return x.Untouched
+	}
+	return false
+}
+
+func (x *Nack) GetDeadLetter() bool {
+	if x != nil {
+		return x.DeadLetter
 	}
 	return false
 }
@@ -1046,7 +1056,7 @@ func (x *DeliveryRanges) GetRanges() []*DeliveryRange {
 type DeliveryRange struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	First *Delivery              `protobuf:"bytes,1,opt,name=first,proto3" json:"first,omitempty"`
-	// First attempts without a key order. They share the priority, delivery time and expiry time of `first`.
+	// First attempts without a key order. They share the priority, delivery time, expiry time and publisher of `first`.
 	Following     []*FollowingMessage `protobuf:"bytes,2,rep,name=following,proto3" json:"following,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1903,12 +1913,14 @@ const file_quorate_v1_subscriber_proto_rawDesc = "" +
 	"\x06ranges\x18\x01 \x03(\v2\x14.quorate.v1.AckRangeR\x06ranges\"?\n" +
 	"\bAckRange\x12\x15\n" +
 	"\x06ack_id\x18\x01 \x01(\tR\x05ackId\x12\x1c\n" +
-	"\tfollowing\x18\x02 \x01(\rR\tfollowing\"\x84\x01\n" +
+	"\tfollowing\x18\x02 \x01(\rR\tfollowing\"\xa5\x01\n" +
 	"\x04Nack\x12\x17\n" +
 	"\aack_ids\x18\x01 \x03(\tR\x06ackIds\x12/\n" +
 	"\x05pause\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05pause\x12\x14\n" +
 	"\x05error\x18\x03 \x01(\tR\x05error\x12\x1c\n" +
-	"\tuntouched\x18\x04 \x01(\bR\tuntouched\"_\n" +
+	"\tuntouched\x18\x04 \x01(\bR\tuntouched\x12\x1f\n" +
+	"\vdead_letter\x18\x05 \x01(\bR\n" +
+	"deadLetter\"_\n" +
 	"\x06Extend\x12\x17\n" +
 	"\aack_ids\x18\x01 \x03(\tR\x06ackIds\x12<\n" +
 	"\fack_deadline\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\vackDeadline\"\xde\x02\n" +

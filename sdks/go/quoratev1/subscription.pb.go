@@ -12,6 +12,7 @@ import (
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	durationpb "google.golang.org/protobuf/types/known/durationpb"
 	fieldmaskpb "google.golang.org/protobuf/types/known/fieldmaskpb"
+	timestamppb "google.golang.org/protobuf/types/known/timestamppb"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
@@ -23,6 +24,66 @@ const (
 	// Verify that runtime/protoimpl is sufficiently up-to-date.
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
+
+type PushFormat int32
+
+const (
+	// Defaults to WRAPPED.
+	PushFormat_PUSH_FORMAT_UNSPECIFIED PushFormat = 0
+	// JSON as Google Pub/Sub posts it, with the data in base64.
+	PushFormat_PUSH_FORMAT_WRAPPED PushFormat = 1
+	// The message's data is the body.
+	PushFormat_PUSH_FORMAT_RAW PushFormat = 2
+	// As RAW, with the message's attributes and metadata as headers.
+	PushFormat_PUSH_FORMAT_RAW_WITH_HEADERS PushFormat = 3
+	// A CloudEvent 1.0 in structured JSON.
+	PushFormat_PUSH_FORMAT_CLOUD_EVENT PushFormat = 4
+)
+
+// Enum value maps for PushFormat.
+var (
+	PushFormat_name = map[int32]string{
+		0: "PUSH_FORMAT_UNSPECIFIED",
+		1: "PUSH_FORMAT_WRAPPED",
+		2: "PUSH_FORMAT_RAW",
+		3: "PUSH_FORMAT_RAW_WITH_HEADERS",
+		4: "PUSH_FORMAT_CLOUD_EVENT",
+	}
+	PushFormat_value = map[string]int32{
+		"PUSH_FORMAT_UNSPECIFIED":      0,
+		"PUSH_FORMAT_WRAPPED":          1,
+		"PUSH_FORMAT_RAW":              2,
+		"PUSH_FORMAT_RAW_WITH_HEADERS": 3,
+		"PUSH_FORMAT_CLOUD_EVENT":      4,
+	}
+)
+
+func (x PushFormat) Enum() *PushFormat {
+	p := new(PushFormat)
+	*p = x
+	return p
+}
+
+func (x PushFormat) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (PushFormat) Descriptor() protoreflect.EnumDescriptor {
+	return file_quorate_v1_subscription_proto_enumTypes[0].Descriptor()
+}
+
+func (PushFormat) Type() protoreflect.EnumType {
+	return &file_quorate_v1_subscription_proto_enumTypes[0]
+}
+
+func (x PushFormat) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use PushFormat.Descriptor instead.
+func (PushFormat) EnumDescriptor() ([]byte, []int) {
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{0}
+}
 
 type RouteStrategy int32
 
@@ -72,11 +133,11 @@ func (x RouteStrategy) String() string {
 }
 
 func (RouteStrategy) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorate_v1_subscription_proto_enumTypes[0].Descriptor()
+	return file_quorate_v1_subscription_proto_enumTypes[1].Descriptor()
 }
 
 func (RouteStrategy) Type() protoreflect.EnumType {
-	return &file_quorate_v1_subscription_proto_enumTypes[0]
+	return &file_quorate_v1_subscription_proto_enumTypes[1]
 }
 
 func (x RouteStrategy) Number() protoreflect.EnumNumber {
@@ -85,7 +146,119 @@ func (x RouteStrategy) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use RouteStrategy.Descriptor instead.
 func (RouteStrategy) EnumDescriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{0}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{1}
+}
+
+type BreakerState int32
+
+const (
+	// The subscription has no circuit breaker.
+	BreakerState_BREAKER_STATE_UNSPECIFIED BreakerState = 0
+	// Messages are delivered.
+	BreakerState_BREAKER_STATE_CLOSED BreakerState = 1
+	// Nothing is delivered until the next probe.
+	BreakerState_BREAKER_STATE_OPEN BreakerState = 2
+	// A probe is in flight.
+	BreakerState_BREAKER_STATE_PROBING BreakerState = 3
+)
+
+// Enum value maps for BreakerState.
+var (
+	BreakerState_name = map[int32]string{
+		0: "BREAKER_STATE_UNSPECIFIED",
+		1: "BREAKER_STATE_CLOSED",
+		2: "BREAKER_STATE_OPEN",
+		3: "BREAKER_STATE_PROBING",
+	}
+	BreakerState_value = map[string]int32{
+		"BREAKER_STATE_UNSPECIFIED": 0,
+		"BREAKER_STATE_CLOSED":      1,
+		"BREAKER_STATE_OPEN":        2,
+		"BREAKER_STATE_PROBING":     3,
+	}
+)
+
+func (x BreakerState) Enum() *BreakerState {
+	p := new(BreakerState)
+	*p = x
+	return p
+}
+
+func (x BreakerState) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (BreakerState) Descriptor() protoreflect.EnumDescriptor {
+	return file_quorate_v1_subscription_proto_enumTypes[2].Descriptor()
+}
+
+func (BreakerState) Type() protoreflect.EnumType {
+	return &file_quorate_v1_subscription_proto_enumTypes[2]
+}
+
+func (x BreakerState) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use BreakerState.Descriptor instead.
+func (BreakerState) EnumDescriptor() ([]byte, []int) {
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{2}
+}
+
+type ConsumerKind int32
+
+const (
+	// The client is connected to a node of an older version.
+	ConsumerKind_CONSUMER_KIND_UNSPECIFIED ConsumerKind = 0
+	ConsumerKind_CONSUMER_KIND_STREAM      ConsumerKind = 1
+	ConsumerKind_CONSUMER_KIND_PULL        ConsumerKind = 2
+	ConsumerKind_CONSUMER_KIND_PUSH        ConsumerKind = 3
+	ConsumerKind_CONSUMER_KIND_ROUTE       ConsumerKind = 4
+)
+
+// Enum value maps for ConsumerKind.
+var (
+	ConsumerKind_name = map[int32]string{
+		0: "CONSUMER_KIND_UNSPECIFIED",
+		1: "CONSUMER_KIND_STREAM",
+		2: "CONSUMER_KIND_PULL",
+		3: "CONSUMER_KIND_PUSH",
+		4: "CONSUMER_KIND_ROUTE",
+	}
+	ConsumerKind_value = map[string]int32{
+		"CONSUMER_KIND_UNSPECIFIED": 0,
+		"CONSUMER_KIND_STREAM":      1,
+		"CONSUMER_KIND_PULL":        2,
+		"CONSUMER_KIND_PUSH":        3,
+		"CONSUMER_KIND_ROUTE":       4,
+	}
+)
+
+func (x ConsumerKind) Enum() *ConsumerKind {
+	p := new(ConsumerKind)
+	*p = x
+	return p
+}
+
+func (x ConsumerKind) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (ConsumerKind) Descriptor() protoreflect.EnumDescriptor {
+	return file_quorate_v1_subscription_proto_enumTypes[3].Descriptor()
+}
+
+func (ConsumerKind) Type() protoreflect.EnumType {
+	return &file_quorate_v1_subscription_proto_enumTypes[3]
+}
+
+func (x ConsumerKind) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use ConsumerKind.Descriptor instead.
+func (ConsumerKind) EnumDescriptor() ([]byte, []int) {
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{3}
 }
 
 type Subscription struct {
@@ -128,8 +301,20 @@ type Subscription struct {
 	Owners []string `protobuf:"bytes,13,rep,name=owners,proto3" json:"owners,omitempty"`
 	// Output only. Whether one of these topics was attached without an owner. No revocation stops that use.
 	LacksOwner bool `protobuf:"varint,14,opt,name=lacks_owner,json=lacksOwner,proto3" json:"lacks_owner,omitempty"`
-	// Output only. Why deliveries or dead letters are stopped: an owner has lost a permission. Empty: nothing is stopped.
-	Stopped       string `protobuf:"bytes,15,opt,name=stopped,proto3" json:"stopped,omitempty"`
+	// Output only. Why deliveries or dead letters are stopped: an owner has lost a permission, or the push URL is no
+	// longer allowed. Empty: nothing is stopped.
+	Stopped string `protobuf:"bytes,15,opt,name=stopped,proto3" json:"stopped,omitempty"`
+	// Whether deliveries are paused. Can be set at creation; later by PauseSubscription and ResumeSubscription.
+	Paused bool `protobuf:"varint,16,opt,name=paused,proto3" json:"paused,omitempty"`
+	// Absent: none. Not for routes. Needs feature level 3.
+	CircuitBreaker *CircuitBreaker `protobuf:"bytes,17,opt,name=circuit_breaker,json=circuitBreaker,proto3" json:"circuit_breaker,omitempty"`
+	// Makes the broker post each message to a URL. Such a subscription has no subscribers. Not for routes. Needs feature
+	// level 3.
+	Push *PushConfig `protobuf:"bytes,18,opt,name=push,proto3" json:"push,omitempty"`
+	// Output only.
+	CreateTime *timestamppb.Timestamp `protobuf:"bytes,19,opt,name=create_time,json=createTime,proto3" json:"create_time,omitempty"`
+	// Output only. The last change of the settings; `create_time` if there was none since feature level 3.
+	UpdateTime    *timestamppb.Timestamp `protobuf:"bytes,20,opt,name=update_time,json=updateTime,proto3" json:"update_time,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -269,6 +454,199 @@ func (x *Subscription) GetStopped() string {
 	return ""
 }
 
+func (x *Subscription) GetPaused() bool {
+	if x != nil {
+		return x.Paused
+	}
+	return false
+}
+
+func (x *Subscription) GetCircuitBreaker() *CircuitBreaker {
+	if x != nil {
+		return x.CircuitBreaker
+	}
+	return nil
+}
+
+func (x *Subscription) GetPush() *PushConfig {
+	if x != nil {
+		return x.Push
+	}
+	return nil
+}
+
+func (x *Subscription) GetCreateTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.CreateTime
+	}
+	return nil
+}
+
+func (x *Subscription) GetUpdateTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.UpdateTime
+	}
+	return nil
+}
+
+// Stops deliveries while most of them fail, so that an outage of a dependency makes no dead letters. Each partition has
+// its own breaker. While it is open, single probes are delivered, and failures cost no attempt. An acknowledged probe
+// closes it. See docs/guides/failing-handlers.md.
+type CircuitBreaker struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The share of the window that must have failed: 1 to 100. Absent: 50.
+	FailurePercent *uint32 `protobuf:"varint,1,opt,name=failure_percent,json=failurePercent,proto3,oneof" json:"failure_percent,omitempty"`
+	// How many of the latest messages are considered: 2 to 1,000. Absent: 20.
+	Window *uint32 `protobuf:"varint,2,opt,name=window,proto3,oneof" json:"window,omitempty"`
+	// How many different messages must have failed: 2 to `window`. Absent: 5, or `window` if that is less.
+	MinFailures *uint32 `protobuf:"varint,3,opt,name=min_failures,json=minFailures,proto3,oneof" json:"min_failures,omitempty"`
+	// The time until the first probe, and between probes: 100 ms to 1 h. Absent: 30 s.
+	ProbeInterval *durationpb.Duration `protobuf:"bytes,4,opt,name=probe_interval,json=probeInterval,proto3" json:"probe_interval,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CircuitBreaker) Reset() {
+	*x = CircuitBreaker{}
+	mi := &file_quorate_v1_subscription_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CircuitBreaker) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CircuitBreaker) ProtoMessage() {}
+
+func (x *CircuitBreaker) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_subscription_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CircuitBreaker.ProtoReflect.Descriptor instead.
+func (*CircuitBreaker) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *CircuitBreaker) GetFailurePercent() uint32 {
+	if x != nil && x.FailurePercent != nil {
+		return *x.FailurePercent
+	}
+	return 0
+}
+
+func (x *CircuitBreaker) GetWindow() uint32 {
+	if x != nil && x.Window != nil {
+		return *x.Window
+	}
+	return 0
+}
+
+func (x *CircuitBreaker) GetMinFailures() uint32 {
+	if x != nil && x.MinFailures != nil {
+		return *x.MinFailures
+	}
+	return 0
+}
+
+func (x *CircuitBreaker) GetProbeInterval() *durationpb.Duration {
+	if x != nil {
+		return x.ProbeInterval
+	}
+	return nil
+}
+
+// Where and how messages are posted. A response with a status of 2xx acknowledges the message. Any other response, or
+// none within the subscription's `ack_deadline`, is a failed attempt. See docs/guides/push.md.
+type PushConfig struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// At most 2,048 bytes. It must match the nodes' setting `push.allowed_urls`.
+	Url    string     `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
+	Format PushFormat `protobuf:"varint,2,opt,name=format,proto3,enum=quorate.v1.PushFormat" json:"format,omitempty"`
+	// Concurrent requests per node: 1 to 256. Absent: 16.
+	MaxConcurrency *uint32 `protobuf:"varint,3,opt,name=max_concurrency,json=maxConcurrency,proto3,oneof" json:"max_concurrency,omitempty"`
+	// Input only. Signs requests as in Standard Webhooks: `whsec_` and a key in base64, or any other text, which is the
+	// key. 16 to 128 bytes. Empty: no signature. Absent in an update: unchanged.
+	Secret *string `protobuf:"bytes,4,opt,name=secret,proto3,oneof" json:"secret,omitempty"`
+	// Output only. Changes with the secret. Empty: requests aren't signed.
+	SecretFingerprint string `protobuf:"bytes,5,opt,name=secret_fingerprint,json=secretFingerprint,proto3" json:"secret_fingerprint,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *PushConfig) Reset() {
+	*x = PushConfig{}
+	mi := &file_quorate_v1_subscription_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PushConfig) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PushConfig) ProtoMessage() {}
+
+func (x *PushConfig) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_subscription_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PushConfig.ProtoReflect.Descriptor instead.
+func (*PushConfig) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *PushConfig) GetUrl() string {
+	if x != nil {
+		return x.Url
+	}
+	return ""
+}
+
+func (x *PushConfig) GetFormat() PushFormat {
+	if x != nil {
+		return x.Format
+	}
+	return PushFormat_PUSH_FORMAT_UNSPECIFIED
+}
+
+func (x *PushConfig) GetMaxConcurrency() uint32 {
+	if x != nil && x.MaxConcurrency != nil {
+		return *x.MaxConcurrency
+	}
+	return 0
+}
+
+func (x *PushConfig) GetSecret() string {
+	if x != nil && x.Secret != nil {
+		return *x.Secret
+	}
+	return ""
+}
+
+func (x *PushConfig) GetSecretFingerprint() string {
+	if x != nil {
+		return x.SecretFingerprint
+	}
+	return ""
+}
+
 // The destinations and transformations of routed messages. Expressions are in CEL, over the same variables as `filter`.
 // A string result is used as it is; any other result is written as JSON. If an expression fails, the message is
 // dead-lettered, or skipped if there is no dead-letter policy.
@@ -291,7 +669,7 @@ type Route struct {
 
 func (x *Route) Reset() {
 	*x = Route{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[1]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -303,7 +681,7 @@ func (x *Route) String() string {
 func (*Route) ProtoMessage() {}
 
 func (x *Route) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[1]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -316,7 +694,7 @@ func (x *Route) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Route.ProtoReflect.Descriptor instead.
 func (*Route) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{1}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Route) GetTo() []*RouteDestination {
@@ -372,7 +750,7 @@ type RouteDestination struct {
 
 func (x *RouteDestination) Reset() {
 	*x = RouteDestination{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[2]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -384,7 +762,7 @@ func (x *RouteDestination) String() string {
 func (*RouteDestination) ProtoMessage() {}
 
 func (x *RouteDestination) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[2]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -397,7 +775,7 @@ func (x *RouteDestination) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RouteDestination.ProtoReflect.Descriptor instead.
 func (*RouteDestination) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{2}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *RouteDestination) GetTopic() string {
@@ -432,7 +810,7 @@ type RetryPolicy struct {
 
 func (x *RetryPolicy) Reset() {
 	*x = RetryPolicy{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[3]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -444,7 +822,7 @@ func (x *RetryPolicy) String() string {
 func (*RetryPolicy) ProtoMessage() {}
 
 func (x *RetryPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[3]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -457,7 +835,7 @@ func (x *RetryPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryPolicy.ProtoReflect.Descriptor instead.
 func (*RetryPolicy) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{3}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *RetryPolicy) GetBackoff() isRetryPolicy_Backoff {
@@ -564,7 +942,7 @@ type DeadLetterPolicy struct {
 
 func (x *DeadLetterPolicy) Reset() {
 	*x = DeadLetterPolicy{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[4]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -576,7 +954,7 @@ func (x *DeadLetterPolicy) String() string {
 func (*DeadLetterPolicy) ProtoMessage() {}
 
 func (x *DeadLetterPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[4]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -589,7 +967,7 @@ func (x *DeadLetterPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLetterPolicy.ProtoReflect.Descriptor instead.
 func (*DeadLetterPolicy) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{4}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *DeadLetterPolicy) GetTopic() string {
@@ -639,6 +1017,21 @@ type SubscriptionPartitionStatus struct {
 	// The partition holds more than 20,000 messages with a priority, a delivery time or an expiry time. `depths` then
 	// undercounts, and `backlog_messages` omits such messages if the subscription has already reached them in the log.
 	DepthsPartial bool `protobuf:"varint,15,opt,name=depths_partial,json=depthsPartial,proto3" json:"depths_partial,omitempty"`
+	// The subscription's position: the offset of its oldest unsettled message, or `end_offset` if it has no backlog.
+	// Messages with a priority or a delivery time don't hold it back once the subscription has reached them. Absent if
+	// the leader runs an older version.
+	PositionOffset *uint64 `protobuf:"varint,16,opt,name=position_offset,json=positionOffset,proto3,oneof" json:"position_offset,omitempty"`
+	// The offset that the partition's next message will get.
+	EndOffset uint64 `protobuf:"varint,17,opt,name=end_offset,json=endOffset,proto3" json:"end_offset,omitempty"`
+	// The attached streams, and the workers that have pulled within the last minute. At most 100 are listed.
+	Consumers []*Consumer `protobuf:"bytes,18,rep,name=consumers,proto3" json:"consumers,omitempty"`
+	// The number of consumers, listed or not.
+	ConsumerCount uint32       `protobuf:"varint,19,opt,name=consumer_count,json=consumerCount,proto3" json:"consumer_count,omitempty"`
+	BreakerState  BreakerState `protobuf:"varint,20,opt,name=breaker_state,json=breakerState,proto3,enum=quorate.v1.BreakerState" json:"breaker_state,omitempty"`
+	// When the breaker opened. Absent while it is closed.
+	BreakerOpenTime *timestamppb.Timestamp `protobuf:"bytes,21,opt,name=breaker_open_time,json=breakerOpenTime,proto3" json:"breaker_open_time,omitempty"`
+	// The error text of the last nack or failed push at this leader. Only for callers who may consume the subscription.
+	LastError string `protobuf:"bytes,22,opt,name=last_error,json=lastError,proto3" json:"last_error,omitempty"`
 	// Messages that the filter didn't match. Counted from feature level 3 on, like `failed_total`.
 	FilteredTotal uint64 `protobuf:"varint,50,opt,name=filtered_total,json=filteredTotal,proto3" json:"filtered_total,omitempty"`
 	// Messages for which the filter or the route failed, and which didn't become dead letters.
@@ -651,7 +1044,7 @@ type SubscriptionPartitionStatus struct {
 
 func (x *SubscriptionPartitionStatus) Reset() {
 	*x = SubscriptionPartitionStatus{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[5]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -663,7 +1056,7 @@ func (x *SubscriptionPartitionStatus) String() string {
 func (*SubscriptionPartitionStatus) ProtoMessage() {}
 
 func (x *SubscriptionPartitionStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[5]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -676,7 +1069,7 @@ func (x *SubscriptionPartitionStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionPartitionStatus.ProtoReflect.Descriptor instead.
 func (*SubscriptionPartitionStatus) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{5}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *SubscriptionPartitionStatus) GetPartition() uint32 {
@@ -784,6 +1177,55 @@ func (x *SubscriptionPartitionStatus) GetDepthsPartial() bool {
 	return false
 }
 
+func (x *SubscriptionPartitionStatus) GetPositionOffset() uint64 {
+	if x != nil && x.PositionOffset != nil {
+		return *x.PositionOffset
+	}
+	return 0
+}
+
+func (x *SubscriptionPartitionStatus) GetEndOffset() uint64 {
+	if x != nil {
+		return x.EndOffset
+	}
+	return 0
+}
+
+func (x *SubscriptionPartitionStatus) GetConsumers() []*Consumer {
+	if x != nil {
+		return x.Consumers
+	}
+	return nil
+}
+
+func (x *SubscriptionPartitionStatus) GetConsumerCount() uint32 {
+	if x != nil {
+		return x.ConsumerCount
+	}
+	return 0
+}
+
+func (x *SubscriptionPartitionStatus) GetBreakerState() BreakerState {
+	if x != nil {
+		return x.BreakerState
+	}
+	return BreakerState_BREAKER_STATE_UNSPECIFIED
+}
+
+func (x *SubscriptionPartitionStatus) GetBreakerOpenTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.BreakerOpenTime
+	}
+	return nil
+}
+
+func (x *SubscriptionPartitionStatus) GetLastError() string {
+	if x != nil {
+		return x.LastError
+	}
+	return ""
+}
+
 func (x *SubscriptionPartitionStatus) GetFilteredTotal() uint64 {
 	if x != nil {
 		return x.FilteredTotal
@@ -805,6 +1247,87 @@ func (x *SubscriptionPartitionStatus) GetExpiredTotal() uint64 {
 	return 0
 }
 
+// A consumer of one partition. Pulls of one caller from one IP address through one node count as one consumer.
+type Consumer struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Kind  ConsumerKind           `protobuf:"varint,1,opt,name=kind,proto3,enum=quorate.v1.ConsumerKind" json:"kind,omitempty"`
+	// Such as `key:billing`. Empty: anonymous, or the broker itself.
+	Caller string `protobuf:"bytes,2,opt,name=caller,proto3" json:"caller,omitempty"`
+	// The client's IP address. Empty for the broker itself.
+	Address string `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"`
+	// The node that the client is connected to.
+	NodeId uint64 `protobuf:"varint,4,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// When it attached to the partition's current leader, or first pulled from it.
+	ConnectTime   *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=connect_time,json=connectTime,proto3" json:"connect_time,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Consumer) Reset() {
+	*x = Consumer{}
+	mi := &file_quorate_v1_subscription_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Consumer) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Consumer) ProtoMessage() {}
+
+func (x *Consumer) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_subscription_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Consumer.ProtoReflect.Descriptor instead.
+func (*Consumer) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *Consumer) GetKind() ConsumerKind {
+	if x != nil {
+		return x.Kind
+	}
+	return ConsumerKind_CONSUMER_KIND_UNSPECIFIED
+}
+
+func (x *Consumer) GetCaller() string {
+	if x != nil {
+		return x.Caller
+	}
+	return ""
+}
+
+func (x *Consumer) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *Consumer) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+func (x *Consumer) GetConnectTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.ConnectTime
+	}
+	return nil
+}
+
 type PriorityDepth struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Priority uint32                 `protobuf:"varint,1,opt,name=priority,proto3" json:"priority,omitempty"`
@@ -818,7 +1341,7 @@ type PriorityDepth struct {
 
 func (x *PriorityDepth) Reset() {
 	*x = PriorityDepth{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[6]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -830,7 +1353,7 @@ func (x *PriorityDepth) String() string {
 func (*PriorityDepth) ProtoMessage() {}
 
 func (x *PriorityDepth) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[6]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -843,7 +1366,7 @@ func (x *PriorityDepth) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PriorityDepth.ProtoReflect.Descriptor instead.
 func (*PriorityDepth) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{6}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *PriorityDepth) GetPriority() uint32 {
@@ -879,7 +1402,7 @@ type AttemptsBucket struct {
 
 func (x *AttemptsBucket) Reset() {
 	*x = AttemptsBucket{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[7]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -891,7 +1414,7 @@ func (x *AttemptsBucket) String() string {
 func (*AttemptsBucket) ProtoMessage() {}
 
 func (x *AttemptsBucket) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[7]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -904,7 +1427,7 @@ func (x *AttemptsBucket) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AttemptsBucket.ProtoReflect.Descriptor instead.
 func (*AttemptsBucket) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{7}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *AttemptsBucket) GetAttemptsMax() uint32 {
@@ -938,7 +1461,7 @@ type CreateSubscriptionRequest struct {
 
 func (x *CreateSubscriptionRequest) Reset() {
 	*x = CreateSubscriptionRequest{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[8]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -950,7 +1473,7 @@ func (x *CreateSubscriptionRequest) String() string {
 func (*CreateSubscriptionRequest) ProtoMessage() {}
 
 func (x *CreateSubscriptionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[8]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -963,7 +1486,7 @@ func (x *CreateSubscriptionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateSubscriptionRequest.ProtoReflect.Descriptor instead.
 func (*CreateSubscriptionRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{8}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *CreateSubscriptionRequest) GetSubscription() *Subscription {
@@ -996,7 +1519,7 @@ type CreateSubscriptionResponse struct {
 
 func (x *CreateSubscriptionResponse) Reset() {
 	*x = CreateSubscriptionResponse{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[9]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1008,7 +1531,7 @@ func (x *CreateSubscriptionResponse) String() string {
 func (*CreateSubscriptionResponse) ProtoMessage() {}
 
 func (x *CreateSubscriptionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[9]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1021,7 +1544,7 @@ func (x *CreateSubscriptionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateSubscriptionResponse.ProtoReflect.Descriptor instead.
 func (*CreateSubscriptionResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{9}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *CreateSubscriptionResponse) GetSubscription() *Subscription {
@@ -1042,7 +1565,7 @@ type GetSubscriptionRequest struct {
 
 func (x *GetSubscriptionRequest) Reset() {
 	*x = GetSubscriptionRequest{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[10]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1054,7 +1577,7 @@ func (x *GetSubscriptionRequest) String() string {
 func (*GetSubscriptionRequest) ProtoMessage() {}
 
 func (x *GetSubscriptionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[10]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1067,7 +1590,7 @@ func (x *GetSubscriptionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSubscriptionRequest.ProtoReflect.Descriptor instead.
 func (*GetSubscriptionRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{10}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *GetSubscriptionRequest) GetName() string {
@@ -1093,7 +1616,7 @@ type GetSubscriptionResponse struct {
 
 func (x *GetSubscriptionResponse) Reset() {
 	*x = GetSubscriptionResponse{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[11]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1105,7 +1628,7 @@ func (x *GetSubscriptionResponse) String() string {
 func (*GetSubscriptionResponse) ProtoMessage() {}
 
 func (x *GetSubscriptionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[11]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1118,7 +1641,7 @@ func (x *GetSubscriptionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSubscriptionResponse.ProtoReflect.Descriptor instead.
 func (*GetSubscriptionResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{11}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *GetSubscriptionResponse) GetSubscription() *Subscription {
@@ -1141,7 +1664,7 @@ type ListSubscriptionsRequest struct {
 
 func (x *ListSubscriptionsRequest) Reset() {
 	*x = ListSubscriptionsRequest{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[12]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1153,7 +1676,7 @@ func (x *ListSubscriptionsRequest) String() string {
 func (*ListSubscriptionsRequest) ProtoMessage() {}
 
 func (x *ListSubscriptionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[12]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1166,7 +1689,7 @@ func (x *ListSubscriptionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSubscriptionsRequest.ProtoReflect.Descriptor instead.
 func (*ListSubscriptionsRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{12}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ListSubscriptionsRequest) GetTopic() string {
@@ -1201,7 +1724,7 @@ type ListSubscriptionsResponse struct {
 
 func (x *ListSubscriptionsResponse) Reset() {
 	*x = ListSubscriptionsResponse{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[13]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1213,7 +1736,7 @@ func (x *ListSubscriptionsResponse) String() string {
 func (*ListSubscriptionsResponse) ProtoMessage() {}
 
 func (x *ListSubscriptionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[13]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1226,7 +1749,7 @@ func (x *ListSubscriptionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSubscriptionsResponse.ProtoReflect.Descriptor instead.
 func (*ListSubscriptionsResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{13}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ListSubscriptionsResponse) GetSubscriptions() []*Subscription {
@@ -1246,8 +1769,8 @@ func (x *ListSubscriptionsResponse) GetNextPageToken() string {
 type UpdateSubscriptionRequest struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
 	Subscription *Subscription          `protobuf:"bytes,1,opt,name=subscription,proto3" json:"subscription,omitempty"`
-	// Any of: ack_deadline, retry_policy, dead_letter_policy, filter, labels, route. A field that is in the mask but
-	// absent is reset to its default. Without a mask, the fields that are set are updated.
+	// Any of: ack_deadline, retry_policy, dead_letter_policy, filter, labels, route, circuit_breaker, push. A field that
+	// is in the mask but absent is reset to its default. Without a mask, the fields that are set are updated.
 	UpdateMask *fieldmaskpb.FieldMask `protobuf:"bytes,2,opt,name=update_mask,json=updateMask,proto3" json:"update_mask,omitempty"`
 	// As in CreateSubscriptionRequest.
 	RequestId string `protobuf:"bytes,3,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
@@ -1260,7 +1783,7 @@ type UpdateSubscriptionRequest struct {
 
 func (x *UpdateSubscriptionRequest) Reset() {
 	*x = UpdateSubscriptionRequest{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[14]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1272,7 +1795,7 @@ func (x *UpdateSubscriptionRequest) String() string {
 func (*UpdateSubscriptionRequest) ProtoMessage() {}
 
 func (x *UpdateSubscriptionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[14]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1285,7 +1808,7 @@ func (x *UpdateSubscriptionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateSubscriptionRequest.ProtoReflect.Descriptor instead.
 func (*UpdateSubscriptionRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{14}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *UpdateSubscriptionRequest) GetSubscription() *Subscription {
@@ -1325,7 +1848,7 @@ type UpdateSubscriptionResponse struct {
 
 func (x *UpdateSubscriptionResponse) Reset() {
 	*x = UpdateSubscriptionResponse{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[15]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1337,7 +1860,7 @@ func (x *UpdateSubscriptionResponse) String() string {
 func (*UpdateSubscriptionResponse) ProtoMessage() {}
 
 func (x *UpdateSubscriptionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[15]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1350,7 +1873,7 @@ func (x *UpdateSubscriptionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateSubscriptionResponse.ProtoReflect.Descriptor instead.
 func (*UpdateSubscriptionResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{15}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *UpdateSubscriptionResponse) GetSubscription() *Subscription {
@@ -1371,7 +1894,7 @@ type DeleteSubscriptionRequest struct {
 
 func (x *DeleteSubscriptionRequest) Reset() {
 	*x = DeleteSubscriptionRequest{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[16]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1383,7 +1906,7 @@ func (x *DeleteSubscriptionRequest) String() string {
 func (*DeleteSubscriptionRequest) ProtoMessage() {}
 
 func (x *DeleteSubscriptionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[16]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1396,7 +1919,7 @@ func (x *DeleteSubscriptionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteSubscriptionRequest.ProtoReflect.Descriptor instead.
 func (*DeleteSubscriptionRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{16}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *DeleteSubscriptionRequest) GetName() string {
@@ -1421,7 +1944,7 @@ type DeleteSubscriptionResponse struct {
 
 func (x *DeleteSubscriptionResponse) Reset() {
 	*x = DeleteSubscriptionResponse{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[17]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1433,7 +1956,7 @@ func (x *DeleteSubscriptionResponse) String() string {
 func (*DeleteSubscriptionResponse) ProtoMessage() {}
 
 func (x *DeleteSubscriptionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[17]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1446,7 +1969,358 @@ func (x *DeleteSubscriptionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteSubscriptionResponse.ProtoReflect.Descriptor instead.
 func (*DeleteSubscriptionResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{17}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{20}
+}
+
+type PauseSubscriptionRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// As in CreateSubscriptionRequest.
+	RequestId     string `protobuf:"bytes,2,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PauseSubscriptionRequest) Reset() {
+	*x = PauseSubscriptionRequest{}
+	mi := &file_quorate_v1_subscription_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PauseSubscriptionRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PauseSubscriptionRequest) ProtoMessage() {}
+
+func (x *PauseSubscriptionRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_subscription_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PauseSubscriptionRequest.ProtoReflect.Descriptor instead.
+func (*PauseSubscriptionRequest) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *PauseSubscriptionRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *PauseSubscriptionRequest) GetRequestId() string {
+	if x != nil {
+		return x.RequestId
+	}
+	return ""
+}
+
+type PauseSubscriptionResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Subscription  *Subscription          `protobuf:"bytes,1,opt,name=subscription,proto3" json:"subscription,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PauseSubscriptionResponse) Reset() {
+	*x = PauseSubscriptionResponse{}
+	mi := &file_quorate_v1_subscription_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PauseSubscriptionResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PauseSubscriptionResponse) ProtoMessage() {}
+
+func (x *PauseSubscriptionResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_subscription_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PauseSubscriptionResponse.ProtoReflect.Descriptor instead.
+func (*PauseSubscriptionResponse) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *PauseSubscriptionResponse) GetSubscription() *Subscription {
+	if x != nil {
+		return x.Subscription
+	}
+	return nil
+}
+
+type ResumeSubscriptionRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// As in CreateSubscriptionRequest.
+	RequestId     string `protobuf:"bytes,2,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ResumeSubscriptionRequest) Reset() {
+	*x = ResumeSubscriptionRequest{}
+	mi := &file_quorate_v1_subscription_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ResumeSubscriptionRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ResumeSubscriptionRequest) ProtoMessage() {}
+
+func (x *ResumeSubscriptionRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_subscription_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ResumeSubscriptionRequest.ProtoReflect.Descriptor instead.
+func (*ResumeSubscriptionRequest) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *ResumeSubscriptionRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *ResumeSubscriptionRequest) GetRequestId() string {
+	if x != nil {
+		return x.RequestId
+	}
+	return ""
+}
+
+type ResumeSubscriptionResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Subscription  *Subscription          `protobuf:"bytes,1,opt,name=subscription,proto3" json:"subscription,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ResumeSubscriptionResponse) Reset() {
+	*x = ResumeSubscriptionResponse{}
+	mi := &file_quorate_v1_subscription_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ResumeSubscriptionResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ResumeSubscriptionResponse) ProtoMessage() {}
+
+func (x *ResumeSubscriptionResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_subscription_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ResumeSubscriptionResponse.ProtoReflect.Descriptor instead.
+func (*ResumeSubscriptionResponse) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *ResumeSubscriptionResponse) GetSubscription() *Subscription {
+	if x != nil {
+		return x.Subscription
+	}
+	return nil
+}
+
+type RedriveDeadLettersRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The subscription. Its dead letters are read from the topic of its dead-letter policy.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// As in Subscription, applied to the dead letters, such as `attributes["quorate.last_error"].contains("timeout")`.
+	// Empty: all. A dead letter for which it fails is left alone.
+	Filter string `protobuf:"bytes,2,opt,name=filter,proto3" json:"filter,omitempty"`
+	// Only the dead letter with this id, which it has in the dead-letter topic. Not together with `filter`.
+	MessageId string `protobuf:"bytes,3,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
+	// The most messages that this call redrives: 1 to 1,000. Default 1,000.
+	MaxMessages uint32 `protobuf:"varint,4,opt,name=max_messages,json=maxMessages,proto3" json:"max_messages,omitempty"`
+	// From the previous response. Empty: start at the oldest dead letter.
+	PageToken     string `protobuf:"bytes,5,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RedriveDeadLettersRequest) Reset() {
+	*x = RedriveDeadLettersRequest{}
+	mi := &file_quorate_v1_subscription_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RedriveDeadLettersRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RedriveDeadLettersRequest) ProtoMessage() {}
+
+func (x *RedriveDeadLettersRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_subscription_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RedriveDeadLettersRequest.ProtoReflect.Descriptor instead.
+func (*RedriveDeadLettersRequest) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *RedriveDeadLettersRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *RedriveDeadLettersRequest) GetFilter() string {
+	if x != nil {
+		return x.Filter
+	}
+	return ""
+}
+
+func (x *RedriveDeadLettersRequest) GetMessageId() string {
+	if x != nil {
+		return x.MessageId
+	}
+	return ""
+}
+
+func (x *RedriveDeadLettersRequest) GetMaxMessages() uint32 {
+	if x != nil {
+		return x.MaxMessages
+	}
+	return 0
+}
+
+func (x *RedriveDeadLettersRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+// The counts are those of this call.
+type RedriveDeadLettersResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Messages that will be delivered again.
+	Redriven uint32 `protobuf:"varint,1,opt,name=redriven,proto3" json:"redriven,omitempty"`
+	// Dead letters whose message can't be delivered again: it was removed by retention, was deleted, has expired, or lies
+	// before the subscription's position after a seek. They aren't marked; `quorate dlq redrive` publishes copies.
+	Unavailable uint32 `protobuf:"varint,2,opt,name=unavailable,proto3" json:"unavailable,omitempty"`
+	// Empty: all dead letters were examined.
+	NextPageToken string `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// The subscription has as many messages awaiting delivery as a redrive allows. Continue once subscribers have
+	// processed some.
+	BacklogFull   bool `protobuf:"varint,4,opt,name=backlog_full,json=backlogFull,proto3" json:"backlog_full,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RedriveDeadLettersResponse) Reset() {
+	*x = RedriveDeadLettersResponse{}
+	mi := &file_quorate_v1_subscription_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RedriveDeadLettersResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RedriveDeadLettersResponse) ProtoMessage() {}
+
+func (x *RedriveDeadLettersResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_subscription_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RedriveDeadLettersResponse.ProtoReflect.Descriptor instead.
+func (*RedriveDeadLettersResponse) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *RedriveDeadLettersResponse) GetRedriven() uint32 {
+	if x != nil {
+		return x.Redriven
+	}
+	return 0
+}
+
+func (x *RedriveDeadLettersResponse) GetUnavailable() uint32 {
+	if x != nil {
+		return x.Unavailable
+	}
+	return 0
+}
+
+func (x *RedriveDeadLettersResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+func (x *RedriveDeadLettersResponse) GetBacklogFull() bool {
+	if x != nil {
+		return x.BacklogFull
+	}
+	return false
 }
 
 type SeekSubscriptionRequest struct {
@@ -1470,7 +2344,7 @@ type SeekSubscriptionRequest struct {
 
 func (x *SeekSubscriptionRequest) Reset() {
 	*x = SeekSubscriptionRequest{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[18]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1482,7 +2356,7 @@ func (x *SeekSubscriptionRequest) String() string {
 func (*SeekSubscriptionRequest) ProtoMessage() {}
 
 func (x *SeekSubscriptionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[18]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1495,7 +2369,7 @@ func (x *SeekSubscriptionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeekSubscriptionRequest.ProtoReflect.Descriptor instead.
 func (*SeekSubscriptionRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{18}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *SeekSubscriptionRequest) GetName() string {
@@ -1544,7 +2418,7 @@ type SeekSubscriptionResponse struct {
 
 func (x *SeekSubscriptionResponse) Reset() {
 	*x = SeekSubscriptionResponse{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[19]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1556,7 +2430,7 @@ func (x *SeekSubscriptionResponse) String() string {
 func (*SeekSubscriptionResponse) ProtoMessage() {}
 
 func (x *SeekSubscriptionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[19]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1569,7 +2443,7 @@ func (x *SeekSubscriptionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeekSubscriptionResponse.ProtoReflect.Descriptor instead.
 func (*SeekSubscriptionResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{19}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *SeekSubscriptionResponse) GetPartitions() []*SeekedPartition {
@@ -1590,7 +2464,7 @@ type SeekedPartition struct {
 
 func (x *SeekedPartition) Reset() {
 	*x = SeekedPartition{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[20]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1602,7 +2476,7 @@ func (x *SeekedPartition) String() string {
 func (*SeekedPartition) ProtoMessage() {}
 
 func (x *SeekedPartition) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[20]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1615,7 +2489,7 @@ func (x *SeekedPartition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeekedPartition.ProtoReflect.Descriptor instead.
 func (*SeekedPartition) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{20}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *SeekedPartition) GetPartition() uint32 {
@@ -1641,7 +2515,7 @@ type SnapshotSubscriptionRequest struct {
 
 func (x *SnapshotSubscriptionRequest) Reset() {
 	*x = SnapshotSubscriptionRequest{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[21]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1653,7 +2527,7 @@ func (x *SnapshotSubscriptionRequest) String() string {
 func (*SnapshotSubscriptionRequest) ProtoMessage() {}
 
 func (x *SnapshotSubscriptionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[21]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1666,7 +2540,7 @@ func (x *SnapshotSubscriptionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotSubscriptionRequest.ProtoReflect.Descriptor instead.
 func (*SnapshotSubscriptionRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{21}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *SnapshotSubscriptionRequest) GetName() string {
@@ -1687,7 +2561,7 @@ type SnapshotSubscriptionResponse struct {
 
 func (x *SnapshotSubscriptionResponse) Reset() {
 	*x = SnapshotSubscriptionResponse{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[22]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1699,7 +2573,7 @@ func (x *SnapshotSubscriptionResponse) String() string {
 func (*SnapshotSubscriptionResponse) ProtoMessage() {}
 
 func (x *SnapshotSubscriptionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[22]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1712,7 +2586,7 @@ func (x *SnapshotSubscriptionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotSubscriptionResponse.ProtoReflect.Descriptor instead.
 func (*SnapshotSubscriptionResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{22}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *SnapshotSubscriptionResponse) GetSnapshot() []byte {
@@ -1741,7 +2615,7 @@ type TestFilterRequest struct {
 
 func (x *TestFilterRequest) Reset() {
 	*x = TestFilterRequest{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[23]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1753,7 +2627,7 @@ func (x *TestFilterRequest) String() string {
 func (*TestFilterRequest) ProtoMessage() {}
 
 func (x *TestFilterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[23]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1766,7 +2640,7 @@ func (x *TestFilterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TestFilterRequest.ProtoReflect.Descriptor instead.
 func (*TestFilterRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{23}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *TestFilterRequest) GetSource() isTestFilterRequest_Source {
@@ -1842,7 +2716,7 @@ type TestFilterResponse struct {
 
 func (x *TestFilterResponse) Reset() {
 	*x = TestFilterResponse{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[24]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1854,7 +2728,7 @@ func (x *TestFilterResponse) String() string {
 func (*TestFilterResponse) ProtoMessage() {}
 
 func (x *TestFilterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[24]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1867,7 +2741,7 @@ func (x *TestFilterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TestFilterResponse.ProtoReflect.Descriptor instead.
 func (*TestFilterResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{24}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *TestFilterResponse) GetTested() uint32 {
@@ -1915,7 +2789,7 @@ type FilterFailure struct {
 
 func (x *FilterFailure) Reset() {
 	*x = FilterFailure{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[25]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1927,7 +2801,7 @@ func (x *FilterFailure) String() string {
 func (*FilterFailure) ProtoMessage() {}
 
 func (x *FilterFailure) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[25]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1940,7 +2814,7 @@ func (x *FilterFailure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FilterFailure.ProtoReflect.Descriptor instead.
 func (*FilterFailure) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{25}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *FilterFailure) GetMessageId() string {
@@ -1972,7 +2846,7 @@ type TestRouteRequest struct {
 
 func (x *TestRouteRequest) Reset() {
 	*x = TestRouteRequest{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[26]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1984,7 +2858,7 @@ func (x *TestRouteRequest) String() string {
 func (*TestRouteRequest) ProtoMessage() {}
 
 func (x *TestRouteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[26]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1997,7 +2871,7 @@ func (x *TestRouteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TestRouteRequest.ProtoReflect.Descriptor instead.
 func (*TestRouteRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{26}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *TestRouteRequest) GetTopic() string {
@@ -2049,7 +2923,7 @@ type TestRouteResponse struct {
 
 func (x *TestRouteResponse) Reset() {
 	*x = TestRouteResponse{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[27]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2061,7 +2935,7 @@ func (x *TestRouteResponse) String() string {
 func (*TestRouteResponse) ProtoMessage() {}
 
 func (x *TestRouteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[27]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2074,7 +2948,7 @@ func (x *TestRouteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TestRouteResponse.ProtoReflect.Descriptor instead.
 func (*TestRouteResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{27}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *TestRouteResponse) GetTested() uint32 {
@@ -2131,7 +3005,7 @@ type RoutedMessage struct {
 
 func (x *RoutedMessage) Reset() {
 	*x = RoutedMessage{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[28]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2143,7 +3017,7 @@ func (x *RoutedMessage) String() string {
 func (*RoutedMessage) ProtoMessage() {}
 
 func (x *RoutedMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[28]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2156,7 +3030,7 @@ func (x *RoutedMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RoutedMessage.ProtoReflect.Descriptor instead.
 func (*RoutedMessage) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{28}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *RoutedMessage) GetMessage() *ReceivedMessage {
@@ -2181,7 +3055,7 @@ type RetryPolicy_Immediate struct {
 
 func (x *RetryPolicy_Immediate) Reset() {
 	*x = RetryPolicy_Immediate{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[31]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2193,7 +3067,7 @@ func (x *RetryPolicy_Immediate) String() string {
 func (*RetryPolicy_Immediate) ProtoMessage() {}
 
 func (x *RetryPolicy_Immediate) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[31]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2206,7 +3080,7 @@ func (x *RetryPolicy_Immediate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryPolicy_Immediate.ProtoReflect.Descriptor instead.
 func (*RetryPolicy_Immediate) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{3, 0}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{5, 0}
 }
 
 type RetryPolicy_Fixed struct {
@@ -2218,7 +3092,7 @@ type RetryPolicy_Fixed struct {
 
 func (x *RetryPolicy_Fixed) Reset() {
 	*x = RetryPolicy_Fixed{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[32]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2230,7 +3104,7 @@ func (x *RetryPolicy_Fixed) String() string {
 func (*RetryPolicy_Fixed) ProtoMessage() {}
 
 func (x *RetryPolicy_Fixed) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[32]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2243,7 +3117,7 @@ func (x *RetryPolicy_Fixed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryPolicy_Fixed.ProtoReflect.Descriptor instead.
 func (*RetryPolicy_Fixed) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{3, 1}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{5, 1}
 }
 
 func (x *RetryPolicy_Fixed) GetPause() *durationpb.Duration {
@@ -2264,7 +3138,7 @@ type RetryPolicy_Linear struct {
 
 func (x *RetryPolicy_Linear) Reset() {
 	*x = RetryPolicy_Linear{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[33]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2276,7 +3150,7 @@ func (x *RetryPolicy_Linear) String() string {
 func (*RetryPolicy_Linear) ProtoMessage() {}
 
 func (x *RetryPolicy_Linear) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[33]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2289,7 +3163,7 @@ func (x *RetryPolicy_Linear) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryPolicy_Linear.ProtoReflect.Descriptor instead.
 func (*RetryPolicy_Linear) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{3, 2}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{5, 2}
 }
 
 func (x *RetryPolicy_Linear) GetFirst() *durationpb.Duration {
@@ -2326,7 +3200,7 @@ type RetryPolicy_Exponential struct {
 
 func (x *RetryPolicy_Exponential) Reset() {
 	*x = RetryPolicy_Exponential{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[34]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2338,7 +3212,7 @@ func (x *RetryPolicy_Exponential) String() string {
 func (*RetryPolicy_Exponential) ProtoMessage() {}
 
 func (x *RetryPolicy_Exponential) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[34]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2351,7 +3225,7 @@ func (x *RetryPolicy_Exponential) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryPolicy_Exponential.ProtoReflect.Descriptor instead.
 func (*RetryPolicy_Exponential) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{3, 3}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{5, 3}
 }
 
 func (x *RetryPolicy_Exponential) GetMinimum() *durationpb.Duration {
@@ -2384,7 +3258,7 @@ type RetryPolicy_Explicit struct {
 
 func (x *RetryPolicy_Explicit) Reset() {
 	*x = RetryPolicy_Explicit{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[35]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2396,7 +3270,7 @@ func (x *RetryPolicy_Explicit) String() string {
 func (*RetryPolicy_Explicit) ProtoMessage() {}
 
 func (x *RetryPolicy_Explicit) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[35]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2409,7 +3283,7 @@ func (x *RetryPolicy_Explicit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryPolicy_Explicit.ProtoReflect.Descriptor instead.
 func (*RetryPolicy_Explicit) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{3, 4}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{5, 4}
 }
 
 func (x *RetryPolicy_Explicit) GetPauses() []*durationpb.Duration {
@@ -2424,7 +3298,7 @@ var File_quorate_v1_subscription_proto protoreflect.FileDescriptor
 const file_quorate_v1_subscription_proto_rawDesc = "" +
 	"\n" +
 	"\x1dquorate/v1/subscription.proto\x12\n" +
-	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a google/protobuf/field_mask.proto\x1a\x18quorate/v1/message.proto\x1a\x17quorate/v1/reader.proto\"\xb6\x05\n" +
+	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a google/protobuf/field_mask.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x18quorate/v1/message.proto\x1a\x17quorate/v1/reader.proto\"\xb9\a\n" +
 	"\fSubscription\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12'\n" +
 	"\x0fsubscription_id\x18\x02 \x01(\x04R\x0esubscriptionId\x12\x14\n" +
@@ -2442,10 +3316,34 @@ const file_quorate_v1_subscription_proto_rawDesc = "" +
 	"\x06owners\x18\r \x03(\tR\x06owners\x12\x1f\n" +
 	"\vlacks_owner\x18\x0e \x01(\bR\n" +
 	"lacksOwner\x12\x18\n" +
-	"\astopped\x18\x0f \x01(\tR\astopped\x1a9\n" +
+	"\astopped\x18\x0f \x01(\tR\astopped\x12\x16\n" +
+	"\x06paused\x18\x10 \x01(\bR\x06paused\x12C\n" +
+	"\x0fcircuit_breaker\x18\x11 \x01(\v2\x1a.quorate.v1.CircuitBreakerR\x0ecircuitBreaker\x12*\n" +
+	"\x04push\x18\x12 \x01(\v2\x16.quorate.v1.PushConfigR\x04push\x12;\n" +
+	"\vcreate_time\x18\x13 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
+	"createTime\x12;\n" +
+	"\vupdate_time\x18\x14 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
+	"updateTime\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xdf\x02\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xf5\x01\n" +
+	"\x0eCircuitBreaker\x12,\n" +
+	"\x0ffailure_percent\x18\x01 \x01(\rH\x00R\x0efailurePercent\x88\x01\x01\x12\x1b\n" +
+	"\x06window\x18\x02 \x01(\rH\x01R\x06window\x88\x01\x01\x12&\n" +
+	"\fmin_failures\x18\x03 \x01(\rH\x02R\vminFailures\x88\x01\x01\x12@\n" +
+	"\x0eprobe_interval\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\rprobeIntervalB\x12\n" +
+	"\x10_failure_percentB\t\n" +
+	"\a_windowB\x0f\n" +
+	"\r_min_failures\"\xe7\x01\n" +
+	"\n" +
+	"PushConfig\x12\x10\n" +
+	"\x03url\x18\x01 \x01(\tR\x03url\x12.\n" +
+	"\x06format\x18\x02 \x01(\x0e2\x16.quorate.v1.PushFormatR\x06format\x12,\n" +
+	"\x0fmax_concurrency\x18\x03 \x01(\rH\x00R\x0emaxConcurrency\x88\x01\x01\x12\x1b\n" +
+	"\x06secret\x18\x04 \x01(\tH\x01R\x06secret\x88\x01\x01\x12-\n" +
+	"\x12secret_fingerprint\x18\x05 \x01(\tR\x11secretFingerprintB\x12\n" +
+	"\x10_max_concurrencyB\t\n" +
+	"\a_secret\"\xdf\x02\n" +
 	"\x05Route\x12,\n" +
 	"\x02to\x18\x01 \x03(\v2\x1c.quorate.v1.RouteDestinationR\x02to\x125\n" +
 	"\bstrategy\x18\x02 \x01(\x0e2\x19.quorate.v1.RouteStrategyR\bstrategy\x12K\n" +
@@ -2483,7 +3381,7 @@ const file_quorate_v1_subscription_proto_rawDesc = "" +
 	"\x10DeadLetterPolicy\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x127\n" +
 	"\x15max_delivery_attempts\x18\x02 \x01(\rH\x00R\x13maxDeliveryAttempts\x88\x01\x01B\x18\n" +
-	"\x16_max_delivery_attempts\"\xb8\x06\n" +
+	"\x16_max_delivery_attempts\"\x9a\t\n" +
 	"\x1bSubscriptionPartitionStatus\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12)\n" +
 	"\x10backlog_messages\x18\x02 \x01(\x04R\x0fbacklogMessages\x12U\n" +
@@ -2501,10 +3399,26 @@ const file_quorate_v1_subscription_proto_rawDesc = "" +
 	"\vsubscribers\x18\f \x01(\rR\vsubscribers\x126\n" +
 	"\battempts\x18\r \x03(\v2\x1a.quorate.v1.AttemptsBucketR\battempts\x121\n" +
 	"\x06depths\x18\x0e \x03(\v2\x19.quorate.v1.PriorityDepthR\x06depths\x12%\n" +
-	"\x0edepths_partial\x18\x0f \x01(\bR\rdepthsPartial\x12%\n" +
+	"\x0edepths_partial\x18\x0f \x01(\bR\rdepthsPartial\x12,\n" +
+	"\x0fposition_offset\x18\x10 \x01(\x04H\x00R\x0epositionOffset\x88\x01\x01\x12\x1d\n" +
+	"\n" +
+	"end_offset\x18\x11 \x01(\x04R\tendOffset\x122\n" +
+	"\tconsumers\x18\x12 \x03(\v2\x14.quorate.v1.ConsumerR\tconsumers\x12%\n" +
+	"\x0econsumer_count\x18\x13 \x01(\rR\rconsumerCount\x12=\n" +
+	"\rbreaker_state\x18\x14 \x01(\x0e2\x18.quorate.v1.BreakerStateR\fbreakerState\x12F\n" +
+	"\x11breaker_open_time\x18\x15 \x01(\v2\x1a.google.protobuf.TimestampR\x0fbreakerOpenTime\x12\x1d\n" +
+	"\n" +
+	"last_error\x18\x16 \x01(\tR\tlastError\x12%\n" +
 	"\x0efiltered_total\x182 \x01(\x04R\rfilteredTotal\x12!\n" +
 	"\ffailed_total\x183 \x01(\x04R\vfailedTotal\x12#\n" +
-	"\rexpired_total\x184 \x01(\x04R\fexpiredTotal\"[\n" +
+	"\rexpired_total\x184 \x01(\x04R\fexpiredTotalB\x12\n" +
+	"\x10_position_offset\"\xc2\x01\n" +
+	"\bConsumer\x12,\n" +
+	"\x04kind\x18\x01 \x01(\x0e2\x18.quorate.v1.ConsumerKindR\x04kind\x12\x16\n" +
+	"\x06caller\x18\x02 \x01(\tR\x06caller\x12\x18\n" +
+	"\aaddress\x18\x03 \x01(\tR\aaddress\x12\x17\n" +
+	"\anode_id\x18\x04 \x01(\x04R\x06nodeId\x12=\n" +
+	"\fconnect_time\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\vconnectTime\"[\n" +
 	"\rPriorityDepth\x12\x1a\n" +
 	"\bpriority\x18\x01 \x01(\rR\bpriority\x12\x14\n" +
 	"\x05ready\x18\x02 \x01(\x04R\x05ready\x12\x18\n" +
@@ -2545,7 +3459,32 @@ const file_quorate_v1_subscription_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x02 \x01(\tR\trequestId\"\x1c\n" +
-	"\x1aDeleteSubscriptionResponse\"\xd9\x01\n" +
+	"\x1aDeleteSubscriptionResponse\"M\n" +
+	"\x18PauseSubscriptionRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
+	"\n" +
+	"request_id\x18\x02 \x01(\tR\trequestId\"Y\n" +
+	"\x19PauseSubscriptionResponse\x12<\n" +
+	"\fsubscription\x18\x01 \x01(\v2\x18.quorate.v1.SubscriptionR\fsubscription\"N\n" +
+	"\x19ResumeSubscriptionRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
+	"\n" +
+	"request_id\x18\x02 \x01(\tR\trequestId\"Z\n" +
+	"\x1aResumeSubscriptionResponse\x12<\n" +
+	"\fsubscription\x18\x01 \x01(\v2\x18.quorate.v1.SubscriptionR\fsubscription\"\xa8\x01\n" +
+	"\x19RedriveDeadLettersRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
+	"\x06filter\x18\x02 \x01(\tR\x06filter\x12\x1d\n" +
+	"\n" +
+	"message_id\x18\x03 \x01(\tR\tmessageId\x12!\n" +
+	"\fmax_messages\x18\x04 \x01(\rR\vmaxMessages\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x05 \x01(\tR\tpageToken\"\xa5\x01\n" +
+	"\x1aRedriveDeadLettersResponse\x12\x1a\n" +
+	"\bredriven\x18\x01 \x01(\rR\bredriven\x12 \n" +
+	"\vunavailable\x18\x02 \x01(\rR\vunavailable\x12&\n" +
+	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\x12!\n" +
+	"\fbacklog_full\x18\x04 \x01(\bR\vbacklogFull\"\xd9\x01\n" +
 	"\x17SeekSubscriptionRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x120\n" +
 	"\bposition\x18\x02 \x01(\v2\x14.quorate.v1.PositionR\bposition\x12=\n" +
@@ -2599,20 +3538,41 @@ const file_quorate_v1_subscription_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01\"V\n" +
 	"\rRoutedMessage\x125\n" +
 	"\amessage\x18\x01 \x01(\v2\x1b.quorate.v1.ReceivedMessageR\amessage\x12\x0e\n" +
-	"\x02to\x18\x02 \x03(\tR\x02to*\xae\x01\n" +
+	"\x02to\x18\x02 \x03(\tR\x02to*\x96\x01\n" +
+	"\n" +
+	"PushFormat\x12\x1b\n" +
+	"\x17PUSH_FORMAT_UNSPECIFIED\x10\x00\x12\x17\n" +
+	"\x13PUSH_FORMAT_WRAPPED\x10\x01\x12\x13\n" +
+	"\x0fPUSH_FORMAT_RAW\x10\x02\x12 \n" +
+	"\x1cPUSH_FORMAT_RAW_WITH_HEADERS\x10\x03\x12\x1b\n" +
+	"\x17PUSH_FORMAT_CLOUD_EVENT\x10\x04*\xae\x01\n" +
 	"\rRouteStrategy\x12\x1e\n" +
 	"\x1aROUTE_STRATEGY_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14ROUTE_STRATEGY_FIRST\x10\x01\x12\x18\n" +
 	"\x14ROUTE_STRATEGY_TURNS\x10\x02\x12\x19\n" +
 	"\x15ROUTE_STRATEGY_WEIGHT\x10\x03\x12\x16\n" +
 	"\x12ROUTE_STRATEGY_KEY\x10\x04\x12\x16\n" +
-	"\x12ROUTE_STRATEGY_ALL\x10\x052\xbb\t\n" +
+	"\x12ROUTE_STRATEGY_ALL\x10\x05*z\n" +
+	"\fBreakerState\x12\x1d\n" +
+	"\x19BREAKER_STATE_UNSPECIFIED\x10\x00\x12\x18\n" +
+	"\x14BREAKER_STATE_CLOSED\x10\x01\x12\x16\n" +
+	"\x12BREAKER_STATE_OPEN\x10\x02\x12\x19\n" +
+	"\x15BREAKER_STATE_PROBING\x10\x03*\x90\x01\n" +
+	"\fConsumerKind\x12\x1d\n" +
+	"\x19CONSUMER_KIND_UNSPECIFIED\x10\x00\x12\x18\n" +
+	"\x14CONSUMER_KIND_STREAM\x10\x01\x12\x16\n" +
+	"\x12CONSUMER_KIND_PULL\x10\x02\x12\x16\n" +
+	"\x12CONSUMER_KIND_PUSH\x10\x03\x12\x17\n" +
+	"\x13CONSUMER_KIND_ROUTE\x10\x042\xee\f\n" +
 	"\x13SubscriptionService\x12\x8c\x01\n" +
 	"\x12CreateSubscription\x12%.quorate.v1.CreateSubscriptionRequest\x1a&.quorate.v1.CreateSubscriptionResponse\"'\x82\xd3\xe4\x93\x02!:\fsubscription\"\x11/v1/subscriptions\x12|\n" +
 	"\x0fGetSubscription\x12\".quorate.v1.GetSubscriptionRequest\x1a#.quorate.v1.GetSubscriptionResponse\" \x82\xd3\xe4\x93\x02\x1a\x12\x18/v1/subscriptions/{name}\x12{\n" +
 	"\x11ListSubscriptions\x12$.quorate.v1.ListSubscriptionsRequest\x1a%.quorate.v1.ListSubscriptionsResponse\"\x19\x82\xd3\xe4\x93\x02\x13\x12\x11/v1/subscriptions\x12\xa0\x01\n" +
 	"\x12UpdateSubscription\x12%.quorate.v1.UpdateSubscriptionRequest\x1a&.quorate.v1.UpdateSubscriptionResponse\";\x82\xd3\xe4\x93\x025:\fsubscription2%/v1/subscriptions/{subscription.name}\x12\x85\x01\n" +
-	"\x12DeleteSubscription\x12%.quorate.v1.DeleteSubscriptionRequest\x1a&.quorate.v1.DeleteSubscriptionResponse\" \x82\xd3\xe4\x93\x02\x1a*\x18/v1/subscriptions/{name}\x12\x87\x01\n" +
+	"\x12DeleteSubscription\x12%.quorate.v1.DeleteSubscriptionRequest\x1a&.quorate.v1.DeleteSubscriptionResponse\" \x82\xd3\xe4\x93\x02\x1a*\x18/v1/subscriptions/{name}\x12\x8b\x01\n" +
+	"\x11PauseSubscription\x12$.quorate.v1.PauseSubscriptionRequest\x1a%.quorate.v1.PauseSubscriptionResponse\")\x82\xd3\xe4\x93\x02#:\x01*\"\x1e/v1/subscriptions/{name}:pause\x12\x8f\x01\n" +
+	"\x12ResumeSubscription\x12%.quorate.v1.ResumeSubscriptionRequest\x1a&.quorate.v1.ResumeSubscriptionResponse\"*\x82\xd3\xe4\x93\x02$:\x01*\"\x1f/v1/subscriptions/{name}:resume\x12\x90\x01\n" +
+	"\x12RedriveDeadLetters\x12%.quorate.v1.RedriveDeadLettersRequest\x1a&.quorate.v1.RedriveDeadLettersResponse\"+\x82\xd3\xe4\x93\x02%:\x01*\" /v1/subscriptions/{name}:redrive\x12\x87\x01\n" +
 	"\x10SeekSubscription\x12#.quorate.v1.SeekSubscriptionRequest\x1a$.quorate.v1.SeekSubscriptionResponse\"(\x82\xd3\xe4\x93\x02\":\x01*\"\x1d/v1/subscriptions/{name}:seek\x12\x94\x01\n" +
 	"\x14SnapshotSubscription\x12'.quorate.v1.SnapshotSubscriptionRequest\x1a(.quorate.v1.SnapshotSubscriptionResponse\")\x82\xd3\xe4\x93\x02#\x12!/v1/subscriptions/{name}:snapshot\x12h\n" +
 	"\n" +
@@ -2632,119 +3592,151 @@ func file_quorate_v1_subscription_proto_rawDescGZIP() []byte {
 	return file_quorate_v1_subscription_proto_rawDescData
 }
 
-var file_quorate_v1_subscription_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_quorate_v1_subscription_proto_msgTypes = make([]protoimpl.MessageInfo, 37)
+var file_quorate_v1_subscription_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
+var file_quorate_v1_subscription_proto_msgTypes = make([]protoimpl.MessageInfo, 46)
 var file_quorate_v1_subscription_proto_goTypes = []any{
-	(RouteStrategy)(0),                   // 0: quorate.v1.RouteStrategy
-	(*Subscription)(nil),                 // 1: quorate.v1.Subscription
-	(*Route)(nil),                        // 2: quorate.v1.Route
-	(*RouteDestination)(nil),             // 3: quorate.v1.RouteDestination
-	(*RetryPolicy)(nil),                  // 4: quorate.v1.RetryPolicy
-	(*DeadLetterPolicy)(nil),             // 5: quorate.v1.DeadLetterPolicy
-	(*SubscriptionPartitionStatus)(nil),  // 6: quorate.v1.SubscriptionPartitionStatus
-	(*PriorityDepth)(nil),                // 7: quorate.v1.PriorityDepth
-	(*AttemptsBucket)(nil),               // 8: quorate.v1.AttemptsBucket
-	(*CreateSubscriptionRequest)(nil),    // 9: quorate.v1.CreateSubscriptionRequest
-	(*CreateSubscriptionResponse)(nil),   // 10: quorate.v1.CreateSubscriptionResponse
-	(*GetSubscriptionRequest)(nil),       // 11: quorate.v1.GetSubscriptionRequest
-	(*GetSubscriptionResponse)(nil),      // 12: quorate.v1.GetSubscriptionResponse
-	(*ListSubscriptionsRequest)(nil),     // 13: quorate.v1.ListSubscriptionsRequest
-	(*ListSubscriptionsResponse)(nil),    // 14: quorate.v1.ListSubscriptionsResponse
-	(*UpdateSubscriptionRequest)(nil),    // 15: quorate.v1.UpdateSubscriptionRequest
-	(*UpdateSubscriptionResponse)(nil),   // 16: quorate.v1.UpdateSubscriptionResponse
-	(*DeleteSubscriptionRequest)(nil),    // 17: quorate.v1.DeleteSubscriptionRequest
-	(*DeleteSubscriptionResponse)(nil),   // 18: quorate.v1.DeleteSubscriptionResponse
-	(*SeekSubscriptionRequest)(nil),      // 19: quorate.v1.SeekSubscriptionRequest
-	(*SeekSubscriptionResponse)(nil),     // 20: quorate.v1.SeekSubscriptionResponse
-	(*SeekedPartition)(nil),              // 21: quorate.v1.SeekedPartition
-	(*SnapshotSubscriptionRequest)(nil),  // 22: quorate.v1.SnapshotSubscriptionRequest
-	(*SnapshotSubscriptionResponse)(nil), // 23: quorate.v1.SnapshotSubscriptionResponse
-	(*TestFilterRequest)(nil),            // 24: quorate.v1.TestFilterRequest
-	(*TestFilterResponse)(nil),           // 25: quorate.v1.TestFilterResponse
-	(*FilterFailure)(nil),                // 26: quorate.v1.FilterFailure
-	(*TestRouteRequest)(nil),             // 27: quorate.v1.TestRouteRequest
-	(*TestRouteResponse)(nil),            // 28: quorate.v1.TestRouteResponse
-	(*RoutedMessage)(nil),                // 29: quorate.v1.RoutedMessage
-	nil,                                  // 30: quorate.v1.Subscription.LabelsEntry
-	nil,                                  // 31: quorate.v1.Route.SetAttributesEntry
-	(*RetryPolicy_Immediate)(nil),        // 32: quorate.v1.RetryPolicy.Immediate
-	(*RetryPolicy_Fixed)(nil),            // 33: quorate.v1.RetryPolicy.Fixed
-	(*RetryPolicy_Linear)(nil),           // 34: quorate.v1.RetryPolicy.Linear
-	(*RetryPolicy_Exponential)(nil),      // 35: quorate.v1.RetryPolicy.Exponential
-	(*RetryPolicy_Explicit)(nil),         // 36: quorate.v1.RetryPolicy.Explicit
-	nil,                                  // 37: quorate.v1.TestRouteResponse.DestinationsEntry
-	(*durationpb.Duration)(nil),          // 38: google.protobuf.Duration
-	(*Position)(nil),                     // 39: quorate.v1.Position
-	(*fieldmaskpb.FieldMask)(nil),        // 40: google.protobuf.FieldMask
-	(*PartitionPosition)(nil),            // 41: quorate.v1.PartitionPosition
-	(*ReceivedMessage)(nil),              // 42: quorate.v1.ReceivedMessage
+	(PushFormat)(0),                      // 0: quorate.v1.PushFormat
+	(RouteStrategy)(0),                   // 1: quorate.v1.RouteStrategy
+	(BreakerState)(0),                    // 2: quorate.v1.BreakerState
+	(ConsumerKind)(0),                    // 3: quorate.v1.ConsumerKind
+	(*Subscription)(nil),                 // 4: quorate.v1.Subscription
+	(*CircuitBreaker)(nil),               // 5: quorate.v1.CircuitBreaker
+	(*PushConfig)(nil),                   // 6: quorate.v1.PushConfig
+	(*Route)(nil),                        // 7: quorate.v1.Route
+	(*RouteDestination)(nil),             // 8: quorate.v1.RouteDestination
+	(*RetryPolicy)(nil),                  // 9: quorate.v1.RetryPolicy
+	(*DeadLetterPolicy)(nil),             // 10: quorate.v1.DeadLetterPolicy
+	(*SubscriptionPartitionStatus)(nil),  // 11: quorate.v1.SubscriptionPartitionStatus
+	(*Consumer)(nil),                     // 12: quorate.v1.Consumer
+	(*PriorityDepth)(nil),                // 13: quorate.v1.PriorityDepth
+	(*AttemptsBucket)(nil),               // 14: quorate.v1.AttemptsBucket
+	(*CreateSubscriptionRequest)(nil),    // 15: quorate.v1.CreateSubscriptionRequest
+	(*CreateSubscriptionResponse)(nil),   // 16: quorate.v1.CreateSubscriptionResponse
+	(*GetSubscriptionRequest)(nil),       // 17: quorate.v1.GetSubscriptionRequest
+	(*GetSubscriptionResponse)(nil),      // 18: quorate.v1.GetSubscriptionResponse
+	(*ListSubscriptionsRequest)(nil),     // 19: quorate.v1.ListSubscriptionsRequest
+	(*ListSubscriptionsResponse)(nil),    // 20: quorate.v1.ListSubscriptionsResponse
+	(*UpdateSubscriptionRequest)(nil),    // 21: quorate.v1.UpdateSubscriptionRequest
+	(*UpdateSubscriptionResponse)(nil),   // 22: quorate.v1.UpdateSubscriptionResponse
+	(*DeleteSubscriptionRequest)(nil),    // 23: quorate.v1.DeleteSubscriptionRequest
+	(*DeleteSubscriptionResponse)(nil),   // 24: quorate.v1.DeleteSubscriptionResponse
+	(*PauseSubscriptionRequest)(nil),     // 25: quorate.v1.PauseSubscriptionRequest
+	(*PauseSubscriptionResponse)(nil),    // 26: quorate.v1.PauseSubscriptionResponse
+	(*ResumeSubscriptionRequest)(nil),    // 27: quorate.v1.ResumeSubscriptionRequest
+	(*ResumeSubscriptionResponse)(nil),   // 28: quorate.v1.ResumeSubscriptionResponse
+	(*RedriveDeadLettersRequest)(nil),    // 29: quorate.v1.RedriveDeadLettersRequest
+	(*RedriveDeadLettersResponse)(nil),   // 30: quorate.v1.RedriveDeadLettersResponse
+	(*SeekSubscriptionRequest)(nil),      // 31: quorate.v1.SeekSubscriptionRequest
+	(*SeekSubscriptionResponse)(nil),     // 32: quorate.v1.SeekSubscriptionResponse
+	(*SeekedPartition)(nil),              // 33: quorate.v1.SeekedPartition
+	(*SnapshotSubscriptionRequest)(nil),  // 34: quorate.v1.SnapshotSubscriptionRequest
+	(*SnapshotSubscriptionResponse)(nil), // 35: quorate.v1.SnapshotSubscriptionResponse
+	(*TestFilterRequest)(nil),            // 36: quorate.v1.TestFilterRequest
+	(*TestFilterResponse)(nil),           // 37: quorate.v1.TestFilterResponse
+	(*FilterFailure)(nil),                // 38: quorate.v1.FilterFailure
+	(*TestRouteRequest)(nil),             // 39: quorate.v1.TestRouteRequest
+	(*TestRouteResponse)(nil),            // 40: quorate.v1.TestRouteResponse
+	(*RoutedMessage)(nil),                // 41: quorate.v1.RoutedMessage
+	nil,                                  // 42: quorate.v1.Subscription.LabelsEntry
+	nil,                                  // 43: quorate.v1.Route.SetAttributesEntry
+	(*RetryPolicy_Immediate)(nil),        // 44: quorate.v1.RetryPolicy.Immediate
+	(*RetryPolicy_Fixed)(nil),            // 45: quorate.v1.RetryPolicy.Fixed
+	(*RetryPolicy_Linear)(nil),           // 46: quorate.v1.RetryPolicy.Linear
+	(*RetryPolicy_Exponential)(nil),      // 47: quorate.v1.RetryPolicy.Exponential
+	(*RetryPolicy_Explicit)(nil),         // 48: quorate.v1.RetryPolicy.Explicit
+	nil,                                  // 49: quorate.v1.TestRouteResponse.DestinationsEntry
+	(*durationpb.Duration)(nil),          // 50: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil),        // 51: google.protobuf.Timestamp
+	(*Position)(nil),                     // 52: quorate.v1.Position
+	(*fieldmaskpb.FieldMask)(nil),        // 53: google.protobuf.FieldMask
+	(*PartitionPosition)(nil),            // 54: quorate.v1.PartitionPosition
+	(*ReceivedMessage)(nil),              // 55: quorate.v1.ReceivedMessage
 }
 var file_quorate_v1_subscription_proto_depIdxs = []int32{
-	38, // 0: quorate.v1.Subscription.ack_deadline:type_name -> google.protobuf.Duration
-	4,  // 1: quorate.v1.Subscription.retry_policy:type_name -> quorate.v1.RetryPolicy
-	5,  // 2: quorate.v1.Subscription.dead_letter_policy:type_name -> quorate.v1.DeadLetterPolicy
-	30, // 3: quorate.v1.Subscription.labels:type_name -> quorate.v1.Subscription.LabelsEntry
-	6,  // 4: quorate.v1.Subscription.partition_status:type_name -> quorate.v1.SubscriptionPartitionStatus
-	2,  // 5: quorate.v1.Subscription.route:type_name -> quorate.v1.Route
-	3,  // 6: quorate.v1.Route.to:type_name -> quorate.v1.RouteDestination
-	0,  // 7: quorate.v1.Route.strategy:type_name -> quorate.v1.RouteStrategy
-	31, // 8: quorate.v1.Route.set_attributes:type_name -> quorate.v1.Route.SetAttributesEntry
-	32, // 9: quorate.v1.RetryPolicy.immediate:type_name -> quorate.v1.RetryPolicy.Immediate
-	33, // 10: quorate.v1.RetryPolicy.fixed:type_name -> quorate.v1.RetryPolicy.Fixed
-	34, // 11: quorate.v1.RetryPolicy.linear:type_name -> quorate.v1.RetryPolicy.Linear
-	35, // 12: quorate.v1.RetryPolicy.exponential:type_name -> quorate.v1.RetryPolicy.Exponential
-	36, // 13: quorate.v1.RetryPolicy.explicit:type_name -> quorate.v1.RetryPolicy.Explicit
-	38, // 14: quorate.v1.SubscriptionPartitionStatus.oldest_unacknowledged_age:type_name -> google.protobuf.Duration
-	8,  // 15: quorate.v1.SubscriptionPartitionStatus.attempts:type_name -> quorate.v1.AttemptsBucket
-	7,  // 16: quorate.v1.SubscriptionPartitionStatus.depths:type_name -> quorate.v1.PriorityDepth
-	1,  // 17: quorate.v1.CreateSubscriptionRequest.subscription:type_name -> quorate.v1.Subscription
-	39, // 18: quorate.v1.CreateSubscriptionRequest.start:type_name -> quorate.v1.Position
-	1,  // 19: quorate.v1.CreateSubscriptionResponse.subscription:type_name -> quorate.v1.Subscription
-	1,  // 20: quorate.v1.GetSubscriptionResponse.subscription:type_name -> quorate.v1.Subscription
-	1,  // 21: quorate.v1.ListSubscriptionsResponse.subscriptions:type_name -> quorate.v1.Subscription
-	1,  // 22: quorate.v1.UpdateSubscriptionRequest.subscription:type_name -> quorate.v1.Subscription
-	40, // 23: quorate.v1.UpdateSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
-	1,  // 24: quorate.v1.UpdateSubscriptionResponse.subscription:type_name -> quorate.v1.Subscription
-	39, // 25: quorate.v1.SeekSubscriptionRequest.position:type_name -> quorate.v1.Position
-	41, // 26: quorate.v1.SeekSubscriptionRequest.partitions:type_name -> quorate.v1.PartitionPosition
-	21, // 27: quorate.v1.SeekSubscriptionResponse.partitions:type_name -> quorate.v1.SeekedPartition
-	42, // 28: quorate.v1.TestFilterResponse.matches:type_name -> quorate.v1.ReceivedMessage
-	26, // 29: quorate.v1.TestFilterResponse.failure:type_name -> quorate.v1.FilterFailure
-	2,  // 30: quorate.v1.TestRouteRequest.route:type_name -> quorate.v1.Route
-	37, // 31: quorate.v1.TestRouteResponse.destinations:type_name -> quorate.v1.TestRouteResponse.DestinationsEntry
-	29, // 32: quorate.v1.TestRouteResponse.samples:type_name -> quorate.v1.RoutedMessage
-	26, // 33: quorate.v1.TestRouteResponse.failure:type_name -> quorate.v1.FilterFailure
-	42, // 34: quorate.v1.RoutedMessage.message:type_name -> quorate.v1.ReceivedMessage
-	38, // 35: quorate.v1.RetryPolicy.Fixed.pause:type_name -> google.protobuf.Duration
-	38, // 36: quorate.v1.RetryPolicy.Linear.first:type_name -> google.protobuf.Duration
-	38, // 37: quorate.v1.RetryPolicy.Linear.step:type_name -> google.protobuf.Duration
-	38, // 38: quorate.v1.RetryPolicy.Linear.maximum:type_name -> google.protobuf.Duration
-	38, // 39: quorate.v1.RetryPolicy.Exponential.minimum:type_name -> google.protobuf.Duration
-	38, // 40: quorate.v1.RetryPolicy.Exponential.maximum:type_name -> google.protobuf.Duration
-	38, // 41: quorate.v1.RetryPolicy.Explicit.pauses:type_name -> google.protobuf.Duration
-	9,  // 42: quorate.v1.SubscriptionService.CreateSubscription:input_type -> quorate.v1.CreateSubscriptionRequest
-	11, // 43: quorate.v1.SubscriptionService.GetSubscription:input_type -> quorate.v1.GetSubscriptionRequest
-	13, // 44: quorate.v1.SubscriptionService.ListSubscriptions:input_type -> quorate.v1.ListSubscriptionsRequest
-	15, // 45: quorate.v1.SubscriptionService.UpdateSubscription:input_type -> quorate.v1.UpdateSubscriptionRequest
-	17, // 46: quorate.v1.SubscriptionService.DeleteSubscription:input_type -> quorate.v1.DeleteSubscriptionRequest
-	19, // 47: quorate.v1.SubscriptionService.SeekSubscription:input_type -> quorate.v1.SeekSubscriptionRequest
-	22, // 48: quorate.v1.SubscriptionService.SnapshotSubscription:input_type -> quorate.v1.SnapshotSubscriptionRequest
-	24, // 49: quorate.v1.SubscriptionService.TestFilter:input_type -> quorate.v1.TestFilterRequest
-	27, // 50: quorate.v1.SubscriptionService.TestRoute:input_type -> quorate.v1.TestRouteRequest
-	10, // 51: quorate.v1.SubscriptionService.CreateSubscription:output_type -> quorate.v1.CreateSubscriptionResponse
-	12, // 52: quorate.v1.SubscriptionService.GetSubscription:output_type -> quorate.v1.GetSubscriptionResponse
-	14, // 53: quorate.v1.SubscriptionService.ListSubscriptions:output_type -> quorate.v1.ListSubscriptionsResponse
-	16, // 54: quorate.v1.SubscriptionService.UpdateSubscription:output_type -> quorate.v1.UpdateSubscriptionResponse
-	18, // 55: quorate.v1.SubscriptionService.DeleteSubscription:output_type -> quorate.v1.DeleteSubscriptionResponse
-	20, // 56: quorate.v1.SubscriptionService.SeekSubscription:output_type -> quorate.v1.SeekSubscriptionResponse
-	23, // 57: quorate.v1.SubscriptionService.SnapshotSubscription:output_type -> quorate.v1.SnapshotSubscriptionResponse
-	25, // 58: quorate.v1.SubscriptionService.TestFilter:output_type -> quorate.v1.TestFilterResponse
-	28, // 59: quorate.v1.SubscriptionService.TestRoute:output_type -> quorate.v1.TestRouteResponse
-	51, // [51:60] is the sub-list for method output_type
-	42, // [42:51] is the sub-list for method input_type
-	42, // [42:42] is the sub-list for extension type_name
-	42, // [42:42] is the sub-list for extension extendee
-	0,  // [0:42] is the sub-list for field type_name
+	50, // 0: quorate.v1.Subscription.ack_deadline:type_name -> google.protobuf.Duration
+	9,  // 1: quorate.v1.Subscription.retry_policy:type_name -> quorate.v1.RetryPolicy
+	10, // 2: quorate.v1.Subscription.dead_letter_policy:type_name -> quorate.v1.DeadLetterPolicy
+	42, // 3: quorate.v1.Subscription.labels:type_name -> quorate.v1.Subscription.LabelsEntry
+	11, // 4: quorate.v1.Subscription.partition_status:type_name -> quorate.v1.SubscriptionPartitionStatus
+	7,  // 5: quorate.v1.Subscription.route:type_name -> quorate.v1.Route
+	5,  // 6: quorate.v1.Subscription.circuit_breaker:type_name -> quorate.v1.CircuitBreaker
+	6,  // 7: quorate.v1.Subscription.push:type_name -> quorate.v1.PushConfig
+	51, // 8: quorate.v1.Subscription.create_time:type_name -> google.protobuf.Timestamp
+	51, // 9: quorate.v1.Subscription.update_time:type_name -> google.protobuf.Timestamp
+	50, // 10: quorate.v1.CircuitBreaker.probe_interval:type_name -> google.protobuf.Duration
+	0,  // 11: quorate.v1.PushConfig.format:type_name -> quorate.v1.PushFormat
+	8,  // 12: quorate.v1.Route.to:type_name -> quorate.v1.RouteDestination
+	1,  // 13: quorate.v1.Route.strategy:type_name -> quorate.v1.RouteStrategy
+	43, // 14: quorate.v1.Route.set_attributes:type_name -> quorate.v1.Route.SetAttributesEntry
+	44, // 15: quorate.v1.RetryPolicy.immediate:type_name -> quorate.v1.RetryPolicy.Immediate
+	45, // 16: quorate.v1.RetryPolicy.fixed:type_name -> quorate.v1.RetryPolicy.Fixed
+	46, // 17: quorate.v1.RetryPolicy.linear:type_name -> quorate.v1.RetryPolicy.Linear
+	47, // 18: quorate.v1.RetryPolicy.exponential:type_name -> quorate.v1.RetryPolicy.Exponential
+	48, // 19: quorate.v1.RetryPolicy.explicit:type_name -> quorate.v1.RetryPolicy.Explicit
+	50, // 20: quorate.v1.SubscriptionPartitionStatus.oldest_unacknowledged_age:type_name -> google.protobuf.Duration
+	14, // 21: quorate.v1.SubscriptionPartitionStatus.attempts:type_name -> quorate.v1.AttemptsBucket
+	13, // 22: quorate.v1.SubscriptionPartitionStatus.depths:type_name -> quorate.v1.PriorityDepth
+	12, // 23: quorate.v1.SubscriptionPartitionStatus.consumers:type_name -> quorate.v1.Consumer
+	2,  // 24: quorate.v1.SubscriptionPartitionStatus.breaker_state:type_name -> quorate.v1.BreakerState
+	51, // 25: quorate.v1.SubscriptionPartitionStatus.breaker_open_time:type_name -> google.protobuf.Timestamp
+	3,  // 26: quorate.v1.Consumer.kind:type_name -> quorate.v1.ConsumerKind
+	51, // 27: quorate.v1.Consumer.connect_time:type_name -> google.protobuf.Timestamp
+	4,  // 28: quorate.v1.CreateSubscriptionRequest.subscription:type_name -> quorate.v1.Subscription
+	52, // 29: quorate.v1.CreateSubscriptionRequest.start:type_name -> quorate.v1.Position
+	4,  // 30: quorate.v1.CreateSubscriptionResponse.subscription:type_name -> quorate.v1.Subscription
+	4,  // 31: quorate.v1.GetSubscriptionResponse.subscription:type_name -> quorate.v1.Subscription
+	4,  // 32: quorate.v1.ListSubscriptionsResponse.subscriptions:type_name -> quorate.v1.Subscription
+	4,  // 33: quorate.v1.UpdateSubscriptionRequest.subscription:type_name -> quorate.v1.Subscription
+	53, // 34: quorate.v1.UpdateSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
+	4,  // 35: quorate.v1.UpdateSubscriptionResponse.subscription:type_name -> quorate.v1.Subscription
+	4,  // 36: quorate.v1.PauseSubscriptionResponse.subscription:type_name -> quorate.v1.Subscription
+	4,  // 37: quorate.v1.ResumeSubscriptionResponse.subscription:type_name -> quorate.v1.Subscription
+	52, // 38: quorate.v1.SeekSubscriptionRequest.position:type_name -> quorate.v1.Position
+	54, // 39: quorate.v1.SeekSubscriptionRequest.partitions:type_name -> quorate.v1.PartitionPosition
+	33, // 40: quorate.v1.SeekSubscriptionResponse.partitions:type_name -> quorate.v1.SeekedPartition
+	55, // 41: quorate.v1.TestFilterResponse.matches:type_name -> quorate.v1.ReceivedMessage
+	38, // 42: quorate.v1.TestFilterResponse.failure:type_name -> quorate.v1.FilterFailure
+	7,  // 43: quorate.v1.TestRouteRequest.route:type_name -> quorate.v1.Route
+	49, // 44: quorate.v1.TestRouteResponse.destinations:type_name -> quorate.v1.TestRouteResponse.DestinationsEntry
+	41, // 45: quorate.v1.TestRouteResponse.samples:type_name -> quorate.v1.RoutedMessage
+	38, // 46: quorate.v1.TestRouteResponse.failure:type_name -> quorate.v1.FilterFailure
+	55, // 47: quorate.v1.RoutedMessage.message:type_name -> quorate.v1.ReceivedMessage
+	50, // 48: quorate.v1.RetryPolicy.Fixed.pause:type_name -> google.protobuf.Duration
+	50, // 49: quorate.v1.RetryPolicy.Linear.first:type_name -> google.protobuf.Duration
+	50, // 50: quorate.v1.RetryPolicy.Linear.step:type_name -> google.protobuf.Duration
+	50, // 51: quorate.v1.RetryPolicy.Linear.maximum:type_name -> google.protobuf.Duration
+	50, // 52: quorate.v1.RetryPolicy.Exponential.minimum:type_name -> google.protobuf.Duration
+	50, // 53: quorate.v1.RetryPolicy.Exponential.maximum:type_name -> google.protobuf.Duration
+	50, // 54: quorate.v1.RetryPolicy.Explicit.pauses:type_name -> google.protobuf.Duration
+	15, // 55: quorate.v1.SubscriptionService.CreateSubscription:input_type -> quorate.v1.CreateSubscriptionRequest
+	17, // 56: quorate.v1.SubscriptionService.GetSubscription:input_type -> quorate.v1.GetSubscriptionRequest
+	19, // 57: quorate.v1.SubscriptionService.ListSubscriptions:input_type -> quorate.v1.ListSubscriptionsRequest
+	21, // 58: quorate.v1.SubscriptionService.UpdateSubscription:input_type -> quorate.v1.UpdateSubscriptionRequest
+	23, // 59: quorate.v1.SubscriptionService.DeleteSubscription:input_type -> quorate.v1.DeleteSubscriptionRequest
+	25, // 60: quorate.v1.SubscriptionService.PauseSubscription:input_type -> quorate.v1.PauseSubscriptionRequest
+	27, // 61: quorate.v1.SubscriptionService.ResumeSubscription:input_type -> quorate.v1.ResumeSubscriptionRequest
+	29, // 62: quorate.v1.SubscriptionService.RedriveDeadLetters:input_type -> quorate.v1.RedriveDeadLettersRequest
+	31, // 63: quorate.v1.SubscriptionService.SeekSubscription:input_type -> quorate.v1.SeekSubscriptionRequest
+	34, // 64: quorate.v1.SubscriptionService.SnapshotSubscription:input_type -> quorate.v1.SnapshotSubscriptionRequest
+	36, // 65: quorate.v1.SubscriptionService.TestFilter:input_type -> quorate.v1.TestFilterRequest
+	39, // 66: quorate.v1.SubscriptionService.TestRoute:input_type -> quorate.v1.TestRouteRequest
+	16, // 67: quorate.v1.SubscriptionService.CreateSubscription:output_type -> quorate.v1.CreateSubscriptionResponse
+	18, // 68: quorate.v1.SubscriptionService.GetSubscription:output_type -> quorate.v1.GetSubscriptionResponse
+	20, // 69: quorate.v1.SubscriptionService.ListSubscriptions:output_type -> quorate.v1.ListSubscriptionsResponse
+	22, // 70: quorate.v1.SubscriptionService.UpdateSubscription:output_type -> quorate.v1.UpdateSubscriptionResponse
+	24, // 71: quorate.v1.SubscriptionService.DeleteSubscription:output_type -> quorate.v1.DeleteSubscriptionResponse
+	26, // 72: quorate.v1.SubscriptionService.PauseSubscription:output_type -> quorate.v1.PauseSubscriptionResponse
+	28, // 73: quorate.v1.SubscriptionService.ResumeSubscription:output_type -> quorate.v1.ResumeSubscriptionResponse
+	30, // 74: quorate.v1.SubscriptionService.RedriveDeadLetters:output_type -> quorate.v1.RedriveDeadLettersResponse
+	32, // 75: quorate.v1.SubscriptionService.SeekSubscription:output_type -> quorate.v1.SeekSubscriptionResponse
+	35, // 76: quorate.v1.SubscriptionService.SnapshotSubscription:output_type -> quorate.v1.SnapshotSubscriptionResponse
+	37, // 77: quorate.v1.SubscriptionService.TestFilter:output_type -> quorate.v1.TestFilterResponse
+	40, // 78: quorate.v1.SubscriptionService.TestRoute:output_type -> quorate.v1.TestRouteResponse
+	67, // [67:79] is the sub-list for method output_type
+	55, // [55:67] is the sub-list for method input_type
+	55, // [55:55] is the sub-list for extension type_name
+	55, // [55:55] is the sub-list for extension extendee
+	0,  // [0:55] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_subscription_proto_init() }
@@ -2754,26 +3746,29 @@ func file_quorate_v1_subscription_proto_init() {
 	}
 	file_quorate_v1_message_proto_init()
 	file_quorate_v1_reader_proto_init()
-	file_quorate_v1_subscription_proto_msgTypes[3].OneofWrappers = []any{
+	file_quorate_v1_subscription_proto_msgTypes[1].OneofWrappers = []any{}
+	file_quorate_v1_subscription_proto_msgTypes[2].OneofWrappers = []any{}
+	file_quorate_v1_subscription_proto_msgTypes[5].OneofWrappers = []any{
 		(*RetryPolicy_Immediate_)(nil),
 		(*RetryPolicy_Fixed_)(nil),
 		(*RetryPolicy_Linear_)(nil),
 		(*RetryPolicy_Exponential_)(nil),
 		(*RetryPolicy_Explicit_)(nil),
 	}
-	file_quorate_v1_subscription_proto_msgTypes[4].OneofWrappers = []any{}
-	file_quorate_v1_subscription_proto_msgTypes[23].OneofWrappers = []any{
+	file_quorate_v1_subscription_proto_msgTypes[6].OneofWrappers = []any{}
+	file_quorate_v1_subscription_proto_msgTypes[7].OneofWrappers = []any{}
+	file_quorate_v1_subscription_proto_msgTypes[32].OneofWrappers = []any{
 		(*TestFilterRequest_Topic)(nil),
 		(*TestFilterRequest_Subscription)(nil),
 	}
-	file_quorate_v1_subscription_proto_msgTypes[34].OneofWrappers = []any{}
+	file_quorate_v1_subscription_proto_msgTypes[43].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorate_v1_subscription_proto_rawDesc), len(file_quorate_v1_subscription_proto_rawDesc)),
-			NumEnums:      1,
-			NumMessages:   37,
+			NumEnums:      4,
+			NumMessages:   46,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -12,6 +12,7 @@ import (
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	durationpb "google.golang.org/protobuf/types/known/durationpb"
 	fieldmaskpb "google.golang.org/protobuf/types/known/fieldmaskpb"
+	timestamppb "google.golang.org/protobuf/types/known/timestamppb"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
@@ -33,8 +34,9 @@ type Topic struct {
 	// 1 to 1,000. Absent: 1. Partitions can be added but not removed. Adding some changes which partition a key maps to.
 	Partitions *uint32 `protobuf:"varint,3,opt,name=partitions,proto3,oneof" json:"partitions,omitempty"`
 	// 1 to the number of nodes. Absent: 3 with at least 3 nodes, else 1. A change adds or removes one replica at a time.
-	ReplicationFactor *uint32    `protobuf:"varint,4,opt,name=replication_factor,json=replicationFactor,proto3,oneof" json:"replication_factor,omitempty"`
-	Retention         *Retention `protobuf:"bytes,5,opt,name=retention,proto3" json:"retention,omitempty"`
+	ReplicationFactor *uint32 `protobuf:"varint,4,opt,name=replication_factor,json=replicationFactor,proto3,oneof" json:"replication_factor,omitempty"`
+	// Absent at creation: the cluster's default, which is 7 days unless the nodes' settings `retention.*` change it.
+	Retention *Retention `protobuf:"bytes,5,opt,name=retention,proto3" json:"retention,omitempty"`
 	// 1 byte to 16 MiB. 0 or absent: 1 MiB.
 	MaxMessageBytes uint64 `protobuf:"varint,6,opt,name=max_message_bytes,json=maxMessageBytes,proto3" json:"max_message_bytes,omitempty"`
 	// At most 64 labels; keys and values at most 63 bytes.
@@ -46,6 +48,13 @@ type Topic struct {
 	// Indexes messages by ordering key, for StreamService. Chosen at creation. A keyed topic keeps its number of
 	// partitions, and its messages forever unless `retention` is given.
 	Keyed bool `protobuf:"varint,10,opt,name=keyed,proto3" json:"keyed,omitempty"`
+	// Output only.
+	CreateTime *timestamppb.Timestamp `protobuf:"bytes,11,opt,name=create_time,json=createTime,proto3" json:"create_time,omitempty"`
+	// Output only. The last change of the settings; `create_time` if there was none since feature level 3.
+	UpdateTime *timestamppb.Timestamp `protobuf:"bytes,12,opt,name=update_time,json=updateTime,proto3" json:"update_time,omitempty"`
+	// Input only, at creation. The limits that take the cluster's default instead of their value in `retention`: `age`,
+	// `bytes` or both. Older nodes ignore it.
+	DefaultLimits []string `protobuf:"bytes,13,rep,name=default_limits,json=defaultLimits,proto3" json:"default_limits,omitempty"`
 	// For how long a repeated `Message.deduplication_id` is recognised: 1 s to 7 days. Absent: 10 minutes. Any other
 	// value needs feature level 3.
 	DeduplicationWindow *durationpb.Duration `protobuf:"bytes,55,opt,name=deduplication_window,json=deduplicationWindow,proto3" json:"deduplication_window,omitempty"`
@@ -151,6 +160,27 @@ func (x *Topic) GetKeyed() bool {
 		return x.Keyed
 	}
 	return false
+}
+
+func (x *Topic) GetCreateTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.CreateTime
+	}
+	return nil
+}
+
+func (x *Topic) GetUpdateTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.UpdateTime
+	}
+	return nil
+}
+
+func (x *Topic) GetDefaultLimits() []string {
+	if x != nil {
+		return x.DefaultLimits
+	}
+	return nil
 }
 
 func (x *Topic) GetDeduplicationWindow() *durationpb.Duration {
@@ -829,7 +859,7 @@ var File_quorate_v1_topic_proto protoreflect.FileDescriptor
 const file_quorate_v1_topic_proto_rawDesc = "" +
 	"\n" +
 	"\x16quorate/v1/topic.proto\x12\n" +
-	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a google/protobuf/field_mask.proto\"\xc8\x04\n" +
+	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a google/protobuf/field_mask.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xe9\x05\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\x04R\atopicId\x12#\n" +
@@ -843,7 +873,12 @@ const file_quorate_v1_topic_proto_rawDesc = "" +
 	"\x04etag\x18\b \x01(\tR\x04etag\x12F\n" +
 	"\x10partition_status\x18\t \x03(\v2\x1b.quorate.v1.PartitionStatusR\x0fpartitionStatus\x12\x14\n" +
 	"\x05keyed\x18\n" +
-	" \x01(\bR\x05keyed\x12L\n" +
+	" \x01(\bR\x05keyed\x12;\n" +
+	"\vcreate_time\x18\v \x01(\v2\x1a.google.protobuf.TimestampR\n" +
+	"createTime\x12;\n" +
+	"\vupdate_time\x18\f \x01(\v2\x1a.google.protobuf.TimestampR\n" +
+	"updateTime\x12%\n" +
+	"\x0edefault_limits\x18\r \x03(\tR\rdefaultLimits\x12L\n" +
 	"\x14deduplication_window\x187 \x01(\v2\x19.google.protobuf.DurationR\x13deduplicationWindow\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
@@ -936,37 +971,40 @@ var file_quorate_v1_topic_proto_goTypes = []any{
 	(*DeleteTopicRequest)(nil),    // 11: quorate.v1.DeleteTopicRequest
 	(*DeleteTopicResponse)(nil),   // 12: quorate.v1.DeleteTopicResponse
 	nil,                           // 13: quorate.v1.Topic.LabelsEntry
-	(*durationpb.Duration)(nil),   // 14: google.protobuf.Duration
-	(*fieldmaskpb.FieldMask)(nil), // 15: google.protobuf.FieldMask
+	(*timestamppb.Timestamp)(nil), // 14: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),   // 15: google.protobuf.Duration
+	(*fieldmaskpb.FieldMask)(nil), // 16: google.protobuf.FieldMask
 }
 var file_quorate_v1_topic_proto_depIdxs = []int32{
 	1,  // 0: quorate.v1.Topic.retention:type_name -> quorate.v1.Retention
 	13, // 1: quorate.v1.Topic.labels:type_name -> quorate.v1.Topic.LabelsEntry
 	2,  // 2: quorate.v1.Topic.partition_status:type_name -> quorate.v1.PartitionStatus
-	14, // 3: quorate.v1.Topic.deduplication_window:type_name -> google.protobuf.Duration
-	14, // 4: quorate.v1.Retention.age:type_name -> google.protobuf.Duration
-	0,  // 5: quorate.v1.CreateTopicRequest.topic:type_name -> quorate.v1.Topic
-	0,  // 6: quorate.v1.CreateTopicResponse.topic:type_name -> quorate.v1.Topic
-	0,  // 7: quorate.v1.GetTopicResponse.topic:type_name -> quorate.v1.Topic
-	0,  // 8: quorate.v1.ListTopicsResponse.topics:type_name -> quorate.v1.Topic
-	0,  // 9: quorate.v1.UpdateTopicRequest.topic:type_name -> quorate.v1.Topic
-	15, // 10: quorate.v1.UpdateTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
-	0,  // 11: quorate.v1.UpdateTopicResponse.topic:type_name -> quorate.v1.Topic
-	3,  // 12: quorate.v1.TopicService.CreateTopic:input_type -> quorate.v1.CreateTopicRequest
-	5,  // 13: quorate.v1.TopicService.GetTopic:input_type -> quorate.v1.GetTopicRequest
-	7,  // 14: quorate.v1.TopicService.ListTopics:input_type -> quorate.v1.ListTopicsRequest
-	9,  // 15: quorate.v1.TopicService.UpdateTopic:input_type -> quorate.v1.UpdateTopicRequest
-	11, // 16: quorate.v1.TopicService.DeleteTopic:input_type -> quorate.v1.DeleteTopicRequest
-	4,  // 17: quorate.v1.TopicService.CreateTopic:output_type -> quorate.v1.CreateTopicResponse
-	6,  // 18: quorate.v1.TopicService.GetTopic:output_type -> quorate.v1.GetTopicResponse
-	8,  // 19: quorate.v1.TopicService.ListTopics:output_type -> quorate.v1.ListTopicsResponse
-	10, // 20: quorate.v1.TopicService.UpdateTopic:output_type -> quorate.v1.UpdateTopicResponse
-	12, // 21: quorate.v1.TopicService.DeleteTopic:output_type -> quorate.v1.DeleteTopicResponse
-	17, // [17:22] is the sub-list for method output_type
-	12, // [12:17] is the sub-list for method input_type
-	12, // [12:12] is the sub-list for extension type_name
-	12, // [12:12] is the sub-list for extension extendee
-	0,  // [0:12] is the sub-list for field type_name
+	14, // 3: quorate.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
+	14, // 4: quorate.v1.Topic.update_time:type_name -> google.protobuf.Timestamp
+	15, // 5: quorate.v1.Topic.deduplication_window:type_name -> google.protobuf.Duration
+	15, // 6: quorate.v1.Retention.age:type_name -> google.protobuf.Duration
+	0,  // 7: quorate.v1.CreateTopicRequest.topic:type_name -> quorate.v1.Topic
+	0,  // 8: quorate.v1.CreateTopicResponse.topic:type_name -> quorate.v1.Topic
+	0,  // 9: quorate.v1.GetTopicResponse.topic:type_name -> quorate.v1.Topic
+	0,  // 10: quorate.v1.ListTopicsResponse.topics:type_name -> quorate.v1.Topic
+	0,  // 11: quorate.v1.UpdateTopicRequest.topic:type_name -> quorate.v1.Topic
+	16, // 12: quorate.v1.UpdateTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
+	0,  // 13: quorate.v1.UpdateTopicResponse.topic:type_name -> quorate.v1.Topic
+	3,  // 14: quorate.v1.TopicService.CreateTopic:input_type -> quorate.v1.CreateTopicRequest
+	5,  // 15: quorate.v1.TopicService.GetTopic:input_type -> quorate.v1.GetTopicRequest
+	7,  // 16: quorate.v1.TopicService.ListTopics:input_type -> quorate.v1.ListTopicsRequest
+	9,  // 17: quorate.v1.TopicService.UpdateTopic:input_type -> quorate.v1.UpdateTopicRequest
+	11, // 18: quorate.v1.TopicService.DeleteTopic:input_type -> quorate.v1.DeleteTopicRequest
+	4,  // 19: quorate.v1.TopicService.CreateTopic:output_type -> quorate.v1.CreateTopicResponse
+	6,  // 20: quorate.v1.TopicService.GetTopic:output_type -> quorate.v1.GetTopicResponse
+	8,  // 21: quorate.v1.TopicService.ListTopics:output_type -> quorate.v1.ListTopicsResponse
+	10, // 22: quorate.v1.TopicService.UpdateTopic:output_type -> quorate.v1.UpdateTopicResponse
+	12, // 23: quorate.v1.TopicService.DeleteTopic:output_type -> quorate.v1.DeleteTopicResponse
+	19, // [19:24] is the sub-list for method output_type
+	14, // [14:19] is the sub-list for method input_type
+	14, // [14:14] is the sub-list for extension type_name
+	14, // [14:14] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_topic_proto_init() }

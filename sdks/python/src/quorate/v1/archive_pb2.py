@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18quorate/v1/archive.proto\x12\nquorate.v1\"Q\n\x15\x45xportMetadataRequest\x12\x1f\n\x0bwith_access\x18\x01 \x01(\x08R\nwithAccess\x12\x17\n\x07with_ca\x18\x02 \x01(\x08R\x06withCa\"\xf4\x01\n\x16\x45xportMetadataResponse\x12\x1f\n\x0b\x63luster_map\x18\x01 \x01(\x0cR\nclusterMap\x12\x17\n\x07time_ms\x18\x02 \x01(\x04R\x06timeMs\x12\x1d\n\nhas_access\x18\x03 \x01(\x08R\thasAccess\x12\x30\n\x02\x63\x61\x18\x04 \x01(\x0b\x32 .quorate.v1.CertificateAuthorityR\x02\x63\x61\x12O\n\x15\x64\x65\x64uplication_windows\x18\x05 \x03(\x0b\x32\x1a.quorate.v1.ExportedWindowR\x14\x64\x65\x64uplicationWindows\"H\n\x0e\x45xportedWindow\x12\x19\n\x08topic_id\x18\x01 \x01(\x04R\x07topicId\x12\x1b\n\twindow_ms\x18\x02 \x01(\x04R\x08windowMs\"J\n\x14\x43\x65rtificateAuthority\x12 \n\x0b\x63\x65rtificate\x18\x01 \x01(\x0cR\x0b\x63\x65rtificate\x12\x10\n\x03key\x18\x02 \x01(\x0cR\x03key\"\xa8\x01\n\x16\x45xportPartitionRequest\x12\x19\n\x08group_id\x18\x01 \x01(\x04R\x07groupId\x12$\n\x0b\x66rom_offset\x18\x02 \x01(\x04H\x00R\nfromOffset\x88\x01\x01\x12\x1f\n\x0breleased_ms\x18\x03 \x01(\x04R\nreleasedMs\x12\x1c\n\tpositions\x18\x04 \x01(\x08R\tpositionsB\x0e\n\x0c_from_offset\"\x8b\x02\n\x17\x45xportPartitionResponse\x12(\n\x10log_start_offset\x18\x01 \x01(\x04R\x0elogStartOffset\x12\x1d\n\nend_offset\x18\x02 \x01(\x04R\tendOffset\x12\x17\n\x07time_ms\x18\x03 \x01(\x04R\x06timeMs\x12\x1f\n\x0breleased_ms\x18\x04 \x01(\x04R\nreleasedMs\x12\x33\n\x07\x62\x61tches\x18\x05 \x03(\x0b\x32\x19.quorate.v1.ExportedBatchR\x07\x62\x61tches\x12\x1c\n\tpositions\x18\x06 \x01(\x0cR\tpositions\x12\x1a\n\x08\x66inished\x18\x07 \x01(\x08R\x08\x66inished\"\x88\x01\n\rExportedBatch\x12\x1f\n\x0b\x62\x61se_offset\x18\x01 \x01(\x04R\nbaseOffset\x12\x1f\n\x0b\x61ppended_ms\x18\x02 \x01(\x04R\nappendedMs\x12\x1f\n\x0breleased_ms\x18\x03 \x01(\x04R\nreleasedMs\x12\x14\n\x05\x62\x61tch\x18\x04 \x01(\x0cR\x05\x62\x61tch\"1\n\x15ImportMetadataRequest\x12\x18\n\x07\x63ommand\x18\x01 \x01(\x0cR\x07\x63ommand\"F\n\x16ImportMetadataResponse\x12,\n\x12\x63\x61_awaits_rotation\x18\x01 \x01(\x08R\x10\x63\x61\x41waitsRotation\"\xd7\x01\n\x16ImportPartitionRequest\x12\x19\n\x08group_id\x18\x01 \x01(\x04R\x07groupId\x12&\n\x0cstart_offset\x18\x02 \x01(\x04H\x00R\x0bstartOffset\x88\x01\x01\x12\x33\n\x07\x62\x61tches\x18\x03 \x03(\x0b\x32\x19.quorate.v1.ExportedBatchR\x07\x62\x61tches\x12\x1c\n\tpositions\x18\x04 \x01(\x0cR\tpositions\x12\x16\n\x06\x66inish\x18\x05 \x01(\x08R\x06\x66inishB\x0f\n\r_start_offset\"\x19\n\x17ImportPartitionResponse\"\xa1\x01\n\x13RecordBackupRequest\x12\x17\n\x07time_ms\x18\x01 \x01(\x04R\x06timeMs\x12\x33\n\x15incomplete_partitions\x18\x02 \x01(\x04R\x14incompletePartitions\x12)\n\x0e\x61lert_after_ms\x18\x03 \x01(\x04H\x00R\x0c\x61lertAfterMs\x88\x01\x01\x42\x11\n\x0f_alert_after_ms\"\x16\n\x14RecordBackupResponse2\xcd\x03\n\x0e\x41rchiveService\x12W\n\x0e\x45xportMetadata\x12!.quorate.v1.ExportMetadataRequest\x1a\".quorate.v1.ExportMetadataResponse\x12Z\n\x0f\x45xportPartition\x12\".quorate.v1.ExportPartitionRequest\x1a#.quorate.v1.ExportPartitionResponse\x12W\n\x0eImportMetadata\x12!.quorate.v1.ImportMetadataRequest\x1a\".quorate.v1.ImportMetadataResponse\x12Z\n\x0fImportPartition\x12\".quorate.v1.ImportPartitionRequest\x1a#.quorate.v1.ImportPartitionResponse\x12Q\n\x0cRecordBackup\x12\x1f.quorate.v1.RecordBackupRequest\x1a .quorate.v1.RecordBackupResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18quorate/v1/archive.proto\x12\nquorate.v1\"Q\n\x15\x45xportMetadataRequest\x12\x1f\n\x0bwith_access\x18\x01 \x01(\x08R\nwithAccess\x12\x17\n\x07with_ca\x18\x02 \x01(\x08R\x06withCa\"\xa1\x02\n\x16\x45xportMetadataResponse\x12\x1f\n\x0b\x63luster_map\x18\x01 \x01(\x0cR\nclusterMap\x12\x17\n\x07time_ms\x18\x02 \x01(\x04R\x06timeMs\x12\x1d\n\nhas_access\x18\x03 \x01(\x08R\thasAccess\x12\x30\n\x02\x63\x61\x18\x04 \x01(\x0b\x32 .quorate.v1.CertificateAuthorityR\x02\x63\x61\x12O\n\x15\x64\x65\x64uplication_windows\x18\x05 \x03(\x0b\x32\x1a.quorate.v1.ExportedWindowR\x14\x64\x65\x64uplicationWindows\x12+\n\x11\x64\x65livery_controls\x18\x06 \x01(\x0cR\x10\x64\x65liveryControls\"H\n\x0e\x45xportedWindow\x12\x19\n\x08topic_id\x18\x01 \x01(\x04R\x07topicId\x12\x1b\n\twindow_ms\x18\x02 \x01(\x04R\x08windowMs\"J\n\x14\x43\x65rtificateAuthority\x12 \n\x0b\x63\x65rtificate\x18\x01 \x01(\x0cR\x0b\x63\x65rtificate\x12\x10\n\x03key\x18\x02 \x01(\x0cR\x03key\"\xa8\x01\n\x16\x45xportPartitionRequest\x12\x19\n\x08group_id\x18\x01 \x01(\x04R\x07groupId\x12$\n\x0b\x66rom_offset\x18\x02 \x01(\x04H\x00R\nfromOffset\x88\x01\x01\x12\x1f\n\x0breleased_ms\x18\x03 \x01(\x04R\nreleasedMs\x12\x1c\n\tpositions\x18\x04 \x01(\x08R\tpositionsB\x0e\n\x0c_from_offset\"\x8b\x02\n\x17\x45xportPartitionResponse\x12(\n\x10log_start_offset\x18\x01 \x01(\x04R\x0elogStartOffset\x12\x1d\n\nend_offset\x18\x02 \x01(\x04R\tendOffset\x12\x17\n\x07time_ms\x18\x03 \x01(\x04R\x06timeMs\x12\x1f\n\x0breleased_ms\x18\x04 \x01(\x04R\nreleasedMs\x12\x33\n\x07\x62\x61tches\x18\x05 \x03(\x0b\x32\x19.quorate.v1.ExportedBatchR\x07\x62\x61tches\x12\x1c\n\tpositions\x18\x06 \x01(\x0cR\tpositions\x12\x1a\n\x08\x66inished\x18\x07 \x01(\x08R\x08\x66inished\"\xa8\x01\n\rExportedBatch\x12\x1f\n\x0b\x62\x61se_offset\x18\x01 \x01(\x04R\nbaseOffset\x12\x1f\n\x0b\x61ppended_ms\x18\x02 \x01(\x04R\nappendedMs\x12\x1f\n\x0breleased_ms\x18\x03 \x01(\x04R\nreleasedMs\x12\x14\n\x05\x62\x61tch\x18\x04 \x01(\x0cR\x05\x62\x61tch\x12\x1e\n\npublishers\x18\x05 \x01(\x0cR\npublishers\"1\n\x15ImportMetadataRequest\x12\x18\n\x07\x63ommand\x18\x01 \x01(\x0cR\x07\x63ommand\"F\n\x16ImportMetadataResponse\x12,\n\x12\x63\x61_awaits_rotation\x18\x01 \x01(\x08R\x10\x63\x61\x41waitsRotation\"\xd7\x01\n\x16ImportPartitionRequest\x12\x19\n\x08group_id\x18\x01 \x01(\x04R\x07groupId\x12&\n\x0cstart_offset\x18\x02 \x01(\x04H\x00R\x0bstartOffset\x88\x01\x01\x12\x33\n\x07\x62\x61tches\x18\x03 \x03(\x0b\x32\x19.quorate.v1.ExportedBatchR\x07\x62\x61tches\x12\x1c\n\tpositions\x18\x04 \x01(\x0cR\tpositions\x12\x16\n\x06\x66inish\x18\x05 \x01(\x08R\x06\x66inishB\x0f\n\r_start_offset\"\x19\n\x17ImportPartitionResponse\"\xa1\x01\n\x13RecordBackupRequest\x12\x17\n\x07time_ms\x18\x01 \x01(\x04R\x06timeMs\x12\x33\n\x15incomplete_partitions\x18\x02 \x01(\x04R\x14incompletePartitions\x12)\n\x0e\x61lert_after_ms\x18\x03 \x01(\x04H\x00R\x0c\x61lertAfterMs\x88\x01\x01\x42\x11\n\x0f_alert_after_ms\"\x16\n\x14RecordBackupResponse2\xcd\x03\n\x0e\x41rchiveService\x12W\n\x0e\x45xportMetadata\x12!.quorate.v1.ExportMetadataRequest\x1a\".quorate.v1.ExportMetadataResponse\x12Z\n\x0f\x45xportPartition\x12\".quorate.v1.ExportPartitionRequest\x1a#.quorate.v1.ExportPartitionResponse\x12W\n\x0eImportMetadata\x12!.quorate.v1.ImportMetadataRequest\x1a\".quorate.v1.ImportMetadataResponse\x12Z\n\x0fImportPartition\x12\".quorate.v1.ImportPartitionRequest\x1a#.quorate.v1.ImportPartitionResponse\x12Q\n\x0cRecordBackup\x12\x1f.quorate.v1.RecordBackupRequest\x1a .quorate.v1.RecordBackupResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,29 +34,29 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_EXPORTMETADATAREQUEST']._serialized_start=40
   _globals['_EXPORTMETADATAREQUEST']._serialized_end=121
   _globals['_EXPORTMETADATARESPONSE']._serialized_start=124
-  _globals['_EXPORTMETADATARESPONSE']._serialized_end=368
-  _globals['_EXPORTEDWINDOW']._serialized_start=370
-  _globals['_EXPORTEDWINDOW']._serialized_end=442
-  _globals['_CERTIFICATEAUTHORITY']._serialized_start=444
-  _globals['_CERTIFICATEAUTHORITY']._serialized_end=518
-  _globals['_EXPORTPARTITIONREQUEST']._serialized_start=521
-  _globals['_EXPORTPARTITIONREQUEST']._serialized_end=689
-  _globals['_EXPORTPARTITIONRESPONSE']._serialized_start=692
-  _globals['_EXPORTPARTITIONRESPONSE']._serialized_end=959
-  _globals['_EXPORTEDBATCH']._serialized_start=962
-  _globals['_EXPORTEDBATCH']._serialized_end=1098
-  _globals['_IMPORTMETADATAREQUEST']._serialized_start=1100
-  _globals['_IMPORTMETADATAREQUEST']._serialized_end=1149
-  _globals['_IMPORTMETADATARESPONSE']._serialized_start=1151
-  _globals['_IMPORTMETADATARESPONSE']._serialized_end=1221
-  _globals['_IMPORTPARTITIONREQUEST']._serialized_start=1224
-  _globals['_IMPORTPARTITIONREQUEST']._serialized_end=1439
-  _globals['_IMPORTPARTITIONRESPONSE']._serialized_start=1441
-  _globals['_IMPORTPARTITIONRESPONSE']._serialized_end=1466
-  _globals['_RECORDBACKUPREQUEST']._serialized_start=1469
-  _globals['_RECORDBACKUPREQUEST']._serialized_end=1630
-  _globals['_RECORDBACKUPRESPONSE']._serialized_start=1632
-  _globals['_RECORDBACKUPRESPONSE']._serialized_end=1654
-  _globals['_ARCHIVESERVICE']._serialized_start=1657
-  _globals['_ARCHIVESERVICE']._serialized_end=2118
+  _globals['_EXPORTMETADATARESPONSE']._serialized_end=413
+  _globals['_EXPORTEDWINDOW']._serialized_start=415
+  _globals['_EXPORTEDWINDOW']._serialized_end=487
+  _globals['_CERTIFICATEAUTHORITY']._serialized_start=489
+  _globals['_CERTIFICATEAUTHORITY']._serialized_end=563
+  _globals['_EXPORTPARTITIONREQUEST']._serialized_start=566
+  _globals['_EXPORTPARTITIONREQUEST']._serialized_end=734
+  _globals['_EXPORTPARTITIONRESPONSE']._serialized_start=737
+  _globals['_EXPORTPARTITIONRESPONSE']._serialized_end=1004
+  _globals['_EXPORTEDBATCH']._serialized_start=1007
+  _globals['_EXPORTEDBATCH']._serialized_end=1175
+  _globals['_IMPORTMETADATAREQUEST']._serialized_start=1177
+  _globals['_IMPORTMETADATAREQUEST']._serialized_end=1226
+  _globals['_IMPORTMETADATARESPONSE']._serialized_start=1228
+  _globals['_IMPORTMETADATARESPONSE']._serialized_end=1298
+  _globals['_IMPORTPARTITIONREQUEST']._serialized_start=1301
+  _globals['_IMPORTPARTITIONREQUEST']._serialized_end=1516
+  _globals['_IMPORTPARTITIONRESPONSE']._serialized_start=1518
+  _globals['_IMPORTPARTITIONRESPONSE']._serialized_end=1543
+  _globals['_RECORDBACKUPREQUEST']._serialized_start=1546
+  _globals['_RECORDBACKUPREQUEST']._serialized_end=1707
+  _globals['_RECORDBACKUPRESPONSE']._serialized_start=1709
+  _globals['_RECORDBACKUPRESPONSE']._serialized_end=1731
+  _globals['_ARCHIVESERVICE']._serialized_start=1734
+  _globals['_ARCHIVESERVICE']._serialized_end=2195
 # @@protoc_insertion_point(module_scope)

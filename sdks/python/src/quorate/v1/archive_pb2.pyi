@@ -39,9 +39,11 @@ class ExportMetadataResponse(google.protobuf.message.Message):
     HAS_ACCESS_FIELD_NUMBER: builtins.int
     CA_FIELD_NUMBER: builtins.int
     DEDUPLICATION_WINDOWS_FIELD_NUMBER: builtins.int
+    DELIVERY_CONTROLS_FIELD_NUMBER: builtins.int
     cluster_map: builtins.bytes
     time_ms: builtins.int
     has_access: builtins.bool
+    delivery_controls: builtins.bytes
     @property
     def ca(self) -> global___CertificateAuthority: ...
     @property
@@ -54,9 +56,10 @@ class ExportMetadataResponse(google.protobuf.message.Message):
         has_access: builtins.bool = ...,
         ca: global___CertificateAuthority | None = ...,
         deduplication_windows: collections.abc.Iterable[global___ExportedWindow] | None = ...,
+        delivery_controls: builtins.bytes = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["ca", b"ca"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ca", b"ca", "cluster_map", b"cluster_map", "deduplication_windows", b"deduplication_windows", "has_access", b"has_access", "time_ms", b"time_ms"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["ca", b"ca", "cluster_map", b"cluster_map", "deduplication_windows", b"deduplication_windows", "delivery_controls", b"delivery_controls", "has_access", b"has_access", "time_ms", b"time_ms"]) -> None: ...
 
 global___ExportMetadataResponse = ExportMetadataResponse
 
@@ -164,10 +167,12 @@ class ExportedBatch(google.protobuf.message.Message):
     APPENDED_MS_FIELD_NUMBER: builtins.int
     RELEASED_MS_FIELD_NUMBER: builtins.int
     BATCH_FIELD_NUMBER: builtins.int
+    PUBLISHERS_FIELD_NUMBER: builtins.int
     base_offset: builtins.int
     appended_ms: builtins.int
     released_ms: builtins.int
     batch: builtins.bytes
+    publishers: builtins.bytes
     def __init__(
         self,
         *,
@@ -175,8 +180,9 @@ class ExportedBatch(google.protobuf.message.Message):
         appended_ms: builtins.int = ...,
         released_ms: builtins.int = ...,
         batch: builtins.bytes = ...,
+        publishers: builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["appended_ms", b"appended_ms", "base_offset", b"base_offset", "batch", b"batch", "released_ms", b"released_ms"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["appended_ms", b"appended_ms", "base_offset", b"base_offset", "batch", b"batch", "publishers", b"publishers", "released_ms", b"released_ms"]) -> None: ...
 
 global___ExportedBatch = ExportedBatch
 

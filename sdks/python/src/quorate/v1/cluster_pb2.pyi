@@ -43,9 +43,21 @@ global___GetClusterResponse = GetClusterResponse
 class WatchClusterRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    CHANGES_FIELD_NUMBER: builtins.int
+    ONLY_TOPICS_FIELD_NUMBER: builtins.int
+    TOPICS_FIELD_NUMBER: builtins.int
+    changes: builtins.bool
+    only_topics: builtins.bool
+    @property
+    def topics(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
     def __init__(
         self,
+        *,
+        changes: builtins.bool = ...,
+        only_topics: builtins.bool = ...,
+        topics: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["changes", b"changes", "only_topics", b"only_topics", "topics", b"topics"]) -> None: ...
 
 global___WatchClusterRequest = WatchClusterRequest
 
@@ -54,15 +66,23 @@ class WatchClusterResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     CLUSTER_FIELD_NUMBER: builtins.int
+    CHANGES_FIELD_NUMBER: builtins.int
+    REMOVED_TOPICS_FIELD_NUMBER: builtins.int
     @property
     def cluster(self) -> global___ClusterMap: ...
+    @property
+    def changes(self) -> global___ClusterMap: ...
+    @property
+    def removed_topics(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
     def __init__(
         self,
         *,
         cluster: global___ClusterMap | None = ...,
+        changes: global___ClusterMap | None = ...,
+        removed_topics: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["cluster", b"cluster"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["cluster", b"cluster"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["changes", b"changes", "cluster", b"cluster"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["changes", b"changes", "cluster", b"cluster", "removed_topics", b"removed_topics"]) -> None: ...
 
 global___WatchClusterResponse = WatchClusterResponse
 

@@ -22,9 +22,11 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
+from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb2
+from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cquorate/v1/diagnostics.proto\x12\nquorate.v1\",\n\x11GetMetricsRequest\x12\x17\n\x07node_id\x18\x01 \x01(\x04R\x06nodeId\"\xf2\x01\n\x12GetMetricsResponse\x12\x18\n\x07metrics\x18\x01 \x01(\tR\x07metrics\x12H\n\x08settings\x18\x02 \x03(\x0b\x32,.quorate.v1.GetMetricsResponse.SettingsEntryR\x08settings\x12\x1e\n\nprocessors\x18\x03 \x01(\rR\nprocessors\x12\x1b\n\tuptime_ms\x18\x04 \x01(\x04R\x08uptimeMs\x1a;\n\rSettingsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x02\x38\x01\x32\x61\n\x12\x44iagnosticsService\x12K\n\nGetMetrics\x12\x1d.quorate.v1.GetMetricsRequest\x1a\x1e.quorate.v1.GetMetricsResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cquorate/v1/diagnostics.proto\x12\nquorate.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\",\n\x11GetMetricsRequest\x12\x17\n\x07node_id\x18\x01 \x01(\x04R\x06nodeId\"\xae\x02\n\x12GetMetricsResponse\x12\x18\n\x07metrics\x18\x01 \x01(\tR\x07metrics\x12H\n\x08settings\x18\x02 \x03(\x0b\x32,.quorate.v1.GetMetricsResponse.SettingsEntryR\x08settings\x12\x1e\n\nprocessors\x18\x03 \x01(\rR\nprocessors\x12\x1b\n\tuptime_ms\x18\x04 \x01(\x04R\x08uptimeMs\x12:\n\nencryption\x18\x05 \x01(\x0b\x32\x1a.quorate.v1.NodeEncryptionR\nencryption\x1a;\n\rSettingsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x02\x38\x01\"\x7f\n\x0eNodeEncryption\x12\"\n\rmaster_key_id\x18\x01 \x01(\tR\x0bmasterKeyId\x12/\n\x14\x64\x61ta_keys_created_ms\x18\x02 \x03(\x04R\x11\x64\x61taKeysCreatedMs\x12\x18\n\x07problem\x18\x03 \x01(\tR\x07problem\"W\n\x19ListTopicSummariesRequest\x12\x1b\n\tpage_size\x18\x01 \x01(\rR\x08pageSize\x12\x1d\n\npage_token\x18\x02 \x01(\tR\tpageToken\"v\n\x1aListTopicSummariesResponse\x12\x30\n\x06topics\x18\x01 \x03(\x0b\x32\x18.quorate.v1.TopicSummaryR\x06topics\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xbd\x01\n\x0cTopicSummary\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x35\n\x16unavailable_partitions\x18\x02 \x01(\rR\x15unavailablePartitions\x12\x1a\n\x08messages\x18\x03 \x01(\x04R\x08messages\x12\x14\n\x05\x62ytes\x18\x04 \x01(\x04R\x05\x62ytes\x12\x30\n\x14published_per_second\x18\x05 \x01(\x01R\x12publishedPerSecond\"^\n ListSubscriptionSummariesRequest\x12\x1b\n\tpage_size\x18\x01 \x01(\rR\x08pageSize\x12\x1d\n\npage_token\x18\x02 \x01(\tR\tpageToken\"\x92\x01\n!ListSubscriptionSummariesResponse\x12\x45\n\rsubscriptions\x18\x01 \x03(\x0b\x32\x1f.quorate.v1.SubscriptionSummaryR\rsubscriptions\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xdd\x07\n\x13SubscriptionSummary\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x35\n\x16unavailable_partitions\x18\x02 \x01(\rR\x15unavailablePartitions\x12)\n\x10\x62\x61\x63klog_messages\x18\x03 \x01(\x04R\x0f\x62\x61\x63klogMessages\x12U\n\x19oldest_unacknowledged_age\x18\x04 \x01(\x0b\x32\x19.google.protobuf.DurationR\x17oldestUnacknowledgedAge\x12,\n\x12in_flight_messages\x18\x05 \x01(\x04R\x10inFlightMessages\x12)\n\x10\x64\x65layed_messages\x18\x06 \x01(\x04R\x0f\x64\x65layedMessages\x12-\n\x12scheduled_messages\x18\x07 \x01(\x04R\x11scheduledMessages\x12)\n\x10\x66\x61iling_messages\x18\x08 \x01(\x04R\x0f\x66\x61ilingMessages\x12-\n\x12\x61\x63knowledged_total\x18\t \x01(\x04R\x11\x61\x63knowledgedTotal\x12+\n\x11redelivered_total\x18\n \x01(\x04R\x10redeliveredTotal\x12.\n\x13\x64\x65\x61\x64_lettered_total\x18\x0b \x01(\x04R\x11\x64\x65\x61\x64LetteredTotal\x12\x1d\n\nlost_total\x18\x0c \x01(\x04R\tlostTotal\x12 \n\x0bsubscribers\x18\r \x01(\rR\x0bsubscribers\x12\x16\n\x06\x61\x63tive\x18\x0e \x01(\x08R\x06\x61\x63tive\x12\x36\n\x17\x61\x63knowledged_per_second\x18\x0f \x01(\x01R\x15\x61\x63knowledgedPerSecond\x12\x37\n\x18\x64\x65\x61\x64_lettered_per_second\x18\x10 \x01(\x01R\x15\x64\x65\x61\x64LetteredPerSecond\x12`\n\x11routed_per_second\x18\x11 \x03(\x0b\x32\x34.quorate.v1.SubscriptionSummary.RoutedPerSecondEntryR\x0froutedPerSecond\x12%\n\x0e\x63onsumer_count\x18\x12 \x01(\rR\rconsumerCount\x12#\n\ropen_breakers\x18\x13 \x01(\rR\x0copenBreakers\x1a\x42\n\x14RoutedPerSecondEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\x01R\x05value:\x02\x38\x01\"\x8d\x01\n\x11GetHistoryRequest\x12\x16\n\x05topic\x18\x01 \x01(\tH\x00R\x05topic\x12$\n\x0csubscription\x18\x02 \x01(\tH\x00R\x0csubscription\x12\x31\n\x06period\x18\x03 \x01(\x0b\x32\x19.google.protobuf.DurationR\x06periodB\x07\n\x05scope\"p\n\x12GetHistoryResponse\x12\x30\n\x06points\x18\x01 \x03(\x0b\x32\x18.quorate.v1.HistoryPointR\x06points\x12(\n\x10missing_node_ids\x18\x02 \x03(\x04R\x0emissingNodeIds\"\xee\x03\n\x0cHistoryPoint\x12.\n\x04time\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\x04time\x12\x30\n\x14published_per_second\x18\x02 \x01(\x01R\x12publishedPerSecond\x12\x36\n\x17\x61\x63knowledged_per_second\x18\x03 \x01(\x01R\x15\x61\x63knowledgedPerSecond\x12\x37\n\x18\x64\x65\x61\x64_lettered_per_second\x18\x04 \x01(\x01R\x15\x64\x65\x61\x64LetteredPerSecond\x12)\n\x10\x62\x61\x63klog_messages\x18\x05 \x01(\x04R\x0f\x62\x61\x63klogMessages\x12,\n\x12in_flight_messages\x18\x06 \x01(\x04R\x10inFlightMessages\x12\x33\n\x13publish_p50_seconds\x18\x07 \x01(\x01H\x00R\x11publishP50Seconds\x88\x01\x01\x12\x33\n\x13publish_p99_seconds\x18\x08 \x01(\x01H\x01R\x11publishP99Seconds\x88\x01\x01\x12\x18\n\x07partial\x18\t \x01(\x08R\x07partialB\x16\n\x14_publish_p50_secondsB\x16\n\x14_publish_p99_seconds\"q\n\x0f\x44iagnoseRequest\x12\"\n\x0csubscription\x18\x01 \x01(\tR\x0csubscription\x12:\n\x0bstuck_after\x18\x02 \x01(\x0b\x32\x19.google.protobuf.DurationR\nstuckAfter\"\xee\x01\n\x10\x44iagnoseResponse\x12/\n\x08\x66indings\x18\x01 \x03(\x0b\x32\x13.quorate.v1.FindingR\x08\x66indings\x12\x43\n\x07omitted\x18\x02 \x03(\x0b\x32).quorate.v1.DiagnoseResponse.OmittedEntryR\x07omitted\x12(\n\x10missing_node_ids\x18\x03 \x03(\x04R\x0emissingNodeIds\x1a:\n\x0cOmittedEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\rR\x05value:\x02\x38\x01\"\xe5\x01\n\x07\x46inding\x12\x18\n\x07symptom\x18\x01 \x01(\tR\x07symptom\x12\x12\n\x04kind\x18\x02 \x01(\tR\x04kind\x12\x1a\n\x08\x63ritical\x18\x03 \x01(\x08R\x08\x63ritical\x12\x14\n\x05\x63\x61use\x18\x04 \x01(\tR\x05\x63\x61use\x12\x16\n\x06remedy\x18\x05 \x01(\tR\x06remedy\x12\x19\n\x07node_id\x18\x06 \x01(\x04H\x00R\x06nodeId\x12\x16\n\x05topic\x18\x07 \x01(\tH\x00R\x05topic\x12$\n\x0csubscription\x18\x08 \x01(\tH\x00R\x0csubscriptionB\t\n\x07subject2\xd4\x03\n\x12\x44iagnosticsService\x12K\n\nGetMetrics\x12\x1d.quorate.v1.GetMetricsRequest\x1a\x1e.quorate.v1.GetMetricsResponse\x12\x63\n\x12ListTopicSummaries\x12%.quorate.v1.ListTopicSummariesRequest\x1a&.quorate.v1.ListTopicSummariesResponse\x12x\n\x19ListSubscriptionSummaries\x12,.quorate.v1.ListSubscriptionSummariesRequest\x1a-.quorate.v1.ListSubscriptionSummariesResponse\x12K\n\nGetHistory\x12\x1d.quorate.v1.GetHistoryRequest\x1a\x1e.quorate.v1.GetHistoryResponse\x12\x45\n\x08\x44iagnose\x12\x1b.quorate.v1.DiagnoseRequest\x1a\x1c.quorate.v1.DiagnoseResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,12 +35,46 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_GETMETRICSRESPONSE_SETTINGSENTRY']._loaded_options = None
   _globals['_GETMETRICSRESPONSE_SETTINGSENTRY']._serialized_options = b'8\001'
-  _globals['_GETMETRICSREQUEST']._serialized_start=44
-  _globals['_GETMETRICSREQUEST']._serialized_end=88
-  _globals['_GETMETRICSRESPONSE']._serialized_start=91
-  _globals['_GETMETRICSRESPONSE']._serialized_end=333
-  _globals['_GETMETRICSRESPONSE_SETTINGSENTRY']._serialized_start=274
-  _globals['_GETMETRICSRESPONSE_SETTINGSENTRY']._serialized_end=333
-  _globals['_DIAGNOSTICSSERVICE']._serialized_start=335
-  _globals['_DIAGNOSTICSSERVICE']._serialized_end=432
+  _globals['_SUBSCRIPTIONSUMMARY_ROUTEDPERSECONDENTRY']._loaded_options = None
+  _globals['_SUBSCRIPTIONSUMMARY_ROUTEDPERSECONDENTRY']._serialized_options = b'8\001'
+  _globals['_DIAGNOSERESPONSE_OMITTEDENTRY']._loaded_options = None
+  _globals['_DIAGNOSERESPONSE_OMITTEDENTRY']._serialized_options = b'8\001'
+  _globals['_GETMETRICSREQUEST']._serialized_start=109
+  _globals['_GETMETRICSREQUEST']._serialized_end=153
+  _globals['_GETMETRICSRESPONSE']._serialized_start=156
+  _globals['_GETMETRICSRESPONSE']._serialized_end=458
+  _globals['_GETMETRICSRESPONSE_SETTINGSENTRY']._serialized_start=399
+  _globals['_GETMETRICSRESPONSE_SETTINGSENTRY']._serialized_end=458
+  _globals['_NODEENCRYPTION']._serialized_start=460
+  _globals['_NODEENCRYPTION']._serialized_end=587
+  _globals['_LISTTOPICSUMMARIESREQUEST']._serialized_start=589
+  _globals['_LISTTOPICSUMMARIESREQUEST']._serialized_end=676
+  _globals['_LISTTOPICSUMMARIESRESPONSE']._serialized_start=678
+  _globals['_LISTTOPICSUMMARIESRESPONSE']._serialized_end=796
+  _globals['_TOPICSUMMARY']._serialized_start=799
+  _globals['_TOPICSUMMARY']._serialized_end=988
+  _globals['_LISTSUBSCRIPTIONSUMMARIESREQUEST']._serialized_start=990
+  _globals['_LISTSUBSCRIPTIONSUMMARIESREQUEST']._serialized_end=1084
+  _globals['_LISTSUBSCRIPTIONSUMMARIESRESPONSE']._serialized_start=1087
+  _globals['_LISTSUBSCRIPTIONSUMMARIESRESPONSE']._serialized_end=1233
+  _globals['_SUBSCRIPTIONSUMMARY']._serialized_start=1236
+  _globals['_SUBSCRIPTIONSUMMARY']._serialized_end=2225
+  _globals['_SUBSCRIPTIONSUMMARY_ROUTEDPERSECONDENTRY']._serialized_start=2159
+  _globals['_SUBSCRIPTIONSUMMARY_ROUTEDPERSECONDENTRY']._serialized_end=2225
+  _globals['_GETHISTORYREQUEST']._serialized_start=2228
+  _globals['_GETHISTORYREQUEST']._serialized_end=2369
+  _globals['_GETHISTORYRESPONSE']._serialized_start=2371
+  _globals['_GETHISTORYRESPONSE']._serialized_end=2483
+  _globals['_HISTORYPOINT']._serialized_start=2486
+  _globals['_HISTORYPOINT']._serialized_end=2980
+  _globals['_DIAGNOSEREQUEST']._serialized_start=2982
+  _globals['_DIAGNOSEREQUEST']._serialized_end=3095
+  _globals['_DIAGNOSERESPONSE']._serialized_start=3098
+  _globals['_DIAGNOSERESPONSE']._serialized_end=3336
+  _globals['_DIAGNOSERESPONSE_OMITTEDENTRY']._serialized_start=3278
+  _globals['_DIAGNOSERESPONSE_OMITTEDENTRY']._serialized_end=3336
+  _globals['_FINDING']._serialized_start=3339
+  _globals['_FINDING']._serialized_end=3568
+  _globals['_DIAGNOSTICSSERVICE']._serialized_start=3571
+  _globals['_DIAGNOSTICSSERVICE']._serialized_end=4039
 # @@protoc_insertion_point(module_scope)

@@ -6,8 +6,10 @@ isort:skip_file
 import builtins
 import collections.abc
 import google.protobuf.descriptor
+import google.protobuf.duration_pb2
 import google.protobuf.internal.containers
 import google.protobuf.message
+import google.protobuf.timestamp_pb2
 import typing
 
 DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
@@ -51,11 +53,14 @@ class GetMetricsResponse(google.protobuf.message.Message):
     SETTINGS_FIELD_NUMBER: builtins.int
     PROCESSORS_FIELD_NUMBER: builtins.int
     UPTIME_MS_FIELD_NUMBER: builtins.int
+    ENCRYPTION_FIELD_NUMBER: builtins.int
     metrics: builtins.str
     processors: builtins.int
     uptime_ms: builtins.int
     @property
     def settings(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]: ...
+    @property
+    def encryption(self) -> global___NodeEncryption: ...
     def __init__(
         self,
         *,
@@ -63,7 +68,407 @@ class GetMetricsResponse(google.protobuf.message.Message):
         settings: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
         processors: builtins.int = ...,
         uptime_ms: builtins.int = ...,
+        encryption: global___NodeEncryption | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["metrics", b"metrics", "processors", b"processors", "settings", b"settings", "uptime_ms", b"uptime_ms"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["encryption", b"encryption"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["encryption", b"encryption", "metrics", b"metrics", "processors", b"processors", "settings", b"settings", "uptime_ms", b"uptime_ms"]) -> None: ...
 
 global___GetMetricsResponse = GetMetricsResponse
+
+@typing.final
+class NodeEncryption(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    MASTER_KEY_ID_FIELD_NUMBER: builtins.int
+    DATA_KEYS_CREATED_MS_FIELD_NUMBER: builtins.int
+    PROBLEM_FIELD_NUMBER: builtins.int
+    master_key_id: builtins.str
+    problem: builtins.str
+    @property
+    def data_keys_created_ms(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        master_key_id: builtins.str = ...,
+        data_keys_created_ms: collections.abc.Iterable[builtins.int] | None = ...,
+        problem: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["data_keys_created_ms", b"data_keys_created_ms", "master_key_id", b"master_key_id", "problem", b"problem"]) -> None: ...
+
+global___NodeEncryption = NodeEncryption
+
+@typing.final
+class ListTopicSummariesRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PAGE_SIZE_FIELD_NUMBER: builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    page_size: builtins.int
+    page_token: builtins.str
+    def __init__(
+        self,
+        *,
+        page_size: builtins.int = ...,
+        page_token: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["page_size", b"page_size", "page_token", b"page_token"]) -> None: ...
+
+global___ListTopicSummariesRequest = ListTopicSummariesRequest
+
+@typing.final
+class ListTopicSummariesResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    TOPICS_FIELD_NUMBER: builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    next_page_token: builtins.str
+    @property
+    def topics(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___TopicSummary]: ...
+    def __init__(
+        self,
+        *,
+        topics: collections.abc.Iterable[global___TopicSummary] | None = ...,
+        next_page_token: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["next_page_token", b"next_page_token", "topics", b"topics"]) -> None: ...
+
+global___ListTopicSummariesResponse = ListTopicSummariesResponse
+
+@typing.final
+class TopicSummary(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    UNAVAILABLE_PARTITIONS_FIELD_NUMBER: builtins.int
+    MESSAGES_FIELD_NUMBER: builtins.int
+    BYTES_FIELD_NUMBER: builtins.int
+    PUBLISHED_PER_SECOND_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    unavailable_partitions: builtins.int
+    messages: builtins.int
+    bytes: builtins.int
+    published_per_second: builtins.float
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        unavailable_partitions: builtins.int = ...,
+        messages: builtins.int = ...,
+        bytes: builtins.int = ...,
+        published_per_second: builtins.float = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bytes", b"bytes", "messages", b"messages", "name", b"name", "published_per_second", b"published_per_second", "unavailable_partitions", b"unavailable_partitions"]) -> None: ...
+
+global___TopicSummary = TopicSummary
+
+@typing.final
+class ListSubscriptionSummariesRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PAGE_SIZE_FIELD_NUMBER: builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    page_size: builtins.int
+    page_token: builtins.str
+    def __init__(
+        self,
+        *,
+        page_size: builtins.int = ...,
+        page_token: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["page_size", b"page_size", "page_token", b"page_token"]) -> None: ...
+
+global___ListSubscriptionSummariesRequest = ListSubscriptionSummariesRequest
+
+@typing.final
+class ListSubscriptionSummariesResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    SUBSCRIPTIONS_FIELD_NUMBER: builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    next_page_token: builtins.str
+    @property
+    def subscriptions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SubscriptionSummary]: ...
+    def __init__(
+        self,
+        *,
+        subscriptions: collections.abc.Iterable[global___SubscriptionSummary] | None = ...,
+        next_page_token: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["next_page_token", b"next_page_token", "subscriptions", b"subscriptions"]) -> None: ...
+
+global___ListSubscriptionSummariesResponse = ListSubscriptionSummariesResponse
+
+@typing.final
+class SubscriptionSummary(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    @typing.final
+    class RoutedPerSecondEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.float
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.float = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
+    NAME_FIELD_NUMBER: builtins.int
+    UNAVAILABLE_PARTITIONS_FIELD_NUMBER: builtins.int
+    BACKLOG_MESSAGES_FIELD_NUMBER: builtins.int
+    OLDEST_UNACKNOWLEDGED_AGE_FIELD_NUMBER: builtins.int
+    IN_FLIGHT_MESSAGES_FIELD_NUMBER: builtins.int
+    DELAYED_MESSAGES_FIELD_NUMBER: builtins.int
+    SCHEDULED_MESSAGES_FIELD_NUMBER: builtins.int
+    FAILING_MESSAGES_FIELD_NUMBER: builtins.int
+    ACKNOWLEDGED_TOTAL_FIELD_NUMBER: builtins.int
+    REDELIVERED_TOTAL_FIELD_NUMBER: builtins.int
+    DEAD_LETTERED_TOTAL_FIELD_NUMBER: builtins.int
+    LOST_TOTAL_FIELD_NUMBER: builtins.int
+    SUBSCRIBERS_FIELD_NUMBER: builtins.int
+    ACTIVE_FIELD_NUMBER: builtins.int
+    ACKNOWLEDGED_PER_SECOND_FIELD_NUMBER: builtins.int
+    DEAD_LETTERED_PER_SECOND_FIELD_NUMBER: builtins.int
+    ROUTED_PER_SECOND_FIELD_NUMBER: builtins.int
+    CONSUMER_COUNT_FIELD_NUMBER: builtins.int
+    OPEN_BREAKERS_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    unavailable_partitions: builtins.int
+    backlog_messages: builtins.int
+    in_flight_messages: builtins.int
+    delayed_messages: builtins.int
+    scheduled_messages: builtins.int
+    failing_messages: builtins.int
+    acknowledged_total: builtins.int
+    redelivered_total: builtins.int
+    dead_lettered_total: builtins.int
+    lost_total: builtins.int
+    subscribers: builtins.int
+    active: builtins.bool
+    acknowledged_per_second: builtins.float
+    dead_lettered_per_second: builtins.float
+    consumer_count: builtins.int
+    open_breakers: builtins.int
+    @property
+    def oldest_unacknowledged_age(self) -> google.protobuf.duration_pb2.Duration: ...
+    @property
+    def routed_per_second(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.float]: ...
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        unavailable_partitions: builtins.int = ...,
+        backlog_messages: builtins.int = ...,
+        oldest_unacknowledged_age: google.protobuf.duration_pb2.Duration | None = ...,
+        in_flight_messages: builtins.int = ...,
+        delayed_messages: builtins.int = ...,
+        scheduled_messages: builtins.int = ...,
+        failing_messages: builtins.int = ...,
+        acknowledged_total: builtins.int = ...,
+        redelivered_total: builtins.int = ...,
+        dead_lettered_total: builtins.int = ...,
+        lost_total: builtins.int = ...,
+        subscribers: builtins.int = ...,
+        active: builtins.bool = ...,
+        acknowledged_per_second: builtins.float = ...,
+        dead_lettered_per_second: builtins.float = ...,
+        routed_per_second: collections.abc.Mapping[builtins.str, builtins.float] | None = ...,
+        consumer_count: builtins.int = ...,
+        open_breakers: builtins.int = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["oldest_unacknowledged_age", b"oldest_unacknowledged_age"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["acknowledged_per_second", b"acknowledged_per_second", "acknowledged_total", b"acknowledged_total", "active", b"active", "backlog_messages", b"backlog_messages", "consumer_count", b"consumer_count", "dead_lettered_per_second", b"dead_lettered_per_second", "dead_lettered_total", b"dead_lettered_total", "delayed_messages", b"delayed_messages", "failing_messages", b"failing_messages", "in_flight_messages", b"in_flight_messages", "lost_total", b"lost_total", "name", b"name", "oldest_unacknowledged_age", b"oldest_unacknowledged_age", "open_breakers", b"open_breakers", "redelivered_total", b"redelivered_total", "routed_per_second", b"routed_per_second", "scheduled_messages", b"scheduled_messages", "subscribers", b"subscribers", "unavailable_partitions", b"unavailable_partitions"]) -> None: ...
+
+global___SubscriptionSummary = SubscriptionSummary
+
+@typing.final
+class GetHistoryRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    TOPIC_FIELD_NUMBER: builtins.int
+    SUBSCRIPTION_FIELD_NUMBER: builtins.int
+    PERIOD_FIELD_NUMBER: builtins.int
+    topic: builtins.str
+    subscription: builtins.str
+    @property
+    def period(self) -> google.protobuf.duration_pb2.Duration: ...
+    def __init__(
+        self,
+        *,
+        topic: builtins.str = ...,
+        subscription: builtins.str = ...,
+        period: google.protobuf.duration_pb2.Duration | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["period", b"period", "scope", b"scope", "subscription", b"subscription", "topic", b"topic"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["period", b"period", "scope", b"scope", "subscription", b"subscription", "topic", b"topic"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["scope", b"scope"]) -> typing.Literal["topic", "subscription"] | None: ...
+
+global___GetHistoryRequest = GetHistoryRequest
+
+@typing.final
+class GetHistoryResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    POINTS_FIELD_NUMBER: builtins.int
+    MISSING_NODE_IDS_FIELD_NUMBER: builtins.int
+    @property
+    def points(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___HistoryPoint]: ...
+    @property
+    def missing_node_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        points: collections.abc.Iterable[global___HistoryPoint] | None = ...,
+        missing_node_ids: collections.abc.Iterable[builtins.int] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["missing_node_ids", b"missing_node_ids", "points", b"points"]) -> None: ...
+
+global___GetHistoryResponse = GetHistoryResponse
+
+@typing.final
+class HistoryPoint(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    TIME_FIELD_NUMBER: builtins.int
+    PUBLISHED_PER_SECOND_FIELD_NUMBER: builtins.int
+    ACKNOWLEDGED_PER_SECOND_FIELD_NUMBER: builtins.int
+    DEAD_LETTERED_PER_SECOND_FIELD_NUMBER: builtins.int
+    BACKLOG_MESSAGES_FIELD_NUMBER: builtins.int
+    IN_FLIGHT_MESSAGES_FIELD_NUMBER: builtins.int
+    PUBLISH_P50_SECONDS_FIELD_NUMBER: builtins.int
+    PUBLISH_P99_SECONDS_FIELD_NUMBER: builtins.int
+    PARTIAL_FIELD_NUMBER: builtins.int
+    published_per_second: builtins.float
+    acknowledged_per_second: builtins.float
+    dead_lettered_per_second: builtins.float
+    backlog_messages: builtins.int
+    in_flight_messages: builtins.int
+    publish_p50_seconds: builtins.float
+    publish_p99_seconds: builtins.float
+    partial: builtins.bool
+    @property
+    def time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
+    def __init__(
+        self,
+        *,
+        time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        published_per_second: builtins.float = ...,
+        acknowledged_per_second: builtins.float = ...,
+        dead_lettered_per_second: builtins.float = ...,
+        backlog_messages: builtins.int = ...,
+        in_flight_messages: builtins.int = ...,
+        publish_p50_seconds: builtins.float | None = ...,
+        publish_p99_seconds: builtins.float | None = ...,
+        partial: builtins.bool = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_publish_p50_seconds", b"_publish_p50_seconds", "_publish_p99_seconds", b"_publish_p99_seconds", "publish_p50_seconds", b"publish_p50_seconds", "publish_p99_seconds", b"publish_p99_seconds", "time", b"time"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_publish_p50_seconds", b"_publish_p50_seconds", "_publish_p99_seconds", b"_publish_p99_seconds", "acknowledged_per_second", b"acknowledged_per_second", "backlog_messages", b"backlog_messages", "dead_lettered_per_second", b"dead_lettered_per_second", "in_flight_messages", b"in_flight_messages", "partial", b"partial", "publish_p50_seconds", b"publish_p50_seconds", "publish_p99_seconds", b"publish_p99_seconds", "published_per_second", b"published_per_second", "time", b"time"]) -> None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_publish_p50_seconds", b"_publish_p50_seconds"]) -> typing.Literal["publish_p50_seconds"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_publish_p99_seconds", b"_publish_p99_seconds"]) -> typing.Literal["publish_p99_seconds"] | None: ...
+
+global___HistoryPoint = HistoryPoint
+
+@typing.final
+class DiagnoseRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    SUBSCRIPTION_FIELD_NUMBER: builtins.int
+    STUCK_AFTER_FIELD_NUMBER: builtins.int
+    subscription: builtins.str
+    @property
+    def stuck_after(self) -> google.protobuf.duration_pb2.Duration: ...
+    def __init__(
+        self,
+        *,
+        subscription: builtins.str = ...,
+        stuck_after: google.protobuf.duration_pb2.Duration | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["stuck_after", b"stuck_after"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["stuck_after", b"stuck_after", "subscription", b"subscription"]) -> None: ...
+
+global___DiagnoseRequest = DiagnoseRequest
+
+@typing.final
+class DiagnoseResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    @typing.final
+    class OmittedEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.int
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.int = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
+    FINDINGS_FIELD_NUMBER: builtins.int
+    OMITTED_FIELD_NUMBER: builtins.int
+    MISSING_NODE_IDS_FIELD_NUMBER: builtins.int
+    @property
+    def findings(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Finding]: ...
+    @property
+    def omitted(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]: ...
+    @property
+    def missing_node_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        findings: collections.abc.Iterable[global___Finding] | None = ...,
+        omitted: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
+        missing_node_ids: collections.abc.Iterable[builtins.int] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["findings", b"findings", "missing_node_ids", b"missing_node_ids", "omitted", b"omitted"]) -> None: ...
+
+global___DiagnoseResponse = DiagnoseResponse
+
+@typing.final
+class Finding(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    SYMPTOM_FIELD_NUMBER: builtins.int
+    KIND_FIELD_NUMBER: builtins.int
+    CRITICAL_FIELD_NUMBER: builtins.int
+    CAUSE_FIELD_NUMBER: builtins.int
+    REMEDY_FIELD_NUMBER: builtins.int
+    NODE_ID_FIELD_NUMBER: builtins.int
+    TOPIC_FIELD_NUMBER: builtins.int
+    SUBSCRIPTION_FIELD_NUMBER: builtins.int
+    symptom: builtins.str
+    kind: builtins.str
+    critical: builtins.bool
+    cause: builtins.str
+    remedy: builtins.str
+    node_id: builtins.int
+    topic: builtins.str
+    subscription: builtins.str
+    def __init__(
+        self,
+        *,
+        symptom: builtins.str = ...,
+        kind: builtins.str = ...,
+        critical: builtins.bool = ...,
+        cause: builtins.str = ...,
+        remedy: builtins.str = ...,
+        node_id: builtins.int = ...,
+        topic: builtins.str = ...,
+        subscription: builtins.str = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["node_id", b"node_id", "subject", b"subject", "subscription", b"subscription", "topic", b"topic"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["cause", b"cause", "critical", b"critical", "kind", b"kind", "node_id", b"node_id", "remedy", b"remedy", "subject", b"subject", "subscription", b"subscription", "symptom", b"symptom", "topic", b"topic"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["subject", b"subject"]) -> typing.Literal["node_id", "topic", "subscription"] | None: ...
+
+global___Finding = Finding

@@ -39,12 +39,56 @@ class DiagnosticsServiceStub(object):
                 request_serializer=quorate_dot_v1_dot_diagnostics__pb2.GetMetricsRequest.SerializeToString,
                 response_deserializer=quorate_dot_v1_dot_diagnostics__pb2.GetMetricsResponse.FromString,
                 _registered_method=True)
+        self.ListTopicSummaries = channel.unary_unary(
+                '/quorate.v1.DiagnosticsService/ListTopicSummaries',
+                request_serializer=quorate_dot_v1_dot_diagnostics__pb2.ListTopicSummariesRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_diagnostics__pb2.ListTopicSummariesResponse.FromString,
+                _registered_method=True)
+        self.ListSubscriptionSummaries = channel.unary_unary(
+                '/quorate.v1.DiagnosticsService/ListSubscriptionSummaries',
+                request_serializer=quorate_dot_v1_dot_diagnostics__pb2.ListSubscriptionSummariesRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_diagnostics__pb2.ListSubscriptionSummariesResponse.FromString,
+                _registered_method=True)
+        self.GetHistory = channel.unary_unary(
+                '/quorate.v1.DiagnosticsService/GetHistory',
+                request_serializer=quorate_dot_v1_dot_diagnostics__pb2.GetHistoryRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_diagnostics__pb2.GetHistoryResponse.FromString,
+                _registered_method=True)
+        self.Diagnose = channel.unary_unary(
+                '/quorate.v1.DiagnosticsService/Diagnose',
+                request_serializer=quorate_dot_v1_dot_diagnostics__pb2.DiagnoseRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_diagnostics__pb2.DiagnoseResponse.FromString,
+                _registered_method=True)
 
 
 class DiagnosticsServiceServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def GetMetrics(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListTopicSummaries(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListSubscriptionSummaries(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetHistory(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Diagnose(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -57,6 +101,26 @@ def add_DiagnosticsServiceServicer_to_server(servicer, server):
                     servicer.GetMetrics,
                     request_deserializer=quorate_dot_v1_dot_diagnostics__pb2.GetMetricsRequest.FromString,
                     response_serializer=quorate_dot_v1_dot_diagnostics__pb2.GetMetricsResponse.SerializeToString,
+            ),
+            'ListTopicSummaries': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListTopicSummaries,
+                    request_deserializer=quorate_dot_v1_dot_diagnostics__pb2.ListTopicSummariesRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_diagnostics__pb2.ListTopicSummariesResponse.SerializeToString,
+            ),
+            'ListSubscriptionSummaries': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListSubscriptionSummaries,
+                    request_deserializer=quorate_dot_v1_dot_diagnostics__pb2.ListSubscriptionSummariesRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_diagnostics__pb2.ListSubscriptionSummariesResponse.SerializeToString,
+            ),
+            'GetHistory': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetHistory,
+                    request_deserializer=quorate_dot_v1_dot_diagnostics__pb2.GetHistoryRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_diagnostics__pb2.GetHistoryResponse.SerializeToString,
+            ),
+            'Diagnose': grpc.unary_unary_rpc_method_handler(
+                    servicer.Diagnose,
+                    request_deserializer=quorate_dot_v1_dot_diagnostics__pb2.DiagnoseRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_diagnostics__pb2.DiagnoseResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -86,6 +150,114 @@ class DiagnosticsService(object):
             '/quorate.v1.DiagnosticsService/GetMetrics',
             quorate_dot_v1_dot_diagnostics__pb2.GetMetricsRequest.SerializeToString,
             quorate_dot_v1_dot_diagnostics__pb2.GetMetricsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListTopicSummaries(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorate.v1.DiagnosticsService/ListTopicSummaries',
+            quorate_dot_v1_dot_diagnostics__pb2.ListTopicSummariesRequest.SerializeToString,
+            quorate_dot_v1_dot_diagnostics__pb2.ListTopicSummariesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListSubscriptionSummaries(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorate.v1.DiagnosticsService/ListSubscriptionSummaries',
+            quorate_dot_v1_dot_diagnostics__pb2.ListSubscriptionSummariesRequest.SerializeToString,
+            quorate_dot_v1_dot_diagnostics__pb2.ListSubscriptionSummariesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetHistory(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorate.v1.DiagnosticsService/GetHistory',
+            quorate_dot_v1_dot_diagnostics__pb2.GetHistoryRequest.SerializeToString,
+            quorate_dot_v1_dot_diagnostics__pb2.GetHistoryResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Diagnose(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorate.v1.DiagnosticsService/Diagnose',
+            quorate_dot_v1_dot_diagnostics__pb2.DiagnoseRequest.SerializeToString,
+            quorate_dot_v1_dot_diagnostics__pb2.DiagnoseResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -77,10 +77,12 @@ class ReceivedMessage(google.protobuf.message.Message):
     PARTITION_FIELD_NUMBER: builtins.int
     OFFSET_FIELD_NUMBER: builtins.int
     PUBLISH_TIME_FIELD_NUMBER: builtins.int
+    PUBLISHER_ID_FIELD_NUMBER: builtins.int
     message_id: builtins.str
     topic: builtins.str
     partition: builtins.int
     offset: builtins.int
+    publisher_id: builtins.str
     @property
     def message(self) -> global___Message: ...
     @property
@@ -94,8 +96,9 @@ class ReceivedMessage(google.protobuf.message.Message):
         partition: builtins.int = ...,
         offset: builtins.int = ...,
         publish_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        publisher_id: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["message", b"message", "publish_time", b"publish_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["message", b"message", "message_id", b"message_id", "offset", b"offset", "partition", b"partition", "publish_time", b"publish_time", "topic", b"topic"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["message", b"message", "message_id", b"message_id", "offset", b"offset", "partition", b"partition", "publish_time", b"publish_time", "publisher_id", b"publisher_id", "topic", b"topic"]) -> None: ...
 
 global___ReceivedMessage = ReceivedMessage

@@ -114,11 +114,16 @@ class SubscriptionTrace(google.protobuf.message.Message):
     STATE_FIELD_NUMBER: builtins.int
     DETAIL_FIELD_NUMBER: builtins.int
     EVENTS_FIELD_NUMBER: builtins.int
+    COPIES_FIELD_NUMBER: builtins.int
+    OMITTED_COPIES_FIELD_NUMBER: builtins.int
     subscription: builtins.str
     state: builtins.str
     detail: builtins.str
+    omitted_copies: builtins.int
     @property
     def events(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___TraceEvent]: ...
+    @property
+    def copies(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___TraceCopy]: ...
     def __init__(
         self,
         *,
@@ -126,10 +131,36 @@ class SubscriptionTrace(google.protobuf.message.Message):
         state: builtins.str = ...,
         detail: builtins.str = ...,
         events: collections.abc.Iterable[global___TraceEvent] | None = ...,
+        copies: collections.abc.Iterable[global___TraceCopy] | None = ...,
+        omitted_copies: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["detail", b"detail", "events", b"events", "state", b"state", "subscription", b"subscription"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["copies", b"copies", "detail", b"detail", "events", b"events", "omitted_copies", b"omitted_copies", "state", b"state", "subscription", b"subscription"]) -> None: ...
 
 global___SubscriptionTrace = SubscriptionTrace
+
+@typing.final
+class TraceCopy(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: builtins.int
+    TOPIC_FIELD_NUMBER: builtins.int
+    PARTITION_FIELD_NUMBER: builtins.int
+    MESSAGE_ID_FIELD_NUMBER: builtins.int
+    kind: builtins.str
+    topic: builtins.str
+    partition: builtins.int
+    message_id: builtins.str
+    def __init__(
+        self,
+        *,
+        kind: builtins.str = ...,
+        topic: builtins.str = ...,
+        partition: builtins.int = ...,
+        message_id: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["kind", b"kind", "message_id", b"message_id", "partition", b"partition", "topic", b"topic"]) -> None: ...
+
+global___TraceCopy = TraceCopy
 
 @typing.final
 class TraceEvent(google.protobuf.message.Message):

@@ -221,10 +221,12 @@ class ReadResponse(google.protobuf.message.Message):
         PARTITION_FIELD_NUMBER: builtins.int
         BASE_OFFSET_FIELD_NUMBER: builtins.int
         BATCH_FIELD_NUMBER: builtins.int
+        PUBLISHERS_FIELD_NUMBER: builtins.int
         topic_id: builtins.int
         partition: builtins.int
         base_offset: builtins.int
         batch: builtins.bytes
+        publishers: builtins.bytes
         def __init__(
             self,
             *,
@@ -232,8 +234,9 @@ class ReadResponse(google.protobuf.message.Message):
             partition: builtins.int = ...,
             base_offset: builtins.int = ...,
             batch: builtins.bytes = ...,
+            publishers: builtins.bytes = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["base_offset", b"base_offset", "batch", b"batch", "partition", b"partition", "topic_id", b"topic_id"]) -> None: ...
+        def ClearField(self, field_name: typing.Literal["base_offset", b"base_offset", "batch", b"batch", "partition", b"partition", "publishers", b"publishers", "topic_id", b"topic_id"]) -> None: ...
 
     @typing.final
     class Deleted(google.protobuf.message.Message):

@@ -9,6 +9,7 @@ import google.protobuf.descriptor
 import google.protobuf.duration_pb2
 import google.protobuf.internal.containers
 import google.protobuf.message
+import quorate.v1.publisher_pb2
 import typing
 
 DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
@@ -88,6 +89,63 @@ class SendRequestResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["attributes", b"attributes", "data", b"data", "node_id", b"node_id"]) -> None: ...
 
 global___SendRequestResponse = SendRequestResponse
+
+@typing.final
+class BatchSendRequestsRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    REQUESTS_FIELD_NUMBER: builtins.int
+    @property
+    def requests(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SendRequestRequest]: ...
+    def __init__(
+        self,
+        *,
+        requests: collections.abc.Iterable[global___SendRequestRequest] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["requests", b"requests"]) -> None: ...
+
+global___BatchSendRequestsRequest = BatchSendRequestsRequest
+
+@typing.final
+class BatchSendRequestsResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RESULTS_FIELD_NUMBER: builtins.int
+    @property
+    def results(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RequestResult]: ...
+    def __init__(
+        self,
+        *,
+        results: collections.abc.Iterable[global___RequestResult] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["results", b"results"]) -> None: ...
+
+global___BatchSendRequestsResponse = BatchSendRequestsResponse
+
+@typing.final
+class RequestResult(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: builtins.int
+    REPLY_FIELD_NUMBER: builtins.int
+    ERROR_FIELD_NUMBER: builtins.int
+    index: builtins.int
+    @property
+    def reply(self) -> global___SendRequestResponse: ...
+    @property
+    def error(self) -> quorate.v1.publisher_pb2.PublishError: ...
+    def __init__(
+        self,
+        *,
+        index: builtins.int = ...,
+        reply: global___SendRequestResponse | None = ...,
+        error: quorate.v1.publisher_pb2.PublishError | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["error", b"error", "outcome", b"outcome", "reply", b"reply"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["error", b"error", "index", b"index", "outcome", b"outcome", "reply", b"reply"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["outcome", b"outcome"]) -> typing.Literal["reply", "error"] | None: ...
+
+global___RequestResult = RequestResult
 
 @typing.final
 class GatherRepliesRequest(google.protobuf.message.Message):

@@ -39,6 +39,11 @@ class RequestServiceStub(object):
                 request_serializer=quorate_dot_v1_dot_request__pb2.SendRequestRequest.SerializeToString,
                 response_deserializer=quorate_dot_v1_dot_request__pb2.SendRequestResponse.FromString,
                 _registered_method=True)
+        self.BatchSendRequests = channel.unary_stream(
+                '/quorate.v1.RequestService/BatchSendRequests',
+                request_serializer=quorate_dot_v1_dot_request__pb2.BatchSendRequestsRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_request__pb2.BatchSendRequestsResponse.FromString,
+                _registered_method=True)
         self.GatherReplies = channel.unary_unary(
                 '/quorate.v1.RequestService/GatherReplies',
                 request_serializer=quorate_dot_v1_dot_request__pb2.GatherRepliesRequest.SerializeToString,
@@ -55,6 +60,12 @@ class RequestServiceServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def SendRequest(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def BatchSendRequests(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -79,6 +90,11 @@ def add_RequestServiceServicer_to_server(servicer, server):
                     servicer.SendRequest,
                     request_deserializer=quorate_dot_v1_dot_request__pb2.SendRequestRequest.FromString,
                     response_serializer=quorate_dot_v1_dot_request__pb2.SendRequestResponse.SerializeToString,
+            ),
+            'BatchSendRequests': grpc.unary_stream_rpc_method_handler(
+                    servicer.BatchSendRequests,
+                    request_deserializer=quorate_dot_v1_dot_request__pb2.BatchSendRequestsRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_request__pb2.BatchSendRequestsResponse.SerializeToString,
             ),
             'GatherReplies': grpc.unary_unary_rpc_method_handler(
                     servicer.GatherReplies,
@@ -118,6 +134,33 @@ class RequestService(object):
             '/quorate.v1.RequestService/SendRequest',
             quorate_dot_v1_dot_request__pb2.SendRequestRequest.SerializeToString,
             quorate_dot_v1_dot_request__pb2.SendRequestResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def BatchSendRequests(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/quorate.v1.RequestService/BatchSendRequests',
+            quorate_dot_v1_dot_request__pb2.BatchSendRequestsRequest.SerializeToString,
+            quorate_dot_v1_dot_request__pb2.BatchSendRequestsResponse.FromString,
             options,
             channel_credentials,
             insecure,

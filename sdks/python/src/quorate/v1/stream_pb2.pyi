@@ -104,3 +104,42 @@ class ReadStreamResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["events", b"events", "more", b"more", "trimmed", b"trimmed", "version", b"version"]) -> None: ...
 
 global___ReadStreamResponse = ReadStreamResponse
+
+@typing.final
+class DeleteStreamRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    TOPIC_FIELD_NUMBER: builtins.int
+    KEY_FIELD_NUMBER: builtins.int
+    EXPECTED_VERSION_FIELD_NUMBER: builtins.int
+    topic: builtins.str
+    key: builtins.str
+    expected_version: builtins.str
+    def __init__(
+        self,
+        *,
+        topic: builtins.str = ...,
+        key: builtins.str = ...,
+        expected_version: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["expected_version", b"expected_version", "key", b"key", "topic", b"topic"]) -> None: ...
+
+global___DeleteStreamRequest = DeleteStreamRequest
+
+@typing.final
+class DeleteStreamResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    DELETED_FIELD_NUMBER: builtins.int
+    VERSION_FIELD_NUMBER: builtins.int
+    deleted: builtins.int
+    version: builtins.str
+    def __init__(
+        self,
+        *,
+        deleted: builtins.int = ...,
+        version: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["deleted", b"deleted", "version", b"version"]) -> None: ...
+
+global___DeleteStreamResponse = DeleteStreamResponse

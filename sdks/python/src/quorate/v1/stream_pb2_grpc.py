@@ -44,6 +44,11 @@ class StreamServiceStub(object):
                 request_serializer=quorate_dot_v1_dot_stream__pb2.ReadStreamRequest.SerializeToString,
                 response_deserializer=quorate_dot_v1_dot_stream__pb2.ReadStreamResponse.FromString,
                 _registered_method=True)
+        self.DeleteStream = channel.unary_unary(
+                '/quorate.v1.StreamService/DeleteStream',
+                request_serializer=quorate_dot_v1_dot_stream__pb2.DeleteStreamRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_stream__pb2.DeleteStreamResponse.FromString,
+                _registered_method=True)
 
 
 class StreamServiceServicer(object):
@@ -61,6 +66,12 @@ class StreamServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def DeleteStream(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_StreamServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -73,6 +84,11 @@ def add_StreamServiceServicer_to_server(servicer, server):
                     servicer.ReadStream,
                     request_deserializer=quorate_dot_v1_dot_stream__pb2.ReadStreamRequest.FromString,
                     response_serializer=quorate_dot_v1_dot_stream__pb2.ReadStreamResponse.SerializeToString,
+            ),
+            'DeleteStream': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeleteStream,
+                    request_deserializer=quorate_dot_v1_dot_stream__pb2.DeleteStreamRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_stream__pb2.DeleteStreamResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -129,6 +145,33 @@ class StreamService(object):
             '/quorate.v1.StreamService/ReadStream',
             quorate_dot_v1_dot_stream__pb2.ReadStreamRequest.SerializeToString,
             quorate_dot_v1_dot_stream__pb2.ReadStreamResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DeleteStream(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorate.v1.StreamService/DeleteStream',
+            quorate_dot_v1_dot_stream__pb2.DeleteStreamRequest.SerializeToString,
+            quorate_dot_v1_dot_stream__pb2.DeleteStreamResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -233,8 +233,10 @@ class Nack(google.protobuf.message.Message):
     PAUSE_FIELD_NUMBER: builtins.int
     ERROR_FIELD_NUMBER: builtins.int
     UNTOUCHED_FIELD_NUMBER: builtins.int
+    DEAD_LETTER_FIELD_NUMBER: builtins.int
     error: builtins.str
     untouched: builtins.bool
+    dead_letter: builtins.bool
     @property
     def ack_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
     @property
@@ -246,9 +248,10 @@ class Nack(google.protobuf.message.Message):
         pause: google.protobuf.duration_pb2.Duration | None = ...,
         error: builtins.str = ...,
         untouched: builtins.bool = ...,
+        dead_letter: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["pause", b"pause"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ack_ids", b"ack_ids", "error", b"error", "pause", b"pause", "untouched", b"untouched"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["ack_ids", b"ack_ids", "dead_letter", b"dead_letter", "error", b"error", "pause", b"pause", "untouched", b"untouched"]) -> None: ...
 
 global___Nack = Nack
 

@@ -11,6 +11,7 @@ import google.protobuf.field_mask_pb2
 import google.protobuf.internal.containers
 import google.protobuf.internal.enum_type_wrapper
 import google.protobuf.message
+import google.protobuf.timestamp_pb2
 import quorate.v1.message_pb2
 import quorate.v1.reader_pb2
 import sys
@@ -22,6 +23,27 @@ else:
     import typing_extensions
 
 DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+
+class _PushFormat:
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
+
+class _PushFormatEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_PushFormat.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    PUSH_FORMAT_UNSPECIFIED: _PushFormat.ValueType  # 0
+    PUSH_FORMAT_WRAPPED: _PushFormat.ValueType  # 1
+    PUSH_FORMAT_RAW: _PushFormat.ValueType  # 2
+    PUSH_FORMAT_RAW_WITH_HEADERS: _PushFormat.ValueType  # 3
+    PUSH_FORMAT_CLOUD_EVENT: _PushFormat.ValueType  # 4
+
+class PushFormat(_PushFormat, metaclass=_PushFormatEnumTypeWrapper): ...
+
+PUSH_FORMAT_UNSPECIFIED: PushFormat.ValueType  # 0
+PUSH_FORMAT_WRAPPED: PushFormat.ValueType  # 1
+PUSH_FORMAT_RAW: PushFormat.ValueType  # 2
+PUSH_FORMAT_RAW_WITH_HEADERS: PushFormat.ValueType  # 3
+PUSH_FORMAT_CLOUD_EVENT: PushFormat.ValueType  # 4
+global___PushFormat = PushFormat
 
 class _RouteStrategy:
     ValueType = typing.NewType("ValueType", builtins.int)
@@ -45,6 +67,46 @@ ROUTE_STRATEGY_WEIGHT: RouteStrategy.ValueType  # 3
 ROUTE_STRATEGY_KEY: RouteStrategy.ValueType  # 4
 ROUTE_STRATEGY_ALL: RouteStrategy.ValueType  # 5
 global___RouteStrategy = RouteStrategy
+
+class _BreakerState:
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
+
+class _BreakerStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_BreakerState.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    BREAKER_STATE_UNSPECIFIED: _BreakerState.ValueType  # 0
+    BREAKER_STATE_CLOSED: _BreakerState.ValueType  # 1
+    BREAKER_STATE_OPEN: _BreakerState.ValueType  # 2
+    BREAKER_STATE_PROBING: _BreakerState.ValueType  # 3
+
+class BreakerState(_BreakerState, metaclass=_BreakerStateEnumTypeWrapper): ...
+
+BREAKER_STATE_UNSPECIFIED: BreakerState.ValueType  # 0
+BREAKER_STATE_CLOSED: BreakerState.ValueType  # 1
+BREAKER_STATE_OPEN: BreakerState.ValueType  # 2
+BREAKER_STATE_PROBING: BreakerState.ValueType  # 3
+global___BreakerState = BreakerState
+
+class _ConsumerKind:
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
+
+class _ConsumerKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_ConsumerKind.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    CONSUMER_KIND_UNSPECIFIED: _ConsumerKind.ValueType  # 0
+    CONSUMER_KIND_STREAM: _ConsumerKind.ValueType  # 1
+    CONSUMER_KIND_PULL: _ConsumerKind.ValueType  # 2
+    CONSUMER_KIND_PUSH: _ConsumerKind.ValueType  # 3
+    CONSUMER_KIND_ROUTE: _ConsumerKind.ValueType  # 4
+
+class ConsumerKind(_ConsumerKind, metaclass=_ConsumerKindEnumTypeWrapper): ...
+
+CONSUMER_KIND_UNSPECIFIED: ConsumerKind.ValueType  # 0
+CONSUMER_KIND_STREAM: ConsumerKind.ValueType  # 1
+CONSUMER_KIND_PULL: ConsumerKind.ValueType  # 2
+CONSUMER_KIND_PUSH: ConsumerKind.ValueType  # 3
+CONSUMER_KIND_ROUTE: ConsumerKind.ValueType  # 4
+global___ConsumerKind = ConsumerKind
 
 @typing.final
 class Subscription(google.protobuf.message.Message):
@@ -81,6 +143,11 @@ class Subscription(google.protobuf.message.Message):
     OWNERS_FIELD_NUMBER: builtins.int
     LACKS_OWNER_FIELD_NUMBER: builtins.int
     STOPPED_FIELD_NUMBER: builtins.int
+    PAUSED_FIELD_NUMBER: builtins.int
+    CIRCUIT_BREAKER_FIELD_NUMBER: builtins.int
+    PUSH_FIELD_NUMBER: builtins.int
+    CREATE_TIME_FIELD_NUMBER: builtins.int
+    UPDATE_TIME_FIELD_NUMBER: builtins.int
     name: builtins.str
     subscription_id: builtins.int
     topic: builtins.str
@@ -89,6 +156,7 @@ class Subscription(google.protobuf.message.Message):
     filter: builtins.str
     lacks_owner: builtins.bool
     stopped: builtins.str
+    paused: builtins.bool
     @property
     def ack_deadline(self) -> google.protobuf.duration_pb2.Duration: ...
     @property
@@ -103,6 +171,14 @@ class Subscription(google.protobuf.message.Message):
     def route(self) -> global___Route: ...
     @property
     def owners(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    @property
+    def circuit_breaker(self) -> global___CircuitBreaker: ...
+    @property
+    def push(self) -> global___PushConfig: ...
+    @property
+    def create_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
+    @property
+    def update_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
     def __init__(
         self,
         *,
@@ -121,11 +197,80 @@ class Subscription(google.protobuf.message.Message):
         owners: collections.abc.Iterable[builtins.str] | None = ...,
         lacks_owner: builtins.bool = ...,
         stopped: builtins.str = ...,
+        paused: builtins.bool = ...,
+        circuit_breaker: global___CircuitBreaker | None = ...,
+        push: global___PushConfig | None = ...,
+        create_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        update_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["ack_deadline", b"ack_deadline", "dead_letter_policy", b"dead_letter_policy", "retry_policy", b"retry_policy", "route", b"route"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ack_deadline", b"ack_deadline", "dead_letter_policy", b"dead_letter_policy", "etag", b"etag", "filter", b"filter", "labels", b"labels", "lacks_owner", b"lacks_owner", "name", b"name", "ordered", b"ordered", "owners", b"owners", "partition_status", b"partition_status", "retry_policy", b"retry_policy", "route", b"route", "stopped", b"stopped", "subscription_id", b"subscription_id", "topic", b"topic"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["ack_deadline", b"ack_deadline", "circuit_breaker", b"circuit_breaker", "create_time", b"create_time", "dead_letter_policy", b"dead_letter_policy", "push", b"push", "retry_policy", b"retry_policy", "route", b"route", "update_time", b"update_time"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["ack_deadline", b"ack_deadline", "circuit_breaker", b"circuit_breaker", "create_time", b"create_time", "dead_letter_policy", b"dead_letter_policy", "etag", b"etag", "filter", b"filter", "labels", b"labels", "lacks_owner", b"lacks_owner", "name", b"name", "ordered", b"ordered", "owners", b"owners", "partition_status", b"partition_status", "paused", b"paused", "push", b"push", "retry_policy", b"retry_policy", "route", b"route", "stopped", b"stopped", "subscription_id", b"subscription_id", "topic", b"topic", "update_time", b"update_time"]) -> None: ...
 
 global___Subscription = Subscription
+
+@typing.final
+class CircuitBreaker(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    FAILURE_PERCENT_FIELD_NUMBER: builtins.int
+    WINDOW_FIELD_NUMBER: builtins.int
+    MIN_FAILURES_FIELD_NUMBER: builtins.int
+    PROBE_INTERVAL_FIELD_NUMBER: builtins.int
+    failure_percent: builtins.int
+    window: builtins.int
+    min_failures: builtins.int
+    @property
+    def probe_interval(self) -> google.protobuf.duration_pb2.Duration: ...
+    def __init__(
+        self,
+        *,
+        failure_percent: builtins.int | None = ...,
+        window: builtins.int | None = ...,
+        min_failures: builtins.int | None = ...,
+        probe_interval: google.protobuf.duration_pb2.Duration | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_failure_percent", b"_failure_percent", "_min_failures", b"_min_failures", "_window", b"_window", "failure_percent", b"failure_percent", "min_failures", b"min_failures", "probe_interval", b"probe_interval", "window", b"window"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_failure_percent", b"_failure_percent", "_min_failures", b"_min_failures", "_window", b"_window", "failure_percent", b"failure_percent", "min_failures", b"min_failures", "probe_interval", b"probe_interval", "window", b"window"]) -> None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_failure_percent", b"_failure_percent"]) -> typing.Literal["failure_percent"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_min_failures", b"_min_failures"]) -> typing.Literal["min_failures"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_window", b"_window"]) -> typing.Literal["window"] | None: ...
+
+global___CircuitBreaker = CircuitBreaker
+
+@typing.final
+class PushConfig(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    URL_FIELD_NUMBER: builtins.int
+    FORMAT_FIELD_NUMBER: builtins.int
+    MAX_CONCURRENCY_FIELD_NUMBER: builtins.int
+    SECRET_FIELD_NUMBER: builtins.int
+    SECRET_FINGERPRINT_FIELD_NUMBER: builtins.int
+    url: builtins.str
+    format: global___PushFormat.ValueType
+    max_concurrency: builtins.int
+    secret: builtins.str
+    secret_fingerprint: builtins.str
+    def __init__(
+        self,
+        *,
+        url: builtins.str = ...,
+        format: global___PushFormat.ValueType = ...,
+        max_concurrency: builtins.int | None = ...,
+        secret: builtins.str | None = ...,
+        secret_fingerprint: builtins.str = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_max_concurrency", b"_max_concurrency", "_secret", b"_secret", "max_concurrency", b"max_concurrency", "secret", b"secret"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_max_concurrency", b"_max_concurrency", "_secret", b"_secret", "format", b"format", "max_concurrency", b"max_concurrency", "secret", b"secret", "secret_fingerprint", b"secret_fingerprint", "url", b"url"]) -> None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_max_concurrency", b"_max_concurrency"]) -> typing.Literal["max_concurrency"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_secret", b"_secret"]) -> typing.Literal["secret"] | None: ...
+
+global___PushConfig = PushConfig
 
 @typing.final
 class Route(google.protobuf.message.Message):
@@ -350,6 +495,13 @@ class SubscriptionPartitionStatus(google.protobuf.message.Message):
     ATTEMPTS_FIELD_NUMBER: builtins.int
     DEPTHS_FIELD_NUMBER: builtins.int
     DEPTHS_PARTIAL_FIELD_NUMBER: builtins.int
+    POSITION_OFFSET_FIELD_NUMBER: builtins.int
+    END_OFFSET_FIELD_NUMBER: builtins.int
+    CONSUMERS_FIELD_NUMBER: builtins.int
+    CONSUMER_COUNT_FIELD_NUMBER: builtins.int
+    BREAKER_STATE_FIELD_NUMBER: builtins.int
+    BREAKER_OPEN_TIME_FIELD_NUMBER: builtins.int
+    LAST_ERROR_FIELD_NUMBER: builtins.int
     FILTERED_TOTAL_FIELD_NUMBER: builtins.int
     FAILED_TOTAL_FIELD_NUMBER: builtins.int
     EXPIRED_TOTAL_FIELD_NUMBER: builtins.int
@@ -365,6 +517,11 @@ class SubscriptionPartitionStatus(google.protobuf.message.Message):
     dead_letters_waiting: builtins.int
     subscribers: builtins.int
     depths_partial: builtins.bool
+    position_offset: builtins.int
+    end_offset: builtins.int
+    consumer_count: builtins.int
+    breaker_state: global___BreakerState.ValueType
+    last_error: builtins.str
     filtered_total: builtins.int
     failed_total: builtins.int
     expired_total: builtins.int
@@ -374,6 +531,10 @@ class SubscriptionPartitionStatus(google.protobuf.message.Message):
     def attempts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___AttemptsBucket]: ...
     @property
     def depths(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___PriorityDepth]: ...
+    @property
+    def consumers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Consumer]: ...
+    @property
+    def breaker_open_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
     def __init__(
         self,
         *,
@@ -392,14 +553,51 @@ class SubscriptionPartitionStatus(google.protobuf.message.Message):
         attempts: collections.abc.Iterable[global___AttemptsBucket] | None = ...,
         depths: collections.abc.Iterable[global___PriorityDepth] | None = ...,
         depths_partial: builtins.bool = ...,
+        position_offset: builtins.int | None = ...,
+        end_offset: builtins.int = ...,
+        consumers: collections.abc.Iterable[global___Consumer] | None = ...,
+        consumer_count: builtins.int = ...,
+        breaker_state: global___BreakerState.ValueType = ...,
+        breaker_open_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        last_error: builtins.str = ...,
         filtered_total: builtins.int = ...,
         failed_total: builtins.int = ...,
         expired_total: builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["oldest_unacknowledged_age", b"oldest_unacknowledged_age"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["acknowledged_total", b"acknowledged_total", "attempts", b"attempts", "backlog_messages", b"backlog_messages", "dead_lettered_total", b"dead_lettered_total", "dead_letters_waiting", b"dead_letters_waiting", "delayed_messages", b"delayed_messages", "depths", b"depths", "depths_partial", b"depths_partial", "expired_total", b"expired_total", "failed_total", b"failed_total", "filtered_total", b"filtered_total", "in_flight_messages", b"in_flight_messages", "lost_total", b"lost_total", "oldest_unacknowledged_age", b"oldest_unacknowledged_age", "partition", b"partition", "redelivered_total", b"redelivered_total", "subscribers", b"subscribers", "unavailable", b"unavailable"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_position_offset", b"_position_offset", "breaker_open_time", b"breaker_open_time", "oldest_unacknowledged_age", b"oldest_unacknowledged_age", "position_offset", b"position_offset"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_position_offset", b"_position_offset", "acknowledged_total", b"acknowledged_total", "attempts", b"attempts", "backlog_messages", b"backlog_messages", "breaker_open_time", b"breaker_open_time", "breaker_state", b"breaker_state", "consumer_count", b"consumer_count", "consumers", b"consumers", "dead_lettered_total", b"dead_lettered_total", "dead_letters_waiting", b"dead_letters_waiting", "delayed_messages", b"delayed_messages", "depths", b"depths", "depths_partial", b"depths_partial", "end_offset", b"end_offset", "expired_total", b"expired_total", "failed_total", b"failed_total", "filtered_total", b"filtered_total", "in_flight_messages", b"in_flight_messages", "last_error", b"last_error", "lost_total", b"lost_total", "oldest_unacknowledged_age", b"oldest_unacknowledged_age", "partition", b"partition", "position_offset", b"position_offset", "redelivered_total", b"redelivered_total", "subscribers", b"subscribers", "unavailable", b"unavailable"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_position_offset", b"_position_offset"]) -> typing.Literal["position_offset"] | None: ...
 
 global___SubscriptionPartitionStatus = SubscriptionPartitionStatus
+
+@typing.final
+class Consumer(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: builtins.int
+    CALLER_FIELD_NUMBER: builtins.int
+    ADDRESS_FIELD_NUMBER: builtins.int
+    NODE_ID_FIELD_NUMBER: builtins.int
+    CONNECT_TIME_FIELD_NUMBER: builtins.int
+    kind: global___ConsumerKind.ValueType
+    caller: builtins.str
+    address: builtins.str
+    node_id: builtins.int
+    @property
+    def connect_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
+    def __init__(
+        self,
+        *,
+        kind: global___ConsumerKind.ValueType = ...,
+        caller: builtins.str = ...,
+        address: builtins.str = ...,
+        node_id: builtins.int = ...,
+        connect_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["connect_time", b"connect_time"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "caller", b"caller", "connect_time", b"connect_time", "kind", b"kind", "node_id", b"node_id"]) -> None: ...
+
+global___Consumer = Consumer
 
 @typing.final
 class PriorityDepth(google.protobuf.message.Message):
@@ -627,6 +825,127 @@ class DeleteSubscriptionResponse(google.protobuf.message.Message):
     ) -> None: ...
 
 global___DeleteSubscriptionResponse = DeleteSubscriptionResponse
+
+@typing.final
+class PauseSubscriptionRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    REQUEST_ID_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    request_id: builtins.str
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        request_id: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["name", b"name", "request_id", b"request_id"]) -> None: ...
+
+global___PauseSubscriptionRequest = PauseSubscriptionRequest
+
+@typing.final
+class PauseSubscriptionResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    SUBSCRIPTION_FIELD_NUMBER: builtins.int
+    @property
+    def subscription(self) -> global___Subscription: ...
+    def __init__(
+        self,
+        *,
+        subscription: global___Subscription | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["subscription", b"subscription"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["subscription", b"subscription"]) -> None: ...
+
+global___PauseSubscriptionResponse = PauseSubscriptionResponse
+
+@typing.final
+class ResumeSubscriptionRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    REQUEST_ID_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    request_id: builtins.str
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        request_id: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["name", b"name", "request_id", b"request_id"]) -> None: ...
+
+global___ResumeSubscriptionRequest = ResumeSubscriptionRequest
+
+@typing.final
+class ResumeSubscriptionResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    SUBSCRIPTION_FIELD_NUMBER: builtins.int
+    @property
+    def subscription(self) -> global___Subscription: ...
+    def __init__(
+        self,
+        *,
+        subscription: global___Subscription | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["subscription", b"subscription"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["subscription", b"subscription"]) -> None: ...
+
+global___ResumeSubscriptionResponse = ResumeSubscriptionResponse
+
+@typing.final
+class RedriveDeadLettersRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    FILTER_FIELD_NUMBER: builtins.int
+    MESSAGE_ID_FIELD_NUMBER: builtins.int
+    MAX_MESSAGES_FIELD_NUMBER: builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    filter: builtins.str
+    message_id: builtins.str
+    max_messages: builtins.int
+    page_token: builtins.str
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        filter: builtins.str = ...,
+        message_id: builtins.str = ...,
+        max_messages: builtins.int = ...,
+        page_token: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["filter", b"filter", "max_messages", b"max_messages", "message_id", b"message_id", "name", b"name", "page_token", b"page_token"]) -> None: ...
+
+global___RedriveDeadLettersRequest = RedriveDeadLettersRequest
+
+@typing.final
+class RedriveDeadLettersResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    REDRIVEN_FIELD_NUMBER: builtins.int
+    UNAVAILABLE_FIELD_NUMBER: builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    BACKLOG_FULL_FIELD_NUMBER: builtins.int
+    redriven: builtins.int
+    unavailable: builtins.int
+    next_page_token: builtins.str
+    backlog_full: builtins.bool
+    def __init__(
+        self,
+        *,
+        redriven: builtins.int = ...,
+        unavailable: builtins.int = ...,
+        next_page_token: builtins.str = ...,
+        backlog_full: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["backlog_full", b"backlog_full", "next_page_token", b"next_page_token", "redriven", b"redriven", "unavailable", b"unavailable"]) -> None: ...
+
+global___RedriveDeadLettersResponse = RedriveDeadLettersResponse
 
 @typing.final
 class SeekSubscriptionRequest(google.protobuf.message.Message):

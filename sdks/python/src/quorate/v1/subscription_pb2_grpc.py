@@ -59,6 +59,21 @@ class SubscriptionServiceStub(object):
                 request_serializer=quorate_dot_v1_dot_subscription__pb2.DeleteSubscriptionRequest.SerializeToString,
                 response_deserializer=quorate_dot_v1_dot_subscription__pb2.DeleteSubscriptionResponse.FromString,
                 _registered_method=True)
+        self.PauseSubscription = channel.unary_unary(
+                '/quorate.v1.SubscriptionService/PauseSubscription',
+                request_serializer=quorate_dot_v1_dot_subscription__pb2.PauseSubscriptionRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_subscription__pb2.PauseSubscriptionResponse.FromString,
+                _registered_method=True)
+        self.ResumeSubscription = channel.unary_unary(
+                '/quorate.v1.SubscriptionService/ResumeSubscription',
+                request_serializer=quorate_dot_v1_dot_subscription__pb2.ResumeSubscriptionRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_subscription__pb2.ResumeSubscriptionResponse.FromString,
+                _registered_method=True)
+        self.RedriveDeadLetters = channel.unary_unary(
+                '/quorate.v1.SubscriptionService/RedriveDeadLetters',
+                request_serializer=quorate_dot_v1_dot_subscription__pb2.RedriveDeadLettersRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_subscription__pb2.RedriveDeadLettersResponse.FromString,
+                _registered_method=True)
         self.SeekSubscription = channel.unary_unary(
                 '/quorate.v1.SubscriptionService/SeekSubscription',
                 request_serializer=quorate_dot_v1_dot_subscription__pb2.SeekSubscriptionRequest.SerializeToString,
@@ -109,6 +124,24 @@ class SubscriptionServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DeleteSubscription(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PauseSubscription(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ResumeSubscription(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RedriveDeadLetters(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -165,6 +198,21 @@ def add_SubscriptionServiceServicer_to_server(servicer, server):
                     servicer.DeleteSubscription,
                     request_deserializer=quorate_dot_v1_dot_subscription__pb2.DeleteSubscriptionRequest.FromString,
                     response_serializer=quorate_dot_v1_dot_subscription__pb2.DeleteSubscriptionResponse.SerializeToString,
+            ),
+            'PauseSubscription': grpc.unary_unary_rpc_method_handler(
+                    servicer.PauseSubscription,
+                    request_deserializer=quorate_dot_v1_dot_subscription__pb2.PauseSubscriptionRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_subscription__pb2.PauseSubscriptionResponse.SerializeToString,
+            ),
+            'ResumeSubscription': grpc.unary_unary_rpc_method_handler(
+                    servicer.ResumeSubscription,
+                    request_deserializer=quorate_dot_v1_dot_subscription__pb2.ResumeSubscriptionRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_subscription__pb2.ResumeSubscriptionResponse.SerializeToString,
+            ),
+            'RedriveDeadLetters': grpc.unary_unary_rpc_method_handler(
+                    servicer.RedriveDeadLetters,
+                    request_deserializer=quorate_dot_v1_dot_subscription__pb2.RedriveDeadLettersRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_subscription__pb2.RedriveDeadLettersResponse.SerializeToString,
             ),
             'SeekSubscription': grpc.unary_unary_rpc_method_handler(
                     servicer.SeekSubscription,
@@ -322,6 +370,87 @@ class SubscriptionService(object):
             '/quorate.v1.SubscriptionService/DeleteSubscription',
             quorate_dot_v1_dot_subscription__pb2.DeleteSubscriptionRequest.SerializeToString,
             quorate_dot_v1_dot_subscription__pb2.DeleteSubscriptionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PauseSubscription(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorate.v1.SubscriptionService/PauseSubscription',
+            quorate_dot_v1_dot_subscription__pb2.PauseSubscriptionRequest.SerializeToString,
+            quorate_dot_v1_dot_subscription__pb2.PauseSubscriptionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ResumeSubscription(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorate.v1.SubscriptionService/ResumeSubscription',
+            quorate_dot_v1_dot_subscription__pb2.ResumeSubscriptionRequest.SerializeToString,
+            quorate_dot_v1_dot_subscription__pb2.ResumeSubscriptionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RedriveDeadLetters(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorate.v1.SubscriptionService/RedriveDeadLetters',
+            quorate_dot_v1_dot_subscription__pb2.RedriveDeadLettersRequest.SerializeToString,
+            quorate_dot_v1_dot_subscription__pb2.RedriveDeadLettersResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -10,6 +10,7 @@ import google.protobuf.duration_pb2
 import google.protobuf.field_mask_pb2
 import google.protobuf.internal.containers
 import google.protobuf.message
+import google.protobuf.timestamp_pb2
 import typing
 
 DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
@@ -44,6 +45,9 @@ class Topic(google.protobuf.message.Message):
     ETAG_FIELD_NUMBER: builtins.int
     PARTITION_STATUS_FIELD_NUMBER: builtins.int
     KEYED_FIELD_NUMBER: builtins.int
+    CREATE_TIME_FIELD_NUMBER: builtins.int
+    UPDATE_TIME_FIELD_NUMBER: builtins.int
+    DEFAULT_LIMITS_FIELD_NUMBER: builtins.int
     DEDUPLICATION_WINDOW_FIELD_NUMBER: builtins.int
     name: builtins.str
     topic_id: builtins.int
@@ -59,6 +63,12 @@ class Topic(google.protobuf.message.Message):
     @property
     def partition_status(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___PartitionStatus]: ...
     @property
+    def create_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
+    @property
+    def update_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
+    @property
+    def default_limits(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    @property
     def deduplication_window(self) -> google.protobuf.duration_pb2.Duration: ...
     def __init__(
         self,
@@ -73,10 +83,13 @@ class Topic(google.protobuf.message.Message):
         etag: builtins.str = ...,
         partition_status: collections.abc.Iterable[global___PartitionStatus] | None = ...,
         keyed: builtins.bool = ...,
+        create_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        update_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        default_limits: collections.abc.Iterable[builtins.str] | None = ...,
         deduplication_window: google.protobuf.duration_pb2.Duration | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "deduplication_window", b"deduplication_window", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "deduplication_window", b"deduplication_window", "etag", b"etag", "keyed", b"keyed", "labels", b"labels", "max_message_bytes", b"max_message_bytes", "name", b"name", "partition_status", b"partition_status", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "topic_id", b"topic_id"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "create_time", b"create_time", "deduplication_window", b"deduplication_window", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "update_time", b"update_time"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "create_time", b"create_time", "deduplication_window", b"deduplication_window", "default_limits", b"default_limits", "etag", b"etag", "keyed", b"keyed", "labels", b"labels", "max_message_bytes", b"max_message_bytes", "name", b"name", "partition_status", b"partition_status", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "topic_id", b"topic_id", "update_time", b"update_time"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_partitions", b"_partitions"]) -> typing.Literal["partitions"] | None: ...
     @typing.overload
