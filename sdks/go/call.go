@@ -21,7 +21,7 @@ import (
 // attemptTimeout limits one attempt of an idempotent call, after which another node is asked.
 const attemptTimeout = 5 * time.Second
 
-var readOnlyMethod = regexp.MustCompile(`^(Get|List|Test|Plan|Snapshot|ReadStream|WhoAmI)`)
+var readOnlyMethod = regexp.MustCompile(`^(Get|List|Test|Plan|Snapshot|ReadStream|WhoAmI|Trace|Decode|Diagnose)`)
 
 // Conn returns a connection for the generated clients in package quoratev1, for calls that have no method here:
 //

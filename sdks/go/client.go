@@ -81,13 +81,14 @@ func WithRequestTimeout(timeout time.Duration) Option {
 	return func(s *clientSettings) { s.requestTimeout = timeout }
 }
 
-// WithLeaderTimeout sets how long consumers and readers try to open a partition's stream before they fail. The default
-// is 60 s. A node keeps a consumer's stream open while the partition has no leader, so that consumer keeps waiting.
+// WithLeaderTimeout sets how long a partition may have no reachable leader before its consumers and readers fail. The
+// default is 60 s.
 func WithLeaderTimeout(timeout time.Duration) Option {
 	return func(s *clientSettings) { s.leaderTimeout = timeout }
 }
 
-// WithLogger sets the logger for handler panics (level Error) and retries (Debug). The default is [slog.Default].
+// WithLogger sets the logger for handler panics (level Error), messages that can't be opened (Warn) and retries
+// (Debug). The default is [slog.Default].
 func WithLogger(logger *slog.Logger) Option {
 	return func(s *clientSettings) { s.logger = cmp.Or(logger, slog.Default()) }
 }

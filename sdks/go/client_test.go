@@ -143,6 +143,20 @@ func TestClosedClusterWithTLS(t *testing.T) {
 		f.fails(f.client.Consume(f.ctx, f.name, nil), quorate.ErrPermissionDenied)
 	})
 
+	t.Run("the publisher's id", func(t *testing.T) {
+		f := as(t, quorate.WithKey(newSecret("shop", "admin").Secret))
+		f.name += "ids"
+		f.topic()
+		f.subscribe()
+		f.publish(text("a"), text("b"))
+		ids := make(chan string, 2)
+		f.consume(func(_ context.Context, d *quorate.Delivery) error {
+			ids <- d.PublisherID
+			return nil
+		})
+		f.equal(next(f, ids)+next(f, ids)+f.read(f.name)[1].PublisherID, "key:shopkey:shopkey:shop")
+	})
+
 	t.Run("a replaced key file", func(t *testing.T) {
 		admin := &fixture{t, admin.ctx, admin.client, admin.name}
 		old, path := newSecret("app", "publisher", "subscriber"), filepath.Join(t.TempDir(), "key")

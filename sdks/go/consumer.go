@@ -10,13 +10,15 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"example.com/quorate/sdks/go/internal/batch"
 	pb "example.com/quorate/sdks/go/quoratev1"
 )
 
 const (
-	ackIDsMax         = 1000
-	nackErrorBytesMax = 512
-	retryPauseMax     = 12 * time.Hour
+	ackIDsMax           = 1000
+	prefetchMessagesMax = 500_000
+	nackErrorBytesMax   = 512
+	retryPauseMax       = 12 * time.Hour
 )
 
 // Delivery is a message that a subscription has delivered to a handler.
@@ -28,7 +30,7 @@ type Delivery struct {
 	LastError string
 
 	subscription string
-	ackID        string
+	ackID        batch.AckID
 }
 
 // Handler processes a delivery. Returning nil acknowledges the message. An error or a panic counts as a failed attempt,
@@ -46,6 +48,16 @@ type retryAfter struct {
 }
 
 func (r *retryAfter) Unwrap() error { return r.error }
+
+// DeadLetter wraps a handler's error, and moves the message to the dead-letter topic without further attempts. If the
+// subscription has no such topic, it is an ordinary failed attempt.
+func DeadLetter(err error) error {
+	return &deadLetter{cmp.Or(err, errors.New("the handler rejected the message"))}
+}
+
+type deadLetter struct{ error }
+
+func (d *deadLetter) Unwrap() error { return d.error }
 
 // Consume calls the handler for each message of a subscription, concurrently, until ctx ends. It extends the leases of
 // its messages, and follows failovers. A message is handled at least once. In an ordered subscription, it handles one
@@ -79,6 +91,7 @@ func (c *Client) Consume(ctx context.Context, subscription string, handler Handl
 		ackDeadline:     max(found.AckDeadline.AsDuration(), time.Second),
 		handler:         handler,
 		progress:        newSignal(),
+		jobs:            make(chan func()),
 		streams:         map[*assignedStream]*subscribeStream{},
 		running:         map[*lease]struct{}{},
 		busyKeys:        map[keyRef][]*lease{},
@@ -95,6 +108,7 @@ func (c *Client) Consume(ctx context.Context, subscription string, handler Handl
 	unfinished := k.shutDown()
 	cancel()
 	<-ended
+	close(k.jobs) // No handler starts after shutDown.
 	if err := cmp.Or(failure, unfinished); err != nil {
 		return err
 	}
@@ -118,7 +132,8 @@ type consumer struct {
 	subscription string
 	ackDeadline  time.Duration
 	handler      Handler
-	progress     signal // Raised when a handler or a settlement has finished.
+	progress     signal      // Raised when a handler or a settlement has finished.
+	jobs         chan func() // Idle goroutines receive from it.
 
 	mu          sync.Mutex // Also guards the streams and leases.
 	isStopping  bool
@@ -140,7 +155,7 @@ type keyRef struct {
 // lease is the consumer's state of a delivery that isn't settled.
 type lease struct {
 	delivery  *Delivery // Nil once a handler has it.
-	ackID     string
+	ackID     batch.AckID
 	key       keyRef
 	bytes     int
 	stream    *subscribeStream
@@ -192,12 +207,18 @@ func (k *consumer) start(l *lease) {
 	ctx, cancel := context.WithCancel(k.ctx)
 	delivery := l.delivery
 	l.delivery, l.cancel, k.running[l] = nil, cancel, struct{}{}
-	handle := func() error { return k.handler(k.client.extract(ctx, delivery.Attributes), delivery) }
-	go k.client.runHandler(k.subscription, handle, func(err error) {
+	handle := func() error {
+		if err := k.opener.openMessage(ctx, &delivery.ReceivedMessage); err != nil {
+			k.client.logger.Warn("quorate: can't open a message", "subscription", k.subscription, "error", err)
+			return err
+		}
+		return k.handler(k.client.extract(ctx, delivery.Attributes), delivery)
+	}
+	done := func(err error) {
 		cancel()
 		var nack *pb.Nack
 		if err != nil {
-			nack = &pb.Nack{Error: errorText(err, nackErrorBytesMax)}
+			nack = &pb.Nack{Error: errorText(err, nackErrorBytesMax), DeadLetter: errors.As(err, new(*deadLetter))}
 			if retry := (*retryAfter)(nil); errors.As(err, &retry) {
 				nack.Pause = durationpb.New(retry.pause)
 			}
@@ -209,7 +230,20 @@ func (k *consumer) start(l *lease) {
 		k.freeKey(l)
 		k.dispatch()
 		k.progress.raise()
-	})
+	}
+	job := func() { k.client.runHandler(k.subscription, handle, done) }
+	select {
+	case k.jobs <- job:
+	default:
+		go k.work(job)
+	}
+}
+
+// work runs handlers until the consumer ends. A new goroutine for each would have to grow its stack every time.
+func (k *consumer) work(job func()) {
+	for ; job != nil; job = <-k.jobs {
+		job()
+	}
 }
 
 // freeKey starts the next valid delivery that waits for the key of l.
@@ -249,8 +283,8 @@ func (k *consumer) settle(l *lease, nack *pb.Nack) {
 }
 
 // ackElsewhere acknowledges a delivery through any node, in the background.
-func (k *consumer) ackElsewhere(ackID string) {
-	k.strayAcks = append(k.strayAcks, ackID)
+func (k *consumer) ackElsewhere(ackID batch.AckID) {
+	k.strayAcks = append(k.strayAcks, ackID.String())
 	if k.isAcking {
 		return
 	}

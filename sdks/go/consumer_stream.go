@@ -10,6 +10,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"example.com/quorate/sdks/go/internal/batch"
 	pb "example.com/quorate/sdks/go/quoratev1"
 )
 
@@ -19,20 +20,26 @@ const (
 	closeTimeout = 2 * time.Second
 	// chainMemory is how long a revoked chain is remembered, because more of its deliveries may be in transit.
 	chainMemory = time.Minute
+	// busyWritePause separates the writes of a consumer with prefetched messages. Larger acks cost the broker less.
+	busyWritePause = time.Millisecond
 )
 
 // subscribeStream is one Subscribe call. The consumer's mutex guards its fields.
 type subscribeStream struct {
 	isOpen          bool
 	endedPartitions map[uint32]bool
-	leases          map[string]*lease // By ack id.
+	leases          map[batch.AckID]*lease
 	chains          map[keyRef]*keyChain
 	arrived         uint64
+	hasRanges       bool // The node has sent ranges, so it accepts them. An older one doesn't.
 
 	// What the writer sends next.
 	wake     signal
 	requests []*pb.SubscribeRequest
 	credit   *pb.Credit
+	// The newest ack, and the number of acks in its request.
+	lastAck batch.AckID
+	acks    int
 }
 
 // keyChain is the consecutive deliveries of one ordering key. When one is nacked or loses its lease, the broker revokes
@@ -54,15 +61,17 @@ func (k *consumer) serve(ctx context.Context, assigned *assignedStream) *Error {
 	s := &subscribeStream{
 		isOpen:          true,
 		endedPartitions: map[uint32]bool{},
-		leases:          map[string]*lease{},
+		leases:          map[batch.AckID]*lease{},
 		chains:          map[keyRef]*keyChain{},
 		wake:            newSignal(),
 		credit:          &pb.Credit{},
 	}
 	s.send(&pb.SubscribeRequest{Request: &pb.SubscribeRequest_Open_{Open: &pb.SubscribeRequest_Open{
-		Subscription: k.subscription,
-		Partitions:   assigned.partitions,
-		HasStore:     true,
+		Subscription:    k.subscription,
+		Partitions:      assigned.partitions,
+		HasStore:        true,
+		Ranges:          true,
+		PartitionErrors: true,
 		Credit: &pb.Credit{
 			Messages: uint32(max(k.prefetchMessages/assigned.siblings, 1)),
 			Bytes:    uint64(max(k.prefetchBytes/int64(assigned.siblings), 1)),
@@ -99,7 +108,9 @@ func (k *consumer) serve(ctx context.Context, assigned *assignedStream) *Error {
 		} else if err != nil {
 			return call.failed(err)
 		}
-		k.receive(s, response)
+		if err := k.receive(s, response); err != nil {
+			return err
+		}
 		if ended := response.GetEnded(); ended != nil {
 			assigned.lose(ended.Partition, fromResult(ended.Error))
 		}
@@ -120,6 +131,7 @@ func (k *consumer) write(ctx context.Context, s *subscribeStream, stream pb.Subs
 		if k.isStopping || !isOpen {
 			credit.Messages, credit.Bytes = 0, 0
 		}
+		isBusy := len(k.prefetched) > 0
 		k.mu.Unlock()
 		if credit.Messages > 0 || credit.Taken > 0 {
 			requests = append(requests, &pb.SubscribeRequest{Request: &pb.SubscribeRequest_Credit{Credit: credit}})
@@ -129,54 +141,92 @@ func (k *consumer) write(ctx context.Context, s *subscribeStream, stream pb.Subs
 				return // The receiver gets the error.
 			}
 		}
+		if isBusy {
+			time.Sleep(busyWritePause)
+		}
 	}
 	stream.CloseSend()
 }
 
-func (k *consumer) receive(s *subscribeStream, response *pb.SubscribeResponse) {
+func (k *consumer) receive(s *subscribeStream, response *pb.SubscribeResponse) *Error {
+	deliveries, settlements := response.GetDeliveryRanges().GetRanges(), response.GetSettlementRanges().GetRanges()
+	for _, delivery := range response.GetDeliveries().GetDeliveries() {
+		deliveries = append(deliveries, &pb.DeliveryRange{First: delivery})
+	}
+	for _, settlement := range response.GetSettlements().GetSettlements() {
+		settlements = append(settlements, &pb.SettlementRange{First: settlement})
+	}
 	k.mu.Lock()
 	defer k.mu.Unlock()
+	s.hasRanges = s.hasRanges || response.GetDeliveryRanges() != nil
 	if ended := response.GetEnded(); ended != nil {
 		s.endedPartitions[ended.Partition] = true
 	}
 	if s.isOpen { // Otherwise the node takes the deliveries back, because they aren't reported as taken.
-		for _, delivery := range response.GetDeliveries().GetDeliveries() {
-			k.prefetched = append(k.prefetched, k.admit(s, delivery))
+		for _, wire := range deliveries {
+			if err := k.prefetch(s, wire); err != nil {
+				return err
+			}
 		}
 	}
-	for _, settlement := range response.GetSettlements().GetSettlements() {
-		l := s.leases[settlement.AckId]
-		if l == nil {
-			continue
-		}
-		if settlement.Outcome == pb.Outcome_OUTCOME_LEASE_LOST || settlement.Outcome == pb.Outcome_OUTCOME_SEEKED {
-			l.isLost = true
-			l.revokeChain()
-		}
-		if settlement.Action == l.sent {
-			if l.sent == pb.Action_ACTION_ACK && settlement.Outcome == pb.Outcome_OUTCOME_UNKNOWN {
-				k.ackElsewhere(l.ackID)
+	for _, wire := range settlements {
+		id, _ := batch.ParseAckID(wire.GetFirst().GetAckId())
+		for range min(wire.Following, prefetchMessagesMax) + 1 {
+			if l := s.leases[id]; l != nil {
+				k.settled(l, wire.First)
 			}
-			s.forget(l)
-			k.progress.raise()
+			id = id.Next()
 		}
+		k.progress.raise()
 	}
 	k.dispatch()
+	return nil
 }
 
-func (k *consumer) admit(s *subscribeStream, wire *pb.Delivery) *lease {
-	d := &Delivery{received(wire.Message), int(wire.DeliveryAttempt), wire.LastError, k.subscription, wire.AckId}
+func (k *consumer) settled(l *lease, settlement *pb.Settlement) {
+	if settlement.Outcome == pb.Outcome_OUTCOME_LEASE_LOST || settlement.Outcome == pb.Outcome_OUTCOME_SEEKED {
+		l.isLost = true
+		l.revokeChain()
+	}
+	if settlement.Action == l.sent {
+		if l.sent == pb.Action_ACTION_ACK && settlement.Outcome == pb.Outcome_OUTCOME_UNKNOWN {
+			k.ackElsewhere(l.ackID)
+		}
+		l.stream.forget(l)
+	}
+}
+
+// prefetch queues the deliveries of a range.
+func (k *consumer) prefetch(s *subscribeStream, wire *pb.DeliveryRange) *Error {
+	first, now := wire.GetFirst(), time.Now()
+	id, ok := batch.ParseAckID(first.GetAckId())
+	if !ok {
+		return newError(ErrInternal, "the ack id %q has an unknown format", first.GetAckId())
+	}
+	d := &Delivery{received(first.Message), int(first.DeliveryAttempt), first.LastError, k.subscription, id}
+	k.prefetched = append(k.prefetched, k.admit(s, d, first.KeyOrder, now))
+	for _, m := range wire.Following {
+		next := *d
+		d, id = &next, id.Next()
+		d.Data, d.Attributes, d.OrderingKey = m.Data, m.Attributes, m.OrderingKey
+		d.ID, d.Offset, d.ackID = id.MessageID(), d.Offset+1, id
+		d.PublishTime = time.UnixMilli(int64(m.PublishTimeMs)).UTC()
+		k.prefetched = append(k.prefetched, k.admit(s, d, pb.KeyOrder_KEY_ORDER_UNSPECIFIED, now))
+	}
+	return nil
+}
+
+func (k *consumer) admit(s *subscribeStream, d *Delivery, order pb.KeyOrder, now time.Time) *lease {
 	s.arrived++
-	now := time.Now()
 	l := &lease{
-		delivery: d, ackID: wire.AckId, key: keyRef{d.Partition, d.OrderingKey}, bytes: len(d.Data),
+		delivery: d, ackID: d.ackID, key: keyRef{d.Partition, d.OrderingKey}, bytes: len(d.Data),
 		stream: s, number: s.arrived, arrivedAt: now, expiresAt: now.Add(k.ackDeadline),
 	}
 	s.leases[l.ackID] = l
-	if wire.KeyOrder == pb.KeyOrder_KEY_ORDER_UNSPECIFIED || d.OrderingKey == "" {
+	if order == pb.KeyOrder_KEY_ORDER_UNSPECIFIED || d.OrderingKey == "" {
 		return l
 	}
-	if l.chain = s.chains[l.key]; l.chain == nil || wire.KeyOrder == pb.KeyOrder_KEY_ORDER_FIRST {
+	if l.chain = s.chains[l.key]; l.chain == nil || order == pb.KeyOrder_KEY_ORDER_FIRST {
 		if l.chain != nil {
 			l.chain.end = 0 // The node starts a chain only once the previous one is settled or revoked.
 		}
@@ -246,7 +296,7 @@ func (k *consumer) extend(s *subscribeStream) {
 		case l.sent != pb.Action_ACTION_UNSPECIFIED || l.isLost:
 		case now.Sub(l.arrivedAt) < k.maxExtension:
 			l.expiresAt = now.Add(k.ackDeadline)
-			ackIDs = append(ackIDs, l.ackID)
+			ackIDs = append(ackIDs, l.ackID.String())
 		case now.Add(k.ackDeadline / 3).After(l.expiresAt):
 			// The lease ends before the next round, and the node won't report that.
 			l.isLost = true
@@ -285,20 +335,38 @@ func (s *subscribeStream) take(l *lease) {
 // ack joins the previous request if possible. The order of acks and nacks is kept: a nack revokes later deliveries.
 func (s *subscribeStream) ack(l *lease) {
 	l.sent = pb.Action_ACTION_ACK
-	if last := s.lastRequest().GetAck(); last != nil && len(last.AckIds) < ackIDsMax {
-		last.AckIds = append(last.AckIds, l.ackID)
+	if !s.hasRanges {
+		s.ackByID(l.ackID.String())
 		return
 	}
-	s.send(&pb.SubscribeRequest{Request: &pb.SubscribeRequest_Ack{Ack: &pb.Ack{AckIds: []string{l.ackID}}}})
+	last := s.lastRequest().GetAckRanges()
+	if last == nil || s.acks == ackIDsMax {
+		last, s.acks = &pb.AckRanges{}, 0
+		s.send(&pb.SubscribeRequest{Request: &pb.SubscribeRequest_AckRanges{AckRanges: last}})
+	}
+	if s.acks > 0 && l.ackID == s.lastAck.Next() {
+		last.Ranges[len(last.Ranges)-1].Following++
+	} else {
+		last.Ranges = append(last.Ranges, &pb.AckRange{AckId: l.ackID.String()})
+	}
+	s.lastAck, s.acks = l.ackID, s.acks+1
+}
+
+func (s *subscribeStream) ackByID(id string) {
+	if last := s.lastRequest().GetAck(); last != nil && len(last.AckIds) < ackIDsMax {
+		last.AckIds = append(last.AckIds, id)
+		return
+	}
+	s.send(&pb.SubscribeRequest{Request: &pb.SubscribeRequest_Ack{Ack: &pb.Ack{AckIds: []string{id}}}})
 }
 
 func (s *subscribeStream) nack(l *lease, nack *pb.Nack) {
 	l.sent = pb.Action_ACTION_NACK
 	if last := s.lastRequest().GetNack(); last.GetUntouched() && nack.Untouched && len(last.AckIds) < ackIDsMax {
-		last.AckIds = append(last.AckIds, l.ackID)
+		last.AckIds = append(last.AckIds, l.ackID.String())
 		return
 	}
-	nack.AckIds = []string{l.ackID}
+	nack.AckIds = []string{l.ackID.String()}
 	s.send(&pb.SubscribeRequest{Request: &pb.SubscribeRequest_Nack{Nack: nack}})
 }
 

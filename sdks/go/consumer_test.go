@@ -166,7 +166,8 @@ type extensionCounter struct {
 func (s extensionCounter) RecvMsg(m any) error {
 	err := s.ClientStream.RecvMsg(m)
 	if response, ok := m.(*pb.SubscribeResponse); ok && err == nil {
-		for _, settlement := range response.GetSettlements().GetSettlements() {
+		for _, settled := range response.GetSettlementRanges().GetRanges() {
+			settlement := settled.First
 			if settlement.Action == pb.Action_ACTION_EXTEND && settlement.Outcome == pb.Outcome_OUTCOME_DONE {
 				s.count.Add(1)
 			}

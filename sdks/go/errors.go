@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
@@ -26,6 +27,7 @@ const (
 	ErrClientClosed   Reason = "CLIENT_CLOSED"   // The client or publisher is closed.
 	ErrInvalidSetting Reason = "INVALID_SETTING" // An option or argument is invalid. Nothing was sent.
 	ErrInvalidJSON    Reason = "INVALID_JSON"    // A value can't be encoded or decoded as JSON.
+	ErrIO             Reason = "IO_ERROR"        // The source or target of a blob failed. The error wraps the cause.
 	ErrUnrecognised   Reason = "UNRECOGNISED"    // A gRPC error has no reason, such as one from a proxy.
 )
 
@@ -88,6 +90,15 @@ func unreachable(format string, args ...any) *Error {
 	return &Error{Reason: ErrUnreachable, Message: fmt.Sprintf(format, args...), retryable: true}
 }
 
+// with adds metadata to a new error.
+func (e *Error) with(name, value string) *Error {
+	if e.Metadata == nil {
+		e.Metadata = map[string]string{}
+	}
+	e.Metadata[name] = value
+	return e
+}
+
 // withExecuted returns a copy, because the messages of a batch share one error.
 func (e *Error) withExecuted(maybe bool) *Error {
 	changed := *e
@@ -138,6 +149,9 @@ func fromRPC(err error) *Error {
 		case codes.Unimplemented, codes.Unauthenticated, codes.PermissionDenied, codes.InvalidArgument,
 			codes.OutOfRange:
 			converted = newError(ErrUnrecognised, "%s: %s", s.Code(), s.Message())
+			if s.Code() == codes.OutOfRange && strings.Contains(s.Message(), "message length too large") {
+				converted.Reason = ErrBatchTooLarge // The node's gRPC library has refused the request.
+			}
 		default:
 			converted = fromBroker(ErrUnrecognised, s.Code(), s.Message(), nil)
 		}

@@ -147,6 +147,7 @@ func TestAPartitionWithoutALeaderTimesOut(t *testing.T) {
 	f.topic()
 	hurried := cluster.Connect(t, quorate.WithLeaderTimeout(100*time.Millisecond))
 	reader := must(hurried.NewReader(f.ctx, f.name))
+	f.subscribe()
 	p := f.publisher(quorate.WithDeliveryTimeout(500 * time.Millisecond))
 	f.disrupt(f.leader(), "kill", "restart")
 
@@ -155,6 +156,7 @@ func TestAPartitionWithoutALeaderTimesOut(t *testing.T) {
 	for _, err := range reader.Messages(f.ctx) {
 		f.equal(errors.As(err, &failure) && failure.Retryable(), true)
 	}
+	f.equal(errors.As(hurried.Consume(f.ctx, f.name, nil), &failure) && failure.Retryable(), true)
 	f.ok(f.ctx.Err())
 }
 

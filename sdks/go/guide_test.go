@@ -43,8 +43,8 @@ func TestTheGuide(t *testing.T) {
 
 	guide := string(must(os.ReadFile("../../docs/clients/go.md")))
 	blocks := regexp.MustCompile("(?s)```go\n(.*?)```\n(?:```text\n(.*?)```)?").FindAllStringSubmatch(guide, -1)
-	f.equal(len(blocks), 5)
-	programs, test := blocks[:4], blocks[4][1]
+	f.equal(len(blocks), 6)
+	programs, test := blocks[:5], blocks[5][1]
 	_, check, _ := strings.Cut(programs[0][1], "func check")
 	for i, program := range programs {
 		write(fmt.Sprintf("program%d/main.go", i), program[1])
@@ -57,9 +57,10 @@ func TestTheGuide(t *testing.T) {
 	runGo("build", "-buildvcs=false", "-ldflags=-s -w", "-o", "bin/", "./...")
 	runGo("test", "-vet=off", "./shop")
 
+	must(node.Run("keyring", "create", filepath.Join(module, "shop.json"), "--signer", "shop"))
 	for i, program := range programs {
 		command := exec.CommandContext(ctx, filepath.Join(module, "bin", fmt.Sprint("program", i)))
-		command.Env, command.Stderr = append(os.Environ(), node.Env()...), os.Stderr
+		command.Dir, command.Env, command.Stderr = module, append(os.Environ(), node.Env()...), os.Stderr
 		output := bufio.NewReader(must(command.StdoutPipe()))
 		f.ok(command.Start())
 		var first string

@@ -17,6 +17,7 @@ type handlerSettings struct {
 	maxExtension     time.Duration
 	shutdownTimeout  time.Duration
 	onReady          func()
+	opener           *Opener
 }
 
 // HandlerOption configures [Client.Consume], [Client.Project] or [Client.Serve].
@@ -44,19 +45,25 @@ func WithShutdownTimeout(timeout time.Duration) HandlerOption {
 	return func(s *handlerSettings) { s.shutdownTimeout = timeout }
 }
 
+// WithOpener opens each message before a consumer's handler gets it. A message that can't be opened has a failed
+// attempt instead. To decide that yourself, call [Opener.Open] in the handler. [Client.Serve] refuses this option.
+func WithOpener(opener Opener) HandlerOption {
+	return func(s *handlerSettings) { s.opener = &opener }
+}
+
 // OnReady calls ready once: when requests can reach the handler, or when a consumer has found its subscription.
 func OnReady(ready func()) HandlerOption {
 	return func(s *handlerSettings) { s.onReady = ready }
 }
 
 func handlerSettingsWith(options []HandlerOption) (handlerSettings, *Error) {
-	s := handlerSettings{8, 1000, 64 << 20, time.Hour, 30 * time.Second, func() {}}
+	s := handlerSettings{8, 1000, 64 << 20, time.Hour, 30 * time.Second, func() {}, nil}
 	for _, option := range options {
 		option(&s)
 	}
 	return s, cmp.Or(
 		checkRange("the concurrency", s.concurrency, 1, 10_000),
-		checkRange("the prefetch limit in messages", s.prefetchMessages, 1, 500_000),
+		checkRange("the prefetch limit in messages", s.prefetchMessages, 1, prefetchMessagesMax),
 		checkRange("the prefetch limit in bytes", s.prefetchBytes, 1, math.MaxInt64),
 		checkRange("the maximum extension", s.maxExtension, 0, durationMax),
 		checkRange("the shutdown timeout", s.shutdownTimeout, 0, durationMax),

@@ -47,6 +47,10 @@ type ReceivedMessage struct {
 	Partition   uint32
 	Offset      uint64
 	PublishTime time.Time // By the publisher's clock.
+	// PublisherID is the authenticated caller that published it, such as "key:billing". Empty in an open cluster.
+	PublisherID string
+	// Envelope is set if an [Opener] has opened the message.
+	Envelope *Envelope
 }
 
 // JSON returns a message whose data is the value, encoded as JSON.
@@ -149,6 +153,7 @@ func received(wire *pb.ReceivedMessage) ReceivedMessage {
 		Partition:   wire.GetPartition(),
 		Offset:      wire.GetOffset(),
 		PublishTime: timeOf(wire.GetPublishTime()),
+		PublisherID: wire.GetPublisherId(),
 	}
 }
 

@@ -47,6 +47,7 @@ type publisherSettings struct {
 	batchMessages, batchBytes int
 	bufferBytes               int64
 	linger, deliveryTimeout   time.Duration
+	sealer                    *Sealer
 }
 
 // PublisherOption configures a [Publisher].
@@ -72,6 +73,11 @@ func WithBufferBytes(bytes int64) PublisherOption {
 // WithDeliveryTimeout limits all attempts to publish a message. The default is 60 s.
 func WithDeliveryTimeout(timeout time.Duration) PublisherOption {
 	return func(s *publisherSettings) { s.deliveryTimeout = timeout }
+}
+
+// WithSealer seals each message. The topic's size limit applies to the envelope.
+func WithSealer(sealer Sealer) PublisherOption {
+	return func(s *publisherSettings) { s.sealer = &sealer }
 }
 
 // Published describes a stored message.
@@ -120,7 +126,7 @@ func isDone(ctx context.Context, done <-chan struct{}) bool {
 
 // NewPublisher returns a publisher for an existing topic. Close it before the program exits.
 func (c *Client) NewPublisher(ctx context.Context, topic string, options ...PublisherOption) (*Publisher, error) {
-	s := publisherSettings{500, 1_000_000, 64 << 20, 5 * time.Millisecond, time.Minute}
+	s := publisherSettings{500, 1_000_000, 64 << 20, 5 * time.Millisecond, time.Minute, nil}
 	for _, option := range options {
 		option(&s)
 	}
@@ -178,6 +184,9 @@ func (p *Publisher) Send(ctx context.Context, message Message) (*Receipt, error)
 func (p *Publisher) enqueue(ctx context.Context, message Message, isAwaited bool) (*Receipt, error) {
 	message.Attributes = p.client.traced(ctx, message.Attributes)
 	if err := message.check(); err != nil {
+		return nil, err
+	}
+	if err := p.sealer.sealMessage(ctx, p.topic.name, &message); err != nil {
 		return nil, err
 	}
 	partitions, limit := p.client.router.describe(p.topic)

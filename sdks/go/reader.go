@@ -51,6 +51,7 @@ type readerSettings struct {
 	offsets   map[uint32]uint64
 	stopAtEnd bool
 	filter    string
+	opener    *Opener
 }
 
 // ReaderOption configures a [Reader].
@@ -69,6 +70,10 @@ func StopAtEnd() ReaderOption { return func(s *readerSettings) { s.stopAtEnd = t
 
 // Matching reads only the messages that match a CEL expression, written as in [WithFilter].
 func Matching(filter string) ReaderOption { return func(s *readerSettings) { s.filter = filter } }
+
+// OpenedBy opens each message. For one that can't be opened, [Reader.Messages] yields the message without its data,
+// together with the error, and continues.
+func OpenedBy(opener Opener) ReaderOption { return func(s *readerSettings) { s.opener = &opener } }
 
 // NewReader returns a reader of all partitions of a topic. [Latest], [Last] and [StopAtEnd] refer to the end of the log
 // during this call.
@@ -169,7 +174,8 @@ func (r *Reader) Offsets() map[uint32]uint64 {
 }
 
 // Messages iterates over the messages, and waits for new ones unless the reader has [StopAtEnd]. An error, including
-// that of an ended ctx, is the last item. Another call continues after the last message of the previous one.
+// that of an ended ctx, is the last item, except as [OpenedBy] says. Another call continues after the last message of
+// the previous one.
 func (r *Reader) Messages(ctx context.Context) iter.Seq2[ReceivedMessage, error] {
 	return func(yield func(ReceivedMessage, error) bool) {
 		fetching, cancel := context.WithCancel(ctx)
@@ -190,6 +196,8 @@ func (r *Reader) Messages(ctx context.Context) iter.Seq2[ReceivedMessage, error]
 		defer cancel()
 		for chunk := range f.chunks {
 			for _, wire := range chunk {
+				message := received(wire)
+				unopened := r.opener.openMessage(ctx, &message)
 				if ctx.Err() != nil {
 					yield(ReceivedMessage{}, contextError(ctx, nil))
 					return
@@ -197,7 +205,7 @@ func (r *Reader) Messages(ctx context.Context) iter.Seq2[ReceivedMessage, error]
 				at := r.cursorIn(r.cursors, wire.Partition)
 				at.advance(wire.Offset + 1)
 				r.cursors[wire.Partition] = at
-				if !yield(received(wire), nil) {
+				if !yield(message, unopened) {
 					return
 				}
 			}

@@ -66,6 +66,9 @@ func (c *Client) Serve(ctx context.Context, name string, handler RequestHandler,
 	if err == nil {
 		err = checkText(ErrInvalidName, "the name", name, 249)
 	}
+	if settings.opener != nil {
+		err = newError(ErrInvalidSetting, "Serve doesn't take WithOpener; call Opener.Open in the handler")
+	}
 	if err != nil {
 		return err
 	}

@@ -25,10 +25,18 @@ const (
 type Stream struct {
 	client     *Client
 	topic, key string
+	sealer     *Sealer
+	opener     *Opener
 }
 
 // Stream returns the stream of a key. It sends nothing.
-func (c *Client) Stream(topic, key string) *Stream { return &Stream{c, topic, key} }
+func (c *Client) Stream(topic, key string) *Stream { return &Stream{client: c, topic: topic, key: key} }
+
+// Sealed returns a copy that seals the events and snapshots that it appends, and opens those that it reads. An event
+// that can't be opened fails the read.
+func (s *Stream) Sealed(sealer Sealer, opener Opener) *Stream {
+	return &Stream{s.client, s.topic, s.key, &sealer, &opener}
+}
 
 func (s *Stream) service() pb.StreamServiceClient {
 	conn := retryingConn{client: s.client}
@@ -50,6 +58,9 @@ func (s *Stream) Append(ctx context.Context, expected Version, events ...Message
 		if err := event.check(); err != nil {
 			return "", err
 		}
+		if err := s.sealer.sealMessage(ctx, s.topic, &event); err != nil {
+			return "", err
+		}
 		request.Events = append(request.Events, event.toWire())
 	}
 	response, err := s.service().AppendToStream(ctx, request)
@@ -64,18 +75,28 @@ func (s *Stream) Append(ctx context.Context, expected Version, events ...Message
 // first error of each. If retention may have removed events after that version, it fails with [ErrOffsetOutOfRange];
 // after [NoVersion] it reads the remaining events instead.
 func (s *Stream) Read(ctx context.Context, after Version, each func(ReceivedMessage) error) (Version, error) {
-	for after = cmp.Or(after, NoVersion); ; {
+	return s.read(ctx, cmp.Or(after, NoVersion), true, each)
+}
+
+func (s *Stream) read(
+	ctx context.Context, after Version, mayLackStart bool, each func(ReceivedMessage) error,
+) (Version, error) {
+	for {
 		request := &pb.ReadStreamRequest{Topic: s.topic, Key: s.key, After: string(after)}
 		page, err := s.service().ReadStream(ctx, request)
 		if err != nil {
 			return "", err
 		}
-		if page.Trimmed && after != NoVersion {
+		if page.Trimmed && !(mayLackStart && after == NoVersion) {
 			return "", newError(ErrOffsetOutOfRange, "the retention of topic %q may have removed events of stream %q "+
 				"after version %s", s.topic, s.key, after)
 		}
-		for _, event := range page.Events {
-			if err := each(received(event)); err != nil {
+		for _, wire := range page.Events {
+			event := received(wire)
+			if err := s.opener.openMessage(ctx, &event); err != nil {
+				return "", err
+			}
+			if err := each(event); err != nil {
 				return "", err
 			}
 		}
@@ -92,7 +113,36 @@ func (s *Stream) Last(ctx context.Context) (*ReceivedMessage, Version, error) {
 		return nil, Version(page.GetVersion()), err
 	}
 	event := received(page.Events[0])
+	if err := s.opener.openMessage(ctx, &event); err != nil {
+		return nil, "", err
+	}
 	return &event, Version(page.Version), nil
+}
+
+// Delete deletes the stream's events and snapshots, and returns the number of events. The stream keeps its version. If
+// that isn't the expected one, it fails with [ErrVersionMismatch].
+func (s *Stream) Delete(ctx context.Context, expected Version) (uint64, error) {
+	// Snapshots go first, so that none outlives its events.
+	snapshots := s.snapshots()
+	_, err := s.client.router.resolve(ctx, snapshots.topic)
+	if err == nil {
+		_, err = snapshots.delete(ctx, AnyVersion)
+	}
+	// A caller who can't see the topic can't load its snapshots either.
+	_, isVisible := s.client.router.lookUp(snapshots.topic)
+	isAbsent := errors.Is(err, ErrTopicNotFound) || errors.Is(err, ErrTopicNotKeyed) || errors.Is(err, ErrInvalidName)
+	if err != nil && !isAbsent && (isVisible || !errors.Is(err, ErrPermissionDenied)) {
+		return 0, err
+	}
+	return s.delete(ctx, expected)
+}
+
+func (s *Stream) delete(ctx context.Context, expected Version) (uint64, error) {
+	// Without an expected version, a repetition would also delete events that were appended since.
+	conn := retryingConn{client: s.client, isIdempotent: cmp.Or(expected, AnyVersion) != AnyVersion}
+	request := &pb.DeleteStreamRequest{Topic: s.topic, Key: s.key, ExpectedVersion: string(expected)}
+	response, err := pb.NewStreamServiceClient(conn).DeleteStream(ctx, request)
+	return response.GetDeleted(), err
 }
 
 // Project feeds a read model with all events of a topic, in the order of each stream. It is [Client.Consume] on an

@@ -34,6 +34,17 @@ func WithBackoff(minimum, maximum time.Duration) SubscriptionOption {
 	})
 }
 
+// WithPauses sets the pause after each failed attempt: 1 to 32 pauses, the last of which repeats.
+func WithPauses(pauses ...time.Duration) SubscriptionOption {
+	return subscriptionField("retry_policy", func(s *pb.Subscription) {
+		explicit := &pb.RetryPolicy_Explicit{}
+		for _, pause := range pauses {
+			explicit.Pauses = append(explicit.Pauses, durationpb.New(pause))
+		}
+		s.RetryPolicy = &pb.RetryPolicy{Backoff: &pb.RetryPolicy_Explicit_{Explicit: explicit}}
+	})
+}
+
 // WithDeadLetters moves a message to an existing topic after 1 to 1,000 failed attempts. By default, a message is
 // retried forever.
 func WithDeadLetters(topic string, attempts uint32) SubscriptionOption {
@@ -45,6 +56,32 @@ func WithDeadLetters(topic string, attempts uint32) SubscriptionOption {
 // WithFilter selects messages with a CEL expression, such as `attributes.region == "eu"`. Empty selects all.
 func WithFilter(filter string) SubscriptionOption {
 	return subscriptionField("filter", func(s *pb.Subscription) { s.Filter = filter })
+}
+
+// WithCircuitBreaker stops a partition's deliveries while most of them fail. An empty breaker has the default limits,
+// and nil removes it.
+func WithCircuitBreaker(breaker *pb.CircuitBreaker) SubscriptionOption {
+	return subscriptionField("circuit_breaker", func(s *pb.Subscription) { s.CircuitBreaker = breaker })
+}
+
+// WithPush makes the broker post each message to a URL, instead of delivering it to consumers. Nil ends that.
+func WithPush(push *pb.PushConfig) SubscriptionOption {
+	return subscriptionField("push", func(s *pb.Subscription) { s.Push = push })
+}
+
+// WithRoute makes the broker publish the subscription's messages to other topics.
+func WithRoute(route *pb.Route) SubscriptionOption {
+	return subscriptionField("route", func(s *pb.Subscription) { s.Route = route })
+}
+
+// WithSubscriptionLabels replaces a subscription's labels, at most 64.
+func WithSubscriptionLabels(labels map[string]string) SubscriptionOption {
+	return subscriptionField("labels", func(s *pb.Subscription) { s.Labels = labels })
+}
+
+// Paused makes a new subscription deliver nothing until [Client.ResumeSubscription].
+func Paused() SubscriptionOption {
+	return subscriptionField("paused", func(s *pb.Subscription) { s.Paused = true })
 }
 
 // Ordered makes a new subscription deliver the messages of each ordering key in order.
@@ -101,7 +138,7 @@ func (c *Client) EnsureSubscription(ctx context.Context, name, topic string, opt
 	return nil
 }
 
-// Subscription returns a subscription with the backlog of its partitions.
+// Subscription returns a subscription with the backlog, the consumers and the breaker state of its partitions.
 func (c *Client) Subscription(ctx context.Context, name string) (*pb.Subscription, error) {
 	return c.subscription(ctx, name, false)
 }
@@ -135,6 +172,48 @@ func (c *Client) UpdateSubscription(
 	request := &pb.UpdateSubscriptionRequest{Subscription: changed.Subscription, UpdateMask: mask}
 	response, err := c.subscriptionService().UpdateSubscription(ctx, request)
 	return response.GetSubscription(), err
+}
+
+// PauseSubscription stops deliveries. Consumers stay connected, and can settle their messages in flight.
+func (c *Client) PauseSubscription(ctx context.Context, name string) error {
+	_, err := c.subscriptionService().PauseSubscription(ctx, &pb.PauseSubscriptionRequest{Name: name})
+	return err
+}
+
+// ResumeSubscription ends a pause, and closes the circuit breakers.
+func (c *Client) ResumeSubscription(ctx context.Context, name string) error {
+	_, err := c.subscriptionService().ResumeSubscription(ctx, &pb.ResumeSubscriptionRequest{Name: name})
+	return err
+}
+
+// DeadLetters selects dead letters with one of its fields. The zero value selects all.
+type DeadLetters struct {
+	Filter    string // A CEL expression, as in WithFilter.
+	MessageID string // An id in the dead-letter topic.
+}
+
+// Redriven counts the dead letters of [Client.Redrive].
+type Redriven struct {
+	Redriven    int // Their messages are delivered again.
+	Unavailable int // Their messages are gone, such as by retention.
+}
+
+// Redrive delivers a subscription's dead-lettered messages again, to that subscription only, with attempt 1. It waits
+// while the subscription has too many messages awaiting delivery, so consumers should be running. After an error, it
+// returns the counts so far, and calling it again is safe.
+func (c *Client) Redrive(ctx context.Context, name string, which DeadLetters) (total Redriven, _ error) {
+	service := pb.NewSubscriptionServiceClient(retryingConn{client: c, isIdempotent: true})
+	request := &pb.RedriveDeadLettersRequest{Name: name, Filter: which.Filter, MessageId: which.MessageID}
+	for {
+		page, err := service.RedriveDeadLetters(ctx, request)
+		total = Redriven{total.Redriven + int(page.GetRedriven()), total.Unavailable + int(page.GetUnavailable())}
+		if err != nil || page.NextPageToken == "" && !page.BacklogFull {
+			return total, err
+		}
+		if request.PageToken = page.NextPageToken; page.BacklogFull {
+			sleep(ctx, time.Second)
+		}
+	}
 }
 
 // SeekSubscription marks all messages before a position as acknowledged, and all later ones as unacknowledged.

@@ -45,6 +45,16 @@ func WithMaxMessageBytes(bytes uint64) TopicOption {
 	return TopicOption{"max_message_bytes", func(t *pb.Topic) { t.MaxMessageBytes = bytes }}
 }
 
+// WithDeduplicationWindow sets how long a repeated DeduplicationID is recognised: 1 s to 7 days. The default is 10 min.
+func WithDeduplicationWindow(window time.Duration) TopicOption {
+	return TopicOption{"deduplication_window", func(t *pb.Topic) { t.DeduplicationWindow = durationpb.New(window) }}
+}
+
+// WithTopicLabels replaces a topic's labels, at most 64.
+func WithTopicLabels(labels map[string]string) TopicOption {
+	return TopicOption{"labels", func(t *pb.Topic) { t.Labels = labels }}
+}
+
 // Keyed indexes a new topic by ordering key, as a [Stream] requires.
 func Keyed() TopicOption {
 	return TopicOption{"keyed", func(t *pb.Topic) { t.Keyed = true }}

@@ -107,8 +107,15 @@ func appendSized[T string | []byte](out []byte, value T) []byte {
 
 // MessageID returns the id that the broker gives to the message at an offset.
 func MessageID(topicID uint64, partition uint32, offset uint64) string {
-	id := binary.AppendUvarint(make([]byte, 0, 32), topicID)
-	id = binary.AppendUvarint(binary.AppendUvarint(id, uint64(partition)), offset)
+	return opaque(topicID, uint64(partition), offset)
+}
+
+// opaque encodes numbers as varints with a checksum byte.
+func opaque(numbers ...uint64) string {
+	id := make([]byte, 0, 32)
+	for _, number := range numbers {
+		id = binary.AppendUvarint(id, number)
+	}
 	return crockford.EncodeToString(append(id, byte(crc32.Checksum(id, castagnoli))))
 }
 

@@ -1,0 +1,101 @@
+// Command scenario is the scenarios' program for the Go SDK. sdks/scenarios/README.md describes its roles.
+package main
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"fmt"
+	"log"
+	"os"
+	"os/signal"
+	"strconv"
+	"strings"
+	"sync"
+	"syscall"
+
+	quorate "example.com/quorate/sdks/go"
+)
+
+var roles = map[string]func(ctx context.Context, client *quorate.Client, arguments []string){
+	"publish": publish, "read": read, "work": work, "upload": upload, "download": download,
+}
+
+func main() {
+	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
+	defer stop()
+	client := must(quorate.ConnectFromEnv(ctx))
+	defer client.Close()
+	roles[os.Args[1]](ctx, client, os.Args[2:])
+}
+
+func check(err error) {
+	if err != nil {
+		log.Fatal(err)
+	}
+}
+
+func must[T any](value T, err error) T {
+	check(err)
+	return value
+}
+
+func publish(ctx context.Context, client *quorate.Client, arguments []string) {
+	var options []quorate.PublisherOption
+	for _, keyring := range arguments[1:] {
+		sealer := quorate.Sealer{Keys: must(quorate.OpenKeyring(keyring)), Compress: true}
+		options = append(options, quorate.WithSealer(sealer))
+	}
+	publisher := must(client.NewPublisher(ctx, arguments[0], options...))
+	var unconfirmed sync.WaitGroup
+	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
+		key, data, _ := strings.Cut(lines.Text(), " ")
+		receipt := must(publisher.Send(ctx, quorate.Message{OrderingKey: key, Data: []byte(data)}))
+		unconfirmed.Add(1)
+		go func() {
+			defer unconfirmed.Done()
+			fmt.Println(data, must(receipt.Wait(ctx)).ID)
+		}()
+	}
+	check(publisher.Close(ctx))
+	unconfirmed.Wait()
+}
+
+func read(ctx context.Context, client *quorate.Client, arguments []string) {
+	var options []quorate.ReaderOption
+	for _, keyring := range arguments[1:] {
+		opener := quorate.Opener{Keys: must(quorate.OpenKeyring(keyring)), Signed: true}
+		options = append(options, quorate.OpenedBy(opener))
+	}
+	for message, err := range must(client.NewReader(ctx, arguments[0], options...)).Messages(ctx) {
+		if failure := (*quorate.Error)(nil); errors.As(err, &failure) {
+			fmt.Println(failure.Reason)
+		} else {
+			fmt.Println(string(message.Data))
+		}
+	}
+}
+
+func work(ctx context.Context, client *quorate.Client, arguments []string) {
+	check(client.Consume(ctx, arguments[0], func(ctx context.Context, job *quorate.Delivery) error {
+		data := string(job.Data)
+		fmt.Println(data, job.Attempt)
+		switch {
+		case data == "fail":
+			return errors.New("failed")
+		case data == "reject":
+			return quorate.DeadLetter(errors.New("rejected"))
+		case data == "hang" && job.Attempt == 1:
+			<-ctx.Done()
+		}
+		return nil
+	}, quorate.WithConcurrency(must(strconv.Atoi(arguments[1])))))
+}
+
+func upload(ctx context.Context, client *quorate.Client, arguments []string) {
+	fmt.Println(must(client.PublishBlob(ctx, arguments[0], quorate.Message{}, must(os.Open(arguments[1])))).ID)
+}
+
+func download(ctx context.Context, client *quorate.Client, arguments []string) {
+	must(client.ReadBlob(ctx, arguments[0], os.Stdout))
+}
