@@ -96,6 +96,6 @@ def test_an_error_survives_pickling() -> None:
 
 
 def test_the_package_needs_no_optional_module_and_no_google_api() -> None:
-    blocked = ["opentelemetry", "pydantic", "pytest", "google.api", "google.rpc"]
+    blocked = ["cryptography", "opentelemetry", "pydantic", "pytest", "google.api", "google.rpc"]
     program = f"import sys; sys.modules |= dict.fromkeys({blocked}); import quorate.v1.topic_pb2_grpc, quorate.testing"
     subprocess.run([sys.executable, "-c", program + "; quorate.Message(1)"], check=True)

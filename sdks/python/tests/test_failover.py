@@ -91,3 +91,22 @@ async def test_nothing_is_lost_or_stored_twice_and_keys_stay_in_order(cluster: D
             except QuorateError:
                 # The replier may still be reconnecting.
                 await asyncio.sleep(0.1)
+
+
+@on_event_loop
+async def test_a_subscriber_fails_when_one_partition_of_its_stream_stays_without_a_leader(
+    cluster: DevCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with cluster.async_client() as client:
+        await client.topics.create("jobs", partitions=3, replication_factor=1)
+        await client.subscriptions.create("workers", "jobs")
+        nodes = [it.replica_node_ids[0] for it in (await client.topics.get("jobs")).partition_status]
+        assert len(set(nodes)) > 1
+        # All partitions share one stream to a node that survives, as when the client can reach only that node.
+        survivor = cluster.servers[nodes[0] % 3]
+        monkeypatch.setattr(client._cluster, "leader", lambda *_: survivor)
+        async with client.subscriber("workers", reconnect_timeout=1) as deliveries:
+            await asyncio.to_thread(cluster.cli, "dev", "kill", str(nodes[0]))
+            with pytest.raises(QuorateError) as raised:
+                await anext(deliveries)
+        assert raised.value.reason == "NO_LEADER"

@@ -1,6 +1,7 @@
 """Runs the programs of docs/clients/python.md as the page prints them."""
 
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -10,6 +11,7 @@ import pytest
 from waiting import TIMEOUT, status
 
 from quorate import Client
+from quorate.testing import DevCluster
 
 GUIDE = (Path(__file__).parents[3] / "docs/clients/python.md").read_text()
 EXAMPLES = re.findall(r"```python\n(.*?)```\n(?:```text\n(.*?)```)?", GUIDE, re.DOTALL)
@@ -21,7 +23,12 @@ def test_every_example_is_run() -> None:
 
 
 @pytest.mark.parametrize(("code", "output"), PROGRAMS, ids=range(len(PROGRAMS)))
-def test_a_program_prints_its_output(client: Client, code: str, output: str) -> None:
+def test_a_program_prints_its_output(
+    client: Client, quorate_cluster: DevCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: str, output: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    if "shop.json" in code:
+        quorate_cluster.cli("keyring", "create", "shop.json", "--signer", "shop")
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=TIMEOUT, check=False)
     assert (done.returncode, done.stdout) == (0, output), done.stderr
     assert "Traceback" not in done.stderr
@@ -47,3 +54,19 @@ def test_the_fixture_works_in_another_project(tmp_path: Path) -> None:
     [code] = [code for code, output in EXAMPLES if not output]
     (tmp_path / "test_orders.py").write_text(code)
     subprocess.run([sys.executable, "-m", "pytest", "-q"], cwd=tmp_path, timeout=TIMEOUT, check=True)
+
+
+def test_pip_installs_the_package_from_a_git_url(client: Client, tmp_path: Path) -> None:
+    clone, installed = tmp_path / "clone", tmp_path / "installed"
+    shutil.copytree(Path(__file__).parents[1], clone / "sdks/python")
+    git = ["git", "-C", str(clone), "-c", "user.name=test", "-c", "user.email=test@example.com"]
+    for arguments in (["init", "--quiet"], ["add", "."], ["commit", "--quiet", "--no-gpg-sign", "--message", "sdk"]):
+        subprocess.run([*git, *arguments], check=True)
+    # The dependencies and the build backend are those of this environment.
+    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--no-build-isolation", "--no-compile"]
+    subprocess.run([*pip, "--target", installed, f"git+{clone.as_uri()}#subdirectory=sdks/python"], check=True)
+    code, output = PROGRAMS[0]
+    printed = subprocess.check_output(
+        [sys.executable, "-c", code + "print(quorate.__file__)"], cwd=installed, text=True
+    )
+    assert printed == f"{output}{installed / 'quorate/__init__.py'}\n"

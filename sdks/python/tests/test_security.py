@@ -1,5 +1,6 @@
 """A closed cluster with TLS."""
 
+import io
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -19,9 +20,9 @@ def closed() -> Iterator[DevCluster]:
         yield cluster
 
 
-def create_key(cluster: DevCluster, name: str, role: str) -> str:
+def create_key(cluster: DevCluster, name: str, role: str, pattern: str = "books") -> str:
     with cluster.client() as admin:
-        grant = v1.Grant(caller=f"key:{name}", role=role, pattern="books")
+        grant = v1.Grant(caller=f"key:{name}", role=role, pattern=pattern)
         secret = admin.call(v1.CreateKeyRequest(name=name), v1.CreateKeyResponse).secret
         admin.call(v1.GrantRoleRequest(grant=grant), v1.GrantRoleResponse)
     return secret
@@ -48,7 +49,21 @@ def test_a_role_is_enough_for_its_work_and_allows_no_more(closed: DevCluster) ->
     with closed.client() as admin:
         admin.subscriptions.create("books", "books", start="earliest")
     with Client(closed.servers, key=create_key(closed, "worker", "subscriber"), tls=closed.tls) as worker:
-        assert next(worker.subscriber("books")).text == "Emma"
+        delivery = next(worker.subscriber("books"))
+        assert (delivery.text, delivery.publisher_id) == ("Emma", "key:writer")
+
+
+def test_a_worker_needs_no_permission_on_the_topic_for_the_blob_of_its_delivery(closed: DevCluster) -> None:
+    with closed.client() as admin:
+        admin.subscriptions.create("scans", "secrets")
+        admin.blobs.publish("secrets", b"pages")
+    key, content = create_key(closed, "scanner", "subscriber", "scans"), io.BytesIO()
+    with Client(closed.servers, key=key, tls=closed.tls) as worker:
+        delivery = next(worker.subscriber("scans"))
+        worker.blobs.read(delivery, content)
+        assert (content.getvalue(), delivery.publisher_id) == (b"pages", "key:admin")
+        with fails("PERMISSION_DENIED"):
+            worker.blobs.read(delivery.message_id, content)
 
 
 def test_a_missing_or_wrong_key_is_refused(closed: DevCluster) -> None:

@@ -8,14 +8,19 @@ from . import v1
 from ._admin import (
     AsyncSubscriptions,
     AsyncTopics,
+    CircuitBreaker,
     DeadLetter,
     Exponential,
+    Push,
+    Redriven,
     Retention,
     Retry,
     SubscriptionSettings,
     TopicSettings,
 )
+from ._blobs import AsyncBlobs
 from ._blocking import (
+    Blobs,
     Bus,
     Client,
     Delivery,
@@ -31,17 +36,22 @@ from ._blocking import (
 from ._bus import AsyncBus
 from ._client import AsyncClient
 from ._credentials import Tls
+from ._envelope import Envelope, Opener, Sealer
 from ._errors import QuorateError
-from ._message import Message, MessageOptions, Payload, Published, ReceivedMessage, Start
-from ._publisher import AsyncPublisher
+from ._keyring import Keyring, KeyService, SealingKey, Signer
+from ._message import Blob, Message, MessageOptions, Payload, ReceivedMessage, Start
+from ._publisher import AsyncPublisher, Published
 from ._reader import AsyncReader
 from ._requests import AsyncReplier, Gathered, Request
-from ._streams import AsyncStreams
+from ._saga import Saga, SagaCall, SagaFailure, SagaState, SagaStatus, Step
+from ._streams import Aggregate, AsyncStreams
 from ._subscribe_stream import Settled
 from ._subscriber import AsyncDelivery, AsyncSubscriber
 from ._transaction import AsyncTransaction, Committed
 
 __all__ = [
+    "Aggregate",
+    "AsyncBlobs",
     "AsyncBus",
     "AsyncClient",
     "AsyncDelivery",
@@ -53,27 +63,45 @@ __all__ = [
     "AsyncSubscriptions",
     "AsyncTopics",
     "AsyncTransaction",
+    "Blob",
+    "Blobs",
     "Bus",
+    "CircuitBreaker",
     "Client",
     "Committed",
     "DeadLetter",
     "Delivery",
+    "Envelope",
     "Exponential",
     "Gathered",
+    "KeyService",
+    "Keyring",
     "Message",
     "MessageOptions",
+    "Opener",
     "Payload",
     "Published",
     "Publisher",
+    "Push",
     "QuorateError",
     "Reader",
     "ReceivedMessage",
+    "Redriven",
     "Replier",
     "Request",
     "Retention",
     "Retry",
+    "Saga",
+    "SagaCall",
+    "SagaFailure",
+    "SagaState",
+    "SagaStatus",
+    "Sealer",
+    "SealingKey",
     "Settled",
+    "Signer",
     "Start",
+    "Step",
     "Streams",
     "Subscriber",
     "SubscriptionSettings",

@@ -1,8 +1,9 @@
 """Topics and subscriptions. Results are the messages of `quorate.v1`."""
 
+import asyncio
 import uuid
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Literal, TypedDict, TypeVar, Unpack
 
@@ -14,6 +15,8 @@ from ._errors import QuorateError, error_for
 from ._message import Seconds, Start, duration, position
 
 T = TypeVar("T")
+
+_FULL_BACKLOG_SECONDS = 1
 
 
 @dataclass(frozen=True)
@@ -41,6 +44,48 @@ class DeadLetter:
     max_attempts: int = 5
 
 
+@dataclass(frozen=True)
+class CircuitBreaker:
+    """Stops a partition's deliveries while most of them fail. `None` is the broker's default.
+
+    Attributes:
+        failure_percent: The share of the window that must have failed. Default 50.
+        window: How many of the latest messages are considered. Default 20.
+        min_failures: How many different messages must have failed. Default 5.
+        probe_interval: The time between single deliveries while the breaker is open. Default 30 s.
+    """
+
+    failure_percent: int | None = None
+    window: int | None = None
+    min_failures: int | None = None
+    probe_interval: Seconds | None = None
+
+
+@dataclass(frozen=True)
+class Push:
+    """Makes the broker post each message to a URL. A status of 2xx acknowledges it.
+
+    Attributes:
+        url: It must match the nodes' setting `push.allowed_urls`.
+        format: "wrapped" is the JSON of Google Pub/Sub, and "raw" the data itself.
+        max_concurrency: Concurrent requests per node. Default 16.
+        secret: Signs requests as in Standard Webhooks. In an update, `None` keeps the secret, and "" removes it.
+    """
+
+    url: str
+    format: Literal["wrapped", "raw", "raw_with_headers", "cloud_event"] = "wrapped"
+    max_concurrency: int | None = None
+    secret: str | None = field(default=None, repr=False)
+
+
+@dataclass(frozen=True)
+class Redriven:
+    """The dead letters whose messages are delivered again, and those whose messages are gone, such as by retention."""
+
+    redriven: int
+    unavailable: int
+
+
 Retry = Exponential | Seconds | Sequence[Seconds]
 """The pauses between attempts: exponential, one fixed pause, or a list whose last pause repeats."""
 
@@ -51,8 +96,9 @@ class TopicSettings(TypedDict, total=False):
     Attributes:
         partitions: 1 to 1,000. Default 1. Adding partitions changes which partition a key maps to.
         replication_factor: Default 3, or 1 in a cluster of fewer than three nodes.
-        retention: Default seven days, or forever for a keyed topic.
+        retention: Default: that of the cluster, usually seven days, or forever for a keyed topic.
         max_message_bytes: At most 16 MiB. Default 1 MiB.
+        deduplication_window: How long a repeated deduplication id is recognised, 1 s to 7 days. Default ten minutes.
         labels: At most 64.
     """
 
@@ -60,6 +106,7 @@ class TopicSettings(TypedDict, total=False):
     replication_factor: int
     retention: Retention
     max_message_bytes: int
+    deduplication_window: Seconds | None
     labels: Mapping[str, str]
 
 
@@ -73,6 +120,8 @@ class SubscriptionSettings(TypedDict, total=False):
         filter: A CEL expression that selects messages, such as `attributes.region == "eu"`.
         labels: At most 64.
         route: Makes the broker publish the subscription's messages to other topics.
+        circuit_breaker: By default there is none.
+        push: By default, subscribers take the messages.
     """
 
     ack_deadline: Seconds | None
@@ -81,6 +130,8 @@ class SubscriptionSettings(TypedDict, total=False):
     filter: str
     labels: Mapping[str, str]
     route: v1.Route | None
+    circuit_breaker: CircuitBreaker | None
+    push: Push | None
 
 
 class AsyncTopics:
@@ -149,6 +200,7 @@ class AsyncSubscriptions:
         *,
         start: Start = "latest",
         ordered: bool = False,
+        paused: bool = False,
         if_missing: bool = False,
         **settings: Unpack[SubscriptionSettings],
     ) -> v1.Subscription:
@@ -158,7 +210,7 @@ class AsyncSubscriptions:
         subscription of this topic stays as it is.
         """
         wire = _subscription(name, settings)
-        wire.topic, wire.ordered = topic, ordered
+        wire.topic, wire.ordered, wire.paused = topic, ordered, paused
 
         async def create() -> v1.Subscription:
             request = v1.CreateSubscriptionRequest(subscription=wire, start=position(start), request_id=request_id())
@@ -172,7 +224,7 @@ class AsyncSubscriptions:
         return found
 
     async def get(self, name: str, *, status: bool = True) -> v1.Subscription:
-        """Returns a subscription. With `status`, `partition_status` has its backlog and counters."""
+        """Returns a subscription. With `status`, `partition_status` has its backlog, counters and consumers."""
         request = v1.GetSubscriptionRequest(name=name, without_status=not status)
         return (await self._cluster.call(request, v1.GetSubscriptionResponse)).subscription
 
@@ -193,6 +245,33 @@ class AsyncSubscriptions:
         wire = _subscription(name, settings)
         request = v1.UpdateSubscriptionRequest(subscription=wire, update_mask=mask, request_id=request_id())
         return (await self._cluster.call(request, v1.UpdateSubscriptionResponse)).subscription
+
+    async def pause(self, name: str) -> v1.Subscription:
+        """Stops deliveries until `resume`. Subscribers stay connected, and can settle their messages in flight."""
+        request = v1.PauseSubscriptionRequest(name=name, request_id=request_id())
+        return (await self._cluster.call(request, v1.PauseSubscriptionResponse)).subscription
+
+    async def resume(self, name: str) -> v1.Subscription:
+        """Ends a pause, and closes the circuit breakers."""
+        request = v1.ResumeSubscriptionRequest(name=name, request_id=request_id())
+        return (await self._cluster.call(request, v1.ResumeSubscriptionResponse)).subscription
+
+    async def redrive(self, name: str, *, filter: str = "", message_id: str = "") -> Redriven:
+        """Delivers a subscription's dead-lettered messages again, to that subscription only, with attempt 1.
+
+        A CEL `filter`, or an id in the dead-letter topic, selects dead letters. The call waits while the subscription
+        has too many messages awaiting delivery, so subscribers should be running. Repeating it is safe.
+        """
+        request = v1.RedriveDeadLettersRequest(name=name, filter=filter, message_id=message_id)
+        total = Redriven(0, 0)
+        while True:
+            page = await self._cluster.call(request, v1.RedriveDeadLettersResponse)
+            total = Redriven(total.redriven + page.redriven, total.unavailable + page.unavailable)
+            request.page_token = page.next_page_token
+            if page.backlog_full:
+                await asyncio.sleep(_FULL_BACKLOG_SECONDS)
+            elif not page.next_page_token:
+                return total
 
     async def seek(self, name: str, start: Start) -> None:
         """Moves a subscription: messages before `start` become settled, and all later ones are delivered again."""
@@ -243,6 +322,7 @@ def _topic(name: str, settings: TopicSettings) -> v1.Topic:
         if limits
         else None,
         max_message_bytes=settings.get("max_message_bytes", 0),
+        deduplication_window=duration(settings.get("deduplication_window")),
         labels=settings.get("labels"),
     )
 
@@ -261,6 +341,18 @@ def _subscription(name: str, settings: SubscriptionSettings) -> v1.Subscription:
     if dead_letter := settings.get("dead_letter"):
         wire.dead_letter_policy.topic = dead_letter.topic
         wire.dead_letter_policy.max_delivery_attempts = dead_letter.max_attempts
+    if breaker := settings.get("circuit_breaker"):
+        limits = v1.CircuitBreaker(
+            failure_percent=breaker.failure_percent,
+            window=breaker.window,
+            min_failures=breaker.min_failures,
+            probe_interval=duration(breaker.probe_interval),
+        )
+        wire.circuit_breaker.CopyFrom(limits)
+    if push := settings.get("push"):
+        config = v1.PushConfig(url=push.url, max_concurrency=push.max_concurrency, secret=push.secret)
+        config.format = v1.PushFormat.Value(f"PUSH_FORMAT_{push.format.upper()}")
+        wire.push.CopyFrom(config)
     return wire
 
 

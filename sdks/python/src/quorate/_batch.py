@@ -3,6 +3,7 @@
 `batch`, `opaque` and `partitioner` in crates/model define them.
 """
 
+import functools
 import struct
 from collections.abc import Sequence
 
@@ -15,7 +16,6 @@ _HEADER = struct.Struct("<IBBHIIQQQIQI")
 _FORMAT_VERSION = 1
 _UNCOMPRESSED = 0
 _ALPHABET = "0123456789abcdefghjkmnpqrstvwxyz"
-_ONE_BYTE = [bytes([number]) for number in range(128)]
 
 
 def partition_for_key(key: str, partitions: int) -> int:
@@ -39,9 +39,10 @@ def encode_batch(
     parts = []
     for index, message in enumerate(messages):
         parts += [_varint(index), b"\0", _text(message.ordering_key), _varint(len(message.attributes))]
-        # Sorting by code point gives the required order of the UTF-8 bytes.
-        for name, value in sorted(message.attributes.items()):
-            parts += [_text(name), _text(value)]
+        if message.attributes:
+            # Sorting by code point gives the required order of the UTF-8 bytes.
+            for name, value in sorted(message.attributes.items()):
+                parts += [_text(name), _text(value)]
         if options:
             parts += [_varint(message.priority), _varint(message.deliver_at_ms), _varint(message.expire_at_ms)]
         parts += [_varint(len(message.data)), message.data]
@@ -50,7 +51,7 @@ def encode_batch(
     header = _HEADER.pack(
         length, _FORMAT_VERSION, _UNCOMPRESSED, flags, 0, len(messages), time_ms, time_ms, *stamp, len(payload)
     )
-    crc = _crc(struct.pack("<QI", topic_id, partition) + header[:8] + header[12:] + payload)
+    crc = google_crc32c.extend(_crc(struct.pack("<QI", topic_id, partition) + header[:8] + header[12:]), payload)
     return header[:8] + struct.pack("<I", crc) + header[12:] + payload
 
 
@@ -63,5 +64,6 @@ def _text(text: str) -> bytes:
     return _varint(len(data)) + data
 
 
+@functools.lru_cache(16_384)
 def _varint(number: int) -> bytes:
-    return _ONE_BYTE[number] if number < 128 else bytes([number & 127 | 128]) + _varint(number >> 7)
+    return bytes([number]) if number < 128 else bytes([number & 127 | 128]) + _varint(number >> 7)

@@ -15,14 +15,17 @@ from types import TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack
 
 from ._admin import AsyncSubscriptions, AsyncTopics
+from ._blobs import AsyncBlobs
 from ._bus import AsyncBus
 from ._client import AsyncClient
 from ._credentials import FilePath, Tls
-from ._message import MessageOptions, Published, ReceivedMessage
-from ._publisher import AsyncPublisher
+from ._envelope import Opener
+from ._keyring import KeyService
+from ._message import MessageOptions, ReceivedMessage
+from ._publisher import AsyncPublisher, Published
 from ._reader import AsyncReader
 from ._requests import AsyncReplier, Request
-from ._streams import AsyncStreams
+from ._streams import A, AsyncStreams
 from ._subscriber import AsyncDelivery, AsyncSubscriber
 from ._transaction import AsyncTransaction
 
@@ -163,8 +166,17 @@ class Subscriptions(_Wrapper[AsyncSubscriptions]):
     get = _blocking(AsyncSubscriptions.get)
     list = _blocking(AsyncSubscriptions.list)
     update = _blocking(AsyncSubscriptions.update)
+    pause = _blocking(AsyncSubscriptions.pause)
+    resume = _blocking(AsyncSubscriptions.resume)
+    redrive = _blocking(AsyncSubscriptions.redrive)
     seek = _blocking(AsyncSubscriptions.seek)
     delete = _blocking(AsyncSubscriptions.delete)
+
+
+class Blobs(_Wrapper[AsyncBlobs]):
+    __doc__ = AsyncBlobs.__doc__
+    publish = _blocking(AsyncBlobs.publish)
+    read = _blocking(AsyncBlobs.read)
 
 
 class Publisher(_Context[AsyncPublisher]):
@@ -195,11 +207,12 @@ class Delivery(ReceivedMessage):
     __doc__ = AsyncDelivery.__doc__
 
     def __init__(self, inner: AsyncDelivery) -> None:
-        super().__init__(inner._wire)
+        vars(self).update(vars(inner))
         self.attempt, self.last_error, self._inner = inner.attempt, inner.last_error, inner
 
     ack = _blocking(AsyncDelivery.ack)
     nack = _blocking(AsyncDelivery.nack)
+    dead_letter = _blocking(AsyncDelivery.dead_letter)
     release = _blocking(AsyncDelivery.release)
 
 
@@ -213,7 +226,8 @@ class Subscriber(_Context[AsyncSubscriber]):
         """Calls `handler` for each message, in up to `concurrency` threads, until `stop`, Ctrl-C or SIGTERM.
 
         A return acknowledges the message, and an exception nacks it, unless the handler has settled it. In an ordered
-        subscription, each key has one handler at a time. The subscriber is closed at the end.
+        subscription, each key has one handler at a time. A message that the keyring can't open is nacked without a
+        call. The subscriber is closed at the end.
         """
         _run_until_signal(self._inner.run(lambda delivery: handler(Delivery(delivery)), concurrency), self.stop)
 
@@ -272,6 +286,12 @@ class Streams(_Wrapper[AsyncStreams]):
     append = _blocking(AsyncStreams.append)
     read = _blocking(AsyncStreams.read)
     last = _blocking(AsyncStreams.last)
+    snapshot = _blocking(AsyncStreams.snapshot)
+    delete = _blocking(AsyncStreams.delete)
+
+    def load(self, key: str, kind: type[A]) -> tuple[A, str]:
+        """Returns an `Aggregate` and the stream's version; see `AsyncStreams.load`. `apply` must not block."""
+        return _wait(self._inner.load(key, kind))
 
 
 class Bus(_Context[AsyncBus]):
@@ -279,6 +299,15 @@ class Bus(_Context[AsyncBus]):
     register_request_handler = _forward(AsyncBus.register_request_handler)
     register_event_handler = _forward(AsyncBus.register_event_handler)
     register_task_handler = _forward(AsyncBus.register_task_handler)
+    register_action_handler = _forward(AsyncBus.register_action_handler)
+    register_compensate_handler = _forward(AsyncBus.register_compensate_handler)
+    create_saga = _forward(AsyncBus.create_saga)
+    start_saga = _blocking(AsyncBus.start_saga)
+    execute_saga = _blocking(AsyncBus.execute_saga)
+    get_saga = _blocking(AsyncBus.get_saga)
+    list_sagas = _blocking(AsyncBus.list_sagas)
+    retry_saga = _blocking(AsyncBus.retry_saga)
+    skip_saga_step = _blocking(AsyncBus.skip_saga_step)
     send_request = _blocking(AsyncBus.send_request)
     publish_event = _blocking(AsyncBus.publish_event)
     submit_task = _blocking(AsyncBus.submit_task)
@@ -309,6 +338,7 @@ class Client(_Context[AsyncClient]):
         super().__init__(AsyncClient(servers, key=key, key_file=key_file, tls=tls, timeout=timeout))
         self.topics = Topics(self._inner.topics)
         self.subscriptions = Subscriptions(self._inner.subscriptions)
+        self.blobs = Blobs(self._inner.blobs)
 
     publish = _blocking(AsyncClient.publish)
     publisher = _factory(AsyncClient.publisher, Publisher)
@@ -324,6 +354,6 @@ class Client(_Context[AsyncClient]):
     call = _blocking(AsyncClient.call)
     close = _blocking(AsyncClient.close)
 
-    def projection(self, name: str, topic: str) -> Subscriber:
+    def projection(self, name: str, topic: str, *, keyring: KeyService | Opener | None = None) -> Subscriber:
         """Returns a subscriber that feeds a read model with a topic's events; see `AsyncClient.projection`."""
-        return Subscriber(_wait(self._inner.projection(name, topic)))
+        return Subscriber(_wait(self._inner.projection(name, topic, keyring=keyring)))

@@ -1,6 +1,7 @@
 """The asyncio client."""
 
 import asyncio
+import copy
 import os
 import re
 import weakref
@@ -10,14 +11,17 @@ from typing import Self, TypeVar, Unpack
 from google.protobuf.message import Message as ProtobufMessage
 
 from . import v1
-from ._admin import AsyncSubscriptions, AsyncTopics, Exponential, Retry
+from ._admin import AsyncSubscriptions, AsyncTopics, Exponential, Retry, request_id
+from ._blobs import AsyncBlobs
 from ._bus import AsyncBus
 from ._cluster import Cluster, M
 from ._credentials import Authorization, FilePath, Tls, read_text
+from ._envelope import Opener, Sealer, as_opener, as_sealer
 from ._errors import check_range
-from ._message import MessageOptions, Payload, Published, Start, duration
+from ._keyring import KeyService
+from ._message import MessageOptions, Payload, Start, duration
 from ._payload import to_bytes
-from ._publisher import AsyncPublisher
+from ._publisher import AsyncPublisher, Published
 from ._reader import AsyncReader
 from ._requests import AsyncReplier, Gathered
 from ._streams import AsyncStreams
@@ -28,6 +32,7 @@ from ._transaction import AsyncTransaction
 Child = TypeVar("Child", AsyncBus, AsyncPublisher, AsyncReader, AsyncReplier, AsyncSubscriber)
 
 _DEFAULT_RETRY = Exponential(0.1, 60)
+_READING_RPCS = ("Get", "List", "Test", "Plan", "Snapshot", "ReadStream", "WhoAmI", "Trace", "Decode", "Diagnose")
 
 
 class AsyncClient:
@@ -77,6 +82,7 @@ class AsyncClient:
         self._publishers: dict[str, AsyncPublisher] = {}
         self.topics = AsyncTopics(self._cluster)
         self.subscriptions = AsyncSubscriptions(self._cluster)
+        self.blobs = AsyncBlobs(self._cluster)
 
     async def publish(self, topic: str, data: object, **options: Unpack[MessageOptions]) -> Published:
         """Publishes data or a `Message`, and waits until it is stored. Concurrent calls share batches."""
@@ -92,6 +98,7 @@ class AsyncClient:
         batch_bytes: int = 1_000_000,
         buffer_bytes: int = 64 << 20,
         timeout: float = 60,
+        keyring: KeyService | Sealer | None = None,
     ) -> AsyncPublisher:
         """Returns a publisher, which can queue messages without waiting for each.
 
@@ -100,8 +107,10 @@ class AsyncClient:
             batch_bytes: The most bytes in a batch, up to 8 MiB. A larger message is sent alone.
             buffer_bytes: The most bytes of messages without an outcome. Beyond it, `send` waits.
             timeout: The time for all attempts to publish a message.
+            keyring: Seals each message. The topic's size limit applies to the envelope.
         """
-        return self._adopt(AsyncPublisher(self._cluster, topic, batch_messages, batch_bytes, buffer_bytes, timeout))
+        settings = (batch_messages, batch_bytes, buffer_bytes, timeout, as_sealer(keyring))
+        return self._adopt(AsyncPublisher(self._cluster, topic, *settings))
 
     def subscriber(
         self,
@@ -112,6 +121,7 @@ class AsyncClient:
         extend_for: float = 3_600,
         reconnect_timeout: float = 60,
         shutdown_timeout: float = 30,
+        keyring: KeyService | Opener | None = None,
     ) -> AsyncSubscriber:
         """Returns a subscriber. All subscribers of a subscription share its messages.
 
@@ -119,11 +129,12 @@ class AsyncClient:
             outstanding_messages: The most prefetched and unsettled messages, but at least one per leader.
             outstanding_bytes: The most bytes of their data. The last message may exceed it.
             extend_for: How long a message's lease is extended. After that, it is redelivered.
-            reconnect_timeout: How long the subscriber tries to reconnect before it fails.
+            reconnect_timeout: How long the subscriber waits for a node, or for a partition's leader, before it fails.
             shutdown_timeout: How long closing waits for running handlers.
+            keyring: Opens each message; see `ReceivedMessage.envelope_error`.
         """
         limits = (outstanding_messages, outstanding_bytes, extend_for, reconnect_timeout, shutdown_timeout)
-        return self._adopt(AsyncSubscriber(self._cluster, subscription, *limits))
+        return self._adopt(AsyncSubscriber(self._cluster, subscription, *limits, as_opener(keyring)))
 
     def reader(
         self,
@@ -135,6 +146,7 @@ class AsyncClient:
         filter: str = "",
         stop_at_end: bool = False,
         reconnect_timeout: float = 60,
+        keyring: KeyService | Opener | None = None,
     ) -> AsyncReader:
         """Returns a reader of a topic's log. It needs no subscription, and acknowledges nothing.
 
@@ -145,8 +157,9 @@ class AsyncClient:
             filter: A CEL expression that selects messages.
             stop_at_end: Ends after the messages that were stored at the start, instead of waiting for new ones.
             reconnect_timeout: How long the reader tries to reconnect before it fails.
+            keyring: Opens each message; see `ReceivedMessage.envelope_error`.
         """
-        settings = (start, positions or {}, partitions, filter, stop_at_end, reconnect_timeout)
+        settings = (start, positions or {}, partitions, filter, stop_at_end, reconnect_timeout, as_opener(keyring))
         return self._adopt(AsyncReader(self._cluster, topic, *settings))
 
     async def request(
@@ -198,11 +211,12 @@ class AsyncClient:
         request = v1.DecideTransactionRequest(handle=handle, decision=decision)
         await self._cluster.call(request, v1.DecideTransactionResponse)
 
-    def streams(self, topic: str) -> AsyncStreams:
-        """Returns the event streams of a keyed topic."""
-        return AsyncStreams(self._cluster, topic)
+    def streams(self, topic: str, *, keyring: KeyService | tuple[Sealer, Opener] | None = None) -> AsyncStreams:
+        """Returns the event streams of a keyed topic. With a `keyring`, an event that can't be opened fails a read."""
+        sealer, opener = keyring if isinstance(keyring, tuple) else (keyring, keyring)
+        return AsyncStreams(self._cluster, topic, as_sealer(sealer), as_opener(opener))
 
-    async def projection(self, name: str, topic: str) -> AsyncSubscriber:
+    async def projection(self, name: str, topic: str, *, keyring: KeyService | Opener | None = None) -> AsyncSubscriber:
         """Returns a subscriber that feeds a read model with a topic's events, in the order of each stream.
 
         It creates an ordered subscription from the first event on, unless that exists. An event whose handler fails is
@@ -213,7 +227,7 @@ class AsyncClient:
         )
         if not found.ordered:
             raise ValueError(f"subscription {name!r} exists, and isn't ordered")
-        return self.subscriber(name)
+        return self.subscriber(name, keyring=keyring)
 
     def bus(
         self,
@@ -242,8 +256,13 @@ class AsyncClient:
     async def call(self, request: ProtobufMessage, response_type: type[M], *, idempotent: bool = False) -> M:
         """Calls any unary RPC of `quorate.v1`, such as `call(v1.GetStatusRequest(), v1.GetStatusResponse)`.
 
-        An attempt that may have been executed is repeated only if you declare the request `idempotent`.
+        An attempt that may have been executed is repeated only if the RPC only reads, if the request has a
+        `request_id`, or if you declare it `idempotent`. An empty `request_id` is set.
         """
+        if getattr(request, "request_id", None) == "":
+            request = copy.copy(request)
+            setattr(request, "request_id", request_id())  # noqa: B010 - only some requests have it
+        idempotent = idempotent or hasattr(request, "request_id") or request.DESCRIPTOR.name.startswith(_READING_RPCS)
         return await self._cluster.call(request, response_type, idempotent=idempotent)
 
     async def close(self) -> None:

@@ -1,15 +1,17 @@
 """Messages as they are published and as they are received."""
 
+import copy
 import time
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, Literal, TypedDict, TypeVar, Unpack, overload
 
 from google.protobuf.duration_pb2 import Duration
 
 from . import v1
-from ._errors import error_for
+from ._envelope import Envelope, Opener, Sealer, with_keys
+from ._errors import QuorateError, error_for
 from ._payload import from_json, to_bytes
 from ._tracing import with_trace
 
@@ -51,11 +53,18 @@ class Message:
     JSON may contain dataclasses, Pydantic models, enums, dates, UUIDs and decimals. See `MessageOptions` for the rest.
     """
 
+    ordering_key = ""
+    priority = deliver_at_ms = expire_at_ms = 0
+    deduplication_id: str | None = None
+    partition: int | None = None
+
     def __init__(self, data: object, **options: Unpack[MessageOptions]) -> None:
+        self.data = data if type(data) is bytes else to_bytes(data)
+        self.attributes = with_trace(dict(options.get("attributes", ())))
+        if not options:
+            return
         if unknown := options.keys() - MessageOptions.__optional_keys__:
             raise TypeError(f"unknown message option {min(unknown)!r}")
-        self.data = to_bytes(data)
-        self.attributes = with_trace(dict(options.get("attributes", {})))
         self.ordering_key = options.get("ordering_key", "")
         self.priority = options.get("priority", 0)
         self.deliver_at_ms = _time_ms("delay", options.get("delay"))
@@ -88,6 +97,14 @@ def as_message(data: object, options: MessageOptions) -> Message:
     return data
 
 
+async def sealed(message: Message, topic: str, sealer: Sealer | None) -> Message:
+    """Returns a copy whose data is an envelope, or the message itself if there is no sealer."""
+    if sealer:
+        message = copy.copy(message)
+        message.data = await with_keys(sealer.keyring, sealer.seal, topic, message.data)
+    return message
+
+
 def to_wire(message: Message) -> v1.Message:
     wire = v1.Message(
         data=message.data,
@@ -103,22 +120,25 @@ def to_wire(message: Message) -> v1.Message:
     return wire
 
 
-@dataclass(frozen=True, slots=True)
-class Published:
-    """Where a message is stored. `duplicate`: an earlier attempt, or a message with its deduplication id, is there."""
+@dataclass(frozen=True)
+class Blob:
+    """A large payload in the cluster's blob store: its SHA-256 in hexadecimal, and its size in bytes."""
 
-    message_id: str
-    partition: int
-    offset: int
-    duplicate: bool
+    sha256: str
+    size: int
 
 
 class Payload:
     """Received data with its attributes."""
 
     def __init__(self, data: bytes, attributes: Mapping[str, str]) -> None:
-        self.data = data
-        self.attributes = dict(attributes)
+        self._data = data
+        self.attributes = dict(attributes) if attributes else {}
+
+    @property
+    def data(self) -> bytes:
+        """The data."""
+        return self._data
 
     @property
     def text(self) -> str:
@@ -137,11 +157,21 @@ class Payload:
         return from_json(self.data, target)
 
     def __repr__(self) -> str:
-        return f"{type(self).__name__}({self.data[:80]!r}, {self.attributes})"
+        return f"{type(self).__name__}({self._data[:80]!r}, {self.attributes})"
 
 
 class ReceivedMessage(Payload):
-    """A stored message, with `message_id`, `topic`, `partition`, `offset`, `ordering_key` and `priority`."""
+    """A stored message, with `message_id`, `topic`, `partition`, `offset`, `ordering_key` and `priority`.
+
+    Attributes:
+        subscription: The subscription that delivered it, or "".
+        envelope: What it was sealed with, if a keyring has opened it.
+        envelope_error: Why the keyring couldn't open it. `data`, `text` and `json` then raise this error.
+    """
+
+    subscription = ""
+    envelope: Envelope | None = None
+    envelope_error: QuorateError | None = None
 
     def __init__(self, wire: v1.ReceivedMessage) -> None:
         message = wire.message
@@ -158,6 +188,34 @@ class ReceivedMessage(Payload):
     def publish_time(self) -> datetime:
         """When the message was published, by the publisher's clock."""
         return self._wire.publish_time.ToDatetime(UTC)
+
+    @property
+    def publisher_id(self) -> str:
+        """The authenticated caller that published it, such as `key:billing`. Empty in an open cluster."""
+        return self._wire.publisher_id
+
+    @property
+    def data(self) -> bytes:
+        """The data. With a keyring, that is the content of the envelope."""
+        if self.envelope_error:
+            raise replace(self.envelope_error)
+        return self._data
+
+    @property
+    def blob(self) -> Blob | None:
+        """The blob that `client.blobs.read` can fetch, if the message has one."""
+        size = self.attributes.get("quorate.blob.size", "")
+        if "quorate.blob.id" not in self.attributes or not size.isdecimal():
+            return None
+        return Blob(self.attributes.get("quorate.blob.sha256", ""), int(size))
+
+    async def _open(self, opener: Opener) -> None:
+        try:
+            self._data, self.envelope = await with_keys(opener.keyring, opener._open, self.topic, self._data)
+        except QuorateError as error:
+            where = {"message_id": self.message_id, "partition": str(self.partition), "offset": str(self.offset)}
+            text = f"{error.message}; the message is {self.message_id}"
+            self._data, self.envelope_error = b"", replace(error, message=text, metadata={**error.metadata, **where})
 
 
 def seconds(value: Seconds) -> float:

@@ -15,14 +15,32 @@ from typing import Self, Unpack
 from . import v1
 from ._batch import encode_batch, message_id, partition_for_key
 from ._cluster import Backoff, Cluster, Tasks
+from ._envelope import Sealer
 from ._errors import QuorateError, check_range, error_for, from_result
-from ._message import Message, MessageOptions, Published, as_message, to_wire
+from ._message import Message, MessageOptions, as_message, sealed, to_wire
 
 # Up to these limits the broker stores a `Publish` as one batch, so its messages succeed or fail together.
 _DEDUPLICATED_MESSAGES_MAX = 1_000
 _DEDUPLICATED_BYTES_MAX = 256 << 10
 # A batch fails at the deadline of its oldest message, so it takes none whose deadline is much later.
 _DEADLINE_SPREAD_SECONDS = 1
+# A call needs several turns of the event loop to get under way, so a caller that sends in a loop yields this often.
+_MESSAGES_PER_TURN = 32
+
+
+@dataclass(frozen=True, slots=True)
+class Published:
+    """Where a message is stored. `duplicate`: an earlier attempt, or a message with its deduplication id, is there."""
+
+    topic_id: int
+    partition: int
+    offset: int
+    duplicate: bool
+
+    @property
+    def message_id(self) -> str:
+        """The id that readers and subscribers see."""
+        return message_id(self.topic_id, self.partition, self.offset)
 
 
 @dataclass(slots=True)
@@ -52,7 +70,14 @@ class AsyncPublisher:
     """
 
     def __init__(
-        self, cluster: Cluster, topic: str, batch_messages: int, batch_bytes: int, buffer_bytes: int, timeout: float
+        self,
+        cluster: Cluster,
+        topic: str,
+        batch_messages: int,
+        batch_bytes: int,
+        buffer_bytes: int,
+        timeout: float,
+        sealer: Sealer | None,
     ) -> None:
         check_range("batch_messages", batch_messages, 1, 10_000)
         check_range("batch_bytes", batch_bytes, 1, 8 << 20)
@@ -60,11 +85,13 @@ class AsyncPublisher:
         check_range("timeout", timeout, 0.001, 86_400)
         self._cluster, self._topic, self._timeout = cluster, topic, timeout
         self._batch_messages, self._batch_bytes, self._buffer_bytes = batch_messages, batch_bytes, buffer_bytes
+        self._sealer = sealer
         self._producer = 1 + secrets.randbelow((1 << 64) - 1)
         self._queues: defaultdict[tuple[int, int], _PartitionQueue] = defaultdict(_PartitionQueue)
         self._round_robin = secrets.randbelow(1_000)
         self._buffered = 0
         self._admission = asyncio.Lock()
+        self._admitting = 0
         self._progress = asyncio.Event()
         self._unreported: QuorateError | None = None
         self._failed_lookup: QuorateError | None = None
@@ -107,42 +134,52 @@ class AsyncPublisher:
     async def _accept(self, message: Message, *, reported_by_flush: bool) -> asyncio.Future[Published]:
         if self._closed:
             raise error_for("CLIENT_CLOSED", "the publisher is closed")
-        # An upper estimate: a character has up to four bytes.
-        text = len(message.ordering_key) + sum(len(name) + len(value) + 1 for name, value in message.attributes.items())
-        size = len(message.data) + 4 * text + 32
-        earlier_failure = self._failed_lookup
-        # The lock is fair, so concurrent calls keep their order while one of them waits.
-        async with self._admission:
-            if self._failed_lookup and self._failed_lookup is not earlier_failure:
-                # This call waited behind the lookup. Repeating it for each would add up their timeouts.
-                raise replace(self._failed_lookup)
-            try:
-                topic = await self._cluster.topic(self._topic)
-            except QuorateError as failure:
-                failure.maybe_executed = False
-                self._failed_lookup = failure
-                raise
-            if _check_fit(topic, message):
-                # The topic may have been changed a moment ago.
-                await self._cluster.refresh()
-                topic = self._cluster.current(topic)
-                if error := _check_fit(topic, message):
-                    raise error
-            while self._buffered and self._buffered + size > self._buffer_bytes:
-                await self._await_progress()
-            partition = self._partition(topic, message)
-            queue = self._queues[topic.topic_id, partition]
-            receipt: asyncio.Future[Published] = asyncio.get_running_loop().create_future()
-            queue.queued.append(_Queued(message, size, time.monotonic() + self._timeout, receipt, reported_by_flush))
-            queue.accepted += 1
-            self._buffered += size
-            if not queue.sending:
-                queue.sending = True
-                self._tasks.spawn(self._drain(topic, partition, queue))
-        if queue.accepted % self._batch_messages == 0:
-            # A caller that sends in a loop would otherwise keep the batches from starting.
+        topic, size = self._cluster.topics.get(self._topic), _size(message)
+        is_full = self._buffered + size > self._buffer_bytes
+        if self._admitting or self._sealer or is_full or topic is None or _check_fit(topic, message):
+            topic, message = await self._admit(message)
+            size = _size(message)
+        partition = self._partition(topic, message)
+        queue = self._queues[topic.topic_id, partition]
+        receipt: asyncio.Future[Published] = asyncio.get_running_loop().create_future()
+        queue.queued.append(_Queued(message, size, time.monotonic() + self._timeout, receipt, reported_by_flush))
+        queue.accepted += 1
+        self._buffered += size
+        if not queue.sending:
+            queue.sending = True
+            self._tasks.spawn(self._drain(topic, partition, queue))
+        if queue.accepted % _MESSAGES_PER_TURN == 0:
             await asyncio.sleep(0)
         return receipt
+
+    async def _admit(self, message: Message) -> tuple[v1.TopicPlacement, Message]:
+        """Waits for earlier calls, the topic's placement, the message's envelope, and space in the buffer."""
+        earlier_failure = self._failed_lookup
+        self._admitting += 1
+        try:
+            # The lock is fair, so concurrent calls keep their order while one of them waits.
+            async with self._admission:
+                if self._failed_lookup and self._failed_lookup is not earlier_failure:
+                    # This call waited behind the lookup. Repeating it for each would add up their timeouts.
+                    raise replace(self._failed_lookup)
+                try:
+                    topic = await self._cluster.topic(self._topic)
+                except QuorateError as failure:
+                    failure.maybe_executed = False
+                    self._failed_lookup = failure
+                    raise
+                message = await sealed(message, self._topic, self._sealer)
+                if _check_fit(topic, message):
+                    # The topic may have been changed a moment ago.
+                    await self._cluster.refresh()
+                    topic = self._cluster.current(topic)
+                    if error := _check_fit(topic, message):
+                        raise error
+                while self._buffered and self._buffered + _size(message) > self._buffer_bytes:
+                    await self._await_progress()
+                return topic, message
+        finally:
+            self._admitting -= 1
 
     def _partition(self, topic: v1.TopicPlacement, message: Message) -> int:
         if message.partition is not None:
@@ -150,10 +187,10 @@ class AsyncPublisher:
         if key := message.ordering_key or message.deduplication_id:
             return partition_for_key(key, len(topic.partitions))
         # Stay with a partition while its next batch is filling: small batches cost more.
-        queued = len(self._queues[topic.topic_id, self._round_robin % len(topic.partitions)].queued)
-        if queued % self._batch_messages == 0:
+        count = len(topic.partitions)
+        if len(self._queues[topic.topic_id, self._round_robin % count].queued) % self._batch_messages == 0:
             self._round_robin += 1
-        return self._round_robin % len(topic.partitions)
+        return self._round_robin % count
 
     async def _drain(self, topic: v1.TopicPlacement, partition: int, queue: _PartitionQueue) -> None:
         while queue.queued:
@@ -234,9 +271,8 @@ class AsyncPublisher:
         leader = self._cluster.leader(topic.name, partition)
         reply = await self._cluster.call(request, v1.PublishStreamResponse, prefer=leader, timeout=timeout, check=check)
         queue.sequence += len(messages)
-        first, duplicate = reply.appended.base_offset, reply.appended.duplicate
-        offsets = range(first, first + len(messages))
-        return [Published(message_id(topic.topic_id, partition, at), partition, at, duplicate) for at in offsets]
+        topic_id, first, duplicate = topic.topic_id, reply.appended.base_offset, reply.appended.duplicate
+        return [Published(topic_id, partition, offset, duplicate) for offset in range(first, first + len(messages))]
 
     async def _publish_deduplicated(
         self, topic: v1.TopicPlacement, partition: int, messages: list[Message], timeout: float
@@ -253,7 +289,15 @@ class AsyncPublisher:
         leader = self._cluster.leader(topic.name, partition)
         reply = await self._cluster.call(request, v1.PublishResponse, prefer=leader, timeout=timeout, check=check)
         stored = [result.published for result in reply.results]
-        return [Published(it.message_id, it.partition, it.offset, it.duplicate) for it in stored]
+        return [Published(topic.topic_id, it.partition, it.offset, it.duplicate) for it in stored]
+
+
+def _size(message: Message) -> int:
+    """Returns an upper estimate: a character has up to four bytes."""
+    size = len(message.data) + 4 * len(message.ordering_key) + 32
+    for name, value in message.attributes.items():
+        size += 4 * (len(name) + len(value) + 1)
+    return size
 
 
 def _check_fit(topic: v1.TopicPlacement, message: Message) -> QuorateError | None:

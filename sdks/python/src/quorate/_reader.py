@@ -7,6 +7,7 @@ from typing import Any, Self
 
 from . import v1
 from ._cluster import Backoff, Cluster, Tasks, read
+from ._envelope import Opener
 from ._errors import QuorateError
 from ._message import ReceivedMessage, Start, position
 
@@ -27,7 +28,9 @@ class AsyncReader:
         filter: str,
         stop_at_end: bool,
         reconnect_timeout: float,
+        opener: Opener | None,
     ) -> None:
+        self._opener = opener
         self._cluster, self._name, self._start = cluster, topic, position(start)
         self._filter, self._stop_at_end, self._reconnect_timeout = filter, stop_at_end, reconnect_timeout
         self._chosen = None if partitions is None else list(partitions)
@@ -84,7 +87,13 @@ class AsyncReader:
         await self.start()
         while not self._closed:
             if self._buffer:
-                message = ReceivedMessage(self._buffer.popleft())
+                message = ReceivedMessage(self._buffer[0])
+                if self._opener:
+                    # The message stays in the buffer meanwhile, in case this call is cancelled or another one takes it.
+                    await message._open(self._opener)
+                    if not self._buffer or self._buffer[0] is not message._wire:
+                        continue
+                self._buffer.popleft()
                 self._positions[message.partition] = message.offset + 1
                 if not self._buffer:
                     self._changed.set()

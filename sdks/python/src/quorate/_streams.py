@@ -1,13 +1,35 @@
 """Event streams: the messages of one ordering key in a keyed topic."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import ClassVar, Protocol, TypeVar
 
 from . import v1
-from ._admin import request_id
+from ._admin import AsyncTopics, Retention, request_id
 from ._batch import partition_for_key
 from ._cluster import Cluster
+from ._envelope import Opener, Sealer
 from ._errors import QuorateError, error_for
-from ._message import ReceivedMessage, as_message, to_wire
+from ._message import Message, ReceivedMessage, as_message, sealed, to_wire
+
+# Snapshots may expire, because the events give the state too.
+_SNAPSHOT_SECONDS = 7 * 86_400
+
+
+class Aggregate(Protocol):
+    """A state that a stream's events give: a dataclass or Pydantic model whose fields all have defaults.
+
+    `SCHEMA` names the state and its revision, such as "account/1". Snapshots with another name are ignored, so change
+    it when `apply` or the fields change.
+    """
+
+    SCHEMA: ClassVar[str]
+
+    def apply(self, event: ReceivedMessage, /) -> None:
+        """Applies the next event."""
+
+
+A = TypeVar("A", bound=Aggregate)
 
 
 class AsyncStreams:
@@ -16,8 +38,8 @@ class AsyncStreams:
     A stream's version is the message id of its last event, or "none".
     """
 
-    def __init__(self, cluster: Cluster, topic: str) -> None:
-        self._cluster, self._topic = cluster, topic
+    def __init__(self, cluster: Cluster, topic: str, sealer: Sealer | None, opener: Opener | None) -> None:
+        self._cluster, self._topic, self._sealer, self._opener = cluster, topic, sealer, opener
 
     async def append(self, key: str, *events: object, expected: str) -> str:
         """Appends events, all or none, and returns the new version. Each is data or a `Message`.
@@ -28,7 +50,7 @@ class AsyncStreams:
             topic=self._topic,
             key=key,
             expected_version=expected,
-            events=[to_wire(as_message(event, {})) for event in events],
+            events=[to_wire(await sealed(as_message(event, {}), self._topic, self._sealer)) for event in events],
             request_id=request_id(),
         )
         try:
@@ -44,19 +66,99 @@ class AsyncStreams:
         `OFFSET_OUT_OF_RANGE`: retention may have removed events after `after`. With "none", it returns what is left.
         """
         events: list[ReceivedMessage] = []
-        while True:
-            page = await self._page(key, after, last=False)
-            if page.trimmed and after != "none":
-                raise error_for("OFFSET_OUT_OF_RANGE", f"retention may have removed events of {key!r} after {after}")
-            events += map(ReceivedMessage, page.events)
-            after = page.version
-            if not page.more:
-                return events, after
+        return events, await self._visit(key, after, events.append, may_lack_start=after == "none")
 
     async def last(self, key: str) -> tuple[ReceivedMessage | None, str]:
         """Returns the newest event, if there is one, and the stream's version."""
         page = await self._page(key, "", last=True)
-        return next(map(ReceivedMessage, page.events), None), page.version
+        return await self._event(page.events[0]) if page.events else None, page.version
+
+    async def load(self, key: str, kind: type[A]) -> tuple[A, str]:
+        """Returns an `Aggregate`, from its newest snapshot and the later events, and the stream's version.
+
+        `OFFSET_OUT_OF_RANGE`: retention may have removed events that the state needs.
+        """
+        if snapshot := await self._newest_snapshot(key, kind):
+            state, version = snapshot
+            try:
+                return state, await self._visit(key, version, state.apply)
+            except QuorateError as error:
+                # Otherwise the snapshot belongs to a deleted topic with the same name.
+                if error.reason != "VERSION_NOT_FOUND":
+                    raise
+        state = kind()
+        return state, await self._visit(key, "none", state.apply)
+
+    async def snapshot(self, key: str, version: str, state: Aggregate) -> None:
+        """Stores the state that a stream has at `version`. Creates the topic `TOPIC.snapshots` if it is missing."""
+        snapshots = self._snapshots()
+        message = Message(state, attributes={"version": version, "schema": state.SCHEMA})
+        if snapshots._topic not in self._cluster.topics:
+            count, retention = len((await self._cluster.topic(self._topic)).partitions), Retention(_SNAPSHOT_SECONDS)
+            topics = AsyncTopics(self._cluster)
+            await topics.create(snapshots._topic, keyed=True, if_missing=True, partitions=count, retention=retention)
+            await self._cluster.refresh()
+        await snapshots.append(key, message, expected="any")
+
+    async def delete(self, key: str, *, expected: str = "any") -> int:
+        """Deletes a stream's events and snapshots, and returns the number of events. The stream keeps its version."""
+        await self._cluster.refresh()
+        snapshots = self._snapshots()
+        if snapshots._topic in self._cluster.topics:
+            # Snapshots go first, so that none outlives its events.
+            try:
+                await snapshots._delete(key, "any")
+            except QuorateError as error:
+                if not error.reason.startswith("TOPIC_NOT_"):
+                    raise
+        return await self._delete(key, expected)
+
+    async def _delete(self, key: str, expected: str) -> int:
+        request = v1.DeleteStreamRequest(topic=self._topic, key=key, expected_version=expected)
+        # Without an expected version, a repetition would also delete events that were appended since.
+        reply = await self._cluster.call(request, v1.DeleteStreamResponse, idempotent=expected not in ("any", ""))
+        return reply.deleted
+
+    def _snapshots(self) -> "AsyncStreams":
+        return AsyncStreams(self._cluster, f"{self._topic}.snapshots", self._sealer, self._opener)
+
+    async def _newest_snapshot(self, key: str, kind: type[A]) -> tuple[A, str] | None:
+        # The map is checked locally. A request for a missing topic would involve the metadata group in every load.
+        await self._cluster.topic(self._topic)
+        snapshots = self._snapshots()
+        if snapshots._topic not in self._cluster.topics:
+            return None
+        try:
+            newest, _ = await snapshots.last(key)
+        except QuorateError as error:
+            if error.reason.startswith(("ENVELOPE_", "TOPIC_NOT_")):
+                return None
+            raise
+        with suppress(KeyError, ValueError):
+            if newest and newest.attributes["schema"] == kind.SCHEMA:
+                return newest.json(kind), newest.attributes["version"]
+        return None
+
+    async def _visit(
+        self, key: str, after: str, each: Callable[[ReceivedMessage], None], *, may_lack_start: bool = False
+    ) -> str:
+        while True:
+            page = await self._page(key, after, last=False)
+            if page.trimmed and not (may_lack_start and after == "none"):
+                raise error_for("OFFSET_OUT_OF_RANGE", f"retention may have removed events of {key!r} after {after}")
+            for wire in page.events:
+                each(await self._event(wire))
+            after = page.version
+            if not page.more:
+                return after
+
+    async def _event(self, wire: v1.ReceivedMessage) -> ReceivedMessage:
+        event = ReceivedMessage(wire)
+        if self._opener:
+            await event._open(self._opener)
+        if event.envelope_error:
+            raise event.envelope_error
+        return event
 
     async def _page(self, key: str, after: str, *, last: bool) -> v1.ReadStreamResponse:
         request = v1.ReadStreamRequest(topic=self._topic, key=key, after=after, last=last)

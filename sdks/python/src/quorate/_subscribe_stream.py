@@ -4,6 +4,7 @@ import asyncio
 import enum
 import sys
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,6 +14,8 @@ from ._cluster import write
 ACK_IDS_MAX = 1_000
 # The time within which all deliveries of a key batch arrive. Nodes close a stream that reads nothing for 30 s.
 _ARRIVAL_SECONDS = 60
+# The pause between the writes of a subscriber with prefetched messages. Fewer, larger acks cost both sides less.
+_BUSY_WRITE_SECONDS = 0.003
 
 
 class Settled(enum.Enum):
@@ -145,7 +148,7 @@ class SubscribeStream:
         self._ending = True
         self._wake.set()
 
-    async def write_to(self, call: Any) -> None:
+    async def write_to(self, call: Any, is_busy: Callable[[], bool]) -> None:
         while not self._ending or self._wake.is_set():
             await self._wake.wait()
             self._wake.clear()
@@ -155,4 +158,6 @@ class SubscribeStream:
                 self._credit = v1.Credit()
             for request in requests:
                 await write(call, request)
+            if is_busy():
+                await asyncio.sleep(_BUSY_WRITE_SECONDS)
         await call.done_writing()

@@ -10,7 +10,8 @@ from typing import Self
 from . import v1
 from ._cluster import Backoff, Cluster, Tasks, is_cancelling, read
 from ._credentials import log
-from ._errors import QuorateError, check_range, describe, error_for, truncate
+from ._envelope import Opener
+from ._errors import QuorateError, check_range, describe, error_for, from_result, truncate
 from ._handler import Handler
 from ._message import ReceivedMessage, Seconds, duration, seconds
 from ._subscribe_stream import ACK_IDS_MAX, OUTCOMES, Lease, Settled, SubscribeStream
@@ -22,7 +23,7 @@ _END_SECONDS = 5
 
 
 class AsyncDelivery(ReceivedMessage):
-    """A message from a subscription. Only the first `ack`, `nack` or `release` counts; later ones return its outcome.
+    """A message from a subscription. Only the first call that settles it counts; later ones return its outcome.
 
     Attributes:
         attempt: 1 for the first delivery.
@@ -33,6 +34,7 @@ class AsyncDelivery(ReceivedMessage):
         super().__init__(lease.wire.message)
         self.attempt = lease.wire.delivery_attempt
         self.last_error = lease.wire.last_error
+        self.subscription = subscriber._name
         self._subscriber, self._lease = subscriber, lease
 
     async def ack(self) -> Settled:
@@ -43,6 +45,11 @@ class AsyncDelivery(ReceivedMessage):
         """Counts a failed attempt. The next one follows after `delay`, or as the retry policy says."""
         check_range("delay", seconds(delay or 0), 0, 12 * 3600)
         nack = v1.Nack(error=truncate(error, _ERROR_BYTES_MAX), pause=duration(delay))
+        return await asyncio.shield(self._subscriber._settle(self._lease, nack))
+
+    async def dead_letter(self, error: str = "") -> Settled:
+        """Moves the message to the dead-letter topic without further attempts. Without such a topic, this is a nack."""
+        nack = v1.Nack(error=truncate(error, _ERROR_BYTES_MAX), dead_letter=True)
         return await asyncio.shield(self._subscriber._settle(self._lease, nack))
 
     async def release(self) -> Settled:
@@ -65,20 +72,21 @@ class AsyncSubscriber:
         extend_for: float,
         reconnect_timeout: float,
         shutdown_timeout: float,
+        opener: Opener | None,
     ) -> None:
         check_range("outstanding_messages", outstanding_messages, 1, 100_000)
         check_range("outstanding_bytes", outstanding_bytes, 1, 1 << 40)
         self._cluster, self._name = cluster, subscription
         self._outstanding_messages, self._outstanding_bytes = outstanding_messages, outstanding_bytes
         self._extend_for, self._reconnect_timeout = extend_for, reconnect_timeout
-        self._shutdown_timeout = shutdown_timeout
+        self._shutdown_timeout, self._opener = shutdown_timeout, opener
         self._topic = v1.TopicPlacement()
         self._partitions = 0
         self._streams: set[SubscribeStream] = set()
         self._prefetched: deque[Lease] = deque()
         # The ordering keys that have a running handler, with the deliveries that wait for it.
         self._key_queues: dict[tuple[int, str], deque[Lease]] = {}
-        self._waiting_for_key = 0
+        self._running = self._waiting_for_key = 0
         self._unconfirmed = 0
         self._rerouted: list[Lease] = []
         self._changed = asyncio.Event()
@@ -93,7 +101,7 @@ class AsyncSubscriber:
 
         A return acknowledges the message, and an exception nacks it, unless the handler has settled it. A handler that
         isn't a coroutine function runs in a thread. In an ordered subscription, each key has one handler at a time.
-        The subscriber is closed at the end.
+        A message that the keyring can't open is nacked without a call. The subscriber is closed at the end.
         """
         check_range("concurrency", concurrency, 1, 10_000)
         call = Handler(handler, concurrency)
@@ -101,9 +109,10 @@ class AsyncSubscriber:
             await self.start()
             while not self._stopping:
                 # A message is taken only when a handler is free, so that until then it costs no attempt.
-                if len(self._handlers) < concurrency and (lease := self._take()):
+                if self._running < concurrency and (lease := self._take()):
                     if self._admit(lease):
-                        self._handlers.spawn(self._work(call, lease)).add_done_callback(lambda _: self._changed.set())
+                        self._running += 1
+                        self._handlers.spawn(self._work(call, lease))
                 else:
                     await self._await_change()
         finally:
@@ -160,7 +169,14 @@ class AsyncSubscriber:
         await self.start()
         while not self._stopping:
             if lease := self._take():
-                return AsyncDelivery(self, lease)
+                delivery = AsyncDelivery(self, lease)
+                try:
+                    if self._opener:
+                        await delivery._open(self._opener)
+                except asyncio.CancelledError:
+                    self._release(lease)
+                    raise
+                return delivery
             await self._await_change()
         raise self._error or StopAsyncIteration
 
@@ -211,14 +227,18 @@ class AsyncSubscriber:
         return False
 
     async def _work(self, handler: Handler, lease: Lease) -> None:
-        await self._handle(handler, lease)
-        if lease.key is None:
-            return
-        queue = self._key_queues[lease.key]
-        while queue:
-            self._waiting_for_key -= 1
-            await self._handle(handler, queue.popleft())
-        del self._key_queues[lease.key]
+        try:
+            await self._handle(handler, lease)
+            if lease.key is None:
+                return
+            queue = self._key_queues[lease.key]
+            while queue:
+                self._waiting_for_key -= 1
+                await self._handle(handler, queue.popleft())
+            del self._key_queues[lease.key]
+        finally:
+            self._running -= 1
+            self._changed.set()
 
     async def _handle(self, handler: Handler, lease: Lease) -> None:
         if self._stopping or not lease.is_valid():
@@ -226,6 +246,10 @@ class AsyncSubscriber:
             return
         delivery = AsyncDelivery(self, lease)
         try:
+            if self._opener:
+                await delivery._open(self._opener)
+                if delivery.envelope_error:
+                    raise delivery.envelope_error
             with process_span(delivery.topic, delivery.attributes):
                 await handler(delivery)
         except (Exception, asyncio.CancelledError) as error:
@@ -342,7 +366,7 @@ class AsyncSubscriber:
             bytes=max(self._outstanding_bytes * len(partitions) // self._partitions, 1),
         )
         opening = v1.SubscribeRequest.Open(
-            subscription=self._name, partitions=partitions, credit=credit, has_store=True
+            subscription=self._name, partitions=partitions, credit=credit, has_store=True, partition_errors=True
         )
         leader = self._cluster.leader(self._topic.name, partitions[0])
         request = v1.SubscribeRequest(open=opening)
@@ -350,11 +374,15 @@ class AsyncSubscriber:
             stream = SubscribeStream()
             stream.grants_credit = not self._stopping
             self._streams.add(stream)
-            writer = self._background.spawn(stream.write_to(call))
+            writer = self._background.spawn(stream.write_to(call, lambda: bool(self._prefetched)))
             try:
                 while True:
-                    self._dispatch(stream, await read(call))
-                    backoff.reset()
+                    response: v1.SubscribeResponse = await read(call)
+                    if response.HasField("ended"):
+                        self._split_off(stream, partitions, response.ended)
+                    else:
+                        self._dispatch(stream, response)
+                        backoff.reset()
             finally:
                 writer.cancel()
                 stream.is_open = False
@@ -364,6 +392,17 @@ class AsyncSubscriber:
                     if lease.action is not None:
                         self._settle_without_stream(lease)
                 self._changed.set()
+
+    def _split_off(self, stream: SubscribeStream, partitions: list[int], ended: v1.PartitionEnded) -> None:
+        """Gives a partition without a leader its own stream, which fails after the reconnect timeout."""
+        if partitions == [ended.partition]:
+            raise from_result(ended.error)
+        if ended.partition in partitions:
+            partitions.remove(ended.partition)
+            for lease in stream.leases.values():
+                if lease.wire.message.partition == ended.partition:
+                    lease.revoke()
+            self._assign([ended.partition])
 
     def _dispatch(self, stream: SubscribeStream, response: v1.SubscribeResponse) -> None:
         for wire in response.deliveries.deliveries:

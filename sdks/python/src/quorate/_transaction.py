@@ -48,7 +48,7 @@ class AsyncTransaction:
     def ack(self, delivery: AsyncDelivery) -> None:
         """Adds a delivery to acknowledge. All must belong to one subscription and one partition."""
         self._check_unsent()
-        subscription = delivery._subscriber._name
+        subscription = delivery.subscription
         if self._request.subscription not in ("", subscription):
             raise ValueError(f"the transaction acknowledges deliveries of {self._request.subscription}, not of others")
         self._request.subscription = subscription

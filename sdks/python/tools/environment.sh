@@ -1,0 +1,35 @@
+# shellcheck shell=bash
+# Sourced by the check scripts. Sets `sdk` and `work`, and puts the pinned tools into PATH.
+
+sdk="$(realpath "$(dirname "${BASH_SOURCE[0]}")/..")"
+work="$(realpath --canonicalize-missing "${CARGO_TARGET_DIR:-$sdk/../../target}/sdks/python")"
+venv="$work/venv"
+unset PYTHONPATH PYTHONDONTWRITEBYTECODE
+export PYTHONPYCACHEPREFIX="$work/pycache" PIP_DISABLE_PIP_VERSION_CHECK=1
+
+# A virtual environment works only at its own path, and with the Python that made it.
+wanted="$(echo "$venv" && python3 --version && cat "$sdk/tools/requirements.txt")"
+if [[ ! -f "$venv/installed" || "$(cat "$venv/installed")" != "$wanted" ]]; then
+    python3 -m venv --clear "$venv"
+    "$venv/bin/pip" install --quiet --no-compile --no-deps --requirement "$sdk/tools/requirements.txt"
+    echo "$wanted" >"$venv/installed"
+fi
+PATH="$venv/bin:$PATH"
+
+# Makes QUORATE_BIN an absolute path.
+find_quorate() {
+    if ! binary="$(command -v "${QUORATE_BIN:?must name the quorate program}")"; then
+        echo "QUORATE_BIN is $QUORATE_BIN, which isn't a program" >&2
+        exit 1
+    fi
+    QUORATE_BIN="$(realpath "$binary")"
+    export QUORATE_BIN
+}
+
+# The tests use the installed wheel, so they notice a file that it lacks.
+install_wheel() {
+    rm -rf "$work/dist"
+    (cd "$sdk" && python -m hatchling build --target wheel --directory "$work/dist")
+    pip install --quiet --no-compile --no-deps --no-index --force-reinstall "$work"/dist/*.whl
+    pip check
+}
