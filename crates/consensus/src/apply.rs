@@ -338,6 +338,7 @@ impl StateMachine {
     }
 }
 
+// Waits for the disk are boxed, because every replica holds the memory of the largest of these futures.
 impl RaftStateMachine<Types> for StateMachine {
     type SnapshotData = Bytes;
     type SnapshotBuilder = Builder;
@@ -406,7 +407,7 @@ impl RaftStateMachine<Types> for StateMachine {
             "a purge to {trimmed} would pass the checkpoint at {:?}",
             self.saved_index
         );
-        let kept = self.store.kept_checkpoint(trimmed).await.map_err(storage_io);
+        let kept = Box::pin(self.store.kept_checkpoint(trimmed)).await.map_err(storage_io);
         let found = kept.and_then(|kept| kept.ok_or_else(|| io::Error::other("there is none")));
         match found.and_then(|checkpoint| Ok((meta_of(&checkpoint)?, checkpoint.machine))) {
             Ok((meta, data)) => {
@@ -427,7 +428,7 @@ impl RaftStateMachine<Types> for StateMachine {
         self.floor = end;
         // Checkpoint and purge are one atomic write: a checkpoint ahead of its log would look like a log that lost its
         // tail.
-        self.store.install_checkpoint(&self.log, &self.checkpoint()).await.map_err(storage_io)?;
+        Box::pin(self.store.install_checkpoint(&self.log, &self.checkpoint())).await.map_err(storage_io)?;
         (self.unsaved_entries, self.unsaved_bytes) = (0, 0);
         (self.saved_index, self.saved_bytes) = (index_of(meta), data.len() as u64);
         self.adopt_snapshot(meta.clone());
@@ -442,7 +443,7 @@ impl RaftStateMachine<Types> for StateMachine {
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         let Some(meta) = self.snapshot.clone() else { return Ok(None) };
         let Some(index) = index_of(&meta) else { return Ok(None) };
-        let kept = self.store.kept_checkpoint(index).await.map_err(storage_io)?;
+        let kept = Box::pin(self.store.kept_checkpoint(index)).await.map_err(storage_io)?;
         let kept = kept.ok_or_else(|| io::Error::other(format!("the checkpoint kept at {index} is gone")))?;
         Ok(Some(Snapshot { meta, snapshot: kept.machine }))
     }

@@ -195,7 +195,7 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        self.log.save_vote(codec::vote_to_bytes(vote)).await.map_err(storage_io)
+        Box::pin(self.log.save_vote(codec::vote_to_bytes(vote))).await.map_err(storage_io)
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {

@@ -4,6 +4,7 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use openraft::errors::Fatal;
 use openraft::{Config, SnapshotPolicy};
 use quorate_model::limits::CHECKPOINT_BYTES_MAX;
 use quorate_model::{Offset, PartitionCommand, Retention, RetentionInputs};
@@ -11,7 +12,7 @@ use tokio::sync::watch;
 
 use crate::group::RaftGroup;
 use crate::network::FRAME_BYTES_MAX;
-use crate::types::Raft;
+use crate::types::{Raft, Types};
 
 /// Timeout for a requested snapshot. A late one is requested again after the next trim or restart.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -64,21 +65,24 @@ impl PurgeLimit {
 pub(crate) async fn purge_when_trimmed(raft: Raft, mut trimmed: watch::Receiver<Option<u64>>) {
     loop {
         let target = *trimmed.borrow_and_update();
-        if target.is_some() {
-            if raft.trigger().snapshot().await.is_err() {
-                return;
-            }
-            let reached = move |metrics: &openraft::RaftMetrics<crate::types::Types>| {
-                metrics.snapshot.as_ref().map(|id| id.index) >= target
-            };
-            if let Err(error) = raft.wait(Some(SNAPSHOT_TIMEOUT)).metrics(reached, "snapshot at the log start").await {
-                tracing::debug!(%error, target, "the log was not cut in time");
-            }
+        // Boxed, so that an idle replica doesn't hold the memory of that future.
+        if target.is_some() && Box::pin(snapshot_up_to(&raft, target)).await.is_err() {
+            return;
         }
         if trimmed.changed().await.is_err() {
             return;
         }
     }
+}
+
+/// Triggers a snapshot, and waits for it. Fails if Raft has stopped.
+async fn snapshot_up_to(raft: &Raft, target: Option<u64>) -> Result<(), Fatal<Types>> {
+    raft.trigger().snapshot().await?;
+    let reached = move |metrics: &openraft::RaftMetrics<Types>| metrics.snapshot.as_ref().map(|id| id.index) >= target;
+    if let Err(error) = raft.wait(Some(SNAPSHOT_TIMEOUT)).metrics(reached, "snapshot at the log start").await {
+        tracing::debug!(%error, target, "the log was not cut in time");
+    }
+    Ok(())
 }
 
 impl RaftGroup {

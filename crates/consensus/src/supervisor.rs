@@ -26,6 +26,7 @@ const GONE_POLL: Duration = Duration::from_millis(5);
 /// Timeout for the old state machine to be dropped. It only has to finish its current apply.
 const GONE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Runs as long as the replica. Its rare steps are boxed, because their futures would take 15 KiB of every replica.
 pub(crate) async fn run(groups: RaftGroups, group: RaftGroup, spec: GroupSpec, mut closing: watch::Receiver<bool>) {
     let mut delay = REBUILD_DELAY_MIN;
     loop {
@@ -40,7 +41,7 @@ pub(crate) async fn run(groups: RaftGroups, group: RaftGroup, spec: GroupSpec, m
             }
             Some(Fatal::StorageError(error)) => {
                 tracing::error!(group = %group.id(), %error, "storage failed");
-                give_up_damaged(&groups, &group).await;
+                Box::pin(give_up_damaged(&groups, &group)).await;
                 return groups.report_failure(format!("group {}: {error}", group.id()));
             }
             // A leadership transfer that times out stops the core on purpose.
@@ -54,12 +55,12 @@ pub(crate) async fn run(groups: RaftGroups, group: RaftGroup, spec: GroupSpec, m
             _ = closing.changed() => return,
         }
         delay = (delay * 2).min(REBUILD_DELAY_MAX);
-        if let Err(error) = rebuild(&groups, &group, &spec).await {
+        if let Err(error) = Box::pin(rebuild(&groups, &group, &spec)).await {
             tracing::error!(group = %group.id(), %error, "group could not be rebuilt");
             if error.is_damage() && groups.storage().unreadable_entries().contains_key(&spec.replica) {
                 continue;
             }
-            give_up_damaged(&groups, &group).await;
+            Box::pin(give_up_damaged(&groups, &group)).await;
             return groups.report_failure(error.to_string());
         }
     }
@@ -131,5 +132,5 @@ pub(crate) async fn initialize(group: RaftGroup, spec: GroupSpec, detection: Det
         return;
     }
     tokio::time::sleep(initialize_delay(detection, rank)).await;
-    group.create(&spec.placement).await;
+    Box::pin(group.create(&spec.placement)).await;
 }
