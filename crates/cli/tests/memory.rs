@@ -6,20 +6,19 @@ use std::fs;
 
 use crate::support::Cluster;
 
-/// Huge pages would make the reserved buffers of each replica resident: about 1.9 MiB.
+/// The limit leaves a margin for the allocator, which takes memory in huge pages of 2 MiB.
 #[test]
-fn an_idle_replica_takes_well_under_a_mebibyte() {
-    const PARTITIONS: u64 = 200;
+fn an_idle_replica_takes_less_than_70_kib() {
+    const PARTITIONS: u64 = 1000;
     let cluster = Cluster::start(1);
-    let status = |field: &str| {
+    let resident_kib = || {
         let status = fs::read_to_string(format!("/proc/{}/status", cluster.pid(1).unwrap())).unwrap();
-        let line = status.lines().find_map(|line| line.strip_prefix(field)).unwrap();
+        let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
         line.split_whitespace().next().unwrap().parse::<u64>().unwrap()
     };
-    assert_eq!(status("THP_enabled:"), 0);
-    let before = status("VmRSS:");
-    cluster.line(&format!("topic create many --partitions {PARTITIONS}")).ok();
+    let before = resident_kib();
+    cluster.line(&format!("topic create many --partitions {PARTITIONS} --timeout 60s")).ok();
     cluster.wait_healthy();
-    let each_kib = status("VmRSS:").saturating_sub(before) / PARTITIONS;
-    assert!(each_kib < 600, "{each_kib} KiB per replica");
+    let each_kib = resident_kib().saturating_sub(before) / PARTITIONS;
+    assert!(each_kib < 70, "{each_kib} KiB per replica");
 }

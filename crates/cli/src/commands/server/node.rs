@@ -11,7 +11,6 @@ impl Server {
     pub(crate) fn run(&self) -> Result<(), Failure> {
         match &self.command {
             None => {
-                disable_huge_pages();
                 let ended = quorate_server::run(self.settings.load()?);
                 if let Err(error) = &ended {
                     let failure = Failure::new(error.to_string());
@@ -61,12 +60,4 @@ impl Settings {
             Failure::new(error.to_string()).advise("`quorate server template` prints every setting with its meaning")
         })
     }
-}
-
-/// Turns transparent huge pages off for this process. openraft reserves about 2 MiB per replica that it hardly touches,
-/// and huge pages would make all of that resident (ADR 0032).
-fn disable_huge_pages() {
-    // A sandbox may refuse the call. The node then still works, with more memory.
-    #[cfg(target_os = "linux")]
-    let _ = nix::sys::prctl::set_thp_disable(true);
 }
