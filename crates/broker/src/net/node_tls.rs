@@ -17,6 +17,7 @@ use quorate_consensus::{Accepted, BoxIo, DiskSpace, Env, Listener};
 use quorate_model::access::NodeCredentials;
 use quorate_model::{ClusterMap, NodeId};
 use quorate_storage::{OpenError, Storage};
+use tokio::io::BufReader;
 use tokio::time::Instant;
 use tokio_rustls::rustls::client::Resumption;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
@@ -30,6 +31,7 @@ use tracing::{debug, warn};
 use x509_parser::parse_x509_certificate;
 
 use super::tls::clients::ClientAuthorities;
+use super::tls::read_ahead::READ_AHEAD_BYTES;
 use super::tls::{Secured, acceptor, provider};
 
 /// Length of the public key of a node: a point on the curve P-256, uncompressed.
@@ -43,6 +45,9 @@ pub(crate) const ANY_NODE: &str = "nodes.quorate.internal";
 
 /// How long a peer connection may stay without a certificate, if they are required. An invited node needs seconds.
 const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The most bytes that are encrypted for one write to another node. The default, 64 KiB, splits most batches.
+const WRITE_BYTES: usize = 512 << 10;
 
 /// Pause between two warnings that a node can't be reached with TLS.
 const WARN_EVERY: Duration = Duration::from_secs(10);
@@ -246,7 +251,8 @@ pub(crate) async fn encrypt(
 ) -> io::Result<BoxIo> {
     let name = node.map_or_else(|| ANY_NODE.to_owned(), name);
     let name = ServerName::try_from(name).map_err(io::Error::other)?;
-    let stream = connector.connect(name, io).await?;
+    let mut stream = connector.connect(name, BufReader::with_capacity(READ_AHEAD_BYTES, io)).await?;
+    stream.get_mut().1.set_buffer_limit(Some(WRITE_BYTES));
     let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
     match key {
         Some(key) if !shown.is_some_and(|shown| is_for(shown, key)) => {

@@ -2,6 +2,7 @@
 
 mod certificate;
 pub(crate) mod clients;
+pub(crate) mod read_ahead;
 
 use std::future::Future;
 use std::io;
@@ -21,6 +22,7 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tracing::debug;
 
 use self::clients::ClientAuthorities;
+use self::read_ahead::ReadAhead;
 use crate::settings::Settings;
 
 pub use self::certificate::CertificateError;
@@ -108,7 +110,7 @@ impl Secured {
                     }
                     let first = buffer.filled().first().copied();
                     let (io, acceptor) = waiting.take().ok_or(io::ErrorKind::NotConnected)?;
-                    let seen = Seen { first, io };
+                    let seen = Seen { first, io, ahead: (first == Some(HANDSHAKE)).then(ReadAhead::default) };
                     match (first, acceptor) {
                         (Some(HANDSHAKE), Some(acceptor)) => State::Handshake(Box::new(acceptor.accept(seen))),
                         _ => State::Plain(seen),
@@ -181,6 +183,8 @@ impl AsyncWrite for Secured {
 struct Seen {
     first: Option<u8>,
     io: BoxIo,
+    /// Only below TLS.
+    ahead: Option<ReadAhead>,
 }
 
 impl AsyncRead for Seen {
@@ -191,7 +195,11 @@ impl AsyncRead for Seen {
             buf.put_slice(&[first]);
             return Poll::Ready(Ok(()));
         }
-        Pin::new(&mut self.io).poll_read(cx, buf)
+        let Self { io, ahead, .. } = &mut *self;
+        match ahead {
+            Some(ahead) => ahead.poll_read(io, cx, buf),
+            None => Pin::new(io).poll_read(cx, buf),
+        }
     }
 }
 

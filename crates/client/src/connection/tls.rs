@@ -7,16 +7,22 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 
 use quorate_model::pem;
+use tokio::io::BufReader;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::client::WantsClientCert;
 use tokio_rustls::rustls::crypto::aws_lc_rs;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use tokio_rustls::rustls::{CertificateError, ClientConfig, ConfigBuilder, Error, InvalidMessage, RootCertStore};
+use tokio_rustls::rustls::{
+    CertificateError, CipherSuite, ClientConfig, ConfigBuilder, Error, InvalidMessage, RootCertStore,
+};
 use tracing::warn;
 
 use super::{BoxIo, Connector};
 use crate::error::ClientError;
+
+/// The most bytes read from a connection at once. TLS by itself makes a system call for every 4 KiB.
+const READ_AHEAD_BYTES: usize = 64 << 10;
 
 /// TLS settings: the trusted authorities, the expected server name and the client certificate. For
 /// [`ClientBuilder::tls`](crate::ClientBuilder::tls).
@@ -124,7 +130,7 @@ impl TlsSettings {
             let (stream, current) = (connector(address), Arc::clone(&current));
             Box::pin(async move {
                 let name = parse(&host).map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))?;
-                let stream = stream.await?;
+                let stream = BufReader::with_capacity(READ_AHEAD_BYTES, stream.await?);
                 // Reads files, which may hang on a network's file system.
                 let connect = tokio::task::spawn_blocking(move || current.connector()).await?;
                 let secured = connect.connect(name, stream).await.map_err(|error| explain(error, &host))?;
@@ -152,8 +158,10 @@ impl TlsSettings {
     }
 
     fn connector(&self, contents: &Contents) -> Result<TlsConnector, ClientError> {
-        let provider = Arc::new(aws_lc_rs::default_provider());
-        let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+        let mut provider = aws_lc_rs::default_provider();
+        // The fastest cipher first.
+        provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+        let config = ClientConfig::builder_with_provider(Arc::new(provider)).with_safe_default_protocol_versions();
         let config = config.map_err(|error| ClientError::invalid_setting(error.to_string()))?;
         let config = config.with_root_certificates(self.authorities.parse(&contents.authorities)?);
         let mut config = match self.identity.as_ref().zip(contents.identity.as_ref()) {

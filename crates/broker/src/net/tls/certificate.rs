@@ -12,7 +12,7 @@ use tokio_rustls::rustls::pki_types::pem::{Error as PemError, PemObject};
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
 use tokio_rustls::rustls::sign::CertifiedKey;
-use tokio_rustls::rustls::{CertificateError as Fault, Error, RootCertStore};
+use tokio_rustls::rustls::{CertificateError as Fault, CipherSuite, Error, RootCertStore};
 use tracing::{info, warn};
 
 use crate::settings::{Settings, TlsFiles};
@@ -142,8 +142,11 @@ pub(super) async fn follow_files(
     }
 }
 
+/// The default algorithms, with the fastest cipher first.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
-    Arc::new(aws_lc_rs::default_provider())
+    let mut provider = aws_lc_rs::default_provider();
+    provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+    Arc::new(provider)
 }
 
 pub(super) fn wrong(setting: &'static str, file: &Path, why: String) -> CertificateError {
