@@ -56,6 +56,28 @@ pub enum Cause {
     Protocol,
     /// A message's data can't be written or read as JSON; nothing was sent.
     Json,
+    /// The file or stream of a blob can't be read or written.
+    Io,
+    /// A message can't be sealed or opened with a keyring.
+    Envelope(EnvelopeFault),
+}
+
+/// Why a message can't be sealed or opened. `docs/reference/envelope.md` lists the checks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum EnvelopeFault {
+    /// `ENVELOPE_REQUIRED`: the message isn't encrypted or signed as the reader requires.
+    Required,
+    /// `ENVELOPE_INVALID`: the envelope is malformed, or was changed.
+    Invalid,
+    /// `ENVELOPE_WRONG_TOPIC`: the message was sealed for a topic that the reader doesn't accept.
+    WrongTopic,
+    /// `ENVELOPE_UNTRUSTED_SIGNER`: the signer is not in the keyring, or not one that the reader accepts.
+    UntrustedSigner,
+    /// `ENVELOPE_KEY_MISSING`: the keyring lacks the encryption key.
+    KeyMissing,
+    /// `KEYRING_UNAVAILABLE`: the keyring file or the key service failed, or a writer has no current key.
+    KeyringUnavailable,
 }
 
 impl ClientError {
@@ -78,7 +100,14 @@ impl ClientError {
             Cause::Closed => "CLIENT_CLOSED",
             Cause::InvalidSetting => "INVALID_SETTING",
             Cause::Protocol => "PROTOCOL_VIOLATION",
+            Cause::Io => "IO_ERROR",
             Cause::Json => "INVALID_JSON",
+            Cause::Envelope(EnvelopeFault::Required) => "ENVELOPE_REQUIRED",
+            Cause::Envelope(EnvelopeFault::Invalid) => "ENVELOPE_INVALID",
+            Cause::Envelope(EnvelopeFault::WrongTopic) => "ENVELOPE_WRONG_TOPIC",
+            Cause::Envelope(EnvelopeFault::UntrustedSigner) => "ENVELOPE_UNTRUSTED_SIGNER",
+            Cause::Envelope(EnvelopeFault::KeyMissing) => "ENVELOPE_KEY_MISSING",
+            Cause::Envelope(EnvelopeFault::KeyringUnavailable) => "KEYRING_UNAVAILABLE",
         }
     }
 
@@ -134,6 +163,7 @@ impl ClientError {
                 }
             }
             Cause::Unreachable | Cause::ConnectionLost => RetryAdvice::Move,
+            Cause::Envelope(_) | Cause::Io => RetryAdvice::Surface,
             Cause::Deadline | Cause::Closed | Cause::InvalidSetting | Cause::Protocol | Cause::Json => {
                 RetryAdvice::Surface
             }
@@ -148,6 +178,7 @@ impl ClientError {
     pub(crate) fn new(cause: Cause, message: impl Into<String>) -> Self {
         let executed = match &cause {
             Cause::Known(reason) => reason.executed(),
+            Cause::Envelope(_) | Cause::Io => Executed::No,
             Cause::Unreachable | Cause::Closed | Cause::InvalidSetting | Cause::Json => Executed::No,
             Cause::Unrecognised { .. } | Cause::ConnectionLost | Cause::Deadline | Cause::Protocol => Executed::Maybe,
         };

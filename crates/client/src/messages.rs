@@ -10,10 +10,10 @@ use quorate_proto::v1::message_service_client::MessageServiceClient;
 use crate::ANSWER_BYTES_MAX;
 use crate::call::call;
 use crate::client::Client;
+use crate::details::MessageDetails;
 use crate::error::{Cause, ClientError};
 use crate::message::ReceivedMessage;
 use crate::reader::Start;
-use crate::subscriber::received;
 use crate::wire::since_epoch_ms;
 
 /// Looks up, lists and deletes individual messages; from [`Client::messages`]. To read many, use a
@@ -86,6 +86,14 @@ impl Messages {
     /// # Errors
     /// `MESSAGE_NOT_FOUND`; `INVALID_ARGUMENT` if that is no message's id.
     pub async fn get(&self, message_id: impl Into<String>) -> Result<ReceivedMessage, ClientError> {
+        Ok(self.describe(message_id).await?.message)
+    }
+
+    /// Like [`Messages::get`], and also returns the message's publisher.
+    ///
+    /// # Errors
+    /// As [`Messages::get`].
+    pub async fn describe(&self, message_id: impl Into<String>) -> Result<MessageDetails, ClientError> {
         let request = pb::GetMessageRequest { message_id: message_id.into() };
         let response = call(self.client.router(), "GetMessage", |channel| {
             let request = request.clone();
@@ -103,12 +111,20 @@ impl Messages {
     /// # Errors
     /// `TOPIC_NOT_FOUND`, `PARTITION_NOT_FOUND`, `INVALID_FILTER`; `NO_LEADER` while a partition has no leader.
     pub async fn list(&self, query: &MessageQuery, limit: usize) -> Result<Vec<ReceivedMessage>, ClientError> {
+        Ok(self.describe_all(query, limit).await?.into_iter().map(|details| details.message).collect())
+    }
+
+    /// Like [`Messages::list`], and also returns each message's publisher.
+    ///
+    /// # Errors
+    /// As [`Messages::list`].
+    pub async fn describe_all(&self, query: &MessageQuery, limit: usize) -> Result<Vec<MessageDetails>, ClientError> {
         let mut messages = Vec::new();
         let mut next = None;
         loop {
-            let page = self.page(query, next).await?;
-            messages.extend(page.messages);
-            next = page.next;
+            let (page, token) = self.page_details(query, next).await?;
+            messages.extend(page);
+            next = token;
             if messages.len() >= limit || next.is_none() {
                 messages.truncate(limit);
                 return Ok(messages);
@@ -121,6 +137,16 @@ impl Messages {
     /// # Errors
     /// As [`Messages::list`]; `INVALID_PAGE_TOKEN`.
     pub async fn page(&self, query: &MessageQuery, next: Option<String>) -> Result<MessagePage, ClientError> {
+        let (page, next) = self.page_details(query, next).await?;
+        Ok(MessagePage { messages: page.into_iter().map(|details| details.message).collect(), next })
+    }
+
+    /// Returns a page, and the token of the next.
+    async fn page_details(
+        &self,
+        query: &MessageQuery,
+        next: Option<String>,
+    ) -> Result<(Vec<MessageDetails>, Option<String>), ClientError> {
         let request = pb::ListMessagesRequest {
             topic: query.topic.clone(),
             partitions: query.partitions.clone(),
@@ -141,7 +167,7 @@ impl Messages {
         });
         let pb::ListMessagesResponse { messages, next_page_token } = response.await.into_result()?;
         let messages = messages.into_iter().map(present).collect::<Result<_, _>>()?;
-        Ok(MessagePage { messages, next: Some(next_page_token).filter(|token| !token.is_empty()) })
+        Ok((messages, Some(next_page_token).filter(|token| !token.is_empty())))
     }
 
     /// Deletes messages, so that no reader or subscription receives them. This also cancels a delayed message. The data
@@ -180,6 +206,6 @@ impl Messages {
     }
 }
 
-fn present(wire: pb::ReceivedMessage) -> Result<ReceivedMessage, ClientError> {
-    received(&Arc::from(wire.topic.as_str()), wire)
+fn present(wire: pb::ReceivedMessage) -> Result<MessageDetails, ClientError> {
+    MessageDetails::from_wire(&Arc::from(wire.topic.as_str()), wire)
 }

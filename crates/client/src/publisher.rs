@@ -8,6 +8,7 @@
 //! The rules of retry, order and identity are all in `lane`, which does no IO.
 
 mod batch;
+mod congestion;
 mod deduplicated;
 mod lane;
 mod outcome;
@@ -102,6 +103,12 @@ impl Publisher {
     /// [`PublishError::Failed`] if the message exceeds a limit (`MESSAGE_TOO_LARGE`, `TOO_MANY_ATTRIBUTES`, …) or names
     /// a partition that the topic doesn't have.
     pub async fn send(&self, mut message: Message) -> Result<Receipt, PublishError> {
+        #[cfg(feature = "envelope")]
+        if let Some(sealer) = &self.0.settings.sealer {
+            // Boxed, so that the future of a publisher without a keyring stays small.
+            let sealed = Box::pin(sealer.seal_bytes(self.topic(), &message.data)).await;
+            message.data = sealed.map_err(|error| PublishError::Failed { error })?;
+        }
         let (partition, id) = (message.partition, message.deduplication_id.take());
         let record = message.into_record(self.0.clock.now_ms());
         self.check(partition, &record).map_err(|error| PublishError::Failed { error })?;
@@ -172,6 +179,11 @@ impl Publisher {
         }
         record.validate(self.0.message_bytes_max).map_err(|error| {
             let refused = ClientError::known(error.reason(), error.to_string()).with_executed(Executed::No);
+            #[cfg(feature = "envelope")]
+            let refused = match self.0.settings.sealer {
+                Some(_) if refused.is(Reason::MessageTooLarge) => refused.with_note("the size includes the envelope"),
+                _ => refused,
+            };
             error.metadata().into_iter().fold(refused, |refused, (name, value)| refused.with_fact(name, value))
         })
     }

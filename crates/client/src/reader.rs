@@ -23,6 +23,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use self::cursor::Cursor;
 use self::worker::{Worker, WorkerSettings};
 use crate::client::Client;
+use crate::details::MessageDetails;
 use crate::error::ClientError;
 use crate::message::ReceivedMessage;
 
@@ -35,7 +36,8 @@ pub struct ReaderBuilder {
     start: Start,
     starts: BTreeMap<u32, Start>,
     stop_at_end: bool,
-    from_follower: bool,
+    /// The follower to try first; `None`: read from the leader.
+    follower: Option<u32>,
     filter: String,
     prefetch_bytes: u32,
     leader_timeout: Duration,
@@ -49,7 +51,7 @@ impl ReaderBuilder {
             start: Start::Earliest,
             starts: BTreeMap::new(),
             stop_at_end: false,
-            from_follower: false,
+            follower: None,
             filter: String::new(),
             prefetch_bytes: 16 << 20,
             leader_timeout: Duration::from_secs(60),
@@ -77,8 +79,14 @@ impl ReaderBuilder {
     /// Reads from any replica, preferably a follower. Returns only committed records, but the replica may lag: its end
     /// may be before records that were acknowledged when reading began. Takes load off the leader, and works without
     /// one.
-    pub fn from_follower(mut self) -> Self {
-        self.from_follower = true;
+    pub fn from_follower(self) -> Self {
+        self.from_nth_follower(0)
+    }
+
+    /// Like [`from_follower`](Self::from_follower), but tries the `n`th follower first, counted from 0. Use it to
+    /// spread readers over the followers, or to avoid one that lags.
+    pub fn from_nth_follower(mut self, n: u32) -> Self {
+        self.follower = Some(n);
         self
     }
 
@@ -126,7 +134,7 @@ impl ReaderBuilder {
             topic,
             later,
             stop_at_end: self.stop_at_end,
-            from_follower: self.from_follower,
+            follower: self.follower,
             filter: self.filter,
             prefetch_bytes: self.prefetch_bytes,
             leader_timeout: self.leader_timeout,
@@ -138,7 +146,7 @@ impl ReaderBuilder {
 
 /// Messages that were fetched together, with their share of the byte budget.
 struct Chunk {
-    messages: Vec<ReceivedMessage>,
+    messages: Vec<MessageDetails>,
     share: OwnedSemaphorePermit,
 }
 
@@ -149,7 +157,7 @@ struct Chunk {
 #[must_use = "streams do nothing unless polled"]
 pub struct Reader {
     chunks: mpsc::UnboundedReceiver<Result<Chunk, ClientError>>,
-    current: std::vec::IntoIter<ReceivedMessage>,
+    current: std::vec::IntoIter<MessageDetails>,
     share: Option<OwnedSemaphorePermit>,
     positions: BTreeMap<u32, u64>,
 }
@@ -161,12 +169,13 @@ impl Reader {
     pub fn positions(&self) -> &BTreeMap<u32, u64> {
         &self.positions
     }
-}
 
-impl Stream for Reader {
-    type Item = Result<ReceivedMessage, ClientError>;
+    /// Returns a stream of the same messages, each with its `publisher_id`.
+    pub fn with_details(self) -> DetailsReader {
+        DetailsReader(self)
+    }
 
-    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+    fn poll_details(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<MessageDetails, ClientError>>> {
         loop {
             if let Some(message) = self.current.next() {
                 self.positions.insert(message.partition, message.offset + 1);
@@ -186,6 +195,35 @@ impl Stream for Reader {
                 Poll::Pending => return Poll::Pending,
             }
         }
+    }
+}
+
+impl Stream for Reader {
+    type Item = Result<ReceivedMessage, ClientError>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.poll_details(context).map_ok(|details| details.message)
+    }
+}
+
+/// A [`Reader`] of [`MessageDetails`]; from [`Reader::with_details`].
+#[derive(Debug)]
+#[must_use = "streams do nothing unless polled"]
+pub struct DetailsReader(Reader);
+
+impl DetailsReader {
+    /// See [`Reader::positions`].
+    #[must_use]
+    pub fn positions(&self) -> &BTreeMap<u32, u64> {
+        self.0.positions()
+    }
+}
+
+impl Stream for DetailsReader {
+    type Item = Result<MessageDetails, ClientError>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.0.poll_details(context)
     }
 }
 

@@ -2,6 +2,7 @@
 
 #[cfg(feature = "json")]
 mod aggregate;
+mod delete;
 mod projection;
 mod version;
 
@@ -41,6 +42,8 @@ use crate::wire::{request_id, wire_message};
 pub struct Streams {
     client: Client,
     topic: Arc<str>,
+    #[cfg(feature = "envelope")]
+    keys: Option<(crate::Sealer, crate::Opener)>,
 }
 
 /// Consecutive events of a stream.
@@ -57,7 +60,20 @@ struct Page {
 
 impl Streams {
     pub(crate) fn new(client: Client, topic: String) -> Self {
-        Self { client, topic: topic.into() }
+        Self {
+            client,
+            topic: topic.into(),
+            #[cfg(feature = "envelope")]
+            keys: None,
+        }
+    }
+
+    /// Seals the events and snapshots that are appended, and opens those that are read. An event that can't be opened
+    /// fails the read. Each argument can be a [`Keyring`](crate::Keyring). With the feature `envelope`.
+    #[cfg(feature = "envelope")]
+    #[must_use]
+    pub fn keyring(self, sealer: impl Into<crate::Sealer>, opener: impl Into<crate::Opener>) -> Self {
+        Self { keys: Some((sealer.into(), opener.into())), ..self }
     }
 
     /// Appends events, all or none, if the stream has the expected version. Returns the new version. Retries never
@@ -72,6 +88,16 @@ impl Streams {
         expected: impl Into<Expected>,
         events: impl IntoIterator<Item = Message>,
     ) -> Result<Version, ClientError> {
+        #[cfg(feature = "envelope")]
+        let events = {
+            let mut events: Vec<Message> = events.into_iter().collect();
+            if let Some((sealer, _)) = &self.keys {
+                for event in &mut events {
+                    event.data = sealer.seal_bytes(&self.topic, &event.data).await?;
+                }
+            }
+            events
+        };
         let wire = |mut event: Message| {
             let id = event.deduplication_id.take();
             wire_message(&event.into_record(self.client.now_ms()), id)
@@ -175,12 +201,22 @@ impl Streams {
             });
         let pb::ReadStreamResponse { events, version, more, trimmed } = answered.await.into_result()?;
         let events = events.into_iter().map(|event| received(&self.topic, event)).collect::<Result<_, _>>()?;
+        #[cfg(feature = "envelope")]
+        let events = {
+            let mut events: Vec<ReceivedMessage> = events;
+            if let Some((_, opener)) = &self.keys {
+                for event in &mut events {
+                    *event = opener.open(event).await?;
+                }
+            }
+            events
+        };
         Ok(Page { events, version: version.parse()?, more, trimmed })
     }
 
     /// Returns the stream's partition according to the client's cluster map.
     fn partition(&self, key: &str) -> Option<(TopicRef, u32)> {
-        let view = self.client.router().view();
+        let view = self.client.router().view_with(&self.topic);
         let topic = TopicRef { name: Arc::clone(&self.topic), id: view.topic(&self.topic)?.id };
         let partition = partition_for_key(key.as_bytes(), view.partition_count(&topic)?.max(1));
         Some((topic, partition))

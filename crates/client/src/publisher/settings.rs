@@ -27,7 +27,7 @@ pub struct PublisherBuilder {
     settings: Settings,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(super) struct Settings {
     pub(super) batch_records: usize,
     pub(super) batch_bytes: usize,
@@ -37,6 +37,8 @@ pub(super) struct Settings {
     pub(super) attempt_timeout: Duration,
     pub(super) compression: CodecChoice,
     pub(super) idempotent: bool,
+    #[cfg(feature = "envelope")]
+    pub(super) sealer: Option<crate::Sealer>,
 }
 
 impl PublisherBuilder {
@@ -50,6 +52,8 @@ impl PublisherBuilder {
             attempt_timeout: Duration::from_secs(10),
             compression: CodecChoice::WhenItPays,
             idempotent: true,
+            #[cfg(feature = "envelope")]
+            sealer: None,
         };
         Self { client, topic, settings }
     }
@@ -69,6 +73,8 @@ impl PublisherBuilder {
     /// Longest wait for a batch to fill while an earlier one of its partition is under way. Default 5 ms.
     ///
     /// With nothing under way a batch goes at once, with what has arrived together: an idle publisher adds no delay.
+    /// While 256 batches are in flight, messages with an ordering key wait for one of them to end, at most 20 times
+    /// as long.
     pub fn linger(mut self, linger: Duration) -> Self {
         self.settings.linger = linger;
         self
@@ -110,6 +116,19 @@ impl PublisherBuilder {
         self
     }
 
+    /// Encrypts the data of each message, and signs it if the keyring has a current signer. Takes a
+    /// [`Keyring`](crate::Keyring), or a [`Sealer`](crate::Sealer) with options. Batches of encrypted messages aren't
+    /// compressed. With the feature `envelope`.
+    #[cfg(feature = "envelope")]
+    pub fn keyring(mut self, sealer: impl Into<crate::Sealer>) -> Self {
+        let sealer = sealer.into();
+        if sealer.encrypts() {
+            self.settings.compression = Codec::None.into();
+        }
+        self.settings.sealer = Some(sealer);
+        self
+    }
+
     /// Looks the topic up and starts the publisher, on the current tokio runtime.
     ///
     /// # Errors
@@ -119,6 +138,11 @@ impl PublisherBuilder {
         // System topics can be read, but only the cluster publishes to them.
         let invalid = |error: NameError| ClientError::known(error.reason(), error.to_string());
         TopicName::parse(&self.topic).map_err(invalid)?;
+        // Report a keyring without a current key now, instead of with every message.
+        #[cfg(feature = "envelope")]
+        if let Some(sealer) = &self.settings.sealer {
+            sealer.seal_bytes(&self.topic, &[]).await?;
+        }
         let (topic, view) = self.client.resolve(&self.topic).await?;
         Publisher::start(
             Arc::clone(self.client.router()),

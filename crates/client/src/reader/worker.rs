@@ -17,12 +17,12 @@ use tracing::debug;
 use super::Chunk;
 use super::cursor::{Cursor, Phase, Start};
 use super::stream::{ReadStream, StreamEvent};
+use crate::details::MessageDetails;
 use crate::error::{Cause, ClientError};
 use crate::message::ReceivedMessage;
 use crate::routing::{
     Assignment, FAILURES_UNTIL_REFRESH, PartitionState, Route, Router, RoutingMode, StreamId, TopicRef, named_partition,
 };
-use crate::subscriber::received;
 
 /// Batches between the network and the cursors; HTTP/2's flow control holds back the rest.
 const EVENTS_MAX: usize = 8;
@@ -37,7 +37,8 @@ pub(super) struct WorkerSettings {
     /// The start position in partitions that are added later; `None` if those aren't read.
     pub(super) later: Option<Start>,
     pub(super) stop_at_end: bool,
-    pub(super) from_follower: bool,
+    /// The follower to try first; `None`: read from the leader.
+    pub(super) follower: Option<u32>,
     /// The CEL filter; empty if there is none.
     pub(super) filter: String,
     pub(super) prefetch_bytes: u32,
@@ -47,10 +48,9 @@ pub(super) struct WorkerSettings {
 impl WorkerSettings {
     /// The best route to a partition, given its number of consecutive failures.
     fn route(&self, router: &Router, partition: u32, failures: u32) -> Option<Route> {
-        if self.from_follower {
-            router.replica(&self.topic, partition, failures)
-        } else {
-            router.partition(&self.topic, partition)
+        match self.follower {
+            Some(first) => router.replica(&self.topic, partition, first.wrapping_add(failures)),
+            None => router.partition(&self.topic, partition),
         }
     }
 }
@@ -160,7 +160,7 @@ impl Worker {
     }
 
     fn consistency(&self) -> pb::Consistency {
-        if self.settings.from_follower { pb::Consistency::Local } else { pb::Consistency::Leader }
+        if self.settings.follower.is_some() { pb::Consistency::Local } else { pb::Consistency::Leader }
     }
 
     async fn take(&mut self, event: StreamEvent) -> Result<(), ClientError> {
@@ -225,16 +225,17 @@ impl Worker {
         let (partition, bytes) = (batch.partition, batch.batch.len());
         let served = served(&mut self.cursors, &mut self.assignment, (id, partition));
         let Some((cursor, state)) = served else { return Ok(()) };
-        let accepted = decode(PartitionId::new(topic.id, partition), batch.batch)
+        let accepted = decode(PartitionId::new(topic.id, partition), batch.batch, &batch.publishers)
             .and_then(|records| cursor.accept(batch.base_offset, records).map_err(|gap| gap.in_partition(partition)));
         let records = match accepted {
             Ok(records) => records,
             Err(error) => return self.read_again(id, partition, error),
         };
         state.record_success();
-        let messages = records
-            .into_iter()
-            .map(|(offset, record)| ReceivedMessage::new(&topic.name, topic.id, partition, offset, record));
+        let messages = records.into_iter().map(|(offset, mut record)| {
+            let publisher_id = record.publisher.take();
+            MessageDetails::new(ReceivedMessage::new(&topic.name, topic.id, partition, offset, record), publisher_id)
+        });
         let messages = messages.collect();
         self.emit_chunk(messages, bytes).await
     }
@@ -247,7 +248,7 @@ impl Worker {
             return Ok(());
         };
         let topic = &self.settings.topic;
-        let messages = found.messages.into_iter().map(|message| received(&topic.name, message));
+        let messages = found.messages.into_iter().map(|message| MessageDetails::from_wire(&topic.name, message));
         let mut messages = match messages.collect::<Result<Vec<_>, _>>() {
             Ok(messages) => messages,
             Err(error) => return self.read_again(id, partition, error),
@@ -270,7 +271,7 @@ impl Worker {
     }
 
     /// Passes messages to the application, once the prefetch budget has `bytes` available.
-    async fn emit_chunk(&mut self, messages: Vec<ReceivedMessage>, bytes: usize) -> Result<(), ClientError> {
+    async fn emit_chunk(&mut self, messages: Vec<MessageDetails>, bytes: usize) -> Result<(), ClientError> {
         if messages.is_empty() {
             return Ok(());
         }
@@ -351,7 +352,7 @@ impl Worker {
         let settings = &self.settings;
         self.assignment.leave_where(|router, partition, failures, route| {
             let Some(best) = settings.route(router, partition, failures) else { return false };
-            if settings.from_follower {
+            if settings.follower.is_some() {
                 let leads = |route: &Route| router.is_leader(&settings.topic, partition, &route.connection.address);
                 return leads(route) && !leads(&best);
             }
@@ -388,8 +389,8 @@ impl Worker {
     }
 }
 
-fn decode(partition: PartitionId, bytes: Bytes) -> Result<Vec<quorate_model::Record>, ClientError> {
-    let records = RecordBatch::decode(bytes, partition).and_then(|batch| batch.records());
+fn decode(partition: PartitionId, bytes: Bytes, publishers: &[u8]) -> Result<Vec<quorate_model::Record>, ClientError> {
+    let records = RecordBatch::decode(bytes, partition).and_then(|batch| batch.with_publishers(publishers)?.records());
     records.map_err(|error| {
         ClientError::known(error.reason(), format!("a batch of partition {} can't be read: {error}", partition.index))
     })

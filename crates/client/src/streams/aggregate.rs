@@ -82,12 +82,14 @@ impl Streams {
         }
         let newest = match snapshots.last(key).await {
             Err(error) if error.is(Reason::TopicNotFound) || error.is(Reason::TopicNotKeyed) => None,
+            // The events still give the state, for example after the snapshot's key was removed.
+            Err(error) if matches!(error.cause(), crate::Cause::Envelope(_)) => None,
             found => found?.0.filter(|snapshot| snapshot.attribute(SCHEMA) == Some(A::SCHEMA)),
         };
         Ok(newest.and_then(|snapshot| Some((snapshot.json().ok()?, snapshot.attribute(VERSION)?.parse().ok()?))))
     }
 
     fn snapshots(&self) -> Self {
-        self.client.streams(format!("{}.snapshots", self.topic))
+        Self { topic: format!("{}.snapshots", self.topic).into(), ..self.clone() }
     }
 }

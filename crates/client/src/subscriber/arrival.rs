@@ -6,12 +6,13 @@ use quorate_model::{MessageId, Offset};
 use quorate_proto::v1 as pb;
 
 use super::ack_ids::DeliveryId;
-use super::answers::received;
+use crate::details::MessageDetails;
 use crate::error::{Cause, ClientError};
 use crate::message::ReceivedMessage;
 
 pub(super) struct Arrival {
     pub(super) message: ReceivedMessage,
+    pub(super) publisher_id: Option<Arc<str>>,
     pub(super) ack_id: DeliveryId,
     pub(super) attempt: u32,
     pub(super) last_error: String,
@@ -28,11 +29,13 @@ impl Arrival {
         let malformed = |what| ClientError::new(Cause::Protocol, what);
         let first = range.first.unwrap_or_default();
         let order = first.key_order();
-        let message = received(topic, first.message.ok_or_else(|| malformed("a delivery without a message"))?)?;
+        let message = first.message.ok_or_else(|| malformed("a delivery without a message"))?;
+        let MessageDetails { message, publisher_id: publisher, .. } = MessageDetails::from_wire(topic, message)?;
         let ReceivedMessage { message_id, partition, mut offset, priority, deliver_at_ms, expire_at_ms, .. } = message;
         let ack_id = DeliveryId::of(first.ack_id);
         let mut next_id = ack_id.next_in_range();
-        each(Self { message, ack_id, attempt: first.delivery_attempt, last_error: first.last_error, order });
+        let (attempt, last_error) = (first.delivery_attempt, first.last_error);
+        each(Self { message, publisher_id: publisher.clone(), ack_id, attempt, last_error, order });
         for next in range.following {
             let ack_id = next_id.ok_or_else(|| malformed("a range of deliveries with a wrong ack id"))?;
             offset = offset.checked_add(1).ok_or_else(|| malformed("a range of deliveries with a wrong offset"))?;
@@ -50,7 +53,8 @@ impl Arrival {
                 expire_at_ms,
                 data: next.data,
             };
-            each(Self { message, ack_id, attempt: 1, last_error: String::new(), order: pb::KeyOrder::Unspecified });
+            let (publisher_id, order) = (publisher.clone(), pb::KeyOrder::Unspecified);
+            each(Self { message, publisher_id, ack_id, attempt: 1, last_error: String::new(), order });
         }
         Ok(())
     }

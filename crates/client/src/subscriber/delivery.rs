@@ -12,6 +12,7 @@ use tokio::sync::oneshot;
 use super::batch::Batch;
 use super::in_flight::{Answer, DeliveryNumber, DeliveryRef, SubscriberCommand};
 use super::prefetch::SubscriberControl;
+use crate::details::Envelope;
 use crate::error::ClientError;
 use crate::message::ReceivedMessage;
 
@@ -26,6 +27,8 @@ pub struct Delivery {
     pub attempt: u32,
     /// The error text of this message's last nack; empty if there is none.
     pub last_error: String,
+    pub(super) publisher_id: Option<Arc<str>>,
+    pub(crate) envelope: Option<Box<Envelope>>,
     pub(super) number: DeliveryNumber,
     /// The ordering key's batch, in an ordered subscription.
     pub(super) batch: Option<Arc<Batch>>,
@@ -52,6 +55,18 @@ pub enum Settled {
 }
 
 impl Delivery {
+    /// The authenticated caller that published the message, such as `key:billing`. `None` in an open cluster.
+    #[must_use]
+    pub fn publisher_id(&self) -> Option<&str> {
+        self.publisher_id.as_deref()
+    }
+
+    /// The verified envelope, if a keyring has opened the message.
+    #[must_use]
+    pub fn envelope(&self) -> Option<&Envelope> {
+        self.envelope.as_deref()
+    }
+
     /// Acknowledges the message. Resolves once the ack is durable, so that no failure causes a redelivery.
     ///
     /// # Errors
@@ -133,6 +148,16 @@ impl Delivery {
             answer: Some(answer),
         })
         .await
+    }
+
+    /// Makes the message a dead letter at once, because another attempt is useless. Like [`Delivery::nack`] if the
+    /// subscription has no dead-letter policy.
+    ///
+    /// # Errors
+    /// As [`Delivery::ack`].
+    pub async fn dead_letter(self, error: impl Into<String>) -> Result<Settled, ClientError> {
+        let error = error.into();
+        self.settle(|number, answer| SubscriberCommand::DeadLetter { number, error, answer }).await
     }
 
     /// Returns the message unprocessed. It is redelivered at once, and this attempt doesn't count.

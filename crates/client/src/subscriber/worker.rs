@@ -247,7 +247,7 @@ impl Worker {
     }
 
     fn deliver(&mut self, stream: StreamId, arrival: Arrival, now: Instant) {
-        let Arrival { message, ack_id, attempt, last_error, order } = arrival;
+        let Arrival { message, publisher_id, ack_id, attempt, last_error, order } = arrival;
         if !self.assignment.is_open(stream) {
             return;
         }
@@ -270,8 +270,18 @@ impl Worker {
         self.in_flight.insert(number, InFlightDelivery::new(ack_id.clone(), stream, bytes, batch.clone(), now));
         self.by_ack_id.insert(ack_id, number);
         let control = Some(self.control.clone());
-        let delivery =
-            Delivery { message, attempt, last_error, number, batch, stream_open, control, settled_by_handler: None };
+        let delivery = Delivery {
+            message,
+            attempt,
+            last_error,
+            publisher_id,
+            envelope: None,
+            number,
+            batch,
+            stream_open,
+            control,
+            settled_by_handler: None,
+        };
         if let Err(unwanted) = self.output.send(Ok(delivery))
             && let Ok(delivery) = unwanted.0
         {
@@ -302,6 +312,10 @@ impl Worker {
             SubscriberCommand::Nack { number, pause, error, answer } => {
                 let pause = pause.map(wire_duration);
                 (number, Some(pb::Nack { pause, error: truncate_error(error), ..pb::Nack::default() }), answer)
+            }
+            SubscriberCommand::DeadLetter { number, error, answer } => {
+                let nack = pb::Nack { error: truncate_error(error), dead_letter: true, ..pb::Nack::default() };
+                (number, Some(nack), Some(answer))
             }
             // Pausing has already returned this delivery.
             SubscriberCommand::Release { number }
