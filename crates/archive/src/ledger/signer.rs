@@ -1,0 +1,217 @@
+//! [`Signer`]: adds a topic's new messages to its trees, and signs them.
+//!
+//! ```text
+//!  read two replicas ─▶ create steps/SIZE ─▶ read it back ─▶ write tiles ─▶ sign ─▶ replace checkpoint
+//! ```
+//!
+//! A step holds the entries that follow a size. It is created only if it is missing, and never changes. Everything
+//! after it is computed from the stored step, so a restarted or a second signer signs the same tree.
+
+use aws_lc_rs::constant_time::verify_slices_are_equal;
+use quorate_client::{Client, PartitionStatus, Reason, Topic};
+use serde::Serialize;
+
+use super::audit::compare;
+use super::checkpoint::{Checkpoint, Origin};
+use super::entry::{Entry, is_missed, missed};
+use super::key::Key;
+use super::log::{CHECKPOINT, Directory, Log};
+use super::merkle::{leaf_hash, root_of};
+use super::refused;
+use super::source::{ENTRIES_MAX, Source, check_available};
+use super::tree::Tile;
+use crate::{Error, Result, Store, each};
+
+/// Signs one topic, a round at a time.
+pub struct Signer<'a> {
+    context: Context<'a>,
+    topic: String,
+    /// The tree of each partition, once its history has been compared with the cluster.
+    logs: Vec<Option<Log<'a>>>,
+}
+
+struct Context<'a> {
+    client: &'a Client,
+    store: &'a Store,
+    key: &'a Key,
+}
+
+/// The result of a round for one partition.
+#[derive(Debug, Default, Serialize)]
+pub struct Progress {
+    /// The partition's index.
+    pub partition: u32,
+    /// The offset after the last signed one; `None` until the tree is open.
+    pub end_offset: Option<u64>,
+    /// Messages that the round signed.
+    pub signed: u64,
+    /// Offsets that the round signed as missed, because their messages were gone.
+    pub missed: u64,
+    /// Offsets that existed when the round began, and are still unsigned; `None`: unknown.
+    pub lag: Option<u64>,
+    /// Why the round stopped early. The next round tries again.
+    pub error: Option<String>,
+}
+
+/// Whether a later round may succeed without any change.
+#[must_use]
+pub fn is_transient(error: &Error) -> bool {
+    let lasting = [Reason::TopicNotFound, Reason::PermissionDenied, Reason::Unauthenticated];
+    match error {
+        Error::Cluster(error) => !lasting.into_iter().any(|reason| error.is(reason)),
+        other => matches!(other, Error::Store(_) | Error::Source(_)),
+    }
+}
+
+fn step_name(size: u64) -> String {
+    format!("steps/{size:020}")
+}
+
+impl<'a> Signer<'a> {
+    /// Creates a signer. Its first round opens or creates the trees.
+    ///
+    /// # Errors
+    /// If the key is not the private one.
+    pub fn new(client: &'a Client, store: &'a Store, key: &'a Key, topic: &str) -> Result<Self> {
+        key.private()?;
+        Ok(Self { context: Context { client, store, key }, topic: topic.to_owned(), logs: Vec::new() })
+    }
+
+    /// Signs everything that the topic holds now. The first round compares all retained messages with their leaves.
+    ///
+    /// # Errors
+    /// If the topic can't be looked up, its history contradicts the ledger, or the ledger is damaged. A
+    /// [transient](is_transient) failure of one partition is in [`Progress::error`] instead.
+    pub async fn round(&mut self) -> Result<Vec<Progress>> {
+        let (context, topic) = (&self.context, self.context.client.topics().get(&self.topic).await?);
+        self.logs.resize_with(self.logs.len().max(topic.partition_status.len()), || None);
+        let rounds = self.logs.iter_mut().zip(&topic.partition_status).map(async |(log, status)| {
+            let mut progress = Progress { partition: status.partition, ..Progress::default() };
+            match context.partition(&topic, status, log, &mut progress).await {
+                Err(error) if is_transient(&error) => progress.error = Some(error.to_string()),
+                outcome => outcome?,
+            }
+            progress.end_offset = log.as_ref().map(|log| log.checkpoint.end_offset());
+            let end = progress.end_offset.filter(|_| !status.unavailable);
+            progress.lag = end.map(|end| status.end_offset.saturating_sub(end));
+            Ok(progress)
+        });
+        let mut rounds = each(rounds).await?;
+        rounds.sort_by_key(|progress| progress.partition);
+        Ok(rounds)
+    }
+}
+
+impl<'a> Context<'a> {
+    async fn partition(
+        &self,
+        topic: &Topic,
+        status: &PartitionStatus,
+        log: &mut Option<Log<'a>>,
+        progress: &mut Progress,
+    ) -> Result<()> {
+        check_available(status)?;
+        let log = match log {
+            Some(log) => log,
+            None => log.insert(self.open(topic, status, progress).await?),
+        };
+        log.check_topic(topic.topic_id)?;
+        let source = Source::new(self.client, self.key.salt_secret()?, log.checkpoint.origin.clone(), status);
+        let end = log.checkpoint.end_offset();
+        if !source.reaches(end).await? {
+            return Err(diverged(topic, &format!("partition {} ends before offset {end}", status.partition)));
+        }
+        while log.checkpoint.end_offset() < status.end_offset {
+            let entries = next_entries(topic, &source, log).await?;
+            let (name, entries) = (step_name(log.tree.size), entries.as_flattened());
+            let tag = self.key.private()?.step_tag(&log.checkpoint.text(), entries);
+            log.directory.put_if_missing(&name, [&tag[..], entries].concat()).await?;
+            if !self.apply_step(log, progress).await? {
+                return Err(log.directory.fault(&name, "the file is missing right after it was written"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Opens or creates a tree, completes its interrupted steps, and compares it with the partition.
+    async fn open(&self, topic: &Topic, status: &PartitionStatus, progress: &mut Progress) -> Result<Log<'a>> {
+        let directory = Directory::new(self.store, &topic.name, status.partition);
+        // A used directory must never get a second origin. The empty checkpoint fixes the first before any step.
+        if directory.get(&step_name(0)).await?.is_none() {
+            let origin = Origin {
+                key_name: self.key.name().to_owned(),
+                topic: topic.name.clone(),
+                topic_id: topic.topic_id,
+                partition: status.partition,
+                first_offset: status.log_start_offset,
+            };
+            let empty = self.key.sign(&Checkpoint { origin, size: 0, root: root_of(&[]) }.text())?;
+            directory.put_if_missing(CHECKPOINT, empty.into_bytes()).await?;
+        }
+        let missing = directory.fault(CHECKPOINT, "the file is missing; put any earlier checkpoint in its place");
+        let mut log = Log::open(directory, self.key).await?.ok_or(missing)?;
+        log.check_topic(topic.topic_id)?;
+        let source = Source::new(self.client, self.key.salt_secret()?, log.checkpoint.origin.clone(), status);
+        source.connect().await?;
+        while self.apply_step(&mut log, progress).await? {}
+        match compare(&source, &mut log).await?.contradiction() {
+            Some(contradiction) => Err(diverged(topic, &contradiction)),
+            None => Ok(log),
+        }
+    }
+
+    /// Signs the stored step that follows the tree. Returns false if there is none.
+    async fn apply_step(&self, log: &mut Log<'_>, progress: &mut Progress) -> Result<bool> {
+        let (directory, name) = (&log.directory, step_name(log.tree.size));
+        let Some(step) = directory.get(&name).await? else { return Ok(false) };
+        let (tag, entries) = step.split_at(step.len().min(32));
+        let expected = self.key.private()?.step_tag(&log.checkpoint.text(), entries);
+        if verify_slices_are_equal(tag, &expected).is_err() {
+            return Err(directory.fault(&name, "the step is damaged, or wasn't written with this key for this tree"));
+        }
+        let entries: &[Entry] = entries.as_chunks().0;
+        // A signature is permanent, so a flipped bit in memory must not reach it.
+        let extended = log.tree.extended(entries);
+        let root = extended.0.root();
+        let again = log.tree.extended(entries);
+        if log.tree.root() != log.checkpoint.root || again != extended || again.0.root() != root {
+            return Err(refused("two computations of one tree differ; check this machine's memory"));
+        }
+        let (tree, tiles) = extended;
+        each(tiles.into_iter().map(async |(tile, content)| directory.put(&tile.path(), content).await)).await?;
+        let checkpoint = Checkpoint { origin: log.checkpoint.origin.clone(), size: tree.size, root };
+        let note = self.key.sign(&checkpoint.text())?;
+        directory.put(CHECKPOINT, note.clone().into_bytes()).await?;
+        for level in (0..log.tree.edge.len()).map(Some).chain([None]) {
+            let before = Tile::last(level, log.tree.size);
+            if before.width > 0 && before.index < Tile::last(level, tree.size).index {
+                // Partial tiles only take space, and a store may forbid deleting.
+                _ = directory.delete_partial(before).await;
+            }
+        }
+        let gone = entries.iter().filter(|entry| is_missed(entry)).count() as u64;
+        progress.missed += gone;
+        progress.signed += entries.len() as u64 - gone;
+        (log.tree, log.checkpoint, log.note) = (tree, checkpoint, note);
+        Ok(true)
+    }
+}
+
+/// Computes the entries of the next step. Reads the last signed message again, to notice a replaced history.
+async fn next_entries(topic: &Topic, source: &Source<'_>, log: &mut Log<'_>) -> Result<Vec<Entry>> {
+    let (start, has_last) = (log.checkpoint.end_offset(), log.tree.size > 0);
+    let offsets = start - u64::from(has_last)..source.status.end_offset.min(start.saturating_add(ENTRIES_MAX));
+    let mut entries = source.agreed_entries(offsets, has_last.into()).await?;
+    if has_last {
+        let (last, signed) = (entries.remove(0), log.leaf(start - 1).await?);
+        if !is_missed(&last) && signed != leaf_hash(&last) && signed != leaf_hash(&missed(start - 1)) {
+            let partition = source.status.partition;
+            return Err(diverged(topic, &format!("partition {partition}: offset {} has changed", start - 1)));
+        }
+    }
+    Ok(entries)
+}
+
+fn diverged(topic: &Topic, how: &str) -> Error {
+    refused(format!("the history of topic {} differs from the ledger, so signing stops: {how}", topic.name))
+}
