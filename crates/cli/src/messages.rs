@@ -5,7 +5,7 @@ use crate::output::Format;
 use crate::terminal::{escape, escape_json, write_raw};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use quorate_client::ReceivedMessage;
+use quorate_client::{Delivery, Envelope, MessageDetails, ReceivedMessage};
 use serde::Serialize;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -30,8 +30,28 @@ struct Row<'a> {
     /// Set only for messages that a subscription delivered.
     #[serde(skip_serializing_if = "Option::is_none")]
     delivery_attempt: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    publisher_id: Option<&'a str>,
+    /// Set only for messages that a keyring opened.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    envelope: Option<EnvelopeRow<'a>>,
     #[serde(flatten)]
     data: Data<'a>,
+}
+
+#[derive(Serialize)]
+struct EnvelopeRow<'a> {
+    key_id: Option<&'a str>,
+    signer: Option<&'a str>,
+    topic: &'a str,
+}
+
+/// The facts about a message that [`ReceivedMessage`] lacks.
+#[derive(Clone, Copy, Default)]
+struct Extras<'a> {
+    attempt: Option<u32>,
+    publisher_id: Option<&'a str>,
+    envelope: Option<&'a Envelope>,
 }
 
 #[derive(Serialize)]
@@ -42,7 +62,7 @@ enum Data<'a> {
 }
 
 impl<'a> Row<'a> {
-    fn of(message: &'a ReceivedMessage, delivery_attempt: Option<u32>) -> Row<'a> {
+    fn of(message: &'a ReceivedMessage, extras: Extras<'a>) -> Row<'a> {
         let data = match str::from_utf8(&message.data) {
             Ok(data) => Data::Text { data },
             Err(_) => Data::Bytes { data_base64: STANDARD.encode(&message.data) },
@@ -59,7 +79,13 @@ impl<'a> Row<'a> {
             priority: message.priority,
             deliver_at: message.deliver_at_ms.map(time),
             expire_at: message.expire_at_ms.map(time),
-            delivery_attempt,
+            delivery_attempt: extras.attempt,
+            publisher_id: extras.publisher_id,
+            envelope: extras.envelope.map(|envelope| EnvelopeRow {
+                key_id: envelope.key_id.as_deref(),
+                signer: envelope.signer.as_deref(),
+                topic: &envelope.topic,
+            }),
             data,
         }
     }
@@ -72,10 +98,31 @@ pub(crate) fn write(
     attempt: Option<u32>,
     format: Format,
 ) -> Result<(), Failure> {
+    write_with(out, message, Extras { attempt, ..Extras::default() }, format)
+}
+
+/// Like [`write`], with the message's publisher and envelope in JSON.
+pub(crate) fn write_details(out: &mut impl Write, details: &MessageDetails, format: Format) -> Result<(), Failure> {
+    let (publisher_id, envelope) = (details.publisher_id.as_deref(), details.envelope.as_deref());
+    write_with(out, &details.message, Extras { attempt: None, publisher_id, envelope }, format)
+}
+
+/// Like [`write_details`], for a subscription's delivery.
+pub(crate) fn write_delivery(out: &mut impl Write, delivery: &Delivery, format: Format) -> Result<(), Failure> {
+    let (publisher_id, envelope) = (delivery.publisher_id(), delivery.envelope());
+    write_with(out, &delivery.message, Extras { attempt: Some(delivery.attempt), publisher_id, envelope }, format)
+}
+
+fn write_with(
+    out: &mut impl Write,
+    message: &ReceivedMessage,
+    extras: Extras<'_>,
+    format: Format,
+) -> Result<(), Failure> {
     match format {
         Format::Raw => write_raw(out, &message.data)?,
         Format::Json => {
-            let json = serde_json::to_string(&Row::of(message, attempt)).map_err(io::Error::from)?;
+            let json = serde_json::to_string(&Row::of(message, extras)).map_err(io::Error::from)?;
             out.write_all(escape_json(&json).as_bytes())?;
         }
         Format::Text => {
@@ -83,7 +130,10 @@ pub(crate) fn write(
             if !message.ordering_key.is_empty() {
                 write!(out, "[{}] ", escape(&String::from_utf8_lossy(&message.ordering_key)))?;
             }
-            if let Some(attempt) = attempt.filter(|attempt| *attempt > 1) {
+            if let Some(blob) = message.blob() {
+                write!(out, "(blob of {} bytes, message {}) ", blob.size, message.message_id)?;
+            }
+            if let Some(attempt) = extras.attempt.filter(|attempt| *attempt > 1) {
                 write!(out, "(attempt {attempt}) ")?;
             }
             write!(out, "{}", escape(&String::from_utf8_lossy(&message.data)))?;

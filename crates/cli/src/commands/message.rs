@@ -86,8 +86,8 @@ impl MessageCommand {
         let client = connect.client()?.messages();
         match self {
             MessageCommand::Get { message_id } => {
-                let message = client.get(message_id).await?;
-                Ok(messages::write(&mut io::stdout(), &message, None, output.format)?)
+                let message = client.describe(message_id).await?;
+                messages::write_details(&mut io::stdout(), &message, output.format)
             }
             MessageCommand::Ls(list) => list.run(&client, output).await,
             MessageCommand::Delete { message_ids } => {
@@ -120,8 +120,8 @@ impl List {
             without_data: false,
         };
         let mut out = BufWriter::new(io::stdout());
-        for message in client.list(&query, self.count).await? {
-            messages::write(&mut out, &message, None, output.format)?;
+        for message in client.describe_all(&query, self.count).await? {
+            messages::write_details(&mut out, &message, output.format)?;
         }
         Ok(out.flush()?)
     }

@@ -6,6 +6,7 @@ mod outcomes;
 use self::input::{Entry, Format, Found, Input};
 use self::outcomes::{Sent, send};
 use crate::connect::Connect;
+use crate::envelope::SealOptions;
 use crate::failure::Failure;
 use crate::output::{Output, shows_progress};
 use crate::stop;
@@ -37,6 +38,9 @@ pub(crate) struct Publish {
     /// File to publish, split into messages by --format; `-` is standard input
     #[arg(short, long)]
     file: Option<PathBuf>,
+    /// File of any size to attach to one message; `-` is standard input. The cluster needs `blobs.store`
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["file", "format", "key_separator", "count", "keyring"])]
+    blob: Option<PathBuf>,
     /// How the input is split into messages
     #[arg(long, value_enum, default_value_t = Format::Lines)]
     format: Format,
@@ -75,8 +79,10 @@ pub(crate) struct Publish {
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     expire_after: Option<Duration>,
     /// Compression of batches, in transit and on disk
-    #[arg(long, value_enum, default_value_t = Codec::Auto)]
+    #[arg(long, value_enum, default_value_t = Codec::Auto, conflicts_with = "seal")]
     compression: Codec,
+    #[command(flatten)]
+    envelope: SealOptions,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -117,11 +123,24 @@ enum Source {
 
 impl Publish {
     pub(crate) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
+        if let Some(path) = &self.blob {
+            let data = match &self.data[..] {
+                [] => Vec::new(),
+                [data] => data.clone().into_bytes(),
+                _ => return Err(Failure::usage("--blob is for one message: give at most one argument as its data")),
+            };
+            let message = self.message(Entry { data, ..Entry::default() });
+            return super::blob::publish(connect, output, (&self.topic, message), path).await;
+        }
         // Report wrong usage and missing files before connecting.
         let (input, progress) = (self.input()?, self.progress()?);
         let source = self.open(&input, &progress)?;
+        let sealer = self.envelope.sealer()?;
         let client = connect.client()?;
-        let publisher = self.compression.choose(client.publisher(&self.topic));
+        let mut publisher = self.compression.choose(client.publisher(&self.topic));
+        if let Some(sealer) = sealer {
+            publisher = publisher.keyring(sealer);
+        }
         let publisher = publisher.delivery_timeout(connect.message_timeout()).build().await?;
         let started = Instant::now();
         let (fatal, mut failed) = mpsc::channel(1);

@@ -3,13 +3,14 @@
 pub(super) mod last;
 
 use crate::connect::Connect;
+use crate::envelope::{OpenOptions, Rejections};
 use crate::failure::Failure;
 use crate::messages;
 use crate::output::{Format, Output};
 use crate::values::position;
 use clap::Args;
 use futures::StreamExt;
-use quorate_client::{Reader, Start};
+use quorate_client::{DetailsReader, Opener, Start};
 use std::collections::BTreeMap;
 use std::io::{self, BufWriter, Write};
 use std::time::Duration;
@@ -49,11 +50,14 @@ pub(crate) struct Read {
     /// Maximum number of messages; exit after that many
     #[arg(short, long)]
     count: Option<u64>,
+    #[command(flatten)]
+    envelope: OpenOptions,
 }
 
 impl Read {
     pub(crate) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
         let start = self.last.map_or(self.from, Start::Last);
+        let opener = self.envelope.opener()?;
         let client = connect.client()?;
         let mut builder = client.reader(&self.topic).from(start).patience(connect.timeout()).filter(&self.filter);
         let mut starts: BTreeMap<_, _> = self.partition.iter().map(|partition| (*partition, start)).collect();
@@ -69,10 +73,11 @@ impl Read {
         if self.exit {
             builder = builder.stop_at_end();
         }
-        self.print(builder.build().await?, output.format).await
+        self.print(builder.build().await?.with_details(), opener, output.format).await
     }
 
-    async fn print(&self, mut reader: Reader, format: Format) -> Result<(), Failure> {
+    async fn print(&self, mut reader: DetailsReader, opener: Option<Opener>, format: Format) -> Result<(), Failure> {
+        let mut rejections = Rejections::default();
         let mut out = BufWriter::with_capacity(1 << 16, io::stdout());
         let mut left = self.count.unwrap_or(u64::MAX);
         while left > 0 {
@@ -85,7 +90,13 @@ impl Read {
             };
             match next {
                 None => break,
-                Some(Ok(message)) => messages::write(&mut out, &message, None, format)?,
+                Some(Ok(details)) => match &opener {
+                    None => messages::write_details(&mut out, &details, format)?,
+                    Some(opener) => match opener.open_details(details.clone()).await {
+                        Ok(opened) => messages::write_details(&mut out, &opened, format)?,
+                        Err(error) => rejections.report(&details, &error),
+                    },
+                },
                 Some(Err(error)) => {
                     out.flush()?;
                     return Err(error.into());
@@ -93,6 +104,7 @@ impl Read {
             }
             left -= 1;
         }
-        Ok(out.flush()?)
+        out.flush()?;
+        rejections.into_result()
     }
 }

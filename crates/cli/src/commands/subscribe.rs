@@ -1,13 +1,18 @@
 //! `quorate sub`: consumes messages of a subscription, prints them, and acks or nacks them.
 
 use crate::connect::Connect;
+use crate::envelope::{OpenOptions, Rejections};
 use crate::failure::Failure;
 use crate::messages;
 use crate::output::{Format, Output};
 use crate::{pipe, stop};
 use clap::{Args, value_parser};
 use futures::StreamExt;
-use quorate_client::{Client, ClientError, Delivery, Subscriber, SubscriptionNumbers, SubscriptionPartitionStatus};
+use quorate_client::{
+    Client, ClientError, Delivery, MessageId, Opener, Subscriber, SubscriptionNumbers, SubscriptionPartitionStatus,
+    Unopened,
+};
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::time::Duration;
 use tokio::task::spawn_blocking;
@@ -33,7 +38,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Consume messages of a subscription, and acknowledge them
 ///
 /// The command waits for new messages until it is stopped. It then releases messages that it has fetched and not
-/// printed to other subscribers; that doesn't count as a delivery attempt.
+/// printed to other subscribers; that doesn't count as a delivery attempt. With --keyring, a message
+/// that can't be opened is nacked, with the reason as its error.
 #[derive(Debug, Args)]
 pub(crate) struct Subscribe {
     /// Subscription to consume
@@ -41,6 +47,9 @@ pub(crate) struct Subscribe {
     /// Return each message for redelivery instead of acknowledging it, with REASON as the error
     #[arg(long, value_name = "REASON", num_args = 0..=1, default_missing_value = "", conflicts_with = "no_ack")]
     nack: Option<String>,
+    /// With --nack: move each message to the dead-letter topic at once, if the subscription has one
+    #[arg(long, requires = "nack")]
+    dead_letter: bool,
     /// Print messages without acknowledging them; they are redelivered when the command ends, and the attempt doesn't
     /// count
     #[arg(long)]
@@ -55,6 +64,8 @@ pub(crate) struct Subscribe {
     /// evenly
     #[arg(long, value_name = "COUNT", default_value_t = 1_000, value_parser = value_parser!(u32).range(1..=100_000))]
     prefetch: u32,
+    #[command(flatten)]
+    envelope: OpenOptions,
 }
 
 /// Messages that were received and aren't acked or nacked yet.
@@ -65,24 +76,30 @@ struct Pending {
     printed: Vec<Delivery>,
     /// The reason of `--nack`.
     nack: Option<String>,
+    dead_letter: bool,
     /// Messages printed with `--no-ack`, which are released at the end.
     kept: Vec<Delivery>,
     /// Whether the output is a pipe, and how many messages were read from it.
     is_pipe: bool,
     read: u64,
     has_acknowledged: bool,
+    rejections: Rejections,
+    /// The messages that `--exit` has nacked because they can't be opened.
+    rejected: BTreeSet<MessageId>,
 }
 
 impl Subscribe {
     pub(crate) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
+        let opener = self.envelope.opener()?;
         let client = connect.client()?;
         let builder = client.subscriber(&self.subscription).patience(connect.timeout());
         let mut subscriber = builder.outstanding_messages(self.prefetch()).build().await?;
         let stopped = stop::requested()?;
         let quiet = IdleCheck { client, subscription: &self.subscription, time_limit: connect.timeout() };
         let mut taken = Pending { is_pipe: pipe::is_output(), nack: self.nack.clone(), ..Pending::default() };
+        taken.dead_letter = self.dead_letter;
         let ended = tokio::select! {
-            ended = self.print(&mut subscriber, &mut taken, &quiet, output.format) => ended,
+            ended = self.print(&mut subscriber, &mut taken, &quiet, opener, output.format) => ended,
             () = stopped => Ok(()),
         };
         taken.printed.into_iter().chain(taken.kept).for_each(Delivery::release);
@@ -93,7 +110,7 @@ impl Subscribe {
                 Err(Failure::new(format!("acknowledgements weren't confirmed: {}", error.message()))
                     .advise("printed messages may be redelivered; see `quorate cluster health`"))
             }
-            _ => Ok(()),
+            _ => taken.rejections.into_result(),
         }
     }
 
@@ -107,6 +124,7 @@ impl Subscribe {
         subscriber: &mut Subscriber,
         taken: &mut Pending,
         quiet: &IdleCheck<'_>,
+        opener: Option<Opener>,
         format: Format,
     ) -> Result<(), Failure> {
         let flush_messages = usize::try_from(self.prefetch()).unwrap_or(usize::MAX).min(FLUSH_MESSAGES);
@@ -127,7 +145,19 @@ impl Subscribe {
                     return Err(error.into());
                 }
             };
-            messages::write(&mut taken.text, &delivery.message, Some(delivery.attempt), format)?;
+            left -= 1;
+            let opened = match &opener {
+                Some(opener) => opener.open_delivery(delivery).await,
+                None => Ok(delivery),
+            };
+            let delivery = match opened {
+                Ok(delivery) => delivery,
+                Err(unopened) => {
+                    self.reject(unopened, taken).await?;
+                    continue;
+                }
+            };
+            messages::write_delivery(&mut taken.text, &delivery, format)?;
             if self.no_ack {
                 taken.kept.push(delivery)
             } else {
@@ -137,9 +167,27 @@ impl Subscribe {
             if is_one_by_one || taken.printed.len() >= flush_messages || taken.text.len() >= FLUSH_BYTES {
                 taken.flush().await?;
             }
-            left -= 1;
         }
         taken.flush().await
+    }
+
+    /// Reports a message that can't be opened, and nacks it.
+    async fn reject(&self, unopened: Unopened, taken: &mut Pending) -> Result<(), Failure> {
+        let error = unopened.error().clone();
+        let delivery = unopened.into_delivery();
+        // Keep a message that comes again, or its redeliveries would prevent the exit.
+        let is_repeated = self.exit && !taken.rejected.insert(delivery.message.message_id);
+        if !is_repeated {
+            taken.rejections.report(&delivery.message, &error);
+        }
+        if is_repeated || self.no_ack {
+            taken.kept.push(delivery);
+            return Ok(());
+        }
+        // Acknowledge earlier messages first: a nack revokes the later ones of its ordering key.
+        taken.flush().await?;
+        delivery.nack(error.to_string()).await?;
+        Ok(())
     }
 }
 
@@ -206,6 +254,7 @@ impl Pending {
         self.has_acknowledged |= self.nack.is_none() && !self.printed.is_empty();
         for delivery in self.printed.drain(..) {
             match &self.nack {
+                Some(reason) if self.dead_letter => _ = delivery.dead_letter(reason).await?,
                 Some(reason) => _ = delivery.nack(reason).await?,
                 None => delivery.ack_later(),
             }

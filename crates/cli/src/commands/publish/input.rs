@@ -88,6 +88,10 @@ struct Printed {
     _publish_time: IgnoredAny,
     #[serde(rename = "delivery_attempt")]
     _delivery_attempt: IgnoredAny,
+    #[serde(rename = "publisher_id")]
+    _publisher_id: IgnoredAny,
+    #[serde(rename = "envelope")]
+    _envelope: IgnoredAny,
 }
 
 impl Input {
