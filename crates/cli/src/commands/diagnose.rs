@@ -1,13 +1,11 @@
 //! `quorate diagnose`: collects status and metrics from every node, and reports causes and remedies. Read-only.
+//!
+//! It runs the rules of [`diagnosis`] itself, so that it also works against nodes that lack the RPC `Diagnose`.
 
-mod backups;
-mod consumers;
-mod facts;
-mod hardware;
-mod nodes;
+mod observation;
 mod owners;
 
-use self::facts::Facts;
+use self::observation::Observation;
 use super::server::Settings;
 use crate::connect::Connect;
 use crate::failure::Failure;
@@ -15,6 +13,7 @@ use crate::output::{Output, print_line};
 use crate::terminal::{marked_lines, notice};
 use crate::values::counted;
 use clap::{Args, ValueEnum};
+use quorate_model::diagnosis::{self, Facts};
 use serde::Serialize;
 use std::fs::File;
 use std::io::Write;
@@ -71,25 +70,24 @@ struct Finding {
     remedy: String,
 }
 
-/// Pairs of cause and remedy, the likeliest first.
-type Causes = Vec<(String, String)>;
-
 impl Symptom {
     fn look(self, facts: &Facts) -> Vec<Finding> {
-        self.findings(match self {
-            Self::Start => Vec::new(),
-            Self::Publishing => nodes::publishing(facts),
-            Self::Latency => nodes::latency(facts),
-            Self::Backlog => consumers::backlog(facts),
-            Self::Duplicates => consumers::duplicates(facts),
-            Self::Transactions => consumers::transactions(facts),
-            Self::Bottleneck => nodes::bottleneck(facts),
-            Self::Hardware => hardware::faults(facts),
-            Self::Backup => backups::faults(facts),
-        })
+        let symptom = match self {
+            Self::Start => return Vec::new(),
+            Self::Publishing => diagnosis::Symptom::Publishing,
+            Self::Latency => diagnosis::Symptom::Latency,
+            Self::Backlog => diagnosis::Symptom::Backlog,
+            Self::Duplicates => diagnosis::Symptom::Duplicates,
+            Self::Transactions => diagnosis::Symptom::Transactions,
+            Self::Bottleneck => diagnosis::Symptom::Bottleneck,
+            Self::Hardware => diagnosis::Symptom::Hardware,
+            Self::Backup => diagnosis::Symptom::Backup,
+        };
+        self.findings(symptom.causes(facts).into_iter().map(|it| (it.cause, it.remedy)))
     }
 
-    fn findings(self, causes: Causes) -> Vec<Finding> {
+    /// Labels pairs of cause and remedy.
+    fn findings(self, causes: impl IntoIterator<Item = (String, String)>) -> Vec<Finding> {
         causes.into_iter().map(|(cause, remedy)| Finding { symptom: self, cause, remedy }).collect()
     }
 }
@@ -100,12 +98,12 @@ impl Diagnose {
             (Symptom::Start.findings(self.node.obstacles()?), serde_json::json!({}), Vec::new())
         } else {
             let client = connect.client()?;
-            let mut facts = Facts::collect(&client, self.watch, self.stuck_after).await?;
+            let mut seen = Observation::collect(&client, self.watch, self.stuck_after).await?;
             let is_asked = self.symptom.is_none_or(|symptom| symptom == Symptom::Backlog);
-            let mut findings =
-                Symptom::Backlog.findings(if is_asked { owners::stopped(&client).await } else { Vec::new() });
-            findings.extend(self.look(&mut facts));
-            (findings, facts.bundle(), facts.unknown)
+            let stopped = if is_asked { owners::stopped(&client).await } else { Vec::new() };
+            let mut findings = Symptom::Backlog.findings(stopped.into_iter().map(|it| (it.cause, it.remedy)));
+            findings.extend(self.look(&mut seen));
+            (findings, seen.bundle(), seen.unknown)
         };
         for finding @ Finding { symptom, cause, remedy } in &findings {
             let cause = marked_lines(&format!("{symptom:?}: {cause}"));
@@ -125,16 +123,17 @@ impl Diagnose {
         }
     }
 
-    fn look(&self, facts: &mut Facts) -> Vec<Finding> {
+    fn look(&self, seen: &mut Observation) -> Vec<Finding> {
         let Some(symptom) = self.symptom else {
-            return Symptom::value_variants().iter().flat_map(|symptom| symptom.look(facts)).collect();
+            return Symptom::value_variants().iter().flat_map(|symptom| symptom.look(&seen.facts)).collect();
         };
-        let present = symptom.look(facts);
+        let present = symptom.look(&seen.facts);
         if !present.is_empty() {
             return present;
         }
-        facts.count_from_start();
-        symptom.look(facts).into_iter().map(|it| Finding { cause: format!("earlier, {}", it.cause), ..it }).collect()
+        seen.count_from_start();
+        let earlier = symptom.look(&seen.facts).into_iter();
+        earlier.map(|it| Finding { cause: format!("earlier, {}", it.cause), ..it }).collect()
     }
 }
 

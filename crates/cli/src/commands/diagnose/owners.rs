@@ -1,11 +1,11 @@
-//! Subscriptions and routes whose owners have lost a permission, or that have no owner.
+//! Subscriptions and routes that are stopped, or that have no owner.
 
-use super::Causes;
 use crate::terminal::notice;
-use quorate_client::{AccessMode, Client, Ownership};
+use quorate_client::{AccessMode, Client};
+use quorate_model::diagnosis::{self, Finding};
 
 /// Lists the subscriptions that are stopped. Those without an owner work, so they are only mentioned.
-pub(super) async fn stopped(client: &Client) -> Causes {
+pub(super) async fn stopped(client: &Client) -> Vec<Finding> {
     // The other findings report a cluster that doesn't respond.
     let all = client.subscriptions().ownerships().await.unwrap_or_default();
     let unowned: Vec<&str> = all.iter().filter(|it| it.lacks_owner).map(|it| it.subscription.as_str()).collect();
@@ -16,11 +16,5 @@ pub(super) async fn stopped(client: &Client) -> Causes {
             unowned.join(", ")
         );
     }
-    let finding = |Ownership { subscription, stopped, .. }| {
-        let remedy = format!(
-            "grant the permission again, `quorate subscription adopt {subscription}` as a caller who has it, or delete it"
-        );
-        Some((format!("subscription {subscription} is stopped: {}", stopped?), remedy))
-    };
-    all.into_iter().filter_map(finding).collect()
+    all.iter().filter_map(|it| Some(diagnosis::stopped(&it.subscription, it.stopped.as_deref()?))).collect()
 }

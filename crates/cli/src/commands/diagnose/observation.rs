@@ -1,10 +1,11 @@
-//! [`Facts`]: two samples of a cluster's status and metrics.
+//! [`Observation`]: two samples of a cluster's status and metrics.
 
 use crate::failure::Failure;
 use futures::{StreamExt, stream};
 use quorate_client::{
-    Cause, Client, ClientError, ClusterStatus, NodeId, NodeMetrics, PendingTransaction, Reason, Subscription, Topic,
+    Cause, Client, ClientError, ClusterStatus, NodeId, NodeMetrics, Reason, SubscriptionDetails, Topic,
 };
+use quorate_model::diagnosis::{self, Facts, MetricsSample, NodeFacts, PendingFacts, SubscriptionFacts};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,33 +16,20 @@ const CONCURRENT_REQUESTS: usize = 32;
 /// Timeout for listing mirrors, which never completes without a majority.
 const MIRROR_LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Values by series, such as `quorate_refused_total{limit="limits.readers"}`.
-type Series = BTreeMap<String, f64>;
+/// The end offsets of partitions, by topic id. `None`: the partition didn't respond.
+type Ends = BTreeMap<u64, Vec<Option<u64>>>;
 
-pub(super) struct Facts {
-    pub(super) status: ClusterStatus,
-    pub(super) nodes: BTreeMap<NodeId, Node>,
-    pub(super) topics: Vec<Topic>,
-    /// The end offsets in the first sample, by topic id.
-    earlier_ends: BTreeMap<u64, Vec<Option<u64>>>,
-    pub(super) subscriptions: Vec<Subscription>,
-    pub(super) pending: Vec<PendingTransaction>,
-    /// Topics that are mirrored or being restored, with the time since their last sync.
-    pub(super) copies: BTreeMap<String, Option<Duration>>,
-    pub(super) stuck_after: Duration,
+pub(super) struct Observation {
+    pub(super) facts: Facts,
+    status: ClusterStatus,
+    settings: BTreeMap<NodeId, BTreeMap<String, String>>,
+    /// The topics with several partitions, in the second sample.
+    topics: Vec<Topic>,
     /// Descriptions of the requests that failed.
     pub(super) unknown: Vec<String>,
 }
 
-pub(super) struct Node {
-    pub(super) metrics: NodeMetrics,
-    now: Series,
-    earlier: Series,
-    /// Time between the two samples.
-    pub(super) seconds: f64,
-}
-
-impl Facts {
+impl Observation {
     pub(super) async fn collect(client: &Client, watch: Duration, stuck_after: Duration) -> Result<Self, Failure> {
         let (cluster, topics, subscriptions) = (client.cluster(), client.topics(), client.subscriptions());
         let status = cluster.status().await.map_err(|error| match error.cause() {
@@ -57,57 +45,62 @@ impl Facts {
         let partitioned = || listed.iter().filter(|topic| topic.partitions > 1).map(|topic| topics.get(&topic.name));
 
         let earlier: BTreeMap<_, _> = ask("metrics", metrics(), &mut unknown).await.into_iter().collect();
-        let earlier_ends =
+        let earlier_ends: Ends =
             ask("a topic", partitioned(), &mut unknown).await.iter().map(|it| (it.topic_id, ends(it))).collect();
         tokio::time::sleep(watch).await;
-        let nodes = ask("metrics", metrics(), &mut unknown)
-            .await
-            .into_iter()
-            .map(|(id, now)| (id, Node::new(earlier.get(&id), now)))
-            .collect();
+        let later = ask("metrics", metrics(), &mut unknown).await;
         let topics = ask("a topic", partitioned(), &mut unknown).await;
         let listed = ask("subscriptions", [subscriptions.list()], &mut unknown).await.concat();
         let subscriptions =
-            ask("a subscription", listed.iter().map(|it| subscriptions.get(&it.name)), &mut unknown).await;
+            ask("a subscription", listed.iter().map(|it| subscriptions.describe(&it.name)), &mut unknown).await;
         let pending = ask("transactions", [client.pending_transactions(None)], &mut unknown).await;
-        let pending = pending.into_iter().flat_map(|it| it.transactions).collect();
+        let pending = pending.into_iter().flat_map(|it| it.transactions);
         let copies =
             copies(client).await.inspect_err(|why| unknown.push(format!("mirrors: {why}"))).unwrap_or_default();
         unknown.dedup();
-        Ok(Self { status, nodes, topics, earlier_ends, subscriptions, pending, copies, stuck_after, unknown })
+        let nodes = status.nodes.iter().map(|it| NodeFacts {
+            id: it.node_id,
+            address: it.address.clone(),
+            answers: it.answers,
+            draining: it.draining,
+            leads: it.leads,
+            disk_bytes: it.disk_bytes,
+            disk_free_bytes: it.disk_free_bytes,
+        });
+        let compared = later.iter().map(|(id, now)| {
+            (*id, diagnosis::NodeMetrics::new(earlier.get(id).map(sample), sample(now), now.processors))
+        });
+        let leaderless = status.conditions.iter().filter(|it| it.leader.is_none());
+        let facts = Facts {
+            nodes: nodes.collect(),
+            metrics: compared.collect(),
+            leaderless: leaderless.map(|it| (it.topic.clone(), it.partition)).collect(),
+            growth: growth(&topics, &earlier_ends),
+            subscriptions: subscriptions.iter().map(subscription_facts).collect(),
+            pending: pending
+                .map(|it| PendingFacts { handle: it.handle, to: it.to, messages: it.messages, age: it.age })
+                .collect(),
+            copies,
+            stuck_after,
+        };
+        let settings = later.into_iter().map(|(id, now)| (id, now.settings)).collect();
+        Ok(Self { facts, status, settings, topics, unknown })
     }
 
     /// Drops the first sample, so that counters count from the start of each node and topic.
     pub(super) fn count_from_start(&mut self) {
-        self.earlier_ends.clear();
-        self.nodes.values_mut().for_each(|node| *node = Node::new(None, node.metrics.clone()));
-    }
-
-    /// Counts the new messages in each partition of a topic; `None` if a partition didn't respond.
-    pub(super) fn growth(&self, topic: &Topic) -> Option<Vec<u64>> {
-        let earlier =
-            self.earlier_ends.get(&topic.topic_id).into_iter().flatten().copied().chain(std::iter::repeat(Some(0)));
-        ends(topic).into_iter().zip(earlier).map(|(now, earlier)| now?.checked_sub(earlier?)).collect()
-    }
-
-    /// Sums a counter's increase over all nodes, by the value of its last label. `start` is the series name up to that
-    /// value.
-    pub(super) fn grown(&self, start: &str) -> BTreeMap<&str, f64> {
-        let mut sums = BTreeMap::new();
-        for (label, count) in self.nodes.values().flat_map(|node| node.grown(start)).filter(|(_, count)| *count > 0.0) {
-            *sums.entry(label).or_default() += count;
-        }
-        sums
+        self.facts.growth = growth(&self.topics, &Ends::new());
+        self.facts.metrics.values_mut().for_each(diagnosis::NodeMetrics::count_from_start);
     }
 
     /// Builds the support bundle from names and numbers only: filters, labels and transaction ids may contain users'
     /// data.
     pub(super) fn bundle(&self) -> Value {
         let nodes = self.status.nodes.iter().map(|it| {
-            let metrics = self.nodes.get(&it.node_id).map(|node| &node.metrics);
+            let metrics = self.facts.metrics.get(&it.node_id).map(diagnosis::NodeMetrics::values);
             json!({
                 "node_id": it.node_id, "address": it.address, "answers": it.answers, "replicas": it.replicas, "leads": it.leads,
-                "settings": metrics.map(|it| &it.settings), "metrics": self.nodes.get(&it.node_id).map(|node| &node.now),
+                "settings": self.settings.get(&it.node_id), "metrics": metrics,
             })
         });
         let impaired = self.status.conditions.iter().map(|it| {
@@ -154,40 +147,38 @@ fn ends(topic: &Topic) -> Vec<Option<u64>> {
     topic.partition_status.iter().map(|it| (!it.unavailable).then_some(it.end_offset)).collect()
 }
 
-fn series(metrics: &NodeMetrics) -> Series {
-    let samples = metrics.text.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.rsplit_once(' '));
-    samples.filter_map(|(series, value)| Some((series.to_owned(), value.parse().ok()?))).collect()
+/// Counts the new messages in each partition of the topics whose partitions all responded.
+fn growth(topics: &[Topic], earlier: &Ends) -> BTreeMap<String, Vec<u64>> {
+    let of = |topic: &Topic| -> Option<Vec<u64>> {
+        let earlier = earlier.get(&topic.topic_id).into_iter().flatten().copied().chain(std::iter::repeat(Some(0)));
+        ends(topic).into_iter().zip(earlier).map(|(now, earlier)| now?.checked_sub(earlier?)).collect()
+    };
+    topics.iter().filter_map(|topic| Some((topic.name.clone(), of(topic)?))).collect()
 }
 
-impl Node {
-    fn new(earlier: Option<&NodeMetrics>, metrics: NodeMetrics) -> Self {
-        // A node that was restarted in between counts from zero.
-        let earlier = earlier.filter(|earlier| earlier.uptime <= metrics.uptime);
-        let seconds = (metrics.uptime - earlier.map_or(Duration::ZERO, |earlier| earlier.uptime)).as_secs_f64();
-        Self { now: series(&metrics), earlier: earlier.map(series).unwrap_or_default(), seconds, metrics }
-    }
+fn sample(metrics: &NodeMetrics) -> MetricsSample<'_> {
+    MetricsSample { text: &metrics.text, uptime: metrics.uptime }
+}
 
-    /// The value of a series in the second sample; 0 if the node doesn't export it.
-    pub(super) fn value(&self, series: &str) -> f64 {
-        self.now.get(series).copied().unwrap_or_default()
-    }
-
-    pub(super) fn increase(&self, series: &str) -> f64 {
-        self.now.get(series).unwrap_or(&0.0) - self.earlier.get(series).unwrap_or(&0.0)
-    }
-
-    /// Like [`Facts::grown`], for one node.
-    pub(super) fn grown(&self, start: &str) -> Vec<(&str, f64)> {
-        let labelled = self
-            .now
-            .keys()
-            .filter_map(|series| Some((series.strip_prefix(start)?.trim_matches(['"', '}']), self.increase(series))));
-        labelled.collect()
-    }
-
-    /// The percentage of a histogram's observations above a bucket boundary; 0 if there were none.
-    pub(super) fn percent_above(&self, histogram: &str, bound: &str) -> f64 {
-        let all = self.increase(&format!("{histogram}_count"));
-        100.0 * (all - self.increase(&format!("{histogram}_bucket{{le=\"{bound}\"}}"))) / all.max(1.0)
+fn subscription_facts(details: &SubscriptionDetails) -> SubscriptionFacts {
+    let SubscriptionDetails { subscription, progress, controls, .. } = details;
+    let open_breakers = progress.values().filter(|it| it.breaker_open_since.is_some()).count();
+    let numbers = subscription.numbers();
+    SubscriptionFacts {
+        name: subscription.name.clone(),
+        topic: subscription.topic.clone(),
+        ordered: subscription.ordered,
+        backlog: numbers.backlog_messages,
+        scheduled: numbers.depths.values().map(|(_, waiting)| waiting).sum(),
+        in_flight: numbers.in_flight_messages,
+        delayed: numbers.delayed_messages,
+        failing: numbers.attempts.values().sum(),
+        oldest: numbers.oldest_unacknowledged_age,
+        subscribers: numbers.subscribers,
+        // Workers that use Pull count as consumers, and not as subscribers.
+        is_active: progress.values().any(|it| it.consumer_count > numbers.subscribers),
+        is_paused: controls.paused,
+        is_push: controls.push.is_some(),
+        open_breakers: u32::try_from(open_breakers).unwrap_or(u32::MAX),
     }
 }

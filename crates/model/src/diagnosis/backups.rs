@@ -1,32 +1,33 @@
 //! A backup that is late or incomplete.
 
-use super::Causes;
-use super::facts::Facts;
 use std::time::Duration;
 
-use quorate_model::period::duration_text;
+use super::{Facts, Finding, Subject};
+use crate::period::duration_text;
 
-pub(super) fn faults(facts: &Facts) -> Causes {
+pub(super) fn faults(facts: &Facts) -> Vec<Finding> {
     const AGE: &str = "quorate_backup_age_seconds";
     // The node with the youngest backup has the newest cluster map.
-    let nodes = facts.nodes.values().filter(|node| node.value(AGE) > 0.0);
+    let nodes = facts.metrics.values().filter(|node| node.value(AGE) > 0.0);
     let Some(node) = nodes.min_by(|one, other| one.value(AGE).total_cmp(&other.value(AGE))) else {
-        return Causes::new();
+        return Vec::new();
     };
     let (age, limit) = (node.value(AGE), node.value("quorate_backup_alert_after_seconds"));
     let incomplete = node.value("quorate_backup_incomplete_partitions");
-    let mut causes = Causes::new();
+    let mut causes = Vec::new();
     if limit > 0.0 && incomplete > 0.0 {
-        causes.push((
+        causes.push(Subject::Cluster.warning(
+            "backup_incomplete",
             format!("the last backup lacks the newest messages of some partitions ({incomplete})"),
-            "give them a leader (`quorate diagnose publishing`), then run `quorate backup create` again".to_owned(),
+            "give them a leader (`quorate diagnose publishing`), then run `quorate backup create` again",
         ));
     }
     if limit > 0.0 && age > limit {
         let shown = |seconds| duration_text(Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX));
-        causes.push((
+        causes.push(Subject::Cluster.warning(
+            "backup_late",
             format!("no backup has been complete for {}; the limit is {}", shown(age), shown(limit)),
-            "read the output of the job that runs `quorate backup create`; its --alert-after sets the limit".to_owned(),
+            "read the output of the job that runs `quorate backup create`; its --alert-after sets the limit",
         ));
     }
     causes

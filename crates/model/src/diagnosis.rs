@@ -1,0 +1,123 @@
+//! The rules that find causes of problems in a cluster's status and metrics, each with its remedy.
+//!
+//! `quorate diagnose` collects the [`Facts`] through the public API. A node collects them for the RPC `Diagnose`.
+
+mod backups;
+mod consumers;
+mod facts;
+mod hardware;
+mod nodes;
+#[cfg(test)]
+mod tests;
+
+use crate::ids::NodeId;
+
+pub use self::consumers::stopped;
+pub use self::facts::{Facts, MetricsSample, NodeFacts, NodeMetrics, PendingFacts, SubscriptionFacts};
+
+/// What an operator notices.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Symptom {
+    /// Publishing fails.
+    Publishing,
+    /// Latency is high.
+    Latency,
+    /// Messages pile up.
+    Backlog,
+    /// Messages are consumed twice.
+    Duplicates,
+    /// Transactions seem deadlocked.
+    Transactions,
+    /// Throughput doesn't grow.
+    Bottleneck,
+    /// A disk damages data, or a clock is wrong.
+    Hardware,
+    /// The last backup is late or incomplete.
+    Backup,
+}
+
+/// One cause of a symptom.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Finding {
+    /// Names the rule. It is part of the API.
+    pub kind: &'static str,
+    /// What the finding is about.
+    pub subject: Subject,
+    /// Whether messages are refused, stopped or at risk.
+    pub is_critical: bool,
+    /// What is wrong.
+    pub cause: String,
+    /// What to do. Commands are between backticks.
+    pub remedy: String,
+}
+
+/// What a [`Finding`] is about.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Subject {
+    /// No single resource.
+    Cluster,
+    /// A node.
+    Node(NodeId),
+    /// A topic, by name.
+    Topic(String),
+    /// A subscription, by name.
+    Subscription(String),
+}
+
+impl Symptom {
+    /// All symptoms, in the order in which they are reported.
+    pub const ALL: [Self; 8] = [
+        Self::Publishing,
+        Self::Latency,
+        Self::Backlog,
+        Self::Duplicates,
+        Self::Transactions,
+        Self::Bottleneck,
+        Self::Hardware,
+        Self::Backup,
+    ];
+
+    /// The name in the API and on the command line.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Publishing => "publishing",
+            Self::Latency => "latency",
+            Self::Backlog => "backlog",
+            Self::Duplicates => "duplicates",
+            Self::Transactions => "transactions",
+            Self::Bottleneck => "bottleneck",
+            Self::Hardware => "hardware",
+            Self::Backup => "backup",
+        }
+    }
+
+    /// Finds the causes of this symptom, the likeliest first.
+    #[must_use]
+    pub fn causes(self, facts: &Facts) -> Vec<Finding> {
+        match self {
+            Self::Publishing => nodes::publishing(facts),
+            Self::Latency => nodes::latency(facts),
+            Self::Backlog => consumers::backlog(facts),
+            Self::Duplicates => consumers::duplicates(facts),
+            Self::Transactions => consumers::transactions(facts),
+            Self::Bottleneck => nodes::bottleneck(facts),
+            Self::Hardware => hardware::faults(facts),
+            Self::Backup => backups::faults(facts),
+        }
+    }
+}
+
+impl Subject {
+    fn subscription(name: &str) -> Self {
+        Self::Subscription(name.to_owned())
+    }
+
+    fn warning(self, kind: &'static str, cause: String, remedy: impl Into<String>) -> Finding {
+        Finding { kind, subject: self, is_critical: false, cause, remedy: remedy.into() }
+    }
+
+    fn critical(self, kind: &'static str, cause: String, remedy: impl Into<String>) -> Finding {
+        Finding { is_critical: true, ..self.warning(kind, cause, remedy) }
+    }
+}

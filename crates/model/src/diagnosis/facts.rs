@@ -1,0 +1,191 @@
+//! [`Facts`]: what the rules know about a cluster.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::ids::NodeId;
+
+/// Values by series, such as `quorate_refused_total{limit="limits.readers"}`.
+type Series = BTreeMap<String, f64>;
+
+/// A cluster's status, and how its counters have grown. What couldn't be read is left out.
+#[derive(Clone, Debug, Default)]
+pub struct Facts {
+    /// All nodes.
+    pub nodes: Vec<NodeFacts>,
+    /// The metrics of the nodes that answered.
+    pub metrics: BTreeMap<NodeId, NodeMetrics>,
+    /// The partitions without a leader, as topic and index. The metadata group has no topic.
+    pub leaderless: Vec<(Option<String>, u32)>,
+    /// The new messages in each partition, for topics with several partitions that all answered.
+    pub growth: BTreeMap<String, Vec<u64>>,
+    /// The subscriptions.
+    pub subscriptions: Vec<SubscriptionFacts>,
+    /// Half messages, and committed messages that aren't in their topics yet.
+    pub pending: Vec<PendingFacts>,
+    /// Topics that are mirrored or being restored, with the time since their last sync.
+    pub copies: BTreeMap<String, Option<Duration>>,
+    /// The age from which a waiting message or transaction counts as stuck.
+    pub stuck_after: Duration,
+}
+
+/// The status of a node.
+#[derive(Clone, Debug)]
+pub struct NodeFacts {
+    /// Its id.
+    pub id: NodeId,
+    /// Where clients reach it.
+    pub address: String,
+    /// Whether it responded.
+    pub answers: bool,
+    /// Whether its replicas are being moved away.
+    pub draining: bool,
+    /// The number of partitions that it leads.
+    pub leads: u32,
+    /// The size of its file system.
+    pub disk_bytes: u64,
+    /// The free space there.
+    pub disk_free_bytes: u64,
+}
+
+/// A subscription's numbers, summed over its partitions.
+#[derive(Clone, Debug, Default)]
+pub struct SubscriptionFacts {
+    /// Its name.
+    pub name: String,
+    /// The name of its topic.
+    pub topic: String,
+    /// Whether it delivers in the order of keys.
+    pub ordered: bool,
+    /// Unsettled messages.
+    pub backlog: u64,
+    /// Those of them that wait for their delivery time.
+    pub scheduled: u64,
+    /// Those that are in flight.
+    pub in_flight: u64,
+    /// Those that wait for their next attempt.
+    pub delayed: u64,
+    /// Those that have a failed attempt.
+    pub failing: u64,
+    /// The age of the oldest. Messages with a priority or a delay have no known age.
+    pub oldest: Option<Duration>,
+    /// Open streams and waiting pulls.
+    pub subscribers: u32,
+    /// Whether it is known to have had a pull, a delivery or a settlement in the last minute.
+    pub is_active: bool,
+    /// Whether it is paused.
+    pub is_paused: bool,
+    /// Whether the broker posts its messages to a URL.
+    pub is_push: bool,
+    /// The number of partitions whose circuit breaker is open.
+    pub open_breakers: u32,
+}
+
+/// A pending transaction.
+#[derive(Clone, Debug)]
+pub struct PendingFacts {
+    /// The handle of a half message; `None` for committed messages.
+    pub handle: Option<String>,
+    /// The destination partitions.
+    pub to: Vec<String>,
+    /// The number of messages.
+    pub messages: u64,
+    /// The age of the oldest.
+    pub age: Duration,
+}
+
+/// A node's metrics at one time.
+#[derive(Clone, Copy, Debug)]
+pub struct MetricsSample<'a> {
+    /// In the text format of Prometheus.
+    pub text: &'a str,
+    /// The time since the node started.
+    pub uptime: Duration,
+}
+
+/// Two samples of a node's metrics.
+#[derive(Clone, Debug)]
+pub struct NodeMetrics {
+    now: Series,
+    earlier: Series,
+    uptime: Duration,
+    /// The time between the samples.
+    pub(super) seconds: f64,
+    pub(super) processors: u32,
+}
+
+impl Facts {
+    /// Sums a counter's increase over all nodes, by the value of its last label. `start` is the series name up to that
+    /// value.
+    pub(super) fn grown(&self, start: &str) -> BTreeMap<&str, f64> {
+        let mut sums = BTreeMap::new();
+        let all = self.metrics.values().flat_map(|node| node.grown(start));
+        for (label, count) in all.filter(|(_, count)| *count > 0.0) {
+            *sums.entry(label).or_default() += count;
+        }
+        sums
+    }
+}
+
+impl NodeMetrics {
+    /// Parses the samples. Without the earlier one, counters count from the node's start.
+    #[must_use]
+    pub fn new(earlier: Option<MetricsSample<'_>>, now: MetricsSample<'_>, processors: u32) -> Self {
+        // A node that was restarted in between counts from zero.
+        let earlier = earlier.filter(|earlier| earlier.uptime <= now.uptime);
+        Self {
+            now: series(now),
+            earlier: earlier.map(series).unwrap_or_default(),
+            uptime: now.uptime,
+            seconds: (now.uptime - earlier.map_or(Duration::ZERO, |earlier| earlier.uptime)).as_secs_f64(),
+            processors,
+        }
+    }
+
+    /// Drops the earlier sample, so that counters count from the node's start.
+    pub fn count_from_start(&mut self) {
+        self.earlier.clear();
+        self.seconds = self.uptime.as_secs_f64();
+    }
+
+    /// The values of the later sample, by series.
+    #[must_use]
+    pub fn values(&self) -> &BTreeMap<String, f64> {
+        &self.now
+    }
+
+    /// The value of a series in the later sample; 0 if the node doesn't export it.
+    pub(super) fn value(&self, series: &str) -> f64 {
+        self.now.get(series).copied().unwrap_or_default()
+    }
+
+    pub(super) fn increase(&self, series: &str) -> f64 {
+        self.value(series) - self.earlier.get(series).unwrap_or(&0.0)
+    }
+
+    /// The processor time between the samples. A node exports it only from its first scrape on.
+    pub(super) fn processor_seconds(&self) -> Option<f64> {
+        const SERIES: &str = "process_cpu_seconds_total";
+        (self.earlier.is_empty() || self.earlier.contains_key(SERIES)).then(|| self.increase(SERIES))
+    }
+
+    /// Like [`Facts::grown`], for one node.
+    fn grown(&self, start: &str) -> Vec<(&str, f64)> {
+        let labelled = self
+            .now
+            .keys()
+            .filter_map(|series| Some((series.strip_prefix(start)?.trim_matches(['"', '}']), self.increase(series))));
+        labelled.collect()
+    }
+
+    /// The percentage of a histogram's observations above a bucket's limit; 0 if there were none.
+    pub(super) fn percent_above(&self, histogram: &str, limit: &str) -> f64 {
+        let all = self.increase(&format!("{histogram}_count"));
+        100.0 * (all - self.increase(&format!("{histogram}_bucket{{le=\"{limit}\"}}"))) / all.max(1.0)
+    }
+}
+
+fn series(sample: MetricsSample<'_>) -> Series {
+    let lines = sample.text.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.rsplit_once(' '));
+    lines.filter_map(|(series, value)| Some((series.to_owned(), value.parse().ok()?))).collect()
+}

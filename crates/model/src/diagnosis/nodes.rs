@@ -1,0 +1,146 @@
+//! Causes in nodes and partitions: failed publishing, latency and bottlenecks.
+
+use bytesize::ByteSize;
+
+use super::{Facts, Finding, NodeMetrics, Subject};
+use crate::ids::NodeId;
+use crate::reason::Reason;
+
+/// Percentage of slow operations that is reported; the alerts use the same.
+const SLOW_PERCENT: f64 = 5.0;
+
+/// Utilisation above which a processor or disk is reported as the bottleneck.
+const BUSY_PERCENT: f64 = 85.0;
+
+/// A busy disk with smaller commits isn't saturated: more writes would share each fsync.
+const LARGE_COMMIT_BYTES: f64 = 262_144.0;
+
+/// Minimum number of messages in a partition to report it as hot.
+const SKEW_MESSAGES: u64 = 1_000;
+
+/// Maximum number of partitions that one finding lists.
+const NAMED: usize = 5;
+
+pub(super) fn publishing(facts: &Facts) -> Vec<Finding> {
+    let mut causes = Vec::new();
+    if !facts.leaderless.is_empty() {
+        let names = facts.leaderless.iter().take(NAMED).map(|(topic, partition)| {
+            topic.as_ref().map_or("the metadata".to_owned(), |topic| format!("{topic}/{partition}"))
+        });
+        let cause = format!("no leader for {} ({} in all)", Vec::from_iter(names).join(", "), facts.leaderless.len());
+        let remedy = "bring back a majority of their replicas; `quorate cluster status` names the nodes. If their \
+                      disks are lost: stop the other nodes, run `quorate backup salvage` on their data directories, \
+                      and `quorate restore` into a new cluster";
+        causes.push(Subject::Cluster.critical("no_leader", cause, remedy));
+    }
+    for (topic, _) in facts.copies.iter().filter(|(_, behind)| behind.is_none()) {
+        let cause = format!("topic {topic} is closed: its restore or first mirror sync hasn't finished");
+        let remedy = "wait for that command, run it again, or delete the topic";
+        causes.push(Subject::Topic(topic.clone()).warning("import_unfinished", cause, remedy));
+    }
+    for node in &facts.nodes {
+        let id = node.id;
+        if !node.answers {
+            let mut remedy = "start it; `quorate diagnose start` on its machine says why that fails".to_owned();
+            // Replacing a node moves its replicas, which needs their leaders.
+            if facts.leaderless.is_empty() {
+                remedy = format!("{remedy}. If it is lost: `quorate node replace {id} NEW`");
+            }
+            let cause = format!("node {id} at {} doesn't answer", node.address);
+            causes.push(Subject::Node(id).critical("node_down", cause, remedy));
+        } else if node.disk_free_bytes < (node.disk_bytes / 10).min(4 << 30)
+            || facts.metrics.get(&id).is_some_and(is_near_reserve)
+        {
+            let cause = format!("node {id} has only {} of disk left", ByteSize(node.disk_free_bytes));
+            causes.push(Subject::Node(id).critical("disk_full", cause, Reason::DiskFull.advice()));
+        }
+    }
+    let mut outcomes = Vec::from_iter(facts.grown("quorate_published_total{outcome="));
+    outcomes.sort_by(|one, other| other.1.total_cmp(&one.1));
+    for (outcome, count) in outcomes {
+        // These occur in every leader change, and the SDK retries them.
+        let is_routine = |reason: &Reason| matches!(reason, Reason::NotLeader | Reason::Draining | Reason::SequenceGap);
+        if let Some(reason) = Reason::parse(outcome).filter(|reason| !is_routine(reason)) {
+            let cause = format!("{count} attempts to publish failed with {reason}");
+            causes.push(Subject::Cluster.warning("publish_failed", cause, reason.advice()));
+        }
+    }
+    causes
+}
+
+/// The same threshold as in the alert `QuorateDiskFull`.
+fn is_near_reserve(node: &NodeMetrics) -> bool {
+    node.value("quorate_disk_free_bytes") < 2.0 * node.value("quorate_disk_reserve_bytes")
+}
+
+pub(super) fn latency(facts: &Facts) -> Vec<Finding> {
+    let slow = |histogram, limit| {
+        let shares = facts.metrics.iter().map(move |(id, node)| (id, node.percent_above(histogram, limit)));
+        shares.filter(|(_, percent)| *percent > SLOW_PERCENT)
+    };
+    let mut causes = Vec::new();
+    for (id, percent) in slow("quorate_wal_sync_seconds", "0.1") {
+        causes.push(Subject::Node(*id).warning(
+            "slow_disk",
+            format!("the disk of node {id} took over 100 ms for {percent:.0} % of its fsyncs"),
+            format!("find what else uses that disk (`iostat -x 1`), or empty the node: `quorate node drain {id}`"),
+        ));
+    }
+    let has_slow_disk = !causes.is_empty();
+    for (id, percent) in slow("quorate_append_seconds", "0.5") {
+        causes.extend(busy_processors(*id, &facts.metrics[id]));
+        let remedy = if has_slow_disk {
+            "start with the slow disk"
+        } else {
+            "no disk is slow: check the network between the nodes, and look for paused or overloaded followers"
+        };
+        let cause = format!("{percent:.0} % of the batches at node {id} waited over 500 ms for a quorum");
+        causes.push(Subject::Node(*id).warning("slow_quorum", cause, remedy));
+    }
+    causes
+}
+
+pub(super) fn bottleneck(facts: &Facts) -> Vec<Finding> {
+    let mut causes = Vec::new();
+    for (limit, count) in facts.grown("quorate_refused_total{limit=") {
+        let cause = format!("{count} requests or connections were refused at {limit}");
+        causes.push(Subject::Cluster.warning("limit_reached", cause, format!("raise {limit}, or add nodes")));
+    }
+    for (topic, growth) in &facts.growth {
+        let (all, hottest) = (growth.iter().sum::<u64>(), growth.iter().zip(0_u32..).max());
+        // A partition is hot with four fifths of all messages, or with four times its share.
+        let is_hot = |most: u64| most >= SKEW_MESSAGES && most * growth.len().max(5) as u64 >= all * 4;
+        if let Some((most, index)) = hottest.filter(|(most, _)| is_hot(**most)) {
+            let cause = format!("hot partition {topic}/{index} got {most} of the topic's {all} messages");
+            let remedy = "use ordering keys with more distinct values, or none";
+            causes.push(Subject::Topic(topic.clone()).warning("hot_partition", cause, remedy));
+        }
+    }
+    for (id, node) in &facts.metrics {
+        causes.extend(busy_processors(*id, node));
+        let percent = 100.0 * node.increase("quorate_wal_sync_seconds_sum") / node.seconds.max(1.0);
+        let commit_bytes =
+            node.increase("quorate_wal_batch_bytes_sum") / node.increase("quorate_wal_batch_bytes_count").max(1.0);
+        if percent > BUSY_PERCENT && commit_bytes > LARGE_COMMIT_BYTES {
+            let cause = format!("the disk of node {id} was writing {percent:.0} % of the time");
+            let remedy = "use faster disks or more nodes, or publish with zstd";
+            causes.push(Subject::Node(*id).warning("busy_disk", cause, remedy));
+        }
+    }
+    let serving = || facts.nodes.iter().filter(|node| node.answers && !node.draining);
+    let fewest = serving().map(|node| node.leads).min().unwrap_or_default();
+    for node in serving().filter(|node| node.leads > 2 * fewest + 4) {
+        let cause = format!("node {} leads {} partitions, another only {fewest}", node.id, node.leads);
+        causes.push(Subject::Node(node.id).warning("unbalanced_leaders", cause, "`quorate cluster rebalance`"));
+    }
+    causes
+}
+
+fn busy_processors(id: NodeId, node: &NodeMetrics) -> Option<Finding> {
+    // The counter has whole seconds, so it may have grown by almost one too many.
+    let seconds = node.processor_seconds()? - 1.0;
+    let percent = 100.0 * seconds / (node.seconds * f64::from(node.processors) - 1.0).max(1.0);
+    let cause = format!("node {id} kept its {} processors busy", node.processors);
+    let remedy = "add processors or nodes, or publish in larger batches";
+    (percent > BUSY_PERCENT).then(|| Subject::Node(id).warning("busy_processors", cause, remedy))
+}
