@@ -2,6 +2,7 @@
 
 mod avro;
 mod compile_cost;
+mod decode;
 #[cfg(test)]
 mod limit_tests;
 #[cfg(test)]

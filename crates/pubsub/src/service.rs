@@ -2,6 +2,7 @@
 //! catalog. `docs/clients/google-pubsub.md` maps the concepts; [`calls`] lists every RPC with its permissions.
 
 mod calls;
+mod decoding;
 mod deliveries;
 mod documents;
 mod errors;
@@ -9,6 +10,7 @@ mod expiry;
 mod fields;
 mod iam;
 mod publishing;
+mod push;
 mod schemas;
 mod settings;
 mod snapshots;
@@ -21,6 +23,7 @@ use std::sync::Arc;
 
 use quorate_broker::limits::{ADMIN_MESSAGE_BYTES, PUBLISH_MESSAGE_BYTES};
 use quorate_broker::{ApiError, Broker, Session};
+use quorate_proto::v1::decoder_service_server::DecoderServiceServer;
 use tonic::server::NamedService;
 use tonic::service::RoutesBuilder;
 
@@ -48,7 +51,7 @@ struct Services {
 struct Validators {
     /// For publishers.
     publishing: validation::Validation,
-    /// For `SchemaService`, whose callers must not delay publishers.
+    /// For `SchemaService` and `DecoderService`, whose callers must not delay publishers.
     trials: validation::Validation,
 }
 
@@ -67,11 +70,13 @@ pub fn add_services(broker: &Arc<Broker>, routes: &mut RoutesBuilder) -> Vec<&'s
         .add_service(publisher.max_decoding_message_size(PUBLISH_MESSAGE_BYTES))
         .add_service(subscriber.max_decoding_message_size(ACK_REQUEST_BYTES))
         .add_service(SchemaServiceServer::from_arc(shared.clone()).max_decoding_message_size(PUBLISH_MESSAGE_BYTES))
+        .add_service(DecoderServiceServer::from_arc(shared.clone()).max_decoding_message_size(decoding::REQUEST_BYTES))
         .add_service(IamPolicyServer::from_arc(shared).max_decoding_message_size(ADMIN_MESSAGE_BYTES));
     vec![
         <PublisherServer<Services>>::NAME,
         <SubscriberServer<Services>>::NAME,
         <SchemaServiceServer<Services>>::NAME,
         <IamPolicyServer<Services>>::NAME,
+        <DecoderServiceServer<Services>>::NAME,
     ]
 }

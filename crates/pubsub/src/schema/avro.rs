@@ -1,6 +1,7 @@
-//! Checks Avro's binary and JSON encodings with limited depth and work. Binary data is never decoded into values
+//! Checks Avro's binary and JSON encodings with limited depth and work. Checking builds no values from binary data
 //! (ADR 0029).
 
+mod json;
 mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,6 +25,8 @@ pub(super) struct Types {
     /// Each type, with the name that tags it in a union.
     all: Vec<(String, Type)>,
     named: BTreeMap<String, usize>,
+    /// The symbols of each enum, in the order of the schema.
+    symbols: BTreeMap<usize, Vec<String>>,
     /// The first violation of [`rules`].
     pub(super) violation: Option<String>,
 }
@@ -93,7 +96,11 @@ impl Types {
             ("fixed", _) => {
                 Type::Fixed(schema["size"].as_u64().and_then(|it| it.try_into().ok()).ok_or_else(|| missing("size"))?)
             }
-            ("enum", _) => Type::Enum(distinct(list("symbols")?.iter().map(identifier))?),
+            ("enum", _) => {
+                let symbols = list("symbols")?;
+                self.symbols.insert(index, symbols.iter().filter_map(Value::as_str).map(str::to_owned).collect());
+                Type::Enum(distinct(symbols.iter().map(identifier))?)
+            }
             ("array", _) => Type::Array(self.add(schema.get("items").ok_or_else(|| missing("items"))?, namespace)?),
             ("map", _) => Type::Map(self.add(schema.get("values").ok_or_else(|| missing("values"))?, namespace)?),
             ("record", _) => self.record(list("fields")?, name.rsplit_once('.').unwrap_or_default().0)?,

@@ -24,11 +24,12 @@ pub(super) struct Validation {
     turns: Arc<Semaphore>,
 }
 
-struct Compiled {
+pub(super) struct Compiled {
     name: String,
-    id: u64,
+    pub(super) id: u64,
+    pub(super) kind: g::SchemaType,
     /// The newest first.
-    revisions: Vec<(Revision, Validator)>,
+    pub(super) revisions: Vec<(Revision, Validator)>,
 }
 
 impl Default for Validation {
@@ -78,7 +79,7 @@ impl Validation {
         .await
     }
 
-    async fn compiled(&self, map: &ClusterMap, name: &str) -> Result<Option<Arc<Compiled>>> {
+    pub(super) async fn compiled(&self, map: &ClusterMap, name: &str) -> Result<Option<Arc<Compiled>>> {
         let version_of = |name: &str| map.catalog.get(Kind::Schema, name).map(|document| document.version);
         let cache = || self.compiled.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(version) = version_of(name) else { return Ok(None) };
@@ -89,7 +90,7 @@ impl Validation {
         let (id, kind) = (schema.id, schema.r#type());
         let with_validator = move |it: Revision| compile(kind, &it.definition).map(|validator| (it, validator));
         let revisions = self.run(move || schema.revisions.into_iter().rev().map(with_validator).collect()).await?;
-        let compiled = Arc::new(Compiled { name: name.to_owned(), id, revisions });
+        let compiled = Arc::new(Compiled { name: name.to_owned(), id, kind, revisions });
         cache().retain(|version, compiled| version_of(&compiled.name) == Some(*version));
         cache().insert(version, Arc::clone(&compiled));
         Ok(Some(compiled))
