@@ -14,4 +14,5 @@ pub(crate) mod reconcile;
 pub(crate) mod replica_moves;
 pub(crate) mod replica_repair;
 pub(crate) mod retention;
+pub(crate) mod sampling;
 pub(crate) mod subscription_cleanup;

@@ -138,6 +138,11 @@ impl Access {
 /// Name prefix of the subscription that redrives a topic's dead letters. The topic's name follows.
 const REDRIVE: &str = "quorate.redrive.";
 
+/// Whether a subscription records which dead letters of its topic were redriven.
+pub fn is_redrive(subscription: &str) -> bool {
+    subscription.starts_with(REDRIVE)
+}
+
 /// The name on which permissions are checked. For a redrive subscription, that is the name of its topic.
 pub fn subject(name: &str) -> &str {
     name.strip_prefix(REDRIVE).unwrap_or(name)

@@ -24,14 +24,19 @@ use tonic_prost::ProstCodec;
 
 /// RPCs that a key without grants may call: they show the cluster without topics, describe the caller, or reject an
 /// empty request. All others are denied.
-const FOR_EVERY_KEY: [&str; 16] = [
+const FOR_EVERY_KEY: &[&str] = &[
     "BatchCommitTransactions",
+    "BatchSendRequests",
     "CommitTransaction",
     "DecideTransaction",
     "DeleteMessages",
+    "Diagnose",
     "GetAccess",
     "GetCluster",
+    "GetHistory",
+    "ListSubscriptionSummaries",
     "ListSubscriptions",
+    "ListTopicSummaries",
     "ListTopics",
     "PublishStream",
     "Reply",

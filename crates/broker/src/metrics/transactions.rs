@@ -74,6 +74,11 @@ impl Transactions {
         self.routed().entry((route, to)).or_default().left_out += 1;
     }
 
+    /// The messages that each route has committed for each topic.
+    pub(crate) fn routed_messages(&self) -> BTreeMap<(SubscriptionId, TopicId), u64> {
+        self.routed().iter().map(|(pair, totals)| (*pair, totals.messages)).collect()
+    }
+
     /// The series that are collected at every scrape, in the text format of Prometheus.
     pub(super) fn render(&self, node: &NodeState<'_>) -> Result<String, prometheus::Error> {
         let registry = Registry::new();

@@ -1,0 +1,27 @@
+//! The metrics that a node samples for its own history.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use prometheus::core::Metric as _;
+
+use super::{Metrics, encode, text};
+
+impl Metrics {
+    /// The counters and histograms in the text format of Prometheus. Gauges may be outdated.
+    pub(crate) fn render_counters(&self) -> String {
+        text(encode(&self.registry))
+    }
+
+    /// The number of batches in each bucket of `quorate_append_seconds`, by its upper limit in microseconds. Buckets
+    /// aren't cumulative. Batches beyond the last limit, which no request lasts, are left out.
+    pub(crate) fn append_buckets(&self) -> BTreeMap<u64, u64> {
+        let (metric, mut below) = (self.append_seconds.metric(), 0);
+        let buckets = metric.get_histogram().get_bucket().iter().map(|bucket| {
+            let limit = Duration::try_from_secs_f64(bucket.upper_bound()).unwrap_or(Duration::MAX);
+            let count = bucket.cumulative_count() - std::mem::replace(&mut below, bucket.cumulative_count());
+            (u64::try_from(limit.as_micros()).unwrap_or(u64::MAX), count)
+        });
+        buckets.collect()
+    }
+}

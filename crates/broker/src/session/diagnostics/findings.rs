@@ -1,0 +1,171 @@
+//! Collects the facts that the caller may see, and applies the rules of [`diagnosis`] to them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_model::access::Permission;
+use quorate_model::diagnosis::{
+    self, Facts, Finding, MetricsSample, NodeFacts, NodeMetrics, PendingFacts, Subject, SubscriptionFacts, Symptom,
+};
+use quorate_model::{ClusterMap, NodeId, SubscriptionInfo, SubscriptionName, TopicState};
+use quorate_proto::internal::FetchSummariesRequest;
+use quorate_proto::v1;
+
+use super::summaries::Reports;
+use crate::convert;
+use crate::deadline::Deadline;
+use crate::error::ApiError;
+use crate::session::Session;
+
+const STUCK_AFTER_DEFAULT_MS: u64 = 60_000;
+const STUCK_AFTER_MAX_MS: u64 = 7 * 24 * 3_600_000;
+
+/// Most findings of one kind in a response.
+const FINDINGS_PER_KIND: usize = 100;
+
+impl Session {
+    pub(in crate::session) async fn handle_diagnose(
+        &self,
+        request: v1::DiagnoseRequest,
+        deadline: Deadline,
+    ) -> Result<v1::DiagnoseResponse, ApiError> {
+        let limited = |age| convert::duration_ms(age, "stuck_after", 0..=STUCK_AFTER_MAX_MS);
+        let stuck_after = Duration::from_millis(request.stuck_after.map_or(Ok(STUCK_AFTER_DEFAULT_MS), limited)?);
+        let map = self.cluster.known_map(deadline).await?;
+        let (topics, subscriptions) = self.examined(&map, &request.subscription)?;
+        let is_whole = request.subscription.is_empty();
+        let with_metrics = is_whole && self.may(&map, Permission::ClusterGet, "");
+        let asked = FetchSummariesRequest {
+            topic_ids: topics.iter().map(|it| it.id.get()).collect(),
+            subscription_ids: subscriptions.iter().map(|it| it.id.get()).collect(),
+            with_metrics,
+        };
+        let mut facts = Facts { stuck_after, ..Facts::default() };
+        let adding = async {
+            if is_whole {
+                self.add_status(&mut facts, &map, with_metrics, deadline).await;
+            }
+        };
+        let (reports, ()) = tokio::join!(self.reports(&map, asked, deadline), adding);
+        facts.metrics = metrics_of(&reports);
+        for topic in topics.iter().filter(|topic| topic.partition_count() > 1) {
+            facts.growth.extend(reports.growth(topic).map(|growth| (topic.name.to_string(), growth)));
+        }
+        for topic in topics.iter().copied().chain(subscriptions.iter().filter_map(|it| map.topic_by_id(it.topic))) {
+            let Some(import) = map.imports.get(&topic.id).filter(|import| !import.is_finished) else { continue };
+            let behind = Duration::from_millis(self.now_ms().saturating_sub(import.synced_ms));
+            facts.copies.insert(topic.name.to_string(), (import.synced_ms > 0).then_some(behind));
+        }
+        facts.subscriptions = subscriptions.iter().map(|it| subscription_facts(&map, it, &reports)).collect();
+
+        let stopped = subscriptions.iter().filter_map(|it| {
+            let why = self.wire_subscription(it, &map)?.stopped;
+            (!why.is_empty()).then(|| (Symptom::Backlog, diagnosis::stopped(it.name.as_str(), &why)))
+        });
+        let found = Symptom::ALL.into_iter().flat_map(|it| it.causes(&facts).into_iter().map(move |cause| (it, cause)));
+        Ok(v1::DiagnoseResponse {
+            missing_node_ids: reports.answers.missing,
+            ..response(stopped.chain(found).collect())
+        })
+    }
+
+    /// The topics and subscriptions that the caller may see, or only the named subscription.
+    fn examined<'a>(&self, map: &'a ClusterMap, subscription: &str) -> Result<Examined<'a>, ApiError> {
+        if subscription.is_empty() {
+            let topics = map.topics.values().filter(|it| self.may(map, Permission::TopicsGet, it.name.as_str()));
+            let subscriptions = map.subscriptions.values().filter(|it| self.caller.sees_subscription(map, it));
+            return Ok((topics.collect(), subscriptions.collect()));
+        }
+        let name = SubscriptionName::parse(subscription)?;
+        let found = map.subscription(name.as_str()).ok_or_else(|| ApiError::subscription_not_found(&name))?;
+        Ok((Vec::new(), vec![found]))
+    }
+
+    /// Adds the partitions without a leader; for an operator, also the nodes and the pending transactions.
+    async fn add_status(&self, facts: &mut Facts, map: &ClusterMap, is_operator: bool, deadline: Deadline) {
+        let status = self.cluster_status(deadline).await;
+        let is_shown = |topic: &str| is_operator || map.topic(topic).is_some_and(|it| self.caller.sees(map, it));
+        let leaderless = status.conditions.into_iter().filter(|it| it.leader_node_id == 0 && is_shown(&it.topic));
+        facts.leaderless =
+            leaderless.map(|it| (Some(it.topic).filter(|name| !name.is_empty()), it.partition)).collect();
+        if !is_operator {
+            return;
+        }
+        facts.nodes.extend(status.nodes.into_iter().map(|it| NodeFacts {
+            id: NodeId::new(it.node_id),
+            address: it.address,
+            answers: it.answers,
+            draining: it.draining,
+            leads: it.leads,
+            disk_bytes: it.disk_bytes,
+            disk_free_bytes: it.disk_free_bytes,
+        }));
+        let listed = self.handle_list_transactions(v1::ListTransactionsRequest::default(), deadline).await;
+        facts.pending.extend(listed.unwrap_or_default().transactions.into_iter().map(|it| PendingFacts {
+            handle: Some(it.handle).filter(|handle| !handle.is_empty()),
+            to: it.to,
+            messages: it.messages,
+            age: it.age.and_then(convert::non_negative).unwrap_or_default(),
+        }));
+    }
+}
+
+type Examined<'a> = (Vec<&'a Arc<TopicState>>, Vec<&'a Arc<SubscriptionInfo>>);
+
+fn metrics_of(reports: &Reports) -> BTreeMap<NodeId, NodeMetrics> {
+    fn sample(metrics: &v1::GetMetricsResponse) -> MetricsSample<'_> {
+        MetricsSample { text: &metrics.metrics, uptime: Duration::from_millis(metrics.uptime_ms) }
+    }
+    let all = reports.answers.by_node.iter().filter_map(|(node, answer)| {
+        let now = answer.metrics.as_ref()?;
+        Some((*node, NodeMetrics::new(answer.earlier_metrics.as_ref().map(sample), sample(now), now.processors)))
+    });
+    all.collect()
+}
+
+fn subscription_facts(map: &ClusterMap, subscription: &SubscriptionInfo, reports: &Reports) -> SubscriptionFacts {
+    let (sum, controls) = (reports.subscription(map, subscription), map.controls(subscription.id));
+    SubscriptionFacts {
+        name: sum.name,
+        topic: map.topic_by_id(subscription.topic).map(|topic| topic.name.to_string()).unwrap_or_default(),
+        ordered: subscription.ordered,
+        backlog: sum.backlog_messages,
+        scheduled: sum.scheduled_messages,
+        in_flight: sum.in_flight_messages,
+        delayed: sum.delayed_messages,
+        failing: sum.failing_messages,
+        oldest: sum.oldest_unacknowledged_age.and_then(convert::non_negative),
+        subscribers: sum.subscribers,
+        is_active: sum.active || sum.consumer_count > sum.subscribers,
+        is_paused: controls.paused,
+        is_push: controls.push.is_some(),
+        open_breakers: sum.open_breakers,
+    }
+}
+
+/// Sorts and limits the findings. A cause that explains several symptoms is listed under the first.
+fn response(mut found: Vec<(Symptom, Finding)>) -> v1::DiagnoseResponse {
+    found.sort_by_key(|(_, finding)| !finding.is_critical);
+    let (mut response, mut counts, mut seen) = (v1::DiagnoseResponse::default(), BTreeMap::new(), BTreeSet::new());
+    for (symptom, Finding { kind, subject, is_critical, cause, remedy }) in found {
+        if !seen.insert((cause.clone(), remedy.clone())) {
+            continue;
+        }
+        let count: &mut usize = counts.entry(kind).or_default();
+        *count += 1;
+        if *count > FINDINGS_PER_KIND {
+            *response.omitted.entry(kind.to_owned()).or_default() += 1;
+            continue;
+        }
+        let subject = match subject {
+            Subject::Cluster => None,
+            Subject::Node(node) => Some(v1::finding::Subject::NodeId(node.get())),
+            Subject::Topic(name) => Some(v1::finding::Subject::Topic(name)),
+            Subject::Subscription(name) => Some(v1::finding::Subject::Subscription(name)),
+        };
+        let (symptom, kind) = (symptom.name().to_owned(), kind.to_owned());
+        response.findings.push(v1::Finding { symptom, kind, critical: is_critical, cause, remedy, subject });
+    }
+    response
+}

@@ -1,0 +1,179 @@
+//! Samples the partitions that this node leads, for its [`Activity`](crate::activity::Activity).
+//!
+//! Rates come from replicated counters. They are read in every replica, so that a new leader knows their earlier
+//! values.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use quorate_model::access::is_redrive;
+use quorate_model::{ClusterMap, GroupId, SubscriptionId, TopicId};
+use tokio::time::Instant;
+
+use crate::activity::{Baseline, Measurement, Numbers, Resource, SAMPLE_MS};
+use crate::broker::Broker;
+use crate::routing::cluster::Cluster;
+use crate::routing::status::offsets;
+
+/// The time between baselines.
+const BASELINE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The time that one sample may spend on counting backlogs, which may read the log. The next sample continues there.
+const COUNTING_TIME: Duration = Duration::from_millis(250);
+
+/// Backlogs that are counted concurrently.
+const COUNTED_AT_ONCE: usize = 16;
+
+/// A subscription in one partition.
+type Pair = (GroupId, SubscriptionId);
+
+/// Totals that only grow.
+struct Counters {
+    read_at: Instant,
+    map: Arc<ClusterMap>,
+    end_offsets: BTreeMap<GroupId, u64>,
+    settled: BTreeMap<Pair, Settled>,
+    routed: BTreeMap<(SubscriptionId, TopicId), u64>,
+    appends: BTreeMap<u64, u64>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct Settled {
+    acknowledged: u64,
+    dead_lettered: u64,
+    returned: u64,
+}
+
+/// The last counted backlog and messages in flight of each pair that this node leads.
+#[derive(Default)]
+struct Backlogs {
+    counted: BTreeMap<Pair, (u64, u64)>,
+    /// The pair at which the previous sample ran out of time.
+    next: Option<Pair>,
+}
+
+pub(crate) async fn run(broker: Arc<Broker>) {
+    let (activity, mut backlogs) = (&broker.activity, Backlogs::default());
+    let (mut previous, mut baseline_due) = (None::<Counters>, Instant::now());
+    loop {
+        tokio::time::sleep(Duration::from_millis(SAMPLE_MS - activity.now_ms() % SAMPLE_MS)).await;
+        let time_ms = activity.now_ms() / SAMPLE_MS * SAMPLE_MS;
+        let now = Counters::read(&broker.cluster);
+        if now.read_at >= baseline_due {
+            baseline_due = now.read_at + BASELINE_INTERVAL - Duration::from_millis(SAMPLE_MS / 2);
+            let metrics = broker.with_uptime(broker.cluster.metrics.render_counters());
+            activity.add_baseline(Baseline { metrics, end_offsets: now.end_offsets.clone() });
+        }
+        if let Some(previous) = &previous {
+            backlogs.count(&broker, &now).await;
+            activity.add(time_ms, now.since(previous, &broker.cluster, &backlogs));
+        }
+        // A node without a map would take all topics for new ones.
+        previous = Some(now).filter(|now| now.map.version > 0);
+    }
+}
+
+impl Counters {
+    fn read(cluster: &Cluster) -> Self {
+        let (map, mut end_offsets, mut settled) = (cluster.map.current(), BTreeMap::new(), BTreeMap::new());
+        // A replica without a leader may not have applied its log yet.
+        for group in cluster.router.groups().list().into_iter().filter(|group| group.leadership().leader.is_some()) {
+            let Some((partition, _)) = map.partition(group.id()) else { continue };
+            end_offsets.insert(group.id(), offsets(&group).end_offset);
+            _ = group.look(|machine| {
+                for subscription in map.subscriptions_of(partition.topic) {
+                    let tally = machine.subscriptions().get(subscription.id).map(|it| it.tally()).unwrap_or_default();
+                    let (acknowledged, dead_lettered) = (tally.acknowledged, tally.dead_lettered);
+                    let totals = Settled { acknowledged, dead_lettered, returned: tally.returned };
+                    settled.insert((group.id(), subscription.id), totals);
+                }
+            });
+        }
+        let (routed, appends) = (cluster.metrics.transactions.routed_messages(), cluster.metrics.append_buckets());
+        Self { read_at: Instant::now(), map, end_offsets, settled, routed, appends }
+    }
+
+    fn since(&self, earlier: &Self, cluster: &Cluster, backlogs: &Backlogs) -> Measurement {
+        let seconds = self.read_at.duration_since(earlier.read_at).as_secs_f64().max(0.001);
+        let rate = |now: u64, before: u64| now.saturating_sub(before) as f64 / seconds;
+        let mut measured = Measurement::default();
+        for (group, end) in self.end_offsets.iter().filter(|(group, _)| leads(cluster, **group)) {
+            let Some(topic) = self.map.partition(*group).and_then(|(it, _)| self.map.topic_by_id(it.topic)) else {
+                continue;
+            };
+            // A new partition or subscription counts from zero. A new replica of an old one counts from now.
+            let unknown = if earlier.map.partition(*group).is_none() { 0 } else { *end };
+            let published = rate(*end, earlier.end_offsets.get(group).copied().unwrap_or(unknown));
+            let numbers = Numbers { published, ..Numbers::default() };
+            measured.resources.entry(Resource::Topic(topic.id)).or_default().add(&numbers);
+            if !topic.name.is_of_system() {
+                measured.total.add(&numbers);
+            }
+            for subscription in self.map.subscriptions_of(topic.id) {
+                let pair = (*group, subscription.id);
+                let now = self.settled.get(&pair).copied().unwrap_or_default();
+                let is_new = earlier.map.subscription_by_id(subscription.id).is_none();
+                let before =
+                    earlier.settled.get(&pair).copied().unwrap_or(if is_new { Settled::default() } else { now });
+                let (backlog, in_flight) = backlogs.counted.get(&pair).copied().unwrap_or_default();
+                let numbers = Numbers {
+                    published: 0.0,
+                    acknowledged: rate(now.acknowledged, before.acknowledged),
+                    dead_lettered: rate(now.dead_lettered, before.dead_lettered),
+                    backlog,
+                    in_flight,
+                };
+                measured.resources.entry(Resource::Subscription(subscription.id)).or_default().add(&numbers);
+                // The backlog of a redrive's subscription is dead letters.
+                if !topic.name.is_of_system() && !is_redrive(subscription.name.as_str()) {
+                    measured.total.add(&numbers);
+                }
+                if now != before || in_flight > 0 {
+                    measured.active.insert(subscription.id);
+                }
+            }
+        }
+        for (pair, total) in &self.routed {
+            measured.routed.insert(*pair, rate(*total, earlier.routed.get(pair).copied().unwrap_or(0)));
+        }
+        // The bucket below one that has grown is kept, because it holds the lower limit.
+        let grown = |(limit, count): (&u64, &u64)| (*limit, count - earlier.appends.get(limit).unwrap_or(&0));
+        let buckets: Vec<(u64, u64)> = self.appends.iter().map(grown).collect();
+        let is_needed = |index: &usize| buckets[*index..].iter().take(2).any(|(_, count)| *count > 0);
+        measured.append_micros = (0..buckets.len()).filter(is_needed).map(|index| buckets[index]).collect();
+        measured
+    }
+}
+
+impl Backlogs {
+    async fn count(&mut self, broker: &Broker, counters: &Counters) {
+        let mut pairs: Vec<Pair> = counters.settled.keys().copied().collect();
+        pairs.retain(|(group, _)| leads(&broker.cluster, *group));
+        self.counted.retain(|pair, _| pairs.binary_search(pair).is_ok());
+        let done = self.next.take().map_or(0, |next| pairs.partition_point(|pair| *pair < next));
+        pairs.rotate_left(done);
+        let until = Instant::now() + COUNTING_TIME;
+        for chunk in pairs.chunks(COUNTED_AT_ONCE) {
+            if Instant::now() >= until {
+                self.next = chunk.first().copied();
+                return;
+            }
+            let counted = join_all(chunk.iter().map(|pair| count_one(broker, &counters.map, *pair))).await;
+            self.counted.extend(counted.into_iter().flatten());
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+async fn count_one(broker: &Broker, map: &ClusterMap, pair: Pair) -> Option<(Pair, (u64, u64))> {
+    let (group, (partition, _)) = (broker.cluster.router.groups().get(pair.0)?, map.partition(pair.0)?);
+    let start = map.subscription_by_id(pair.1)?.start_of(partition.index);
+    let status = broker.dispatch.status_in_depth(&group, partition, pair.1, start).await;
+    Some((pair, (status.backlog_messages, status.in_flight_messages)))
+}
+
+fn leads(cluster: &Cluster, group: GroupId) -> bool {
+    cluster.router.groups().get(group).is_some_and(|group| group.leadership().is_self)
+}
