@@ -238,7 +238,9 @@ impl Client {
         let invalid = |error: quorate_model::NameError| ClientError::known(error.reason(), error.to_string());
         TopicName::parse_existing(name).map_err(invalid)?;
         let deadline = Deadline::after(self.router.retry().total);
+        self.router.watch_topic(Some(name));
         self.first_view(deadline).await?;
+        self.router.unless_absent(deadline, self.router.covered(Some(name))).await?;
         if let Some(found) = find(&self.router.view(), name) {
             return Ok(found);
         }
@@ -259,6 +261,7 @@ impl Client {
 
     /// Waits for the topic to appear in the map.
     pub(crate) async fn find_by(&self, name: &str, deadline: Deadline) -> Result<(TopicRef, TopicView), ClientError> {
+        self.router.watch_topic(Some(name));
         let mut views = self.router.watch_view();
         let found = views.wait_for(|view| view.topics.contains_key(name));
         let found = match tokio::time::timeout_at(deadline.instant(), found).await {

@@ -9,12 +9,15 @@
 
 mod assignment;
 mod choice;
+mod interest;
 mod partition_state;
 mod router;
 mod view;
+mod watched_map;
 mod watcher;
 
 pub(crate) use assignment::{Assignment, StreamId, named_partition};
+pub(crate) use interest::Interest;
 pub(crate) use partition_state::{FAILURES_UNTIL_REFRESH, PartitionState};
 pub(crate) use router::{Route, Router, RoutingMode};
 pub(crate) use view::TopicRef;

@@ -6,11 +6,13 @@
 #![allow(missing_docs, unreachable_pub, unused_qualifications, clippy::all)]
 
 mod codec;
+mod watch;
 
 // Modules are nested like the Protobuf packages, because generated code uses relative paths.
 mod quorate {
     pub mod v1 {
         tonic::include_proto!("quorate.v1");
+        pub use crate::watch::WatchClusterResponse;
     }
     pub mod internal {
         pub mod v1 {

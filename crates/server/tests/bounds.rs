@@ -24,7 +24,7 @@ fn check(status: &Status, limit_name: &str, limit: &str) {
 }
 
 async fn watch(channel: &Channel) -> Result<Streaming<v1::WatchClusterResponse>, Status> {
-    let request = v1::WatchClusterRequest {};
+    let request = v1::WatchClusterRequest::default();
     ClusterServiceClient::new(channel.clone()).watch_cluster(request).await.map(tonic::Response::into_inner)
 }
 

@@ -321,7 +321,8 @@ pub async fn ready(address: &str) {
 /// Watches the cluster from a node until the map is as wanted, and returns it.
 pub async fn watch_until(address: &str, wanted: impl Fn(&v1::ClusterMap) -> bool) -> v1::ClusterMap {
     let wait = async {
-        let mut maps = clusters(address).await.watch_cluster(v1::WatchClusterRequest {}).await.unwrap().into_inner();
+        let mut maps =
+            clusters(address).await.watch_cluster(v1::WatchClusterRequest::default()).await.unwrap().into_inner();
         while let Some(response) = maps.message().await.unwrap() {
             let map = response.cluster.unwrap();
             if wanted(&map) {

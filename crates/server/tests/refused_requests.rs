@@ -124,7 +124,7 @@ async fn an_error_about_a_long_value_does_not_close_the_connection() {
     let cluster = Cluster::start_one_with(&[]).await;
     let address = cluster.place(1).client;
     let shared = channel(&address).await;
-    let watching = ClusterServiceClient::new(shared.clone()).watch_cluster(v1::WatchClusterRequest {}).await;
+    let watching = ClusterServiceClient::new(shared.clone()).watch_cluster(v1::WatchClusterRequest::default()).await;
     let mut watching = watching.unwrap().into_inner();
     watching.message().await.unwrap().unwrap();
 

@@ -51,6 +51,6 @@ pub(crate) async fn agree(cluster: Arc<Cluster>, metadata: RaftGroup, initial_vo
 
 /// The version of the cluster map that another node has; 0: it knows of no cluster.
 async fn map_version(cluster: &Cluster, node: NodeId) -> Option<u64> {
-    let asked = cluster.peers.client(node, Traffic::Control)?.watch_leaders(WatchLeadersRequest {}).await;
+    let asked = cluster.peers.client(node, Traffic::Control)?.watch_leaders(WatchLeadersRequest::default()).await;
     Some(asked.ok()?.into_inner().message().await.ok()??.map_version)
 }

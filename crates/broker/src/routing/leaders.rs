@@ -74,8 +74,10 @@ impl LeaderCache {
                 Some(leader) => self.heard(group, leader),
                 None => self.forget(group),
             }
+            // Watchers read the replica itself, so they must learn of its change even if the cache had it already.
+            self.known.send_modify(|_| ());
             if leadership.changed().await.is_err() {
-                return self.forget(group);
+                return self.known.send_modify(|known| _ = known.remove(&group));
             }
         }
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures::future::join;
 use quorate_model::{GroupId, NodeId, Reason, ReplicaId};
-use quorate_proto::internal::{WatchLeadersRequest, WatchLeadersResponse};
+use quorate_proto::internal::WatchLeadersRequest;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
@@ -20,6 +20,7 @@ use crate::failure::NodeFailure;
 use crate::limits::{MAP_FETCH_DELAY, PEER_CALL_TIMEOUT, RETRY_PAUSE};
 use crate::routing::cluster::Cluster;
 use crate::routing::leaders::KnownLeader;
+use crate::routing::led_groups::LedGroups;
 use crate::routing::map::{ask, jittered};
 use crate::routing::peers::Traffic;
 
@@ -54,12 +55,14 @@ async fn listen_to(cluster: &Cluster, node: NodeId, alarm: &FailureSignal, repor
     let mut pause = RETRY_PAUSE.start;
     loop {
         match cluster.peers.client(node, Traffic::Control) {
-            Some(mut client) => match client.watch_leaders(WatchLeadersRequest {}).await {
+            Some(mut client) => match client.watch_leaders(WatchLeadersRequest { changes: true }).await {
                 Ok(responses) => {
-                    let mut responses = responses.into_inner();
+                    let (mut responses, mut led) = (responses.into_inner(), LedGroups::default());
                     while let Ok(Some(response)) = responses.message().await {
                         pause = RETRY_PAUSE.start;
-                        report.send_replace(record_leaders(cluster, node, &response));
+                        led.apply(&response);
+                        // Record all groups, because a failed request may have removed a leader from the cache.
+                        report.send_replace(record_leaders(cluster, node, &led));
                         catch_up(cluster, node, response.map_version).await;
                     }
                 }
@@ -73,7 +76,7 @@ async fn listen_to(cluster: &Cluster, node: NodeId, alarm: &FailureSignal, repor
             None => debug!(%node, "no usable address yet"),
         }
         // Forget the leaderships of a disconnected node, so that no request is routed to it.
-        report.send_replace(record_leaders(cluster, node, &WatchLeadersResponse::default()));
+        report.send_replace(record_leaders(cluster, node, &LedGroups::default()));
         tokio::time::sleep(jittered(pause)).await;
         pause = (pause * 2).min(RETRY_PAUSE.end);
     }
@@ -92,12 +95,11 @@ async fn catch_up(cluster: &Cluster, node: NodeId, version: u64) {
 }
 
 /// Records `node` as the leader of the groups that have no replica here. Returns all groups that it leads.
-fn record_leaders(cluster: &Cluster, node: NodeId, response: &WatchLeadersResponse) -> BTreeSet<GroupId> {
+fn record_leaders(cluster: &Cluster, node: NodeId, groups: &LedGroups) -> BTreeSet<GroupId> {
     let leaders = cluster.router.leaders();
     let is_here = |group: GroupId| cluster.router.groups().get(group).is_some();
     let mut led = BTreeSet::new();
-    for group in &response.groups {
-        let id = GroupId::new(group.group_id);
+    for (id, group) in groups.iter() {
         led.insert(id);
         if !is_here(id) {
             let leader = KnownLeader { replica: ReplicaId::new(group.replica_id), node, term: group.term };

@@ -55,6 +55,8 @@ impl Reconciler {
         self.background(replica_repair::run(Arc::clone(&self.cluster), self.storage.clone(), self.readiness.clone()));
         let mut pause = RETRY_PAUSE.start;
         let mut kept = None;
+        // The last map that needs no further work.
+        let mut finished: Option<Arc<ClusterMap>> = None;
         let failures = Repeats::default();
         loop {
             let map = Arc::clone(&maps.borrow_and_update());
@@ -65,16 +67,22 @@ impl Reconciler {
             self.groups.raise_level(map.writable_level());
             map.id.into_iter().for_each(|id| self.groups.identify(id));
             self.groups.set_peers(peers(self.cluster.node, &self.voters, &map));
-            let (replaced, removed_replicas) = self.removed_replicas(&map).await;
+            // Most changes concern no replica, and shouldn't cost time for each.
+            let is_placed = finished.take().is_some_and(|finished| has_same_placement(&finished, &map));
+            let (replaced, removed_replicas) =
+                if is_placed { (Vec::new(), Vec::new()) } else { self.removed_replicas(&map).await };
             let saved = self.save_map(&map, &mut kept, !removed_replicas.is_empty(), &failures).await;
             let destroyed = saved && self.destroy(removed_replicas, &failures).await;
             for (replica, group) in &replaced {
                 self.groups.retire(*group, *replica).await;
             }
-            let opened = destroyed && self.open_missing(&map, &failures).await;
-            self.place(&map).await;
+            let opened = destroyed && (is_placed || self.open_missing(&map, &failures).await);
+            if !is_placed {
+                self.place(&map).await;
+            }
             if opened {
                 self.readiness.reconciled(map.version);
+                finished = replaced.is_empty().then_some(map);
             }
             tokio::select! {
                 changed = maps.changed() => if changed.is_err() { return },
@@ -196,6 +204,12 @@ impl Reconciler {
         }
         destroyed
     }
+}
+
+/// Whether two maps have the same nodes, groups and replicas. A topic that both share is compared by its address.
+fn has_same_placement(old: &ClusterMap, new: &ClusterMap) -> bool {
+    (&old.nodes, &old.metadata, &old.tombstones, &old.topics)
+        == (&new.nodes, &new.metadata, &new.tombstones, &new.topics)
 }
 
 /// Does `work` for each item, several at a time; true if none failed.

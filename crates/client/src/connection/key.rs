@@ -172,7 +172,7 @@ impl KeyedChannel {
     }
 
     /// Returns the channel with the present key, for the next request.
-    pub(super) fn with_present_key(&self) -> Self {
+    pub(crate) fn with_present_key(&self) -> Self {
         Self::new(self.channel.clone(), self.authorization.as_ref())
     }
 

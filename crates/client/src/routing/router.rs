@@ -13,8 +13,11 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::metadata::MetadataValue;
 
 use super::choice::{Candidates, Choice};
-use super::view::{ClusterIdentity, ClusterView, LeaderHint, Leadership, TopicRef};
+use super::interest::Interest;
+use super::view::{ClusterView, LeaderHint, Leadership, TopicRef};
+use super::watched_map::WatchedMap;
 use super::watcher::Watcher;
+use crate::batching::Batches;
 use crate::connection::{Connection, Links};
 use crate::error::{Cause, ClientError};
 use crate::retry::{Deadline, RetrySettings};
@@ -63,14 +66,14 @@ struct SeedNode {
 
 /// A client's cluster map, and its connections to the nodes in the map.
 pub(crate) struct Router {
-    view: watch::Sender<Arc<ClusterView>>,
-    identity: ClusterIdentity,
+    map: WatchedMap,
     links: Links,
     /// The addresses that the caller configured. They are always tried, even if the map doesn't list them.
     bootstrap: Vec<Arc<str>>,
     seeds: Mutex<SeedNodes>,
     /// For each request name, the node whose replier answered last.
     repliers: Mutex<BTreeMap<String, NodeId>>,
+    pub(crate) request_batches: Arc<Batches<pb::SendRequestRequest>>,
     /// Notified when a watcher leaves its seed node.
     left: Notify,
     stale: Arc<Notify>,
@@ -91,12 +94,12 @@ impl Router {
         let stop = CancellationToken::new();
         let stale = Arc::new(Notify::new());
         let router = Arc::new(Self {
-            view: watch::Sender::new(Arc::default()),
-            identity: ClusterIdentity::default(),
+            map: WatchedMap::new(),
             links,
             bootstrap,
             seeds: Mutex::default(),
             repliers: Mutex::default(),
+            request_batches: Arc::new(Batches::new()),
             left: Notify::new(),
             stale: Arc::clone(&stale),
             retry,
@@ -104,25 +107,41 @@ impl Router {
             _ends_watchers: stop.clone().drop_guard(),
         });
         for _ in 0..SEED_NODES {
-            let links = router.links.changes();
-            let watcher = Watcher::new(Arc::downgrade(&router), retry, links, Arc::clone(&stale));
+            let (links, interest) = (router.links.changes(), router.map.interest.subscribe());
+            let watcher = Watcher::new(Arc::downgrade(&router), retry, links, interest, Arc::clone(&stale));
             tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.run()));
         }
         router
     }
 
-    /// Returns the current cluster view.
+    /// Returns the current cluster view. It has only the topics that are watched.
     pub(crate) fn view(&self) -> Arc<ClusterView> {
-        Arc::clone(&self.view.borrow())
+        Arc::clone(&self.map.view.borrow())
+    }
+
+    /// Like [`Router::view`], and begins to watch a topic, so that later views have it.
+    pub(crate) fn view_with(&self, topic: &str) -> Arc<ClusterView> {
+        self.watch_topic(Some(topic));
+        self.view()
+    }
+
+    /// Begins to watch a topic, or with `None` all topics.
+    pub(crate) fn watch_topic(&self, topic: Option<&str>) {
+        self.map.watch(topic);
+    }
+
+    /// Waits until the view shows whether a watched topic exists, or with `None` until it has all topics.
+    pub(crate) async fn covered(&self, topic: Option<&str>) {
+        self.map.covered(topic).await;
     }
 
     pub(crate) fn watch_view(&self) -> watch::Receiver<Arc<ClusterView>> {
-        self.view.subscribe()
+        self.map.view.subscribe()
     }
 
     /// Returns a handle that wakes whenever the view or a connection changes.
     pub(crate) fn watch_routes(&self) -> RouteChanges {
-        RouteChanges { view: self.view.subscribe(), links: self.links.changes() }
+        RouteChanges { view: self.map.view.subscribe(), links: self.links.changes() }
     }
 
     pub(crate) fn retry(&self) -> RetrySettings {
@@ -174,9 +193,11 @@ impl Router {
         self.choose(&view, view.address(node), Leadership::default())
     }
 
-    pub(crate) fn learn_replier(&self, name: String, node: NodeId) {
+    pub(crate) fn learn_replier(&self, name: &str, node: NodeId) {
         let mut repliers = self.repliers.lock().unwrap_or_else(PoisonError::into_inner);
-        repliers.insert(name, node);
+        if repliers.get(name) != Some(&node) {
+            repliers.insert(name.to_owned(), node);
+        }
         if repliers.len() > REPLIERS_REMEMBERED {
             repliers.pop_first();
         }
@@ -240,7 +261,7 @@ impl Router {
             self.links.suspect(&route.connection);
         }
         if error.is(Reason::NotLeader) {
-            self.update_view(|view| match LeaderHint::from_metadata(error.metadata()) {
+            self.map.update(|view| match LeaderHint::from_metadata(error.metadata()) {
                 Some(hint) => view.hinted(topic, partition, &hint),
                 None if route.mode == RoutingMode::Direct => view.denied(topic, partition, route.leadership.node?),
                 None => None,
@@ -288,16 +309,9 @@ impl Router {
         last_error.unwrap_or_else(unreachable)
     }
 
-    /// Merges a node's cluster map into the view. Fails if the node belongs to another cluster.
-    pub(crate) fn merge(&self, answer: pb::ClusterMap) -> Result<(), ClientError> {
-        let mut outcome = Ok(());
-        self.update_view(|view| match self.identity.merge(view, answer) {
-            Ok(merged) => Some(merged),
-            Err(error) => {
-                outcome = Err(error);
-                None
-            }
-        });
+    /// Merges a node's map of the topics in `interest` into the view. Fails if the node belongs to another cluster.
+    pub(crate) fn merge(&self, answer: pb::ClusterMap, interest: &Interest) -> Result<(), ClientError> {
+        let outcome = self.map.merge(answer, interest);
         let view = self.view();
         self.links
             .retain(|address| self.is_bootstrap(address) || view.nodes.values().any(|node| node.address == address));
@@ -367,16 +381,6 @@ impl Router {
 
     fn seeds(&self) -> MutexGuard<'_, SeedNodes> {
         self.seeds.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn update_view(&self, update: impl FnOnce(&ClusterView) -> Option<ClusterView>) {
-        self.view.send_if_modified(|view| match update(view) {
-            Some(newer) if newer != **view => {
-                *view = Arc::new(newer);
-                true
-            }
-            _ => false,
-        });
     }
 }
 

@@ -118,8 +118,12 @@ impl ClusterView {
     }
 
     /// Returns the view with a `GetCluster` or `WatchCluster` response merged in. Fails if the response comes from
-    /// another cluster.
-    pub(crate) fn merged(&self, answer: pb::ClusterMap) -> Result<ClusterView, ClientError> {
+    /// another cluster. `is_newer` says for which topics the response replaces the view.
+    pub(crate) fn merged(
+        &self,
+        answer: pb::ClusterMap,
+        is_newer: impl Fn(&str) -> bool,
+    ) -> Result<ClusterView, ClientError> {
         if !self.cluster.is_empty() && self.cluster != answer.cluster {
             let message = format!(
                 "this client belongs to cluster {:?}, but a node answered for {:?}",
@@ -129,12 +133,20 @@ impl ClusterView {
         }
         let answer = Self::from_answer(answer);
         // With equal versions, prefer the response: reachability changes without a new version.
-        let (mut newer, older) =
-            if answer.version >= self.version { (answer.clone(), self) } else { (self.clone(), &answer) };
-        newer.learn_leaders_from(older);
-        newer.metadata_leader = answer.metadata_leader.or(self.metadata_leader);
-        newer.answered_by = answer.answered_by;
-        Ok(newer)
+        let newer = if answer.version >= self.version { &answer } else { self };
+        let kept = self.topics.iter().filter(|(name, _)| !is_newer(name));
+        let topics = answer.topics.iter().filter(|(name, _)| is_newer(name)).chain(kept);
+        let mut merged = ClusterView {
+            cluster: answer.cluster.clone(),
+            version: newer.version,
+            nodes: newer.nodes.clone(),
+            topics: topics.map(|(name, topic)| (name.clone(), topic.clone())).collect(),
+            metadata_leader: answer.metadata_leader.or(self.metadata_leader),
+            answered_by: answer.answered_by,
+        };
+        merged.learn_leaders_from(self);
+        merged.learn_leaders_from(&answer);
+        Ok(merged)
     }
 
     /// Returns the view updated with a `NOT_LEADER` hint; `None` if the hint isn't newer.
@@ -211,9 +223,14 @@ pub(crate) struct ClusterIdentity(OnceLock<String>);
 
 impl ClusterIdentity {
     /// Like [`ClusterView::merged`], but also fails if the response has another cluster id. Older nodes send no id.
-    pub(crate) fn merge(&self, view: &ClusterView, answer: pb::ClusterMap) -> Result<ClusterView, ClientError> {
+    pub(crate) fn merge(
+        &self,
+        view: &ClusterView,
+        answer: pb::ClusterMap,
+        is_newer: impl Fn(&str) -> bool,
+    ) -> Result<ClusterView, ClientError> {
         let (node, id) = (answer.node_id, answer.cluster_id.clone());
-        let merged = view.merged(answer)?;
+        let merged = view.merged(answer, is_newer)?;
         if !id.is_empty() {
             let known = self.0.get_or_init(|| id.clone());
             if *known != id {

@@ -45,17 +45,17 @@ fn hint(node: u64, term: u64) -> LeaderHint {
 }
 
 fn view(version: u64, topic_id: u64, leader: u64, term: u64) -> ClusterView {
-    ClusterView::default().merged(map(version, topic_id, leader, term)).unwrap()
+    ClusterView::default().merged(map(version, topic_id, leader, term), |_| true).unwrap()
 }
 
 #[test]
 fn the_leader_with_the_higher_term_wins_a_merge() {
     let known = view(5, 7, 1, 10);
-    assert_eq!(known.merged(map(5, 7, 2, 11)).unwrap().leadership(&topic(7), 0), leads(2, 11));
-    assert_eq!(known.merged(map(5, 7, 2, 9)).unwrap().leadership(&topic(7), 0), leads(1, 10));
+    assert_eq!(known.merged(map(5, 7, 2, 11), |_| true).unwrap().leadership(&topic(7), 0), leads(2, 11));
+    assert_eq!(known.merged(map(5, 7, 2, 9), |_| true).unwrap().leadership(&topic(7), 0), leads(1, 10));
     // A term has one leader, so a response that doesn't know it doesn't erase it.
-    assert_eq!(known.merged(map(5, 7, 0, 10)).unwrap().leadership(&topic(7), 0), leads(1, 10));
-    assert_eq!(known.merged(map(5, 7, 0, 11)).unwrap().leadership(&topic(7), 0), leads(0, 11));
+    assert_eq!(known.merged(map(5, 7, 0, 10), |_| true).unwrap().leadership(&topic(7), 0), leads(1, 10));
+    assert_eq!(known.merged(map(5, 7, 0, 11), |_| true).unwrap().leadership(&topic(7), 0), leads(0, 11));
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn an_older_cluster_map_updates_leaders_but_not_topics() {
     let known = view(5, 7, 1, 10);
     let mut old = map(4, 7, 2, 11);
     old.topics[0].max_message_bytes = 1;
-    let merged = known.merged(old).unwrap();
+    let merged = known.merged(old, |_| false).unwrap();
     assert_eq!(merged.version, 5);
     assert_eq!(merged.topic("t").unwrap().max_message_bytes, 1000);
     assert_eq!(merged.leadership(&topic(7), 0), leads(2, 11));
@@ -72,7 +72,7 @@ fn an_older_cluster_map_updates_leaders_but_not_topics() {
 #[test]
 fn a_recreated_topic_does_not_inherit_the_old_leaders() {
     let known = view(5, 7, 1, 10);
-    let merged = known.merged(map(6, 8, 3, 1)).unwrap();
+    let merged = known.merged(map(6, 8, 3, 1), |_| true).unwrap();
     assert_eq!(merged.leadership(&topic(8), 0), leads(3, 1));
     assert_eq!(merged.leadership(&topic(7), 0), Leadership::default());
 }
@@ -98,25 +98,25 @@ fn not_leader_without_a_hint_clears_the_leader_until_a_map_names_one() {
     assert_eq!(known.denied(&topic(7), 0, NodeId::new(2)), None);
     let denied = known.denied(&topic(7), 0, NodeId::new(1)).unwrap();
     assert_eq!(denied.leadership(&topic(7), 0), leads(0, 10));
-    assert_eq!(denied.merged(map(5, 7, 2, 11)).unwrap().leadership(&topic(7), 0), leads(2, 11));
+    assert_eq!(denied.merged(map(5, 7, 2, 11), |_| true).unwrap().leadership(&topic(7), 0), leads(2, 11));
 }
 
 #[test]
 fn a_response_from_another_cluster_is_rejected() {
     let foreign = pb::ClusterMap { cluster: "other".to_owned(), ..map(9, 7, 1, 99) };
-    assert_eq!(view(5, 7, 1, 10).merged(foreign).unwrap_err().reason(), "CLUSTER_MISMATCH");
+    assert_eq!(view(5, 7, 1, 10).merged(foreign, |_| true).unwrap_err().reason(), "CLUSTER_MISMATCH");
 }
 
 #[test]
 fn a_cluster_with_the_same_name_and_another_id_is_refused() {
     let with_id = |id: &str, version| pb::ClusterMap { cluster_id: id.to_owned(), ..map(version, 7, 1, 10) };
     let identity = ClusterIdentity::default();
-    let known = identity.merge(&view(5, 7, 1, 10), with_id("a", 4)).unwrap();
+    let known = identity.merge(&view(5, 7, 1, 10), with_id("a", 4), |_| true).unwrap();
     assert_eq!(known.version, 5, "an older map names the id as well");
-    let known = identity.merge(&known, map(6, 7, 1, 10)).unwrap();
+    let known = identity.merge(&known, map(6, 7, 1, 10), |_| true).unwrap();
     assert_eq!(known.version, 6, "older nodes name no id");
-    assert_eq!(identity.merge(&known, with_id("b", 9)).unwrap_err().reason(), "CLUSTER_MISMATCH");
-    assert_eq!(identity.merge(&known, with_id("a", 9)).unwrap().version, 9);
+    assert_eq!(identity.merge(&known, with_id("b", 9), |_| true).unwrap_err().reason(), "CLUSTER_MISMATCH");
+    assert_eq!(identity.merge(&known, with_id("a", 9), |_| true).unwrap().version, 9);
 }
 
 #[test]

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use tonic::Streaming;
 use tracing::{debug, warn};
 
+use super::interest::{self, Interest};
 use super::router::Router;
 use crate::connection::Connection;
 use crate::error::{Cause, ClientError};
@@ -26,6 +27,7 @@ pub(super) struct Watcher {
     backoff: Backoff,
     attempt: Duration,
     links: watch::Receiver<u64>,
+    interest: watch::Receiver<Interest>,
     stale: Arc<Notify>,
     last: Option<Arc<str>>,
 }
@@ -35,9 +37,10 @@ impl Watcher {
         router: Weak<Router>,
         retry: RetrySettings,
         links: watch::Receiver<u64>,
+        interest: watch::Receiver<Interest>,
         stale: Arc<Notify>,
     ) -> Self {
-        Self { router, backoff: Backoff::new(retry), attempt: retry.attempt, links, stale, last: None }
+        Self { router, backoff: Backoff::new(retry), attempt: retry.attempt, links, interest, stale, last: None }
     }
 
     /// Runs until the router is dropped.
@@ -65,33 +68,47 @@ impl Watcher {
         }
     }
 
-    /// Merges one node's cluster maps until the stream fails or a refresh is requested.
+    /// Merges one node's cluster maps until the stream fails or a refresh is requested. Opens a new stream whenever the
+    /// client uses another topic.
     async fn follow(&mut self, seed: &Connection) -> Result<(), ClientError> {
         let opened = Instant::now();
-        let mut answers = self.open(seed).await?;
         loop {
-            let answer = tokio::select! {
-                answer = answers.message() => answer,
-                () = self.stale.notified() => {
-                    if opened.elapsed() > SEED_WATCH_MIN {
-                        return Ok(());
+            let interest = self.interest.borrow_and_update().clone();
+            let (mut answers, mut map) = (self.open(seed, &interest).await?, None);
+            loop {
+                let answer = tokio::select! {
+                    answer = answers.message() => answer,
+                    // Only after the first map, or a client that keeps adding topics would get none.
+                    Ok(()) = self.interest.changed(), if map.is_some() => break,
+                    () = self.stale.notified() => {
+                        if opened.elapsed() > SEED_WATCH_MIN {
+                            return Ok(());
+                        }
+                        continue;
                     }
-                    continue;
-                }
-            };
-            let answer = answer.map_err(|status| ClientError::from_status(&status))?;
-            let answer = answer.ok_or_else(|| ClientError::known(Reason::Draining, "the node ended the watch"))?;
-            let (Some(map), Some(router)) = (answer.cluster, self.router.upgrade()) else { continue };
-            router.merge(map).inspect_err(|error| warn!(?seed, %error, "node of another cluster"))?;
-            router.confirm_seed(&seed.address);
-            self.backoff.reset();
+                };
+                let answer = answer.map_err(|status| ClientError::from_status(&status))?;
+                let answer = answer.ok_or_else(|| ClientError::known(Reason::Draining, "the node ended the watch"))?;
+                interest::apply(&mut map, answer);
+                let (Some(map), Some(router)) = (&map, self.router.upgrade()) else { continue };
+                router
+                    .merge(map.clone(), &interest)
+                    .inspect_err(|error| warn!(?seed, %error, "node of another cluster"))?;
+                router.confirm_seed(&seed.address);
+                self.backoff.reset();
+            }
         }
     }
 
-    async fn open(&self, seed: &Connection) -> Result<Streaming<pb::WatchClusterResponse>, ClientError> {
-        let mut client =
-            ClusterServiceClient::new(seed.channel.clone()).max_decoding_message_size(crate::ANSWER_BYTES_MAX);
-        match tokio::time::timeout(self.attempt, client.watch_cluster(pb::WatchClusterRequest {})).await {
+    async fn open(
+        &self,
+        seed: &Connection,
+        interest: &Interest,
+    ) -> Result<Streaming<pb::WatchClusterResponse>, ClientError> {
+        // The key may have been replaced since this node was chosen.
+        let channel = seed.channel.with_present_key();
+        let mut client = ClusterServiceClient::new(channel).max_decoding_message_size(crate::ANSWER_BYTES_MAX);
+        match tokio::time::timeout(self.attempt, client.watch_cluster(interest.request())).await {
             Ok(response) => Ok(response.map_err(|status| ClientError::from_status(&status))?.into_inner()),
             Err(_) => {
                 Err(ClientError::new(Cause::ConnectionLost, "the node didn't answer the request for the cluster map"))

@@ -16,10 +16,10 @@ async fn a_connection_at_its_limit_of_streams_still_makes_calls() {
         let mut client = ClusterServiceClient::new(channel(&cluster.place(1).client).await);
         let mut open = Vec::new();
         for _ in 0..count {
-            open.push(client.watch_cluster(v1::WatchClusterRequest {}).await.unwrap());
+            open.push(client.watch_cluster(v1::WatchClusterRequest::default()).await.unwrap());
         }
         if !settings.is_empty() {
-            let refused = client.watch_cluster(v1::WatchClusterRequest {}).await.unwrap_err();
+            let refused = client.watch_cluster(v1::WatchClusterRequest::default()).await.unwrap_err();
             assert_eq!(refusal(&refused).2["limit_name"], "limits.streams_per_connection");
         }
         client.get_cluster(v1::GetClusterRequest {}).await.unwrap();
@@ -54,7 +54,8 @@ async fn overload_is_reported_to_clients_of_google_as_unavailable() {
     let cluster = Cluster::start_one_with(&["limits.requests=1"]).await;
     let address = cluster.place(1).client;
     let mut client = ClusterServiceClient::new(channel(&address).await);
-    let open = eventually("a stream", async || client.watch_cluster(v1::WatchClusterRequest {}).await.ok()).await;
+    let open =
+        eventually("a stream", async || client.watch_cluster(v1::WatchClusterRequest::default()).await.ok()).await;
     let refused = get(&address, "/v1/projects/shop/topics").await;
     assert_eq!((refused.status, refused.json()["error"]["status"].as_str()), (503, Some("UNAVAILABLE")));
     drop(open);

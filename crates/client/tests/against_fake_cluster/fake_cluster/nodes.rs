@@ -193,7 +193,13 @@ impl Node {
                     };
                     let Some(((base_offset, batch), following)) = batch else { break };
                     let content = if request.filter.is_empty() {
-                        vec![Content::Batch(Batch { topic_id: TOPIC_ID, partition: *partition, base_offset, batch })]
+                        vec![Content::Batch(Batch {
+                            topic_id: TOPIC_ID,
+                            partition: *partition,
+                            base_offset,
+                            batch,
+                            ..Batch::default()
+                        })]
                     } else {
                         filtered(*partition, *next, (base_offset, batch), &request.filter)
                     };
@@ -241,6 +247,7 @@ fn filtered(
 
 pub(super) fn received(partition: u32, offset: u64, record: Record) -> pb::ReceivedMessage {
     pb::ReceivedMessage {
+        publisher_id: String::new(),
         message: Some(pb::Message { data: record.data, ..Default::default() }),
         message_id: MessageId { topic: TopicId::new(TOPIC_ID), partition, offset: Offset::new(offset) }.to_string(),
         topic: TOPIC.to_owned(),
@@ -273,7 +280,9 @@ impl ClusterService for Node {
     ) -> Result<Response<Self::WatchClusterStream>, Status> {
         let node = self.clone();
         let maps = WatchStream::new(self.cluster.0.changes.subscribe());
-        let maps = maps.map(move |_| Ok(pb::WatchClusterResponse { cluster: Some(node.cluster.map(node.id)) }));
+        // Like an older node, it ignores the request.
+        let maps = maps.map(move |_| Some(node.cluster.map(node.id)));
+        let maps = maps.map(|cluster| Ok(pb::WatchClusterResponse { cluster, ..Default::default() }));
         Ok(self.stream(maps))
     }
 
