@@ -97,6 +97,7 @@ impl Session {
             let (mut member, events) =
                 dispatch.session(allowance.window().clone(), options.prefetches.then(PrefetchProgress::default));
             member.follows_leases = options.follows_leases;
+            member.identity = self.consumer_identity(crate::dispatch::ConsumerKind::Stream);
             Ok(Consumer {
                 session: self.clone(),
                 partitions: partitions.iter().map(|partition| (partition.id, partition.clone())).collect(),
@@ -272,7 +273,8 @@ impl Consumer {
 
     fn attach_new_partitions(&mut self, map: &ClusterMap) {
         // If the topic is gone, so is the subscription, and every attachment reports that.
-        let partitions = map.topic_by_id(self.subscription.topic).and_then(|topic| Partition::all(topic).ok());
+        let grown = map.topic_by_id(self.subscription.topic).filter(|it| it.partitions.len() > self.partitions.len());
+        let partitions = grown.and_then(|topic| Partition::all(topic).ok());
         for partition in partitions.unwrap_or_default() {
             if let Entry::Vacant(entry) = self.partitions.entry(partition.id) {
                 entry.insert(partition.clone());

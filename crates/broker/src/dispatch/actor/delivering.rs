@@ -8,9 +8,10 @@ use quorate_model::{AckId, Record};
 use tokio::time::Instant;
 
 use super::proposing::confirm;
+use super::sessions::Sessions;
 use super::{DispatchLoop, End};
 use crate::dispatch::memory::{Budget, Reserved};
-use crate::dispatch::{self, ConsumerSession, Credit, Event};
+use crate::dispatch::{self, Credit, Event};
 use crate::error::ApiError;
 use crate::limits::{DELIVERY_MEMORY_PAUSE, DISPATCH_QUORUM_AGE_MAX};
 use crate::metrics::spans;
@@ -18,12 +19,12 @@ use crate::metrics::spans;
 impl DispatchLoop {
     /// Reports to the dispatcher which prefetched messages the applications have taken.
     pub(super) fn apply_prefetch_progress(&mut self) {
-        for (id, session) in &self.sessions {
-            let last = session.taken.as_ref().and_then(|taken| taken.last(self.partition.id));
-            if let Some(last) = last.filter(|last| last.term == self.term && last.generation == self.generation) {
-                self.dispatcher.begin(*id, last.lease);
-            }
-        }
+        self.sessions.follow_prefetched(|session| {
+            let last = session.taken.as_ref()?.last(self.partition.id);
+            let last = last.filter(|last| last.term == self.term && last.generation == self.generation)?;
+            self.dispatcher.begin(session.id, last.lease);
+            Some(last.lease)
+        });
     }
 
     /// Sends [`Event::InFlight`] to sessions that asked for it, when their in-flight count drops. Called before and
@@ -76,20 +77,27 @@ impl DispatchLoop {
             }
         };
         // The read may have waited for a stalled disk.
-        self.dispatcher.set_time_of_day(self.clock.time_of_day_ms());
+        let time_of_day_ms = self.clock.time_of_day_ms();
+        self.dispatcher.set_time_of_day(time_of_day_ms);
         let any_recalled = self.dispatcher.recall_expired(&deliveries, now_ms);
         for ((delivery, credit), record) in deliveries.into_iter().zip(spent).zip(records) {
             let session = delivery.session;
             // The requested credit has arrived and may be spent already, so allow another request.
             self.asked.remove(&session);
             match record.filter(|_| !any_recalled || self.dispatcher.holds(delivery.lease, delivery.position)) {
-                Some(record) => by_session.entry(session).or_default().push(self.with_record(delivery, record)),
+                Some(record) => {
+                    self.dispatcher.set_age(delivery.lease, time_of_day_ms.saturating_sub(record.timestamp_ms));
+                    by_session.entry(session).or_default().push(self.with_record(delivery, record));
+                }
                 None => self.return_credit(session, credit),
             }
         }
         for (session, mut deliveries) in by_session {
             if let Some(reserved) = reserved.remove(&session) {
                 reserved.attach(&mut deliveries);
+            }
+            if let Some(last) = deliveries.last() {
+                self.sessions.note_delivery(session, last.ack_id.lease);
             }
             if let Some(session) = self.sessions.get(&session) {
                 session.send(Event::Delivered(deliveries));
@@ -133,7 +141,7 @@ impl DispatchLoop {
 
     /// Requests credit for remote sessions that need it, and reports when their credit is unused.
     fn report_credit_demand(&mut self, ready: bool) {
-        for (id, session) in self.sessions.iter().filter(|(_, session)| session.window.is_on_demand()) {
+        for (id, session) in self.sessions.on_demand() {
             let has_credit = session.window.has_credit();
             if ready && !has_credit && self.asked.insert(*id) {
                 session.send(Event::Waiting);
@@ -166,7 +174,7 @@ impl DispatchLoop {
 
 /// The credit of an actor's sessions.
 struct CreditWindows<'a> {
-    sessions: &'a BTreeMap<SessionId, ConsumerSession>,
+    sessions: &'a Sessions,
     /// Credit spent on each delivery, in their order.
     spent: Vec<Credit>,
     budgets: BTreeMap<SessionId, Budget>,
