@@ -1,11 +1,13 @@
 //! [`Batch`]: records that are sent together, and the state of the attempts to append them.
 
 use bytes::Bytes;
-use quorate_model::Record;
+use quorate_model::{
+    CodecChoice, Executed, PartitionId, ProducerId, ProducerStamp, Reason, Record, RecordBatchBuilder, RetryAdvice,
+};
 use tokio::time::Instant;
 
 use super::lane::Queued;
-use crate::error::ClientError;
+use crate::error::{Cause, ClientError};
 
 /// A batch's producer epoch and base sequence number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -135,4 +137,40 @@ impl<T> Batch<T> {
         self.state = State::Waiting;
         self.stamp_after()
     }
+}
+
+/// The effect of an error on a batch.
+pub(super) enum ErrorClass {
+    Repeat,
+    /// The broker expected another sequence, or doesn't know this producer.
+    OutOfSequence,
+    /// The broker has appended this sequence, but no longer remembers its offset.
+    AppendedSomewhere,
+    Fenced,
+    Never,
+}
+
+pub(super) fn classify(error: &ClientError) -> ErrorClass {
+    match error.cause() {
+        Cause::Known(Reason::SequenceGap | Reason::UnknownProducer) => ErrorClass::OutOfSequence,
+        Cause::Known(Reason::SequenceTooOld) => ErrorClass::AppendedSomewhere,
+        Cause::Known(Reason::ProducerFenced) => ErrorClass::Fenced,
+        _ if error.executed() == Executed::Maybe => ErrorClass::Repeat,
+        _ if error.advice() == RetryAdvice::Surface => ErrorClass::Never,
+        _ => ErrorClass::Repeat,
+    }
+}
+
+/// Encodes the records of a batch.
+pub(super) fn encode(
+    partition: PartitionId,
+    codec: CodecChoice,
+    producer: Option<ProducerId>,
+    stamp: Stamp,
+    records: &[Record],
+) -> Result<Bytes, ClientError> {
+    let producer = producer.map(|id| ProducerStamp { id, epoch: stamp.epoch, base_sequence: stamp.sequence });
+    let builder = RecordBatchBuilder::new(partition, codec, producer);
+    let refused = |error: quorate_model::BatchError| ClientError::known(error.reason(), error.to_string());
+    Ok(builder.build_with(records).map_err(refused)?.bytes().clone())
 }

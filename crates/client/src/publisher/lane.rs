@@ -16,10 +16,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_model::sabotage::{Bug, is_planted};
-use quorate_model::{Executed, Reason, Record, RetryAdvice};
+use quorate_model::{Executed, Record};
 use tokio::time::Instant;
 
-use super::batch::{Batch, Stamp, State};
+use super::batch::{Batch, ErrorClass, Stamp, State, classify};
+use super::congestion::LINGER_FACTOR;
 use crate::error::ClientError;
 
 /// The limits and timeouts of a lane.
@@ -86,6 +87,8 @@ pub(crate) struct Lane<T> {
     /// Why the last attempt failed; `None` once one succeeds.
     failure: Option<ClientError>,
     settled: u64,
+    /// Whether the publisher has so many batches in flight that keyed records wait longer for a batch.
+    pub(crate) is_congested: bool,
 }
 
 impl<T> Lane<T> {
@@ -103,6 +106,7 @@ impl<T> Lane<T> {
             fenced: None,
             failure: None,
             settled: 0,
+            is_congested: false,
         }
     }
 
@@ -231,7 +235,7 @@ impl<T> Lane<T> {
         let deadline = deadline.or_else(|| self.queue.front().map(|queued| queued.deadline));
         let answer = self.first_unanswered_since().map(|since| since + self.settings.attempt);
         let resume = self.resume_at.filter(|_| may_send && !self.is_empty());
-        let linger = self.queue.front().map(|queued| queued.accepted_at + self.settings.linger);
+        let linger = self.queue.front().map(|queued| queued.accepted_at + self.linger());
         let linger = linger.filter(|_| may_send && !self.is_stalled());
         [deadline, answer, resume, linger].into_iter().flatten().min()
     }
@@ -401,8 +405,18 @@ impl<T> Lane<T> {
         self.queue.len() >= self.settings.batch_records
             || self.queue_bytes >= self.settings.batch_bytes
             || self.urgent > 0
-            || self.window.is_empty()
-            || now >= front.accepted_at + self.settings.linger
+            || (self.window.is_empty() && !self.is_held_back())
+            || now >= front.accepted_at + self.linger()
+    }
+
+    /// Whether the next batch waits for the congestion to end. Records without a key fill one partition at a time, and
+    /// gain nothing by waiting.
+    pub(crate) fn is_held_back(&self) -> bool {
+        self.is_congested && self.queue.front().is_some_and(|front| !front.record.ordering_key.is_empty())
+    }
+
+    fn linger(&self) -> Duration {
+        self.settings.linger.saturating_mul(if self.is_held_back() { LINGER_FACTOR } else { 1 })
     }
 
     fn cut(&mut self, deadline: Instant) -> Batch<T> {
@@ -457,28 +471,6 @@ impl<T> Lane<T> {
             State::Outstanding { since } => Some(since),
             _ => None,
         })
-    }
-}
-
-/// The effect of an error on a batch.
-enum ErrorClass {
-    Repeat,
-    /// The broker expected another sequence, or doesn't know this producer.
-    OutOfSequence,
-    /// The broker has appended this sequence, but no longer remembers its offset.
-    AppendedSomewhere,
-    Fenced,
-    Never,
-}
-
-fn classify(error: &ClientError) -> ErrorClass {
-    match error.cause() {
-        crate::error::Cause::Known(Reason::SequenceGap | Reason::UnknownProducer) => ErrorClass::OutOfSequence,
-        crate::error::Cause::Known(Reason::SequenceTooOld) => ErrorClass::AppendedSomewhere,
-        crate::error::Cause::Known(Reason::ProducerFenced) => ErrorClass::Fenced,
-        _ if error.executed() == Executed::Maybe => ErrorClass::Repeat,
-        _ if error.advice() == RetryAdvice::Surface => ErrorClass::Never,
-        _ => ErrorClass::Repeat,
     }
 }
 

@@ -376,3 +376,29 @@ fn without_a_route_nothing_is_sent_and_the_deadline_still_applies() {
     assert_eq!(fixture.lane.poll(fixture.now, false), [Effect::Resolve { tickets: vec!["a"], outcome: failed }]);
     assert_eq!(fixture.lane.wakeup(false), None);
 }
+
+#[test]
+fn in_a_congested_publisher_keyed_records_wait_for_a_limited_time() {
+    let congested = |key: &'static str| {
+        let mut fixture = Fixture::new();
+        let (record, now) = (Record { ordering_key: key.into(), ..Record::default() }, fixture.now);
+        fixture.lane.push(Queued { record, bytes: 10, accepted_at: now, deadline: now + DELIVERY, ticket: "a" });
+        fixture.lane.is_congested = true;
+        fixture
+    };
+    let sent = [Effect::Transmit { batch: 0, attempt: 1 }];
+    assert_eq!(congested("").poll(), sent, "a record without a key doesn't wait");
+    let releases: [fn(&mut Fixture); 4] = [
+        |fixture| fixture.lane.is_congested = false,
+        |fixture| fixture.now += 20 * LINGER,
+        |fixture| fixture.lane.flush(),
+        |fixture| fixture.push(&["fills the batch"]),
+    ];
+    for release in releases {
+        let mut fixture = congested("k");
+        assert_eq!(fixture.poll(), []);
+        assert_eq!(fixture.lane.wakeup(true), Some(fixture.now + 20 * LINGER));
+        release(&mut fixture);
+        assert_eq!(fixture.poll(), sent);
+    }
+}

@@ -103,6 +103,11 @@ impl Streams {
         let _ = stream.requests.send(request);
     }
 
+    /// The number of attempts that await their response.
+    pub(super) fn in_flight(&self) -> usize {
+        self.open.values().map(|stream| stream.outstanding.len()).sum()
+    }
+
     pub(super) fn answered(&mut self, id: StreamId, sequence: u64) -> Option<(Sent, Route)> {
         let stream = self.open.get_mut(&id)?;
         let sent = stream.outstanding.remove(&sequence)?;

@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
-use quorate_model::{CodecChoice, PartitionId, ProducerId, ProducerStamp, Reason, Record, RecordBatchBuilder};
+use quorate_model::{CodecChoice, PartitionId, ProducerId, Reason, Record};
 use quorate_proto::v1 as pb;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::Instant;
 use tracing::debug;
 
-use super::batch::Stamp;
+use super::batch::encode;
+use super::congestion::{HeldBack, is_congested};
 use super::deduplicated::Sequencer;
 use super::lane::{Effect, Lane, LaneSettings, Outcome, Queued};
 use super::outcome::{PublishError, Published, Totals};
@@ -76,6 +76,7 @@ pub(super) struct Worker {
     timers: BTreeSet<(Instant, u32)>,
     /// The lanes that had an event in this loop iteration.
     touched: BTreeSet<u32>,
+    held_back: HeldBack,
     flushes: Vec<Flush>,
     totals: Totals,
 }
@@ -119,6 +120,7 @@ impl Worker {
             slots,
             timers: BTreeSet::new(),
             touched: BTreeSet::new(),
+            held_back: HeldBack::default(),
             flushes: Vec::new(),
             totals: Totals::default(),
         }
@@ -153,6 +155,11 @@ impl Worker {
                 && let Some(request) = burst.next(&mut self.requests).await
             {
                 self.take_requests(request);
+            }
+            while !is_congested(&self.streams)
+                && let Some(partition) = self.held_back.pop()
+            {
+                self.service(partition);
             }
             for partition in std::mem::take(&mut self.touched) {
                 self.service(partition);
@@ -315,13 +322,18 @@ impl Worker {
             self.begin_call(partition);
             // Check on every iteration: an abandoned attempt may allow the lane to change its route.
             let may_send = self.find_route(partition, now);
-            let effects = self.slots[partition as usize].lane.poll(now, may_send);
+            let lane = &mut self.slots[partition as usize].lane;
+            lane.is_congested = is_congested(&self.streams);
+            let effects = lane.poll(now, may_send);
             if effects.is_empty() {
                 break may_send;
             }
             self.perform(partition, effects);
         };
         let slot = &mut self.slots[partition as usize];
+        if slot.lane.is_held_back() {
+            self.held_back.push(partition);
+        }
         let timer = slot.lane.wakeup(may_send);
         if timer != slot.timer {
             if let Some(at) = std::mem::replace(&mut slot.timer, timer) {
@@ -470,19 +482,6 @@ impl Slot {
             accepted: 0,
         }
     }
-}
-
-fn encode(
-    partition: PartitionId,
-    codec: CodecChoice,
-    producer: Option<ProducerId>,
-    stamp: Stamp,
-    records: &[Record],
-) -> Result<Bytes, ClientError> {
-    let producer = producer.map(|id| ProducerStamp { id, epoch: stamp.epoch, base_sequence: stamp.sequence });
-    let builder = RecordBatchBuilder::new(partition, codec, producer);
-    let refused = |error: quorate_model::BatchError| ClientError::known(error.reason(), error.to_string());
-    Ok(builder.build_with(records).map_err(refused)?.bytes().clone())
 }
 
 async fn sleep_until(at: Option<Instant>) {
