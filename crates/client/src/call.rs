@@ -35,7 +35,7 @@ pub(crate) struct TimedChannel {
 }
 
 impl TimedChannel {
-    fn new(channel: KeyedChannel, attempt_timeout: Duration) -> Self {
+    pub(crate) fn new(channel: KeyedChannel, attempt_timeout: Duration) -> Self {
         // Round up: the channel enforces this timeout too, and must not expire before the caller's.
         let ms = u32::try_from(attempt_timeout.as_millis()).unwrap_or(u32::MAX).saturating_add(1);
         // gRPC allows eight digits.

@@ -1,6 +1,7 @@
 //! Requests that another program answers at once: [`RequestBuilder`] sends one, [`Replier`] answers them. Nothing is
 //! stored.
 
+mod batching;
 mod replier;
 
 pub use replier::{Replier, Request};
@@ -12,12 +13,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt as _;
 use quorate_model::{Executed, NodeId, Reason};
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::request_service_client::RequestServiceClient;
 use tracing::warn;
 
-use crate::connection::KeyedChannel;
+use crate::call::{TimedChannel, answer_of};
+use crate::connection::Connection;
 use crate::error::{Cause, ClientError};
 use crate::retry::{Backoff, Deadline};
 use crate::routing::Router;
@@ -26,6 +29,9 @@ use crate::wire::wire_duration;
 /// How long after the deadline the connection counts as lost. A node reports a timeout itself shortly before the
 /// deadline.
 const GRACE: Duration = Duration::from_secs(1);
+
+/// The most of its timeout that a request may have used before it joins a batch.
+const BATCH_DELAY_MAX: Duration = Duration::from_millis(1);
 
 /// The longest time that a node waits for a reply.
 const TIMEOUT_MAX: Duration = Duration::from_secs(30);
@@ -100,8 +106,10 @@ impl RequestBuilder {
         let pb::SendRequestRequest { name, data, attributes } = self.message.clone();
         let (max_replies, wait) = (max_replies.unwrap_or(0), Some(wire_duration(self.timeout.min(TIMEOUT_MAX))));
         let message = pb::GatherRepliesRequest { name, data, attributes, max_replies, wait };
-        let gathered = self
-            .at_most_once(&message, GRACE, |mut client, request| async move { client.gather_replies(request).await });
+        let gathered = self.at_most_once(GRACE, |connection, deadline| {
+            let (mut client, message) = (client_until(&connection, deadline), message.clone());
+            async move { answer_of(client.gather_replies(message).await) }
+        });
         let pb::GatherRepliesResponse { replies, errors, unanswered } = gathered.await?;
         let is_short = max_replies == 0 || replies.len() < max_replies as usize;
         if let Some(note) = self.shortened().filter(|_| unanswered > 0 && is_short) {
@@ -111,8 +119,19 @@ impl RequestBuilder {
     }
 
     async fn send(self) -> Result<Reply, ClientError> {
-        let sent = self.at_most_once(&self.message, Duration::ZERO, |mut client, request| async move {
-            client.send_request(request).await
+        let (batches, message, timeout) = (&self.router.request_batches, &self.message, self.timeout.min(TIMEOUT_MAX));
+        let in_progress = batches.begin();
+        let mut may_batch = in_progress.is_concurrent;
+        let sent = self.at_most_once(Duration::ZERO, |connection, deadline| {
+            // A batch has one deadline, so retries and requests that have waited for a connection are sent alone.
+            let may_batch = std::mem::take(&mut may_batch) && deadline.remaining() + BATCH_DELAY_MAX >= timeout;
+            async move {
+                let channel = || TimedChannel::new(connection.channel.clone(), deadline.remaining());
+                if may_batch && let Some(outcome) = batches.call(&connection.address, timeout, channel, message).await {
+                    return outcome;
+                }
+                answer_of(client_until(&connection, deadline).send_request(message.clone()).boxed().await)
+            }
         });
         let reply = sent.await.map_err(|error| match self.shortened() {
             Some(note) if error.is(Reason::DeadlineExceeded) || *error.cause() == Cause::Deadline => {
@@ -120,7 +139,7 @@ impl RequestBuilder {
             }
             _ => error,
         })?;
-        self.router.learn_replier(self.message.name, NodeId::new(reply.node_id));
+        self.router.learn_replier(&self.message.name, NodeId::new(reply.node_id));
         Ok(Reply::from_wire(reply))
     }
 
@@ -132,26 +151,19 @@ impl RequestBuilder {
     }
 
     /// Makes a call that may take `extra` beyond the timeout, and repeats it only if it certainly wasn't executed.
-    async fn at_most_once<M: Clone, T, F>(
+    async fn at_most_once<T, F: Future<Output = Result<T, ClientError>>>(
         &self,
-        message: &M,
         extra: Duration,
-        call: impl Fn(RequestServiceClient<KeyedChannel>, tonic::Request<M>) -> F,
-    ) -> Result<T, ClientError>
-    where
-        F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
-    {
+        mut call: impl FnMut(Connection, Deadline) -> F,
+    ) -> Result<T, ClientError> {
         let (router, deadline) = (&self.router, Deadline::after(self.timeout.min(TIMEOUT_MAX) + extra));
         let (mut backoff, mut shortcut) = (Backoff::new(router.retry()), router.replier(&self.message.name));
         loop {
             let route = if let Some(route) = shortcut.take() { route } else { router.any_by(deadline).await? };
-            let client = RequestServiceClient::new(route.connection.channel.clone())
-                .max_decoding_message_size(crate::ANSWER_BYTES_MAX);
-            let mut request = tonic::Request::new(message.clone());
-            request.set_timeout(deadline.remaining());
-            let error = match tokio::time::timeout(deadline.remaining() + GRACE, call(client, request)).await {
-                Ok(Ok(response)) => return Ok(response.into_inner()),
-                Ok(Err(status)) => ClientError::from_status(&status),
+            let attempt = call(route.connection.clone(), deadline);
+            let error = match tokio::time::timeout(deadline.remaining() + GRACE, attempt).await {
+                Ok(Ok(response)) => return Ok(response),
+                Ok(Err(error)) => error,
                 Err(_) => ClientError::new(Cause::ConnectionLost, "the node didn't answer in time"),
             };
             if error.is_transport() && deadline.remaining().is_zero() {
@@ -170,6 +182,11 @@ impl RequestBuilder {
             tokio::time::sleep(pause).await;
         }
     }
+}
+
+fn client_until(connection: &Connection, deadline: Deadline) -> RequestServiceClient<TimedChannel> {
+    let channel = TimedChannel::new(connection.channel.clone(), deadline.remaining());
+    RequestServiceClient::new(channel).max_decoding_message_size(crate::ANSWER_BYTES_MAX)
 }
 
 impl IntoFuture for RequestBuilder {

@@ -154,7 +154,8 @@ impl Transaction {
             // Retries aren't batched: they have less time left than new commits.
             let may_batch = std::mem::take(&mut may_batch);
             async move {
-                if may_batch && let Some(outcome) = batches.commit(&address, &channel, request).await {
+                let timeout = router.retry().attempt;
+                if may_batch && let Some(outcome) = batches.call(&address, timeout, || channel.clone(), request).await {
                     return outcome;
                 }
                 let mut client = TransactionServiceClient::new(channel);
@@ -173,7 +174,8 @@ impl Transaction {
         if let Some(message) = self.deliveries.first().map(|delivery| &delivery.message) {
             return Some((TopicRef { name: message.topic.clone(), id: message.message_id.topic }, message.partition));
         }
-        let (first, view) = (self.messages.first()?, self.client.router().view());
+        let first = self.messages.first()?;
+        let view = self.client.router().view_with(&first.topic);
         let topic = TopicRef { name: first.topic.as_str().into(), id: view.topic(&first.topic)?.id };
         let key = first.message.as_ref()?.ordering_key.as_bytes();
         let chosen = partition_in_transaction(transaction_key(&self.id), key, view.partition_count(&topic)?);

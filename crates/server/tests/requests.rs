@@ -194,3 +194,36 @@ async fn bad_input_names_the_field_and_the_limit() {
     assert!(refused.message().starts_with("answer.number: \"7\""), "{}", refused.message());
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_request_of_a_batch_has_its_own_result_as_soon_as_it_is_known() {
+    use v1::request_result::Outcome;
+    let cluster = Cluster::start(1).await;
+    let address = cluster.place(1).client;
+    let mut program = Program::open(&address, "up", 2).await.unwrap();
+    let send = async |requests: &[(&str, &'static str)]| {
+        let request = |(name, data): &(&str, &'static str)| v1::SendRequestRequest {
+            name: (*name).to_owned(),
+            data: (*data).into(),
+            ..Default::default()
+        };
+        let batch = v1::BatchSendRequestsRequest { requests: requests.iter().map(request).collect() };
+        RequestServiceClient::new(nodes::channel(&address).await).batch_send_requests(batch).await
+    };
+    let mut responses = send(&[("up", "slow"), ("nobody", ""), ("up", "fast")]).await.unwrap().into_inner();
+    let mut next = async || {
+        let result = responses.message().await.unwrap().unwrap().results.remove(0);
+        match result.outcome.unwrap() {
+            Outcome::Reply(reply) => (result.index, String::from_utf8(reply.data.to_vec()).unwrap()),
+            Outcome::Error(error) => (result.index, error.reason),
+        }
+    };
+    assert_eq!(next().await, (1, "NO_REPLIER".to_owned()));
+    let (slow, fast) = (program.next().await, program.next().await);
+    program.answer(fast.number, "FAST");
+    assert_eq!(next().await, (2, "FAST".to_owned()));
+    assert_eq!(slow.data, "slow");
+    drop(program);
+    assert_eq!(next().await, (0, "REPLIER_LOST".to_owned()));
+    assert_eq!(refusal(&send(&[("up", ""); 101]).await.unwrap_err()).2["limit"], "100");
+}

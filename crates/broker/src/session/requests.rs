@@ -1,5 +1,6 @@
 //! `RequestService`: request-reply. Routes each request to a replier on any node.
 
+mod batch;
 mod gather;
 mod replies;
 

@@ -9,5 +9,6 @@ mod fake_cluster;
 mod keys;
 mod publishing;
 mod reading;
+mod requests;
 mod subscriptions;
 mod transactions;

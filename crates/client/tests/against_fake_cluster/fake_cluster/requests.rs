@@ -1,4 +1,4 @@
-//! A fake request service: every replier gets one request as soon as it connects.
+//! A fake request service: it echoes requests, and every replier gets one request as soon as it connects.
 
 use futures::StreamExt as _;
 use quorate_proto::v1 as pb;
@@ -10,12 +10,20 @@ use super::nodes::{Answers, Node};
 #[tonic::async_trait]
 impl RequestService for Node {
     type ReplyStream = Answers<pb::ReplyResponse>;
+    type BatchSendRequestsStream = Answers<pb::BatchSendRequestsResponse>;
 
     async fn send_request(
         &self,
-        _: Request<pb::SendRequestRequest>,
+        request: Request<pb::SendRequestRequest>,
     ) -> Result<Response<pb::SendRequestResponse>, Status> {
-        Err(Status::unimplemented("not implemented by the fake cluster"))
+        Ok(Response::new(pb::SendRequestResponse { data: request.into_inner().data, ..Default::default() }))
+    }
+
+    async fn batch_send_requests(
+        &self,
+        _: Request<pb::BatchSendRequestsRequest>,
+    ) -> Result<Response<Self::BatchSendRequestsStream>, Status> {
+        Err(Status::unimplemented("older nodes don't have this method"))
     }
 
     async fn gather_replies(

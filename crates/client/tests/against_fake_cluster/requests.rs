@@ -1,0 +1,15 @@
+//! Concurrent requests to a node that has no `BatchSendRequests`.
+#![allow(clippy::unwrap_used)]
+
+use crate::fake_cluster::FakeCluster;
+use futures::future::join_all;
+
+#[tokio::test(start_paused = true)]
+async fn a_node_without_request_batches_gets_each_request_alone() {
+    let cluster = FakeCluster::start(1, 1);
+    let client = cluster.client(&[1]);
+    client.request("echo", "connects").await.unwrap();
+    let texts = ["a", "b", "c", "d"];
+    let replies = join_all(texts.map(async |text| client.request("echo", text).await.unwrap().data)).await;
+    assert_eq!(replies, texts);
+}
