@@ -76,6 +76,15 @@ fn bench_message_counts_match_the_contents_of_the_topic() {
     let left = cluster.run(&["subscription", "ls", "-o", "json"]).ok().objects();
     assert!(left.is_empty(), "{left:?}");
 
+    // Single calls publish as many messages as they report.
+    let calls = ["bench", "calls", "--topic", &topic, "--in-flight", "8", "--duration", "300ms", "--warm-up", "0s"];
+    let before = read(&cluster, &topic).len() as u64;
+    let ran = cluster.run(&[&calls[..], &["-o", "json"]].concat()).ok();
+    assert_eq!(ran.err.contains("development build"), cfg!(debug_assertions), "{}", ran.err);
+    assert_eq!(ran.object()["messages"], read(&cluster, &topic).len() as u64 - before);
+    let row = cluster.run(&[&calls[..], &["--pull", "-o", "json"]].concat()).ok().object();
+    assert!(row["messages"].as_u64() > Some(0) && row["errors"] == Value::Array(Vec::new()), "{row}");
+
     // A temporary topic is deleted afterwards.
     let row = cluster.run(&["bench", "sub", "--messages", "300", "--size", "10", "-o", "json"]).ok().object();
     assert_eq!((row["read"].as_u64(), row["payload_bytes"].as_u64()), (Some(300), Some(3000)), "{row}");

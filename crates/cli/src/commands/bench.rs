@@ -9,13 +9,14 @@
 //! - [`tally`]: counters and latency histograms
 //! - [`report`]: tables, JSON, files for plots
 //! - [`consume`]: subscribers that share a subscription
-//! - [`publish`], [`drain`], [`delivery`], [`request`]: the benchmarks
+//! - [`publish`], [`drain`], [`delivery`], [`request`], [`calls`]: the benchmarks
 
 use crate::connect::Connect;
 use crate::failure::Failure;
 use crate::output::Output;
 use clap::Subcommand;
 
+mod calls;
 mod consume;
 mod delivery;
 mod drain;
@@ -35,11 +36,18 @@ pub(crate) enum BenchCommand {
     Sub(drain::SubBench),
     E2e(delivery::E2eBench),
     Request(request::RequestBench),
+    Calls(calls::CallsBench),
 }
 
 impl BenchCommand {
     pub(crate) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
+        if cfg!(debug_assertions) {
+            eprintln!(
+                "warning: this is a development build, whose figures are far too low; measure with a release build"
+            );
+        }
         match self {
+            BenchCommand::Calls(bench) => bench.run(connect, output).await,
             BenchCommand::Pub(bench) => bench.run(connect, output).await,
             BenchCommand::Sub(bench) => bench.run(connect, output).await,
             BenchCommand::Request(bench) => bench.run(connect, output).await,

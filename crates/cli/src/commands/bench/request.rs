@@ -10,7 +10,7 @@ use crate::output::{Output, split_lines};
 use crate::values::size_up_to;
 use clap::Args;
 use futures::future::join_all;
-use quorate_client::{Client, Executed, Request};
+use quorate_client::{Client, Request};
 use serde::Serialize;
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
@@ -75,11 +75,7 @@ impl RequestBench {
                     Ok(_) => {
                         tally.arrived(Sent { since, bytes: self.size as u64, measured: since >= from }, Instant::now())
                     }
-                    Err(error) => {
-                        let errors =
-                            if error.executed() == Executed::No { &mut tally.failed } else { &mut tally.unknown };
-                        *errors.entry(error.reason().to_owned()).or_default() += 1;
-                    }
+                    Err(error) => tally.call_failed(&error),
                 }
             }
         };

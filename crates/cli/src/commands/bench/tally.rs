@@ -1,7 +1,7 @@
 //! Counters and latency histograms, shared by all publishers or all readers of a run.
 
 use hdrhistogram::Histogram;
-use quorate_client::{PublishError, Published};
+use quorate_client::{ClientError, Executed, PublishError, Published};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -89,6 +89,12 @@ impl Tally {
             }
             Err(error) => self.problem(error),
         }
+    }
+
+    /// Records a call that failed, or whose outcome is unknown.
+    pub(super) fn call_failed(&mut self, error: &ClientError) {
+        let errors = if error.executed() == Executed::No { &mut self.failed } else { &mut self.unknown };
+        *errors.entry(error.reason().to_owned()).or_default() += 1;
     }
 
     /// Records a message that was acknowledged or received, with its latency from the scheduled send time.
