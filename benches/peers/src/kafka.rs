@@ -1,7 +1,7 @@
 //! Kafka: three brokers that are their own controllers (KRaft), `acks=all`.
 
 use crate::processes::{Processes, free_ports};
-use crate::workload::{Kind, Publish, Workload, random_payload};
+use crate::workload::{Kind, Publish, Workload, random_key, random_payload};
 use futures::FutureExt;
 use quorate_benches::failure::Failure;
 use rdkafka::ClientConfig;
@@ -17,6 +17,9 @@ use std::time::{Duration, Instant};
 /// The batch linger. It is below the client's default of 5 ms, because the client always waits that long.
 const LINGER_MS: &str = "1";
 
+/// With at least this many messages in flight, the producer lingers for its default time, which gives large batches.
+const LARGE_WINDOW: usize = 1024;
+
 /// A message fails if the client's queue stays full for this long.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -28,27 +31,27 @@ const CLUSTER_ID: &str = "cXVvcmF0ZS1iZW5jaDEyMw";
 
 pub(crate) struct Kafka {
     bootstrap: Vec<String>,
-    _processes: Option<Processes>,
+    pub(crate) processes: Option<Processes>,
 }
 
 impl Kafka {
     /// Returns the version and the durability. `None` if `home` has no Kafka libraries.
-    pub(crate) fn about(home: &Path) -> Option<[String; 2]> {
+    pub(crate) fn about(home: &Path, fsync: bool) -> Option<[String; 2]> {
         let files = std::fs::read_dir(home.join("libs")).ok()?;
         let names = files.filter_map(|file| file.ok()?.file_name().into_string().ok());
         let version = names.filter_map(|name| {
             Some(name.strip_prefix("kafka_2.13-")?.strip_suffix(".jar")?.to_owned()).filter(|rest| !rest.contains('-'))
         });
-        Some([format!("Kafka {}", version.into_iter().next()?), Kafka::durability()])
+        Some([format!("Kafka {}", version.into_iter().next()?), Kafka::durability(fsync)])
     }
 
-    pub(crate) fn durability() -> String {
-        "idempotent producer, acks=all, min.insync.replicas=2, no fsync before the acknowledgement (its default)"
-            .to_owned()
+    pub(crate) fn durability(fsync: bool) -> String {
+        let mode = if fsync { "flush.messages=1" } else { "no fsync before the acknowledgement (its default)" };
+        format!("idempotent producer, acks=all, min.insync.replicas=2, {mode}")
     }
 
     pub(crate) fn at(bootstrap: &str) -> Kafka {
-        Kafka { bootstrap: bootstrap.split(',').map(str::to_owned).collect(), _processes: None }
+        Kafka { bootstrap: bootstrap.split(',').map(str::to_owned).collect(), processes: None }
     }
 
     pub(crate) async fn start(home: &Path) -> Result<Kafka, Failure> {
@@ -73,7 +76,7 @@ impl Kafka {
         }
         let java = |class: &str| {
             let mut command = Command::new("java");
-            command.args(["-Xmx512m", "-cp", &format!("{}/libs/*", home.display()), class]);
+            command.args(["-Xmx1g", "-cp", &format!("{}/libs/*", home.display()), class]);
             command
         };
         let mut formatting = Vec::new();
@@ -95,13 +98,17 @@ impl Kafka {
             processes.wait_for_port(&format!("k{node}"), *port).await?;
         }
         let bootstrap = client_ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
-        Ok(Kafka { bootstrap, _processes: Some(processes) })
+        Ok(Kafka { bootstrap, processes: Some(processes) })
     }
 
-    pub(crate) async fn lanes(&self, name: &str, workload: &Workload) -> Result<Vec<Publish>, Failure> {
+    pub(crate) async fn lanes(&self, name: &str, workload: &Workload, fsync: bool) -> Result<Vec<Publish>, Failure> {
         let failed = |error: KafkaError| Failure::new(format!("Kafka: {error}"));
-        // With one message in flight, lingering only adds latency.
-        let linger_ms = if workload.in_flight == 1 { "0" } else { LINGER_MS };
+        let linger_ms = match workload.in_flight {
+            // With one message in flight, lingering only adds latency.
+            1 => "0",
+            LARGE_WINDOW.. => "5",
+            _ => LINGER_MS,
+        };
         let mut config = ClientConfig::new();
         config.set("bootstrap.servers", self.bootstrap.join(",")).set("acks", "all").set("linger.ms", linger_ms);
         config.set("enable.idempotence", "true");
@@ -109,8 +116,11 @@ impl Kafka {
         let admin = knows_all_brokers(admin).await?;
         let partitions = i32::try_from(workload.logs).unwrap_or(i32::MAX);
         let names = [name.to_owned(), format!("{name}-second")];
-        let topics = names.each_ref().map(|name| NewTopic::new(name, partitions, TopicReplication::Fixed(3)));
-        let needed = if workload.kind == Kind::Publish { 1 } else { 2 };
+        let topics = names.each_ref().map(|name| {
+            let topic = NewTopic::new(name, partitions, TopicReplication::Fixed(3));
+            if fsync { topic.set("flush.messages", "1") } else { topic }
+        });
+        let needed = if matches!(workload.kind, Kind::Transaction(_)) { 2 } else { 1 };
         for created in admin.create_topics(&topics[..needed], &AdminOptions::new()).await.map_err(failed)? {
             created.map_err(|(topic, error)| Failure::new(format!("Kafka: topic {topic}: {error}")))?;
         }
@@ -123,6 +133,9 @@ impl Kafka {
             producers.push(config.create().map_err(failed)?);
         }
         let topic: Arc<str> = name.into();
+        if workload.kind == Kind::Keyed {
+            return Ok(producers.into_iter().map(|producer| keyed(producer, Arc::clone(&topic))).collect());
+        }
         let lane = |partition: i32| -> Publish {
             let log = usize::try_from(partition).unwrap_or(0);
             let (producer, topic) = (producers[log % producers.len()].clone(), Arc::clone(&topic));
@@ -139,6 +152,18 @@ impl Kafka {
         };
         Ok((0..partitions).map(lane).collect())
     }
+}
+
+/// A lane of messages with random keys.
+fn keyed(producer: FutureProducer, topic: Arc<str>) -> Publish {
+    Arc::new(move |payload| {
+        let (producer, topic, key) = (producer.clone(), Arc::clone(&topic), random_key());
+        Box::pin(async move {
+            let delivered =
+                producer.send(FutureRecord::to(&topic).key(&key).payload(&payload[..]), QUEUE_TIMEOUT).await;
+            delivered.map(|_| ()).map_err(|(error, _)| error.to_string())
+        })
+    })
 }
 
 /// A lane of transactions. A producer has one transaction at a time, so there are as many producers as transactions in

@@ -2,6 +2,7 @@
 //! everything, rounds interleaved. Only ratios of one run mean anything. Run by `cargo xtask bench peers`.
 //!
 //! - [`workload`]: the load, the same code for all
+//! - [`warm_up`]: decides when a broker is warm
 //! - [`payload`]: the payloads of `quorate bench`
 //! - [`followed`]: tracks messages until they are acknowledged
 //! - [`quorate`], [`nats`], [`rabbitmq`], [`kafka`]: starting three nodes, and publishing with the usual client; the
@@ -18,6 +19,7 @@ mod processes;
 mod quorate;
 mod rabbitmq;
 mod report;
+mod warm_up;
 mod workload;
 
 use clap::{Parser, ValueEnum};
@@ -35,11 +37,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
-use workload::{Kind, Publish, Workload};
+use workload::{Kind, Measured, Publish, Workload};
 
 /// Compares brokers on this machine: throughput and latency of replicated publishing, and of consuming.
 #[derive(Debug, Parser)]
-#[command(name = "peers")]
+#[command(name = "peers", args_override_self = true)]
 struct Arguments {
     /// The `quorate` binary
     #[arg(long, value_name = "FILE")]
@@ -56,9 +58,12 @@ struct Arguments {
     /// Seconds that each load is measured in each round
     #[arg(long, default_value_t = 6, value_parser = clap::value_parser!(u64).range(1..=600))]
     duration: u64,
-    /// Seconds of warm-up before each measurement
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(0..=600))]
+    /// Seconds of warm-up before each measurement, at most; it ends once the rate is steady
+    #[arg(long, default_value_t = 90, value_parser = clap::value_parser!(u64).range(0..=600))]
     warm_up: u64,
+    /// One round of 3 s after 2 s of warm-up, for a first impression; too short for Kafka
+    #[arg(long, conflicts_with_all = ["rounds", "duration", "warm_up"])]
+    quick: bool,
     /// Payload bytes per message
     #[arg(long, value_name = "BYTES", default_value_t = 1024, value_parser = clap::value_parser!(u32).range(1..=1 << 20))]
     size: u32,
@@ -104,6 +109,8 @@ enum Peer {
     NatsFsync,
     Rabbitmq,
     Kafka,
+    /// Kafka with `flush.messages=1`, which is as durable as Quorate
+    KafkaFsync,
 }
 
 /// A running cluster of a broker.
@@ -116,7 +123,10 @@ enum Running {
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let arguments = Arguments::parse();
+    let mut arguments = Arguments::parse();
+    if arguments.quick {
+        (arguments.rounds, arguments.duration, arguments.warm_up) = (1, 3, 2);
+    }
     match stoppable(arguments.run()).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
@@ -141,7 +151,8 @@ impl Arguments {
         let mut results = Results::new(machine::describe(&std::env::temp_dir())?);
         for peer in Peer::value_variants().iter().copied() {
             let wanted = self.only.is_empty() || self.only.contains(&peer) || peer == Peer::Quorate;
-            let wanted = wanted && (!self.transactions || matches!(peer, Peer::Quorate | Peer::Kafka));
+            let wanted =
+                wanted && (!self.transactions || matches!(peer, Peer::Quorate | Peer::Kafka | Peer::KafkaFsync));
             let wanted = wanted && (!self.requests || matches!(peer, Peer::Quorate | Peer::Nats));
             match self.about(peer)? {
                 Some(about) if wanted => results.take_part(peer, about),
@@ -181,19 +192,26 @@ impl Arguments {
         workloads: &[Workload],
         results: &mut Results,
     ) -> Result<(), Failure> {
+        if !workloads.iter().any(|workload| peer.does(workload)) {
+            return Ok(());
+        }
         let running = self.start(peer).await?;
+        let (pids, mut warm_up_operations) = (running.pids()?, peer.warm_up_operations());
         for (number, workload) in workloads.iter().enumerate().filter(|(_, workload)| peer.does(workload)) {
             let name = format!("bench-{round}-{number}");
-            let lanes = running.lanes(&name, workload).await?;
+            let lanes = running.lanes(peer, &name, workload).await?;
             let followed = workload.consumed.then(Followed::default);
             // Dropping this value stops the subscribers.
             let _subscribers = match &followed {
                 Some(followed) => running.subscribe(&name, workload, followed).await?,
                 None => JoinSet::new(),
             };
-            let mut measured = workload.run(lanes, followed).await?;
+            let mut measured = workload.run(&lanes, followed.as_ref(), warm_up_operations, &pids).await?;
+            // The later loads find the processes warm.
+            warm_up_operations = 0;
             if let (Kind::Routed, Running::Quorate(quorate)) = (workload.kind, &running) {
-                measured = quorate.route(&name, workload).await?;
+                let Measured { warm_up, is_steady, .. } = measured;
+                measured = Measured { warm_up, is_steady, ..quorate.route(&name, workload).await? };
             }
             eprintln!("{}", report::line(peer, round, workload, &measured));
             results.add(peer, number, measured);
@@ -211,7 +229,7 @@ impl Arguments {
             kind: Kind::Publish,
             payload: Payload::Random,
             message_bytes: self.size as usize,
-            warm_up: Duration::from_secs(self.warm_up),
+            warm_up_max: Duration::from_secs(self.warm_up),
             duration: Duration::from_secs(self.duration),
         };
         let one = Workload { title: "one publish in flight", logs: 1, connections: 1, in_flight: 1, ..full };
@@ -247,8 +265,13 @@ impl Arguments {
         let title = "4 publishers × 1 in flight, taken and acknowledged one by one";
         let consumed_single = Workload { title, consumed: true, ..single };
         let json = Workload { title: "4 publishers × 256 in flight, JSON", payload: Payload::Json, ..full };
-        // The load with many logs comes last, because their heartbeats would slow later loads.
-        [full, json, single, consumed, consumed_single, sparse]
+        let large = Workload { title: "4 publishers × 4,096 in flight", in_flight: 4096, ..full };
+        let grpc = Workload { title: "256 single calls in flight, gRPC", in_flight: 64, kind: Kind::GrpcCall, ..full };
+        let http = Workload { title: "256 single calls in flight, HTTP", kind: Kind::HttpCall, ..grpc };
+        let title = "100,000 keys over 1,000 partitions, 4 publishers × 4,096 in flight";
+        let keyed = Workload { title, logs: 1000, kind: Kind::Keyed, ..large };
+        // The loads with many logs come last, because their heartbeats would slow later loads.
+        [full, large, json, grpc, http, single, consumed, consumed_single, sparse, keyed]
             .into_iter()
             .filter(|workload| workload.logs > 0)
             .collect()
@@ -263,8 +286,10 @@ impl Arguments {
             Peer::Nats | Peer::NatsFsync => Nats::about(&self.nats_server, peer == Peer::NatsFsync),
             Peer::Rabbitmq if self.rabbitmq.is_some() => running(RabbitMq::durability()),
             Peer::Rabbitmq => RabbitMq::script(self.rabbitmq_server.as_deref()).as_deref().map(RabbitMq::about),
-            Peer::Kafka if self.kafka.is_some() => running(Kafka::durability()),
-            Peer::Kafka => self.kafka_home.as_deref().and_then(Kafka::about),
+            Peer::Kafka | Peer::KafkaFsync => match &self.kafka {
+                Some(_) => running(Kafka::durability(peer == Peer::KafkaFsync)),
+                None => self.kafka_home.as_deref().and_then(|home| Kafka::about(home, peer == Peer::KafkaFsync)),
+            },
         })
     }
 
@@ -284,7 +309,7 @@ impl Arguments {
                     RabbitMq::start(&script.ok_or_else(missing)?).await?
                 }
             }),
-            Peer::Kafka => Running::Kafka(match &self.kafka {
+            Peer::Kafka | Peer::KafkaFsync => Running::Kafka(match &self.kafka {
                 Some(bootstrap) => Kafka::at(bootstrap),
                 None => Kafka::start(self.kafka_home.as_deref().map(Path::new).ok_or_else(missing)?).await?,
             }),
@@ -293,14 +318,24 @@ impl Arguments {
 }
 
 impl Running {
-    async fn lanes(&self, name: &str, workload: &Workload) -> Result<Vec<Publish>, Failure> {
+    /// The broker's processes; none if it was running already.
+    fn pids(&self) -> Result<Vec<i32>, Failure> {
+        match self {
+            Running::Quorate(quorate) => quorate.pids(),
+            Running::Nats(Nats { processes, .. })
+            | Running::RabbitMq(RabbitMq { processes, .. })
+            | Running::Kafka(Kafka { processes, .. }) => processes.as_ref().map_or(Ok(Vec::new()), |it| it.pids()),
+        }
+    }
+
+    async fn lanes(&self, peer: Peer, name: &str, workload: &Workload) -> Result<Vec<Publish>, Failure> {
         match self {
             Running::Quorate(quorate) if workload.kind == Kind::Request => Ok(vec![quorate.requests(name).await?]),
             Running::Nats(nats) if workload.kind == Kind::Request => Ok(vec![nats.requests(name).await?]),
             Running::Quorate(quorate) => quorate.lanes(name, workload).await,
             Running::Nats(nats) => nats.lanes(name, workload).await,
             Running::RabbitMq(rabbitmq) => rabbitmq.lanes(name, workload).await,
-            Running::Kafka(kafka) => kafka.lanes(name, workload).await,
+            Running::Kafka(kafka) => kafka.lanes(name, workload, peer == Peer::KafkaFsync).await,
         }
     }
 
@@ -322,6 +357,7 @@ impl Peer {
             Peer::NatsFsync => "NATS with fsync",
             Peer::Rabbitmq => "RabbitMQ",
             Peer::Kafka => "Kafka",
+            Peer::KafkaFsync => "Kafka with fsync",
         }
     }
 
@@ -332,20 +368,28 @@ impl Peer {
                 "`go install github.com/nats-io/nats-server/v2@latest`, or name one with --nats-server"
             }
             Peer::Rabbitmq => "`apt-get install rabbitmq-server` on Debian, or name one with --rabbitmq-server",
-            Peer::Kafka => {
+            Peer::Kafka | Peer::KafkaFsync => {
                 "unpack Kafka, install a Java runtime, and name the directory with --kafka-home or KAFKA_HOME"
             }
         }
     }
 
-    /// Hundreds of logs are compared with NATS in its faster mode only, and consuming with NATS only.
+    /// The operations that new processes need to get warm, even if their rate pauses on the way.
+    fn warm_up_operations(self) -> u64 {
+        if matches!(self, Peer::Kafka | Peer::KafkaFsync) { 500_000 } else { 0 }
+    }
+
+    /// Single calls and consuming are compared with NATS only, hundreds of logs with its faster mode only, and keys
+    /// with Kafka only.
     fn does(self, workload: &Workload) -> bool {
-        if workload.kind == Kind::Routed {
-            return self == Peer::Quorate;
+        let is_nats = matches!(self, Peer::Nats | Peer::NatsFsync);
+        match workload.kind {
+            _ if self == Peer::Quorate => true,
+            Kind::Routed => false,
+            Kind::Keyed => matches!(self, Peer::Kafka | Peer::KafkaFsync),
+            Kind::GrpcCall | Kind::HttpCall => is_nats,
+            _ if workload.logs > 4 => self == Peer::Nats,
+            _ => is_nats || !workload.consumed,
         }
-        if self == Peer::NatsFsync {
-            return workload.logs <= 4;
-        }
-        (workload.logs <= 4 && !workload.consumed) || matches!(self, Peer::Quorate | Peer::Nats)
     }
 }

@@ -1,8 +1,10 @@
 //! NATS JetStream: streams with three replicas in files.
 
+mod fast_batch;
+
 use crate::followed::Followed;
 use crate::processes::{Processes, first_line_of, free_ports};
-use crate::workload::{Publish, Workload};
+use crate::workload::{Kind, Publish, Workload};
 use async_nats::jetstream::consumer::{AckPolicy, pull};
 use async_nats::jetstream::context::Context;
 use async_nats::jetstream::stream::{Config, StorageType};
@@ -27,7 +29,7 @@ const PULL_TIME: Duration = Duration::from_secs(1);
 
 pub(crate) struct Nats {
     servers: Vec<String>,
-    _processes: Option<Processes>,
+    pub(crate) processes: Option<Processes>,
 }
 
 impl Nats {
@@ -39,7 +41,7 @@ impl Nats {
     }
 
     pub(crate) fn at(servers: &str) -> Nats {
-        Nats { servers: servers.split(',').map(str::to_owned).collect(), _processes: None }
+        Nats { servers: servers.split(',').map(str::to_owned).collect(), processes: None }
     }
 
     pub(crate) async fn start(binary: &str, fsync: bool) -> Result<Nats, Failure> {
@@ -64,17 +66,25 @@ impl Nats {
             processes.wait_for_port(&format!("n{node}"), *port).await?;
         }
         let servers = client_ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
-        Ok(Nats { servers, _processes: Some(processes) })
+        Ok(Nats { servers, processes: Some(processes) })
     }
 
     pub(crate) async fn lanes(&self, name: &str, workload: &Workload) -> Result<Vec<Publish>, Failure> {
         let contexts = self.connect(workload).await?;
         let names = streams(name, workload);
         let context = &contexts[0];
-        let create = |name: &String| create(context.clone(), name.clone());
+        let mut is_batched = workload.kind == Kind::Publish && workload.in_flight > 1;
+        if is_batched && !context.client().is_server_compatible(2, 14, 0) {
+            eprintln!("NATS before 2.14 has no fast batch publishing, so this isn't its fastest mode");
+            is_batched = false;
+        }
+        let create = |name: &String| create(context.clone(), name.clone(), is_batched);
         stream::iter(names.iter().map(create)).buffer_unordered(CREATED_AT_ONCE).try_collect::<Vec<()>>().await?;
         let lane = |(log, subject): (usize, String)| -> Publish {
             let context = contexts[log % contexts.len()].clone();
+            if is_batched {
+                return fast_batch::lane(context.client(), subject, workload.in_flight);
+            }
             Arc::new(move |payload| {
                 let (context, subject) = (context.clone(), subject.clone());
                 let publish = async move {
@@ -164,7 +174,7 @@ fn streams(name: &str, workload: &Workload) -> Vec<String> {
     (0..workload.logs).map(|log| format!("{name}-{log}")).collect()
 }
 
-async fn create(context: Context, name: String) -> Result<(), Failure> {
+async fn create(context: Context, name: String, allow_batch_publish: bool) -> Result<(), Failure> {
     let begun = Instant::now();
     loop {
         let config = Config {
@@ -172,6 +182,7 @@ async fn create(context: Context, name: String) -> Result<(), Failure> {
             subjects: vec![name.clone()],
             num_replicas: 3,
             storage: StorageType::File,
+            allow_batch_publish,
             ..Config::default()
         };
         match context.create_stream(config).await {

@@ -1,7 +1,7 @@
 //! Starts and stops other brokers' processes. Each broker has a temporary directory.
 
 use nix::sys::signal::{Signal, killpg};
-use nix::unistd::Pid;
+use nix::unistd::{Pid, getpgid};
 use quorate_benches::failure::Failure;
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, TcpListener};
@@ -65,6 +65,16 @@ impl Processes {
             sleep(POLL_INTERVAL).await;
         }
         Ok(())
+    }
+
+    /// The ids of the processes and their children.
+    pub(crate) fn pids(&self) -> Result<Vec<i32>, Failure> {
+        let is_own = |pid: &i32| {
+            let group = getpgid(Some(Pid::from_raw(*pid)));
+            group.is_ok_and(|group| self.children.iter().any(|child| i32::try_from(child.id()) == Ok(group.as_raw())))
+        };
+        let all = fs::read_dir("/proc")?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+        Ok(all.filter(is_own).collect())
     }
 
     fn log(&self, name: &str) -> PathBuf {

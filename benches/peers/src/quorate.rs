@@ -1,11 +1,14 @@
 //! Quorate, through its SDK with the SDK's defaults.
 
 use crate::followed::Followed;
-use crate::workload::{Kind, Measured, Publish, Workload, random_payload};
+use crate::workload::{Kind, Measured, Publish, Workload, random_key, random_payload};
 use futures::{FutureExt, StreamExt};
+use http_body_util::{BodyExt as _, Full};
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioExecutor;
 use quorate_benches::cluster::{Cluster, build_of, wait_for_leaders};
 use quorate_benches::failure::Failure;
-use quorate_client::{Client, Message, Request, Route, Start, SubscriptionSpec, TopicSpec};
+use quorate_client::{Client, Message, Publisher, Request, Route, Start, SubscriptionSpec, TopicSpec};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,6 +25,11 @@ impl Quorate {
 
     pub(crate) fn start(binary: &Path) -> Result<Quorate, Failure> {
         Ok(Quorate { cluster: Cluster::start(binary, 3)? })
+    }
+
+    /// The nodes' process ids.
+    pub(crate) fn pids(&self) -> Result<Vec<i32>, Failure> {
+        self.cluster.nodes().iter().filter_map(|node| self.cluster.pid(node.id).transpose()).collect()
     }
 
     /// Creates a topic; returns the number of its partitions.
@@ -41,10 +49,20 @@ impl Quorate {
             self.create(&topics[1], workload).await?;
             return Ok(vec![transactions(self.cluster.client()?, topics, messages)]);
         }
+        // Like programs without an SDK, these lanes don't know the leaders.
+        let servers = self.cluster.servers().into_iter().cycle().take(workload.logs);
+        match workload.kind {
+            Kind::GrpcCall => return servers.map(|server| grpc_calls(&server, name)).collect(),
+            Kind::HttpCall => return servers.map(|server| http_calls(&server, name)).collect(),
+            _ => {}
+        }
         let mut publishers = Vec::new();
         for _ in 0..workload.connections {
             let client = Client::builder().servers(self.cluster.servers()).build()?;
             publishers.push(client.publisher(name).build().await?);
+        }
+        if workload.kind == Kind::Keyed {
+            return Ok(publishers.into_iter().map(keyed).collect());
         }
         let lane = |partition: u32| -> Publish {
             let publisher = publishers[partition as usize % publishers.len()].clone();
@@ -118,6 +136,42 @@ impl Quorate {
         }
         Ok(subscribers)
     }
+}
+
+/// A lane with one `Publish` call for each message.
+fn grpc_calls(server: &str, topic: &str) -> Result<Publish, Failure> {
+    let shared = Arc::new((Client::connect(server)?.unary(server), topic.to_owned()));
+    Ok(Arc::new(move |payload| {
+        let shared = Arc::clone(&shared);
+        Box::pin(async move { shared.0.publish(&shared.1, payload).await.map_err(|error| error.reason().to_owned()) })
+    }))
+}
+
+/// A lane with one `:send` for each message, over HTTP/1.1 with a kept connection for each request in flight.
+fn http_calls(server: &str, topic: &str) -> Result<Publish, Failure> {
+    let uri = format!("http://{server}/v1/topics/{topic}:send").parse::<hyper::Uri>();
+    let uri = uri.map_err(|error| Failure::new(error.to_string()))?;
+    let mut connector = HttpConnector::new();
+    connector.set_nodelay(true);
+    let client = hyper_util::client::legacy::Client::builder(TokioExecutor::new()).build(connector);
+    Ok(Arc::new(move |payload| {
+        let mut request = hyper::Request::new(Full::new(payload));
+        (*request.method_mut(), *request.uri_mut()) = (hyper::Method::POST, uri.clone());
+        let response = client.request(request);
+        Box::pin(async move {
+            let (head, body) = response.await.map_err(|error| error.to_string())?.into_parts();
+            body.collect().await.map_err(|error| error.to_string())?;
+            if head.status.is_success() { Ok(()) } else { Err(head.status.to_string()) }
+        })
+    }))
+}
+
+/// A lane of messages with random keys.
+fn keyed(publisher: Publisher) -> Publish {
+    Arc::new(move |payload| {
+        let (publisher, message) = (publisher.clone(), Message::new(payload).ordering_key(random_key()));
+        Box::pin(async move { publisher.publish(message).await.map(drop).map_err(|error| error.reason().to_owned()) })
+    })
 }
 
 /// A lane of transactions. One counts when its messages are in both topics.

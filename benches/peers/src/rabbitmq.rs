@@ -19,7 +19,7 @@ const PERSISTENT: u8 = 2;
 
 pub(crate) struct RabbitMq {
     uris: Vec<String>,
-    _processes: Option<Processes>,
+    pub(crate) processes: Option<Processes>,
 }
 
 impl RabbitMq {
@@ -50,7 +50,7 @@ impl RabbitMq {
     }
 
     pub(crate) fn at(uris: &str) -> RabbitMq {
-        RabbitMq { uris: uris.split(',').map(str::to_owned).collect(), _processes: None }
+        RabbitMq { uris: uris.split(',').map(str::to_owned).collect(), processes: None }
     }
 
     pub(crate) async fn start(script: &str) -> Result<RabbitMq, Failure> {
@@ -90,7 +90,7 @@ impl RabbitMq {
             processes.wait_for_port(&name, *client).await?;
         }
         let uris = client_ports.iter().map(|port| format!("amqp://127.0.0.1:{port}/%2f")).collect();
-        Ok(RabbitMq { uris, _processes: Some(processes) })
+        Ok(RabbitMq { uris, processes: Some(processes) })
     }
 
     pub(crate) async fn lanes(&self, name: &str, workload: &Workload) -> Result<Vec<Publish>, Failure> {

@@ -21,7 +21,12 @@ pub(crate) fn line(peer: Peer, round: u32, workload: &Workload, measured: &Measu
     let Measured { per_second, p50_ms, p99_ms, errors, .. } = measured;
     let (name, title) = (peer.name(), workload.title);
     let errors = if errors.is_empty() { String::new() } else { format!(", errors {errors:?}") };
-    format!("round {round}, {name}, {title}: {per_second:.0}/s, p50 {p50_ms:.2} ms, p99 {p99_ms:.2} ms{errors}")
+    let (cpu_us, warm_up) = (measured.server_cpu_us_each(), measured.warm_up.as_secs());
+    let steady = if measured.is_steady { "steady" } else { "not known to be steady" };
+    format!(
+        "round {round}, {name}, {title}: {per_second:.0}/s, {cpu_us:.1} µs of server processor time each, \
+         p50 {p50_ms:.2} ms, p99 {p99_ms:.2} ms, {steady} after {warm_up} s{errors}"
+    )
 }
 
 impl Results {
@@ -62,6 +67,7 @@ impl Results {
             let header = [
                 "broker",
                 "per second, median (min–max)",
+                "server processor µs each",
                 "p50 ms",
                 "p99 ms",
                 "Quorate / it: per second",
@@ -81,13 +87,14 @@ impl Results {
         let all = |of: fn(&Measured) -> f64| measured.iter().map(of).collect::<Vec<f64>>();
         let per_second = all(|one| one.per_second);
         let smallest = per_second.iter().copied().fold(f64::INFINITY, f64::min);
-        let throughput = format!("{:.0} ({smallest:.0}–{:.0})", median(&per_second), largest(&per_second));
+        let unsteady = if measured.iter().all(|one| one.is_steady) { "" } else { ", warm-up cut short" };
+        let throughput = format!("{:.0} ({smallest:.0}–{:.0}){unsteady}", median(&per_second), largest(&per_second));
         let ratio = |of: fn(&Measured) -> f64| match self.ratio(workload, peer, of) {
             Some(ratio) if peer != Peer::Quorate => format!("{ratio:.2}"),
             _ => "–".to_owned(),
         };
-        // A route's backlog has no latency.
-        let latency = |of: fn(&Measured) -> f64| {
+        // A route's backlog has no latency, and a broker that was running already has no known processes.
+        let if_measured = |of: fn(&Measured) -> f64| {
             Some(median(&all(of))).filter(|ms| *ms > 0.0).map_or_else(|| "–".to_owned(), |ms| format!("{ms:.2}"))
         };
         let errors: u64 = measured.iter().flat_map(|one| one.errors.values()).sum();
@@ -98,8 +105,9 @@ impl Results {
             peer.name(),
             [
                 throughput,
-                latency(|one| one.p50_ms),
-                latency(|one| one.p99_ms),
+                if_measured(Measured::server_cpu_us_each),
+                if_measured(|one| one.p50_ms),
+                if_measured(|one| one.p99_ms),
                 ratio(|one| one.per_second),
                 ratio(|one| one.p50_ms),
                 ratio(|one| one.p99_ms),
@@ -128,6 +136,8 @@ impl Results {
                     "bench": "peers", "broker": peer.name(), "version": version, "durability": durability,
                     "workload": workloads[*workload].title, "logs": workloads[*workload].logs, "round": round,
                     "messages_per_second": per_second, "p50_ms": p50_ms, "p99_ms": p99_ms, "errors": errors,
+                    "server_cpu_us_per_message": one.server_cpu_us_each(),
+                    "warm_up_seconds": one.warm_up.as_secs_f64(), "steady": one.is_steady,
                     "disk_bytes_per_message": one.disk_bytes_each(), "flushes_per_message": one.flushes_each(),
                     "cpu_busy": one.cost.cpu_busy, "disk_busy": one.cost.disk_busy, "machine": self.machine,
                 });

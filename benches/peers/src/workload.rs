@@ -3,12 +3,14 @@
 
 use crate::followed::Followed;
 use crate::payload::Payload;
+use crate::warm_up;
 use bytes::Bytes;
 use futures::future::{BoxFuture, Either, select};
 use futures::stream::{FuturesUnordered, StreamExt};
 use hdrhistogram::Histogram;
 use quorate_benches::failure::Failure;
 use quorate_benches::machine::{Cost, Meter};
+use quorate_benches::usage::Usage;
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::{Arc, LazyLock};
@@ -40,14 +42,22 @@ pub(crate) struct Workload {
     pub(crate) kind: Kind,
     pub(crate) payload: Payload,
     pub(crate) message_bytes: usize,
-    pub(crate) warm_up: Duration,
+    /// The longest warm-up. It ends earlier once the rate is steady.
+    pub(crate) warm_up_max: Duration,
     pub(crate) duration: Duration,
 }
 
 /// The kind of operation that each lane repeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
+    /// A publish in the broker's fastest mode.
     Publish,
+    /// A publish with one of [`KEYS`] keys. Each connection has one lane, which publishes to all logs.
+    Keyed,
+    /// A publish with a call and an acknowledgement of its own. Quorate is called by gRPC.
+    GrpcCall,
+    /// Like [`Kind::GrpcCall`], but Quorate is called by HTTP.
+    HttpCall,
     /// A transaction that publishes this many messages to each of two topics.
     Transaction(usize),
     /// A publish that builds a backlog. The measurement is how fast a route then copies it to another topic.
@@ -59,6 +69,13 @@ pub(crate) enum Kind {
 /// Size of the text that payloads are cut from: so large that those of one batch hardly overlap.
 const TEXT_BYTES: usize = 16 << 20;
 static RANDOM: LazyLock<Bytes> = LazyLock::new(|| Payload::Random.text(TEXT_BYTES));
+
+/// The number of different keys of a keyed load.
+const KEYS: u32 = 100_000;
+
+pub(crate) fn random_key() -> String {
+    format!("key-{}", fastrand::u32(..KEYS))
+}
 
 pub(crate) fn random_payload(bytes: usize) -> Bytes {
     cut(&RANDOM, bytes)
@@ -75,13 +92,22 @@ pub(crate) struct Measured {
     pub(crate) per_second: f64,
     pub(crate) p50_ms: f64,
     pub(crate) p99_ms: f64,
-    /// The cost of the whole load, warm-up included, and the operations that succeeded in that time.
+    /// How long the warm-up took, and whether the rate was steady at its end.
+    pub(crate) warm_up: Duration,
+    pub(crate) is_steady: bool,
+    /// Processor time of the broker's processes; 0 if they were running already.
+    pub(crate) server_cpu: Duration,
+    /// The cost for the machine, and the operations that succeeded in that time.
     pub(crate) cost: Cost,
     pub(crate) operations: u64,
     pub(crate) errors: BTreeMap<String, u64>,
 }
 
 impl Measured {
+    pub(crate) fn server_cpu_us_each(&self) -> f64 {
+        self.server_cpu.as_secs_f64() * 1e6 / self.operations.max(1) as f64
+    }
+
     pub(crate) fn disk_bytes_each(&self) -> f64 {
         self.cost.disk_bytes / self.operations.max(1) as f64
     }
@@ -98,18 +124,46 @@ struct Lane {
 }
 
 impl Workload {
-    /// Runs the load on all lanes at once. With `followed`, the caller runs the subscribers.
-    pub(crate) async fn run(self, lanes: Vec<Publish>, followed: Option<Followed>) -> Result<Measured, Failure> {
-        let text = self.payload.text(TEXT_BYTES);
-        let meter = Meter::start(&std::env::temp_dir())?;
-        let begin = Instant::now();
-        let (from, until) = (begin + self.warm_up, begin + self.warm_up + self.duration);
+    /// Warms the broker up, and measures the load. With `followed`, the caller runs the subscribers. The warm-up has at
+    /// least `warm_up_operations`. `pids` are the broker's processes.
+    pub(crate) async fn run(
+        self,
+        lanes: &[Publish],
+        followed: Option<&Followed>,
+        warm_up_operations: u64,
+        pids: &[i32],
+    ) -> Result<Measured, Failure> {
+        let (text, begin) = (self.payload.text(TEXT_BYTES), Instant::now());
+        let (mut rates, mut operations, mut is_steady) = (Vec::new(), 0, false);
+        while !is_steady && begin.elapsed() < self.warm_up_max {
+            let step = Self { duration: warm_up::STEP, ..self }.drive(lanes, followed, &text).await?;
+            rates.push(step.per_second);
+            operations += step.operations;
+            is_steady = operations >= warm_up_operations && warm_up::is_steady(&rates);
+        }
+        let warm_up = begin.elapsed();
+        // A helper process of the broker may have ended.
+        let server_cpu = || pids.iter().filter_map(|pid| Usage::of(*pid).ok()).map(|it| it.cpu).sum::<Duration>();
+        let (meter, before) = (Meter::start(&std::env::temp_dir())?, server_cpu());
+        let measured = self.drive(lanes, followed, &text).await?;
+        let server_cpu = server_cpu().saturating_sub(before);
+        Ok(Measured { warm_up, is_steady, server_cpu, cost: meter.stop()?, ..measured })
+    }
+
+    /// Runs all lanes at once for the load's duration.
+    async fn drive(self, lanes: &[Publish], followed: Option<&Followed>, text: &Bytes) -> Result<Measured, Failure> {
+        let until = Instant::now() + self.duration;
         let mut running = JoinSet::new();
         for publish in lanes {
             let payloads = (text.clone(), self.message_bytes);
             // tokio's cooperative scheduling would interrupt a lane every few dozen messages, and the rest would be
             // polled for nothing.
-            running.spawn(unconstrained(lane((publish, followed.clone()), payloads, self.in_flight, from, until)));
+            running.spawn(unconstrained(lane(
+                (Arc::clone(publish), followed.cloned()),
+                payloads,
+                self.in_flight,
+                until,
+            )));
         }
         let (mut latency, mut errors, mut operations) = (histogram()?, BTreeMap::new(), 0);
         while let Some(ended) = running.join_next().await {
@@ -124,7 +178,7 @@ impl Workload {
         // Counts the acknowledgements that arrived within the interval, whenever their messages were sent.
         #[expect(clippy::cast_precision_loss, reason = "far below 2^53")]
         let per_second = latency.len() as f64 / self.duration.as_secs_f64();
-        Ok(Measured { per_second, p50_ms: ms(0.5), p99_ms: ms(0.99), cost: meter.stop()?, operations, errors })
+        Ok(Measured { per_second, p50_ms: ms(0.5), p99_ms: ms(0.99), operations, errors, ..Measured::default() })
     }
 }
 
@@ -132,7 +186,6 @@ async fn lane(
     (publish, followed): (Publish, Option<Followed>),
     (text, message_bytes): (Bytes, usize),
     in_flight: usize,
-    from: Instant,
     until: Instant,
 ) -> Result<Lane, Failure> {
     let mut lane = Lane { operations: 0, latency: histogram()?, errors: BTreeMap::new() };
@@ -161,7 +214,7 @@ async fn lane(
         let now = Instant::now();
         lane.operations += u64::from(outcome.is_ok());
         match outcome {
-            Ok(at) if (from..until).contains(&now) => {
+            Ok(at) if now < until => {
                 let micros = u64::try_from((at - sent).as_micros()).unwrap_or(u64::MAX);
                 lane.latency.saturating_record(micros);
             }

@@ -91,7 +91,9 @@ impl Bench {
         };
         steps.run(&format!("build, {profile} profile"), || {
             // Without `--workspace`, cargo would select other features and compile half of the crates again.
-            build(&["--workspace", "--bin", "quorate", "--bin", "measure"])?;
+            if !self.names_binary() {
+                build(&["--workspace", "--bin", "quorate", "--bin", "measure"])?;
+            }
             match self.measurement {
                 Measurement::Peers(_) => build(&["--manifest-path", PEERS, "--bins"]),
                 Measurement::Pubsub(_) => {
@@ -121,6 +123,12 @@ impl Bench {
             let error = command.exec();
             Err(Failure::new(format!("`{program}` could not be started: {error}."), BUILD_ADVICE))
         })
+    }
+
+    /// Whether `peers` is given a `quorate` binary, so that none has to be built.
+    fn names_binary(&self) -> bool {
+        let Measurement::Peers(rest) = &self.measurement else { return false };
+        rest.arguments.iter().any(|argument| argument.starts_with("--quorate"))
     }
 
     /// The directory of the binaries, and the options of `cargo build` that put them there.
