@@ -10,7 +10,6 @@ from contextlib import contextmanager
 
 import nats
 import nats.errors
-
 import quorate
 
 MESSAGE_BYTES = 1024

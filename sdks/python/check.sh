@@ -5,6 +5,7 @@
 #   check.sh --generate     rewrites the generated code instead
 set -euo pipefail
 
+# shellcheck source=sdks/python/tools/environment.sh
 source "$(dirname "$(realpath "$0")")/tools/environment.sh"
 if [[ "${1:-}" == --generate ]]; then
     exec python "$sdk/tools/generate.py"
@@ -12,8 +13,8 @@ fi
 find_quorate
 cd "$sdk"
 python tools/generate.py --check
-ruff check --no-cache --config pyproject.toml . ../scenarios ../bench
-ruff format --no-cache --config pyproject.toml --check . ../scenarios ../bench
+ruff check --no-cache . ../scenarios ../bench
+ruff format --no-cache --check . ../scenarios ../bench
 mypy --strict --cache-dir "$work/mypy"
 install_wheel
 pytest -p no:cacheprovider "$@"

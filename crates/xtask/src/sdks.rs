@@ -19,6 +19,11 @@ pub(crate) fn go(workspace: &Workspace) -> Result<Done, Failure> {
     check(workspace, "sdks/go/check.sh", "`sdks/go/generate.sh` refreshes the generated code.")
 }
 
+/// The scenarios that run with the Rust, Python and Go SDKs.
+pub(crate) fn scenarios(workspace: &Workspace) -> Result<Done, Failure> {
+    check(workspace, "sdks/scenarios/check.sh", "sdks/scenarios/README.md describes the programs.")
+}
+
 fn check(workspace: &Workspace, script: &str, advice: &str) -> Result<Done, Failure> {
     let mut command = workspace.command("env");
     command

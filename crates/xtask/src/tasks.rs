@@ -51,7 +51,7 @@ pub(crate) fn dev(arguments: &[String]) -> Result<(), Failure> {
 
 pub(crate) fn test() -> Result<(), Failure> {
     let mut workspace = Workspace::find()?;
-    let mut steps = Steps::new(9);
+    let mut steps = Steps::new(10);
     steps.run("system packages", || setup::install_packages(Purpose::Testing))?;
     steps.run("RocksDB", || rocksdb::provide(&mut workspace))?;
     let cargo = |arguments: &[&str], advice: &str| run(&mut workspace.cargo(arguments), advice);
@@ -75,6 +75,7 @@ pub(crate) fn test() -> Result<(), Failure> {
     steps.check("Google's Pub/Sub client for Python", || clients::quick(&workspace));
     steps.check("the Python SDK", || sdks::python(&workspace));
     steps.check("the Go SDK", || sdks::go(&workspace));
+    steps.check("the scenarios of all SDKs", || sdks::scenarios(&workspace));
     steps.check("examples in the documentation", || {
         cargo(&["test", "--locked", "--workspace", "--doc"], "Fix the example named above.")
     });

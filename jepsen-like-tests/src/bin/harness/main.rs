@@ -3,6 +3,7 @@
 mod chaos;
 mod check;
 mod failover;
+mod scenario;
 mod sim;
 mod sweep;
 
@@ -26,6 +27,8 @@ enum Command {
     Chaos(chaos::Arguments),
     Failover(failover::Arguments),
     Check(check::Arguments),
+    #[command(subcommand)]
+    Scenario(scenario::Role),
 }
 
 fn main() -> ExitCode {
@@ -39,6 +42,7 @@ fn main() -> ExitCode {
         Command::Chaos(arguments) => chaos::chaos(arguments).map(|verdict| verdict == Verdict::Pass),
         Command::Failover(arguments) => failover::failover(arguments),
         Command::Check(arguments) => check::check_all(arguments),
+        Command::Scenario(role) => role.run().map(|()| true).map_err(|error| error.to_string()),
     };
     match passed {
         Ok(true) => ExitCode::SUCCESS,

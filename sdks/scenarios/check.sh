@@ -1,0 +1,20 @@
+#!/usr/bin/env bash
+# Runs the scenarios with all SDKs. See README.md.
+#
+#   QUORATE_BIN=path/to/quorate check.sh [PYTEST ARGUMENTS]
+set -euo pipefail
+
+scenarios="$(dirname "$(realpath "$0")")"
+# shellcheck source=sdks/python/tools/environment.sh
+source "$scenarios/../python/tools/environment.sh"
+find_quorate
+install_wheel
+cd "$scenarios"
+if [[ "$(go env GOVERSION 2>/dev/null)" =~ ^go1\.([0-9]+) ]] && ((BASH_REMATCH[1] >= 24)); then
+    export GO_PROGRAM="$work/go-scenario"
+    GOWORK=off go -C ../go build -buildvcs=false -o "$GO_PROGRAM" ./internal/scenario
+else
+    echo "Go 1.24 or later is not installed: the scenarios run without the Go SDK" >&2
+fi
+MYPYPATH="$sdk/src" mypy --config-file "$sdk/pyproject.toml" --cache-dir "$work/mypy" .
+pytest -p no:cacheprovider --timeout 300 "$@"
