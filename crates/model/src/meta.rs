@@ -9,6 +9,7 @@ mod certificates;
 mod cluster_map;
 mod cluster_rejected;
 pub mod deduplication;
+pub mod details;
 pub mod import;
 mod labels;
 mod moves;
@@ -60,6 +61,7 @@ pub use topic::{NewTopic, Retention, TopicChange, TopicState};
 use self::catalog::Catalog;
 use self::cluster_map::MapParts;
 use self::deduplication::DeduplicationWindows;
+use self::details::Details;
 use self::import::Imports;
 use self::nodes::Nodes;
 use self::requests::Requests;
@@ -83,8 +85,8 @@ const CHECKPOINT_WITH_ID: Format = Format { version: 5, since: CLUSTER_ID_LEVEL 
 const CHECKPOINT_WITH_CATALOG: Format = Format { version: 6, since: CATALOG_LEVEL };
 /// [`CHECKPOINT_WITH_CATALOG`] followed by the imports.
 const CHECKPOINT_WITH_IMPORTS: Format = Format { version: 7, since: IMPORT_LEVEL };
-/// [`CHECKPOINT_WITH_IMPORTS`] followed by the owners of subscriptions and the deduplication windows. Its quotas
-/// may limit counts.
+/// [`CHECKPOINT_WITH_IMPORTS`] followed by the owners of subscriptions, the deduplication windows and the details. Its
+/// quotas may limit counts.
 const CHECKPOINT_WITH_OWNERS: Format = Format { version: 8, since: OWNERS_LEVEL };
 
 /// The result of a successful metadata command.
@@ -182,6 +184,9 @@ pub struct MetaMachine {
     /// Encoded from [`CHECKPOINT_WITH_OWNERS`] on.
     #[serde(skip)]
     deduplication_windows: Arc<DeduplicationWindows>,
+    /// Encoded from [`CHECKPOINT_WITH_OWNERS`] on.
+    #[serde(skip)]
+    details: Arc<Details>,
 }
 
 impl Default for MetaMachine {
@@ -213,6 +218,7 @@ impl MetaMachine {
             imports: Arc::default(),
             owners: Arc::default(),
             deduplication_windows: Arc::default(),
+            details: Arc::default(),
         }
     }
 
@@ -243,6 +249,7 @@ impl MetaMachine {
             imports: Arc::clone(&self.imports),
             owners: Arc::clone(&self.owners),
             deduplication_windows: Arc::clone(&self.deduplication_windows),
+            details: Arc::clone(&self.details),
         })
     }
 
@@ -271,6 +278,7 @@ impl MetaMachine {
             MetaCommand::Catalog(command) => self.change_catalog(*command),
             MetaCommand::Import(command) => self.import(*command),
             MetaCommand::Window(command) => self.apply_with_window(*command),
+            MetaCommand::Controls(command) => self.apply_with_controls(*command),
         };
         self.conclude(before, outcome)
     }
@@ -282,6 +290,7 @@ impl MetaMachine {
             self.prune_routes();
             self.prune_catalog();
             self.prune_owners();
+            self.prune_details();
         }
         let mut effects = Vec::new();
         if self.version > before {
@@ -296,7 +305,8 @@ impl MetaMachine {
     }
 
     fn format(&self) -> Format {
-        if !self.owners.is_empty() || self.access.limits_counts() || !self.deduplication_windows.is_empty() {
+        let has_additions = !self.deduplication_windows.is_empty() || !self.details.is_empty();
+        if !self.owners.is_empty() || self.access.limits_counts() || has_additions {
             return CHECKPOINT_WITH_OWNERS;
         }
         if !self.imports.is_empty() {
@@ -324,7 +334,7 @@ impl MetaMachine {
             CHECKPOINT_WITH_IMPORTS => codec::encode(format.version, &(parts, &self.catalog, &self.imports)),
             _ => codec::encode(
                 format.version,
-                &(parts, &self.catalog, &self.imports, &self.owners, &self.deduplication_windows),
+                &(parts, &self.catalog, &self.imports, &self.owners, &self.deduplication_windows, &self.details),
             ),
         }
     }
@@ -337,9 +347,10 @@ impl MetaMachine {
         }
         type Parts = (MetaMachine, Option<ClusterId>, Access, Vec<PrivateKey>, AuditLog, Routes);
         let (mut imports, mut owners, mut deduplication_windows) = (Arc::default(), Arc::default(), Arc::default());
+        let mut details = Arc::default();
         let (parts, catalog): (Parts, _) = if checkpoint.first() == Some(&CHECKPOINT_WITH_OWNERS.version) {
             let earlier;
-            (earlier, imports, owners, deduplication_windows) =
+            (earlier, imports, owners, deduplication_windows, details) =
                 codec::decode(WHAT, CHECKPOINT_WITH_OWNERS.version, CHECKPOINT_BYTES_MAX, checkpoint)?;
             earlier
         } else if checkpoint.first() == Some(&CHECKPOINT_WITH_IMPORTS.version) {
@@ -364,6 +375,7 @@ impl MetaMachine {
             imports,
             owners,
             deduplication_windows,
+            details,
             ..machine
         })
     }

@@ -112,7 +112,8 @@ fn the_counters_are_in_checkpoints_until_the_subscription_ends() {
     partition.exclude(&[Exclusion::Filtered, Exclusion::Filtered, Exclusion::Failed(String::new())]);
     let checkpoint = partition.machine.checkpoint();
     assert_eq!(PartitionMachine::restore(SOURCE, &checkpoint).as_ref(), Ok(&partition.machine));
-    assert!(checkpoint.ends_with(&[1, 7, 2, 1]), "one subscription, its id, filtered and failed: {checkpoint:?}");
+    // One subscription, its id, its filtered and failed messages, and no redrives.
+    assert!(checkpoint.ends_with(&[1, 7, 2, 1, 0, 0]), "{checkpoint:?}");
     partition.apply(&PartitionCommand::EndSubscription { subscription: SUBSCRIPTION });
     assert_eq!(partition.machine.checkpoint()[0], first_format);
 }

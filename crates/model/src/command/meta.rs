@@ -9,6 +9,7 @@ use crate::level::Tag;
 use crate::limits::META_COMMAND_BYTES_MAX;
 use crate::meta::catalog::CatalogCommand;
 use crate::meta::deduplication::WindowCommand;
+use crate::meta::details::ControlsCommand;
 use crate::meta::import::{ImportChange, ImportCommand};
 use crate::meta::{
     AccessChange, AccessCommand, Attribution, AuditNote, AuditedCommand, CertificateCommand, NewSubscription, NewTopic,
@@ -27,6 +28,7 @@ const TAG_META_IMPORT: u8 = Tag::MetaImport as u8;
 const TAG_META_ATTRIBUTED: u8 = Tag::MetaAttributed as u8;
 const TAG_META_COUNT_QUOTA: u8 = Tag::MetaCountQuota as u8;
 const TAG_META_WINDOW: u8 = Tag::MetaWindow as u8;
+const TAG_META_CONTROLS: u8 = Tag::MetaControls as u8;
 /// Extra bytes allowed for the caller and its groups in a [`MetaCommand::Attributed`]. They all fit into one token.
 const IDENTITIES_BYTES_MAX: usize = 128 << 10;
 /// Extra bytes allowed for the caller's identity in a [`MetaCommand::AuditedCommand`].
@@ -88,6 +90,8 @@ pub enum MetaCommand {
     Attributed(AuditedCommand, Attribution),
     /// Create or update a topic, and set its deduplication window.
     Window(Box<WindowCommand>),
+    /// Create or update a subscription, and pause it, or set its circuit breaker or push destination.
+    Controls(Box<ControlsCommand>),
 }
 
 impl MetaCommand {
@@ -103,7 +107,7 @@ impl MetaCommand {
             Some(
                 &tag @ (TAG_META_CLUSTER_ID | TAG_META_ACCESS | TAG_META_AUDITED | TAG_META_ROUTE | TAG_META_KEYED
                 | TAG_META_CATALOG | TAG_META_IMPORT | TAG_META_ATTRIBUTED | TAG_META_COUNT_QUOTA
-                | TAG_META_WINDOW),
+                | TAG_META_CONTROLS | TAG_META_WINDOW),
             ) => tag,
             _ => TAG_META,
         };
@@ -187,7 +191,9 @@ impl MetaCommand {
             MetaCommand::CreateKeyedTopic(_) => TAG_META_KEYED,
             MetaCommand::Catalog(_) => TAG_META_CATALOG,
             MetaCommand::Window(_) => TAG_META_WINDOW,
+            MetaCommand::Controls(_) => TAG_META_CONTROLS,
             MetaCommand::Import(command) => match **command {
+                ImportCommand::Change(_, ImportChange::Controls(..)) => TAG_META_CONTROLS,
                 ImportCommand::Change(_, ImportChange::DeduplicationWindow(_)) => TAG_META_WINDOW,
                 _ => TAG_META_IMPORT,
             },

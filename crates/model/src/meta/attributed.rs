@@ -38,6 +38,7 @@ impl MetaMachine {
             MetaCommand::CreateSubscription(_)
             | MetaCommand::UpdateSubscription(_)
             | MetaCommand::DeleteSubscription { .. }
+            | MetaCommand::Controls(_)
             | MetaCommand::Route(_) => true,
             MetaCommand::Catalog(ref command) => matches!(**command, CatalogCommand { kind: Kind::Subscription, .. }),
             MetaCommand::CreateTopic(_)

@@ -165,7 +165,12 @@ impl MetaMachine {
         }
         let (action, name, mut detail) = described(&command);
         let mut applied = match attribution {
-            Some(attribution) => self.apply_attributed(command, attribution, &name, &mut detail),
+            Some(attribution) => {
+                let etags = self.etags(&name);
+                let applied = self.apply_attributed(command, attribution, &name, &mut detail);
+                self.record_update(&name, etags, asked.time_ms);
+                applied
+            }
             None => self.apply(command),
         };
         let refused = match &applied.reply {
@@ -237,6 +242,7 @@ fn described(command: &MetaCommand) -> (&'static str, String, String) {
         MetaCommand::UpdateSubscription(change) => ("subscriptions.update", change.name.to_string(), none()),
         MetaCommand::DeleteSubscription { name, .. } => ("subscriptions.delete", name.to_string(), none()),
         MetaCommand::Import(command) => command.described(),
+        MetaCommand::Controls(command) => command.described(),
         MetaCommand::Catalog(command) => (command.action(), command.name.clone(), "Pub/Sub".to_owned()),
         MetaCommand::Route(command) => {
             let action = match **command {

@@ -14,6 +14,7 @@ use crate::limits::CHECKPOINT_BYTES_MAX;
 use crate::machine::MachineKind;
 use crate::meta::catalog::Catalog;
 use crate::meta::deduplication::DeduplicationWindows;
+use crate::meta::details::Details;
 use crate::meta::import::Imports;
 use crate::meta::{
     AuditLog, MetaMachine, NodeInfo, Owners, PartitionState, Routes, SubscriptionInfo, Tombstones, TopicState,
@@ -29,8 +30,8 @@ const MAP_WITH_ID: Format = Format { version: 5, since: CLUSTER_ID_LEVEL };
 const MAP_WITH_CATALOG: Format = Format { version: 6, since: CATALOG_LEVEL };
 /// [`MAP_WITH_CATALOG`] followed by the imports.
 const MAP_WITH_IMPORTS: Format = Format { version: 7, since: IMPORT_LEVEL };
-/// [`MAP_WITH_IMPORTS`] followed by the owners of subscriptions and the deduplication windows. Its quotas may limit
-/// counts.
+/// [`MAP_WITH_IMPORTS`] followed by the owners of subscriptions, the deduplication windows and the details. Its quotas
+/// may limit counts.
 const MAP_WITH_OWNERS: Format = Format { version: 8, since: OWNERS_LEVEL };
 
 /// An immutable snapshot of the cluster's metadata, built by the metadata state machine or [`ClusterMap::decode`].
@@ -69,6 +70,8 @@ pub struct ClusterMap {
     pub owners: Arc<Owners>,
     /// The deduplication windows that differ from the default.
     pub deduplication_windows: Arc<DeduplicationWindows>,
+    /// Delivery controls and update times.
+    pub details: Arc<Details>,
     /// Deleted Raft groups, whose data nodes must remove.
     pub tombstones: Tombstones,
     /// The id that the next subscription will get.
@@ -123,6 +126,8 @@ pub(super) struct MapParts {
     pub(super) owners: Arc<Owners>,
     #[serde(skip)]
     pub(super) deduplication_windows: Arc<DeduplicationWindows>,
+    #[serde(skip)]
+    pub(super) details: Arc<Details>,
 }
 
 impl Default for ClusterMap {
@@ -154,6 +159,7 @@ impl ClusterMap {
             imports,
             owners,
             deduplication_windows,
+            details,
         } = parts;
         let keys_by_hash = super::access::names_by_hash(&access.keys);
         let by_id = topics.values().map(|topic| (topic.id, Arc::clone(topic))).collect();
@@ -182,6 +188,7 @@ impl ClusterMap {
             imports,
             owners,
             deduplication_windows,
+            details,
             catalog,
             routes,
             tombstones,
@@ -313,10 +320,12 @@ impl ClusterMap {
             imports: Arc::default(),
             owners: Arc::default(),
             deduplication_windows: Arc::default(),
+            details: Arc::default(),
         };
-        if !self.owners.is_empty() || self.access.limits_counts() || !self.deduplication_windows.is_empty() {
+        let has_additions = !self.deduplication_windows.is_empty() || !self.details.is_empty();
+        if !self.owners.is_empty() || self.access.limits_counts() || has_additions {
             let all = (parts, self.id, &self.access, &self.routes, &self.catalog, &self.imports, &self.owners);
-            return codec::encode(MAP_WITH_OWNERS.version, &(all, &self.deduplication_windows));
+            return codec::encode(MAP_WITH_OWNERS.version, &(all, &self.deduplication_windows, &self.details));
         }
         if !self.imports.is_empty() {
             let all = (parts, self.id, &self.access, &self.routes, &self.catalog, &self.imports);
@@ -334,14 +343,14 @@ impl ClusterMap {
         codec::encode(MAP_WITH_ID.version, &(parts, self.id, &*self.access, &*self.routes))
     }
 
-    /// Encodes the map for a backup or a mirror, without owners, certificates and deduplication windows.
+    /// Encodes the map for a backup or a mirror, without owners, certificates, deduplication windows and details.
     ///
     /// Without `with_access` it has no access control, and a format of feature level 2, which the released commands
     /// can read. With it, a quota on a count needs the format of level 3.
     pub fn encode_for_export(&self, with_access: bool) -> Bytes {
         let access = if with_access { self.access.without_certificates() } else { Access::default() };
-        let (owners, deduplication_windows) = (Arc::default(), Arc::default());
-        ClusterMap { access: Arc::new(access), owners, deduplication_windows, ..self.clone() }.encode()
+        let (owners, deduplication_windows, details) = Default::default();
+        ClusterMap { access: Arc::new(access), owners, deduplication_windows, details, ..self.clone() }.encode()
     }
 
     /// Reads a map.
@@ -351,9 +360,10 @@ impl ClusterMap {
             return codec::decode(WHAT, MAP.version, CHECKPOINT_BYTES_MAX, bytes).map(ClusterMap::new);
         }
         if bytes.first() == Some(&MAP_WITH_OWNERS.version) {
-            let (parts, id, access, routes, catalog, imports, owners, deduplication_windows) =
+            let (parts, id, access, routes, catalog, imports, owners, deduplication_windows, details) =
                 codec::decode(WHAT, MAP_WITH_OWNERS.version, CHECKPOINT_BYTES_MAX, bytes)?;
-            let parts = MapParts { id, access, routes, catalog, imports, owners, deduplication_windows, ..parts };
+            let parts =
+                MapParts { id, access, routes, catalog, imports, owners, deduplication_windows, details, ..parts };
             return Ok(ClusterMap::new(parts));
         }
         if bytes.first() == Some(&MAP_WITH_IMPORTS.version) {

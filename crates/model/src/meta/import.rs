@@ -7,8 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use super::catalog::{CatalogCommand, ResourceChange};
 use super::{ClusterMap, MetaMachine, MetaRejected, MetaReply, NewTopic, RouteCommand};
+use crate::controls::DeliveryControls;
 use crate::ids::{ClusterId, GroupId, TopicId};
-use crate::names::TopicName;
+use crate::names::{SubscriptionName, TopicName};
 
 /// The topics that are or were imported.
 pub type Imports = BTreeMap<TopicId, Import>;
@@ -69,6 +70,8 @@ pub enum ImportChange {
     Document(CatalogCommand),
     /// A new deduplication window, in ms.
     DeduplicationWindow(u64),
+    /// New delivery controls of a subscription.
+    Controls(SubscriptionName, DeliveryControls),
 }
 
 impl ClusterMap {
@@ -112,6 +115,9 @@ impl MetaMachine {
             ImportCommand::Change(_, ImportChange::Route(command)) => self.apply_to_routes(command),
             ImportCommand::Change(_, ImportChange::Document(command)) => self.change_catalog(command),
             ImportCommand::Change(topic, ImportChange::DeduplicationWindow(ms)) => self.import_window(topic, ms),
+            ImportCommand::Change(topic, ImportChange::Controls(name, controls)) => {
+                self.import_controls(topic, &name, controls)
+            }
             ImportCommand::Synced(topics, time_ms) => {
                 Ok(self.change_imports(&topics, |it| it.synced_ms = it.synced_ms.max(time_ms)))
             }

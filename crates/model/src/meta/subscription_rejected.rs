@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{SubscriptionId, TopicId};
 use crate::limits::{
-    ACK_DEADLINE_MS_MAX, ACK_DEADLINE_MS_MIN, DELIVERY_ATTEMPTS_MAX, FILTER_BYTES_MAX, ROUTE_BYTES_MAX,
+    ACK_DEADLINE_MS_MAX, ACK_DEADLINE_MS_MIN, DELIVERY_ATTEMPTS_MAX, FILTER_BYTES_MAX, PUSH_BYTES_MAX, ROUTE_BYTES_MAX,
     ROUTE_DESTINATIONS_MAX, ROUTE_WEIGHT_MAX, SUBSCRIPTIONS_BYTES_MAX,
 };
 use crate::names::{SubscriptionName, TopicName};
@@ -159,6 +159,30 @@ pub enum SubscriptionRejected {
         /// The subscription's name.
         name: SubscriptionName,
     },
+    /// A field of the circuit breaker or of the push destination is out of range.
+    #[error("{field} {text}")]
+    Control {
+        /// The field's path.
+        field: String,
+        /// The value and the range, with their units.
+        text: String,
+        /// The field's value, or its length.
+        value: u64,
+        /// The violated limit.
+        limit: u64,
+    },
+    /// A route can't have a circuit breaker or a push destination.
+    #[error("{field} can't be set for a route: the broker itself takes a route's messages")]
+    NotForRoutes {
+        /// The field.
+        field: String,
+    },
+    /// All push destinations together would exceed their size limit.
+    #[error("the URLs and secrets of all push subscriptions would have {bytes} bytes, the limit is {PUSH_BYTES_MAX}")]
+    PushFull {
+        /// Their size with this one.
+        bytes: u64,
+    },
 }
 
 impl SubscriptionRejected {
@@ -173,6 +197,7 @@ impl SubscriptionRejected {
             }
             SubscriptionRejected::TooManyOfTopic { .. }
             | SubscriptionRejected::TooMany { .. }
+            | SubscriptionRejected::PushFull { .. }
             | SubscriptionRejected::NoRoom { .. } => Reason::TooManySubscriptions,
             SubscriptionRejected::FilterTooLong { .. } => Reason::InvalidFilter,
             SubscriptionRejected::RouteTopicMissing { .. } => Reason::TopicNotFound,
@@ -182,6 +207,8 @@ impl SubscriptionRejected {
             | SubscriptionRejected::RouteWeight { .. }
             | SubscriptionRejected::RouteTooLong { .. }
             | SubscriptionRejected::NoRoute { .. }
+            | SubscriptionRejected::Control { .. }
+            | SubscriptionRejected::NotForRoutes { .. }
             | SubscriptionRejected::TooManyStarts { .. }
             | SubscriptionRejected::AckDeadline { .. }
             | SubscriptionRejected::RetryPolicy(_)
@@ -242,6 +269,9 @@ impl SubscriptionRejected {
                 vec![field("route.to"), ("topic", topic.to_string())]
             }
             SubscriptionRejected::NoRoute { name } => vec![("subscription", name.to_string())],
+            SubscriptionRejected::Control { field, value, limit, .. } => bounded(field, *value, *limit),
+            SubscriptionRejected::NotForRoutes { field: name } => vec![field(name)],
+            SubscriptionRejected::PushFull { bytes } => bounded("push", *bytes, PUSH_BYTES_MAX),
         }
     }
 }

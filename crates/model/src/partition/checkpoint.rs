@@ -28,7 +28,7 @@ impl PartitionMachine {
     }
 
     fn format(&self) -> Format {
-        if !self.subscriptions.excluded.is_empty() {
+        if !self.subscriptions.excluded.is_empty() || self.subscriptions.redrives.count() > 0 {
             WITH_EXCLUSIONS
         } else if self.import != Stage::NotBegun {
             WITH_IMPORT
@@ -52,7 +52,7 @@ impl PartitionMachine {
         match format {
             WITH_EXCLUSIONS => {
                 let earlier = (self, &self.outgoing, &self.commits, &self.streams, self.import);
-                codec::encode(format.version, &(earlier, &self.subscriptions.excluded))
+                codec::encode(format.version, &(earlier, &self.subscriptions.excluded, &self.subscriptions.redrives))
             }
             WITH_IMPORT => {
                 codec::encode(format.version, &(self, &self.outgoing, &self.commits, &self.streams, self.import))
@@ -68,9 +68,11 @@ impl PartitionMachine {
     pub fn restore(partition: PartitionId, checkpoint: &Bytes) -> Result<Self, CodecError> {
         let is = |format: Format| checkpoint.first() == Some(&format.version);
         let machine = if is(WITH_EXCLUSIONS) {
-            let ((machine, outgoing, commits, streams, import), excluded) = decode(WITH_EXCLUSIONS, checkpoint)?;
+            let ((machine, outgoing, commits, streams, import), excluded, redrives) =
+                decode(WITH_EXCLUSIONS, checkpoint)?;
             let mut machine = Self { outgoing, commits, streams, import, ..machine };
             machine.subscriptions.excluded = excluded;
+            machine.subscriptions.redrives = redrives;
             machine
         } else if is(WITH_IMPORT) {
             let (machine, outgoing, commits, streams, import) = decode(WITH_IMPORT, checkpoint)?;

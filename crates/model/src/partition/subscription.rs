@@ -9,6 +9,7 @@ mod dead_letters;
 pub mod deliver;
 mod exclusions;
 mod position;
+mod redrive;
 mod settled;
 mod snapshot;
 
@@ -22,6 +23,7 @@ pub use backlog::{ATTEMPTS_BUCKETS, BacklogStats};
 pub use dead_letters::{DeadLetter, DeadLetterOutbox};
 pub use exclusions::{Accounting, ExclusionCounters, Exclusions, Lost, limited_error};
 pub use position::{Lane, LanePosition, Position};
+pub use redrive::{Redrive, RedriveLog, RedriveMessage};
 pub use settled::Settled;
 pub use snapshot::{Snapshot, SubscriptionSnapshot};
 
@@ -48,7 +50,7 @@ pub struct SubscriptionState {
 /// The retry state of a message after a failed attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Retry {
-    /// Number of delivery attempts.
+    /// Number of delivery attempts; 0 after a redrive.
     pub attempts: u32,
     /// When the next attempt is due, by the leader's clock.
     pub due_ms: u64,
@@ -149,11 +151,14 @@ pub enum SubscriptionRejected {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subscriptions {
     states: BTreeMap<SubscriptionId, SubscriptionState>,
-    /// Number of seeks, over all subscriptions.
+    /// Number of seeks and redrive commands, over all subscriptions.
     seeks: u64,
     /// The counters of subscriptions that have excluded messages. Encoded at the end of a checkpoint, if there are any.
     #[serde(skip)]
     pub(super) excluded: BTreeMap<SubscriptionId, ExclusionCounters>,
+    /// The latest redrives. Encoded after `excluded`.
+    #[serde(skip)]
+    pub(super) redrives: RedriveLog,
 }
 
 impl Subscriptions {
@@ -177,7 +182,7 @@ impl Subscriptions {
         self.states.keys().copied()
     }
 
-    /// A counter that changes whenever any subscription has a seek.
+    /// A counter that changes whenever any subscription has a seek or a redrive.
     pub fn seeks(&self) -> u64 {
         self.seeks
     }

@@ -89,6 +89,8 @@ pub enum Event {
     Settled,
     /// The subscription had a seek; `true` if that left the message settled.
     Seeked(bool),
+    /// The message's dead letter was redriven.
+    Redriven,
 }
 
 /// Collects the events of one message in one subscription.
@@ -154,6 +156,7 @@ impl History {
             PartitionCommand::GroupCommit(it) => {
                 it.acknowledged.iter().for_each(|acked| self.commit(acked, it.time_ms))
             }
+            PartitionCommand::Redrive(it) if it.subscription == self.subscription => self.redrive(&it.messages),
             PartitionCommand::Seek { subscription, request, to } if *subscription == self.subscription => {
                 self.seek(*request, self.position.offset() < *to);
             }
@@ -168,6 +171,14 @@ impl History {
     fn amend(&mut self, event: Event) {
         if let Some((_, last)) = self.events.last_mut().filter(|_| self.is_settled) {
             *last = event;
+        }
+    }
+
+    fn redrive(&mut self, messages: &[super::subscription::RedriveMessage]) {
+        let is_dead = matches!(self.events.last(), Some((_, Event::DeadLettered(_))));
+        if is_dead && messages.iter().any(|message| message.position == self.position) {
+            (self.attempts, self.is_settled) = (0, false);
+            self.events.push((None, Event::Redriven));
         }
     }
 

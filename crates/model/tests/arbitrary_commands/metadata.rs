@@ -67,6 +67,8 @@ fn hint(g: &mut Generator, map: &ClusterMap) {
     g.hint(&["expected"], documents.into_iter().flatten().map(|(_, document)| document.version));
     g.hint(&["partitions", "replication_factor", "weight", "max_attempts", "level"], [1, 2, 2, 3]);
     g.hint(&["ack_deadline_ms", "max_message_bytes", "maximum_ms", "until_ms"], [1_000]);
+    g.hint(&["failure_percent", "window", "min_failures", "max_concurrency"], [1, 2]);
+    g.hint(&["probe_interval_ms"], [1_000]);
     g.hint(&["window_ms", "DeduplicationWindow"], [1_000, 600_000]);
 }
 

@@ -279,7 +279,7 @@ impl World {
         self.asked.insert(waiter, Asked { what, position, outcomes: expected.outcomes, failed });
         match what {
             Saying::Ack => {
-                lease.into_iter().for_each(|lease| self.dispatcher.time_ack(lease, now_ms));
+                lease.into_iter().for_each(|lease| _ = self.dispatcher.time_ack(lease, now_ms));
                 self.dispatcher.acknowledge(lease, position, waiter);
             }
             Saying::Nack { pause_ms } => {

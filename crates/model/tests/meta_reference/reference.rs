@@ -102,6 +102,7 @@ impl Reference {
             | MetaCommand::CreateKeyedTopic(_)
             | MetaCommand::Import(_)
             | MetaCommand::Window(_)
+            | MetaCommand::Controls(_)
             | MetaCommand::AuditPublished { .. } => {
                 unreachable!("not among the commands to try")
             }

@@ -39,7 +39,7 @@ impl SubscriptionState {
             standing.backlog += range.end.checked_since(range.start).unwrap_or_default();
             standing.oldest.get_or_insert(range.start);
         }
-        for retry in self.retries.values() {
+        for retry in self.retries.values().filter(|retry| retry.attempts > 0) {
             standing.delayed += u64::from(retry.due_ms > now_ms);
             let bucket = ATTEMPTS_BUCKETS.into_iter().find(|limit| retry.attempts <= *limit);
             *standing.attempts.entry(bucket.unwrap_or(u32::MAX)).or_default() += 1;

@@ -14,11 +14,14 @@
 //!              └──── queued behind its key ◄─────────┘
 //! ```
 
+mod breaker;
+mod controlling;
 mod delivering;
 mod dispatch_limits;
 mod estimated;
 mod excluding;
 mod key_queues;
+mod latency;
 mod leases;
 mod pace;
 mod pending;
@@ -29,11 +32,14 @@ mod settling;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub use breaker::BreakerState;
 pub use dispatch_limits::{DispatchLimits, KeyLimits};
 pub use excluding::Exclusion;
+pub use latency::AckLatency;
 pub use pending::{Answer, Outcome};
 pub use sessions::Credits;
 
+use self::breaker::Breaker;
 use self::key_queues::KeyQueues;
 use self::leases::Leases;
 use self::pending::{OnCommit, Pending};
@@ -170,6 +176,11 @@ pub enum Return {
     },
     /// The application didn't process the message, so the attempt doesn't count.
     Untouched,
+    /// The attempt failed, and another is useless. Like `Failed` if the subscription makes no dead letters.
+    DeadLetter {
+        /// The subscriber's error text.
+        error: String,
+    },
 }
 
 /// A dispatcher's current counts, for monitoring.
@@ -183,6 +194,8 @@ pub struct Gauges {
     pub ready: usize,
     /// Subscribers.
     pub sessions: usize,
+    /// The state of the circuit breaker.
+    pub breaker: BreakerState,
 }
 
 /// Dispatches the messages of one subscription in one partition. See the module documentation.
@@ -228,6 +241,8 @@ pub struct Dispatcher {
     time_of_day_ms: Option<u64>,
     /// The dispatch round: a counter of the calls of [`Dispatcher::take`].
     round: u64,
+    is_paused: bool,
+    breaker: Option<Breaker>,
 }
 
 impl Dispatcher {
@@ -272,6 +287,8 @@ impl Dispatcher {
             dead_letter_numbers_left: u32::MAX - state.outbox().next_number(),
             time_of_day_ms: None,
             round: 0,
+            is_paused: false,
+            breaker: None,
         };
         dispatcher.skip_below_floor();
         dispatcher
@@ -309,6 +326,7 @@ impl Dispatcher {
             scheduled: self.schedule.len(),
             ready: self.ready.len(),
             sessions: self.sessions.len(),
+            breaker: self.breaker.as_ref().map_or(BreakerState::None, |breaker| breaker.state(&self.leases)),
         }
     }
 
@@ -323,18 +341,19 @@ impl Dispatcher {
         Some((lease.attempt, lease.delivered_ms))
     }
 
-    /// Whether there is a session, and a message that is ready or due.
+    /// Whether there is a session, and a message that is ready or due and may be delivered.
     pub fn has_ready(&self, now_ms: u64) -> bool {
         let due = self.schedule.first().is_some_and(|(due_ms, _)| *due_ms <= now_ms);
-        self.sessions.len() > 0 && (due || !self.ready.is_empty())
+        self.sessions.len() > 0 && (due || !self.ready.is_empty()) && self.may_deliver(now_ms)
     }
 
-    /// The time of the next lease expiry or due retry. Ignores retries that are already due at `now_ms`, because those
-    /// wait for a subscriber and not for a timer.
+    /// The time of the next lease expiry, due retry or probe. Ignores retries and probes that are already due at
+    /// `now_ms`, because those wait for a subscriber and not for a timer.
     pub fn next_due_ms(&self, now_ms: u64) -> Option<u64> {
         let later = (now_ms.saturating_add(1), Position::at(Offset::ZERO));
         let due = self.schedule.range(later..).next().map(|(due_ms, _)| *due_ms);
-        due.into_iter().chain(self.leases.first_deadline_ms()).min()
+        let probe = self.breaker.as_ref().and_then(Breaker::next_probe_ms).filter(|probe_ms| *probe_ms > now_ms);
+        due.into_iter().chain(probe).chain(self.leases.first_deadline_ms()).min()
     }
 }
 

@@ -38,6 +38,16 @@ impl Settled {
         debug_assert!(replaced.is_none(), "an interval with the same start was not merged");
     }
 
+    /// Removes one position.
+    pub fn remove(&mut self, place: LanePosition) {
+        let Some((&start, &end)) = self.intervals.range(..=place).next_back().filter(|(_, end)| **end > place) else {
+            return;
+        };
+        self.intervals.remove(&start);
+        self.insert(start..place);
+        self.insert(place.next()..end);
+    }
+
     /// Whether a position is settled.
     pub fn contains(&self, place: LanePosition) -> bool {
         self.first_unsettled(place) != place

@@ -43,7 +43,8 @@ impl Dispatcher {
         self.make_due(now_ms);
         let time_of_day_ms = self.time_of_day_ms.unwrap_or(now_ms);
         let (mut deliveries, mut without, mut keys_with_retries) = (Vec::new(), BTreeSet::new(), None);
-        while let Some(session) = self.sessions.next(&without)
+        while self.may_deliver(now_ms)
+            && let Some(session) = self.sessions.next(&without)
             && let Some((position, next)) = self.next_ready(&mut keys_with_retries)
         {
             if self.is_settled(position) {
@@ -103,13 +104,24 @@ impl Dispatcher {
             });
         }
         if !full {
-            return self.ready.take_first(|_, _| true);
+            return if self.is_breaker_open() { self.next_probe() } else { self.ready.take_first(|_, _| true) };
         }
         let keys_with_retries =
             keys_with_retries.get_or_insert_with(|| self.retries.values().filter_map(|it| it.key).collect());
         self.ready.take_first(|position, ready| {
             self.retries.contains_key(&position) || ready.key.is_some_and(|key| keys_with_retries.contains(&key))
         })
+    }
+
+    /// Picks a probe that hasn't failed since the breaker opened, so that a poison message can't keep it open. Only
+    /// the first ready message of an ordering key qualifies.
+    fn next_probe(&mut self) -> Option<(Position, Ready)> {
+        let (breaker, mut keys) = (self.breaker.as_mut()?, BTreeSet::new());
+        let untried = self.ready.take_first(|position, ready| {
+            let is_first = ready.key.filter(|_| self.rules.ordered).is_none_or(|key| keys.insert(key));
+            is_first && !breaker.has_tried(position)
+        });
+        untried.or_else(|| self.ready.take_first(|_, _| true).inspect(|_| breaker.forget_tried()))
     }
 
     /// Settles an expired message without delivering it.
@@ -136,7 +148,7 @@ impl Dispatcher {
         let Ready { meta, key } = next;
         let earlier = self.retries.get(&position);
         let attempt = earlier.map_or(0, |retry| retry.attempts).saturating_add(1);
-        let first_delivered_ms = earlier.map_or(now_ms, |retry| retry.first_delivered_ms);
+        let first_delivered_ms = earlier.filter(|_| attempt > 1).map_or(now_ms, |retry| retry.first_delivered_ms);
         let error = earlier.map(|retry| retry.error.clone()).unwrap_or_default();
         let deadline_ms = now_ms.saturating_add(self.rules.ack_deadline_ms);
         let lease = self.leases.insert(Lease {
@@ -146,11 +158,15 @@ impl Dispatcher {
             deadline_ms,
             first_delivered_ms,
             delivered_ms: now_ms,
+            age_ms: 0,
             is_ack_deferred: false,
             is_untaken: false,
             meta,
             key,
         });
+        if let Some(breaker) = &mut self.breaker {
+            breaker.delivered(lease, position);
+        }
         self.last_leases.remove(&position);
         self.sessions.add_delivery(session, lease, meta.bytes);
         let mut key_order = KeyOrder::None;

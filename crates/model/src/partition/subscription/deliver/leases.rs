@@ -13,6 +13,8 @@ pub(super) struct Lease {
     pub(super) deadline_ms: u64,
     pub(super) first_delivered_ms: u64,
     pub(super) delivered_ms: u64,
+    /// The time from the message's publish time to this delivery.
+    pub(super) age_ms: u64,
     /// Whether the message's ack is waiting for earlier messages of its ordering key.
     pub(super) is_ack_deferred: bool,
     /// Whether the session has left before its application took the message.
@@ -79,6 +81,10 @@ impl Leases {
         self.by_deadline.insert((deadline_ms, id));
         debug_assert_eq!(self.by_deadline.len(), self.leases.len(), "every lease has one deadline");
         true
+    }
+
+    pub(super) fn set_age(&mut self, id: LeaseId, age_ms: u64) {
+        self.leases.entry(id).and_modify(|lease| lease.age_ms = age_ms);
     }
 
     pub(super) fn defer_ack(&mut self, id: LeaseId) {

@@ -34,13 +34,6 @@ impl Dispatcher {
         self.answer_after_commit(waiter, Outcome::Done);
     }
 
-    /// Measures the speed of a subscriber by an ack that arrives at `now_ms`. Called before the ack ends its lease.
-    pub fn time_ack(&mut self, lease: LeaseId, now_ms: u64) {
-        if let Some(held) = self.leases.get(lease) {
-            self.sessions.count_ack(held.session, held.delivered_ms, now_ms);
-        }
-    }
-
     /// Acknowledges a message only while its lease lasts, and only after the earlier ones of its ordering key. Returns
     /// `false` if it has to wait for those: the waiter gets no answer then, and the acknowledgement takes effect with
     /// theirs.
@@ -79,6 +72,7 @@ impl Dispatcher {
 
     fn acknowledge_lease(&mut self, lease: LeaseId) {
         if let Some(held) = self.end_lease(lease) {
+            self.record_success(lease, held.delivered_ms);
             self.acknowledged(held.position, held.key, Some(held.delivered_ms));
         }
     }
@@ -189,7 +183,12 @@ impl Dispatcher {
 
     /// Drops messages that a transaction has settled, including in-flight ones.
     pub fn settled_by_transaction(&mut self, positions: &[Position]) {
-        positions.iter().for_each(|position| self.forget_message(*position));
+        for position in positions {
+            if let Some((lease, (_, delivered_ms))) = self.leases.at(*position).zip(self.delivery_of(*position)) {
+                self.record_success(lease, delivered_ms);
+            }
+            self.forget_message(*position);
+        }
     }
 
     /// Skips the positions below `floor` in all undelayed priority lanes. The state machine misses this for a lane that
@@ -288,32 +287,41 @@ impl Dispatcher {
         if let Some(key) = key {
             self.recall_later_deliveries(key, lease);
         }
-        match returned {
-            Return::Failed { pause_ms, error } => {
-                let pause_ms = pause_ms.unwrap_or_else(|| self.rules.retry.pause_ms(attempts, chance));
-                let earlier = self.retries.remove(&position).map(|retry| retry.error);
-                let error = if error.is_empty() { earlier.unwrap_or_default() } else { error };
-                self.pending.urgent = true;
-                self.pending.observed.push((position.offset(), TraceOutcome::Returned, Some(held.delivered_ms)));
-                let tried_enough = self.rules.max_attempts.is_some_and(|most| attempts >= most);
-                if tried_enough && self.can_dead_letter() {
-                    let (offset, returned_ms) = (position.offset(), now_ms);
-                    let letter = DeadLetter { offset, attempts, first_delivered_ms, returned_ms, error };
-                    return self.dead_letter(position, letter, key);
-                }
-                let error = if self.retries.len() < self.bounds.errors { error } else { String::new() };
-                let due_ms = now_ms.saturating_add(pause_ms);
-                let MessageMeta { bytes, expires_ms } = meta;
-                let retry = Retry { attempts, due_ms, first_delivered_ms, bytes, expires_ms, key, error };
-                self.retries.insert(position, retry.clone());
-                self.pending.retries.push((position, retry));
-                self.pending.on_commit.scheduled.push(position);
-                if let Some(key) = key.filter(|_| is_planted(Bug::OrderBrokenByNack)) {
-                    self.key_queues.clear_outstanding(key, position);
-                    self.drain_key_queue(key);
-                }
+        let (pause_ms, error, is_final) = match returned {
+            Return::Failed { pause_ms, error } => (pause_ms, error, false),
+            Return::DeadLetter { error } => (None, error, self.rules.max_attempts.is_some()),
+            Return::Untouched => return self.requeue(position, meta, key),
+        };
+        if !is_final && !self.record_failure(lease, &held, now_ms) {
+            return self.requeue(position, meta, key);
+        }
+        let pause_ms = pause_ms.unwrap_or_else(|| self.rules.retry.pause_ms(attempts, chance));
+        let mut due_ms = now_ms.saturating_add(pause_ms);
+        let earlier = self.retries.remove(&position).map(|retry| retry.error);
+        let error = if error.is_empty() { earlier.unwrap_or_default() } else { error };
+        self.pending.urgent = true;
+        self.pending.observed.push((position.offset(), TraceOutcome::Returned, Some(held.delivered_ms)));
+        if is_final || self.rules.max_attempts.is_some_and(|most| attempts >= most) {
+            // The breaker may need more time to distinguish this message from an outage.
+            let breaker = self.breaker.as_ref().filter(|_| !is_final);
+            let from_ms = breaker.map_or(0, |breaker| breaker.dead_letter_from_ms(&held));
+            if from_ms > now_ms {
+                due_ms = from_ms;
+            } else if self.can_dead_letter() {
+                let (offset, returned_ms) = (position.offset(), now_ms);
+                let letter = DeadLetter { offset, attempts, first_delivered_ms, returned_ms, error };
+                return self.dead_letter(position, letter, key);
             }
-            Return::Untouched => self.requeue(position, meta, key),
+        }
+        let error = if self.retries.len() < self.bounds.errors { error } else { String::new() };
+        let MessageMeta { bytes, expires_ms } = meta;
+        let retry = Retry { attempts, due_ms, first_delivered_ms, bytes, expires_ms, key, error };
+        self.retries.insert(position, retry.clone());
+        self.pending.retries.push((position, retry));
+        self.pending.on_commit.scheduled.push(position);
+        if let Some(key) = key.filter(|_| is_planted(Bug::OrderBrokenByNack)) {
+            self.key_queues.clear_outstanding(key, position);
+            self.drain_key_queue(key);
         }
     }
 

@@ -1,0 +1,280 @@
+//! The delivery controls of subscriptions, and the update times of topics and subscriptions. They are kept apart from
+//! [`TopicState`] and [`SubscriptionInfo`], whose encodings are released.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::catalog::{CatalogCommand, ResourceChange};
+use super::{
+    ClusterMap, MetaMachine, MetaRejected, MetaReply, NewSubscription, RouteCommand, SubscriptionChange,
+    SubscriptionInfo, SubscriptionRejected, TopicState,
+};
+use crate::codec::{self, CodecError};
+use crate::command::MetaCommand;
+use crate::controls::{ControlsChange, DeliveryControls};
+use crate::ids::{SubscriptionId, TopicId};
+use crate::limits::{CHECKPOINT_BYTES_MAX, PUSH_BYTES_MAX};
+use crate::names::SubscriptionName;
+
+/// The version byte of exported controls.
+const EXPORT_VERSION: u8 = 1;
+
+static NO_CONTROLS: DeliveryControls = DeliveryControls::NONE;
+
+/// The controls of each subscription that has any.
+pub type Controls = BTreeMap<SubscriptionId, Arc<DeliveryControls>>;
+
+/// The last part of the cluster map.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Details {
+    /// The delivery controls.
+    pub controls: Controls,
+    /// When each topic was last changed, if it was.
+    topics_updated_ms: BTreeMap<TopicId, u64>,
+    /// When each subscription was last changed, if it was.
+    subscriptions_updated_ms: BTreeMap<SubscriptionId, u64>,
+}
+
+/// Creates or updates a subscription, and changes its controls, atomically.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ControlsCommand {
+    /// The subscription's other settings.
+    pub subscription: SubscriptionCommand,
+    /// The change of the controls.
+    pub change: ControlsChange,
+}
+
+/// The creation or update of a subscription. A new variant needs a new command tag.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SubscriptionCommand {
+    /// Create a subscription.
+    Create(NewSubscription),
+    /// Update a subscription.
+    Update(SubscriptionChange),
+    /// Create or update a route.
+    Route(RouteCommand),
+    /// Create or update a subscription together with its Pub/Sub document.
+    Catalog(CatalogCommand),
+}
+
+/// The id and etag of the topic and of the subscription that have one name.
+pub(super) type Etags = (Option<(TopicId, u64)>, Option<(SubscriptionId, u64)>);
+
+impl Details {
+    /// The details of a copied cluster: only the controls are exported.
+    pub fn of(controls: Controls) -> Self {
+        Self { controls, ..Self::default() }
+    }
+
+    /// Encodes the controls for a backup or a mirror. Empty if there are none.
+    pub fn export(&self) -> Bytes {
+        if self.controls.is_empty() { Bytes::new() } else { codec::encode(EXPORT_VERSION, &self.controls) }
+    }
+
+    /// Decodes [`Details::export`].
+    pub fn import(bytes: &[u8]) -> Result<Self, CodecError> {
+        if bytes.is_empty() {
+            return Ok(Self::default());
+        }
+        codec::decode("delivery controls", EXPORT_VERSION, CHECKPOINT_BYTES_MAX, bytes).map(Self::of)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.controls.is_empty() && self.topics_updated_ms.is_empty() && self.subscriptions_updated_ms.is_empty()
+    }
+
+    fn controls_of(&self, subscription: SubscriptionId) -> &DeliveryControls {
+        self.controls.get(&subscription).map_or(&NO_CONTROLS, |controls| &**controls)
+    }
+}
+
+impl ClusterMap {
+    /// The controls of a subscription.
+    pub fn controls(&self, subscription: SubscriptionId) -> &DeliveryControls {
+        self.details.controls_of(subscription)
+    }
+
+    /// When a topic's settings were last changed, or else when it was created.
+    pub fn topic_updated_ms(&self, topic: &TopicState) -> u64 {
+        self.details.topics_updated_ms.get(&topic.id).copied().unwrap_or_default().max(topic.created_ms)
+    }
+
+    /// When a subscription's settings were last changed, or else when it was created.
+    pub fn subscription_updated_ms(&self, subscription: &SubscriptionInfo) -> u64 {
+        let updated_ms = self.details.subscriptions_updated_ms.get(&subscription.id);
+        updated_ms.copied().unwrap_or_default().max(subscription.created_ms)
+    }
+}
+
+impl SubscriptionCommand {
+    /// Builds the command. Only one with a `change` needs feature level 3.
+    pub fn with_controls(self, change: Option<ControlsChange>) -> MetaCommand {
+        match (self, change) {
+            (subscription, Some(change)) => MetaCommand::Controls(Box::new(ControlsCommand { subscription, change })),
+            (Self::Create(new), None) => MetaCommand::CreateSubscription(new),
+            (Self::Update(change), None) => MetaCommand::UpdateSubscription(change),
+            (Self::Route(command), None) => MetaCommand::Route(Box::new(command)),
+            (Self::Catalog(command), None) => MetaCommand::Catalog(Box::new(command)),
+        }
+    }
+
+    fn name(&self) -> &str {
+        match self {
+            Self::Create(new) => new.name.as_str(),
+            Self::Update(change) => change.name.as_str(),
+            Self::Route(command) => command.subscription().as_str(),
+            Self::Catalog(command) => &command.name,
+        }
+    }
+
+    /// The update; `None` for a creation.
+    fn update(&self) -> Option<&SubscriptionChange> {
+        match self {
+            Self::Update(change)
+            | Self::Route(RouteCommand::Update { change, .. })
+            | Self::Catalog(CatalogCommand { change: Some(ResourceChange::UpdateSubscription(change)), .. }) => {
+                Some(change)
+            }
+            _ => None,
+        }
+    }
+}
+
+impl ControlsCommand {
+    /// Action, name and detail for the audit log.
+    pub(super) fn described(&self) -> (&'static str, String, String) {
+        let ControlsChange { paused, breaker, push, .. } = &self.change;
+        let action = match (self.subscription.update(), paused) {
+            (None, _) => "subscriptions.create",
+            (Some(_), Some(true)) => "subscriptions.pause",
+            (Some(_), Some(false)) => "subscriptions.resume",
+            (Some(_), None) => "subscriptions.update",
+        };
+        let breaker = breaker.map(|it| if it.is_some() { "circuit breaker" } else { "no circuit breaker" }.to_owned());
+        let push = push.as_ref().map(|push| match push {
+            Some(push) => format!("pushes to {}", push.url_without_query()),
+            None => "no push".to_owned(),
+        });
+        (action, self.subscription.name().to_owned(), Vec::from_iter(breaker.into_iter().chain(push)).join(", "))
+    }
+}
+
+impl MetaMachine {
+    pub(super) fn apply_with_controls(&mut self, command: ControlsCommand) -> Result<MetaReply, MetaRejected> {
+        let ControlsCommand { subscription: command, change } = command;
+        let name = command.name().to_owned();
+        let present = self.subscriptions.by_name.get(name.as_str()).map(|it| it.id);
+        // A retry must not undo a later change. A creation under a name that is taken is a retry, or fails.
+        let is_applied = match command.update() {
+            Some(update) => self.subscriptions.was_changed_by(update)?,
+            None => present.is_some(),
+        };
+        let is_route = matches!(command, SubscriptionCommand::Route(_));
+        let controls = if is_applied { None } else { Some(self.checked_controls(present, is_route, &change)?) };
+        let before = self.version;
+        let reply = match command {
+            SubscriptionCommand::Create(new) => self.create_subscription(new),
+            SubscriptionCommand::Update(change) => self.update_subscription(change),
+            SubscriptionCommand::Route(command) => self.apply_to_routes(command),
+            SubscriptionCommand::Catalog(command) => self.change_catalog(command),
+        }?;
+        let changed = controls.and_then(|controls| self.set_controls(&name, controls, before));
+        Ok(match (reply, changed) {
+            (MetaReply::SubscriptionUpdated { .. }, Some(subscription)) => {
+                MetaReply::SubscriptionUpdated { subscription }
+            }
+            (reply, _) => reply,
+        })
+    }
+
+    /// Sets the controls of a subscription of a topic that is being imported.
+    pub(super) fn import_controls(
+        &mut self,
+        topic: TopicId,
+        name: &SubscriptionName,
+        controls: DeliveryControls,
+    ) -> Result<MetaReply, MetaRejected> {
+        let present = self.subscriptions.by_name.get(name).filter(|it| it.topic == topic).map(|it| it.id);
+        let present = present.ok_or_else(|| SubscriptionRejected::NotFound { name: name.clone() })?;
+        let controls = self.checked_controls(Some(present), false, &ControlsChange::to(controls))?;
+        self.set_controls(name.as_str(), controls, self.version);
+        Ok(self.reply_with_version(false))
+    }
+
+    /// Validates a change of a subscription, or of a new one, and returns the controls after it.
+    fn checked_controls(
+        &self,
+        present: Option<SubscriptionId>,
+        is_route: bool,
+        change: &ControlsChange,
+    ) -> Result<DeliveryControls, SubscriptionRejected> {
+        let controls = change.applied_to(present.map_or(&NO_CONTROLS, |id| self.details.controls_of(id)));
+        controls.check(is_route || present.is_some_and(|id| self.routes.contains_key(&id)))?;
+        let others = self.details.controls.iter().filter(|(id, _)| Some(**id) != present);
+        let (others, bytes) = (others.map(|(_, it)| it.push_bytes()).sum::<u64>(), controls.push_bytes());
+        if others + bytes > PUSH_BYTES_MAX {
+            return Err(SubscriptionRejected::PushFull { bytes: others + bytes });
+        }
+        Ok(controls)
+    }
+
+    /// Stores a subscription's controls. If they differ, returns the subscription with a new etag. `before` is the
+    /// map's version before the command.
+    fn set_controls(&mut self, name: &str, controls: DeliveryControls, before: u64) -> Option<Arc<SubscriptionInfo>> {
+        let subscription = self.subscriptions.by_name.get_mut(name)?;
+        if *self.details.controls_of(subscription.id) == controls {
+            return None;
+        }
+        // The default isn't stored, so that the older formats can be written.
+        let all = &mut Arc::make_mut(&mut self.details).controls;
+        if controls == DeliveryControls::NONE {
+            all.remove(&subscription.id);
+        } else {
+            all.insert(subscription.id, Arc::new(controls));
+        }
+        self.version = self.version.max(before + 1);
+        Arc::make_mut(subscription).etag = self.version;
+        Some(Arc::clone(subscription))
+    }
+
+    pub(super) fn etags(&self, name: &str) -> Etags {
+        let subscription = self.subscriptions.by_name.get(name).map(|it| (it.id, it.etag));
+        (self.topics.get(name).map(|it| (it.id, it.etag)), subscription)
+    }
+
+    /// Records the update time of the topic or subscription with this name, if a command has changed its etag.
+    pub(super) fn record_update(&mut self, name: &str, before: Etags, time_ms: u64) {
+        fn updated<Id: PartialEq>(before: Option<(Id, u64)>, now: Option<(Id, u64)>) -> Option<Id> {
+            before.zip(now).filter(|(before, now)| before.0 == now.0 && before.1 != now.1).map(|(_, now)| now.0)
+        }
+        let (topic, subscription) = self.etags(name);
+        if let Some(id) = updated(before.0, topic) {
+            Arc::make_mut(&mut self.details).topics_updated_ms.insert(id, time_ms);
+        }
+        if let Some(id) = updated(before.1, subscription) {
+            Arc::make_mut(&mut self.details).subscriptions_updated_ms.insert(id, time_ms);
+        }
+    }
+
+    /// Drops the details of topics and subscriptions that are gone.
+    pub(super) fn prune_details(&mut self) {
+        if self.details.is_empty() {
+            return;
+        }
+        let topics: BTreeSet<_> = self.topics.values().map(|it| it.id).collect();
+        let subscriptions: BTreeSet<_> = self.subscriptions.by_name.values().map(|it| it.id).collect();
+        let Details { controls, topics_updated_ms, subscriptions_updated_ms } = &*self.details;
+        if topics_updated_ms.keys().all(|id| topics.contains(id))
+            && controls.keys().chain(subscriptions_updated_ms.keys()).all(|id| subscriptions.contains(id))
+        {
+            return;
+        }
+        let details = Arc::make_mut(&mut self.details);
+        details.controls.retain(|id, _| subscriptions.contains(id));
+        details.topics_updated_ms.retain(|id, _| topics.contains(id));
+        details.subscriptions_updated_ms.retain(|id, _| subscriptions.contains(id));
+    }
+}

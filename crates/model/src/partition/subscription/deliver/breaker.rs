@@ -1,0 +1,183 @@
+//! The circuit breaker of one subscription in one partition (ADR 0063).
+//!
+//! ```text
+//!  closed ── many different messages fail ──► open ── probe interval ──► probe in flight
+//!     ▲                                        ▲────────── it fails ───────────┤
+//!     └──────────────────────────── it is acknowledged ────────────────────────┘
+//! ```
+//!
+//! A poison message and an outage both fail every attempt. Only other messages show the difference. So a message
+//! counts once in the window, however often it fails, and it becomes a dead letter only after a later delivery has
+//! succeeded, or after the breaker has had a probe interval in which to open.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use super::leases::{Lease, Leases};
+use super::{LeaseId, Position};
+use crate::controls::BreakerPolicy;
+use crate::limits::READ_AHEAD_MAX;
+
+/// The state of a circuit breaker, for monitoring.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum BreakerState {
+    /// The subscription has no breaker.
+    #[default]
+    None,
+    /// Messages are delivered.
+    Closed,
+    /// Only probes are delivered.
+    Open {
+        /// When the breaker opened.
+        since_ms: u64,
+        /// Whether a probe is in flight.
+        is_probing: bool,
+    },
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Breaker {
+    pub(super) policy: BreakerPolicy,
+    /// The latest outcomes, the oldest first.
+    window: VecDeque<Sample>,
+    /// When the breaker was created, or last closed.
+    closed_ms: u64,
+    /// When the newest acknowledged delivery was made.
+    success_ms: u64,
+    open: Option<Open>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Sample {
+    /// The message that failed; `None` for a success.
+    failed: Option<Position>,
+    time_ms: u64,
+}
+
+#[derive(Clone, Debug)]
+struct Open {
+    since_ms: u64,
+    next_probe_ms: u64,
+    /// The last probe, which may have ended.
+    probe: Option<LeaseId>,
+    /// Messages that opened the breaker or were probes. Others are preferred, since these may be poison.
+    tried: BTreeSet<Position>,
+}
+
+impl Breaker {
+    pub(super) fn new(policy: BreakerPolicy, now_ms: u64) -> Self {
+        Self { policy, window: VecDeque::new(), closed_ms: now_ms, success_ms: 0, open: None }
+    }
+
+    pub(super) fn state(&self, leases: &Leases) -> BreakerState {
+        self.open.as_ref().map_or(BreakerState::Closed, |open| BreakerState::Open {
+            since_ms: open.since_ms,
+            is_probing: open.is_probing(leases),
+        })
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.open.is_some()
+    }
+
+    /// Whether a message may be delivered now. A probe that ends without a result is replaced at once.
+    pub(super) fn allows(&self, leases: &Leases, now_ms: u64) -> bool {
+        self.open.as_ref().is_none_or(|open| open.next_probe_ms <= now_ms && !open.is_probing(leases))
+    }
+
+    pub(super) fn next_probe_ms(&self) -> Option<u64> {
+        self.open.as_ref().map(|open| open.next_probe_ms)
+    }
+
+    /// Whether a message has opened the breaker or was a probe.
+    pub(super) fn has_tried(&self, position: Position) -> bool {
+        self.open.as_ref().is_some_and(|open| open.tried.contains(&position))
+    }
+
+    /// Lets every message be a probe again.
+    pub(super) fn forget_tried(&mut self) {
+        self.open.iter_mut().for_each(|open| open.tried.clear());
+    }
+
+    /// Records a delivery. While the breaker is open, it is the probe.
+    pub(super) fn delivered(&mut self, lease: LeaseId, position: Position) {
+        let Some(open) = &mut self.open else { return };
+        if open.tried.len() > 2 * READ_AHEAD_MAX {
+            open.tried.clear();
+        }
+        open.tried.insert(position);
+        open.probe = Some(lease);
+    }
+
+    /// Records an acknowledgement. Only a probe closes the breaker: other deliveries are older than the failures.
+    pub(super) fn succeeded(&mut self, lease: LeaseId, delivered_ms: u64) {
+        self.success_ms = self.success_ms.max(delivered_ms);
+        match &self.open {
+            None => self.push(Sample { failed: None, time_ms: delivered_ms }),
+            Some(open) if open.probe == Some(lease) => (self.open, self.closed_ms) = (None, delivered_ms),
+            Some(_) => {}
+        }
+    }
+
+    /// Records a failed attempt, which may open the breaker.
+    pub(super) fn failed(&mut self, lease: LeaseId, held: &Lease, now_ms: u64) {
+        let next_probe_ms = now_ms.saturating_add(self.policy.probe_interval_ms);
+        if let Some(open) = &mut self.open {
+            if open.probe == Some(lease) {
+                open.next_probe_ms = next_probe_ms;
+            }
+            return;
+        }
+        // A message that keeps failing while others succeed is no sign of an outage.
+        if held.attempt > 1 && self.success_ms > held.first_delivered_ms {
+            return;
+        }
+        // A repeated failure adds nothing to the window, but opens the breaker if the successes have aged meanwhile.
+        self.drop_old_successes(now_ms);
+        if self.failed_ms(held.position).is_none() {
+            self.push(Sample { failed: Some(held.position), time_ms: now_ms });
+        }
+        let tried: BTreeSet<Position> = self.window.iter().filter_map(|sample| sample.failed).collect();
+        if tried.len() >= self.policy.min_failures as usize
+            && tried.len() * 100 >= self.window.len() * self.policy.failure_percent as usize
+        {
+            self.window.clear();
+            self.open = Some(Open { since_ms: now_ms, next_probe_ms, probe: None, tried });
+        }
+    }
+
+    /// The earliest time at which a message that has used up its attempts may become a dead letter.
+    pub(super) fn dead_letter_from_ms(&self, held: &Lease) -> u64 {
+        let failing_ms = self.failed_ms(held.position).unwrap_or(held.first_delivered_ms);
+        if self.success_ms > failing_ms {
+            return 0;
+        }
+        failing_ms.max(self.closed_ms).saturating_add(self.policy.probe_interval_ms)
+    }
+
+    /// When a message in the window failed.
+    fn failed_ms(&self, position: Position) -> Option<u64> {
+        self.window.iter().find(|sample| sample.failed == Some(position)).map(|sample| sample.time_ms)
+    }
+
+    /// Drops the successes that are older than a probe interval, and all outcomes before them. With little traffic,
+    /// they would keep the breaker closed for long.
+    fn drop_old_successes(&mut self, now_ms: u64) {
+        let oldest_ms = now_ms.saturating_sub(self.policy.probe_interval_ms);
+        if let Some(last) = self.window.iter().rposition(|it| it.failed.is_none() && it.time_ms <= oldest_ms) {
+            self.window.drain(..=last);
+        }
+    }
+
+    fn push(&mut self, sample: Sample) {
+        if self.window.len() >= self.policy.window as usize {
+            self.window.pop_front();
+        }
+        self.window.push_back(sample);
+    }
+}
+
+impl Open {
+    fn is_probing(&self, leases: &Leases) -> bool {
+        self.probe.is_some_and(|probe| leases.get(probe).is_some())
+    }
+}

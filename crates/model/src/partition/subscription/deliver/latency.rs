@@ -1,0 +1,40 @@
+//! Measures how long acknowledged messages took.
+
+use super::{Dispatcher, LeaseId, Position};
+
+/// The time until a message's acknowledgement arrived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AckLatency {
+    /// Since its publish time.
+    pub publish_ms: u64,
+    /// Since its last delivery.
+    pub delivery_ms: u64,
+}
+
+impl Dispatcher {
+    /// Records how old a message was at its delivery.
+    pub fn set_age(&mut self, lease: LeaseId, age_ms: u64) {
+        self.leases.set_age(lease, age_ms);
+    }
+
+    /// Measures the speed of a subscriber by an ack that arrives at `now_ms`. Called before the ack ends its lease.
+    /// Returns the message's latency, if it is in flight under this lease.
+    pub fn time_ack(&mut self, lease: LeaseId, now_ms: u64) -> Option<AckLatency> {
+        let held = self.leases.get(lease)?;
+        self.sessions.count_ack(held.session, held.delivered_ms, now_ms);
+        Some(AckLatency::new(held.age_ms, held.delivered_ms, now_ms))
+    }
+
+    /// The latency of a message in flight that a transaction has acknowledged.
+    pub fn latency_at(&self, position: Position, now_ms: u64) -> Option<AckLatency> {
+        let held = self.leases.get(self.leases.at(position)?)?;
+        Some(AckLatency::new(held.age_ms, held.delivered_ms, now_ms))
+    }
+}
+
+impl AckLatency {
+    fn new(age_ms: u64, delivered_ms: u64, now_ms: u64) -> Self {
+        let delivery_ms = now_ms.saturating_sub(delivered_ms);
+        Self { publish_ms: age_ms.saturating_add(delivery_ms), delivery_ms }
+    }
+}
