@@ -128,7 +128,7 @@ def test_wrong_requests_are_refused_by_name_and_publish_nothing(p):
         (errors.InvalidArgument, "1001.*1000", lambda: p.publish(*[b"a"] * 1001)),
         (errors.InvalidArgument, "request size", lambda: p.publish(b"a" * 11_000_000)),
         (errors.InvalidArgument, "2000", lambda: p.publisher.publish(topic=p.topic, messages=mixed)),
-        (errors.MethodNotImplemented, "push_config", lambda: p.subscribe(push_config={"push_endpoint": "https://example.com"})),
+        (errors.InvalidArgument, "push.allowed_urls", lambda: p.subscribe(push_config={"push_endpoint": "https://example.com"})),
         (errors.MethodNotImplemented, "bigquery_config", lambda: p.subscribe(bigquery_config={"table": "t"})),
     ]:
         with pytest.raises(error, match=text):

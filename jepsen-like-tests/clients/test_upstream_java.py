@@ -21,7 +21,8 @@ JARS = [
 SAMPLES = "com.google.cloud.examples.pubsub.snippets"
 
 ROLE = "UNIMPLEMENTED: the role roles/viewer"
-PUSH = "UNIMPLEMENTED: push_config"
+# The samples push to the internet, and a development cluster allows only loopback.
+PUSH = "INVALID_ARGUMENT: push.url"
 
 # For each class: the number of its tests, and a pattern for the outcome of each that isn't sure to pass.
 SUITES = {

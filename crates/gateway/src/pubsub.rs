@@ -6,10 +6,9 @@ use crate::error::Failure;
 use crate::json::snake_case;
 
 /// Fields of Google's messages that `proto/google` leaves out. They are ignored, as they are in gRPC.
-const IGNORED_FIELDS: [(&str, &[&str]); 8] = [
+const IGNORED_FIELDS: [(&str, &[&str]); 7] = [
     ("Topic", &["satisfies_pzs"]),
     ("Subscription", &["analytics_hub_subscription_info"]),
-    ("PushConfig", &["attributes", "oidc_token", "pubsub_wrapper", "no_wrapper"]),
     ("CreateSnapshotRequest", &["tags"]),
     ("Schema", &["compiled_proto_schema"]),
     ("Policy", &["audit_configs"]),

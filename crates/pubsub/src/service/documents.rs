@@ -73,5 +73,5 @@ pub(super) async fn commit(session: &Session, command: CatalogCommand, deadline:
         let expected = format!("at most {DOCUMENT_BYTES_MAX} bytes for a snapshot, or a schema with all its revisions");
         return Err(fields::invalid(&command.name, &format!("{bytes} bytes"), &expected));
     }
-    session.change_catalog(command, deadline).await
+    session.change_catalog(command, None, deadline).await
 }

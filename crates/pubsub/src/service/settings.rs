@@ -6,14 +6,13 @@ use quorate_model::{ClusterMap, DeadLetterPolicy, Reason, RetryPolicy};
 
 use super::documents::Stored;
 use super::fields::{self, DAY_MS, RETENTION_MS, duration, millis, number};
-use super::{Result, topics};
+use super::{Result, push, topics};
 use crate::names::Project;
 use crate::stored::SubscriptionSettings;
 use crate::{filter, google as g};
 
 pub(super) fn check_supported(given: &g::Subscription) -> Result<()> {
     fields::refuse_unless_empty(&[
-        ("push_config", given.push_config.as_ref().is_none_or(|push| push.push_endpoint.is_empty())),
         ("bigquery_config", given.bigquery_config.is_empty()),
         ("cloud_storage_config", given.cloud_storage_config.is_empty()),
         ("bigtable_config", given.bigtable_config.is_empty()),
@@ -120,6 +119,7 @@ pub(super) fn shown(map: &ClusterMap, project: &Project, name: &str) -> Result<g
             settings.retention_ms.min(topic.and_then(|it| it.retention.age_ms).unwrap_or(u64::MAX)),
         ),
         labels: info.labels.clone(),
+        push_config: Some(push::shown(map.controls(info.id).push.as_ref())),
         enable_message_ordering: info.ordered,
         filter: if is_translated { settings.filter } else { info.filter.clone() },
         dead_letter_policy: info.dead_letter.as_ref().map(|policy| g::DeadLetterPolicy {

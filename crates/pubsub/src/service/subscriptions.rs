@@ -11,7 +11,7 @@ use quorate_model::{
 };
 
 use super::documents::{Stored, commit};
-use super::{PubSub, Result, fields, settings, topics};
+use super::{PubSub, Result, fields, push, settings, topics};
 use crate::google as g;
 use crate::stored::SubscriptionSettings;
 
@@ -39,6 +39,7 @@ impl PubSub {
             detached_from: String::new(),
             restored_ms: 0,
         };
+        let push = push::change(given.push_config.as_ref(), None)?;
         let new = NewSubscription {
             time_ms,
             request_id: String::new(),
@@ -58,7 +59,7 @@ impl PubSub {
             self.retain(&map, topic.id, stored.retention_ms).await?;
         }
         let command = stored.write(&map, &name.local, Some(ResourceChange::CreateSubscription(new)));
-        settings::shown(&*commit(&self.session, command, deadline).await?, &name.project, &name.local)
+        settings::shown(&*self.session.change_catalog(command, Some(push), deadline).await?, &name.project, &name.local)
     }
 
     pub(super) async fn get_subscription(
@@ -87,6 +88,8 @@ impl PubSub {
         settings::check_ttl(&stored)?;
         // Other settings may be outside Google's ranges, and stay as they are.
         let is_named = |field| paths.iter().any(|path| path.starts_with(field));
+        let present = map.controls(info.id).push.as_ref();
+        let push = is_named("push_config").then(|| push::change(merged.push_config.as_ref(), present)).transpose()?;
         let change = SubscriptionChange {
             request_id: String::new(),
             name: info.name.clone(),
@@ -103,7 +106,7 @@ impl PubSub {
             self.retain(&map, info.topic, stored.retention_ms).await?;
         }
         let command = stored.write(&map, &name.local, Some(ResourceChange::UpdateSubscription(change)));
-        settings::shown(&*commit(&self.session, command, deadline).await?, &name.project, &name.local)
+        settings::shown(&*self.session.change_catalog(command, push, deadline).await?, &name.project, &name.local)
     }
 
     /// Lengthens a topic's retention to that of a subscription, if it is shorter. That needs the right to update the
@@ -147,10 +150,11 @@ impl PubSub {
         request: g::ModifyPushConfigRequest,
         deadline: Deadline,
     ) -> Result<()> {
-        settings::check_supported(&g::Subscription { push_config: request.push_config, ..Default::default() })?;
-        self.get_subscription(g::GetSubscriptionRequest { subscription: request.subscription }, deadline)
-            .await
-            .map(drop)
+        let g::ModifyPushConfigRequest { subscription: name, push_config } = request;
+        fields::name(Kind::Subscription, "subscription", &name)?;
+        let subscription = Some(g::Subscription { name, push_config, ..Default::default() });
+        let update_mask = Some(prost_types::FieldMask { paths: vec!["push_config".to_owned()] });
+        self.update_subscription(g::UpdateSubscriptionRequest { subscription, update_mask }, deadline).await.map(drop)
     }
 
     pub(super) async fn list_subscriptions(
@@ -215,6 +219,11 @@ fn merge(
     merged: &mut g::Subscription,
     stored: &mut SubscriptionSettings,
 ) -> Result<()> {
+    if let Some(field) = path.strip_prefix("push_config") {
+        let (given, merged) =
+            (given.push_config.clone().unwrap_or_default(), merged.push_config.get_or_insert_default());
+        return if push::merge(field, given, merged) { Ok(()) } else { Err(fields::immutable(path)) };
+    }
     let (retry, dead) = (&mut merged.retry_policy, &mut merged.dead_letter_policy);
     let (new_retry, new_dead) =
         (given.retry_policy.unwrap_or_default(), given.dead_letter_policy.clone().unwrap_or_default());
@@ -233,12 +242,7 @@ fn merge(
         "retain_acked_messages" => stored.retain_acked = given.retain_acked_messages,
         "message_retention_duration" => stored.retention_ms = settings::retention_ms(given)?,
         "expiration_policy" | "expiration_policy.ttl" => stored.ttl_ms = settings::ttl_ms(given)?,
-        "ack_deadline_seconds"
-        | "labels"
-        | "push_config"
-        | "bigquery_config"
-        | "cloud_storage_config"
-        | "message_transforms" => {}
+        "ack_deadline_seconds" | "labels" | "bigquery_config" | "cloud_storage_config" | "message_transforms" => {}
         _ => return Err(fields::immutable(path)),
     }
     Ok(())

@@ -84,3 +84,39 @@ async fn errors_have_the_body_of_google() {
     assert_eq!(denied["error"]["details"][0]["@type"], "type.googleapis.com/google.rpc.ErrorInfo");
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_push_config_is_created_changed_and_removed() {
+    let mut endpoint = crate::push::Endpoint::start().await;
+    let cluster = Cluster::start_one_with(&[&endpoint.setting()]).await;
+    let (address, url) = (cluster.place(1).client, format!("http://127.0.0.1:{}/hooks/a", endpoint.port));
+    let ok = async |method: &str, path: &str, body: Json| {
+        let answer = call(&address, method, path, body).await;
+        assert_eq!(answer.status, 200, "{method} {path}: {}", answer.body);
+        answer.json()
+    };
+    let publish = async || ok("POST", "topics/orders:publish", json!({"messages": [{"data": "aGk="}]})).await;
+    ok("PUT", "topics/orders", Json::Null).await;
+    let billing = json!({"topic": "projects/shop/topics/orders", "pushConfig": {"pushEndpoint": url}});
+    assert_eq!(ok("PUT", "subscriptions/billing", billing).await["pushConfig"]["pushEndpoint"], url);
+    let (published, post) = (publish().await, endpoint.next().await);
+    assert_eq!(post.json()["message"]["messageId"], published["messageIds"][0]);
+    assert_eq!(post.json()["subscription"], "projects/shop/subscriptions/billing");
+    post.respond(204);
+
+    let update = json!({"subscription": {"pushConfig": {"noWrapper": {}}}, "updateMask": "pushConfig.noWrapper"});
+    assert_eq!(ok("PATCH", "subscriptions/billing", update).await["pushConfig"]["pushEndpoint"], url);
+    publish().await;
+    let post = endpoint.next().await;
+    assert_eq!(post.body, "hi");
+    post.respond(204);
+
+    let modify = "subscriptions/billing:modifyPushConfig";
+    let with_token = json!({"pushConfig": {"pushEndpoint": url, "oidcToken": {"audience": "shop"}}});
+    assert_eq!(call(&address, "POST", modify, with_token).await.status, 501);
+    ok("POST", modify, json!({"pushConfig": {}})).await;
+    let published = publish().await;
+    let pulled = ok("POST", "subscriptions/billing:pull", json!({"maxMessages": 5})).await;
+    assert_eq!(pulled["receivedMessages"][0]["message"]["messageId"], published["messageIds"][0]);
+    cluster.stop().await;
+}

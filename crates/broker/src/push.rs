@@ -1,0 +1,116 @@
+//! Push subscriptions: a node posts the messages of the partitions that it leads to the subscription's URL.
+//!
+//! The broker builds the requests and settles the messages. The server supplies the HTTP client, as a [`Transport`].
+
+mod request;
+mod worker;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use http::{HeaderMap, StatusCode};
+use quorate_consensus::Repeats;
+use quorate_model::controls::Push;
+use quorate_model::{ClusterMap, SubscriptionId, SubscriptionInfo};
+use tokio::sync::Semaphore;
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+use url::Url;
+
+use self::worker::Worker;
+use crate::broker::Broker;
+use crate::limits::PUSH_REQUESTS_MAX;
+use crate::partition::Partition;
+
+/// How often a node checks which partitions it leads, while there are push subscriptions.
+const EVERY: Duration = Duration::from_millis(250);
+
+/// A POST request.
+#[derive(Debug)]
+pub struct PushRequest {
+    /// The URL, which the node's policy allows.
+    pub url: Url,
+    /// The headers.
+    pub headers: HeaderMap,
+    /// The body.
+    pub body: Bytes,
+}
+
+/// An HTTP client. It must follow no redirect, and connect only to the addresses that
+/// [`PushPolicy::allows_address`](crate::push_policy::PushPolicy::allows_address) accepts.
+pub trait Transport: Send + Sync + 'static {
+    /// Sends a request. Returns the response's status, or why there is none. A timeout drops the future.
+    fn post(&self, request: PushRequest) -> BoxFuture<'_, Result<StatusCode, String>>;
+}
+
+/// A running worker, and the destination with which it was started.
+struct RunningWorker {
+    push: Push,
+    stopping: CancellationToken,
+    task: JoinHandle<()>,
+}
+
+/// Runs one worker for each push subscription of which this node leads a partition.
+pub async fn run(broker: Arc<Broker>, transport: Arc<dyn Transport>) {
+    let mut maps = broker.cluster.map.watch();
+    let mut workers: BTreeMap<SubscriptionId, RunningWorker> = BTreeMap::new();
+    let (requests, refusals) = (Arc::new(Semaphore::new(PUSH_REQUESTS_MAX)), Repeats::default());
+    loop {
+        let map = Arc::clone(&maps.borrow_and_update());
+        let mut wanted = pushing(&map);
+        let is_idle = wanted.is_empty();
+        wanted.retain(|_, (subscription, _)| !led_partitions(&broker, subscription).is_empty());
+        workers.retain(|id, running| {
+            // A replacement starts only after the old worker has ended, which keeps the limit on requests.
+            if wanted.remove(id).is_none_or(|(_, push)| *push != running.push) {
+                running.stopping.cancel();
+            }
+            !running.task.is_finished()
+        });
+        for (id, (subscription, push)) in wanted {
+            match broker.push_policy.check_url(&push.url) {
+                Ok(url) => {
+                    let worker = Worker::new(&broker, &transport, &requests, subscription, (url, push.clone()));
+                    let (stopping, draining) = (CancellationToken::new(), broker.cluster.draining.clone());
+                    let running = draining.run_until_cancelled_owned(worker.run(stopping.clone()));
+                    let task = tokio::spawn(async move { _ = running.await });
+                    workers.insert(id, RunningWorker { push: push.clone(), stopping, task });
+                }
+                Err(refusal) => {
+                    let subscription = subscription.name.as_str();
+                    if let Some(times) = refusals.note(0, subscription) {
+                        warn!(subscription, times, "a push subscription is stopped: its URL {refusal}");
+                    }
+                }
+            }
+        }
+        tokio::select! {
+            changed = maps.changed() => if changed.is_err() { return },
+            () = sleep(EVERY), if !is_idle || !workers.is_empty() => {}
+        }
+    }
+}
+
+/// The push subscriptions, except those of topics that are being imported.
+fn pushing(map: &ClusterMap) -> BTreeMap<SubscriptionId, (&Arc<SubscriptionInfo>, &Push)> {
+    let all = map.details.controls.iter().filter_map(|(id, controls)| {
+        let push = controls.push.as_ref()?;
+        let subscription = map.subscription_by_id(*id).filter(|it| !map.is_importing(it.topic))?;
+        Some((*id, (subscription, push)))
+    });
+    all.collect()
+}
+
+/// The partitions of a subscription's topic that this node leads.
+fn led_partitions(broker: &Broker, subscription: &SubscriptionInfo) -> Vec<Partition> {
+    let map = broker.cluster.map.current();
+    let Some(topic) = map.topic_by_id(subscription.topic) else { return Vec::new() };
+    let leads = |group| broker.cluster.router.groups().get(group).is_some_and(|group| group.leadership().is_self);
+    let led = topic.partition_ids().filter(|(_, state)| leads(state.group));
+    led.filter_map(|(id, _)| Partition::of(topic, id.index).ok()).collect()
+}
