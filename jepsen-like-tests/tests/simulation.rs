@@ -3,6 +3,9 @@
 
 #![allow(clippy::unwrap_used, clippy::cast_possible_truncation)]
 
+#[path = "simulation/outage.rs"]
+mod outage;
+
 use std::process::Command;
 
 /// The result of one process.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_broker::convert::delivery::{AckRequest, check_count, settlement_of, to_wire};
 use quorate_broker::grpc::{self, Responses};
 use quorate_broker::limits::PULL_WAIT_MS_MAX;
-use quorate_broker::{AckOutcome, ApiError, Pulled, Session, convert, service};
+use quorate_broker::{AckOutcome, ApiError, PullOptions, Pulled, Session, convert, service};
 use quorate_model::{AckId, Reason};
 use quorate_proto::v1;
 use quorate_proto::v1::subscriber_service_server::SubscriberService;
@@ -67,8 +67,12 @@ service!(
 async fn pull(session: Session, request: v1::PullRequest) -> Result<v1::PullResponse, ApiError> {
     let wait_ms = request.wait.map(|wait| convert::duration_ms(wait, "wait", 0..=PULL_WAIT_MS_MAX)).transpose()?;
     let wait = Duration::from_millis(wait_ms.unwrap_or_default());
-    let Pulled { topic, deliveries } =
-        session.pull_one_per_key(&request.subscription, &request.partitions, request.max_messages, wait).await?;
+    let options = PullOptions {
+        partitions: &request.partitions,
+        one_per_key: true,
+        ..PullOptions::new(request.max_messages, wait)
+    };
+    let Pulled { topic, deliveries } = session.pull(&request.subscription, options).await?;
     Ok(v1::PullResponse { deliveries: deliveries.into_iter().map(|delivery| to_wire(&topic, delivery)).collect() })
 }
 

@@ -10,6 +10,7 @@
 //! lost. The model's [`Dispatcher`](quorate_model::partition::subscription::deliver::Dispatcher) makes the decisions;
 //! the actor does the I/O.
 
+mod activity;
 mod actor;
 mod backlog;
 mod delivery;
@@ -18,6 +19,7 @@ mod filtering;
 mod memory;
 pub(crate) mod metrics;
 mod records;
+pub(crate) mod redrive;
 mod session;
 mod status;
 
@@ -30,13 +32,17 @@ use quorate_model::partition::subscription::deliver::{Gauges, Return, SessionId}
 use quorate_model::{AckId, GroupId, Offset, SubscriptionId, SubscriptionInfo};
 use tokio::sync::{mpsc, oneshot, watch};
 
+use self::activity::Activity;
 use self::actor::{Actor, ActorLock};
 use self::backlog::Evaluations;
+use crate::error::ApiError;
 use crate::limits::DISPATCH_COMMANDS;
 use crate::memory::MemoryPool;
 use crate::partition::Partition;
 use crate::routing::cluster::Cluster;
+use crate::routing::merger::Merger;
 
+pub(crate) use self::activity::{Connected, ConsumerIdentity, ConsumerKind};
 pub(crate) use self::delivery::content_bytes;
 pub use self::delivery::{AckKind, AckOutcome, Delivery};
 pub use self::memory::DeliveryMemory;
@@ -58,9 +64,17 @@ pub(crate) struct Dispatch {
     evaluations: Evaluations,
     /// The deliveries that wait for their consumers' connections.
     memory: MemoryPool,
+    /// Acks on their way to a leader on another node.
+    pub(crate) forwarded_acks: Merger<(GroupId, SubscriptionId, quorate_model::NodeId), ForwardedAcks>,
     pub(crate) cluster: Arc<Cluster>,
     /// The client runtime, on which all actors run: filters take processor time, and must not delay heartbeats.
     runtime: tokio::runtime::Handle,
+}
+
+/// One caller's acks that wait to be forwarded.
+pub(crate) struct ForwardedAcks {
+    pub(crate) deliveries: Vec<AckId>,
+    pub(crate) results: oneshot::Sender<Result<Vec<AckResult>, ApiError>>,
 }
 
 /// A handle to a dispatch actor. Commands sent after the actor has ended are dropped, which wakes their waiters.
@@ -69,6 +83,7 @@ pub(crate) struct Handle {
     actor_lock: ActorLock,
     orders: mpsc::Sender<DispatchCommand>,
     gauges: watch::Receiver<Gauges>,
+    activity: Activity,
 }
 
 /// A command for a dispatch actor.
@@ -137,7 +152,17 @@ impl Dispatch {
         let (actors, sessions, used, oldest) = Default::default();
         let evaluations = Evaluations::new(cluster.draining.clone(), runtime.clone());
         let memory = MemoryPool::new(cluster.reads.bytes_limit);
-        Self { actors, sessions, used, oldest, evaluations, memory, cluster, runtime }
+        Self {
+            actors,
+            sessions,
+            used,
+            oldest,
+            evaluations,
+            memory,
+            forwarded_acks: Merger::new(crate::limits::ACK_IDS_MAX),
+            cluster,
+            runtime,
+        }
     }
 
     /// Notifies the subscription's actor, if one runs, that a transaction has settled messages.
@@ -196,10 +221,13 @@ impl Dispatch {
             return handle.clone();
         }
         let actor_lock = actors.get(&key).map(|ended| ended.actor_lock.clone()).unwrap_or_default();
-        actors.retain(|_, handle| handle.actor_lock.is_in_use());
+        // Rarely, or attaching to many partitions would take quadratic time.
+        if actors.len().is_power_of_two() {
+            actors.retain(|_, handle| handle.actor_lock.is_in_use());
+        }
         let (orders, receiver) = mpsc::channel(DISPATCH_COMMANDS);
         let (gauges, watched) = watch::channel(Gauges::default());
-        let handle = Handle { orders, gauges: watched, actor_lock: actor_lock.clone() };
+        let handle = Handle { orders, gauges: watched, actor_lock: actor_lock.clone(), activity: Activity::default() };
         actors.insert(key, handle.clone());
         let actor = Actor {
             actor_lock,
@@ -209,6 +237,7 @@ impl Dispatch {
             start: subscription.start_of(partition.id.index),
             orders: receiver,
             gauges,
+            activity: handle.activity.clone(),
             cluster: Arc::clone(&self.cluster),
         };
         let draining = self.cluster.draining.clone();

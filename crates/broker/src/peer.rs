@@ -3,6 +3,7 @@
 mod dispatch;
 mod joining;
 mod members;
+mod redrive;
 mod service;
 
 use std::sync::Arc;

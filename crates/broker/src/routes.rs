@@ -28,7 +28,9 @@ use crate::broker::Broker;
 use crate::consumers::attach::Attachments;
 use crate::consumers::settle;
 use crate::deadline::Deadline;
-use crate::dispatch::{AckAction, Credit, CreditWindow, Delivery, Event, PrefetchProgress, content_bytes};
+use crate::dispatch::{
+    AckAction, ConsumerIdentity, ConsumerKind, Credit, CreditWindow, Delivery, Event, PrefetchProgress, content_bytes,
+};
 use crate::error::ApiError;
 use crate::limits::{DELIVERY_OVERHEAD_BYTES, SETTLEMENT_TIMEOUT, TRANSACTION_DATA_BYTES, TRANSACTION_MESSAGES_MAX};
 use crate::pacing::pace;
@@ -164,7 +166,8 @@ impl RouteWorker {
     async fn run(mut self) {
         let window = CreditWindow::new(CREDIT);
         // The worker never reports prefetch progress, so messages that it returns don't count as attempts.
-        let (session, mut events) = self.broker.dispatch.session(window.clone(), Some(PrefetchProgress::default()));
+        let (mut session, mut events) = self.broker.dispatch.session(window.clone(), Some(PrefetchProgress::default()));
+        session.identity = ConsumerIdentity::of_broker(ConsumerKind::Route, self.broker.cluster.node);
         let partitions = vec![self.partition.clone()];
         let mut attached =
             Attachments::of(&self.broker.dispatch, &self.subscription, partitions, &session, Routing::Direct);

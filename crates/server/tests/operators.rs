@@ -94,6 +94,8 @@ async fn subscription_status_covers_partitions_on_all_leaders() {
             backlog_messages: 4,
             oldest_unacknowledged_age: Some(age),
             depths: vec![v1::PriorityDepth { priority: 0, ready: 4, waiting: 0 }],
+            position_offset: Some(0),
+            end_offset: 4,
             ..Default::default()
         };
         assert_eq!(status, expected);

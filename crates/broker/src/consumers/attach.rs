@@ -249,6 +249,7 @@ impl Attachment {
             has_store: self.session.taken.is_some() && !self.session.one_per_key,
             one_per_key: self.session.one_per_key,
             follows_leases: self.session.follows_leases,
+            consumer: Some(convert::controls::wire_consumer(&self.session.identity)),
         };
         self.reset();
         let broken = move |status: tonic::Status| ApiError::from_peer(leader.node, &status);

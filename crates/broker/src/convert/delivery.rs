@@ -2,14 +2,14 @@
 //! with each other.
 
 use quorate_model::limits::{ACK_DEADLINE_MS_MAX, ACK_DEADLINE_MS_MIN, RETRY_PAUSE_MS_MAX, RETURN_ERROR_BYTES_MAX};
-use quorate_model::partition::subscription::deliver::{KeyOrder, Return};
+use quorate_model::partition::subscription::deliver::{BreakerState, KeyOrder, Return};
 use quorate_model::{AckId, Reason};
 use quorate_proto::v1;
 
 use crate::convert;
 use crate::dispatch::{AckAction, AckKind, AckOutcome, AckResult, Delivery, PartitionStatus, PriorityDepth};
 use crate::error::ApiError;
-use crate::limits::ACK_IDS_MAX;
+use crate::limits::{ACK_IDS_MAX, CONSUMERS_LISTED_MAX};
 
 /// Converts a delivery of a subscription to `topic` to protobuf.
 #[must_use]
@@ -40,7 +40,8 @@ pub(crate) fn from_wire(wire: v1::Delivery) -> Result<Delivery, ApiError> {
     let ack_id = AckId::parse(&wire.ack_id).map_err(unreadable)?;
     let received = wire.message.unwrap_or_default();
     let published_ms = super::time_ms(received.publish_time.unwrap_or_default(), Reason::Internal, "publish_time")?;
-    let record = super::record(received.message.unwrap_or_default(), published_ms)?;
+    let mut record = super::record(received.message.unwrap_or_default(), published_ms)?;
+    record.publisher = (!received.publisher_id.is_empty()).then(|| received.publisher_id.into());
     Ok(Delivery {
         ack_id,
         attempt: wire.delivery_attempt,
@@ -96,7 +97,24 @@ pub(crate) fn status(status: PartitionStatus) -> v1::SubscriptionPartitionStatus
     let bucket = |(attempts_max, messages)| v1::AttemptsBucket { attempts_max, messages };
     let depth =
         |PriorityDepth { priority, ready, waiting }| v1::PriorityDepth { priority: priority.into(), ready, waiting };
+    let (breaker, open_ms) = match status.breaker {
+        BreakerState::None => (v1::BreakerState::Unspecified, None),
+        BreakerState::Closed => (v1::BreakerState::Closed, None),
+        BreakerState::Open { since_ms, is_probing: false } => (v1::BreakerState::Open, Some(since_ms)),
+        BreakerState::Open { since_ms, is_probing: true } => (v1::BreakerState::Probing, Some(since_ms)),
+    };
+    let consumers = status.consumers.iter().take(CONSUMERS_LISTED_MAX).map(|(identity, since_ms)| v1::Consumer {
+        connect_time: Some(convert::timestamp(*since_ms)),
+        ..convert::controls::wire_consumer(identity)
+    });
     v1::SubscriptionPartitionStatus {
+        position_offset: Some(status.position_offset),
+        end_offset: status.end_offset,
+        consumers: consumers.collect(),
+        consumer_count: u32::try_from(status.consumers.len()).unwrap_or(u32::MAX),
+        breaker_state: breaker.into(),
+        breaker_open_time: open_ms.map(convert::timestamp),
+        last_error: status.last_error,
         partition: status.partition,
         backlog_messages: status.backlog_messages,
         oldest_unacknowledged_age: status.oldest_unacknowledged_age.and_then(|age| age.try_into().ok()),
@@ -133,12 +151,19 @@ impl AckRequest {
     pub fn check(self) -> Result<(AckAction, Vec<String>), ApiError> {
         match self {
             Self::Ack(ack) => Ok((AckAction::Ack, ack.ack_ids)),
+            Self::Nack(nack) if nack.untouched && nack.dead_letter => {
+                let expected = "false together with `untouched`";
+                Err(ApiError::invalid(Reason::InvalidArgument, "nack.dead_letter", &true, expected))
+            }
             Self::Nack(nack) if nack.untouched => Ok((AckAction::Nack(Return::Untouched), nack.ack_ids)),
             Self::Nack(nack) => {
                 let bytes = nack.error.len();
                 if bytes > RETURN_ERROR_BYTES_MAX {
                     let expected = format!("at most {RETURN_ERROR_BYTES_MAX} bytes");
                     return Err(ApiError::invalid(Reason::InvalidArgument, "nack.error", &bytes, &expected));
+                }
+                if nack.dead_letter {
+                    return Ok((AckAction::Nack(Return::DeadLetter { error: nack.error }), nack.ack_ids));
                 }
                 let pause_ms = |pause| convert::duration_ms(pause, "nack.pause", 0..=RETRY_PAUSE_MS_MAX);
                 let pause_ms = nack.pause.map(pause_ms).transpose()?;

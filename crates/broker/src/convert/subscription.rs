@@ -10,7 +10,7 @@ use quorate_model::{
 use quorate_proto::v1;
 use quorate_proto::v1::retry_policy::{Backoff, Explicit, Exponential, Fixed, Immediate, Linear};
 
-use super::duration_ms;
+use super::{controls, duration_ms, timestamp};
 use crate::error::ApiError;
 use crate::filter::{Filter, Template};
 use crate::routing::fetch::Start;
@@ -30,6 +30,11 @@ pub(crate) fn subscription(info: &SubscriptionInfo, map: &ClusterMap) -> Option<
         owners.iter().flatten().map(|owner| owner.caller.to_string()).collect();
     Some(v1::Subscription {
         owners: names.into_iter().collect(),
+        paused: map.controls(info.id).paused,
+        circuit_breaker: map.controls(info.id).breaker.map(controls::wire_breaker),
+        push: map.controls(info.id).push.as_ref().map(controls::wire_push),
+        create_time: Some(timestamp(info.created_ms)),
+        update_time: Some(timestamp(map.subscription_updated_ms(info))),
         lacks_owner: owners.contains(&None),
         stopped: map.any_revoked(info).map(|revoked| revoked.to_string()).unwrap_or_default(),
         name: info.name.to_string(),
@@ -125,7 +130,7 @@ pub fn filter(text: String) -> Result<String, ApiError> {
     Ok(text)
 }
 
-/// Refuses `exists` and `all` until all nodes know them. An older leader would stop delivering.
+/// Refuses `exists`, `all` and `publisher_id` until all nodes know them. An older leader would stop delivering.
 pub(crate) fn check_level(subscription: &v1::Subscription, map: &ClusterMap) -> Result<(), ApiError> {
     if map.writable_level() >= LOOPS_LEVEL {
         return Ok(());
@@ -134,8 +139,8 @@ pub(crate) fn check_level(subscription: &v1::Subscription, map: &ClusterMap) -> 
     let templates = route.flat_map(|route| route.set_attributes.values().chain([&route.ordering_key, &route.data]));
     // A route with more attributes is refused later.
     let mut templates = templates.take(ATTRIBUTES_MAX + 2);
-    if Filter::compile(&subscription.filter).is_ok_and(|filter| filter.has_loops())
-        || templates.any(|text| Template::compile(text).is_ok_and(|template| template.has_loops()))
+    if Filter::compile(&subscription.filter).is_ok_and(|filter| filter.level() >= LOOPS_LEVEL)
+        || templates.any(|text| Template::compile(text).is_ok_and(|template| template.level() >= LOOPS_LEVEL))
     {
         return Err(ApiError::not_yet_supported(LOOPS_LEVEL, map));
     }

@@ -1,6 +1,7 @@
 //! The dispatch actor: serves one subscription in one partition while this node leads it.
 
 mod accounting;
+mod commands;
 mod dead_letters;
 mod delays;
 mod delivering;
@@ -8,6 +9,7 @@ mod gathering;
 mod proposing;
 mod reading;
 mod seeks;
+mod sessions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,24 +20,26 @@ use futures::future::BoxFuture;
 use quorate_consensus::{Env, Leadership, Progress, ProposeError, RaftGroup};
 use quorate_model::partition::subscription::SubscriptionRejected;
 use quorate_model::partition::subscription::deliver::{
-    Answer, DeliverySettings, DispatchLimits, Dispatcher, Gauges, LeaseId, Outcome, SessionId, WaiterId,
+    BreakerState, DeliverySettings, DispatchLimits, Dispatcher, Gauges, SessionId, WaiterId,
 };
-use quorate_model::{AckId, ClusterMap, Offset, Reply, SubscriptionId, SubscriptionInfo};
+use quorate_model::{ClusterMap, Offset, Reply, SubscriptionId, SubscriptionInfo};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
-use tracing::debug;
+use tracing::{debug, info, warn};
 
 use self::delays::Delays;
 use self::gathering::AckBatching;
 use self::proposing::{SettlementGuard, confirmed, propose};
+use super::activity::Activity;
 use super::filtering::Filtering;
 use super::records::Records;
-use super::{AckAction, AckOutcome, ConsumerSession, DispatchCommand, LeaveMode, PendingAck};
+use super::{DispatchCommand, PendingAck};
 use crate::error::ApiError;
 use crate::limits::{
     CLOCK_SYNC_TIMEOUT, DISPATCH_COMMANDS_AT_ONCE, DISPATCH_READS_AT_ONCE, SETTLEMENT_PAUSE, TIME_POLL,
 };
 use crate::metrics::Metrics;
+use crate::metrics::deliveries::Latencies;
 use crate::partition::Partition;
 use crate::routing::cluster::Cluster;
 
@@ -50,6 +54,7 @@ pub(super) struct Actor {
     pub(super) start: Offset,
     pub(super) orders: mpsc::Receiver<DispatchCommand>,
     pub(super) gauges: watch::Sender<Gauges>,
+    pub(super) activity: Activity,
     pub(super) cluster: Arc<Cluster>,
     pub(super) actor_lock: ActorLock,
 }
@@ -71,6 +76,8 @@ enum End {
     Read(ApiError),
     #[error("a dead letter can't be published: {0}")]
     Letter(String),
+    #[error("more messages were redriven than the partition remembers")]
+    MissedRedrives,
     #[error("nobody needs it")]
     Unneeded,
 }
@@ -97,10 +104,12 @@ struct DispatchLoop {
     generation: u32,
     /// The partition's seek count at the last check.
     seeks: u64,
+    /// The partition's count of redriven messages that the dispatcher knows of.
+    redrives: u64,
     dispatcher: Dispatcher,
     records: Records,
     filtering: Filtering,
-    sessions: BTreeMap<SessionId, ConsumerSession>,
+    sessions: sessions::Sessions,
     /// Remote sessions with an outstanding request for credit.
     asked: BTreeSet<SessionId>,
     /// Messages in flight after the last delivery, for sessions that get [`Event::InFlight`].
@@ -114,6 +123,8 @@ struct DispatchLoop {
     leadership: watch::Receiver<Leadership>,
     map: watch::Receiver<Arc<ClusterMap>>,
     metrics: Arc<Metrics>,
+    latencies: Latencies,
+    activity: Activity,
     /// The settlement that is being proposed.
     proposed: Option<BoxFuture<'static, Result<Reply, End>>>,
     gathering: AckBatching,
@@ -162,7 +173,7 @@ impl Clock {
 
 impl DispatchLoop {
     async fn open(actor: Actor) -> Result<Self, End> {
-        let Actor { group, partition, subscription, start, orders, gauges, cluster, actor_lock } = actor;
+        let Actor { group, partition, subscription, start, orders, gauges, activity, cluster, actor_lock } = actor;
         let (env, map, metrics) = (Arc::clone(&cluster.env), cluster.map.watch(), Arc::clone(&cluster.metrics));
         let settlement_guard = actor_lock.enter().await;
         let (leadership, progress) = (group.watch_leadership(), group.progress());
@@ -184,32 +195,35 @@ impl DispatchLoop {
         let info = map.borrow().subscription_by_id(subscription).cloned().ok_or(End::Deleted)?;
         // Read before the state, so that a concurrent seek is seen twice rather than missed.
         let seeks = progress.borrow().seeks;
-        let state = group.look(|machine| machine.subscriptions().get(subscription).cloned()).flatten();
-        let state = state.ok_or(End::Deleted)?;
+        let (state, redrives) = seeks::state(&group, subscription)?;
         let log_start = progress.borrow().log_start;
         let is_stopped = map.borrow().delivery_revoked(&info).is_some();
         let records = Records::new(group.clone(), partition.id, partition.label(), &cluster.reads.retained);
         let filtering = Filtering::of(&info, partition.clone(), Arc::clone(&metrics));
-        let dispatcher = seeks::dispatcher(subscription, rules(&info, &map.borrow()), &state);
+        let clock = Clock { begun: Instant::now(), begun_ms: env.wall_clock_ms(), env };
+        let dispatcher = seeks::dispatcher(&info, &map.borrow(), &state, clock.now_ms());
         Ok(Self {
             settlement_guard,
             term,
             generation: state.generation(),
             seeks,
+            redrives,
+            latencies: metrics.deliveries.latencies(info.name.as_str()),
+            activity,
             dispatcher,
             records,
             filtering,
             group,
             partition,
             subscription,
-            sessions: BTreeMap::new(),
+            sessions: sessions::Sessions::default(),
             asked: BTreeSet::new(),
             in_flight: BTreeMap::new(),
             orders,
             gauges,
             waiters: BTreeMap::new(),
             last_waiter: 0,
-            clock: Clock { begun: Instant::now(), begun_ms: env.wall_clock_ms(), env },
+            clock,
             log_start,
             higher_reads: 0,
             deletions: 0,
@@ -260,7 +274,7 @@ impl DispatchLoop {
         self.answer();
         self.settle();
         self.publish_dead_letters().await?;
-        self.gauges.send_replace(self.dispatcher.gauges());
+        self.report_gauges();
         let due_at = self.dispatcher.next_due_ms(now_ms).map(|due_ms| self.clock.at(due_ms));
         // No timer while a dead letter is in flight: its result sets the next one.
         let letters_at = self.letters_at.filter(|_| self.letter.is_none());
@@ -310,6 +324,18 @@ impl DispatchLoop {
         Ok(())
     }
 
+    /// Publishes the dispatcher's counts, and logs when the circuit breaker opens or closes.
+    fn report_gauges(&mut self) {
+        let now = self.dispatcher.gauges();
+        let is_open = |gauges: Gauges| matches!(gauges.breaker, BreakerState::Open { .. });
+        let (subscription, partition) = (self.filtering.subscription(), &self.partition);
+        match (is_open(self.gauges.send_replace(now)), is_open(now)) {
+            (false, true) => warn!(subscription, partition = partition.label(), "circuit breaker opened"),
+            (true, false) => info!(subscription, partition = partition.label(), "circuit breaker closed"),
+            _ => {}
+        }
+    }
+
     fn still_leading(&mut self) -> Result<(), End> {
         let now = *self.leadership.borrow_and_update();
         if now.is_self && now.term == self.term { Ok(()) } else { Err(End::NotLeading) }
@@ -324,6 +350,8 @@ impl DispatchLoop {
         self.filtering.follow(info);
         self.is_stopped = map.delivery_revoked(info).is_some();
         self.dispatcher.set_settings(rules(info, &map));
+        let controls = map.controls(info.id);
+        self.dispatcher.set_controls(controls.paused, controls.breaker, self.clock.now_ms());
         self.letters_at.get_or_insert_with(Instant::now);
         Ok(())
     }
@@ -361,100 +389,6 @@ impl DispatchLoop {
             }
             None => self.settle_all_at = None,
         }
-    }
-
-    fn handle_command(&mut self, command: DispatchCommand) {
-        match command {
-            DispatchCommand::Join(session) => {
-                join(&mut self.dispatcher, &session);
-                self.in_flight.extend(session.follows_leases.then_some((session.id, 0)));
-                self.sessions.insert(session.id, session);
-            }
-            DispatchCommand::Granted => {}
-            DispatchCommand::Inspect(position, answer) => _ = answer.send(self.dispatcher.delivery_of(position)),
-            DispatchCommand::Leave { session, how } => {
-                self.apply_prefetch_progress();
-                self.sessions.remove(&session);
-                self.asked.remove(&session);
-                self.in_flight.remove(&session);
-                if how == LeaveMode::Keeps {
-                    self.dispatcher.detach(session);
-                } else {
-                    let attempts = self.dispatcher.leave(session, how == LeaveMode::CutOff, self.clock.now_ms());
-                    self.metrics.leases_lost(self.filtering.subscription(), "disconnected", attempts);
-                }
-            }
-            DispatchCommand::Settled(positions) => {
-                self.dispatcher.settled_by_transaction(&positions);
-                // A route's transaction may have produced a dead letter.
-                self.letters_at.get_or_insert_with(Instant::now);
-            }
-            DispatchCommand::Settle { say, questions } => {
-                let now_ms = self.clock.now_ms();
-                questions.into_iter().for_each(|pending| self.handle_ack(&say, pending, now_ms));
-            }
-        }
-    }
-
-    fn handle_ack(&mut self, say: &AckAction, pending: PendingAck, now_ms: u64) {
-        let delivery = pending.delivery;
-        let AckId { position, generation, term, .. } = delivery;
-        // A newer leader made this delivery, and this node doesn't know of it yet.
-        if term > self.term || generation > self.generation {
-            return pending.answer(AckOutcome::Unknown);
-        }
-        if generation != self.generation {
-            return pending.answer(AckOutcome::Seeked);
-        }
-        // A position beyond the log was never delivered, so the ack id is forged.
-        if !position.is_possible(self.progress.borrow().end) {
-            return pending.answer(AckOutcome::Invalid);
-        }
-        self.last_waiter += 1;
-        let waiter = WaiterId(self.last_waiter);
-        self.waiters.insert(waiter, pending);
-        let lease: Option<LeaseId> = (term == self.term).then_some(delivery.lease);
-        if let (AckAction::Ack | AckAction::AckInOrder, Some(lease)) = (say, lease) {
-            self.dispatcher.time_ack(lease, now_ms);
-        }
-        match say {
-            AckAction::Ack => self.dispatcher.acknowledge(lease, position, waiter),
-            AckAction::AckInOrder => {
-                if !self.dispatcher.acknowledge_in_order(lease, position, waiter)
-                    && let Some(pending) = self.waiters.remove(&waiter)
-                {
-                    pending.answer(AckOutcome::Deferred);
-                }
-            }
-            AckAction::Nack(returned) => {
-                let now = (now_ms, fastrand::u64(..));
-                self.dispatcher.nack(lease, position, returned.clone(), now, waiter);
-            }
-            AckAction::Extend { for_ms } => {
-                self.dispatcher.extend(lease, position, now_ms.saturating_add(*for_ms), waiter);
-            }
-        }
-    }
-
-    fn answer(&mut self) {
-        for Answer { waiter, outcome } in self.dispatcher.answers() {
-            let Some(pending) = self.waiters.remove(&waiter) else { continue };
-            let outcome = match outcome {
-                Outcome::Done => AckOutcome::Done,
-                Outcome::AlreadySettled => AckOutcome::AlreadySettled,
-                Outcome::LeaseLost => AckOutcome::LeaseLost,
-            };
-            pending.answer(outcome);
-        }
-    }
-}
-
-fn join(dispatcher: &mut Dispatcher, session: &ConsumerSession) {
-    match &session.taken {
-        Some(_) if session.one_per_key => dispatcher.join_pulling(session.id),
-        Some(_) if session.follows_leases => dispatcher.join_estimated(session.id),
-        Some(_) => dispatcher.join_prefetching(session.id),
-        None => dispatcher.join(session.id),
     }
 }
 

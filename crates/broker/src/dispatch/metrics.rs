@@ -6,6 +6,7 @@ use std::sync::Arc;
 use futures::stream::{self, StreamExt};
 use prometheus::{Opts, Registry};
 use quorate_consensus::RaftGroup;
+use quorate_model::partition::subscription::deliver::BreakerState;
 use quorate_model::{PartitionId, SubscriptionInfo};
 use tokio::time::Instant;
 
@@ -63,12 +64,18 @@ fn pairs(cluster: &Cluster) -> (Vec<Pair>, usize) {
 
 type Counted = (&'static str, &'static str, fn(&PartitionStatus) -> u64);
 
-const GAUGES: [Counted; 5] = [
+const GAUGES: [Counted; 9] = [
     ("backlog_messages", "Messages not yet settled, also if in flight or delayed.", |status| status.backlog_messages),
     ("in_flight_messages", "Messages in flight: delivered and not yet settled.", |status| status.in_flight_messages),
     ("delayed_messages", "Failed messages that wait for their next attempt.", |status| status.delayed_messages),
     ("dead_letters_waiting", "Dead letters not yet published to their topic.", |status| status.dead_letters_waiting),
     ("subscribers", "Open streams of subscribers.", |status| status.subscribers.into()),
+    ("consumers", "Open streams, and workers that pulled in the last minute.", |status| status.consumers.len() as u64),
+    ("position_offset", "Offset of the oldest unsettled message, or the log's end.", |status| status.position_offset),
+    ("paused", "1 while the subscription is paused.", |status| status.is_paused.into()),
+    ("breaker_open", "1 while the circuit breaker is open.", |it| {
+        matches!(it.breaker, BreakerState::Open { .. }).into()
+    }),
 ];
 
 const COUNTERS: [Counted; 7] = [

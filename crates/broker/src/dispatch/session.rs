@@ -8,7 +8,7 @@ use quorate_model::{AckId, PartitionId};
 use tokio::sync::{mpsc, watch};
 
 use super::memory::SessionMemory;
-use super::{AckKind, AckOutcome, Delivery};
+use super::{AckKind, AckOutcome, ConsumerIdentity, Delivery};
 use crate::limits::{CREDIT_BYTES_MAX, CREDIT_LENT_BYTES, CREDIT_MESSAGES_MAX};
 use crate::memory::MemoryPool;
 
@@ -24,7 +24,8 @@ pub(crate) struct ConsumerSession {
     pub(crate) follows_leases: bool,
     /// Whether the session gets only one message of an ordering key at a time, although `taken` is set.
     pub(crate) one_per_key: bool,
-
+    /// Who the consumer is, for the status.
+    pub(crate) identity: Arc<ConsumerIdentity>,
     events: mpsc::UnboundedSender<Event>,
 }
 
@@ -183,6 +184,7 @@ impl ConsumerSession {
                 taken,
                 follows_leases: false,
                 one_per_key: false,
+                identity: Arc::default(),
                 events,
             },
             receiver,

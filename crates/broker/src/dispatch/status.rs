@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use futures::future::OptionFuture;
 use quorate_consensus::RaftGroup;
-use quorate_model::partition::subscription::deliver::Gauges;
+use quorate_model::partition::subscription::deliver::{BreakerState, Gauges};
 use quorate_model::partition::subscription::{Snapshot, SubscriptionState};
 use quorate_model::{GroupId, Offset, PartitionId, PartitionMachine, SubscriptionId};
 use tokio::time::Instant;
 
-use super::Dispatch;
 use super::backlog::{Backlog, Unsettled};
 use super::depth::{Depth, DepthCounter};
 use super::records::Records;
+use super::{Connected, Dispatch};
 use crate::error::ApiError;
 use crate::limits::{DEPTH_ROWS, OLDEST_CACHE_MAX, STATUS_TIMEOUT};
 use crate::partition::Partition;
@@ -36,6 +36,15 @@ pub(crate) struct PartitionStatus {
     pub(crate) expired_total: u64,
     pub(crate) dead_letters_waiting: u64,
     pub(crate) subscribers: u32,
+    /// The offset of the oldest unsettled message, or else `end_offset`.
+    pub(crate) position_offset: u64,
+    pub(crate) end_offset: u64,
+    /// The attached sessions, and the workers that have pulled lately.
+    pub(crate) consumers: Vec<Connected>,
+    pub(crate) is_paused: bool,
+    pub(crate) breaker: BreakerState,
+    /// The error text of the last nack that had one.
+    pub(crate) last_error: String,
     /// A histogram of failed attempts: the upper limit of each bucket, and its messages.
     pub(crate) attempts: Vec<(u32, u64)>,
     /// The backlog by priority, the highest first. Empty unless it was asked for.
@@ -108,10 +117,12 @@ impl Dispatch {
         let now_ms = self.cluster.env.wall_clock_ms();
         let standing = look(group, subscription, start, |machine, state| {
             let standing = state.standing(machine.log_start()..machine.next_offset(), machine.deleted(), now_ms);
-            (standing, machine.subscriptions().excluded(subscription))
+            (standing, machine.subscriptions().excluded(subscription), machine.next_offset())
         });
-        let (mut standing, excluded) = standing.unwrap_or_default();
-        let gauges = self.gauges(group.id(), subscription).unwrap_or_default();
+        let (mut standing, excluded, end) = standing.unwrap_or_default();
+        let (gauges, (consumers, last_error)) = self.observed(group.id(), subscription, now_ms).unwrap_or_default();
+        let map = self.cluster.map.current();
+        let controls = map.controls(subscription);
         let backlog = self.filtered_backlog(group, partition, subscription, start, until).await;
         if let Some(backlog) = &backlog {
             standing.backlog = backlog.messages(gauges.in_flight as u64);
@@ -138,6 +149,16 @@ impl Dispatch {
             expired_total: standing.tally.expired,
             dead_letters_waiting: standing.dead_letters_waiting,
             subscribers: u32::try_from(gauges.sessions).unwrap_or(u32::MAX),
+            position_offset: standing.oldest.unwrap_or(end).get(),
+            end_offset: end.get(),
+            consumers,
+            is_paused: controls.paused,
+            breaker: match gauges.breaker {
+                // No actor runs before the first consumer.
+                BreakerState::None if controls.breaker.is_some() => BreakerState::Closed,
+                state => state,
+            },
+            last_error,
             attempts: attempts.collect(),
             depths: Vec::new(),
             depths_partial: false,
@@ -178,11 +199,16 @@ impl Dispatch {
         look(group, subscription, start, |_, state| state.snapshot()).ok_or_else(ApiError::unexpected_reply)
     }
 
-    /// The gauges of a subscription's actor; `None` if no actor runs.
-    fn gauges(&self, group: GroupId, subscription: SubscriptionId) -> Option<Gauges> {
-        let actors = self.actors.lock().unwrap_or_else(PoisonError::into_inner);
-        let handle = actors.get(&(group, subscription)).filter(|handle| !handle.orders.is_closed())?;
-        Some(*handle.gauges.borrow())
+    /// The gauges, consumers and last error of a subscription's actor; `None` if no actor runs.
+    fn observed(
+        &self,
+        group: GroupId,
+        subscription: SubscriptionId,
+        now_ms: u64,
+    ) -> Option<(Gauges, (Vec<Connected>, String))> {
+        let handle = self.existing(group, subscription).filter(|handle| !handle.orders.is_closed())?;
+        let gauges = *handle.gauges.borrow();
+        Some((gauges, handle.activity.report(now_ms)))
     }
 
     /// Returns a message's publish time. It is cached, because a backlog's oldest message rarely changes.

@@ -43,6 +43,7 @@ impl PeerService {
         let (mut session, events) = self.broker.dispatch.session(CreditWindow::on_demand(), taken.clone());
         session.follows_leases = open.follows_leases;
         session.one_per_key = open.one_per_key;
+        session.identity = open.consumer.map(convert::controls::consumer).unwrap_or_default();
         handle.send(DispatchCommand::Join(session.clone())).await;
         let (answers, outbound) = mpsc::channel(STREAM_RESPONSES);
         let lent = RemoteConsumer { handle, topic, id: session.id, window: session.window.clone(), taken, answers };

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use quorate_model::access::Permission as P;
+use quorate_model::controls::ControlsChange;
 use quorate_model::meta::catalog::{CatalogCommand, Kind, ResourceChange};
+use quorate_model::meta::details::SubscriptionCommand;
 use quorate_model::{
     ClusterMap, GroupId, MetaCommand, MetaReply, NewTopic, Offset, Retention, SubscriptionId, SubscriptionInfo,
     TopicChange, TopicId, TopicState,
@@ -52,22 +54,28 @@ impl Session {
     }
 
     /// Writes or deletes a document together with its topic or subscription, and returns a map that includes the
-    /// change.
+    /// change. `controls` changes those of the subscription.
     pub fn change_catalog(
         &self,
         command: CatalogCommand,
+        controls: Option<ControlsChange>,
         deadline: Deadline,
     ) -> BoxFuture<'_, Result<Arc<ClusterMap>, ApiError>> {
         Box::pin(async move {
             let map = self.metadata();
             self.require(&|needs| catalog_needs(needs, &map, &command)).await?;
+            let topic = match &command.change {
+                Some(ResourceChange::CreateSubscription(new)) => Some(new.topic),
+                _ => None,
+            };
+            let controls = self.checked_controls(&command.name, topic, controls.unwrap_or_default()).await?;
             let mut created = None;
             match &command.change {
                 Some(ResourceChange::RetireTopic(name)) => check_deletable(&self.cluster, name, deadline).await?,
                 Some(ResourceChange::CreateTopic(topic)) => created = Some(topic.name.clone()),
                 _ => {}
             }
-            let command = MetaCommand::Catalog(Box::new(command));
+            let command = SubscriptionCommand::Catalog(command).with_controls(controls);
             let MetaReply::Updated { version } = self.change(&command, deadline).await? else {
                 return Err(ApiError::unexpected_reply());
             };

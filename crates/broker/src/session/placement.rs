@@ -141,7 +141,12 @@ impl Session {
             }
         });
         let condition = |state: &PartitionState| {
-            let behind = lagging.get(&state.group.get()).map_or(&[][..], |group| &group.replicas[..]);
+            let led_by = leader(state);
+            // A node that has lost its quorum may still report as the leader, and no longer knows who is behind.
+            let behind = lagging
+                .get(&state.group.get())
+                .filter(|_| led_by.is_some())
+                .map_or(&[][..], |group| &group.replicas[..]);
             let entries: BTreeMap<ReplicaId, u64> =
                 behind.iter().map(|it| (ReplicaId::new(it.replica_id), it.entries_behind)).collect();
             let is_unsound = |node: NodeId| {
@@ -155,7 +160,6 @@ impl Session {
             };
             let lagging_node_ids: Vec<u64> =
                 state.replicas.iter().filter(lags).map(|replica| replica.node.get()).collect();
-            let led_by = leader(state);
             if led_by.is_some() && lagging_node_ids.is_empty() && state.moving.is_none() {
                 return None;
             }

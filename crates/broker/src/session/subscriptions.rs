@@ -1,6 +1,8 @@
 //! `SubscriptionService`: sends commands to the metadata group, and collects status from the partitions. A
 //! subscription's start offsets are resolved before it is created.
 
+mod controls;
+mod redrive;
 mod seek;
 mod snapshot;
 mod status;
@@ -10,6 +12,7 @@ use std::sync::Arc;
 
 use futures::stream::{self, StreamExt, TryStreamExt};
 use quorate_model::limits::{ACK_DEADLINE_MS_MAX, DELIVERY_ATTEMPTS_DEFAULT};
+use quorate_model::meta::details::SubscriptionCommand;
 use quorate_model::{
     DeadLetterPolicy, MetaCommand, MetaRejected, MetaReply, NewSubscription, Offset, Route, RouteCommand,
     SubscriptionChange, SubscriptionInfo, SubscriptionName, TopicName, TopicState,
@@ -27,6 +30,8 @@ use crate::limits::PEER_CALLS_AT_ONCE;
 use crate::partition::Partition;
 use crate::routing::fetch::Start;
 
+pub(super) use self::controls::check_not_pushed;
+
 impl Session {
     /// Validates the request before asking any partition for its start offset.
     pub(in crate::session) async fn handle_create_subscription(
@@ -40,6 +45,9 @@ impl Session {
         let start = convert::subscription::start(start)?;
         let topic = self.named_topic(&subscription.topic, "topic").await?;
         convert::subscription::check_level(&subscription, &self.cluster.map.current())?;
+        let mut controls = controls::change_of(&subscription, |_| true)?;
+        controls.paused = subscription.paused.then_some(true);
+        let controls = self.checked_controls(name.as_str(), Some(topic.id), controls).await?;
         let route = self.route(subscription.route).await?;
         let mut new = NewSubscription {
             time_ms: self.cluster.env.wall_clock_ms(),
@@ -61,9 +69,10 @@ impl Session {
         new.check()?;
         new.start = self.starts(&topic, start, deadline).await?;
         let command = match route {
-            Some(route) => MetaCommand::Route(Box::new(RouteCommand::Create { subscription: new, route })),
-            None => MetaCommand::CreateSubscription(new),
+            Some(route) => SubscriptionCommand::Route(RouteCommand::Create { subscription: new, route }),
+            None => SubscriptionCommand::Create(new),
         };
+        let command = command.with_controls(controls);
         let MetaReply::SubscriptionCreated { subscription, .. } = self.change(&command, deadline).await? else {
             return Err(ApiError::unexpected_reply());
         };
@@ -82,7 +91,7 @@ impl Session {
         self.cluster.known_map(deadline).await?;
         let shown = self.cluster.find(|map| {
             let info = map.subscription(name.as_str())?;
-            Some((Arc::clone(info), convert::subscription::subscription(info, map)?))
+            Some((Arc::clone(info), self.wire_subscription(info, map)?))
         });
         let (info, mut subscription) = shown.await?.ok_or_else(|| ApiError::subscription_not_found(&name))?;
         if !without_status {
@@ -117,7 +126,7 @@ impl Session {
                 asked.cut(rest.map(|(_, subscription)| subscription).filter(is_shown), name)
             }
         };
-        let shown = page.into_iter().filter_map(|subscription| convert::subscription::subscription(subscription, &map));
+        let shown = page.into_iter().filter_map(|subscription| self.wire_subscription(subscription, &map));
         Ok(v1::ListSubscriptionsResponse { subscriptions: shown.collect(), next_page_token })
     }
 
@@ -135,12 +144,15 @@ impl Session {
             ("filter", !given.filter.is_empty()),
             ("labels", !given.labels.is_empty()),
             ("route", given.route.is_some()),
+            ("circuit_breaker", given.circuit_breaker.is_some()),
+            ("push", given.push.is_some()),
         ];
         let meant = mask::meant(update_mask.as_ref(), &fields)?;
         let is_meant = |field| meant.contains(field);
         let name = SubscriptionName::parse(&given.name)?;
         let etag = convert::etag(&given.etag, "subscription.etag")?;
         convert::subscription::check_level(&given, &self.cluster.map.current())?;
+        let controls = self.checked_controls(name.as_str(), None, controls::change_of(&given, is_meant)?).await?;
         let ack_deadline = is_meant("ack_deadline").then(|| convert::subscription::ack_deadline_ms(given.ack_deadline));
         let retry = is_meant("retry_policy").then(|| convert::subscription::retry_policy(given.retry_policy));
         let dead_letter = match is_meant("dead_letter_policy") {
@@ -159,10 +171,11 @@ impl Session {
             labels: is_meant("labels").then_some(given.labels),
         };
         let command = match route {
-            Some(route) => MetaCommand::Route(Box::new(RouteCommand::Update { change, route })),
+            Some(route) => SubscriptionCommand::Route(RouteCommand::Update { change, route }),
             None if is_meant("route") => return Err(ApiError::missing("route")),
-            None => MetaCommand::UpdateSubscription(change),
+            None => SubscriptionCommand::Update(change),
         };
+        let command = command.with_controls(controls);
         let MetaReply::SubscriptionUpdated { subscription } = self.change_as_owner(&command, adopt, deadline).await?
         else {
             return Err(ApiError::unexpected_reply());
@@ -254,6 +267,6 @@ impl Session {
         let map = self.cluster.map.reaching(info.etag, deadline).await.ok_or_else(|| {
             ApiError::expired_while(format!("subscription {} is there, but this node hasn't heard of it", info.name))
         })?;
-        convert::subscription::subscription(info, &map).ok_or_else(|| ApiError::subscription_not_found(&info.name))
+        self.wire_subscription(info, &map).ok_or_else(|| ApiError::subscription_not_found(&info.name))
     }
 }

@@ -57,6 +57,22 @@ impl Session {
         let _ = soon.limit(map.wait_for(|map| map.id.is_some() || is_upgraded_later(map))).await;
     }
 
+    /// The retention of a new topic, with the cluster's defaults.
+    fn new_retention(&self, topic: &v1::Topic) -> Result<Retention, ApiError> {
+        // An event stream that loses its first events replays to the wrong state.
+        let unlimited = Retention { age_ms: None, bytes: None, messages: None };
+        let default = if topic.keyed { unlimited } else { self.broker.default_retention };
+        let mut retention = topic.retention.map_or(Ok(default), convert::retention)?;
+        for limit in &topic.default_limits {
+            match limit.as_str() {
+                "age" => retention.age_ms = default.age_ms,
+                "bytes" => retention.bytes = default.bytes,
+                _ => return Err(ApiError::invalid(Reason::InvalidArgument, "default_limits", limit, "age or bytes")),
+            }
+        }
+        Ok(retention)
+    }
+
     /// Checks a topic that is to be created, and fills in the defaults.
     pub(super) async fn new_topic(
         &self,
@@ -71,16 +87,14 @@ impl Session {
             None => self.default_replication_factor(soon).await,
         };
         self.check_replica_capacity(&topic, replication_factor)?;
-        // An event stream that loses its first events replays to the wrong state.
-        let retention =
-            if topic.keyed { Retention { age_ms: None, ..Retention::default() } } else { Retention::default() };
+        let retention = self.new_retention(&topic)?;
         Ok(NewTopic {
             time_ms: self.cluster.env.wall_clock_ms(),
             request_id,
             name: TopicName::parse(&topic.name)?,
             partitions: topic.partitions.unwrap_or(1),
             replication_factor,
-            retention: topic.retention.map_or(Ok(retention), convert::retention)?,
+            retention,
             max_message_bytes: or_default(topic.max_message_bytes),
             labels: topic.labels,
         })
@@ -112,7 +126,10 @@ impl Session {
         if !leaderless.is_empty() {
             warnings.push(format!("the topic exists, but has no leader yet in partitions {leaderless:?}"));
         }
-        Ok(v1::CreateTopicResponse { topic: Some(convert::topic(&created, window_ms)), warnings })
+        Ok(v1::CreateTopicResponse {
+            topic: Some(convert::topic(&created, window_ms, &self.cluster.map.current())),
+            warnings,
+        })
     }
 
     /// Checks that the nodes have capacity for the new replicas. Uses the current map, so concurrent creations may
@@ -162,7 +179,8 @@ impl Session {
         self.cluster.known_map(deadline).await?;
         let state = self.cluster.topic(name.as_str()).await?;
         self.check_audit(&state.name)?;
-        let topic = convert::topic(&state, self.cluster.map.current().deduplication_window_ms(state.id));
+        let map = self.cluster.map.current();
+        let topic = convert::topic(&state, map.deduplication_window_ms(state.id), &map);
         let status = stream::iter(Partition::all(&state)?)
             .map(|partition| async move { self.partition_status(&partition, deadline).await })
             .buffered(PEER_CALLS_AT_ONCE)
@@ -184,7 +202,7 @@ impl Session {
         let rest = rest.filter(|topic| caller.may(&map, Permission::TopicsGet, topic.name.as_str()));
         let (page, next_page_token) = asked.cut(rest, |topic| topic.name.clone());
         let topics =
-            page.into_iter().map(|topic| convert::topic(topic, map.deduplication_window_ms(topic.id))).collect();
+            page.into_iter().map(|topic| convert::topic(topic, map.deduplication_window_ms(topic.id), &map)).collect();
         Ok(v1::ListTopicsResponse { topics, next_page_token })
     }
 
@@ -229,17 +247,11 @@ impl Session {
         let MetaReply::TopicUpdated { topic } = self.change(&command, deadline).await? else {
             return Err(ApiError::unexpected_reply());
         };
-        let window_ms = match window_ms {
-            Some(window_ms) => window_ms,
-            None => self.window_ms_of(&topic, deadline).await,
-        };
-        Ok(v1::UpdateTopicResponse { topic: Some(convert::topic(&topic, window_ms)) })
-    }
-
-    /// The deduplication window of a topic from a reply of the metadata group, which may be ahead of this node's map.
-    async fn window_ms_of(&self, topic: &TopicState, deadline: Deadline) -> u64 {
+        // The reply may be ahead of this node's map.
         let map = self.cluster.map.reaching(topic.etag, deadline.within(MAP_CATCH_UP)).await;
-        map.unwrap_or_else(|| self.cluster.map.current()).deduplication_window_ms(topic.id)
+        let map = map.unwrap_or_else(|| self.cluster.map.current());
+        let window_ms = window_ms.unwrap_or_else(|| map.deduplication_window_ms(topic.id));
+        Ok(v1::UpdateTopicResponse { topic: Some(convert::topic(&topic, window_ms, &map)) })
     }
 
     pub(in crate::session) async fn handle_delete_topic(

@@ -82,7 +82,7 @@ impl Session {
         }
     }
 
-    async fn execute_in(
+    pub(super) async fn execute_in(
         &self,
         partition: &Partition,
         command: &PartitionCommand,

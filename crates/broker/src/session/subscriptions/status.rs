@@ -1,6 +1,7 @@
 //! Collects a subscription's status from its partitions.
 
 use futures::stream::{self, StreamExt};
+use quorate_model::access::Permission;
 use quorate_model::{Executed, SubscriptionInfo};
 use quorate_proto::{internal as wire, v1};
 
@@ -23,7 +24,12 @@ impl Session {
         let status = stream::iter(self.partitions_of(subscription).await?)
             .map(|partition| async move { self.status_in(&partition, subscription, deadline).await })
             .buffered(PEER_CALLS_AT_ONCE);
-        Ok(status.collect().await)
+        let mut status: Vec<_> = status.collect().await;
+        // An error text may quote its message.
+        if !self.may(&self.cluster.map.current(), Permission::SubscriptionsConsume, subscription.name.as_str()) {
+            status.iter_mut().for_each(|status| status.last_error.clear());
+        }
+        Ok(status)
     }
 
     /// All partitions of a subscription's topic.

@@ -1,0 +1,116 @@
+//! Handles the commands that an actor receives: sessions that join or leave, and their acks, nacks and extensions.
+
+use quorate_model::AckId;
+use quorate_model::partition::subscription::deliver::{Answer, Dispatcher, LeaseId, Outcome, Return, WaiterId};
+use tokio::time::Instant;
+
+use super::DispatchLoop;
+use crate::dispatch::{AckAction, AckOutcome, ConsumerSession, DispatchCommand, LeaveMode, PendingAck};
+
+impl DispatchLoop {
+    pub(super) fn handle_command(&mut self, command: DispatchCommand) {
+        match command {
+            DispatchCommand::Join(session) => {
+                join(&mut self.dispatcher, &session);
+                self.activity.joined(session.id, &session.identity, self.clock.time_of_day_ms());
+                self.in_flight.extend(session.follows_leases.then_some((session.id, 0)));
+                self.sessions.insert(session.id, session);
+            }
+            DispatchCommand::Granted => {}
+            DispatchCommand::Inspect(position, answer) => _ = answer.send(self.dispatcher.delivery_of(position)),
+            DispatchCommand::Leave { session, how } => {
+                self.apply_prefetch_progress();
+                self.activity.left(session);
+                self.sessions.remove(&session);
+                self.asked.remove(&session);
+                self.in_flight.remove(&session);
+                if how == LeaveMode::Keeps {
+                    self.dispatcher.detach(session);
+                } else {
+                    let attempts = self.dispatcher.leave(session, how == LeaveMode::CutOff, self.clock.now_ms());
+                    self.metrics.leases_lost(self.filtering.subscription(), "disconnected", attempts);
+                }
+            }
+            DispatchCommand::Settled(positions) => {
+                let now_ms = self.clock.now_ms();
+                let latencies = positions.iter().filter_map(|position| self.dispatcher.latency_at(*position, now_ms));
+                latencies.for_each(|latency| self.latencies.observe(latency));
+                self.latencies.flush();
+                self.dispatcher.settled_by_transaction(&positions);
+                // A route's transaction may have produced a dead letter.
+                self.letters_at.get_or_insert_with(Instant::now);
+            }
+            DispatchCommand::Settle { say, questions } => {
+                let now_ms = self.clock.now_ms();
+                if let AckAction::Nack(Return::Failed { error, .. } | Return::DeadLetter { error }) = &say {
+                    self.activity.failed(error);
+                }
+                questions.into_iter().for_each(|pending| self.handle_ack(&say, pending, now_ms));
+                self.latencies.flush();
+            }
+        }
+    }
+
+    fn handle_ack(&mut self, say: &AckAction, pending: PendingAck, now_ms: u64) {
+        let delivery = pending.delivery;
+        let AckId { position, generation, term, .. } = delivery;
+        // A newer leader made this delivery, and this node doesn't know of it yet.
+        if term > self.term || generation > self.generation {
+            return pending.answer(AckOutcome::Unknown);
+        }
+        if generation != self.generation {
+            return pending.answer(AckOutcome::Seeked);
+        }
+        // A position beyond the log was never delivered, so the ack id is forged.
+        if !position.is_possible(self.progress.borrow().end) {
+            return pending.answer(AckOutcome::Invalid);
+        }
+        self.last_waiter += 1;
+        let waiter = WaiterId(self.last_waiter);
+        self.waiters.insert(waiter, pending);
+        let lease: Option<LeaseId> = (term == self.term).then_some(delivery.lease);
+        if let (AckAction::Ack | AckAction::AckInOrder, Some(lease)) = (say, lease)
+            && let Some(latency) = self.dispatcher.time_ack(lease, now_ms)
+        {
+            self.latencies.observe(latency);
+        }
+        match say {
+            AckAction::Ack => self.dispatcher.acknowledge(lease, position, waiter),
+            AckAction::AckInOrder => {
+                if !self.dispatcher.acknowledge_in_order(lease, position, waiter)
+                    && let Some(pending) = self.waiters.remove(&waiter)
+                {
+                    pending.answer(AckOutcome::Deferred);
+                }
+            }
+            AckAction::Nack(returned) => {
+                let now = (now_ms, fastrand::u64(..));
+                self.dispatcher.nack(lease, position, returned.clone(), now, waiter);
+            }
+            AckAction::Extend { for_ms } => {
+                self.dispatcher.extend(lease, position, now_ms.saturating_add(*for_ms), waiter);
+            }
+        }
+    }
+
+    pub(super) fn answer(&mut self) {
+        for Answer { waiter, outcome } in self.dispatcher.answers() {
+            let Some(pending) = self.waiters.remove(&waiter) else { continue };
+            let outcome = match outcome {
+                Outcome::Done => AckOutcome::Done,
+                Outcome::AlreadySettled => AckOutcome::AlreadySettled,
+                Outcome::LeaseLost => AckOutcome::LeaseLost,
+            };
+            pending.answer(outcome);
+        }
+    }
+}
+
+pub(super) fn join(dispatcher: &mut Dispatcher, session: &ConsumerSession) {
+    match &session.taken {
+        Some(_) if session.one_per_key => dispatcher.join_pulling(session.id),
+        Some(_) if session.follows_leases => dispatcher.join_estimated(session.id),
+        Some(_) => dispatcher.join_prefetching(session.id),
+        None => dispatcher.join(session.id),
+    }
+}

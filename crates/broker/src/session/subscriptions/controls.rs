@@ -1,0 +1,147 @@
+//! Pauses and resumes subscriptions, and checks changes of their circuit breakers and push destinations.
+
+use std::sync::Arc;
+
+use quorate_model::access::Permission;
+use quorate_model::controls::ControlsChange;
+use quorate_model::level::CONTROLS_LEVEL;
+use quorate_model::meta::details::SubscriptionCommand;
+use quorate_model::{
+    ClusterMap, MetaRejected, MetaReply, Reason, SubscriptionChange, SubscriptionInfo, SubscriptionName, TopicId,
+};
+use quorate_proto::v1;
+
+use crate::convert;
+use crate::deadline::Deadline;
+use crate::dispatch::{ConsumerIdentity, ConsumerKind};
+use crate::error::ApiError;
+use crate::session::Session;
+
+impl Session {
+    pub(in crate::session) async fn handle_pause_subscription(
+        &self,
+        v1::PauseSubscriptionRequest { name, request_id }: v1::PauseSubscriptionRequest,
+        deadline: Deadline,
+    ) -> Result<v1::PauseSubscriptionResponse, ApiError> {
+        let subscription = self.set_paused(&name, request_id, true, deadline).await?;
+        // A leader with an older map would go on delivering.
+        self.cluster.wait_for_all_maps(deadline).await;
+        Ok(v1::PauseSubscriptionResponse { subscription: Some(subscription) })
+    }
+
+    pub(in crate::session) async fn handle_resume_subscription(
+        &self,
+        v1::ResumeSubscriptionRequest { name, request_id }: v1::ResumeSubscriptionRequest,
+        deadline: Deadline,
+    ) -> Result<v1::ResumeSubscriptionResponse, ApiError> {
+        let subscription = self.set_paused(&name, request_id, false, deadline).await?;
+        Ok(v1::ResumeSubscriptionResponse { subscription: Some(subscription) })
+    }
+
+    async fn set_paused(
+        &self,
+        name: &str,
+        request_id: String,
+        paused: bool,
+        deadline: Deadline,
+    ) -> Result<v1::Subscription, ApiError> {
+        let change = SubscriptionChange {
+            request_id,
+            name: SubscriptionName::parse(name)?,
+            etag: None,
+            ack_deadline_ms: None,
+            retry: None,
+            dead_letter: None,
+            filter: None,
+            labels: None,
+        };
+        let controls = ControlsChange { paused: Some(paused), ..ControlsChange::default() };
+        let controls = self.checked_controls(name, None, controls).await?;
+        let command = SubscriptionCommand::Update(change).with_controls(controls);
+        let MetaReply::SubscriptionUpdated { subscription } = self.change(&command, deadline).await? else {
+            return Err(ApiError::unexpected_reply());
+        };
+        self.shown_subscription(&subscription, deadline).await
+    }
+
+    /// Checks a change of a subscription's controls. `new_topic` is set for a creation. Returns `None` if the change
+    /// has no effect, so that the command needs no newer feature level.
+    pub(in crate::session) async fn checked_controls(
+        &self,
+        name: &str,
+        new_topic: Option<TopicId>,
+        change: ControlsChange,
+    ) -> Result<Option<ControlsChange>, ApiError> {
+        let sets_nothing = !change.sets_any();
+        if change == ControlsChange::default() || (sets_nothing && new_topic.is_some()) {
+            return Ok(None);
+        }
+        if self.cluster.map.current().writable_level() < CONTROLS_LEVEL {
+            let map = self.cluster.fresh_map(self.deadline).await;
+            if map.writable_level() < CONTROLS_LEVEL {
+                return if sets_nothing { Ok(None) } else { Err(ApiError::not_yet_supported(CONTROLS_LEVEL, &map)) };
+            }
+        }
+        change.applied_to(&Default::default()).check(false).map_err(MetaRejected::from)?;
+        if let Some(Some(push)) = &change.push {
+            // The URL receives the messages, so setting it is consuming them.
+            self.require(&|needs| {
+                needs.on(Permission::SubscriptionsConsume, name);
+                if new_topic.is_none() {
+                    needs.on_topic_of(Permission::TopicsRead, name);
+                }
+            })
+            .await?;
+            self.broker.push_policy.check_url(&push.url).map_err(|refusal| {
+                let text = format!("push.url: {:?} {refusal}", push.url_without_query());
+                ApiError::new(Reason::InvalidArgument, text).with("field", &"push.url")
+            })?;
+        }
+        Ok(Some(change))
+    }
+
+    /// Converts a subscription to protobuf. Also reports a push URL that this node doesn't allow.
+    pub(in crate::session) fn wire_subscription(
+        &self,
+        info: &SubscriptionInfo,
+        map: &ClusterMap,
+    ) -> Option<v1::Subscription> {
+        let mut subscription = convert::subscription::subscription(info, map)?;
+        if let Some(push) = &map.controls(info.id).push
+            && let Err(refusal) = self.broker.push_policy.check_url(&push.url)
+        {
+            subscription.stopped = format!("its push URL {refusal}");
+        }
+        Some(subscription)
+    }
+
+    /// Describes the caller as a consumer.
+    pub(in crate::session) fn consumer_identity(&self, kind: ConsumerKind) -> Arc<ConsumerIdentity> {
+        let caller = self.caller.identity(&self.cluster.map.current()).map(|name| name.to_string());
+        let address = self.caller.address.map(|address| address.to_string());
+        let (caller, address) = (caller.unwrap_or_default(), address.unwrap_or_default());
+        Arc::new(ConsumerIdentity { kind, caller, address, node: self.cluster.node.get() })
+    }
+}
+
+/// Parses the circuit breaker and the push destination, as far as `is_meant` selects them.
+pub(super) fn change_of(
+    given: &v1::Subscription,
+    is_meant: impl Fn(&'static str) -> bool,
+) -> Result<ControlsChange, ApiError> {
+    let breaker =
+        is_meant("circuit_breaker").then(|| given.circuit_breaker.map(convert::controls::breaker).transpose());
+    let push = is_meant("push").then(|| given.push.clone().map(convert::controls::push).transpose());
+    let keeps_key = is_meant("push") && given.push.as_ref().is_some_and(|push| push.secret.is_none());
+    Ok(ControlsChange { paused: None, breaker: breaker.transpose()?, push: push.transpose()?, keeps_key })
+}
+
+/// Refuses the consumers of a push subscription.
+pub(in crate::session) fn check_not_pushed(map: &ClusterMap, subscription: &SubscriptionInfo) -> Result<(), ApiError> {
+    if map.controls(subscription.id).push.is_none() {
+        return Ok(());
+    }
+    let name = &subscription.name;
+    let text = format!("subscription {name} is a push subscription: the broker posts its messages to a URL");
+    Err(ApiError::new(Reason::InvalidArgument, text).with("subscription", name))
+}

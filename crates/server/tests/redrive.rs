@@ -1,0 +1,204 @@
+//! Pauses, immediate dead letters, redrives, and the status that shows them.
+
+#![allow(clippy::unwrap_used)]
+
+use std::time::Duration;
+
+use quorate_proto::v1;
+use tonic::Status;
+
+use crate::nodes::stream::{Stream, ids, subscribers, texts};
+use crate::nodes::{self, Cluster, TEST_TIMEOUT, create, eventually, message, publish, refusal};
+
+/// Creates a subscription of `orders` with dead letters in `dead`.
+pub(crate) async fn subscribe(address: &str, name: &str, more: v1::Subscription) -> Result<v1::Subscription, Status> {
+    let dead_letter_policy = Some(v1::DeadLetterPolicy { topic: "dead".to_owned(), max_delivery_attempts: Some(2) });
+    let subscription =
+        v1::Subscription { name: name.to_owned(), topic: "orders".to_owned(), dead_letter_policy, ..more };
+    let request = v1::CreateSubscriptionRequest { subscription: Some(subscription), ..Default::default() };
+    Ok(nodes::subscriptions(address).await.create_subscription(request).await?.into_inner().subscription.unwrap())
+}
+
+pub(crate) async fn get(address: &str, name: &str) -> v1::Subscription {
+    let request = v1::GetSubscriptionRequest { name: name.to_owned(), without_status: false };
+    nodes::subscriptions(address).await.get_subscription(request).await.unwrap().into_inner().subscription.unwrap()
+}
+
+/// Waits until `dead` has this many messages.
+pub(crate) async fn dead_letters(address: &str, count: usize) -> Vec<v1::ReceivedMessage> {
+    let mut client = v1::message_service_client::MessageServiceClient::new(nodes::channel(address).await);
+    let request = v1::ListMessagesRequest { topic: "dead".to_owned(), page_size: 1_000, ..Default::default() };
+    eventually("the dead letters arrive", async || {
+        Some(client.list_messages(request.clone()).await.ok()?.into_inner().messages).filter(|all| all.len() == count)
+    })
+    .await
+}
+
+async fn pull(address: &str, name: &str, count: usize) -> Vec<v1::Delivery> {
+    let wait = if count == 0 { Duration::from_millis(200) } else { TEST_TIMEOUT };
+    let (subscription, wait) = (name.to_owned(), wait.try_into().ok());
+    let request = v1::PullRequest { subscription, max_messages: 100, wait, ..Default::default() };
+    let mut all = Vec::new();
+    loop {
+        all.extend(subscribers(address).await.pull(request.clone()).await.unwrap().into_inner().deliveries);
+        if all.len() >= count {
+            assert_eq!(all.len(), count, "{all:?}");
+            return all;
+        }
+    }
+}
+
+async fn ack(address: &str, name: &str, deliveries: &[v1::Delivery]) {
+    let request = v1::AcknowledgeRequest { subscription: name.to_owned(), ack_ids: ids(deliveries) };
+    subscribers(address).await.acknowledge(request).await.unwrap();
+}
+
+async fn nack(address: &str, name: &str, deliveries: &[v1::Delivery], dead_letter: bool) {
+    let nack = Some(v1::Nack { ack_ids: ids(deliveries), error: "no".to_owned(), dead_letter, ..Default::default() });
+    subscribers(address).await.nack(v1::NackRequest { subscription: name.to_owned(), nack }).await.unwrap();
+}
+
+/// Follows the page tokens. Returns the numbers of redriven and unavailable messages.
+async fn redrive(address: &str, request: v1::RedriveDeadLettersRequest) -> Result<(u32, u32), Status> {
+    let mut request = v1::RedriveDeadLettersRequest { name: "billing".to_owned(), ..request };
+    let mut totals = (0, 0);
+    loop {
+        let page = nodes::subscriptions(address).await.redrive_dead_letters(request.clone()).await?.into_inner();
+        totals = (totals.0 + page.redriven, totals.1 + page.unavailable);
+        request.page_token = page.next_page_token;
+        if request.page_token.is_empty() {
+            return Ok(totals);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_redrive_reaches_only_the_subscription_that_failed_and_only_once() {
+    let mut cluster = Cluster::start(3).await;
+    let [one, two, three] = [1, 2, 3].map(|node| cluster.place(node).client);
+    create(&one, "orders", 3).await;
+    create(&one, "dead", 2).await;
+    subscribe(&one, "billing", v1::Subscription::default()).await.unwrap();
+    subscribe(&one, "shipping", v1::Subscription::default()).await.unwrap();
+    let past = prost_types::Timestamp { seconds: 1, nanos: 0 };
+    let special =
+        [v1::Message { priority: 5, ..message("urgent") }, v1::Message { deliver_at: Some(past), ..message("late") }];
+    let request = v1::PublishRequest { topic: "orders".to_owned(), partition: Some(0), messages: special.into() };
+    nodes::publisher(&one).await.publish(request).await.unwrap();
+    let gone = publish(&one, "orders", Some(1), &["gone", "a", "b"]).await.remove(0).message_id;
+    publish(&one, "orders", Some(2), &["c", "long"]).await;
+    // Both subscriptions dead-letter everything at the first attempt, into one topic.
+    for name in ["billing", "shipping"] {
+        nack(&two, name, &pull(&two, name, 7).await, true).await;
+    }
+    let letters = dead_letters(&one, 14).await;
+    let letter = |data: &str, name: &str| {
+        let is_it = |it: &v1::Message| it.data == data && it.attributes["quorate.subscription"] == name;
+        letters.iter().find(|it| it.message.as_ref().is_some_and(is_it)).unwrap().clone()
+    };
+    assert_eq!(letter("a", "billing").message.unwrap().attributes["quorate.attempts"], "1");
+    let mut messages = v1::message_service_client::MessageServiceClient::new(nodes::channel(&one).await);
+    messages.delete_messages(v1::DeleteMessagesRequest { message_ids: vec![gone.clone()] }).await.unwrap();
+
+    // One id.
+    let by_id = |message_id| v1::RedriveDeadLettersRequest { message_id, ..Default::default() };
+    assert_eq!(redrive(&one, by_id(letter("a", "billing").message_id)).await.unwrap(), (1, 0));
+    assert_eq!(redrive(&two, by_id(letter("a", "billing").message_id)).await.unwrap(), (0, 0));
+    let again = pull(&three, "billing", 1).await;
+    let received = again[0].message.as_ref().unwrap();
+    assert_eq!((again[0].delivery_attempt, received.partition, received.offset), (1, 1, 1));
+    ack(&one, "billing", &again).await;
+
+    // A filter, and bad requests.
+    let filtered = |filter: &str| v1::RedriveDeadLettersRequest { filter: filter.to_owned(), ..Default::default() };
+    assert_eq!(redrive(&two, filtered("size == 1")).await.unwrap(), (2, 0));
+    let again = pull(&one, "billing", 2).await;
+    assert_eq!(Vec::from_iter(texts(&again)), ["b", "c"]);
+    ack(&one, "billing", &again).await;
+    for (request, reason) in [
+        (by_id(letter("b", "shipping").message_id), "MESSAGE_NOT_FOUND"),
+        (by_id(gone), "INVALID_ARGUMENT"),
+        (filtered("size =="), "INVALID_FILTER"),
+        (v1::RedriveDeadLettersRequest { max_messages: 1_001, ..Default::default() }, "INVALID_ARGUMENT"),
+        (
+            v1::RedriveDeadLettersRequest { page_token: "redrive:x".to_owned(), ..Default::default() },
+            "INVALID_PAGE_TOKEN",
+        ),
+    ] {
+        assert_eq!(refusal(&redrive(&one, request).await.unwrap_err()).1, reason);
+    }
+
+    // The rest, by two callers at once, one message per call. A leader stops before they are delivered.
+    let singly = v1::RedriveDeadLettersRequest { max_messages: 1, ..Default::default() };
+    let (left, right) = tokio::join!(redrive(&two, singly.clone()), redrive(&three, singly));
+    assert_eq!((left.unwrap().1, right.unwrap().1), (1, 1));
+    assert_eq!(redrive(&one, Default::default()).await.unwrap(), (0, 1));
+    cluster.stop_node(1).await;
+    let again = pull(&two, "billing", 3).await;
+    assert_eq!(Vec::from_iter(texts(&again)), ["late", "long", "urgent"]);
+    ack(&two, "billing", &again).await;
+    for (name, expected) in [("billing", 0), ("shipping", 0), ("quorate.redrive.dead", 8)] {
+        eventually(&format!("{name} has a backlog of {expected}"), async || {
+            let status = get(&two, name).await.partition_status;
+            let backlog: u64 = status.iter().map(|it| it.backlog_messages).sum();
+            (backlog == expected && status.iter().all(|it| !it.unavailable)).then_some(())
+        })
+        .await;
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_paused_subscription_delivers_nothing_and_its_status_shows_position_consumers_and_times() {
+    let cluster = Cluster::start(3).await;
+    let [one, two] = [1, 2].map(|node| cluster.place(node).client);
+    let topic = create(&one, "orders", 1).await;
+    create(&one, "dead", 1).await;
+    assert!(topic.create_time.is_some() && topic.update_time == topic.create_time);
+    let created = subscribe(&one, "billing", v1::Subscription::default()).await.unwrap();
+    publish(&one, "orders", None, &["a", "b", "c"]).await;
+    let mut stream = Stream::open(&two, "billing", 2).await;
+    let out = stream.at_least(2).await;
+
+    let mut client = nodes::subscriptions(&one).await;
+    let request = v1::PauseSubscriptionRequest { name: "billing".to_owned(), ..Default::default() };
+    let paused = client.pause_subscription(request).await.unwrap().into_inner().subscription.unwrap();
+    assert!(paused.paused && paused.create_time == created.create_time && paused.update_time != created.update_time);
+    ack(&one, "billing", &out[..1]).await;
+    nack(&one, "billing", &out[1..], false).await;
+    pull(&one, "billing", 0).await;
+    let status = get(&one, "billing").await.partition_status.remove(0);
+    assert_eq!((status.position_offset, status.end_offset, status.redelivered_total), (Some(1), 3, 0));
+    let consumers = Vec::from_iter(status.consumers.iter().map(|it| (it.kind(), it.node_id, it.address.as_str())));
+    assert_eq!(consumers, [(v1::ConsumerKind::Stream, 2, "127.0.0.1"), (v1::ConsumerKind::Pull, 1, "127.0.0.1")]);
+    assert_eq!(status.last_error, "no");
+
+    let request = v1::ResumeSubscriptionRequest { name: "billing".to_owned(), ..Default::default() };
+    client.resume_subscription(request).await.unwrap();
+    assert_eq!(Vec::from_iter(pull(&one, "billing", 2).await.iter().map(|it| it.delivery_attempt)), [1, 1]);
+    stream.close().await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_topic_takes_the_retention_that_the_cluster_sets() {
+    let cluster = Cluster::start_one_with(&["retention.age_ms=1h", "retention.partition_bytes=1000"]).await;
+    let mut client = nodes::topics(&cluster.place(1).client).await;
+    let own = v1::Retention { age: None, bytes: Some(5), messages: None };
+    for (name, topic, expected) in [
+        ("plain", v1::Topic::default(), (Some(3_600), Some(1_000))),
+        ("keyed", v1::Topic { keyed: true, ..Default::default() }, (None, None)),
+        ("own", v1::Topic { retention: Some(own), ..Default::default() }, (None, Some(5))),
+        (
+            "mixed",
+            v1::Topic { retention: Some(own), default_limits: vec!["age".to_owned()], ..Default::default() },
+            (Some(3_600), Some(5)),
+        ),
+    ] {
+        let topic = Some(v1::Topic { name: name.to_owned(), ..topic });
+        let created = client.create_topic(v1::CreateTopicRequest { topic, request_id: String::new() }).await.unwrap();
+        let retention = created.into_inner().topic.unwrap().retention.unwrap();
+        assert_eq!((retention.age.map(|age| age.seconds), retention.bytes), expected, "{name}");
+    }
+    cluster.stop().await;
+}
