@@ -73,6 +73,7 @@ impl Cluster {
         let mut map = ClusterMap::decode(&answer.cluster_map)?;
         let windows = answer.deduplication_windows.iter().map(|it| (TopicId::new(it.topic_id), it.window_ms));
         map.deduplication_windows = Arc::new(windows.collect());
+        map.details = Arc::new(quorate_model::meta::details::Details::import(&answer.delivery_controls)?);
         Ok((Arc::new(map), answer.time_ms))
     }
 

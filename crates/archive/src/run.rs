@@ -36,6 +36,9 @@ pub(crate) struct Run {
     /// Kept out of the file with the map, so that older versions can restore the run.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) deduplication_windows: quorate_model::meta::deduplication::DeduplicationWindows,
+    /// Pauses, circuit breakers and push destinations. Kept out of that file too.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) delivery_controls: quorate_model::meta::details::Controls,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -117,6 +120,7 @@ impl Run {
         let content = store.get(&self.map).await?;
         let mut map = ClusterMap::decode(&content).map_err(|error| Error::damaged(&self.map, &error))?;
         map.deduplication_windows = Arc::new(self.deduplication_windows.clone());
+        map.details = Arc::new(quorate_model::meta::details::Details::of(self.delivery_controls.clone()));
         Ok(Arc::new(map))
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use prost::Message;
-use quorate_model::level::DEDUPLICATION_WINDOW_LEVEL;
+use quorate_model::level::{CONTROLS_LEVEL, DEDUPLICATION_WINDOW_LEVEL};
 use quorate_model::meta::catalog::{CatalogCommand, Kind, Owner, ResourceChange};
 use quorate_model::meta::import::{ImportChange, ImportCommand};
 use quorate_model::{
@@ -16,9 +16,9 @@ use crate::cluster::Cluster;
 use crate::original::Original;
 use crate::{Error, Result};
 
-/// The limit of reconciliation rounds. Replacing a subscription takes three: deletion, creation, Pub/Sub document. The
-/// rest allow for lost responses and concurrent mirrors.
-const ROUNDS: usize = 6;
+/// The limit of reconciliation rounds. Replacing a subscription takes four: deletion, creation, controls, Pub/Sub
+/// document. The rest allow for lost responses and concurrent mirrors.
+const ROUNDS: usize = 7;
 
 /// Computes the next commands that make a topic's copy match its source.
 type Plan = fn(&Original, &ClusterMap) -> Result<Vec<ImportCommand>>;
@@ -135,9 +135,26 @@ pub(crate) fn subscriptions(original: &Original, target: &ClusterMap) -> Result<
             .collect::<Result<_>>()?;
     }
     if changes.is_empty() {
+        changes = controls(original, target)?;
+    }
+    if changes.is_empty() {
         changes = documents(original, target)?.into_iter().map(ImportChange::Document).collect();
     }
     Ok(changes.into_iter().map(|change| ImportCommand::Change(copy.id, change)).collect())
+}
+
+/// Plans the pauses, circuit breakers and push destinations of subscriptions that the target has.
+fn controls(original: &Original, target: &ClusterMap) -> Result<Vec<ImportChange>> {
+    let differing = original.subscriptions().filter_map(|it| {
+        let (wanted, copy) = (original.map.controls(it.id), target.subscription(it.name.as_str())?);
+        (wanted != target.controls(copy.id)).then(|| ImportChange::Controls(it.name.clone(), wanted.clone()))
+    });
+    let changes: Vec<_> = differing.collect();
+    if !changes.is_empty() && target.writable_level() < CONTROLS_LEVEL {
+        let why = "a subscription is paused, has a circuit breaker or pushes; upgrade all nodes of the target";
+        return Err(Error::Refused(why.to_owned()));
+    }
+    Ok(changes)
 }
 
 fn subscription(wanted: &SubscriptionInfo, source: &ClusterMap, target: &ClusterMap) -> Result<Option<ImportChange>> {
