@@ -1,13 +1,19 @@
 //! [`Subscriptions`]: creates, looks up, changes and deletes subscriptions.
 
+mod controls;
 mod filter;
 mod ownership;
 mod policy;
+mod progress;
+mod redrive;
 mod status;
 
+pub use controls::{CircuitBreaker, DeliveryControls, Push, PushFormat};
 pub use filter::{FilterFailure, FilterTest, FilterTested};
 pub use ownership::Ownership;
 pub use policy::{DeadLetterPolicy, RetryPolicy};
+pub use progress::{Consumer, ConsumerKind, PartitionProgress};
+pub use redrive::{Redrive, Redriven};
 pub use status::{SkippedTotals, SubscriptionDetails, SubscriptionNumbers, SubscriptionPartitionStatus};
 
 use std::collections::BTreeMap;
@@ -30,6 +36,7 @@ use crate::wire::{duration, request_id, wire_duration};
 #[derive(Debug, Clone)]
 pub struct Subscriptions {
     client: Client,
+    controls: controls::ControlsChange,
 }
 
 /// The settings of a new subscription. Unset fields take the broker's defaults.
@@ -102,7 +109,7 @@ pub struct Subscription {
 
 impl Subscriptions {
     pub(crate) fn new(client: Client) -> Self {
-        Self { client }
+        Self { client, controls: controls::ControlsChange::default() }
     }
 
     /// Creates a subscription. Retries carry the same request id, so they return the subscription of the first attempt,
@@ -112,12 +119,15 @@ impl Subscriptions {
     /// `SUBSCRIPTION_EXISTS`, `TOPIC_NOT_FOUND`, `INVALID_NAME`, `OFFSET_OUT_OF_RANGE`, `INVALID_FILTER`,
     /// `TOO_MANY_SUBSCRIPTIONS`, …; `NO_LEADER` if a partition has no leader to report its end offset.
     pub async fn create(&self, spec: SubscriptionSpec) -> Result<Subscription, ClientError> {
-        let request = spec.into_request();
+        let mut request = spec.into_request();
+        self.controls.set_in(request.subscription.get_or_insert_default());
         let response = call(self.client.router(), "CreateSubscription", |channel| {
             let request = request.clone();
             Box::pin(async move { SubscriptionServiceClient::new(channel).create_subscription(request).await })
         });
-        present(response.await.into_result()?.subscription)
+        let created = response.await.into_result()?.subscription;
+        self.controls.check_created(created.as_ref())?;
+        present(created)
     }
 
     /// Returns the subscription of this name, and creates it from `spec` if it is missing. An existing subscription
@@ -148,15 +158,20 @@ impl Subscriptions {
         self.look_up(name.into(), false).await
     }
 
-    /// Like [`Subscriptions::get`], and also returns the numbers of filtered, failed and expired messages.
+    /// Like [`Subscriptions::get`], and also returns the controls, times, positions, consumers and skipped messages.
     ///
     /// # Errors
     /// `SUBSCRIPTION_NOT_FOUND`.
     pub async fn describe(&self, name: impl Into<String>) -> Result<SubscriptionDetails, ClientError> {
-        let wire = self.look_up_wire(name.into(), false).await?;
-        let known = wire.iter().flat_map(|it| &it.partition_status).filter(|status| !status.unavailable);
-        let skipped = known.map(|status| (status.partition, status.into())).collect();
-        Ok(SubscriptionDetails { subscription: present(wire)?, skipped })
+        Ok(required(self.look_up_wire(name.into(), false).await?)?.into())
+    }
+
+    /// Like [`Subscriptions::list`], and also returns the controls and times.
+    ///
+    /// # Errors
+    /// If the cluster can't be reached.
+    pub async fn describe_all(&self) -> Result<Vec<SubscriptionDetails>, ClientError> {
+        Ok(self.wire_pages(String::new()).await?.into_iter().map(Into::into).collect())
     }
 
     /// Looks up a subscription. With `without_status`, the partitions' leaders aren't queried.
@@ -199,7 +214,9 @@ impl Subscriptions {
         name: impl Into<String>,
         update: SubscriptionUpdate,
     ) -> Result<Subscription, ClientError> {
-        let request = update.into_request(name.into());
+        let mut request = update.into_request(name.into());
+        self.controls.set_in(request.subscription.get_or_insert_default());
+        request.update_mask.get_or_insert_default().paths.extend(self.controls.paths());
         let response = call(self.client.router(), "UpdateSubscription", |channel| {
             let request = request.clone();
             Box::pin(async move { SubscriptionServiceClient::new(channel).update_subscription(request).await })
@@ -343,9 +360,13 @@ impl Subscriptions {
 }
 
 fn present(subscription: Option<pb::Subscription>) -> Result<Subscription, ClientError> {
-    let missing =
-        || ClientError::new(Cause::Protocol, "an answer without a subscription").with_executed(Executed::Maybe);
-    subscription.map(Subscription::from).ok_or_else(missing)
+    required(subscription).map(Subscription::from)
+}
+
+fn required(subscription: Option<pb::Subscription>) -> Result<pb::Subscription, ClientError> {
+    subscription.ok_or_else(|| {
+        ClientError::new(Cause::Protocol, "an answer without a subscription").with_executed(Executed::Maybe)
+    })
 }
 
 impl SubscriptionSpec {

@@ -1,7 +1,7 @@
 //! [`Topics`]: creates, looks up, changes and deletes topics.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use quorate_model::limits::DEDUPLICATION_MS;
 use quorate_model::{Executed, Reason, TopicId};
@@ -24,6 +24,7 @@ const MAP_UPDATE_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Topics {
     client: Client,
     deduplication_window: Option<Duration>,
+    default_limits: Vec<String>,
 }
 
 /// The settings of a new topic. Unset fields take the broker's defaults.
@@ -35,7 +36,7 @@ pub struct TopicSpec {
     pub partitions: Option<u32>,
     /// Replicas per partition, 1 to the number of nodes. Default 3 with at least 3 nodes, otherwise 1.
     pub replication_factor: Option<u32>,
-    /// The limits beyond which the oldest messages are deleted. Default 7 days.
+    /// The limits beyond which the oldest messages are deleted. Default: the cluster's, usually 7 days.
     pub retention: Option<Retention>,
     /// Maximum size of a message. Default 1 MiB, at most 16 MiB.
     pub max_message_bytes: Option<u64>,
@@ -102,6 +103,10 @@ pub struct TopicDetails {
     pub topic: Topic,
     /// For how long the topic recognises a repeated [deduplication id](crate::Message::deduplication_id).
     pub deduplication_window: Duration,
+    /// When the topic was created; `None` from an older node.
+    pub create_time: Option<SystemTime>,
+    /// When its settings were last changed; `None` from an older node.
+    pub update_time: Option<SystemTime>,
 }
 
 /// One partition of a topic, as its leader describes it.
@@ -136,7 +141,7 @@ pub struct CreatedTopic {
 
 impl Topics {
     pub(crate) fn new(client: Client) -> Self {
-        Self { client, deduplication_window: None }
+        Self { client, deduplication_window: None, default_limits: Vec::new() }
     }
 
     /// Makes the following creations and updates set the topic's deduplication window: the time for which it
@@ -154,6 +159,14 @@ impl Topics {
     #[must_use]
     pub fn with_deduplication_window(self, window: Duration) -> Self {
         Self { deduplication_window: Some(window), ..self }
+    }
+
+    /// Makes the following creations take the cluster's default for a retention limit, `age` or `bytes`, instead of the
+    /// value in their spec. A spec's retention otherwise replaces all defaults.
+    #[must_use]
+    pub fn with_default_limit(mut self, limit: &str) -> Self {
+        self.default_limits.push(limit.to_owned());
+        self
     }
 
     /// Creates a topic. Retries carry the same request id, so they return the topic of the first attempt.
@@ -176,6 +189,7 @@ impl Topics {
     async fn create_topic(&self, topic: pb::Topic) -> Result<CreatedTopic, ClientError> {
         let name = topic.name.clone();
         let topic = pb::Topic { deduplication_window: self.deduplication_window.map(wire_duration), ..topic };
+        let topic = pb::Topic { default_limits: self.default_limits.clone(), ..topic };
         let request = pb::CreateTopicRequest { topic: Some(topic), request_id: request_id() };
         let response = call(self.client.router(), "CreateTopic", |channel| {
             let request = request.clone();
@@ -226,7 +240,7 @@ impl Topics {
         Ok(self.describe(name).await?.topic)
     }
 
-    /// Like [`Topics::get`], and also returns the topic's deduplication window.
+    /// Like [`Topics::get`], and also returns the topic's deduplication window and times.
     ///
     /// # Errors
     /// `TOPIC_NOT_FOUND`.
@@ -240,7 +254,9 @@ impl Topics {
         // Older nodes report no window, and always use the default.
         let window = topic.as_ref().and_then(|topic| Duration::try_from(topic.deduplication_window?).ok());
         let deduplication_window = window.unwrap_or(Duration::from_millis(DEDUPLICATION_MS));
-        Ok(TopicDetails { topic: present(topic)?, deduplication_window })
+        let times = topic.as_ref().map(|topic| [topic.create_time, topic.update_time]).unwrap_or_default();
+        let [create_time, update_time] = times.map(|time| SystemTime::try_from(time?).ok());
+        Ok(TopicDetails { topic: present(topic)?, deduplication_window, create_time, update_time })
     }
 
     /// Lists all topics, sorted by name, without the status of their partitions.

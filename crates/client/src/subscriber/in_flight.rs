@@ -40,6 +40,12 @@ pub(super) enum SubscriberCommand {
         error: String,
         answer: Option<Answer>,
     },
+    /// A nack after which the message becomes a dead letter at once.
+    DeadLetter {
+        number: DeliveryNumber,
+        error: String,
+        answer: Answer,
+    },
     Release {
         number: DeliveryNumber,
     },

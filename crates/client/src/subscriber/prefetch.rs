@@ -107,8 +107,12 @@ impl SubscriberControl {
 
     /// Sends an ack, nack or release to the worker. A nack or release also revokes the later deliveries of the batch.
     pub(super) fn settle(&self, batch: Option<&Batch>, command: SubscriberCommand) {
-        if let (Some(batch), SubscriberCommand::Nack { number, .. } | SubscriberCommand::Release { number }) =
-            (batch, &command)
+        if let (
+            Some(batch),
+            SubscriberCommand::Nack { number, .. }
+            | SubscriberCommand::DeadLetter { number, .. }
+            | SubscriberCommand::Release { number },
+        ) = (batch, &command)
         {
             batch.end_at(*number);
         }

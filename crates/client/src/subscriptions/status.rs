@@ -1,11 +1,12 @@
 //! A subscription's backlog and delivery counters.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use quorate_proto::v1 as pb;
 
-use super::Subscription;
+use super::progress::time;
+use super::{DeliveryControls, PartitionProgress, Subscription};
 use crate::wire::duration;
 
 /// The status of one partition of a subscription, as reported by its leader.
@@ -58,6 +59,14 @@ pub struct SubscriptionDetails {
     pub subscription: Subscription,
     /// The skipped messages of each partition that answered.
     pub skipped: BTreeMap<u32, SkippedTotals>,
+    /// The position and consumers of each partition that answered.
+    pub progress: BTreeMap<u32, PartitionProgress>,
+    /// The pause, the circuit breaker and the push destination.
+    pub controls: DeliveryControls,
+    /// When the subscription was created; `None` from an older node.
+    pub create_time: Option<SystemTime>,
+    /// When its settings were last changed; `None` from an older node.
+    pub update_time: Option<SystemTime>,
 }
 
 /// The numbers of messages that a subscription has settled without an acknowledgement or a dead letter.
@@ -81,6 +90,20 @@ impl SubscriptionDetails {
             failed: sum.failed + more.failed,
             expired: sum.expired + more.expired,
         })
+    }
+}
+
+impl From<pb::Subscription> for SubscriptionDetails {
+    fn from(wire: pb::Subscription) -> Self {
+        let known = || wire.partition_status.iter().filter(|status| !status.unavailable);
+        Self {
+            skipped: known().map(|status| (status.partition, status.into())).collect(),
+            progress: known().filter_map(|it| Some((it.partition, PartitionProgress::from_wire(it)?))).collect(),
+            controls: (&wire).into(),
+            create_time: time(wire.create_time),
+            update_time: time(wire.update_time),
+            subscription: wire.into(),
+        }
     }
 }
 

@@ -117,6 +117,27 @@ impl SubscriptionService for Node {
         Ok(Response::new(pb::SnapshotSubscriptionResponse::default()))
     }
 
+    async fn pause_subscription(
+        &self,
+        _: Request<pb::PauseSubscriptionRequest>,
+    ) -> Result<Response<pb::PauseSubscriptionResponse>, Status> {
+        Ok(Response::new(pb::PauseSubscriptionResponse::default()))
+    }
+
+    async fn resume_subscription(
+        &self,
+        _: Request<pb::ResumeSubscriptionRequest>,
+    ) -> Result<Response<pb::ResumeSubscriptionResponse>, Status> {
+        Ok(Response::new(pb::ResumeSubscriptionResponse::default()))
+    }
+
+    async fn redrive_dead_letters(
+        &self,
+        _: Request<pb::RedriveDeadLettersRequest>,
+    ) -> Result<Response<pb::RedriveDeadLettersResponse>, Status> {
+        Ok(Response::new(pb::RedriveDeadLettersResponse::default()))
+    }
+
     async fn test_filter(&self, _: Request<pb::TestFilterRequest>) -> Result<Response<pb::TestFilterResponse>, Status> {
         Ok(Response::new(pb::TestFilterResponse::default()))
     }

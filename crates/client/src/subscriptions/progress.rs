@@ -1,0 +1,87 @@
+//! A subscription's position, consumers and circuit breaker in one partition.
+
+use std::time::SystemTime;
+
+use quorate_proto::v1 as pb;
+
+/// How far a subscription is in one partition, and who consumes it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PartitionProgress {
+    /// The offset of the oldest unsettled message, or `end_offset` if there is no backlog.
+    pub position_offset: u64,
+    /// The offset that the partition's next message will get.
+    pub end_offset: u64,
+    /// The attached streams, and the workers that have pulled within the last minute. At most 100.
+    pub consumers: Vec<Consumer>,
+    /// The number of consumers, listed or not.
+    pub consumer_count: u32,
+    /// When the circuit breaker opened; `None` unless it is open.
+    pub breaker_open_since: Option<SystemTime>,
+    /// The error text of the last nack or failed push. Empty unless the caller may consume the subscription.
+    pub last_error: String,
+}
+
+/// A consumer of one partition.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Consumer {
+    /// How it receives messages.
+    pub kind: ConsumerKind,
+    /// Such as `key:billing`. Empty: anonymous, or the broker itself.
+    pub caller: String,
+    /// The client's IP address. Empty for the broker itself.
+    pub address: String,
+    /// The node that the client is connected to.
+    pub node_id: u64,
+    /// When it attached to the partition's current leader.
+    pub connect_time: Option<SystemTime>,
+}
+
+/// How a consumer receives messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ConsumerKind {
+    /// Its node runs an older version, or this client does.
+    Unknown,
+    /// A subscriber's stream.
+    Stream,
+    /// A worker that pulls.
+    Pull,
+    /// The broker, which posts to a URL.
+    Push,
+    /// The broker, which runs a route.
+    Route,
+}
+
+impl PartitionProgress {
+    /// `None` if the leader didn't answer, or runs an older version.
+    pub(super) fn from_wire(status: &pb::SubscriptionPartitionStatus) -> Option<Self> {
+        Some(Self {
+            position_offset: status.position_offset?,
+            end_offset: status.end_offset,
+            consumers: status.consumers.iter().map(Consumer::from_wire).collect(),
+            consumer_count: status.consumer_count,
+            breaker_open_since: time(status.breaker_open_time),
+            last_error: status.last_error.clone(),
+        })
+    }
+}
+
+impl Consumer {
+    fn from_wire(wire: &pb::Consumer) -> Self {
+        let kind = match wire.kind() {
+            pb::ConsumerKind::Unspecified => ConsumerKind::Unknown,
+            pb::ConsumerKind::Stream => ConsumerKind::Stream,
+            pb::ConsumerKind::Pull => ConsumerKind::Pull,
+            pb::ConsumerKind::Push => ConsumerKind::Push,
+            pb::ConsumerKind::Route => ConsumerKind::Route,
+        };
+        let (caller, address) = (wire.caller.clone(), wire.address.clone());
+        Self { kind, caller, address, node_id: wire.node_id, connect_time: time(wire.connect_time) }
+    }
+}
+
+pub(super) fn time(wire: Option<prost_types::Timestamp>) -> Option<SystemTime> {
+    wire?.try_into().ok()
+}
