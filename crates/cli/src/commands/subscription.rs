@@ -1,6 +1,9 @@
 //! `quorate subscription`: creates, lists, shows, changes and deletes subscriptions.
 
+pub(super) mod controls;
+pub(super) mod details;
 pub(super) mod owners;
+mod redrive;
 pub(super) mod retry;
 mod seek;
 mod snapshot;
@@ -14,8 +17,10 @@ use crate::failure::Failure;
 use crate::output::{Output, print_line, split_lines};
 use crate::values::{pair, position};
 use clap::{Args, Subcommand};
+use controls::ControlOptions;
 use quorate_client::{
-    DeadLetterPolicy, Reason, RetryPolicy, Start, Subscription, SubscriptionSpec, SubscriptionUpdate, Subscriptions,
+    DeadLetterPolicy, DeliveryControls, Reason, RetryPolicy, Start, Subscription, SubscriptionSpec, SubscriptionUpdate,
+    Subscriptions,
 };
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -53,6 +58,17 @@ pub(crate) enum SubscriptionCommand {
         /// Name of the subscription or route
         name: String,
     },
+    /// Stop the deliveries of a subscription or route; messages in flight can still be acknowledged
+    Pause {
+        /// Name of the subscription or route
+        name: String,
+    },
+    /// Deliver the messages of a paused subscription or route again
+    Resume {
+        /// Name of the subscription or route
+        name: String,
+    },
+    Redrive(redrive::Redrive),
     Seek(seek::Seek),
     Snapshot(snapshot::Take),
     /// Delete a subscription; the messages stay in the topic
@@ -91,8 +107,13 @@ pub(crate) struct Create {
     /// Succeed if the topic has this subscription already, and leave it as it is
     #[arg(long)]
     if_missing: bool,
+    /// Deliver nothing until `quorate subscription resume`
+    #[arg(long)]
+    paused: bool,
     #[command(flatten)]
     settings: Settings,
+    #[command(flatten)]
+    controls: ControlOptions,
 }
 
 #[derive(Debug, Args)]
@@ -107,6 +128,14 @@ pub(crate) struct Update {
     /// Remove the filter: deliver all messages
     #[arg(long, conflicts_with = "filter")]
     no_filter: bool,
+    #[command(flatten)]
+    controls: ControlOptions,
+    /// Remove the circuit breaker
+    #[arg(long)]
+    no_breaker: bool,
+    /// Stop pushing: subscribers receive the messages again
+    #[arg(long)]
+    no_push: bool,
     /// Fail if the subscription has changed since `quorate subscription get` showed this etag
     #[arg(long)]
     etag: Option<String>,
@@ -156,12 +185,14 @@ impl SubscriptionCommand {
                 let (details, rate) = status::look(&subscriptions, name, *rate).await?;
                 let shown = Shown {
                     row: Row::of(&details.subscription),
+                    details: details::Details::of(&details),
                     owners: owners::Owners::of(&subscriptions, name).await?,
                     status: status::Status::of(&details, rate),
                 };
                 output.lines(&shown, || {
-                    [describe(&details.subscription), shown.owners.lines(14), split_lines(&shown.status.text())]
-                        .concat()
+                    let settings =
+                        [describe(&details.subscription), shown.owners.lines(14), shown.details.lines(&details)];
+                    [settings.concat(), split_lines(&shown.status.text())].concat()
                 })
             }
             SubscriptionCommand::Update(update) => {
@@ -172,10 +203,14 @@ impl SubscriptionCommand {
                 } else {
                     None
                 };
+                let subscriptions = update.with_controls(subscriptions).await?;
                 let changed = subscriptions.update(&update.name, update.change(present)?).await?;
                 report(&changed, "changed", output)
             }
             SubscriptionCommand::Adopt { name } => owners::adopt(&subscriptions, name, output).await,
+            SubscriptionCommand::Pause { name } => report(&subscriptions.pause(name).await?, "paused", output),
+            SubscriptionCommand::Resume { name } => report(&subscriptions.resume(name).await?, "resumed", output),
+            SubscriptionCommand::Redrive(redrive) => redrive.run(&subscriptions, output).await,
             SubscriptionCommand::Seek(seek) => seek.run(&subscriptions, output).await,
             SubscriptionCommand::Snapshot(take) => take.run(&subscriptions, output).await,
             SubscriptionCommand::TestFilter(test) => test.run(&subscriptions, output).await,
@@ -189,7 +224,9 @@ impl SubscriptionCommand {
 
 impl Create {
     async fn run(&self, subscriptions: &Subscriptions, output: Output) -> Result<(), Failure> {
-        let spec = self.spec()?;
+        let (spec, none) = (self.spec()?, DeliveryControls::default());
+        let wanted = self.controls.over(&none).map_err(Failure::usage)?;
+        let subscriptions = controls::changing(subscriptions.clone(), &none, &wanted).starting_paused(self.paused);
         if !self.if_missing {
             return report(&subscriptions.create(spec).await?, "created", output);
         }
@@ -224,11 +261,33 @@ impl Update {
             || self.no_dead_letters
             || chosen.filter.is_some()
             || self.no_filter
+            || self.names_controls()
             || !chosen.labels.is_empty();
         if something {
             return Ok(());
         }
         Err(Failure::usage("nothing to change").advise("`quorate subscription update --help` lists what can be"))
+    }
+
+    fn names_controls(&self) -> bool {
+        self.no_breaker || self.no_push || self.controls != ControlOptions::default()
+    }
+
+    /// Makes the update change the circuit breaker and the push destination. Each is replaced as a whole.
+    async fn with_controls(&self, subscriptions: Subscriptions) -> Result<Subscriptions, Failure> {
+        if (self.no_breaker && self.controls.names_breaker()) || (self.no_push && self.controls.names_push()) {
+            return Err(Failure::usage(
+                "--no-breaker and --no-push can't be combined with the options that they remove",
+            ));
+        }
+        if !self.names_controls() {
+            return Ok(subscriptions);
+        }
+        let old = subscriptions.describe(&self.name).await?.controls;
+        let mut new = self.controls.over(&old).map_err(Failure::usage)?;
+        new.circuit_breaker.take_if(|_| self.no_breaker);
+        new.push.take_if(|_| self.no_push);
+        Ok(controls::changing(subscriptions, &old, &new))
     }
 
     fn change(&self, present: Option<DeadLetterPolicy>) -> Result<SubscriptionUpdate, Failure> {
@@ -273,6 +332,8 @@ impl Settings {
 struct Shown {
     #[serde(flatten)]
     row: Row,
+    #[serde(flatten)]
+    details: details::Details,
     #[serde(flatten)]
     owners: owners::Owners,
     #[serde(flatten)]

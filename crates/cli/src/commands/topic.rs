@@ -1,6 +1,7 @@
 //! `quorate topic`: creates, lists, shows, changes and deletes topics.
 
 use super::dlq::missing_is_none;
+use super::subscription::details::time_text;
 use crate::arguments::with_default;
 use crate::connect::Connect;
 use crate::failure::Failure;
@@ -38,8 +39,8 @@ pub(crate) enum TopicCommand {
 const DEFAULTS: [(&str, &str); 7] = [
     ("partitions", "1"),
     ("replication_factor", "3, or 1 in a cluster of fewer than 3 nodes"),
-    ("retention", "7d"),
-    ("retention_bytes", "forever"),
+    ("retention", "the cluster's, usually 7d"),
+    ("retention_bytes", "the cluster's, usually forever"),
     ("retention_messages", "forever"),
     ("max_message_bytes", "1MiB"),
     ("deduplication_window", "10m"),
@@ -106,7 +107,11 @@ impl TopicCommand {
     pub(crate) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
         let topics = connect.client()?.topics();
         match self {
-            TopicCommand::Create(create) => create.run(&create.settings.with_window(topics), output).await,
+            TopicCommand::Create(create) => {
+                let chosen = &create.settings;
+                let topics = with_default_limits(topics, chosen.retention.is_none(), chosen.retention_bytes.is_none());
+                create.run(&chosen.with_window(topics), output).await
+            }
             TopicCommand::Ls => {
                 let rows: Vec<TopicRow> = topics.list().await?.iter().map(TopicRow::of).collect();
                 output.list(&["name", "partitions", "replicas", "retention", "max message"], &rows, TopicRow::cells)
@@ -159,7 +164,7 @@ impl Create {
 
     fn spec(&self) -> TopicSpec {
         let chosen = &self.settings;
-        // The request's retention replaces the default as a whole, so the default age is repeated here.
+        // Older nodes don't fill in single limits, so their default age is repeated here.
         let default =
             Retention { age: (!self.keyed).then_some(Duration::from_secs(7 * 24 * 60 * 60)), ..Retention::default() };
         TopicSpec {
@@ -211,6 +216,12 @@ impl Settings {
     }
 }
 
+/// Makes creations take the cluster's defaults for the retention limits that weren't given.
+pub(super) fn with_default_limits(topics: Topics, age: bool, bytes: bool) -> Topics {
+    let limits = [("age", age), ("bytes", bytes)].into_iter().filter(|(_, is_default)| *is_default);
+    limits.fold(topics, |topics, (limit, _)| topics.with_default_limit(limit))
+}
+
 /// A topic as JSON.
 #[derive(Serialize)]
 struct TopicRow {
@@ -226,6 +237,10 @@ struct TopicRow {
     /// Only in `topic get`.
     #[serde(skip_serializing_if = "Option::is_none")]
     deduplication_window: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    create_time: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    update_time: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     partition_status: Vec<PartitionRow>,
 }
@@ -276,13 +291,16 @@ impl TopicRow {
             etag: topic.etag.clone(),
             keyed: topic.is_keyed(),
             deduplication_window: None,
+            create_time: None,
+            update_time: None,
             partition_status: topic.partition_status.iter().map(PartitionRow::of).collect(),
         }
     }
 
     fn detailed(details: &TopicDetails) -> TopicRow {
         let window = duration_text(details.deduplication_window);
-        TopicRow { deduplication_window: Some(window), ..TopicRow::of(&details.topic) }
+        let [create_time, update_time] = [details.create_time, details.update_time].map(|time| time.map(time_text));
+        TopicRow { deduplication_window: Some(window), create_time, update_time, ..TopicRow::of(&details.topic) }
     }
 
     fn cells(&self) -> Vec<String> {
@@ -361,6 +379,8 @@ fn describe(details: &TopicDetails) -> Vec<String> {
         format!("deduplicate  within {}", row.deduplication_window.as_deref().unwrap_or_default()),
         format!("labels       {}", if labels.is_empty() { "none".to_owned() } else { labels.join(" ") }),
         format!("etag         {}", row.etag),
+        format!("created      {}", row.create_time.as_deref().unwrap_or("unknown")),
+        format!("updated      {}", row.update_time.as_deref().unwrap_or("unknown")),
     ];
     let header = ["partition", "leader", "replicas", "start", "end", "bytes", "deleted"];
     let partitions = table(&header, row.partition_status.iter().map(PartitionRow::cells));

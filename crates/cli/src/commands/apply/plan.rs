@@ -5,13 +5,15 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use quorate_client::{
-    Client, ClientError, Reason, Route, Start, Subscription, SubscriptionSpec, SubscriptionUpdate, Topic, TopicSpec,
-    TopicUpdate, Topics,
+    Client, ClientError, DeliveryControls, Reason, Route, Start, Subscription, SubscriptionSpec, SubscriptionUpdate,
+    Topic, TopicSpec, TopicUpdate, Topics,
 };
 use quorate_model::access::Pattern;
 use serde::Serialize;
 
 use super::Resources;
+use crate::commands::subscription::controls::changing;
+use crate::commands::topic::with_default_limits;
 use crate::failure::Failure;
 use crate::terminal::notice;
 
@@ -25,6 +27,7 @@ pub(super) struct Existing {
     windows: BTreeMap<String, Duration>,
     /// Includes the subscription of every route.
     subscriptions: BTreeMap<String, Subscription>,
+    controls: BTreeMap<String, DeliveryControls>,
     routes: BTreeMap<String, Route>,
 }
 
@@ -51,6 +54,9 @@ pub(super) enum Operation {
     CreateTopic {
         spec: TopicSpec,
         keyed: bool,
+        /// Whether these limits take the cluster's defaults.
+        default_age: bool,
+        default_bytes: bool,
         window: Option<Duration>,
     },
     UpdateTopic {
@@ -58,8 +64,12 @@ pub(super) enum Operation {
         window: Option<Duration>,
     },
     DeleteTopic,
-    CreateSubscription(SubscriptionSpec),
-    UpdateSubscription(SubscriptionUpdate),
+    CreateSubscription(SubscriptionSpec, DeliveryControls),
+    UpdateSubscription {
+        update: SubscriptionUpdate,
+        old: DeliveryControls,
+        new: DeliveryControls,
+    },
     CreateRoute(Route, Option<Start>),
     UpdateRoute(Route),
     /// Deletes a route too.
@@ -76,10 +86,15 @@ impl Existing {
         {
             windows.insert(topic.name.clone(), topics.describe(&topic.name).await?.deduplication_window);
         }
+        let subscriptions = subscriptions.describe_all().await?;
         Ok(Self {
+            controls: subscriptions.iter().map(|it| (it.subscription.name.clone(), it.controls.clone())).collect(),
             topics: listed,
             windows,
-            subscriptions: subscriptions.list().await?.into_iter().map(|it| (it.name.clone(), it)).collect(),
+            subscriptions: subscriptions
+                .into_iter()
+                .map(|it| (it.subscription.name.clone(), it.subscription))
+                .collect(),
             routes: routes.list().await?.into_iter().map(|it| (it.name.clone(), it)).collect(),
         })
     }
@@ -113,7 +128,7 @@ pub(super) fn plan(declared: &Resources, existing: &Existing, prune: Option<&Pat
         used.extend(subscription.topics(old).into_iter().map(|topic| (topic, name)));
         let step = match old {
             Some(_) if existing.routes.contains_key(name) => Err("a route has this name".to_owned()),
-            Some(old) => subscription.update(old),
+            Some(old) => subscription.update(old, existing.controls.get(name).cloned().unwrap_or_default()),
             None => subscription.create().map(Some),
         };
         add("subscription", name, step);
@@ -219,8 +234,9 @@ impl Step {
             |window: Option<Duration>| window.into_iter().fold(client.topics(), Topics::with_deduplication_window);
         let is_gone = |error: ClientError, reason| if error.is(reason) { Ok(()) } else { Err(error) };
         match &self.operation {
-            Operation::CreateTopic { spec, keyed, window } => {
-                let (topics, spec) = (with_window(*window), spec.clone());
+            Operation::CreateTopic { spec, keyed, window, default_age, default_bytes } => {
+                let (topics, spec) =
+                    (with_default_limits(with_window(*window), *default_age, *default_bytes), spec.clone());
                 let created = if *keyed { topics.create_keyed(spec).await } else { topics.create(spec).await }?;
                 for warning in &created.warnings {
                     notice!("warning: {warning}");
@@ -231,8 +247,18 @@ impl Step {
                 with_window(*window).update(name, update.clone()).await.map(drop)
             }
             Operation::DeleteTopic => topics.delete(name).await.or_else(|error| is_gone(error, Reason::TopicNotFound)),
-            Operation::CreateSubscription(spec) => subscriptions.create(spec.clone()).await.map(drop),
-            Operation::UpdateSubscription(update) => subscriptions.update(name, update.clone()).await.map(drop),
+            Operation::CreateSubscription(spec, controls) => {
+                let subscriptions = changing(subscriptions, &DeliveryControls::default(), controls);
+                subscriptions.starting_paused(controls.paused).create(spec.clone()).await.map(drop)
+            }
+            Operation::UpdateSubscription { update, old, new } => {
+                changing(subscriptions.clone(), old, new).update(name, update.clone()).await?;
+                match (old.paused, new.paused) {
+                    (false, true) => subscriptions.pause(name).await.map(drop),
+                    (true, false) => subscriptions.resume(name).await.map(drop),
+                    _ => Ok(()),
+                }
+            }
             Operation::CreateRoute(route, start) => client.routes().create(route.clone(), *start).await.map(drop),
             Operation::UpdateRoute(route) => client.routes().update(route.clone()).await.map(drop),
             Operation::DeleteSubscription => {

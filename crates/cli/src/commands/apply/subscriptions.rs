@@ -2,13 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
+use std::path::PathBuf;
 
-use quorate_client::{DeadLetterPolicy, RetryPolicy, Subscription, SubscriptionSpec, SubscriptionUpdate};
+use quorate_client::{
+    DeadLetterPolicy, DeliveryControls, RetryPolicy, Subscription, SubscriptionSpec, SubscriptionUpdate,
+};
 use quorate_model::period::duration_text;
 use serde::Deserialize;
 
 use super::plan::{Operation, Settings, Step, unchangeable};
-use super::values::{Period, Position, Retry, pairs, unless_empty};
+use super::values::{Format, Period, Position, Retry, pairs, unless_empty};
+use crate::commands::subscription::controls::{ControlOptions, breaker_text, push_text};
 use crate::commands::subscription::retry;
 
 #[derive(Debug, Deserialize)]
@@ -25,6 +29,17 @@ pub(super) struct DeclaredSubscription {
     max_attempts: Option<NonZeroU32>,
     filter: Option<String>,
     labels: Option<BTreeMap<String, String>>,
+    paused: Option<bool>,
+    breaker: Option<bool>,
+    breaker_failure_percent: Option<u32>,
+    breaker_window: Option<u32>,
+    breaker_min_failures: Option<u32>,
+    breaker_probe_interval: Option<Period>,
+    /// Empty: no push.
+    push: Option<String>,
+    push_format: Option<Format>,
+    push_concurrency: Option<u32>,
+    push_secret_file: Option<PathBuf>,
 }
 
 impl DeclaredSubscription {
@@ -45,10 +60,11 @@ impl DeclaredSubscription {
             labels: self.labels.clone().unwrap_or_default(),
             ..SubscriptionSpec::named(&self.name, &self.topic)
         };
-        Ok(Step::create("subscription", &self.name, Operation::CreateSubscription(spec)))
+        let controls = self.controls_over(&DeliveryControls::default())?;
+        Ok(Step::create("subscription", &self.name, Operation::CreateSubscription(spec, controls)))
     }
 
-    pub(super) fn update(&self, old: &Subscription) -> Result<Option<Step>, String> {
+    pub(super) fn update(&self, old: &Subscription, old_controls: DeliveryControls) -> Result<Option<Step>, String> {
         unchangeable("topic", &old.topic, &self.topic)?;
         unchangeable("ordered", &old.ordered, &self.ordered.unwrap_or(old.ordered))?;
         let new = Subscription {
@@ -59,7 +75,8 @@ impl DeclaredSubscription {
             labels: self.labels.as_ref().unwrap_or(&old.labels).clone(),
             ..old.clone()
         };
-        let (before, after) = (settings(old), settings(&new));
+        let controls = self.controls_over(&old_controls)?;
+        let (before, after) = (settings(old, &old_controls), settings(&new, &controls));
         // Only changed settings are sent, because some need further permissions.
         let update = SubscriptionUpdate {
             ack_deadline: Some(new.ack_deadline).filter(|deadline| *deadline != old.ack_deadline),
@@ -69,7 +86,31 @@ impl DeclaredSubscription {
             labels: Some(new.labels).filter(|labels| *labels != old.labels),
             etag: Some(old.etag.clone()),
         };
-        Ok(Step::update("subscription", &self.name, before, after, Operation::UpdateSubscription(update)))
+        let operation = Operation::UpdateSubscription { update, old: old_controls, new: controls };
+        Ok(Step::update("subscription", &self.name, before, after, operation))
+    }
+
+    fn controls_over(&self, old: &DeliveryControls) -> Result<DeliveryControls, String> {
+        let options = ControlOptions {
+            breaker: self.breaker == Some(true),
+            breaker_failure_percent: self.breaker_failure_percent,
+            breaker_window: self.breaker_window,
+            breaker_min_failures: self.breaker_min_failures,
+            breaker_probe_interval: self.breaker_probe_interval.as_ref().map(|interval| interval.0),
+            push: self.push.as_deref().and_then(unless_empty),
+            push_format: self.push_format.as_ref().map(|format| format.0),
+            push_concurrency: self.push_concurrency,
+            push_secret_file: self.push_secret_file.clone(),
+        };
+        let (no_breaker, no_push) = (self.breaker == Some(false), self.push.as_deref() == Some(""));
+        if (no_breaker && options.names_breaker()) || (no_push && options.names_push()) {
+            return Err("breaker = false and push = \"\" can't be combined with the keys that they remove".to_owned());
+        }
+        let mut controls = options.over(old)?;
+        controls.circuit_breaker.take_if(|_| no_breaker);
+        controls.push.take_if(|_| no_push);
+        controls.paused = self.paused.unwrap_or(old.paused);
+        Ok(controls)
     }
 
     fn retry_over(&self, old: Option<&RetryPolicy>) -> Option<RetryPolicy> {
@@ -94,7 +135,7 @@ impl DeclaredSubscription {
     }
 }
 
-fn settings(subscription: &Subscription) -> Settings {
+fn settings(subscription: &Subscription, controls: &DeliveryControls) -> Settings {
     let policy = subscription.dead_letter_policy.as_ref();
     let attempts = policy.and_then(|policy| policy.max_delivery_attempts);
     vec![
@@ -104,5 +145,8 @@ fn settings(subscription: &Subscription) -> Settings {
         ("max_attempts", attempts.map(|attempts| attempts.to_string()).unwrap_or_default()),
         ("filter", subscription.filter.clone()),
         ("labels", pairs(&subscription.labels)),
+        ("paused", controls.paused.to_string()),
+        ("breaker", breaker_text(controls)),
+        ("push", push_text(controls)),
     ]
 }

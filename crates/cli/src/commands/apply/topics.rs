@@ -29,12 +29,12 @@ pub(super) struct DeclaredTopic {
 impl DeclaredTopic {
     pub(super) fn create(&self) -> Step {
         let keyed = self.keyed == Some(true);
-        // The request's retention replaces the default as a whole, so the default age is repeated here.
+        // Older nodes don't fill in single limits, so their default age is repeated here.
         let default = Retention { age: (!keyed).then_some(Duration::from_hours(7 * 24)), ..Retention::default() };
         let spec = TopicSpec {
             partitions: self.partitions.map(NonZeroU32::get),
             replication_factor: self.replication_factor.map(NonZeroU32::get),
-            retention: Some(self.retention_over(default)).filter(|retention| *retention != default),
+            retention: Some(self.retention_over(default)),
             max_message_bytes: self.max_message_bytes.as_ref().map(|size| size.0),
             labels: self.labels.clone().unwrap_or_default(),
             ..TopicSpec::named(&self.name)
@@ -42,7 +42,13 @@ impl DeclaredTopic {
         Step::create(
             "topic",
             &self.name,
-            Operation::CreateTopic { spec, keyed, window: self.deduplication_window.as_ref().map(|it| it.0) },
+            Operation::CreateTopic {
+                spec,
+                keyed,
+                window: self.deduplication_window.as_ref().map(|it| it.0),
+                default_age: self.retention.is_none(),
+                default_bytes: self.retention_bytes.is_none(),
+            },
         )
     }
 

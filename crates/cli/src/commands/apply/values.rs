@@ -5,11 +5,11 @@ use std::fmt;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use quorate_client::{RetryPolicy, Start};
+use quorate_client::{PushFormat, RetryPolicy, Start};
 use serde::de::{Deserialize, Deserializer, Error, Visitor};
 
 use crate::commands::route::{By, destination};
-use crate::commands::subscription::retry;
+use crate::commands::subscription::{controls, retry};
 use crate::values::{self, Limit};
 
 /// Accepts a string or a whole number, and returns it as text.
@@ -55,6 +55,7 @@ parsed! {
     Position(Start) = values::position;
     Retry(RetryPolicy) = retry::policy;
     Destination((String, u32)) = destination;
+    Format(PushFormat) = controls::push_format;
     Strategy(By) = strategy;
 }
 

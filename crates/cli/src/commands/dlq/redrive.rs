@@ -35,6 +35,9 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Publish dead letters again, to the topics that they came from
 ///
+/// Every subscription of those topics receives the copies. `quorate subscription redrive` delivers them only to the
+/// subscription that failed.
+///
 /// Each dead letter that is in the topic when the command starts is published at least once, the oldest of a partition
 /// first, without the attributes that the broker added. The subscription `quorate.redrive.TOPIC` remembers which ones
 /// are done: the command can be stopped at any time, and continues where it stopped when it is run again. The dead

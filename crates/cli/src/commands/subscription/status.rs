@@ -35,6 +35,11 @@ pub(super) struct Status {
 #[derive(Serialize)]
 struct PartitionRow {
     partition: u32,
+    /// The offset of the oldest unsettled message, or else `end_offset`. Absent if the leader runs an older version.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    position_offset: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    end_offset: Option<u64>,
     #[serde(flatten)]
     numbers: Numbers,
 }
@@ -146,7 +151,13 @@ impl Status {
             subscription.partition_status.iter().partition(|status| status.numbers.is_some());
         let partitions = known.into_iter().filter_map(|status| {
             let skipped = details.skipped.get(&status.partition).copied().unwrap_or_default();
-            Some(PartitionRow { partition: status.partition, numbers: Numbers::of(status.numbers.as_ref()?, skipped) })
+            let progress = details.progress.get(&status.partition);
+            Some(PartitionRow {
+                partition: status.partition,
+                position_offset: progress.map(|progress| progress.position_offset),
+                end_offset: progress.map(|progress| progress.end_offset),
+                numbers: Numbers::of(status.numbers.as_ref()?, skipped),
+            })
         });
         Self {
             numbers: Numbers::of(&subscription.numbers(), details.skipped_totals()),
@@ -179,8 +190,10 @@ impl Status {
         if *dead_letters_waiting > 0 {
             lines.push(format!("dead letters not yet published: {dead_letters_waiting}"));
         }
-        let header = [&["partition"], &COLUMNS[..]].concat();
-        let known = self.partitions.iter().map(|row| (row.partition, row.numbers.cells()));
+        let header = [&["partition"], &COLUMNS[..], &["position"]].concat();
+        let position = |row: &PartitionRow| row.position_offset.map_or_else(|| "–".to_owned(), |it| it.to_string());
+        let known =
+            self.partitions.iter().map(|row| (row.partition, [row.numbers.cells(), vec![position(row)]].concat()));
         let unknown = self.unavailable_partitions.iter().map(|partition| (*partition, vec!["no answer".to_owned()]));
         let mut rows: Vec<(u32, Vec<String>)> = known.chain(unknown).collect();
         rows.sort();

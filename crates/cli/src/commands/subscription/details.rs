@@ -1,0 +1,128 @@
+//! The controls, times and consumers of a subscription, for `get`.
+
+use std::collections::BTreeSet;
+use std::time::SystemTime;
+
+use quorate_client::{ConsumerKind, SubscriptionDetails};
+use quorate_model::period::duration_text;
+use serde::Serialize;
+
+use super::controls::{breaker_text, format_name, push_text};
+
+/// The details as JSON.
+#[derive(Serialize)]
+pub(super) struct Details {
+    paused: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    breaker: Option<BreakerRow>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    push: Option<PushRow>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    create_time: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    update_time: Option<String>,
+    /// The different consumers of all partitions.
+    consumers: BTreeSet<ConsumerRow>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    last_error: Option<String>,
+}
+
+#[derive(Serialize)]
+struct BreakerRow {
+    failure_percent: Option<u32>,
+    window: Option<u32>,
+    min_failures: Option<u32>,
+    probe_interval: Option<String>,
+    open_partitions: Vec<u32>,
+}
+
+#[derive(Serialize)]
+struct PushRow {
+    url: String,
+    format: &'static str,
+    concurrency: Option<u32>,
+    secret_fingerprint: String,
+}
+
+#[derive(Serialize, PartialEq, Eq, PartialOrd, Ord)]
+struct ConsumerRow {
+    kind: &'static str,
+    caller: String,
+    address: String,
+    node_id: u64,
+}
+
+impl Details {
+    pub(super) fn of(details: &SubscriptionDetails) -> Self {
+        let SubscriptionDetails { controls, progress, .. } = details;
+        let open = progress.iter().filter(|(_, it)| it.breaker_open_since.is_some());
+        let consumers = progress.values().flat_map(|it| &it.consumers).map(|it| ConsumerRow {
+            kind: match it.kind {
+                ConsumerKind::Stream => "stream",
+                ConsumerKind::Pull => "pull",
+                ConsumerKind::Push => "push",
+                ConsumerKind::Route => "route",
+                _ => "unknown",
+            },
+            caller: it.caller.clone(),
+            address: it.address.clone(),
+            node_id: it.node_id,
+        });
+        // The error of an open breaker's partition explains most.
+        let mut errors = open.clone().map(|(_, it)| it).chain(progress.values()).map(|it| &it.last_error);
+        Self {
+            paused: controls.paused,
+            last_error: errors.find(|error| !error.is_empty()).cloned(),
+            breaker: controls.circuit_breaker.map(|it| BreakerRow {
+                failure_percent: it.failure_percent,
+                window: it.window,
+                min_failures: it.min_failures,
+                probe_interval: it.probe_interval.map(duration_text),
+                open_partitions: open.map(|(partition, _)| *partition).collect(),
+            }),
+            push: controls.push.as_ref().map(|it| PushRow {
+                url: it.url.clone(),
+                format: format_name(it.format),
+                concurrency: it.max_concurrency,
+                secret_fingerprint: it.secret_fingerprint.clone(),
+            }),
+            create_time: details.create_time.map(time_text),
+            update_time: details.update_time.map(time_text),
+            consumers: consumers.collect(),
+        }
+    }
+
+    pub(super) fn lines(&self, details: &SubscriptionDetails) -> Vec<String> {
+        let open = self.breaker.iter().flat_map(|it| &it.open_partitions).map(u32::to_string).collect::<Vec<_>>();
+        let state = if self.paused {
+            "paused".to_owned()
+        } else if open.is_empty() {
+            String::new()
+        } else {
+            format!("the circuit breaker is open in partitions {}", open.join(", "))
+        };
+        let facts = [
+            ("created", self.create_time.clone().unwrap_or_default()),
+            ("updated", self.update_time.clone().unwrap_or_default()),
+            ("breaker", breaker_text(&details.controls)),
+            ("push", push_text(&details.controls)),
+            ("state", state),
+            ("last error", self.last_error.clone().unwrap_or_default()),
+        ];
+        let facts = facts.into_iter().chain(self.consumers.iter().map(|it| ("consumer", it.text())));
+        facts.filter(|(_, text)| !text.is_empty()).map(|(name, text)| format!("{name:14}{text}")).collect()
+    }
+}
+
+impl ConsumerRow {
+    fn text(&self) -> String {
+        let part = |word: &str, text: &str| if text.is_empty() { String::new() } else { format!(" {word} {text}") };
+        format!("{}{}{} at node {}", self.kind, part("by", &self.caller), part("from", &self.address), self.node_id)
+    }
+}
+
+/// Formats a time of the broker in RFC 3339.
+pub(crate) fn time_text(time: SystemTime) -> String {
+    let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    crate::values::exact_time(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+}
