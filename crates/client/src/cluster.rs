@@ -20,7 +20,7 @@ use crate::call::call;
 use crate::client::Client;
 use crate::error::{Cause, ClientError};
 use crate::retry::Deadline;
-use crate::routing::ClusterView;
+use crate::routing::{ClusterView, Interest};
 
 /// The health service's name for "ready to serve requests".
 const READY: &str = "quorate.ready";
@@ -54,6 +54,20 @@ pub struct NodeMetrics {
     pub processors: u32,
     /// Time since it started.
     pub uptime: Duration,
+    /// `None`: its data directory isn't encrypted.
+    pub encryption: Option<NodeEncryption>,
+}
+
+/// The keys of a node's encrypted data directory.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct NodeEncryption {
+    /// The id of the master key that encrypts the data keys.
+    pub master_key_id: String,
+    /// When each data key was created, in ms since 1970, the oldest first. The last one encrypts new data.
+    pub data_keys_created_ms: Vec<u64>,
+    /// Why the node can't read its key file or store its data keys.
+    pub problem: Option<String>,
 }
 
 /// See [`NodeHealth`].
@@ -76,7 +90,7 @@ impl Cluster {
         &self.client
     }
 
-    /// Asks a node for the cluster map.
+    /// Asks a node for the cluster map. From then on the client watches all topics, not only those that it uses.
     ///
     /// # Errors
     /// Why no node answered within the client's deadline.
@@ -89,19 +103,24 @@ impl Cluster {
             })
         });
         let map = response.await.into_result()?.cluster;
-        router.merge(map.ok_or_else(|| ClientError::new(Cause::Protocol, "an answer without a cluster map"))?)?;
+        let map = map.ok_or_else(|| ClientError::new(Cause::Protocol, "an answer without a cluster map"))?;
+        // The view now has all topics, and must not keep outdated ones.
+        router.watch_topic(None);
+        router.merge(map, &Interest::All)?;
         Ok(router.view())
     }
 
-    /// The cluster map as this client knows it: at once if it has one, then after every change.
+    /// The cluster map as this client knows it: at once if it has one with all topics, then after every change. From
+    /// then on the client watches all topics, not only those that it uses.
     pub fn watch(&self) -> impl Stream<Item = Arc<ClusterView>> + Send + Unpin + use<> {
         let client = self.client.clone();
-        let views = WatchStream::new(client.router().watch_view());
-        // The closure keeps the client alive, so that the map is updated as long as this stream exists.
-        views.filter(move |view| {
-            let _ = &client;
-            std::future::ready(view.version > 0 || !view.cluster.is_empty())
-        })
+        client.router().watch_topic(None);
+        let views = async move {
+            client.router().covered(None).await;
+            // The closure keeps the client alive, so that the map is updated as long as this stream exists.
+            WatchStream::new(client.router().watch_view()).inspect(move |_| _ = &client)
+        };
+        futures::stream::once(views).flatten().boxed()
     }
 
     /// Waits until the map fulfils a condition.
@@ -165,8 +184,14 @@ impl Cluster {
             let mut client = DiagnosticsServiceClient::new(channel).max_decoding_message_size(crate::ANSWER_BYTES_MAX);
             Box::pin(async move { client.get_metrics(pb::GetMetricsRequest { node_id: node.get() }).await })
         });
-        let pb::GetMetricsResponse { metrics, settings, processors, uptime_ms } = response.await.into_result()?;
-        Ok(NodeMetrics { text: metrics, settings, processors, uptime: Duration::from_millis(uptime_ms) })
+        let pb::GetMetricsResponse { metrics, settings, processors, uptime_ms, encryption } =
+            response.await.into_result()?;
+        let encryption = encryption.map(|it| NodeEncryption {
+            master_key_id: it.master_key_id,
+            data_keys_created_ms: it.data_keys_created_ms,
+            problem: Some(it.problem).filter(|problem| !problem.is_empty()),
+        });
+        Ok(NodeMetrics { text: metrics, settings, processors, uptime: Duration::from_millis(uptime_ms), encryption })
     }
 
     async fn check(&self, address: &str, timeout: Duration) -> HealthStatus {

@@ -1,5 +1,6 @@
 //! The configuration of a node. Environment variables override the TOML file, and flags override both.
 
+mod blobs;
 mod file;
 mod keys;
 mod layers;
@@ -18,6 +19,7 @@ use quorate_broker::settings::Settings;
 use quorate_consensus::DetectionSettings;
 use reading::Reading;
 
+pub use blobs::{BlobLocation, BlobsConfig};
 pub use keys::{KEYS, Key, Kind};
 pub use machine::DataDirError;
 pub use problem::{ConfigError, Origin, Problem};
@@ -40,6 +42,12 @@ pub struct Config {
     pub jwt: Option<JwtConfig>,
     /// Allowed origins and host names for HTTP requests.
     pub http: HttpConfig,
+    /// The store for large payloads.
+    pub blobs: BlobsConfig,
+    /// The URLs and addresses to which push subscriptions may post.
+    pub push: std::sync::Arc<quorate_broker::push_policy::PushPolicy>,
+    /// The retention of a new topic that sets none.
+    pub retention: quorate_model::Retention,
     /// The database.
     pub storage: StorageConfig,
     /// Section `detection`: when another node counts as down.
@@ -68,8 +76,10 @@ pub struct HttpConfig {
 }
 
 /// Section `storage`.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct StorageConfig {
+    /// The file with the master key; `None`: the data directory isn't encrypted.
+    pub key_file: Option<PathBuf>,
     /// Write buffers and cached blocks together.
     pub memory_bytes: usize,
     /// Whether commits go to the journal instead of RocksDB's write-ahead log.
@@ -135,6 +145,10 @@ impl Config {
             listen: self.listen.clone(),
             tls: self.tls.clone(),
             jwt: self.jwt.clone(),
+            // The start opens the store.
+            blobs: None,
+            push: self.push.clone(),
+            retention: self.retention,
             detection: self.detection,
             limits: self.limits,
             scrub_interval_ms: self.storage.scrub_interval_ms,

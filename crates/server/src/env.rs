@@ -1,7 +1,7 @@
 //! The production environment: TCP, RocksDB and the wall clock. The simulation has its own implementation.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::future::{BoxFuture, FutureExt};
@@ -12,10 +12,12 @@ use tokio::net::{TcpListener, TcpStream};
 use tracing::warn;
 
 /// The [`Env`] of a node in production.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct SystemEnv {
     /// How the database is opened.
     pub storage: RocksOptions,
+    /// The file with the master key; `None`: the data directory isn't encrypted.
+    pub key_file: Option<PathBuf>,
 }
 
 /// Delay after a failed accept. Most failures (such as too many open files) persist, and a busy loop would starve the
@@ -56,9 +58,10 @@ impl Env for SystemEnv {
     }
 
     fn open_storage(&self, data_dir: &Path) -> BoxFuture<'static, Result<Storage, OpenError>> {
-        let (data_dir, options) = (data_dir.to_owned(), self.storage);
+        let (data_dir, options, key_file) = (data_dir.to_owned(), self.storage, self.key_file.clone());
         // Opening replays the write-ahead log, which may take seconds, so it must not block a runtime worker.
-        let opening = tokio::task::spawn_blocking(move || Storage::open_rocks(&data_dir, &options));
+        let opening =
+            tokio::task::spawn_blocking(move || Storage::open_with_key_file(&data_dir, &options, key_file.as_deref()));
         async move {
             match opening.await {
                 Ok(opened) => opened,

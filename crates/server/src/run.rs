@@ -46,7 +46,7 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
         warn!("{complaint}");
     }
     config.limits.connections = config.limits.connections.min(files.connections());
-    let exposed_key = config::machine::exposed_key(&config);
+    let exposed_key = config::machine::exposed_keys(&config);
     for warning in quorate_model::sabotage::warning().into_iter().chain(config.warnings()).chain(exposed_key) {
         warn!("{warning}");
     }
@@ -114,7 +114,7 @@ pub fn check(config: &Config) -> Result<String, CheckError> {
     checked.map_err(|_| io::Error::other("the check of jwt.keys_file or jwt.keys_url panicked"))??;
     let mut report = config.report();
     let warnings = config::machine::ports(config).into_iter().chain(certificate);
-    for warning in warnings.chain(config::machine::exposed_key(config)) {
+    for warning in warnings.chain(config::machine::exposed_keys(config)) {
         let _ = writeln!(report, "warning: {warning}");
     }
     if let Some(complaint) = OpenFiles::allowed().complaint(config.limits.connections) {
@@ -138,8 +138,10 @@ async fn run_until_told(config: Config, runtimes: Runtimes, files: OpenFiles) ->
     // Replica tail caches and dispatcher queues have separate memory budgets.
     let (memory_bytes, open_files) = (config.storage.memory_bytes, files.database());
     let storage = RocksOptions { memory_bytes, open_files, journal: config.storage.journal, ..RocksOptions::default() };
+    config::machine::check_key(&config).map_err(StartError::from)?;
+    let env = SystemEnv { storage, key_file: config.storage.key_file.clone() };
     let node = tokio::select! {
-        started = Node::start(Arc::new(SystemEnv { storage }), config, runtimes) => started?,
+        started = Node::start(Arc::new(env), config, runtimes) => started?,
         // Startup may be waiting to join a cluster. The node serves nothing yet, so it needs no drain.
         name = signals.next() => {
             info!(signal = name, "told to stop before the node has started");

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
@@ -15,7 +15,9 @@ use quorate_model::{
     ClusterMap, FEATURE_LEVEL, GroupId, Machine, MachineKind, Offset, PartitionCommand, PartitionId, PartitionMachine,
     ReplicaId,
 };
-use quorate_storage::{EntryKind, LogEntry, RaftLog, RocksOptions, StateStore, Storage, TailCacheLimits};
+use quorate_storage::{
+    EntryKind, LogEntry, OpenError, RaftLog, RocksOptions, StateStore, Storage, TailCacheLimits, check_key_file,
+};
 
 /// Bytes of log entries per read.
 const READ_BYTES: u64 = 4 << 20;
@@ -48,14 +50,15 @@ pub struct Replay {
 }
 
 impl Survivors {
-    /// Copies the directories into `scratch`, which must be empty, and opens the copies.
+    /// Copies the directories into `scratch`, which must be empty, and opens the copies. An encrypted directory needs
+    /// its master key in one of the `key_files`.
     ///
     /// # Errors
     /// If a directory is in use, can't be copied or opened, or belongs to another cluster than the others.
-    pub async fn open(paths: &[impl AsRef<Path>], scratch: &Path) -> Result<Self, String> {
+    pub async fn open(paths: &[impl AsRef<Path>], key_files: &[PathBuf], scratch: &Path) -> Result<Self, String> {
         let mut survivors = Self { directories: Vec::new(), map: ClusterMap::default() };
         for (number, path) in paths.iter().map(AsRef::as_ref).enumerate() {
-            if let Err(why) = survivors.add(path, &scratch.join(number.to_string())).await {
+            if let Err(why) = survivors.add(path, key_files, &scratch.join(number.to_string())).await {
                 // RocksDB's threads abort a process that exits with a database open.
                 survivors.close().await;
                 return Err(format!("{}: {why}", path.display()));
@@ -64,8 +67,8 @@ impl Survivors {
         Ok(survivors)
     }
 
-    async fn add(&mut self, path: &Path, scratch: &Path) -> Result<(), String> {
-        let mut directory = Directory::open(path, scratch)?;
+    async fn add(&mut self, path: &Path, key_files: &[PathBuf], scratch: &Path) -> Result<(), String> {
+        let mut directory = Directory::open(path, key_files, scratch)?;
         let found = directory.load().await;
         self.directories.push(directory);
         let found = found?;
@@ -132,16 +135,17 @@ impl Survivors {
 }
 
 impl Directory {
-    fn open(path: &Path, scratch: &Path) -> Result<Self, String> {
+    fn open(path: &Path, key_files: &[PathBuf], scratch: &Path) -> Result<Self, String> {
         if !path.join("db").is_dir() {
             return Err("it is no data directory: it has no db/".to_owned());
         }
         if is_locked(&path.join("db/LOCK")) {
             return Err("a node is using it; stop that node first".to_owned());
         }
+        let key_file = key_file_of(path, key_files)?;
         copy(path, scratch).map_err(|error| format!("it can't be copied to {}: {error}", scratch.display()))?;
         let options = RocksOptions { open_files: OPEN_FILES, ..RocksOptions::default() };
-        let storage = Storage::open_rocks(scratch, &options).map_err(text)?;
+        let storage = Storage::open_with_key_file(scratch, &options, key_file).map_err(text)?;
         Ok(Self { storage, replicas: BTreeMap::new() })
     }
 
@@ -269,6 +273,22 @@ impl Replay {
 
 fn text(error: impl std::fmt::Display) -> String {
     error.to_string()
+}
+
+/// Chooses the key file that opens a data directory; `None` if it isn't encrypted.
+fn key_file_of<'a>(dir: &Path, key_files: &'a [PathBuf]) -> Result<Option<&'a Path>, String> {
+    if check_key_file(dir, None).is_ok() {
+        return Ok(None);
+    }
+    let mut refusals = Vec::new();
+    for file in key_files {
+        match check_key_file(dir, Some(file.as_path())) {
+            Ok(_) => return Ok(Some(file.as_path())),
+            Err(OpenError::Key { why, .. }) => refusals.push(format!("; {why}")),
+            Err(error) => return Err(text(error)),
+        }
+    }
+    Err(format!("it is encrypted, and needs its node's storage.key_file as --from-key-file{}", refusals.concat()))
 }
 
 /// Whether another process holds RocksDB's lock.

@@ -139,6 +139,14 @@ pub enum OpenError {
         /// The data directory.
         dir: PathBuf,
     },
+    /// The key file is unusable, or lacks the directory's master key. The directory isn't damaged.
+    #[error("storage.key_file doesn't open the data directory {}: {why}", dir.display())]
+    Key {
+        /// The data directory.
+        dir: PathBuf,
+        /// The problem with the key.
+        why: String,
+    },
     /// An I/O error occurred.
     #[error("cannot open the data directory {}: {detail}", dir.display())]
     Io {

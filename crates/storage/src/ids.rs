@@ -21,7 +21,8 @@ impl StateStore {
     /// Writes new ids and deletes those of expired periods, in order with the log.
     pub fn put_ids(&self, IdRows { period, rows, keep_from }: &IdRows) {
         let (table, key) = (Table::State, |period, id| keys::id(self.replica(), period, id));
-        let puts = rows.iter().map(|(id, row)| RowOp::Put { table, key: key(*period, *id), value: row.encode() });
+        let puts =
+            rows.iter().map(|(id, row)| RowOp::Put { table, key: self.id_key(*period, *id), value: row.encode() });
         let deletion = keep_from.and_then(|kept| self.trim(key(0, 0)..key(kept, 0)));
         let (unwritten, count) = (Arc::clone(self.unwritten_ids()), rows.len());
         unwritten.fetch_add(count, Ordering::AcqRel);
@@ -45,7 +46,7 @@ impl StateStore {
         }
         let mut keys = Vec::new();
         for period in periods {
-            keys.extend(ids.iter().map(|id| keys::id(self.replica(), period, *id)));
+            keys.extend(ids.iter().map(|id| self.id_key(period, *id)));
         }
         let rows = self.reader().get_many(Table::State, keys, u64::MAX).await?;
         let mut found = BTreeMap::new();
@@ -56,5 +57,9 @@ impl StateStore {
             found.insert(*id, row);
         }
         Ok(found)
+    }
+
+    fn id_key(&self, period: u64, id: u128) -> Vec<u8> {
+        keys::id(self.replica(), period, self.storage().keyed_hash(id))
     }
 }

@@ -11,6 +11,7 @@
 //! node   [0x06][run u64]                          a run of the node on this directory
 //! node   [0x07][node u64]                         the last position that another node reported
 //! node   [0x08]                                   why this directory is known to be an older copy
+//! node   [0x09]                                   id of the keys of an encrypted directory
 //! raft   [replica u64][0x01]                      vote
 //! raft   [replica u64][0x02]                      last purged entry
 //! raft   [replica u64][0x03]                      committed
@@ -32,11 +33,15 @@ use quorate_model::partition::streams::StreamKey;
 use quorate_model::partition::subscription::{Lane, LanePosition, Position};
 use quorate_model::{Offset, ReplicaId};
 
+use crate::engine::Table;
+
 /// The layout version (`docs/internals/data-layout.md`) of a directory that holds only data of feature level 1.
 pub(crate) const LAYOUT_FIRST: u8 = 3;
 /// The layout version of a directory with commands above feature level 1, which may have a journal. Version 4 never had
 /// one. Builds that read this version stop at an unknown command, so new feature levels need no new layout version.
 pub(crate) const LAYOUT_JOURNAL: u8 = 5;
+/// The layout version of an encrypted directory, from its first row on. It may hold everything that version 5 may.
+pub(crate) const LAYOUT_ENCRYPTED: u8 = 6;
 
 /// Tags are persisted: never change or reuse one.
 const NODE_LAYOUT: u8 = 0x00;
@@ -48,6 +53,7 @@ const NODE_JOURNAL_FILE: u8 = 0x05;
 const NODE_RUN: u8 = 0x06;
 const NODE_PEER_POSITION: u8 = 0x07;
 const NODE_OLDER_COPY: u8 = 0x08;
+const NODE_KEYS_ID: u8 = 0x09;
 const RAFT_VOTE: u8 = 0x01;
 const RAFT_PURGED: u8 = 0x02;
 const RAFT_COMMITTED: u8 = 0x03;
@@ -94,6 +100,34 @@ pub(crate) fn peer_position(node: u64) -> Vec<u8> {
 
 pub(crate) fn older_copy() -> Vec<u8> {
     vec![NODE_OLDER_COPY]
+}
+
+pub(crate) fn keys_id() -> Vec<u8> {
+    vec![NODE_KEYS_ID]
+}
+
+/// Whether a row describes the database's own files, so that a copy into another database must leave it out.
+pub(crate) fn is_engine_row(table: Table, key: &[u8]) -> bool {
+    table == Table::Node && matches!(key.first(), Some(&(NODE_LAYOUT | NODE_JOURNAL_PROGRESS | NODE_JOURNAL_FILE)))
+}
+
+/// Whether an encrypted directory encrypts this row's value. The others hold only ids, offsets and times.
+pub(crate) fn has_secret_value(table: Table, key: &[u8]) -> bool {
+    match table {
+        Table::Log | Table::State => true,
+        Table::Node => matches!(key, [NODE_CLUSTER_MAP | NODE_CREDENTIALS]),
+        Table::Raft | Table::Index => false,
+    }
+}
+
+pub(crate) fn is_checkpoint(table: Table, key: &[u8]) -> bool {
+    table == Table::State && matches!(key.get(8), Some(&(STATE_CHECKPOINT | STATE_KEPT)))
+}
+
+/// Returns the hash of an id or ordering key within an [`id`] or [`event`] key.
+pub(crate) fn hash_in(table: Table, key: &mut [u8]) -> Option<&mut [u8; 16]> {
+    let has_hash = table == Table::State && matches!(key.get(8), Some(&(STATE_ID | STATE_STREAM)));
+    key.get_mut(17..).filter(|_| has_hash)?.first_chunk_mut()
 }
 
 /// Extracts the number from a [`journal_file`], [`run`] or [`peer_position`] key.
@@ -165,7 +199,8 @@ pub(crate) fn lanes(replica: ReplicaId) -> Range<Vec<u8>> {
     tagged(replica, STATE_LANE)..tagged(replica, STATE_LANE + 1)
 }
 
-/// Key of a message id or transaction id in the deduplication index.
+/// Key of a message id or transaction id in the deduplication index. `id` must have passed
+/// [`Storage::keyed_hash`](crate::Storage::keyed_hash).
 pub(crate) fn id(replica: ReplicaId, period: u64, id: u128) -> Vec<u8> {
     let mut key = tagged(replica, STATE_ID);
     key.extend(period.to_be_bytes());
@@ -173,7 +208,7 @@ pub(crate) fn id(replica: ReplicaId, period: u64, id: u128) -> Vec<u8> {
     key
 }
 
-/// Key of a message in the stream index.
+/// Key of a message in the stream index. `stream` must have passed [`Storage::keyed_hash`](crate::Storage::keyed_hash).
 pub(crate) fn event(replica: ReplicaId, period: Offset, stream: StreamKey, offset: Offset) -> Vec<u8> {
     let (replica, period, offset) =
         (replica.get().to_be_bytes(), period.get().to_be_bytes(), offset.get().to_be_bytes());
@@ -253,6 +288,7 @@ mod tests {
         assert_eq!(run(9), [6, 0, 0, 0, 0, 0, 0, 0, 9]);
         assert_eq!(peer_position(9), [7, 0, 0, 0, 0, 0, 0, 0, 9]);
         assert_eq!(older_copy(), [8]);
+        assert_eq!(keys_id(), [9]);
         assert_eq!(vote(replica), [&prefix[..], &[1]].concat());
         assert_eq!(purged(replica), [&prefix[..], &[2]].concat());
         assert_eq!(committed(replica), [&prefix[..], &[3]].concat());

@@ -14,6 +14,7 @@
 //! - `state_store`, `checkpoint` — one replica's checkpoint and offset index
 //! - `records` — reads message batches directly from the log
 //! - `damage` — tracks which replicas have corrupt rows
+//! - `encryption` — encrypts the rows of a node that has a key file, and rotates its keys
 //! - `history` — recognises a data directory that was restored from an older copy
 //!
 //! Failed writes are never retried. The writer stops permanently after the first one, because the state of the disk
@@ -21,6 +22,7 @@
 
 mod checkpoint;
 mod damage;
+mod encryption;
 mod engine;
 mod entry;
 mod error;
@@ -42,6 +44,7 @@ mod tail_cache;
 
 pub use checkpoint::Checkpoint;
 pub use damage::{DamageCounts, Damaged};
+pub use encryption::{EncryptionStatus, check_key_file};
 pub use engine::{Direction, Durability, LogDevice, RowOp, RowReader, ScanLimit, Table};
 pub use entry::{EntryId, EntryKind, LogEntry};
 pub use error::{OpenError, StorageError};

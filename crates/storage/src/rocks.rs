@@ -4,6 +4,7 @@
 //! DIR/db/       the database: column families node, raft, log, index, state
 //! DIR/journal/  recent commits and large log entries (see `journal`)
 //! DIR/floor     how many writes are known to be durable (see `floor`)
+//! DIR/keys      the data keys, if the directory is encrypted (see `crate::encryption`); also DIR/keys.copy
 //! DIR/damage    the corruption that stopped the database, if any (see `quarantine`)
 //! ```
 
@@ -24,6 +25,7 @@ mod wal;
 
 pub(crate) use open::open;
 pub use peek::{peek_identity, peek_older_copy};
+pub(crate) use quarantine::unless_missing;
 pub use quarantine::{quarantine_database, quarantined_directories, recorded_damage};
 pub use settings::RocksOptions;
 

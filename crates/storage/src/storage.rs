@@ -11,6 +11,7 @@ use quorate_model::{GroupId, ReplicaId};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 
 use crate::damage::{DamageCounts, DamageTracker, DamageTrackingReader, Damaged};
+use crate::encryption::{DecryptingReader, Encryption};
 use crate::engine::{Direction, Durability, LogDevice, RowOp, RowReader, ScanLimit, Table};
 use crate::error::{OpenError, StorageError};
 use crate::identity::NodeIdentity;
@@ -34,6 +35,8 @@ pub struct Storage {
     newer: Arc<OnceLock<()>>,
     /// The last commit that recovery found.
     opened_at_commit: u64,
+    /// `None`: the directory isn't encrypted.
+    encryption: Option<Arc<Encryption>>,
 }
 
 /// Maximum concurrent disk reads by consumers: one less than the default number of reader threads, so that a replica
@@ -62,6 +65,11 @@ pub(crate) trait EngineControl: Send + Sync + 'static {
     /// Returns true if the log row `key` is stored apart from its checksum, and `entry` has that checksum and length.
     fn has_checksum_of(&self, _key: Vec<u8>, _entry: Bytes) -> BoxFuture<'static, bool> {
         Box::pin(std::future::ready(false))
+    }
+
+    /// Reads the first `len` bytes of a log row that is stored apart from its checksum, without checking them.
+    fn unchecked_prefix(&self, _key: Vec<u8>, _len: usize) -> BoxFuture<'static, Option<Vec<u8>>> {
+        Box::pin(std::future::ready(None))
     }
 
     /// Returns true once for each time that the device needs [`LogDevice::tick`].
@@ -101,16 +109,25 @@ pub struct StorageMetrics {
 }
 
 impl Storage {
-    /// Opens or creates the database in `dir` and starts its writer and reader threads.
+    /// Opens or creates an unencrypted database in `dir` and starts its writer and reader threads.
     pub fn open_rocks(dir: &Path, options: &RocksOptions) -> Result<Storage, OpenError> {
-        let parts = rocks::open(dir, options)?;
+        Storage::open_with_key_file(dir, options, None)
+    }
+
+    /// Opens the database once its keys, if it has any, are known.
+    pub(crate) fn open_database(
+        dir: &Path,
+        options: &RocksOptions,
+        encryption: Option<Arc<Encryption>>,
+    ) -> Result<Storage, OpenError> {
+        let parts = rocks::open(dir, options, encryption.as_ref().map(|it| it.keys_id()))?;
         let reader = parts.control.reader();
         let (writer, run) = LogWriter::new(parts.device);
         thread::Builder::new()
             .name("quorate-log-writer".to_owned())
             .spawn(move || futures::executor::block_on(run))
             .map_err(|error| OpenError::Io { dir: dir.to_owned(), detail: error.to_string() })?;
-        Ok(Storage::of(writer, reader, Arc::new(parts.control)))
+        Ok(Storage::of(writer, reader, Arc::new(parts.control), encryption))
     }
 
     /// Builds a storage from a device and a reader of the same rows. The writer runs as a task of the current runtime.
@@ -121,16 +138,40 @@ impl Storage {
     ) -> Storage {
         let (writer, run) = LogWriter::new(device);
         tokio::spawn(run);
-        Storage::of(writer, reader, control)
+        Storage::of(writer, reader, control, None)
     }
 
-    fn of(writer: LogWriter, reader: Arc<dyn RowReader>, control: Arc<dyn EngineControl>) -> Storage {
+    fn of(
+        writer: LogWriter,
+        mut reader: Arc<dyn RowReader>,
+        control: Arc<dyn EngineControl>,
+        encryption: Option<Arc<Encryption>>,
+    ) -> Storage {
+        if let Some(encryption) = encryption.clone() {
+            reader = Arc::new(DecryptingReader { rows: reader, encryption });
+        }
         let (tails, read_permits) = (Arc::new(TailBudget::new()), Arc::new(Semaphore::new(CONSUMER_READS_MAX)));
         let damage = DamageTracker::default();
         let untracked_reader = Arc::clone(&reader);
         let reader = Arc::new(DamageTrackingReader { rows: reader, tracker: damage.clone() });
-        let (opened_at_commit, newer) = (control.synced_commit(), Arc::default());
-        Storage { writer, reader, untracked_reader, damage, control, tails, read_permits, newer, opened_at_commit }
+        let mut storage = Storage {
+            writer,
+            reader,
+            untracked_reader,
+            damage,
+            control,
+            tails,
+            read_permits,
+            newer: Arc::default(),
+            opened_at_commit: 0,
+            encryption,
+        };
+        storage.opened_at_commit = storage.synced_commit();
+        storage
+    }
+
+    pub(crate) fn encryption(&self) -> Option<&Encryption> {
+        self.encryption.as_deref()
     }
 
     pub(crate) fn opened_at_commit(&self) -> u64 {
@@ -138,7 +179,7 @@ impl Storage {
     }
 
     pub(crate) fn synced_commit(&self) -> u64 {
-        self.control.synced_commit()
+        self.control.synced_commit() + self.encryption().map_or(0, Encryption::earlier_commits)
     }
 
     /// Limits the total bytes in the tail caches of all replicas; the default is 64 MiB. Entries that are not durable
@@ -220,7 +261,8 @@ impl Storage {
     /// would diverge from other replicas. Before any newer row is written, the directory therefore gets a layout
     /// version that those builds reject. With that version, commits go to the journal, unless it is turned off.
     pub fn admit_level(&self, level: u32) {
-        if level > FIRST_LEVEL {
+        // An encrypted directory has a higher version from the start.
+        if level > FIRST_LEVEL && self.encryption.is_none() {
             self.newer.get_or_init(|| {
                 let value = Bytes::from_static(&[keys::LAYOUT_JOURNAL]);
                 let layout = RowOp::Put { table: Table::Node, key: keys::layout(), value };
@@ -231,19 +273,27 @@ impl Storage {
 
     /// Enqueues rows. They are committed atomically, after all earlier writes, and are durable when `done` runs.
     pub fn write(&self, ops: Vec<RowOp>, done: Completion) {
-        self.writer.write(ops, Durability::Synced, done);
+        self.writer.write(self.encrypted(ops), Durability::Synced, done);
     }
 
     /// Enqueues rows that must keep their order but may be lost in a crash. `done` runs when they are readable. They
     /// cause no fsync, and become durable with the next synced write.
     pub fn write_ordered(&self, ops: Vec<RowOp>, done: Completion) {
-        self.writer.write(ops, Durability::Ordered, done);
+        self.writer.write(self.encrypted(ops), Durability::Ordered, done);
     }
 
     /// Like [`Storage::write_ordered`], but the rows wait for the next write or [`Storage::flush_deferred`]. Use it for
     /// rows that a restart can rebuild from the log. A checkpoint is a write too, so it never overtakes them.
     pub(crate) fn write_deferred(&self, ops: Vec<RowOp>, done: Completion) {
-        self.writer.defer(ops, done);
+        self.writer.defer(self.encrypted(ops), done);
+    }
+
+    /// Encrypts on the caller's thread, because all replicas share the one writer thread.
+    fn encrypted(&self, mut ops: Vec<RowOp>) -> Vec<RowOp> {
+        if let Some(encryption) = &self.encryption {
+            encryption.encrypt(&mut ops);
+        }
+        ops
     }
 
     /// Starts holding writes back; `None` if another [`Cork`] is active.
@@ -411,6 +461,9 @@ impl Storage {
     /// Commits and syncs the queued writes, and closes the database. Other handles then fail with
     /// [`StorageError::Closed`].
     pub async fn close(self) {
+        if let Some(encryption) = &self.encryption {
+            encryption.stop_rotation();
+        }
         self.writer.close().await;
         self.control.close().await;
     }

@@ -44,7 +44,7 @@ impl StateStore {
     pub fn put_events(&self, StreamRows { period, rows }: &StreamRows) {
         let put = |(key, row): &(StreamKey, StreamRow)| RowOp::Put {
             table: Table::State,
-            key: keys::event(self.replica(), *period, *key, row.offset),
+            key: self.event_key(*period, *key, row.offset),
             value: value_of(row),
         };
         let places: Vec<_> = rows.iter().map(|(key, row)| (*key, row.offset)).collect();
@@ -95,6 +95,10 @@ impl StateStore {
         Ok(rows)
     }
 
+    fn event_key(&self, period: Offset, StreamKey(hash): StreamKey, offset: Offset) -> Vec<u8> {
+        keys::event(self.replica(), period, StreamKey(self.storage().keyed_hash(hash)), offset)
+    }
+
     async fn scan_events(
         &self,
         key: StreamKey,
@@ -106,8 +110,7 @@ impl StateStore {
         if scope.offsets.is_empty() {
             return Ok(Vec::new());
         }
-        let [from, to] =
-            [scope.offsets.start, scope.offsets.end].map(|at| keys::event(self.replica(), period, key, at));
+        let [from, to] = [scope.offsets.start, scope.offsets.end].map(|at| self.event_key(period, key, at));
         let found = self.reader().scan(Table::State, from..to, ScanLimit { rows, bytes: u64::MAX }, direction).await?;
         let rows: Option<_> = found.iter().map(|(key, value)| row_of(keys::event_offset(key)?, value)).collect();
         rows.ok_or_else(|| StorageError::malformed(Table::State, "a row of the stream index can't be read".to_owned()))

@@ -4,5 +4,6 @@
 
 mod crash;
 mod disk;
+mod encryption;
 mod records;
 mod rocks;

@@ -150,7 +150,7 @@ async fn an_unknown_layout_version_is_refused() {
     storage.commit(vec![layout]).await.unwrap();
     storage.close().await;
     let error = open(dir.path()).err().unwrap();
-    assert!(matches!(error, OpenError::Layout { found: 9, supported: 5, .. }), "{error}");
+    assert!(matches!(error, OpenError::Layout { found: 9, supported: 6, .. }), "{error}");
 }
 
 #[tokio::test]

@@ -10,7 +10,7 @@ use nix::unistd::{AccessFlags, access};
 use quorate_broker::identity::{self, IdentityError, lock_holder};
 use quorate_broker::refuse_older_copy;
 use quorate_model::{NodeId, Reason};
-use quorate_storage::{NodeIdentity, OpenError, peek_identity, peek_older_copy, recorded_damage};
+use quorate_storage::{NodeIdentity, OpenError, check_key_file, peek_identity, peek_older_copy, recorded_damage};
 
 use super::Config;
 
@@ -64,8 +64,31 @@ pub(crate) fn ports(config: &Config) -> Vec<String> {
     tried.into_iter().filter_map(refused).collect()
 }
 
-/// Checks `node.data_dir` and describes its state.
+/// Fails on an unusable, wrong or missing `storage.key_file`. This comes before any check for damage, so that a node
+/// without its key never sets its directory aside.
+pub(crate) fn check_key(config: &Config) -> Result<(), OpenError> {
+    match check_key_file(&config.node.data_dir, config.storage.key_file.as_deref()) {
+        Err(error @ OpenError::Key { .. }) => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Checks `node.data_dir` and `storage.key_file`, and describes the directory's state.
 pub(crate) fn directory(config: &Config) -> Result<String, DataDirError> {
+    let (dir, key_file) = (&config.node.data_dir, config.storage.key_file.as_deref());
+    let encryption = match check_key_file(dir, key_file) {
+        Ok(true) => "; it is encrypted",
+        Ok(false) if key_file.is_some() => "; the next start encrypts it",
+        Ok(false) => "",
+        Err(OpenError::Corrupt { detail, .. }) if config.cluster.replace_damaged_disk => {
+            return Ok(format!("{} is damaged, and will be set aside: {detail}", dir.display()));
+        }
+        Err(error) => return writable(dir).and(Err(error.into())),
+    };
+    Ok(contents(config)? + encryption)
+}
+
+fn contents(config: &Config) -> Result<String, DataDirError> {
     let dir = &config.node.data_dir;
     let shown = std::path::absolute(dir).unwrap_or_else(|_| dir.clone());
     let shown = shown.display();
@@ -154,9 +177,13 @@ fn writable(dir: &Path) -> Result<Option<&Path>, DataDirError> {
     Ok(None)
 }
 
-/// Warns of a private key that every user of the machine can read.
-pub(crate) fn exposed_key(config: &Config) -> Option<String> {
-    let key = &config.tls.files.as_ref()?.key;
-    let mode = std::fs::metadata(key).ok()?.permissions().mode();
-    (mode & 0o004 != 0).then(|| format!("tls.key_file: every user of this machine can read {}", key.display()))
+/// Warns of secret keys that every user of the machine can read.
+pub(crate) fn exposed_keys(config: &Config) -> Vec<String> {
+    let tls = config.tls.files.as_ref().map(|files| &files.key);
+    let exposed = |(setting, key): (&str, Option<&PathBuf>)| {
+        let mode = std::fs::metadata(key?).ok()?.permissions().mode();
+        (mode & 0o004 != 0).then_some(format!("{setting}: every user of this machine can read {}", key?.display()))
+    };
+    let keys = [("tls.key_file", tls), ("storage.key_file", config.storage.key_file.as_ref())];
+    keys.into_iter().filter_map(exposed).collect()
 }

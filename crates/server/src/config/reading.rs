@@ -1,11 +1,14 @@
 //! Parses settings into typed values, and collects all problems to report them together.
 
+mod delivery;
+
 use std::path::PathBuf;
 
 use quorate_consensus::DetectionSettings;
 use quorate_model::NodeId;
 use quorate_model::limits::ZONE_BYTES_MAX;
 
+use super::blobs::{BlobLocation, BlobsConfig};
 use super::keys::{self, AUTO, KEYS, Kind};
 use super::layers::{Layers, expected};
 use super::problem::{ConfigError, Origin, Problem};
@@ -79,8 +82,11 @@ impl Reading {
         let tls = self.tls();
         let jwt = self.jwt();
         let http = self.http();
+        let (push, retention) = (self.push().into(), self.retention());
+        let blobs = self.blobs();
         self.share_memory();
         let storage = StorageConfig {
+            key_file: self.text("storage.key_file").filter(|text| !text.is_empty()).map(PathBuf::from),
             memory_bytes: self.size("storage.memory_bytes"),
             journal: self.choice("storage.journal") == "true",
             scrub_interval_ms: self.integer("storage.scrub_interval_ms"),
@@ -132,6 +138,9 @@ impl Reading {
             tls,
             jwt,
             http,
+            push,
+            retention,
+            blobs,
             storage,
             detection,
             limits,
@@ -241,6 +250,15 @@ impl Reading {
             self.invalid("tracing.endpoint", "a URL with a path, such as http://collector:4318/v1/traces".to_owned());
         }
         Some(text)
+    }
+
+    fn blobs(&mut self) -> BlobsConfig {
+        let store = self.text("blobs.store").filter(|text| !text.is_empty()).map(|text| BlobLocation::parse(&text));
+        if store == Some(None) {
+            self.invalid("blobs.store", "a directory, or s3://BUCKET/PREFIX".to_owned());
+        }
+        let (max_bytes, grace_ms) = (self.integer("blobs.max_bytes"), self.integer("blobs.grace_ms"));
+        BlobsConfig { store: store.flatten(), max_bytes, transfers: self.size("blobs.transfers"), grace_ms }
     }
 
     fn http(&mut self) -> HttpConfig {

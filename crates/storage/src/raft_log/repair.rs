@@ -16,6 +16,7 @@ use tokio::sync::oneshot;
 use tracing::{error, warn};
 
 use super::{RaftLog, load_entry_id};
+use crate::encryption::HEADER_BYTES;
 use crate::engine::{Direction, RowOp, ScanLimit, Table};
 use crate::entry::{EntryId, LogEntry};
 use crate::error::StorageError;
@@ -165,7 +166,16 @@ impl Repairer {
 
     async fn has_checksum_of(&self, copy: &LogEntry) -> bool {
         let key = keys::entry(self.replica, copy.id.index);
-        self.storage.control().has_checksum_of(key, copy.clone().into_row().0).await
+        let (control, mut row) = (self.storage.control(), copy.clone().into_row().0);
+        if let Some(encryption) = self.storage.encryption() {
+            // The checksum covers the ciphertext, so the copy needs the damaged row's key and nonce.
+            let header = control.unchecked_prefix(key.clone(), HEADER_BYTES).await;
+            let Some(encrypted) = header.and_then(|it| encryption.encrypt_for_comparison(&it, &key, &row)) else {
+                return false;
+            };
+            row = encrypted;
+        }
+        control.has_checksum_of(key, row).await
     }
 
     /// Enqueues the copy at once. The future resolves when it is durable.

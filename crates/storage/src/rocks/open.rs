@@ -13,11 +13,11 @@ use futures::future::BoxFuture;
 use nix::fcntl::OFlag;
 use quorate_model::ReplicaId;
 use quorate_model::sabotage::{Bug, is_planted};
-use rocksdb::{Cache, DB, WriteOptions};
+use rocksdb::{Cache, DB, WriteBatch, WriteOptions};
 
 use super::device::RocksDevice;
 use super::floor::Floor;
-use super::journal::{JournalFiles, Recovery};
+use super::journal::{JournalFiles, JournalWriter, Recovery};
 use super::manifest::{Manifest, ManifestFloor};
 use super::reader::RocksReader;
 use super::reclaim::Reclaimer;
@@ -26,8 +26,8 @@ use super::settings::{RocksOptions, column_families, database_options};
 use super::{Families, quarantine, wal};
 use crate::engine::{ScanLimit, Table};
 use crate::error::{OpenError, StorageError};
-use crate::keys;
 use crate::storage::EngineControl;
+use crate::{keys, numbers};
 
 /// The parts of an opened database from which a `Storage` is built.
 pub(crate) struct RocksParts {
@@ -35,8 +35,8 @@ pub(crate) struct RocksParts {
     pub(crate) control: RocksControl,
 }
 
-/// Opens or creates the database in `dir`.
-pub(crate) fn open(dir: &Path, options: &RocksOptions) -> Result<RocksParts, OpenError> {
+/// Opens or creates the database in `dir`. It must be encrypted with the keys of this id, or not at all.
+pub(crate) fn open(dir: &Path, options: &RocksOptions, keys_id: Option<u64>) -> Result<RocksParts, OpenError> {
     let io = |error: std::io::Error| OpenError::Io { dir: dir.to_owned(), detail: error.to_string() };
     let database = dir.join("db");
     // Private to the node's user, because the directory holds messages and private keys.
@@ -50,7 +50,7 @@ pub(crate) fn open(dir: &Path, options: &RocksOptions) -> Result<RocksParts, Ope
     let direct_io = supports_direct_io(dir).map_err(io)?;
     let db = DB::open_cf_descriptors(&database_options(options, &cache, direct_io), &database, families)
         .map_err(|error| open_error(dir, error))?;
-    check_layout(dir, &db)?;
+    check_layout(dir, &db, keys_id)?;
     check_blob_files(dir, &database, &db)?;
 
     // The floor file may be written only under the database's lock.
@@ -72,7 +72,12 @@ pub(crate) fn open(dir: &Path, options: &RocksOptions) -> Result<RocksParts, Ope
         return Err(OpenError::HasJournal { dir: dir.to_owned() });
     }
     let has_damage = recovery.as_ref().is_some_and(|recovery| recovery.has_damage);
-    let journal = recovery.map(Recovery::finish).transpose().map_err(|error| to_open_error(dir, error))?;
+    let journal = match recovery {
+        Some(recovery) => Some(recovery.finish()),
+        // No version that lacks the journal opens an encrypted directory, so it needn't wait for a feature level.
+        None => (options.journal && keys_id.is_some()).then(|| JournalWriter::start(&db, &files)),
+    };
+    let journal = journal.transpose().map_err(|error| to_open_error(dir, error))?;
     check_node_rows(&db).map_err(|error| to_open_error(dir, error))?;
     floor.watch(Manifest::of(&database)).map_err(io)?;
     quarantine::remove_marker(dir).map_err(io)?;
@@ -238,21 +243,33 @@ fn to_open_error(dir: &Path, error: StorageError) -> OpenError {
     }
 }
 
-/// Fails on an unknown layout version. Writes the oldest supported version to a new directory.
-fn check_layout(dir: &Path, db: &DB) -> Result<(), OpenError> {
-    let check = || -> Result<Option<u8>, StorageError> {
+/// Fails on an unknown layout version, and on keys that aren't the database's. Writes the oldest version that fits to a
+/// new directory.
+fn check_layout(dir: &Path, db: &DB, keys_id: Option<u64>) -> Result<(), OpenError> {
+    let expected_id = keys_id.map(|id| numbers::encode([id]).to_vec());
+    let load = || -> Result<(u8, Option<Vec<u8>>), StorageError> {
         let node = Families::of(db)?.get(Table::Node);
-        if let Some(row) = db.get_cf(node, keys::layout())? {
-            return Ok(row.first().copied());
+        if db.get_cf(node, keys::layout())?.is_none() {
+            let (mut batch, mut synced) = (WriteBatch::default(), WriteOptions::default());
+            let layout = if keys_id.is_some() { keys::LAYOUT_ENCRYPTED } else { keys::LAYOUT_FIRST };
+            batch.put_cf(node, keys::layout(), [layout]);
+            expected_id.iter().for_each(|id| batch.put_cf(node, keys::keys_id(), id));
+            synced.set_sync(true);
+            db.write_opt(batch, &synced)?;
         }
-        let mut synced = WriteOptions::default();
-        synced.set_sync(true);
-        db.put_cf_opt(node, keys::layout(), [keys::LAYOUT_FIRST], &synced)?;
-        Ok(Some(keys::LAYOUT_FIRST))
+        let layout = db.get_cf(node, keys::layout())?.and_then(|row| row.first().copied());
+        Ok((layout.unwrap_or(0), db.get_cf(node, keys::keys_id())?))
     };
-    match check().map_err(|error| to_open_error(dir, error))?.unwrap_or(0) {
-        keys::LAYOUT_FIRST..=keys::LAYOUT_JOURNAL => Ok(()),
-        found => Err(OpenError::Layout { dir: dir.to_owned(), found, supported: keys::LAYOUT_JOURNAL }),
+    let ((found, found_id), dir) = (load().map_err(|error| to_open_error(dir, error))?, dir.to_owned());
+    if !(keys::LAYOUT_FIRST..=keys::LAYOUT_ENCRYPTED).contains(&found) {
+        Err(OpenError::Layout { dir, found, supported: keys::LAYOUT_ENCRYPTED })
+    } else if found_id == expected_id {
+        Ok(())
+    } else if keys_id.is_none() {
+        let detail = "the files keys and keys.copy are missing from an encrypted database".to_owned();
+        Err(OpenError::Corrupt { dir, detail })
+    } else {
+        Err(OpenError::Key { dir, why: "its files keys and keys.copy belong to another database".to_owned() })
     }
 }
 
@@ -340,6 +357,10 @@ impl EngineControl for RocksControl {
 
     fn has_checksum_of(&self, key: Vec<u8>, entry: Bytes) -> BoxFuture<'static, bool> {
         self.reader.has_checksum_of(key, entry)
+    }
+
+    fn unchecked_prefix(&self, key: Vec<u8>, len: usize) -> BoxFuture<'static, Option<Vec<u8>>> {
+        self.reader.unchecked_prefix(key, len)
     }
 
     fn memtable_bytes(&self) -> u64 {

@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use crate::encryption::KEYS_FILES;
 use crate::error::StorageError;
 
 /// The marker file in which a failed commit records the damage. It is needed because a damaged database usually opens
@@ -16,7 +17,7 @@ const PREFIX: &str = "damaged-";
 
 /// The parts of a data directory, in the order in which they are moved. With this order, the remains of an interrupted
 /// move are still detected as damaged.
-const PARTS: [&str; 4] = ["journal", "db", "floor", MARKER];
+const PARTS: [&str; 6] = ["journal", "db", KEYS_FILES[0], KEYS_FILES[1], "floor", MARKER];
 
 /// Writes the marker file if a commit failed because of corruption.
 pub(super) fn write_marker(dir: &Path, error: &StorageError) {
@@ -68,6 +69,6 @@ pub fn quarantined_directories(dir: &Path) -> Vec<PathBuf> {
     directories
 }
 
-fn unless_missing(done: io::Result<()>) -> io::Result<()> {
+pub(crate) fn unless_missing(done: io::Result<()>) -> io::Result<()> {
     done.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }

@@ -62,6 +62,15 @@ impl RocksReader {
         compare.map(|is_equal| is_equal.unwrap_or(false)).boxed()
     }
 
+    /// See [`EngineControl::unchecked_prefix`](crate::storage::EngineControl::unchecked_prefix).
+    pub(super) fn unchecked_prefix(&self, key: Vec<u8>, len: usize) -> BoxFuture<'static, Option<Vec<u8>>> {
+        let read = self.run(move |db, resolver| {
+            let row = db.get_pinned_cf(Families::of(db)?.get(Table::Log), &key)?;
+            Ok(row.and_then(|row| resolver.unchecked_prefix(&row, len)))
+        });
+        read.map(|prefix| prefix.ok().flatten()).boxed()
+    }
+
     fn run<T: Send + 'static>(
         &self,
         read: impl Fn(&DB, &mut Resolver<'_>) -> Result<T, StorageError> + Send + 'static,

@@ -4,13 +4,14 @@ use toml::{Table, Value};
 
 /// A crate and the crates of this workspace that it may depend on. What is not listed is forbidden;
 /// a new crate needs a row.
-const ARROWS: [(&str, &[&str]); 17] = [
+const ARROWS: [(&str, &[&str]); 18] = [
     ("quorate-model", &[]),
     ("quorate-proto", &[]),
-    ("quorate-storage", &["quorate-model"]),
+    ("quorate-encryption", &[]),
+    ("quorate-storage", &["quorate-encryption", "quorate-model"]),
     ("quorate-consensus", &["quorate-storage", "quorate-model", "quorate-proto"]),
     ("quorate-client", &["quorate-proto", "quorate-model"]),
-    ("quorate-archive", &["quorate-client", "quorate-proto", "quorate-model"]),
+    ("quorate-archive", &["quorate-client", "quorate-encryption", "quorate-proto", "quorate-model"]),
     ("quorate-gateway", &["quorate-proto", "quorate-model"]),
     ("quorate-broker", &["quorate-consensus", "quorate-storage", "quorate-model", "quorate-proto"]),
     // No front end depends on another, or on anything below the broker that holds state.
@@ -29,7 +30,7 @@ const ARROWS: [(&str, &[&str]); 17] = [
             "quorate-proto",
         ],
     ),
-    ("quorate-cli", &["quorate-archive", "quorate-client", "quorate-server", "quorate-model"]),
+    ("quorate-cli", &["quorate-archive", "quorate-client", "quorate-encryption", "quorate-server", "quorate-model"]),
     // The harness and the benchmarks build the simulated outside world, which lives below the server.
     // Its misbehaving client sends requests that the SDK can't build.
     (

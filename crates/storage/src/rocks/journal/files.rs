@@ -144,6 +144,14 @@ impl Resolver<'_> {
         }
     }
 
+    /// Reads the first `len` bytes that a pointer refers to, without checking them. `None` if the row is no pointer, or
+    /// the read fails.
+    pub(in crate::rocks) fn unchecked_prefix(&self, row: &[u8], len: usize) -> Option<Vec<u8>> {
+        let (pointer, mut prefix) = (Pointer::from_row(row)?, vec![0; len]);
+        File::open(self.files.path(pointer.file)).ok()?.read_exact_at(&mut prefix, pointer.offset).ok()?;
+        Some(prefix)
+    }
+
     fn read(&mut self, Pointer { file, offset, len, crc }: Pointer) -> io::Result<Bytes> {
         let (_, open) = match &mut self.open {
             Some(open) if open.0 == file => open,

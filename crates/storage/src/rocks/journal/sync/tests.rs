@@ -85,7 +85,7 @@ fn crash_repeatedly(seed: u64, coverage: &mut Coverage) {
 
 /// Creates a database that has switched to the journal, and has no journal file yet.
 fn start_journal(dir: &Path, options: &RocksOptions) {
-    let mut parts = open(dir, options).unwrap();
+    let mut parts = open(dir, options, None).unwrap();
     let value = Bytes::from_static(&[keys::LAYOUT_JOURNAL]);
     let layout = RowOp::Put { table: Table::Node, key: keys::layout(), value };
     block_on(parts.device.commit(vec![layout], Durability::Synced)).unwrap();
@@ -105,7 +105,8 @@ fn recover(
     states: &[Rows],
     context: &str,
 ) -> (RocksParts, usize) {
-    let parts = open(dir, options).unwrap_or_else(|error| panic!("{context}: a crash looks like damage: {error}"));
+    let parts =
+        open(dir, options, None).unwrap_or_else(|error| panic!("{context}: a crash looks like damage: {error}"));
     let (reader, all) = (parts.control.reader(), ScanLimit { rows: usize::MAX, bytes: u64::MAX });
     let counter = block_on(reader.get(Table::Raft, counter_key())).unwrap();
     let recovered = counter.map_or(0, |row| usize::from_le_bytes(row[..].try_into().unwrap()));
