@@ -176,6 +176,7 @@ pub async fn create(client: &Client, store: &Store, options: Options) -> Result<
         time_ms: cut.values().map(|it| it.time_ms).chain(runs.last().map(|(ms, _)| ms + 1)).fold(time_ms, u64::max),
         map: writer.put(&format!("{DATA}/map"), map.encode_for_export(with_access)).await?,
         deduplication_windows: (*map.deduplication_windows).clone(),
+        delivery_controls: map.details.controls.clone(),
         partitions,
         access: access.map(|it| AccessSummary { is_included: with_access, ..it }),
     };
@@ -229,7 +230,7 @@ struct Writer<'a> {
 
 impl Writer<'_> {
     async fn put(&self, stem: &str, content: Bytes) -> Result<String> {
-        let name = Store::name(stem, &content);
+        let name = self.store.name_for(stem, content.clone())?;
         if self.reusable.contains(&name) { Ok(name) } else { self.store.put(stem, content).await }
     }
 
@@ -318,6 +319,10 @@ pub async fn verify(store: &Store) -> Result<(Tally, BTreeMap<String, String>)> 
         let segments = segments.filter(|(_, it)| !seen.contains(&it.file));
         findings.extend(each(segments.map(async |(id, it)| finding(it.batches(store, id).await.map(drop)))).await?);
         seen.extend(run.files().cloned());
+    }
+    for file in store.list(crate::encryption::KEYS).await?.into_keys() {
+        findings.push(finding(store.get_raw(&file).await.map(drop))?);
+        seen.insert(file);
     }
     for (_, file) in authority::list(store).await? {
         findings.push(finding(store.get(&file).await.map(drop))?);

@@ -11,6 +11,8 @@ mod authority;
 pub mod backup;
 mod catalog;
 mod cluster;
+mod encryption;
+pub mod ledger;
 pub mod mirror;
 mod original;
 mod placeholders;

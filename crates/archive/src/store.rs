@@ -1,5 +1,5 @@
 //! [`Store`]: the files of a backup. Each name ends in the SHA-256 of the content, so no file ever changes and every
-//! read is checked.
+//! read is checked. In an encrypted backup, that is the hash of the ciphertext.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::DirBuilderExt;
@@ -14,6 +14,7 @@ use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{BackoffConfig, ClientConfigKey, ObjectStore, ObjectStoreExt, RetryConfig};
 
+use crate::encryption::{Keys, refuse_encrypted_run};
 use crate::run::{DATA, RUNS};
 use crate::{Error, Result};
 
@@ -31,8 +32,10 @@ const REQUEST_TIMEOUT: &str = "15m";
 
 /// The location of a backup: a directory, or a prefix in an S3 bucket.
 pub struct Store {
-    files: Box<dyn ObjectStore>,
+    pub(crate) files: Box<dyn ObjectStore>,
     pub(crate) location: String,
+    /// `None`: files aren't encrypted.
+    pub(crate) keys: Option<Keys>,
 }
 
 impl Store {
@@ -60,7 +63,7 @@ impl Store {
             None if !std::path::Path::new(location).is_dir() => return Err(refused("there is no such directory")),
             None => Box::new(LocalFileSystem::new_with_prefix(location)?.with_fsync(true)),
         };
-        Ok(Self { files, location: location.to_owned() })
+        Ok(Self { files, location: location.to_owned(), keys: None })
     }
 
     /// Like [`Store::open`], but creates missing directories with mode 0700. That includes the data subdirectory, so
@@ -86,20 +89,45 @@ impl Store {
         self.list(RUNS).await.map(drop)
     }
 
-    /// The name of a file with this content.
-    pub(crate) fn name(stem: &str, content: &[u8]) -> String {
+    /// The name that [`Store::put`] gives to this content.
+    pub(crate) fn name_for(&self, stem: &str, content: Bytes) -> Result<String> {
+        Ok(Self::name(stem, &self.encrypted(stem, content)?))
+    }
+
+    fn encrypted(&self, stem: &str, content: Bytes) -> Result<Bytes> {
+        match &self.keys {
+            Some(keys) => keys.encrypt(stem, &content),
+            None => Ok(content),
+        }
+    }
+
+    fn name(stem: &str, content: &[u8]) -> String {
         let hash: String = digest(&SHA256, content).as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
         format!("{stem}.{hash}")
     }
 
-    /// Writes a file durably, and returns its name.
+    /// Writes a file durably, and returns its name. `stem` isn't encrypted, so it must not depend on messages.
     pub(crate) async fn put(&self, stem: &str, content: Bytes) -> Result<String> {
+        self.put_raw(stem, self.encrypted(stem, content)?).await
+    }
+
+    /// Like [`Store::put`], without encryption.
+    pub(crate) async fn put_raw(&self, stem: &str, content: Bytes) -> Result<String> {
         let name = Self::name(stem, &content);
         self.files.put(&Path::from(name.as_str()), content.into()).await?;
         Ok(name)
     }
 
     pub(crate) async fn get(&self, name: &str) -> Result<Bytes> {
+        let content = self.get_raw(name).await?;
+        match &self.keys {
+            Some(keys) => keys.decrypt(name, &content),
+            None => refuse_encrypted_run(name, &content).map(|()| content),
+        }
+    }
+
+    /// Like [`Store::get`], without decryption.
+    pub(crate) async fn get_raw(&self, name: &str) -> Result<Bytes> {
         let content = match self.files.get(&Path::from(name)).await {
             Err(object_store::Error::NotFound { .. }) => return Err(Error::damaged(name, "it is missing")),
             found => found?.bytes().await?,
