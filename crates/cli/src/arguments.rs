@@ -4,6 +4,7 @@ use crate::commands::access::AccessCommand;
 use crate::commands::apply::Apply;
 use crate::commands::backup::BackupCommand;
 use crate::commands::bench::BenchCommand;
+use crate::commands::blob::BlobCommand;
 use crate::commands::cluster::ClusterCommand;
 use crate::commands::completion::Completion;
 use crate::commands::context::ContextCommand;
@@ -13,6 +14,9 @@ use crate::commands::dlq::DlqCommand;
 use crate::commands::explain::Explain;
 use crate::commands::gateway::Gateway;
 use crate::commands::generate::GenerateCommand;
+use crate::commands::keyring::KeyringCommand;
+use crate::commands::ledger::LedgerCommand;
+use crate::commands::master_key::MasterKeyCommand;
 use crate::commands::message::MessageCommand;
 use crate::commands::mirror::MirrorCommand;
 use crate::commands::node::NodeCommand;
@@ -86,7 +90,10 @@ pub(crate) enum Command {
     /// Create and manage routes, by which the broker republishes a topic's messages to other topics
     #[command(subcommand)]
     Route(RouteCommand),
-    /// Append to and read the event streams of a keyed topic
+    /// Download large payloads; `quorate pub --blob` publishes them
+    #[command(subcommand)]
+    Blob(BlobCommand),
+    /// Append to, read and delete the event streams of a keyed topic
     #[command(subcommand)]
     Stream(StreamCommand),
     /// List and count the sagas of a bus; retry or skip stuck steps
@@ -108,12 +115,21 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Backup(BackupCommand),
     Restore(Restore),
+    /// Create and rotate the key files that encrypt data directories and backups
+    #[command(subcommand)]
+    MasterKey(MasterKeyCommand),
     /// Keep copies of another cluster's topics in this one, and promote them after a disaster
     #[command(subcommand)]
     Mirror(MirrorCommand),
     /// Manage API keys, grants, quotas and the access mode
     #[command(subcommand)]
     Access(AccessCommand),
+    /// Create and rotate the keys for end-to-end encryption and signatures
+    #[command(subcommand)]
+    Keyring(KeyringCommand),
+    /// Make a topic tamper-evident: sign it, prove single messages, audit it
+    #[command(subcommand)]
+    Ledger(LedgerCommand),
     /// Measure the throughput and latency of a cluster
     #[command(subcommand)]
     Bench(BenchCommand),

@@ -4,6 +4,7 @@ pub(crate) mod access;
 pub(crate) mod apply;
 pub(crate) mod backup;
 pub(crate) mod bench;
+pub(crate) mod blob;
 #[cfg(not(feature = "server"))]
 mod client_only;
 pub(crate) mod cluster;
@@ -15,6 +16,9 @@ pub(crate) mod dlq;
 pub(crate) mod explain;
 pub(crate) mod gateway;
 pub(crate) mod generate;
+pub(crate) mod keyring;
+pub(crate) mod ledger;
+pub(crate) mod master_key;
 pub(crate) mod message;
 pub(crate) mod mirror;
 pub(crate) mod node;

@@ -9,6 +9,7 @@
 //! - [`values`]: parses sizes, times and positions
 //! - [`text`], [`lines`]: input for `pub`; [`messages`]: prints messages
 //! - [`output`], [`failure`]: print results and errors; [`terminal`]: escapes users' text in both
+//! - [`envelope`]: the options of end-to-end encryption
 //! - [`stop`]: signal handling
 
 // These macros would bypass the escaping in `terminal`.
@@ -20,6 +21,7 @@ mod connect;
 mod context;
 mod dev;
 mod directories;
+mod envelope;
 mod failure;
 mod lines;
 mod messages;
@@ -84,6 +86,7 @@ fn run(arguments: &Arguments) -> Result<(), Failure> {
         // A node creates its own runtimes.
         Command::Server(server) => server.run(),
         Command::Explain(explain) => explain.run(output),
+        Command::MasterKey(master_key) => master_key.run(output),
         Command::Generate(generate) => generate.run(),
         Command::Context(context) => context.run(&arguments.connect, output),
         Command::Completion(completion) => completion.run(),
@@ -101,6 +104,7 @@ fn run(arguments: &Arguments) -> Result<(), Failure> {
         Command::Read(read) => block_on(read.run(&arguments.connect, output)),
         Command::Transaction(transaction) => block_on(transaction.run(&arguments.connect, output)),
         Command::Route(route) => block_on(route.run(&arguments.connect, output)),
+        Command::Blob(blob) => block_on(blob.run(&arguments.connect, output)),
         Command::Stream(stream) => block_on(stream.run(&arguments.connect, output)),
         Command::Saga(saga) => block_on(saga.run(&arguments.connect, output)),
         Command::Request(request) => block_on(request.run(&arguments.connect, output)),
@@ -113,6 +117,8 @@ fn run(arguments: &Arguments) -> Result<(), Failure> {
         Command::Restore(restore) => block_on(restore.run(&arguments.connect, output)),
         Command::Mirror(mirror) => block_on(mirror.run(&arguments.connect, output)),
         Command::Access(access) => block_on(access.run(&arguments.connect, output)),
+        Command::Keyring(keyring) => keyring.run(output),
+        Command::Ledger(ledger) => block_on(ledger.run(&arguments.connect, output)),
         Command::Bench(bench) => block_on(bench.run(&arguments.connect, output)),
     }
 }

@@ -31,8 +31,8 @@ pub(crate) enum BackupCommand {
         /// Include the access mode, grants, quotas and the hashes of keys; needs an administrator
         #[arg(long)]
         with_access: bool,
-        /// Include the certificate authority and its private key, unencrypted: a reader of the backup can pose as the
-        /// cluster to its clients
+        /// Include the certificate authority and its private key. Without --master-key-file, a reader of the backup
+        /// can then pose as the cluster to its clients
         #[arg(long, requires = "with_access")]
         with_ca: bool,
         /// Age from which alerts and `diagnose` report the last complete backup as late; 0s: never. The cluster keeps
@@ -53,6 +53,10 @@ pub(crate) enum BackupCommand {
         #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
         keep: Duration,
     },
+    /// Switch an encrypted backup to the first key of --master-key-file, so that it no longer needs the others
+    ///
+    /// `create` does this too.
+    Rekey(Location),
     Salvage(Salvage),
 }
 
@@ -66,6 +70,9 @@ pub(crate) struct Salvage {
     /// The data directory of a stopped node; repeat it for every node that is left
     #[arg(long, value_name = "DIRECTORY", required = true)]
     from: Vec<PathBuf>,
+    /// The storage.key_file of encrypted data directories; repeat it if the nodes had different ones
+    #[arg(long, value_name = "FILE")]
+    from_key_file: Vec<PathBuf>,
     /// Where temporary copies of the directories go [default: the system's temporary directory]
     #[arg(long, value_name = "DIRECTORY")]
     scratch: Option<PathBuf>,
@@ -79,12 +86,15 @@ pub(crate) struct Location {
     /// A directory, or s3://BUCKET/PREFIX with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and
     /// AWS_ENDPOINT_URL from the environment
     location: String,
+    /// File with the master key that encrypts the backup; `quorate master-key create` makes one
+    #[arg(long, value_name = "FILE")]
+    master_key_file: Option<PathBuf>,
 }
 
 impl Location {
-    /// Opens the store, and waits until it answers.
+    /// Opens the store, waits until it answers, and reads its keys.
     pub(super) async fn open(&self, open: fn(&str) -> Result<Store, quorate_archive::Error>) -> Result<Store, Failure> {
-        let store = open(&self.location)?;
+        let mut store = open(&self.location)?;
         {
             let mut answer = pin!(store.check());
             match tokio::time::timeout(NOTICE_AFTER, &mut answer).await {
@@ -95,6 +105,14 @@ impl Location {
                 }
             }
         }
+        store.unlock(self.master_key_file.as_deref()).await?;
+        Ok(store)
+    }
+
+    /// Opens or creates the store for a new run.
+    async fn create(&self) -> Result<Store, Failure> {
+        let mut store = self.open(Store::create).await?;
+        store.update_keys().await?;
         Ok(store)
     }
 }
@@ -105,7 +123,7 @@ impl BackupCommand {
             Self::Create { at, with_access, with_ca, alert_after } => {
                 let options = Options { with_access: *with_access, with_ca: *with_ca, alert_after: *alert_after };
                 let client = connect.client_for_copies()?;
-                let created = backup::create(&client, &at.open(Store::create).await?, options).await?;
+                let created = backup::create(&client, &at.create().await?, options).await?;
                 if let Some(why) = &created.unrecorded {
                     notice!("warning: the cluster's metrics don't show this backup: {why}");
                 }
@@ -165,6 +183,18 @@ impl BackupCommand {
                 let findings: Vec<_> = damaged.iter().map(|(file, why)| format!("{file}: {why}")).collect();
                 Err(Failure::new(findings.join("\n"))
                     .advise("delete these files; the next `quorate backup create` copies what the cluster still has"))
+            }
+            Self::Rekey(at) => {
+                let mut store = at.open(Store::open).await?;
+                // Fails if the location has no backup.
+                backup::list(&store).await?;
+                let id = store.update_keys().await?.ok_or_else(|| {
+                    Failure::new(format!("{} is not encrypted", at.location))
+                        .advise("back up to a new location with --master-key-file")
+                })?;
+                output.result(&json!({ "master_key_id": id.to_string() }), || {
+                    format!("{} needs only master key {id} now", at.location)
+                })
             }
             Self::Salvage(salvage) => salvage.run(output).await,
             Self::Prune { at, keep } => {

@@ -51,6 +51,9 @@ struct Start {
     /// Enforce access control and use TLS, as in production. Your commands get the administrator's key automatically
     #[arg(long)]
     secure: bool,
+    /// Encrypt the data directories, with a key in the file master.key beside them. The cluster stays encrypted
+    #[arg(long)]
+    encrypted: bool,
     /// Create the topics, subscriptions and routes of this file, as `quorate apply` does
     #[arg(long, value_name = "FILE")]
     resources: Option<PathBuf>,
@@ -194,7 +197,7 @@ impl Start {
             cluster.forget()?;
         }
         let directory = self.directory()?;
-        let nodes = layout::lay_out(&directory, self.nodes)?.into_iter().map(DevNode::new).collect();
+        let nodes = layout::lay_out(&directory, self.nodes, self.encrypted)?.into_iter().map(DevNode::new).collect();
         let cluster = DevCluster { directory, ephemeral: self.ephemeral, previous_context, nodes };
         cluster.save()?;
         Ok(cluster)

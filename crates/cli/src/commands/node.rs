@@ -1,5 +1,7 @@
 //! `quorate node`: lists, invites, drains, replaces and removes nodes.
 
+mod keys;
+
 use super::cluster::check_bootstrapped;
 use super::partition::{ARRIVAL_TIMEOUT, StallDetector};
 use crate::connect::Connect;
@@ -21,6 +23,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) enum NodeCommand {
     /// List the nodes with their replicas, leaderships and free disk space
     Ls,
+    /// Show which nodes encrypt their data directory, and with which keys. Exit code 3 if a node's keys are unknown
+    Keys,
     /// Create an invitation with which one new node can join a closed cluster
     Invite {
         /// New file for the invitation, which only you can read [default: print the invitation]
@@ -102,6 +106,7 @@ impl NodeCommand {
                 let rows: Vec<NodeRow> = status.nodes.iter().map(NodeRow::of).collect();
                 output.list(&NodeRow::HEADER, &rows, NodeRow::cells)
             }
+            NodeCommand::Keys => keys::show(&client, output).await,
             NodeCommand::Invite { file, valid } => invite(&client, file.as_deref(), *valid, output).await,
             NodeCommand::Drain(drain) => drain.run(&client, connect.move_timeout(), output).await,
             NodeCommand::Remove { node } => remove(&client, NodeId::new(*node), output).await,

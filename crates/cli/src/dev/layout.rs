@@ -6,8 +6,11 @@
 //!            data/         the database
 //!            removed       marks a removed node: it isn't started again, and its id isn't reused
 //! DIR/node-2/…
+//! DIR/blobs/               the blob store of all nodes
+//! DIR/master.key           if it exists, it encrypts the data of all nodes
 //! ```
 
+use crate::commands::master_key;
 use crate::directories;
 use crate::failure::Failure;
 use std::fmt::Write as _;
@@ -27,8 +30,14 @@ const PORTS: Range<u16> = 20_000..32_000;
 /// so, because clusters in other directories may run at the same time.
 const FIRST_CLIENT_PORT: u16 = 50_051;
 
+/// Name of the directory that all nodes use as their blob store.
+const BLOBS: &str = "blobs";
+
 /// Name of the marker file of a removed node.
 const REMOVED: &str = "removed";
+
+/// Name of the key file of an encrypted cluster.
+const MASTER_KEY: &str = "master.key";
 
 /// A node before its process is started.
 #[derive(Clone, Debug)]
@@ -41,8 +50,12 @@ pub(crate) struct NodeLayout {
 }
 
 /// Assigns ports and writes the configurations for `nodes` nodes, or for those already in `directory`.
-pub(crate) fn lay_out(directory: &Path, nodes: Option<u64>) -> Result<Vec<NodeLayout>, Failure> {
+pub(crate) fn lay_out(directory: &Path, nodes: Option<u64>, encrypted: bool) -> Result<Vec<NodeLayout>, Failure> {
     let ids = numbers(directory, nodes)?;
+    if encrypted && !directory.join(MASTER_KEY).exists() {
+        fs::create_dir_all(directory)?;
+        master_key::create(&directory.join(MASTER_KEY))?;
+    }
     let first = directories::dev_data().is_ok_and(|usual| usual == directory).then_some(FIRST_CLIENT_PORT);
     let new_ports = || free_ports(ids.len() * 3, first);
     let ports = previous_ports(directory, &ids).map_or_else(new_ports, Ok).map_err(|error| {
@@ -58,6 +71,7 @@ pub(crate) fn lay_out(directory: &Path, nodes: Option<u64>) -> Result<Vec<NodeLa
         metrics: address(ports[2]),
     };
     let layouts: Vec<NodeLayout> = ids.into_iter().zip(ports.chunks(3)).map(node).collect();
+    fs::create_dir_all(directory.join(BLOBS))?;
     for layout in &layouts {
         directories::replace_file(
             &layout.directory.join("config.toml"),
@@ -81,6 +95,7 @@ pub(crate) fn add(directory: &Path, others: &[String], invitation: Option<String
         directories::replace_file(&file, &invitation)?;
         let _ = write!(joins, "\ninvitation_file = {}", toml::Value::from(file.display().to_string()));
     }
+    fs::create_dir_all(directory.join(BLOBS))?;
     let text = configuration(&layout, &joins);
     directories::replace_file(&layout.directory.join("config.toml"), &text)?;
     Ok(layout)
@@ -147,6 +162,13 @@ fn configuration(node: &NodeLayout, others: &str) -> String {
         quoted(&node.peer),
         quoted(&node.metrics)
     );
+    let _ =
+        write!(text, "\n[blobs]\nstore = {}\n", quoted(&node.directory.with_file_name(BLOBS).display().to_string()));
+    text.push_str("\n[push]\nallowed_urls = \"http://localhost:*, http://127.0.0.1:*, http://[::1]:*\"\n");
+    let key_file = node.directory.with_file_name(MASTER_KEY);
+    if key_file.exists() {
+        let _ = write!(text, "\n[storage]\nkey_file = {}\n", quoted(&key_file.display().to_string()));
+    }
     text
 }
 
@@ -202,7 +224,7 @@ mod tests {
     #[test]
     fn each_node_gets_a_configuration_with_all_voters() {
         let directory = tempfile::tempdir().expect("a directory");
-        let nodes = lay_out(directory.path(), Some(3)).expect("laid out");
+        let nodes = lay_out(directory.path(), Some(3), false).expect("laid out");
         let text = fs::read_to_string(directory.path().join("node-2/config.toml")).expect("written");
         let config: toml::Table = text.parse().expect("well-formed");
         assert_eq!(config["node"]["id"].as_integer(), Some(2));
@@ -214,18 +236,18 @@ mod tests {
     fn a_restarted_dev_cluster_reuses_its_ports_unless_one_is_in_use() {
         let directory = tempfile::tempdir().expect("a directory");
         let addresses = |nodes: Vec<NodeLayout>| nodes.into_iter().map(|node| node.peer).collect::<Vec<_>>();
-        let first = addresses(lay_out(directory.path(), Some(3)).expect("laid out"));
-        assert_eq!(addresses(lay_out(directory.path(), None).expect("laid out")), first);
+        let first = addresses(lay_out(directory.path(), Some(3), false).expect("laid out"));
+        assert_eq!(addresses(lay_out(directory.path(), None, false).expect("laid out")), first);
 
         let _taken = TcpListener::bind(&first[1]).expect("it is free");
-        let third = addresses(lay_out(directory.path(), None).expect("laid out"));
+        let third = addresses(lay_out(directory.path(), None, false).expect("laid out"));
         assert!(!third.contains(&first[1]), "{third:?}");
     }
 
     #[test]
     fn dev_refuses_a_directory_with_another_cluster_size_or_unrelated_files() {
         let directory = tempfile::tempdir().expect("a directory");
-        lay_out(directory.path(), Some(5)).expect("laid out");
+        lay_out(directory.path(), Some(5), false).expect("laid out");
         assert_eq!(numbers(directory.path(), None).expect("known"), [1, 2, 3, 4, 5]);
         assert!(numbers(directory.path(), Some(3)).is_err());
         retire(&node_directory(directory.path(), 4)).expect("noted");
@@ -234,13 +256,13 @@ mod tests {
 
         let foreign = tempfile::tempdir().expect("a directory");
         fs::write(foreign.path().join("thesis.txt"), "words").expect("written");
-        assert!(lay_out(foreign.path(), Some(3)).is_err());
+        assert!(lay_out(foreign.path(), Some(3), false).is_err());
     }
 
     #[test]
     fn an_even_number_of_nodes_gets_an_odd_number_of_voters() {
         let directory = tempfile::tempdir().expect("a directory");
-        lay_out(directory.path(), Some(4)).expect("laid out");
+        lay_out(directory.path(), Some(4), false).expect("laid out");
         let text = fs::read_to_string(directory.path().join("node-4/config.toml")).expect("written");
         assert_eq!(text.matches("=127.0.0.1:").count(), 3, "{text}");
     }

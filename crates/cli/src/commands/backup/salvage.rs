@@ -5,7 +5,6 @@ use crate::failure::Failure;
 use crate::output::Output;
 use crate::terminal::notice;
 use crate::values::{counted, exact_time};
-use quorate_archive::Store;
 use quorate_archive::salvage::{self, Log, LogState, Uncertain};
 use quorate_model::partition::import::ImportedBatch;
 use quorate_server::salvage::{Replay, Survivors};
@@ -47,13 +46,16 @@ impl Salvage {
         if !self.to.location.contains("://") {
             self.check_outside("the location", Path::new(&self.to.location))?;
         }
-        let store = self.to.open(Store::create).await?;
+        let store = self.to.create().await?;
+        if !self.from_key_file.is_empty() && self.to.master_key_file.is_none() {
+            notice!("warning: without --master-key-file, the backup is not encrypted");
+        }
         let scratch = tempfile::Builder::new()
             .prefix("quorate-salvage")
             .permissions(Permissions::from_mode(0o700))
             .tempdir_in(&parent)
             .map_err(|error| Failure::new(format!("--scratch {}: {error}", parent.display())))?;
-        let survivors = Survivors::open(&self.from, scratch.path()).await.map_err(Failure::new)?;
+        let survivors = Survivors::open(&self.from, &self.from_key_file, scratch.path()).await.map_err(Failure::new)?;
         let open = async |partition, group| survivors.replay(partition, group).await.map(SurvivingLog);
         let salvaged = salvage::create(&store, survivors.map(), self.with_access, open).await;
         let unknown = survivors.unknown_groups() as u64;
