@@ -22,7 +22,7 @@ def render(*values):
 class Release:
     def __init__(self, network, *values):
         self.network, self.values = network, []
-        self.volumes = {name: network.folder / name for name in ["config", "secret"]}
+        self.volumes = {name: network.folder / name for name in ["config", "secret", "encryption"]}
         for folder in self.volumes.values():
             folder.mkdir()
         self.upgrade(*values)
@@ -56,7 +56,7 @@ class Release:
         assert self.start("test", self.objects["Pod", "bus-test"]).process.wait() == 0
 
 
-@pytest.mark.parametrize("values", ["replicas=1,founders=1", "replicas=3", "replicas=7,founders=5,backup.secret=s3,secret=keys,storage.className=fast,oneBrokerPerMachine=false"])
+@pytest.mark.parametrize("values", ["replicas=1,founders=1", "replicas=3", "replicas=7,founders=5,backup.secret=s3,secret=keys,encryptionSecret=disks,backup.encryptionSecret=backups,storage.className=fast,oneBrokerPerMachine=false"])
 def test_objects_follow_the_schemas(values):
     objects = render(values, "gateway.enabled=true,monitoring.enabled=true,backup.location=s3://b,declared=#")
     del objects["PrometheusRule", "bus"]
@@ -162,8 +162,11 @@ def test_pods_form_a_cluster_replace_a_lost_volume_and_grow(network, secret):
     assert eventually(lambda: second.run("quorate", "read", "books", "--exit", "-o", "raw")) == "hello\n"
 
 
-def test_the_backup_job_writes_to_s3_and_an_empty_cluster_is_restored_from_there(network):
+@pytest.mark.parametrize("secret", ["", "keys"], ids=["plain", "encrypted"])
+def test_the_backup_job_writes_to_s3_and_an_empty_cluster_is_restored_from_there(network, secret):
     release, store = Release(network, "replicas=1,founders=1,backup.location=s3://backups/eu,backup.keep=0s"), network.host("s3")
+    release.upgrade(f"encryptionSecret={secret},backup.encryptionSecret={secret}")
+    (release.volumes["encryption"] / "master.key").write_text(secrets.token_hex(32))
     store.process = subprocess.Popen(["ip", "netns", "exec", store.namespace, sys.executable, "-m", "moto.server", "-H", "0.0.0.0"])
     (broker,), job = release.start_brokers(1), network.host("backup")
     job.env |= {"AWS_ENDPOINT_URL": "http://s3:5000", "AWS_ALLOW_HTTP": "true", "AWS_ACCESS_KEY_ID": "test", "AWS_SECRET_ACCESS_KEY": "test"}
@@ -172,7 +175,9 @@ def test_the_backup_job_writes_to_s3_and_an_empty_cluster_is_restored_from_there
     for text in ["one", "two"]:
         broker.quorate("pub", "books", text)
         assert release.start("backup", release.objects["CronJob", "bus-backup"]["spec"]["jobTemplate"]["spec"]["template"]).process.wait() == 0
-    assert job.quorate("backup", "verify", "s3://backups/eu") == [{"runs": 1, "files": 3, "damaged": {}}]
+    key = ["--master-key-file=/encryption/master.key"] if secret else []
+    assert job.quorate("backup", "verify", "s3://backups/eu", *key) == [{"runs": 1, "files": 5 if secret else 3, "damaged": {}}]
+    assert [it["encrypted"] for it in broker.quorate("node", "keys")] == [bool(secret)]
     published = broker.quorate("read", "books", "--exit")
 
     broker.kill()
@@ -206,3 +211,12 @@ def test_the_commands_of_the_kubernetes_page(network, is_closed):
             case [program, *_]:
                 assert program not in ["helm", "kubectl"], f"no stand-in for {line}"
                 run("env", f"HOME={network.folder}", "sh", "-ec", line)
+
+
+@pytest.mark.parametrize("values, store", [("blobs.store=s3://b/eu,blobs.secret=s3", "s3://b/eu"), ("blobs.claim=shared", "/blobs")])
+def test_brokers_get_the_blob_store(values, store):
+    brokers = render(values)["StatefulSet", "bus"]
+    kubernetes_validate.validate(brokers, "1.33", strict=True)
+    (container,) = brokers["spec"]["template"]["spec"]["containers"]
+    assert {"name": "QUORATE_BLOBS_STORE", "value": store} in container["env"]
+    assert {"secretRef": {"name": "s3"}} in container.get("envFrom", []) or {"name": "blobs", "mountPath": store} in container["volumeMounts"]

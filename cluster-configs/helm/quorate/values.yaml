@@ -9,6 +9,8 @@ founders: 3
 
 # Name of a Secret that founds the cluster closed; docs/operating/deployment.md lists its keys. Empty: the cluster is open.
 secret: ""
+# Name of a Secret whose entry master.key encrypts the brokers' volumes: see docs/operating/encryption.md. Empty: no encryption.
+encryptionSecret: ""
 # Settings of `quorate server template`, such as { cluster.heal_after_ms: 30min }.
 settings: {}
 # Text of a file for `quorate apply`, given with --set-file declared=resources.toml. With `secret`, it needs admin.key and ca.pem there.
@@ -26,6 +28,14 @@ nodeSelector: {}
 tolerations: []
 clusterDomain: cluster.local
 
+blobs:
+  # Where payloads above 16 MiB go, such as s3://blobs/eu; empty: they are refused.
+  store: ""
+  # Name of a Secret with AWS_… variables.
+  secret: ""
+  # Instead of `store`: name of a ReadWriteMany PersistentVolumeClaim that all brokers mount.
+  claim: ""
+
 # Stateless front end for HTTP, gRPC and Pub/Sub clients, scaled by processor load.
 gateway: { enabled: false, minReplicas: 2, maxReplicas: 10, cpu: 500m, memory: 512Mi }
 
@@ -37,6 +47,8 @@ backup:
   location: ""
   # Name of a Secret with AWS_… variables.
   secret: ""
+  # Name of a Secret whose entry master.key encrypts the backup, also for `restoreFrom`. Empty: no encryption.
+  encryptionSecret: ""
   schedule: "0 * * * *"
   # How far back restores stay possible.
   keep: 30d

@@ -20,15 +20,31 @@ spec:
         - { name: {{ $name }}, value: {{ toString $value | replace "$" "$$" | quote }} }
         {{- end }}
         - { name: QUORATE_SERVER, value: {{ include "quorate.addresses" (list $chart $chart.Values.founders 50051) | quote }} }
-  {{- with $chart.Values.secret }}
+        {{- if $chart.Values.secret }}
         - { name: QUORATE_KEY_FILE, value: /secret/{{ $key }} }
         - { name: QUORATE_CA_FILE, value: /secret/ca.pem }
-      volumeMounts: [{ name: secret, mountPath: /secret }]
+        {{- end }}
+        {{- if $chart.Values.backup.encryptionSecret }}
+        - { name: MASTER_KEY_FILE, value: /encryption/master.key }
+        {{- end }}
+  {{- if or $chart.Values.secret $chart.Values.backup.encryptionSecret }}
+      volumeMounts:
+        {{- if $chart.Values.secret }}
+        - { name: secret, mountPath: /secret }
+        {{- end }}
+        {{- if $chart.Values.backup.encryptionSecret }}
+        - { name: encryption, mountPath: /encryption }
+        {{- end }}
   volumes:
+    {{- with $chart.Values.secret }}
     - name: secret
       secret:
         secretName: {{ quote . }}
         items: [{ key: {{ $key }}, path: {{ $key }} }, { key: ca.pem, path: ca.pem }]
+    {{- end }}
+    {{- with $chart.Values.backup.encryptionSecret }}
+    - { name: encryption, secret: { secretName: {{ quote . }}, defaultMode: 0440 } }
+    {{- end }}
   {{- end }}
 {{- end }}
 
@@ -61,5 +77,5 @@ spec:
   # A second attempt would hide the report of the first.
   backoffLimit: 0
   template:
-    {{- include "quorate.copyPod" (list . "restore" "admin.key" `set -f; exec quorate restore "$LOCATION" $OPTIONS` $variables) | nindent 4 }}
+    {{- include "quorate.copyPod" (list . "restore" "admin.key" `set -f; exec quorate restore "$LOCATION" ${MASTER_KEY_FILE:+--master-key-file="$MASTER_KEY_FILE"} $OPTIONS` $variables) | nindent 4 }}
 {{- end }}

@@ -6,6 +6,11 @@
 {{- if and (eq (int .Values.founders) 1) (gt (int .Values.replicas) 1) }}
 {{- fail "founders: 1 allows one replica only: a sole founder that loses its volume would found a second cluster" }}
 {{- end }}
+{{- /* An upgrade with --reuse-values from an older chart has no `blobs`. */}}
+{{- $blobs := .Values.blobs | default dict }}
+{{- if and $blobs.store $blobs.claim }}
+{{- fail "blobs: set either store or claim" }}
+{{- end }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -49,6 +54,9 @@ spec:
         - name: broker
           {{- include "quorate.container" . | nindent 10 }}
           command: [sh, /config/start.sh]
+          {{- with $blobs.secret }}
+          envFrom: [{ secretRef: { name: {{ quote . }} } }]
+          {{- end }}
           env:
             - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
             - { name: DOMAIN, value: {{ include "quorate.domain" . | quote }} }
@@ -60,7 +68,13 @@ spec:
             {{- if .Values.secret }}
             - { name: QUORATE_KEY_FILE, value: /secret/admin.key }
             {{- end }}
+            {{- if .Values.encryptionSecret }}
+            - { name: QUORATE_STORAGE_KEY_FILE, value: /encryption/master.key }
+            {{- end }}
             {{- $defaults := dict "cluster.name" .Release.Name "limits.memory_bytes" (printf "%dMiB" (div .Values.memoryMiB 2)) }}
+            {{- if or $blobs.store $blobs.claim }}
+            {{- $_ := set $defaults "blobs.store" ($blobs.store | default "/blobs") }}
+            {{- end }}
             {{- range $key, $value := mergeOverwrite $defaults .Values.settings }}
             - name: {{ printf "QUORATE_%s" $key | upper | replace "." "_" | quote }}
               value: {{ kindIs "string" $value | ternary $value (toJson $value) | replace "$" "$$" | quote }}
@@ -81,13 +95,25 @@ spec:
           volumeMounts:
             - { name: data, mountPath: /data }
             - { name: config, mountPath: /config }
+            {{- if $blobs.claim }}
+            - { name: blobs, mountPath: /blobs }
+            {{- end }}
             {{- if .Values.secret }}
             - { name: secret, mountPath: /secret }
             {{- end }}
+            {{- if .Values.encryptionSecret }}
+            - { name: encryption, mountPath: /encryption }
+            {{- end }}
       volumes:
         - { name: config, configMap: { name: {{ .Release.Name }} } }
+        {{- with $blobs.claim }}
+        - { name: blobs, persistentVolumeClaim: { claimName: {{ quote . }} } }
+        {{- end }}
         {{- with .Values.secret }}
         - { name: secret, secret: { secretName: {{ quote . }} } }
+        {{- end }}
+        {{- with .Values.encryptionSecret }}
+        - { name: encryption, secret: { secretName: {{ quote . }}, defaultMode: 0440 } }
         {{- end }}
   volumeClaimTemplates:
     - metadata: { name: data }
