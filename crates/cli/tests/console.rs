@@ -13,6 +13,7 @@ use browser::{Browser, ENTER, TAB};
 
 mod browser;
 mod messages;
+mod payloads;
 mod subscriptions;
 
 const HOSTILE: &str = "<img src=x onerror=\"document.title='broken'\">";
@@ -39,9 +40,9 @@ fn a_dead_node_is_one_finding_however_many_partitions_it_has() {
 
     cluster.line("dev kill 3").ok();
     browser.visit("");
-    browser.wait_for("Node 3 doesn't answer");
-    browser.wait_for("Its replica is missing in 12 partitions");
-    browser.wait_until("document.querySelector('.findings').textContent.match(/Node 3|books/g).length === 1");
+    browser.wait_for(&format!("Node 3 at {} doesn't answer", cluster.node(3).client));
+    browser.wait_until("document.querySelector('.findings').textContent.match(/Node 3 at|books/g).length === 1");
+    browser.wait_for("The charts lack the partitions that node 3 led");
     browser.visit("topics/books/partitions");
     browser.wait_for("3 out of sync");
     browser.visit("nodes");
@@ -49,6 +50,12 @@ fn a_dead_node_is_one_finding_however_many_partitions_it_has() {
     browser.press("node 1");
     browser.fill(&[("q", "cluster.name")]);
     browser.wait_for_column(2, &["dev"]);
+
+    // Without a quorum, the last node still reports. Findings of one kind share a line.
+    cluster.line("dev kill 2").ok();
+    browser.visit("");
+    browser.wait_for("No leader for the metadata, books/0");
+    browser.wait_for("1 more of this kindNode 3 at");
 
     // The page outlives the node that served it, and links to the others.
     cluster.line("dev kill 1").ok();
@@ -111,6 +118,10 @@ fn a_closed_cluster_shows_each_caller_what_it_may_see() {
         assert_eq!(browser.evaluate(leaks), json!([false, null]), "{page}");
     }
 
+    browser.visit("topics/shop.orders");
+    browser.wait_until("(document.querySelector('td a').click(), true)");
+    browser.wait_for("Publisherkey:admin");
+
     cluster.line("access key revoke shop").ok();
     browser.wait_for("Sign in to Quorate");
     browser.assert_intact();
@@ -133,6 +144,11 @@ fn the_demo_has_traffic_dead_letters_and_a_stuck_saga_that_can_be_skipped() {
     let browser = Browser::open(&address, "");
     browser.wait_for(" in orders.dead");
     browser.wait_until("/^[1-9]/.test(document.querySelector('.series b').textContent)");
+    // The history comes from the node, so a new page has it with its first request.
+    browser.reload();
+    browser.wait_until("/^[1-9]/.test(document.querySelector('.series b').textContent)");
+    browser.wait_until("performance.getEntriesByType('resource').some((it) => it.name.endsWith('period=3600s'))");
+    browser.wait_until("/p99 \\d/.test(document.querySelector('.charts').textContent)");
     browser.visit("flow?q=reviews");
     browser.wait_for("route · backlog");
     browser.wait_until("document.querySelector('.edge.active') && document.querySelector('.edge.dead')");
@@ -149,7 +165,7 @@ fn the_demo_has_traffic_dead_letters_and_a_stuck_saga_that_can_be_skipped() {
     browser.wait_for("compensation skipped");
     browser.assert_intact();
 
-    // A worker continues from the console's state, whose 64-bit order id is unchanged.
+    // A worker continues from the skipped step. The saga's 64-bit order id is unchanged.
     let after = eventually("the saga ends", || Some(saga().ok().object()).filter(|it| it["status"] == "compensated"));
     assert!(before["input"]["order_id"].as_u64().unwrap() > 1 << 53);
     assert_eq!(after["input"], before["input"]);

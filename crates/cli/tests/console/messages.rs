@@ -31,6 +31,9 @@ fn messages_are_listed_searched_shown_exactly_and_published() {
     data_is_shown_as_it_is_stored(&cluster, &browser);
     a_published_message_has_its_attributes_priority_and_delay(&cluster, &browser);
     a_topic_is_edited_purged_and_deleted(&cluster, &browser);
+    super::payloads::are_decoded_by_their_schema(&cluster, &browser);
+    super::payloads::envelopes_are_labelled(&cluster, &browser);
+    super::payloads::a_blob_is_downloaded(&cluster, &browser);
     browser.assert_intact();
 }
 

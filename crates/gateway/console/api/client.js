@@ -80,15 +80,29 @@ export async function request(target, options = {}) {
 }
 
 /**
+ * Downloads the large payload that a message refers to.
+ * @param {string} id of the message
+ * @param {AbortSignal} signal
+ */
+export async function fetchBlob(id, signal) {
+  const headers = new Headers(credential() ? { authorization: `Bearer ${credential()}` } : {});
+  const response = await fetch(path`/v1/messages/${id}/blob`, { headers, signal });
+  if (response.ok) return response.blob();
+  const json = await response.json().catch(() => undefined);
+  throw new RequestError(json?.error ?? { message: `${location.host} responded with status ${response.status}.` });
+}
+
+/**
  * Fetches all pages of a list.
  * @param {"topics" | "subscriptions"} kind
+ * @param {"" | ":summaries"} [verb]
  * @returns {Promise<Json[]>}
  */
-export async function listAll(kind) {
+export async function listAll(kind, verb = "") {
   const found = [];
   let token = "";
   do {
-    const page = await request(kind, { query: { page_size: 1000, page_token: token } });
+    const page = await request(kind + verb, { query: { page_size: 1000, page_token: token } });
     found.push(...page[kind]);
     token = page.next_page_token;
   } while (token);

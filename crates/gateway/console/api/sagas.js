@@ -1,176 +1,79 @@
-// Reads the states of sagas, and appends an operator's retry or skip, as docs/clients/bus-protocol.md defines them.
+// Lists sagas, and reads the history of one.
 
-import { patchJson } from "../messages/json.js";
-import { delay, hasReason, path, request } from "./client.js";
+import { path, request } from "./client.js";
 
-/**
- * @typedef {object} Saga
- * @property {string} id
- * @property {string} name
- * @property {{action: string, compensation?: string, attempts: number, timeout_ms: number}[]} steps
- * @property {"running" | "compensating" | "completed" | "compensated"} status
- * @property {number} position
- * @property {number} turn
- * @property {boolean} claimed
- * @property {number} failed_attempts
- * @property {string} last_error
- * @property {{action: string, error: string}} [failure]
- * @property {Record<string, number>} failures
- * @property {number} began_ms
- * @property {number | null} deadline_ms
- * @property {{step: string, skipped: boolean, reason: string, time_ms: number}[]} interventions
- */
-
-const STATUSES = ["running", "compensating", "completed", "compensated"];
-const REASON_BYTES_MAX = 512;
-const INTERVENTIONS_KEPT = 16;
-
-/** A worker's claim lasts this much longer than its step's timeout. */
-const CLAIM_GRACE_MS = 2000;
-const CLAIM_POLL_MS = 250;
+const SUFFIX = ".sagas";
 
 /** @param {Json} topic */
-export const isSagaTopic = (topic) => topic.keyed && topic.name.endsWith(".sagas");
+export const isSagaTopic = (topic) => topic.keyed && topic.name.endsWith(SUFFIX);
 
 /**
- * @param {Json} message
- * @returns {Saga | undefined} undefined if the message isn't a saga's state
+ * The path of the sagas that a topic stores.
+ * @param {string} topic
  */
-export function stateOf(message) {
-  try {
-    const state = JSON.parse(message.data);
-    const isValid =
-      state.id === message.ordering_key &&
-      STATUSES.includes(state.status) &&
-      [state.name, state.last_error].every((text) => typeof text === "string") &&
-      [state.turn, state.position].every(Number.isSafeInteger) &&
-      state.steps.every((/** @type {Json} */ step) => typeof step.action === "string") &&
-      state.interventions.every(Boolean) &&
-      state.failures &&
-      (isOver(state) || state.steps[state.position]);
-    return isValid ? state : undefined;
-  } catch {
-    return undefined;
-  }
-}
-
-/** @param {Saga} saga */
-export const isOver = (saga) => saga.status === "completed" || saga.status === "compensated";
+export const sagasPath = (topic) => path`buses/${topic.slice(0, -SUFFIX.length)}/sagas`;
 
 /**
- * The status, or `stuck` if a compensation has used all attempts of its step.
- * @param {Saga} saga
+ * @param {Json} saga
+ * @returns {"running" | "compensating" | "completed" | "compensated"}
  */
-export function conditionOf(saga) {
-  const isStuck = saga.status === "compensating" && saga.failed_attempts >= saga.steps[saga.position].attempts;
-  return isStuck ? "stuck" : saga.status;
-}
+export const statusOf = (saga) => saga.status.replace("SAGA_STATUS_", "").toLowerCase();
+
+/** @param {Json} saga */
+export const conditionOf = (saga) => (saga.stuck ? "stuck" : statusOf(saga));
 
 /**
- * `do:ACTION`, `undo:COMPENSATION`, or empty if the saga is over.
- * @param {Saga} saga
+ * Yields the pages of ListSagas.
+ * @param {string} topic
+ * @param {{stuck?: boolean, unfinished?: boolean}} only
+ * @param {number} [sinceMs] the earliest change
+ * @returns {AsyncGenerator<Json[]>}
  */
-export function nextOf(saga) {
-  const step = saga.steps[saga.position];
-  if (saga.status === "running") return `do:${step.action}`;
-  return saga.status === "compensating" && step.compensation ? `undo:${step.compensation}` : "";
+export async function* sagaPages(topic, only, sinceMs) {
+  const since = sinceMs === undefined ? {} : { changed_since: new Date(sinceMs).toISOString() };
+  const query = { ...only, ...since, page_size: 1000, page_token: "" };
+  do {
+    const page = await request(sagasPath(topic), { query });
+    yield page.sagas;
+    query.page_token = page.next_page_token;
+  } while (query.page_token);
 }
 
-/** A saga's stream, which is read incrementally. */
-export class SagaStream {
+/** The states that a saga went through. Its stream is read incrementally. */
+export class SagaHistory {
   /**
    * @param {string} topic
    * @param {string} id
    */
   constructor(topic, id) {
-    this.id = id;
     this.target = path`topics/${topic}/streams/${id}`;
     this.version = "none";
-    /** @type {{message: Json, saga: Saga}[]} The states, the oldest first. */
-    this.states = [];
+    /** @type {{kind: string, detail: string, time: number}[]} The oldest first. `kind` is the next step or the end. */
+    this.events = [];
   }
 
   async read() {
     for (let more = true; more; ) {
       const page = await request(this.target, { query: { after: this.version } });
-      for (const message of page.events) {
-        const saga = stateOf(message);
-        if (saga) this.states.push({ message, saga });
+      for (const { data, attributes, publish_time } of page.events) {
+        const { claimed, last_error = "" } = parsed(data);
+        const kind = attributes.next || attributes.status;
+        if (kind && !claimed) this.events.push({ kind, detail: String(last_error), time: Date.parse(publish_time) });
       }
       ({ more, version: this.version } = page);
-    }
-    const current = this.states.at(-1);
-    if (!current) throw new Error(`Saga ${this.id} doesn't exist.`);
-    return current;
-  }
-
-  /**
-   * Retries the current step now, or skips the current compensation. Waits for a running attempt first.
-   * @param {Saga} seen the state that the operator decided on
-   * @param {boolean} skipped
-   * @param {string} reason
-   * @param {AbortSignal} signal
-   */
-  async intervene(seen, skipped, reason, signal) {
-    const bytes = new TextEncoder().encode(reason).length;
-    if (!reason.trim() || bytes > REASON_BYTES_MAX) {
-      throw new Error(`The reason must have 1 to ${REASON_BYTES_MAX} bytes and not be blank; this one has ${bytes}.`);
-    }
-    let claim = { version: "", since: 0 };
-    while (!signal.aborted) {
-      const { message, saga } = await this.read();
-      if (saga.status !== seen.status || saga.position !== seen.position) {
-        throw new Error(`The saga has moved on to ${nextOf(saga) || saga.status}. Nothing was changed.`);
-      }
-      if (!saga.claimed) {
-        if (await this.append(message.data, saga, skipped, reason)) return;
-        continue;
-      }
-      if (claim.version !== this.version) claim = { version: this.version, since: performance.now() };
-      if (performance.now() - claim.since > saga.steps[saga.position].timeout_ms + CLAIM_GRACE_MS) {
-        throw new Error(
-          `A worker abandoned an attempt. Start a worker, or run quorate saga ${skipped ? "skip" : "retry"}.`,
-        );
-      }
-      await delay(CLAIM_POLL_MS);
-    }
-  }
-
-  /**
-   * Appends the next state. The input, the results and unknown fields are copied as text, so no number is rounded.
-   * @param {string} data
-   * @param {Saga} saga
-   * @param {boolean} skipped
-   * @param {string} reason
-   * @returns {Promise<boolean>} false if another state was appended first
-   */
-  async append(data, saga, skipped, reason) {
-    const intervention = { step: nextOf(saga), skipped, reason, time_ms: Date.now() };
-    const interventions = [...saga.interventions, intervention].slice(-INTERVENTIONS_KEPT);
-    const changes = { turn: saga.turn + 1, interventions, ...(skipped ? stepBack(saga) : {}) };
-    const next = { ...saga, ...changes };
-    const attributes = { saga: saga.name, status: next.status, next: nextOf(next) };
-    const body = { expected_version: this.version, events: [{ data: patchJson(data, changes), attributes }] };
-    try {
-      await request(this.target, { body });
-      return true;
-    } catch (error) {
-      if (hasReason(error, "VERSION_MISMATCH")) return false;
-      throw error;
     }
   }
 }
 
 /**
- * The changes that move a saga to its previous step with a compensation.
- * @param {Saga} saga
- * @returns {Partial<Saga>}
+ * Any client can publish to the topic, so a message needn't be a state.
+ * @param {string} data
+ * @returns {Json}
  */
-function stepBack(saga) {
-  const position = saga.steps
-    .slice(0, saga.position)
-    .map((step) => Boolean(step.compensation))
-    .lastIndexOf(true);
-  const status = position < 0 ? "compensated" : "compensating";
-  return { status, position: Math.max(position, 0), failed_attempts: 0, last_error: "" };
+function parsed(data) {
+  try {
+    return JSON.parse(data) ?? {};
+  } catch {
+    return {};
+  }
 }

@@ -1,4 +1,4 @@
-// Lays out and edits JSON as text. Parsing it would round 64-bit numbers, reorder keys and drop duplicate keys.
+// Lays out JSON as text. Parsing it would round 64-bit numbers, reorder keys and drop duplicate keys.
 
 /** Deeper levels aren't indented further, which limits the size of the layout. */
 const INDENT_MAX = 32;
@@ -47,34 +47,4 @@ export function layOut(text) {
     if (token === ":") return { text: ": " };
     return { text: token, kind: tokens[index + 1] === ":" ? "key" : token.startsWith('"') ? "string" : "literal" };
   });
-}
-
-/**
- * The members of an object, with their values as JSON text.
- * @param {string} text a valid JSON object
- */
-export function membersOf(text) {
-  const tokens = tokensOf(text);
-  /** @type {Map<string, string>} */
-  const members = new Map();
-  let [start, depth] = [1, 0];
-  tokens.forEach((token, index) => {
-    depth += Number(opens(token)) - Number(closes(token));
-    if (index > start && (depth === 0 || (depth === 1 && token === ","))) {
-      members.set(JSON.parse(tokens[start]), tokens.slice(start + 2, index).join(""));
-      start = index + 1;
-    }
-  });
-  return members;
-}
-
-/**
- * Replaces members of an object, and keeps the text of the others.
- * @param {string} text
- * @param {Json} changes
- */
-export function patchJson(text, changes) {
-  const members = membersOf(text);
-  for (const [key, value] of Object.entries(changes)) members.set(key, JSON.stringify(value));
-  return `{${[...members].map(([key, value]) => `${JSON.stringify(key)}:${value}`).join(",")}}`;
 }

@@ -25,7 +25,6 @@ const WINDOW_MAX = { broker: 20_000, browser: 1000 };
  * @property {string} [partition]
  * @property {boolean} [withoutData]
  * @property {(message: Json) => boolean} [accept] a further condition, which the browser evaluates
- * @property {(message: Json) => string | undefined} [identity] only the newest message of each identity counts
  */
 
 /** @typedef {{partition: number, start: number, low: number, high: number, window: number, found: Json[]}} Cursor */
@@ -67,8 +66,6 @@ export class Scan {
     this.filter = conditions.filter(Boolean).join(" && ");
     /** @type {Map<number, Cursor>} */
     this.cursors = new Map();
-    /** @type {Map<string, number>} The newest offset of each identity. */
-    this.newest = new Map();
     /** @type {Json[]} The result so far, the newest first. */
     this.messages = [];
     /** @type {number[]} Partitions whose messages are missing. */
@@ -151,7 +148,6 @@ export class Scan {
   merge() {
     const cursors = [...this.cursors.values()];
     for (const cursor of cursors) {
-      cursor.found = cursor.found.filter((message) => this.isNewest(message));
       setSortTimes(cursor.found);
       // Forget what a live tail has pushed out of the result.
       if (cursor.found.length > 2 * this.limit) {
@@ -240,10 +236,11 @@ export class Scan {
     };
     /** @type {Json[]} */
     const messages = [];
+    const { accept = () => true } = this.search;
     try {
       do {
         const page = await this.list(query);
-        messages.push(...page.messages.filter((/** @type {Json} */ it) => it.offset < to && this.admit(it)));
+        messages.push(...page.messages.filter((/** @type {Json} */ it) => it.offset < to && accept(it)));
         query.page_token = page.messages.at(-1)?.offset >= to - 1 ? "" : page.next_page_token;
       } while (query.page_token);
     } catch (error) {
@@ -253,24 +250,7 @@ export class Scan {
       cursor.start = start;
       return this.read(cursor, start, to);
     }
-    return messages.filter((message) => this.isNewest(message)).reverse();
-  }
-
-  /**
-   * Records a message's identity, and returns whether it matches.
-   * @param {Json} message
-   */
-  admit(message) {
-    const identity = this.search.identity?.(message);
-    if (identity !== undefined) this.newest.set(identity, Math.max(message.offset, this.newest.get(identity) ?? 0));
-    return this.search.accept?.(message) ?? true;
-  }
-
-  /** @param {Json} message */
-  isNewest(message) {
-    if (!this.search.identity) return true;
-    const identity = this.search.identity(message);
-    return identity !== undefined && this.newest.get(identity) === message.offset;
+    return messages.reverse();
   }
 
   /** @param {Json} query */

@@ -1,12 +1,12 @@
 // The dead-letter topics, and the dead letters of one with their errors.
 
-import { redrive, redriveSubscription } from "../api/redrive.js";
-import { NONE, count, knownSum, rate, time } from "../format.js";
+import { redrive } from "../api/redrive.js";
+import { NONE, count, counted, knownSum, rate, time } from "../format.js";
 import { ScanStatus, emptyText, useScan } from "../messages/results.js";
 import { html } from "../preact.js";
 import { href } from "../router.js";
 import { can } from "../state/caller.js";
-import { cluster, deadLetterTopics, deadLettersIn, useWatch } from "../state/cluster.js";
+import { cluster, deadLetterTopics, deadLettersIn } from "../state/cluster.js";
 import { Action } from "../ui/dialog.js";
 import { Card, Header, Tiles, joined, link } from "../ui/parts.js";
 import { Listing, Table, numeric, select } from "../ui/table.js";
@@ -16,7 +16,7 @@ import { PUBLISHED_COLUMN, messageKey } from "./topic-messages.js";
 /** @typedef {import("../state/resources.js").Topic} Topic */
 
 /** @param {Topic} topic */
-const arriving = (topic) => knownSum(topic.deadLetterSources, (it) => it.deadLettered.perSecond);
+const arriving = (topic) => knownSum(topic.deadLetterSources, (it) => it.numbers?.dead_lettered_per_second);
 
 /** @param {Topic} topic */
 const sources = (topic) => joined(topic.deadLetterSources.map((it) => link("subscriptions", it.name)));
@@ -32,7 +32,6 @@ const TOPIC_COLUMNS = [
 
 export function DeadLetterTopicsPage() {
   const selection = select(TOPIC_COLUMNS, deadLetterTopics());
-  useWatch(selection.rows);
   return html`
     <${Header} title="Dead letters" about="Messages that used all their delivery attempts" />
     <${Card}>
@@ -62,36 +61,80 @@ const LETTER_COLUMNS = [
 ];
 
 /**
- * @param {string} name
+ * The subscriptions whose dead letters in a topic the caller may redrive.
+ * @param {Topic} topic
+ */
+const redrivable = ({ name, deadLetterSources }) =>
+  deadLetterSources.map((it) => it.name).filter((it) => can("topics.read", name) && can("subscriptions.seek", it));
+
+/**
+ * @param {string[]} subscriptions
+ * @param {Parameters<typeof redrive>[1]} which
+ * @param {import("../ui/dialog.js").Task} task
+ */
+async function runRedrive(subscriptions, which, { report, signal }) {
+  let [redriven, unavailable] = [0, 0];
+  const done = () => `${counted(redriven, "dead letter")} redriven.`;
+  for (const name of subscriptions) {
+    for await (const response of redrive(name, which, signal)) {
+      redriven += response.redriven;
+      unavailable += response.unavailable;
+      report(html`<progress /> ${done()} ${response.backlog_full && `Waiting for ${name} to process them.`}`);
+    }
+  }
+  if (unavailable === 0) return done();
+  return html`${done()} The original of ${count(unavailable)} is gone;${" "}
+    <code>quorate dlq redrive</code> publishes copies.`;
+}
+
+/**
+ * @param {Topic} topic
  * @returns {import("../ui/dialog.js").Form}
  */
-const redriveForm = (name) => ({
-  title: `Redrive ${name}`,
-  text:
-    "This publishes the dead letters to their source topics again. Every subscription of those topics gets them. " +
-    "Cancel stops it, and the next redrive continues there.",
-  submit: "Redrive",
-  async run(_values, { report, signal }) {
-    let text = "";
-    await redrive(
-      name,
-      (done, total) => {
-        text = `${count(done)} of ${count(total)} dead letters redriven.`;
-        report(html`<progress value=${done} max=${total} /> ${text}`);
+function redriveAll(topic) {
+  const names = redrivable(topic);
+  /** @type {[string, string][]} */
+  const options = names.map((it) => [it, it]);
+  return {
+    title: `Redrive ${topic.name}`,
+    text:
+      "Each message is delivered again, only to the subscription in which it failed. " +
+      "Cancel stops the redrive, and the next one continues there.",
+    fields: [
+      { name: "subscription", label: "Subscription", options: names.length > 1 ? [["", "All"], ...options] : options },
+      {
+        name: "filter",
+        label: "Filter",
+        hint: 'Such as `attributes["quorate.last_error"].contains("timeout")`. Empty: all.',
       },
-      signal,
-    );
-    return text;
-  },
+    ],
+    submit: "Redrive",
+    run: ({ subscription, filter }, task) => runRedrive(subscription ? [subscription] : names, { filter }, task),
+  };
+}
+
+/**
+ * @param {string} subscription
+ * @param {string} id
+ * @returns {import("../ui/dialog.js").Form}
+ */
+const redriveOne = (subscription, id) => ({
+  title: "Redrive this dead letter",
+  text: `The message is delivered to ${subscription} again, unless it was redriven already.`,
+  submit: "Redrive",
+  run: (_values, task) => runRedrive([subscription], { message_id: id }, task),
 });
 
 /** @param {{topic: Topic}} props */
 function Letters({ topic }) {
   const scan = useScan(topic.name, { withoutData: true }, true, []);
+  const action = (/** @type {Json} */ { attributes: { "quorate.subscription": name }, message_id: id }) =>
+    redrivable(topic).includes(name) &&
+    html`<${Action} style="small" form=${() => redriveOne(name, id)}>Redrive one<//>`;
   return html`
     <${Card}>
-      <${Table} columns=${LETTER_COLUMNS} rows=${scan.messages} rowKey=${messageKey}
-        empty=${emptyText(scan, "There are no dead letters.")} />
+      <${Table} columns=${[...LETTER_COLUMNS, { title: "", cell: action, style: "number" }]} rows=${scan.messages}
+        rowKey=${messageKey} empty=${emptyText(scan, "There are no dead letters.")} />
       <${ScanStatus} scan=${scan} />
     <//>`;
 }
@@ -99,7 +142,6 @@ function Letters({ topic }) {
 /** @param {{name: string}} props */
 export function DeadLettersPage({ name }) {
   const topic = cluster.topics.get(name);
-  useWatch(topic ? [topic, ...topic.subscriptions] : []);
   if (!topic) return html`<${MissingPage} kind="topics" name=${name} />`;
   const tiles = [
     ["Not redriven", count(deadLettersIn(topic))],
@@ -111,8 +153,8 @@ export function DeadLettersPage({ name }) {
     <${Header} title="Dead letters in ${name}" parent=${["Dead letters", href("dead-letters")]}
       about=${["From ", sources(topic)]}>
       ${mayRead && html`<a class="button" href=${href("topics", name)}>Search</a>`}
-      ${can("subscriptions.consume", redriveSubscription(name)) &&
-        html`<${Action} style="primary" form=${() => redriveForm(name)}>Redrive<//>`}
+      ${redrivable(topic).length > 0 &&
+        html`<${Action} style="primary" form=${() => redriveAll(topic)}>Redrive<//>`}
     <//>
     <${Tiles} tiles=${tiles} />
     ${mayRead && html`<${Letters} topic=${topic} />`}`;

@@ -3,8 +3,8 @@
 import { count, rate } from "../format.js";
 import { html } from "../preact.js";
 import { address, href } from "../router.js";
-import { cluster, deadLettersIn, useWatch, workingSubscriptions } from "../state/cluster.js";
-import { findingOf } from "../state/findings.js";
+import { cluster, deadLettersIn, workingSubscriptions } from "../state/cluster.js";
+import { useDiagnosis } from "../state/findings.js";
 import { Card, Header } from "../ui/parts.js";
 import { SearchBox } from "../ui/table.js";
 import { connected, layOutGraph } from "./flow-layout.js";
@@ -24,7 +24,9 @@ const MARGIN = 16;
 const shortened = (name) =>
   name.length > NAME_LENGTH_MAX ? `${name.slice(0, 8)}…${name.slice(9 - NAME_LENGTH_MAX)}` : name;
 
-function graph() {
+/** @param {import("../state/findings.js").Finding[]} findings the most serious first */
+function graph(findings) {
+  const levels = new Map([...findings].reverse().map((it) => [it.link, it.level]));
   /** @type {Map<string, Box>} */
   const boxes = new Map();
   /** @type {Edge[]} */
@@ -40,12 +42,16 @@ function graph() {
   for (const it of workingSubscriptions()) {
     const { name, topic, route, dead_letter_policy: dead } = it.settings;
     const [id, kind] = [`subscription ${name}`, route ? "route" : "subscription"];
-    const detail = `${route ? "route · " : ""}backlog ${count(it.numbers?.backlog_messages)}`;
-    boxes.set(id, { resource: it, kind, detail, link: href("subscriptions", name), level: findingOf(it)?.level });
-    edges.push({ from: `topic ${topic}`, to: id, perSecond: it.acknowledged.perSecond });
+    const { numbers, settings } = it;
+    const label = settings.paused ? "paused · " : route ? "route · " : settings.push ? "push · " : "";
+    const [detail, link] = [`${label}backlog ${count(numbers?.backlog_messages)}`, href("subscriptions", name)];
+    boxes.set(id, { resource: it, kind, detail, link, level: levels.get(link) });
+    edges.push({ from: `topic ${topic}`, to: id, perSecond: numbers?.acknowledged_per_second });
+    const routed = new Map(Object.entries(numbers?.routed_per_second ?? {}));
     for (const to of route?.to ?? [])
-      edges.push({ from: id, to: `topic ${to.topic}`, perSecond: cluster.routeRates.get(`${name} ${to.topic}`) });
-    if (dead) edges.push({ from: id, to: `topic ${dead.topic}`, perSecond: it.deadLettered.perSecond, isDead: true });
+      edges.push({ from: id, to: `topic ${to.topic}`, perSecond: routed.get(to.topic) ?? 0 });
+    if (dead)
+      edges.push({ from: id, to: `topic ${dead.topic}`, perSecond: numbers?.dead_lettered_per_second, isDead: true });
   }
   // The caller may not be allowed to see both ends.
   return { boxes, edges: edges.filter((it) => boxes.has(it.from) && boxes.has(it.to)) };
@@ -87,7 +93,7 @@ function BoxLink({
 }
 
 export function FlowPage() {
-  const all = graph();
+  const all = graph(useDiagnosis().findings);
   const needle = (address().query.get("q") ?? "").trim().toLowerCase();
   const linked = new Set(all.edges.flatMap((it) => [it.from, it.to]));
   const seeds = [...all.boxes].filter(([, box]) => box.resource.name.toLowerCase().includes(needle)).map(([id]) => id);
@@ -96,7 +102,6 @@ export function FlowPage() {
   const edges = all.edges.filter((it) => ids.includes(it.from) && ids.includes(it.to));
   const cells = layOutGraph(ids, edges);
   const boxOf = (/** @type {string} */ id) => /** @type {Box} */ (all.boxes.get(id));
-  useWatch(ids.map((id) => boxOf(id).resource));
   const at = (/** @type {string} */ id) => ({
     x: MARGIN + (cells.get(id)?.column ?? 0) * CELL.width,
     y: MARGIN + (cells.get(id)?.row ?? 0) * CELL.height,

@@ -23,6 +23,12 @@ export function Timeline({ events }) {
     </ol>`;
 }
 
+/** @param {Json} copy a message that was made of the traced one */
+function copy({ kind, topic, message_id: id }) {
+  const label = { route: "Routed to", dead_letter: "Dead letter in" }[String(kind)] ?? "Led to a message in";
+  return html`<div class="copy">${label} ${link("topics", topic)}: ${id ? link("messages", id) : "not found"}</div>`;
+}
+
 /** @param {{id: string, trace: Json}} props */
 function Trace({ id, trace }) {
   const subscription = (/** @type {Json} */ it) => html`
@@ -31,6 +37,8 @@ function Trace({ id, trace }) {
         ? "warn" : "")}</h3>
       <div class="quiet">${it.detail}</div>
       <${Timeline} events=${it.events} />
+      ${it.copies.map(copy)}
+      ${it.omitted_copies > 0 && html`<div class="quiet">and ${count(it.omitted_copies)} more</div>`}
     </div>`;
   return html`
     <${Card} title="Trace">
@@ -47,6 +55,7 @@ function Content({ message }) {
     ["Topic", link("topics", message.topic)],
     ["Position", `partition ${message.partition}, offset ${count(message.offset)}`],
     ["Published", time(message.publish_time, true)],
+    Boolean(message.publisher_id) && ["Publisher", code(message.publisher_id)],
     ["Ordering key", message.ordering_key || NONE],
     ["Priority", message.priority],
     Boolean(message.deliver_at) && ["Delivered from", time(message.deliver_at)],

@@ -6,20 +6,29 @@ import { html } from "../preact.js";
 import { href } from "../router.js";
 import { can } from "../state/caller.js";
 import { cluster } from "../state/cluster.js";
-import { findings, partitionName } from "../state/findings.js";
-import { RATE_WINDOW_MS, buckets, quantile } from "../state/metrics.js";
+import { laggingNodes, useDiagnosis } from "../state/findings.js";
+import { useMetrics } from "../state/metrics.js";
 import { Action } from "../ui/dialog.js";
 import { Card, Header, Notice, Tiles, badge, code, joined } from "../ui/parts.js";
 import { Listing, Table, numeric, select } from "../ui/table.js";
 
-/** @param {Json} node */
-const metricsOf = (node) => cluster.metrics.get(node.node_id);
+/** @param {Json} condition */
+const partitionName = (condition) =>
+  condition.topic ? `${condition.topic}/${condition.partition}` : "the metadata group";
+
+/**
+ * Adds `metrics` to a node's status.
+ * @param {Json} node
+ * @param {ReturnType<typeof useMetrics>} metrics
+ * @returns {Json}
+ */
+const withMetrics = (node, metrics) => ({ ...node, metrics: metrics.get(node.node_id) });
 
 /** @param {Json} node */
-const versionOf = (node) => metricsOf(node)?.series("quorate_build_info")[0]?.labels.version ?? NONE;
+const versionOf = (node) => node.metrics?.series("quorate_build_info")[0]?.labels.version ?? NONE;
 
 /** @param {Json} node */
-const uptimeOf = (node) => (metricsOf(node)?.uptimeMs ?? 0) / 1000 || undefined;
+const uptimeOf = (node) => (node.metrics?.uptimeMs ?? 0) / 1000 || undefined;
 
 /** @param {Json} node */
 const stateBadges = (node) => [
@@ -37,7 +46,7 @@ const NODE_COLUMNS = [
   { title: "Version", value: versionOf },
   numeric("Leads", (it) => it.leads),
   numeric("Replicas", (it) => it.replicas),
-  numeric("Memory", (it) => metricsOf(it)?.value("process_resident_memory_bytes") || undefined, size),
+  numeric("Memory", (it) => it.metrics?.value("process_resident_memory_bytes") || undefined, size),
   numeric("Free disk", (it) => (it.answers ? it.disk_free_bytes : undefined), size),
   numeric("Uptime", uptimeOf, duration),
 ];
@@ -72,11 +81,13 @@ const NotPermitted = () => html`<${Header} title="Nodes" about="Seeing the nodes
 
 export function NodesPage() {
   const { status } = cluster;
+  const metrics = useMetrics(() => true);
   if (!status) return html`<${NotPermitted} />`;
+  const nodes = status.nodes.map((/** @type {Json} */ it) => withMetrics(it, metrics));
   const selection = select(CONDITION_COLUMNS, status.conditions);
   return html`
     <${Header} title="Nodes" about="Cluster ${status.cluster} · ${counted(status.partitions, "partition")}" />
-    <${Card}><${Table} columns=${NODE_COLUMNS} rows=${status.nodes}
+    <${Card}><${Table} columns=${NODE_COLUMNS} rows=${nodes}
       rowKey=${(/** @type {Json} */ it) => it.node_id} /><//>
     <${Card} title="Impaired and moving partitions">
       ${
@@ -110,17 +121,18 @@ const SETTING_COLUMNS = [
 
 /** @param {{name: string}} props */
 export function NodePage({ name }) {
+  const [allMetrics, { findings }] = [useMetrics((id) => String(id) === name), useDiagnosis()];
   if (!cluster.status) return html`<${NotPermitted} />`;
-  const node = cluster.status.nodes.find((/** @type {Json} */ it) => String(it.node_id) === name);
+  const found = cluster.status.nodes.find((/** @type {Json} */ it) => String(it.node_id) === name);
   const parent = ["Nodes", href("nodes")];
-  if (!node) return html`<${Header} title="Node ${name}" parent=${parent} about="The cluster has no such node." />`;
-  const metrics = metricsOf(node);
-  const fsync = quantile(buckets(metrics ? [metrics] : [], "quorate_wal_sync_seconds", RATE_WINDOW_MS), 0.99);
+  if (!found) return html`<${Header} title="Node ${name}" parent=${parent} about="The cluster has no such node." />`;
+  const node = withMetrics(found, allMetrics);
+  const { metrics } = node;
   const tiles = [
     ["Leads", count(node.leads), `of ${counted(node.replicas, "replica")}`],
     ["Published", rate(metrics?.rate("quorate_topic_messages_in_total")), "through this node"],
     ["Free disk", node.answers ? size(node.disk_free_bytes) : NONE, node.answers && `of ${size(node.disk_bytes)}`],
-    ["Fsync", duration(fsync), "99th percentile"],
+    ["Fsync", duration(metrics?.mean("quorate_wal_sync_seconds")), "on average"],
     ["Uptime", duration(uptimeOf(node)), metrics && `version ${versionOf(node)}`],
   ];
   const selection = select(SETTING_COLUMNS, Object.entries(metrics?.settings ?? {}));
@@ -129,7 +141,7 @@ export function NodePage({ name }) {
       ${can("cluster.operate") &&
         html`<${Action} form=${() => drain(node)}>${node.draining ? "Stop draining" : "Drain"}<//>`}
     <//>
-    ${findings()
+    ${[...findings, ...laggingNodes()]
       .filter((it) => it.link === href("nodes", name))
       .map((it) => html`<${Notice} finding=${it} />`)}
     <${Tiles} tiles=${tiles} />

@@ -1,12 +1,15 @@
 // The overview: findings first, then totals, charts, and the resources with the most traffic and backlog.
 
-import { compact, count, counted, duration, rate, sum } from "../format.js";
+import { count, counted, duration, knownSum, rate, some, sum } from "../format.js";
 import { html } from "../preact.js";
 import { href } from "../router.js";
-import { cluster, deadLetterTopics, deadLettersIn, useWatch, workingSubscriptions } from "../state/cluster.js";
-import { findings } from "../state/findings.js";
-import { Chart } from "../ui/chart.js";
-import { Card, Header, Notice, Tiles } from "../ui/parts.js";
+import { cluster, deadLetterTopics, deadLettersIn, workingSubscriptions } from "../state/cluster.js";
+import { oneLinePerCause, useDiagnosis } from "../state/findings.js";
+import { useHistory } from "../state/history.js";
+import { findStuckSagas } from "../state/stuck-sagas.js";
+import { Charts } from "../ui/chart.js";
+import { Card, ErrorBox, Header, Notice, Tiles } from "../ui/parts.js";
+import { usePolled } from "../ui/polling.js";
 import { Table } from "../ui/table.js";
 import { SUBSCRIPTION_COLUMNS } from "./subscriptions.js";
 import { TOPIC_COLUMNS } from "./topics.js";
@@ -27,15 +30,28 @@ const top = (all, value) => all.sort((one, other) => (value(other) ?? 0) - (valu
  */
 const only = (columns, titles) => columns.filter((it) => titles.includes(it.title));
 
+function Findings() {
+  const { findings, isLoaded, missingNodes, error } = useDiagnosis();
+  usePolled(() => findStuckSagas([...cluster.topics.values()]));
+  const found = oneLinePerCause(findings);
+  const isFine = found.length === 0 && isLoaded && !error && !cluster.error;
+  return html`
+    <section class="findings" aria-label="Findings">
+      ${!cluster.error && html`<${ErrorBox} error=${error} />`}
+      ${found.map((it) => html`<${Notice} key=${it.kind} finding=${it} />`)}
+      ${isFine && html`<div class="notice finding good"><strong>Nothing needs attention</strong>
+        ${missingNodes.length > 0 &&
+          html`<span class="quiet">Node ${some(missingNodes)} wasn't examined</span>`}</div>`}
+    </section>`;
+}
+
 export function OverviewPage() {
-  const {
-    status,
-    history: { samples },
-  } = cluster;
-  const [found, now, subscriptions] = [findings(), samples.at(-1), workingSubscriptions()];
-  const busiest = top([...cluster.topics.values()], (it) => it.rate);
+  const { status } = cluster;
+  const [history, topics, subscriptions] = [useHistory({}), [...cluster.topics.values()], workingSubscriptions()];
+  const busiest = top(topics, (it) => it.rate);
   const behind = top(subscriptions, (it) => it.numbers?.backlog_messages);
-  useWatch([...busiest, ...behind, ...deadLetterTopics().slice(0, TOP_ROWS)]);
+  const total = (/** @type {string} */ field) =>
+    subscriptions.length === 0 ? 0 : knownSum(subscriptions, (it) => it.numbers?.[field]);
   const up = status?.nodes.filter((/** @type {Json} */ it) => it.answers).length;
   const isUp = status && up === status.nodes.length;
   const nodes = isUp
@@ -44,33 +60,25 @@ export function OverviewPage() {
       : `All ${up} nodes are up`
     : status && `${up} of ${status.nodes.length} nodes are up`;
   const about = [nodes, counted(cluster.topics.size, "topic"), counted(subscriptions.length, "subscription")];
-  const unknown = subscriptions.filter((it) => !it.isComplete).length;
+  const unknown = subscriptions.filter((it) => it.unavailablePartitions > 0).length;
+  const inFlight = `${count(total("in_flight_messages"))} in flight`;
   const tiles = [
-    ["Published", rate(now?.in), "messages"],
-    ["Acknowledged", rate(now?.out), "by all subscriptions"],
+    ["Published", rate(sum(topics, (it) => it.rate)), "messages"],
+    ["Acknowledged", rate(total("acknowledged_per_second")), "by all subscriptions"],
     [
       "Backlog",
-      count(now?.backlog),
-      now && unknown > 0 ? `${counted(unknown, "subscription")} incomplete` : `${count(now?.inFlight ?? 0)} in flight`,
+      count(total("backlog_messages")),
+      unknown > 0 ? `${counted(unknown, "subscription")} incomplete` : inFlight,
     ],
     ["Dead letters", count(sum(deadLetterTopics(), deadLettersIn)), "not redriven"],
-    ...(status ? [["Publish latency", duration(now?.p99), "99th percentile"]] : []),
+    ...(status ? [["Publish latency", duration(history.samples.at(-1)?.publish_p99_seconds), "99th percentile"]] : []),
   ];
   return html`
     <${Header} title="Overview" about=${about.filter(Boolean).join(" · ")} />
-    <section class="findings" aria-label="Findings">
-      ${found.map((it) => html`<${Notice} finding=${it} />`)}
-      ${found.length === 0 && cluster.updatedAt > 0 && !cluster.error &&
-        html`<div class="notice finding good"><strong>Nothing needs attention</strong></div>`}
-    </section>
+    <${Findings} />
     <${Tiles} tiles=${tiles} />
-    <div class="charts">
-      <${Chart} title="Messages" samples=${samples} lines=${{ in: "In", out: "Out" }} format=${rate} tick=${compact} />
-      <${Chart} title="Backlog" samples=${samples} lines=${{ backlog: "Total", inFlight: "In flight" }} format=${count}
-        tick=${compact} />
-      ${status && html`<${Chart} title="Latency" samples=${samples} lines=${{ p99: "p99", p50: "p50" }}
-        format=${duration} />`}
-    </div>
+    <${Charts} history=${history} rates=${{ published_per_second: "In", acknowledged_per_second: "Out" }}
+      hasLatency=${Boolean(status)} />
     <div class="columns">
       <${Card} title="Busiest topics" actions=${html`<a href=${href("topics")}>All topics</a>`}>
         <${Table} columns=${only(TOPIC_COLUMNS, ["Name", "Published", "Messages", "Size"])} rows=${busiest}

@@ -4,6 +4,7 @@ import { path, request, update } from "../api/client.js";
 import { exactDuration, pairLines, parsePairs } from "../format.js";
 import { navigate } from "../router.js";
 import { cluster, refresh } from "../state/cluster.js";
+import { breakerFields, breakerOf, pushFields, pushOf } from "./delivery-fields.js";
 import { initialValues, optionalNumber } from "./topic-forms.js";
 
 /** @typedef {import("../state/resources.js").Subscription} Subscription */
@@ -135,7 +136,8 @@ function routeOf({ to, strategy, set, remove, key, data }) {
  * @param {Json} settings
  * @returns {Field[]}
  */
-function settingFields({ filter, route, ack_deadline, retry_policy, dead_letter_policy: dead, labels }) {
+function settingFields(settings) {
+  const { filter, route, ack_deadline, retry_policy, dead_letter_policy: dead, labels } = settings;
   /** @type {Field[]} */
   const delivery = [
     { name: "deadline", label: "Ack deadline", value: exactDuration(ack_deadline), required: true, half: true },
@@ -164,6 +166,7 @@ function settingFields({ filter, route, ack_deadline, retry_policy, dead_letter_
       half: true,
       when: (values) => !route && values.dead !== "",
     },
+    ...(route ? [] : [...breakerFields(settings.circuit_breaker), ...pushFields(settings.push)]),
     { name: "labels", label: "Labels", type: "textarea", value: pairLines(labels), hint: "One `key=value` a line." },
   ];
 }
@@ -171,9 +174,15 @@ function settingFields({ filter, route, ack_deadline, retry_policy, dead_letter_
 /** @param {Record<string, string>} values */
 function settingsOf(values) {
   const dead = values.dead.trim();
+  const delivery = () => ({
+    ack_deadline: values.deadline,
+    retry_policy: retryOf(values),
+    circuit_breaker: breakerOf(values),
+    push: pushOf(values),
+  });
   return {
     filter: values.filter,
-    ...("to" in values ? { route: routeOf(values) } : { ack_deadline: values.deadline, retry_policy: retryOf(values) }),
+    ...("to" in values ? { route: routeOf(values) } : delivery()),
     dead_letter_policy: dead ? { topic: dead, max_delivery_attempts: optionalNumber(values.attempts) } : undefined,
     labels: parsePairs("Labels", values.labels),
   };
@@ -243,6 +252,21 @@ export function editSubscription({ name, settings }) {
       update(path`subscriptions/${name}`, settings.etag, settingsOf(initialValues(fields)), settingsOf(values)),
   };
 }
+
+/**
+ * @param {Subscription} subscription
+ * @returns {Form}
+ */
+export const pauseOrResume = ({ name, settings: { paused } }) => ({
+  title: `${paused ? "Resume" : "Pause"} ${name}`,
+  text: paused
+    ? "Deliveries continue with the backlog."
+    : "Deliveries stop until you resume. Consumers stay connected, and the backlog grows. Retention goes on.",
+  submit: paused ? "Resume" : "Pause",
+  async run() {
+    await request(path`subscriptions/${name}:${paused ? "resume" : "pause"}`, { body: {} });
+  },
+});
 
 /**
  * @param {Subscription} subscription

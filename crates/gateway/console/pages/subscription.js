@@ -1,29 +1,36 @@
 // A subscription or route: its backlog, consumers, partitions and settings.
 
-import { NONE, compact, count, counted, duration, exactDuration, pairLines, rate, secondsOf } from "../format.js";
+import { NONE, count, counted, duration, exactDuration, pairLines, rate, time } from "../format.js";
 import { html } from "../preact.js";
 import { href } from "../router.js";
 import { can } from "../state/caller.js";
-import { cluster, useWatch } from "../state/cluster.js";
-import { findingOf } from "../state/findings.js";
-import { Chart } from "../ui/chart.js";
+import { cluster } from "../state/cluster.js";
+import { useDiagnosis } from "../state/findings.js";
 import { Action } from "../ui/dialog.js";
-import { Card, Facts, Header, Notice, Tabs, Tiles, badge, code, joined, link } from "../ui/parts.js";
-import { Listing, numeric, select } from "../ui/table.js";
+import { Card, Facts, Header, Notice, Tabs, Tiles, code, joined, link } from "../ui/parts.js";
+import { PUSH_FORMATS } from "./delivery-fields.js";
 import { MissingPage } from "./missing.js";
-import { STRATEGIES, deleteSubscription, editSubscription, seekSubscription } from "./subscription-forms.js";
+import {
+  STRATEGIES,
+  deleteSubscription,
+  editSubscription,
+  pauseOrResume,
+  seekSubscription,
+} from "./subscription-forms.js";
+import { Consumers, Status } from "./subscription-status.js";
 import { consumersBadge } from "./subscriptions.js";
 
 /** @typedef {import("../state/resources.js").Subscription} Subscription */
 
+/** @param {{name: string}} props */
+const Findings = ({ name }) => useDiagnosis(name).findings.map((it) => html`<${Notice} finding=${it} />`);
+
 /** @param {{name: string, tab?: string}} props */
-export function SubscriptionPage({ name, tab }) {
+export function SubscriptionPage({ name, tab = "" }) {
   const subscription = cluster.subscriptions.get(name);
-  useWatch(subscription ? [subscription] : []);
   if (!subscription) return html`<${MissingPage} kind="subscriptions" name=${name} />`;
   const { settings, numbers } = subscription;
   const dead = settings.dead_letter_policy?.topic;
-  const finding = findingOf(subscription);
   const about = [
     settings.route ? "Route from " : "Subscription of ",
     link("topics", settings.topic),
@@ -31,11 +38,11 @@ export function SubscriptionPage({ name, tab }) {
     consumersBadge(subscription),
   ];
   const tiles = [
-    ["Backlog", count(numbers?.backlog_messages), `${count(subscription.scheduled())} scheduled`],
+    ["Backlog", count(numbers?.backlog_messages), `${count(numbers?.scheduled_messages)} scheduled`],
     ["Oldest", duration(numbers?.oldest), "in the backlog"],
     [
       settings.route ? "Processed" : "Acknowledged",
-      rate(subscription.acknowledged.perSecond),
+      rate(numbers?.acknowledged_per_second),
       `${count(numbers?.acknowledged_total)} in all`,
     ],
     ["Awaiting a retry", count(numbers?.delayed_messages), `${count(numbers?.redelivered_total)} redelivered`],
@@ -45,17 +52,21 @@ export function SubscriptionPage({ name, tab }) {
       dead ? ["to ", link("dead-letters", dead)] : "no dead-letter topic",
     ],
   ];
-  const current = tab === "settings" ? tab : "status";
+  const views = { status: Status, consumers: Consumers, settings: Settings };
+  const tabs = Object.keys(views);
+  const current = /** @type {keyof typeof views} */ (tabs.includes(tab) ? tab : tabs[0]);
   return html`
     <${Header} title=${name} parent=${["Subscriptions", href("subscriptions")]} about=${about}>
+      ${can("subscriptions.update", name) && html`<${Action} style=${settings.paused ? "primary" : ""}
+        form=${() => pauseOrResume(subscription)}>${settings.paused ? "Resume" : "Pause"}<//>`}
       ${can("subscriptions.seek", name) && html`<${Action} form=${() => seekSubscription(subscription)}>Seek<//>`}
     <//>
-    ${finding && html`<${Notice} finding=${finding} />`}
+    <${Findings} name=${name} />
     ${Boolean(numbers?.lost_total) && html`<p class="notice warn">
       Retention removed ${counted(numbers?.lost_total ?? 0, "message")} before they were settled.</p>`}
     <${Tiles} tiles=${tiles} />
-    <${Tabs} tabs=${["status", "settings"]} current=${current} path=${["subscriptions", name]} />
-    <${current === "status" ? Status : Settings} subscription=${subscription} />`;
+    <${Tabs} tabs=${tabs} current=${current} path=${["subscriptions", name]} />
+    <${views[current]} subscription=${subscription} />`;
 }
 
 /** @param {Json} settings */
@@ -64,55 +75,18 @@ const destinations = ({ route }) =>
     route.to.map((/** @type {Json} */ it) => [link("topics", it.topic), it.weight > 1 && ` (weight ${it.weight})`]),
   );
 
-/** @param {Subscription} subscription */
-function summary(subscription) {
-  const { numbers, partitions } = subscription;
-  if (!numbers) return "";
-  const consumers = {
-    route: "The broker publishes them to the destinations.",
-    connected: `${counted(numbers.subscribers, "consumer")} connected.`,
-    pulling: "Workers take them with Pull.",
-    none: "No consumer is connected, and none has pulled recently.",
-  }[subscription.consumers() ?? "none"];
-  const missing = partitions.some((it) => it.unavailable) ? " Unavailable partitions aren't counted." : "";
-  const waiting =
-    numbers.backlog_messages === 1 ? "1 message waits" : `${count(numbers.backlog_messages)} messages wait`;
-  return `${waiting}, ${count(numbers.in_flight_messages)} of them in flight. ${consumers}${missing}`;
-}
+/** @param {Json} breaker */
+const describeBreaker = ({ failure_percent, window, min_failures, probe_interval }) =>
+  `opens when ${failure_percent} % of the last ${window} messages have failed, and at least ${min_failures}; ` +
+  `probes every ${exactDuration(probe_interval)}`;
 
-/** @param {{subscription: Subscription}} props */
-function Status({ subscription }) {
-  const { samples } = subscription.history;
-  const field = (/** @type {string} */ name) => (/** @type {Json} */ it) => (it.unavailable ? undefined : it[name]);
-  /** @type {import("../ui/table.js").Column<Json>[]} */
-  const columns = [
-    {
-      title: "Partition",
-      value: (it) => String(it.partition),
-      cell: (it) => [html`<span>${it.partition}</span>`, it.unavailable && badge("unavailable", "bad")],
-    },
-    numeric("Backlog", field("backlog_messages")),
-    numeric("Oldest", (it) => secondsOf(it.oldest_unacknowledged_age), duration),
-    numeric("In flight", field("in_flight_messages")),
-    numeric("Awaiting a retry", field("delayed_messages")),
-    numeric("Connected", field("subscribers")),
-    numeric("Acknowledged", field("acknowledged_total")),
-    numeric("Redelivered", field("redelivered_total")),
-    numeric("Dead-lettered", field("dead_lettered_total")),
-  ];
-  return html`
-    <p>${summary(subscription)}</p>
-    <div class="charts">
-      <${Chart} title="Backlog" samples=${samples} lines=${{ backlog: "Total", inFlight: "In flight" }} format=${count}
-        tick=${compact} />
-      <${Chart} title="Messages" samples=${samples} lines=${{ acknowledged: "Acknowledged", dead: "Dead" }}
-        format=${rate} tick=${compact} />
-    </div>
-    <${Card}>
-      <${Listing} selection=${select(columns, subscription.partitions)}
-        rowKey=${(/** @type {Json} */ it) => it.partition} noun="partition" empty="Loading…" />
-    <//>`;
-}
+/** @param {Json} push */
+const pushRows = ({ url, format, max_concurrency, secret_fingerprint }) => [
+  ["Push to", code(url)],
+  ["Push format", PUSH_FORMATS.find(([it]) => it === format)?.[1]],
+  ["Concurrent requests", `${count(max_concurrency)} per node`],
+  ["Signature", secret_fingerprint ? ["by the secret ", code(secret_fingerprint)] : "none"],
+];
 
 /** @param {Json} policy */
 function describeRetry({ fixed, linear, exponential, explicit }) {
@@ -141,6 +115,8 @@ function Settings({ subscription }) {
         ["New data", code(route.data)],
       ]
     : [
+        ...(settings.push ? pushRows(settings.push) : []),
+        ["Circuit breaker", settings.circuit_breaker ? describeBreaker(settings.circuit_breaker) : NONE],
         ["Ordered by key", settings.ordered ? "yes" : "no"],
         ["Ack deadline", exactDuration(settings.ack_deadline)],
         ["Retry backoff", describeRetry(settings.retry_policy)],
@@ -157,6 +133,8 @@ function Settings({ subscription }) {
     ],
     ["Labels", code(pairLines(settings.labels))],
     ["Owners", joined(settings.owners)],
+    ["Created", time(settings.create_time)],
+    ["Changed", time(settings.update_time)],
   ];
   const actions = html`
     ${can("subscriptions.update", name) && html`<${Action} form=${() => editSubscription(subscription)}>Edit<//>`}

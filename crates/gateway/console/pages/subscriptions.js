@@ -3,7 +3,7 @@
 import { NONE, count, duration, rate } from "../format.js";
 import { html } from "../preact.js";
 import { canAny } from "../state/caller.js";
-import { useWatch, workingSubscriptions } from "../state/cluster.js";
+import { workingSubscriptions } from "../state/cluster.js";
 import { Action } from "../ui/dialog.js";
 import { Card, Header, badge, link } from "../ui/parts.js";
 import { Listing, numeric, select } from "../ui/table.js";
@@ -11,29 +11,37 @@ import { createSubscription } from "./subscription-forms.js";
 
 /** @typedef {import("../state/resources.js").Subscription} Subscription */
 
-/** @param {Subscription} it */
-export function consumersBadge(it) {
-  if (it.settings.stopped) return badge("stopped", "bad");
+/**
+ * @param {Subscription} it
+ * @returns {Parameters<typeof badge>}
+ */
+function consumersState(it) {
+  if (it.settings.stopped) return ["stopped", "bad"];
+  if (it.settings.paused) return ["paused", "warn"];
+  if (it.numbers?.open_breakers) return ["breaker open", "bad"];
   const kind = it.consumers();
-  if (kind === "route") return badge("route", "info");
-  if (kind === "connected") return badge(`${count(it.numbers?.subscribers)} connected`, "good");
-  if (kind === "pulling") return badge("pulling", "good");
-  return kind ? badge("none", it.numbers?.backlog_messages ? "warn" : "") : NONE;
+  if (kind === "route" || kind === "push") return [kind, "info"];
+  if (kind === "connected") return [`${count(it.numbers?.subscribers)} connected`, "good"];
+  if (kind === "pulling") return [`${count(it.numbers?.consumer_count)} pulling`, "good"];
+  return [kind ? "no consumer" : NONE, it.numbers?.backlog_messages ? "warn" : ""];
 }
+
+/** @param {Subscription} it */
+export const consumersBadge = (it) => badge(...consumersState(it));
 
 /** @param {Subscription} it */
 const nameCell = (it) => [
   link("subscriptions", it.name),
-  it.partitions.some((one) => one.unavailable) && badge("unavailable", "bad"),
+  it.unavailablePartitions > 0 && badge("unavailable", "bad"),
 ];
 
 /** @type {import("../ui/table.js").Column<Subscription>[]} */
 export const SUBSCRIPTION_COLUMNS = [
   { title: "Name", value: (it) => it.name, cell: nameCell, style: "name" },
-  { title: "Consumers", value: (it) => it.consumers(), cell: consumersBadge },
+  { title: "Consumers", value: (it) => consumersState(it)[0], cell: consumersBadge },
   numeric("Backlog", (it) => it.numbers?.backlog_messages),
   numeric("Oldest", (it) => it.numbers?.oldest, duration),
-  numeric("Acknowledged", (it) => it.acknowledged.perSecond, rate),
+  numeric("Acknowledged", (it) => it.numbers?.acknowledged_per_second, rate),
   numeric("In flight", (it) => it.numbers?.in_flight_messages),
   numeric("Dead-lettered", (it) => it.numbers?.dead_lettered_total),
   { title: "Topic", value: (it) => it.settings.topic, cell: (it) => link("topics", it.settings.topic), style: "name" },
@@ -42,7 +50,6 @@ export const SUBSCRIPTION_COLUMNS = [
 /** @param {{subscriptions: Subscription[]}} props */
 export function SubscriptionListing({ subscriptions }) {
   const selection = select(SUBSCRIPTION_COLUMNS, subscriptions);
-  useWatch(selection.rows);
   return html`
     <${Card}>
       <${Listing} selection=${selection} noun="subscription" empty="There are no subscriptions yet." />

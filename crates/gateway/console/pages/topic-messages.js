@@ -1,6 +1,8 @@
 // A topic's messages, the newest first, with search and a live tail. The search is part of the address.
 
 import { NONE, time } from "../format.js";
+import { bytesOf } from "../messages/binary.js";
+import { useDecoding } from "../messages/decoding.js";
 import { preview } from "../messages/payload.js";
 import { ScanStatus, emptyText, useScan } from "../messages/results.js";
 import { html, useState } from "../preact.js";
@@ -18,7 +20,7 @@ export const PUBLISHED_COLUMN = {
 /** @type {import("../ui/table.js").Column<Json>[]} */
 const COLUMNS = [
   PUBLISHED_COLUMN,
-  { title: "Data", cell: (it) => html`<code>${preview(it)}</code>`, style: "clipped wide" },
+  { title: "Data", cell: preview, style: "clipped wide" },
   { title: "Key", cell: (it) => it.ordering_key || NONE, style: "clipped" },
   { title: "Partition", value: (it) => it.partition, style: "number" },
   { title: "Offset", value: (it) => it.offset, style: "number" },
@@ -33,8 +35,11 @@ export const messageKey = (message) => message.message_id;
  */
 export function containing(text) {
   const needle = text.toLowerCase();
-  return (/** @type {Json} */ it) =>
-    [it.data ?? "", it.ordering_key, ...Object.values(it.attributes)].some((one) => one.toLowerCase().includes(needle));
+  return (/** @type {Json} */ it) => {
+    // The strings in Avro and Protobuf are UTF-8, although the whole message isn't.
+    const data = it.data ?? new TextDecoder().decode(bytesOf(it));
+    return [data, it.ordering_key, ...Object.values(it.attributes)].some((one) => one.toLowerCase().includes(needle));
+  };
 }
 
 /** @param {{topic: import("../state/resources.js").Topic}} props */
@@ -59,6 +64,7 @@ export function TopicMessages({ topic }) {
     searches,
     topic.settings.topic_id,
   ]);
+  useDecoding(scan.messages);
   const onSubmit = (/** @type {Event} */ event) => {
     event.preventDefault();
     setQuery(

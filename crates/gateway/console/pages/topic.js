@@ -1,14 +1,16 @@
 // A topic: its messages, traffic, subscriptions, partitions and settings.
 
-import { compact, count, counted, exactDuration, exactSize, pairLines, rate, size } from "../format.js";
+import { path, request } from "../api/client.js";
+import { count, counted, exactDuration, exactSize, pairLines, rate, size, time } from "../format.js";
 import { html } from "../preact.js";
 import { href } from "../router.js";
 import { can, canAny } from "../state/caller.js";
-import { cluster, useWatch } from "../state/cluster.js";
-import { messagesIn } from "../state/resources.js";
-import { Chart } from "../ui/chart.js";
+import { cluster } from "../state/cluster.js";
+import { useHistory } from "../state/history.js";
+import { Charts } from "../ui/chart.js";
 import { Action } from "../ui/dialog.js";
-import { Card, Facts, Header, Tabs, Tiles, badge, code, joined, link } from "../ui/parts.js";
+import { Card, ErrorBox, Facts, Header, Tabs, Tiles, badge, code, joined, link } from "../ui/parts.js";
+import { usePolled } from "../ui/polling.js";
 import { Listing, numeric, select } from "../ui/table.js";
 import { MissingPage } from "./missing.js";
 import { createSubscription } from "./subscription-forms.js";
@@ -22,7 +24,6 @@ import { backlogOf, consumersOf, topicBadges } from "./topics.js";
 /** @param {{name: string, tab?: string}} props */
 export function TopicPage({ name, tab = "" }) {
   const topic = cluster.topics.get(name);
-  useWatch(topic ? [topic] : []);
   if (!topic) return html`<${MissingPage} kind="topics" name=${name} />`;
   const views = {
     messages: TopicMessages,
@@ -55,13 +56,9 @@ export function TopicPage({ name, tab = "" }) {
 }
 
 /** @param {{topic: Topic}} props */
-function Traffic({ topic: { history } }) {
-  return html`
-    <div class="charts">
-      <${Chart} title="Messages" samples=${history.samples} lines=${{ in: "Published" }} format=${rate}
-        tick=${compact} />
-      <${Chart} title="Size" samples=${history.samples} lines=${{ bytes: "Stored" }} format=${size} />
-    </div>`;
+function Traffic({ topic }) {
+  const rates = { published_per_second: "Published", acknowledged_per_second: "Acknowledged" };
+  return html`<${Charts} history=${useHistory({ topic: topic.name })} rates=${rates} />`;
 }
 
 /** @param {{topic: Topic}} props */
@@ -69,6 +66,7 @@ const Subscriptions = ({ topic }) => html`<${SubscriptionListing} subscriptions=
 
 /** @param {{topic: Topic}} props */
 function Partitions({ topic }) {
+  const { data, error } = usePolled(() => request(path`topics/${topic.name}`));
   /** @type {Map<number, Json>} */
   const conditions = new Map(
     cluster.status?.conditions
@@ -99,7 +97,10 @@ function Partitions({ topic }) {
       cell: (it) => (it.unavailable ? badge("unavailable", "bad") : `node ${it.leader_node_id}`),
     },
     { title: "Replicas", cell: replicas },
-    numeric("Messages", known(messagesIn)),
+    numeric(
+      "Messages",
+      known((it) => it.end_offset - it.log_start_offset - it.deleted_messages),
+    ),
     numeric(
       "Size",
       known((it) => it.bytes),
@@ -115,9 +116,11 @@ function Partitions({ topic }) {
     ),
     { title: "", cell: transfer, style: "number" },
   ];
-  const selection = select(columns, topic.partitions);
-  return html`<${Card}><${Listing} selection=${selection} rowKey=${(/** @type {Json} */ it) => it.partition}
-    noun="partition" empty="Loading…" /><//>`;
+  const selection = select(columns, data?.topic.partition_status ?? []);
+  return html`
+    <${ErrorBox} error=${error} />
+    <${Card}><${Listing} selection=${selection} rowKey=${(/** @type {Json} */ it) => it.partition}
+      noun="partition" empty="Loading…" /><//>`;
 }
 
 /** @param {{topic: Topic}} props */
@@ -131,10 +134,12 @@ function Settings({ topic }) {
     ["Retention by size", exactSize(bytes) || "no limit"],
     ["Retention by count", messages === undefined ? "no limit" : count(messages)],
     ["Largest message", exactSize(settings.max_message_bytes)],
+    ["Deduplication window", exactDuration(settings.deduplication_window)],
     ["Keyed", settings.keyed ? "yes" : "no"],
     ["Labels", code(pairLines(settings.labels))],
     ["Dead letters from", joined(topic.deadLetterSources.map((it) => link("subscriptions", it.name)))],
-    ["Id", settings.topic_id],
+    ["Created", time(settings.create_time)],
+    ["Changed", time(settings.update_time)],
   ];
   const actions = html`
     ${can("topics.update", name) && html`<${Action} form=${() => editTopic(topic)}>Edit<//>`}

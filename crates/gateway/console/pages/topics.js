@@ -4,7 +4,7 @@ import { isRedrive } from "../api/redrive.js";
 import { duration, knownSum, rate, size } from "../format.js";
 import { html } from "../preact.js";
 import { canAny } from "../state/caller.js";
-import { cluster, useWatch } from "../state/cluster.js";
+import { cluster } from "../state/cluster.js";
 import { Action } from "../ui/dialog.js";
 import { Card, Header, badge, link } from "../ui/parts.js";
 import { Listing, numeric, select } from "../ui/table.js";
@@ -20,7 +20,7 @@ export const backlogOf = (topic) => knownSum(consumersOf(topic), (it) => it.numb
 
 /** @param {Topic} topic */
 export const topicBadges = (topic) => [
-  topic.partitions.some((it) => it.unavailable) && badge("unavailable", "bad"),
+  topic.unavailablePartitions > 0 && badge("unavailable", "bad"),
   topic.deadLetterSources.length > 0 && badge("dead letters"),
   topic.settings.keyed && badge("keyed"),
 ];
@@ -44,7 +44,6 @@ export const TOPIC_COLUMNS = [
 
 export function TopicsPage() {
   const selection = select(TOPIC_COLUMNS, [...cluster.topics.values()]);
-  useWatch(selection.rows);
   return html`
     <${Header} title="Topics">${canAny("topics.create") &&
       html`<${Action} style="primary" form=${createTopic}>Create topic<//>`}<//>

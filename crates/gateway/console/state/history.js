@@ -1,51 +1,44 @@
-// Rates of counters, and the samples behind the charts. The broker keeps no history, so the console collects it.
+// Loads the samples behind the charts.
 
-import { RATE_WINDOW_MS } from "./metrics.js";
+import { request } from "../api/client.js";
+import { useRef } from "../preact.js";
+import { usePolled } from "../ui/polling.js";
 
 export const HISTORY_SECONDS = 3600;
 
-/** Samples older than this are thinned to one per `THINNED_INTERVAL_SECONDS`. */
-const DETAILED_SECONDS = 300;
-const THINNED_INTERVAL_SECONDS = 15;
+/** A request repeats this much of the previous one, whose last points may have been incomplete. */
+const OVERLAP_SECONDS = 20;
 
-/** The rate of a total that is sampled from time to time. */
-export class Rate {
-  constructor() {
-    /** @type {{time: number, total: number}[]} */
-    this.samples = [];
-    /** @type {number | undefined} */
-    this.perSecond = undefined;
-  }
+/** @typedef {{time: number} & Json} Sample A point of GetHistory, with its time in seconds since 1970. */
+/** @typedef {{samples: Sample[], missingNodes: number[]}} History */
 
-  /** @param {number | undefined} total undefined if it isn't known for all partitions */
-  add(total) {
-    const time = performance.now();
-    if (total === undefined || total < (this.samples.at(-1)?.total ?? 0)) this.samples = [];
-    if (total !== undefined) this.samples.push({ time, total });
-    while (this.samples.length > 2 && time - this.samples[1].time > RATE_WINDOW_MS) this.samples.shift();
-    const [first] = this.samples;
-    const isKnown = total !== undefined && time - first.time >= 1000;
-    this.perSecond = isKnown ? (1000 * (total - first.total)) / (time - first.time) : undefined;
-  }
-}
+/** @type {History} */
+const EMPTY = { samples: [], missingNodes: [] };
 
-/** @typedef {{time: number} & Record<string, number | undefined>} Sample Its time is in seconds since 1970. */
-
-/** The samples of the last hour. */
-export class History {
-  constructor() {
+/**
+ * Loads the last hour, and then what is new at each refresh.
+ * @param {{topic?: string, subscription?: string}} scope
+ * @returns {History}
+ */
+export function useHistory(scope) {
+  const last = useRef({ ...EMPTY, loadedAt: Number.NEGATIVE_INFINITY });
+  const { data } = usePolled(async () => {
+    const loadedAt = Date.now() / 1000;
+    const elapsed = Math.ceil(Math.abs(loadedAt - last.current.loadedAt));
+    const period = `${Math.min(elapsed + OVERLAP_SECONDS, HISTORY_SECONDS)}s`;
+    const query = { ...scope, period };
+    const { points, missing_node_ids: missingNodes } = await request("cluster:history", { query });
     /** @type {Sample[]} */
-    this.samples = [];
-  }
-
-  /** @param {Record<string, number | undefined>} values */
-  add(values) {
-    const now = Date.now() / 1000;
-    const slot = (/** @type {Sample | undefined} */ it) => it && Math.floor(it.time / THINNED_INTERVAL_SECONDS);
-    const isKept = (/** @type {Sample} */ it, /** @type {number} */ index) => {
-      const age = now - it.time;
-      return age > 0 && age < HISTORY_SECONDS && (age < DETAILED_SECONDS || slot(it) !== slot(this.samples[index - 1]));
-    };
-    this.samples = [...this.samples.filter(isKept), { ...values, time: now }];
-  }
+    const received = points.map((/** @type {Json} */ it) => ({ ...it, time: Date.parse(it.time) / 1000 }));
+    // A point stays as it was when all nodes had it: a node that stops takes its samples along.
+    const byTime = new Map(last.current.samples.map((it) => [it.time, it]));
+    for (const it of received) if (!it.partial || !byTime.has(it.time)) byTime.set(it.time, it);
+    const all = [...byTime.values()].sort((one, other) => one.time - other.time);
+    const samples = all.filter((it) => it.time > all[all.length - 1].time - HISTORY_SECONDS);
+    // A node that didn't answer may have the whole hour once it does.
+    const hasReturned = last.current.missingNodes.some((it) => !missingNodes.includes(it));
+    last.current = { samples, missingNodes, loadedAt: hasReturned ? Number.NEGATIVE_INFINITY : loadedAt };
+    return last.current;
+  });
+  return data ?? EMPTY;
 }

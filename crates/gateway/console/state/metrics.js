@@ -1,12 +1,16 @@
-// Parses the metrics of nodes, and computes how their counters have grown.
+// Loads and parses the metrics of nodes, and computes how their counters have grown.
 
+import { forEachLimited, request } from "../api/client.js";
 import { sum } from "../format.js";
+import { useRef } from "../preact.js";
+import { usePolled } from "../ui/polling.js";
+import { cluster } from "./cluster.js";
 
 /** Rates are averages over this time. */
-export const RATE_WINDOW_MS = 10_000;
+const RATE_WINDOW_MS = 10_000;
 
-/** Findings cover this time. */
-export const FINDING_WINDOW_MS = 60_000;
+/** A node that hangs doesn't delay the others for longer. */
+const TIMEOUT_MS = 8000;
 
 /** @typedef {{labels: Record<string, string>, value: number}} Series */
 /** @typedef {Map<string, Map<string, Series>>} Metrics by name, then by the text of the labels */
@@ -18,41 +22,32 @@ export const FINDING_WINDOW_MS = 60_000;
 function parse(text) {
   /** @type {Metrics} */
   const metrics = new Map();
-  // The series of one subscription repeat the same labels.
-  const parsedLabels = new Map();
-  for (const [, name, labels = "", value] of text.matchAll(/^((?:quorate|process)_\w+)(?:\{(.*)\})? (\S+)$/gm)) {
-    if (name === "quorate_request_seconds_bucket") continue;
-    if (!parsedLabels.has(labels)) {
-      parsedLabels.set(labels, Object.fromEntries([...labels.matchAll(/(\w+)="([^"]*)"/g)].map((it) => it.slice(1))));
-    }
-    const series = metrics.get(name) ?? new Map();
-    metrics.set(name, series.set(labels, { labels: parsedLabels.get(labels), value: Number(value) }));
+  const series = /^((?:quorate_(?!subscription_|request)|process_)\w+)(?:\{(.*)\})? (\S+)$/gm;
+  for (const [, name, labels = "", value] of text.matchAll(series)) {
+    const parsed = Object.fromEntries([...labels.matchAll(/(\w+)="([^"]*)"/g)].map((it) => it.slice(1)));
+    metrics.set(name, (metrics.get(name) ?? new Map()).set(labels, { labels: parsed, value: Number(value) }));
   }
   return metrics;
 }
 
 /** The recent metrics of one node. */
-export class NodeMetrics {
+class NodeMetrics {
   constructor() {
     /** @type {{time: number, metrics: Metrics}[]} The oldest first. */
     this.scrapes = [];
     /** @type {Record<string, string>} */
     this.settings = {};
-    this.processors = 0;
     this.uptimeMs = 0;
   }
 
   /** @param {Json} response of GetMetrics */
-  add({ metrics, settings, processors, uptime_ms }) {
+  add({ metrics, settings, uptime_ms }) {
     const time = performance.now();
     // A restart resets the counters.
     if (uptime_ms < this.uptimeMs) this.scrapes = [];
-    // Only the newest values of these large families are needed.
-    const previous = this.scrapes.at(-1)?.metrics;
-    for (const name of previous?.keys() ?? []) if (name.startsWith("quorate_subscription_")) previous?.delete(name);
     this.scrapes.push({ time, metrics: parse(metrics) });
-    while (this.scrapes.length > 2 && time - this.scrapes[1].time > FINDING_WINDOW_MS) this.scrapes.shift();
-    Object.assign(this, { settings, processors, uptimeMs: uptime_ms });
+    while (this.scrapes.length > 2 && time - this.scrapes[1].time > RATE_WINDOW_MS) this.scrapes.shift();
+    Object.assign(this, { settings, uptimeMs: uptime_ms });
   }
 
   /** @param {string} name */
@@ -69,19 +64,13 @@ export class NodeMetrics {
   }
 
   /**
-   * The growth of a counter's series over about `windowMs`. Empty until there are two scrapes.
+   * The recent growth of a counter's series. Empty until there are two scrapes.
    * @param {string} name
-   * @param {number} windowMs
    * @returns {(Series & {rate: number})[]}
    */
-  growth(name, windowMs) {
+  growth(name) {
     if (this.scrapes.length < 2) return [];
-    const last = this.scrapes[this.scrapes.length - 1];
-    const first =
-      this.scrapes
-        .slice(0, -1)
-        .reverse()
-        .find((it) => last.time - it.time >= windowMs) ?? this.scrapes[0];
+    const [first, last] = [this.scrapes[0], this.scrapes[this.scrapes.length - 1]];
     return [...(last.metrics.get(name) ?? [])].map(([key, { labels, value: total }]) => {
       const value = Math.max(0, total - (first.metrics.get(name)?.get(key)?.value ?? 0));
       return { labels, value, rate: (1000 * value) / (last.time - first.time) };
@@ -92,51 +81,40 @@ export class NodeMetrics {
    * The growth of a counter per second.
    * @param {string} name
    */
-  rate(name, windowMs = RATE_WINDOW_MS) {
-    return this.scrapes.length < 2 ? undefined : sum(this.growth(name, windowMs), (it) => it.rate);
+  rate(name) {
+    return this.scrapes.length < 2 ? undefined : sum(this.growth(name), (it) => it.rate);
+  }
+
+  /**
+   * The mean of a histogram's recent observations.
+   * @param {string} name
+   */
+  mean(name) {
+    const perSecond = this.rate(`${name}_count`);
+    return perSecond ? (this.rate(`${name}_sum`) ?? 0) / perSecond : undefined;
   }
 }
 
 /**
- * Sums values by a key of their labels.
- * @template {Series} T
- * @param {T[]} series
- * @param {(it: T) => string} key
- * @param {(it: T) => number} value
+ * Keeps the metrics of the nodes that answer current.
+ * @param {(id: number) => boolean} isWanted
  */
-export function totals(series, key, value) {
-  /** @type {Map<string, number>} */
-  const sums = new Map();
-  for (const it of series) sums.set(key(it), (sums.get(key(it)) ?? 0) + value(it));
-  return sums;
-}
-
-/**
- * A histogram's recent cumulative counts, as `[upper limit, count]`.
- * @param {NodeMetrics[]} nodes
- * @param {string} name
- * @param {number} windowMs
- */
-export function buckets(nodes, name, windowMs) {
-  const counts = totals(
-    nodes.flatMap((node) => node.growth(`${name}_bucket`, windowMs)),
-    (it) => it.labels.le,
-    (it) => it.value,
-  );
-  return [...counts]
-    .map(([limit, count]) => [Number(limit.replace("+Inf", "Infinity")), count])
-    .sort((one, other) => one[0] - other[0]);
-}
-
-/**
- * Estimates a quantile by interpolation; undefined without observations.
- * @param {number[][]} histogram
- * @param {number} share
- */
-export function quantile(histogram, share) {
-  const rank = share * (histogram.at(-1)?.[1] ?? 0);
-  if (rank === 0) return undefined;
-  const index = histogram.findIndex(([, count]) => count >= rank);
-  const [[lower, below], [upper, count]] = [histogram[index - 1] ?? [0, 0], histogram[index]];
-  return Number.isFinite(upper) ? lower + ((upper - lower) * (rank - below)) / (count - below) : lower;
+export function useMetrics(isWanted) {
+  const known = useRef(/** @type {Map<number, NodeMetrics>} */ (new Map()));
+  usePolled(async () => {
+    /** @type {Json[]} */
+    const nodes = cluster.status?.nodes ?? [];
+    const ids = nodes.filter((it) => it.answers && isWanted(it.node_id)).map((it) => it.node_id);
+    /** @type {Map<number, NodeMetrics>} */
+    const answered = new Map();
+    await forEachLimited(ids, async (id) => {
+      const response = await request(`nodes/${id}:metrics`, { timeoutMs: TIMEOUT_MS }).catch(() => undefined);
+      if (!response) return;
+      const node = known.current.get(id) ?? new NodeMetrics();
+      node.add(response);
+      answered.set(id, node);
+    });
+    known.current = answered;
+  });
+  return known.current;
 }

@@ -1,7 +1,6 @@
 // Looks for stuck sagas among the recent states of each bus.
 
-import { path, request } from "../api/client.js";
-import { conditionOf, isSagaTopic, stateOf } from "../api/sagas.js";
+import { isSagaTopic, sagaPages } from "../api/sagas.js";
 import { can } from "./caller.js";
 
 const INTERVAL_MS = 15_000;
@@ -9,7 +8,7 @@ const INTERVAL_MS = 15_000;
 /** A stuck saga is retried at least every five minutes, so it has a state that is younger than this. */
 const RECENT_MS = 600_000;
 
-/** Limits on the work of one search. A bus with more recent states is left out. */
+/** Limits on the work of one search. It misses the sagas beyond them. */
 const TOPICS_MAX = 10;
 const PAGES_MAX = 10;
 
@@ -33,22 +32,12 @@ export async function findStuckSagas(topics) {
 
 /** @param {string} topic */
 async function search(topic) {
-  const query = {
-    "start.time": new Date(Date.now() - RECENT_MS).toISOString(),
-    filter: 'attributes.status.startsWith("compensat")',
-    page_size: 1000,
-    page_token: "",
-  };
   /** @type {Set<string>} */
   const stuck = new Set();
-  for (let pages = 0; pages < PAGES_MAX; pages++) {
-    const page = await request(path`topics/${topic}/messages`, { query });
-    for (const saga of page.messages.map(stateOf).filter(Boolean)) {
-      if (conditionOf(saga) === "stuck") stuck.add(saga.id);
-      else stuck.delete(saga.id);
-    }
-    query.page_token = page.next_page_token;
-    if (!query.page_token) return [...stuck];
+  let pages = 0;
+  for await (const sagas of sagaPages(topic, { stuck: true }, Date.now() - RECENT_MS)) {
+    for (const saga of sagas) stuck.add(saga.id);
+    if (++pages === PAGES_MAX) break;
   }
-  return [];
+  return [...stuck];
 }

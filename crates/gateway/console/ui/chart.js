@@ -1,8 +1,7 @@
-// A live line chart of a history.
+// Live line charts of a history.
 
-import { NONE, time } from "../format.js";
+import { NONE, compact, count, duration, rate, some, time } from "../format.js";
 import { html, useEffect, useRef, useState } from "../preact.js";
-import { HISTORY_SECONDS } from "../state/history.js";
 
 const HEIGHT = 160;
 
@@ -10,7 +9,7 @@ const HEIGHT = 160;
 const SPAN_SECONDS_MIN = 60;
 
 /** The line is interrupted between samples that are further apart. */
-const GAP_SECONDS = 150;
+const GAP_SECONDS = 60;
 
 /** @typedef {import("../state/history.js").Sample} Sample */
 /**
@@ -45,16 +44,13 @@ function columnsOf(samples, keys) {
 function optionsOf({ lines, format, tick = format }, onHover) {
   const axis = { stroke: colour("quiet"), font: "11px system-ui, sans-serif", ticks: { show: false } };
   const timeRange = (/** @type {uPlot} */ plot) => {
-    const now = Date.now() / 1000;
-    return /** @type {[number, number]} */ ([
-      Math.max(now - HISTORY_SECONDS, Math.min(plot.data[0][0] ?? now, now - SPAN_SECONDS_MIN)),
-      now,
-    ]);
+    const last = plot.data[0][plot.data[0].length - 1] ?? Date.now() / 1000;
+    return /** @type {[number, number]} */ ([Math.min(plot.data[0][0] ?? last, last - SPAN_SECONDS_MIN), last]);
   };
   return {
     width: 0,
     height: HEIGHT,
-    padding: [8, 12, 0, 0],
+    padding: [8, 26, 0, 0],
     legend: { show: false },
     cursor: { y: false, drag: { x: false, y: false } },
     scales: { x: { range: timeRange }, y: { range: (_plot, _min, max) => [0, max > 0 ? max * 1.15 : 1] } },
@@ -62,7 +58,8 @@ function optionsOf({ lines, format, tick = format }, onHover) {
       {
         ...axis,
         size: 26,
-        space: 80,
+        space: 58,
+        incrs: [15, 30, 60, 120, 300, 600, 900, 1200, 1800, 3600],
         grid: { show: false },
         values: (_plot, ticks, _axis, _space, step) =>
           ticks.map((it) => time(it * 1000).slice(11, step < 60 ? 19 : 16)),
@@ -88,7 +85,7 @@ function optionsOf({ lines, format, tick = format }, onHover) {
 }
 
 /** @param {Props} props `lines` maps the keys of samples to labels */
-export function Chart(props) {
+function Chart(props) {
   const { title, samples, lines, format } = props;
   const box = useRef(/** @type {HTMLElement | null} */ (null));
   const plot = useRef(/** @type {uPlot | undefined} */ (undefined));
@@ -123,4 +120,27 @@ export function Chart(props) {
       <figcaption><h2 class="grow">${hovered ? time(hovered * 1000).slice(11) : title}</h2>${legend}</figcaption>
       <div class="plot" ref=${box} aria-hidden="true" />
     </figure>`;
+}
+
+/**
+ * The charts of rates and backlog, and of publish latency if asked.
+ * @param {{history: import("../state/history.js").History, rates: Record<string, string>, hasLatency?: boolean}} props
+ */
+export function Charts({ history: { samples, missingNodes }, rates, hasLatency }) {
+  const backlog = { backlog_messages: "Total", in_flight_messages: "In flight" };
+  const latency = { publish_p99_seconds: "p99", publish_p50_seconds: "p50" };
+  // Nodes that start together take their first samples at slightly different times.
+  const partial = samples.slice(2).filter((it) => it.partial);
+  const note =
+    missingNodes.length > 0
+      ? `The charts lack the partitions that node ${some(missingNodes)} led.`
+      : partial.length > 0 &&
+        `Up to ${time(partial[partial.length - 1].time * 1000).slice(11)}, the charts lack a node that wasn't running.`;
+  return html`
+    <div class="charts">
+      <${Chart} title="Messages" samples=${samples} lines=${rates} format=${rate} tick=${compact} />
+      <${Chart} title="Backlog" samples=${samples} lines=${backlog} format=${count} tick=${compact} />
+      ${hasLatency && html`<${Chart} title="Latency" samples=${samples} lines=${latency} format=${duration} />`}
+    </div>
+    ${note && html`<p class="quiet">${note}</p>`}`;
 }

@@ -54,7 +54,10 @@ function Input({ field, value, onInput }) {
   const { name, label, type = "text", options, suggestions, hint, required, half } = field;
   const handle = (/** @type {{currentTarget: HTMLInputElement}} */ event) => onInput(event.currentTarget.value);
   const shared = { name, required, value, onInput: handle, spellcheck: false };
-  let control = html`<input type=${type} autocomplete="off" list=${suggestions && `${name}-list`} ...${shared} />`;
+  // Browsers ignore `off` for passwords, and would fill in the saved API key.
+  const autocomplete = type === "password" ? "new-password" : "off";
+  let control = html`<input type=${type} autocomplete=${autocomplete} list=${suggestions && `${name}-list`}
+    ...${shared} />`;
   if (type === "textarea") control = html`<textarea rows="3" ...${shared} />`;
   if (options)
     control = html`<select ...${shared}>${options.map(([it, text]) =>

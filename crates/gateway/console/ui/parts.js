@@ -1,7 +1,7 @@
 // Small components that pages are built from.
 
 import { RequestError, advice } from "../api/client.js";
-import { NONE } from "../format.js";
+import { NONE, count } from "../format.js";
 import { html, useEffect } from "../preact.js";
 import { href } from "../router.js";
 
@@ -95,12 +95,24 @@ export function ErrorBox({ error }) {
     </div>`;
 }
 
-/** @param {{finding: import("../state/findings.js").Finding}} props */
-export function Notice({ finding: { level, text, remedy, link: target } }) {
+/** @typedef {import("../state/findings.js").Finding} Finding */
+
+/** @param {Finding} finding */
+const findingText = ({ text, link: target }) =>
+  target && target !== location.hash ? html`<a href=${target}>${text}</a>` : text;
+
+/** @param {{finding: Finding}} props */
+export function Notice({ finding }) {
+  const { level, remedy, similar = [], omitted = 0 } = finding;
   return html`
     <div class="notice finding ${level}">
-      <strong>${target && target !== location.hash ? html`<a href=${target}>${text}</a>` : text}</strong>
+      <strong>${findingText(finding)}</strong>
       <span class="quiet">${withCode(remedy)}</span>
+      ${similar.length > 0 && html`
+        <details>
+          <summary>${count(similar.length + omitted)} more of this kind</summary>
+          <ul>${similar.map((it) => html`<li>${findingText(it)}</li>`)}</ul>
+        </details>`}
     </div>`;
 }
 

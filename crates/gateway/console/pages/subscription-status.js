@@ -1,0 +1,130 @@
+// The tabs of a subscription that show its partitions and its consumers.
+
+import { path, request } from "../api/client.js";
+import { NONE, count, counted, duration, secondsOf, time } from "../format.js";
+import { html } from "../preact.js";
+import { useHistory } from "../state/history.js";
+import { Charts } from "../ui/chart.js";
+import { Card, ErrorBox, badge } from "../ui/parts.js";
+import { usePolled } from "../ui/polling.js";
+import { Listing, numeric, select } from "../ui/table.js";
+
+/** @typedef {import("../state/resources.js").Subscription} Subscription */
+
+/**
+ * @param {string} name
+ * @returns {{data?: Json[], error?: unknown}}
+ */
+const usePartitions = (name) =>
+  usePolled(async () => (await request(path`subscriptions/${name}`)).subscription.partition_status);
+
+/**
+ * The last word of an enum value, such as `open`.
+ * @param {string} value
+ */
+const lastWord = (value) => value.replace(/.*_/, "").toLowerCase();
+
+/** @param {Subscription} subscription */
+function summary(subscription) {
+  const { numbers, settings, unavailablePartitions } = subscription;
+  if (!numbers) return "";
+  const consumers = {
+    route: "The broker publishes them to the destinations.",
+    push: "The broker posts them to the push URL.",
+    connected: `${counted(numbers.subscribers, "consumer")} connected.`,
+    pulling: "Workers take them with Pull.",
+    none: "No consumer is connected, and none has pulled in the last minute.",
+  }[subscription.consumers() ?? "none"];
+  const missing = unavailablePartitions > 0 ? " Unavailable partitions aren't counted." : "";
+  const waiting =
+    numbers.backlog_messages === 1 ? "1 message waits" : `${count(numbers.backlog_messages)} messages wait`;
+  const state = settings.paused ? "Deliveries are paused." : consumers;
+  return `${waiting}, ${count(numbers.in_flight_messages)} of them in flight. ${state}${missing}`;
+}
+
+/** @param {Json} partition */
+function breakerBadge({ breaker_state, breaker_open_time: since }) {
+  return since && badge(`breaker ${lastWord(breaker_state)} since ${time(since).slice(11)}`, "bad");
+}
+
+/** @param {string} name */
+const field = (name) => (/** @type {Json} */ it) => (it.unavailable ? undefined : it[name]);
+
+/** @type {import("../ui/table.js").Column<Json>[]} */
+const PARTITION_COLUMNS = [
+  {
+    title: "Partition",
+    value: (it) => String(it.partition),
+    cell: (it) => [html`<span>${it.partition}</span>`, it.unavailable && badge("unavailable", "bad"), breakerBadge(it)],
+  },
+  numeric("Backlog", field("backlog_messages")),
+  numeric("Oldest", (it) => secondsOf(it.oldest_unacknowledged_age), duration),
+  numeric("Position", field("position_offset")),
+  numeric("End", field("end_offset")),
+  numeric("In flight", field("in_flight_messages")),
+  numeric("Awaiting a retry", field("delayed_messages")),
+  numeric("Acknowledged", field("acknowledged_total")),
+  numeric("Redelivered", field("redelivered_total")),
+  numeric("Dead-lettered", field("dead_lettered_total")),
+];
+
+/** @param {{subscription: Subscription}} props */
+export function Status({ subscription }) {
+  const history = useHistory({ subscription: subscription.name });
+  const { data: partitions = [], error } = usePartitions(subscription.name);
+  const failing = partitions.find((it) => it.last_error && (it.breaker_open_time || it.attempts.length > 0));
+  const rates = { acknowledged_per_second: "Acknowledged", dead_lettered_per_second: "Dead" };
+  return html`
+    <${ErrorBox} error=${error} />
+    <p>${summary(subscription)}</p>
+    ${failing && html`<p class="notice warn"><strong>Last error:</strong> ${failing.last_error}</p>`}
+    <${Charts} history=${history} rates=${rates} />
+    <${Card}>
+      <${Listing} selection=${select(PARTITION_COLUMNS, partitions)}
+        rowKey=${(/** @type {Json} */ it) => it.partition} noun="partition" empty="Loading…" />
+    <//>`;
+}
+
+/**
+ * Merges the consumers of all partitions. Streams of one caller, address and node can't be told apart.
+ * @param {Json[]} partitions
+ */
+function clientsOf(partitions) {
+  /** @type {Map<string, Json>} */
+  const clients = new Map();
+  for (const { partition, consumers } of partitions) {
+    for (const it of consumers) {
+      const key = JSON.stringify([it.kind, it.caller, it.address, it.node_id]);
+      const client = clients.get(key) ?? { ...it, key, counts: new Map() };
+      client.counts.set(partition, (client.counts.get(partition) ?? 0) + 1);
+      if (Date.parse(it.connect_time) < Date.parse(client.connect_time)) client.connect_time = it.connect_time;
+      clients.set(key, client);
+    }
+  }
+  return [...clients].sort().map(([, client]) => client);
+}
+
+/** @type {import("../ui/table.js").Column<Json>[]} */
+const CONSUMER_COLUMNS = [
+  { title: "Kind", value: (it) => lastWord(it.kind).replace("unspecified", "unknown") },
+  { title: "Caller", value: (it) => it.caller || NONE, style: "name" },
+  { title: "Address", value: (it) => it.address || NONE },
+  { title: "Through", value: (it) => (it.node_id ? `node ${it.node_id}` : NONE) },
+  numeric("Consumers", (it) => Math.max(...it.counts.values())),
+  numeric("Partitions", (it) => it.counts.size),
+  { title: "Since", value: (it) => time(it.connect_time) },
+];
+
+/** @param {{subscription: Subscription}} props */
+export function Consumers({ subscription }) {
+  const { data: partitions, error } = usePartitions(subscription.name);
+  const isCut = partitions?.some((it) => it.consumer_count > it.consumers.length);
+  return html`
+    <${ErrorBox} error=${error} />
+    <${Card}>
+      <${Listing} selection=${select(CONSUMER_COLUMNS, clientsOf(partitions ?? []))}
+        rowKey=${(/** @type {Json} */ it) => it.key} noun="client"
+        empty=${partitions ? "No consumer is connected, and none has pulled in the last minute." : "Loading…"} />
+    <//>
+    ${isCut && html`<p class="quiet">Some partitions have more consumers than are listed.</p>`}`;
+}
