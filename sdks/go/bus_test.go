@@ -14,6 +14,7 @@ func (f *fixture) openBus(service string, options ...bus.Option) *bus.Bus {
 	for _, topic := range []string{".events", ".tasks"} {
 		f.ok(f.client.EnsureTopic(f.ctx, f.name+topic, quorate.WithReplicas(1)))
 	}
+	f.ok(f.client.EnsureTopic(f.ctx, f.name+".sagas", quorate.WithReplicas(1), quorate.Keyed()))
 	b := must(bus.Open(f.ctx, f.client, f.name, service, options...))
 	f.Cleanup(func() { f.ok(b.Close()) })
 	return b

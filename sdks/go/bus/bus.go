@@ -1,7 +1,8 @@
-// Package bus connects services through requests, events and tasks, with named handlers and JSON payloads.
+// Package bus connects services through requests, events, tasks and sagas, with named handlers and JSON payloads.
 //
 // A request goes to one program that handles its name, at once. An event goes to every service that handles it. A task
-// goes to one worker, until it is done. Programs in other languages can share a bus: docs/clients/bus-protocol.md.
+// goes to one worker, until it is done. A saga runs its steps in order, and undoes them if one fails. Programs in other
+// languages can share a bus: docs/clients/bus-protocol.md.
 package bus
 
 import (
@@ -12,9 +13,11 @@ import (
 	"log/slog"
 	"regexp"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	quorate "example.com/quorate/sdks/go"
+	pb "example.com/quorate/sdks/go/quoratev1"
 )
 
 var validName = regexp.MustCompile(`^[A-Za-z][A-Za-z0-9._-]{0,248}$`)
@@ -28,6 +31,9 @@ type Bus struct {
 	cancel        context.CancelFunc
 	workers       sync.WaitGroup
 	starting      sync.Mutex // Held during Start.
+	sagas         pb.SagaServiceClient
+	hasSagas      atomic.Bool   // The topic of the sagas is known to exist.
+	waiting       chan struct{} // Has an item for each call that waits for the end of a saga.
 
 	mu            sync.Mutex
 	handlers      []*handler
@@ -71,6 +77,8 @@ func Open(ctx context.Context, client *quorate.Client, name, service string, opt
 	b := &Bus{
 		settings:      settings{8, 5, 1, 100 * time.Millisecond, time.Minute, 30 * time.Second},
 		client:        client,
+		sagas:         pb.NewSagaServiceClient(client.Conn()),
+		waiting:       make(chan struct{}, waitingMax),
 		name:          name,
 		service:       service,
 		subscriptions: map[string]bool{},
@@ -119,13 +127,15 @@ func (b *Bus) ensureTopics(ctx context.Context) error {
 	return nil
 }
 
-// kind is "request", "event" or "task". It is also the attribute that names a message's handler.
+// kind is the kind of a handler. For an event or task, it is also the attribute that names a message's handler.
 type kind string
 
 const (
-	request kind = "request"
-	event   kind = "event"
-	task    kind = "task"
+	request      kind = "request"
+	event        kind = "event"
+	task         kind = "task"
+	action       kind = "action"
+	compensation kind = "compensation"
 )
 
 func (b *Bus) topic(k kind) string { return b.name + "." + string(k) + "s" }
@@ -235,6 +245,9 @@ func (b *Bus) start(ctx context.Context, h *handler) error {
 }
 
 func (b *Bus) run(ctx context.Context, h *handler, ready func()) error {
+	if h.step != nil {
+		return b.takeSteps(ctx, h, ready)
+	}
 	options := []quorate.HandlerOption{
 		quorate.WithConcurrency(b.concurrency),
 		quorate.WithPrefetch(4*b.concurrency, 64<<20), // More would withhold work from idle processes.

@@ -13,6 +13,7 @@ type handler struct {
 	name      string
 	handle    quorate.Handler        // For an event or task.
 	answer    quorate.RequestHandler // For a request.
+	step      stepHandler            // For an action or compensation.
 	isStarted bool
 }
 

@@ -1,23 +1,28 @@
-"""The bus: requests, events and tasks by name, in JSON. docs/clients/bus-protocol.md specifies it."""
+"""The bus: requests, events, tasks and sagas by name, in JSON. docs/clients/bus-protocol.md specifies it."""
 
 import asyncio
 import inspect
 import re
+import time
 import typing
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Self
 
+from . import v1
 from ._admin import DeadLetter, Retry
 from ._cluster import Tasks
 from ._credentials import log
 from ._errors import QuorateError, check_range, error_for
 from ._handler import Handler
-from ._message import Message, Payload, Seconds
+from ._message import Message, Payload, Seconds, duration, seconds
 from ._payload import from_json, to_json
 from ._requests import AsyncReplier
+from ._saga import Saga, SagaState, Step, state_of
+from ._saga_worker import StepWorker
 from ._subscriber import AsyncSubscriber
+from ._tracing import with_trace
 
 if TYPE_CHECKING:
     from ._client import AsyncClient
@@ -25,10 +30,13 @@ if TYPE_CHECKING:
 # Messages prefetched per concurrent handler call. More would withhold work from idle processes.
 _PREFETCH = 4
 _RESTART_SECONDS = 1
+# Calls of `execute_saga` that wait at the broker. Further ones take turns, so that they don't crowd out the workers.
+_WAITING_MAX = 100
+_WAIT_SECONDS = 2
 
 
 class AsyncBus:
-    """Requests, events and tasks between the services of a system. From `client.bus`.
+    """Requests, events, tasks and sagas between the services of a system. From `client.bus`.
 
     A handler takes one argument: the payload, converted to the type of its annotation, such as a dataclass or a
     Pydantic model. A handler that isn't a coroutine function runs in a thread. A `with` block starts the handlers, and
@@ -52,10 +60,13 @@ class AsyncBus:
         self._partitions, self._shutdown_timeout = partitions, shutdown_timeout
         self._handlers: dict[tuple[str, str], tuple[Handler, Any]] = {}
         self._started: set[tuple[str, str]] = set()
-        # The id of the events or tasks topic when it was last set up, and the subscriptions known to exist on it.
+        # The id of each topic when it was last set up, and the subscriptions known to exist on it.
         self._topic_ids: dict[str, int] = {}
         self._subscriptions: dict[str, int] = {}
         self._consumers: dict[tuple[str, str], AsyncSubscriber | AsyncReplier] = {}
+        self._workers: dict[tuple[str, str], StepWorker] = {}
+        self._taking = Tasks()
+        self._waiting = asyncio.Semaphore(_WAITING_MAX)
         self._setup = asyncio.Lock()
         self._stopping = asyncio.Event()
         self._tasks = Tasks()
@@ -71,6 +82,21 @@ class AsyncBus:
     def register_task_handler(self, name: str, handler: Callable[[Any], object]) -> None:
         """Handles tasks of this name. Each goes to one of the programs that have a handler."""
         self._register("task", name, handler)
+
+    def register_action_handler(self, name: str, handler: Callable[..., object]) -> None:
+        """Runs an action of sagas. The handler takes the saga's input, and optionally a `SagaCall`.
+
+        It may be called more than once for a step, with the same `call.key`. Later steps get its result. At the step's
+        timeout, a coroutine is cancelled. A thread can't be: it must keep to `call.remaining()` itself.
+        """
+        self._register_step("action", name, f"do:{name}", handler)
+
+    def register_compensate_handler(self, name: str, handler: Callable[..., object]) -> None:
+        """Undoes an action of sagas, like `register_action_handler`.
+
+        It is called until it succeeds, and also if there is nothing to undo: a failed action may have had no effect.
+        """
+        self._register_step("compensation", name, f"undo:{name}", handler)
 
     async def send_request(self, name: str, data: object, *, returns: Any = None, timeout: float = 5) -> Any:
         """Sends a request, which is executed at most once. Returns the reply, converted to the type `returns`."""
@@ -88,8 +114,101 @@ class AsyncBus:
         message = Message(to_json(data), attributes={"task": _checked(name)}, priority=priority, delay=delay)
         await self._publish("task", name, message)
 
+    def create_saga(self, name: str, steps: Iterable[Step], *, deadline: Seconds | None = None) -> Saga:
+        """Defines a saga. If a step fails for good, it and the earlier steps are compensated in reverse order.
+
+        Once `deadline` has passed since the start, no attempt of an action begins, and the saga is compensated.
+        """
+        saga = Saga(_checked(name), tuple(steps), deadline)
+        check_range("the number of steps", len(saga.steps), 1, 100)
+        for step in saga.steps:
+            _checked(step.action)
+            _checked(step.action if step.undo is None else step.undo)
+            check_range(f"attempts of {step.action!r}", step.attempts, 1, 2**32 - 1)
+            check_range(f"timeout of {step.action!r}", seconds(step.timeout), 0.001, 12 * 3600)
+        for step in saga.steps[:-1]:
+            if step.undo is None:
+                log.warning("step %s of saga %s has no compensation, so nothing undoes it", step.action, name)
+        return saga
+
+    async def start_saga(self, saga: Saga, id: str, data: object = None) -> None:
+        """Starts a saga with an input, unless one with this id exists. It continues even if this program stops."""
+        steps = [
+            v1.SagaStep(
+                action=it.action, compensation=it.undo or "", attempts=it.attempts, timeout=duration(it.timeout)
+            )
+            for it in saga.steps
+        ]
+        trace = with_trace({})
+        request = v1.StartSagaRequest(
+            bus=self._name,
+            id=id,
+            name=saga.name,
+            steps=steps,
+            input=to_json(data).decode(),
+            deadline=duration(saga.deadline),
+            traceparent=trace.get("traceparent", ""),
+            tracestate=trace.get("tracestate", ""),
+        )
+        await self._ensure_topic("saga")
+        await self._client._cluster.call(request, v1.StartSagaResponse)
+
+    async def execute_saga(
+        self, saga: Saga, id: str, data: object = None, *, timeout: float | None = None
+    ) -> SagaState:
+        """Starts a saga like `start_saga`, and returns its final state. After `TimeoutError`, the saga continues."""
+        async with asyncio.timeout(timeout):
+            await self.start_saga(saga, id, data)
+            while True:
+                try:
+                    if (state := await self._await_saga(id)).status in ("completed", "compensated"):
+                        return state
+                except QuorateError as error:
+                    if not error.retryable:
+                        raise
+                    await asyncio.sleep(_RESTART_SECONDS)
+
+    async def get_saga(self, id: str) -> SagaState:
+        """Returns the current state of a saga. `SAGA_NOT_FOUND`: it was never started, or its states were deleted."""
+        request = v1.GetSagaRequest(bus=self._name, id=id)
+        return state_of((await self._client._cluster.call(request, v1.GetSagaResponse)).saga)
+
+    async def list_sagas(
+        self, *, since: Seconds | None = None, unfinished: bool = False, stuck: bool = False
+    ) -> Sequence[SagaState]:
+        """Lists sagas without their inputs and results. With `since`, only those that changed within that time."""
+        request = v1.ListSagasRequest(bus=self._name, unfinished=unfinished, stuck=stuck, page_size=1000)
+        if since is not None:
+            request.changed_since.FromDatetime(datetime.fromtimestamp(max(time.time() - seconds(since), 0), UTC))
+        sagas: dict[str, SagaState] = {}
+        while True:
+            page = await self._client._cluster.call(request, v1.ListSagasResponse)
+            sagas |= {saga.id: state_of(saga) for saga in page.sagas}
+            for warning in page.warnings:
+                log.warning("%s", warning)
+            if not page.next_page_token:
+                return list(sagas.values())
+            request.page_token = page.next_page_token
+
+    async def retry_saga(self, seen: SagaState, reason: str) -> SagaState:
+        """Retries the current step now. `SAGA_CONFLICT`: the saga has moved on. `SAGA_BUSY`: an attempt is running."""
+        position = seen.details.position
+        request = v1.RetrySagaRequest(bus=self._name, id=seen.id, reason=reason, step=seen.next, position=position)
+        return state_of((await self._client._cluster.call(request, v1.RetrySagaResponse)).saga)
+
+    async def skip_saga_step(self, seen: SagaState, reason: str) -> SagaState:
+        """Skips the current compensation. It fails like `retry_saga`."""
+        position = seen.details.position
+        request = v1.SkipSagaStepRequest(bus=self._name, id=seen.id, reason=reason, step=seen.next, position=position)
+        return state_of((await self._client._cluster.call(request, v1.SkipSagaStepResponse)).saga)
+
     async def start(self) -> None:
         """Starts the handlers registered since the last call. When it returns, requests and messages reach them."""
+        for key, worker in list(self._workers.items()):
+            await self._ensure_topic("saga")
+            if key not in self._started and not self._stopping.is_set():
+                self._started.add(key)
+                self._taking.spawn(self._take_steps(worker, *key))
         for kind, name in list(self._handlers):
             if (kind, name) not in self._started and not self._stopping.is_set():
                 self._started.add((kind, name))
@@ -110,11 +229,13 @@ class AsyncBus:
         self._stopping.set()
         for consumer in self._consumers.values():
             consumer.stop()
+        for worker in self._workers.values():
+            worker.stop()
 
     async def close(self) -> None:
         """Stops, and waits up to `shutdown_timeout` for running handlers."""
         self.stop()
-        await asyncio.gather(*(consumer.close() for consumer in self._consumers.values()))
+        await asyncio.gather(self._close_workers(), *(consumer.close() for consumer in self._consumers.values()))
         await self._tasks.cancel()
         for handler, _ in self._handlers.values():
             handler.close()
@@ -135,6 +256,37 @@ class AsyncBus:
             raise ValueError(f"there is a handler for the {kind} {name!r} already")
         self._handlers[kind, name] = Handler(handler, self._concurrency), _payload_type(handler)
 
+    def _register_step(self, kind: str, name: str, step: str, handler: Callable[..., object]) -> None:
+        if (kind, _checked(name)) in self._workers:
+            raise ValueError(f"there is a handler for the {kind} {name!r} already")
+        cluster, input_type = self._client._cluster, _payload_type(handler, has_one_argument=False)
+        self._workers[kind, name] = StepWorker(cluster, self._name, step, handler, input_type, self._concurrency)
+
+    async def _take_steps(self, worker: StepWorker, kind: str, name: str) -> None:
+        """Runs a worker of sagas. After a failure it restarts it, and recreates a deleted topic."""
+        while not self._stopping.is_set():
+            try:
+                await self._ensure_topic("saga")
+                await worker.run()
+            except QuorateError as error:
+                log.warning("restarting the handler of %s %s after %s", kind, name, error)
+                if error.reason == "TOPIC_NOT_FOUND":
+                    self._topic_ids.clear()
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(self._stopping.wait(), _RESTART_SECONDS)
+
+    async def _close_workers(self) -> None:
+        until = time.monotonic() + self._shutdown_timeout
+        await self._taking.wait(self._shutdown_timeout)
+        await self._taking.cancel()
+        await asyncio.gather(*(worker.close(max(until - time.monotonic(), 0)) for worker in self._workers.values()))
+
+    async def _await_saga(self, id: str) -> SagaState:
+        """Waits a while for a saga's end, and returns its current state."""
+        async with self._waiting:
+            request = v1.GetSagaRequest(bus=self._name, id=id, wait=duration(_WAIT_SECONDS))
+            return state_of((await self._client._cluster.call(request, v1.GetSagaResponse)).saga)
+
     async def _publish(self, kind: str, name: str, message: Message) -> None:
         for is_last in (False, True):
             try:
@@ -152,7 +304,8 @@ class AsyncBus:
         async with self._setup:
             if name not in cluster.topics or cluster.topics[name].topic_id != self._topic_ids.get(kind):
                 for topic in (f"{self._name}.failed", name):
-                    await self._client.topics.create(topic, partitions=self._partitions, if_missing=True)
+                    keyed = topic.endswith(".sagas")
+                    await self._client.topics.create(topic, partitions=self._partitions, keyed=keyed, if_missing=True)
                 await cluster.refresh()
                 self._topic_ids[kind] = (await cluster.topic(name)).topic_id
             return self._topic_ids[kind]
@@ -228,13 +381,13 @@ def _checked(name: str) -> str:
     return name
 
 
-def _payload_type(handler: Callable[[Any], object]) -> Any:
+def _payload_type(handler: Callable[..., object], *, has_one_argument: bool = True) -> Any:
     """Returns the annotation of the handler's first parameter, or `None`."""
     try:
         signature = inspect.signature(handler)
     except ValueError:  # Some built-in functions have no signature.
         return None
-    signature.bind(None)
+    (signature.bind if has_one_argument else signature.bind_partial)(None)
     annotation = next(iter(signature.parameters.values())).annotation
     if annotation is inspect.Parameter.empty:
         return None

@@ -1,0 +1,232 @@
+package bus
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"runtime/debug"
+	"strings"
+	"sync"
+	"time"
+
+	quorate "example.com/quorate/sdks/go"
+	pb "example.com/quorate/sdks/go/quoratev1"
+	"google.golang.org/protobuf/types/known/durationpb"
+)
+
+const (
+	// pollWait is short, because Close waits for the poll: a token that is lost delays its saga.
+	pollWait      = time.Second
+	tokensMax     = 100
+	errorBytesMax = 512
+	// resultBytesMax is more than a state can hold. A much larger report wouldn't reach the saga at all.
+	resultBytesMax = 1 << 20
+)
+
+// SagaCall describes one attempt of an action or compensation.
+type SagaCall struct {
+	SagaID  string
+	Key     string // An idempotency key: every attempt of this step of this saga has the same one.
+	Attempt int    // 1 for the first attempt.
+	results map[string]string
+}
+
+// Result decodes an earlier action's result into the value that out points to.
+func (c SagaCall) Result(action string, out any) error { return result(c.results, action, out) }
+
+// stepHandler takes a saga's input and returns a result, both as JSON.
+type stepHandler func(ctx context.Context, input string, call SagaCall) (string, error)
+
+// RegisterActionHandler registers the handler of an action of sagas. It gets the saga's input, and later steps get its
+// result. It may be called more than once for a step, with the same [SagaCall.Key]. It must return once its context
+// ends, which is at the step's timeout; otherwise it may overlap with the next attempt or the compensation.
+func RegisterActionHandler[In, Out any](
+	b *Bus, name string, handle func(context.Context, In, SagaCall) (Out, error),
+) error {
+	step := func(ctx context.Context, input string, call SagaCall) (string, error) {
+		in, err := decodeInput[In](input)
+		if err != nil {
+			return "", err
+		}
+		out, err := handle(ctx, in, call)
+		if err != nil {
+			return "", err
+		}
+		message, err := quorate.JSON(out)
+		return string(message.Data), err
+	}
+	return b.register(&handler{kind: action, name: name, step: step})
+}
+
+// RegisterCompensateHandler registers the handler that undoes an action, like [RegisterActionHandler]. It is called
+// until it succeeds, and also if there is nothing to undo: a failed action may have had no effect.
+func RegisterCompensateHandler[In any](b *Bus, name string, handle func(context.Context, In, SagaCall) error) error {
+	step := func(ctx context.Context, input string, call SagaCall) (string, error) {
+		in, err := decodeInput[In](input)
+		if err != nil {
+			return "", err
+		}
+		return "", handle(ctx, in, call)
+	}
+	return b.register(&handler{kind: compensation, name: name, step: step})
+}
+
+func decodeInput[In any](input string) (in In, err error) {
+	if err := json.Unmarshal([]byte(input), &in); err != nil {
+		return in, fmt.Errorf("the saga's input can't be decoded as %T: %w", in, err)
+	}
+	return in, nil
+}
+
+// takeSteps runs attempts of a handler until ctx ends, and then waits for the running ones.
+func (b *Bus) takeSteps(ctx context.Context, h *handler, ready func()) error {
+	if err := b.ensureSagas(ctx); err != nil {
+		return err
+	}
+	ready()
+	// Calls and handlers outlive ctx by the shutdown timeout.
+	working, abandon := context.WithCancel(context.WithoutCancel(ctx))
+	defer abandon()
+	defer context.AfterFunc(ctx, func() {
+		sleep(working, b.shutdownTimeout)
+		abandon()
+	})()
+	var running sync.WaitGroup
+	slots := make(chan struct{}, b.concurrency)
+	for awaitSlot(ctx, slots) {
+		tokens, err := b.poll(working, h, min(cap(slots)-len(slots), tokensMax))
+		if errors.Is(err, quorate.ErrClientClosed) {
+			return err
+		} else if err != nil && ctx.Err() == nil {
+			slog.Warn("quorate: a handler gets no steps", "bus", b.name, string(h.kind), h.name, "error", err)
+			if errors.Is(err, quorate.ErrTopicNotFound) {
+				b.hasSagas.Store(false)
+				b.ensureSagas(ctx) // The next call reports it if the topic is still missing.
+			}
+			sleep(ctx, time.Second)
+		}
+		for _, token := range tokens {
+			slots <- struct{}{}
+			running.Add(1)
+			go func() {
+				defer running.Done()
+				defer func() { <-slots }()
+				b.attempt(working, h, token, ctx.Err() != nil)
+			}()
+		}
+	}
+	finished := make(chan struct{})
+	go func() {
+		running.Wait()
+		close(finished)
+	}()
+	select {
+	case <-finished:
+	case <-working.Done():
+	}
+	if len(slots) > 0 {
+		return failure(quorate.ErrDeadlineExceeded, "attempts of %q were still pending %s after the shutdown", h.name,
+			b.shutdownTimeout)
+	}
+	return nil
+}
+
+// awaitSlot waits until a slot is free, and leaves it free. It returns false if ctx has ended.
+func awaitSlot(ctx context.Context, slots chan struct{}) bool {
+	select {
+	case slots <- struct{}{}:
+		<-slots
+	case <-ctx.Done():
+	}
+	return ctx.Err() == nil
+}
+
+func (b *Bus) poll(ctx context.Context, h *handler, most int) ([]string, error) {
+	ctx, cancel := context.WithTimeout(ctx, tryTimeout)
+	defer cancel()
+	step := "do:" + h.name
+	if h.kind == compensation {
+		step = "undo:" + h.name
+	}
+	response, err := b.sagas.PollSagaSteps(ctx, &pb.PollSagaStepsRequest{
+		Bus: b.name, Step: step, MaxTokens: uint32(most), Wait: durationpb.New(pollWait),
+	})
+	return response.GetTokens(), err
+}
+
+// take claims an attempt, also through an outage: a claim whose response is lost would count as a failed attempt. It
+// returns nil if there is nothing to do. sent is a time before the answered request was sent.
+func (b *Bus) take(ctx context.Context, token string) (attempt *pb.SagaAttempt, sent time.Time) {
+	err := repeat(ctx, func(ctx context.Context) error {
+		sent = time.Now()
+		response, err := b.sagas.TakeSagaStep(ctx, &pb.TakeSagaStepRequest{Bus: b.name, Token: token})
+		attempt = response.GetAttempt()
+		return err
+	})
+	if err != nil {
+		slog.Warn("quorate: a saga's step can't be taken", "token", token, "error", err)
+	}
+	return attempt, sent
+}
+
+// attempt takes a step, calls the handler, and reports the outcome. If isStopping, it returns the step untouched.
+func (b *Bus) attempt(ctx context.Context, h *handler, token string, isStopping bool) {
+	attempt, sent := b.take(ctx, token)
+	if attempt == nil {
+		return
+	}
+	report := &pb.ReportSagaStepRequest{Bus: b.name, Token: token}
+	timeout := attempt.Timeout.AsDuration()
+	limit := min(timeout, attempt.Lease.AsDuration()-time.Since(sent))
+	if isStopping || limit < timeout/2 {
+		report.Outcome = &pb.ReportSagaStepRequest_Untouched{Untouched: true}
+		b.report(ctx, attempt.Key, report)
+		return
+	}
+	report.Outcome = failed(errors.New("the handler exited its goroutine"))
+	defer func() {
+		if cause := recover(); cause != nil {
+			slog.Error("quorate: handler panicked", "name", h.name, "panic", cause, "stack", string(debug.Stack()))
+			report.Outcome = failed(fmt.Errorf("the handler panicked: %v", cause))
+		}
+		b.report(ctx, attempt.Key, report)
+	}()
+	trace := map[string]string{"traceparent": attempt.Traceparent, "tracestate": attempt.Tracestate}
+	handling, cancel := context.WithTimeout(b.client.WithTrace(ctx, trace), limit)
+	defer cancel()
+	call := SagaCall{attempt.SagaId, attempt.Key, int(attempt.Attempt), attempt.Results}
+	if result, err := h.step(handling, attempt.Input, call); err != nil {
+		report.Outcome = failed(err)
+	} else if len(result) > resultBytesMax {
+		report.Outcome = failed(fmt.Errorf("the result has %d bytes; a saga's state has at most 768 KiB", len(result)))
+	} else {
+		report.Outcome = &pb.ReportSagaStepRequest_Result{Result: result}
+	}
+}
+
+// report reports also through an outage: if the outcome is lost, a step that succeeded counts as failed.
+func (b *Bus) report(ctx context.Context, key string, report *pb.ReportSagaStepRequest) {
+	var response *pb.ReportSagaStepResponse
+	send := func(ctx context.Context) (err error) {
+		response, err = b.sagas.ReportSagaStep(ctx, report)
+		return err
+	}
+	err := repeat(ctx, send)
+	isInvalid := errors.Is(err, quorate.ErrInvalidArgument) || errors.Is(err, quorate.ErrMessageTooLarge)
+	if isInvalid && report.GetResult() != "" {
+		report.Outcome = failed(fmt.Errorf("the result can't be stored: %w", err))
+		err = repeat(ctx, send)
+	}
+	if err != nil {
+		slog.Warn("quorate: the outcome of a saga's step can't be reported", "key", key, "error", err)
+	} else if !response.Accepted {
+		slog.Warn("quorate: the outcome of a saga's step came too late; the attempt counts as failed", "key", key)
+	}
+}
+
+func failed(err error) *pb.ReportSagaStepRequest_Error {
+	text := fmt.Sprint(err) // Unlike Error, this survives a nil pointer in the interface.
+	return &pb.ReportSagaStepRequest_Error{Error: strings.ToValidUTF8(text[:min(len(text), errorBytesMax)], "")}
+}

@@ -1,0 +1,127 @@
+"""The definition and the state of a saga, and what its handlers get."""
+
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass, field
+from datetime import UTC, datetime
+from typing import Any, Literal
+
+from . import v1
+from ._message import Seconds
+from ._payload import from_json
+
+SagaStatus = Literal["running", "compensating", "completed", "compensated"]
+
+_STATUSES: dict[int, SagaStatus] = {
+    v1.SagaStatus.SAGA_STATUS_RUNNING: "running",
+    v1.SagaStatus.SAGA_STATUS_COMPENSATING: "compensating",
+    v1.SagaStatus.SAGA_STATUS_COMPLETED: "completed",
+    v1.SagaStatus.SAGA_STATUS_COMPENSATED: "compensated",
+}
+
+
+@dataclass(frozen=True)
+class Step:
+    """One step of a saga.
+
+    Attributes:
+        action: The name of its action handler.
+        undo: The name of its compensate handler, if there is something to undo.
+        attempts: How often the action is tried, and after how many failures of the compensation the saga is stuck.
+        timeout: How long an attempt may take, 1 ms to 12 h. If a worker dies during one, the saga waits this long.
+    """
+
+    action: str
+    undo: str | None = None
+    _: KW_ONLY
+    attempts: int = 3
+    timeout: Seconds = 30
+
+
+@dataclass(frozen=True)
+class Saga:
+    """The definition of a saga. From `bus.create_saga`."""
+
+    name: str
+    steps: Sequence[Step]
+    deadline: Seconds | None
+
+
+@dataclass(frozen=True)
+class SagaFailure:
+    """Why a saga is undone: the action that failed, and its last error."""
+
+    action: str
+    error: str
+
+
+def _result(results: Mapping[str, str], action: str, returns: Any) -> Any:
+    if action not in results:
+        raise KeyError(f"the action {action!r} has no result; those that have one are {sorted(results)}")
+    return from_json(results[action].encode(), returns)
+
+
+@dataclass(frozen=True)
+class SagaCall:
+    """The optional second argument of an action or compensate handler.
+
+    Attributes:
+        saga_id: The id with which the saga was started.
+        key: An idempotency key. Every attempt of this step of this saga has the same one.
+        attempt: 1 for the first attempt.
+    """
+
+    saga_id: str
+    key: str
+    attempt: int
+    _results: Mapping[str, str] = field(repr=False)
+    _until: float = field(repr=False)
+
+    def result(self, action: str, returns: Any = None) -> Any:
+        """Returns an earlier action's result, converted to the type `returns`. `KeyError` if it hasn't succeeded."""
+        return _result(self._results, action, returns)
+
+    def remaining(self) -> float:
+        """Returns the seconds left for this attempt. Use them as the timeout of blocking calls."""
+        return max(self._until - time.monotonic(), 0)
+
+
+@dataclass(frozen=True)
+class SagaState:
+    """A saga at one moment.
+
+    Attributes:
+        id: The id with which it was started.
+        name: The name of its definition.
+        status: "completed" and "compensated" are final.
+        next: `do:ACTION` or `undo:COMPENSATION`. Empty once the saga has ended.
+        stuck: The current compensation has failed as often as its step has attempts. It is still retried.
+        last_error: The error of the current step's last failed attempt, if any.
+        failure: Why the saga is undone, or `None`.
+        changed: When this state was stored.
+        details: All fields, as the broker sent them.
+    """
+
+    id: str
+    name: str
+    status: SagaStatus
+    next: str
+    stuck: bool
+    last_error: str
+    failure: SagaFailure | None
+    changed: datetime
+    details: v1.Saga = field(repr=False, compare=False)
+
+    def input(self, returns: Any = None) -> Any:
+        """Returns the input, converted to the type `returns`. A saga from `list_sagas` has none."""
+        return from_json(self.details.input.encode() or b"null", returns)
+
+    def result(self, action: str, returns: Any = None) -> Any:
+        """Returns an action's result, converted to the type `returns`. `KeyError` if it hasn't succeeded."""
+        return _result(self.details.results, action, returns)
+
+
+def state_of(wire: v1.Saga) -> SagaState:
+    failure = SagaFailure(wire.failure.action, wire.failure.error) if wire.HasField("failure") else None
+    status, changed = _STATUSES[wire.status], wire.change_time.ToDatetime(UTC)
+    return SagaState(wire.id, wire.name, status, wire.next, wire.stuck, wire.last_error, failure, changed, wire)

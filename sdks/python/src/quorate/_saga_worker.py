@@ -1,0 +1,159 @@
+"""Takes the attempts of one step of sagas from the broker, calls the handler, and reports the outcomes."""
+
+import asyncio
+import inspect
+import time
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from google.protobuf.message import Message
+
+from . import v1
+from ._cluster import Cluster, M, Tasks, is_cancelling
+from ._credentials import log
+from ._errors import QuorateError, describe
+from ._handler import Handler
+from ._message import duration
+from ._payload import from_json, to_json
+from ._saga import SagaCall
+from ._tracing import process_span
+
+# A stopping worker waits for its poll, because a token that is lost delays its saga.
+_POLL_WAIT_SECONDS = 1
+_TOKENS_MAX = 100
+# The first try of a call is short, so that a node that hangs doesn't use up a claim. Later ones allow for a slow node.
+_FIRST_TRY_SECONDS = 4
+_TRY_SECONDS = 10
+_PAUSE_SECONDS = 0.2
+_ERROR_BYTES_MAX = 512
+_INVALID_RESULT = ("INVALID_ARGUMENT", "BATCH_TOO_LARGE", "MESSAGE_TOO_LARGE")
+
+
+class StepWorker:
+    def __init__(
+        self, cluster: Cluster, bus: str, step: str, function: Callable[..., object], input_type: Any, concurrency: int
+    ) -> None:
+        self._cluster, self._bus, self._step, self._concurrency = cluster, bus, step, concurrency
+        self._function, self._input_type, self._takes_call = function, input_type, _takes_call(function)
+        self._handler = Handler(self._await if inspect.iscoroutinefunction(function) else self._invoke, concurrency)
+        self._tasks = Tasks()
+        self._running = 0
+        self._changed = asyncio.Event()
+        self._is_stopping = False
+
+    async def run(self) -> None:
+        """Takes attempts until `stop`. After an error, the running ones continue."""
+        while not self._is_stopping:
+            if self._running >= self._concurrency:
+                self._changed.clear()
+                await self._changed.wait()
+                continue
+            most, wait = min(self._concurrency - self._running, _TOKENS_MAX), duration(_POLL_WAIT_SECONDS)
+            request = v1.PollSagaStepsRequest(bus=self._bus, step=self._step, max_tokens=most, wait=wait)
+            for token in (await self._cluster.call(request, v1.PollSagaStepsResponse, timeout=_TRY_SECONDS)).tokens:
+                self._running += 1
+                self._tasks.spawn(self._attempt(token))
+
+    def stop(self) -> None:
+        self._is_stopping = True
+        self._changed.set()
+
+    async def close(self, timeout: float) -> None:
+        """Waits for the running attempts and their reports, and cancels those that take longer."""
+        await self._tasks.wait(timeout)
+        await self._tasks.cancel()
+        self._handler.close()
+
+    async def _attempt(self, token: str) -> None:
+        try:
+            sent, taken = await self._repeat(
+                v1.TakeSagaStepRequest(bus=self._bus, token=token), v1.TakeSagaStepResponse
+            )
+            if not taken.HasField("attempt"):
+                return
+            attempt, report = taken.attempt, v1.ReportSagaStepRequest(bus=self._bus, token=token)
+            now, timeout = time.monotonic(), attempt.timeout.ToMilliseconds() / 1000
+            until = min(now + timeout, sent + attempt.lease.ToMilliseconds() / 1000)
+            if self._is_stopping or until - now < timeout / 2:
+                report.untouched = True
+            else:
+                await self._handle(attempt, until, report)
+            if not await self._report(report):
+                log.warning("the outcome of %s came too late; the attempt counts as failed", attempt.key)
+        except QuorateError as error:
+            log.warning("an attempt of %s can't be taken or reported: %s", self._step, error)
+        finally:
+            self._running -= 1
+            self._changed.set()
+
+    async def _handle(self, attempt: v1.SagaAttempt, until: float, report: v1.ReportSagaStepRequest) -> None:
+        call = SagaCall(attempt.saga_id, attempt.key, attempt.attempt, dict(attempt.results), until)
+        trace = {"traceparent": attempt.traceparent, "tracestate": attempt.tracestate} if attempt.traceparent else {}
+        try:
+            with process_span(f"{self._bus}.sagas", trace):
+                result = await self._handler((from_json(attempt.input.encode(), self._input_type), call))
+            # The result of a compensation isn't stored.
+            report.result = "" if self._step.startswith("undo:") else to_json(result).decode()
+        except (Exception, asyncio.CancelledError) as error:
+            if isinstance(error, asyncio.CancelledError) and is_cancelling():
+                raise
+            log.warning("attempt %d of %s failed", attempt.attempt, attempt.key, exc_info=True)
+            report.error = describe(error, _ERROR_BYTES_MAX)
+
+    def _invoke(self, arguments: tuple[Any, SagaCall]) -> Any:
+        data, call = arguments
+        result = self._function(data, call) if self._takes_call else self._function(data)
+        return _limited(result, call) if inspect.isawaitable(result) else result
+
+    async def _await(self, arguments: tuple[Any, SagaCall]) -> Any:
+        return await self._invoke(arguments)
+
+    async def _report(self, report: v1.ReportSagaStepRequest) -> bool:
+        try:
+            return (await self._repeat(report, v1.ReportSagaStepResponse))[1].accepted
+        except QuorateError as error:
+            if error.reason not in _INVALID_RESULT or not report.HasField("result"):
+                raise
+            report.error = f"the result can't be stored: {error.message}"
+            return await self._report(report)
+
+    async def _repeat(self, request: Message, response_type: type[M]) -> tuple[float, M]:
+        """Calls also through an outage, because a lost claim or outcome counts as a failed attempt.
+
+        Returns a time before the answered request was sent, and the response.
+        """
+        timeout = _FIRST_TRY_SECONDS
+        while True:
+            try:
+                return time.monotonic(), await self._cluster.call(request, response_type, timeout=timeout)
+            except QuorateError as error:
+                if not error.retryable:
+                    raise
+                timeout = _TRY_SECONDS
+                await asyncio.sleep(_PAUSE_SECONDS)
+
+
+async def _limited(work: Awaitable[Any], call: SagaCall) -> Any:
+    limit = asyncio.timeout(seconds := call.remaining())
+    try:
+        async with limit:
+            return await work
+    except TimeoutError:
+        if limit.expired():
+            raise TimeoutError(f"not done within {seconds:.3g} s") from None
+        raise
+
+
+def _takes_call(function: Callable[..., object]) -> bool:
+    """Returns true if the handler has a second required parameter, or one that is named `call`."""
+    try:
+        signature = inspect.signature(function)
+    except ValueError:  # Some built-in functions have no signature.
+        return False
+    second = list(signature.parameters.values())[1:2]
+    takes_call = any(
+        it.kind in (it.POSITIONAL_ONLY, it.POSITIONAL_OR_KEYWORD) and (it.default is it.empty or it.name == "call")
+        for it in second
+    )
+    signature.bind(*[None] * (2 if takes_call else 1))
+    return takes_call
