@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_model::level::PUBLISHERS_LEVEL;
 use quorate_model::meta::import::Origin;
 use quorate_model::partition::import::Positions;
-use quorate_model::{ClusterMap, SubscriptionInfo, TopicId, TopicName, TopicState};
+use quorate_model::{ClusterMap, RecordBatch, SubscriptionInfo, TopicId, TopicName, TopicState};
 
 use crate::cluster::groups;
 use crate::{Error, Result, skipping};
@@ -133,6 +134,17 @@ impl Original {
             .subscriptions()
             .filter_map(|it| Some((target.subscriptions.get(&it.name)?.id, positions.subscriptions.remove(&it.id)?)));
         positions.subscriptions = states.collect();
+        if target.writable_level() < PUBLISHERS_LEVEL {
+            remove_publishers(&mut positions);
+        }
         positions.encode()
+    }
+}
+
+/// Removes the publishers from pending transactions and half messages. An older node can't read a batch that has them.
+fn remove_publishers(positions: &mut Positions) {
+    let held = positions.held.values_mut().flat_map(|held| &mut held.batches).map(|(_, batch)| batch);
+    for batch in positions.staged.values_mut().map(|entry| &mut entry.batch).chain(held) {
+        batch.0 = RecordBatch::split_stored(batch.0.clone()).0;
     }
 }
