@@ -65,9 +65,9 @@ impl Scenario {
 fn a_silent_node_is_down_once_a_second_node_suspects_it() {
     let mut scenario = Scenario::begin();
     scenario.pass(1_000, &[(2, &[]), (3, &[])]);
-    assert_eq!(scenario.suspected(), []);
+    assert_eq!(scenario.suspected(), [0_u64; 0]);
     scenario.pass(450, &[(2, &[])]);
-    assert_eq!(scenario.suspected(), [], "one step before the bound");
+    assert_eq!(scenario.suspected(), [0_u64; 0], "one step before the bound");
     scenario.pass(50, &[(2, &[])]);
     assert_eq!((scenario.suspected(), scenario.down()), (vec![3], vec![]), "nobody else has said anything yet");
     scenario.pass(100, &[(2, &[3])]);
@@ -102,7 +102,7 @@ fn a_node_that_can_send_but_not_receive_is_down() {
     let mut scenario = Scenario::begin();
     scenario.pass(1_000, &[(2, &[]), (3, &[1, 2])]);
     assert_eq!((scenario.unheard(), scenario.suspected()), (vec![], vec![3]));
-    assert_eq!(scenario.down(), [], "2 hasn't noticed yet");
+    assert_eq!(scenario.down(), [0_u64; 0], "2 hasn't noticed yet");
     scenario.pass(100, &[(2, &[3]), (3, &[1, 2])]);
     assert_eq!(scenario.down(), [3]);
     scenario.pass(100, &[(2, &[]), (3, &[])]);
@@ -115,7 +115,7 @@ fn a_node_does_not_suspect_a_peer_merely_because_the_peer_suspects_it() {
     // Node 3 suspects node 1 only because node 1 reported it as unheard earlier. Node 1 hears it now.
     let suspicious = PeerReport { unheard: Nodes::new(), suspected: Nodes::from([1]) };
     scenario.node.heartbeat(scenario.now(), 3, suspicious);
-    assert_eq!(scenario.suspected(), []);
+    assert_eq!(scenario.suspected(), [0_u64; 0]);
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn a_node_suspects_no_peer_after_its_own_pause() {
     scenario.pass(1_000, &[(2, &[]), (3, &[])]);
     scenario.now_ms += 60_000;
     scenario.node.step(scenario.now());
-    assert_eq!(scenario.suspected(), []);
+    assert_eq!(scenario.suspected(), [0_u64; 0]);
     scenario.pass(500, &[(2, &[3])]);
     assert_eq!(scenario.down(), [3], "but silence counts from then on");
 }
@@ -136,7 +136,7 @@ fn a_flapping_link_is_suspected_only_while_it_is_silent() {
         scenario.pass(600, &[(2, &[])]);
         assert_eq!((scenario.suspected(), scenario.down()), (vec![3], vec![]));
         scenario.pass(100, &[(2, &[]), (3, &[])]);
-        assert_eq!(scenario.suspected(), []);
+        assert_eq!(scenario.suspected(), [0_u64; 0]);
     }
 }
 

@@ -1,0 +1,43 @@
+//! Sagas: their definition, their stored state, and the one function that changes it.
+//!
+//! A saga is a stream of JSON states in the keyed topic `BUS.sagas`. Brokers append them, and so do the Rust workers of
+//! earlier releases. The format is therefore fixed; docs/clients/bus-protocol.md specifies it.
+
+mod decode;
+mod definition;
+mod names;
+mod state;
+#[cfg(test)]
+mod tests;
+mod transition;
+
+pub use self::definition::{SagaError, SagaStep, check_id, check_reason, check_steps, step};
+pub use self::names::{
+    DEADLINE, NEXT, bus_of, deadlines_subscription, failed_topic, filter, sagas_topic, step_subscription,
+};
+pub use self::state::{SagaFailure, SagaIntervention, SagaState, SagaStatus};
+pub use self::transition::{SagaEvent, Transition, transition};
+
+/// Longest id of a saga.
+pub const ID_BYTES_MAX: usize = 100;
+
+/// Steps of one saga.
+pub const STEPS_MAX: usize = 100;
+
+/// Longest timeout of a step.
+pub const TIMEOUT_MS_MAX: u64 = 12 * 60 * 60 * 1_000;
+
+/// Largest state, with input and results. The rest of a message is left for errors and interventions.
+pub const STATE_BYTES_MAX: usize = 768 << 10;
+
+/// Longest JSON text that is parsed, because its values take many times as much memory.
+pub const JSON_BYTES_MAX: usize = 1 << 20;
+
+/// Longest text of an error or a reason in a state.
+pub const TEXT_BYTES_MAX: usize = 512;
+
+/// The ack deadline of the subscriptions of sagas. A step waits this long if the worker dies before it has claimed it.
+pub const ACK_DEADLINE: std::time::Duration = std::time::Duration::from_secs(5);
+
+/// A worker must have stopped its handler this long after the step's timeout, counted from before the claim was sent.
+pub const CLAIM_TIME: std::time::Duration = std::time::Duration::from_secs(1);
