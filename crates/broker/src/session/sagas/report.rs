@@ -1,0 +1,81 @@
+//! Stores the outcome of an attempt.
+
+use quorate_model::Reason;
+use quorate_model::saga::SagaEvent;
+use quorate_proto::v1;
+use quorate_proto::v1::report_saga_step_request::Outcome;
+use serde_json::Value;
+
+use super::store::Change;
+use super::token::{REPORTED, Token};
+use super::{topic_of, wire};
+use crate::convert;
+use crate::deadline::Deadline;
+use crate::dispatch::AckAction;
+use crate::error::ApiError;
+use crate::session::Session;
+
+/// Pages of a stream that are searched for an earlier report. A page may hold a single large claim.
+const REPORT_PAGES_MAX: usize = 8;
+
+impl Session {
+    pub(in crate::session) async fn handle_report_saga_step(
+        &self,
+        request: v1::ReportSagaStepRequest,
+        deadline: Deadline,
+    ) -> Result<v1::ReportSagaStepResponse, ApiError> {
+        let topic = topic_of(&request.bus)?;
+        let token = Token::of_request(&request.bus, &request.token)?;
+        let event = match &request.outcome {
+            Some(Outcome::Result(_)) if token.step.starts_with("undo:") => SagaEvent::Succeeded(Value::Null),
+            Some(Outcome::Result(text)) => match wire::parse_json("result", text) {
+                Err(error) if error.reason() == Reason::MessageTooLarge => {
+                    SagaEvent::Failed(error.message().to_owned())
+                }
+                result => SagaEvent::Succeeded(result?),
+            },
+            Some(Outcome::Error(error)) => SagaEvent::Failed(error.clone()),
+            Some(Outcome::Untouched(true)) => SagaEvent::Released,
+            Some(Outcome::Untouched(false)) | None => return Err(ApiError::missing("result, error or untouched")),
+        };
+        self.check_sagas_level().await?;
+        let ack_id = token.ack_id.to_string();
+        let accepted = loop {
+            let Some(stored) = self.find_saga(&topic, token.saga_id, deadline).await? else { break false };
+            if !token.has_claimed(&stored) {
+                break self.was_reported(&topic, &token, deadline).await?;
+            }
+            let change = Change::of(stored, event.clone(), self.now_ms(), Some((REPORTED, &ack_id)))?;
+            if self.change_saga(change, deadline).await?.is_some() {
+                break true;
+            }
+        };
+        if accepted {
+            self.settle_token(&request.bus, &token, &AckAction::Ack, deadline).await;
+        }
+        Ok(v1::ReportSagaStepResponse { accepted })
+    }
+
+    /// Whether an earlier request has stored an outcome for this token.
+    async fn was_reported(&self, topic: &str, token: &Token<'_>, deadline: Deadline) -> Result<bool, ApiError> {
+        let ack_id = token.ack_id.to_string();
+        let mut after = convert::message_id(token.ack_id.partition, token.ack_id.position.offset());
+        for _ in 0..REPORT_PAGES_MAX {
+            let request =
+                v1::ReadStreamRequest { topic: topic.to_owned(), key: token.saga_id.to_owned(), after, last: false };
+            let page = match self.handle_read_stream(request, deadline).await {
+                Err(error) if error.reason() == Reason::VersionNotFound => break,
+                page => page?,
+            };
+            let mut messages = page.events.iter().filter_map(|event| event.message.as_ref());
+            if messages.any(|message| message.attributes.get(REPORTED) == Some(&ack_id)) {
+                return Ok(true);
+            }
+            if !page.more {
+                break;
+            }
+            after = page.version;
+        }
+        Ok(false)
+    }
+}
