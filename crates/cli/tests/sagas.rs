@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use crate::support::{Cluster, Running, eventually, page};
 use futures::future::join_all;
-use quorate_client::{Bus, BusSettings, Expected, Message, MessageQuery, Reason, Saga, SagaState, SagaStatus, step};
+use quorate_client::{
+    Bus, BusSettings, Expected, Message, MessageQuery, Reason, Saga, SagaState, SagaStatus, TaskOptions, step,
+};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
@@ -23,11 +25,15 @@ struct World {
 
 impl World {
     /// Starts the services on a separate runtime, which the test can kill while they work.
-    fn worker(self: &Arc<Self>, cluster: &Cluster) -> Runtime {
+    /// With `is_direct`, they append the states themselves, like the workers of earlier releases.
+    fn worker(self: &Arc<Self>, cluster: &Cluster, is_direct: bool) -> Runtime {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let world = Arc::clone(self);
         runtime.block_on(async move {
             let bus = Bus::open(cluster.client(), "shop", "orders").await.unwrap();
+            if is_direct {
+                bus.avoid_saga_service();
+            }
             let (reserving, releasing) = (Arc::clone(&world), Arc::clone(&world));
             let (charging, refunding) = (Arc::clone(&world), Arc::clone(&world));
             bus.register_action_handler("reserve", move |order: u64, _| {
@@ -76,7 +82,7 @@ fn sagas_finish_while_workers_and_leaders_are_killed() {
     const ORDERS: u64 = 200;
     let cluster = Cluster::start(3);
     let world = Arc::new(World::default());
-    let mut workers: Vec<Runtime> = (0..2).map(|_| world.worker(&cluster)).collect();
+    let mut workers: Vec<Runtime> = [false, true].map(|is_direct| world.worker(&cluster, is_direct)).into();
 
     let runtime = Runtime::new().unwrap();
     let bus = runtime.block_on(async { Bus::open(cluster.client(), "shop", "till").await.unwrap() });
@@ -100,7 +106,7 @@ fn sagas_finish_while_workers_and_leaders_are_killed() {
         if round == 1 {
             cluster.run(&["dev", "kill", "leader"]).ok();
         }
-        workers.push(world.worker(&cluster));
+        workers.push(world.worker(&cluster, round % 2 == 1));
     }
     let ended = runtime.block_on(async { tokio::time::timeout(Duration::from_secs(120), all).await });
     let ended: Vec<SagaState> = ended.expect("all sagas end").unwrap();
@@ -125,14 +131,18 @@ fn sagas_finish_while_workers_and_leaders_are_killed() {
     runtime.block_on(async {
         let events = cluster.client().messages().list(&MessageQuery::of("shop.sagas"), usize::MAX).await.unwrap();
         let mut steps: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        let mut turns = BTreeSet::new();
         for event in events {
             let state: SagaState = event.json().unwrap();
+            assert!(state.claimed || turns.insert((state.id.clone(), state.turn)), "{state:?}");
             if !state.claimed && state.failed_attempts == 0 {
                 steps.entry(state.id.clone()).or_default().push(state.next());
             }
         }
         assert_eq!(steps.len() as u64, ORDERS);
-        for (saga, steps) in steps {
+        for (saga, mut steps) in steps {
+            // A step is repeated if a worker has returned it untouched.
+            steps.dedup();
             let number: u64 = saga["order-".len()..].parse().unwrap();
             let expected: &[&str] = if paid.contains(&number) {
                 &["do:reserve", "do:charge", "do:ship", ""]
@@ -234,6 +244,15 @@ async fn services_exchange_requests_events_and_tasks() {
     let mut all = seen.lock().unwrap().clone();
     all.sort();
     assert_eq!(all, ["mails ann", "send early", "send hello", "users ann"]);
+
+    let (now, tomorrow) = (TaskOptions::default(), TaskOptions::default().delay(Duration::from_secs(86_400)));
+    for (task, options) in [("tomorrow", tomorrow.priority(9)), ("normal", now), ("urgent", now.priority(5))] {
+        users.submit_task_with("print", task, options).await.unwrap();
+    }
+    let refused = users.submit_task_with("print", "x", now.priority(10)).await.unwrap_err();
+    assert!(refused.message().contains("priority"), "{refused}");
+    let printed = cluster.run(&["sub", "shop.task.print", "--count", "2", "-o", "raw"]).ok().text();
+    assert_eq!(printed, "\"urgent\"\n\"normal\"\n");
 
     users.submit_task("send", &7).await.unwrap();
     assert!(dead_letter(&cluster).contains("expected a string"));

@@ -7,23 +7,28 @@
 //! | task | one worker, until it is done | topic `BUS.tasks`, a subscription for each task |
 //! | saga | one worker per step, in order | keyed topic `BUS.sagas`, a subscription per action and compensation |
 //!
-//! The bus uses only this library's other public APIs. docs/clients/bus-protocol.md specifies it for other languages.
+//! The broker's `SagaService` runs the sagas. In a cluster of an earlier release, the module `direct` appends their
+//! states instead. docs/clients/bus-protocol.md specifies the bus for other languages.
 
-mod claims;
+mod attempts;
 mod definition;
+mod direct;
 mod execute;
 mod handler;
 mod outcomes;
 mod saga;
 mod sagas;
+mod service;
 mod settings;
-mod steps;
+mod task_options;
 mod work;
 
-pub use definition::{Saga, SagaStep, step};
-pub use saga::{SagaCall, SagaFailure, SagaIntervention, SagaState, SagaStatus};
-pub use sagas::Sagas;
+pub use definition::Saga;
+pub use quorate_model::saga::{SagaFailure, SagaIntervention, SagaStatus, SagaStep, step};
+pub use saga::{SagaCall, SagaState};
+pub use sagas::{SagaQuery, Sagas};
 pub use settings::BusSettings;
+pub use task_options::TaskOptions;
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -31,6 +36,7 @@ use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 use std::time::Duration;
 
+use quorate_model::saga::{ACK_DEADLINE, DEADLINE, deadlines_subscription, filter};
 use quorate_model::{Executed, NameError, Reason, TopicName};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -262,7 +268,6 @@ impl Bus {
                 }
                 AnyHandler::Step(handler) => {
                     self.ensure(*kind, name).await?;
-                    self.watch_deadlines();
                     work::take_steps(self, *kind, name.clone(), Arc::clone(handler));
                 }
             }
@@ -315,8 +320,22 @@ impl Bus {
     /// # Errors
     /// `INVALID_JSON`, or why it can't be published.
     pub async fn submit_task(&self, name: &str, task: &(impl Serialize + ?Sized)) -> Result<(), ClientError> {
+        self.submit_task_with(name, task, TaskOptions::default()).await
+    }
+
+    /// Like [`submit_task`](Self::submit_task), with a priority or a delay.
+    ///
+    /// # Errors
+    /// As [`submit_task`](Self::submit_task); `INVALID_ARGUMENT` for a priority above 9.
+    pub async fn submit_task_with(
+        &self,
+        name: &str,
+        task: &(impl Serialize + ?Sized),
+        options: TaskOptions,
+    ) -> Result<(), ClientError> {
         check_name(name)?;
-        self.publish(&self.0.tasks, "tasks", Some(name), Message::json(task)?.attribute("task", name)).await
+        let message = options.apply(Message::json(task)?.attribute("task", name));
+        self.publish(&self.0.tasks, "tasks", Some(name), message).await
     }
 
     /// Publishes a message to a topic of the bus. With `task`, first ensures that the task's subscription exists.
@@ -383,13 +402,9 @@ impl Bus {
         let (subscription, topic, filter) = match kind {
             Kind::Event => (format!("{bus}.{service}.on.{name}"), "events", format!("attributes.event == \"{name}\"")),
             Kind::Task => (format!("{bus}.task.{name}"), "tasks", format!("attributes.task == \"{name}\"")),
-            Kind::Action => (format!("{bus}.do.{name}"), "sagas", format!("attributes.next == \"do:{name}\"")),
-            Kind::Compensation => {
-                (format!("{bus}.undo.{name}"), "sagas", format!("attributes.next == \"undo:{name}\""))
-            }
-            Kind::Deadline => {
-                (format!("{bus}.deadlines"), "sagas", format!("attributes.next == \"{}\"", sagas::DEADLINE))
-            }
+            Kind::Action => (format!("{bus}.do.{name}"), "sagas", filter(&format!("do:{name}"))),
+            Kind::Compensation => (format!("{bus}.undo.{name}"), "sagas", filter(&format!("undo:{name}"))),
+            Kind::Deadline => (deadlines_subscription(bus), "sagas", filter(DEADLINE)),
             Kind::Request => return Ok(String::new()),
         };
         if lock(known).contains(&subscription) {
@@ -403,6 +418,7 @@ impl Bus {
             // Start at the earliest offset, so that sagas continue even if their subscription was deleted. Superseded
             // states are only acknowledged.
             start: is_step.then_some(Start::Earliest),
+            ack_deadline: is_step.then_some(ACK_DEADLINE),
             // A saga counts the attempts of its steps itself, and never gives up undoing one.
             dead_letter_policy: Some(dead_letters).filter(|_| !is_step),
             retry_policy: Some(settings.retry_policy.clone()),

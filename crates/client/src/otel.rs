@@ -31,29 +31,41 @@ impl ReceivedMessage {
     /// traced.
     #[must_use]
     pub fn trace_context(&self) -> Option<Context> {
-        let known = NAMES.iter().filter_map(|name| Some(((*name).to_owned(), self.attribute(name)?.to_owned())));
-        let context =
-            TraceContextPropagator::new().extract_with_context(&Context::new(), &known.collect::<HashMap<_, _>>());
-        Some(context).filter(Context::has_active_span)
+        extract(NAMES.map(|name| self.attribute(name).unwrap_or_default()))
     }
+}
+
+/// The span that the values of [`NAMES`] describe.
+fn extract(values: [&str; 2]) -> Option<Context> {
+    let known = NAMES.into_iter().zip(values).filter(|(_, value)| !value.is_empty());
+    let known: HashMap<_, _> = known.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+    Some(TraceContextPropagator::new().extract_with_context(&Context::new(), &known)).filter(Context::has_active_span)
 }
 
 /// Begins the `process` span of a traced message, with the global tracer.
 pub(crate) fn process(message: &ReceivedMessage) -> Context {
-    message.trace_context().map_or_else(Context::new, |parent| {
-        let tracer = global::tracer("quorate");
-        let span =
-            tracer.span_builder(format!("process {}", message.topic)).with_kind(SpanKind::Consumer).with_attributes([
-                KeyValue::new("messaging.system", "quorate"),
-                KeyValue::new("messaging.operation.name", "process"),
-                KeyValue::new("messaging.destination.name", message.topic.clone()),
-                KeyValue::new("messaging.message.id", message.message_id.to_string()),
-            ]);
-        parent.with_span(span.start_with_context(&tracer, &parent))
-    })
+    let id = || KeyValue::new("messaging.message.id", message.message_id.to_string());
+    message.trace_context().map_or_else(Context::new, |parent| begin(&parent, &message.topic, Some(id())))
+}
+
+/// Begins the `process` span of an attempt of a traced saga.
+#[cfg(feature = "bus")]
+pub(crate) fn process_step(topic: &str, trace: [&str; 2]) -> Context {
+    extract(trace).map_or_else(Context::new, |parent| begin(&parent, topic, None))
+}
+
+fn begin(parent: &Context, topic: &str, id: Option<KeyValue>) -> Context {
+    let attributes = [
+        KeyValue::new("messaging.system", "quorate"),
+        KeyValue::new("messaging.operation.name", "process"),
+        KeyValue::new("messaging.destination.name", topic.to_owned()),
+    ];
+    let tracer = global::tracer("quorate");
+    let span = tracer.span_builder(format!("process {topic}")).with_kind(SpanKind::Consumer);
+    parent.with_span(span.with_attributes(attributes.into_iter().chain(id)).start_with_context(&tracer, parent))
 }
 
 /// Runs a handler within its span, which ends with the handler's outcome.
-pub(crate) async fn within(context: Context, handled: impl Future<Output = Result<(), String>>) -> Result<(), String> {
+pub(crate) async fn within<T>(context: Context, handled: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     handled.with_context(context.clone()).await.inspect_err(|why| context.span().set_status(Status::error(why.clone())))
 }

@@ -2,8 +2,7 @@
 
 mod stats;
 
-use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use self::stats::Stats;
 use crate::connect::Connect;
@@ -12,8 +11,7 @@ use crate::output::{Output, print_document};
 use crate::terminal::notice;
 use crate::values::{counted, shown_time};
 use clap::{Args, Subcommand};
-use futures::TryStreamExt;
-use quorate_client::{Client, SagaFailure, SagaState, SagaStatus, Sagas, Start};
+use quorate_client::{Client, SagaFailure, SagaQuery, SagaState, SagaStatus, Sagas};
 use serde::Serialize;
 
 #[derive(Debug, Subcommand)]
@@ -97,10 +95,11 @@ impl SagaCommand {
     pub(crate) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
         let (client, time_limit) = (connect.client()?, connect.timeout());
         let state = match self {
-            Self::Ls(list) => return list.run(&client, time_limit, output).await,
+            Self::Ls(list) => return list.run(&client, output).await,
             Self::Stats { selection, prometheus } => {
                 let mut stats = Stats::default();
-                selection.visit(&client, time_limit, |state, changed_ms| stats.count(state, changed_ms)).await?;
+                let count = |state, changed_ms| stats.count(state, changed_ms);
+                selection.visit(&client, SagaQuery::default(), count).await?;
                 if *prometheus {
                     return print_document(
                         stats.metrics(&selection.bus).map_err(|error| Failure::new(error.to_string()))?.trim_end(),
@@ -131,57 +130,42 @@ impl Intervention {
             Failure::new(format!(
                 "no change of saga {id:?} was confirmed within {time_limit:?}: an attempt may be running"
             ))
-            .advise("see `quorate saga get`, and repeat with a --timeout that is 3 s longer than the step's")
+            .advise("see `quorate saga get`, and repeat with a --timeout that is 20 s longer than the step's")
         };
         Ok(tokio::time::timeout(time_limit, change).await.map_err(late)??)
     }
 }
 
 impl Selection {
-    /// Calls `each` with the last state of every saga and its time. Only unfinished sagas are held in memory.
+    /// Calls `each` with the last state of every selected saga, and its time.
     async fn visit(
         &self,
         client: &Client,
-        time_limit: Duration,
-        mut each: impl FnMut(SagaState, u64),
+        mut query: SagaQuery,
+        each: impl FnMut(SagaState, u64),
     ) -> Result<(), Failure> {
-        let start = self.since.map_or(Start::Earliest, |since| Start::Time(ago_ms(client, since)));
-        let reader = client.reader(Sagas::of(client, &self.bus).topic()).from(start).patience(time_limit);
-        let mut reader = reader.stop_at_end().build().await?;
-        let mut unfinished = BTreeMap::new();
-        while let Some(message) = reader.try_next().await? {
-            match message.json::<SagaState>() {
-                Ok(state) if state.is_over() => {
-                    unfinished.remove(&state.id);
-                    each(state, message.publish_time_ms);
-                }
-                Ok(mut state) => {
-                    (state.input, state.results) = Default::default();
-                    unfinished.insert(state.id.clone(), (state, message.publish_time_ms));
-                }
-                // An empty message is a deadline's timer.
-                Err(_) if message.data.is_empty() => {}
-                Err(error) => notice!("warning: {error}"),
-            }
+        query.changed_since = self.since.map(|since| UNIX_EPOCH + Duration::from_millis(ago_ms(client, since)));
+        for warning in Sagas::of(client, &self.bus).for_each(&query, each).await? {
+            notice!("warning: {warning}");
         }
-        unfinished.into_values().for_each(|(state, changed_ms)| each(state, changed_ms));
         Ok(())
     }
 }
 
 impl List {
-    async fn run(&self, client: &Client, time_limit: Duration, output: Output) -> Result<(), Failure> {
+    async fn run(&self, client: &Client, output: Output) -> Result<(), Failure> {
         let mut rows = Vec::new();
         let idle_since = self.idle.map(|idle| ago_ms(client, idle));
         let collect = |state: SagaState, changed_ms| {
-            let (stuck, next, is_over) = (state.is_stuck(), state.next(), state.is_over());
-            let is_idle = idle_since.is_none_or(|since| !is_over && changed_ms <= since);
-            if is_idle && (stuck || !self.stuck) && !(is_over && self.unfinished) {
+            if idle_since.is_none_or(|since| changed_ms <= since) {
+                let (stuck, next) = (state.is_stuck(), state.next());
                 let SagaState { id, name, status, began_ms, failure, last_error, .. } = state;
                 rows.push(Row { id, name, status, stuck, next, began_ms, changed_ms, failure, last_error });
             }
         };
-        self.selection.visit(client, time_limit, collect).await?;
+        let mut query = SagaQuery::default();
+        (query.unfinished, query.stuck) = (self.unfinished || self.idle.is_some(), self.stuck);
+        self.selection.visit(client, query, collect).await?;
         rows.sort_by_key(|row| row.changed_ms);
         output.list(&["id", "name", "status", "next", "changed", "error"], &rows, |row| {
             let error = match &row.failure {

@@ -1,23 +1,21 @@
 //! Creates and starts sagas, waits for their end, and looks them up.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
+use quorate_model::saga::{self as model, SagaStep, check_steps};
+use quorate_proto::v1 as pb;
 use serde::Serialize;
 use tracing::warn;
 
-use super::definition::{Saga, SagaStep};
+use super::Bus;
+use super::definition::{Saga, millis};
 use super::handler::Kind;
 use super::saga::SagaState;
-use super::{Bus, check_name};
+use super::sagas::refusal;
+use super::service::wire_step;
 use crate::Reason;
 use crate::error::{Cause, ClientError};
-
-/// Longest id of a saga.
-const SAGA_ID_BYTES_MAX: usize = 100;
-
-const STEPS_MAX: usize = 100;
-const TIMEOUT_MS_MAX: u64 = 12 * 60 * 60 * 1_000;
+use crate::wire::wire_duration;
 
 /// How long to wait for the notification that a saga has ended before reading its stream. Doubles each time.
 const LOOK_AFTER: Duration = Duration::from_secs(10);
@@ -30,26 +28,8 @@ impl Bus {
     /// `INVALID_SETTING` unless it has 1 to 100 steps with different actions and valid timeouts; `INVALID_NAME`.
     pub fn create_saga(&self, name: &str, steps: impl IntoIterator<Item = SagaStep>) -> Result<Saga, ClientError> {
         let steps: Vec<SagaStep> = steps.into_iter().collect();
-        let names = steps.iter().flat_map(|step| [Some(&step.action), step.compensation.as_ref()]).flatten();
-        names.map(String::as_str).chain([name]).try_for_each(check_name)?;
-        let actions: BTreeSet<&str> = steps.iter().map(|step| step.action.as_str()).collect();
-        let Some((_, before_last)) =
-            steps.split_last().filter(|_| actions.len() == steps.len() && steps.len() <= STEPS_MAX)
-        else {
-            let text = format!(
-                "saga {name:?} needs 1 to {STEPS_MAX} steps, each with an action of its own; it has {}",
-                steps.len()
-            );
-            return Err(ClientError::invalid_setting(text));
-        };
-        if let Some(SagaStep { action, timeout_ms, .. }) =
-            steps.iter().find(|step| !(1..=TIMEOUT_MS_MAX).contains(&step.timeout_ms))
-        {
-            return Err(ClientError::invalid_setting(format!(
-                "the timeout of {action:?} is {timeout_ms} ms; it must be 1 ms to 12 h"
-            )));
-        }
-        for step in before_last.iter().filter(|step| step.compensation.is_none()) {
+        check_steps(name, &steps).map_err(|error| refusal(&error))?;
+        for step in steps.iter().rev().skip(1).filter(|step| step.compensation.is_none()) {
             warn!(
                 saga = name,
                 action = step.action,
@@ -70,7 +50,7 @@ impl Bus {
         id: &str,
         input: &(impl Serialize + ?Sized),
     ) -> Result<(), ClientError> {
-        self.begin(saga, id, input).await.map(drop)
+        self.begin(saga, id, input, false).await.map(drop)
     }
 
     /// Starts a saga as [`start_saga`](Self::start_saga) does, and waits for its end, however long that takes.
@@ -84,11 +64,7 @@ impl Bus {
         input: &(impl Serialize + ?Sized),
     ) -> Result<SagaState, ClientError> {
         let mut ended = self.0.outcomes.expect(&self.0.client, self.0.sagas.topic().to_owned(), id).await?;
-        let is_new = self.begin(saga, id, input).await?;
-        if saga.deadline.is_some() {
-            // Enforce the deadline here too, so that the saga ends even if no worker is running.
-            self.watch_deadlines();
-        }
+        let is_new = self.begin(saga, id, input, true).await?;
         // A saga that was started earlier may have ended already, so check its state at once.
         let mut timeout = if is_new { LOOK_AFTER } else { Duration::ZERO };
         loop {
@@ -117,11 +93,41 @@ impl Bus {
         self.0.sagas.get(id).await
     }
 
-    /// Starts a saga. Returns `false` if it was started before.
-    async fn begin(&self, saga: &Saga, id: &str, input: &(impl Serialize + ?Sized)) -> Result<bool, ClientError> {
-        if id.is_empty() || id.len() > SAGA_ID_BYTES_MAX {
-            let text = format!("the id of a saga has 1 to {SAGA_ID_BYTES_MAX} bytes, and not {}", id.len());
-            return Err(ClientError::invalid_setting(text));
+    /// Makes this bus append the states of sagas itself, as it does in a cluster of an earlier release. For tests of
+    /// both kinds of workers together. Call it before [`start`](Self::start).
+    #[doc(hidden)]
+    pub fn avoid_saga_service(&self) {
+        self.0.sagas.set_direct();
+    }
+
+    /// Starts a saga. Returns `false` if it was started before. `is_awaited`: the caller waits for its end.
+    async fn begin(
+        &self,
+        saga: &Saga,
+        id: &str,
+        input: &(impl Serialize + ?Sized),
+        is_awaited: bool,
+    ) -> Result<bool, ClientError> {
+        let unwritable = |error| ClientError::new(Cause::Json, format!("the input can't be written as JSON: {error}"));
+        let input = serde_json::to_value(input).map_err(unwritable)?;
+        let (Saga { name, steps, deadline }, now_ms) = (saga.clone(), self.0.client.now_ms());
+        let deadline_ms = deadline.map(|after| now_ms.saturating_add(millis(after)));
+        let state = model::SagaState::start(id.to_owned(), name, steps, input, now_ms, deadline_ms);
+        let state = state.map_err(|error| refusal(&error))?;
+        let [traceparent, tracestate] = current_trace();
+        let request = &pb::StartSagaRequest {
+            bus: self.0.name.clone(),
+            id: id.to_owned(),
+            name: state.name.clone(),
+            steps: state.steps.iter().map(wire_step).collect(),
+            input: state.input.to_string(),
+            deadline: deadline.map(|after| wire_duration(Duration::from_millis(millis(after)))),
+            traceparent,
+            tracestate,
+        };
+        let started = self.0.sagas.call("StartSaga", id, |mut it| async move { it.start_saga(request.clone()).await });
+        if let Some(response) = started.await? {
+            return Ok(response.created);
         }
         for step in &saga.steps {
             self.ensure(Kind::Action, &step.action).await?;
@@ -129,11 +135,22 @@ impl Bus {
                 self.ensure(Kind::Compensation, compensation).await?;
             }
         }
-        let unwritable = |error| ClientError::new(Cause::Json, format!("the input can't be written as JSON: {error}"));
-        let input = serde_json::to_value(input).map_err(unwritable)?;
-        if saga.deadline.is_some() {
+        if deadline.is_some() {
             self.ensure(Kind::Deadline, "").await?;
+            if is_awaited {
+                // Enforce the deadline here too, so that the saga ends even if no worker is running.
+                self.watch_deadlines();
+            }
         }
-        self.0.sagas.begin(&SagaState::begin(id.to_owned(), saga, input, self.0.client.now_ms()), saga.deadline).await
+        self.0.sagas.direct.begin(&state, deadline).await
     }
+}
+
+/// The `traceparent` and `tracestate` of the current span. Both are empty without one.
+fn current_trace() -> [String; 2] {
+    let attributes: Vec<(String, String)> = Vec::new();
+    #[cfg(feature = "otel")]
+    let attributes = crate::otel::with_trace(attributes);
+    let value = |name: &str| attributes.iter().find(|(key, _)| key == name).map(|(_, value)| value.clone());
+    ["traceparent", "tracestate"].map(|name| value(name).unwrap_or_default())
 }

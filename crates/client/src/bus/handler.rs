@@ -32,7 +32,7 @@ pub(super) enum Kind {
     Task,
     Action,
     Compensation,
-    /// The bus itself handles the deadlines of sagas.
+    /// The bus itself handles the deadlines of sagas, if the cluster doesn't.
     Deadline,
 }
 

@@ -1,51 +1,128 @@
-//! [`Sagas`]: the stored sagas of a bus. Each is a stream of states, and every append is conditional on the previous
-//! state's version.
+//! [`Sagas`]: gets and lists the sagas of a bus, and retries or skips their steps.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::SystemTime;
 
-use super::claims::{ABANDONED, SeenClaims};
-use super::saga::{SagaState, SagaStatus, TEXT_BYTES_MAX};
-use crate::{Client, ClientError, Message, Reason, Streams, Version};
+use quorate_model::saga::{SagaError, check_reason, sagas_topic};
+use quorate_proto::v1 as pb;
 
-/// The value of the attribute `next` on the delayed message that signals a saga's deadline.
-pub(super) const DEADLINE: &str = "deadline";
+use super::direct::Direct;
+use super::saga::SagaState;
+use super::service::{state, time_ms};
+use crate::wire::{since_epoch_ms, timestamp};
+use crate::{Client, ClientError, Reason};
 
-/// Largest state, with input and results. The rest of a message is left for errors and interventions.
-const STATE_BYTES_MAX: usize = 768 << 10;
-
-/// How often an operator's command checks whether a running attempt has ended.
-const CLAIM_POLL: Duration = Duration::from_millis(100);
+const PAGE_SIZE: u32 = 1_000;
 
 /// Looks up the sagas of a bus, and retries or skips the steps of stuck ones. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Sagas {
-    client: Client,
-    topic: String,
-    streams: Streams,
-    pub(super) seen_claims: Arc<SeenClaims>,
+    pub(super) client: Client,
+    pub(super) bus: String,
+    pub(super) direct: Arc<Direct>,
+    is_direct: Arc<AtomicBool>,
+}
+
+/// Selects sagas for [`Sagas::for_each`]. The default selects all.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SagaQuery {
+    /// Only sagas that have changed since this time. Older states aren't read.
+    pub changed_since: Option<SystemTime>,
+    /// Only sagas that haven't ended.
+    pub unfinished: bool,
+    /// Only sagas that are [stuck](SagaState::is_stuck).
+    pub stuck: bool,
 }
 
 impl Sagas {
     /// The sagas of the bus with this name. Creates nothing.
     #[must_use]
     pub fn of(client: &Client, bus: &str) -> Self {
-        let topic = format!("{bus}.sagas");
-        Self { client: client.clone(), streams: client.streams(&topic), topic, seen_claims: Arc::default() }
+        let direct = Arc::new(Direct::new(client, sagas_topic(bus)));
+        Self { client: client.clone(), bus: bus.to_owned(), direct, is_direct: Arc::default() }
     }
 
     /// The keyed topic that has a stream for each saga.
     #[must_use]
     pub fn topic(&self) -> &str {
-        &self.topic
+        &self.direct.topic
     }
 
     /// The current state of a saga; `None`: none was started with this id, or retention has removed it.
     ///
     /// # Errors
-    /// As [`Streams::read`].
+    /// `TOPIC_NOT_FOUND`. `SAGA_NOT_FOUND` if the saga's stream has only invalid states; the error names the field.
     pub async fn get(&self, id: &str) -> Result<Option<SagaState>, ClientError> {
-        Ok(self.current(id).await?.map(|(state, _)| state))
+        let request = &pb::GetSagaRequest { bus: self.bus.clone(), id: id.to_owned(), wait: None };
+        match self.call("GetSaga", id, |mut service| async move { service.get_saga(request.clone()).await }).await {
+            Ok(Some(response)) => state(response.saga).map(Some),
+            Ok(None) => Ok(self.direct.current(id).await?.map(|(state, _)| SagaState::of(state))),
+            Err(error) if error.is(Reason::SagaNotFound) && !error.metadata().contains_key("cause") => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Calls `each` with the last state of every selected saga, without its input and results, and with the time of
+    /// that state in ms since 1970. Only unfinished sagas are held in memory. Returns warnings about messages that
+    /// aren't states.
+    ///
+    /// # Errors
+    /// `TOPIC_NOT_FOUND`, or why the topic can't be read.
+    pub async fn for_each(
+        &self,
+        query: &SagaQuery,
+        mut each: impl FnMut(SagaState, u64),
+    ) -> Result<Vec<String>, ClientError> {
+        let mut unfinished = BTreeMap::new();
+        let mut note = |state: SagaState, changed_ms| {
+            unfinished.remove(&state.id);
+            if (query.unfinished && state.is_over()) || (query.stuck && !state.is_stuck()) {
+                return;
+            }
+            if state.is_over() {
+                each(state, changed_ms);
+            } else {
+                unfinished.insert(state.id.clone(), (state, changed_ms));
+            }
+        };
+        let since_ms = query.changed_since.map(since_epoch_ms);
+        let mut request = pb::ListSagasRequest {
+            bus: self.bus.clone(),
+            changed_since: since_ms.map(timestamp),
+            unfinished: query.unfinished,
+            stuck: query.stuck,
+            page_size: PAGE_SIZE,
+            page_token: String::new(),
+        };
+        let mut warnings = Vec::new();
+        loop {
+            let asked = &request;
+            let page = self.call("ListSagas", "", |mut service| async move { service.list_sagas(asked.clone()).await });
+            let page = match page.await? {
+                Some(page) => page,
+                None if request.page_token.is_empty() => {
+                    warnings = self.direct.for_each(since_ms, &mut note).await?;
+                    break;
+                }
+                None => {
+                    return Err(ClientError::known(Reason::NotYetSupported, "an older node can't continue the list"));
+                }
+            };
+            for saga in page.sagas {
+                let changed_ms = time_ms(saga.change_time);
+                note(state(Some(saga))?, changed_ms);
+            }
+            warnings.extend(page.warnings);
+            request.page_token = page.next_page_token;
+            if request.page_token.is_empty() {
+                break;
+            }
+        }
+        unfinished.into_values().for_each(|(state, changed_ms)| each(state, changed_ms));
+        Ok(warnings)
     }
 
     /// Retries the current step now, without backoff. Waits for a running attempt first.
@@ -66,111 +143,60 @@ impl Sagas {
     }
 
     async fn intervene(&self, id: &str, skips: bool, reason: &str) -> Result<SagaState, ClientError> {
-        let refused = |why: &str| ClientError::invalid_setting(format!("saga {id:?} {why}"));
-        if reason.trim().is_empty() || reason.len() > TEXT_BYTES_MAX {
-            return Err(refused(&format!(
-                "needs a reason of 1 to {TEXT_BYTES_MAX} bytes that isn't blank; this has {}",
-                reason.len()
-            )));
-        }
-        let mut meant = None;
+        check_reason(reason).map_err(|error| refusal(&error))?;
+        let seen = self.get(id).await?.ok_or_else(|| missing(id))?;
         loop {
-            let (state, version) = self.current(id).await?.ok_or_else(|| refused("doesn't exist"))?;
-            if state.is_over() {
-                return Err(refused(&format!("has ended: it is {}", state.status.as_str())));
-            }
-            if skips && state.status != SagaStatus::Compensating {
-                return Err(refused("is running; only compensations can be skipped"));
-            }
-            if *meant.get_or_insert((state.status, state.position)) != (state.status, state.position) {
-                return Err(refused(&format!("has gone on to {} meanwhile", state.next())));
-            }
-            if self.seen_claims.wait(&state, version).is_some() {
-                tokio::time::sleep(CLAIM_POLL).await;
-                continue;
-            }
-            let state = if state.claimed { state.failed(ABANDONED) } else { state };
-            let next = next_turn(state.intervened(skips, reason, self.client.now_ms()));
-            if self.append(id, version, vec![event(&next)?]).await?.is_some() {
-                return Ok(next);
+            match self.call_intervene(&seen, skips, reason).await {
+                Ok(Some(saga)) => return state(saga),
+                Ok(None) => return self.direct.intervene(&seen, skips, reason).await.map(SagaState::of),
+                // The broker has waited for the attempt already.
+                Err(error) if error.is(Reason::SagaBusy) => {}
+                Err(error) if error.is(Reason::SagaConflict) || error.is(Reason::SagaNotFound) => {
+                    return Err(ClientError::invalid_setting(error.message()).with_executed(error.executed()));
+                }
+                Err(error) => return Err(error),
             }
         }
     }
 
-    /// The current state with the stream's version. Skips messages that aren't states of this saga.
-    pub(super) async fn current(&self, id: &str) -> Result<Option<(SagaState, Version)>, ClientError> {
-        let (last, mut version) = self.streams.last(id).await?;
-        let mut state = last.and_then(|last| state_of(&last).ok());
-        if state.is_none() && version != Version::NONE {
-            let remember = |event| {
-                state = state_of(&event).ok().or(state.take());
-                Ok::<(), ClientError>(())
-            };
-            version = self.streams.for_each(id, Version::NONE, remember).await?;
+    async fn call_intervene(
+        &self,
+        seen: &SagaState,
+        skips: bool,
+        reason: &str,
+    ) -> Result<Option<Option<pb::Saga>>, ClientError> {
+        let (bus, id, reason) = (self.bus.clone(), seen.id.clone(), reason.to_owned());
+        let (step, position) = (seen.next(), seen.position.try_into().ok());
+        if skips {
+            let request = &pb::SkipSagaStepRequest { bus, id, reason, step, position };
+            let skipped =
+                self.call("SkipSagaStep", &seen.id, |mut it| async move { it.skip_saga_step(request.clone()).await });
+            return Ok(skipped.await?.map(|response| response.saga));
         }
-        Ok(state.map(|state| (state, version)))
+        let request = &pb::RetrySagaRequest { bus, id, reason, step, position };
+        let retried = self.call("RetrySaga", &seen.id, |mut it| async move { it.retry_saga(request.clone()).await });
+        Ok(retried.await?.map(|response| response.saga))
     }
 
-    /// Stores the first state; returns whether the saga is new.
-    pub(super) async fn begin(&self, state: &SagaState, deadline: Option<Duration>) -> Result<bool, ClientError> {
-        check_size(state).map_err(|why| ClientError::known(Reason::MessageTooLarge, why))?;
-        let timer = deadline.map(|after| Message::default().attribute("next", DEADLINE).deliver_after(after));
-        let events = timer.into_iter().chain([event(state)?]).collect();
-        Ok(self.append(&state.id, Version::NONE, events).await?.is_some())
+    /// Whether the saga service is avoided although the cluster may have it.
+    pub(super) fn is_direct(&self) -> bool {
+        self.is_direct.load(Ordering::Relaxed)
     }
 
-    /// Appends a claim for an attempt. Returns the claim's version, or `None` if the saga has changed.
-    pub(super) async fn claim(&self, state: &SagaState, version: Version) -> Result<Option<Version>, ClientError> {
-        self.append(&state.id, version, vec![event(&SagaState { claimed: true, ..state.clone() })?]).await
-    }
-
-    /// Stores the state that follows `version`; returns `false` if the saga has changed.
-    pub(super) async fn advance(&self, version: Version, next: SagaState) -> Result<bool, ClientError> {
-        let next = next_turn(next);
-        let event = match next.pause() {
-            Some(pause) => event(&next)?.deliver_after(pause),
-            None => event(&next)?,
-        };
-        Ok(self.append(&next.id, version, vec![event]).await?.is_some())
-    }
-
-    async fn append(&self, id: &str, expected: Version, events: Vec<Message>) -> Result<Option<Version>, ClientError> {
-        match self.streams.append(id, expected, events).await {
-            Err(error) if error.is(Reason::VersionMismatch) => Ok(None),
-            appended => appended.map(Some),
-        }
+    pub(super) fn set_direct(&self) {
+        self.is_direct.store(true, Ordering::Relaxed);
     }
 }
 
-fn next_turn(state: SagaState) -> SagaState {
-    SagaState { turn: state.turn + 1, claimed: false, ..state }
-}
-
-/// Encodes a state as a message. Subscriptions filter on its attribute `next`, which is empty for a claim, so claims
-/// aren't delivered.
-fn event(state: &SagaState) -> Result<Message, ClientError> {
-    let next = if state.claimed { String::new() } else { state.next() };
-    Ok(Message::json(state)?
-        .attribute("saga", &state.name)
-        .attribute("status", state.status.as_str())
-        .attribute("next", next))
-}
-
-pub(super) fn state_of(event: &crate::ReceivedMessage) -> Result<SagaState, String> {
-    let state: SagaState = event.json().map_err(|error| error.to_string())?;
-    if !state.is_over() && state.position >= state.steps.len() {
-        return Err(format!("position: {} must be below the number of steps, {}", state.position, state.steps.len()));
+/// The error for a definition or an intervention that the model refuses.
+pub(super) fn refusal(error: &SagaError) -> ClientError {
+    match error {
+        SagaError::Name { .. } | SagaError::TooLarge(_) => ClientError::known(error.reason(), error.to_string()),
+        SagaError::TooDeep(_) => ClientError::known(Reason::MessageTooLarge, error.to_string()),
+        _ => ClientError::invalid_setting(error.to_string()),
     }
-    if state.id == event.ordering_key() { Ok(state) } else { Err("the ordering key isn't the saga's id".to_owned()) }
 }
 
-/// Refuses a state that could outgrow a message, or that no worker could read again.
-pub(super) fn check_size(state: &SagaState) -> Result<(), String> {
-    let json = serde_json::to_vec(state).map_err(|error| error.to_string())?;
-    if json.len() > STATE_BYTES_MAX {
-        return Err(format!("the saga's input and results have {} bytes; the limit is {STATE_BYTES_MAX}", json.len()));
-    }
-    serde_json::from_slice::<SagaState>(&json)
-        .map(drop)
-        .map_err(|error| format!("the saga's input or a result is nested too deeply: {error}"))
+pub(super) fn missing(id: &str) -> ClientError {
+    ClientError::invalid_setting(format!("saga {id:?} doesn't exist"))
 }

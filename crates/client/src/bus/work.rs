@@ -3,11 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::Semaphore;
 use tokio::time::sleep;
 use tracing::warn;
 
+use super::attempts::{StepHandler, take_attempts};
+use super::direct::steps::{take_deadline, take_step};
 use super::handler::{Handler, Kind};
-use super::steps::{StepHandler, take_deadline, take_step};
+use super::service::is_unsupported;
 use super::{Bus, Parts};
 use crate::{ClientError, Delivery, Reason, ReceivedMessage, Replier, Reply, Request};
 
@@ -52,15 +55,33 @@ pub(super) fn handle(bus: &Bus, kind: Kind, name: String, handler: Handler<Recei
     });
 }
 
-/// Starts calling a handler for steps of sagas.
+/// Starts calling a handler for steps of sagas. If the cluster lacks the saga service, the handler goes on without it.
 pub(super) fn take_steps(bus: &Bus, kind: Kind, name: String, handler: StepHandler) {
+    let step = format!("{}:{name}", if kind == Kind::Action { "do" } else { "undo" });
+    let bus_of_task = bus.clone();
+    bus.0.work.spawn(async move {
+        let bus = bus_of_task;
+        let permits = Arc::new(Semaphore::new(bus.0.settings.concurrency as usize));
+        while !bus.0.sagas.is_direct() {
+            match take_attempts(&bus.0, &step, &handler, &permits).await {
+                Ok(()) => return,
+                Err(error) if is_unsupported(&error) => break,
+                Err(error) => recover(&bus, &name, &error).await,
+            }
+        }
+        bus.watch_deadlines();
+        take_steps_directly(&bus, kind, name, handler);
+    });
+}
+
+fn take_steps_directly(bus: &Bus, kind: Kind, name: String, handler: StepHandler) {
     take(bus, kind, name, move |parts, delivery| {
         let handler = Arc::clone(&handler);
         async move { take_step(&parts, &handler, delivery).await.map_err(|error| error.to_string()) }
     });
 }
 
-/// Starts enforcing the deadlines of sagas.
+/// Starts enforcing the deadlines of sagas, for a cluster that doesn't.
 pub(super) fn take_deadlines(bus: &Bus) {
     take(bus, Kind::Deadline, String::new(), |parts, delivery| async move {
         take_deadline(&parts, delivery).await.map_err(|error| error.to_string())
@@ -77,14 +98,19 @@ where
         let bus = bus_of_task;
         while !bus.0.stopping.is_cancelled() {
             let Err(error) = take_until_stopped(&bus, kind, &name, &handler).await else { return };
-            warn!(handler = name, %error, "a handler gets nothing from its subscription");
-            let was_deleted = error.is(Reason::SubscriptionNotFound) || error.is(Reason::TopicNotFound);
-            if was_deleted && let Err(error) = bus.restore().await {
-                warn!(%error, "the topics of the bus can't be created again");
-            }
-            bus.0.stopping.run_until_cancelled(sleep(PAUSE)).await;
+            recover(&bus, &name, &error).await;
         }
     });
+}
+
+/// Creates again what was deleted, and pauses before a handler is restarted.
+async fn recover(bus: &Bus, name: &str, error: &ClientError) {
+    warn!(handler = name, %error, "a handler gets nothing from its subscription");
+    let was_deleted = error.is(Reason::SubscriptionNotFound) || error.is(Reason::TopicNotFound);
+    if was_deleted && let Err(error) = bus.restore().await {
+        warn!(%error, "the topics of the bus can't be created again");
+    }
+    bus.0.stopping.run_until_cancelled(sleep(PAUSE)).await;
 }
 
 async fn take_until_stopped<F>(

@@ -9,20 +9,17 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use quorate_model::sabotage::{Bug, is_planted};
+use quorate_model::saga::{CLAIM_TIME, SagaState};
 use tokio::time::Instant;
 
-use super::lock;
-use super::saga::SagaState;
 use crate::Version;
+use crate::bus::lock;
 
-/// The time allowed for appending the claim, and again for appending the outcome.
-const APPEND_TIME: Duration = Duration::from_secs(1);
+/// How long a claim outlasts its step's timeout: the time for appending the claim, and as much for the outcome.
+const GRACE: Duration = CLAIM_TIME.saturating_mul(2);
 
 /// How long an expired claim stays in [`SeenClaims`].
 const FORGET_AFTER: Duration = Duration::from_secs(600);
-
-/// The error of an attempt whose claim has expired.
-pub(super) const ABANDONED: &str = "the worker reported no outcome within the step's timeout";
 
 /// Claims of other workers: when this process first saw each, and how long it lasts.
 #[derive(Debug, Default)]
@@ -38,7 +35,7 @@ impl SeenClaims {
         if !seen_claims.contains_key(&version) {
             seen_claims.retain(|_, (seen, lasts)| seen.elapsed() < *lasts + FORGET_AFTER);
         }
-        let (seen, lasts) = *seen_claims.entry(version).or_insert((Instant::now(), state.timeout() + 2 * APPEND_TIME));
+        let (seen, lasts) = *seen_claims.entry(version).or_insert((Instant::now(), state.timeout() + GRACE));
         // Wait in short intervals: each redelivery may reach another process, which has to start its own timer.
         let wait = lasts.checked_sub(seen.elapsed()).filter(|left| !left.is_zero());
         wait.map(|left| left.min(lasts / 8).max(Duration::from_millis(10)))
@@ -48,6 +45,6 @@ impl SeenClaims {
 /// How long an attempt may take if its claim was sent at `sent`. `None`: less than half of its timeout, so the claim
 /// must be renewed.
 pub(super) fn time_for_attempt(state: &SagaState, sent: Instant) -> Option<Duration> {
-    let left = (state.timeout() + APPEND_TIME).checked_sub(sent.elapsed())?;
+    let left = (state.timeout() + CLAIM_TIME).checked_sub(sent.elapsed())?;
     (left >= state.timeout() / 2).then_some(left.min(state.timeout()))
 }

@@ -1,0 +1,169 @@
+//! A worker of sagas: takes attempts of one step from the broker, calls the handler, and reports the outcomes.
+
+use std::any::Any;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use quorate_model::saga::TEXT_BYTES_MAX;
+use quorate_proto::v1 as pb;
+use quorate_proto::v1::report_saga_step_request::Outcome;
+use serde_json::Value;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep};
+use tracing::warn;
+
+use super::Parts;
+use super::handler::Handler;
+use super::saga::SagaCall;
+use super::service::{value, values};
+use crate::wire::{duration, wire_duration};
+use crate::{Cause, ClientError, Reason};
+
+/// Pause before a claim or an outcome is sent again.
+pub(super) const OUTAGE_PAUSE: Duration = Duration::from_millis(200);
+
+/// How long a poll waits. A stopping bus waits for it, because a token that is lost delays its saga.
+const POLL_WAIT: Duration = Duration::from_secs(1);
+
+/// The broker's limit on the tokens of one poll.
+const TOKENS_MAX: usize = 100;
+
+pub(super) type StepHandler = Handler<(Value, SagaCall), Value>;
+
+/// Runs attempts of `step` until the bus stops, each with a permit.
+pub(super) async fn take_attempts(
+    parts: &Arc<Parts>,
+    step: &str,
+    handler: &StepHandler,
+    permits: &Arc<Semaphore>,
+) -> Result<(), ClientError> {
+    while parts.stopping.run_until_cancelled(permits.acquire()).await.is_some() {
+        let request = &pb::PollSagaStepsRequest {
+            bus: parts.name.clone(),
+            step: step.to_owned(),
+            max_tokens: permits.available_permits().min(TOKENS_MAX).try_into().unwrap_or(1),
+            wait: Some(wire_duration(POLL_WAIT)),
+        };
+        // Retries end sooner than usual, so that an outage doesn't delay the stop.
+        let time = 2 * parts.client.router().retry().attempt;
+        let polled = parts.sagas.call_within("PollSagaSteps", "", time, |mut service| async move {
+            service.poll_saga_steps(request.clone()).await
+        });
+        for token in polled.await?.tokens {
+            let permit = Arc::clone(permits).acquire_owned().await;
+            let (parts_of_task, step, handler) = (Arc::clone(parts), step.to_owned(), Arc::clone(handler));
+            parts.work.spawn(async move {
+                if let Some((sent, attempt)) = take(&parts_of_task, &token).await {
+                    let outcome = run(&parts_of_task, &step, &handler, &attempt, sent).await;
+                    report(&parts_of_task, token, &attempt, outcome).await;
+                }
+                drop(permit);
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Claims an attempt, also through an outage: a claim whose response is lost would count as a failed attempt. Returns
+/// the attempt with the time at which its request was sent.
+async fn take(parts: &Parts, token: &str) -> Option<(Instant, pb::SagaAttempt)> {
+    let request = &pb::TakeSagaStepRequest { bus: parts.name.clone(), token: token.to_owned() };
+    let time = parts.client.router().retry().total;
+    loop {
+        let taken = parts.sagas.call_within("TakeSagaStep", "", time, |mut service| async move {
+            let sent = Instant::now();
+            Ok(service.take_saga_step(request.clone()).await?.map(|response| Some(sent).zip(response.attempt)))
+        });
+        match taken.await {
+            Ok(taken) => return taken,
+            Err(error) if is_worth_repeating(parts, &error) => sleep(OUTAGE_PAUSE).await,
+            Err(error) => {
+                warn!(token, %error, "a saga's step can't be taken");
+                return None;
+            }
+        }
+    }
+}
+
+fn is_worth_repeating(parts: &Parts, error: &ClientError) -> bool {
+    (error.retryable() || *error.cause() == Cause::Deadline) && !parts.stopping.is_cancelled()
+}
+
+/// `sent` is when the request for the attempt was sent.
+async fn run(parts: &Parts, step: &str, handler: &StepHandler, attempt: &pb::SagaAttempt, sent: Instant) -> Outcome {
+    let timeout = duration(attempt.timeout.unwrap_or_default());
+    let limit = duration(attempt.lease.unwrap_or_default()).saturating_sub(sent.elapsed()).min(timeout);
+    if limit < timeout / 2 || parts.stopping.is_cancelled() {
+        return Outcome::Untouched(true);
+    }
+    let handled = async {
+        let (saga_id, key) = (attempt.saga_id.clone(), attempt.key.clone());
+        let results = values(attempt.results.clone()).map_err(|error| error.to_string())?;
+        let input = value(&attempt.input).map_err(|error| error.to_string())?;
+        call_handler(handler, input, SagaCall { saga_id, key, attempt: attempt.attempt, results }, limit).await
+    };
+    #[cfg(feature = "otel")]
+    let handled = {
+        let trace = [attempt.traceparent.as_str(), attempt.tracestate.as_str()];
+        crate::otel::within(crate::otel::process_step(parts.sagas.topic(), trace), handled)
+    };
+    match handled.await {
+        // The result of a compensation isn't stored.
+        Ok(_) if step.starts_with("undo:") => Outcome::Result(String::new()),
+        Ok(result) => Outcome::Result(result.to_string()),
+        Err(error) => failed(&error),
+    }
+}
+
+/// Reports an outcome, also through an outage: if it is lost, a step that succeeded counts as failed.
+async fn report(parts: &Parts, token: String, attempt: &pb::SagaAttempt, outcome: Outcome) {
+    let mut request = pb::ReportSagaStepRequest { bus: parts.name.clone(), token, outcome: Some(outcome) };
+    let (saga, time) = (&attempt.saga_id, parts.client.router().retry().total);
+    loop {
+        let asked = &request;
+        let reported = parts.sagas.call_within("ReportSagaStep", saga, time, |mut service| async move {
+            service.report_saga_step(asked.clone()).await
+        });
+        let error = match reported.await {
+            Ok(response) if response.accepted => return,
+            Ok(_) => return warn!(saga, key = attempt.key, "the outcome of a saga's step came too late"),
+            Err(error) => error,
+        };
+        let is_invalid =
+            [Reason::InvalidArgument, Reason::BatchTooLarge, Reason::MessageTooLarge].map(|it| error.is(it));
+        if is_invalid.contains(&true) && matches!(request.outcome, Some(Outcome::Result(_))) {
+            request.outcome = Some(failed(&format!("the result can't be stored: {}", error.message())));
+        } else if is_worth_repeating(parts, &error) {
+            sleep(OUTAGE_PAUSE).await;
+        } else {
+            return warn!(saga, key = attempt.key, %error, "the outcome of a saga's step can't be reported");
+        }
+    }
+}
+
+fn failed(error: &str) -> Outcome {
+    Outcome::Error(error[..error.floor_char_boundary(TEXT_BYTES_MAX)].to_owned())
+}
+
+/// Calls a handler, and drops its future after `limit`. A panic is an error.
+pub(super) async fn call_handler(
+    handler: &StepHandler,
+    input: Value,
+    call: SagaCall,
+    limit: Duration,
+) -> Result<Value, String> {
+    let handled = AssertUnwindSafe(async { handler((input, call)).await }).catch_unwind();
+    tokio::select! {
+        // The timer first: a process that was frozen beyond its claim must not resume the handler.
+        biased;
+        () = sleep(limit) => Err(format!("not done within {limit:?}")),
+        handled = handled => handled.unwrap_or_else(|panic| Err(format!("the handler panicked: {}", text_of(&*panic)))),
+    }
+}
+
+fn text_of(panic: &(dyn Any + Send)) -> &str {
+    let text = panic.downcast_ref::<&str>().copied();
+    text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("without a text")
+}
