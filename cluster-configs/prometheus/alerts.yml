@@ -158,6 +158,18 @@ groups:
           runbook_url: >-
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratebacklog{{ end }}
 
+      # A new leader starts with a closed breaker. The range covers the time until it opens again.
+      - alert: QuorateBreakerOpen
+        expr: max by (subscription, topic) (max_over_time(quorate_subscription_breaker_open{job="quorate"}[2m])) > 0
+        for: 10m
+        labels: { severity: ticket }
+        annotations:
+          summary: "The circuit breaker of subscription {{ $labels.subscription }} stays open"
+          action: "Read the last error with `quorate subscription get {{ $labels.subscription }}`, and fix its cause."
+          runbook: docs/operating/alerts.md#quoratebreakeropen
+          runbook_url: >-
+            {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratebreakeropen{{ end }}
+
       - alert: QuorateDeadLetters
         expr: sum by (subscription, topic) (increase(quorate_subscription_dead_lettered_total{job="quorate"}[15m])) > 0
         labels: { severity: ticket }
@@ -199,6 +211,17 @@ groups:
           runbook: docs/operating/alerts.md#quoratehalfmessageundecided
           runbook_url: >-
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratehalfmessageundecided{{ end }}
+
+      - alert: QuorateSagaStuck
+        expr: sum by (bus) (quorate_sagas_stuck{job="quorate"}) > 0
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: "A compensation of a saga on the bus {{ $labels.bus }} keeps failing"
+          action: "Run `quorate saga ls {{ $labels.bus }} --stuck`, then fix the cause or skip the compensation."
+          runbook: docs/operating/alerts.md#quoratesagastuck
+          runbook_url: >-
+            {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratesagastuck{{ end }}
 
       - alert: QuorateMirrorBehind
         expr: max(quorate_mirror_behind_seconds{job="quorate"}) > 300

@@ -481,6 +481,58 @@ tests:
       - alertname: QuorateHalfMessageUndecided
         eval_time: 3m
 
+  - name: QuorateBreakerOpen fires, also across a change of leader
+    external_labels: { quorate_docs_url: "https://git.example.com/quorate" }
+    interval: 15s
+    input_series:
+      - series: 'quorate_subscription_breaker_open{job="quorate", instance="b1", topic="orders", subscription="billing", partition="0"}'
+        values: '1x20 stale'
+      - series: 'quorate_subscription_breaker_open{job="quorate", instance="b2", topic="orders", subscription="billing", partition="0"}'
+        values: '_x21 0x4 1x30'
+    alert_rule_test:
+      - alertname: QuorateBreakerOpen
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: { severity: ticket, subscription: billing, topic: orders }
+            exp_annotations:
+              summary: The circuit breaker of subscription billing stays open
+              action: Read the last error with `quorate subscription get billing`, and fix its cause.
+              runbook: docs/operating/alerts.md#quoratebreakeropen
+              runbook_url: https://git.example.com/quorate/docs/operating/alerts.md#quoratebreakeropen
+
+  - name: QuorateBreakerOpen is silent after a short outage
+    interval: 15s
+    input_series:
+      - series: 'quorate_subscription_breaker_open{job="quorate", instance="b1", topic="orders", subscription="billing", partition="0"}'
+        values: '1x20 0x30'
+    alert_rule_test:
+      - alertname: QuorateBreakerOpen
+        eval_time: 11m
+
+  - name: QuorateSagaStuck fires
+    external_labels: { quorate_docs_url: "https://git.example.com/quorate" }
+    interval: 15s
+    input_series:
+      - { series: 'quorate_sagas_stuck{job="quorate", instance="b1", bus="shop", partition="0"}', values: '2x30' }
+    alert_rule_test:
+      - alertname: QuorateSagaStuck
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { severity: ticket, bus: shop }
+            exp_annotations:
+              summary: A compensation of a saga on the bus shop keeps failing
+              action: Run `quorate saga ls shop --stuck`, then fix the cause or skip the compensation.
+              runbook: docs/operating/alerts.md#quoratesagastuck
+              runbook_url: https://git.example.com/quorate/docs/operating/alerts.md#quoratesagastuck
+
+  - name: QuorateSagaStuck is silent if a retry succeeds soon
+    interval: 15s
+    input_series:
+      - { series: 'quorate_sagas_stuck{job="quorate", instance="b1", bus="shop", partition="0"}', values: '1x8 0x22' }
+    alert_rule_test:
+      - alertname: QuorateSagaStuck
+        eval_time: 6m
+
   - name: QuorateMirrorBehind fires
     external_labels: { quorate_docs_url: "https://git.example.com/quorate" }
     interval: 15s

@@ -7,6 +7,7 @@ use std::fs;
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::{Arc, Mutex};
 
 use serde_json::Value;
 
@@ -87,18 +88,30 @@ impl Drop for Prometheus {
     }
 }
 
+/// Starts a stand-in for Alertmanager that collects the bodies of requests, and returns its address.
+fn receive_alerts(runtime: &tokio::runtime::Runtime, received: Arc<Mutex<String>>) -> String {
+    let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let app = axum::Router::new().fallback(|body: String| async move { received.lock().unwrap().push_str(&body) });
+    runtime.spawn(async { axum::serve(listener, app).await });
+    address
+}
+
 #[test]
 fn prometheus_fills_every_dashboard_panel_and_alerts_on_a_dead_node() {
     let cluster = Cluster::start(3);
     let run = |line: &str| cluster.run(&line.split(' ').collect::<Vec<_>>());
     run("topic create orders --partitions 3").ok();
     run("subscription create billing --topic orders").ok();
+    run("topic create shop.sagas --keyed").ok();
 
     let directory = tempfile::tempdir().unwrap();
     let targets = cluster.nodes.iter().map(|node| format!("\"{}\"", node.metrics.trim_start_matches("http://")));
     let targets = targets.collect::<Vec<_>>().join(", ");
     let settings = run("generate prometheus").ok().text().replace("15s", "1s");
     let settings = settings.replace("\"broker-1:9090\", \"broker-2:9090\", \"broker-3:9090\"", &targets);
+    let (runtime, received) = (tokio::runtime::Runtime::new().unwrap(), Arc::new(Mutex::new(String::new())));
+    let settings = settings.replace("alertmanager:9093", &receive_alerts(&runtime, Arc::clone(&received)));
     fs::write(directory.path().join("prometheus.yml"), settings).unwrap();
     // Make alerts fire at once.
     let alerts = run("generate alerts").ok().text().replace("for: 2m", "for: 0s");
@@ -143,4 +156,5 @@ fn prometheus_fills_every_dashboard_panel_and_alerts_on_a_dead_node() {
     assert_eq!(firing(), BTreeSet::new());
     run("dev kill 3").ok();
     eventually("the dead node is reported", || firing().contains("\"QuorateNodeDown\"").then_some(()));
+    eventually("the alert is sent on", || received.lock().unwrap().contains("QuorateNodeDown").then_some(()));
 }
