@@ -14,7 +14,7 @@ fn follow(path: &str) -> String {
 }
 
 /// Requires the lines of the page's `text` blocks, in order, except those with ids, times or other numbers.
-fn assert_printed(path: &str, output: &str) {
+pub(crate) fn assert_printed(path: &str, output: &str) {
     let printed = blocks(&page(path), "text").join("\n");
     let expected = printed.lines().map(|line| line.split_once('@').map_or(line, |(_, rest)| after_offset(rest)));
     let expected: Vec<&str> = expected.filter(|line| !line.contains(|c: char| c.is_ascii_digit())).collect();
@@ -73,6 +73,12 @@ fn the_guide_to_streams_works_as_printed() {
 }
 
 #[test]
+fn the_bus_protocol_works_as_printed() {
+    let path = "docs/clients/bus-protocol.md";
+    assert_printed(path, &follow(path));
+}
+
+#[test]
 fn the_guide_to_requests_works_as_printed() {
     let path = "docs/guides/requests.md";
     assert_printed(path, &follow(path));
@@ -87,5 +93,11 @@ fn the_guide_to_patterns_works_as_printed() {
 #[test]
 fn the_guide_to_declared_resources_works_as_printed() {
     let path = "docs/guides/declared-resources.md";
+    assert_printed(path, &follow(path));
+}
+
+#[test]
+fn the_guide_to_failing_handlers_works_as_printed() {
+    let path = "docs/guides/failing-handlers.md";
     assert_printed(path, &follow(path));
 }
