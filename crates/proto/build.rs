@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 /// Files of the public API.
-const PUBLIC: [&str; 14] = [
+const PUBLIC: &[&str] = &[
     "quorate/v1/message.proto",
     "quorate/v1/messages.proto",
     "quorate/v1/publisher.proto",
@@ -17,8 +17,11 @@ const PUBLIC: [&str; 14] = [
     "quorate/v1/request.proto",
     "quorate/v1/transaction.proto",
     "quorate/v1/stream.proto",
+    "quorate/v1/blob.proto",
+    "quorate/v1/saga.proto",
     "quorate/v1/archive.proto",
     "quorate/v1/diagnostics.proto",
+    "quorate/v1/decoder.proto",
 ];
 
 /// Files of the node-to-node API.
@@ -37,6 +40,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     descriptors.file.retain(|file| file.package() != "google.api");
     tonic_prost_build::configure()
         .skip_debug([".quorate.v1.CreateKeyResponse"])
+        .extern_path(".quorate.v1.WatchClusterResponse", "crate::watch::WatchClusterResponse")
         .codec_path("crate::codec::Reserving")
         .bytes(".")
         .btree_map(".")

@@ -4,11 +4,13 @@ use quorate_broker::grpc::{self, Responses};
 use quorate_broker::{Session, service};
 use quorate_proto::v1::access_service_server::AccessService;
 use quorate_proto::v1::archive_service_server::ArchiveService;
+use quorate_proto::v1::blob_service_server::BlobService;
 use quorate_proto::v1::cluster_service_server::ClusterService;
 use quorate_proto::v1::diagnostics_service_server::DiagnosticsService;
 use quorate_proto::v1::message_service_server::MessageService;
 use quorate_proto::v1::reader_service_server::ReaderService;
 use quorate_proto::v1::request_service_server::RequestService;
+use quorate_proto::v1::saga_service_server::SagaService;
 use quorate_proto::v1::stream_service_server::StreamService;
 use quorate_proto::v1::subscription_service_server::SubscriptionService;
 use quorate_proto::v1::topic_service_server::TopicService;
@@ -71,6 +73,25 @@ forward! {
 }
 
 forward! {
+    BlobService {
+    }
+    streaming {
+        ReadBlobStream read_blob "ReadBlob" (ReadBlobRequest) -> ReadBlobResponse;
+    }
+    others {
+        type PublishBlobStream = Responses<v1::PublishBlobResponse>;
+
+        async fn publish_blob(
+            &self,
+            request: Request<Streaming<v1::PublishBlobRequest>>,
+        ) -> Result<Response<Responses<v1::PublishBlobResponse>>, Status> {
+            let open = |session: Session, requests| async move { Ok(session.publish_blob(requests)) };
+            grpc::duplex(&self.broker, "PublishBlob", request, open).await
+        }
+    }
+}
+
+forward! {
     ClusterService {
         get_cluster "GetCluster" (GetClusterRequest) -> GetClusterResponse;
         transfer_leader "TransferLeader" (TransferLeaderRequest) -> TransferLeaderResponse;
@@ -88,6 +109,11 @@ forward! {
 forward! {
     DiagnosticsService {
         get_metrics "GetMetrics" (GetMetricsRequest) -> GetMetricsResponse;
+        list_topic_summaries "ListTopicSummaries" (ListTopicSummariesRequest) -> ListTopicSummariesResponse;
+        list_subscription_summaries "ListSubscriptionSummaries" (ListSubscriptionSummariesRequest)
+            -> ListSubscriptionSummariesResponse;
+        get_history "GetHistory" (GetHistoryRequest) -> GetHistoryResponse;
+        diagnose "Diagnose" (DiagnoseRequest) -> DiagnoseResponse;
     }
 }
 
@@ -114,6 +140,10 @@ forward! {
         send_request "SendRequest" (SendRequestRequest) -> SendRequestResponse;
         gather_replies "GatherReplies" (GatherRepliesRequest) -> GatherRepliesResponse;
     }
+    streaming {
+        BatchSendRequestsStream batch_send_requests "BatchSendRequests" (BatchSendRequestsRequest)
+            -> BatchSendRequestsResponse;
+    }
     others {
         type ReplyStream = Responses<v1::ReplyResponse>;
 
@@ -128,8 +158,22 @@ forward! {
 }
 
 forward! {
+    SagaService {
+        start_saga "StartSaga" (StartSagaRequest) -> StartSagaResponse;
+        poll_saga_steps "PollSagaSteps" (PollSagaStepsRequest) -> PollSagaStepsResponse;
+        take_saga_step "TakeSagaStep" (TakeSagaStepRequest) -> TakeSagaStepResponse;
+        report_saga_step "ReportSagaStep" (ReportSagaStepRequest) -> ReportSagaStepResponse;
+        get_saga "GetSaga" (GetSagaRequest) -> GetSagaResponse;
+        list_sagas "ListSagas" (ListSagasRequest) -> ListSagasResponse;
+        retry_saga "RetrySaga" (RetrySagaRequest) -> RetrySagaResponse;
+        skip_saga_step "SkipSagaStep" (SkipSagaStepRequest) -> SkipSagaStepResponse;
+    }
+}
+
+forward! {
     StreamService {
         append_to_stream "AppendToStream" (AppendToStreamRequest) -> AppendToStreamResponse;
+        delete_stream "DeleteStream" (DeleteStreamRequest) -> DeleteStreamResponse;
         read_stream "ReadStream" (ReadStreamRequest) -> ReadStreamResponse;
     }
 }
@@ -141,6 +185,9 @@ forward! {
         list_subscriptions "ListSubscriptions" (ListSubscriptionsRequest) -> ListSubscriptionsResponse;
         update_subscription "UpdateSubscription" (UpdateSubscriptionRequest) -> UpdateSubscriptionResponse;
         delete_subscription "DeleteSubscription" (DeleteSubscriptionRequest) -> DeleteSubscriptionResponse;
+        pause_subscription "PauseSubscription" (PauseSubscriptionRequest) -> PauseSubscriptionResponse;
+        resume_subscription "ResumeSubscription" (ResumeSubscriptionRequest) -> ResumeSubscriptionResponse;
+        redrive_dead_letters "RedriveDeadLetters" (RedriveDeadLettersRequest) -> RedriveDeadLettersResponse;
         seek_subscription "SeekSubscription" (SeekSubscriptionRequest) -> SeekSubscriptionResponse;
         snapshot_subscription "SnapshotSubscription" (SnapshotSubscriptionRequest) -> SnapshotSubscriptionResponse;
         test_filter "TestFilter" (TestFilterRequest) -> TestFilterResponse;

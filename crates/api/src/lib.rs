@@ -26,12 +26,14 @@ use quorate_broker::limits::{
 };
 use quorate_proto::v1::access_service_server::AccessServiceServer;
 use quorate_proto::v1::archive_service_server::ArchiveServiceServer;
+use quorate_proto::v1::blob_service_server::BlobServiceServer;
 use quorate_proto::v1::cluster_service_server::ClusterServiceServer;
 use quorate_proto::v1::diagnostics_service_server::DiagnosticsServiceServer;
 use quorate_proto::v1::message_service_server::MessageServiceServer;
 use quorate_proto::v1::publisher_service_server::PublisherServiceServer;
 use quorate_proto::v1::reader_service_server::ReaderServiceServer;
 use quorate_proto::v1::request_service_server::RequestServiceServer;
+use quorate_proto::v1::saga_service_server::SagaServiceServer;
 use quorate_proto::v1::stream_service_server::StreamServiceServer;
 use quorate_proto::v1::subscriber_service_server::SubscriberServiceServer;
 use quorate_proto::v1::subscription_service_server::SubscriptionServiceServer;
@@ -60,12 +62,14 @@ pub fn add_services(broker: &Arc<Broker>, routes: &mut RoutesBuilder) -> Vec<&'s
     add! {
         AccessServiceServer: ADMIN_MESSAGE_BYTES,
         ArchiveServiceServer: PUBLISH_MESSAGE_BYTES,
+        BlobServiceServer: 2 * quorate_model::blob::CHUNK_BYTES_MAX + ADMIN_MESSAGE_BYTES,
         ClusterServiceServer: ADMIN_MESSAGE_BYTES,
         DiagnosticsServiceServer: ADMIN_MESSAGE_BYTES,
         MessageServiceServer: ADMIN_MESSAGE_BYTES,
         PublisherServiceServer: PUBLISH_MESSAGE_BYTES,
         ReaderServiceServer: ADMIN_MESSAGE_BYTES,
         RequestServiceServer: REQUEST_MESSAGE_BYTES,
+        SagaServiceServer: TRANSACTION_MESSAGE_BYTES,
         StreamServiceServer: TRANSACTION_MESSAGE_BYTES,
         SubscriberServiceServer: ADMIN_MESSAGE_BYTES,
         SubscriptionServiceServer: SUBSCRIPTION_MESSAGE_BYTES,
@@ -82,7 +86,8 @@ mod tests {
     fn every_rpc_is_counted_under_its_name_in_the_proto() {
         let sources =
             [include_str!("forwarded.rs"), include_str!("publisher.rs"), include_str!("subscriber.rs")].concat();
-        for method in client_methods() {
+        // The crate `pubsub`, which has the schemas, serves DecodeMessages.
+        for method in client_methods().into_iter().filter(|method| method.name() != "DecodeMessages") {
             assert_eq!(sources.matches(&format!("{:?}", method.name())).count(), 1, "{}", method.name());
         }
     }

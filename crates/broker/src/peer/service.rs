@@ -25,6 +25,7 @@ use crate::metrics::calls::{Call, CallKind, CallOrigin};
 use crate::routing::cluster::{Cluster, METADATA_GROUP};
 use crate::routing::fetch::{self, Consistency, FetchOptions, Fetched, Start};
 use crate::routing::leaders::known;
+use crate::routing::led_groups::LedGroups;
 use crate::routing::map::{closed, own_maps};
 use crate::routing::router::Routing;
 use crate::routing::status::offsets;
@@ -170,6 +171,14 @@ service!(
             self.unary("Settle", settling).await
         }
 
+        async fn redrive(
+            &self,
+            request: Request<wire::RedriveRequest>,
+        ) -> Result<Response<wire::RedriveResponse>, Status> {
+            let deadline = Deadline::of(request.metadata());
+            self.unary("Redrive", self.redrive_here(request.into_inner(), deadline)).await
+        }
+
         async fn fetch(
             &self,
             request: Request<wire::FetchRequest>,
@@ -242,6 +251,21 @@ service!(
             self.unary("FetchMetrics", async { Ok(self.broker.diagnostics().await) }).await
         }
 
+        async fn fetch_summaries(
+            &self,
+            request: Request<wire::FetchSummariesRequest>,
+        ) -> Result<Response<wire::FetchSummariesResponse>, Status> {
+            let report = crate::session::diagnostics::led::report(&self.broker, request.get_ref());
+            self.unary("FetchSummaries", async { Ok(report.await) }).await
+        }
+
+        async fn fetch_history(
+            &self,
+            request: Request<wire::FetchHistoryRequest>,
+        ) -> Result<Response<wire::FetchHistoryResponse>, Status> {
+            self.unary("FetchHistory", async { Ok(self.broker.activity.history(request.get_ref())) }).await
+        }
+
         async fn get_node_status(
             &self,
             _: Request<wire::GetNodeStatusRequest>,
@@ -290,6 +314,15 @@ service!(
             self.unary("FetchEvents", read).await
         }
 
+        async fn get_claim_time(
+            &self,
+            request: Request<wire::GetClaimTimeRequest>,
+        ) -> Result<Response<wire::GetClaimTimeResponse>, Status> {
+            let request = request.into_inner();
+            let left = self.led(request.group_id).map(|group| self.broker.sagas.claim_time(&group, &request));
+            self.unary("GetClaimTime", std::future::ready(left)).await
+        }
+
         async fn fetch_trace(
             &self,
             request: Request<wire::FetchTraceRequest>,
@@ -328,14 +361,15 @@ service!(
 
         async fn watch_leaders(
             &self,
-            _: Request<wire::WatchLeadersRequest>,
+            request: Request<wire::WatchLeadersRequest>,
         ) -> Result<Response<Responses<wire::WatchLeadersResponse>>, Status> {
+            let wants_changes = request.into_inner().changes;
             let cluster = Arc::clone(&self.cluster);
             let draining = self.cluster.draining.clone().cancelled_owned();
             let watches = (self.cluster.router.leaders().watch(), self.cluster.map.watch());
-            let changes = stream::unfold((cluster, watches, true), |state| async move {
-                let (cluster, (mut leaders, mut maps), first) = state;
-                if !first {
+            let changes = stream::unfold((cluster, watches, None::<LedGroups>), move |state| async move {
+                let (cluster, (mut leaders, mut maps), sent) = state;
+                if sent.is_some() {
                     tokio::select! {
                         changed = leaders.changed() => changed.ok()?,
                         changed = maps.changed() => changed.ok()?,
@@ -345,7 +379,9 @@ service!(
                 }
                 leaders.mark_unchanged();
                 maps.mark_unchanged();
-                Some((Ok(led(&cluster)), (cluster, (leaders, maps), false)))
+                let led = LedGroups::of(cluster.router.groups());
+                let response = led.response(sent.as_ref().filter(|_| wants_changes), cluster.map.current().version);
+                Some((Ok(response), (cluster, (leaders, maps), Some(led))))
             });
             self.streaming("WatchLeaders", Ok(changes.take_until(draining).boxed()))
         }
@@ -384,19 +420,6 @@ service!(
         }
     }
 );
-
-/// The groups that this node leads.
-fn led(cluster: &Cluster) -> wire::WatchLeadersResponse {
-    let groups = cluster.router.groups().list().into_iter().filter_map(|group| {
-        let now = group.leadership();
-        now.is_self.then(|| wire::LedGroup {
-            group_id: group.id().get(),
-            replica_id: group.replica().get(),
-            term: now.term,
-        })
-    });
-    wire::WatchLeadersResponse { groups: groups.collect(), map_version: cluster.map.current().version }
-}
 
 fn content(fetched: Fetched) -> Content {
     match fetched {

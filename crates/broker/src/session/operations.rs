@@ -46,9 +46,13 @@ macro_rules! streaming_operations {
 streaming_operations! {
     /// Reads a topic. The stream ends if the caller loses the permission.
     read(ReadRequest) -> ReadResponse = handle_read;
+    /// Reads the blob of a message. The stream ends if the caller loses the permission.
+    read_blob(ReadBlobRequest) -> ReadBlobResponse = handle_read_blob;
     /// Commits independent transactions, and returns each result when it is known.
     batch_commit_transactions(BatchCommitTransactionsRequest) -> BatchCommitTransactionsResponse =
         handle_batch_commit_transactions;
+    /// Sends independent requests, and returns each result when it is known.
+    batch_send_requests(BatchSendRequestsRequest) -> BatchSendRequestsResponse = handle_batch_send_requests;
     /// Like [`Session::get_cluster`], now and after every change.
     watch_cluster(WatchClusterRequest) -> WatchClusterResponse = handle_watch_cluster;
 }
@@ -84,6 +88,12 @@ unary_operations! {
     update_subscription(UpdateSubscriptionRequest) -> UpdateSubscriptionResponse = handle_update_subscription;
     /// Deletes a subscription.
     delete_subscription(DeleteSubscriptionRequest) -> DeleteSubscriptionResponse = handle_delete_subscription;
+    /// Stops the deliveries of a subscription.
+    pause_subscription(PauseSubscriptionRequest) -> PauseSubscriptionResponse = handle_pause_subscription;
+    /// Ends the pause of a subscription.
+    resume_subscription(ResumeSubscriptionRequest) -> ResumeSubscriptionResponse = handle_resume_subscription;
+    /// Delivers a subscription's dead-lettered messages to it again.
+    redrive_dead_letters(RedriveDeadLettersRequest) -> RedriveDeadLettersResponse = handle_redrive_dead_letters;
     /// Moves a subscription to a position or a snapshot.
     seek_subscription(SeekSubscriptionRequest) -> SeekSubscriptionResponse = handle_seek_subscription;
     /// Returns which messages a subscription has settled.
@@ -98,10 +108,28 @@ unary_operations! {
     decide_transaction(DecideTransactionRequest) -> DecideTransactionResponse = handle_decide_transaction;
     /// Lists half messages, and committed messages that aren't in their topics yet.
     list_transactions(ListTransactionsRequest) -> ListTransactionsResponse = handle_list_transactions;
+    /// Starts a saga, unless one with its id exists.
+    start_saga(StartSagaRequest) -> StartSagaResponse = handle_start_saga;
+    /// Returns tokens of the sagas that wait for an action or compensation.
+    poll_saga_steps(PollSagaStepsRequest) -> PollSagaStepsResponse = handle_poll_saga_steps;
+    /// Claims an attempt of an action or compensation.
+    take_saga_step(TakeSagaStepRequest) -> TakeSagaStepResponse = handle_take_saga_step;
+    /// Stores the outcome of an attempt.
+    report_saga_step(ReportSagaStepRequest) -> ReportSagaStepResponse = handle_report_saga_step;
+    /// Returns the state of a saga.
+    get_saga(GetSagaRequest) -> GetSagaResponse = handle_get_saga;
+    /// Returns a page of the sagas of a bus.
+    list_sagas(ListSagasRequest) -> ListSagasResponse = handle_list_sagas;
+    /// Makes the current step of a saga available now.
+    retry_saga(RetrySagaRequest) -> RetrySagaResponse = handle_retry_saga;
+    /// Skips the current compensation of a saga.
+    skip_saga_step(SkipSagaStepRequest) -> SkipSagaStepResponse = handle_skip_saga_step;
     /// Appends events to a stream, if it has the expected version.
     append_to_stream(AppendToStreamRequest) -> AppendToStreamResponse = handle_append_to_stream;
     /// Returns a page of a stream's events.
     read_stream(ReadStreamRequest) -> ReadStreamResponse = handle_read_stream;
+    /// Deletes the events of a stream.
+    delete_stream(DeleteStreamRequest) -> DeleteStreamResponse = handle_delete_stream;
     /// Sends a request to one replier, and returns its reply.
     send_request(SendRequestRequest) -> SendRequestResponse = handle_send_request;
     /// Sends a request to all repliers, and returns their replies.
@@ -112,6 +140,15 @@ unary_operations! {
     get_status(GetStatusRequest) -> GetStatusResponse = handle_get_status;
     /// Returns the metrics and settings of a node.
     get_metrics(GetMetricsRequest) -> GetMetricsResponse = handle_get_metrics;
+    /// Returns a page of the sizes and rates of the topics that the caller may see.
+    list_topic_summaries(ListTopicSummariesRequest) -> ListTopicSummariesResponse = handle_list_topic_summaries;
+    /// Returns a page of the backlogs and rates of the subscriptions that the caller may see.
+    list_subscription_summaries(ListSubscriptionSummariesRequest) -> ListSubscriptionSummariesResponse =
+        handle_list_subscription_summaries;
+    /// Returns rates, backlog and latency for up to the last hour.
+    get_history(GetHistoryRequest) -> GetHistoryResponse = handle_get_history;
+    /// Finds the causes of problems in what the caller may see.
+    diagnose(DiagnoseRequest) -> DiagnoseResponse = handle_diagnose;
     /// Lists the moves that would balance the cluster.
     plan_moves(PlanMovesRequest) -> PlanMovesResponse = handle_plan_moves;
     /// Moves the leadership of a partition.

@@ -6,7 +6,7 @@ use quorate_model::sabotage::{Bug, is_planted};
 use quorate_proto::v1::test_filter_request::Source;
 use quorate_proto::v1::{self};
 
-use super::Governed;
+use super::{Governed, sagas};
 use crate::access::needs::Needs;
 use crate::convert::mask::is_meant;
 
@@ -76,6 +76,10 @@ governed! {
         }
     };
     DeleteSubscriptionRequest |it, needs| needs.on_attached(P::SubscriptionsDelete, &it.name);
+    PauseSubscriptionRequest (EXEMPT) |it, needs| needs.on(P::SubscriptionsUpdate, &it.name);
+    ResumeSubscriptionRequest |it, needs| needs.on(P::SubscriptionsUpdate, &it.name);
+    // The handler also requires the permission to read the dead-letter topic.
+    RedriveDeadLettersRequest |it, needs| needs.on(P::SubscriptionsSeek, &it.name);
     SeekSubscriptionRequest |it, needs| needs.on(P::SubscriptionsSeek, &it.name);
     SnapshotSubscriptionRequest |it, needs| needs.on(P::SubscriptionsGet, &it.name);
     TestFilterRequest |it, needs| match &it.source {
@@ -99,6 +103,8 @@ governed! {
     };
     // Each of its transactions is admitted as a CommitTransaction.
     BatchCommitTransactionsRequest (EXEMPT) |_it, _needs| ();
+    // Each of its requests is admitted as a SendRequest.
+    BatchSendRequestsRequest (EXEMPT) |_it, _needs| ();
     DecideTransactionRequest |it, needs| if let Some(handle) = Handle::parse(&it.handle) {
         handle.topics.iter().for_each(|topic| needs.on(P::TopicsPublish, topic.as_str()));
     };
@@ -108,12 +114,39 @@ governed! {
     };
     AppendToStreamRequest (PUBLISHES) |it, needs| needs.on(P::TopicsPublish, &it.topic);
     ReadStreamRequest (READS) |it, needs| needs.on(P::TopicsRead, &it.topic);
+    StartSagaRequest (PUBLISHES) |it, needs| sagas::on_topic(needs, &[P::TopicsPublish], &it.bus);
+    // The handlers charge the deliveries and the claims.
+    PollSagaStepsRequest |it, needs| sagas::on_step(needs, &it.bus, &it.step);
+    TakeSagaStepRequest |it, needs| sagas::on_token(needs, &it.bus, &it.token);
+    // A refused report would turn a success into a failed attempt.
+    ReportSagaStepRequest (EXEMPT) |it, needs| sagas::on_token(needs, &it.bus, &it.token);
+    GetSagaRequest (READS) |it, needs| sagas::on_topic(needs, &[P::TopicsRead], &it.bus);
+    ListSagasRequest (READS) |it, needs| sagas::on_topic(needs, &[P::TopicsRead], &it.bus);
+    RetrySagaRequest (READS) |it, needs| sagas::on_topic(needs, &[P::TopicsRead, P::TopicsPublish], &it.bus);
+    SkipSagaStepRequest (READS) |it, needs| sagas::on_topic(needs, &[P::TopicsRead, P::TopicsPublish], &it.bus);
+    DeleteStreamRequest |it, needs| needs.on(P::TopicsErase, &it.topic);
+    ReadBlobRequest (READS) (LASTS) |it, needs| match it.subscription.as_str() {
+        "" => needs.on_messages(P::TopicsRead, [&it.message_id]),
+        subscription => needs.on(P::SubscriptionsConsume, subscription),
+    };
     GatherRepliesRequest (SENDS) (READS) |it, needs| needs.on(P::TopicsPublish, &it.name);
     SendRequestRequest (SENDS) (READS) |it, needs| needs.on(P::TopicsPublish, &it.name);
     GetClusterRequest (WHILE_DRAINING) |_it, _needs| ();
     WatchClusterRequest |_it, _needs| ();
     GetStatusRequest (WHILE_DRAINING) |_it, needs| needs.cluster(P::ClusterGet);
     GetMetricsRequest (WHILE_DRAINING) |_it, needs| needs.cluster(P::ClusterGet);
+    // These four responses only include what the caller may see.
+    ListTopicSummariesRequest |_it, _needs| ();
+    ListSubscriptionSummariesRequest |_it, _needs| ();
+    GetHistoryRequest |it, needs| match &it.scope {
+        Some(v1::get_history_request::Scope::Topic(name)) => needs.on(P::TopicsGet, name),
+        Some(v1::get_history_request::Scope::Subscription(name)) => needs.on_attached(P::SubscriptionsGet, name),
+        None => {}
+    };
+    DiagnoseRequest |it, needs| if !it.subscription.is_empty() {
+        needs.on_attached(P::SubscriptionsGet, &it.subscription);
+    };
+    DecodeMessagesRequest (READS) |it, needs| needs.on(P::TopicsRead, &it.topic);
     ExportMetadataRequest |it, needs| {
         export(needs);
         if it.with_access {
