@@ -1,4 +1,5 @@
-# Three nodes with Prometheus and Grafana, to try on one machine. The cluster is open, so ports are published on 127.0.0.1 only.
+# Three nodes with Prometheus, Alertmanager and Grafana, to try on one machine. The cluster is open, so ports are
+# published on 127.0.0.1 only.
 name: quorate
 
 x-broker: &broker
@@ -45,6 +46,11 @@ services:
     mem_limit: 1g
     ports: ["127.0.0.1:9090:9090"]
     volumes: ["../prometheus:/etc/prometheus:ro"]
+  alertmanager:
+    image: prom/alertmanager:v0.28.1
+    mem_limit: 256m
+    ports: ["127.0.0.1:9093:9093"]
+    volumes: ["./alertmanager.yaml:/etc/alertmanager/alertmanager.yml:ro"]
   grafana:
     image: grafana/grafana:12.1.0
     mem_limit: 1g

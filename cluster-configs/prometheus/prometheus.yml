@@ -9,6 +9,11 @@ global:
 rule_files:
   - alerts.yml
 
+alerting:
+  alertmanagers:
+    - static_configs:
+        - targets: ["alertmanager:9093"]
+
 scrape_configs:
   - job_name: quorate   # the alerts and the dashboard look for this name
     static_configs:

@@ -26,7 +26,7 @@ def test_without_arguments_it_is_a_cluster_of_one(image, network):
 
 def test_the_brokers_of_compose_form_a_cluster_that_prometheus_reaches(image, network):
     services = json.loads(run("docker-compose", "-f", CONFIGS / "docker/compose.yaml", "config", "--format=json"))["services"]
-    assert all(Path(it["source"]).exists() for name in ["prometheus", "grafana"] for it in services[name]["volumes"])
+    assert all(Path(it["source"]).exists() for name in ["prometheus", "alertmanager", "grafana"] for it in services[name]["volumes"])
     brokers = {name: network.host(name) for name, service in services.items() if "ports" in service and "build" in service}
     for name, broker in brokers.items():
         broker.env |= services[name]["environment"]
