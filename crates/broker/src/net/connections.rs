@@ -313,10 +313,17 @@ pub struct Guarded {
     next_check: Pin<Box<Sleep>>,
     cut: Pin<Box<WaitForCancellationFutureOwned>>,
     _ended: DropGuard,
-    _place: Place,
+    place: Place,
 }
 
 impl Guarded {
+    /// Adds 1 to a gauge until the connection ends.
+    #[must_use]
+    pub fn counted_in(mut self, gauge: &prometheus::IntGauge) -> Self {
+        self.place.count_in(gauge);
+        self
+    }
+
     fn new(accepted: Accepted, place: Place, limits: ConnectionLimits, cut: CancellationToken) -> Self {
         let Accepted { io, from, certificate } = accepted;
         let opened_at = Instant::now();
@@ -331,7 +338,7 @@ impl Guarded {
             next_check: Box::pin(sleep_until(opened_at + PREFACE_TIME)),
             _ended: cut.clone().drop_guard(),
             cut: Box::pin(cut.cancelled_owned()),
-            _place: place,
+            place,
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use futures::Stream;
+use futures::{Stream, TryStreamExt};
 use quorate_broker::connections::{ConnectionLimits, guarded};
 use quorate_broker::limits::{
     CLIENT_FRAME_BYTES, CLIENT_KEEPALIVE_INTERVAL, CLIENT_KEEPALIVE_TIMEOUT, CONNECTION_AGE, CONNECTION_GRACE,
@@ -32,7 +32,9 @@ pub(super) fn clients(
         // tonic sends GOAWAY at `CONNECTION_AGE`. Setting its own grace period would turn that off.
         age: Some(CONNECTION_AGE + CONNECTION_GRACE),
     };
+    let open = metrics.open_connections.clone();
     guarded(listener, connections, stopping, move |setting| metrics.refused(setting))
+        .map_ok(move |connection| connection.counted_in(&open))
 }
 
 /// A server for HTTP/1 and HTTP/2.

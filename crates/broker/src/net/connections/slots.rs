@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
+use prometheus::IntGauge;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{ConnectionLimits, lock};
@@ -31,7 +32,7 @@ impl Slots {
             }
             *count += 1;
         }
-        Ok(Place { from, addresses: Arc::clone(&self.addresses), _permit: permit })
+        Ok(Place { from, addresses: Arc::clone(&self.addresses), gauge: None, _permit: permit })
     }
 }
 
@@ -39,11 +40,20 @@ impl Slots {
 pub(super) struct Place {
     from: Option<IpAddr>,
     addresses: Arc<Mutex<BTreeMap<IpAddr, usize>>>,
+    gauge: Option<IntGauge>,
     _permit: OwnedSemaphorePermit,
+}
+
+impl Place {
+    pub(super) fn count_in(&mut self, gauge: &IntGauge) {
+        gauge.inc();
+        self.gauge = Some(gauge.clone());
+    }
 }
 
 impl Drop for Place {
     fn drop(&mut self) {
+        self.gauge.iter().for_each(IntGauge::dec);
         let Some(address) = self.from else { return };
         let mut addresses = lock(&self.addresses);
         if let Some(count) = addresses.get_mut(&address) {
