@@ -1,5 +1,6 @@
 //! `StreamService`: appends with an expected version, and reads by key.
 
+mod delete;
 mod page;
 
 use quorate_model::partition::commit::{self, append_key};

@@ -1,10 +1,10 @@
-//! `quorate stream`: appends to and reads the event streams of a keyed topic.
+//! `quorate stream`: appends to, reads and deletes the event streams of a keyed topic.
 
 use crate::connect::Connect;
 use crate::failure::Failure;
 use crate::messages;
 use crate::output::Output;
-use crate::values::pair;
+use crate::values::{counted, pair};
 use clap::{Args, Subcommand};
 use quorate_client::{Expected, Message, Version};
 use std::io::{self, BufWriter, Write};
@@ -33,6 +33,14 @@ pub(crate) enum StreamCommand {
         #[arg(long, value_name = "VERSION", default_value_t = Version::NONE)]
         after: Version,
     },
+    /// Permanently delete the events and snapshots of a stream. The stream keeps its version
+    Delete {
+        #[command(flatten)]
+        stream: Stream,
+        /// Version that the stream must have, or `any`
+        #[arg(long, value_name = "VERSION", default_value = "any")]
+        expect: Expected,
+    },
     /// Print the version of a stream: the message id of its last event, or `none`
     Version {
         #[command(flatten)]
@@ -50,7 +58,10 @@ pub(crate) struct Stream {
 
 impl StreamCommand {
     pub(crate) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
-        let (Self::Append { stream, .. } | Self::Read { stream, .. } | Self::Version { stream }) = self;
+        let (Self::Append { stream, .. }
+        | Self::Read { stream, .. }
+        | Self::Delete { stream, .. }
+        | Self::Version { stream }) = self;
         let (streams, key) = (connect.client()?.streams(&stream.topic), &stream.key);
         let version = match self {
             Self::Append { events, expect, attributes, .. } => {
@@ -61,10 +72,17 @@ impl StreamCommand {
                 };
                 streams.append(key, *expect, events.iter().map(event)).await?
             }
+            Self::Delete { expect, .. } => {
+                let (deleted, version) = streams.delete(key, *expect).await?;
+                let object = serde_json::json!({ "deleted": deleted, "version": version.to_string() });
+                let text = || format!("{} deleted; the stream's version is {version}", counted(deleted, "event"));
+                return output.result(&object, text);
+            }
             Self::Version { .. } => streams.last(key).await?.1,
             Self::Read { after, .. } => {
                 let mut out = BufWriter::new(io::stdout());
-                streams.for_each(key, *after, |event| messages::write(&mut out, &event, None, output.format)).await?;
+                let write = |event| messages::write_details(&mut out, &event, output.format);
+                streams.for_each_with_details(key, *after, write).await?;
                 return Ok(out.flush()?);
             }
         };

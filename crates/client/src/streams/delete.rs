@@ -1,0 +1,45 @@
+//! Deletes streams.
+
+use quorate_model::Reason;
+use quorate_proto::v1 as pb;
+use quorate_proto::v1::stream_service_client::StreamServiceClient;
+
+use super::{Expected, Streams, Version};
+use crate::call::call_lasting;
+use crate::error::ClientError;
+
+impl Streams {
+    /// Deletes the events of a stream and its snapshots, if the stream has the expected version. Returns the number of
+    /// deleted events, and the version. The stream keeps that version, so the next append must expect it.
+    ///
+    /// # Errors
+    /// `VERSION_MISMATCH`, `TOPIC_NOT_KEYED`, `TOO_MANY_DELETED`. The snapshots may be deleted even so, and so may the
+    /// first events of a stream with more than 1,000.
+    pub async fn delete(&self, key: &str, expected: impl Into<Expected>) -> Result<(u64, Version), ClientError> {
+        self.client.resolve(&self.topic).await?;
+        // Snapshots go first: one that outlived its events would bring the state back.
+        let snapshots = self.client.streams(format!("{}.snapshots", self.topic));
+        match snapshots.delete_events(key, Expected::Any).await {
+            Err(error) if error.is(Reason::TopicNotFound) || error.is(Reason::TopicNotKeyed) => {}
+            // The name is too long for a topic.
+            Err(error) if error.is(Reason::InvalidName) => {}
+            // A caller who can't see the topic can't load its snapshots either.
+            Err(error) if error.is(Reason::PermissionDenied) && snapshots.partition(key).is_none() => {}
+            deleted => _ = deleted?,
+        }
+        self.delete_events(key, expected.into()).await
+    }
+
+    async fn delete_events(&self, key: &str, expected: Expected) -> Result<(u64, Version), ClientError> {
+        let (topic, key, expected_version) = (self.topic.to_string(), key.to_owned(), expected.to_string());
+        let request = pb::DeleteStreamRequest { topic, key, expected_version };
+        // The node reads the whole stream first.
+        let router = self.client.router();
+        let answered = call_lasting(router, "DeleteStream", router.retry().attempt, |channel| {
+            let request = request.clone();
+            Box::pin(async move { StreamServiceClient::new(channel).delete_stream(request).await })
+        });
+        let pb::DeleteStreamResponse { deleted, version } = answered.await.into_result()?;
+        Ok((deleted, version.parse()?))
+    }
+}
