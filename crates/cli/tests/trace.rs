@@ -2,6 +2,9 @@
 
 #![allow(clippy::unwrap_used)]
 
+use futures::StreamExt;
+use futures::future::try_join_all;
+use quorate_client::{Message, Transaction};
 use serde_json::{Value, json};
 
 use crate::http::{curl, post};
@@ -76,4 +79,67 @@ fn every_node_reports_the_full_trace_after_a_failover() {
     post(address, "subscriptions/billing:seek", &json!({ "position": { "earliest": {} } }));
     assert_eq!(summary(&trace(), "billing"), "delivered returned delivered acknowledged seeked → waiting");
     cluster.run(&["trace", "no id"]).fails(1, &["message_id"]);
+}
+
+/// The kinds and topics of a message's copies, and of theirs in brackets.
+fn copies(trace: &Value) -> String {
+    let all = trace["subscriptions"].as_array().into_iter().flatten().flat_map(|it| it["copies"].as_array().unwrap());
+    let mut described: Vec<String> = all
+        .map(|copy| {
+            let (kind, topic) = (copy["kind"].as_str().unwrap(), copy["topic"].as_str().unwrap());
+            format!("{kind} {topic}@{} [{}]", copy["trace"]["offset"], copies(&copy["trace"]))
+        })
+        .collect();
+    described.sort();
+    described.join(", ")
+}
+
+#[test]
+fn the_trace_follows_routes_transactions_and_dead_letters() {
+    let (cluster, runtime) = (Cluster::start(3), tokio::runtime::Runtime::new().unwrap());
+    for topic in ["orders", "copies", "bills", "dead"] {
+        cluster.line(&format!("topic create {topic} --partitions 1")).ok();
+    }
+    cluster.line("topic create spread --partitions 4").ok();
+    cluster.line("subscription create billing --topic copies").ok();
+    cluster.line("subscription create mail --topic bills --dead-letter-topic dead --max-attempts 1").ok();
+    // Equal messages, which share the log entries of every step.
+    cluster.line("pub orders same --count 8").ok();
+    cluster.line("route create copy --from orders --to copies --start earliest").ok();
+    runtime.block_on(async {
+        let client = cluster.client();
+        let mut billing = client.subscriber("billing").build().await.unwrap();
+        let mut transactions = Vec::new();
+        for _ in 0..8 {
+            let (delivery, mut transaction) = (billing.next().await.unwrap().unwrap(), client.transaction());
+            transaction.publish("bills", Message::new(delivery.message.offset.to_string()));
+            transaction.ack(delivery);
+            transactions.push(transaction);
+        }
+        try_join_all(transactions.iter_mut().map(Transaction::commit)).await.unwrap();
+        let mut mail = client.subscriber("mail").build().await.unwrap();
+        for _ in 0..8 {
+            mail.next().await.unwrap().unwrap().nack("no address").await.unwrap();
+        }
+    });
+    let read = |topic: &str| cluster.line(&format!("read {topic} --exit -o json")).ok().objects();
+    eventually("all dead letters have arrived", || (read("dead").len() == 8).then_some(()));
+    let id = read("orders")[5]["message_id"].as_str().unwrap().to_owned();
+    let offset = |topic| read(topic).into_iter().find(|it| it["data"] == "5").unwrap()["offset"].clone();
+    let (bill, letter) = (offset("bills"), offset("dead"));
+    let trace = |id: &str| cluster.line(&format!("trace {id} --search 10s -o json")).ok().object();
+    assert_eq!(
+        copies(&trace(&id)),
+        format!("route copies@5 [transaction bills@{bill} [dead_letter dead@{letter} []]]")
+    );
+    let text = cluster.line(&format!("trace {id} --search 10s")).ok().text();
+    assert!(text.contains("\n          dead letter to dead/0: message "), "{text}");
+
+    // A route that changes messages and spreads them over partitions.
+    cluster.line("pub dead a b c d e f").ok();
+    cluster.line("route create spread --from dead --to spread --key string(offset) --start earliest").ok();
+    let spread = eventually("all are routed", || Some(read("spread")).filter(|all| all.len() == 14));
+    let traced = trace(read("dead")[11]["message_id"].as_str().unwrap());
+    let copy = spread.iter().find(|it| it["data"] == "d").unwrap();
+    assert_eq!(traced["subscriptions"][0]["copies"][0]["message_id"], copy["message_id"], "{traced}");
 }

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use quorate_model::MessageId;
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::message_service_client::MessageServiceClient;
 
@@ -43,6 +44,24 @@ pub struct SubscriptionTrace {
     pub detail: String,
     /// The events in this subscription, oldest first.
     pub events: Vec<TraceEvent>,
+    /// The messages that were made of this one, in topics that the caller may read. At most 20.
+    pub copies: Vec<TraceCopy>,
+    /// The number of further copies.
+    pub omitted_copies: u64,
+}
+
+/// A message that a route, a transaction or a dead letter has made of the traced one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TraceCopy {
+    /// `route`, `transaction` or `dead_letter`.
+    pub kind: String,
+    /// The copy's topic.
+    pub topic: String,
+    /// The copy's partition.
+    pub partition: u32,
+    /// The id to trace next. `None`: the copy hasn't arrived yet, it was removed, or the search ran out of time.
+    pub message_id: Option<MessageId>,
 }
 
 /// One step in the history of a message.
@@ -78,6 +97,8 @@ impl Client {
             state: it.state,
             detail: it.detail,
             events: events(it.events),
+            copies: it.copies.into_iter().map(copy).collect(),
+            omitted_copies: it.omitted_copies,
         };
         Ok(Trace {
             topic: wire.topic,
@@ -90,6 +111,10 @@ impl Client {
             unsearched_entries: wire.unsearched_entries,
         })
     }
+}
+
+fn copy(pb::TraceCopy { kind, topic, partition, message_id }: pb::TraceCopy) -> TraceCopy {
+    TraceCopy { kind, topic, partition, message_id: MessageId::parse(&message_id).ok() }
 }
 
 fn events(wire: Vec<pb::TraceEvent>) -> Vec<TraceEvent> {

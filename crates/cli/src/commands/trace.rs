@@ -1,13 +1,15 @@
-//! `quorate trace`: prints the history of a message.
+//! `quorate trace`: prints the history of a message, and of the messages that were made of it.
 
 use crate::connect::Connect;
 use crate::failure::Failure;
 use crate::output::Output;
+use crate::terminal::notice;
 use crate::values::counted;
 use clap::Args;
 use jiff::ZonedDateTime;
-use quorate_client::{SubscriptionTrace, Trace, TraceEvent};
+use quorate_client::{Client, MessageId, SubscriptionTrace, Trace, TraceCopy, TraceEvent};
 use serde_json::{Value, json};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 /// Show what happened to a message: when it was stored, delivered, returned and acknowledged in each subscription
@@ -18,22 +20,73 @@ pub(crate) struct TraceMessage {
     /// Maximum time to search the log, up to 25s
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = humantime::parse_duration)]
     search: Duration,
+    /// Maximum number of copies to trace as well: messages that routes, transactions and dead letters made of this one
+    #[arg(long, value_name = "COUNT", default_value_t = 20, value_parser = clap::value_parser!(u16).range(..=1_000))]
+    follow: u16,
 }
+
+/// The traces of the copies that were followed.
+type Followed = BTreeMap<MessageId, Trace>;
 
 impl TraceMessage {
     pub(crate) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
-        let trace = connect.client()?.trace(&self.message_id, self.search).await?;
-        output.lines(&object(&trace), || text(&trace))
+        let client = connect.client()?;
+        let trace = client.trace(&self.message_id, self.search).await?;
+        let mut followed = self.follow(&client, &trace).await;
+        output.lines(&object(&trace, &mut followed.clone()), || text(&trace, &mut followed))
+    }
+
+    /// Traces the copies of a message and their copies, the nearest first.
+    async fn follow(&self, client: &Client, first: &Trace) -> Followed {
+        let (mut followed, mut waiting) = (Followed::new(), VecDeque::from_iter(copy_ids(first)));
+        for _ in 0..self.follow {
+            let Some(id) = waiting.pop_front() else { break };
+            match client.trace(id, self.search).await {
+                Ok(trace) => {
+                    waiting.extend(copy_ids(&trace));
+                    followed.insert(id, trace);
+                }
+                Err(error) => notice!("message {id} can't be traced: {error}"),
+            }
+        }
+        followed
     }
 }
 
-fn object(trace: &Trace) -> Value {
+fn copy_ids(trace: &Trace) -> impl Iterator<Item = MessageId> {
+    trace.subscriptions.iter().flat_map(|it| &it.copies).filter_map(|copy| copy.message_id)
+}
+
+/// Takes the trace of a copy, so that it is printed once.
+fn take(followed: &mut Followed, copy: &TraceCopy) -> Option<Trace> {
+    followed.remove(&copy.message_id?)
+}
+
+fn object(trace: &Trace, followed: &mut Followed) -> Value {
     let event = |it: &TraceEvent| {
         let time = it.time.map(|time| humantime::format_rfc3339_millis(time).to_string());
         json!({ "kind": it.kind, "time": time, "detail": it.detail })
     };
     let events = |all: &[TraceEvent]| Value::from_iter(all.iter().map(event));
-    let subscription = |it: &SubscriptionTrace| json!({ "subscription": it.subscription, "state": it.state, "detail": it.detail, "events": events(&it.events) });
+    let mut copy = |it: &TraceCopy| {
+        json!({
+            "kind": it.kind,
+            "topic": it.topic,
+            "partition": it.partition,
+            "message_id": it.message_id.map(|id| id.to_string()),
+            "trace": take(followed, it).map(|trace| object(&trace, followed)),
+        })
+    };
+    let subscription = |it: &SubscriptionTrace| {
+        json!({
+            "subscription": it.subscription,
+            "state": it.state,
+            "detail": it.detail,
+            "events": events(&it.events),
+            "copies": Value::from_iter(it.copies.iter().map(&mut copy)),
+            "omitted_copies": it.omitted_copies,
+        })
+    };
     json!({
         "topic": trace.topic,
         "partition": trace.partition,
@@ -46,14 +99,24 @@ fn object(trace: &Trace) -> Value {
     })
 }
 
-fn text(trace: &Trace) -> Vec<String> {
+fn text(trace: &Trace, followed: &mut Followed) -> Vec<String> {
     let Trace { topic, partition, offset, ordering_key, unsearched_entries, .. } = trace;
     let key = if ordering_key.is_empty() { String::new() } else { format!(" · key {ordering_key}") };
     let mut lines = vec![format!("{topic}/{partition} offset {offset} · {}{key}", counted(trace.bytes, "byte"))];
     lines.extend(trace.events.iter().map(line));
-    for SubscriptionTrace { subscription, state, detail, events, .. } in &trace.subscriptions {
+    for SubscriptionTrace { subscription, state, detail, events, copies, omitted_copies, .. } in &trace.subscriptions {
         lines.push(format!("{subscription}: {} ({detail})", state.replace('_', " ")));
         lines.extend(events.iter().map(line));
+        for copy in copies {
+            let missing = "not found: it hasn't arrived yet, was removed, or needs a longer --search";
+            let id = copy.message_id.map_or_else(|| missing.to_owned(), |id| format!("message {id}"));
+            lines.push(format!("  {} to {}/{}: {id}", copy.kind.replace('_', " "), copy.topic, copy.partition));
+            let inner = take(followed, copy).map(|trace| text(&trace, followed)).unwrap_or_default();
+            lines.extend(inner.into_iter().map(|line| format!("    {line}")));
+        }
+        if *omitted_copies > 0 {
+            lines.push(format!("  at least {omitted_copies} more not shown"));
+        }
     }
     if *unsearched_entries > 0 {
         lines.push(format!(

@@ -58,6 +58,21 @@ pub struct GroupCommit {
     /// command tag.
     #[serde(skip)]
     pub window_ms: Option<u64>,
+    /// For each of `acknowledged`, the messages that the same transaction publishes. Only traces read them. Encoded
+    /// last, with a separate command tag.
+    #[serde(skip)]
+    pub outputs: Vec<Vec<Output>>,
+}
+
+/// The messages that one transaction of a group commit publishes to one partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Output {
+    /// The index of their batch in [`GroupCommit::elsewhere`]; `None`: they are in [`GroupCommit::here`].
+    pub batch: Option<u32>,
+    /// The position of the first message in that batch.
+    pub position: u32,
+    /// The number of messages.
+    pub count: u32,
 }
 
 /// The replicated state that group commits change, apart from the log and subscriptions.

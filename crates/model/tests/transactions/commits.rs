@@ -1,6 +1,7 @@
 //! Tests group commits, which the leader plans and the state machine verifies.
 
 mod deduplication;
+mod outputs;
 
 use std::collections::{BTreeMap, BTreeSet};
 

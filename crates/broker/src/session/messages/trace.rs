@@ -1,6 +1,8 @@
 //! `TraceMessage`: a message's history from the leader's log, and its current state from the state machine and the
 //! dispatchers.
 
+mod copies;
+
 use std::ops::Range;
 use std::time::Duration;
 
@@ -17,6 +19,7 @@ use quorate_proto::internal::FetchTraceRequest;
 use quorate_proto::v1;
 use quorate_storage::LogEntry;
 
+use self::copies::{Commits, KEPT_BYTES_MAX};
 use super::message_id;
 use crate::convert;
 use crate::deadline::Deadline;
@@ -26,6 +29,9 @@ use crate::routing::cluster::Leader;
 use crate::routing::fetch::records;
 use crate::routing::router::Routing;
 use crate::session::Session;
+
+/// The state of a message that is older than a subscription's start.
+pub(in crate::session) const BEFORE_START: &str = "before_start";
 
 const SEARCH_MS_DEFAULT: u64 = 1_000;
 const SEARCH_MS_MAX: u64 = 25_000;
@@ -69,6 +75,9 @@ pub(crate) async fn trace(
     };
     let mut traced = session.cluster.ask_leader(partition, routing, deadline, Executed::No, ask).await.map_err(gone)?;
     traced.subscriptions.retain(|it| session.may(&map, Permission::SubscriptionsGet, &it.subscription));
+    for subscription in &mut traced.subscriptions {
+        subscription.copies.retain(|copy| session.may(&map, Permission::TopicsRead, &copy.topic));
+    }
     Ok(traced)
 }
 
@@ -105,10 +114,14 @@ impl Tracer<'_> {
         });
         let ((mut histories, states), end, has_commits) = present.ok_or_else(ApiError::unexpected_reply)?;
         let mut traced = self.head(&entry, &record);
-        let searched = self.search(entry.id.index + 1..end, has_commits, &mut histories, until).await;
+        let mut commits = vec![Commits::default(); histories.len()];
+        let searched = self.search(entry.id.index + 1..end, has_commits, &mut histories, &mut commits, until).await;
         traced.unsearched_entries = searched.map_err(unreadable)?;
-        for ((info, history), state) in infos.iter().zip(histories).zip(states) {
+        for (((info, history), state), commits) in infos.iter().zip(histories).zip(states).zip(commits) {
+            let made = self.copies((info, position), &record, &history, &commits, until)?;
+            tokio::task::consume_budget().await;
             let mut one = self.in_subscription(info, position, history, state).await;
+            (one.copies, one.omitted_copies) = self.locate_all(made, until).await;
             one.events.drain(..one.events.len().saturating_sub(EVENTS_MAX.min(ALL_EVENTS_MAX / infos.len())));
             traced.subscriptions.push(one);
         }
@@ -135,7 +148,7 @@ impl Tracer<'_> {
         let now = machine.subscriptions().get(info.id).unwrap_or(&unbegun);
         let now_ms = self.session.cluster.env.wall_clock_ms();
         let state = match now.retries().get(&position) {
-            _ if self.offset < now.start() => ("before_start", "the subscription starts after this message".to_owned()),
+            _ if self.offset < now.start() => (BEFORE_START, "the subscription starts after this message".to_owned()),
             _ if now.is_settled(position) => ("settled", "isn't delivered again".to_owned()),
             _ if machine.deleted().contains(self.offset) => ("settled", "was deleted".to_owned()),
             Some(retry) => {
@@ -161,13 +174,17 @@ impl Tracer<'_> {
         mut indices: Range<u64>,
         has_commits: bool,
         histories: &mut [History],
+        commits: &mut [Commits],
         until: Deadline,
     ) -> Result<u64, ReadError> {
         // A group commit may be an append and an acknowledgement at once.
         let mut appends = (!has_commits).then_some(self.offset);
+        let mut free_bytes = KEPT_BYTES_MAX;
         while !histories.iter().all(History::is_complete) {
             for command in self.group.records().commands(&mut indices, &mut appends, &self.log().1).await? {
-                histories.iter_mut().for_each(|history| history.follow(&command));
+                for (history, commits) in histories.iter_mut().zip(&mut *commits) {
+                    commits.follow(history, &command, &mut free_bytes);
+                }
                 tokio::task::consume_budget().await;
             }
             if indices.is_empty() || (until.expired() && !histories.iter().all(History::is_complete)) {
@@ -194,6 +211,9 @@ impl Tracer<'_> {
         if self.group.is_deleted(self.offset) {
             traced.events.push(event("deleted", None, ""));
         } else {
+            if let Some(publisher) = &record.publisher {
+                traced.events[0].detail += &format!("; the publisher is {publisher:?}");
+            }
             traced.bytes = record.data.len() as u64;
             traced.ordering_key = String::from_utf8_lossy(&record.ordering_key).into_owned();
         }
@@ -216,7 +236,8 @@ impl Tracer<'_> {
             detail += "; no subscriber is connected";
         }
         let events = history.events.into_iter().map(described).collect();
-        v1::SubscriptionTrace { subscription: info.name.to_string(), state: state.to_owned(), detail, events }
+        let (subscription, state) = (info.name.to_string(), state.to_owned());
+        v1::SubscriptionTrace { subscription, state, detail, events, ..Default::default() }
     }
 }
 
@@ -237,6 +258,7 @@ fn described((time_ms, happened): (Option<u64>, Event)) -> v1::TraceEvent {
         Event::Failed(error) if error.is_empty() => event("failed", time_ms, "the filter fails"),
         Event::Failed(error) => event("failed", time_ms, format!("{error:?}")),
         Event::Settled => event("settled", time_ms, "acknowledged, expired or skipped"),
+        Event::Redriven => event("redriven", time_ms, "from its dead letter"),
         Event::Seeked(true) => event("seeked", time_ms, "past this message"),
         Event::Seeked(false) => event("seeked", time_ms, "to before this message"),
     }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Decision, Deduplication, GroupCommit, HalfMessage, Outcome, Remembered, Request};
+use super::{Decision, Deduplication, GroupCommit, HalfMessage, Outcome, Output, Remembered, Request};
 use crate::batch::BatchError;
 use crate::ids::{Offset, PartitionId, SubscriptionId, TopicId};
 use crate::limits::{DEDUPLICATION_MS, HALF_MESSAGES_BYTES_MAX, HALF_MESSAGES_MAX};
@@ -60,6 +60,8 @@ pub struct Lookup {
     pub deduplication: Deduplication,
     /// The deleted topics among the destinations of the half messages that the requests publish.
     pub deleted_topics: BTreeSet<TopicId>,
+    /// Whether the cluster's feature level allows [`GroupCommit::outputs`].
+    pub records_outputs: bool,
 }
 
 /// A group commit under construction. Cheap enough to build under the state machine's lock, because [`Plan::finish`]
@@ -282,7 +284,16 @@ impl Plan {
         }
         self.transactions.extend(id);
         self.entry.transactions.extend(id);
-        Ok(Verdict::Accepted(batches.iter().map(|(to, batch)| self.place(*to, batch)).collect()))
+        let outputs: Vec<Output> = batches.iter().map(|(to, batch)| self.place(*to, batch)).collect();
+        let locations = outputs.iter().map(|&Output { batch, position, count }| match batch {
+            Some(nth) => MessageLocation::Staged { nth, position, count },
+            None => MessageLocation::Here(position),
+        });
+        let verdict = Verdict::Accepted(locations.collect());
+        if acknowledged.is_some() && self.known.records_outputs {
+            self.entry.outputs.push(outputs);
+        }
+        Ok(verdict)
     }
 
     /// Checks the positions in a client's ack ids, and returns how many settled intervals they add. Only the leader
@@ -311,13 +322,13 @@ impl Plan {
         Ok(added)
     }
 
-    fn place(&mut self, to: PartitionId, batch: &Payload) -> MessageLocation {
+    fn place(&mut self, to: PartitionId, batch: &Payload) -> Output {
         if to == self.primary {
-            return MessageLocation::Here(self.here.push(batch));
+            return Output { batch: None, position: self.here.push(batch), count: batch.count() };
         }
         let next = self.staged();
         let (nth, merge) = self.elsewhere.entry(to).or_insert_with(|| (next, Merge::default()));
-        MessageLocation::Staged { nth: *nth, position: merge.push(batch), count: batch.count() }
+        Output { batch: Some(*nth), position: merge.push(batch), count: batch.count() }
     }
 
     fn hold(
