@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{ALLOW, CONTENT_TYPE, HeaderName, RETRY_AFTER};
+use http::header::{ALLOW, CONTENT_RANGE, CONTENT_TYPE, HeaderName, RETRY_AFTER};
 use http::{HeaderValue, Response, StatusCode};
 use http_body_util::Full;
 use quorate_model::Reason;
@@ -19,7 +19,7 @@ use tonic_types::StatusExt;
 #[derive(Debug)]
 pub(crate) struct Failure {
     http: StatusCode,
-    /// The header that names what would be accepted, for the statuses 405 and 415.
+    /// The header that names what would be accepted, for the statuses 405, 415 and 416.
     accepted: Option<Box<(HeaderName, HeaderValue)>>,
     error: Box<ErrorBody>,
 }
@@ -71,6 +71,13 @@ impl Failure {
     pub(crate) fn unsupported_media_type(self, header: HeaderName, accepted: &'static str) -> Self {
         let accepted = Some(Box::new((header, HeaderValue::from_static(accepted))));
         Self { http: StatusCode::UNSUPPORTED_MEDIA_TYPE, accepted, ..self }
+    }
+
+    /// Sets the status 416 if the error is about a position beyond the end of a blob.
+    pub(crate) fn about_range(self) -> Self {
+        let size = self.error.metadata.get("size").filter(|_| self.error.reason == Reason::OffsetOutOfRange.as_str());
+        let Some(Ok(range)) = size.map(|size| HeaderValue::try_from(format!("bytes */{size}"))) else { return self };
+        Self { http: StatusCode::RANGE_NOT_SATISFIABLE, accepted: Some(Box::new((CONTENT_RANGE, range))), ..self }
     }
 
     /// Whether the same request may succeed later.

@@ -13,6 +13,7 @@
 //! - `encode`: encodes a JSON body as Protobuf
 //! - `request`, `response`: convert from HTTP to gRPC, and back
 //! - `stream`: streamed responses, as lines or server-sent events
+//! - `blob`: uploads and downloads, whose bodies are raw bytes
 //! - `trace`: turns `traceparent` headers into attributes
 //! - `pubsub`: what differs in Google's REST API
 //! - `error`: errors as JSON
@@ -20,6 +21,7 @@
 //! - `openapi`: the OpenAPI document
 //! - `console`: the web console
 
+mod blob;
 mod console;
 mod encode;
 mod error;
@@ -54,7 +56,7 @@ use tower::{Layer, Service};
 use self::error::Failure;
 pub use self::guard::Guard;
 pub use self::pubsub::is_pubsub;
-use self::route::{Found, Routes};
+use self::route::{Form, Found, Routes};
 use self::stream::{Format, LAST_EVENT_ID};
 
 /// A layer that serves HTTP and JSON with gRPC services, and forwards gRPC requests unchanged. Cheap to clone.
@@ -90,6 +92,13 @@ fn routes_of(descriptors: &[u8]) -> Routes {
 #[must_use]
 pub fn is_stream(path: &str) -> bool {
     ROUTES.iter().any(|route| route.rpc.is_server_streaming() && route.template.fields(path).is_some())
+}
+
+/// Whether an HTTP or gRPC path uploads or downloads a blob.
+#[must_use]
+pub fn is_blob(path: &str) -> bool {
+    let mut routes = ROUTES.iter().filter(|route| matches!(route.form, Form::Upload | Form::Download));
+    path.starts_with("/quorate.v1.BlobService/") || routes.any(|route| route.template.fields(path).is_some())
 }
 
 /// The HTTP method, path and gRPC method of every route of `quorate.v1`.
@@ -259,6 +268,11 @@ impl Shared {
             Found::Route(route, fields) => (route, fields),
             Found::OpenApi => return Ok(response::document(openapi().to_owned())),
         };
+        match route.form {
+            Form::Upload => return blob::upload(inner, route, fields, request).await,
+            Form::Download => return blob::download(inner, route, fields, request).await,
+            Form::Json | Form::Send | Form::Read => {}
+        }
         let format = Format::of(request.headers());
         let request = request::transcode(route, fields, request).await?;
         let is_resumed = request.extensions().get::<request::Resumed>().is_some();

@@ -88,9 +88,17 @@ fn operation(route: &Route) -> Json {
         for field in partition.chain(fields.filter(|field| field.name() != "data")) {
             in_query(&field, "", QUERY_DEPTH, &mut parameters);
         }
-        let data = json!({ "schema": { "type": "string", "format": "binary" } });
-        operation["requestBody"] = json!({ "content": { "application/octet-stream": data } });
+        operation["requestBody"] = json!({ "content": raw_bytes() });
         response = json!({ "application/json": { "schema": { "$ref": "#/components/schemas/Published" } } });
+    } else if route.form == Form::Upload {
+        operation["description"] = "Stores the body as a blob, and publishes a message that names it.".into();
+        let message = input.get_field_by_name("message").and_then(|field| field.kind().as_message().cloned());
+        let of_message = message.iter().flat_map(|message| message.fields().collect::<Vec<_>>());
+        let own = input.fields().filter(|field| ["partition", "sha256"].contains(&field.name()));
+        for field in own.chain(of_message.filter(|field| field.name() != "data")) {
+            in_query(&field, "", QUERY_DEPTH, &mut parameters);
+        }
+        operation["requestBody"] = json!({ "content": raw_bytes() });
     } else {
         for field in input.fields().filter(is_in_query) {
             in_query(&field, "", QUERY_DEPTH, &mut parameters);
@@ -104,7 +112,9 @@ fn operation(route: &Route) -> Json {
             operation["requestBody"] = json!({ "content": { "application/json": { "schema": schema } } });
         }
     }
-    if rpc.is_server_streaming() {
+    if route.form == Form::Download {
+        response = raw_bytes();
+    } else if rpc.is_server_streaming() && route.form != Form::Upload {
         let item = if route.form == Form::Read {
             json!({ "$ref": "#/components/schemas/ReceivedMessage" })
         } else {
@@ -121,6 +131,10 @@ fn operation(route: &Route) -> Json {
     operation["parameters"] = parameters.into();
     operation["responses"] = json!({ "200": { "description": "Done", "content": response }, "default": failed });
     operation
+}
+
+fn raw_bytes() -> Json {
+    json!({ "application/octet-stream": { "schema": { "type": "string", "format": "binary" } } })
 }
 
 /// Describes a path parameter, such as `topic.name`.

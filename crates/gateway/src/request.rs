@@ -53,7 +53,7 @@ pub(crate) async fn transcode(
     let uri = parts.uri.clone();
     let query = parse_query(uri.query().unwrap_or_default().as_bytes());
     let frame = match route.form {
-        Form::Json | Form::Read => {
+        Form::Json | Form::Read | Form::Upload | Form::Download => {
             let body =
                 if route.body == RequestBody::None { Bytes::new() } else { read(&parts, body, JSON_BYTES_MAX).await? };
             let frame = from_json(route, &fields, query, &parts.headers, &body)?;
@@ -80,25 +80,37 @@ pub(crate) async fn transcode(
     Ok(grpc(route, parts, frame))
 }
 
-/// An empty gRPC frame with capacity for a message. [`grpc`] fills in the length.
-fn new_frame(message_bytes: usize) -> Vec<u8> {
+/// An empty gRPC frame with capacity for a message. [`finish_frame`] fills in the length.
+pub(crate) fn new_frame(message_bytes: usize) -> Vec<u8> {
     let mut frame = Vec::with_capacity(FRAME_HEADER_BYTES + message_bytes);
     frame.resize(FRAME_HEADER_BYTES, 0);
     frame
 }
 
-async fn read(parts: &Parts, body: Body, limit: usize) -> Result<Bytes, Failure> {
+pub(crate) fn finish_frame(mut frame: Vec<u8>) -> Bytes {
+    let length = u32::try_from(frame.len() - FRAME_HEADER_BYTES).unwrap_or(u32::MAX);
+    frame[1..FRAME_HEADER_BYTES].copy_from_slice(&length.to_be_bytes());
+    frame.into()
+}
+
+/// Refuses a compressed body.
+pub(crate) fn check_encoding(headers: &HeaderMap) -> Result<(), Failure> {
     let is_compressed = |encoding: &&HeaderValue| !encoding.as_bytes().eq_ignore_ascii_case(b"identity");
-    if let Some(encoding) = parts.headers.get(CONTENT_ENCODING).filter(is_compressed) {
+    if let Some(encoding) = headers.get(CONTENT_ENCODING).filter(is_compressed) {
         let encoding = String::from_utf8_lossy(encoding.as_bytes());
         let failure = Failure::invalid("content-encoding", &encoding, "a body that isn't compressed");
         return Err(failure.unsupported_media_type(ACCEPT_ENCODING, "identity"));
     }
+    Ok(())
+}
+
+async fn read(parts: &Parts, body: Body, limit: usize) -> Result<Bytes, Failure> {
+    check_encoding(&parts.headers)?;
     match Limited::new(body, limit).collect().await {
         Ok(body) => Ok(body.to_bytes()),
         Err(error) if error.is::<LengthLimitError>() => {
             let (reason, advice) = if limit > JSON_BYTES_MAX {
-                (Reason::MessageTooLarge, "no topic takes larger messages")
+                (Reason::MessageTooLarge, "no topic takes larger messages; PUT it to /v1/topics/TOPIC/blobs")
             } else if pubsub::is_pubsub(parts.uri.path()) {
                 (Reason::BatchTooLarge, "split it, or use gRPC")
             } else {
@@ -270,7 +282,7 @@ pub(crate) fn is_partition(message: &MessageDescriptor) -> bool {
 
 /// Builds a publish request for one message whose data is the body. The query parameter `partition` applies to the
 /// request, and all others to the message.
-fn send<'a>(
+pub(crate) fn send<'a>(
     input: &MessageDescriptor,
     fields: Vec<(String, String)>,
     query: impl Iterator<Item = (Cow<'a, str>, Cow<'a, str>)>,
@@ -331,10 +343,8 @@ fn trace_context(message: &mut DynamicMessage, headers: &HeaderMap) {
 }
 
 /// Builds the gRPC request, whose body is one uncompressed frame.
-fn grpc(route: &Route, parts: Parts, mut frame: Vec<u8>) -> Request<Body> {
-    let length = u32::try_from(frame.len() - FRAME_HEADER_BYTES).unwrap_or(u32::MAX);
-    frame[1..FRAME_HEADER_BYTES].copy_from_slice(&length.to_be_bytes());
-    let mut request = Request::new(Body::new(Full::new(Bytes::from(frame))));
+pub(crate) fn grpc(route: &Route, parts: Parts, frame: Vec<u8>) -> Request<Body> {
+    let mut request = Request::new(Body::new(Full::new(finish_frame(frame))));
     let path = format!("/{}/{}", route.rpc.parent_service().full_name(), route.rpc.name());
     *request.method_mut() = Method::POST;
     *request.uri_mut() = Uri::try_from(path).unwrap_or_default();

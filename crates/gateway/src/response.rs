@@ -66,7 +66,7 @@ pub(crate) fn decode(output: &MessageDescriptor, frame: Bytes) -> Result<Dynamic
     DynamicMessage::decode(output.clone(), frame).map_err(|error| unreadable(&error.to_string()))
 }
 
-fn unreadable(why: &str) -> Failure {
+pub(crate) fn unreadable(why: &str) -> Failure {
     Failure::new(Reason::Internal, format!("the response of the service can't be read: {why}"))
 }
 

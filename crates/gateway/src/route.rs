@@ -42,6 +42,10 @@ pub(crate) enum Form {
     Send,
     /// The response has one line for each message read.
     Read,
+    /// The request body is a blob.
+    Upload,
+    /// The response body is a blob.
+    Download,
 }
 
 pub(crate) struct Routes(Vec<Route>);
@@ -55,7 +59,6 @@ impl Routes {
     pub(crate) fn of(pool: &DescriptorPool) -> Self {
         let services = pool.services().flat_map(|service| service.methods().collect::<Vec<_>>());
         let mut routes: Vec<Route> = services.flat_map(|rpc| Route::all_of(&rpc)).collect();
-        // `:send` and `:read` are the only routes whose bodies differ from the gRPC request or response.
         let publish = routes.iter().find(|it| it.rpc.full_name() == "quorate.v1.PublisherService.Publish");
         routes.extend(publish.map(|it| it.rpc.clone()).map(|rpc| Route {
             method: Method::POST,
@@ -65,9 +68,12 @@ impl Routes {
             form: Form::Send,
         }));
         for route in &mut routes {
-            if route.rpc.full_name() == "quorate.v1.ReaderService.Read" {
-                route.form = Form::Read;
-            }
+            route.form = match route.rpc.full_name() {
+                "quorate.v1.ReaderService.Read" => Form::Read,
+                "quorate.v1.BlobService.PublishBlob" => Form::Upload,
+                "quorate.v1.BlobService.ReadBlob" => Form::Download,
+                _ => route.form,
+            };
         }
         Self(routes)
     }

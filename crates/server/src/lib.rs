@@ -8,14 +8,17 @@
 //! | `listeners` | serves gRPC, HTTP, health checks and metrics, within limits |
 //! | [`node`], [`run`] | composes a node, and runs it as a process |
 //! | [`env`], `open_files` | the real network, disk and clock, and the limit on open files |
+//! | `push_client` | the HTTP client of push subscriptions |
 //! | [`salvage`] | reads the data directories of stopped nodes |
 //! | [`telemetry`] | logs and traces |
 
+mod blob_store;
 pub mod config;
 pub mod env;
 mod listeners;
 pub mod node;
 mod open_files;
+mod push_client;
 pub mod run;
 pub mod salvage;
 pub mod telemetry;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use futures::FutureExt;
 use futures::future::{FusedFuture, OptionFuture, pending};
 use quorate_broker::node::{BrokerNode, Sockets};
+use quorate_broker::settings::Settings;
 use quorate_consensus::{Env, Listener, RaftGroups};
 use quorate_model::NodeId;
 use quorate_storage::Storage;
@@ -44,6 +45,8 @@ impl Node {
         runtimes: Runtimes,
         storage: Storage,
     ) -> Result<Self, StartError> {
+        let blobs = crate::blob_store::open(&config.blobs).map_err(StartError::BlobStore)?;
+        let settings = Settings { blobs, ..config.for_broker() };
         let listeners = Listeners::bind(&env, config).await?;
         let addresses = listeners.addresses(config);
         let Listeners { client, peer, metrics } = listeners;
@@ -57,7 +60,7 @@ impl Node {
         };
         let (node, client) = tokio::select! {
             biased;
-            started = BrokerNode::start(env, config.for_broker(), runtimes, storage, sockets) => started?,
+            started = BrokerNode::start(env, settings, runtimes, storage, sockets) => started?,
             never = answering => match never {},
         };
         let context = node.listener_context();
@@ -70,6 +73,12 @@ impl Node {
         if let Some(serving) = probes.filter(|serving| !serving.is_terminated()) {
             node.spawn(serving);
         }
+        let cleanup = stopping.clone().run_until_cancelled_owned(node.system_session().clean_up_blobs());
+        node.spawn(cleanup.map(drop));
+        let client = Arc::new(crate::push_client::PushClient::new(Arc::clone(&config.push)));
+        let pushing =
+            stopping.clone().run_until_cancelled_owned(quorate_broker::push::run(Arc::clone(node.broker()), client));
+        node.spawn(pushing.map(drop));
         let expiry = quorate_pubsub::expire(node.system_session());
         node.spawn(async move { _ = stopping.run_until_cancelled(expiry).await });
         Ok(Self(node))

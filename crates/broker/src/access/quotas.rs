@@ -67,13 +67,19 @@ impl Meters {
 
     /// Fails if a storage quota is exceeded.
     pub(crate) fn check_storage(&self) -> Result<(), ApiError> {
+        self.check_storage_for(0)
+    }
+
+    /// Fails if a storage quota would be exceeded with `bytes` more.
+    pub(crate) fn check_storage_for(&self, bytes: u64) -> Result<(), ApiError> {
         let full = self.0.iter().find_map(|meter| {
             let state = meter.lock();
             let (limit, used) = (state.quota.get(Resource::Storage), state.total.get(Resource::Storage));
-            (limit > 0 && used >= limit).then_some((meter, limit, used))
+            (limit > 0 && used.saturating_add(bytes) >= limit).then_some((meter, limit, used))
         });
         let Some((meter, limit, used)) = full else { return Ok(()) };
-        let how = format!("its topics store {used} bytes, and the limit is {limit}");
+        let more = if bytes > 0 { format!(", the blob has {bytes}") } else { String::new() };
+        let how = format!("its topics store {used} bytes{more}, and the limit is {limit}");
         Err(meter.exhausted(Resource::Storage, &how).after(DELAY_MAX))
     }
 

@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use futures::stream::{self, StreamExt, TryStreamExt};
 use quorate_model::limits::DELETIONS_MAX;
-use quorate_model::{Executed, MessageId, Offset, PartitionCommand, PartitionId, Reason, Reply, TopicName};
+use quorate_model::{Executed, MessageId, Offset, PartitionCommand, PartitionId, Reason, Record, Reply, TopicName};
 use quorate_proto::v1;
 
 use super::Session;
@@ -27,9 +27,20 @@ impl Session {
         request: v1::GetMessageRequest,
         deadline: Deadline,
     ) -> Result<v1::GetMessageResponse, ApiError> {
-        let text = request.message_id;
-        let id = message_id(&text, "message_id")?;
-        let missing = || ApiError::new(Reason::MessageNotFound, format!("there is no message {text}"));
+        let id = message_id(&request.message_id, "message_id")?;
+        let (partition, record) = self.find_message(id, deadline).await?;
+        let message = convert::received_message(partition.topic.as_str(), partition.id, id.offset, record);
+        self.cluster.metrics.topic_out(partition.topic.as_str(), [&message]);
+        Ok(v1::GetMessageResponse { message: Some(message) })
+    }
+
+    /// Reads one message from the leader of its partition.
+    pub(super) async fn find_message(
+        &self,
+        id: MessageId,
+        deadline: Deadline,
+    ) -> Result<(Partition, Record), ApiError> {
+        let missing = || ApiError::new(Reason::MessageNotFound, format!("there is no message {id}"));
         let gone = |error: ApiError| match error.reason() {
             Reason::OffsetOutOfRange | Reason::TopicNotFound | Reason::PartitionNotFound => missing(),
             _ => error,
@@ -42,10 +53,8 @@ impl Session {
         let first = deadline.limit(content.try_next()).await.map_err(|_| ApiError::expired())?.map_err(gone)?;
         let Some(Fetched::Batch(stored)) = first else { return Err(missing()) };
         let found = records(&stored, partition.id)?.find(|(offset, _)| *offset == id.offset);
-        let (offset, record) = found.ok_or_else(missing)?;
-        let message = convert::received_message(partition.topic.as_str(), partition.id, offset, record);
-        self.cluster.metrics.topic_out(partition.topic.as_str(), [&message]);
-        Ok(v1::GetMessageResponse { message: Some(message) })
+        let (_, record) = found.ok_or_else(missing)?;
+        Ok((partition, record))
     }
 
     pub(in crate::session) async fn handle_delete_messages(
@@ -126,7 +135,7 @@ impl Session {
         outcomes.into_iter().sum::<Result<u64, ApiError>>().map_err(partly)
     }
 
-    async fn delete_in(
+    pub(super) async fn delete_in(
         &self,
         partition: &Partition,
         ranges: Vec<Range<Offset>>,
@@ -145,7 +154,7 @@ impl Session {
     }
 }
 
-fn message_id(text: &str, field: &str) -> Result<MessageId, ApiError> {
+pub(super) fn message_id(text: &str, field: &str) -> Result<MessageId, ApiError> {
     MessageId::parse(text).map_err(|error| {
         ApiError::invalid(Reason::InvalidArgument, field, text, &format!("the id of a message ({error})"))
     })

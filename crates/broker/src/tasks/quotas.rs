@@ -59,16 +59,17 @@ async fn ask(
     Some(asked.ok()?.ok()?.into_inner())
 }
 
-/// Bytes stored in the partitions led here, for each quota that covers their topics.
+/// Bytes stored in the partitions led here, and in the blobs counted here, for each quota that covers their topics.
 fn stored(cluster: &Cluster, map: &ClusterMap) -> BTreeMap<QuotaScope, u64> {
     let mut stored = BTreeMap::new();
     if map.access.quotas.values().all(|quota| quota.get(Resource::Storage) == 0) {
         return stored;
     }
+    let blobs = cluster.blobs.usage.by_topic(cluster.env.wall_clock_ms());
     for topic in map.topics.values() {
         let groups = topic.partition_ids().filter_map(|(_, state)| cluster.router.groups().get(state.group));
         let led = groups.filter(|group| group.leadership().is_self).map(|group| group.progress().borrow().bytes);
-        let bytes = led.fold(0, u64::saturating_add);
+        let bytes = led.fold(blobs.get(&topic.id).copied().unwrap_or(0), u64::saturating_add);
         for scope in map.access.quotas_on(&[], [topic.name.as_str()]).into_keys().filter(|_| bytes > 0) {
             let sum: &mut u64 = stored.entry(scope.clone()).or_default();
             *sum = sum.saturating_add(bytes);

@@ -61,6 +61,9 @@ pub(crate) async fn shares(
             positions.push((partition, Vec::new()));
             records.push(Vec::new());
         }
+        if cluster.blobs.needs_registration(topic.id, &record) {
+            cluster.blobs.register(cluster.map.current(), topic.id).await?;
+        }
         positions[share].1.push(position);
         records[share].push(record);
     }

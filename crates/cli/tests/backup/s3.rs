@@ -9,7 +9,7 @@ use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 
-use crate::support::{Cluster, typed};
+use crate::support::{Cluster, Running, typed};
 
 #[derive(Default)]
 struct Bucket {
@@ -83,4 +83,28 @@ export AWS_ALLOW_HTTP=true AWS_ENDPOINT_URL=http://{address}"
     run("quorate backup verify s3://backups/eu; quorate restore s3://backups/eu --topic orders --as copy").ok();
     assert_eq!(run("quorate read copy --exit -o raw").ok().text(), "a\nb\n");
     run("AWS_CHECKSUM_ALGORITHM=none quorate backup create s3://backups/us").fails(1, &["400"]);
+}
+
+#[test]
+fn a_bucket_serves_as_the_blob_store() {
+    let (cluster, runtime) = (Cluster::start(1), tokio::runtime::Runtime::new().unwrap());
+    let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+    let (address, bucket) = (listener.local_addr().unwrap(), Arc::new(Mutex::new(Bucket::default())));
+    let app = Router::new().fallback(serve).with_state(Arc::clone(&bucket));
+    runtime.spawn(async { axum::serve(listener, app).await });
+    let run = |commands: &str| typed(&cluster, cluster.user().home(), commands);
+    run("quorate topic create scans; echo content > scan; quorate dev kill 1").ok();
+    let config = cluster.node(1).config.to_str().unwrap();
+    let mut node = cluster.user().command(&["server", "--config", config, "--set", "blobs.store=s3://backups/eu"]);
+    let inherited = std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("AWS_"));
+    inherited.for_each(|(name, _)| _ = node.env_remove(name));
+    node.envs([("AWS_ACCESS_KEY_ID", "dummy"), ("AWS_SECRET_ACCESS_KEY", "dummy"), ("AWS_REGION", "us-east-1")]);
+    node.envs([("AWS_ALLOW_HTTP", "true"), ("AWS_CHECKSUM_ALGORITHM", "sha256")]);
+    let _node = Running(node.env("AWS_ENDPOINT_URL", format!("http://{address}")).spawn().unwrap());
+    cluster.wait_healthy();
+    bucket.lock().unwrap().outage = 2;
+    let sent = run("quorate pub scans --blob scan -o json").ok().object();
+    assert_eq!(run("quorate pub scans --blob scan -o json").ok().object()["uploaded"], false);
+    assert_eq!(run(&format!("quorate blob get {}", sent["message_id"])).ok().text(), "content\n");
+    assert!(bucket.lock().unwrap().objects.iter().any(|(key, body)| key.starts_with("eu/") && body == "content\n"));
 }

@@ -104,7 +104,8 @@ fn kind_of<B>(request: &Request<B>, is_grpc: bool) -> RequestKind {
     let path = request.uri().path();
     match if is_grpc { !decoding::is_call(path) } else { quorate_gateway::is_stream(path) } {
         false => RequestKind::Call,
-        true if SUBSCRIBERS.contains(&path) => RequestKind::Subscriber,
+        // A transfer may take longer than a connection's maximum age, and an upload can't resume.
+        true if SUBSCRIBERS.contains(&path) || quorate_gateway::is_blob(path) => RequestKind::Subscriber,
         true => RequestKind::Stream,
     }
 }
@@ -190,7 +191,11 @@ where
         };
         let receiving = Arc::clone(&self.bounds.receiving);
         let arrived = LastArrival::now();
-        let request = request.map(|body| Body::new(Arriving::new(body, receiving, is_grpc, arrived.clone())));
+        let request = if !is_grpc && request.method() == Method::PUT && quorate_gateway::is_blob(request.uri().path()) {
+            request.map(|body| arrived.follow(body))
+        } else {
+            request.map(|body| Body::new(Arriving::new(body, receiving, is_grpc, arrived.clone())))
+        };
         let answering = self.inner.call(request);
         async move {
             let mut answering = std::pin::pin!(answering);

@@ -6,6 +6,7 @@ use futures::FutureExt;
 use quorate_consensus::{RaftGroup, Repeats};
 use quorate_model::limits::ATTRIBUTES_MAX;
 use quorate_model::partition::subscription::{DeadLetter, DeadLetterOutbox};
+use quorate_model::provenance::is_provenance;
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{
     AppendRejected, Codec, DeliveryOptions, PartitionCommand, PartitionId, ProducerStamp, Record, RecordBatchBuilder,
@@ -48,6 +49,7 @@ impl DispatchLoop {
             return Ok(());
         }
         let is_lost = letter.offset < self.progress.borrow().log_start;
+        let mut registers = false;
         let append = if is_lost {
             let (partition, offset) = (self.partition.label(), letter.offset);
             warn!(partition, %subscription, %offset, "retention removed a dead letter before it was published");
@@ -56,11 +58,12 @@ impl DispatchLoop {
             None
         } else {
             let record = self.records.record(letter.offset).await.map_err(End::Read)?;
+            registers = self.cluster.blobs.needs_registration(topic.id, &record);
             Some(append(topic, &self.partition, info, (number, &letter), record)?)
         };
         let (group, cluster) = (self.group.clone(), Arc::clone(&self.cluster));
         let done = self.dead_letter_command(number, is_lost);
-        self.letter = Some(beside(Letter { group, cluster, append, done }.send()).boxed());
+        self.letter = Some(beside(Letter { group, cluster, append, registers, done }.send()).boxed());
         Ok(())
     }
 
@@ -86,6 +89,8 @@ struct Letter {
     cluster: Arc<Cluster>,
     /// The destination and the batch; `None` if retention has removed the message, or a user has deleted it.
     append: Option<(Partition, Append)>,
+    /// Whether the message names a blob, for which the destination must be registered first.
+    registers: bool,
     /// The command that drops the dead letter from the outbox.
     done: PartitionCommand,
 }
@@ -95,6 +100,10 @@ impl Letter {
     /// leaders.
     async fn send(self) -> Result<(), End> {
         if let Some((partition, append)) = self.append {
+            if self.registers {
+                let registered = self.cluster.blobs.register(self.cluster.map.current(), partition.id.topic).await;
+                registered.map_err(|error| End::Letter(error.message().to_owned()))?;
+            }
             match self.cluster.append_own(&partition, append, SETTLEMENT_TIMEOUT).await {
                 // A later dead letter is in the topic, so this one is, too.
                 Ok(Ok(_) | Err(AppendRejected::Fenced { .. })) => {}
@@ -141,7 +150,7 @@ fn with_provenance(
     // Clear the delay, which has passed, and the expiry, which applied to the original subscription.
     record.options = DeliveryOptions { priority: record.options.priority, ..DeliveryOptions::default() };
     let DeadLetter { offset, attempts, first_delivered_ms, returned_ms, error } = letter;
-    record.attributes.retain(|(name, _)| !name.starts_with(PREFIX));
+    record.attributes.retain(|(name, _)| !is_provenance(name));
     let provenance = [
         ("source_topic", source.topic.to_string()),
         ("source_partition", source.id.index.to_string()),

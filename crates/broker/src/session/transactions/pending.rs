@@ -20,7 +20,7 @@ use crate::partition::Partition;
 use crate::routing::cluster::Cluster;
 use crate::routing::peers::Traffic;
 
-pub(super) async fn list(
+pub(in crate::session) async fn list(
     cluster: &Cluster,
     request: v1::ListTransactionsRequest,
     deadline: Deadline,
@@ -115,7 +115,7 @@ fn keep_oldest(all: &mut Vec<v1::PendingTransaction>) -> u64 {
     all.drain(all.len().min(PENDING_LISTED)..).count() as u64
 }
 
-fn age(pending: &v1::PendingTransaction) -> Duration {
+pub(in crate::session) fn age(pending: &v1::PendingTransaction) -> Duration {
     pending.age.and_then(|age| age.try_into().ok()).unwrap_or_default()
 }
 

@@ -6,7 +6,7 @@ use crate::messages;
 use crate::output::{Format, Output, print_line};
 use clap::Args;
 use futures::{StreamExt, TryStreamExt};
-use quorate_client::{Client, ReceivedMessage, Start};
+use quorate_client::{Client, MessageDetails, ReceivedMessage, Start};
 use std::io::{self, Write};
 use std::time::Duration;
 
@@ -28,13 +28,13 @@ pub(crate) struct Peek {
 
 impl Peek {
     pub(super) async fn run(&self, client: &Client, time_limit: Duration, output: Output) -> Result<(), Failure> {
-        let mut letters: Vec<ReceivedMessage> = if self.oldest {
+        let mut letters: Vec<MessageDetails> = if self.oldest {
             let partitions = client.topics().get(&self.topic).await?.partitions;
             let mut letters = Vec::new();
             for partition in 0..partitions {
                 // Read only `count` messages of each partition.
                 let reader = client.reader(&self.topic).partition(partition, Start::Earliest);
-                let reader = reader.patience(time_limit).stop_at_end().build().await?;
+                let reader = reader.patience(time_limit).stop_at_end().build().await?.with_details();
                 let wanted = usize::try_from(self.count).unwrap_or(usize::MAX);
                 letters.extend(reader.take(wanted).try_collect::<Vec<_>>().await?);
             }
@@ -44,7 +44,7 @@ impl Peek {
             for (partition, start) in last::starts(client, (&self.topic, &[]), self.count, time_limit).await? {
                 reader = reader.partition(partition, start);
             }
-            reader.patience(time_limit).stop_at_end().build().await?.try_collect().await?
+            reader.patience(time_limit).stop_at_end().build().await?.with_details().try_collect().await?
         };
         letters.sort_by_key(|letter| (dead_lettered_ms(letter), letter.partition, letter.offset));
         if !self.oldest {
@@ -56,7 +56,7 @@ impl Peek {
             if output.format == Format::Text {
                 print_line(&describe_origin(&letter.attributes))?;
             }
-            messages::write(&mut out, letter, None, output.format)?;
+            messages::write_details(&mut out, letter, output.format)?;
         }
         Ok(out.flush()?)
     }
@@ -77,7 +77,7 @@ pub(super) fn original(letter: &ReceivedMessage) -> ReceivedMessage {
 }
 
 fn without_provenance(attributes: &Attributes) -> Vec<(String, String)> {
-    attributes.iter().filter(|(key, _)| !key.starts_with(PREFIX)).cloned().collect()
+    attributes.iter().filter(|(key, _)| !quorate_model::provenance::is_provenance(key)).cloned().collect()
 }
 
 /// Returns the time at which the message was dead-lettered.

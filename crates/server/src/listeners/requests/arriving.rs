@@ -8,12 +8,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
+use http_body_util::BodyExt;
 use prometheus::IntCounter;
 use quorate_broker::ApiError;
 use quorate_broker::limits::{REQUEST_RATE_MIN, REQUEST_STALL, REQUEST_TIME_MAX};
 use quorate_consensus::Overload;
 use tokio::time::{Instant, Sleep, sleep_until};
 use tonic::Status;
+use tonic::body::Body;
 
 use super::rest::Received;
 
@@ -28,6 +30,15 @@ impl LastArrival {
 
     pub(super) fn get(&self) -> Instant {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Only records the arrivals of a body. For an upload, which is passed on as it arrives and takes no memory here.
+    pub(super) fn follow(&self, body: Received) -> Body {
+        let last = self.clone();
+        Body::new(body.map_frame(move |frame| {
+            last.set(Instant::now());
+            frame
+        }))
     }
 
     fn set(&self, at: Instant) {
@@ -190,11 +201,10 @@ impl MessageCut {
 #[cfg(test)]
 mod tests {
     use futures::{StreamExt, stream};
-    use http_body_util::{BodyExt, StreamBody};
+    use http_body_util::StreamBody;
     use quorate_model::Reason;
     use tokio_util::sync::CancellationToken;
     use tonic::Code;
-    use tonic::body::Body;
 
     use super::*;
 

@@ -1,0 +1,108 @@
+//! [`Area`]: one cluster's objects in the store.
+//!
+//! ```text
+//! CLUSTER/files/TOPIC/TOKEN/…              the objects of one blob
+//! CLUSTER/sha256/TOPIC/SHA256/TOKEN.SIZE   empty; finds a blob by its content
+//! CLUSTER/topics/TOPIC                     empty; the topic's messages may name blobs
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use quorate_model::blob::{BlobId, BlobReference};
+use quorate_model::{ClusterId, TopicId};
+
+use super::file::BlobFile;
+use super::store::Store;
+use crate::error::ApiError;
+use crate::settings::StoredObject;
+
+/// The objects of every blob, finished or not.
+pub(crate) type Inventory = BTreeMap<BlobId, Vec<StoredObject>>;
+
+/// One cluster's objects. Objects with unknown names are ignored.
+#[derive(Clone)]
+pub(crate) struct Area {
+    store: Store,
+    pub(crate) cluster: ClusterId,
+}
+
+impl Area {
+    pub(super) fn new(store: Store, cluster: ClusterId) -> Self {
+        Self { store, cluster }
+    }
+
+    pub(crate) fn file(&self, id: BlobId) -> BlobFile {
+        BlobFile::new(self.store.clone(), format!("{}/files/{}/{:032x}", self.cluster, id.topic, id.token))
+    }
+
+    /// Finds a topic's blob with this content, and renews it. The clean-up then keeps it for the grace period.
+    pub(crate) async fn reuse(&self, topic: TopicId, sha256: &str) -> Result<Option<BlobReference>, ApiError> {
+        for object in self.store.list(&self.index_directory(topic, sha256)).await? {
+            let Some(found) = self.parse_index_entry(&object.name) else { continue };
+            if self.file(found.id).renew(found.size).await? {
+                return Ok(Some(found));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Makes a complete blob available to [`Area::reuse`].
+    pub(super) async fn add_to_index(&self, blob: &BlobReference) -> Result<(), ApiError> {
+        self.store.put(&self.index_entry(blob), Bytes::new()).await
+    }
+
+    pub(crate) async fn remove_from_index(&self, blob: &BlobReference) -> Result<(), ApiError> {
+        self.store.delete(&self.index_entry(blob)).await
+    }
+
+    pub(crate) async fn index(&self) -> Result<Vec<BlobReference>, ApiError> {
+        let objects = self.store.list(&format!("{}/sha256", self.cluster)).await?;
+        Ok(objects.iter().filter_map(|object| self.parse_index_entry(&object.name)).collect())
+    }
+
+    pub(crate) async fn inventory(&self) -> Result<Inventory, ApiError> {
+        let mut inventory = Inventory::new();
+        for object in self.store.list(&format!("{}/files", self.cluster)).await? {
+            let id = match object.name.split('/').collect::<Vec<_>>()[..] {
+                [_, _, topic, token, _] => self.parse_id(topic, token),
+                _ => None,
+            };
+            if let Some(id) = id {
+                inventory.entry(id).or_default().push(object);
+            }
+        }
+        Ok(inventory)
+    }
+
+    pub(super) async fn register(&self, topic: TopicId) -> Result<(), ApiError> {
+        self.store.put(&format!("{}/topics/{topic}", self.cluster), Bytes::new()).await
+    }
+
+    pub(crate) async fn unregister(&self, topic: TopicId) -> Result<(), ApiError> {
+        self.store.delete(&format!("{}/topics/{topic}", self.cluster)).await
+    }
+
+    pub(crate) async fn registered(&self) -> Result<BTreeSet<TopicId>, ApiError> {
+        let objects = self.store.list(&format!("{}/topics", self.cluster)).await?;
+        Ok(objects.iter().filter_map(|object| object.name.rsplit('/').next()?.parse().ok()).map(TopicId::new).collect())
+    }
+
+    fn index_directory(&self, topic: TopicId, sha256: &str) -> String {
+        format!("{}/sha256/{topic}/{sha256}", self.cluster)
+    }
+
+    fn index_entry(&self, BlobReference { id, sha256, size }: &BlobReference) -> String {
+        format!("{}/{:032x}.{size}", self.index_directory(id.topic, sha256), id.token)
+    }
+
+    fn parse_index_entry(&self, name: &str) -> Option<BlobReference> {
+        let [_, _, topic, sha256, entry] = name.split('/').collect::<Vec<_>>()[..] else { return None };
+        let (token, size) = entry.split_once('.')?;
+        Some(BlobReference { id: self.parse_id(topic, token)?, sha256: sha256.to_owned(), size: size.parse().ok()? })
+    }
+
+    fn parse_id(&self, topic: &str, token: &str) -> Option<BlobId> {
+        BlobId::parse(&format!("{}-{topic}-{token}", self.cluster))
+    }
+}

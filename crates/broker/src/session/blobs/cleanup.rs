@@ -1,0 +1,172 @@
+//! Deletes the blobs that no kept message names. The leader of the metadata group does this in passes.
+//!
+//! A pass isn't a snapshot: a route may copy a message while retention removes the original. So a blob is deleted only
+//! after all passes of a grace period have found it unused and unchanged. A pass that fails restarts that period.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use quorate_consensus::Repeats;
+use quorate_model::blob::BlobId;
+use quorate_model::{ClusterMap, GroupId, PartitionId, Reason, TopicId};
+use quorate_proto::v1;
+use tokio::time::{Instant, sleep};
+use tracing::{debug, warn};
+
+use super::references::References;
+use crate::blobs::area::{Area, Inventory};
+use crate::blobs::file::Fingerprint;
+use crate::deadline::Deadline;
+use crate::error::ApiError;
+use crate::limits::{PENDING_DESTINATIONS_LISTED, REQUEST_TIME_MAX};
+use crate::partition::Partition;
+use crate::session::Session;
+use crate::session::transactions::pending;
+
+/// How often a node checks whether it leads the metadata group.
+const LEADERSHIP_POLL: Duration = Duration::from_millis(500);
+
+/// The state of the clean-up, while this node leads.
+struct Cleanup<'a> {
+    session: &'a Session,
+    grace: Duration,
+    references: BTreeMap<PartitionId, References>,
+    /// Since when each blob has been unused, with this fingerprint.
+    unused: BTreeMap<BlobId, (Fingerprint, Instant)>,
+}
+
+impl Session {
+    /// Cleans up the blob store for as long as the node runs. Returns at once if the node has none.
+    #[must_use]
+    pub fn clean_up_blobs(self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let Ok(settings) = self.cluster.blobs.settings() else { return };
+            loop {
+                self.until_leading_is(true).await;
+                let (references, unused) = Default::default();
+                let cleanup = Cleanup { session: &self, grace: settings.grace, references, unused };
+                tokio::select! {
+                    () = cleanup.run(settings.cleanup_interval()) => {}
+                    () = self.until_leading_is(false) => self.report_stored(&Inventory::new()),
+                }
+            }
+        })
+    }
+
+    async fn until_leading_is(&self, wanted: bool) {
+        while self.cluster.router.groups().get(GroupId::METADATA).is_some_and(|it| it.leadership().is_self) != wanted {
+            sleep(LEADERSHIP_POLL).await;
+        }
+    }
+
+    fn report_stored(&self, inventory: &Inventory) {
+        self.cluster.blobs.usage.set_listed(inventory, self.now_ms());
+        let bytes: u64 = inventory.values().flatten().map(|object| object.bytes).sum();
+        self.cluster.metrics.blobs.stored_bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
+    }
+}
+
+impl Cleanup<'_> {
+    async fn run(mut self, interval: Duration) {
+        let failures = Repeats::default();
+        loop {
+            if let Err(error) = self.pass().await {
+                self.unused.clear();
+                self.session.cluster.metrics.blobs.cleanups_failed.inc();
+                if let Some(times) = failures.note(0, error.reason().as_str()) {
+                    warn!(why = error.message(), times, "unused blobs can't be deleted now");
+                }
+            }
+            sleep(interval).await;
+        }
+    }
+
+    async fn pass(&mut self) -> Result<(), ApiError> {
+        let cluster = &self.session.cluster;
+        let Some(cluster_id) = cluster.map.current().id else { return Ok(()) };
+        let (area, begun) = (cluster.blobs.area(cluster_id)?, Instant::now());
+        // The index is listed first: a blob has its objects before it has an index entry.
+        let index = area.index().await?;
+        let mut inventory = area.inventory().await?;
+        self.session.report_stored(&inventory);
+        let used = if inventory.is_empty() { BTreeSet::new() } else { self.find_used(&area, &inventory).await? };
+
+        let mut unused = BTreeMap::new();
+        for (id, objects) in inventory.iter().filter(|(id, _)| !used.contains(*id)) {
+            let fingerprint = Fingerprint::of(objects);
+            let known = self.unused.get(id).copied().filter(|(known, _)| *known == fingerprint);
+            unused.insert(*id, known.unwrap_or((fingerprint, Instant::now())));
+        }
+        self.unused = unused;
+        for (id, (fingerprint, since)) in &self.unused {
+            if *since + self.grace <= begun && area.file(*id).delete_unless_changed(*fingerprint).await? {
+                debug!(topic = %id.topic, "an unused blob was deleted");
+                cluster.metrics.blobs.deleted.inc();
+                inventory.remove(id);
+            }
+        }
+        self.session.report_stored(&inventory);
+        for blob in index.iter().filter(|blob| !inventory.contains_key(&blob.id)) {
+            area.remove_from_index(blob).await?;
+        }
+        Ok(())
+    }
+
+    /// Finds the blobs that kept messages name.
+    async fn find_used(&mut self, area: &Area, inventory: &Inventory) -> Result<BTreeSet<BlobId>, ApiError> {
+        let cluster = &self.session.cluster;
+        // The map is newer than the list, so a topic that it lacks was deleted.
+        let mut topics = area.registered().await?;
+        let map = cluster.newest_map(Deadline::after(REQUEST_TIME_MAX)).await;
+        let map = map.ok_or_else(|| cluster.no_metadata_leader())?;
+        for deleted in topics.iter().filter(|topic| map.topic_by_id(**topic).is_none()) {
+            area.unregister(*deleted).await?;
+        }
+        // An import appends batches without reading their messages, so it registers no topic.
+        topics.extend(map.imports.keys());
+        topics.extend(inventory.keys().map(|id| id.topic));
+        self.check_transactions(&map, &topics).await?;
+
+        self.references.retain(|partition, _| map.topic_by_id(partition.topic).is_some());
+        let mut used = BTreeSet::new();
+        for topic in topics.iter().filter_map(|topic| map.topic_by_id(*topic)) {
+            for partition in Partition::all(topic)? {
+                let references = self.references.entry(partition.id).or_default();
+                references.update(self.session, &partition, inventory).await?;
+                used.extend(references.ids());
+            }
+        }
+        Ok(used)
+    }
+
+    /// Fails if a half message or an outbox entry for one of the topics could outlast the grace period. Their messages
+    /// are in no topic yet, and may name blobs.
+    async fn check_transactions(&self, map: &ClusterMap, topics: &BTreeSet<TopicId>) -> Result<(), ApiError> {
+        let request = v1::ListTransactionsRequest::default();
+        let listed = pending::list(&self.session.cluster, request, Deadline::after(REQUEST_TIME_MAX)).await?;
+        if listed.unavailable_partitions > 0 {
+            let text = format!("{} partitions have no leader", listed.unavailable_partitions);
+            return Err(ApiError::new(Reason::NoLeader, text));
+        }
+        // Outbox entries are listed first, and may have displaced all half messages.
+        if listed.omitted > 0 && listed.transactions.iter().all(|it| it.handle.is_empty()) {
+            return Err(ApiError::new(Reason::Overloaded, "too many committed messages wait for their partitions"));
+        }
+        let has_blobs = |partition: &String| {
+            let topic = partition.rsplit_once('/').and_then(|(name, _)| map.topic(name));
+            topic.is_some_and(|topic| topics.contains(&topic.id))
+        };
+        // The list has the oldest transactions, and the first destinations of each.
+        let may_name_blobs = |it: &v1::PendingTransaction| {
+            listed.omitted > 0 || it.to.len() >= PENDING_DESTINATIONS_LISTED || it.to.iter().any(has_blobs)
+        };
+        match listed.transactions.iter().find(|it| pending::age(it) >= self.grace / 2 && may_name_blobs(it)) {
+            Some(old) => {
+                let text = format!("a transaction in {} is pending; `quorate transaction ls` shows it", old.home);
+                Err(ApiError::new(Reason::TopicInUse, text))
+            }
+            None => Ok(()),
+        }
+    }
+}

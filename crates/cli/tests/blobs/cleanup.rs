@@ -1,0 +1,72 @@
+//! A blob lasts exactly as long as a message names it, in whichever topic.
+
+use super::{assert_has_content, begin_upload, files, id_of, publish, random_file, store, stored_bytes};
+use crate::http::post;
+use crate::support::{Cluster, eventually, shell};
+use serde_json::json;
+
+#[test]
+fn every_kind_of_copy_keeps_a_blob_and_unused_ones_are_deleted() {
+    let cluster = Cluster::start(1);
+    let (home, address) = (cluster.user().home(), &cluster.node(1).client);
+    let run = |commands: &str| shell(&cluster, home, commands);
+    let first = |topic: &str| {
+        eventually(topic, || cluster.line(&format!("read {topic} --exit -o json")).ok().objects().first().map(id_of))
+    };
+    run("for topic in in routed dead redriven copied sent held saved; do quorate topic create $topic; done
+         quorate route create copy --from in --to routed --when \"attributes.way == 'routed'\"
+         quorate subscription create work --topic in --dead-letter-topic dead --max-attempts 1 \
+             --filter \"attributes.way in ['dead', 'redriven']\"");
+    let ways = ["routed", "dead", "redriven", "copied", "sent", "held", "unused"];
+    for way in ways {
+        let file = random_file(&cluster, way, 1_000);
+        cluster.line(&format!("pub in --blob {file} -H way={way}")).ok();
+    }
+    publish(&cluster, "saved", &random_file(&cluster, "restored", 1_000));
+    for _ in 0..2 {
+        let pulled = post(address, "subscriptions/work:pull", &json!({ "max_messages": 1, "wait": "20s" }));
+        post(address, "subscriptions/work:nack", &json!({ "ack_ids": [pulled["deliveries"][0]["ack_id"]] }));
+    }
+    let letters = eventually("two dead letters", || {
+        Some(cluster.line("read dead --exit -o json").ok().objects()).filter(|letters| letters.len() == 2)
+    });
+    let message = |way: &str| {
+        let all = cluster.line("read in --exit -o json").ok().objects();
+        json!({ "attributes": all.iter().find(|it| it["attributes"]["way"] == way).unwrap()["attributes"] })
+    };
+    post(address, "topics/sent:publish", &json!({ "messages": [message("sent")] }));
+    let held = json!({ "messages": [{ "topic": "held", "message": message("held") }], "hold": {} });
+    let handle = post(address, "transactions:commit", &held)["handle"].as_str().unwrap().to_owned();
+    run("quorate read in --exit -o json | grep '\"copied\"' | quorate pub copied --format json
+         quorate dlq redrive dead --to redriven
+         quorate backup create backup
+         quorate restore backup --topic saved --as restored");
+    let redriven = cluster.line("read redriven --exit -o json").ok().objects();
+    assert!(redriven[0]["attributes"]["quorate.subscription"].is_null(), "{redriven:?}");
+    cluster.line(&format!("message delete {} {}", id_of(&redriven[0]), id_of(&letters[1]))).ok();
+    first("routed");
+
+    // The node is killed during an upload, and then keeps unused blobs for two seconds.
+    let upload = begin_upload(&cluster, 1, "in");
+    run("quorate topic delete saved
+         quorate message purge in --before latest
+         quorate dev kill 1");
+    let _node = cluster.start_server(1, &["blobs.grace_ms=2s"]);
+    drop(upload);
+    let failures = || cluster.metric("quorate_blob_cleanups_failed_total");
+    eventually("the half message has stopped the clean-up for a grace period", || (failures() > 6).then_some(()));
+    cluster.line(&format!("transaction publish {handle}")).ok();
+    eventually("the unused blob and the broken upload are deleted", || (stored_bytes(&cluster) <= 7_000).then_some(()));
+    let kept = ["routed", "dead", "redriven", "copied", "sent", "held", "restored"];
+    for topic in kept {
+        assert_has_content(cluster.line(&format!("blob get {}", first(topic))), home.join(topic).to_str().unwrap());
+    }
+
+    // Content that was deleted is uploaded again.
+    assert_eq!(publish(&cluster, "in", home.join("unused").to_str().unwrap())["uploaded"], true);
+    for topic in kept.iter().chain(&["in"]) {
+        cluster.line(&format!("message purge {topic} --before latest")).ok();
+    }
+    let is_registration = |file: &std::path::PathBuf| file.parent().unwrap().ends_with("topics");
+    eventually("no blob is left", || files(&store(&cluster)).iter().all(is_registration).then_some(()));
+}

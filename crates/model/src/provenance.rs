@@ -1,0 +1,20 @@
+//! The attributes that record where a dead letter came from.
+
+/// Their names, after the prefix `quorate.`.
+const NAMES: [&str; 9] = [
+    "source_topic",
+    "claimed_source_topic",
+    "source_partition",
+    "source_offset",
+    "subscription",
+    "attempts",
+    "last_error",
+    "first_delivered_ms",
+    "last_returned_ms",
+];
+
+/// Whether an attribute is one of them. A new dead letter replaces these, and a redrive removes them. All other
+/// attributes stay, including those that name a blob.
+pub fn is_provenance(name: &str) -> bool {
+    name.strip_prefix("quorate.").is_some_and(|name| NAMES.contains(&name))
+}
