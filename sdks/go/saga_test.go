@@ -40,7 +40,8 @@ func TestSagaSurvivesEveryKindOfFailedAttempt(t *testing.T) {
 	ended := must(b.ExecuteSaga(f.ctx, saga, "o/1", uint64(1<<63+1)))
 	var shipped uint64
 	f.ok(ended.Result("ship", &shipped))
-	f.equal([]any{ended.Status, shipped, ended.Failures["do:reserve"]}, []any{bus.Completed, uint64(1<<63 + 1), uint32(4)})
+	f.equal([]any{ended.Status, shipped}, []any{bus.Completed, uint64(1<<63 + 1)})
+	f.equal(ended.Failures["do:reserve"], uint32(4))
 	if states := dataOf(f.read(f.name + ".sagas")); strings.Contains(states, "no outcome") {
 		t.Fatalf("an attempt wasn't reported: %s", states)
 	}
@@ -53,10 +54,12 @@ func TestSagaSurvivesEveryKindOfFailedAttempt(t *testing.T) {
 func TestSagaIsRetriedAndSkippedByAnOperator(t *testing.T) {
 	f := setUp(t)
 	b, down := f.openBus("orders"), errors.New("bank down")
-	f.ok(bus.RegisterActionHandler(b, "charge", func(context.Context, any, bus.SagaCall) (any, error) { return nil, down }))
+	charge := func(context.Context, any, bus.SagaCall) (any, error) { return nil, down }
+	f.ok(bus.RegisterActionHandler(b, "charge", charge))
 	f.ok(bus.RegisterCompensateHandler(b, "refund", func(context.Context, any, bus.SagaCall) error { return down }))
 	f.ok(b.Start(f.ctx))
-	f.ok(b.StartSaga(f.ctx, must(b.CreateSaga("order", bus.Step{Action: "charge", Undo: "refund", Attempts: 1})), "o", nil))
+	saga := must(b.CreateSaga("order", bus.Step{Action: "charge", Undo: "refund", Attempts: 1}))
+	f.ok(b.StartSaga(f.ctx, saga, "o", nil))
 	late := must(b.CreateSaga("order", bus.Step{Action: "nobody"})).WithDeadline(time.Millisecond)
 	f.equal(must(b.ExecuteSaga(f.ctx, late, "late", nil)).Failure.Error, "the saga's deadline has passed")
 

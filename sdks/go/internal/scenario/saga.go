@@ -17,7 +17,7 @@ type order struct{ Fail, Gate string }
 
 func saga(ctx context.Context, client *quorate.Client, arguments []string) {
 	shop, action := must(bus.Open(ctx, client, "shop", "scenario")), arguments[0]
-	check(bus.RegisterActionHandler(shop, action, func(ctx context.Context, in order, call bus.SagaCall) (string, error) {
+	act := func(ctx context.Context, in order, call bus.SagaCall) (string, error) {
 		fmt.Println(call.SagaID, "do:"+action)
 		for _, err := os.Stat(in.Gate); err != nil; _, err = os.Stat(in.Gate) {
 			if ctx.Err() != nil {
@@ -33,7 +33,8 @@ func saga(ctx context.Context, client *quorate.Client, arguments []string) {
 			check(call.Result(previous, &earlier))
 		}
 		return earlier + "go ", nil
-	}))
+	}
+	check(bus.RegisterActionHandler(shop, action, act))
 	check(bus.RegisterCompensateHandler(shop, action, func(_ context.Context, _ order, call bus.SagaCall) error {
 		fmt.Println(call.SagaID, "undo:"+action)
 		return nil
