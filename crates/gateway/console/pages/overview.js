@@ -34,7 +34,7 @@ function Findings() {
   const { findings, isLoaded, missingNodes, error } = useDiagnosis();
   usePolled(() => findStuckSagas([...cluster.topics.values()]));
   const found = oneLinePerCause(findings);
-  const isFine = found.length === 0 && isLoaded && !error && !cluster.error;
+  const isFine = found.length === 0 && isLoaded && cluster.updatedAt > 0 && !error && !cluster.error;
   return html`
     <section class="findings" aria-label="Findings">
       ${!cluster.error && html`<${ErrorBox} error=${error} />`}
@@ -63,7 +63,7 @@ export function OverviewPage() {
   const unknown = subscriptions.filter((it) => it.unavailablePartitions > 0).length;
   const inFlight = `${count(total("in_flight_messages"))} in flight`;
   const tiles = [
-    ["Published", rate(sum(topics, (it) => it.rate)), "messages"],
+    ["Published", rate(topics.length === 0 ? 0 : knownSum(topics, (it) => it.rate)), "messages"],
     ["Acknowledged", rate(total("acknowledged_per_second")), "by all subscriptions"],
     [
       "Backlog",

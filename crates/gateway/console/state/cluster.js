@@ -70,16 +70,22 @@ async function load() {
     can("cluster.get") ? request("cluster:status") : undefined,
   ]);
   const listing = JSON.stringify([map.cluster_id, map.version, identity]);
-  const [topics, subscriptions, lists] = await Promise.all([
+  const lists = listing !== listedFor && (await Promise.all([listAll("topics"), listAll("subscriptions")]));
+  Object.assign(cluster, { map, status });
+  // Summaries wait for every node, so the first page is drawn without them.
+  if (lists && !cluster.isLoaded) {
+    setLists(...lists);
+    cluster.isLoaded = true;
+    onChange();
+  }
+  const [topics, subscriptions] = await Promise.all([
     listAll("topics", ":summaries"),
     listAll("subscriptions", ":summaries"),
-    listing !== listedFor && Promise.all([listAll("topics"), listAll("subscriptions")]),
   ]);
   if (lists) setLists(...lists);
   listedFor = listing;
   for (const summary of topics) cluster.topics.get(summary.name)?.setSummary(summary);
   for (const summary of subscriptions) cluster.subscriptions.get(summary.name)?.setSummary(summary);
-  Object.assign(cluster, { map, status });
 }
 
 /**
