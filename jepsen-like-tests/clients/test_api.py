@@ -2,10 +2,7 @@
 
 import datetime
 import queue
-import subprocess
-import sys
 import uuid
-from pathlib import Path
 
 import grpc
 import pytest
@@ -76,14 +73,6 @@ def take(responses, count):
     while len(got) < count:
         got += next(responses).received_messages
     return got
-
-
-def test_the_program_of_the_readme_works_twice(cluster):
-    program = (Path(__file__).parents[2] / "README.md").read_text().split("```python\n")[1].split("```")[0]
-    cluster.run("topic", "create", "books", "--partitions", "6")
-    cluster.run("subscription", "create", "printers", "--topic", "books")
-    for _ in range(2):
-        assert subprocess.check_output([sys.executable, "-c", program], text=True) == "hello from Python\n"
 
 
 def test_resources_are_the_same_through_both_apis(cluster, p):

@@ -49,9 +49,15 @@ impl Ranges {
 
     /// Moves the content of a record into the last range, if it continues that range and fits. Returns whether it did.
     fn follow(&mut self, id: &AckId, record: &mut Record) -> bool {
-        let (Some((last, (options, publisher))), Some(range)) = (&mut self.open, self.ranges.last_mut()) else { return false };
+        let (Some((last, (options, publisher))), Some(range)) = (&mut self.open, self.ranges.last_mut()) else {
+            return false;
+        };
         let bytes = self.bytes + following_bytes_max(record);
-        if !last.is_followed_by(id) || *options != record.options || *publisher != record.publisher || bytes > RANGE_BYTES {
+        if !last.is_followed_by(id)
+            || *options != record.options
+            || *publisher != record.publisher
+            || bytes > RANGE_BYTES
+        {
             return false;
         }
         (*last, self.bytes) = (*id, bytes);

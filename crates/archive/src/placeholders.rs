@@ -114,6 +114,6 @@ impl<'a> Placeholders<'a> {
             std::iter::once(Record { attributes, ..Record::default() }).chain((1..count).map(|_| Record::default()));
         let built = records.try_for_each(|record| builder.push(record)).and_then(|()| builder.build());
         let batch = built.map_err(|error| Error::Refused(format!("placeholders can't be encoded: {error}")))?;
-        Ok(ExportedBatch { base_offset: gap.end, appended_ms: 0, released_ms: 0, batch: batch.bytes().clone() })
+        Ok(ExportedBatch { base_offset: gap.end, batch: batch.bytes().clone(), ..ExportedBatch::default() })
     }
 }

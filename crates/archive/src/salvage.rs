@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
+use quorate_model::RecordBatch;
 use quorate_model::partition::import::{ImportedBatch, Positions};
 use quorate_model::{ClusterMap, GroupId, PartitionId, TopicName};
 use quorate_proto::v1::ExportedBatch;
@@ -80,6 +81,7 @@ pub async fn create<L: Log>(
     let access =
         AccessSummary { mode: map.access.mode.to_string(), rules: map.access.rules(), is_included: with_access };
     let (exported, deduplication_windows) = (map.encode_for_export(with_access), (*map.deduplication_windows).clone());
+    let delivery_controls = map.details.controls.clone();
     let map = Arc::new(ClusterMap::decode(&exported)?);
     let (mut partitions, mut uncertain, mut time_ms) = (BTreeMap::new(), Vec::new(), 0);
     for original in Original::all(&map, None).into_iter().filter(|it| !it.is_partial()) {
@@ -100,8 +102,16 @@ pub async fn create<L: Log>(
         }
     }
     let file = store.put(&format!("{DATA}/map"), exported).await?;
-    let run =
-        Run { format: FORMAT, cluster, time_ms, map: file, partitions, access: Some(access), deduplication_windows };
+    let run = Run {
+        format: FORMAT,
+        cluster,
+        time_ms,
+        map: file,
+        partitions,
+        access: Some(access),
+        deduplication_windows,
+        delivery_controls,
+    };
     run.save(store).await?;
     Ok(Salvaged { run: Summary::from(&run), incomplete: run.incomplete(&map), uncertain })
 }
@@ -120,7 +130,8 @@ async fn copy(
                 writer.restart_at(base_offset.get());
             }
             newest_ms = newest_ms.max(Some(appended_ms));
-            writer.push(&ExportedBatch { base_offset: base_offset.get(), appended_ms, released_ms, batch }).await?;
+            let (base_offset, (batch, publishers)) = (base_offset.get(), RecordBatch::split_stored(batch));
+            writer.push(&ExportedBatch { base_offset, appended_ms, released_ms, batch, publishers }).await?;
         }
     }
     *time_ms = newest_ms.unwrap_or_default().max(*time_ms);

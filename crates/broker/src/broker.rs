@@ -10,10 +10,13 @@ use quorate_proto::v1;
 use quorate_storage::Storage;
 
 use crate::access::control::AccessControl;
+use crate::activity::Activity;
 use crate::dispatch::Dispatch;
 use crate::metrics::NodeState;
 use crate::repliers::Repliers;
 use crate::routing::cluster::Cluster;
+use crate::routing::topology::Topologies;
+use crate::sagas::SagaWatches;
 use crate::settings::Settings;
 use crate::transactions::Transactions;
 
@@ -24,6 +27,12 @@ pub struct Broker {
     pub(crate) dispatch: Arc<Dispatch>,
     pub(crate) transactions: Arc<Transactions>,
     pub(crate) repliers: Arc<Repliers>,
+    pub(crate) topologies: Topologies,
+    pub(crate) sagas: SagaWatches,
+    pub(crate) activity: Activity,
+    pub(crate) push_policy: Arc<crate::push_policy::PushPolicy>,
+    /// The retention of a new topic that sets none.
+    pub(crate) default_retention: quorate_model::Retention,
     pub(crate) storage: Storage,
     pub(crate) scrubber: Scrubber,
     /// The settings that operators may see.
@@ -49,6 +58,11 @@ impl Broker {
             transactions: Arc::new(Transactions::new(Arc::clone(cluster), Arc::clone(&dispatch))),
             dispatch,
             repliers: Arc::default(),
+            push_policy: Arc::clone(&settings.push),
+            default_retention: settings.retention,
+            topologies: Topologies::new(Arc::clone(cluster)),
+            activity: Activity::new(cluster.env.wall_clock_ms()),
+            sagas: SagaWatches::default(),
             storage,
             scrubber: Scrubber::new(cluster.router.groups().clone(), Duration::from_millis(settings.scrub_interval_ms)),
             settings: settings.shown.clone(),
@@ -59,25 +73,43 @@ impl Broker {
 
     /// All metrics of this node, in the text format of Prometheus.
     pub(crate) async fn render_metrics(&self) -> String {
+        self.render_node_metrics() + &crate::dispatch::metrics::render(&self.dispatch).await
+    }
+
+    /// The metrics without the series that are collected from subscriptions.
+    pub(crate) fn render_node_metrics(&self) -> String {
         let Cluster { metrics, router, map, env, data_dir, .. } = &*self.cluster;
         metrics.observe_process();
         let (groups, map) = (router.groups(), map.current());
-        let node = metrics.render(&NodeState {
+        metrics.render(&NodeState {
             groups,
             storage: &self.storage,
             scrubber: &self.scrubber,
             map: &map,
             env: &**env,
             data_dir,
-        });
-        node + &crate::dispatch::metrics::render(&self.dispatch).await
+        }) + &self.sagas.render_metrics()
     }
 
     /// The metrics and settings of this node, for `quorate diagnose`.
     pub(crate) async fn diagnostics(&self) -> v1::GetMetricsResponse {
         v1::GetMetricsResponse {
-            metrics: self.render_metrics().await,
             settings: self.settings.clone(),
+            encryption: self.storage.encryption_status().map(|keys| v1::NodeEncryption {
+                master_key_id: keys.master_key.to_string(),
+                data_keys_created_ms: keys.data_keys_created_ms,
+                problem: keys.problem.unwrap_or_default(),
+            }),
+            ..self.with_uptime(self.render_metrics().await)
+        }
+    }
+
+    /// Adds the node's uptime and processors to metrics.
+    pub(crate) fn with_uptime(&self, metrics: String) -> v1::GetMetricsResponse {
+        v1::GetMetricsResponse {
+            metrics,
+            settings: BTreeMap::new(),
+            encryption: None,
             processors: std::thread::available_parallelism()
                 .map_or(1, |count| count.get().try_into().unwrap_or(u32::MAX)),
             uptime_ms: self.cluster.env.wall_clock_ms().saturating_sub(self.cluster.started_ms),

@@ -1,5 +1,6 @@
 //! Converts between protobuf types and model types. Invalid input is rejected here, with an error that names the field.
 
+pub(crate) mod controls;
 pub mod delivery;
 pub(crate) mod mask;
 pub mod packing;
@@ -62,6 +63,7 @@ pub(crate) fn received_message(
         partition: partition.index,
         offset: offset.get(),
         publish_time: Some(timestamp(record.timestamp_ms)),
+        publisher_id: record.publisher.as_deref().unwrap_or_default().to_owned(),
     }
 }
 
@@ -102,8 +104,11 @@ pub fn timestamp(ms: u64) -> Timestamp {
 }
 
 /// Converts a topic to protobuf, without the status of its partitions.
-pub(crate) fn topic(state: &TopicState, deduplication_window_ms: u64) -> v1::Topic {
+pub(crate) fn topic(state: &TopicState, deduplication_window_ms: u64, map: &quorate_model::ClusterMap) -> v1::Topic {
     v1::Topic {
+        create_time: Some(timestamp(state.created_ms)),
+        default_limits: Vec::new(),
+        update_time: Some(timestamp(map.topic_updated_ms(state))),
         name: state.name.to_string(),
         topic_id: state.id.get(),
         partitions: Some(state.partition_count()),

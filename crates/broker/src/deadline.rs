@@ -9,7 +9,7 @@ use tonic::metadata::MetadataMap;
 use crate::limits::{DEADLINE_MARGIN_MAX, REQUEST_TIME_MAX};
 
 /// The time by which the response must be ready.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Deadline(Instant);
 
 tokio::task_local! {

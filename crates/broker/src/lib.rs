@@ -13,9 +13,12 @@
 //! | `grpc` | gives a gRPC call its session, and counts it |
 //! | `session` | the operations of clients |
 //! | `tasks` | background work: opens replicas, moves and balances them, applies retention, publishes the audit log |
+//! | `push` | posts the messages of push subscriptions, through the server's HTTP client |
 //! | `routes` | moves messages between topics |
 //! | `membership` | bootstrap, joining, registration, certificates, readiness |
 //! | `broker` | holds the parts of one node |
+//! | `sagas` | follows the sagas of led partitions, to time their claims and to count them |
+//! | `activity` | samples of rates and backlogs of the last hour |
 //! | `repliers` | programs that answer requests |
 //! | `consumers` | attaches consumers to leaders, at this node or at others |
 //! | `transactions` | commits transactions, and appends their messages to other partitions |
@@ -23,18 +26,22 @@
 //! | `dispatch` | delivers a subscription's messages at a partition's leader |
 //! | `access` | callers, permissions and quotas |
 //! | `routing` | the cluster map, and appends and reads at leaders |
+//! | `blobs` | keeps large payloads in a shared store |
 //! | `net` | connections and TLS |
 //! | `metrics` | metrics, spans and the access log |
 //! | `filter` | compiles and evaluates the expressions of filters and routes |
 //! | `partition`, `last_backup` | parts of the cluster map: one partition, and the record of the last backup |
 //! | `error`, `failure` | errors for callers, and faults that stop the node |
 //! | `deadline`, `settings` | the time that a request has, and configured limits |
+//! | `push_policy` | the URLs and addresses to which a node may post |
 //! | `limits`, `memory`, `pacing` | fixed limits, pools of memory, and yielding after costly work |
 
 // The futures of requests are nested more deeply than the compiler's default of 128.
 #![recursion_limit = "256"]
 
 mod access;
+mod activity;
+pub mod blobs;
 mod broker;
 mod consumers;
 pub mod convert;
@@ -54,9 +61,12 @@ pub mod node;
 mod pacing;
 mod partition;
 mod peer;
+pub mod push;
+pub mod push_policy;
 mod repliers;
 mod routes;
 mod routing;
+mod sagas;
 mod session;
 pub mod settings;
 mod tasks;
@@ -73,8 +83,8 @@ pub use membership::older_copy::refuse_older_copy;
 pub use membership::{identity, readiness};
 pub use net::connections;
 pub use session::{
-    Appender, Consumer, ConsumerEvent, Governed, NewMessage, Publish, Published, Pulled, Responses, Session,
-    SubscribeOptions,
+    Appender, Consumer, ConsumerEvent, Governed, NewMessage, Publish, Published, PullOptions, Pulled, Responses,
+    Session, SubscribeOptions,
 };
 
 pub use access::caller::hide_keys;

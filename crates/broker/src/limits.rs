@@ -93,6 +93,21 @@ pub(crate) const TRANSACTION_MESSAGES_MAX: usize = 1_000;
 /// Bytes of data, keys and attributes in one transaction.
 pub(crate) const TRANSACTION_DATA_BYTES: usize = 4 << 20;
 
+/// Publishes of at most this many bytes, uncompressed, can share a log entry with others.
+pub(crate) const SMALL_PUBLISH_BYTES: usize = 16 << 10;
+
+/// Messages of a publish that can share a log entry. The most publishes that share one still fit into a batch.
+pub(crate) const SMALL_PUBLISH_MESSAGES: usize = 32;
+
+/// Bytes of the publishes that share a log entry, uncompressed.
+pub(crate) const MERGED_APPEND_BYTES: usize = 256 << 10;
+
+/// How long a small request waits to be merged with others, for each send that is in flight before it.
+pub(crate) const MERGE_WAIT: Duration = Duration::from_millis(5);
+
+/// The longest such wait.
+pub(crate) const MERGE_WAIT_MAX: Duration = Duration::from_millis(40);
+
 /// gRPC message size accepted for commits: the largest transaction and its envelope.
 pub const TRANSACTION_MESSAGE_BYTES: usize = quorate_model::limits::TRANSACTION_BYTES_MAX + ADMIN_MESSAGE_BYTES;
 
@@ -250,6 +265,9 @@ pub(crate) const JOIN_TIME: Duration = Duration::from_secs(30);
 
 /// Shortest time between two cluster maps sent to the same watcher: elections come in bursts.
 pub(crate) const WATCH_PAUSE: Duration = Duration::from_millis(20);
+
+/// The most topics that one `WatchCluster` request names.
+pub(crate) const WATCHED_TOPICS_MAX: usize = 1_000;
 
 /// Default number of topics or subscriptions in a page.
 pub(crate) const PAGE_SIZE_DEFAULT: usize = 100;
@@ -431,3 +449,14 @@ pub(crate) const HTTP1_HEAD_BYTES: usize = 128 << 10;
 
 /// Time in which they must arrive.
 pub(crate) const HTTP1_HEAD_TIME: Duration = Duration::from_secs(10);
+
+/// How long after its last pull a worker still counts as a consumer.
+pub(crate) const PULLER_REMEMBERED_MS: u64 = 60_000;
+/// Most pulling workers that are remembered per subscription and partition.
+pub(crate) const PULLERS_MAX: usize = 1_000;
+/// Most consumers that the status of a partition lists.
+pub(crate) const CONSUMERS_LISTED_MAX: usize = 100;
+/// Most concurrent push requests of a node, over all subscriptions.
+pub(crate) const PUSH_REQUESTS_MAX: usize = 1_024;
+/// Most subscriptions with their own latency histograms at one node.
+pub(crate) const LATENCY_SUBSCRIPTIONS_MAX: usize = 1_000;

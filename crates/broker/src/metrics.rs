@@ -1,9 +1,12 @@
 //! The node's Prometheus metrics. Their names and labels are part of the operator's interface.
 
 mod backups;
+mod blobs;
 pub mod calls;
+pub(crate) mod deliveries;
 mod hardware;
 pub(crate) mod publishing;
+mod sampled;
 pub mod spans;
 pub(crate) mod topics;
 mod transactions;
@@ -32,6 +35,10 @@ use crate::limits::IN_SYNC_ENTRIES;
 pub struct Metrics {
     registry: Registry,
     pub(crate) calls: Calls,
+    pub(crate) deliveries: deliveries::Deliveries,
+    pub(crate) blobs: blobs::BlobMetrics,
+    /// Client connections that are open now.
+    pub open_connections: IntGauge,
     published: IntCounterVec,
     topics: Topics,
     pub(crate) transactions: Transactions,
@@ -117,6 +124,9 @@ impl Metrics {
         ["refused", "observed"].iter().for_each(|outcome| drop(access_refused.with_label_values(&[outcome])));
         Ok(Self {
             calls: Calls::new(&make)?,
+            deliveries: deliveries::Deliveries::new(&make)?,
+            blobs: blobs::BlobMetrics::new(&make)?,
+            open_connections: make.gauge("open_connections", "Connections of clients that are open now.")?,
             published: publishing::outcomes(&make)?,
             topics: Topics::default(),
             transactions: Transactions::new(&make)?,
@@ -234,6 +244,7 @@ impl Metrics {
 
     /// Removes the series of a deleted subscription.
     pub(crate) fn forget_subscription(&self, subscription: &str) {
+        self.deliveries.forget(subscription);
         for cause in ["expired", "disconnected"] {
             let _ = self.leases_lost.remove_label_values(&[subscription, cause]);
         }

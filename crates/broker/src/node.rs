@@ -72,6 +72,9 @@ pub enum StartError {
         /// The error of the operating system.
         source: std::io::Error,
     },
+    /// The blob store can't be used.
+    #[error("blobs.store: {0}")]
+    BlobStore(String),
     /// A Raft group can't be opened.
     #[error(transparent)]
     Group(#[from] OpenGroupError),
@@ -98,6 +101,7 @@ impl StartError {
 fn reason_of(error: &OpenError) -> Option<Reason> {
     match error {
         OpenError::InUse { .. } => Some(Reason::StoreInUse),
+        OpenError::Key { .. } => Some(Reason::StoreKeyMismatch),
         OpenError::Corrupt { .. } | OpenError::LostWrites { .. } => Some(Reason::CorruptLog),
         OpenError::Layout { .. } | OpenError::HasJournal { .. } | OpenError::Io { .. } => None,
     }

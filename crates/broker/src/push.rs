@@ -55,7 +55,7 @@ struct RunningWorker {
     task: JoinHandle<()>,
 }
 
-/// Runs one worker for each push subscription of which this node leads a partition.
+/// Runs one worker for each push subscription that has a partition led by this node.
 pub async fn run(broker: Arc<Broker>, transport: Arc<dyn Transport>) {
     let mut maps = broker.cluster.map.watch();
     let mut workers: BTreeMap<SubscriptionId, RunningWorker> = BTreeMap::new();

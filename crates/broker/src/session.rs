@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `publishing`, `appender` | publishes messages, and appends batches that a client has built |
 //! | `consuming`, `consumer` | pulls, subscribes and settles |
+//! | `blobs` | uploads and reads large payloads, and deletes unused ones |
 //! | `catalog` | reads the metadata, and stores what only one protocol knows about a resource |
 //! | `operations` | all others, in the messages of `quorate.v1`; `permissions` lists what each needs |
 
@@ -11,11 +12,12 @@ mod access;
 mod allowance;
 mod appender;
 pub(crate) mod archive;
+mod blobs;
 mod catalog;
 mod changes;
 mod consumer;
 mod consuming;
-mod diagnostics;
+pub(crate) mod diagnostics;
 mod guard;
 pub(crate) mod messages;
 mod operations;
@@ -25,6 +27,7 @@ mod provenance;
 mod publishing;
 mod reader;
 pub(crate) mod requests;
+pub(crate) mod sagas;
 pub(crate) mod streams;
 mod subscriptions;
 mod test_filter;
@@ -59,7 +62,7 @@ use crate::routing::router::Routing;
 
 pub use self::appender::Appender;
 pub use self::consumer::{Consumer, ConsumerEvent, SubscribeOptions};
-pub use self::consuming::Pulled;
+pub use self::consuming::{PullOptions, Pulled};
 pub use self::publishing::{NewMessage, Publish, Published};
 
 /// The responses of an operation that returns a stream.

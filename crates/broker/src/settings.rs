@@ -1,11 +1,15 @@
 //! The settings of a broker. The server reads and checks them.
 
+mod blobs;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 
 use quorate_consensus::DetectionSettings;
 use quorate_model::NodeId;
+
+pub use self::blobs::{BlobSettings, BlobStore, StoredObject};
 
 /// The sections of a node's configuration that concern the broker.
 #[derive(Clone, Debug)]
@@ -20,6 +24,12 @@ pub struct Settings {
     pub tls: TlsConfig,
     /// Section `jwt`; `None`: tokens aren't accepted.
     pub jwt: Option<JwtConfig>,
+    /// Section `blobs`; `None`: the node has no store.
+    pub blobs: Option<BlobSettings>,
+    /// Section `push`.
+    pub push: std::sync::Arc<crate::push_policy::PushPolicy>,
+    /// Section `retention`: the limits of a new topic that sets none.
+    pub retention: quorate_model::Retention,
     /// Section `detection`.
     pub detection: DetectionSettings,
     /// Section `limits`.

@@ -47,7 +47,7 @@ struct EnvelopeRow<'a> {
 }
 
 /// The facts about a message that [`ReceivedMessage`] lacks.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy)]
 struct Extras<'a> {
     attempt: Option<u32>,
     publisher_id: Option<&'a str>,
@@ -91,17 +91,7 @@ impl<'a> Row<'a> {
     }
 }
 
-/// Prints a message on one line of standard output, through `out`. `attempt` is a subscription's delivery attempt.
-pub(crate) fn write(
-    out: &mut impl Write,
-    message: &ReceivedMessage,
-    attempt: Option<u32>,
-    format: Format,
-) -> Result<(), Failure> {
-    write_with(out, message, Extras { attempt, ..Extras::default() }, format)
-}
-
-/// Like [`write`], with the message's publisher and envelope in JSON.
+/// Prints a message on one line of standard output, through `out`. JSON includes its publisher and envelope.
 pub(crate) fn write_details(out: &mut impl Write, details: &MessageDetails, format: Format) -> Result<(), Failure> {
     let (publisher_id, envelope) = (details.publisher_id.as_deref(), details.envelope.as_deref());
     write_with(out, &details.message, Extras { attempt: None, publisher_id, envelope }, format)

@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod catch_up;
+
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;

@@ -4,6 +4,7 @@
 
 use serde_json::{Value, json};
 
+use crate::http::curl;
 use crate::support::{Cluster, eventually};
 use crate::teams::Teams;
 
@@ -36,6 +37,20 @@ fn the_publisher_survives_routes_transactions_dead_letters_deletions_and_copies(
     assert_eq!(publishers(|| admin("sub a.of-b --count 2 -o json").objects(), 2), expected[2..]);
     admin("sub a.work --count 4 --nack");
     assert_eq!(publishers(|| read("a.dead"), 4), expected);
+
+    assert!(publishers(|| admin("dlq peek a.dead -o json").objects(), 4).iter().all(|it| expected.contains(it)));
+    let trace = admin(&format!("trace {} -o json", read("a.in")[2]["message_id"].as_str().unwrap())).object();
+    assert!(trace["events"][0]["detail"].as_str().unwrap().contains("key:b.lead"), "{trace}");
+
+    admin("topic create a.events --keyed --partitions 1");
+    let large = "e".repeat(5_000);
+    teams.by("a.lead", &format!("stream append a.events one small {large} --expect none")).ok();
+    let key = format!("Authorization: Bearer {}", teams.key("admin"));
+    let body = json!({ "messages": [{ "data": "aHR0cA==", "ordering_key": "one" }] }).to_string();
+    let sent = curl(&teams.0.node(1).client.to_string(), "topics/a.events:publish", &["-H", &key, "-d", &body]);
+    assert!(sent["error"].is_null(), "{sent}");
+    let events = || admin("stream read a.events one -o json").objects();
+    assert_eq!(publishers(events, 3), ["key:a.lead", "key:a.lead", "key:admin"]);
 
     // A deletion splits the batch of the first two messages.
     admin(&format!("message delete {}", read("a.in")[0]["message_id"].as_str().unwrap()));

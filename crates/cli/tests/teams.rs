@@ -20,7 +20,7 @@ impl Teams {
         teams
     }
 
-    fn file(&self, key: &str) -> String {
+    pub(crate) fn file(&self, key: &str) -> String {
         self.0.user().home().join(format!("{key}.key")).display().to_string()
     }
 

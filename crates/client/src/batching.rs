@@ -23,6 +23,9 @@ use crate::error::{Cause, ClientError};
 /// Larger requests gain nothing by sharing a call.
 const BATCHED_BYTES_MAX: usize = 16 << 10;
 
+/// Bytes of the requests of one batch. Nodes accept at least this much in one call.
+const BATCH_BYTES_MAX: usize = 1 << 20;
+
 pub(crate) type Outcome<Q> = Result<<Q as Batched>::Response, ClientError>;
 
 /// The responses of a batch. Each has outcomes, with the positions of their requests.
@@ -107,7 +110,13 @@ impl<Q: Batched> Batches<Q> {
         let mut queue = self.queues().remove(&destination).unwrap_or_default();
         queue.retain(|queued| !queued.outcome.is_closed());
         while queue.len() > 1 {
-            let batch: Vec<_> = queue.drain(..queue.len().min(Q::BATCH_MAX)).collect();
+            let mut bytes = 0;
+            let fits = |queued: &&Queued<Q>| {
+                bytes += queued.request.encoded_len();
+                bytes <= BATCH_BYTES_MAX
+            };
+            let count = queue.iter().take(Q::BATCH_MAX).take_while(fits).count();
+            let batch: Vec<_> = queue.drain(..count).collect();
             tokio::spawn(send(Arc::clone(&destination.0), channel.clone(), batch));
         }
     }

@@ -240,7 +240,12 @@ impl Client {
         let deadline = Deadline::after(self.router.retry().total);
         self.router.watch_topic(Some(name));
         self.first_view(deadline).await?;
-        self.router.unless_absent(deadline, self.router.covered(Some(name))).await?;
+        tokio::select! {
+            biased;
+            covered = self.router.unless_absent(deadline, self.router.covered(Some(name))) => covered?,
+            // `GetTopic` reports a revoked key, or waits for a new one.
+            _ = self.router.refused() => {}
+        }
         if let Some(found) = find(&self.router.view(), name) {
             return Ok(found);
         }

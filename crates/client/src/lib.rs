@@ -38,19 +38,26 @@
 //! | `transaction`, `requests` | [`Transaction`]; [`RequestBuilder`] and [`Replier`] |
 //! | `streams` | [`Streams`]: event sourcing on keyed topics; [`Projection`] |
 //! | `bus` | with the feature `bus`: requests, events, tasks and sagas between services |
+//! | `details` | [`MessageDetails`]: a message with its publisher and its envelope |
+//! | `envelope` | with the feature `envelope`: end-to-end encryption and signatures, `Keyring` |
+//! | `blobs` | with the feature `blobs`: payloads of any size |
 //! | `json` | with the feature `json`: values in messages, `Message::json` and `ReceivedMessage::json` |
 //! | `otel` | with the feature `otel`: OpenTelemetry traces from publisher to subscriber |
 //! | `archive` | [`Archive`]: the exports and imports behind backups and mirrors |
 //! | `error` | [`ClientError`]: reason, metadata, whether executed, whether to retry |
 //! | `routing` | the cluster map, and the choice of a connection for each request |
 //! | `connection` | connections that are kept up in the background, over replaceable byte streams |
-//! | `call`, `retry`, `wire` | unary requests, retried until their deadline |
+//! | `unary` | [`Unary`]: one call per message, for benchmarks |
+//! | `call`, `batching`, `retry`, `wire` | unary requests, retried until their deadline |
 //!
 //! It is *not* the place for rules that broker and client must agree on, such as the batch format or the
 //! table of errors: those are in `quorate-model`, and what users need of them is re-exported here.
 
 mod access;
 mod archive;
+mod batching;
+#[cfg(feature = "blobs")]
+mod blobs;
 mod burst;
 #[cfg(feature = "bus")]
 mod bus;
@@ -58,6 +65,9 @@ mod call;
 mod client;
 mod cluster;
 mod connection;
+mod details;
+#[cfg(feature = "envelope")]
+mod envelope;
 mod error;
 #[cfg(any(test, feature = "json"))]
 mod json;
@@ -79,28 +89,38 @@ mod subscriptions;
 mod topics;
 mod trace;
 mod transaction;
+mod unary;
 mod wire;
 
 pub use access::{
     Access, AccessMode, AccessSettings, Grant, Identity, KeyInfo, NewKey, Quota, QuotaInfo, Refusal, RefusalReport,
 };
 pub use archive::Archive;
+#[cfg(feature = "blobs")]
+pub use blobs::{Blob, BlobReader, Blobs, PublishedBlob};
 #[cfg(feature = "bus")]
 pub use bus::{
-    Bus, BusSettings, Saga, SagaCall, SagaFailure, SagaIntervention, SagaState, SagaStatus, SagaStep, Sagas, step,
+    Bus, BusSettings, Saga, SagaCall, SagaFailure, SagaIntervention, SagaQuery, SagaState, SagaStatus, SagaStep, Sagas,
+    TaskOptions, step,
 };
 pub use client::{Client, ClientBuilder};
-pub use cluster::{Cluster, HealthStatus, NodeHealth, NodeMetrics};
+pub use cluster::{Cluster, HealthStatus, NodeEncryption, NodeHealth, NodeMetrics};
 #[cfg(feature = "tls")]
 pub use connection::TlsSettings;
 pub use connection::{BoxIo, ConnectionSettings, Connector, Io, tcp_connector};
-pub use error::{Cause, ClientError};
+pub use details::{Envelope, MessageDetails};
+#[cfg(feature = "envelope")]
+pub use envelope::{
+    KeyEntry, KeyService, KeyServiceError, Keyring, KeyringFile, Opener, OpeningReader, OpeningReaderBuilder,
+    OpeningSubscriber, OpeningSubscriberBuilder, Sealer, SealingKey, Signer, SignerEntry, SigningKey, Unopened,
+};
+pub use error::{Cause, ClientError, EnvelopeFault};
 pub use message::{Message, ReceivedMessage};
 pub use messages::{Deletion, MessagePage, MessageQuery, Messages};
 pub use placement::{ClusterStatus, NodeStatus, PartitionCondition, PlannedMove, ReplicaMove};
 pub use proxy::Proxy;
 pub use publisher::{PublishError, Published, Publisher, PublisherBuilder, Receipt, Totals};
-pub use reader::{Reader, ReaderBuilder, Start};
+pub use reader::{DetailsReader, Reader, ReaderBuilder, Start};
 pub use requests::{Gathered, Replier, Reply, Request, RequestBuilder};
 pub use retry::RetrySettings;
 pub use routes::{Route, RouteStrategy, RouteTested, Routes};
@@ -110,12 +130,14 @@ pub use streams::Aggregate;
 pub use streams::{Expected, Projection, Streams, Version};
 pub use subscriber::{Delivery, Settled, Subscriber, SubscriberBuilder, SubscriberControl};
 pub use subscriptions::{
-    DeadLetterPolicy, FilterFailure, FilterTest, FilterTested, Ownership, RetryPolicy, SkippedTotals, Subscription,
-    SubscriptionDetails, SubscriptionNumbers, SubscriptionPartitionStatus, SubscriptionSpec, SubscriptionUpdate,
-    Subscriptions,
+    CircuitBreaker, Consumer, ConsumerKind, DeadLetterPolicy, DeliveryControls, FilterFailure, FilterTest,
+    FilterTested, Ownership, PartitionProgress, Push, PushFormat, Redrive, Redriven, RetryPolicy, SkippedTotals,
+    Subscription, SubscriptionDetails, SubscriptionNumbers, SubscriptionPartitionStatus, SubscriptionSpec,
+    SubscriptionUpdate, Subscriptions,
 };
-pub use trace::{SubscriptionTrace, Trace, TraceEvent};
+pub use trace::{SubscriptionTrace, Trace, TraceCopy, TraceEvent};
 pub use transaction::{Committed, Decided, HalfMessage, Hold, PendingTransaction, PendingTransactions, Transaction};
+pub use unary::Unary;
 
 pub use topics::{CreatedTopic, PartitionStatus, Retention, Topic, TopicDetails, TopicSpec, TopicUpdate, Topics};
 

@@ -215,7 +215,8 @@ impl PartitionCommand {
 
     /// Whether an older replica would misread one of the command's batches, and must stop at the command instead.
     fn names_publishers(&self) -> bool {
-        let any = |batches: &[(PartitionId, Payload)]| batches.iter().any(|(_, it)| RecordBatch::names_publishers(&it.0));
+        let any =
+            |batches: &[(PartitionId, Payload)]| batches.iter().any(|(_, it)| RecordBatch::names_publishers(&it.0));
         match self {
             Self::Append { batch, .. }
             | Self::AppendOutboxBatch { batch, .. }

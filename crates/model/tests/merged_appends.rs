@@ -46,7 +46,8 @@ fn apply(commands: impl IntoIterator<Item = PartitionCommand>) -> Vec<Result<(u6
 
 #[test]
 fn the_retry_of_a_merged_batch_gets_its_own_offset() {
-    let results = apply([alone((1, 0)), merged(&[(2, 0), (1, 2), (3, 0)]), alone((1, 2)), alone((3, 0)), alone((2, 2))]);
+    let results =
+        apply([alone((1, 0)), merged(&[(2, 0), (1, 2), (3, 0)]), alone((1, 2)), alone((3, 0)), alone((2, 2))]);
     assert_eq!(results, [Ok((0, false)), Ok((2, false)), Ok((4, true)), Ok((6, true)), Ok((8, false))]);
 }
 

@@ -44,8 +44,14 @@ fn publishers_survive_decoding_moving_and_lookups_by_key() {
 fn a_client_cannot_name_publishers_and_a_list_must_cover_its_batch() {
     let claimed = RecordBatch::decode_from_client(batch(&["key:admin"]).bytes().clone(), PARTITION);
     assert!(matches!(claimed, Err(BatchError::Trailing { extra: 12, .. })), "{claimed:?}");
-    let lists: [&[u8]; 6] =
-        [b"\x01\x01\x01a", b"\x01\x03\x01a", b"\x02\x02\x01a", b"\x01\x02\x02a", b"\x01\x02\x01\xff", b"\x01\x02\x01ab"];
+    let lists: [&[u8]; 6] = [
+        b"\x01\x01\x01a",
+        b"\x01\x03\x01a",
+        b"\x02\x02\x01a",
+        b"\x01\x02\x02a",
+        b"\x01\x02\x01\xff",
+        b"\x01\x02\x01ab",
+    ];
     for list in lists {
         assert!(batch(&["", ""]).with_publishers(list).is_err(), "{list:?}");
     }

@@ -11,13 +11,16 @@ use quorate_proto::v1;
 use quorate_proto::v1::publish_stream_response::Outcome;
 
 use crate::nodes::stream::{Stream, ids, subscribers};
-use crate::nodes::{Cluster, create, message, published, publish_with_retries, publisher, reader, read_from, subscriptions};
+use crate::nodes::{
+    Cluster, create, message, publish_with_retries, published, publisher, read_from, reader, subscriptions,
+};
 
 const CALLS: u64 = 120;
 
 /// The number of stored batches of a topic.
 async fn batches(address: &str, topic: &str) -> u64 {
-    let request = v1::ReadRequest { topic: topic.to_owned(), stop_at_end: true, as_batches: true, ..Default::default() };
+    let request =
+        v1::ReadRequest { topic: topic.to_owned(), stop_at_end: true, as_batches: true, ..Default::default() };
     let responses = reader(address).await.read(request).await.unwrap().into_inner();
     let is_batch = |response: v1::ReadResponse| matches!(response.content, Some(v1::read_response::Content::Batch(_)));
     responses.fold(0, async |count, response| count + u64::from(is_batch(response.unwrap()))).await
@@ -41,7 +44,8 @@ async fn concurrent_calls_share_entries_and_each_gets_its_own_result() {
             let request =
                 v1::PublishRequest { topic: "calls".to_owned(), partition, messages: vec![invalid, message(&data)] };
             async move {
-                let mut results = client.publish(request).await.unwrap().into_inner().results.into_iter().map(published);
+                let mut results =
+                    client.publish(request).await.unwrap().into_inner().results.into_iter().map(published);
                 assert_eq!(results.next().unwrap().unwrap_err().reason, "INVALID_ARGUMENT");
                 let stored = results.next().unwrap().unwrap();
                 assert_eq!(stored.partition, partition.unwrap_or(stored.partition));
@@ -67,7 +71,10 @@ async fn concurrent_calls_share_entries_and_each_gets_its_own_result() {
         let request = v1::AcknowledgeRequest { subscription: "work".to_owned(), ack_ids: vec![ack_id.clone()] };
         let mut client: v1::subscriber_service_client::SubscriberServiceClient<_> = Clone::clone(client);
         let settlements = client.acknowledge(request).await.unwrap().into_inner().settlements;
-        assert_eq!(settlements.iter().map(|it| (&it.ack_id, it.outcome())).collect::<Vec<_>>(), [(ack_id, v1::Outcome::Done)]);
+        assert_eq!(
+            settlements.iter().map(|it| (&it.ack_id, it.outcome())).collect::<Vec<_>>(),
+            [(ack_id, v1::Outcome::Done)]
+        );
     };
     join_all(ack_ids.iter().zip(clients.iter().cycle()).map(acknowledge)).await;
     drop(stream);
@@ -87,7 +94,12 @@ async fn producers_that_share_entries_keep_their_order_and_idempotence() {
             let stamp = ProducerStamp { id: ProducerId::new(id), epoch: 0, base_sequence };
             let batch = RecordBatchBuilder::new(PartitionId::new(TopicId::new(topic), 0), Codec::None, Some(stamp));
             let batch = batch.build_with(&[Record::new(1, "", [], format!("{id} {base_sequence}"))]).unwrap();
-            v1::PublishStreamRequest { sequence: base_sequence + 1, topic_id: topic, partition: 0, batch: batch.bytes().clone() }
+            v1::PublishStreamRequest {
+                sequence: base_sequence + 1,
+                topic_id: topic,
+                partition: 0,
+                batch: batch.bytes().clone(),
+            }
         };
         let requests = futures::stream::iter(sequences.iter().map(request).collect::<Vec<_>>());
         let responses = client.clone().publish_stream(requests).await.unwrap().into_inner();

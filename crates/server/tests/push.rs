@@ -151,6 +151,11 @@ async fn each_format_is_posted_and_signed_and_attributes_cannot_set_reserved_hea
     assert!(subscribers(&address).await.pull(pull).await.unwrap_err().message().contains("is a push subscription"));
     let refused = subscribe(&address, "x", pushing(endpoint.push("/hooks/../admin", Raw))).await.unwrap_err();
     assert!(refused.message().contains("push.allowed_urls") && refusal(&refused).2["field"] == "push.url");
+    for secret in ["whsec_c2hvcnQga2V5", "whsec_============", "whsec_this is not base64"] {
+        let push = v1::PushConfig { secret: Some(secret.to_owned()), ..endpoint.push("/hooks/", Raw) };
+        let refused = subscribe(&address, "x", pushing(push)).await.unwrap_err();
+        assert!(refused.message().contains("at least 16 bytes") && !refused.message().contains(secret), "{refused}");
+    }
     let to = vec![v1::RouteDestination { topic: "dead".to_owned(), weight: 1 }];
     let route = v1::Subscription {
         route: Some(v1::Route { to, ..Default::default() }),
@@ -200,7 +205,8 @@ async fn push_keeps_key_order_and_its_limit_and_survives_an_outage_and_a_stopped
         let post = endpoint.next().await;
         received.push(post.body.clone());
         post.respond(200);
-        // The sort is stable, so it keeps the order within each key. A further election may repeat a request.
+        // The sort is stable, so it keeps the order within each key. The new leader may transfer the partition to
+        // the next preferred replica, which repeats the requests in flight: the latest of their keys.
         received.sort_by_key(|data| data[0]);
         received.dedup();
     }

@@ -28,6 +28,7 @@ use quorate_encryption::KeyId;
 
 use self::cipher::Cipher;
 pub(crate) use self::cipher::HEADER_BYTES;
+pub use self::convert::is_conversion_unfinished;
 pub(crate) use self::key_set::KEYS_FILES;
 pub use self::open::check_key_file;
 pub(crate) use self::reader::DecryptingReader;

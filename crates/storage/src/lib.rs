@@ -44,7 +44,7 @@ mod tail_cache;
 
 pub use checkpoint::Checkpoint;
 pub use damage::{DamageCounts, Damaged};
-pub use encryption::{EncryptionStatus, check_key_file};
+pub use encryption::{EncryptionStatus, check_key_file, is_conversion_unfinished};
 pub use engine::{Direction, Durability, LogDevice, RowOp, RowReader, ScanLimit, Table};
 pub use entry::{EntryId, EntryKind, LogEntry};
 pub use error::{OpenError, StorageError};

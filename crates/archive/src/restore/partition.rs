@@ -166,7 +166,7 @@ impl Restorer<'_> {
                 self.target.append(to, std::mem::take(&mut request)).await?;
                 bytes = 0;
             }
-            bytes += batch.batch.len();
+            bytes += batch.batch.len() + batch.publishers.len();
             request.push(batch);
         }
         self.target.append(to, request).await

@@ -39,7 +39,11 @@ impl RemoteLeader {
     }
 
     /// Forwards acks. Those that arrive while a call is in flight share the next one.
-    pub(super) async fn acknowledge(self, dispatch: &Dispatch, deliveries: &[AckId]) -> Result<Vec<AckResult>, ApiError> {
+    pub(super) async fn acknowledge(
+        self,
+        dispatch: &Dispatch,
+        deliveries: &[AckId],
+    ) -> Result<Vec<AckResult>, ApiError> {
         let key = (self.group, self.subscription, self.node);
         if let Some(_alone) = dispatch.forwarded_acks.begin_if_idle(key) {
             return self.settle(&AckAction::Ack, deliveries).await;
@@ -78,5 +82,9 @@ impl RemoteLeader {
 }
 
 fn unknown(deliveries: &[AckId]) -> impl Iterator<Item = AckResult> {
-    deliveries.iter().map(|delivery| AckResult { delivery: *delivery, action: AckKind::Ack, outcome: AckOutcome::Unknown })
+    deliveries.iter().map(|delivery| AckResult {
+        delivery: *delivery,
+        action: AckKind::Ack,
+        outcome: AckOutcome::Unknown,
+    })
 }

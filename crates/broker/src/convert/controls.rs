@@ -7,6 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use quorate_model::Reason;
 use quorate_model::controls::{BreakerPolicy, PUSH_CONCURRENCY_DEFAULT, Push, PushFormat, SigningKey};
+use quorate_model::limits::PUSH_KEY_BYTES_MIN;
 use quorate_proto::v1;
 
 use super::duration_ms;
@@ -45,8 +46,9 @@ pub(crate) fn push(wire: v1::PushConfig) -> Result<Push, ApiError> {
         }
     };
     let key = wire.secret.filter(|secret| !secret.is_empty()).map(SigningKey);
-    if key.as_ref().is_some_and(|key| hmac_key(key).is_none()) {
-        return Err(ApiError::invalid(Reason::InvalidArgument, "push.secret", "<hidden>", "base64 after `whsec_`"));
+    if key.as_ref().is_some_and(|key| hmac_key(key).is_none_or(|key| key.len() < PUSH_KEY_BYTES_MIN)) {
+        let expected = format!("a key of at least {PUSH_KEY_BYTES_MIN} bytes, as text or in base64 after `whsec_`");
+        return Err(ApiError::invalid(Reason::InvalidArgument, "push.secret", "<hidden>", &expected));
     }
     Ok(Push { url: wire.url, format, max_concurrency: wire.max_concurrency.unwrap_or(PUSH_CONCURRENCY_DEFAULT), key })
 }

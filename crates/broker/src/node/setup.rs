@@ -18,6 +18,7 @@ use super::{BrokerNode, Runtimes, Sockets, StartError, quorum};
 use crate::access::tokens::Tokens;
 use crate::broker::Broker;
 use crate::failure::{FailureSignal, NodeFailure};
+use crate::limits::MERGED_APPEND_BYTES;
 use crate::membership::bootstrap;
 use crate::membership::closing::AdminKey;
 use crate::membership::credentials::{self, Credentials};
@@ -32,6 +33,7 @@ use crate::net::tls::clients::ClientAuthorities;
 use crate::routing::cluster::{Cluster, initial_voters};
 use crate::routing::leaders::LeaderCache;
 use crate::routing::map::{self, MapView};
+use crate::routing::merger::Merger;
 use crate::routing::peers::Peers;
 use crate::routing::read_budget::Reads;
 use crate::routing::router::Router;
@@ -112,8 +114,10 @@ pub(super) async fn start(
         env,
         data_dir: config.node.data_dir.clone(),
         admission: groups.admission().clone(),
+        blobs: crate::blobs::Blobs::new(config.blobs.clone(), Arc::clone(&metrics)),
         reads: Reads::new(config.limits.readers, config.limits.read_ahead_bytes),
         metrics,
+        appends: Merger::new(MERGED_APPEND_BYTES),
         metadata_lacks_quorum: AtomicBool::new(false),
         draining: draining.clone(),
     });
@@ -200,6 +204,8 @@ pub(super) async fn start(
     }
     parts.background(crate::transactions::outbox::resume(Arc::clone(&broker.transactions)));
     parts.background(half_messages::run(Arc::clone(&broker)));
+    parts.background_on(&runtimes.requests, crate::tasks::sampling::run(Arc::clone(&broker)));
+    parts.background_on(&runtimes.requests, crate::session::sagas::leader::run(Arc::clone(&broker)));
     // Routes run on the client runtime: their expressions must not delay heartbeats.
     parts.background_on(&runtimes.requests, crate::routes::run(Arc::clone(&broker)));
     if let Some(tokens) = &tokens {

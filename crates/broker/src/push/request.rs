@@ -29,7 +29,7 @@ const RESERVED_HEADER_PREFIXES: &str =
 /// The context attributes that CloudEvents defines, which no attribute of a message can replace.
 const EVENT_FIELDS: &str = "data datacontenttype dataschema id partitionkey publisherid source specversion time";
 
-/// A message on its way to a URL.
+/// A message to post.
 pub(super) struct Outgoing<'a> {
     pub(super) subscription: &'a SubscriptionInfo,
     pub(super) topic: &'a str,

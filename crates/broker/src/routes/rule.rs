@@ -124,13 +124,13 @@ impl Rule {
         drop(message);
         let (key, data, set) = (key?, data?, set?);
 
-        let Record { timestamp_ms, ordering_key, mut attributes, data: old, options } = record;
+        let Record { timestamp_ms, ordering_key, mut attributes, data: old, options, publisher } = record;
         // Clear the delay, which has passed.
         let options = DeliveryOptions { deliver_at_ms: 0, ..options };
         attributes.retain(|(name, _)| !self.remove.contains(name) && !set.iter().any(|(new, _)| new == name));
         attributes.extend(set);
         let key = key.map_or(ordering_key, Into::into);
-        let changed = Record { options, ..Record::new(timestamp_ms, key, attributes, data.unwrap_or(old)) };
+        let changed = Record { options, publisher, ..Record::new(timestamp_ms, key, attributes, data.unwrap_or(old)) };
         let bytes = content_bytes(&changed);
         if bytes > TRANSACTION_DATA_BYTES {
             return Err(Unroutable::TooLarge { bytes });

@@ -1,16 +1,17 @@
 //! Collects the small requests that arrive while an earlier one is in flight, so that they are sent as one.
 //!
 //! A request to an idle destination never waits. Otherwise it waits until nothing is in flight there, until enough
-//! requests have collected, or for [`MERGE_WAIT_MAX`].
+//! requests have collected, or for [`MERGE_WAIT`] per send in flight. So a slow destination gets fewer and larger sends.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use quorate_model::limits::MERGED_PARTS_MAX;
 use tokio::sync::Notify;
 
-use crate::limits::MERGE_WAIT_MAX;
+use crate::limits::{MERGE_WAIT, MERGE_WAIT_MAX};
 
 /// The destinations `K` with requests in flight, and the requests `T` that wait for them.
 pub(crate) struct Merger<K, T> {
@@ -23,7 +24,7 @@ type Queues<K, T> = Mutex<BTreeMap<K, Queue<T>>>;
 
 struct Queue<T> {
     /// The number of [`InFlight`] guards, including that of `open`.
-    in_flight: usize,
+    in_flight: u32,
     /// The requests to which the next one is added, and their total size.
     open: Option<(Arc<Waiting<T>>, usize)>,
 }
@@ -43,6 +44,7 @@ pub(crate) struct InFlight<K: Ord, T> {
 pub(crate) struct Collecting<K: Ord, T> {
     waiting: Arc<Waiting<T>>,
     in_flight: InFlight<K, T>,
+    wait_max: Duration,
 }
 
 impl<K: Ord + Copy, T> Merger<K, T> {
@@ -73,9 +75,10 @@ impl<K: Ord + Copy, T> Merger<K, T> {
         queue.close();
         let waiting = Arc::new(Waiting { requests: Mutex::new(vec![request]), closed: Notify::new() });
         queue.open = Some((Arc::clone(&waiting), size));
+        let wait_max = (MERGE_WAIT * queue.in_flight).min(MERGE_WAIT_MAX);
         queue.in_flight += 1;
         queue.close_if_next();
-        Some(Collecting { waiting, in_flight: InFlight { queues: Arc::clone(&self.queues), key } })
+        Some(Collecting { waiting, in_flight: InFlight { queues: Arc::clone(&self.queues), key }, wait_max })
     }
 }
 
@@ -96,8 +99,8 @@ impl<T> Queue<T> {
 impl<K: Ord, T> Collecting<K, T> {
     /// Waits until the requests should be sent, and returns them in the order of their arrival.
     pub(crate) async fn finish(self) -> (Vec<T>, InFlight<K, T>) {
-        let Self { waiting, in_flight } = self;
-        if tokio::time::timeout(MERGE_WAIT_MAX, waiting.closed.notified()).await.is_err()
+        let Self { waiting, in_flight, wait_max } = self;
+        if tokio::time::timeout(wait_max, waiting.closed.notified()).await.is_err()
             && let Some(queue) = lock(&in_flight.queues).get_mut(&in_flight.key)
         {
             queue.open.take_if(|(open, _)| Arc::ptr_eq(open, &waiting));
@@ -156,7 +159,7 @@ mod tests {
         assert_eq!(full.finish().now_or_never().expect("full").0, ["a"]);
         let began = Instant::now();
         assert_eq!(next.finish().await.0, ["b"]);
-        assert_eq!(began.elapsed(), MERGE_WAIT_MAX);
+        assert_eq!(began.elapsed(), 2 * MERGE_WAIT, "two sends were in flight");
         assert!(merger.add(1, "c", 1).is_some(), "requests that were sent take no more");
     }
 }

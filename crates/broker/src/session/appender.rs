@@ -109,11 +109,7 @@ impl Appender {
         }
     }
 
-    async fn prepare(
-        &mut self,
-        to: PartitionId,
-        batch: Bytes,
-    ) -> Result<(Submission, (InFlight, Permit)), ApiError> {
+    async fn prepare(&mut self, to: PartitionId, batch: Bytes) -> Result<(Submission, (InFlight, Permit)), ApiError> {
         self.authorize(to.topic, batch.len()).await?;
         let Session { broker, cluster, .. } = &self.session;
         cluster.accepting()?;

@@ -3,10 +3,12 @@
 mod authority;
 pub(crate) mod export;
 mod record_backup;
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 
-use quorate_model::level::IMPORT_LEVEL;
+use quorate_model::level::{IMPORT_LEVEL, PUBLISHERS_LEVEL};
 use quorate_model::limits::{IMPORT_BATCHES_MAX, MESSAGE_BYTES_CAP};
 use quorate_model::meta::import::ImportCommand;
 use quorate_model::partition::import::{ImportStep, ImportedBatch, Positions};
@@ -38,6 +40,7 @@ impl Session {
         Ok(v1::ExportMetadataResponse {
             cluster_map: map.encode_for_export(request.with_access),
             time_ms,
+            delivery_controls: map.details.export(),
             has_access: request.with_access,
             ca,
             deduplication_windows: map.deduplication_windows.iter().map(window).collect(),
@@ -103,7 +106,7 @@ impl Session {
             ));
         }
         let _permit = self.reserve(prost::Message::encoded_len(&request))?;
-        let commands = commands(request, partition.id, cluster.env.wall_clock_ms())?;
+        let commands = commands(request, partition.id, cluster.env.wall_clock_ms(), &map)?;
         let failed = |error| cluster.route_error(error, &partition, Routing::Forward);
         let applied = async {
             let mut pending = Vec::with_capacity(commands.len());
@@ -128,12 +131,14 @@ impl Session {
     }
 }
 
-/// Checks a request, and turns it into log entries.
+/// Checks a request, and turns it into log entries. While a node has an older version, no publishers are stored.
 fn commands(
     request: v1::ImportPartitionRequest,
     partition: PartitionId,
     time_ms: u64,
+    map: &ClusterMap,
 ) -> Result<Vec<PartitionCommand>, ApiError> {
+    let stores_publishers = map.writable_level() >= PUBLISHERS_LEVEL;
     let v1::ImportPartitionRequest { start_offset, batches, positions, finish, .. } = request;
     if batches.len() > IMPORT_BATCHES_MAX {
         return Err(ApiError::invalid(
@@ -145,9 +150,12 @@ fn commands(
     }
     let step = PartitionCommand::ImportStep;
     let mut commands = Vec::from_iter(start_offset.map(|offset| step(ImportStep::StartAt(Offset::new(offset)))));
-    for v1::ExportedBatch { base_offset, appended_ms, released_ms, batch } in batches {
+    for v1::ExportedBatch { base_offset, appended_ms, released_ms, batch, publishers } in batches {
         // The topic's own limit may have been higher when the batch was published.
-        RecordBatch::decode(batch.clone(), partition)?.check_records(MESSAGE_BYTES_CAP)?;
+        let publishers = if stores_publishers { &publishers[..] } else { &[] };
+        let batch = RecordBatch::decode(batch, partition)?.with_publishers(publishers)?;
+        batch.check_records(MESSAGE_BYTES_CAP)?;
+        let batch = batch.bytes().clone();
         let base_offset = Offset::new(base_offset);
         commands.push(PartitionCommand::ImportBatch(ImportedBatch {
             time_ms,
@@ -158,9 +166,14 @@ fn commands(
         }));
     }
     if !positions.is_empty() {
-        commands.push(step(ImportStep::Positions(
-            Positions::decode(&positions).map_err(|error| malformed("positions", &error))?,
-        )));
+        let positions = Positions::decode(&positions).map_err(|error| malformed("positions", &error))?;
+        let held = positions.held.values().flat_map(|held| &held.batches).map(|(_, batch)| batch);
+        let staged = positions.staged.values().map(|entry| &entry.batch);
+        // An older replica would accept the command, and later fail to read these batches.
+        if !stores_publishers && staged.chain(held).any(|batch| RecordBatch::names_publishers(&batch.0)) {
+            return Err(ApiError::not_yet_supported(PUBLISHERS_LEVEL, map));
+        }
+        commands.push(step(ImportStep::Positions(positions)));
     }
     if finish && !commands.is_empty() {
         return Err(ApiError::invalid(Reason::InvalidArgument, "finish", &finish, "it in a request of its own"));

@@ -25,12 +25,29 @@ use crate::partition::Partition;
 /// How long before the request's deadline a pull stops waiting, at most. It needs that time to detach and respond.
 const PULL_MARGIN_MAX: Duration = Duration::from_millis(250);
 
-/// The limits of one pull, and whether it takes only one message per ordering key.
-#[derive(Clone, Copy)]
-struct PullOptions {
-    max_messages: u32,
-    wait: Duration,
-    one_per_key: bool,
+/// How to pull.
+#[derive(Clone, Copy, Debug)]
+pub struct PullOptions<'a> {
+    /// The partitions to pull from. Empty: all.
+    pub partitions: &'a [u32],
+    /// The most deliveries to return.
+    pub max_messages: u32,
+    /// How long to wait for the first delivery. The wait ends shortly before the deadline.
+    pub wait: Duration,
+    /// How long to wait for more deliveries after the first.
+    pub linger: Duration,
+    /// Whether an ordered subscription delivers a key's next message only once the previous one is settled. Otherwise
+    /// it may deliver several, as in Pub/Sub. The front end must then acknowledge them with
+    /// [`AckAction::AckInOrder`], so that a nack of one redelivers the later ones too.
+    pub one_per_key: bool,
+}
+
+impl PullOptions<'_> {
+    /// Pulls from all partitions, and may get several messages of a key.
+    #[must_use]
+    pub fn new(max_messages: u32, wait: Duration) -> Self {
+        Self { partitions: &[], max_messages, wait, linger: PULL_LINGER, one_per_key: false }
+    }
 }
 
 /// The result of [`Session::pull`].
@@ -71,38 +88,11 @@ impl Session {
         })
     }
 
-    /// Returns up to `max_messages` deliveries of these partitions, or of all. Waits for the first one for up to
-    /// `wait`, or until shortly before the deadline.
-    ///
-    /// An ordered subscription may deliver several messages of a key, as in Pub/Sub. The front end must acknowledge
-    /// them with [`AckAction::AckInOrder`], so that a nack of one redelivers the later ones too.
+    /// Returns the deliveries that are ready, or waits for the first.
     pub fn pull<'a>(
         &'a self,
         subscription: &'a str,
-        partitions: &'a [u32],
-        max_messages: u32,
-        wait: Duration,
-    ) -> BoxFuture<'a, Result<Pulled, ApiError>> {
-        self.pull_with(subscription, partitions, PullOptions { max_messages, wait, one_per_key: false })
-    }
-
-    /// Like [`Session::pull`], but an ordered subscription delivers a key's next message only once the previous one is
-    /// settled.
-    pub fn pull_one_per_key<'a>(
-        &'a self,
-        subscription: &'a str,
-        partitions: &'a [u32],
-        max_messages: u32,
-        wait: Duration,
-    ) -> BoxFuture<'a, Result<Pulled, ApiError>> {
-        self.pull_with(subscription, partitions, PullOptions { max_messages, wait, one_per_key: true })
-    }
-
-    fn pull_with<'a>(
-        &'a self,
-        subscription: &'a str,
-        partitions: &'a [u32],
-        options: PullOptions,
+        options: PullOptions<'a>,
     ) -> BoxFuture<'a, Result<Pulled, ApiError>> {
         Box::pin(async move {
             let admission = Admission { spends: Some(Resource::Out), ..Admission::default() };
@@ -113,7 +103,7 @@ impl Session {
                 let expected = format!("1 to {ACK_IDS_MAX}");
                 return Err(ApiError::invalid(Reason::InvalidArgument, "max_messages", &most, &expected));
             }
-            let (subscription, topic, partitions) = self.consumed_partitions(subscription, partitions).await?;
+            let (subscription, topic, partitions) = self.consumed_partitions(subscription, options.partitions).await?;
             let mut deliveries = self.collect(&subscription, partitions, options).await?;
             // The deliveries may not all fit: credit doesn't count keys and attributes, and the last message may exceed
             // it.
@@ -145,13 +135,14 @@ impl Session {
         &self,
         subscription: &Arc<SubscriptionInfo>,
         partitions: Vec<Partition>,
-        PullOptions { max_messages, wait, one_per_key }: PullOptions,
+        PullOptions { max_messages, wait, one_per_key, linger, .. }: PullOptions<'_>,
     ) -> Result<Vec<Delivery>, ApiError> {
         let most = u64::from(max_messages);
         // All deliveries must fit into one response.
         let window = CreditWindow::new(Credit { messages: most, bytes: DELIVERIES_BYTES as u64 });
         // No delivery is reported as taken, so those of a cancelled pull don't count as attempts.
         let (mut session, mut events) = self.broker.dispatch.session(window, Some(PrefetchProgress::default()));
+        session.identity = self.consumer_identity(crate::dispatch::ConsumerKind::Pull);
         session.one_per_key = one_per_key && subscription.ordered;
         let leaderless = partitions.iter().find(|partition| !self.cluster.has_working_leader(partition)).cloned();
         let mut attached = Attachments::of(&self.broker.dispatch, subscription, partitions, &session, self.routing);
@@ -166,7 +157,7 @@ impl Session {
                     Ok(Some(Event::Delivered(more))) => {
                         deliveries.extend(more);
                         // Lingers briefly for other messages that are ready. The rest are left for the next pull.
-                        until = until.min(Instant::now() + PULL_LINGER);
+                        until = until.min(Instant::now() + linger);
                     }
                     Ok(Some(_)) => {}
                     Ok(None) | Err(_) => break,
@@ -221,13 +212,15 @@ fn fitting(deliveries: &[Delivery], topic: &str) -> usize {
     let totals = deliveries.iter().scan(0, |total, Delivery { record, last_error, .. }| {
         let overhead = DELIVERY_OVERHEAD_BYTES + ATTRIBUTE_OVERHEAD_BYTES * record.attributes.len();
         *total += overhead + topic.len() + last_error.len() + content_bytes(record);
+        *total += record.publisher.as_deref().map_or(0, str::len);
         Some(*total)
     });
     totals.take_while(|total| *total <= DELIVERIES_BYTES).count().max(1).min(deliveries.len())
 }
 
-/// Fails if the subscription's owner may no longer read its topic.
+/// Fails if the subscription pushes, or its owner may no longer read its topic.
 pub(super) fn check_not_stopped(map: &ClusterMap, subscription: &SubscriptionInfo) -> Result<(), ApiError> {
+    super::subscriptions::check_not_pushed(map, subscription)?;
     let Some(revoked) = map.delivery_revoked(subscription) else { return Ok(()) };
     let name = &subscription.name;
     let text = format!(

@@ -10,7 +10,8 @@ use quorate_model::batch::HEADER_BYTES;
 use quorate_model::partition::Payload;
 use quorate_model::partition::commit::{self, deduplication_key};
 use quorate_model::{
-    Appended, CodecChoice, MessageId, Offset, PartitionId, Reason, Record, RecordBatch, RecordBatchBuilder, TopicName, partition_for_key,
+    Appended, CodecChoice, MessageId, Offset, PartitionId, Reason, Record, RecordBatch, RecordBatchBuilder, TopicName,
+    partition_for_key,
 };
 use tokio::time::Instant;
 
@@ -18,7 +19,10 @@ use super::{Admission, Session};
 use crate::access::quotas::Meters;
 use crate::dispatch::content_bytes;
 use crate::error::ApiError;
-use crate::limits::{BUILT_BATCH_BYTES, PUBLISH_MESSAGES_MAX, QUOTA_OVERHEAD_BYTES, REQUEST_ID_BYTES, SMALL_PUBLISH_BYTES, SMALL_PUBLISH_MESSAGES};
+use crate::limits::{
+    BUILT_BATCH_BYTES, PUBLISH_MESSAGES_MAX, QUOTA_OVERHEAD_BYTES, REQUEST_ID_BYTES, SMALL_PUBLISH_BYTES,
+    SMALL_PUBLISH_MESSAGES,
+};
 use crate::partition::Partition;
 use crate::routing::append::{Append, OnElection};
 use crate::routing::merged_appends::{MergeKey, Merged, SmallPublish};

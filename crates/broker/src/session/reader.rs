@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use futures::future::try_join_all;
 use futures::stream::{self, BoxStream, Stream, StreamExt, TryStreamExt};
+use quorate_model::RecordBatch;
 use quorate_model::{Offset, PartitionId, Reason, Record, TopicName, TopicState};
 use quorate_proto::v1;
 use quorate_proto::v1::read_response::{Batch, Content, Deleted, EndOfPartition, Messages, Started};
@@ -169,12 +170,16 @@ fn as_batches(partition: &Partition, fetch: Fetch) -> Reads {
         .map_ok(move |fetched| match fetched {
             Fetched::End(end) => end_of(index, end),
             Fetched::Deleted(range) => deleted(index, &range),
-            Fetched::Batch(StoredBatch { base_offset, batch, .. }) => response(Content::Batch(Batch {
-                topic_id: topic.get(),
-                partition: index,
-                base_offset: base_offset.get(),
-                batch,
-            })),
+            Fetched::Batch(StoredBatch { base_offset, batch, .. }) => {
+                let (base_offset, (batch, publishers)) = (base_offset.get(), RecordBatch::split_stored(batch));
+                response(Content::Batch(Batch {
+                    topic_id: topic.get(),
+                    partition: index,
+                    base_offset,
+                    batch,
+                    publishers,
+                }))
+            }
         })
         .boxed()
 }

@@ -14,6 +14,7 @@
 use crate::connect::Connect;
 use crate::failure::Failure;
 use crate::output::Output;
+use crate::terminal::notice;
 use clap::Subcommand;
 
 mod calls;
@@ -42,7 +43,7 @@ pub(crate) enum BenchCommand {
 impl BenchCommand {
     pub(crate) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
         if cfg!(debug_assertions) {
-            eprintln!(
+            notice!(
                 "warning: this is a development build, whose figures are far too low; measure with a release build"
             );
         }

@@ -118,7 +118,7 @@ impl ClusterView {
     }
 
     /// Returns the view with a `GetCluster` or `WatchCluster` response merged in. Fails if the response comes from
-    /// another cluster. `is_newer` says for which topics the response replaces the view.
+    /// another cluster. `is_newer` selects the topics for which the response replaces the view.
     pub(crate) fn merged(
         &self,
         answer: pb::ClusterMap,

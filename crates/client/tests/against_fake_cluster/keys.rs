@@ -164,3 +164,16 @@ async fn an_unknown_api_key_is_reported_at_once() {
     }
     assert!(began.elapsed() < Duration::from_secs(1), "{:?}", began.elapsed());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_revoked_api_key_is_reported_at_once_for_a_topic_that_is_not_watched_yet() {
+    let cluster = FakeCluster::start(2, 1);
+    cluster.accept_only("first");
+    let client = cluster.client_builder(&[1, 2]).api_key("first").build().unwrap();
+    let build = async |topic: &str| client.publisher(topic).build().await.map(drop).unwrap_err();
+    assert_eq!(build("missing").await.reason(), "TOPIC_NOT_FOUND");
+    cluster.accept_only("second");
+    let revoked = Instant::now();
+    assert_eq!(build(TOPIC).await.reason(), "UNAUTHENTICATED");
+    assert!(revoked.elapsed() < Duration::from_secs(1), "{:?}", revoked.elapsed());
+}

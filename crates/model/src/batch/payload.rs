@@ -113,7 +113,10 @@ pub(super) fn read_key(header: &BatchHeader, payload: &Bytes, key: &[u8]) -> Res
 /// The same checks as [`read_records`], without keeping the records. Returns whether any names a source topic.
 pub(super) fn check_records(header: &BatchHeader, payload: &[u8], message_bytes_max: u64) -> Result<bool, BatchError> {
     let mut has_source = false;
-    let look = |parts: Parts<'_>| has_source |= parts.attributes.iter().any(|(name, _)| is_source_topic(name) || *name == crate::blob::ID_ATTRIBUTE);
+    let look = |parts: Parts<'_>| {
+        has_source |=
+            parts.attributes.iter().any(|(name, _)| is_source_topic(name) || *name == crate::blob::ID_ATTRIBUTE)
+    };
     walk(header, payload, message_bytes_max, look)?;
     Ok(has_source)
 }

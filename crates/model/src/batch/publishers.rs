@@ -55,9 +55,8 @@ pub(super) fn runs(list: &[u8], count: u32) -> Option<Vec<(u32, &str)>> {
 
 /// The publisher of each record, in order. Yields nothing if there is no list.
 pub(super) fn each(list: &[u8], count: u32) -> impl Iterator<Item = Option<Arc<str>>> {
-    let repeated = |(count, name): (u32, &str)| {
-        std::iter::repeat_n((!name.is_empty()).then(|| Arc::from(name)), count as usize)
-    };
+    let repeated =
+        |(count, name): (u32, &str)| std::iter::repeat_n((!name.is_empty()).then(|| Arc::from(name)), count as usize);
     runs(list, count).into_iter().flatten().flat_map(repeated)
 }
 

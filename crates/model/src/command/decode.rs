@@ -1,8 +1,21 @@
 //! Decodes the commands of partitions.
 
-#[expect(clippy::wildcard_imports, reason = "the decoder needs every tag and every type of a command")]
-use super::*;
+use bytes::Bytes;
+
+use super::{
+    APPEND_PREFIX_BYTES, FOUR_NUMBERS_BYTES, PartitionCommand, TAG_ACCOUNT, TAG_APPEND, TAG_APPEND_MERGED,
+    TAG_APPEND_OUTBOX_BATCH, TAG_APPEND_SCOPED, TAG_BEGIN_SUBSCRIPTION, TAG_BEGIN_SUBSCRIPTION_COUNTING,
+    TAG_CLOSE_SEGMENT, TAG_COMMIT_WITH_OUTPUTS, TAG_CONDITIONAL_COMMIT, TAG_DEAD_LETTERS_SENT, TAG_DELETE,
+    TAG_END_SUBSCRIPTION, TAG_GROUP_COMMIT, TAG_IMPORT_BATCH, TAG_IMPORT_STEP, TAG_OUTBOX_ENTRIES_SENT, TAG_REDRIVE,
+    TAG_RELEASE, TAG_RESTORE, TAG_SEEK, TAG_SETTLE, TAG_SETTLE_NOTED, TAG_TRANSACT, TAG_TRANSACT_ROUTE, TAG_TRIM_TO,
+    TAG_WINDOWED_COMMIT, TAG_WITH_PUBLISHERS, TWO_NUMBERS_BYTES,
+};
+use crate::codec::{self, CodecError};
+use crate::ids::{Offset, SubscriptionId};
 use crate::limits::{DELETION_BYTES_MAX, SETTLEMENT_BYTES_MAX, STORED_BATCH_BYTES_MAX, TRANSACTION_BYTES_MAX};
+use crate::partition::MergedAppend;
+use crate::partition::commit::GroupCommit;
+use crate::partition::import::ImportedBatch;
 
 /// Bytes of an encoded [`PartitionCommand::TrimTo`], [`PartitionCommand::EndSubscription`] or
 /// [`PartitionCommand::Release`]: a tag and a number.

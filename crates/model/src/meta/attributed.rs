@@ -4,6 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::catalog::{CatalogCommand, Kind};
+use super::owners::TopicUse;
 use super::{MetaMachine, MetaRejected, SubscriptionRejected};
 use crate::access::Caller;
 use crate::command::MetaCommand;
@@ -54,7 +55,11 @@ impl MetaMachine {
             return applied;
         }
         if is_subscription {
-            let kept = if attribution.adopts { Vec::new() } else { before.uses_by_name(name) };
+            let mut kept = if attribution.adopts { Vec::new() } else { before.uses_by_name(name) };
+            // A new URL receives the topic's messages, so they must stop when the caller may no longer read them.
+            if self.push_url(name).is_some_and(|url| before.push_url(name) != Some(url)) {
+                kept.retain(|used| !matches!(used, TopicUse::Read(_)));
+            }
             if self.record_owner(name, &kept, attribution) && self.version == before.version {
                 applied = self.announce_adoption(name);
             }

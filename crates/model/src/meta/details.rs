@@ -240,6 +240,12 @@ impl MetaMachine {
         Some(Arc::clone(subscription))
     }
 
+    /// The push URL of the subscription with this name.
+    pub(super) fn push_url(&self, name: &str) -> Option<&str> {
+        let subscription = self.subscriptions.by_name.get(name)?;
+        self.details.controls_of(subscription.id).push.as_ref().map(|push| push.url.as_str())
+    }
+
     pub(super) fn etags(&self, name: &str) -> Etags {
         let subscription = self.subscriptions.by_name.get(name).map(|it| (it.id, it.etag));
         (self.topics.get(name).map(|it| (it.id, it.etag)), subscription)

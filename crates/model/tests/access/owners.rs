@@ -1,8 +1,10 @@
 //! Tests the access rules of feature level 3: subscription owners, quotas on resource counts, and key revocation.
 
 use quorate_model::access::QuotaScope;
+use quorate_model::controls::{ControlsChange, Push, PushFormat};
 use quorate_model::level::command_level;
 use quorate_model::meta::catalog::{CatalogCommand, Kind, ResourceChange};
+use quorate_model::meta::details::SubscriptionCommand;
 use quorate_model::{
     Attribution, DeadLetterPolicy, MetaMachine, NewSubscription, Reason, RetryPolicy, SubscriptionChange, TopicId,
 };
@@ -93,6 +95,27 @@ impl Cluster {
         let map = self.map();
         map.any_revoked(map.subscription(name).unwrap()).map(|revoked| revoked.to_string()).unwrap_or_default()
     }
+}
+
+#[test]
+fn push_stops_when_the_caller_who_set_its_url_may_no_longer_read_the_topic() {
+    let pushing = |url: &str, max_concurrency| {
+        let MetaCommand::UpdateSubscription(change) = update("tap", None) else { unreachable!() };
+        let push = Push { url: url.to_owned(), format: PushFormat::Raw, max_concurrency, key: None };
+        let controls = ControlsChange { push: Some(Some(push)), ..ControlsChange::default() };
+        SubscriptionCommand::Update(change).with_controls(Some(controls))
+    };
+    let mut cluster = Cluster::with_topics();
+    cluster.close();
+    cluster.grant("key:admin", "key:c", Role::Reader, "b.orders").unwrap();
+    cluster.apply(&attributed("key:admin", false, &subscription("tap"))).unwrap();
+    cluster.apply(&attributed("key:c", false, &pushing("https://c.example/", 1))).unwrap();
+    // A change that keeps the URL keeps the owner.
+    cluster.apply(&attributed("key:admin", false, &pushing("https://c.example/", 2))).unwrap();
+    cluster.revoke("key:c");
+    assert_eq!(cluster.stopped("tap"), "its owner key:c lacks topics.read on b.orders");
+    cluster.apply(&attributed("key:admin", false, &pushing("https://admin.example/", 2))).unwrap();
+    assert_eq!(cluster.stopped("tap"), "");
 }
 
 #[test]

@@ -56,7 +56,8 @@ impl PubSub {
         let most = u32::try_from(ACK_IDS_MAX).unwrap_or(u32::MAX);
         let max_messages = fields::number("max_messages", request.max_messages, 1..=u32::MAX)?.min(most);
         let wait = if request.return_immediately { Duration::ZERO } else { PULL_WAIT.min(deadline.remaining() / 2) };
-        let pulled = self.session.pull(&consumer.name.local, &[], max_messages, wait).await?;
+        let pulled =
+            self.session.pull(&consumer.name.local, quorate_broker::PullOptions::new(max_messages, wait)).await?;
         Ok(g::PullResponse { received_messages: consumer.received(pulled.deliveries).await })
     }
 
@@ -199,7 +200,10 @@ impl Subscriber {
 
     fn converted(&self, delivery: Delivery) -> g::ReceivedMessage {
         let Delivery {
-            ack_id, attempt, record: Record { timestamp_ms, ordering_key, attributes, data, options }, ..
+            ack_id,
+            attempt,
+            record: Record { timestamp_ms, ordering_key, attributes, data, options, .. },
+            ..
         } = delivery;
         let message_id = MessageId::new(ack_id.partition, ack_id.position.offset()).to_string();
         let (mut attributes, ordering_key) =
@@ -219,7 +223,7 @@ impl Subscriber {
                 ("SubscriptionProject", project),
                 ("TopicPublishTime", time),
             ];
-            attributes.retain(|key, _| !key.starts_with("quorate."));
+            attributes.retain(|key, _| !quorate_model::provenance::is_provenance(key));
             attributes.extend(facts.map(|(key, value)| (format!("CloudPubSubDeadLetterSource{key}"), value)));
             // In Pub/Sub a dead letter is a new message, so its retention starts again.
             publish_time = at.parse().ok().map(convert::timestamp).or(publish_time);

@@ -1,69 +1,9 @@
 //! The table of all settings. The loader, the check for unknown keys, the configuration template and `quorate server
 //! check` all use it, so they always agree.
 
-/// One setting.
-#[derive(Debug)]
-pub struct Key {
-    /// `section.key`, as in the file and in `--set section.key=value`.
-    pub name: &'static str,
-    /// The type of its value.
-    pub kind: Kind,
-    /// The default value; `None` if the setting is required.
-    pub default: Option<&'static str>,
-    /// The description, printed above the key in the configuration template.
-    pub about: &'static str,
-}
+mod key;
 
-/// The type of a setting's value.
-#[derive(Debug)]
-pub enum Kind {
-    /// Any text; empty counts as absent.
-    Text,
-    /// `host:port`; empty counts as absent.
-    Address,
-    /// An integer within `min..=max`. Keys that end in `_bytes` or `_ms` also accept values with a unit, such as
-    /// `64MiB` and `15min`.
-    Integer {
-        /// Smallest accepted value.
-        min: u64,
-        /// Largest accepted value.
-        max: u64,
-    },
-    /// A memory size. [`AUTO`] takes a share of `limits.memory_bytes`. An explicit size within `min..=max` is in
-    /// addition to that budget.
-    Share {
-        /// The share of `limits.memory_bytes` that [`AUTO`] takes, in ninths.
-        ninths: u64,
-        /// Smallest accepted value.
-        min: u64,
-        /// Largest accepted value.
-        max: u64,
-    },
-    /// One of a few words.
-    Choice(&'static [&'static str]),
-    /// `NODE_ID=host:port`, several separated by commas; an array of strings in the file.
-    Voters,
-}
-
-impl Key {
-    /// The environment variable that sets it: `QUORATE_<SECTION>_<KEY>`.
-    #[must_use]
-    pub fn variable(&self) -> String {
-        format!("{VARIABLE_PREFIX}{}", self.name.replace('.', "_").to_uppercase())
-    }
-
-    /// The part before the dot.
-    #[must_use]
-    pub fn section(&self) -> &'static str {
-        self.name.split_once('.').map_or(self.name, |(section, _)| section)
-    }
-
-    /// The part after the dot.
-    #[must_use]
-    pub fn field(&self) -> &'static str {
-        self.name.split_once('.').map_or(self.name, |(_, field)| field)
-    }
-}
+pub use self::key::{Key, Kind};
 
 /// The value of a setting that gets its share of `limits.memory_bytes`.
 pub(super) const AUTO: &str = "auto";
@@ -276,6 +216,32 @@ pub const KEYS: &[Key] = &[
                 realm_access.roles.",
     },
     Key {
+        name: "blobs.store",
+        kind: Kind::Text,
+        default: Some(""),
+        about: "Where large payloads are kept: s3://BUCKET/PREFIX with the AWS_… environment variables, or an existing \
+                directory that all nodes share. The same on all nodes. Empty: blobs are refused.",
+    },
+    Key {
+        name: "blobs.max_bytes",
+        kind: Kind::Integer { min: 1, max: 1 << 40 },
+        default: Some("64GiB"),
+        about: "Size of the largest blob.",
+    },
+    Key {
+        name: "blobs.transfers",
+        kind: Kind::Integer { min: 1, max: 4_096 },
+        default: Some("32"),
+        about: "Uploads and downloads of blobs at a time. Each takes about 8 MiB, in addition to limits.memory_bytes.",
+    },
+    Key {
+        name: "blobs.grace_ms",
+        kind: Kind::Integer { min: 2_000, max: 2_592_000_000 },
+        default: Some("1h"),
+        about: "How long no message must have named a blob before it is deleted. The store is listed four times in \
+                this period. Less than 10min is only for tests: a blob could go while its message is being published.",
+    },
+    Key {
         name: "http.origins",
         kind: Kind::Text,
         default: Some(""),
@@ -290,6 +256,33 @@ pub const KEYS: &[Key] = &[
                 reverse proxy. Addresses, localhost and the host of node.client_address need no entry.",
     },
     Key {
+        name: "push.allowed_urls",
+        kind: Kind::Text,
+        default: Some(""),
+        about: "URL prefixes to which push subscriptions may post, separated by commas, such as \
+                https://shop.example.com/hooks/. A host may begin with `*.`, and a port may be `*`. Empty: push is off. \
+                Give all nodes the same value.",
+    },
+    Key {
+        name: "push.allowed_networks",
+        kind: Kind::Text,
+        default: Some(""),
+        about: "Private networks to which the host names of push.allowed_urls may resolve, separated by commas, such as \
+                10.0.0.0/8. Public addresses need no entry.",
+    },
+    Key {
+        name: "retention.age_ms",
+        kind: Kind::Integer { min: 0, max: 36_500 * 86_400_000 },
+        default: Some("7d"),
+        about: "Default retention time of new topics, except keyed ones. 0: no limit. Give all nodes the same value.",
+    },
+    Key {
+        name: "retention.partition_bytes",
+        kind: Kind::Integer { min: 0, max: 1 << 50 },
+        default: Some("0"),
+        about: "Default size limit per partition of new topics, except keyed ones. 0: no limit.",
+    },
+    Key {
         name: "storage.memory_bytes",
         kind: Kind::Share { ninths: 4, min: 32 * MIB, max: 65_536 * MIB },
         default: Some(AUTO),
@@ -301,6 +294,13 @@ pub const KEYS: &[Key] = &[
         default: Some("true"),
         about: "Keep recent commits and large messages in journal files, where they are written only once. false: \
                 RocksDB holds the whole log. A data directory that already has a journal refuses false.",
+    },
+    Key {
+        name: "storage.key_file",
+        kind: Kind::Text,
+        default: Some(""),
+        about: "File with the master key that encrypts the data directory; `quorate master-key create` makes one. \
+                An unencrypted directory is encrypted at the next start, which can't be undone. Empty: no encryption.",
     },
     Key {
         name: "storage.scrub_interval_ms",

@@ -10,7 +10,9 @@ use nix::unistd::{AccessFlags, access};
 use quorate_broker::identity::{self, IdentityError, lock_holder};
 use quorate_broker::refuse_older_copy;
 use quorate_model::{NodeId, Reason};
-use quorate_storage::{NodeIdentity, OpenError, check_key_file, peek_identity, peek_older_copy, recorded_damage};
+use quorate_storage::{
+    NodeIdentity, OpenError, check_key_file, is_conversion_unfinished, peek_identity, peek_older_copy, recorded_damage,
+};
 
 use super::Config;
 
@@ -76,6 +78,10 @@ pub(crate) fn check_key(config: &Config) -> Result<(), OpenError> {
 /// Checks `node.data_dir` and `storage.key_file`, and describes the directory's state.
 pub(crate) fn directory(config: &Config) -> Result<String, DataDirError> {
     let (dir, key_file) = (&config.node.data_dir, config.storage.key_file.as_deref());
+    if key_file.is_some() && is_conversion_unfinished(dir) {
+        check_key(config)?;
+        return Ok(format!("{} was being encrypted; the next start completes that", dir.display()));
+    }
     let encryption = match check_key_file(dir, key_file) {
         Ok(true) => "; it is encrypted",
         Ok(false) if key_file.is_some() => "; the next start encrypts it",

@@ -65,6 +65,11 @@ pub(super) fn was_interrupted(dir: &Path) -> bool {
     dir.join(STAGING).exists()
 }
 
+/// Whether a conversion was interrupted after its commit point. The directory can't be read until it is opened.
+pub fn is_conversion_unfinished(dir: &Path) -> bool {
+    dir.join(STAGING).join(REPLACED).exists()
+}
+
 /// Completes a conversion that has passed its commit point, and deletes what an earlier one has left.
 pub(super) fn settle(dir: &Path) -> io::Result<()> {
     let staging = dir.join(STAGING);

@@ -75,6 +75,11 @@ impl Rotation {
             keys.data_keys.push(DataKey { created_ms: now_ms, secret: random() });
             keys.values = 0;
         }
+        if master.id() != self.master.id() {
+            // The operator may have copied the file a moment ago. Not every file system can sync a read-only file.
+            let synced = [self.key_file.as_path()].into_iter().chain(self.key_file.parent());
+            synced.for_each(|path| _ = fs::File::open(path).and_then(|file| file.sync_all()));
+        }
         self.stored = keys.store(&self.dir, &master)?;
         if adds_key {
             info!(master_key = %master.id(), data_key = keys.data_keys.len(), "rotated the keys of the data directory");

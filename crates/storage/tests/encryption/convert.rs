@@ -70,6 +70,7 @@ async fn a_conversion_that_is_killed_at_any_step_loses_nothing() {
                 fs::rename(staging.join(part), dir.join(part)).unwrap();
             }
         }
+        assert_eq!(quorate_storage::is_conversion_unfinished(&dir), step > 0);
         if step == 1 {
             assert!(matches!(killed.open_without_key(), Err(OpenError::Key { .. })));
         }

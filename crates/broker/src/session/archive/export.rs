@@ -115,7 +115,8 @@ impl Exporter {
                 released_ms = self.released_before(&stored, released_ms).await?;
                 let StoredBatch { base_offset, batch, appended_ms, .. } = stored;
                 bytes += batch.len();
-                batches.push(ExportedBatch { base_offset: base_offset.get(), appended_ms, released_ms, batch });
+                let (base_offset, (batch, publishers)) = (base_offset.get(), RecordBatch::split_stored(batch));
+                batches.push(ExportedBatch { base_offset, appended_ms, released_ms, batch, publishers });
                 if bytes >= IMPORT_BYTES || batches.len() == IMPORT_BATCHES_MAX {
                     return Ok(batches);
                 }

@@ -27,7 +27,7 @@ const PUBLISH_TIME: Duration = Duration::from_secs(20);
 
 /// The state of the response stream.
 enum Step {
-    Begin(Session, Responses<PublishBlobRequest>),
+    Begin(Box<Session>, Responses<PublishBlobRequest>),
     Receive(Box<Upload>),
     Done,
 }
@@ -55,9 +55,9 @@ impl Session {
     /// Stores the blob in a client's stream, and publishes a message that names it.
     #[must_use]
     pub fn publish_blob(&self, requests: Responses<PublishBlobRequest>) -> Responses<PublishBlobResponse> {
-        let steps = stream::try_unfold(Step::Begin(self.clone(), requests), |step| async move {
+        let steps = stream::try_unfold(Step::Begin(Box::new(self.clone()), requests), |step| async move {
             match step {
-                Step::Begin(session, requests) => begin(session, requests).await.map(Some),
+                Step::Begin(session, requests) => begin(*session, requests).await.map(Some),
                 Step::Receive(upload) => upload.receive().await.map(|response| Some((response, Step::Done))),
                 Step::Done => Ok(None),
             }
