@@ -30,6 +30,8 @@ pub struct Broker {
     pub(crate) topologies: Topologies,
     pub(crate) sagas: SagaWatches,
     pub(crate) activity: Activity,
+    /// Limits the concurrent `Diagnose` calls of callers without `cluster.get`.
+    pub(crate) diagnoses: tokio::sync::Semaphore,
     pub(crate) push_policy: Arc<crate::push_policy::PushPolicy>,
     /// The retention of a new topic that sets none.
     pub(crate) default_retention: quorate_model::Retention,
@@ -62,6 +64,7 @@ impl Broker {
             default_retention: settings.retention,
             topologies: Topologies::new(Arc::clone(cluster)),
             activity: Activity::new(cluster.env.wall_clock_ms()),
+            diagnoses: tokio::sync::Semaphore::new(crate::limits::DIAGNOSES_MAX),
             sagas: SagaWatches::default(),
             storage,
             scrubber: Scrubber::new(cluster.router.groups().clone(), Duration::from_millis(settings.scrub_interval_ms)),

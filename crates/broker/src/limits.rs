@@ -456,7 +456,9 @@ pub(crate) const PULLER_REMEMBERED_MS: u64 = 60_000;
 pub(crate) const PULLERS_MAX: usize = 1_000;
 /// Most consumers that the status of a partition lists.
 pub(crate) const CONSUMERS_LISTED_MAX: usize = 100;
-/// Most concurrent push requests of a node, over all subscriptions.
+/// Concurrent push requests that the subscriptions of a node share. Each subscription has one more of its own.
 pub(crate) const PUSH_REQUESTS_MAX: usize = 1_024;
 /// Most subscriptions with their own latency histograms at one node.
 pub(crate) const LATENCY_SUBSCRIPTIONS_MAX: usize = 1_000;
+/// Concurrent `Diagnose` calls for the whole cluster, of callers without `cluster.get`. Each asks all nodes.
+pub(crate) const DIAGNOSES_MAX: usize = 2;

@@ -309,3 +309,27 @@ async fn a_worker_can_change_sagas_only_at_its_own_step() {
     assert!(worker.try_start(saga("p", &steps)).await.unwrap());
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_search_for_the_last_state_is_limited() {
+    let cluster = Cluster::start(1).await;
+    let shop = Shop::at(&cluster.place(1).client, "").await;
+    shop.start(saga("long", &[step("reserve", "", 1, 30_000)])).await;
+    let strays = v1::AppendToStreamRequest {
+        topic: "shop.sagas".to_owned(),
+        key: "long".to_owned(),
+        expected_version: "any".to_owned(),
+        events: vec![nodes::message("x"); 1_000],
+        ..Default::default()
+    };
+    let mut streams = StreamServiceClient::new(shop.channel.clone());
+    streams.append_to_stream(strays.clone()).await.unwrap();
+    assert_eq!(shop.get("long").await.unwrap().next, "do:reserve");
+    for _ in 0..15 {
+        streams.append_to_stream(strays.clone()).await.unwrap();
+    }
+    assert_eq!(reason(shop.get("long").await), "SAGA_CONFLICT");
+    let first_page = v1::ListSagasRequest { bus: "shop".to_owned(), page_size: 1, ..Default::default() };
+    assert_eq!(shop.client().list_sagas(first_page).await.unwrap().into_inner().sagas[0].id, "long");
+    cluster.stop().await;
+}

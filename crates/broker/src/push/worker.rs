@@ -9,7 +9,7 @@ use quorate_model::partition::subscription::deliver::Return;
 use quorate_model::partition::subscription::limited_error;
 use quorate_model::period::duration_text;
 use quorate_model::{AckId, RetryPolicy, SubscriptionInfo};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
@@ -37,8 +37,10 @@ const BACKOFF: RetryPolicy = RetryPolicy::Exponential { minimum_ms: 100, maximum
 pub(super) struct Worker {
     broker: Arc<Broker>,
     transport: Arc<dyn Transport>,
-    /// The node's limit on concurrent requests.
+    /// The request slots that all subscriptions of the node share.
     requests: Arc<Semaphore>,
+    /// One more slot, so that the hanging endpoints of other subscriptions can't stop this one.
+    own_request: Semaphore,
     /// The subscription as it was at the start. Each request uses its current settings.
     subscription: Arc<SubscriptionInfo>,
     url: Url,
@@ -59,6 +61,7 @@ impl Worker {
             broker: Arc::clone(broker),
             transport: Arc::clone(transport),
             requests: Arc::clone(requests),
+            own_request: Semaphore::new(1),
             subscription: Arc::clone(subscription),
             url,
             push,
@@ -100,11 +103,19 @@ impl Worker {
 
     /// Posts a message, and settles it by the response.
     async fn deliver(self: Arc<Self>, delivery: Delivery) {
-        let Ok(permit) = self.requests.acquire().await else { return };
+        let Some(permit) = slot(&self.own_request, &self.requests).await else { return };
         let map = self.broker.cluster.map.current();
         let Some(subscription) = map.subscription_by_id(self.subscription.id).cloned() else { return };
         let Some(topic) = map.topic_by_id(subscription.topic).map(|topic| topic.name.clone()) else { return };
+        // The subscription may have been paused or changed during the wait for the permit.
+        let controls = map.controls(subscription.id);
+        let is_wanted = !controls.paused && controls.push.as_ref() == Some(&self.push);
         drop(map);
+        if !is_wanted {
+            drop(permit);
+            self.settle(&AckAction::Nack(Return::Untouched), delivery.ack_id).await;
+            return;
+        }
         let timeout_ms = subscription.ack_deadline_ms;
         // The lease may have ended during the wait for the permit.
         let for_ms = (timeout_ms + LEASE_MARGIN_MS).min(ACK_DEADLINE_MS_MAX);
@@ -144,5 +155,34 @@ impl Worker {
         let deadline = Deadline::after(SETTLEMENT_TIMEOUT);
         let results = settle_at_leaders(&self.broker.dispatch, &self.subscription, action, vec![delivery], deadline);
         results.await.iter().any(|result| result.outcome == AckOutcome::Done)
+    }
+}
+
+/// Waits for a request slot. Prefers the worker's own to a shared one.
+async fn slot<'a>(own: &'a Semaphore, shared: &'a Semaphore) -> Option<SemaphorePermit<'a>> {
+    tokio::select! {
+        biased;
+        permit = own.acquire() => permit.ok(),
+        permit = shared.acquire() => permit.ok(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_worker_has_a_slot_while_another_holds_all_shared_ones() {
+        let (shared, hanging, healthy) = (Semaphore::new(2), Semaphore::new(1), Semaphore::new(1));
+        let held: Vec<_> = std::iter::from_fn(|| slot(&hanging, &shared).now_or_never().flatten()).collect();
+        assert_eq!(held.len(), 3);
+        let first = slot(&healthy, &shared).now_or_never().flatten();
+        assert!(first.is_some());
+        let mut second = Box::pin(slot(&healthy, &shared));
+        assert!(second.as_mut().now_or_never().is_none());
+        drop(first);
+        assert!(second.now_or_never().flatten().is_some());
     }
 }

@@ -416,7 +416,7 @@ pub(crate) const ROWS: &[Row] = &[
     ),
     test(
         "stale-lookup-accepted",
-        (1, "model", "transactions::commits::a_message_id_is_appended_once_despite_late_or_lost_proposals"),
+        (1, "model", "transactions::commits::a_message_id_is_appended_once_despite_late_proposals"),
         "each id once",
         20,
     ),

@@ -36,6 +36,13 @@ impl Session {
         let (topics, subscriptions) = self.examined(&map, &request.subscription)?;
         let is_whole = request.subscription.is_empty();
         let with_metrics = is_whole && self.may(&map, Permission::ClusterGet, "");
+        // Operators don't wait behind other callers. They can collect the same status with `GetStatus`.
+        let _permit = if is_whole && !with_metrics {
+            let waited = deadline.limit(self.broker.diagnoses.acquire()).await;
+            waited.map_err(|_| ApiError::expired_while("the node was busy with other calls of Diagnose"))?.ok()
+        } else {
+            None
+        };
         let asked = FetchSummariesRequest {
             topic_ids: topics.iter().map(|it| it.id.get()).collect(),
             subscription_ids: subscriptions.iter().map(|it| it.id.get()).collect(),

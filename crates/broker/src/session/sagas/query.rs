@@ -114,7 +114,11 @@ impl Session {
         let if_current = |(id, saga): (MessageId, v1::Saga)| async move {
             let is_current = !has_more
                 || saga.next.is_empty()
-                || self.find_saga(topic, &saga.id, deadline).await?.is_some_and(|current| current.message_id == id);
+                || match self.find_saga(topic, &saga.id, deadline).await {
+                    // A stream that is too long to search must not fail the whole list.
+                    Err(error) if error.reason() == Reason::SagaConflict => true,
+                    found => found?.is_some_and(|current| current.message_id == id),
+                };
             Ok::<_, ApiError>(is_current.then_some(saga))
         };
         let sagas: Vec<_> = stream::iter(listed).map(if_current).buffered(PEER_CALLS_AT_ONCE).try_collect().await?;

@@ -1,6 +1,8 @@
 //! Stores the outcome of an attempt.
 
+use prost::Message as _;
 use quorate_model::Reason;
+use quorate_model::access::Resource;
 use quorate_model::saga::SagaEvent;
 use quorate_proto::v1;
 use quorate_proto::v1::report_saga_step_request::Outcome;
@@ -8,12 +10,13 @@ use serde_json::Value;
 
 use super::store::Change;
 use super::token::{REPORTED, Token};
-use super::{topic_of, wire};
+use super::{on_token, topic_of, wire};
+use crate::access::quotas::Meters;
 use crate::convert;
 use crate::deadline::Deadline;
 use crate::dispatch::AckAction;
 use crate::error::ApiError;
-use crate::session::Session;
+use crate::session::{Admission, Session};
 
 /// Pages of a stream that are searched for an earlier report. A page may hold a single large claim.
 const REPORT_PAGES_MAX: usize = 8;
@@ -43,7 +46,10 @@ impl Session {
         let accepted = loop {
             let Some(stored) = self.find_saga(&topic, token.saga_id, deadline).await? else { break false };
             if !token.has_claimed(&stored) {
-                break self.was_reported(&topic, &token, deadline).await?;
+                // This report stores nothing, so a quota may refuse it.
+                let reads = Admission { spends: Some(Resource::Out), ..Admission::default() };
+                let meters = self.enter(reads, &|needs| on_token(needs, &request.bus, &request.token)).await?;
+                break self.was_reported(&topic, &token, &meters, deadline).await?;
             }
             let change = Change::of(stored, event.clone(), self.now_ms(), Some((REPORTED, &ack_id)))?;
             if self.change_saga(change, deadline).await?.is_some() {
@@ -56,8 +62,14 @@ impl Session {
         Ok(v1::ReportSagaStepResponse { accepted })
     }
 
-    /// Whether an earlier request has stored an outcome for this token.
-    async fn was_reported(&self, topic: &str, token: &Token<'_>, deadline: Deadline) -> Result<bool, ApiError> {
+    /// Whether an earlier request has stored an outcome for this token. Charges the pages that it reads.
+    async fn was_reported(
+        &self,
+        topic: &str,
+        token: &Token<'_>,
+        meters: &Meters,
+        deadline: Deadline,
+    ) -> Result<bool, ApiError> {
         let ack_id = token.ack_id.to_string();
         let mut after = convert::message_id(token.ack_id.partition, token.ack_id.position.offset());
         for _ in 0..REPORT_PAGES_MAX {
@@ -67,6 +79,7 @@ impl Session {
                 Err(error) if error.reason() == Reason::VersionNotFound => break,
                 page => page?,
             };
+            meters.charge(Resource::Out, page.encoded_len());
             let mut messages = page.events.iter().filter_map(|event| event.message.as_ref());
             if messages.any(|message| message.attributes.get(REPORTED) == Some(&ack_id)) {
                 return Ok(true);

@@ -23,6 +23,9 @@ use crate::session::Session;
 /// The attributes that each state takes over from the previous one.
 pub(super) const TRACE: [&str; 2] = ["traceparent", "tracestate"];
 
+/// Pages of a stream that are searched for the last state, if its last message is none. Streams are read only forwards.
+const STATE_PAGES_MAX: usize = 16;
+
 /// A state in its stream.
 #[derive(Clone)]
 pub(super) struct Stored {
@@ -111,7 +114,8 @@ impl Session {
     /// The last state of a saga. Skips messages that aren't states.
     ///
     /// # Errors
-    /// `SAGA_NOT_FOUND`, with the cause if the stream has only other messages.
+    /// `SAGA_NOT_FOUND`, with the cause if the stream has only other messages. `SAGA_CONFLICT` if the last message
+    /// isn't a state, and the stream is too long to search.
     pub(super) async fn current_saga(&self, topic: &str, id: &str, deadline: Deadline) -> Result<Stored, ApiError> {
         if id.is_empty() {
             return Err(ApiError::missing("id"));
@@ -124,7 +128,10 @@ impl Session {
         }
         let (mut found, mut cause, mut after) = (None, None, String::new());
         page.more = page.version != NO_VERSION;
-        while page.more {
+        for _ in 0..STATE_PAGES_MAX {
+            if !page.more {
+                break;
+            }
             page = self.handle_read_stream(v1::ReadStreamRequest { after, ..request.clone() }, deadline).await?;
             for event in &page.events {
                 match Stored::parse(event) {
@@ -135,6 +142,13 @@ impl Session {
                 }
             }
             after = page.version;
+        }
+        if page.more {
+            let text = format!(
+                "the last message of saga {id:?} in topic {topic} isn't a state, and its stream is longer than the \
+                 {STATE_PAGES_MAX} pages that are searched; append its last state again, or delete the stream"
+            );
+            return Err(ApiError::new(Reason::SagaConflict, text).with("id", &id));
         }
         let missing = || {
             let error = ApiError::new(Reason::SagaNotFound, format!("saga {id:?} doesn't exist in topic {topic}"));
