@@ -48,6 +48,7 @@ type publisherSettings struct {
 	bufferBytes               int64
 	linger, deliveryTimeout   time.Duration
 	sealer                    *Sealer
+	partition                 *uint32 // Nil: chosen for each message.
 }
 
 // PublisherOption configures a [Publisher].
@@ -78,6 +79,13 @@ func WithDeliveryTimeout(timeout time.Duration) PublisherOption {
 // WithSealer seals each message. The topic's size limit applies to the envelope.
 func WithSealer(sealer Sealer) PublisherOption {
 	return func(s *publisherSettings) { s.sealer = &sealer }
+}
+
+// ToPartition sends every message to this partition, whatever its ordering key. Use one publisher for each partition.
+// The order of a key and the detection of a repeated DeduplicationID hold only within a partition. A [Keyed] topic
+// refuses a message whose ordering key belongs to another partition.
+func ToPartition(index uint32) PublisherOption {
+	return func(s *publisherSettings) { s.partition = &index }
 }
 
 // Published describes a stored message.
@@ -126,7 +134,7 @@ func isDone(ctx context.Context, done <-chan struct{}) bool {
 
 // NewPublisher returns a publisher for an existing topic. Close it before the program exits.
 func (c *Client) NewPublisher(ctx context.Context, topic string, options ...PublisherOption) (*Publisher, error) {
-	s := publisherSettings{500, 1_000_000, 64 << 20, 5 * time.Millisecond, time.Minute, nil}
+	s := publisherSettings{500, 1_000_000, 64 << 20, 5 * time.Millisecond, time.Minute, nil, nil}
 	for _, option := range options {
 		option(&s)
 	}
@@ -142,6 +150,12 @@ func (c *Client) NewPublisher(ctx context.Context, topic string, options ...Publ
 	ref, err := c.router.resolve(ctx, topic)
 	if err != nil {
 		return nil, err
+	}
+	if s.partition != nil {
+		count, _ := c.router.describe(ref)
+		if err := checkPartitions(topic, count, *s.partition); err != nil {
+			return nil, err
+		}
 	}
 	p := &Publisher{
 		publisherSettings: s,
@@ -162,6 +176,15 @@ const durationMax = 100 * 365 * 24 * time.Hour
 func checkRange[T cmp.Ordered](name string, value, minimum, maximum T) *Error {
 	if value < minimum || value > maximum {
 		return newError(ErrInvalidSetting, "%s is %v; it must be %v to %v", name, value, minimum, maximum)
+	}
+	return nil
+}
+
+func checkPartitions(topic string, count int, indexes ...uint32) *Error {
+	for _, index := range indexes {
+		if int64(index) >= int64(count) {
+			return newError(ErrPartitionNotFound, "topic %q has partitions 0 to %d, not %d", topic, count-1, index)
+		}
 	}
 	return nil
 }
@@ -226,6 +249,9 @@ func (p *Publisher) bufferShare(m *queuedMessage) int64 { return min(int64(m.byt
 
 // choosePartition skips failing partitions for a message without a key. The caller holds mu.
 func (p *Publisher) choosePartition(key string, partitions int) uint32 {
+	if p.partition != nil {
+		return *p.partition
+	}
 	if key != "" {
 		return batch.PartitionForKey(key, partitions)
 	}

@@ -52,6 +52,7 @@ type readerSettings struct {
 	stopAtEnd bool
 	filter    string
 	opener    *Opener
+	chosen    []uint32 // Empty: all partitions.
 }
 
 // ReaderOption configures a [Reader].
@@ -65,6 +66,12 @@ func FromOffsets(offsets map[uint32]uint64) ReaderOption {
 	return func(s *readerSettings) { s.offsets = offsets }
 }
 
+// FromPartitions reads only these partitions, and ignores the [FromOffsets] of others. By default, and without
+// arguments, a reader reads all partitions, including those that are added later.
+func FromPartitions(indexes ...uint32) ReaderOption {
+	return func(s *readerSettings) { s.chosen = slices.Compact(slices.Sorted(slices.Values(indexes))) }
+}
+
 // StopAtEnd ends reading after the messages that were stored when the reader was created.
 func StopAtEnd() ReaderOption { return func(s *readerSettings) { s.stopAtEnd = true } }
 
@@ -75,8 +82,7 @@ func Matching(filter string) ReaderOption { return func(s *readerSettings) { s.f
 // together with the error, and continues.
 func OpenedBy(opener Opener) ReaderOption { return func(s *readerSettings) { s.opener = &opener } }
 
-// NewReader returns a reader of all partitions of a topic. [Latest], [Last] and [StopAtEnd] refer to the end of the log
-// during this call.
+// NewReader returns a reader of a topic. [Latest], [Last] and [StopAtEnd] refer to the end of the log during this call.
 func (c *Client) NewReader(ctx context.Context, topic string, options ...ReaderOption) (*Reader, error) {
 	r := &Reader{client: c, cursors: map[uint32]cursor{}}
 	for _, option := range options {
@@ -90,20 +96,22 @@ func (c *Client) NewReader(ctx context.Context, topic string, options ...ReaderO
 		return nil, err
 	}
 	count, _ := c.router.describe(r.topic)
-	for index := range r.offsets {
-		if int(index) >= count {
-			return nil, newError(ErrPartitionNotFound, "topic %q has partitions 0 to %d, not %d", topic, count-1, index)
-		}
+	if err := checkPartitions(topic, count, append(slices.Sorted(maps.Keys(r.offsets)), r.chosen...)...); err != nil {
+		return nil, err
+	}
+	partitions := r.chosen
+	if len(partitions) == 0 {
+		partitions = allPartitions(count)
 	}
 	ends := make([]uint64, count)
 	if r.stopAtEnd || r.start.kind == positionLatest || r.start.kind == positionLast {
-		if err := r.findEnds(ctx, ends); err != nil {
+		if err := r.findEnds(ctx, partitions, ends); err != nil {
 			return nil, err
 		}
 	}
-	for index, end := range ends {
-		at := cursor{next: r.start, end: math.MaxUint64}
-		if offset, ok := r.offsets[uint32(index)]; ok {
+	for _, index := range partitions {
+		at, end := cursor{next: r.start, end: math.MaxUint64}, ends[index]
+		if offset, ok := r.offsets[index]; ok {
 			at.next = AtOffset(offset)
 		} else if r.start.kind == positionLatest || r.start.kind == positionLast {
 			at.next, at.mayPrecedeLog = AtOffset(end-min(end, r.start.number)), r.start.kind == positionLast
@@ -111,13 +119,13 @@ func (c *Client) NewReader(ctx context.Context, topic string, options ...ReaderO
 		if r.stopAtEnd {
 			at.end = end
 		}
-		r.cursors[uint32(index)] = at
+		r.cursors[index] = at
 	}
 	return r, nil
 }
 
 // findEnds asks for each partition's end offset once, so that it means the same before and after a failover.
-func (r *Reader) findEnds(ctx context.Context, ends []uint64) *Error {
+func (r *Reader) findEnds(ctx context.Context, partitions []uint32, ends []uint64) *Error {
 	ctx, cancel := withTimeout(ctx, r.client.requestTimeout)
 	defer cancel()
 	a := &assignment{client: r.client, topic: r.topic, serve: func(ctx context.Context, s *assignedStream) *Error {
@@ -133,7 +141,7 @@ func (r *Reader) findEnds(ctx context.Context, ends []uint64) *Error {
 			return nil
 		})
 	}}
-	if err := a.run(ctx, allPartitions(len(ends))); err != nil || ctx.Err() == nil {
+	if err := a.run(ctx, partitions); err != nil || ctx.Err() == nil {
 		return err
 	}
 	return contextError(ctx, nil)
@@ -190,7 +198,8 @@ func (r *Reader) Messages(ctx context.Context) iter.Seq2[ReceivedMessage, error]
 		var failure *Error
 		go func() {
 			defer close(f.chunks)
-			a := &assignment{client: r.client, topic: r.topic, serve: f.serve, addsPartitions: !r.stopAtEnd}
+			addsPartitions := !r.stopAtEnd && len(r.chosen) == 0
+			a := &assignment{client: r.client, topic: r.topic, serve: f.serve, addsPartitions: addsPartitions}
 			failure = a.run(fetching, unfinished)
 		}()
 		defer cancel()
