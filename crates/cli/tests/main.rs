@@ -27,6 +27,7 @@ mod lost_majority;
 mod main_job;
 mod manual;
 mod memory;
+mod mirrored_features;
 mod monitoring;
 mod open_files;
 mod operations;

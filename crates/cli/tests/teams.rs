@@ -11,7 +11,12 @@ pub(crate) struct Teams(pub(crate) Cluster);
 
 impl Teams {
     pub(crate) fn start(nodes: usize) -> Self {
-        let teams = Self(Cluster::start(nodes));
+        Self::close(Cluster::start(nodes))
+    }
+
+    /// Creates the keys in an open cluster, and closes it.
+    pub(crate) fn close(cluster: Cluster) -> Self {
+        let teams = Self(cluster);
         for (name, role, names) in [("admin", "admin", "*"), ("a.lead", "owner", "a.*"), ("b.lead", "owner", "b.*")] {
             let file = teams.file(name);
             teams.0.line(&format!("access key create {name} --role {role} --on {names} --file {file}")).ok();
