@@ -59,7 +59,7 @@ fn without_a_majority_health_checks_fail_and_commands_time_out() {
     cluster.run(&["topic", "create", "tea", "--partitions", "3"]).ok();
     cluster.run(&["subscription", "create", "drinkers", "--topic", "tea", "--from", "earliest"]).ok();
     cluster.run(&["topic", "create", "dregs", "--partitions", "8"]).ok();
-    cluster.run(&["topic", "create", "shop.sagas", "--partitions", "1"]).ok();
+    cluster.run(&["topic", "create", "shop.sagas", "--keyed", "--partitions", "1"]).ok();
     cluster.run(&["pub", "tea", "a", "b", "c"]).ok();
     assert_eq!(cluster.run(&["sub", "drinkers", "--exit", "-o", "raw"]).ok().text().len(), 6);
     cluster.run(&["pub", "tea", "d"]).ok();

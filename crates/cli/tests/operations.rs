@@ -17,7 +17,12 @@ fn pages(names: &[&str]) -> String {
 }
 
 /// Lines that the test can't run as printed, and what it runs instead.
-const INSTEAD: [(&str, &str); 3] = [
+const INSTEAD: [(&str, &str); 4] = [
+    // An earlier line has skipped the original of a dead letter, which then can't be delivered again.
+    (
+        "quorate subscription redrive",
+        "quorate subscription seek billing --to earliest && quorate subscription redrive billing",
+    ),
     // The server would run forever. Every node of the cluster was started with this command.
     ("quorate server --config", "quorate server check --config node.toml --set node.id=1"),
     // Names another machine. `quorate dev join` starts a node with the same flag.

@@ -142,7 +142,7 @@ fn an_invalid_filter_is_rejected_with_line_and_column() {
         ("attributes[\"a\" == 'b'", "filter, line 1, column 22: Syntax error: missing ']' at '<EOF>'"),
         (
             "sise > 5",
-            "filter, line 1, column 1: there is no variable \"sise\"; there are attributes, ordering_key, topic, partition, offset, publish_time, priority, size",
+            "filter, line 1, column 1: there is no variable \"sise\"; there are attributes, ordering_key, topic, partition, offset, publish_time, publisher_id",
         ),
         ("true &&\n  (größe == 5)", "filter, line 2, column 6: Syntax error: token recognition error at: 'ö'"),
         ("true &&\n  (data == 5)", "filter, line 2, column 4: there is no variable \"data\""),

@@ -11,10 +11,19 @@ const LARGE: usize = 4;
 const LARGE_BYTES: usize = 100_000;
 
 #[test]
-fn an_encrypted_node_installs_a_snapshot_and_repairs_entries_without_storing_plaintext() {
+fn an_encrypted_node_installs_a_snapshot_without_storing_plaintext() {
+    without_plaintext(install_snapshot);
+}
+
+/// Has its own cluster: after retention, a node may seal a journal file between the large messages.
+#[test]
+fn an_encrypted_node_repairs_entries_without_storing_plaintext() {
+    without_plaintext(repair_entries);
+}
+
+fn without_plaintext(work: fn(&Cluster)) {
     let cluster = Cluster::start_with(3, &["--encrypted"]);
-    install_snapshot(&cluster);
-    repair_entries(&cluster);
+    work(&cluster);
     assert_eq!([1, 2, 3].map(|node| reveals(&cluster.data_dir(node))), [false; 3]);
 }
 
@@ -41,6 +50,7 @@ fn install_snapshot(cluster: &Cluster) {
     eventually("the node leads", || (cluster.leader("accounts", 0) == node).then_some(()));
     assert!(cluster.line("stream read accounts classified-key").ok().text().contains("classified-event"));
     assert!(cluster.line("sub classified-audit --exit -o raw").ok().text().contains("classified-event"));
+    run("for node in 1 2 3; do quorate dev kill $node; done");
 }
 
 /// Node 1 has a flipped bit in a sealed journal file, and node 2 loses that file. Stops all nodes.
