@@ -26,6 +26,9 @@ const BASE64: &str = "_base64";
 /// Message fields whose own fields are printed directly in the parent object.
 const FLATTENED: [(&str, &str); 2] = [("quorate.v1.ReceivedMessage", "message"), ("quorate.v1.Delivery", "message")];
 
+/// The field that is omitted when it is empty, as in the output of the command line.
+const OMITTED_IF_EMPTY: &str = "quorate.v1.ReceivedMessage.publisher_id";
+
 /// The path of a value in a request, such as `messages[3].attributes`.
 pub(crate) enum FieldPath<'a> {
     Root,
@@ -212,7 +215,7 @@ pub(crate) fn print(message: &DynamicMessage) -> Json {
     }
     let mut object = Map::new();
     for field in descriptor.fields() {
-        if field.supports_presence() && !message.has_field(&field) {
+        if (field.supports_presence() || field.full_name() == OMITTED_IF_EMPTY) && !message.has_field(&field) {
             continue;
         }
         let value = message.get_field(&field);
@@ -335,7 +338,7 @@ mod tests {
         let delivery = json!({"message": received, "ack_id": "a", "delivery_attempt": 1});
         let flat = json!({
             "ack_id": "a", "attributes": {}, "data": "x", "delivery_attempt": 1, "last_error": "", "message_id": "id",
-            "offset": 7, "ordering_key": "", "partition": 1, "priority": 0, "publisher_id": "", "topic": "t"
+            "offset": 7, "ordering_key": "", "partition": 1, "priority": 0, "topic": "t"
         });
         assert_eq!(round_trip("Delivery", delivery), flat);
     }

@@ -92,7 +92,7 @@ async fn messages_are_published_and_consumed_over_http() {
     let [first, second, third, end] = &read.lines()[..] else { panic!("{}", read.body) };
     let mut expected = json!({
         "attributes": {"lang": "en"}, "data": "grüße", "message_id": sent.json()["message_id"], "offset": 0,
-        "ordering_key": "bücher", "partition": 0, "priority": 3, "publisher_id": "", "topic": "books"
+        "ordering_key": "bücher", "partition": 0, "priority": 3, "topic": "books"
     });
     expected["publish_time"] = first["publish_time"].clone();
     assert_eq!(*first, expected);

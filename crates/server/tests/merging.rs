@@ -88,7 +88,7 @@ async fn producers_that_share_entries_keep_their_order_and_idempotence() {
     let topic = create(&address, "producers", 1).await.topic_id;
     publish_with_retries(&address, "producers", 0, "first").await;
     let client = publisher(&address).await;
-    // Sends the batches with these sequences without waiting, and returns their offsets and whether they are duplicates.
+    // Sends batches with these sequences without waiting. Returns their offsets, and whether they are duplicates.
     let produce = async |id: u64, sequences: &[u64]| -> Vec<Result<(u64, bool), String>> {
         let request = |&base_sequence: &u64| {
             let stamp = ProducerStamp { id: ProducerId::new(id), epoch: 0, base_sequence };

@@ -1,7 +1,7 @@
 //! Collects the small requests that arrive while an earlier one is in flight, so that they are sent as one.
 //!
 //! A request to an idle destination never waits. Otherwise it waits until nothing is in flight there, until enough
-//! requests have collected, or for [`MERGE_WAIT`] per send in flight. So a slow destination gets fewer and larger sends.
+//! requests have collected, or for [`MERGE_WAIT`] per send in flight. A slow destination gets fewer, larger sends.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
