@@ -65,7 +65,7 @@ pub(crate) struct Numbers {
     pub(crate) in_flight: u64,
 }
 
-/// What happened since the previous sample.
+/// The node's activity since the previous sample.
 #[derive(Default)]
 pub(crate) struct Measurement {
     /// Without the resources that `total` shouldn't count, such as the audit log.

@@ -15,7 +15,7 @@ use crate::ids::NodeId;
 pub use self::consumers::stopped;
 pub use self::facts::{Facts, MetricsSample, NodeFacts, NodeMetrics, PendingFacts, SubscriptionFacts};
 
-/// What an operator notices.
+/// A problem as an operator observes it. It selects the rules to check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Symptom {
     /// Publishing fails.
@@ -41,17 +41,17 @@ pub enum Symptom {
 pub struct Finding {
     /// Names the rule. It is part of the API.
     pub kind: &'static str,
-    /// What the finding is about.
+    /// The subject of the finding.
     pub subject: Subject,
     /// Whether messages are refused, stopped or at risk.
     pub is_critical: bool,
-    /// What is wrong.
+    /// The cause of the problem.
     pub cause: String,
-    /// What to do. Commands are between backticks.
+    /// The recommended action. Commands are between backticks.
     pub remedy: String,
 }
 
-/// What a [`Finding`] is about.
+/// The part of the cluster that a [`Finding`] concerns.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Subject {
     /// No single resource.

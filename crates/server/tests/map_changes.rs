@@ -1,4 +1,4 @@
-//! What `WatchCluster` sends after a change of the cluster map.
+//! The responses of `WatchCluster` after a change of the cluster map.
 
 #![allow(clippy::unwrap_used)]
 

@@ -273,7 +273,7 @@ async fn a_success_is_accepted_after_an_outage_that_outlasts_its_claim() {
     let (second, third) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     cluster.stop_node(leader).await;
     cluster.stop_node(second).await;
-    // Without an outage, the claim would last 5 s.
+    // This sleep is the outage. It must outlast the claim, which takes 5 s.
     tokio::time::sleep(Duration::from_secs(6)).await;
     cluster.start_node(second).await;
 

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 
 const POISON: &str = "poison";
 
-/// What the clients and the test share.
+/// The state that the clients and the test share.
 #[derive(Default)]
 struct Shop {
     is_dependency_down: AtomicBool,

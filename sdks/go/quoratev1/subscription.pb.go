@@ -1251,7 +1251,7 @@ func (x *SubscriptionPartitionStatus) GetExpiredTotal() uint64 {
 type Consumer struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Kind  ConsumerKind           `protobuf:"varint,1,opt,name=kind,proto3,enum=quorate.v1.ConsumerKind" json:"kind,omitempty"`
-	// Such as `key:billing`. Empty: anonymous, or the broker itself.
+	// The authenticated caller, such as `key:billing`. Empty for an anonymous caller and for the broker itself.
 	Caller string `protobuf:"bytes,2,opt,name=caller,proto3" json:"caller,omitempty"`
 	// The client's IP address. Empty for the broker itself.
 	Address string `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"`

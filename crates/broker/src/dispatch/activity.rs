@@ -19,7 +19,7 @@ pub(crate) enum ConsumerKind {
     Route,
 }
 
-/// Who a consumer is.
+/// The description of a consumer that a subscription's status lists.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ConsumerIdentity {
     pub(crate) kind: ConsumerKind,

@@ -24,7 +24,7 @@ pub(crate) struct ConsumerSession {
     pub(crate) follows_leases: bool,
     /// Whether the session gets only one message of an ordering key at a time, although `taken` is set.
     pub(crate) one_per_key: bool,
-    /// Who the consumer is, for the status.
+    /// The consumer, as the subscription's status lists it.
     pub(crate) identity: Arc<ConsumerIdentity>,
     events: mpsc::UnboundedSender<Event>,
 }

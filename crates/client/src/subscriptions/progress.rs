@@ -28,7 +28,7 @@ pub struct PartitionProgress {
 pub struct Consumer {
     /// How it receives messages.
     pub kind: ConsumerKind,
-    /// Such as `key:billing`. Empty: anonymous, or the broker itself.
+    /// The authenticated caller, such as `key:billing`. Empty for an anonymous caller and for the broker itself.
     pub caller: String,
     /// The client's IP address. Empty for the broker itself.
     pub address: String,

@@ -32,7 +32,7 @@ pub struct MergedAppend {
     pub batch: Bytes,
 }
 
-/// What the partition remembers of a client's batch, to recognise a retry.
+/// The fields of a client's batch by which the partition recognises a retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MergedPart {
     /// As in [`PartitionCommand::AppendScoped`](crate::PartitionCommand::AppendScoped).

@@ -1,4 +1,4 @@
-//! What a node reports about the partitions that it leads.
+//! A node's report on the partitions that it leads.
 
 use std::sync::Arc;
 

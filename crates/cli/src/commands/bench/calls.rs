@@ -67,7 +67,7 @@ struct Summary {
     client_cpu_seconds: f64,
 }
 
-/// What all callers share.
+/// The settings and state that all callers of a run share.
 struct Run {
     topic: String,
     subscription: Option<String>,
