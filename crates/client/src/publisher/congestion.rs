@@ -1,38 +1,45 @@
-//! Makes the batches of keyed messages larger when a publisher has many in flight (ADR 0068).
+//! Makes the batches of keyed messages larger when a publisher has many in flight to one node (ADR 0068).
 //!
 //! Keys spread messages over all partitions. Without this, a busy publisher with many partitions sends nearly every
-//! message in a batch of its own, and each batch costs the cluster a log entry.
+//! message in a batch of its own, and each batch costs the cluster a log entry. Each stream is counted by itself, so a
+//! stalled node doesn't delay the partitions of other nodes.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::stream::Streams;
+use super::stream::{StreamId, Streams};
 
-/// The number of batches in flight from which partial batches of keyed messages are held back.
-const CONGESTED_BATCHES: usize = 256;
+/// The number of batches in flight on a stream from which partial batches of keyed messages are held back.
+const CONGESTED_BATCHES: usize = 64;
 
-/// A batch is held back for at most this multiple of the linger time, so that a stalled node can't block the partitions
-/// of other nodes.
-pub(super) const LINGER_FACTOR: u32 = 20;
+/// A batch is held back for at most this multiple of the linger time.
+pub(super) const LINGER_FACTOR: u32 = 200;
 
-pub(super) fn is_congested(streams: &Streams) -> bool {
-    streams.in_flight() >= CONGESTED_BATCHES
+pub(super) fn is_congested(streams: &Streams, stream: StreamId) -> bool {
+    streams.in_flight(stream) >= CONGESTED_BATCHES
 }
 
-/// The partitions whose next batch is held back, the oldest first.
+/// For each stream, the partitions whose next batch is held back, the oldest first.
 #[derive(Default)]
 pub(super) struct HeldBack {
-    order: VecDeque<u32>,
-    members: BTreeSet<u32>,
+    queues: BTreeMap<StreamId, VecDeque<u32>>,
+    members: BTreeSet<(StreamId, u32)>,
 }
 
 impl HeldBack {
-    pub(super) fn push(&mut self, partition: u32) {
-        if self.members.insert(partition) {
-            self.order.push_back(partition);
+    pub(super) fn push(&mut self, stream: StreamId, partition: u32) {
+        if self.members.insert((stream, partition)) {
+            self.queues.entry(stream).or_default().push_back(partition);
         }
     }
 
-    pub(super) fn pop(&mut self) -> Option<u32> {
-        self.order.pop_front().inspect(|partition| _ = self.members.remove(partition))
+    /// Removes the oldest partition of a stream that is no longer congested.
+    pub(super) fn pop(&mut self, streams: &Streams) -> Option<u32> {
+        let (&stream, queue) = self.queues.iter_mut().find(|(stream, _)| !is_congested(streams, **stream))?;
+        let partition = queue.pop_front()?;
+        if queue.is_empty() {
+            self.queues.remove(&stream);
+        }
+        self.members.remove(&(stream, partition));
+        Some(partition)
     }
 }

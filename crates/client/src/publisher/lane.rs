@@ -87,7 +87,7 @@ pub(crate) struct Lane<T> {
     /// Why the last attempt failed; `None` once one succeeds.
     failure: Option<ClientError>,
     settled: u64,
-    /// Whether the publisher has so many batches in flight that keyed records wait longer for a batch.
+    /// Whether the lane's stream has so many batches in flight that keyed records wait longer for a batch.
     pub(crate) is_congested: bool,
 }
 

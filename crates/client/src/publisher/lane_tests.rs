@@ -390,14 +390,14 @@ fn in_a_congested_publisher_keyed_records_wait_for_a_limited_time() {
     assert_eq!(congested("").poll(), sent, "a record without a key doesn't wait");
     let releases: [fn(&mut Fixture); 4] = [
         |fixture| fixture.lane.is_congested = false,
-        |fixture| fixture.now += 20 * LINGER,
+        |fixture| fixture.now += 200 * LINGER,
         |fixture| fixture.lane.flush(),
         |fixture| fixture.push(&["fills the batch"]),
     ];
     for release in releases {
         let mut fixture = congested("k");
         assert_eq!(fixture.poll(), []);
-        assert_eq!(fixture.lane.wakeup(true), Some(fixture.now + 20 * LINGER));
+        assert_eq!(fixture.lane.wakeup(true), Some(fixture.now + 200 * LINGER));
         release(&mut fixture);
         assert_eq!(fixture.poll(), sent);
     }

@@ -73,8 +73,8 @@ impl PublisherBuilder {
     /// Longest wait for a batch to fill while an earlier one of its partition is under way. Default 5 ms.
     ///
     /// With nothing under way a batch goes at once, with what has arrived together: an idle publisher adds no delay.
-    /// While 256 batches are in flight, messages with an ordering key wait for one of them to end, at most 20 times
-    /// as long.
+    /// While 64 batches are in flight to a node, messages with an ordering key wait for one of them to end, at most
+    /// 200 times as long.
     pub fn linger(mut self, linger: Duration) -> Self {
         self.settings.linger = linger;
         self

@@ -103,9 +103,9 @@ impl Streams {
         let _ = stream.requests.send(request);
     }
 
-    /// The number of attempts that await their response.
-    pub(super) fn in_flight(&self) -> usize {
-        self.open.values().map(|stream| stream.outstanding.len()).sum()
+    /// The number of unanswered batches on a stream; 0 if it has ended.
+    pub(super) fn in_flight(&self, id: StreamId) -> usize {
+        self.open.get(&id).map_or(0, |stream| stream.outstanding.len())
     }
 
     pub(super) fn answered(&mut self, id: StreamId, sequence: u64) -> Option<(Sent, Route)> {
