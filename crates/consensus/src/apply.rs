@@ -20,6 +20,7 @@ use quorate_model::{Applied, Change, ClusterMap, IndexBlock, LogSegments, Machin
 use quorate_storage::{Checkpoint, RaftLog, StateStore};
 use tokio::sync::watch;
 
+use crate::aborted::AbortedIndex;
 use crate::codec;
 use crate::group::Progress;
 use crate::log_store::storage_io;
@@ -45,6 +46,7 @@ pub(crate) struct Published {
     /// The replicated state. Hold the lock only briefly.
     machine: Mutex<Machine>,
     pub(crate) progress: watch::Sender<Progress>,
+    pub(crate) aborted: AbortedIndex,
     /// The partition's log segments, at whose boundaries the log can be trimmed.
     pub(crate) log_segments: watch::Sender<Arc<LogSegments>>,
     /// The cluster map. `None` for a partition.
@@ -56,13 +58,12 @@ impl Published {
         Self {
             machine: Mutex::new(Machine::new(kind)),
             progress: watch::Sender::new(Progress::default()),
+            aborted: AbortedIndex::default(),
             log_segments: watch::Sender::new(Arc::default()),
             map: matches!(kind, MachineKind::Meta).then(|| watch::Sender::new(Arc::new(ClusterMap::default()))),
         }
     }
-}
 
-impl Published {
     pub(crate) fn machine(&self) -> MutexGuard<'_, Machine> {
         self.machine.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -131,6 +132,10 @@ impl StateMachine {
         }
         if let Some(purged) = this.log.bounds().purged {
             this.load_snapshot(purged.index).await?;
+        }
+        if this.machine().as_partition().is_some_and(|partition| partition.may_have_aborted()) {
+            this.published.aborted.load(&this.store).await.map_err(storage_io)?;
+            this.trim_aborted();
         }
         this.trimmed.send_replace(this.trimmed_index());
         this.publish_log_segments();
@@ -250,6 +255,7 @@ impl StateMachine {
                 Change::Lanes(_)
                 | Change::LanesTrimmed(_)
                 | Change::Ids(_)
+                | Change::Aborted(_)
                 | Change::Streams(_)
                 | Change::StreamsTrimmed(_) => {}
                 Change::Checkpoint => {
@@ -283,6 +289,7 @@ impl StateMachine {
                 Change::Lanes(rows) => self.store.put_lane_rows(rows),
                 Change::LanesTrimmed(trimmed) => self.store.trim_lanes(trimmed),
                 Change::Ids(rows) => self.store.put_ids(rows),
+                Change::Aborted(ranges) => self.published.aborted.add(&self.store, ranges),
                 Change::Streams(rows) => self.store.put_events(rows),
                 Change::StreamsTrimmed(kept) => self.store.trim_streams(*kept),
                 Change::IndexBlock(_) | Change::Checkpoint => {}
@@ -304,6 +311,15 @@ impl StateMachine {
         self.trimmed.send_replace(trimmed);
     }
 
+    /// Drops the aborted ranges before the log start. A checkpoint goes first, or a restart could show their records.
+    fn trim_aborted(&mut self) {
+        let log_start = self.machine().as_partition().map(|partition| partition.log_start().max(self.floor));
+        if let Some(log_start) = log_start.filter(|log_start| self.published.aborted.trim_to(*log_start)) {
+            self.save_checkpoint();
+            self.store.trim_aborted(log_start);
+        }
+    }
+
     fn publish_log_segments(&self) {
         if let Machine::Partition(partition) = &*self.machine() {
             self.published.log_segments.send_replace(Arc::new(partition.retained().log_segments.clone()));
@@ -315,14 +331,18 @@ impl StateMachine {
         match &*self.machine() {
             Machine::Partition(partition) => {
                 let retained = partition.retained();
+                let aborted = self.published.aborted.get().map_or(0, |aborted| aborted.count());
+                let removed = partition.first_offset().get() - partition.log_start().get();
                 self.published.progress.send_replace(Progress {
                     applied_index,
-                    log_start: partition.log_start().max(self.floor),
+                    log_start: partition.first_offset().max(self.floor),
+                    stored_start: partition.log_start().max(self.floor),
+                    stable: partition.stable_offset().max(partition.first_offset()).max(self.floor),
                     end: partition.next_offset(),
                     bytes: partition.bytes(),
                     seeks: partition.subscriptions().seeks(),
                     deletions: partition.deleted().deletions(),
-                    deleted: partition.deleted().count(),
+                    deleted: (partition.deleted().count() + aborted).saturating_sub(removed),
                     open_index_block: Some(*partition.open_index_block()),
                     appended_bytes: retained.appended_bytes,
                     open_since_ms: retained.open_since_ms,
@@ -369,6 +389,7 @@ impl RaftStateMachine<Types> for StateMachine {
                 self.store.put_index_blocks(segments);
             }
             self.follow_log_start();
+            self.trim_aborted();
             // Publish progress before replying, so that an acknowledged record is already readable here.
             self.publish(true);
             for (responder, reply) in replies {
@@ -432,6 +453,7 @@ impl RaftStateMachine<Types> for StateMachine {
         (self.unsaved_entries, self.unsaved_bytes) = (0, 0);
         (self.saved_index, self.saved_bytes) = (index_of(meta), data.len() as u64);
         self.adopt_snapshot(meta.clone());
+        self.trim_aborted();
         self.trimmed.send_replace(self.trimmed_index());
         self.publish_log_segments();
         self.publish(true);

@@ -7,6 +7,7 @@ mod leadership;
 mod reading;
 mod replicas;
 mod streams;
+mod times;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
@@ -118,6 +119,10 @@ pub struct Progress {
     pub applied_index: Option<u64>,
     /// Offset of the oldest record kept.
     pub log_start: Offset,
+    /// Start of the oldest stored log segment. Records from here up to `log_start` are removed, and count as deleted.
+    pub(crate) stored_start: Offset,
+    /// Offset below which no Kafka transaction is open. For all readers but `read_uncommitted`, the log ends here.
+    pub stable: Offset,
     /// Offset that the next record will get.
     pub end: Offset,
     /// Bytes of all record batches kept.
@@ -126,7 +131,7 @@ pub struct Progress {
     pub seeks: u64,
     /// Number of commands that deleted messages of the partition.
     pub deletions: u64,
-    /// Upper limit on the number of deleted records between `log_start` and `end`.
+    /// Upper limit on the number of deleted and aborted records between `log_start` and `end`.
     pub deleted: u64,
     /// The open index block, which covers the newest entries and isn't in storage yet. `None` for the metadata group.
     pub open_index_block: Option<IndexBlock>,

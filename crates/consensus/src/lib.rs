@@ -20,7 +20,8 @@
 //!
 //! Topics, clients and configuration files are outside this crate.
 
-pub mod admission;
+pub mod aborted;
+mod admission;
 mod apply;
 #[cfg(test)]
 mod cluster_tests;

@@ -103,6 +103,15 @@ impl RaftGroup {
             Some(PartitionCommand::TrimTo { .. }) => self.look(|machine| machine.retention_due(retention, now_ms))?,
             due => due,
         };
+        let has_removed = progress.log_start > progress.stored_start;
+        let due = due.or_else(|| retained.due_for_removed(has_removed.then_some(progress.log_start)?));
+        // Readers haven't had a chance to get what follows an open Kafka transaction.
+        let due = match due {
+            Some(PartitionCommand::TrimTo { offset }) if offset > progress.stable => {
+                retained.due_for_deleted(progress.stable).or_else(|| retained.closing_due(retention, now_ms))
+            }
+            due => due,
+        };
         due.or_else(|| {
             // Deleted messages normally stay until retention removes them, so that their offsets remain valid.
             if progress.deleted == 0 || !self.has_voter_with_low_disk() {

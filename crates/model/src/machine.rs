@@ -14,6 +14,7 @@ use crate::command::{MetaCommand, PartitionCommand};
 use crate::ids::{Offset, PartitionId};
 use crate::meta::MetaMachine;
 use crate::partition::commit::IdRows;
+use crate::partition::kafka_transactions::AbortedRange;
 use crate::partition::streams::StreamRows;
 use crate::partition::subscription::{Lane, LanePosition};
 use crate::partition::{IndexBlock, LaneRow, PartitionMachine};
@@ -63,6 +64,8 @@ pub enum Change {
     Streams(StreamRows),
     /// Delete the stream index periods before this one, because retention removed their messages.
     StreamsTrimmed(Offset),
+    /// Offsets of an aborted Kafka transaction, to hide from readers until retention removes them.
+    Aborted(Vec<AbortedRange>),
     /// Store a checkpoint of the state after this entry, and keep it until the log is trimmed past it.
     Checkpoint,
 }

@@ -132,6 +132,7 @@ fn segments(changes: Vec<Change>) -> impl Iterator<Item = IndexBlock> {
         | Change::Lanes(_)
         | Change::LanesTrimmed(_)
         | Change::Ids(_)
+        | Change::Aborted(_)
         | Change::Streams(_)
         | Change::StreamsTrimmed(_) => None,
     })

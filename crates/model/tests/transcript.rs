@@ -293,6 +293,7 @@ impl World {
             Reply::Transacted(Err(rejected)) | Reply::GroupCommitted(Err(rejected)) => {
                 format!("{}: {rejected}\n", rejected.reason())
             }
+            Reply::Coordinated(replies) => format!("{replies:?}\n"),
             Reply::Refused(why) => format!("refused: {why}\n"),
         };
         self.keep(&applied.changes, &mut out);
@@ -313,7 +314,7 @@ impl World {
                     self.segments.push(*segment);
                 }
                 Change::Checkpoint => out.push_str("checkpoint\n"),
-                Change::Ids(_) | Change::Streams(_) | Change::StreamsTrimmed(_) => {}
+                Change::Ids(_) | Change::Aborted(_) | Change::Streams(_) | Change::StreamsTrimmed(_) => {}
                 Change::Lanes(rows) => self.leader.placed(rows),
                 Change::LanesTrimmed(trimmed) => self.leader.trimmed(trimmed),
             }

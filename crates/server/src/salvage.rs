@@ -5,15 +5,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use quorate_model::level::command_level;
-use quorate_model::partition::import::ImportedBatch;
+use quorate_model::partition::import::{ImportedBatch, Positions};
 use quorate_model::{
-    ClusterMap, FEATURE_LEVEL, GroupId, Machine, MachineKind, Offset, PartitionCommand, PartitionId, PartitionMachine,
-    ReplicaId,
+    Change, ClusterMap, FEATURE_LEVEL, GroupId, Machine, MachineKind, Offset, PartitionCommand, PartitionId,
+    PartitionMachine, ReplicaId,
 };
 use quorate_storage::{
     EntryKind, LogEntry, OpenError, RaftLog, RocksOptions, StateStore, Storage, TailCacheLimits, check_key_file,
@@ -46,6 +47,8 @@ pub struct Replay {
     /// The offset at which the replay began.
     first_offset: Offset,
     committed_end: Offset,
+    /// The offsets of aborted Kafka transactions.
+    aborted: Vec<Range<Offset>>,
     damage: Option<String>,
 }
 
@@ -198,7 +201,8 @@ impl Replay {
         };
         let first_offset = machine.as_partition().map_or(Offset::ZERO, PartitionMachine::next_offset);
         let (next_index, committed_index) = (applied.map_or(0, |index| index + 1), log.committed().map(|id| id.index));
-        Ok(Self { log, machine, next_index, committed_index, first_offset, committed_end: first_offset, damage: None })
+        let (committed_end, aborted) = (first_offset, Vec::new());
+        Ok(Self { log, machine, next_index, committed_index, first_offset, committed_end, aborted, damage: None })
     }
 
     /// Applies the next entries, and returns their batches. `None`: the log has ended, or is damaged from here on.
@@ -230,7 +234,11 @@ impl Replay {
         } else if command_level(body) > FEATURE_LEVEL {
             return Err(format!("log entry {} is a command of a newer version; use that version", id.index));
         } else {
-            self.machine.apply(id.index, body);
+            for change in self.machine.apply(id.index, body).changes {
+                if let Change::Aborted(ranges) = change {
+                    self.aborted.extend(ranges.into_iter().map(|range| range.offsets));
+                }
+            }
         }
         self.next_index = id.index + 1;
         if Some(id.index) <= self.committed_index {
@@ -253,6 +261,14 @@ impl Replay {
     /// The partition's state after the entries that were applied.
     pub fn partition(&self) -> &PartitionMachine {
         self.machine.as_partition().expect("only replays of partitions leave this module")
+    }
+
+    /// The state to save with the whole log. The records of aborted and of open Kafka transactions count as deleted.
+    pub fn positions(&self) -> Positions {
+        let mut positions = Positions { end: self.end(), ..self.partition().positions() };
+        let open = self.partition().kafka_transactions().open().flat_map(|(_, open)| &open.offsets);
+        positions.deleted.extend(self.aborted.iter().chain(open).cloned());
+        positions
     }
 
     /// The oldest offset that the log holds and retention has kept.

@@ -25,6 +25,7 @@
 //! state  [replica u64][0x03][lane u8][due u64][offset u64]   a message with a priority or a delay
 //! state  [replica u64][0x04][period u64][id u128]            outcome of a message or transaction with this id
 //! state  [replica u64][0x05][period u64][key u128][offset u64]   where a message of a keyed topic is in the log
+//! state  [replica u64][0x06][end offset u64]      offsets of an aborted Kafka transaction
 //! ```
 
 use std::ops::Range;
@@ -65,6 +66,7 @@ const STATE_KEPT: u8 = 0x02;
 const STATE_LANE: u8 = 0x03;
 const STATE_ID: u8 = 0x04;
 const STATE_STREAM: u8 = 0x05;
+const STATE_ABORTED: u8 = 0x06;
 
 pub(crate) fn layout() -> Vec<u8> {
     vec![NODE_LAYOUT]
@@ -218,6 +220,18 @@ pub(crate) fn event(replica: ReplicaId, period: Offset, stream: StreamKey, offse
 /// Extracts the offset from a stream index key.
 pub(crate) fn event_offset(key: &[u8]) -> Option<Offset> {
     Some(Offset::new(u64::from_be_bytes(key.get(33..)?.try_into().ok()?)))
+}
+
+/// Key of a range of aborted offsets.
+pub(crate) fn aborted(replica: ReplicaId, end: Offset) -> Vec<u8> {
+    let mut key = tagged(replica, STATE_ABORTED);
+    key.extend(end.get().to_be_bytes());
+    key
+}
+
+/// Extracts the offset from an [`aborted`] key.
+pub(crate) fn aborted_end(key: &[u8]) -> Option<Offset> {
+    Some(Offset::new(u64::from_be_bytes(key.get(9..)?.try_into().ok()?)))
 }
 
 pub(crate) fn entry(replica: ReplicaId, index: u64) -> Vec<u8> {

@@ -20,6 +20,7 @@
 //! Failed writes are never retried. The writer stops permanently after the first one, because the state of the disk
 //! after a failed fsync is unknown. The process is expected to stop as well.
 
+mod aborted;
 mod checkpoint;
 mod damage;
 mod encryption;

@@ -107,6 +107,7 @@ fn blocks(changes: Vec<Change>) -> Vec<IndexBlock> {
         | Change::Lanes(_)
         | Change::LanesTrimmed(_)
         | Change::Ids(_)
+        | Change::Aborted(_)
         | Change::Streams(_)
         | Change::StreamsTrimmed(_) => None,
     };

@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use quorate_model::limits::{IMPORT_BATCHES_MAX, IMPORT_BYTES};
 use quorate_model::partition::import::Positions;
+use quorate_model::partition::kafka_transactions::placeholder;
 use quorate_model::{ClusterMap, GroupId, Offset, PartitionId, RecordBatch};
 use quorate_proto::v1::ExportedBatch;
 
@@ -24,6 +25,11 @@ pub(super) struct Outcome {
     /// Messages that the backup has as deleted, and that are readable again.
     pub(super) undeleted: u64,
     pub(super) skip: Skip,
+}
+
+/// Whether a batch stands in for the records of an aborted Kafka transaction.
+fn is_aborted(batch: &ExportedBatch) -> bool {
+    RecordBatch::trusted(batch.batch.clone()).is_ok_and(|batch| placeholder::is_placeholder(&batch))
 }
 
 impl Restorer<'_> {
@@ -109,7 +115,7 @@ impl Restorer<'_> {
             }
             let batches: Vec<_> = batches.into_iter().take_while(is_wanted).collect();
             if let Some(next) = batches.last().map(|last| Cursor::after(last).offset) {
-                let real = batches.iter().filter(|batch| placeholders::offsets_of(batch).is_none());
+                let real = batches.iter().filter(|it| placeholders::offsets_of(it).is_none() && !is_aborted(it));
                 outcome.messages += real.map(|batch| Cursor::after(batch).offset - batch.base_offset).sum::<u64>();
                 self.append(to, batches).await?;
                 end = next;

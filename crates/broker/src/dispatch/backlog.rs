@@ -33,14 +33,22 @@ pub(super) struct Unsettled {
 }
 
 impl Unsettled {
-    pub(super) fn of(machine: &PartitionMachine, state: &SubscriptionState) -> Self {
-        let log = machine.log_start()..machine.next_offset();
+    pub(super) fn of(group: &RaftGroup, machine: &PartitionMachine, state: &SubscriptionState) -> Self {
         Self {
-            ranges: state.unsettled(log, machine.deleted()).collect(),
+            ranges: unsettled_ranges(group, machine, state),
             tried: state.retries().keys().map(|position| position.offset()).collect(),
             generation: state.generation(),
         }
     }
+}
+
+/// The unsettled offsets of the log's own lane that can be delivered: stable, and neither deleted nor aborted.
+pub(super) fn unsettled_ranges(
+    group: &RaftGroup,
+    machine: &PartitionMachine,
+    state: &SubscriptionState,
+) -> Vec<Range<Offset>> {
+    group.without_aborted(state.unsettled(machine.log_start()..machine.stable_offset(), machine.deleted()).collect())
 }
 
 /// This node's cached filter evaluations, by partition and subscription.

@@ -7,7 +7,7 @@ use quorate_consensus::{RaftGroup, ReadError};
 use quorate_model::partition::subscription::{Lane, LanePosition, Settled, SubscriptionState};
 use quorate_model::{Offset, PartitionMachine};
 
-use super::backlog::Backlog;
+use super::backlog::{Backlog, unsettled_ranges};
 use crate::limits::DEPTH_ROWS_AT_ONCE;
 
 /// Counts of unsettled messages.
@@ -23,7 +23,8 @@ pub(super) struct Depth {
 
 /// The parts of the replicated state that are needed to count a backlog.
 pub(super) struct DepthCounter {
-    start: Offset,
+    /// The offsets that count.
+    log: Range<Offset>,
     /// The unsettled offset ranges of the log's own lane, in order.
     unsettled: Vec<Range<Offset>>,
     lanes: Vec<(Lane, Settled)>,
@@ -31,12 +32,11 @@ pub(super) struct DepthCounter {
 }
 
 impl DepthCounter {
-    pub(super) fn of(machine: &PartitionMachine, state: &SubscriptionState) -> Self {
-        let log = machine.log_start()..machine.next_offset();
+    pub(super) fn of(group: &RaftGroup, machine: &PartitionMachine, state: &SubscriptionState) -> Self {
         let settled = |lane| state.lanes().get(&lane).cloned().unwrap_or_default();
         Self {
-            start: state.start().max(log.start),
-            unsettled: state.unsettled(log, machine.deleted()).collect(),
+            log: state.start().max(machine.log_start())..machine.stable_offset(),
+            unsettled: unsettled_ranges(group, machine, state),
             lanes: machine.lanes().ends().map(|(lane, _)| (lane, settled(lane))).collect(),
             released_ms: machine.lanes().released_ms(),
         }
@@ -55,7 +55,7 @@ impl DepthCounter {
                 let Some((last, _)) = places.last() else { break };
                 from = last.next();
                 left -= places.len();
-                let counts = |place: &LanePosition| place.offset >= self.start && backlog.wants(place.offset);
+                let counts = |place: &LanePosition| self.log.contains(&place.offset) && backlog.wants(place.offset);
                 for place in places.into_iter().map(|(place, _)| place).filter(counts) {
                     // Saturates, because the filter evaluation may have advanced since the log was counted.
                     in_log = in_log.saturating_sub(u64::from(self.is_unsettled_in_log(place.offset)));

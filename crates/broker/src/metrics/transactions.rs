@@ -85,6 +85,7 @@ impl Transactions {
         let make = MetricFactory { registry: &registry };
         self.routes(&make, node.map)?;
         pending(&make, node)?;
+        open_in_kafka(&make, node)?;
         encode(&registry)
     }
 
@@ -137,6 +138,23 @@ fn pending(make: &MetricFactory, node: &NodeState<'_>) -> Result<(), prometheus:
             for (_, batch) in machine.outgoing().staged() {
                 staged.add(batch.batch.count().into());
                 staged_age.set(staged_age.get().max(age(batch.time_ms)));
+            }
+        });
+    }
+    Ok(())
+}
+
+/// Counts the open Kafka transactions in the partitions that this node leads.
+fn open_in_kafka(make: &MetricFactory, node: &NodeState<'_>) -> Result<(), prometheus::Error> {
+    let count =
+        make.gauge("kafka_transactions_open", "Open Kafka transactions, counted in each of their partitions.")?;
+    let help = "Age of the oldest open Kafka transaction, which readers wait for; 0 if there is none.";
+    let (age, now_ms) = (make.gauge("kafka_transactions_oldest_seconds", help)?, node.env.wall_clock_ms());
+    for group in node.groups.list().into_iter().filter(|group| group.leadership().is_self) {
+        let _ = group.look(|machine| {
+            for (_, open) in machine.kafka_transactions().open() {
+                count.inc();
+                age.set(age.get().max(gauge_value(open.age_ms(now_ms) / 1_000)));
             }
         });
     }

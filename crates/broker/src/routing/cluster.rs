@@ -233,6 +233,7 @@ impl Cluster {
             | Reply::Deleted(_)
             | Reply::Transacted(_)
             | Reply::GroupCommitted(_)
+            | Reply::Coordinated(_)
             | Reply::Seeked(_) => Err(ApiError::unexpected_reply()),
             Reply::Refused(why) => Err(ApiError::internal(format!("the metadata group can't read the command: {why}"))),
         }
@@ -366,6 +367,7 @@ fn fetch_request(partition: &Partition, options: &FetchOptions) -> quorate_proto
         partition: partition.id.index,
         start: Some(options.start.to_wire()),
         stop_at_end: options.stop_at_end,
+        uncommitted: options.uncommitted,
         local: options.consistency == Consistency::Local,
     }
 }

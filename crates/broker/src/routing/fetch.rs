@@ -1,4 +1,6 @@
 //! Committed batches of one partition as a stream: out of this node's replica, or from the node that leads.
+//!
+//! The log ends at its stable offset here, and the records of aborted Kafka transactions count as deleted.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -10,7 +12,6 @@ use quorate_consensus::{Leadership, Progress, RaftGroup};
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{
     BatchError, ClusterMap, NodeId, Offset, PartitionId, PartitionMachine, Reason, Record, RecordBatch,
-    RecordBatchBuilder,
 };
 use quorate_proto::internal::{self, fetch_response, fetch_start};
 use quorate_storage::StoredBatch;
@@ -55,6 +56,8 @@ pub(crate) struct FetchOptions {
     pub(crate) consistency: Consistency,
     /// End after what was committed at the beginning, instead of waiting for more.
     pub(crate) stop_at_end: bool,
+    /// Read beyond the stable offset. Only for the broker's own work: the records may yet be aborted.
+    pub(crate) uncommitted: bool,
     /// Bytes read from the log at a time.
     pub(crate) bytes_max: u64,
     /// The node's read limits.
@@ -63,6 +66,13 @@ pub(crate) struct FetchOptions {
     pub(crate) map: watch::Receiver<Arc<ClusterMap>>,
     /// Ends the stream when the node shuts down.
     pub(crate) draining: CancellationToken,
+}
+
+impl FetchOptions {
+    /// Where the log ends for this fetch.
+    fn end(&self, progress: &Progress) -> Offset {
+        if self.uncommitted { progress.end } else { progress.stable }
+    }
 }
 
 /// A partition's batches from `start` on. The first one may begin before it.
@@ -96,7 +106,7 @@ pub(crate) async fn local(group: RaftGroup, what: String, options: FetchOptions)
     let (progress, leadership) = (group.progress(), group.watch_leadership());
     let now = *progress.borrow();
     let start = resolve(&group, &now, &what, &options).await?;
-    let stop = options.stop_at_end.then_some(now.end);
+    let stop = options.stop_at_end.then_some(options.end(&now).max(start.min(now.end)));
     let tail = LogTail {
         group,
         what,
@@ -148,13 +158,14 @@ pub(crate) async fn remote(
 
 /// Resolves the requested start to an offset, and checks it against the log's range.
 async fn resolve(group: &RaftGroup, now: &Progress, what: &str, options: &FetchOptions) -> Result<Offset, ApiError> {
+    let end = options.end(now);
     match options.start {
         Start::Earliest => Ok(now.log_start),
-        Start::Latest => Ok(now.end),
-        Start::Last(count) => Ok(super::offsets::start_of_last(group, now.log_start..now.end, count)),
+        Start::Latest => Ok(end),
+        Start::Last(count) => Ok(super::offsets::start_of_last(group, now.log_start..end, count)),
         Start::Time(ms) => {
             let found = group.offset_for_time(ms).await.map_err(|error| ApiError::from_read(error, what))?;
-            Ok(found.clamp(now.log_start, now.end))
+            Ok(found.clamp(now.log_start, end))
         }
         Start::Offset(offset) if (now.log_start..=now.end).contains(&offset) => Ok(offset),
         // This replica may lag behind the one that the reader used before, so the record will arrive.
@@ -212,6 +223,8 @@ impl LogTail {
                 let whole = batch.base_offset..end;
                 let kept = self.group.kept(whole.clone());
                 if kept != [whole] {
+                    // Before the log start, committed records can no longer be told from aborted ones.
+                    self.check_retained()?;
                     self.left = self.parts(&batch, self.next..end, kept)?.into();
                 }
                 self.next = end;
@@ -222,13 +235,18 @@ impl LogTail {
             }
             self.ahead = None;
             self.wait_for_records().await?;
-            let (next, end) = (self.next, self.progress.borrow().end);
+            let (next, end) = (self.next, self.options.end(&self.progress.borrow()));
             self.next = self.group.first_kept(next).min(end).max(next);
             if self.next > next {
                 return Ok(Fetched::Deleted(next..self.next));
             }
             let mut ahead = self.options.reads.ahead(self.options.bytes_max);
-            match self.group.read(self.next, ahead.bytes).await {
+            let read = if self.options.uncommitted {
+                self.group.read_uncommitted(self.next, ahead.bytes).await
+            } else {
+                self.group.read(self.next, ahead.bytes).await
+            };
+            match read {
                 Ok(read) => {
                     ahead.keep(read.iter().map(|batch| batch.batch.len() as u64).sum());
                     self.ready = read.into();
@@ -237,10 +255,7 @@ impl LogTail {
                 Err(error) => {
                     // Check for a deleted topic first: its rows are missing without any corruption.
                     self.check_not_deleted()?;
-                    let now = *self.progress.borrow();
-                    if self.next < now.log_start {
-                        return Err(ApiError::out_of_range(&self.what, self.next, now.log_start, now.end));
-                    }
+                    self.check_retained()?;
                     return Err(ApiError::from_read(error, &self.what));
                 }
             }
@@ -262,31 +277,14 @@ impl LogTail {
         if kept.is_empty() {
             return Ok(vec![Fetched::Deleted(whole)]);
         }
-        let damaged = |error: BatchError| corrupt(stored.base_offset, &error.to_string());
         let partition = self.group.look(PartitionMachine::partition).ok_or_else(ApiError::unexpected_reply)?;
-        let batch = RecordBatch::decode(stored.batch.clone(), partition).map_err(damaged)?;
-        let records = batch.records().map_err(damaged)?;
-        let mut records = (stored.base_offset.get()..).map(Offset::new).zip(records).peekable();
         let (mut parts, mut from) = (Vec::new(), whole.start);
-        for range in kept {
-            let mut part = RecordBatchBuilder::new(partition, batch.header().codec, None);
-            while let Some((offset, record)) = records.next_if(|(offset, _)| *offset < range.end) {
-                if offset >= range.start {
-                    part.push(record).map_err(damaged)?;
-                }
+        for part in super::batch_parts::slices(stored, partition, &kept)? {
+            if from < part.base_offset {
+                parts.push(Fetched::Deleted(from..part.base_offset));
             }
-            if from < range.start {
-                parts.push(Fetched::Deleted(from..range.start));
-            }
-            from = range.end;
-            let part = part.build().map_err(damaged)?;
-            let (count, batch) = (part.header().count, part.bytes().clone());
-            parts.push(Fetched::Batch(StoredBatch {
-                base_offset: range.start,
-                count,
-                batch,
-                appended_ms: stored.appended_ms,
-            }));
+            from = part.end_offset();
+            parts.push(Fetched::Batch(part));
         }
         if from < whole.end {
             parts.push(Fetched::Deleted(from..whole.end));
@@ -299,10 +297,8 @@ impl LogTail {
         let draining = self.options.draining.clone();
         loop {
             let now = *self.progress.borrow_and_update();
-            if self.next < now.log_start {
-                return Err(ApiError::out_of_range(&self.what, self.next, now.log_start, now.end));
-            }
-            if self.next < now.end {
+            self.check_retained()?;
+            if self.next < self.options.end(&now) {
                 return Ok(());
             }
             let leads = self.options.consistency == Consistency::Leader;
@@ -318,6 +314,15 @@ impl LogTail {
                 () = sleep(READ_QUORUM_AGE_MAX), if leads => self.still_confirmed().await?,
             }
         }
+    }
+
+    /// Fails if retention has removed the next offset.
+    fn check_retained(&self) -> Result<(), ApiError> {
+        let now = *self.progress.borrow();
+        if self.next < now.log_start {
+            return Err(ApiError::out_of_range(&self.what, self.next, now.log_start, now.end));
+        }
+        Ok(())
     }
 
     /// Fails if this replica no longer leads. It may be cut off from its group, and a reader would wait for ever.

@@ -6,7 +6,7 @@ use quorate_consensus::RaftGroup;
 use quorate_model::Offset;
 
 use super::cluster::Cluster;
-use super::fetch::{Consistency, FetchOptions, Start};
+use super::fetch::{Consistency, Fetch, FetchOptions, Start};
 use super::router::Routing;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
@@ -56,12 +56,24 @@ impl Cluster {
         Ok(self.fetch(partition, Routing::Forward, deadline, &options).await?.start)
     }
 
+    /// Reads the leader's log up to its current end, also beyond the stable offset.
+    pub(crate) async fn fetch_uncommitted(
+        &self,
+        partition: &Partition,
+        start: Start,
+        deadline: Deadline,
+    ) -> Result<Fetch, ApiError> {
+        let options = FetchOptions { uncommitted: true, ..self.fetch_to_end(start) };
+        self.fetch(partition, Routing::Forward, deadline, &options).await
+    }
+
     /// Options for reading the leader's log up to its current end, in small reads.
     pub(crate) fn fetch_to_end(&self, start: Start) -> FetchOptions {
         FetchOptions {
             start,
             consistency: Consistency::Leader,
             stop_at_end: true,
+            uncommitted: false,
             bytes_max: READ_BYTES_MIN,
             reads: self.reads.clone(),
             map: self.map.watch(),

@@ -1,7 +1,8 @@
 //! Counts the messages that subscriptions lose when retention moves the log start.
 //!
 //! The state machine can count only messages that are delivered in log order. Those with a priority or a delivery time
-//! are in the index in storage. So the leader counts, and proposes the result with the trim.
+//! are in the index in storage, as are the offsets of aborted Kafka transactions.
+//! So the leader counts, and proposes the result with the trim.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -20,7 +21,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 const ROWS_MAX: usize = 1_000_000;
 
 /// The count didn't finish, because the quorum or the disk is slow.
-pub(super) struct Postponed;
+pub(crate) struct Postponed;
 
 /// One subscription's count.
 struct Count {
@@ -31,9 +32,10 @@ struct Count {
 }
 
 /// The command that trims the log to `to`, and counts the lost messages. `None` if a plain trim counts them correctly.
-pub(super) async fn counted_trim(group: &RaftGroup, to: Offset) -> Result<Option<PartitionCommand>, Postponed> {
+pub(crate) async fn counted_trim(group: &RaftGroup, to: Offset) -> Result<Option<PartitionCommand>, Postponed> {
     let is_needed = |machine: &PartitionMachine| {
-        machine.lanes().ends().next().is_some() && !machine.subscriptions().is_empty() && !machine.is_importing()
+        let has_index = machine.lanes().ends().next().is_some() || group.has_aborted();
+        has_index && !machine.subscriptions().is_empty() && !machine.is_importing()
     };
     if group.look(is_needed) != Some(true) {
         return Ok(None);
@@ -43,7 +45,7 @@ pub(super) async fn counted_trim(group: &RaftGroup, to: Offset) -> Result<Option
     timeout(STEP_TIMEOUT, barrier).await.map_err(|_| Postponed)?.map_err(|_| Postponed)?;
     let seen = group.look(|machine| {
         let lanes: Vec<Lane> = machine.lanes().ends().map(|(lane, _)| lane).collect();
-        let counts: Vec<_> = machine.subscriptions().ids().filter_map(|id| Count::of(machine, id, to)).collect();
+        let counts: Vec<_> = machine.subscriptions().ids().filter_map(|id| Count::of(group, machine, id, to)).collect();
         (machine.log_start(), lanes, counts)
     });
     let (from, lanes, mut counts) = seen.filter(|(from, ..)| *from < to).ok_or(Postponed)?;
@@ -75,9 +77,9 @@ pub(super) async fn counted_trim(group: &RaftGroup, to: Offset) -> Result<Option
 
 impl Count {
     /// Counts the unsettled messages before `to` as if all were delivered in log order.
-    fn of(machine: &PartitionMachine, subscription: SubscriptionId, to: Offset) -> Option<Self> {
+    fn of(group: &RaftGroup, machine: &PartitionMachine, subscription: SubscriptionId, to: Offset) -> Option<Self> {
         let state = machine.subscriptions().get(subscription)?.clone();
-        let unsettled: Vec<_> = state.unsettled(machine.log_start()..to, machine.deleted()).collect();
+        let unsettled = group.without_aborted(state.unsettled(machine.log_start()..to, machine.deleted()).collect());
         let messages = unsettled.iter().filter_map(|range| range.end.checked_since(range.start)).sum();
         let lost = Lost { subscription, generation: state.generation(), messages };
         Some(Self { state, unsettled, lost })

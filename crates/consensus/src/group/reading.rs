@@ -22,17 +22,38 @@ impl RaftGroup {
     }
 
     /// Reads about `bytes_max` bytes of applied batches, starting with the one that holds `from`. Returns at least one
-    /// unless `from` is the end. Batches are stored whole, so the first may begin before `from`.
+    /// unless `from` has reached [`Progress::stable`], where the read ends. Batches are stored whole, so the first may
+    /// begin before `from`. They include deleted and aborted records, which [`RaftGroup::kept`] tells apart.
     ///
     /// # Errors
     /// [`ReadError::OutOfRange`], or if the storage can't be read.
     pub async fn read(&self, from: Offset, bytes_max: u64) -> Result<Vec<StoredBatch>, ReadError> {
-        let Progress { log_start, end, open_index_block, .. } = *self.inner.published.progress.borrow();
-        if from < log_start || from > end {
+        self.read_until(from, bytes_max, |progress| progress.stable).await
+    }
+
+    /// Like [`RaftGroup::read`], but up to the end of the log, with the batches of open transactions.
+    ///
+    /// # Errors
+    /// As [`RaftGroup::read`].
+    pub async fn read_uncommitted(&self, from: Offset, bytes_max: u64) -> Result<Vec<StoredBatch>, ReadError> {
+        self.read_until(from, bytes_max, |progress| progress.end).await
+    }
+
+    async fn read_until(
+        &self,
+        from: Offset,
+        bytes_max: u64,
+        until: fn(&Progress) -> Offset,
+    ) -> Result<Vec<StoredBatch>, ReadError> {
+        let progress = *self.inner.published.progress.borrow();
+        let (Progress { log_start, stored_start, end, open_index_block, .. }, until) = (progress, until(&progress));
+        if from < stored_start || from > end {
             return Err(ReadError::OutOfRange { asked: from, log_start, end });
         }
-        let Some(open_index_block) = open_index_block.filter(|_| from < end) else { return Ok(Vec::new()) };
-        Ok(self.running().records.read(from, &open_index_block, bytes_max).await?)
+        let Some(open_index_block) = open_index_block.filter(|_| from < until) else { return Ok(Vec::new()) };
+        let mut batches = self.running().records.read(from, &open_index_block, bytes_max).await?;
+        batches.truncate(batches.partition_point(|batch| batch.end_offset() <= until));
+        Ok(batches)
     }
 
     /// Offset of the first record whose publish time isn't before `time_ms`; the end if there is none.

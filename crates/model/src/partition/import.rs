@@ -10,6 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::commit::HalfMessage;
+use super::kafka_transactions::{AbortedRange, placeholder};
 use super::subscription::SubscriptionState;
 use super::{AppendRejected, Appended, LogSegment, OutboxEntry, PartitionMachine, TransactionOutbox, to_index};
 use crate::batch::RecordBatch;
@@ -127,10 +128,10 @@ impl PartitionMachine {
         self.import == Stage::Finished
     }
 
-    /// The state to export with the log.
+    /// The state to export with the log, which ends at the stable offset.
     pub fn positions(&self) -> Positions {
         Positions {
-            end: self.next_offset,
+            end: self.stable_offset(),
             released_ms: self.lanes.released_ms(),
             subscriptions: self.subscriptions.states().clone(),
             deleted: self.deleted.ranges().collect(),
@@ -147,9 +148,11 @@ impl PartitionMachine {
             C::ImportBatch(_) | C::ImportStep(_) | C::CloseSegment | C::TrimTo { .. } | C::EndSubscription { .. } => {
                 None
             }
-            C::Append { .. } | C::AppendScoped { .. } | C::AppendMerged(_) | C::AppendOutboxBatch { .. } => {
-                Some(Reply::Partition(Err(AppendRejected::Importing)))
-            }
+            C::Append { .. }
+            | C::AppendScoped { .. }
+            | C::AppendMerged(_)
+            | C::AppendKafka(_)
+            | C::AppendOutboxBatch { .. } => Some(Reply::Partition(Err(AppendRejected::Importing))),
             _ => Some(Reply::Refused(AppendRejected::Importing.to_string())),
         }
     }
@@ -163,7 +166,11 @@ impl PartitionMachine {
         match read {
             Ok((records, batch)) if base_offset == self.next_offset => {
                 self.lanes.release(released_ms);
-                let (appended, changes) = self.append(index, time_ms, &batch, &records);
+                let (appended, mut changes) = self.append(index, time_ms, &batch, &records);
+                if placeholder::is_placeholder(&batch) {
+                    let offsets = base_offset..self.next_offset;
+                    changes.push(Change::Aborted(vec![AbortedRange { offsets, is_placeholder: true }]));
+                }
                 let effects = vec![Effect::RecordsAvailable { end: self.next_offset }];
                 Applied { reply: Reply::Partition(Ok(appended)), changes, effects }
             }

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::kafka_transactions::{OPEN_MAX, OPEN_RANGES_MAX};
 use crate::batch::BatchError;
 use crate::ids::{Offset, ProducerId};
 use crate::reason::Reason;
@@ -78,6 +79,18 @@ pub enum AppendRejected {
         /// The offset of the import.
         offset: Offset,
     },
+    /// The batch's Kafka transaction has ended since the leader confirmed it. A retry gets the coordinator's answer.
+    #[error("the transaction of producer {producer} has ended")]
+    TransactionEnded {
+        /// The producer.
+        producer: ProducerId,
+    },
+    /// The open Kafka transactions have reached a limit.
+    #[error("the partition has {OPEN_MAX} open transactions, or their records form {OPEN_RANGES_MAX} separate ranges")]
+    TransactionsFull,
+    /// The batch belongs to a Kafka transaction that the partition can't take.
+    #[error("a transactional batch needs a transactional id, and a topic that is not keyed")]
+    NotTransactional,
 }
 
 impl AppendRejected {
@@ -93,6 +106,8 @@ impl AppendRejected {
             AppendRejected::OffsetsExhausted { .. } => Reason::Internal,
             AppendRejected::Importing => Reason::TopicImporting,
             AppendRejected::NotImporting | AppendRejected::ImportGap { .. } => Reason::ImportRefused,
+            AppendRejected::TransactionEnded { .. } | AppendRejected::TransactionsFull => Reason::Overloaded,
+            AppendRejected::NotTransactional => Reason::InvalidArgument,
         }
     }
 
@@ -119,7 +134,11 @@ impl AppendRejected {
                 ("sequence", actual.to_string()),
             ],
             AppendRejected::Malformed(error) => error.metadata(),
-            AppendRejected::Importing | AppendRejected::NotImporting => Vec::new(),
+            AppendRejected::TransactionEnded { producer } => vec![("producer", producer.to_string())],
+            AppendRejected::Importing
+            | AppendRejected::NotImporting
+            | AppendRejected::TransactionsFull
+            | AppendRejected::NotTransactional => Vec::new(),
             AppendRejected::ImportGap { next_offset, .. } | AppendRejected::OffsetsExhausted { next_offset } => {
                 vec![("next_offset", next_offset.to_string())]
             }

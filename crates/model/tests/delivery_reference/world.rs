@@ -194,6 +194,7 @@ impl World {
                 Change::IndexBlock(_)
                 | Change::Checkpoint
                 | Change::Ids(_)
+                | Change::Aborted(_)
                 | Change::Streams(_)
                 | Change::StreamsTrimmed(_) => {}
             }

@@ -8,7 +8,8 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::try_join_all;
 use quorate_model::partition::Lanes;
-use quorate_model::{PartitionCommand, Reply};
+use quorate_model::partition::subscription::Position;
+use quorate_model::{Offset, PartitionCommand, Reply};
 use tokio::time::Instant;
 
 use super::proposing::propose;
@@ -24,11 +25,26 @@ pub(super) struct Delays {
     lanes: Lanes,
     /// The due time of the first unreleased message.
     due_ms: Option<u64>,
+    /// The stable offset at which a lane was suspended.
+    suspended_at: Option<Offset>,
     /// The release command in flight.
     releasing: Option<futures::future::BoxFuture<'static, Result<Reply, End>>>,
 }
 
 impl DispatchLoop {
+    /// Ends a lane at a message behind an open Kafka transaction, so that the dispatcher goes on with lower lanes.
+    pub(super) fn suspend_lane(&mut self, at: Position, stable: Offset) {
+        self.dispatcher.set_end(at.lane, at.place);
+        self.delays.suspended_at = Some(stable);
+    }
+
+    /// Restores the ends of suspended lanes once the stable offset has moved.
+    pub(super) fn resume_lanes(&mut self, stable: Offset) {
+        if self.delays.suspended_at.take_if(|at| *at < stable).is_some() {
+            self.delays.lanes.ends().for_each(|(lane, end)| self.dispatcher.set_end(lane, end));
+        }
+    }
+
     /// Updates the readable end of each lane in the dispatcher, and proposes a release if messages are due.
     pub(super) async fn follow_lanes(&mut self) -> Result<(), End> {
         let lanes = self.group.look(|machine| machine.lanes().clone()).ok_or(End::NotLeading)?;

@@ -13,7 +13,7 @@ use super::{DispatchLoop, End};
 impl DispatchLoop {
     /// Performs the dispatcher's next read. Returns whether more may remain.
     pub(super) async fn read_ahead(&mut self) -> Result<bool, End> {
-        let Progress { log_start, end, deletions, .. } = *self.progress.borrow_and_update();
+        let Progress { log_start, stable: end, end: log_end, deletions, .. } = *self.progress.borrow_and_update();
         if log_start > self.log_start {
             self.log_start = log_start;
             self.dispatcher.trim_to(log_start);
@@ -24,6 +24,7 @@ impl DispatchLoop {
             self.dispatcher.delete(|offset| group.is_deleted(offset));
         }
         self.dispatcher.set_end(Lane::LOG, LanePosition::at(end));
+        self.resume_lanes(end);
         let Some(want) = self.dispatcher.wants() else { return Ok(false) };
         match want {
             NextRead::Lane { .. } if !self.filtering.is_usable() => Ok(false),
@@ -36,6 +37,10 @@ impl DispatchLoop {
                 let (read, excluded) = self.filtering.end_read(read);
                 let now_ms = self.clock.now_ms();
                 self.dispatcher.offer_filtered(from.lane, from.place..read, &candidates, excluded, now_ms);
+                if read == from.place && from.place.offset >= end && from.lane != Lane::LOG && end < log_end {
+                    self.suspend_lane(from, end);
+                    return Ok(true);
+                }
                 Ok(read > from.place)
             }
             NextRead::Key { key, from, upto } => {

@@ -1,10 +1,13 @@
 //! `ExportPartition`: reads a partition's offsets, positions or batches at its leader.
+//!
+//! The log ends at its stable offset here, and placeholders replace the records of aborted Kafka transactions.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_consensus::RaftGroup;
 use quorate_model::limits::{IMPORT_BATCHES_MAX, IMPORT_BYTES, POSITIONS_BYTES_MAX};
+use quorate_model::partition::kafka_transactions::placeholder;
 use quorate_model::partition::subscription::{Lane, LanePosition};
 use quorate_model::{Executed, Offset, PartitionMachine, Reason, RecordBatch};
 use quorate_proto::internal::FetchExportRequest;
@@ -15,6 +18,8 @@ use super::partition_of;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::limits::OUTGOING_CONFIRM_PAUSE;
+use crate::pacing::pace_decompression;
+use crate::routing::batch_parts;
 use crate::routing::cluster::Leader;
 use crate::routing::peers::Traffic;
 use crate::routing::router::Routing;
@@ -63,12 +68,12 @@ impl Exporter {
         deadline: Deadline,
     ) -> Result<ExportPartitionResponse, ApiError> {
         let _place = session.cluster.reads.enter()?;
-        if request.from_offset.is_none_or(|from| from > self.group.progress().borrow().end.get()) {
+        if request.from_offset.is_none_or(|from| from > self.group.progress().borrow().stable.get()) {
             self.group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, &self.label))?;
         }
         let page = self.group.look(|machine| ExportPartitionResponse {
             log_start_offset: machine.log_start().get(),
-            end_offset: machine.next_offset().get(),
+            end_offset: machine.stable_offset().get(),
             released_ms: machine.lanes().released_ms(),
             finished: machine.is_imported(),
             ..ExportPartitionResponse::default()
@@ -79,7 +84,7 @@ impl Exporter {
             page.positions = self.positions(deadline.within(SENDING_TIME.min(deadline.remaining() / 2))).await?;
         }
         if let Some(from) = request.from_offset {
-            page.batches = match self.batches(Offset::new(from.max(page.log_start_offset)), request.released_ms).await {
+            page.batches = match self.batches(Offset::new(from.max(page.log_start_offset)), request).await {
                 // Retention has just deleted the offset. The caller retries.
                 Err(error) if error.reason() == Reason::OffsetOutOfRange && from <= page.end_offset => Vec::new(),
                 other => other?,
@@ -104,24 +109,73 @@ impl Exporter {
         Ok(encoded)
     }
 
-    async fn batches(&self, mut from: Offset, mut released_ms: u64) -> Result<Vec<ExportedBatch>, ApiError> {
+    async fn batches(&self, mut from: Offset, request: ExportPartitionRequest) -> Result<Vec<ExportedBatch>, ApiError> {
+        let mut released_ms = request.released_ms;
         let (mut batches, mut bytes) = (Vec::new(), 0);
         loop {
             let step =
                 self.group.read(from, STEP_BYTES).await.map_err(|error| ApiError::from_read(error, &self.label))?;
             let Some(last) = step.last() else { return Ok(batches) };
-            from = last.end_offset();
-            for stored in step {
+            let first = std::mem::replace(&mut from, last.end_offset());
+            for stored in self.without_aborted(step, first).await? {
                 released_ms = self.released_before(&stored, released_ms).await?;
-                let StoredBatch { base_offset, batch, appended_ms, .. } = stored;
-                bytes += batch.len();
-                let (base_offset, (batch, publishers)) = (base_offset.get(), RecordBatch::split_stored(batch));
-                batches.push(ExportedBatch { base_offset, appended_ms, released_ms, batch, publishers });
-                if bytes >= IMPORT_BYTES || batches.len() == IMPORT_BATCHES_MAX {
-                    return Ok(batches);
+                for part in self.readable(stored, first, request.reads_kafka_batches).await? {
+                    let StoredBatch { base_offset, batch, appended_ms, .. } = part;
+                    bytes += batch.len();
+                    let (base_offset, (batch, publishers)) = (base_offset.get(), RecordBatch::split_stored(batch));
+                    batches.push(ExportedBatch { base_offset, appended_ms, released_ms, batch, publishers });
+                    if bytes >= IMPORT_BYTES || batches.len() == IMPORT_BATCHES_MAX {
+                        return Ok(batches);
+                    }
                 }
             }
         }
+    }
+
+    /// Converts a Kafka batch to batches of version 1, unless the caller `reads_kafka`. So a copy can end in a Kafka
+    /// batch, and the next page must begin exactly at `from`.
+    async fn readable(
+        &self,
+        stored: StoredBatch,
+        from: Offset,
+        reads_kafka: bool,
+    ) -> Result<Vec<StoredBatch>, ApiError> {
+        if !RecordBatch::holds_kafka(&stored.batch) || (reads_kafka && from <= stored.base_offset) {
+            return Ok(vec![stored]);
+        }
+        pace_decompression(RecordBatch::trusted(stored.batch.clone())?.header()).await;
+        let partition = self.group.look(PartitionMachine::partition).ok_or_else(ApiError::unexpected_reply)?;
+        let mut rest = stored;
+        if from > rest.base_offset {
+            let slices = batch_parts::slices(&rest, partition, std::slice::from_ref(&(from..rest.end_offset())))?;
+            rest = slices.into_iter().next().ok_or_else(ApiError::unexpected_reply)?;
+        }
+        if reads_kafka { Ok(vec![rest]) } else { batch_parts::native(&rest, partition) }
+    }
+
+    /// Replaces aborted batches by placeholders, and drops those of them that end before `from`.
+    async fn without_aborted(&self, step: Vec<StoredBatch>, from: Offset) -> Result<Vec<StoredBatch>, ApiError> {
+        let mut batches = Vec::with_capacity(step.len());
+        for stored in step {
+            let (end, appended_ms) = (stored.end_offset(), stored.appended_ms);
+            if !self.group.is_aborted(Offset::new(end.get() - 1)) {
+                batches.push(stored);
+                continue;
+            }
+            let looked = self.group.look(|machine| (machine.partition(), machine.log_start()));
+            let (partition, start) = looked.ok_or_else(ApiError::unexpected_reply)?;
+            // Before the log start, committed records can no longer be told from aborted ones.
+            if end <= start {
+                return Err(ApiError::out_of_range(&self.label, stored.base_offset, start, start));
+            }
+            for (base_offset, batch) in placeholder::batches(partition, stored.base_offset..end)? {
+                let (count, batch) = (batch.header().count, batch.bytes().clone());
+                let stored = StoredBatch { base_offset, count, batch, appended_ms };
+                batches.extend((stored.end_offset() > from).then_some(stored));
+            }
+            tokio::task::yield_now().await;
+        }
+        Ok(batches)
     }
 
     /// Finds a release time that gives the batch's delayed messages the same lane positions after an import. It is

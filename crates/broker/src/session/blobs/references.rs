@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use futures::TryStreamExt;
-use quorate_model::Offset;
 use quorate_model::blob::BlobId;
+use quorate_model::{Offset, Reason};
 
 use crate::blobs::area::Inventory;
 use crate::deadline::Deadline;
@@ -49,7 +49,9 @@ impl References {
         inventory: &Inventory,
     ) -> Result<(), ApiError> {
         let deadline = || Deadline::after(REQUEST_TIME_MAX);
-        let mut fetch = session.fetch_from(partition, Start::Earliest, deadline()).await?;
+        // A message that waits behind an open Kafka transaction needs its blob, too.
+        let fetch_from = |start| session.cluster.fetch_uncommitted(partition, start, deadline());
+        let mut fetch = fetch_from(Start::Earliest).await?;
         if self.bytes <= SMALL_LOG_BYTES || self.passes >= PASSES_UNTIL_REREAD || self.is_partial {
             *self = Self::default();
         }
@@ -57,7 +59,10 @@ impl References {
         let log_start = fetch.start;
         self.newest.retain(|_, offset| *offset >= log_start);
         if self.next > log_start {
-            fetch = session.fetch_again(partition, self.next, deadline()).await?;
+            match fetch_from(Start::Offset(self.next)).await {
+                Err(error) if error.reason() == Reason::OffsetOutOfRange => fetch = fetch_from(Start::Earliest).await?,
+                resumed => fetch = resumed?,
+            }
         }
         let decoder = session.cluster.reads.decoder();
         loop {

@@ -98,8 +98,9 @@ impl Tracer<'_> {
         let unreadable = |error: ReadError| ApiError::from_read(error, &label);
         self.group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, &label))?;
         let (start, open) = self.log();
-        let missing = || ApiError::out_of_range(&label, self.offset, start, open.end_offset);
-        (start..open.end_offset).contains(&self.offset).then_some(()).ok_or_else(missing)?;
+        let stable = self.group.progress().borrow().stable.min(open.end_offset);
+        let missing = || ApiError::out_of_range(&label, self.offset, start, stable);
+        (start..stable).contains(&self.offset).then_some(()).ok_or_else(missing)?;
         let found = self.group.records().entry_of(self.offset, &open).await;
         let (entry, stored) = found.map_err(|error| unreadable(error.into()))?;
         let (_, record) =
@@ -144,13 +145,14 @@ impl Tracer<'_> {
     }
 
     fn present(&self, machine: &PartitionMachine, info: &SubscriptionInfo, position: Position) -> (History, State) {
-        let unbegun = SubscriptionState::begun(info.start_of(self.partition.id.index), machine.log_start());
+        let unbegun = SubscriptionState::begun(info.start_of(self.partition.id.index), machine.first_offset());
         let now = machine.subscriptions().get(info.id).unwrap_or(&unbegun);
         let now_ms = self.session.cluster.env.wall_clock_ms();
         let state = match now.retries().get(&position) {
             _ if self.offset < now.start() => (BEFORE_START, "the subscription starts after this message".to_owned()),
             _ if now.is_settled(position) => ("settled", "isn't delivered again".to_owned()),
             _ if machine.deleted().contains(self.offset) => ("settled", "was deleted".to_owned()),
+            _ if self.group.is_aborted(self.offset) => ("settled", "its transaction was aborted".to_owned()),
             Some(retry) => {
                 ("retrying", format!("attempt {} is due {}", retry.attempts + 1, within(retry.due_ms, now_ms)))
             }
@@ -209,7 +211,8 @@ impl Tracer<'_> {
             ..Default::default()
         };
         if self.group.is_deleted(self.offset) {
-            traced.events.push(event("deleted", None, ""));
+            let why = if self.group.is_aborted(self.offset) { "its Kafka transaction was aborted" } else { "" };
+            traced.events.push(event("deleted", None, why));
         } else {
             if let Some(publisher) = &record.publisher {
                 traced.events[0].detail += &format!("; the publisher is {publisher:?}");

@@ -23,7 +23,7 @@ impl Log for SurvivingLog {
         LogState {
             start: self.0.log_start().get(),
             committed_end: self.0.committed_end().get(),
-            positions: self.0.partition().positions(),
+            positions: self.0.positions(),
             damage: self.0.damage().map(str::to_owned),
         }
     }

@@ -1,0 +1,53 @@
+//! A replica's index of aborted offsets: in memory for readers, and in storage for the next start.
+//!
+//! A snapshot needs none of it. The replica that installs one reads only the log after it, and rebuilds the index.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use quorate_model::Offset;
+use quorate_model::partition::kafka_transactions::{Aborted, AbortedRange};
+use quorate_storage::{StateStore, StorageError};
+
+/// The index. It may be locked while the state machine is, and never the other way round.
+#[derive(Default)]
+pub(crate) struct AbortedIndex {
+    aborted: Mutex<Aborted>,
+    /// Lets partitions without aborted offsets skip the lock.
+    is_used: AtomicBool,
+}
+
+impl AbortedIndex {
+    /// Locks the index; `None` if no offset was ever aborted.
+    pub(crate) fn get(&self) -> Option<MutexGuard<'_, Aborted>> {
+        self.is_used.load(Ordering::Acquire).then(|| self.lock())
+    }
+
+    /// Reads the stored ranges. Those of entries after the checkpoint are added again when the log is replayed.
+    pub(crate) async fn load(&self, store: &StateStore) -> Result<(), StorageError> {
+        let ranges = store.aborted().await?;
+        self.insert(&ranges);
+        Ok(())
+    }
+
+    /// Adds ranges, and stores them.
+    pub(crate) fn add(&self, store: &StateStore, ranges: &[AbortedRange]) {
+        store.put_aborted(self.insert(ranges));
+    }
+
+    /// Follows the log start. Returns whether rows can be deleted.
+    pub(crate) fn trim_to(&self, log_start: Offset) -> bool {
+        self.get().is_some_and(|mut aborted| aborted.trim_to(log_start))
+    }
+
+    fn insert<'a>(&self, ranges: &'a [AbortedRange]) -> Vec<&'a AbortedRange> {
+        let mut aborted = self.lock();
+        let kept = ranges.iter().filter(|range| aborted.insert(range)).collect();
+        self.is_used.store(!aborted.is_empty(), Ordering::Release);
+        kept
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Aborted> {
+        self.aborted.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

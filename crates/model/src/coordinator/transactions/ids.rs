@@ -1,0 +1,128 @@
+//! The transactional ids of one coordinator, and their limits.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::{EXPIRY_MS, PARTITION_BYTES, Phase, Refusal, TransactionalId};
+use crate::ids::PartitionId;
+use crate::partition::kafka_transactions::{InTransaction, KafkaTransactions, Producer};
+
+/// Maximum number of transactional ids of one coordinator.
+pub const IDS_MAX: usize = 10_000;
+/// Maximum number of partitions in all transactions of one coordinator.
+pub const PARTITIONS_MAX: usize = 250_000;
+/// At [`IDS_MAX`], a new id replaces the one that has been idle longest, if that is at least this long.
+pub const IDLE_EVICTION_MS: u64 = 3_600_000;
+
+/// An upper estimate of an encoded [`TransactionalId`] without its partitions.
+const STATE_BYTES: usize = 80;
+
+/// The transactions that one partition of the groups topic coordinates or takes part in.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TransactionalIds {
+    by_id: BTreeMap<String, TransactionalId>,
+    /// The ids whose transaction is ending.
+    ending: BTreeSet<String>,
+    /// The serial number of the newest transaction.
+    serial: u64,
+    /// Sums over `by_id`.
+    id_bytes: usize,
+    partitions: usize,
+    /// Transactions of any coordinator that have pending offsets in this partition's groups.
+    pub(super) with_offsets: KafkaTransactions,
+}
+
+impl TransactionalIds {
+    /// The state of an id.
+    pub fn get(&self, id: &str) -> Option<&TransactionalId> {
+        self.by_id.get(id)
+    }
+
+    /// All ids, in order.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &TransactionalId)> {
+        self.by_id.iter().map(|(id, state)| (id.as_str(), state))
+    }
+
+    /// The ids whose transaction is decided, and hasn't reached all its partitions.
+    pub fn ending(&self) -> impl Iterator<Item = (&str, &TransactionalId)> {
+        self.ending.iter().filter_map(|id| Some((id.as_str(), self.by_id.get(id)?)))
+    }
+
+    /// The transactions that have pending offsets in this partition's groups.
+    pub fn with_offsets(&self) -> &KafkaTransactions {
+        &self.with_offsets
+    }
+
+    /// About the size of the ids in a checkpoint.
+    pub fn bytes(&self) -> usize {
+        self.id_bytes + self.by_id.len() * STATE_BYTES + self.partitions * PARTITION_BYTES
+    }
+
+    pub(super) fn init(
+        &mut self,
+        id: &str,
+        timeout_ms: u32,
+        expected: Option<Producer>,
+        fresh: u64,
+        time_ms: u64,
+    ) -> Result<Producer, Refusal> {
+        if self.by_id.contains_key(id) {
+            return self.change(id, |it| it.init(timeout_ms, expected, fresh, time_ms))?;
+        }
+        if self.by_id.len() >= IDS_MAX {
+            let idle = self.iter().filter(|(_, it)| it.is_idle_for(IDLE_EVICTION_MS, time_ms));
+            let oldest = idle.min_by_key(|(_, it)| it.updated_ms).ok_or(Refusal::Full)?.0.to_owned();
+            self.by_id.remove(&oldest);
+            self.id_bytes -= oldest.len();
+        }
+        let producer = Producer { id: fresh, epoch: 0 };
+        self.by_id.insert(id.to_owned(), TransactionalId::new(producer, expected, timeout_ms, time_ms));
+        self.id_bytes += id.len();
+        Ok(producer)
+    }
+
+    pub(super) fn join(
+        &mut self,
+        id: String,
+        producer: Producer,
+        partitions: &[PartitionId],
+        adds: bool,
+        time_ms: u64,
+    ) -> Result<InTransaction, Refusal> {
+        let (next_serial, capacity) = (self.serial + 1, PARTITIONS_MAX.saturating_sub(self.partitions));
+        let (serial, timeout_ms) = self.change(&id, |it| {
+            it.check_producer(producer)?;
+            let missing = partitions.iter().filter(|partition| !it.partitions.contains(partition)).count();
+            match it.phase {
+                Phase::Ongoing if missing == 0 => {}
+                Phase::Ending(_) if adds => return Err(Refusal::Concurrent),
+                _ if !adds => return Err(Refusal::InvalidState),
+                _ if missing > capacity => return Err(Refusal::Full),
+                _ => it.add(partitions, next_serial, time_ms),
+            }
+            Ok((it.serial, it.timeout_ms))
+        })??;
+        self.serial = self.serial.max(serial);
+        Ok(InTransaction { id, serial, timeout_ms })
+    }
+
+    pub(super) fn expire(&mut self, time_ms: u64) {
+        self.by_id.retain(|_, it| !it.is_idle_for(EXPIRY_MS, time_ms));
+        self.id_bytes = self.by_id.keys().map(String::len).sum();
+    }
+
+    /// Changes the state of an id, and updates what is derived from it.
+    pub(super) fn change<T>(&mut self, id: &str, change: impl FnOnce(&mut TransactionalId) -> T) -> Result<T, Refusal> {
+        let state = self.by_id.get_mut(id).ok_or(Refusal::UnknownProducer)?;
+        let before = state.partitions.len();
+        let result = change(state);
+        self.partitions = self.partitions + state.partitions.len() - before;
+        if matches!(state.phase, Phase::Ending(_)) {
+            self.ending.insert(id.to_owned());
+        } else {
+            self.ending.remove(id);
+        }
+        Ok(result)
+    }
+}
