@@ -51,4 +51,11 @@ pub enum NodeCommand {
         /// The node.
         node: NodeId,
     },
+    /// Record a node's address for the clients of its Kafka listener.
+    SetKafkaAddress {
+        /// The node.
+        node: NodeId,
+        /// The address, as `host:port`; `None`: the node has no such listener.
+        address: Option<String>,
+    },
 }

@@ -1,12 +1,15 @@
 //! Applies commands about nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use crate::ids::NodeId;
 use crate::limits::{ADDRESS_BYTES_MAX, NODES_MAX, ZONE_BYTES_MAX};
-use crate::meta::{AccessRejected, ClusterRejected, MetaMachine, MetaRejected, MetaReply, NodeCommand, NodeInfo};
+use crate::meta::{
+    AccessRejected, ClusterMap, ClusterRejected, MetaMachine, MetaRejected, MetaReply, NodeCommand, NodeInfo,
+};
 
 /// The current and removed nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,11 +43,8 @@ impl Nodes {
         if !node.is_valid() {
             return Err(MetaRejected::NodeIdInvalid { node });
         }
-        for (field, address) in [("client_address", &info.client_address), ("peer_address", &info.peer_address)] {
-            if address.is_empty() || address.len() > ADDRESS_BYTES_MAX {
-                return Err(MetaRejected::AddressLength { field: field.to_owned(), bytes: address.len() as u64 });
-            }
-        }
+        check_address("client_address", &info.client_address)?;
+        check_address("peer_address", &info.peer_address)?;
         if info.zone.len() > ZONE_BYTES_MAX {
             return Err(ClusterRejected::ZoneTooLong { bytes: info.zone.len() as u64 }.into());
         }
@@ -70,6 +70,20 @@ impl Nodes {
     }
 }
 
+fn check_address(field: &str, address: &str) -> Result<(), MetaRejected> {
+    if address.is_empty() || address.len() > ADDRESS_BYTES_MAX {
+        return Err(MetaRejected::AddressLength { field: field.to_owned(), bytes: address.len() as u64 });
+    }
+    Ok(())
+}
+
+impl ClusterMap {
+    /// A node's address for the clients of its Kafka listener, if it has one.
+    pub fn kafka_address(&self, node: NodeId) -> Option<&str> {
+        self.details.kafka_addresses.get(&node).map(String::as_str)
+    }
+}
+
 impl MetaMachine {
     pub(super) fn apply_to_nodes(&mut self, command: NodeCommand) -> Result<MetaReply, MetaRejected> {
         match command {
@@ -82,7 +96,26 @@ impl MetaMachine {
                 Ok(self.reply_with_version(changed))
             }
             NodeCommand::Remove { node } => self.remove_node(node),
+            NodeCommand::SetKafkaAddress { node, address } => {
+                self.known_node(node)?;
+                address.iter().try_for_each(|address| check_address("kafka_address", address))?;
+                let changed = self.set_kafka_address(node, address);
+                Ok(self.reply_with_version(changed))
+            }
         }
+    }
+
+    /// Returns whether the address has changed.
+    fn set_kafka_address(&mut self, node: NodeId, address: Option<String>) -> bool {
+        if self.details.kafka_addresses.get(&node) == address.as_ref() {
+            return false;
+        }
+        let addresses = &mut Arc::make_mut(&mut self.details).kafka_addresses;
+        match address {
+            Some(address) => addresses.insert(node, address),
+            None => addresses.remove(&node),
+        };
+        true
     }
 
     /// Registers a node. A node without an id gets the id already registered for its store, or a new one.
@@ -163,6 +196,7 @@ impl MetaMachine {
         self.nodes.known.remove(&node);
         self.nodes.draining.remove(&node);
         self.nodes.removed.insert(node);
+        self.set_kafka_address(node, None);
         self.nodes.raise_level();
         Ok(self.reply_with_version(true))
     }
