@@ -7,6 +7,7 @@ pub(crate) mod credentials;
 pub mod identity;
 pub(crate) mod invitation;
 pub(crate) mod join;
+pub(crate) mod kafka_address;
 pub(crate) mod older_copy;
 pub mod readiness;
 pub(crate) mod registration;

@@ -5,6 +5,7 @@ mod blobs;
 pub mod calls;
 pub(crate) mod deliveries;
 mod hardware;
+pub mod kafka;
 pub(crate) mod publishing;
 mod sampled;
 pub mod spans;
@@ -37,6 +38,8 @@ pub struct Metrics {
     pub(crate) calls: Calls,
     pub(crate) deliveries: deliveries::Deliveries,
     pub(crate) blobs: blobs::BlobMetrics,
+    /// The requests and connections of Kafka clients.
+    pub kafka: kafka::KafkaMetrics,
     /// Client connections that are open now.
     pub open_connections: IntGauge,
     published: IntCounterVec,
@@ -124,6 +127,7 @@ impl Metrics {
         ["refused", "observed"].iter().for_each(|outcome| drop(access_refused.with_label_values(&[outcome])));
         Ok(Self {
             calls: Calls::new(&make)?,
+            kafka: kafka::KafkaMetrics::new(&make)?,
             deliveries: deliveries::Deliveries::new(&make)?,
             blobs: blobs::BlobMetrics::new(&make)?,
             open_connections: make.gauge("open_connections", "Connections of clients that are open now.")?,

@@ -111,10 +111,20 @@ fn reason_of(error: &OpenError) -> Option<Reason> {
 pub struct Sockets {
     /// The listener for clients.
     pub client: Listener,
+    /// The listener for Kafka clients alone, if there is one.
+    pub kafka: Option<Listener>,
     /// The listener for other nodes.
     pub peer: Listener,
     /// The addresses of these listeners, and of the metrics listener.
     pub addresses: Addresses,
+}
+
+/// A node's listeners for clients. They accept TLS if the node has a certificate.
+pub struct ClientListeners {
+    /// `listen.client`.
+    pub client: Listener,
+    /// `listen.kafka`, with the address that the node advertises for it.
+    pub kafka: Option<(Listener, String)>,
 }
 
 /// A running broker. It serves other nodes; the server adds the listeners for clients.
@@ -178,7 +188,7 @@ pub struct ListenerContext {
 
 impl BrokerNode {
     /// Starts a broker. It is ready only once it has found its cluster: a node that waits for a quorum must be up for
-    /// the others to find it. Returns the listener for clients, with TLS if that is configured.
+    /// the others to find it.
     ///
     /// # Errors
     /// [`StartError`]. The caller then closes `storage`.
@@ -188,7 +198,7 @@ impl BrokerNode {
         runtimes: Runtimes,
         storage: Storage,
         sockets: Sockets,
-    ) -> Result<(Self, Listener), StartError> {
+    ) -> Result<(Self, ClientListeners), StartError> {
         Box::pin(setup::start(env, settings, runtimes, storage, sockets)).await
     }
 

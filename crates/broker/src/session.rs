@@ -16,13 +16,21 @@ mod blobs;
 mod catalog;
 mod changes;
 mod consumer;
+mod consumer_groups;
+mod consumer_protocol;
 mod consuming;
 pub(crate) mod diagnostics;
+mod group_offsets;
+mod groups;
 mod guard;
+mod kafka_batches;
+pub mod kafka_log;
+pub mod kafka_transactions;
 pub(crate) mod messages;
 mod operations;
 mod permissions;
 mod placement;
+mod principal;
 mod provenance;
 mod publishing;
 mod reader;
@@ -32,6 +40,7 @@ pub(crate) mod streams;
 mod subscriptions;
 mod test_filter;
 mod test_route;
+mod topic_options;
 mod topics;
 mod topology;
 pub(crate) mod transactions;
@@ -63,7 +72,9 @@ use crate::routing::router::Routing;
 pub use self::appender::Appender;
 pub use self::consumer::{Consumer, ConsumerEvent, SubscribeOptions};
 pub use self::consuming::{PullOptions, Pulled};
+pub use self::principal::Principal;
 pub use self::publishing::{NewMessage, Publish, Published};
+pub use self::topic_options::{LocalLogs, TopicPlan};
 
 /// The responses of an operation that returns a stream.
 pub type Responses<T> = BoxStream<'static, Result<T, ApiError>>;
@@ -259,7 +270,8 @@ impl Session {
 
     /// Refuses callers who may not read the audit log, in every mode.
     fn check_audit(&self, topic: &TopicName) -> Result<(), ApiError> {
-        if topic.is_of_system() { judge_auditor(&self.cluster.map.current(), &self.caller) } else { Ok(()) }
+        let is_audit = topic.as_str() == quorate_model::AUDIT_TOPIC;
+        if is_audit { judge_auditor(&self.cluster.map.current(), &self.caller) } else { Ok(()) }
     }
 
     /// Commits a request at the leader of its primary partition, within the caller's fair share.

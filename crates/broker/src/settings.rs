@@ -68,6 +68,8 @@ pub struct NodeConfig {
     pub client_address: Option<String>,
     /// The address advertised to other nodes; `None`: the listen address.
     pub peer_address: Option<String>,
+    /// The address advertised to clients of `listen.kafka`; `None`: the listen address.
+    pub kafka_address: Option<String>,
     /// Rack, room or availability zone; empty: unknown.
     pub zone: String,
 }
@@ -115,6 +117,8 @@ pub struct ListenConfig {
     pub client: String,
     /// gRPC for other nodes.
     pub peer: String,
+    /// Kafka's protocol alone; `None`: it is served only with gRPC.
+    pub kafka: Option<String>,
     /// HTTP for metrics and probes; `None`: not served.
     pub metrics: Option<String>,
 }
@@ -221,6 +225,8 @@ pub struct Addresses {
     pub client: String,
     /// gRPC for other nodes.
     pub peer: String,
+    /// Kafka's protocol alone, if it has a listener of its own.
+    pub kafka: Option<String>,
     /// HTTP for metrics and probes, if served.
     pub metrics: Option<String>,
 }
@@ -228,13 +234,19 @@ pub struct Addresses {
 impl Addresses {
     /// The addresses advertised to clients and to other nodes. A configured port 0 is replaced by the actual port.
     pub(crate) fn advertised(&self, node: &NodeConfig) -> (String, String) {
-        let resolved = |configured: &Option<String>, bound: &str| match configured {
-            None => bound.to_owned(),
-            Some(address) => match (address.strip_suffix(":0"), bound.rsplit_once(':')) {
-                (Some(host), Some((_, port))) => format!("{host}:{port}"),
-                _ => address.clone(),
-            },
-        };
-        (resolved(&node.client_address, &self.client), resolved(&node.peer_address, &self.peer))
+        (advertised(node.client_address.as_ref(), &self.client), advertised(node.peer_address.as_ref(), &self.peer))
+    }
+
+    /// The address advertised to the clients of `listen.kafka`, if the node has that listener.
+    pub(crate) fn advertised_kafka(&self, node: &NodeConfig) -> Option<String> {
+        self.kafka.as_ref().map(|bound| advertised(node.kafka_address.as_ref(), bound))
+    }
+}
+
+fn advertised(configured: Option<&String>, bound: &str) -> String {
+    let Some(address) = configured else { return bound.to_owned() };
+    match (address.strip_suffix(":0"), bound.rsplit_once(':')) {
+        (Some(host), Some((_, port))) => format!("{host}:{port}"),
+        _ => address.clone(),
     }
 }

@@ -12,6 +12,7 @@ use quorate_model::access::{AccessMode, Caller as Identity, KeyHash, Permission}
 use quorate_model::{AUDIT_TOPIC, ClusterMap, SubscriptionInfo, TopicState};
 use tonic::Request;
 
+use super::quotas::Throttle;
 use super::tokens::{Token, TokenError, VerifiedToken};
 use crate::error::ApiError;
 use crate::net::connections::Connection;
@@ -29,6 +30,8 @@ pub(crate) struct Caller {
     pub(crate) credential: Credential,
     /// See [`Caller::system`]. The default is a client without a credential.
     pub(crate) is_system: bool,
+    /// Set if the caller's connection pauses while a rate quota is used up. Its requests are then not refused.
+    pub(crate) throttle: Option<Arc<Throttle>>,
 }
 
 /// The credential that a request carries.
@@ -67,6 +70,14 @@ impl FairnessKey {
 }
 
 impl Credential {
+    pub(crate) fn of_token(token: &VerifiedToken) -> Self {
+        match token {
+            Ok(token) => Self::Token(Arc::clone(token)),
+            Err(TokenError::Refused(why)) => Self::Refused(Arc::clone(why)),
+            Err(error) => Self::Unverified(error.to_string().into()),
+        }
+    }
+
     fn of(headers: &HeaderMap) -> Self {
         let Some(value) = headers.get("authorization") else { return Self::None };
         let token = value.to_str().ok().and_then(|value| value.split_once(' '));
@@ -121,19 +132,18 @@ impl Caller {
 
     /// Identifies the caller of a request by its headers and its connection.
     pub(crate) fn of_parts(headers: &HeaderMap, extensions: &Extensions) -> Self {
-        let connection = extensions.get::<Connection>();
+        let token = extensions.get::<VerifiedToken>();
+        Self::on(extensions.get(), token.map_or_else(|| Credential::of(headers), Credential::of_token))
+    }
+
+    /// The caller with this credential, or else with the connection's certificate.
+    pub(crate) fn on(connection: Option<&Connection>, credential: Credential) -> Self {
         let address = connection.and_then(Connection::from);
-        let credential = match extensions.get::<VerifiedToken>() {
-            Some(Ok(token)) => Credential::Token(Arc::clone(token)),
-            Some(Err(TokenError::Refused(why))) => Credential::Refused(Arc::clone(why)),
-            Some(Err(error)) => Credential::Unverified(error.to_string().into()),
-            None => Credential::of(headers),
-        };
         let credential = match (credential, connection.and_then(Connection::client)) {
             (Credential::None, Some(name)) => Credential::Certificate([Identity::Certificate(name.clone())]),
             (credential, _) => credential,
         };
-        Self { address, credential, is_system: false }
+        Self { address, credential, is_system: false, throttle: None }
     }
 
     /// The key that this caller's load is attributed to.
@@ -182,6 +192,11 @@ impl Caller {
         })
     }
 
+    /// Whether the caller has any permission on a name, and so may learn that no topic has it.
+    pub(crate) fn sees_name(&self, map: &ClusterMap, name: &str) -> bool {
+        self.passes(map, name, |identity| map.access.concerns(identity, name))
+    }
+
     /// Whether a list shows a subscription. The owner of a topic sees all that read it or publish to it.
     pub(crate) fn sees_subscription(&self, map: &ClusterMap, subscription: &SubscriptionInfo) -> bool {
         let mut topics = map.uses_of(subscription).filter_map(|used| map.topic_by_id(used.topic()));
@@ -190,6 +205,10 @@ impl Caller {
     }
 
     fn passes(&self, map: &ClusterMap, name: &str, allowed: impl Fn(&Identity) -> bool) -> bool {
+        if name == quorate_model::coordinator::GROUPS_TOPIC {
+            // It has no messages, so no list shows it.
+            return self.is_system;
+        }
         let is_served_anyway = map.access.mode != AccessMode::Closed && name != AUDIT_TOPIC;
         is_served_anyway || self.is_system || self.identities(map).iter().any(allowed)
     }

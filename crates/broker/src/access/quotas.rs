@@ -6,6 +6,7 @@
 
 mod meter;
 mod shares;
+mod throttle;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,9 +19,12 @@ use quorate_proto::{internal, v1};
 
 use self::meter::{Meter, as_f64, as_u64};
 use self::shares::Shares;
+use self::throttle::THROTTLE_MAX;
 use super::caller::Caller;
 use crate::error::ApiError;
 use crate::net::connections::Connection;
+
+pub(crate) use self::throttle::Throttle;
 
 /// The longest delay of a stream before its quotas are checked again.
 const DELAY_MAX: Duration = Duration::from_secs(1);
@@ -33,9 +37,9 @@ pub(crate) struct Quotas {
     shares: Mutex<Shares>,
 }
 
-/// The quotas that limit a request.
+/// The quotas that limit a request, and the throttle of its connection.
 #[derive(Clone, Default)]
-pub(crate) struct Meters(Vec<Arc<Meter>>);
+pub(crate) struct Meters(Vec<Arc<Meter>>, Option<Arc<Throttle>>);
 
 impl Meters {
     /// Admits a request, unless one of its quotas is exhausted. `spends` is the main resource that it will use.
@@ -51,10 +55,17 @@ impl Meters {
         Ok(())
     }
 
-    /// Fails while the balance of a resource is negative.
+    /// Fails while the balance of a resource is negative. A throttled connection may have a debt of up to
+    /// [`THROTTLE_MAX`]; without that limit, a client could evade its pauses by reconnecting.
     pub(crate) fn check(&self, resource: Resource) -> Result<(), ApiError> {
         let debts = self.0.iter().filter_map(|meter| Some((meter.debt(resource)?, meter)));
         let Some((delay, meter)) = debts.max_by_key(|(delay, _)| *delay) else { return Ok(()) };
+        if let Some(throttle) = &self.1 {
+            if delay <= THROTTLE_MAX {
+                return Ok(());
+            }
+            throttle.note(meter, resource);
+        }
         let limit = meter.lock().quota.get(resource);
         let how = match resource {
             Resource::In => format!("at most {limit} bytes may be published per second"),
@@ -99,6 +110,9 @@ impl Meters {
     pub(crate) fn charge(&self, resource: Resource, amount: usize) {
         let amount = u64::try_from(amount).unwrap_or(u64::MAX);
         self.0.iter().for_each(|meter| meter.lock().charge(resource, amount));
+        if let Some(throttle) = &self.1 {
+            self.0.iter().for_each(|meter| throttle.note(meter, resource));
+        }
     }
 
     /// How much may be used within a second; `None`: there is no limit.
@@ -158,7 +172,8 @@ impl Quotas {
             return Meters::default();
         }
         let (nodes, mut meters) = (nodes(map), lock(&self.meters));
-        Meters(quotas.into_iter().map(|(scope, quota)| meter(&mut meters, scope, quota, nodes)).collect())
+        let found = quotas.into_iter().map(|(scope, quota)| meter(&mut meters, scope, quota, nodes));
+        Meters(found.collect(), caller.throttle.clone())
     }
 
     /// Reports this node's use since the last report, and how much it would use without quotas. `stored` contains, for
@@ -391,6 +406,26 @@ mod tests {
         tokio::time::sleep(Duration::from_millis(9_001)).await;
         meters.begin(None, Some(Resource::In)).unwrap();
         assert_eq!(meters.delay(Resource::In), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_throttled_connection_pauses_for_its_debt_and_is_refused_only_beyond_the_limit() {
+        let (map, quotas, throttle) = (map("*", Resource::In, 3_000), Quotas::default(), Arc::new(Throttle::default()));
+        let caller = Caller { throttle: Some(Arc::clone(&throttle)), ..Caller::default() };
+        let meters = quotas.on(&map, &caller, ["orders"]);
+        // A node's share is 1,000 bytes per second, and the first second's is available at once.
+        meters.charge(Resource::In, 6_000);
+        meters.check(Resource::In).unwrap();
+        assert_eq!(throttle.remaining(), Duration::from_secs(5));
+        let begun = Instant::now();
+        throttle.pause().await;
+        assert_eq!((begun.elapsed().as_secs(), throttle.remaining()), (5, Duration::ZERO));
+
+        meters.charge(Resource::In, 40_000);
+        assert_eq!(meters.check(Resource::In).unwrap_err().reason(), Reason::RateLimited);
+        assert_eq!(throttle.remaining(), THROTTLE_MAX);
+        quotas.on(&self::map("*", Resource::In, 6_000), &caller, ["orders"]);
+        assert_eq!(throttle.remaining(), Duration::ZERO, "a new limit ends the pause");
     }
 
     #[tokio::test(start_paused = true)]

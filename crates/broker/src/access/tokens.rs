@@ -70,6 +70,23 @@ impl From<&str> for TokenError {
     }
 }
 
+/// Whether a secret is a token: three parts with dots between them. API keys have none.
+#[must_use]
+pub fn is_token(secret: &str) -> bool {
+    secret.matches('.').count() == 2
+}
+
+/// Verifies a token at a node that may have no identity provider.
+///
+/// # Errors
+/// [`TokenError`].
+pub fn verify(tokens: Option<&Arc<Tokens>>, token: &str) -> VerifiedToken {
+    match tokens {
+        Some(tokens) => tokens.verify(token),
+        None => Err("this node accepts no tokens: neither jwt.keys_file nor jwt.keys_url is set".into()),
+    }
+}
+
 /// Verifies tokens.
 pub struct Tokens {
     config: JwtConfig,

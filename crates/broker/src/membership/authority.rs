@@ -50,16 +50,17 @@ fn next(map: &ClusterMap) -> Option<Result<CertificateCommand, rcgen::Error>> {
         return is_wanted.then(bootstrap);
     };
     map.access.certificates.nodes.iter().find_map(|(node, known)| {
-        let hosts = hosts(map.nodes.get(node)?);
+        let hosts = hosts(map.nodes.get(node)?, map.kafka_address(*node));
         let is_due = known.certificate.is_empty() || known.hosts != hosts;
         is_due.then(|| sign((&map.access.certificates.authority, key), *node, &known.public_key, hosts))
     })
 }
 
 /// The hosts of a node's addresses that are valid names in a certificate.
-fn hosts(info: &NodeInfo) -> Vec<String> {
-    let host = |address: &String| address.rsplit_once(':').map(|(host, _)| host.trim_matches(['[', ']']).to_owned());
-    let hosts: BTreeSet<String> = [&info.client_address, &info.peer_address].into_iter().filter_map(host).collect();
+fn hosts(info: &NodeInfo, kafka_address: Option<&str>) -> Vec<String> {
+    let host = |address: &str| address.rsplit_once(':').map(|(host, _)| host.trim_matches(['[', ']']).to_owned());
+    let addresses = [info.client_address.as_str(), info.peer_address.as_str()].into_iter().chain(kafka_address);
+    let hosts: BTreeSet<String> = addresses.filter_map(host).collect();
     let is_usable = |host: &String| ServerName::try_from(host.as_str()).is_ok() && !host.ends_with(NODE_DOMAIN);
     hosts.into_iter().filter(is_usable).collect()
 }
@@ -165,9 +166,9 @@ mod tests {
 
         let (authority, key) = new_authority().unwrap();
         let (_, public_key) = new_key().unwrap();
-        let hosts = hosts(&map.nodes[&node]);
-        assert_eq!(hosts, ["::1", "broker-3"]);
-        assert!(super::hosts(&info("node-2.quorate.internal")).iter().all(|host| host == "::1"), "another node's name");
+        let hosts = hosts(&map.nodes[&node], Some("kafka-3.example.com:9092"));
+        assert_eq!(hosts, ["::1", "broker-3", "kafka-3.example.com"]);
+        assert_eq!(super::hosts(&info("node-2.quorate.internal"), None), ["::1"], "another node's name");
         let CertificateCommand::Issue { signed, .. } = sign((&authority, &key), node, &public_key, hosts).unwrap()
         else {
             panic!("no certificate")

@@ -3,6 +3,7 @@
 
 mod address_list;
 mod http1;
+mod protocol;
 mod slots;
 
 use std::collections::BTreeMap;
@@ -27,9 +28,11 @@ use tracing::debug;
 
 use self::address_list::AddressLists;
 use self::http1::HeadLimit;
-use self::slots::{Place, Slots};
+use self::slots::Place;
 use super::tls::clients::CertificateHolder;
 use crate::limits::{PREFACE_TIME, STREAM_STALL};
+
+pub use self::protocol::{Acceptor, Unguarded};
 
 /// Limits on one listener's connections.
 #[derive(Clone, Copy, Debug)]
@@ -51,19 +54,11 @@ pub fn guarded(
     listener: Listener,
     limits: ConnectionLimits,
     cut: CancellationToken,
-    refused: impl Fn(&'static str) + Send + 'static,
+    refused: impl Fn(&'static str) + Send + Sync + 'static,
 ) -> impl Stream<Item = io::Result<Guarded>> + Send {
-    let slots = Slots::new(limits);
+    let acceptor = Acceptor::new(limits, cut, refused);
     let admitted = move |accepted: io::Result<Accepted>| {
-        let guarded = accepted.map(|accepted| match slots.admit(accepted.from) {
-            Ok(place) => Some(Guarded::new(accepted, place, limits, cut.child_token())),
-            Err(setting) => {
-                debug!(setting, from = ?accepted.from, "connection closed: the limit is reached");
-                refused(setting);
-                None
-            }
-        });
-        std::future::ready(guarded.transpose())
+        std::future::ready(accepted.map(|accepted| acceptor.admit(accepted)).transpose())
     };
     listener.incoming.filter_map(admitted)
 }
@@ -303,6 +298,8 @@ const PREFACE_BYTES: usize = 24;
 /// A connection that closes on cancellation or a timeout, and releases its slot on drop.
 pub struct Guarded {
     io: BoxIo,
+    /// The first byte, if [`Guarded::peek`] has read it.
+    peeked: Option<u8>,
     connection: Connection,
     limits: ConnectionLimits,
     opened_at: Instant,
@@ -329,6 +326,7 @@ impl Guarded {
         let opened_at = Instant::now();
         Self {
             io,
+            peeked: None,
             connection: Connection::new(from, certificate, cut.clone()),
             limits,
             opened_at,
@@ -387,6 +385,7 @@ impl Guarded {
                 let _ = Pin::new(&mut self.io).poll_write(cx, http1::too_large().as_bytes());
                 return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, "the headers are too large")));
             }
+            _ if self.peeked.is_some() && buf.remaining() > 0 => buf.put_slice(self.peeked.take().as_slice()),
             Some(left) if left < buf.remaining() => {
                 let mut limited = ReadBuf::new(buf.initialize_unfilled_to(left));
                 ready!(Pin::new(&mut self.io).poll_read(cx, &mut limited))?;

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{error, info, warn};
 
-use super::{BrokerNode, Runtimes, Sockets, StartError, quorum};
+use super::{BrokerNode, ClientListeners, Runtimes, Sockets, StartError, quorum};
 use crate::access::tokens::Tokens;
 use crate::broker::Broker;
 use crate::failure::{FailureSignal, NodeFailure};
@@ -25,7 +25,7 @@ use crate::membership::credentials::{self, Credentials};
 use crate::membership::identity::{self, IdentityError};
 use crate::membership::readiness::Readiness;
 use crate::membership::registration::{self, Registrant};
-use crate::membership::{authority, join, older_copy};
+use crate::membership::{authority, join, kafka_address, older_copy};
 use crate::metrics::Metrics;
 use crate::net::node_tls::{EncryptedEnv, NodeTls};
 use crate::net::tls::ClientTls;
@@ -46,14 +46,14 @@ use crate::tasks::{
     audit, disk_space, follow_leaders, half_messages, openness, preferred_leaders, quotas, replica_moves,
 };
 
-/// Sets up a broker, step by step. Returns it with the listener for clients, which has TLS if that is configured.
+/// Sets up a broker, step by step.
 pub(super) async fn start(
     env: Arc<dyn Env>,
     config: Settings,
     runtimes: Runtimes,
     storage: Storage,
     mut listeners: Sockets,
-) -> Result<(BrokerNode, Listener), StartError> {
+) -> Result<(BrokerNode, ClientListeners), StartError> {
     let metrics = Arc::new(Metrics::new()?);
     metrics.observe_storage(&storage);
     let tls = ClientTls::load(&config)?;
@@ -62,6 +62,7 @@ pub(super) async fn start(
     let addresses = listeners.addresses;
     if let Some(tls) = &tls {
         listeners.client = tls.secure(listeners.client, Arc::clone(&authorities));
+        listeners.kafka = listeners.kafka.map(|listener| tls.secure(listener, Arc::clone(&authorities)));
     }
     let node_tls = Arc::new(NodeTls::new(Arc::clone(&authorities)));
     let mut env = env;
@@ -73,6 +74,7 @@ pub(super) async fn start(
         listeners.peer = node_tls.secure(listeners.peer);
         if tls.is_none() {
             listeners.client = node_tls.secure_clients(listeners.client);
+            listeners.kafka = listeners.kafka.map(|listener| node_tls.secure_clients(listener));
         }
         env = Arc::new(EncryptedEnv { inner: env, tls: Arc::clone(&node_tls) });
     }
@@ -167,6 +169,7 @@ pub(super) async fn start(
     let env = Arc::clone(&cluster.env);
     parts.background(RetentionTask { groups: groups.clone(), map: cluster.map.watch(), env }.run());
     parts.background(replica_moves::run(Arc::clone(&cluster), readiness.clone()));
+    parts.background(crate::tasks::kafka_transactions::run(Arc::clone(&cluster)));
     parts.background(preferred_leaders::run(Arc::clone(&cluster)));
     let heal_after = Duration::from_millis(config.cluster.heal_after_ms);
     parts.background(Balancer { cluster: Arc::clone(&cluster), heal_after }.run());
@@ -206,6 +209,7 @@ pub(super) async fn start(
     parts.background(half_messages::run(Arc::clone(&broker)));
     parts.background_on(&runtimes.requests, crate::tasks::sampling::run(Arc::clone(&broker)));
     parts.background_on(&runtimes.requests, crate::session::sagas::leader::run(Arc::clone(&broker)));
+    parts.background_on(&runtimes.requests, Arc::clone(&broker.coordinators).run());
     // Routes run on the client runtime: their expressions must not delay heartbeats.
     parts.background_on(&runtimes.requests, crate::routes::run(Arc::clone(&broker)));
     if let Some(tokens) = &tokens {
@@ -213,6 +217,8 @@ pub(super) async fn start(
     }
     let closed = parts.serve_peers(&broker, listeners.peer, admin_key);
     parts.register(&addresses, &identity, readiness.clone());
+    let kafka_address = addresses.advertised_kafka(&config.node);
+    parts.background(kafka_address::publish(Arc::clone(&cluster), kafka_address.clone()));
     info!(node = %config.node.id, cluster = config.cluster.name, client = addresses.client, peer = addresses.peer, "node started");
 
     let Parts { stopping, tasks, alarm, .. } = parts;
@@ -230,7 +236,7 @@ pub(super) async fn start(
         alarm,
         drain_time,
     };
-    Ok((node, listeners.client))
+    Ok((node, ClientListeners { client: listeners.client, kafka: listeners.kafka.zip(kafka_address) }))
 }
 
 /// State shared by the later startup steps.

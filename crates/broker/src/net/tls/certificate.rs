@@ -42,8 +42,8 @@ impl CertificateError {
 /// The server certificate for clients. It is reloaded when its files change, without a restart.
 pub(crate) struct Certificate {
     files: TlsFiles,
-    /// The host that clients connect to.
-    host: String,
+    /// The hosts that clients connect to.
+    hosts: Vec<String>,
     shown: RwLock<Arc<CertifiedKey>>,
 }
 
@@ -53,8 +53,11 @@ impl Certificate {
         let Some(files) = config.tls.files.clone() else { return Ok(None) };
         let shown = RwLock::new(Arc::new(read(&files)?));
         let address = config.node.client_address.as_ref().unwrap_or(&config.listen.client);
-        let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
-        Ok(Some(Self { files, host: host.trim_matches(['[', ']']).to_owned(), shown }))
+        let kafka_address = config.node.kafka_address.as_ref().or(config.listen.kafka.as_ref());
+        let host = |address: &String| {
+            address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host).trim_matches(['[', ']']).to_owned()
+        };
+        Ok(Some(Self { files, hosts: [address].into_iter().chain(kafka_address).map(host).collect(), shown }))
     }
 
     /// Reloads the certificate whenever its files change, and warns if clients would refuse it.
@@ -88,9 +91,11 @@ impl Certificate {
 
     fn other_host(&self, key: &CertifiedKey) -> Option<String> {
         let certificate = ParsedCertificate::try_from(key.end_entity_cert().ok()?).ok()?;
-        let name = ServerName::try_from(self.host.as_str()).ok()?;
-        let fits = verify_server_name(&certificate, &name).is_ok();
-        (!fits).then(|| format!("isn't for {}, where clients connect to; add that as a subjectAltName", self.host))
+        let is_missing = |host: &&String| {
+            ServerName::try_from(host.as_str()).is_ok_and(|name| verify_server_name(&certificate, &name).is_err())
+        };
+        let host = self.hosts.iter().find(is_missing)?;
+        Some(format!("isn't for {host}, where clients connect to; add that as a subjectAltName"))
     }
 
     fn faulty(&self, why: String) -> CertificateError {
