@@ -1,0 +1,78 @@
+//! [`Budget`]: the memory for requests. Kafka has no error for an overloaded node, so a connection waits for its
+//! reservation, and its bytes wait in the kernel.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+use super::frames::FRAME_BYTES_MAX;
+
+/// How often a request looks for memory that the other protocols use.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The part of `limits.receive_bytes` that Kafka's requests may take.
+pub(super) struct Budget {
+    /// Three quarters of the limit, so that waiting requests leave memory for clients that would be refused. It serves
+    /// requests in the order of their arrival.
+    share: Semaphore,
+    limit: usize,
+    /// The bytes of all protocols.
+    used: Arc<AtomicUsize>,
+}
+
+/// Bytes of a [`Budget`], which are released on drop.
+pub(super) struct Reservation<'a> {
+    used: &'a AtomicUsize,
+    bytes: usize,
+    _share: Option<SemaphorePermit<'a>>,
+}
+
+impl Budget {
+    pub(super) fn new(limit: usize, used: Arc<AtomicUsize>) -> Self {
+        let limit = limit.max(FRAME_BYTES_MAX);
+        Self { share: Semaphore::new((limit - limit / 4).max(FRAME_BYTES_MAX)), limit, used }
+    }
+
+    /// Waits until a frame of at most [`FRAME_BYTES_MAX`] fits.
+    pub(super) async fn reserve(&self, bytes: usize) -> Reservation<'_> {
+        // The semaphore is never closed.
+        let share = self.share.acquire_many(u32::try_from(bytes).unwrap_or(u32::MAX)).await.ok();
+        let add = |used: usize| Some(used + bytes).filter(|total| *total <= self.limit);
+        while self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_err() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Reservation { used: &self.used, bytes, _share: share }
+    }
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        self.used.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::timeout;
+
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_waits_for_its_share_and_for_the_memory_of_other_protocols() {
+        let used = Arc::new(AtomicUsize::new(0));
+        let budget = Budget::new(40 * MIB, Arc::clone(&used));
+        let fits = async |bytes| timeout(Duration::from_secs(60), budget.reserve(bytes)).await.is_ok();
+        let first = budget.reserve(20 * MIB).await;
+        assert!(fits(10 * MIB).await && !fits(10 * MIB + 1).await, "three quarters");
+
+        used.fetch_add(15 * MIB, Ordering::Relaxed);
+        assert!(fits(5 * MIB).await && !fits(5 * MIB + 1).await, "the whole limit");
+        drop(first);
+        assert!(fits(20 * MIB).await);
+        assert_eq!(used.load(Ordering::Relaxed), 15 * MIB);
+    }
+}

@@ -1,0 +1,264 @@
+//! [`Requests`]: reads a connection's requests, checks them and executes them, one after another.
+
+use std::future::Future;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use quorate_broker::Principal;
+use quorate_broker::metrics::Metrics;
+use tokio::io::AsyncRead;
+use tokio::sync::mpsc::UnboundedSender;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::budget::Reservation;
+use super::closing::Closing;
+use super::frames::{BUFFER_BYTES, FRAME_BYTES_MAX, Frames};
+use super::replies::{Content, PendingReply, Reply};
+use super::sasl::Sasl;
+use super::{PIPELINE, Shared};
+use crate::call::{Call, Guards, Listener};
+use crate::dispatch::{self, Answer};
+use crate::handlers::{self, ProduceState};
+use crate::wire::messages::{ApiVersionsRequest, ProduceRequest, SaslAuthenticateRequest, SaslHandshakeRequest};
+use crate::wire::{Api, RequestHeader, decode_request};
+
+/// How long a connection may be without a request. Kafka has the same limit, and Java closes after nine minutes.
+const IDLE_TIME: Duration = Duration::from_secs(600);
+
+/// How long a request may go on after its client has closed the connection, or the node has begun to drain.
+const GRACE: Duration = Duration::from_secs(5);
+
+/// The largest request of a caller that a closed cluster doesn't know. A token with many groups fits.
+const UNKNOWN_FRAME_BYTES_MAX: usize = 64 << 10;
+
+/// The reading half of a connection.
+pub(super) struct Requests<'a, R> {
+    shared: &'a Shared,
+    frames: &'a mut Frames<R>,
+    principal: Principal,
+    listener: Listener,
+    /// When a caller that a closed cluster has never known loses the connection.
+    login_by: Option<Instant>,
+    replies: UnboundedSender<PendingReply>,
+    /// A Produce request takes one permit until its response is written. Any other request takes all.
+    pipeline: Arc<Semaphore>,
+    interruption: CancellationToken,
+    sasl: Sasl,
+    producing: ProduceState,
+    count: usize,
+}
+
+/// What the metrics and the access log record of a request.
+struct Record {
+    metrics: Arc<Metrics>,
+    api: Api,
+    begun: Instant,
+    address: Option<IpAddr>,
+    user: Option<String>,
+    correlation_id: i32,
+}
+
+impl<'a, R: AsyncRead + Unpin> Requests<'a, R> {
+    pub(super) fn new(
+        shared: &'a Shared,
+        frames: &'a mut Frames<R>,
+        principal: Principal,
+        listener: Listener,
+        login_by: Instant,
+        replies: UnboundedSender<PendingReply>,
+    ) -> Self {
+        Self {
+            shared,
+            frames,
+            principal,
+            listener,
+            login_by: Some(login_by),
+            replies,
+            pipeline: Arc::new(Semaphore::new(PIPELINE as usize)),
+            interruption: shared.context.draining.child_token(),
+            sasl: Sasl::default(),
+            producing: ProduceState::default(),
+            count: 0,
+        }
+    }
+
+    /// Serves requests until the connection must close.
+    pub(super) async fn run(mut self) -> Closing {
+        loop {
+            if let Err(closing) = self.serve_next().await {
+                return closing;
+            }
+        }
+    }
+
+    async fn serve_next(&mut self) -> Result<(), Closing> {
+        let shared = self.shared;
+        let received = shared.context.draining.run_until_cancelled(self.receive()).await;
+        let (mut permit, frame, reservation) = received.unwrap_or(Err(Closing::Shutdown))?;
+        if self.sasl.expects_raw {
+            self.sasl.authenticate(&mut self.principal, &frame).await.1.map_err(Closing::Unauthenticated)?;
+            self.reply(Content::EmptyToken, vec![Box::new(permit)]);
+            return Ok(());
+        }
+        let (header, body) = RequestHeader::decode(frame)?;
+        let RequestHeader { api_key: key, version, correlation_id, .. } = header;
+        let api = header.offered_api().or((key == Api::ApiVersions.key()).then_some(Api::ApiVersions));
+        let api = api.ok_or(Closing::Unsupported { key, version })?;
+        let record = self.record(api, correlation_id);
+        if api == Api::Produce {
+            return self.produce(header, body, permit, record).await;
+        }
+        permit.merge(take(&self.pipeline, PIPELINE - 1).await?);
+        let (mut guards, mut outcome) = (Guards::new(), Ok(()));
+        let answer = match api {
+            Api::ApiVersions => {
+                let (version, response) = handlers::api_versions(version);
+                Answer::of::<ApiVersionsRequest>(version, response)
+            }
+            Api::SaslHandshake => {
+                let request: SaslHandshakeRequest = decode_request(version, body)?;
+                let response;
+                (response, outcome) = self.sasl.handshake(version, &request.mechanism);
+                Answer::of::<SaslHandshakeRequest>(version, response)
+            }
+            Api::SaslAuthenticate => {
+                let request: SaslAuthenticateRequest = decode_request(version, body)?;
+                let response;
+                (response, outcome) = self.sasl.authenticate(&mut self.principal, &request.auth_bytes).await;
+                let Some(response) = response else { return outcome.map_err(Closing::Unauthenticated) };
+                Answer::of::<SaslAuthenticateRequest>(version, response)
+            }
+            _ => {
+                let call = self.call(api, header).await?;
+                let answering = dispatch::start(api, &call, body).ok_or(Closing::Unsupported { key, version })??;
+                // These wait for the requests of other members, which may need the memory.
+                let _reservation = reservation.filter(|_| !matches!(api, Api::JoinGroup | Api::SyncGroup));
+                let answer = self.watch(answering).await?;
+                // The caller's key may have been revoked while the request waited.
+                self.principal.admit().await.map_err(Closing::Unauthenticated)?;
+                guards = call.into_guards();
+                answer
+            }
+        };
+        guards.push(Box::new(permit));
+        self.reply(record.finish(answer, self.principal.throttle_time()), guards);
+        outcome.map_err(Closing::Unauthenticated)
+    }
+
+    /// Waits until the connection may have another request, and reads it.
+    async fn receive(&mut self) -> Result<(OwnedSemaphorePermit, Bytes, Option<Reservation<'a>>), Closing> {
+        let permit = take(&self.pipeline, 1).await?;
+        self.principal.pause().await;
+        if self.login_by.is_some() && !self.principal.is_unknown() {
+            self.login_by = None;
+        }
+        match self.login_by {
+            Some(deadline) if deadline <= Instant::now() => return Err(Closing::Idle),
+            deadline => self.frames.begin(deadline.unwrap_or_else(|| Instant::now() + IDLE_TIME)).await?,
+        }
+        let is_unknown = self.principal.is_unknown();
+        let length = self.frames.length(if is_unknown { UNKNOWN_FRAME_BYTES_MAX } else { FRAME_BYTES_MAX }).await?;
+        // Heartbeats must not wait behind large requests, and unknown callers must not take the memory of known ones.
+        let shared = self.shared;
+        let reservation =
+            if is_unknown || length <= BUFFER_BYTES { None } else { Some(shared.budget.reserve(length).await) };
+        Ok((permit, self.frames.content(length).await?, reservation))
+    }
+
+    /// Submits a request's batches, and queues its response without waiting for it.
+    async fn produce(
+        &mut self,
+        header: RequestHeader,
+        body: Bytes,
+        permit: OwnedSemaphorePermit,
+        record: Record,
+    ) -> Result<(), Closing> {
+        let call = self.call(Api::Produce, header).await?;
+        let request: ProduceRequest = decode_request(call.version, body)?;
+        let (version, is_answered) = (call.version, request.acks != 0);
+        let submitted: BoxFuture<'_, _> = Box::pin(handlers::produce(&call, &mut self.producing, request));
+        let appended = submitted.await;
+        let (throttle, mut guards) = (self.principal.throttle_time(), call.into_guards());
+        guards.push(Box::new(permit));
+        let reply = appended.map(move |response| {
+            let answer = Answer::of::<ProduceRequest>(version, response);
+            let has_failed = answer.error.is_error();
+            let content = match record.finish(answer, throttle) {
+                response if is_answered => response,
+                // Nothing else makes such a producer look for the new leader.
+                _ if has_failed => Content::Close(Closing::ProduceFailed),
+                _ => Content::Nothing,
+            };
+            Reply { content, guards }
+        });
+        self.replies.send(reply.boxed()).map_err(|_| Closing::Client)
+    }
+
+    /// Checks that the caller may be served, and begins its call.
+    async fn call(&mut self, api: Api, header: RequestHeader) -> Result<Call, Closing> {
+        self.principal.admit().await.map_err(Closing::Unauthenticated)?;
+        self.count = self.count.wrapping_add(1);
+        Ok(Call {
+            session: self.principal.session(dispatch::is_for_leader(api)),
+            version: header.version,
+            client_id: header.client_id,
+            client_address: self.principal.address(),
+            listener: self.listener,
+            number: self.count,
+            auto_create_topics: self.shared.options.auto_create_topics,
+            default_partitions: self.shared.options.default_partitions,
+            initial_rebalance_delay_ms: self.shared.options.initial_rebalance_delay_ms,
+            consumer_session_timeout_ms: self.shared.options.consumer_session_timeout_ms,
+            interruption: self.interruption.clone(),
+            guards: Mutex::default(),
+        })
+    }
+
+    /// Runs a handler, and interrupts it when the client closes the connection.
+    async fn watch(&mut self, answering: impl Future<Output = Answer>) -> Result<Answer, Closing> {
+        let abandoned = async {
+            let has_ended = self.interruption.run_until_cancelled(self.frames.ended()).await.is_some();
+            self.interruption.cancel();
+            tokio::time::sleep(GRACE).await;
+            if has_ended { Closing::Client } else { Closing::Shutdown }
+        };
+        tokio::select! {
+            biased;
+            answer = answering => Ok(answer),
+            closing = abandoned => Err(closing),
+        }
+    }
+
+    fn record(&self, api: Api, correlation_id: i32) -> Record {
+        let (address, user) = (self.principal.address(), self.principal.logged_name());
+        let metrics = Arc::clone(&self.shared.context.metrics);
+        Record { metrics, api, begun: Instant::now(), address, user, correlation_id }
+    }
+
+    fn reply(&self, content: Content, guards: Guards) {
+        // The connection ends with its writer.
+        let _ = self.replies.send(std::future::ready(Reply { content, guards }).boxed());
+    }
+}
+
+async fn take(pipeline: &Arc<Semaphore>, permits: u32) -> Result<OwnedSemaphorePermit, Closing> {
+    Arc::clone(pipeline).acquire_many_owned(permits).await.map_err(|_| Closing::Shutdown)
+}
+
+impl Record {
+    /// Counts the request, and encodes its response.
+    fn finish(self, answer: Answer, throttle: Duration) -> Content {
+        let (metrics, user) = (&self.metrics.kafka, self.user.as_deref().unwrap_or_default());
+        metrics.answered(self.api.name(), answer.error.name(), self.begun.elapsed(), self.address, user);
+        if !throttle.is_zero() {
+            metrics.throttled();
+        }
+        Content::Response(answer.encode(self.correlation_id, throttle))
+    }
+}

@@ -1,0 +1,43 @@
+//! ApiVersions: the offered APIs, and the features from which clients choose their protocols.
+
+use quorate_model::level::KAFKA_LEVEL;
+
+use crate::wire::messages::ApiVersionsResponse;
+use crate::wire::messages::api_versions_response::{ApiVersion, FinalizedFeatureKey, SupportedFeatureKey};
+use crate::wire::{Api, ErrorCode};
+
+/// KIP-848's consumer groups, and KIP-890's transactions.
+const FEATURES: [(&str, i16); 2] = [("group.version", 1), ("transaction.version", 2)];
+
+/// Returns the response, and the version in which to encode it. A client that asks in a newer version gets the range
+/// of this API in version 0, which it can always read, and asks again.
+pub(crate) fn api_versions(version: i16) -> (i16, ApiVersionsResponse) {
+    let range = |api: &Api| ApiVersion {
+        api_key: api.key(),
+        min_version: *api.versions().start(),
+        max_version: *api.versions().end(),
+    };
+    if !Api::ApiVersions.versions().contains(&version) {
+        let (error_code, api_keys) = (ErrorCode::UNSUPPORTED_VERSION, vec![range(&Api::ApiVersions)]);
+        return (0, ApiVersionsResponse { error_code, api_keys, ..Default::default() });
+    }
+    // A feature has one level only. Clients of version 3 would reject a range from 0 (KAFKA-17011).
+    let supported = |(name, level): (&str, i16)| SupportedFeatureKey {
+        name: name.to_owned(),
+        min_version: level,
+        max_version: level,
+    };
+    let finalized = |(name, level): (&str, i16)| FinalizedFeatureKey {
+        name: name.to_owned(),
+        min_version_level: level,
+        max_version_level: level,
+    };
+    let response = ApiVersionsResponse {
+        api_keys: Api::ALL.iter().map(range).collect(),
+        supported_features: FEATURES.map(supported).into(),
+        finalized_features_epoch: KAFKA_LEVEL.into(),
+        finalized_features: FEATURES.map(finalized).into(),
+        ..Default::default()
+    };
+    (version, response)
+}

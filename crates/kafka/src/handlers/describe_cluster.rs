@@ -1,0 +1,91 @@
+//! DescribeCluster, and the parts of the cluster that Metadata reports too.
+
+use quorate_model::access::Permission;
+use quorate_model::{ClusterMap, GroupId};
+
+use crate::call::Call;
+use crate::errors;
+use crate::topics::{self, Endpoint};
+use crate::wire::ErrorCode;
+use crate::wire::messages::describe_cluster_response::DescribeClusterBroker;
+use crate::wire::messages::{DescribeClusterRequest, DescribeClusterResponse};
+
+/// The `endpoint_type` of brokers. The other one is that of Kafka's controllers.
+const BROKERS: i8 = 1;
+
+/// Kafka's ACL operations, by their bit in a set of authorized operations.
+#[derive(Clone, Copy)]
+pub(super) enum Operation {
+    Read = 3,
+    Write = 4,
+    Create = 5,
+    Delete = 6,
+    Alter = 7,
+    Describe = 8,
+    DescribeConfigs = 10,
+    AlterConfigs = 11,
+    IdempotentWrite = 12,
+}
+
+pub(crate) async fn describe_cluster(call: &Call, request: DescribeClusterRequest) -> DescribeClusterResponse {
+    let failed = |error_code, message| DescribeClusterResponse {
+        error_code,
+        error_message: Some(message),
+        ..Default::default()
+    };
+    if request.endpoint_type != BROKERS {
+        let text = "every node is a broker: use bootstrap.servers, not bootstrap.controllers";
+        return failed(ErrorCode::MISMATCHED_ENDPOINT_TYPE, text.to_owned());
+    }
+    let map = match call.session.discover().await {
+        Ok(map) => map,
+        Err(error) => return failed(ErrorCode::CLUSTER_AUTHORIZATION_FAILED, errors::message(&error)),
+    };
+    let broker =
+        |Endpoint { node_id, host, port, rack }| DescribeClusterBroker { broker_id: node_id, host, port, rack };
+    let mut response = DescribeClusterResponse {
+        cluster_id: topics::cluster_id(&map),
+        controller_id: controller(call),
+        brokers: brokers(call, &map).map(broker).collect(),
+        ..Default::default()
+    };
+    if request.include_cluster_authorized_operations {
+        response.cluster_authorized_operations = cluster_operations(call, &map);
+    }
+    response
+}
+
+/// The nodes that answer. Like Kafka, this omits the others, so that clients don't try them.
+pub(super) fn brokers(call: &Call, map: &ClusterMap) -> impl Iterator<Item = Endpoint> {
+    let reachable = map.nodes.keys().filter(|node| call.session.is_reachable(**node));
+    reachable.filter_map(|node| topics::endpoint(call, map, *node))
+}
+
+/// The node to which clients send administrative requests. Any node takes them, so there always is one.
+pub(super) fn controller(call: &Call) -> i32 {
+    let leader = call.session.known_leader(GroupId::METADATA);
+    topics::broker_id(leader.map_or_else(|| call.session.node_id(), |(node, _)| node))
+}
+
+/// What the caller may do with the cluster.
+pub(super) fn cluster_operations(call: &Call, map: &ClusterMap) -> i32 {
+    let needs = [
+        (Operation::Create, Permission::TopicsCreate),
+        (Operation::Alter, Permission::ClusterOperate),
+        (Operation::DescribeConfigs, Permission::ClusterGet),
+    ];
+    // Only the pattern `*` matches the empty name.
+    operations(call, map, "", &needs) | Operation::Describe.bit() | Operation::IdempotentWrite.bit()
+}
+
+/// The set of those operations whose permission the caller has on a name.
+pub(super) fn operations(call: &Call, map: &ClusterMap, name: &str, needs: &[(Operation, Permission)]) -> i32 {
+    let allowed = needs.iter().filter(|(_, permission)| call.session.may(map, *permission, name));
+    allowed.fold(0, |set, (operation, _)| set | operation.bit())
+}
+
+impl Operation {
+    fn bit(self) -> i32 {
+        1 << self as u8
+    }
+}

@@ -1,0 +1,175 @@
+//! Metadata: the nodes, and the partitions of topics with their leaders. It may create missing topics.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use quorate_broker::Deadline;
+use quorate_model::access::Permission;
+use quorate_model::{ClusterMap, PartitionState, TopicName, TopicState};
+
+use super::create_missing_topic;
+use super::describe_cluster::{Operation, brokers, cluster_operations, controller, operations};
+use crate::call::Call;
+use crate::topics::{self, Endpoint, Topics};
+use crate::wire::messages::metadata_request::MetadataRequestTopic;
+use crate::wire::messages::metadata_response::{
+    MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic,
+};
+use crate::wire::messages::{MetadataRequest, MetadataResponse};
+use crate::wire::{ErrorCode, Uuid};
+
+/// How many missing topics a request creates at once.
+const CREATED_AT_ONCE: usize = 8;
+
+/// How long a request goes on creating topics. The client asks again for the others.
+const CREATION_TIME: Duration = Duration::from_secs(3);
+
+/// Kafka's own topics. Tools ask for them, and must not create ordinary topics by that.
+const KAFKA_TOPICS: [&str; 3] = ["__consumer_offsets", "__transaction_state", "__share_group_state"];
+
+/// The permission that each of Kafka's operations on a topic needs.
+const TOPIC_OPERATIONS: [(Operation, Permission); 8] = [
+    (Operation::Read, Permission::TopicsRead),
+    (Operation::Write, Permission::TopicsPublish),
+    (Operation::Create, Permission::TopicsCreate),
+    (Operation::Delete, Permission::TopicsDelete),
+    (Operation::Alter, Permission::TopicsUpdate),
+    (Operation::Describe, Permission::TopicsGet),
+    (Operation::DescribeConfigs, Permission::TopicsGet),
+    (Operation::AlterConfigs, Permission::TopicsUpdate),
+];
+
+/// A topic that the request names, or its error.
+struct Lookup {
+    name: Option<String>,
+    id: Uuid,
+    found: Result<Arc<TopicState>, ErrorCode>,
+}
+
+pub(crate) async fn metadata(call: &Call, request: MetadataRequest) -> MetadataResponse {
+    // The connection closes without a response if the caller has become unknown.
+    let Ok(map) = call.session.discover().await else { return MetadataResponse::default() };
+    // Version 0 has no null, and asks for all topics with an empty list.
+    let lookups = match request.topics.filter(|topics| call.version > 0 || !topics.is_empty()) {
+        Some(asked) => {
+            let mut lookups = look_up(call, asked).await;
+            if request.allow_auto_topic_creation && call.auto_create_topics {
+                create_missing(call, &mut lookups).await;
+            }
+            lookups
+        }
+        None => {
+            let seen = map.topics.values().filter(|it| !topics::is_hidden(it) && call.session.sees(&map, it));
+            seen.map(|topic| Lookup { name: None, id: Uuid::ZERO, found: Ok(Arc::clone(topic)) }).collect()
+        }
+    };
+    let map = call.session.metadata();
+    let broker = |Endpoint { node_id, host, port, rack }| MetadataResponseBroker { node_id, host, port, rack };
+    let brokers: Vec<_> = brokers(call, &map).map(broker).collect();
+    let listed = brokers.iter().map(|broker| broker.node_id).collect();
+    let with_operations = request.include_topic_authorized_operations;
+    let mut response = MetadataResponse {
+        brokers,
+        cluster_id: Some(topics::cluster_id(&map)),
+        controller_id: controller(call),
+        topics: lookups.into_iter().map(|lookup| describe(call, &map, &listed, lookup, with_operations)).collect(),
+        ..Default::default()
+    };
+    if request.include_cluster_authorized_operations {
+        response.cluster_authorized_operations = cluster_operations(call, &map);
+    }
+    response
+}
+
+/// Looks each topic up once, however often the request names it.
+async fn look_up(call: &Call, asked: Vec<MetadataRequestTopic>) -> Vec<Lookup> {
+    let (mut topics, mut seen, mut lookups) = (Topics::new(call), BTreeSet::new(), Vec::new());
+    for MetadataRequestTopic { name, topic_id } in asked {
+        // Some clients send an empty name with an id.
+        let name = name.filter(|name| !name.is_empty() || topic_id == Uuid::ZERO);
+        let id = if name.is_some() { Uuid::ZERO } else { topic_id };
+        if !seen.insert((name.clone(), id)) {
+            continue;
+        }
+        let found = match &name {
+            Some(name) if TopicName::parse_existing(name).is_err() => Err(ErrorCode::INVALID_TOPIC_EXCEPTION),
+            Some(name) => topics.by_name(name).await,
+            None => topics.by_id(id).await,
+        };
+        let found = found.map_err(|code| match code {
+            ErrorCode::NOT_LEADER_OR_FOLLOWER => ErrorCode::LEADER_NOT_AVAILABLE,
+            code => code,
+        });
+        lookups.push(Lookup { name, id, found });
+    }
+    lookups
+}
+
+async fn create_missing(call: &Call, lookups: &mut [Lookup]) {
+    let mut missing = Vec::new();
+    for Lookup { name, found, .. } in lookups {
+        let name = name.as_deref().filter(|name| !KAFKA_TOPICS.contains(name));
+        if let (Some(name), Err(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION)) = (name, &*found) {
+            *found = Err(ErrorCode::LEADER_NOT_AVAILABLE);
+            missing.push((name, found));
+        }
+    }
+    let deadline = Deadline::after(CREATION_TIME);
+    for chunk in missing.chunks_mut(CREATED_AT_ONCE) {
+        let creating: Vec<_> = chunk.iter().map(|(name, _)| create_missing_topic(call, name)).collect();
+        let created = join_all(creating).await;
+        for ((_, found), created) in chunk.iter_mut().zip(created) {
+            **found = created;
+        }
+        if deadline.remaining().is_zero() {
+            return;
+        }
+    }
+}
+
+fn describe(
+    call: &Call,
+    map: &ClusterMap,
+    brokers: &BTreeSet<i32>,
+    Lookup { name, id, found }: Lookup,
+    with_operations: bool,
+) -> MetadataResponseTopic {
+    let topic = match found {
+        Ok(topic) => topic,
+        Err(error_code) => return MetadataResponseTopic { error_code, name, topic_id: id, ..Default::default() },
+    };
+    let partitions = topic.partitions.iter().zip(0..).map(|(state, index)| partition(call, brokers, state, index));
+    let mut described = MetadataResponseTopic {
+        name: Some(topic.name.to_string()),
+        topic_id: topics::uuid(map, topic.id),
+        is_internal: topic.name.is_of_system(),
+        partitions: partitions.collect(),
+        ..Default::default()
+    };
+    if with_operations {
+        described.topic_authorized_operations = operations(call, map, topic.name.as_str(), &TOPIC_OPERATIONS);
+    }
+    described
+}
+
+/// The replicas on the listed `brokers` are the in-sync ones. A leader must be listed, or clients can't connect to it.
+fn partition(call: &Call, brokers: &BTreeSet<i32>, state: &PartitionState, index: i32) -> MetadataResponsePartition {
+    let replica_nodes: Vec<i32> = state.replicas.iter().map(|replica| topics::broker_id(replica.node)).collect();
+    let (isr_nodes, offline_replicas) = replica_nodes.iter().copied().partition(|node| brokers.contains(node));
+    let leader = topics::leader(call, state).map(|(node, epoch)| (topics::broker_id(node), epoch));
+    let (error_code, (leader_id, leader_epoch)) = match leader.filter(|(node, _)| brokers.contains(node)) {
+        Some(leader) => (ErrorCode::NONE, leader),
+        None => (ErrorCode::LEADER_NOT_AVAILABLE, (-1, -1)),
+    };
+    MetadataResponsePartition {
+        error_code,
+        partition_index: index,
+        leader_id,
+        leader_epoch,
+        replica_nodes,
+        isr_nodes,
+        offline_replicas,
+    }
+}
