@@ -42,6 +42,8 @@ pub struct Config {
     pub jwt: Option<JwtConfig>,
     /// Allowed origins and host names for HTTP requests.
     pub http: HttpConfig,
+    /// Kafka's protocol.
+    pub kafka: KafkaConfig,
     /// The store for large payloads.
     pub blobs: BlobsConfig,
     /// The URLs and addresses to which push subscriptions may post.
@@ -73,6 +75,21 @@ pub struct HttpConfig {
     pub origins: Vec<String>,
     /// Names under which clients on the same machine reach the node.
     pub hosts: Vec<String>,
+}
+
+/// Section `kafka`.
+#[derive(Clone, Copy, Debug)]
+pub struct KafkaConfig {
+    /// Whether the node serves Kafka clients.
+    pub enabled: bool,
+    /// Whether a client's request for metadata may create a topic.
+    pub auto_create_topics: bool,
+    /// The partitions of a topic whose creator gives no number.
+    pub default_partitions: u32,
+    /// How long the first rebalance of a classic group waits for more members.
+    pub initial_rebalance_delay_ms: u32,
+    /// The session timeout of consumers with `group.protocol=consumer`.
+    pub consumer_session_timeout_ms: u32,
 }
 
 /// Section `storage`.

@@ -1,11 +1,12 @@
-//! The listeners for clients: gRPC and HTTP with their limits, health checks, and metrics. tonic's defaults limit
-//! almost nothing, so every limit is set here.
+//! The listeners for clients: gRPC, HTTP and Kafka with their limits, health checks, and metrics. tonic's defaults
+//! limit almost nothing, so every limit is set here.
 
 mod authentication;
 mod decoding;
 pub(crate) mod gateway;
 mod health;
 pub(crate) mod metrics;
+mod protocols;
 mod requests;
 mod signing_keys;
 mod transport;
@@ -13,12 +14,12 @@ pub(crate) mod web_guard;
 
 use std::sync::Arc;
 
+use futures::FutureExt;
 use quorate_broker::Broker;
 use quorate_broker::limits::{ADMIN_MESSAGE_BYTES, UNKNOWN_CALLER_BYTES};
-use quorate_broker::node::ListenerContext;
+use quorate_broker::node::{ClientListeners, ListenerContext};
 use quorate_broker::readiness::{LIVE_SERVICE, READY_SERVICE};
 use quorate_broker::settings::LimitsConfig;
-use quorate_consensus::Listener;
 use quorate_gateway::{Gateway, Guard};
 use quorate_proto::FILE_DESCRIPTOR_SET;
 use tonic::server::NamedService;
@@ -31,6 +32,7 @@ use tower::layer::layer_fn;
 use self::authentication::Authenticating;
 use self::decoding::{Decoding, DecodingLimits};
 use self::requests::RequestBounds;
+use crate::config::KafkaConfig;
 
 /// Why a listener has failed.
 #[derive(Debug, thiserror::Error)]
@@ -41,14 +43,16 @@ pub(crate) enum ServeError {
     Transport(#[from] tonic::transport::Error),
 }
 
-/// Serves clients until the node drains: gRPC, and HTTP with JSON.
+/// Serves clients until the node drains: gRPC, HTTP with JSON, and Kafka's protocol.
 pub(crate) async fn serve_clients(
     broker: Arc<Broker>,
-    listener: Listener,
+    listeners: ClientListeners,
     limits: LimitsConfig,
+    kafka: KafkaConfig,
     guard: Guard,
-    ListenerContext { metrics, tokens, readiness, draining, stopping }: ListenerContext,
+    context: ListenerContext,
 ) -> Result<(), ServeError> {
+    let ListenerContext { metrics, tokens, readiness, draining, stopping } = context.clone();
     let mut routes = RoutesBuilder::default();
     let mut services = vec![READY_SERVICE];
     services.extend(quorate_api::add_services(&broker, &mut routes));
@@ -70,17 +74,31 @@ pub(crate) async fn serve_clients(
     routes.add_service(health).add_service(described.0).add_service(described.1);
 
     let decoding = DecodingLimits::new(&limits, &metrics);
-    let incoming = transport::clients(listener, &limits, Arc::clone(&metrics), stopping);
+    let bounds = RequestBounds::new(limits, Arc::clone(&metrics), tokens, draining.clone());
+    let (kafka_listener, advertised_address) = listeners.kafka.unzip();
+    let options = quorate_kafka::Options {
+        auto_create_topics: kafka.auto_create_topics,
+        default_partitions: kafka.default_partitions,
+        initial_rebalance_delay_ms: kafka.initial_rebalance_delay_ms,
+        consumer_session_timeout_ms: kafka.consumer_session_timeout_ms,
+        advertised_address,
+        receive_bytes: limits.receive_bytes,
+        receiving: bounds.receiving(),
+    };
+    let kafka = kafka.enabled.then(|| quorate_kafka::FrontEnd::new(&broker, &context, options));
+    let acceptor = transport::acceptor(&limits, metrics, stopping);
+    let (incoming, accepting) = protocols::accept(listeners.client, kafka_listener, acceptor, kafka, context);
     let serving = transport::server(&limits)
-        .layer(RequestBounds::new(limits, metrics, tokens, draining.clone()))
+        .layer(bounds)
         .layer(layer_fn(signing_keys::ReloadingKeys))
         .layer(layer_fn(move |inner| Authenticating::new(inner, &broker)))
         .layer(Gateway::new(guard, quorate_pubsub::FILE_DESCRIPTOR_SET))
         .layer(layer_fn(move |inner| Decoding::new(inner, &decoding)))
         .add_routes(routes.routes())
         .serve_with_incoming_shutdown(incoming, draining.cancelled_owned());
+    let serving = futures::future::try_join(serving, accepting.map(Ok));
     tokio::select! {
-        served = serving => Ok(served?),
+        served = serving => Ok(served.map(drop)?),
         never = readiness.report(reporter, services, process) => match never {},
     }
 }

@@ -49,8 +49,8 @@ impl Node {
         let settings = Settings { blobs, ..config.for_broker() };
         let listeners = Listeners::bind(&env, config).await?;
         let addresses = listeners.addresses(config);
-        let Listeners { client, peer, metrics } = listeners;
-        let sockets = Sockets { client, peer, addresses };
+        let Listeners { client, kafka, peer, metrics } = listeners;
+        let sockets = Sockets { client, kafka, peer, addresses };
         let probed = Arc::new(Probed::new(metrics.is_some() && is_joining(config, &storage).await));
         // Probes are answered during the start, and the same server continues after it.
         let mut probes = metrics.map(|it| listeners::metrics::serve(it, Arc::clone(&probed)).map(drop).boxed().fuse());
@@ -58,7 +58,7 @@ impl Node {
             OptionFuture::from(probes.as_mut()).await;
             pending::<Infallible>().await
         };
-        let (node, client) = tokio::select! {
+        let (node, clients) = tokio::select! {
             biased;
             started = BrokerNode::start(env, settings, runtimes, storage, sockets) => started?,
             never = answering => match never {},
@@ -68,7 +68,7 @@ impl Node {
         probed.set_started(node.probe(), context.clone());
         node.serve_clients(
             "listen.client",
-            listeners::serve_clients(broker, client, config.limits, guard(config), context),
+            listeners::serve_clients(broker, clients, config.limits, config.kafka, guard(config), context),
         );
         if let Some(serving) = probes.filter(|serving| !serving.is_terminated()) {
             node.spawn(serving);
@@ -129,6 +129,7 @@ async fn is_joining(config: &Config, storage: &Storage) -> bool {
 /// The bound sockets. They are bound before the node advertises their addresses to other nodes.
 struct Listeners {
     client: Listener,
+    kafka: Option<Listener>,
     peer: Listener,
     metrics: Option<Listener>,
 }
@@ -142,6 +143,10 @@ impl Listeners {
         let listen = &config.listen;
         let client = env.listen(&listen.client).await.map_err(failed("listen.client", &listen.client))?;
         let peer = env.listen(&listen.peer).await.map_err(failed("listen.peer", &listen.peer))?;
+        let kafka = match &listen.kafka {
+            Some(address) => Some(env.listen(address).await.map_err(failed("listen.kafka", address))?),
+            None => None,
+        };
         let metrics = match &listen.metrics {
             Some(address) => Some(
                 TcpListener::bind(address)
@@ -151,7 +156,7 @@ impl Listeners {
             ),
             None => None,
         };
-        Ok(Self { client, peer, metrics })
+        Ok(Self { client, kafka, peer, metrics })
     }
 
     fn addresses(&self, config: &Config) -> Addresses {
@@ -161,6 +166,7 @@ impl Listeners {
         Addresses {
             client: resolved(&config.listen.client, &self.client),
             peer: resolved(&config.listen.peer, &self.peer),
+            kafka: config.listen.kafka.as_ref().zip(self.kafka.as_ref()).map(|(asked, bound)| resolved(asked, bound)),
             metrics: self.metrics.as_ref().map(|listener| listener.local_address.clone()),
         }
     }

@@ -35,6 +35,9 @@ fn settings_that_contradict_each_other_are_refused_with_both_values() {
         ),
         ("cluster.voters=1=a:1,2=a:1", "cluster.voters: nodes 1 and 2 have the same address a:1"),
         ("tls.certificate_file=node.pem", "tls.key_file: is needed when tls.certificate_file is set"),
+        ("listen.kafka=127.0.0.1:50051", "listen.kafka: 127.0.0.1:50051 has the same port as listen.client"),
+        ("listen.kafka=0.0.0.0:9092", "node.kafka_address: expected an address that others can connect to"),
+        ("node.kafka_address=kafka-1:9092", "node.kafka_address: needs listen.kafka"),
         ("cluster.join=a:1", "cluster.join: can't be combined with cluster.voters"),
     ];
     for (flag, expected) in cases {

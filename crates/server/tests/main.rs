@@ -21,6 +21,7 @@ mod health;
 mod hostile_clients;
 mod http;
 mod identity;
+mod kafka;
 mod large_backlog;
 mod leaderless;
 mod map_changes;

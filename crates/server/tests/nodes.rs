@@ -46,6 +46,8 @@ pub struct TestEnv {
     full: Arc<Mutex<BTreeMap<PathBuf, Option<u64>>>>,
     /// How much the node's clock is ahead.
     ahead: Duration,
+    /// The feature level of an older release that the node reports.
+    level: Option<u32>,
 }
 
 /// Below the range from which Linux takes the ports of outgoing connections: one of those could take the port of a node
@@ -84,6 +86,10 @@ impl Env for TestEnv {
 
     fn has_tls(&self) -> bool {
         true
+    }
+
+    fn feature_level(&self) -> u32 {
+        self.level.unwrap_or(quorate_model::FEATURE_LEVEL)
     }
 
     fn wall_clock_ms(&self) -> u64 {
@@ -204,6 +210,7 @@ impl Cluster {
             format!("listen.peer={}", place.peer),
             // Several nodes can't share the default address.
             "listen.metrics=".to_owned(),
+            "kafka.initial_rebalance_delay_ms=0".to_owned(),
         ]);
         flags.extend(settings.iter().map(|setting| (*setting).to_owned()));
         Config::load(None, [], &flags).unwrap()
@@ -211,7 +218,15 @@ impl Cluster {
 
     /// Starts a node whose clock is ahead.
     pub async fn start_node_ahead(&mut self, id: u64, ahead: Duration) {
-        let env = TestEnv { ahead, ..TestEnv::clone(&self.env) };
+        self.start_node_in(id, TestEnv { ahead, ..TestEnv::clone(&self.env) }).await;
+    }
+
+    /// Starts a node that reports the feature level of an older release.
+    pub async fn start_node_of_level(&mut self, id: u64, level: u32) {
+        self.start_node_in(id, TestEnv { level: Some(level), ..TestEnv::clone(&self.env) }).await;
+    }
+
+    async fn start_node_in(&mut self, id: u64, env: TestEnv) {
         let runtimes = Runtimes { consensus: Handle::current(), requests: Handle::current() };
         let node = Node::start(Arc::new(env), self.config(id, &[]), runtimes).await.unwrap();
         self.nodes.insert(id, node);

@@ -11,7 +11,7 @@ use crate::access::{access, close, grant, key, with_key};
 use crate::nodes::{self, Cluster, create, eventually, publish, read_from, refusal};
 use crate::transactions::{commit, named, to};
 
-async fn set(address: &str, by: &str, scope: &str, limit: impl FnOnce(&mut v1::Quota)) {
+pub(crate) async fn set(address: &str, by: &str, scope: &str, limit: impl FnOnce(&mut v1::Quota)) {
     let mut quota = v1::Quota { scope: scope.to_owned(), ..Default::default() };
     limit(&mut quota);
     let request = v1::SetQuotaRequest { quota: Some(quota) };

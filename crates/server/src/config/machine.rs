@@ -45,6 +45,7 @@ pub(crate) fn ports(config: &Config) -> Vec<String> {
         ("listen.client", Some(&listen.client)),
         ("listen.peer", Some(&listen.peer)),
         ("listen.metrics", listen.metrics.as_ref()),
+        ("listen.kafka", listen.kafka.as_ref()),
     ];
     let bind = |(field, address): (&'static str, Option<&String>)| {
         let address = address?.clone();

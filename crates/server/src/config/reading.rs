@@ -1,6 +1,7 @@
 //! Parses settings into typed values, and collects all problems to report them together.
 
 mod delivery;
+mod kafka;
 
 use std::path::PathBuf;
 
@@ -44,6 +45,7 @@ impl Reading {
             data_dir: PathBuf::from(self.required_text("node.data_dir")),
             client_address: self.address("node.client_address"),
             peer_address: self.address("node.peer_address"),
+            kafka_address: self.address("node.kafka_address"),
             zone: self.short_text("node.zone", ZONE_BYTES_MAX),
         };
         let voters = if is_given(&self, "cluster.voters") { self.voters() } else { Vec::new() };
@@ -77,11 +79,13 @@ impl Reading {
         let listen = ListenConfig {
             client: self.address("listen.client").unwrap_or_else(|| self.missing("listen.client")),
             peer: self.address("listen.peer").unwrap_or_else(|| self.missing("listen.peer")),
+            kafka: self.address("listen.kafka"),
             metrics: self.address("listen.metrics"),
         };
         let tls = self.tls();
         let jwt = self.jwt();
         let http = self.http();
+        let kafka = self.kafka(&node, &listen);
         let (push, retention) = (self.push().into(), self.retention());
         let blobs = self.blobs();
         self.share_memory();
@@ -138,6 +142,7 @@ impl Reading {
             tls,
             jwt,
             http,
+            kafka,
             push,
             retention,
             blobs,
@@ -169,6 +174,9 @@ impl Reading {
             let port = written.rsplit_once(':').map_or("", |(_, port)| port);
             self.layers.set_derived(listener, format!("{everywhere}:{port}"), HOST);
             self.layers.set_derived(advertised, format!("{host}:{port}"), HOST);
+        }
+        if let Some((_, port)) = self.text("listen.kafka").unwrap_or_default().rsplit_once(':') {
+            self.layers.set_derived("node.kafka_address", format!("{host}:{port}"), HOST);
         }
     }
 

@@ -39,9 +39,11 @@ pub(super) fn problems(
     // `cluster.voters` may already contain this node's address.
     let own = cluster.voters.iter().find(|voter| voter.node == node.id).map(|voter| host(&voter.peer_address));
     for (advertised, bound, field, listener) in [
-        (&node.client_address, &listen.client, "node.client_address", "listen.client"),
-        (&node.peer_address, &listen.peer, "node.peer_address", "listen.peer"),
+        (&node.client_address, Some(&listen.client), "node.client_address", "listen.client"),
+        (&node.peer_address, Some(&listen.peer), "node.peer_address", "listen.peer"),
+        (&node.kafka_address, listen.kafka.as_ref(), "node.kafka_address", "listen.kafka"),
     ] {
+        let Some(bound) = bound else { continue };
         let (shown, origin) = advertised.as_ref().map_or((bound, listener), |address| (address, field));
         if Host::of(shown) == Host::Any {
             problems.push((
@@ -59,6 +61,7 @@ pub(super) fn problems(
         ("listen.client", Some(&listen.client)),
         ("listen.peer", Some(&listen.peer)),
         ("listen.metrics", listen.metrics.as_ref()),
+        ("listen.kafka", listen.kafka.as_ref()),
     ];
     for (index, (field, address)) in listeners.iter().enumerate() {
         for (earlier, other) in &listeners[..index] {

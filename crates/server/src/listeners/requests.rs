@@ -22,7 +22,7 @@ use quorate_broker::connections::{Connection, OpenRequest, RequestKind};
 use quorate_broker::limits::REQUEST_TIME_MAX;
 use quorate_broker::metrics::Metrics;
 use quorate_broker::metrics::calls::{RequestLine, log_access};
-use quorate_broker::tokens::{Tokens, VerifiedToken};
+use quorate_broker::tokens::{self, Tokens, VerifiedToken};
 use quorate_consensus::Overload;
 use quorate_model::Reason;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -58,19 +58,21 @@ impl RequestBounds {
         draining: CancellationToken,
     ) -> Self {
         let refused = metrics.refusals(RECEIVE_BYTES);
-        let receiving = Receiving { bytes: AtomicUsize::new(0), limit: limits.receive_bytes, refused };
+        let receiving = Receiving { bytes: Arc::default(), limit: limits.receive_bytes, refused };
         let open = Arc::new(Semaphore::new(limits.requests));
         let streams = Arc::new(Semaphore::new(limits.requests - limits.requests / 4));
         Self { open, streams, receiving: Arc::new(receiving), limits, metrics, tokens, draining }
     }
 
+    /// The bytes that count against `limits.receive_bytes`.
+    pub(super) fn receiving(&self) -> Arc<AtomicUsize> {
+        Arc::clone(&self.receiving.bytes)
+    }
+
     /// Verifies the token of a request, if it has one.
     fn identify(&self, request: &mut Request<Body>) {
         let Some(token) = request.headers().get(AUTHORIZATION).and_then(bearer_token) else { return };
-        let shown: VerifiedToken = match &self.tokens {
-            Some(tokens) => tokens.verify(token),
-            None => Err("this node accepts no tokens: neither jwt.keys_file nor jwt.keys_url is set".into()),
-        };
+        let shown: VerifiedToken = tokens::verify(self.tokens.as_ref(), token);
         request.extensions_mut().insert(shown);
     }
 
@@ -110,10 +112,10 @@ fn kind_of<B>(request: &Request<B>, is_grpc: bool) -> RequestKind {
     }
 }
 
-/// The token in an `authorization`: three parts with dots between them. API keys have none.
+/// The token in an `authorization`, if it isn't an API key.
 fn bearer_token(authorization: &HeaderValue) -> Option<&str> {
     let (scheme, token) = authorization.to_str().ok()?.split_once(' ')?;
-    (scheme.eq_ignore_ascii_case("bearer") && token.matches('.').count() == 2).then_some(token.trim())
+    (scheme.eq_ignore_ascii_case("bearer") && tokens::is_token(token)).then_some(token.trim())
 }
 
 /// Counts a request as open until the last byte of its response.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures::{Stream, TryStreamExt};
-use quorate_broker::connections::{ConnectionLimits, guarded};
+use quorate_broker::connections::{Acceptor, ConnectionLimits, guarded};
 use quorate_broker::limits::{
     CLIENT_FRAME_BYTES, CLIENT_KEEPALIVE_INTERVAL, CLIENT_KEEPALIVE_TIMEOUT, CONNECTION_AGE, CONNECTION_GRACE,
     CONNECTION_IDLE, CONNECTION_WINDOW_BYTES, HEADER_LIST_BYTES, LOCAL_RESETS_MAX, PENDING_RESETS_MAX,
@@ -25,16 +25,24 @@ pub(super) fn clients(
     metrics: Arc<Metrics>,
     stopping: CancellationToken,
 ) -> impl Stream<Item = std::io::Result<impl AsyncRead + AsyncWrite + Connected + Unpin + Send + use<>>> + use<> {
-    let connections = ConnectionLimits {
+    let open = metrics.open_connections.clone();
+    guarded(listener, connection_limits(limits), stopping, move |setting| metrics.refused(setting))
+        .map_ok(move |connection| connection.counted_in(&open))
+}
+
+/// Admits the connections of all of a node's client listeners, within the same limits.
+pub(super) fn acceptor(limits: &LimitsConfig, metrics: Arc<Metrics>, stopping: CancellationToken) -> Acceptor {
+    Acceptor::new(connection_limits(limits), stopping, move |setting| metrics.refused(setting))
+}
+
+fn connection_limits(limits: &LimitsConfig) -> ConnectionLimits {
+    ConnectionLimits {
         total: limits.connections,
         per_address: limits.connections_per_address,
         idle: Some(CONNECTION_IDLE),
         // tonic sends GOAWAY at `CONNECTION_AGE`. Setting its own grace period would turn that off.
         age: Some(CONNECTION_AGE + CONNECTION_GRACE),
-    };
-    let open = metrics.open_connections.clone();
-    guarded(listener, connections, stopping, move |setting| metrics.refused(setting))
-        .map_ok(move |connection| connection.counted_in(&open))
+    }
 }
 
 /// A server for HTTP/1 and HTTP/2.

@@ -3,7 +3,7 @@
 use super::VARIABLE_PREFIX;
 
 /// One setting.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub struct Key {
     /// `section.key`, as in the file and in `--set section.key=value`.
     pub name: &'static str,
@@ -16,7 +16,7 @@ pub struct Key {
 }
 
 /// The type of a setting's value.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub enum Kind {
     /// Any text; empty counts as absent.
     Text,

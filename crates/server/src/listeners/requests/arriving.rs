@@ -51,7 +51,7 @@ pub(super) const RECEIVE_BYTES: &str = "limits.receive_bytes";
 
 /// Bytes of incomplete messages, over all requests of the node.
 pub(super) struct Receiving {
-    pub(super) bytes: AtomicUsize,
+    pub(super) bytes: Arc<AtomicUsize>,
     pub(super) limit: usize,
     pub(super) refused: IntCounter,
 }
@@ -233,7 +233,7 @@ mod tests {
 
     fn receiving_within(limit: usize) -> Arc<Receiving> {
         let refused = IntCounter::new("refused", "Refusals.").expect("a valid name");
-        Arc::new(Receiving { bytes: AtomicUsize::new(0), limit, refused })
+        Arc::new(Receiving { bytes: Arc::default(), limit, refused })
     }
 
     fn arriving(pieces: Vec<Vec<u8>>, receiving: &Arc<Receiving>) -> Arriving {

@@ -1,0 +1,160 @@
+//! The settings of what clients can do, from `tls` to `retention`.
+
+use super::{Key, Kind};
+
+pub(super) const KEYS: &[Key] = &[
+    Key {
+        name: "tls.certificate_file",
+        kind: Kind::Text,
+        default: Some(""),
+        about: "File with the certificate that this node shows to clients, in PEM format, followed by those of \
+                intermediate authorities. With it, listen.client takes TLS connections beside plain ones. A new \
+                certificate is in use within seconds after the file was replaced. Empty: no TLS.",
+    },
+    Key {
+        name: "tls.key_file",
+        kind: Kind::Text,
+        default: Some(""),
+        about: "File with the private key of tls.certificate_file, in PEM format and without a password.",
+    },
+    Key {
+        name: "tls.client_ca_file",
+        kind: Kind::Text,
+        default: Some(""),
+        about: "File with the certificate authorities of clients, in PEM format. Callers can then prove themselves with a \
+                certificate instead of an API key. A replaced file is in use within seconds. Empty: client \
+                certificates are not accepted.",
+    },
+    Key {
+        name: "jwt.keys_file",
+        kind: Kind::Text,
+        default: Some(""),
+        about: "File with the public keys of an identity provider: a JSON Web Key Set (JWKS), or one key in PEM format. \
+                Callers can then prove themselves with its tokens (JWT) instead of an API key. New keys are in use \
+                within seconds after the file was replaced. Empty: no tokens are accepted.",
+    },
+    Key {
+        name: "jwt.keys_url",
+        kind: Kind::Text,
+        default: Some(""),
+        about: "https URL of the identity provider's public keys (JWKS), instead of jwt.keys_file. They are fetched every 15 \
+                minutes, and before a token with an unknown key is refused. If that fails, the last keys stay.",
+    },
+    Key {
+        name: "jwt.issuer",
+        kind: Kind::Text,
+        default: Some(""),
+        about: "Issuer that tokens must name (claim iss). Needed with jwt.keys_file or jwt.keys_url.",
+    },
+    Key {
+        name: "jwt.audience",
+        kind: Kind::Text,
+        default: Some(""),
+        about: "Audience that tokens must be for (claim aud). Needed with jwt.keys_file or jwt.keys_url.",
+    },
+    Key {
+        name: "jwt.groups_claim",
+        kind: Kind::Text,
+        default: Some("groups"),
+        about: "Claim of a token that lists the groups of its caller. A nested claim is a path with dots, such as \
+                realm_access.roles.",
+    },
+    Key {
+        name: "blobs.store",
+        kind: Kind::Text,
+        default: Some(""),
+        about: "Where large payloads are kept: s3://BUCKET/PREFIX with the AWS_… environment variables, or an existing \
+                directory that all nodes share. The same on all nodes. Empty: blobs are refused.",
+    },
+    Key {
+        name: "blobs.max_bytes",
+        kind: Kind::Integer { min: 1, max: 1 << 40 },
+        default: Some("64GiB"),
+        about: "Size of the largest blob.",
+    },
+    Key {
+        name: "blobs.transfers",
+        kind: Kind::Integer { min: 1, max: 4_096 },
+        default: Some("32"),
+        about: "Uploads and downloads of blobs at a time. Each takes about 8 MiB, in addition to limits.memory_bytes.",
+    },
+    Key {
+        name: "blobs.grace_ms",
+        kind: Kind::Integer { min: 2_000, max: 2_592_000_000 },
+        default: Some("1h"),
+        about: "How long no message must have named a blob before it is deleted. The store is listed four times in \
+                this period. Less than 10min is only for tests: a blob could go while its message is being published.",
+    },
+    Key {
+        name: "http.origins",
+        kind: Kind::Text,
+        default: Some(""),
+        about: "Origins of web pages that may send HTTP requests to this node, such as https://console.example.com, separated by \
+                commas. Programs and the pages that this node serves itself need no entry.",
+    },
+    Key {
+        name: "http.hosts",
+        kind: Kind::Text,
+        default: Some(""),
+        about: "Host names under which HTTP clients on the same machine reach this node, separated by commas, such as that of a \
+                reverse proxy. Addresses, localhost and the host of node.client_address need no entry.",
+    },
+    Key {
+        name: "kafka.enabled",
+        kind: Kind::Choice(&["false", "true"]),
+        default: Some("true"),
+        about: "Serve Kafka's protocol. Give all nodes the same value: Kafka clients must reach every leader.",
+    },
+    Key {
+        name: "kafka.auto_create_topics",
+        kind: Kind::Choice(&["false", "true"]),
+        default: Some("true"),
+        about: "Create a missing topic when a Kafka client asks for that, and has the permission topics.create.",
+    },
+    Key {
+        name: "kafka.default_partitions",
+        kind: Kind::Integer { min: 1, max: 1_000 },
+        default: Some("1"),
+        about: "Number of partitions of a topic that a Kafka client creates without giving one.",
+    },
+    Key {
+        name: "kafka.initial_rebalance_delay_ms",
+        kind: Kind::Integer { min: 0, max: 60_000 },
+        default: Some("3s"),
+        about: "How long the first rebalance of an empty classic consumer group waits for more members.",
+    },
+    Key {
+        name: "kafka.consumer_session_timeout_ms",
+        kind: Kind::Integer { min: 1_000, max: 3_600_000 },
+        default: Some("45s"),
+        about: "Time without a heartbeat after which a consumer with group.protocol=consumer leaves its group. Classic \
+                consumers set their own.",
+    },
+    Key {
+        name: "push.allowed_urls",
+        kind: Kind::Text,
+        default: Some(""),
+        about: "URL prefixes to which push subscriptions may post, separated by commas, such as \
+                https://shop.example.com/hooks/. A host may begin with `*.`, and a port may be `*`. Empty: push is off. \
+                Give all nodes the same value.",
+    },
+    Key {
+        name: "push.allowed_networks",
+        kind: Kind::Text,
+        default: Some(""),
+        about: "Private networks to which the host names of push.allowed_urls may resolve, separated by commas, such as \
+                10.0.0.0/8. Public addresses need no entry.",
+    },
+    Key {
+        name: "retention.age_ms",
+        kind: Kind::Integer { min: 0, max: 36_500 * 86_400_000 },
+        default: Some("7d"),
+        about: "Default retention time of new topics, except keyed ones. 0: no limit. Give all nodes the same value.",
+    },
+    Key {
+        name: "retention.partition_bytes",
+        kind: Kind::Integer { min: 0, max: 1 << 50 },
+        default: Some("0"),
+        about: "Default size limit per partition of new topics, except keyed ones. 0: no limit.",
+    },
+];

@@ -1,0 +1,97 @@
+//! The Kafka front end of whole nodes. This file has the setup that its modules share.
+
+#![allow(clippy::unwrap_used)]
+
+mod addresses;
+mod admin;
+mod connections;
+mod consumer_protocol;
+mod groups;
+mod log;
+mod metadata;
+mod records;
+mod security;
+mod transactions;
+
+use bytes::Bytes;
+use quorate_kafka::client::Client;
+use quorate_kafka::wire::messages::metadata_request::MetadataRequestTopic;
+use quorate_kafka::wire::messages::metadata_response::MetadataResponseTopic;
+use quorate_kafka::wire::messages::{
+    MetadataRequest, MetadataResponse, SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest,
+};
+use quorate_kafka::wire::{ErrorCode, Uuid};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+
+use crate::nodes::{Cluster, eventually};
+
+/// A connection to a node.
+pub(crate) type Kafka = Client<TcpStream>;
+
+/// Connects to a node's address. The node answers once the cluster has the feature level.
+pub(crate) async fn connect(address: &str) -> Kafka {
+    let stream = TcpStream::connect(address).await.unwrap();
+    stream.set_nodelay(true).unwrap();
+    Client::new(stream)
+}
+
+/// Connects, and authenticates with an API key.
+pub(crate) async fn connect_with_key(address: &str, key: &str) -> Kafka {
+    let mut client = connect(address).await;
+    let response = authenticate(&mut client, "PLAIN", &format!("\0user\0{key}")).await;
+    assert_eq!(response.error_code, ErrorCode::NONE, "{response:?}");
+    client
+}
+
+/// Runs a SASL exchange of one message.
+pub(crate) async fn authenticate<S: AsyncRead + AsyncWrite + Unpin>(
+    client: &mut Client<S>,
+    mechanism: &str,
+    message: &str,
+) -> SaslAuthenticateResponse {
+    let handshake = client.call(1, &SaslHandshakeRequest { mechanism: mechanism.to_owned() }).await.unwrap();
+    assert_eq!(handshake.error_code, ErrorCode::NONE);
+    client.call(2, &SaslAuthenticateRequest { auth_bytes: Bytes::from(message.to_owned()) }).await.unwrap()
+}
+
+/// A Metadata request for these topics, which creates none.
+pub(crate) fn metadata_request(topics: &[&str]) -> MetadataRequest {
+    let topic = |name: &&str| MetadataRequestTopic { name: Some((*name).to_owned()), topic_id: Uuid::ZERO };
+    let topics = Some(topics.iter().map(topic).collect());
+    MetadataRequest { topics, allow_auto_topic_creation: false, ..Default::default() }
+}
+
+/// Asks for the metadata of these topics.
+pub(crate) async fn metadata(client: &mut Kafka, topics: &[&str]) -> MetadataResponse {
+    client.call(12, &metadata_request(topics)).await.unwrap()
+}
+
+/// Waits until every partition of a topic has a running leader that knows of its role. For open clusters.
+pub(crate) async fn led_topic(cluster: &Cluster, topic: &str) -> MetadataResponseTopic {
+    let mut clients = std::collections::BTreeMap::new();
+    for id in cluster.nodes.keys() {
+        clients.insert(i32::try_from(*id).unwrap(), connect(&cluster.place(*id).client).await);
+    }
+    eventually("all nodes name the same leaders", async || {
+        let mut views = Vec::new();
+        for client in clients.values_mut() {
+            views.push(metadata(client, &[topic]).await.topics.remove(0));
+        }
+        let leaders = |view: &MetadataResponseTopic| view.partitions.iter().map(|it| it.leader_id).collect::<Vec<_>>();
+        let first = leaders(&views[0]);
+        let is_led = !first.is_empty() && first.iter().all(|leader| clients.contains_key(leader));
+        (is_led && views.iter().all(|view| leaders(view) == first)).then(|| views.remove(0))
+    })
+    .await
+}
+
+/// The id of the node that leads a partition.
+pub(crate) async fn leader(cluster: &Cluster, topic: &str, partition: usize) -> u64 {
+    u64::try_from(led_topic(cluster, topic).await.partitions[partition].leader_id).unwrap()
+}
+
+/// Connects to the node that leads a partition.
+pub(crate) async fn connect_to_leader(cluster: &Cluster, topic: &str, partition: usize) -> Kafka {
+    connect(&cluster.place(leader(cluster, topic, partition).await).client).await
+}
