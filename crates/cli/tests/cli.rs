@@ -178,7 +178,7 @@ fn invalid_input_is_rejected_with_a_reason_and_without_side_effects() {
     refuse(&["topic", "create", ""], &["INVALID_NAME"]);
     refuse(&["topic", "create", &"x".repeat(250)], &["INVALID_NAME", "249"]);
     refuse(&["topic", "create", "no spaces"], &["INVALID_NAME"]);
-    refuse(&["topic", "create", "_system"], &["RESERVED_NAME"]);
+    refuse(&["topic", "create", "_quorate"], &["RESERVED_NAME"]);
 
     // Numbers.
     cluster.run(&["topic", "create", "books", "--partitions", "0"]).fails(2, &["--partitions", "1.."]);
@@ -442,6 +442,7 @@ fn dev_in_the_foreground_shows_an_example_and_stops_on_sigint() {
     let tour: Vec<String> = out.by_ref().map(Result::unwrap).take_while(|line| !line.starts_with("Ctrl-C")).collect();
     let tour = tour.join("\n");
     assert!(tour.contains("Hello, Quorate") && tour.contains("quorate dev kill leader"), "{tour}");
+    assert!(tour.contains("Kafka clients: bootstrap.servers=127.0.0.1:"), "{tour}");
 
     // Other commands find the cluster without --server.
     let node = user.run(&["dev", "status", "-o", "json"]).ok().object();

@@ -177,7 +177,7 @@ impl Start {
             servers: cluster.client_addresses(),
             nodes: cluster.nodes.iter().map(NodeRow::of).collect(),
         };
-        output.lines(&row, || split_lines(&format!("{}\n\n{}", node_table(&cluster), "`quorate dev stop` stops it")))
+        output.lines(&row, || split_lines(&format!("{}\n\n`quorate dev stop` stops it", overview(&cluster))))
     }
 
     fn resources(&self) -> Result<Option<Resources>, Failure> {
@@ -418,8 +418,15 @@ impl NodeRow {
     }
 }
 
-fn node_table(cluster: &DevCluster) -> String {
-    crate::output::table(&NodeRow::HEADER, cluster.nodes.iter().map(|node| NodeRow::of(node).cells()))
+/// The nodes, and how Kafka clients connect to them.
+fn overview(cluster: &DevCluster) -> String {
+    let nodes = crate::output::table(&NodeRow::HEADER, cluster.nodes.iter().map(|node| NodeRow::of(node).cells()));
+    let servers = cluster.client_addresses().join(",");
+    let login = secure::key_file(&cluster.directory).map(|key| {
+        let ca_file = secure::ca_file(&cluster.directory);
+        format!("\n  SASL_SSL with PLAIN: trust {}; the password is in {}", ca_file.display(), key.display())
+    });
+    format!("{nodes}\n\nKafka clients: bootstrap.servers={servers}{}", login.unwrap_or_default())
 }
 
 #[cfg(test)]

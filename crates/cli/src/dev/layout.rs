@@ -164,6 +164,7 @@ fn configuration(node: &NodeLayout, others: &str) -> String {
     );
     let _ =
         write!(text, "\n[blobs]\nstore = {}\n", quoted(&node.directory.with_file_name(BLOBS).display().to_string()));
+    text.push_str("\n[kafka]\ninitial_rebalance_delay_ms = 0\n");
     text.push_str("\n[push]\nallowed_urls = \"http://localhost:*, http://127.0.0.1:*, http://[::1]:*\"\n");
     let key_file = node.directory.with_file_name(MASTER_KEY);
     if key_file.exists() {

@@ -83,6 +83,7 @@ pub(crate) async fn invitation(cluster: &DevCluster) -> Result<Option<String>, F
     }
 }
 
-fn ca_file(directory: &Path) -> PathBuf {
+/// The certificate that clients of a closed cluster trust.
+pub(crate) fn ca_file(directory: &Path) -> PathBuf {
     directory.join("ca.pem")
 }

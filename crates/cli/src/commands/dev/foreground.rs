@@ -1,6 +1,6 @@
 //! `quorate dev` in the foreground: starts the cluster, shows an example, and watches the nodes until Ctrl-C.
 
-use super::{Start, demo, end, end_keeping_directory, node_table, serve, tour};
+use super::{Start, demo, end, end_keeping_directory, overview, serve, tour};
 use crate::commands::apply::Resources;
 use crate::dev::cluster::{DevCluster, DevLock};
 use crate::dev::process::ProcessState;
@@ -47,7 +47,7 @@ async fn start_and_watch(
     notice!("starting {count} node{} in {}", if count == 1 { "" } else { "s" }, cluster.directory.display());
     serve(cluster, start.secure, resources).await?;
     if !output.is_json() {
-        print_document(&format!("\n{}\n", node_table(cluster)))?;
+        print_document(&format!("\n{}\n", overview(cluster)))?;
     }
     tour::take(cluster, output).await?;
     tokio::select! {
