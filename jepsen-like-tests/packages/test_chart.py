@@ -58,7 +58,7 @@ class Release:
 
 @pytest.mark.parametrize("values", ["replicas=1,founders=1", "replicas=3", "replicas=7,founders=5,backup.secret=s3,secret=keys,encryptionSecret=disks,backup.encryptionSecret=backups,storage.className=fast,oneBrokerPerMachine=false"])
 def test_objects_follow_the_schemas(values):
-    objects = render(values, "gateway.enabled=true,monitoring.enabled=true,backup.location=s3://b,declared=#")
+    objects = render(values, "gateway.enabled=true,monitoring.enabled=true,backup.location=s3://b,declared=#", "kafka.address=kafka-{n}.example:9092")
     del objects["PrometheusRule", "bus"]
     assert objects["Service", "bus-nodes"]["metadata"]["labels"][objects.pop(("ServiceMonitor", "bus"))["spec"]["jobLabel"]] == "quorate"
     assert json.loads(objects["ConfigMap", "bus-dashboard"]["data"]["quorate.json"])["panels"]
@@ -66,7 +66,7 @@ def test_objects_follow_the_schemas(values):
         kubernetes_validate.validate(it, "1.33", strict=True)
 
 
-@pytest.mark.parametrize("value", ["replicas=2", "founders=2", "founders=1", "replica=5", "memoryMiB=100", "image=", "backup.alertAfter=soon"])
+@pytest.mark.parametrize("value", ["replicas=2", "founders=2", "founders=1", "replica=5", "memoryMiB=100", "image=", "backup.alertAfter=soon", "kafka.address=kafka.example:9092", "kafka.address=kafka:9999{n}"])
 def test_a_wrong_value_is_named(value):
     with pytest.raises(AssertionError, match=value.split("=")[0].split(".")[-1]):
         render(value)
@@ -98,6 +98,18 @@ def test_a_cluster_that_was_never_backed_up_raises_an_alert(tmp_path):
 def test_scaling_restarts_no_broker():
     before, after = (it["StatefulSet", "bus"]["spec"]["template"] for it in [render(), render("replicas=5")])
     assert before == after
+
+
+def test_each_broker_has_a_service_for_kafka_clients(network):
+    release = Release(network, "replicas=1,founders=1,kafka.address=kafka.example:3100{n},kafka.serviceType=NodePort")
+    service = release.objects["Service", "bus-kafka-1"]["spec"]
+    assert service["selector"] == {"statefulset.kubernetes.io/pod-name": "bus-1"}
+    assert [service["ports"][0][it] for it in ["nodePort", "targetPort"]] == [31001, 9092]
+    (broker,) = release.start_brokers(1)
+    # A Metadata request of version 0.
+    request = r"\0\0\0\016\0\003\0\0\0\0\0\001\0\0\0\0\0\0"
+    answer = broker.run("bash", "-c", f"exec 3<>/dev/tcp/127.0.0.1/9092; printf '{request}' >&3; head -c 35 <&3 | od -An -tx1")
+    assert bytes.fromhex(answer).endswith(b"kafka.example" + (31001).to_bytes(4, "big"))
 
 
 def test_a_single_broker_can_be_stopped(network):

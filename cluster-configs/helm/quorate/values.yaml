@@ -36,6 +36,15 @@ blobs:
   # Instead of `store`: name of a ReadWriteMany PersistentVolumeClaim that all brokers mount.
   claim: ""
 
+# A Service per broker, for Kafka clients outside Kubernetes: see docs/operating/kafka.md. Clients inside need none.
+kafka:
+  # Where those clients reach pod number {n}, such as kafka-{n}.example.com:9092. Empty: no such Services.
+  address: ""
+  # LoadBalancer, NodePort or ClusterIP. The Service, and a node port, have the port of `address`.
+  serviceType: LoadBalancer
+  # Annotations of each Service, in which {n} is replaced too.
+  annotations: {}
+
 # Stateless front end for HTTP, gRPC and Pub/Sub clients, scaled by processor load.
 gateway: { enabled: false, minReplicas: 2, maxReplicas: 10, cpu: 500m, memory: 512Mi }
 

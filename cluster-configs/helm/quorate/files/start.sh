@@ -4,6 +4,10 @@ set -eu
 number=${POD_NAME##*-}
 set -- --host "$POD_NAME.$DOMAIN" --set cluster.replace_lost_disk=true \
     --set "cluster.admin_key_file=${QUORATE_KEY_FILE:-}" --set cluster.ca_file=/secret/ca.pem
+if [ -n "${KAFKA_ADDRESS:-}" ]; then
+    address=$(echo "$KAFKA_ADDRESS" | sed "s/{n}/$number/g")
+    set -- "$@" --set listen.kafka=0.0.0.0:9092 --set "node.kafka_address=$address"
+fi
 if [ "$number" -le "$FOUNDERS" ]; then
     exec quorate server "$@" --set "node.id=$number" --set "cluster.voters=$VOTERS"
 fi

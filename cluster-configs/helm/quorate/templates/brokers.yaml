@@ -6,7 +6,8 @@
 {{- if and (eq (int .Values.founders) 1) (gt (int .Values.replicas) 1) }}
 {{- fail "founders: 1 allows one replica only: a sole founder that loses its volume would found a second cluster" }}
 {{- end }}
-{{- /* An upgrade with --reuse-values from an older chart has no `blobs`. */}}
+{{- /* An upgrade with --reuse-values from an older chart has no `blobs` and no `kafka`. */}}
+{{- $kafka := .Values.kafka | default dict }}
 {{- $blobs := .Values.blobs | default dict }}
 {{- if and $blobs.store $blobs.claim }}
 {{- fail "blobs: set either store or claim" }}
@@ -65,6 +66,9 @@ spec:
             - name: VOTERS
               value: "{{ range $index, $peer := splitList "," $peers }}{{ if $index }},{{ end }}{{ add1 $index }}={{ $peer }}{{ end }}"
             - { name: QUORATE_SERVER, value: "127.0.0.1:50051" }
+            {{- with $kafka.address }}
+            - { name: KAFKA_ADDRESS, value: {{ quote . }} }
+            {{- end }}
             {{- if .Values.secret }}
             - { name: QUORATE_KEY_FILE, value: /secret/admin.key }
             {{- end }}
@@ -83,6 +87,9 @@ spec:
             - { name: client, containerPort: 50051 }
             - { name: peer, containerPort: 50052 }
             - { name: metrics, containerPort: 9090 }
+            {{- if $kafka.address }}
+            - { name: kafka, containerPort: 9092 }
+            {{- end }}
           resources:
             requests: { cpu: {{ quote .Values.cpu }} }
             limits: { memory: {{ .Values.memoryMiB }}Mi }

@@ -31,5 +31,8 @@ spec:
     matchLabels: {{ $labels }}
   ingress:
     - ports: [{ port: 50051 }, { port: 9090 }]
+    {{- if (.Values.kafka | default dict).address }}
+    - ports: [{ port: 9092 }]
+    {{- end }}
     - ports: [{ port: 50052 }]
       from: [{ podSelector: { matchLabels: {{ $labels }} } }]
