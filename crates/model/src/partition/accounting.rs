@@ -1,10 +1,33 @@
 //! Applies the commands that count what became of a subscription's messages.
 
-use super::subscription::Accounting;
+use std::ops::Range;
+
+use super::subscription::{Accounting, Lost};
 use super::{PartitionMachine, subscription_reply};
+use crate::ids::Offset;
 use crate::machine::Applied;
+use crate::reply::Reply;
 
 impl PartitionMachine {
+    /// The oldest offset that clients can read. It is after [`PartitionMachine::log_start`] while a stored log segment
+    /// has messages that [`Accounting::RemoveBefore`] has removed. Those also count as deleted.
+    pub fn first_offset(&self) -> Offset {
+        self.parts.first_offset.max(self.log_start())
+    }
+
+    fn remove_before(&mut self, removed: &Range<Offset>, lost: &[Lost]) {
+        let (from, to) = (self.first_offset(), removed.end.min(self.next_offset));
+        if to <= from {
+            return;
+        }
+        if *removed == (from..to) {
+            lost.iter().for_each(|lost| self.subscriptions.trim_counted(lost, to));
+        }
+        self.subscriptions.trim_to(to);
+        self.deleted.import(std::iter::once(from..to).collect(), from..to);
+        self.parts.first_offset = to;
+    }
+
     pub(super) fn account(&mut self, index: u64, accounting: Accounting) -> Applied {
         let mut changes = self.skip(index);
         match accounting {
@@ -24,6 +47,10 @@ impl PartitionMachine {
                     changes.extend(self.follow_log_start());
                 }
                 self.log_start_reply(changes)
+            }
+            Accounting::RemoveBefore { removed, lost } => {
+                self.remove_before(&removed, &lost);
+                Applied { reply: Reply::LogStart(self.first_offset()), changes, effects: Vec::new() }
             }
         }
     }

@@ -135,6 +135,11 @@ impl RetentionInputs<'_> {
         if let Some(offset) = self.removable(retention, now_ms) {
             return Some(PartitionCommand::TrimTo { offset });
         }
+        self.closing_due(retention, now_ms)
+    }
+
+    /// The command that closes the open segment, if that is full.
+    pub fn closing_due(&self, retention: &Retention, now_ms: u64) -> Option<PartitionCommand> {
         self.segment_is_full(retention, now_ms).then_some(PartitionCommand::CloseSegment)
     }
 
@@ -144,6 +149,13 @@ impl RetentionInputs<'_> {
             Some(segment) => Some(PartitionCommand::TrimTo { offset: segment.end }),
             None => (first_kept >= self.end && self.open_since_ms.is_some()).then_some(PartitionCommand::CloseSegment),
         }
+    }
+
+    /// The next command that frees the space of the messages before `first_offset`. The open segment is closed once it
+    /// has such a message, so that it can be removed while producers keep appending.
+    pub fn due_for_removed(&self, first_offset: Offset) -> Option<PartitionCommand> {
+        let is_in_open_segment = first_offset > self.log_segments.open_begin().0 && self.open_since_ms.is_some();
+        self.due_for_deleted(first_offset).or(is_in_open_segment.then_some(PartitionCommand::CloseSegment))
     }
 
     /// The end of the last segment that any retention limit allows to remove.

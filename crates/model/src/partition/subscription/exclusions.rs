@@ -36,6 +36,13 @@ pub enum Accounting {
         /// The removed messages that subscriptions haven't settled.
         lost: Vec<Lost>,
     },
+    /// Moves the first offset to any offset of the log. Retention later removes the log segments before it.
+    RemoveBefore {
+        /// From the first offset that the leader saw to the new one.
+        removed: Range<Offset>,
+        /// As in [`Accounting::Trim`]. Empty if all messages are delivered in log order.
+        lost: Vec<Lost>,
+    },
 }
 
 /// How many unsettled messages of a subscription a trim removes.
