@@ -110,6 +110,8 @@ pub enum Bug {
     CallUnguarded,
     /// A key that was revoked stays valid.
     RevokedKeyStays,
+    /// A batch that arrives after the end of its Kafka transaction is stored, and is readable at once.
+    BatchAfterEnd,
     /// Audit events are published without a producer stamp, so a retry duplicates them.
     AuditedTwice,
     /// A transaction acknowledges messages without looking whether they were acknowledged before.
@@ -124,13 +126,17 @@ pub enum Bug {
     DecidedTwice,
     /// Only the leader checks an expected version: a message that overtakes the append goes unnoticed.
     VersionCheckedByLeaderOnly,
+    /// Only the coordinator checks the generation of an offset commit, before it proposes it.
+    CommitFencedOutsideApply,
     /// A saga continues without waiting for the attempt that another worker has claimed.
     CompensationOvertakesAction,
+    /// A new leader that is still applying its log answers Kafka's consumers without a read barrier, so they reset.
+    OutOfRangeWithoutBarrier,
 }
 
 impl Bug {
     /// Every bug.
-    pub const ALL: [Bug; 57] = [
+    pub const ALL: [Bug; 60] = [
         Bug::AckBeforeFsync,
         Bug::VoteNotSynced,
         Bug::FsyncErrorIgnored,
@@ -180,6 +186,7 @@ impl Bug {
         Bug::QuotaPerNode,
         Bug::CallUnguarded,
         Bug::RevokedKeyStays,
+        Bug::BatchAfterEnd,
         Bug::AuditedTwice,
         Bug::InputsTwice,
         Bug::StagedTwice,
@@ -187,7 +194,9 @@ impl Bug {
         Bug::StaleLookupAccepted,
         Bug::DecidedTwice,
         Bug::VersionCheckedByLeaderOnly,
+        Bug::CommitFencedOutsideApply,
         Bug::CompensationOvertakesAction,
+        Bug::OutOfRangeWithoutBarrier,
     ];
 
     /// The bug's name in `QUORATE_SABOTAGE`: the variant name in kebab case.

@@ -1,14 +1,17 @@
 //! The single append path, for clients and for the broker itself.
 
+mod pipelined;
+
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_model::partition::MergedAppend;
+use quorate_model::partition::kafka_transactions::InTransaction;
+use quorate_model::partition::{KafkaAppend, MergedAppend};
 use quorate_model::{AppendRejected, Appended, BatchHeader, PartitionCommand, Reason, RecordBatch, Reply};
 use tokio::time::Instant;
 
 use super::cluster::Cluster;
-use super::router::Routing;
+use super::router::{RouteError, Routing};
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::metrics::spans::Spans;
@@ -54,6 +57,19 @@ impl Append {
             None => PartitionCommand::Append { time_ms, batch: bytes },
         };
         Self::measured(partition, batch, &command, arrived)
+    }
+
+    /// The batch of a Kafka producer. Its producer id is tracked per `scope`.
+    pub(crate) fn of_kafka(
+        partition: &Partition,
+        batch: &RecordBatch,
+        scope: u64,
+        transaction: Option<InTransaction>,
+        time_ms: u64,
+        arrived: Instant,
+    ) -> Self {
+        let append = KafkaAppend { time_ms, scope, transaction, batch: batch.bytes().clone() };
+        Self::measured(partition, batch, &PartitionCommand::AppendKafka(append), arrived)
     }
 
     /// The merged batches of several producers.
@@ -103,6 +119,17 @@ impl Cluster {
                 deadline.limit(committed).await.map_err(|_| commit_unknown(partition))?
             }
         };
+        self.finish_append(partition, reply, (header, client), routing)
+    }
+
+    /// Converts the reply to an append, and counts the batch.
+    fn finish_append(
+        &self,
+        partition: &Partition,
+        reply: Result<Reply, RouteError>,
+        (header, client): (BatchHeader, Option<ClientAppend>),
+        routing: Routing,
+    ) -> Result<Result<Appended, AppendRejected>, ApiError> {
         let answer = append_reply(reply.map_err(|error| self.route_error(error, partition, routing))?)?;
         if let Ok(appended) = answer {
             if let Some(ClientAppend { bytes, arrived, spans }) = client {
@@ -144,6 +171,7 @@ pub(crate) fn append_reply(reply: Reply) -> Result<Result<Appended, AppendReject
         | Reply::Deleted(_)
         | Reply::Transacted(_)
         | Reply::GroupCommitted(_)
+        | Reply::Coordinated(_)
         | Reply::Seeked(_) => Err(ApiError::internal("unexpected reply from the partition; this is a bug")),
         Reply::Refused(why) => Err(ApiError::internal(format!("the partition can't read the command: {why}"))),
     }

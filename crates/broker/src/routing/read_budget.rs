@@ -42,20 +42,41 @@ type Decoded = (Vec<(Offset, Record)>, Option<OwnedSemaphorePermit>);
 impl Decoder {
     /// Decodes a batch. Waits for memory if it is much larger than its stored form, which [`Reads::ahead`] has counted.
     pub(crate) async fn records(&self, stored: &StoredBatch, partition: PartitionId) -> Result<Decoded, ApiError> {
+        let size = |(_, record): &(Offset, Record)| record.data.len() + record.overhead_bytes();
+        self.decode(stored, || Ok(records(stored, partition)?.collect()), size).await
+    }
+
+    /// Converts a Kafka batch to batches of version 1. Waits for memory as [`Decoder::records`] does.
+    pub(crate) async fn native_batches(
+        &self,
+        stored: StoredBatch,
+        partition: PartitionId,
+    ) -> Result<(Vec<StoredBatch>, Option<OwnedSemaphorePermit>), ApiError> {
+        if !RecordBatch::holds_kafka(&stored.batch) {
+            return Ok((vec![stored], None));
+        }
+        self.decode(&stored, || super::batch_parts::native(&stored, partition), |part| part.batch.len()).await
+    }
+
+    async fn decode<T>(
+        &self,
+        stored: &StoredBatch,
+        decode: impl Fn() -> Result<Vec<T>, ApiError>,
+        size: impl Fn(&T) -> usize,
+    ) -> Result<(Vec<T>, Option<OwnedSemaphorePermit>), ApiError> {
         if let Ok(batch) = RecordBatch::trusted(stored.batch.clone()) {
             pace_decompression(batch.header()).await;
         }
-        let decoded: Vec<_> = records(stored, partition)?.collect();
-        let bytes: usize = decoded.iter().map(|(_, record)| record.data.len() + record.overhead_bytes()).sum();
+        let decoded = decode()?;
+        let bytes: usize = decoded.iter().map(size).sum();
         if bytes <= 2 * stored.batch.len() + DECODED_BYTES_FREE {
             return Ok((decoded, None));
         }
-        let permits = u32::try_from(bytes.min(self.reads.bytes_limit)).unwrap_or(u32::MAX);
         let mut acquiring = std::pin::pin!(async {
             tokio::select! {
                 biased;
                 own = Arc::clone(&self.own).acquire_owned(), if bytes <= ORDINARY_BATCH_BYTES => own.ok(),
-                shared = Arc::clone(&self.reads.decoded).acquire_many_owned(permits) => shared.ok(),
+                shared = self.reads.decoded(bytes) => shared,
             }
         });
         if let Poll::Ready(memory) = futures::poll!(tokio::task::unconstrained(acquiring.as_mut())) {
@@ -63,7 +84,7 @@ impl Decoder {
         }
         drop(decoded);
         let memory = acquiring.await;
-        Ok((records(stored, partition)?.collect(), memory))
+        Ok((decode()?, memory))
     }
 }
 
@@ -88,6 +109,12 @@ impl Reads {
     /// A decoder for one request.
     pub(crate) fn decoder(&self) -> Decoder {
         Decoder { reads: self.clone(), own: Arc::new(Semaphore::new(1)) }
+    }
+
+    /// Waits until `bytes` of decoded batches fit into their budget.
+    pub(crate) async fn decoded(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        let permits = u32::try_from(bytes.min(self.bytes_limit)).unwrap_or(u32::MAX);
+        Arc::clone(&self.decoded).acquire_many_owned(permits).await.ok()
     }
 
     /// Takes a slot for one partition reader, released on drop.
