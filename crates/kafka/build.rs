@@ -1,0 +1,73 @@
+//! Generates the codec of Kafka's messages from the definitions in `messages/`.
+
+#[path = "build/definition.rs"]
+mod definition;
+#[path = "build/generate.rs"]
+mod generate;
+
+use std::error::Error;
+use std::path::{Path, PathBuf};
+use std::{env, fs};
+
+use definition::{Message, Versions};
+
+/// The APIs that a node offers, with their lowest and highest versions. Clients choose their code paths from this list,
+/// so it has only what is built. Produce starts at 0 because librdkafka doesn't compress otherwise (KAFKA-18659).
+const OFFERED: &[(&str, i16, i16)] = &[
+    ("Produce", 0, 12),
+    ("Fetch", 4, 16),
+    ("ListOffsets", 1, 7),
+    ("Metadata", 0, 12),
+    ("OffsetCommit", 2, 9),
+    ("OffsetFetch", 1, 9),
+    ("FindCoordinator", 0, 4),
+    ("JoinGroup", 0, 9),
+    ("Heartbeat", 0, 4),
+    ("LeaveGroup", 0, 5),
+    ("SyncGroup", 0, 5),
+    ("DescribeGroups", 0, 5),
+    ("ListGroups", 0, 5),
+    ("SaslHandshake", 0, 1),
+    ("ApiVersions", 0, 4),
+    ("CreateTopics", 2, 7),
+    ("DeleteTopics", 1, 6),
+    ("DeleteRecords", 0, 2),
+    ("InitProducerId", 0, 5),
+    ("OffsetForLeaderEpoch", 2, 4),
+    ("AddPartitionsToTxn", 0, 3),
+    ("AddOffsetsToTxn", 0, 4),
+    ("EndTxn", 0, 5),
+    ("TxnOffsetCommit", 0, 5),
+    ("DescribeAcls", 1, 3),
+    ("DescribeConfigs", 1, 4),
+    ("AlterConfigs", 0, 2),
+    ("DescribeLogDirs", 1, 4),
+    ("SaslAuthenticate", 0, 2),
+    ("CreatePartitions", 0, 3),
+    ("DeleteGroups", 0, 2),
+    ("IncrementalAlterConfigs", 0, 1),
+    ("ListPartitionReassignments", 0, 0),
+    ("OffsetDelete", 0, 0),
+    ("DescribeCluster", 0, 1),
+    ("DescribeProducers", 0, 0),
+    ("DescribeTransactions", 0, 0),
+    ("ListTransactions", 0, 1),
+    ("ConsumerGroupHeartbeat", 0, 1),
+    ("ConsumerGroupDescribe", 0, 1),
+];
+
+fn main() -> Result<(), Box<dyn Error>> {
+    // The fuzz target's package shares this script.
+    let definitions = if Path::new("messages").exists() { "messages" } else { "../messages" };
+    println!("cargo::rerun-if-changed={definitions}");
+    let mut apis = Vec::new();
+    for &(name, first, last) in OFFERED {
+        let load = |side: &str| Message::load(&format!("{definitions}/{name}{side}.json"));
+        let (request, response) = (load("Request")?, load("Response")?);
+        apis.push(generate::Api { name, offered: Versions { first, last }, request, response });
+    }
+    let directory = PathBuf::from(env::var("OUT_DIR")?);
+    fs::write(directory.join("messages.rs"), generate::messages(&apis)?)?;
+    fs::write(directory.join("apis.rs"), generate::table(&apis))?;
+    Ok(())
+}

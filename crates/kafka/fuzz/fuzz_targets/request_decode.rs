@@ -1,0 +1,23 @@
+//! Any frame is refused, or decodes to a request whose encoding decodes to the same request.
+
+#![no_main]
+
+#[allow(dead_code, unused_imports, reason = "the target uses only the requests")]
+#[path = "../../src"]
+mod source {
+    pub mod wire;
+}
+
+use bytes::Bytes;
+use source::wire::{RequestHeader, reencode};
+
+fn round_trip(frame: Bytes) -> Option<Bytes> {
+    let (header, body) = RequestHeader::decode(frame).ok()?;
+    Some(reencode(header.offered_api()?, &header, body).ok()?.into_bytes().slice(4..))
+}
+
+libfuzzer_sys::fuzz_target!(|frame: &[u8]| {
+    if let Some(first) = round_trip(Bytes::copy_from_slice(frame)) {
+        assert_eq!(round_trip(first.clone()), Some(first));
+    }
+});
