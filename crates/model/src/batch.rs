@@ -5,17 +5,20 @@ mod builder;
 mod compression;
 mod error;
 mod header;
+pub mod kafka;
 mod payload;
 mod publishers;
+mod slices;
 
 pub use builder::RecordBatchBuilder;
 pub use compression::CodecChoice;
 pub use error::BatchError;
-pub use header::{BatchFlags, BatchHeader, Codec, FORMAT_VERSION, HEADER_BYTES, ProducerStamp};
+pub use header::{BatchFlags, BatchHeader, Codec, FORMAT_VERSION, HEADER_BYTES, KAFKA_FORMAT_VERSION, ProducerStamp};
 pub(crate) use payload::{decode_alone, encode_alone};
 
 use bytes::Bytes;
 
+use self::kafka::Unpacked;
 use crate::ids::PartitionId;
 use crate::limits::{BATCH_BYTES_MAX, MESSAGE_BYTES_CAP, STORED_BATCH_BYTES_MAX};
 use crate::record::Record;
@@ -57,8 +60,12 @@ impl RecordBatch {
         Ok(RecordBatch { header, bytes })
     }
 
-    /// Like [`RecordBatch::decode`], for a batch that a client publishes. It may not name its publishers.
+    /// Like [`RecordBatch::decode`], for a batch that a client publishes. It must have version 1, and may not name its
+    /// publishers.
     pub fn decode_from_client(bytes: Bytes, partition: PartitionId) -> Result<RecordBatch, BatchError> {
+        if Self::holds_kafka(&bytes) {
+            return Err(BatchError::Version { actual: KAFKA_FORMAT_VERSION });
+        }
         let batch = RecordBatch::decode(bytes, partition)?;
         match batch.parts() {
             (_, []) => Ok(batch),
@@ -71,7 +78,17 @@ impl RecordBatch {
         length_of(stored) < stored.len()
     }
 
-    /// Splits a stored batch into the batch of version 1 that clients read, and its list of publishers.
+    /// Whether a stored batch has version 2.
+    pub fn holds_kafka(stored: &[u8]) -> bool {
+        stored.get(header::VERSION_AT) == Some(&KAFKA_FORMAT_VERSION)
+    }
+
+    /// Whether a replica below feature level 3 would misread a stored batch.
+    pub(crate) fn needs_level_3(stored: &[u8]) -> bool {
+        Self::names_publishers(stored) || Self::holds_kafka(stored)
+    }
+
+    /// Splits a stored batch into the batch itself and its list of publishers.
     pub fn split_stored(mut stored: Bytes) -> (Bytes, Bytes) {
         let list = stored.split_off(length_of(&stored));
         (stored, list)
@@ -127,9 +144,13 @@ impl RecordBatch {
 
     /// The records, decompressed if need be. The `n`-th record's offset is the batch's base offset plus `n`.
     ///
-    /// Keys and data are slices of one buffer: of the batch itself where it isn't compressed.
+    /// Keys and data are slices of one buffer: of the batch itself where it isn't compressed. A Kafka record is
+    /// returned as its native view.
     pub fn records(&self) -> Result<Vec<Record>, BatchError> {
-        let mut records = payload::read_records(&self.header, &self.payload()?, MESSAGE_BYTES_CAP)?;
+        let mut records = match self.header.is_kafka {
+            true => Unpacked::of(self)?.records()?,
+            false => payload::read_records(&self.header, &self.payload()?, MESSAGE_BYTES_CAP)?,
+        };
         for (record, publisher) in records.iter_mut().zip(publishers::each(self.parts().1, self.header.count)) {
             record.publisher = publisher;
         }
@@ -138,12 +159,31 @@ impl RecordBatch {
 
     /// The records with an ordering key, each with its position in the batch.
     pub fn records_with_key(&self, ordering_key: &[u8]) -> Result<Vec<(u32, Record)>, BatchError> {
-        let mut records = payload::read_key(&self.header, &self.payload()?, ordering_key)?;
+        let mut records = match self.header.is_kafka {
+            true => Unpacked::of(self)?.records_with_key(ordering_key)?,
+            false => payload::read_key(&self.header, &self.payload()?, ordering_key)?,
+        };
         let mut publishers = (0..).zip(publishers::each(self.parts().1, self.header.count));
         for (position, record) in &mut records {
             record.publisher = publishers.find(|(at, _)| at == position).and_then(|(_, publisher)| publisher);
         }
         Ok(records)
+    }
+
+    /// The timestamps of the records.
+    pub fn timestamps(&self) -> Result<Vec<u64>, BatchError> {
+        match self.header.is_kafka {
+            true => Unpacked::of(self)?.timestamps(),
+            false => payload::read_timestamps(&self.header, &self.payload()?),
+        }
+    }
+
+    /// The position and timestamp of the first record from position `from` on whose timestamp is at least `time_ms`.
+    pub fn first_at_or_after(&self, time_ms: u64, from: u32) -> Result<Option<(u32, u64)>, BatchError> {
+        if self.header.max_timestamp_ms < time_ms {
+            return Ok(None);
+        }
+        Ok((0..).zip(self.timestamps()?).find(|&(position, timestamp_ms)| position >= from && timestamp_ms >= time_ms))
     }
 
     /// Checks that every record decodes and is within all limits, including the topic's message size limit.
@@ -153,6 +193,10 @@ impl RecordBatch {
 
     /// Like [`RecordBatch::check_records`]. Returns whether any record has a [`Record::source_topic`] or a blob.
     pub fn check_records_for_source(&self, message_bytes_max: u64) -> Result<bool, BatchError> {
+        if self.header.is_kafka {
+            // The view has no source topic, but may name a blob.
+            return self.check_kafka_records(message_bytes_max);
+        }
         let check = |payload: &[u8]| payload::check_records(&self.header, payload, message_bytes_max);
         compression::inspect(self.header.codec, &self.parts().0[HEADER_BYTES..], self.header.uncompressed_len, check)
     }

@@ -67,7 +67,7 @@ impl DeliveryOptions {
 /// The attribute of a dead letter that names the topic to which a redrive publishes it.
 const SOURCE_TOPIC: &str = "quorate.source_topic";
 /// The name to which the source topic attribute is renamed when the broker can't trust its value.
-const CLAIMED_SOURCE_TOPIC: &str = "quorate.claimed_source_topic";
+pub(crate) const CLAIMED_SOURCE_TOPIC: &str = "quorate.claimed_source_topic";
 
 impl Record {
     /// The topic to which a redrive would publish this message.

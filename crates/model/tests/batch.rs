@@ -208,7 +208,7 @@ fn the_header_is_checked_field_by_field() {
     };
     insta::assert_snapshot!(
         [
-            refused(4, &[2]),
+            refused(4, &[3]),
             refused(5, &[3]),
             refused(6, &[4]),
             refused(6, &[2]),
@@ -222,7 +222,7 @@ fn the_header_is_checked_field_by_field() {
         ]
         .join("\n"),
         @r"
-        batch has format version 2, known is 1
+        batch has format version 3, known is 1
         batch has codec 3, known are 0 (none), 1 (lz4) and 2 (zstd)
         batch has the flags 0x0004, known are 0 (none), 1 (options) and 3 (options and lanes)
         batch has the flags 0x0002, known are 0 (none), 1 (options) and 3 (options and lanes)

@@ -95,6 +95,7 @@ impl RecordBatchBuilder {
             None => Codec::None,
         };
         let header = BatchHeader {
+            is_kafka: false,
             codec,
             flags,
             crc: 0,

@@ -22,7 +22,7 @@ const SAMPLE_PIECES: usize = 4;
 const ZSTD_LEVEL: i32 = 1;
 
 /// Largest scratch buffer that a thread keeps. A full SDK batch fits.
-const SCRATCH_BYTES_MAX: usize = 1 << 20;
+pub(super) const SCRATCH_BYTES_MAX: usize = 1 << 20;
 
 thread_local! {
     /// Scratch buffer. Reused, so that it needs no zeroing and tends to stay in the processor's cache.
@@ -34,7 +34,7 @@ thread_local! {
     static ZSTD_WRITER: RefCell<Option<Compressor<'static>>> = const { RefCell::new(None) };
 }
 
-fn decompress_zstd(payload: &[u8], out: &mut [u8]) -> std::io::Result<usize> {
+pub(super) fn decompress_zstd(payload: &[u8], out: &mut [u8]) -> std::io::Result<usize> {
     ZSTD.with_borrow_mut(|kept| {
         let decompressor = match kept {
             Some(decompressor) => decompressor,
@@ -44,7 +44,7 @@ fn decompress_zstd(payload: &[u8], out: &mut [u8]) -> std::io::Result<usize> {
     })
 }
 
-fn compress_zstd(payload: &[u8]) -> std::io::Result<Vec<u8>> {
+pub(super) fn compress_zstd(payload: &[u8]) -> std::io::Result<Vec<u8>> {
     ZSTD_WRITER.with_borrow_mut(|kept| {
         let compressor = match kept {
             Some(compressor) => compressor,
@@ -55,7 +55,7 @@ fn compress_zstd(payload: &[u8]) -> std::io::Result<Vec<u8>> {
 }
 
 /// Calls `work` with a scratch buffer of `len` bytes and arbitrary content. Not reentrant.
-fn with_scratch<T>(len: usize, work: impl FnOnce(&mut [u8]) -> T) -> T {
+pub(super) fn with_scratch<T>(len: usize, work: impl FnOnce(&mut [u8]) -> T) -> T {
     if len > SCRATCH_BYTES_MAX {
         return work(&mut vec![0; len]);
     }

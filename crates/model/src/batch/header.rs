@@ -14,10 +14,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::batch::BatchError;
 use crate::ids::{PartitionId, ProducerId};
-use crate::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX};
+use crate::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, KAFKA_BATCH_RECORDS_MAX};
 
-/// The layout that this version writes, and the only one it reads.
+/// The version of a batch of native records: the only one that clients write and read.
 pub const FORMAT_VERSION: u8 = 1;
+/// The version of a batch whose payload is a Kafka batch.
+pub const KAFKA_FORMAT_VERSION: u8 = 2;
+/// The position of the version byte.
+pub(super) const VERSION_AT: usize = 4;
 /// Size of the header; the payload follows.
 pub const HEADER_BYTES: usize = 56;
 
@@ -84,6 +88,9 @@ impl BatchFlags {
 /// The decoded header of a record batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchHeader {
+    /// Whether the batch has version 2. Its codec and producer are then in the [Kafka batch](super::kafka) alone, and
+    /// it has no flags.
+    pub is_kafka: bool,
     /// How the payload is compressed.
     pub codec: Codec,
     /// Whether the records have delivery options.
@@ -110,9 +117,11 @@ impl BatchHeader {
             return Err(truncated(HEADER_BYTES, have));
         };
         // Checks the version first, because another version may lay out all other fields differently.
-        if head[4] != FORMAT_VERSION {
-            return Err(BatchError::Version { actual: head[4] });
-        }
+        let is_kafka = match head[VERSION_AT] {
+            FORMAT_VERSION => false,
+            KAFKA_FORMAT_VERSION => true,
+            actual => return Err(BatchError::Version { actual }),
+        };
         let need = u32_at(head, 0) as usize;
         if need > have {
             return Err(truncated(need, have));
@@ -122,6 +131,7 @@ impl BatchHeader {
         }
         let codec = Codec::from_byte(head[5])?;
         let header = BatchHeader {
+            is_kafka,
             codec,
             flags: BatchFlags::from_bits(u16::from_le_bytes([head[6], head[7]]))?,
             crc: u32_at(head, CRC_AT.start),
@@ -132,6 +142,9 @@ impl BatchHeader {
             uncompressed_len: u32_at(head, 52),
         };
         header.check(have - HEADER_BYTES)?;
+        if is_kafka {
+            super::kafka::check_header(&header, &bytes[HEADER_BYTES..])?;
+        }
         Ok(header)
     }
 
@@ -140,7 +153,11 @@ impl BatchHeader {
         if self.count == 0 {
             return Err(BatchError::Empty);
         }
-        if self.count as usize > BATCH_RECORDS_MAX {
+        if self.is_kafka && (self.codec, self.flags, self.producer) != (Codec::None, BatchFlags::default(), None) {
+            return Err(BatchError::Version { actual: KAFKA_FORMAT_VERSION });
+        }
+        let records_max = if self.is_kafka { KAFKA_BATCH_RECORDS_MAX } else { BATCH_RECORDS_MAX };
+        if self.count as usize > records_max {
             return Err(BatchError::TooManyRecords { count: u64::from(self.count) });
         }
         if self.base_timestamp_ms > self.max_timestamp_ms {
@@ -155,7 +172,7 @@ impl BatchHeader {
         if uncompressed > BATCH_BYTES_MAX {
             return Err(BatchError::TooLarge { bytes: uncompressed as u64, limit: BATCH_BYTES_MAX as u64 });
         }
-        if self.codec == Codec::None && uncompressed != payload_bytes {
+        if !self.is_kafka && self.codec == Codec::None && uncompressed != payload_bytes {
             return Err(BatchError::Decompress {
                 expected: uncompressed as u64,
                 detail: format!("it is not compressed and has {payload_bytes}"),
@@ -166,11 +183,12 @@ impl BatchHeader {
 
     /// Writes the header and checksum into the first [`HEADER_BYTES`] of `batch`, which the caller has reserved.
     /// Ignores the `crc` field of `self`.
-    pub(super) fn seal(
-        mut self,
-        mut batch: Vec<u8>,
-        partition: PartitionId,
-    ) -> Result<(BatchHeader, Bytes), BatchError> {
+    pub(super) fn seal(self, mut batch: Vec<u8>, partition: PartitionId) -> Result<(BatchHeader, Bytes), BatchError> {
+        Ok((self.seal_in_place(&mut batch, partition)?, Bytes::from(batch)))
+    }
+
+    /// Like [`BatchHeader::seal`], for a caller that goes on to append to the buffer.
+    pub(super) fn seal_in_place(mut self, batch: &mut [u8], partition: PartitionId) -> Result<Self, BatchError> {
         let length = u32::try_from(batch.len())
             .ok()
             .filter(|length| *length as usize <= BATCH_BYTES_MAX)
@@ -182,7 +200,7 @@ impl BatchHeader {
             None => (0, 0, 0),
         };
         batch[0..4].copy_from_slice(&length.to_le_bytes());
-        batch[4] = FORMAT_VERSION;
+        batch[VERSION_AT] = if self.is_kafka { KAFKA_FORMAT_VERSION } else { FORMAT_VERSION };
         batch[5] = self.codec as u8;
         batch[6..8].copy_from_slice(&self.flags.bits().to_le_bytes());
         batch[8..12].fill(0);
@@ -193,9 +211,9 @@ impl BatchHeader {
         batch[40..44].copy_from_slice(&epoch.to_le_bytes());
         batch[44..52].copy_from_slice(&base_sequence.to_le_bytes());
         batch[52..56].copy_from_slice(&self.uncompressed_len.to_le_bytes());
-        self.crc = checksum(&batch, partition);
+        self.crc = checksum(batch, partition);
         batch[CRC_AT].copy_from_slice(&self.crc.to_le_bytes());
-        Ok((self, Bytes::from(batch)))
+        Ok(self)
     }
 }
 

@@ -110,6 +110,13 @@ pub(super) fn read_key(header: &BatchHeader, payload: &Bytes, key: &[u8]) -> Res
     Ok(records)
 }
 
+/// The timestamps of all records of a payload.
+pub(super) fn read_timestamps(header: &BatchHeader, payload: &[u8]) -> Result<Vec<u64>, BatchError> {
+    let mut timestamps = Vec::with_capacity(header.count as usize);
+    walk(header, payload, MESSAGE_BYTES_CAP, |parts| timestamps.push(parts.timestamp_ms))?;
+    Ok(timestamps)
+}
+
 /// The same checks as [`read_records`], without keeping the records. Returns whether any names a source topic.
 pub(super) fn check_records(header: &BatchHeader, payload: &[u8], message_bytes_max: u64) -> Result<bool, BatchError> {
     let mut has_source = false;

@@ -53,6 +53,17 @@ pub(super) fn runs(list: &[u8], count: u32) -> Option<Vec<(u32, &str)>> {
     rest.is_empty().then_some(runs)
 }
 
+/// The list for the records at `positions`, out of the list for all `count` records.
+pub(super) fn slice(list: &[u8], count: u32, positions: &std::ops::Range<u32>) -> Vec<u8> {
+    let (mut kept, mut start) = (Vec::new(), 0);
+    for (length, name) in runs(list, count).unwrap_or_default() {
+        let overlap = (start + length).min(positions.end).saturating_sub(start.max(positions.start));
+        kept.extend((overlap > 0).then_some((overlap, name)));
+        start += length;
+    }
+    encode_runs(&kept)
+}
+
 /// The publisher of each record, in order. Yields nothing if there is no list.
 pub(super) fn each(list: &[u8], count: u32) -> impl Iterator<Item = Option<Arc<str>>> {
     let repeated =
