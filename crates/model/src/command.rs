@@ -2,23 +2,23 @@
 //! and feature level. Partition commands have tags below 128, metadata commands have the others.
 
 mod decode;
+mod encode;
 mod meta;
 mod variants;
 
 use std::ops::Range;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 
 pub use self::meta::MetaCommand;
-use crate::batch::RecordBatch;
-use crate::codec::{self, CodecError};
-use crate::ids::{Offset, PartitionId, SubscriptionId};
+use crate::codec::CodecError;
+use crate::ids::{Offset, SubscriptionId};
 use crate::level::Tag;
 use crate::partition::commit::GroupCommit;
 use crate::partition::import::{ImportStep, ImportedBatch};
 use crate::partition::subscription::{Accounting, Settlement, Snapshot};
 use crate::partition::trace::Notes;
-use crate::partition::{MergedAppend, Payload, RouteTransaction, Transaction};
+use crate::partition::{KafkaAppend, MergedAppend, RouteTransaction, Transaction};
 
 const TAG_APPEND: u8 = Tag::Append as u8;
 const TAG_TRIM_TO: u8 = Tag::TrimTo as u8;
@@ -38,6 +38,7 @@ const TAG_GROUP_COMMIT: u8 = Tag::GroupCommit as u8;
 const TAG_APPEND_OUTBOX_BATCH: u8 = Tag::AppendOutboxBatch as u8;
 const TAG_CONDITIONAL_COMMIT: u8 = Tag::ConditionalCommit as u8;
 const TAG_SETTLE_NOTED: u8 = Tag::SettleNoted as u8;
+const TAG_COORDINATE: u8 = Tag::Coordinate as u8;
 const TAG_REDRIVE: u8 = Tag::Redrive as u8;
 const TAG_ACCOUNT: u8 = Tag::Account as u8;
 const TAG_TRANSACT_ROUTE: u8 = Tag::TransactRoute as u8;
@@ -48,6 +49,9 @@ const TAG_WINDOWED_COMMIT: u8 = Tag::WindowedCommit as u8;
 const TAG_COMMIT_WITH_OUTPUTS: u8 = Tag::CommitWithOutputs as u8;
 const TAG_APPEND_MERGED: u8 = Tag::AppendMerged as u8;
 const TAG_WITH_PUBLISHERS: u8 = Tag::WithPublishers as u8;
+const TAG_APPEND_KAFKA: u8 = Tag::AppendKafka as u8;
+const TAG_APPEND_KAFKA_IN_TRANSACTION: u8 = Tag::AppendKafkaInTransaction as u8;
+const TAG_END_KAFKA_TRANSACTION: u8 = Tag::EndKafkaTransaction as u8;
 /// The lowest tag of a metadata command, in every version.
 const TAGS_META: u8 = 128;
 
@@ -90,6 +94,10 @@ pub enum PartitionCommand {
     },
     /// Append the small batches of several producers as one, if each is next in its producer's sequence.
     AppendMerged(MergedAppend),
+    /// Append the batch of a Kafka producer, under Kafka's rules for sequences.
+    AppendKafka(KafkaAppend),
+    /// Commit or abort a Kafka transaction's records in this partition, and refuse its later batches.
+    EndKafkaTransaction(crate::partition::kafka_transactions::TransactionEnd),
     /// Remove the log segments that end at or before `offset`. On every replica, the log start moves to the end of the
     /// last one removed. Does nothing if there is no such segment.
     TrimTo {
@@ -164,6 +172,8 @@ pub enum PartitionCommand {
     Redrive(crate::partition::subscription::Redrive),
     /// Count a subscription's filtered, failed or lost messages.
     Account(Accounting),
+    /// Change consumer groups or transactional ids, in a partition of their system topic.
+    Coordinate(crate::coordinator::CoordinatorEntry),
     /// Drop outbox entries that were committed at their destination, or whose destination is deleted.
     OutboxEntriesSent {
         /// The numbers of the outbox entries.
@@ -207,119 +217,6 @@ impl Command {
 }
 
 impl PartitionCommand {
-    /// Encodes the command for the Raft log.
-    pub fn encode(&self) -> Bytes {
-        let encoded = self.encode_plain();
-        if self.names_publishers() { [&[TAG_WITH_PUBLISHERS], &encoded[..]].concat().into() } else { encoded }
-    }
-
-    /// Whether an older replica would misread one of the command's batches, and must stop at the command instead.
-    fn names_publishers(&self) -> bool {
-        let any =
-            |batches: &[(PartitionId, Payload)]| batches.iter().any(|(_, it)| RecordBatch::names_publishers(&it.0));
-        match self {
-            Self::Append { batch, .. }
-            | Self::AppendOutboxBatch { batch, .. }
-            | Self::ImportBatch(ImportedBatch { batch, .. }) => RecordBatch::names_publishers(batch),
-            Self::Transact(transaction) => any(&transaction.batches),
-            Self::GroupCommit(commit) => {
-                commit.here.iter().any(|here| RecordBatch::names_publishers(&here.0))
-                    || any(&commit.elsewhere)
-                    || commit.held.iter().any(|(_, held)| any(&held.batches))
-            }
-            // The other commands with batches have tags of the same feature level.
-            _ => false,
-        }
-    }
-
-    fn encode_plain(&self) -> Bytes {
-        let mut out = BytesMut::new();
-        match self {
-            PartitionCommand::AppendMerged(merged) => merged.encode(TAG_APPEND_MERGED, &mut out),
-            PartitionCommand::Append { time_ms, batch } => {
-                out.reserve(APPEND_PREFIX_BYTES + batch.len());
-                out.put_u8(TAG_APPEND);
-                out.put_u64_le(*time_ms);
-                out.put_slice(batch);
-            }
-            PartitionCommand::AppendScoped { time_ms, scope, batch } => {
-                out.reserve(TWO_NUMBERS_BYTES + batch.len());
-                out.put_u8(TAG_APPEND_SCOPED);
-                out.put_u64_le(*time_ms);
-                out.put_u64_le(*scope);
-                out.put_slice(batch);
-            }
-            PartitionCommand::TrimTo { offset } => {
-                out.put_u8(TAG_TRIM_TO);
-                out.put_u64_le(offset.get());
-            }
-            PartitionCommand::CloseSegment => out.put_u8(TAG_CLOSE_SEGMENT),
-            PartitionCommand::BeginSubscription { subscription, start, counts_removed } => {
-                out.put_u8(if *counts_removed { TAG_BEGIN_SUBSCRIPTION_COUNTING } else { TAG_BEGIN_SUBSCRIPTION });
-                out.put_u64_le(subscription.get());
-                out.put_u64_le(start.get());
-            }
-            PartitionCommand::EndSubscription { subscription } => {
-                out.put_u8(TAG_END_SUBSCRIPTION);
-                out.put_u64_le(subscription.get());
-            }
-            PartitionCommand::Settle(settlement) => return codec::encode(TAG_SETTLE, settlement),
-            PartitionCommand::SettleNoted(settlement, notes) => {
-                return codec::encode(TAG_SETTLE_NOTED, &(settlement, notes));
-            }
-            PartitionCommand::DeadLettersSent { subscription, next } => {
-                out.put_u8(TAG_DEAD_LETTERS_SENT);
-                out.put_u64_le(subscription.get());
-                out.put_u64_le(u64::from(*next));
-            }
-            PartitionCommand::Seek { subscription, request, to } => {
-                out.put_u8(TAG_SEEK);
-                out.put_u64_le(subscription.get());
-                out.put_u64_le(*request);
-                out.put_u64_le(to.get());
-            }
-            PartitionCommand::Release { time_ms } => {
-                out.put_u8(TAG_RELEASE);
-                out.put_u64_le(*time_ms);
-            }
-            PartitionCommand::Delete { ranges } => return codec::encode(TAG_DELETE, ranges),
-            PartitionCommand::Transact(transaction) => return codec::encode(TAG_TRANSACT, transaction),
-            PartitionCommand::TransactRoute(route) => return codec::encode(TAG_TRANSACT_ROUTE, route),
-            PartitionCommand::Redrive(redrive) => return codec::encode(TAG_REDRIVE, redrive),
-            PartitionCommand::Account(accounting) => return codec::encode(TAG_ACCOUNT, accounting),
-            PartitionCommand::GroupCommit(commit) if !commit.outputs.is_empty() => {
-                let parts = (commit, &commit.unchanged, commit.window_ms, &commit.outputs);
-                return codec::encode(TAG_COMMIT_WITH_OUTPUTS, &parts);
-            }
-            PartitionCommand::GroupCommit(commit @ GroupCommit { window_ms: Some(window_ms), .. }) => {
-                return codec::encode(TAG_WINDOWED_COMMIT, &(commit, &commit.unchanged, window_ms));
-            }
-            PartitionCommand::GroupCommit(commit @ GroupCommit { unchanged: Some(unchanged), .. }) => {
-                return codec::encode(TAG_CONDITIONAL_COMMIT, &(commit, unchanged));
-            }
-            PartitionCommand::GroupCommit(commit) => return codec::encode(TAG_GROUP_COMMIT, commit),
-            PartitionCommand::AppendOutboxBatch { time_ms, first_epoch, batch } => {
-                out.reserve(TWO_NUMBERS_BYTES + batch.len());
-                out.put_u8(TAG_APPEND_OUTBOX_BATCH);
-                out.put_u64_le(*time_ms);
-                out.put_u64_le(*first_epoch);
-                out.put_slice(batch);
-            }
-            PartitionCommand::ImportBatch(ImportedBatch { time_ms, base_offset, appended_ms, released_ms, batch }) => {
-                out.reserve(FOUR_NUMBERS_BYTES + batch.len());
-                out.put_u8(TAG_IMPORT_BATCH);
-                [*time_ms, base_offset.get(), *appended_ms, *released_ms].into_iter().for_each(|it| out.put_u64_le(it));
-                out.put_slice(batch);
-            }
-            PartitionCommand::ImportStep(step) => return codec::encode(TAG_IMPORT_STEP, step),
-            PartitionCommand::OutboxEntriesSent { numbers } => return codec::encode(TAG_OUTBOX_ENTRIES_SENT, numbers),
-            PartitionCommand::Restore { subscription, request, snapshot } => {
-                return codec::encode(TAG_RESTORE, &(subscription, request, snapshot));
-            }
-        }
-        out.freeze()
-    }
-
     /// Whether an encoded command adds messages.
     pub fn is_append(encoded: &[u8]) -> bool {
         matches!(
@@ -328,6 +225,8 @@ impl PartitionCommand {
                 &(TAG_APPEND
                     | TAG_APPEND_SCOPED
                     | TAG_APPEND_MERGED
+                    | TAG_APPEND_KAFKA
+                    | TAG_APPEND_KAFKA_IN_TRANSACTION
                     | TAG_WITH_PUBLISHERS
                     | TAG_TRANSACT
                     | TAG_TRANSACT_ROUTE
@@ -348,6 +247,7 @@ impl PartitionCommand {
             | PartitionCommand::AppendScoped { batch, .. }
             | PartitionCommand::AppendOutboxBatch { batch, .. } => Some(batch),
             PartitionCommand::AppendMerged(merged) => Some(merged.batch),
+            PartitionCommand::AppendKafka(append) => Some(append.batch),
             PartitionCommand::GroupCommit(commit) => commit.here.map(|batch| batch.0),
             PartitionCommand::ImportBatch(imported) => Some(imported.batch),
             _ => None,
@@ -361,6 +261,7 @@ impl PartitionCommand {
             | PartitionCommand::AppendScoped { time_ms, .. }
             | PartitionCommand::AppendOutboxBatch { time_ms, .. } => Some(*time_ms),
             PartitionCommand::AppendMerged(merged) => Some(merged.time_ms),
+            PartitionCommand::AppendKafka(append) => Some(append.time_ms),
             PartitionCommand::GroupCommit(commit) => Some(commit.time_ms),
             PartitionCommand::ImportBatch(imported) => Some(imported.appended_ms),
             _ => None,
@@ -381,6 +282,9 @@ impl PartitionCommand {
             }
             Ok(PartitionCommand::AppendMerged(merged)) => {
                 PartitionCommand::AppendMerged(MergedAppend { time_ms, ..merged }).encode()
+            }
+            Ok(PartitionCommand::AppendKafka(append)) => {
+                PartitionCommand::AppendKafka(KafkaAppend { time_ms, ..append }).encode()
             }
             // Other commands aren't restamped. An undecodable one is rejected when it is applied.
             _ => encoded,

@@ -70,6 +70,12 @@ pub const BLOBS_LEVEL: u32 = 3;
 /// From this feature level on, a group commit records which messages each of its transactions has published.
 pub const OUTPUTS_LEVEL: u32 = 3;
 
+/// From this feature level on, topics can have Kafka's names, settings and partitioner, and patterns can end in `-*`.
+pub const TOPIC_OPTIONS_LEVEL: u32 = 3;
+
+/// The level of Kafka's protocol: its batches, consumer groups and transactions.
+pub const KAFKA_LEVEL: u32 = 3;
+
 /// The version byte of a checkpoint or cluster map, and the feature level needed to read that format.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Format {
@@ -156,12 +162,20 @@ tags! {
     TransactRoute = 33 since EXCLUSIONS_LEVEL;
     /// Time in ms, `u64` little-endian, the merged client batches' producer stamps, then one batch with their records.
     AppendMerged = 34 since PUBLISHERS_LEVEL;
-    /// Another partition command, in which a batch is followed by a list of publishers.
+    /// Another partition command, in which a batch has version 2 or is followed by a list of publishers.
     WithPublishers = 35 since PUBLISHERS_LEVEL;
     /// Dead-lettered messages to deliver again, in the first version of their encoding.
     Redrive = 37 since CONTROLS_LEVEL;
     /// A group commit, followed by its optional streams, its optional deduplication window, and its outputs.
     CommitWithOutputs = 41 since OUTPUTS_LEVEL;
+    /// Time in ms and the caller's scope, `u64` little-endian each, then a record batch of version 2.
+    AppendKafka = 44 since KAFKA_LEVEL;
+    /// As [`Tag::AppendKafka`]. Before the batch come a length, `u16` little-endian, and the batch's transaction.
+    AppendKafkaInTransaction = 45 since KAFKA_LEVEL;
+    /// The end of a Kafka transaction, in the first version of its encoding.
+    EndKafkaTransaction = 55 since KAFKA_LEVEL;
+    /// Commands for consumer groups and transactional ids, in the first version of their encoding.
+    Coordinate = 49 since KAFKA_LEVEL;
     /// A metadata command in the third version of its encoding. Its predecessors, 128 and 129, were never released.
     Meta = 130 since FIRST_LEVEL;
     /// A metadata command that sets the cluster id, encoded like [`Tag::Meta`].
@@ -186,6 +200,12 @@ tags! {
     MetaWindow = 150 since DEDUPLICATION_WINDOW_LEVEL;
     /// A metadata command that pauses a subscription, or sets its circuit breaker or push, encoded like [`Tag::Meta`].
     MetaControls = 151 since CONTROLS_LEVEL;
+    /// A metadata command that sets a topic's partitioner or Kafka settings, encoded like [`Tag::Meta`].
+    MetaOptions = 152 since TOPIC_OPTIONS_LEVEL;
+    /// A metadata command with an extended topic name or pattern, encoded like [`Tag::Meta`].
+    MetaExtendedName = 153 since TOPIC_OPTIONS_LEVEL;
+    /// A metadata command that sets a node's address for Kafka clients, encoded like [`Tag::Meta`].
+    MetaKafkaAddress = 156 since KAFKA_LEVEL;
 }
 
 /// The feature level that an encoded command requires. `u32::MAX` if this build doesn't know the command.

@@ -4,15 +4,20 @@
 //! topic is keyed or the header flags records with a priority or a delivery time.
 
 mod accounting;
+mod append;
 mod checkpoint;
 pub mod commit;
+mod coordination;
 mod deleted;
 pub mod import;
 mod index_block;
+mod kafka_append;
+pub mod kafka_transactions;
 mod lanes;
 mod log_segments;
 mod merged;
 mod outbox;
+mod parts;
 mod payload;
 mod producers;
 mod rejected;
@@ -21,11 +26,11 @@ pub mod streams;
 pub mod subscription;
 pub mod trace;
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub use deleted::{Deleted, DeletionRejected};
 pub use index_block::IndexBlock;
+pub use kafka_append::KafkaAppend;
 pub use lanes::{LaneRow, Lanes};
 pub use log_segments::{LogSegment, LogSegments, RetentionInputs};
 pub use merged::{MergedAppend, MergedPart};
@@ -36,17 +41,17 @@ pub use payload::{MergeBudget, Payload};
 pub use rejected::AppendRejected;
 pub use route_transaction::RouteTransaction;
 
-use crate::batch::{BatchHeader, RecordBatch};
 use crate::command::PartitionCommand;
 use crate::ids::{Offset, PartitionId};
-use crate::machine::{Applied, Change, Effect};
-use crate::record::Record;
+use crate::machine::{Applied, Change};
 use crate::reply::Reply;
 use crate::sabotage::{Bug, is_planted};
+use append::to_index;
 use commit::Commits;
 use import::Stage;
 use log_segments::Times;
-use producers::{Producers, SequenceCheck, Source};
+use parts::Parts;
+use producers::{Producers, Source};
 use streams::{IndexScope, StreamKey, Streams, Unchanged};
 use subscription::{Lane, LanePosition, SubscriptionChanged, SubscriptionRejected, Subscriptions};
 
@@ -88,9 +93,12 @@ pub struct PartitionMachine {
     /// Event stream state. Encoded after the group commit state, and only in a keyed topic.
     #[serde(skip)]
     streams: Streams,
-    /// Import progress. Encoded last, and only in an imported partition.
+    /// Import progress. Encoded after the stream state, and only in an imported partition.
     #[serde(skip)]
     import: Stage,
+    /// State that few partitions have. Encoded last, each part only if it is used.
+    #[serde(skip)]
+    parts: Parts,
 }
 
 impl PartitionMachine {
@@ -112,6 +120,7 @@ impl PartitionMachine {
             commits: Commits::default(),
             streams: Streams::default(),
             import: Stage::NotBegun,
+            parts: Parts::default(),
         }
     }
 
@@ -209,6 +218,8 @@ impl PartitionMachine {
                 self.apply_append(index, time_ms, batch, Source::Outbox { first_epoch })
             }
             PartitionCommand::AppendMerged(merged) => self.apply_merged(index, merged),
+            PartitionCommand::AppendKafka(append) => self.apply_kafka_append(index, append),
+            PartitionCommand::EndKafkaTransaction(end) => self.end_kafka_transaction(index, end),
             PartitionCommand::GroupCommit(commit) => self.apply_group_commit(index, commit),
             PartitionCommand::ImportBatch(batch) => self.import_batch(index, batch),
             PartitionCommand::ImportStep(step) => self.import_step(index, step),
@@ -230,7 +241,7 @@ impl PartitionMachine {
             }
             PartitionCommand::BeginSubscription { subscription, start, counts_removed } => {
                 let changes = self.skip(index);
-                let log_start = self.log_start();
+                let log_start = self.first_offset();
                 let start = if counts_removed { start } else { start.max(log_start) };
                 subscription_reply(Ok(self.subscriptions.begin(subscription, start, log_start)), changes)
             }
@@ -248,13 +259,13 @@ impl PartitionMachine {
             }
             PartitionCommand::Seek { subscription, request, to } => {
                 let changes = self.skip(index);
-                let start = self.subscriptions.seek(subscription, request, to.max(self.log_start()));
+                let start = self.subscriptions.seek(subscription, request, to.max(self.first_offset()));
                 Applied { reply: Reply::Seeked(start), changes, effects: Vec::new() }
             }
             PartitionCommand::Restore { subscription, request, snapshot } => {
                 let changes = self.skip(index);
                 let ends = self.lanes.ends().chain([(Lane::LOG, LanePosition::at(self.next_offset))]).collect();
-                let log = self.log_start()..self.next_offset;
+                let log = self.first_offset()..self.next_offset;
                 let start = self.subscriptions.restore(subscription, request, &snapshot, log, &ends);
                 Applied { reply: Reply::Seeked(start), changes, effects: Vec::new() }
             }
@@ -275,6 +286,7 @@ impl PartitionMachine {
                 let changes = self.skip(index);
                 subscription_reply(self.subscriptions.redrive(redrive, self.next_offset), changes)
             }
+            PartitionCommand::Coordinate(entry) => self.coordinate(index, entry),
             PartitionCommand::Account(accounting) => self.account(index, accounting),
             PartitionCommand::OutboxEntriesSent { numbers } => {
                 let changes = self.skip(index);
@@ -308,34 +320,6 @@ impl PartitionMachine {
             self.subscriptions.acknowledge(acknowledged);
         }
         Ok(Committed { batches: self.outgoing.commit(transaction), duplicate: false })
-    }
-
-    /// Applies an append. `time_ms` is only for retention, and never affects whether the append is accepted.
-    fn apply_append(&mut self, index: u64, time_ms: u64, batch: Bytes, source: Source) -> Applied {
-        let (before, is_keyed) = (self.next_offset, self.partition.topic.is_keyed());
-        let checked = RecordBatch::trusted(batch)
-            .map_err(AppendRejected::Malformed)
-            .and_then(|batch| Ok((self.check_sequence(batch.header(), source)?, to_index(&batch, is_keyed)?, batch)));
-        let (outcome, changes) = match checked {
-            Ok((SequenceCheck::Expected, records, batch)) => {
-                let header = batch.header();
-                if let Some(stamp) = header.producer {
-                    self.producers.remember(stamp, source, (header.count, header.crc), self.next_offset, index);
-                }
-                let (appended, changes) = self.append(index, time_ms, &batch, &records);
-                (Ok(appended), changes)
-            }
-            Ok((SequenceCheck::Duplicate { base_offset }, _, batch)) => {
-                let earlier = Appended { base_offset, count: batch.header().count, duplicate: true };
-                (Ok(earlier), self.skip(index))
-            }
-            Err(rejected) => (Err(rejected), self.skip(index)),
-        };
-        let mut effects = Vec::new();
-        if self.next_offset > before {
-            effects.push(Effect::RecordsAvailable { end: self.next_offset });
-        }
-        Applied { reply: Reply::Partition(outcome), changes, effects }
     }
 
     /// Closes the open log segment. Also starts a new index block, so that retention removes only whole blocks.
@@ -378,85 +362,6 @@ impl PartitionMachine {
             self.subscriptions.sabotage();
         }
     }
-
-    /// Checks whether a batch is new, a duplicate or invalid. Changes nothing.
-    fn check_sequence(&self, header: &BatchHeader, source: Source) -> Result<SequenceCheck, AppendRejected> {
-        if self.next_offset.checked_add(u64::from(header.count)).is_none() {
-            return Err(AppendRejected::OffsetsExhausted { next_offset: self.next_offset });
-        }
-        let Some(stamp) = header.producer else { return Ok(SequenceCheck::Expected) };
-        let check = self.producers.check_sequence(stamp, source, header.count, header.crc);
-        if let Source::Outbox { first_epoch } = source
-            && !matches!(check, Ok(SequenceCheck::Duplicate { .. }))
-        {
-            self.producers.check_before(stamp, first_epoch)?;
-        }
-        check
-    }
-
-    fn append(&mut self, index: u64, time_ms: u64, batch: &RecordBatch, records: &[Record]) -> (Appended, Vec<Change>) {
-        let header = batch.header();
-        let base_offset = self.next_offset;
-        let end = base_offset
-            .checked_add(u64::from(header.count))
-            .expect("`check_sequence` and the limit on imports leave enough offsets");
-        let bytes = batch.len_bytes() as u64;
-        self.open_times = Some(Times::with(self.open_times, time_ms));
-        let mut changes = self.begin_entry(index);
-        debug_assert_eq!(self.open_index_block.end_offset, base_offset, "the offset index ends where the log does");
-        self.open_index_block.push_accepted(index, end, header.max_timestamp_ms, bytes);
-        self.next_offset = end;
-        self.appended_bytes += bytes;
-        changes.extend(self.close_full_index_block());
-        let rows = self.lanes.append(index, base_offset, records);
-        changes.extend((!rows.is_empty()).then_some(Change::Lanes(rows)));
-        if self.partition.topic.is_keyed() {
-            changes.extend(self.streams.append(index, base_offset, records).map(Change::Streams));
-        }
-        let appended = Appended { base_offset, count: header.count, duplicate: false };
-        (appended, changes)
-    }
-
-    /// Advances to `index`, and closes the open index block if it can't cover that index.
-    fn begin_entry(&mut self, index: u64) -> Vec<Change> {
-        assert!(
-            self.last_index.is_none_or(|last| index > last),
-            "partition {}: log index {index} applied after {:?}",
-            self.partition,
-            self.last_index,
-        );
-        self.last_index = Some(index);
-        if self.open_index_block.can_cover(index) {
-            return Vec::new();
-        }
-        self.close_index_block(index)
-    }
-
-    fn close_full_index_block(&mut self) -> Vec<Change> {
-        if !self.open_index_block.is_full() {
-            return Vec::new();
-        }
-        self.close_index_block(self.open_index_block.indices().end)
-    }
-
-    /// Closes the open index block and starts the next at `first_index`. Returns the closed block for storage, unless
-    /// it is empty.
-    fn close_index_block(&mut self, first_index: u64) -> Vec<Change> {
-        let next = IndexBlock::empty(first_index, self.next_offset);
-        let closed = std::mem::replace(&mut self.open_index_block, next);
-        if closed.is_empty() {
-            return Vec::new();
-        }
-        vec![Change::IndexBlock(closed)]
-    }
-}
-
-/// Decodes a batch's records if the stream index or priority lane index needs them. Otherwise only readers do.
-fn to_index(batch: &RecordBatch, is_keyed: bool) -> Result<Vec<Record>, AppendRejected> {
-    if !is_keyed && !batch.header().flags.lanes {
-        return Ok(Vec::new());
-    }
-    batch.records().map_err(AppendRejected::Malformed)
 }
 
 fn subscription_reply(outcome: Result<SubscriptionChanged, SubscriptionRejected>, changes: Vec<Change>) -> Applied {

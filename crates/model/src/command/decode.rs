@@ -3,19 +3,20 @@
 use bytes::Bytes;
 
 use super::{
-    APPEND_PREFIX_BYTES, FOUR_NUMBERS_BYTES, PartitionCommand, TAG_ACCOUNT, TAG_APPEND, TAG_APPEND_MERGED,
-    TAG_APPEND_OUTBOX_BATCH, TAG_APPEND_SCOPED, TAG_BEGIN_SUBSCRIPTION, TAG_BEGIN_SUBSCRIPTION_COUNTING,
-    TAG_CLOSE_SEGMENT, TAG_COMMIT_WITH_OUTPUTS, TAG_CONDITIONAL_COMMIT, TAG_DEAD_LETTERS_SENT, TAG_DELETE,
-    TAG_END_SUBSCRIPTION, TAG_GROUP_COMMIT, TAG_IMPORT_BATCH, TAG_IMPORT_STEP, TAG_OUTBOX_ENTRIES_SENT, TAG_REDRIVE,
-    TAG_RELEASE, TAG_RESTORE, TAG_SEEK, TAG_SETTLE, TAG_SETTLE_NOTED, TAG_TRANSACT, TAG_TRANSACT_ROUTE, TAG_TRIM_TO,
-    TAG_WINDOWED_COMMIT, TAG_WITH_PUBLISHERS, TWO_NUMBERS_BYTES,
+    APPEND_PREFIX_BYTES, FOUR_NUMBERS_BYTES, PartitionCommand, TAG_ACCOUNT, TAG_APPEND, TAG_APPEND_KAFKA,
+    TAG_APPEND_KAFKA_IN_TRANSACTION, TAG_APPEND_MERGED, TAG_APPEND_OUTBOX_BATCH, TAG_APPEND_SCOPED,
+    TAG_BEGIN_SUBSCRIPTION, TAG_BEGIN_SUBSCRIPTION_COUNTING, TAG_CLOSE_SEGMENT, TAG_COMMIT_WITH_OUTPUTS,
+    TAG_CONDITIONAL_COMMIT, TAG_DEAD_LETTERS_SENT, TAG_DELETE, TAG_END_SUBSCRIPTION, TAG_GROUP_COMMIT,
+    TAG_IMPORT_BATCH, TAG_IMPORT_STEP, TAG_OUTBOX_ENTRIES_SENT, TAG_REDRIVE, TAG_RELEASE, TAG_RESTORE, TAG_SEEK,
+    TAG_SETTLE, TAG_SETTLE_NOTED, TAG_TRANSACT, TAG_TRANSACT_ROUTE, TAG_TRIM_TO, TAG_WINDOWED_COMMIT,
+    TAG_WITH_PUBLISHERS, TWO_NUMBERS_BYTES,
 };
 use crate::codec::{self, CodecError};
 use crate::ids::{Offset, SubscriptionId};
 use crate::limits::{DELETION_BYTES_MAX, SETTLEMENT_BYTES_MAX, STORED_BATCH_BYTES_MAX, TRANSACTION_BYTES_MAX};
-use crate::partition::MergedAppend;
 use crate::partition::commit::GroupCommit;
 use crate::partition::import::ImportedBatch;
+use crate::partition::{KafkaAppend, MergedAppend};
 
 /// Bytes of an encoded [`PartitionCommand::TrimTo`], [`PartitionCommand::EndSubscription`] or
 /// [`PartitionCommand::Release`]: a tag and a number.
@@ -27,6 +28,9 @@ impl PartitionCommand {
     /// Reads a command. The batch is a slice of `bytes`, not a copy.
     pub fn decode(bytes: &Bytes) -> Result<PartitionCommand, CodecError> {
         match bytes.first() {
+            Some(&(TAG_APPEND_KAFKA | TAG_APPEND_KAFKA_IN_TRANSACTION)) => {
+                KafkaAppend::decode(bytes).map(Self::AppendKafka)
+            }
             Some(&TAG_WITH_PUBLISHERS) => Self::decode_plain(&bytes.slice(1..)),
             _ => Self::decode_plain(bytes),
         }
@@ -95,6 +99,12 @@ impl PartitionCommand {
             Some(&TAG_DELETE) => {
                 let ranges = codec::decode("deletion", TAG_DELETE, DELETION_BYTES_MAX, bytes)?;
                 return Ok(PartitionCommand::Delete { ranges });
+            }
+            Some(&tag @ super::TAG_END_KAFKA_TRANSACTION) => {
+                return codec::decode("end of a transaction", tag, limit, bytes).map(Self::EndKafkaTransaction);
+            }
+            Some(&tag @ super::TAG_COORDINATE) => {
+                return codec::decode("coordinator entry", tag, limit, bytes).map(Self::Coordinate);
             }
             Some(&TAG_REDRIVE) => return codec::decode("redrive", TAG_REDRIVE, limit, bytes).map(Self::Redrive),
             Some(&TAG_ACCOUNT) => return codec::decode("accounting", TAG_ACCOUNT, limit, bytes).map(Self::Account),

@@ -2,7 +2,7 @@
 //! Replicas at earlier feature levels can't decode a new variant: commands that contain it need a new tag.
 
 use crate::access::{AccessMode, Caller, QuotaScope, Resource, Role};
-use crate::batch::{BatchFlags, Codec, FORMAT_VERSION};
+use crate::batch::{BatchFlags, Codec, FORMAT_VERSION, KAFKA_FORMAT_VERSION};
 use crate::meta::Strategy;
 use crate::partition::commit::Decision;
 use crate::policy::RetryPolicy;
@@ -59,5 +59,5 @@ const _: () = {
         let BatchFlags { options: _, lanes: _ } = it;
     }
     let _ = (codecs as fn(Codec), flags as fn(BatchFlags));
-    assert!(FORMAT_VERSION == 1);
+    assert!(FORMAT_VERSION == 1 && KAFKA_FORMAT_VERSION == 2);
 };

@@ -3,12 +3,15 @@
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
-use super::PartitionMachine;
 use super::import::Stage;
+use super::parts::Parts;
 use super::producers::Producers;
+use super::{PartitionMachine, Payload};
 use crate::codec::{self, CodecError};
 use crate::ids::PartitionId;
-use crate::level::{EXCLUSIONS_LEVEL, FIRST_LEVEL, Format, IMPORT_LEVEL, STREAMS_LEVEL, TRANSACTIONS_LEVEL};
+use crate::level::{
+    EXCLUSIONS_LEVEL, FIRST_LEVEL, Format, IMPORT_LEVEL, KAFKA_LEVEL, STREAMS_LEVEL, TRANSACTIONS_LEVEL,
+};
 use crate::limits::CHECKPOINT_BYTES_MAX;
 use crate::sabotage::{Bug, is_planted};
 
@@ -20,6 +23,7 @@ const WITH_COMMITS: Format = Format { version: 6, since: TRANSACTIONS_LEVEL };
 const WITH_STREAMS: Format = Format { version: 7, since: STREAMS_LEVEL };
 const WITH_IMPORT: Format = Format { version: 8, since: IMPORT_LEVEL };
 const WITH_EXCLUSIONS: Format = Format { version: 9, since: EXCLUSIONS_LEVEL };
+const WITH_PARTS: Format = Format { version: 10, since: KAFKA_LEVEL };
 
 impl PartitionMachine {
     /// The feature level needed to read this state machine's checkpoint.
@@ -28,7 +32,9 @@ impl PartitionMachine {
     }
 
     fn format(&self) -> Format {
-        if !self.subscriptions.excluded.is_empty() || self.subscriptions.redrives.count() > 0 {
+        if !self.parts.is_unused() {
+            WITH_PARTS
+        } else if !self.subscriptions.excluded.is_empty() || self.subscriptions.redrives.count() > 0 {
             WITH_EXCLUSIONS
         } else if self.import != Stage::NotBegun {
             WITH_IMPORT
@@ -50,6 +56,11 @@ impl PartitionMachine {
         }
         let format = self.format();
         match format {
+            WITH_PARTS => {
+                let earlier = (self, &self.outgoing, &self.commits, &self.streams, self.import);
+                let (excluded, redrives) = (&self.subscriptions.excluded, &self.subscriptions.redrives);
+                codec::encode(format.version, &(earlier, excluded, redrives, self.parts.encode()))
+            }
             WITH_EXCLUSIONS => {
                 let earlier = (self, &self.outgoing, &self.commits, &self.streams, self.import);
                 codec::encode(format.version, &(earlier, &self.subscriptions.excluded, &self.subscriptions.redrives))
@@ -67,10 +78,14 @@ impl PartitionMachine {
     /// Restores the state machine from a checkpoint.
     pub fn restore(partition: PartitionId, checkpoint: &Bytes) -> Result<Self, CodecError> {
         let is = |format: Format| checkpoint.first() == Some(&format.version);
-        let machine = if is(WITH_EXCLUSIONS) {
-            let ((machine, outgoing, commits, streams, import), excluded, redrives) =
-                decode(WITH_EXCLUSIONS, checkpoint)?;
-            let mut machine = Self { outgoing, commits, streams, import, ..machine };
+        let machine = if is(WITH_PARTS) || is(WITH_EXCLUSIONS) {
+            let (((machine, outgoing, commits, streams, import), excluded, redrives), parts): (_, Vec<Payload>) =
+                if is(WITH_PARTS) {
+                    decode(WITH_PARTS, checkpoint)?
+                } else {
+                    (decode(WITH_EXCLUSIONS, checkpoint)?, Vec::new())
+                };
+            let mut machine = Self { outgoing, commits, streams, import, parts: Parts::decode(&parts)?, ..machine };
             machine.subscriptions.excluded = excluded;
             machine.subscriptions.redrives = redrives;
             machine

@@ -10,8 +10,11 @@
 //!
 //! Beyond [`PRODUCERS_PER_PARTITION_MAX`] producers, the one that appended least recently is evicted. Its next batch is
 //! then rejected, unless it starts at sequence 0.
+//!
+//! Kafka's producers follow Kafka's rules: sequences wrap at 2³¹, a retry is recognised without its checksum, and an
+//! unknown producer may start at any sequence.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
@@ -20,6 +23,9 @@ use crate::ids::{Offset, ProducerId};
 use crate::limits::{PRODUCER_WINDOW_BATCHES, PRODUCERS_PER_PARTITION_MAX};
 use crate::partition::AppendRejected;
 use crate::sabotage::{Bug, is_planted};
+
+/// The number of Kafka's sequence numbers.
+const KAFKA_SEQUENCES: u64 = 1 << 31;
 
 /// All producers that the partition remembers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,6 +60,8 @@ pub(super) enum Source {
     Plain,
     /// A client's batch. Its producer id is tracked per caller, which `scope` identifies.
     Client { scope: u64 },
+    /// A Kafka client's batch. Its producer id is tracked per caller too, and apart from native ones.
+    Kafka { scope: u64 },
     /// The outbox of another partition.
     Outbox { first_epoch: u64 },
 }
@@ -61,10 +69,14 @@ pub(super) enum Source {
 impl Source {
     /// The id under which a producer is tracked. The broker's ids have one of the two highest bits set, or are 1, so no
     /// client can reach their state.
-    fn key(self, id: ProducerId) -> ProducerId {
-        let Source::Client { scope } = self else { return id };
+    pub(super) fn key(self, id: ProducerId) -> ProducerId {
+        let (scope, prefix): (_, u64) = match self {
+            Source::Client { scope } => (scope, 1 << 61),
+            Source::Kafka { scope } => (scope, 1 << 60),
+            Source::Plain | Source::Outbox { .. } => return id,
+        };
         let hash = xxhash_rust::xxh3::xxh3_64([scope.to_le_bytes(), id.get().to_le_bytes()].as_flattened());
-        ProducerId::new(hash >> 3 | 1 << 61)
+        ProducerId::new(hash >> (prefix.leading_zeros() + 1) | prefix)
     }
 }
 
@@ -115,6 +127,45 @@ impl Producers {
         producer.check_duplicate(id, base_sequence, count, crc)
     }
 
+    /// Checks the epoch and sequence of a Kafka batch. Changes nothing.
+    pub(super) fn check_kafka_sequence(
+        &self,
+        stamp: ProducerStamp,
+        scope: u64,
+        count: u32,
+    ) -> Result<SequenceCheck, AppendRejected> {
+        let ProducerStamp { id, epoch, base_sequence: actual } = stamp;
+        let Some(producer) = self.by_id.get(&Source::Kafka { scope }.key(id)) else {
+            return Ok(SequenceCheck::Expected);
+        };
+        if epoch < producer.epoch {
+            return Err(AppendRejected::Fenced { producer: id, current: producer.epoch, presented: epoch });
+        }
+        let is_new_epoch = epoch > producer.epoch;
+        let expected = if is_new_epoch { 0 } else { producer.next_sequence % KAFKA_SEQUENCES };
+        if actual == expected {
+            return Ok(SequenceCheck::Expected);
+        }
+        // A sequence is behind another if it is in the half of all sequences that precedes it.
+        let behind = |sequence: u64| expected.wrapping_sub(sequence) % KAFKA_SEQUENCES;
+        if is_new_epoch || behind(actual) > KAFKA_SEQUENCES / 2 {
+            return Err(AppendRejected::SequenceGap { producer: id, expected, actual });
+        }
+        let oldest = producer.window.front().map_or(expected, |batch| batch.base_sequence);
+        match producer.window.iter().find(|batch| (batch.base_sequence, batch.count) == (actual, count)) {
+            Some(batch) => Ok(SequenceCheck::Duplicate { base_offset: batch.base_offset }),
+            None if behind(actual) > behind(oldest) => {
+                Err(AppendRejected::SequenceTooOld { producer: id, oldest, actual })
+            }
+            None => Err(AppendRejected::SequenceConflict { producer: id, sequence: actual }),
+        }
+    }
+
+    /// The epoch of the Kafka producer that is tracked under `key`, and the sequence of its last record.
+    pub(super) fn last_kafka_sequence(&self, key: ProducerId) -> Option<(u32, u64)> {
+        self.by_id.get(&key).map(|producer| (producer.epoch, producer.next_sequence.wrapping_sub(1) % KAFKA_SEQUENCES))
+    }
+
     /// Fails if the producer has reached `first_epoch`, which means that part of the outbox batch is already in the
     /// log.
     pub(super) fn check_before(&self, stamp: ProducerStamp, first_epoch: u64) -> Result<(), AppendRejected> {
@@ -130,7 +181,8 @@ impl Producers {
     /// which may be the broker's.
     fn tracked(&mut self, stamp: ProducerStamp, source: Source, index: u64) -> ProducerStamp {
         let id = source.key(stamp.id);
-        if !self.by_id.contains_key(&id)
+        if matches!(source, Source::Client { .. })
+            && !self.by_id.contains_key(&id)
             && let Some(earlier) = self.by_id.get(&stamp.id)
         {
             self.by_id.insert(id, Producer { last_append_index: index, ..earlier.clone() });
@@ -167,14 +219,17 @@ impl Producers {
         self.by_last_append.remove(&producer.last_append_index);
         producer.last_append_index = index;
         self.by_last_append.insert(index, stamp.id);
-        if self.by_id.len() > PRODUCERS_PER_PARTITION_MAX {
-            self.forget_least_recent();
-        }
         debug_assert_eq!(self.by_id.len(), self.by_last_append.len());
     }
 
-    fn forget_least_recent(&mut self) {
-        if let Some((_, id)) = self.by_last_append.pop_first() {
+    pub(super) fn is_over_limit(&self) -> bool {
+        self.by_id.len() > PRODUCERS_PER_PARTITION_MAX
+    }
+
+    /// Evicts the producer that appended least recently, apart from those in `kept`.
+    pub(super) fn forget_least_recent(&mut self, kept: &BTreeSet<ProducerId>) {
+        if let Some((&index, &id)) = self.by_last_append.iter().find(|(_, id)| !kept.contains(id)) {
+            self.by_last_append.remove(&index);
             self.by_id.remove(&id);
         }
     }

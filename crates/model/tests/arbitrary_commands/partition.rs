@@ -25,6 +25,9 @@ const COMMANDS: &[Make] = &[
     append,
     |g| PartitionCommand::AppendScoped { time_ms: g.value("time_ms"), scope: g.pick(&[0, 1]), batch: g.batch() },
     merged_append,
+    super::kafka::append,
+    super::kafka::append,
+    |g| PartitionCommand::EndKafkaTransaction(g.value("")),
     |g| PartitionCommand::TrimTo { offset: g.value("offset") },
     |_| PartitionCommand::CloseSegment,
     |g| PartitionCommand::BeginSubscription {
@@ -48,6 +51,7 @@ const COMMANDS: &[Make] = &[
     |g| PartitionCommand::TransactRoute(g.value("")),
     |g| PartitionCommand::Account(g.value("")),
     |g| PartitionCommand::Redrive(g.value("")),
+    coordinate,
     |g| PartitionCommand::OutboxEntriesSent { numbers: g.value("numbers") },
     |g| PartitionCommand::GroupCommit(g.value("")),
     |g| PartitionCommand::GroupCommit(GroupCommit { unchanged: Some(g.value("")), ..g.value("") }),
@@ -69,6 +73,10 @@ fn append(g: &mut Generator) -> PartitionCommand {
     PartitionCommand::Append { time_ms: g.value("time_ms"), batch: g.batch() }
 }
 
+fn coordinate(g: &mut Generator) -> PartitionCommand {
+    PartitionCommand::Coordinate(g.value(""))
+}
+
 fn merged_append(g: &mut Generator) -> PartitionCommand {
     let part = |g: &mut Generator| quorate_model::partition::MergedPart {
         scope: g.pick(&[0, 1]),
@@ -88,7 +96,7 @@ fn import_batch(g: &mut Generator) -> PartitionCommand {
         base_offset: g.value("offset"),
         appended_ms: g.value("time_ms"),
         released_ms: g.value("time_ms"),
-        batch: g.batch(),
+        batch: if g.one_in(3) { super::kafka::batch(g, false) } else { g.batch() },
     })
 }
 
@@ -96,6 +104,10 @@ fn import_batch(g: &mut Generator) -> PartitionCommand {
 pub(super) fn history(run: &mut Run) {
     let topic = run.generator.pick(&[TopicId::new(1), TopicId::new(1).keyed()]);
     let mut group = Group::new(MachineKind::Partition(PartitionId::new(topic, 0)));
+    if run.generator.one_in(4) {
+        // Only a partition without records can be a coordinator.
+        return (0..STEPS).for_each(|_| step(run, &mut group, &[coordinate]));
+    }
     if run.generator.one_in(2) {
         (0..IMPORT_STEPS).for_each(|_| step(run, &mut group, IMPORT_COMMANDS));
         let finish: Make =
@@ -118,6 +130,7 @@ fn step(run: &mut Run, group: &mut Group, commands: &[Make]) {
     g.hint(&["seen"], [machine.commits().count()]);
     g.hint(&["numbers"], machine.outgoing().staged().map(|(number, _)| number));
     g.hint(&["priority", "due_ms", "base_sequence", "expire_at_ms"], [0, 0, 0, 1, 2]);
+    g.hint(&["revision"], [0, 0, 1, 2]);
     g.begin_command();
     let command = g.pick(commands)(g);
     run.apply(group, &Command::Partition(command));

@@ -1,0 +1,55 @@
+//! The optional parts of a partition's state. A checkpoint ends with a list of those that differ from their default,
+//! each a tag followed by the encoded value.
+
+use super::Payload;
+use crate::codec::{self, CodecError};
+use crate::limits::CHECKPOINT_BYTES_MAX;
+
+const WHAT: &str = "part of a partition checkpoint";
+
+/// Declares the parts. Tags are never reused. A part that is added after a release needs a new checkpoint format,
+/// because the format decides which replicas can read a checkpoint.
+macro_rules! parts {
+    ($($(#[$doc:meta])* $tag:literal => $name:ident: $type:ty;)*) => {
+        /// All optional parts.
+        #[derive(Clone, Debug, Default, PartialEq, Eq)]
+        pub(crate) struct Parts {
+            $($(#[$doc])* pub(crate) $name: $type,)*
+        }
+
+        impl Parts {
+            /// Encodes the parts that are used.
+            pub(super) fn encode(&self) -> Vec<Payload> {
+                let parts = [$((self.$name != <$type>::default()).then(|| codec::encode($tag, &self.$name)),)*];
+                parts.into_iter().flatten().map(Payload).collect()
+            }
+
+            pub(super) fn decode(encoded: &[Payload]) -> Result<Self, CodecError> {
+                let mut parts = Self::default();
+                for Payload(part) in encoded {
+                    match part.first() {
+                        $(Some($tag) => parts.$name = codec::decode(WHAT, $tag, CHECKPOINT_BYTES_MAX, part)?,)*
+                        Some(&actual) => return Err(CodecError::Tag { what: WHAT, actual }),
+                        None => return Err(CodecError::Empty { what: WHAT }),
+                    }
+                }
+                Ok(parts)
+            }
+        }
+    };
+}
+
+parts! {
+    /// Consumer groups and transactional ids.
+    1 => coordinator: crate::coordinator::Coordinator;
+    /// The Kafka transactions that write to the partition.
+    2 => kafka_transactions: super::kafka_transactions::KafkaTransactions;
+    /// The offset before which a client has removed all messages. Their log segments may still be stored.
+    3 => first_offset: crate::ids::Offset;
+}
+
+impl Parts {
+    pub(super) fn is_unused(&self) -> bool {
+        *self == Self::default()
+    }
+}
