@@ -40,8 +40,13 @@ pub(crate) async fn pace(cost: usize) {
 /// Lets other tasks run before a large batch is decoded. A few bytes from a client may stand for 17 MiB.
 pub(crate) async fn pace_decompression(header: &BatchHeader) {
     if header.uncompressed_len >= COSTLY_BATCH_BYTES {
-        pace(COSTLY).await;
+        pace_costly().await;
     }
+}
+
+/// Lets other tasks run after a step that is known or suspected to be costly.
+pub(crate) async fn pace_costly() {
+    pace(COSTLY).await;
 }
 
 #[cfg(test)]

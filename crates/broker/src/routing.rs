@@ -1,6 +1,7 @@
 //! Routes requests to leaders: the cluster map, known leaders, connections to other nodes, appends and reads.
 
 pub(crate) mod append;
+pub(crate) mod batch_parts;
 pub(crate) mod cluster;
 mod errors;
 pub(crate) mod fetch;
@@ -15,4 +16,5 @@ pub(crate) mod quorum;
 pub(crate) mod read_budget;
 pub(crate) mod router;
 pub(crate) mod status;
+mod system_topics;
 pub(crate) mod topology;

@@ -199,6 +199,7 @@ impl DispatchLoop {
         let log_start = progress.borrow().log_start;
         let is_stopped = map.borrow().delivery_revoked(&info).is_some();
         let records = Records::new(group.clone(), partition.id, partition.label(), &cluster.reads.retained);
+        let records = records.for_subscription(&map.borrow(), &info);
         let filtering = Filtering::of(&info, partition.clone(), Arc::clone(&metrics));
         let clock = Clock { begun: Instant::now(), begun_ms: env.wall_clock_ms(), env };
         let dispatcher = seeks::dispatcher(&info, &map.borrow(), &state, clock.now_ms());

@@ -103,7 +103,7 @@ fn text(all: &[([String; 3], PartitionStatus)], omitted: usize) -> Result<String
             counters.with_label_values(labels).inc_by(number(status));
         }
     }
-    let help = "Age of the oldest message in the backlog, by its publish time; 0 if there is none.";
+    let help = "Age of the oldest message in the backlog, by its publish time (Kafka records: append time); 0 if none.";
     let ages =
         prometheus::GaugeVec::new(Opts::new("quorate_subscription_oldest_unacknowledged_seconds", help), &LABELS)?;
     make.register(&ages)?;

@@ -8,10 +8,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use quorate_consensus::RaftGroup;
+use quorate_model::meta::catalog::Kind;
 use quorate_model::partition::LaneRow;
 use quorate_model::partition::subscription::deliver::Candidate;
 use quorate_model::partition::subscription::{Lane, LanePosition, Position};
-use quorate_model::{Offset, PartitionId, Record, RecordBatch};
+use quorate_model::{ClusterMap, Offset, PartitionId, Record, RecordBatch, SubscriptionInfo};
 use quorate_storage::StoredBatch;
 
 use super::filtering::Filtering;
@@ -40,6 +41,8 @@ pub(super) struct Records {
     is_over_limit: bool,
     /// The largest memory that a message has taken besides its data.
     overhead: usize,
+    /// Whether Kafka's records get the time of their append as their publish time.
+    uses_append_time: bool,
 }
 
 /// Messages fewer than this many offsets apart are read together.
@@ -73,7 +76,14 @@ impl Records {
             retained: retained.reserve(),
             is_over_limit: false,
             overhead: OVERHEAD_MIN,
+            uses_append_time: false,
         }
+    }
+
+    /// Adapts the reader to a subscription. One that was created through the Pub/Sub API drops messages by their
+    /// publish time, and the time of a Kafka record may be that of an old event, or missing.
+    pub(super) fn for_subscription(self, map: &ClusterMap, subscription: &SubscriptionInfo) -> Self {
+        Self { uses_append_time: map.catalog.get(Kind::Subscription, subscription.name.as_str()).is_some(), ..self }
     }
 
     /// The memory that the next message is expected to take besides its data.
@@ -341,7 +351,10 @@ impl Records {
     fn decode(&mut self, stored: &StoredBatch) -> Result<Batch, ApiError> {
         let damaged = |error: quorate_model::BatchError| corrupt(stored.base_offset, &error.to_string());
         let batch = RecordBatch::decode(stored.batch.clone(), self.partition).map_err(damaged)?;
-        let records = batch.records().map_err(damaged)?;
+        let mut records = batch.records().map_err(damaged)?;
+        if self.uses_append_time && batch.header().is_kafka {
+            records.iter_mut().for_each(|record| record.timestamp_ms = stored.appended_ms);
+        }
         let mut bytes = 0;
         for record in &records {
             let overhead = record.overhead_bytes();

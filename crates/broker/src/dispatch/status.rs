@@ -13,7 +13,6 @@ use tokio::time::Instant;
 
 use super::backlog::{Backlog, Unsettled};
 use super::depth::{Depth, DepthCounter};
-use super::records::Records;
 use super::{Connected, Dispatch};
 use crate::error::ApiError;
 use crate::limits::{DEPTH_ROWS, OLDEST_CACHE_MAX, STATUS_TIMEOUT};
@@ -73,7 +72,7 @@ impl Dispatch {
     ) -> PartitionStatus {
         let until = Instant::now() + STATUS_TIMEOUT;
         let (status, backlog) = self.numbers(group, partition, subscription, start, until).await;
-        let counting = look(group, subscription, start, DepthCounter::of);
+        let counting = look(group, subscription, start, |machine, state| DepthCounter::of(group, machine, state));
         let counting = counting.map(|counting| counting.count(group, &backlog, DEPTH_ROWS));
         // Return partial statistics. The failure is logged and handled by the Raft group.
         let Some(Ok(depth)) = OptionFuture::from(counting).await else {
@@ -116,8 +115,13 @@ impl Dispatch {
     ) -> (PartitionStatus, Backlog) {
         let now_ms = self.cluster.env.wall_clock_ms();
         let standing = look(group, subscription, start, |machine, state| {
-            let standing = state.standing(machine.log_start()..machine.next_offset(), machine.deleted(), now_ms);
-            (standing, machine.subscriptions().excluded(subscription), machine.next_offset())
+            let mut standing = state.standing(machine.log_start()..machine.stable_offset(), machine.deleted(), now_ms);
+            if group.has_aborted() {
+                let ranges = super::backlog::unsettled_ranges(group, machine, state);
+                standing.backlog = ranges.iter().filter_map(|range| range.end.checked_since(range.start)).sum();
+                standing.oldest = ranges.first().map(|range| range.start);
+            }
+            (standing, machine.subscriptions().excluded(subscription), machine.stable_offset())
         });
         let (mut standing, excluded, end) = standing.unwrap_or_default();
         let (gauges, (consumers, last_error)) = self.observed(group.id(), subscription, now_ms).unwrap_or_default();
@@ -129,7 +133,7 @@ impl Dispatch {
             standing.oldest = backlog.oldest();
         }
         let published_ms = match standing.oldest {
-            Some(offset) => self.published_ms(group, partition, subscription, offset).await,
+            Some(offset) => self.published_ms(group, subscription, offset).await,
             None => None,
         };
         let age = published_ms.map(|ms| Duration::from_millis(now_ms.saturating_sub(ms)));
@@ -182,7 +186,7 @@ impl Dispatch {
             let leads = self.cluster.router.groups().get(group).is_some_and(|group| group.leadership().is_self);
             leads && map.subscription_by_id(subscription).is_some()
         };
-        let unsettled = look(group, subscription, start, Unsettled::of)?;
+        let unsettled = look(group, subscription, start, |machine, state| Unsettled::of(group, machine, state))?;
         let filter = (subscription, info.filter.as_str());
         Some(self.evaluations.backlog(group, partition, filter, unsettled, until, is_needed).await)
     }
@@ -211,30 +215,22 @@ impl Dispatch {
         Some((gauges, handle.activity.report(now_ms)))
     }
 
-    /// Returns a message's publish time. It is cached, because a backlog's oldest message rarely changes.
-    async fn published_ms(
-        &self,
-        group: &RaftGroup,
-        partition: PartitionId,
-        subscription: SubscriptionId,
-        offset: Offset,
-    ) -> Option<u64> {
+    /// Returns the time since which a message waits. It is cached, because a backlog's oldest message rarely changes.
+    async fn published_ms(&self, group: &RaftGroup, subscription: SubscriptionId, offset: Offset) -> Option<u64> {
         let key = (group.id(), subscription);
         let known = self.oldest.lock().unwrap_or_else(PoisonError::into_inner).get(&key).copied();
         if let Some((_, published_ms)) = known.filter(|(of, _)| *of == offset) {
             return Some(published_ms);
         }
         // Retention may have removed the message. The next request then uses the new oldest one.
-        let record = Records::new(group.clone(), partition, partition.to_string(), &self.cluster.reads.retained)
-            .record(offset)
-            .await
-            .ok()?;
+        let stored = group.read(offset, 1).await.ok()?.into_iter().next()?;
+        let published_ms = crate::routing::batch_parts::waiting_since_ms(&stored, offset)?;
         let mut oldest = self.oldest.lock().unwrap_or_else(PoisonError::into_inner);
         if oldest.len() >= OLDEST_CACHE_MAX {
             oldest.clear();
         }
-        oldest.insert(key, (offset, record.timestamp_ms));
-        Some(record.timestamp_ms)
+        oldest.insert(key, (offset, published_ms));
+        Some(published_ms)
     }
 }
 
@@ -247,6 +243,6 @@ fn look<T>(
 ) -> Option<T> {
     group.look(|machine| match machine.subscriptions().get(subscription) {
         Some(state) => at(machine, state),
-        None => at(machine, &SubscriptionState::begun(start, machine.log_start())),
+        None => at(machine, &SubscriptionState::begun(start, machine.first_offset())),
     })
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use futures::future::try_join_all;
+use futures::future::{Either, try_join_all};
 use futures::stream::{self, BoxStream, Stream, StreamExt, TryStreamExt};
 use quorate_model::RecordBatch;
 use quorate_model::{Offset, PartitionId, Reason, Record, TopicName, TopicState};
@@ -75,6 +75,7 @@ impl Session {
             consistency,
             reads: self.cluster.reads.clone(),
             stop_at_end: request.stop_at_end,
+            uncommitted: false,
             bytes_max,
             map: self.cluster.map.watch(),
             draining: self.cluster.draining.clone(),
@@ -131,7 +132,7 @@ impl Opening {
         let offset = fetch.start;
         let responses = match &self.filter {
             Some(filter) => Search::new(partition, fetch, Arc::clone(filter), self.decoder.clone()).responses(),
-            None if self.as_batches => as_batches(&partition, fetch),
+            None if self.as_batches => as_batches(partition.id, fetch, self.decoder.clone()),
             None => as_messages(partition, fetch, self.decoder.clone()),
         };
         Ok((offset, responses))
@@ -163,25 +164,40 @@ impl Opening {
     }
 }
 
-fn as_batches(partition: &Partition, fetch: Fetch) -> Reads {
-    let PartitionId { topic, index } = partition.id;
-    fetch
-        .content
-        .map_ok(move |fetched| match fetched {
-            Fetched::End(end) => end_of(index, end),
-            Fetched::Deleted(range) => deleted(index, &range),
-            Fetched::Batch(StoredBatch { base_offset, batch, .. }) => {
-                let (base_offset, (batch, publishers)) = (base_offset.get(), RecordBatch::split_stored(batch));
-                response(Content::Batch(Batch {
-                    topic_id: topic.get(),
-                    partition: index,
-                    base_offset,
-                    batch,
-                    publishers,
-                }))
-            }
-        })
-        .boxed()
+/// Sends batches of version 1, which every version of the SDK reads.
+fn as_batches(partition: PartitionId, fetch: Fetch, decoder: Decoder) -> Reads {
+    let Fetch { start, content } = fetch;
+    let responses = move |fetched| match fetched {
+        Fetched::End(end) => Either::Left(once(Ok(end_of(partition.index, end)))),
+        Fetched::Deleted(range) => Either::Left(once(Ok(deleted(partition.index, &range)))),
+        Fetched::Batch(stored) if !RecordBatch::holds_kafka(&stored.batch) => {
+            Either::Left(once(Ok(batch(partition, stored))))
+        }
+        Fetched::Batch(stored) => Either::Right(converted(partition, stored, start, decoder.clone())),
+    };
+    content.map_ok(responses).try_flatten().boxed()
+}
+
+/// Converts a Kafka batch. Omits the resulting batches that end before `start`.
+fn converted(partition: PartitionId, stored: StoredBatch, start: Offset, decoder: Decoder) -> Reads {
+    let responses = async move {
+        let (mut parts, memory) = decoder.native_batches(stored, partition).await?;
+        parts.retain(|part| part.end_offset() > start);
+        Ok::<_, ApiError>(stream::iter(parts).map(move |part| {
+            let _until_the_last_response = &memory;
+            Ok(batch(partition, part))
+        }))
+    };
+    stream::once(responses).try_flatten().boxed()
+}
+
+fn once<T>(item: T) -> stream::Iter<std::iter::Once<T>> {
+    stream::iter(std::iter::once(item))
+}
+
+fn batch(PartitionId { topic, index }: PartitionId, stored: StoredBatch) -> v1::ReadResponse {
+    let (base_offset, (batch, publishers)) = (stored.base_offset.get(), RecordBatch::split_stored(stored.batch));
+    response(Content::Batch(Batch { topic_id: topic.get(), partition: index, base_offset, batch, publishers }))
 }
 
 fn as_messages(partition: Partition, fetch: Fetch, decoder: Decoder) -> Reads {

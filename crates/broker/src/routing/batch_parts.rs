@@ -1,0 +1,55 @@
+//! Derives batches from a stored batch: parts of it, and batches of version 1 for programs that read no other.
+
+use std::ops::Range;
+
+use quorate_model::{BatchError, Offset, PartitionId, RecordBatch};
+use quorate_storage::StoredBatch;
+
+use super::fetch::corrupt;
+use crate::error::ApiError;
+
+/// A batch for each of the ascending ranges of `offsets`, which lie within `stored`.
+pub(crate) fn slices(
+    stored: &StoredBatch,
+    partition: PartitionId,
+    offsets: &[Range<Offset>],
+) -> Result<Vec<StoredBatch>, ApiError> {
+    let slices =
+        derive(stored, partition, |batch| batch.slices(partition, &batch.positions(stored.base_offset, offsets)))?;
+    Ok(slices.iter().zip(offsets).map(|(slice, range)| part_of(stored, range.start, slice)).collect())
+}
+
+/// The records of `stored` in consecutive batches of version 1.
+pub(crate) fn native(stored: &StoredBatch, partition: PartitionId) -> Result<Vec<StoredBatch>, ApiError> {
+    let mut next = stored.base_offset;
+    let numbered = |batch: &RecordBatch| {
+        let part = part_of(stored, next, batch);
+        next = part.end_offset();
+        part
+    };
+    Ok(derive(stored, partition, |batch| batch.to_native(partition))?.iter().map(numbered).collect())
+}
+
+/// The time from which a message counts as waiting in a backlog: its publish time. For a Kafka record it is the time of
+/// the append, because Kafka's producers often set the time of an event, and keep it when they replay the event.
+pub(crate) fn waiting_since_ms(stored: &StoredBatch, offset: Offset) -> Option<u64> {
+    if RecordBatch::holds_kafka(&stored.batch) {
+        return Some(stored.appended_ms);
+    }
+    let position = usize::try_from(offset.checked_since(stored.base_offset)?).ok()?;
+    RecordBatch::trusted(stored.batch.clone()).ok()?.timestamps().ok()?.get(position).copied()
+}
+
+/// Verifies the checksum first, because the new batches get checksums of their own.
+fn derive(
+    stored: &StoredBatch,
+    partition: PartitionId,
+    build: impl FnOnce(RecordBatch) -> Result<Vec<RecordBatch>, BatchError>,
+) -> Result<Vec<RecordBatch>, ApiError> {
+    let built = RecordBatch::decode(stored.batch.clone(), partition).and_then(build);
+    built.map_err(|error| corrupt(stored.base_offset, &error.to_string()))
+}
+
+fn part_of(whole: &StoredBatch, base_offset: Offset, part: &RecordBatch) -> StoredBatch {
+    StoredBatch { base_offset, count: part.header().count, batch: part.bytes().clone(), appended_ms: whole.appended_ms }
+}
