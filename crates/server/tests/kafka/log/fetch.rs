@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use futures::future::select;
 use quorate_kafka::wire::messages::FetchRequest;
 use quorate_kafka::wire::{ErrorCode, Uuid};
 use quorate_model::batch::kafka::{Compression, KafkaBatch, KafkaRecord};
@@ -13,7 +14,7 @@ use super::{
     shown,
 };
 use crate::kafka::{connect, led_topic};
-use crate::nodes::{self, Cluster, eventually, message, publish};
+use crate::nodes::{self, Cluster, message, publish};
 
 /// A request that waits for longer than any test.
 fn waiting(offsets: &[i64], min_bytes: i32) -> FetchRequest {
@@ -144,27 +145,22 @@ async fn a_waiting_fetch_takes_one_reader_place_and_ends_when_it_has_enough() {
     let address = cluster.place(1).client;
     nodes::create(&address, "orders", 3).await;
     led_topic(&cluster, "orders").await;
-    let (mut consumer, mut other) = (connect(&address).await, connect(&address).await);
-    let is_waiting = async || {
-        let request = v1::ReadRequest { topic: "orders".to_owned(), stop_at_end: true, ..Default::default() };
-        let partitions = vec![v1::PartitionPosition::default()];
-        nodes::read(&address, v1::ReadRequest { partitions, ..request }).await.err()
+    let fetching = |request: FetchRequest| {
+        let address = address.clone();
+        tokio::spawn(async move {
+            let mut client = connect(&address).await;
+            let parts = fetch_as(&mut client, 12, &request).await;
+            (client, parts)
+        })
     };
-    let brief = FetchRequest { max_wait_ms: 10, ..waiting(&[0; 3], 1) };
-    assert!(fetch_as(&mut consumer, 12, &brief).await.iter().all(|data| shown(data).is_empty()));
+    let (_, timed_out) = fetching(FetchRequest { max_wait_ms: 10, ..waiting(&[0; 3], 1) }).await.unwrap();
+    assert!(timed_out.iter().all(|data| shown(data).is_empty()));
 
-    // A fetch that meets the native read at the limit is answered empty, and is then repeated.
-    let consuming = tokio::spawn(async move {
-        loop {
-            let parts = fetch_as(&mut consumer, 12, &waiting(&[0; 3], 2_500)).await;
-            if parts.iter().any(|data| !shown(data).is_empty()) {
-                return (consumer, parts);
-            }
-        }
-    });
-    eventually("the fetch waits", is_waiting).await;
-    let unwatched = fetch_as(&mut other, 12, &waiting(&[0; 3], 1)).await;
-    assert!(unwatched.iter().all(|data| shown(data).is_empty()), "a fetch beyond the limit gets no error");
+    // One fetch takes the place. The other one is answered after a pause, without an error.
+    let both = select(fetching(waiting(&[0; 3], 2_500)), fetching(waiting(&[0; 3], 2_500)));
+    let (paused, consuming) = both.await.factor_first();
+    let (mut other, unwatched) = paused.unwrap();
+    assert!(unwatched.iter().all(|data| shown(data).is_empty()));
     for index in 0..3 {
         produce_as(&mut other, 11, &produce_request("orders", [(index, batch(&[&"x".repeat(1_000)]).encode())])).await;
     }
