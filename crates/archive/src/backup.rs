@@ -12,6 +12,7 @@ use serde::Serialize;
 use crate::access::AccessSummary;
 use crate::cluster::Cluster;
 use crate::original::Original;
+use crate::run::groups::Coordinator;
 use crate::run::{DATA, FORMAT, Partition, Run, Segment, Stale};
 use crate::segments::SegmentWriter;
 use crate::{Error, Result, Store, authority, each};
@@ -93,7 +94,8 @@ impl From<&Run> for Summary {
             topics: partitions().filter(|it| it.id.index == 0).count() as u64,
             messages: partitions().map(Partition::messages).sum(),
             bytes: partitions().flat_map(|it| &it.segments).map(|it| it.bytes).sum(),
-            incomplete_partitions: partitions().filter(|it| it.stale.is_some()).count() as u64,
+            incomplete_partitions: (partitions().filter(|it| it.stale.is_some()).count()
+                + run.incomplete_coordinators().count()) as u64,
         }
     }
 }
@@ -109,6 +111,7 @@ pub async fn create(client: &Client, store: &Store, options: Options) -> Result<
     let runs = Run::list(store).await?;
     let (last, damaged_runs) = newest_readable(store, &runs).await?;
     let present = store.list(DATA).await?;
+    let group_offsets = source.group_offsets().await?;
     let mut attempts = 1..CUT_ATTEMPTS;
     let (map, time_ms, cut, mut failures, partial) = loop {
         let (map, time_ms) = source.export_map(with_access).await?;
@@ -177,7 +180,9 @@ pub async fn create(client: &Client, store: &Store, options: Options) -> Result<
         map: writer.put(&format!("{DATA}/map"), map.encode_for_export(with_access)).await?,
         deduplication_windows: (*map.deduplication_windows).clone(),
         delivery_controls: map.details.controls.clone(),
+        kafka_topics: map.kafka_topics(),
         partitions,
+        coordinators: Coordinator::store_all(store, group_offsets, last.as_ref(), &writer.reusable).await?,
         access: access.map(|it| AccessSummary { is_included: with_access, ..it }),
     };
     let present = store.list(DATA).await?;
@@ -318,6 +323,8 @@ pub async fn verify(store: &Store) -> Result<(Tally, BTreeMap<String, String>)> 
         let segments = run.partitions.values().flat_map(|it| it.segments.iter().map(|segment| (it.id, segment)));
         let segments = segments.filter(|(_, it)| !seen.contains(&it.file));
         findings.extend(each(segments.map(async |(id, it)| finding(it.batches(store, id).await.map(drop)))).await?);
+        let offsets = run.coordinators.values().filter(|it| it.file.as_ref().is_some_and(|file| !seen.contains(file)));
+        findings.extend(each(offsets.map(async |it| finding(it.offsets(store).await.map(drop)))).await?);
         seen.extend(run.files().cloned());
     }
     for file in store.list(crate::encryption::KEYS).await?.into_keys() {

@@ -59,6 +59,10 @@ impl Cluster {
         Self(client.archive(), client.clone())
     }
 
+    pub(crate) fn archive(&self) -> &Archive {
+        &self.0
+    }
+
     /// Returns the newest cluster map, and the cluster's time before it was read.
     pub(crate) async fn map(&self) -> Result<(Arc<ClusterMap>, u64)> {
         self.export_map(false).await
@@ -74,6 +78,7 @@ impl Cluster {
         let windows = answer.deduplication_windows.iter().map(|it| (TopicId::new(it.topic_id), it.window_ms));
         map.deduplication_windows = Arc::new(windows.collect());
         map.details = Arc::new(quorate_model::meta::details::Details::import(&answer.delivery_controls)?);
+        map.add_kafka_topics(quorate_model::meta::kafka_export::KafkaTopics::decode(&answer.kafka_topics)?);
         Ok((Arc::new(map), answer.time_ms))
     }
 
@@ -170,8 +175,13 @@ impl Cluster {
         group: GroupId,
         Cursor { offset, released_ms }: Cursor,
     ) -> Result<ExportPartitionResponse> {
-        let request =
-            ExportPartitionRequest { group_id: group.get(), from_offset: Some(offset), released_ms, positions: false };
+        let request = ExportPartitionRequest {
+            group_id: group.get(),
+            from_offset: Some(offset),
+            released_ms,
+            reads_kafka_batches: true,
+            ..Default::default()
+        };
         Ok(self.0.export_partition(request).await?)
     }
 

@@ -12,6 +12,7 @@ pub mod backup;
 mod catalog;
 mod cluster;
 mod encryption;
+mod group_offsets;
 pub mod ledger;
 pub mod mirror;
 mod original;

@@ -4,6 +4,7 @@
 //! and log ends (a *cut*), waits until all followers have passed those ends, and then writes the subscriptions and
 //! positions. So no position is ever ahead of its log.
 
+mod consumer_groups;
 mod follower;
 mod promotion;
 mod status;
@@ -21,10 +22,12 @@ use quorate_model::{ClusterMap, GroupId, TopicName};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
+use self::consumer_groups::WrittenOffsets;
 use self::follower::{Follower, Link};
 pub use self::promotion::{Promoted, promote, promotions};
 pub use self::status::{Status, copies, status};
 use crate::cluster::{Cluster, Cut, Failures, groups};
+use crate::group_offsets::ByCoordinator;
 use crate::original::Original;
 use crate::{AT_ONCE, Error, Result, Selection, catalog, each, settings};
 
@@ -77,6 +80,7 @@ pub async fn run(
         followers: BTreeMap::new(),
         pending: None,
         written: BTreeMap::new(),
+        written_offsets: WrittenOffsets::default(),
         cleared_at: Instant::now(),
     };
     loop {
@@ -96,6 +100,7 @@ struct Mirror {
     pending: Option<PendingSync>,
     /// The positions last written to each target group. Saves idle partitions a log entry per sync.
     written: BTreeMap<GroupId, Bytes>,
+    written_offsets: WrittenOffsets,
     cleared_at: Instant,
 }
 
@@ -103,6 +108,8 @@ struct PendingSync {
     time_ms: u64,
     originals: Vec<Original>,
     cut: Cut,
+    /// Read before the cut.
+    group_offsets: ByCoordinator,
 }
 
 /// The time up to which a sync that began at `time_ms` is complete. If the source is a mirror, that is its last sync.
@@ -145,6 +152,7 @@ impl Mirror {
         let mut sync = match self.pending.take() {
             Some(sync) => sync,
             None => {
+                let group_offsets = link.source.group_offsets().await?;
                 let mut failures = Failures::new();
                 let Some(cut) = link.source.cut(&originals, &mut failures).await? else { return Ok(()) };
                 for original in &originals {
@@ -152,7 +160,7 @@ impl Mirror {
                         (link.report)(format!("{} isn't synced: {error}", original.name));
                     }
                 }
-                PendingSync { time_ms, originals, cut }
+                PendingSync { time_ms, originals, cut, group_offsets }
             }
         };
         let Ok(passed) = timeout_at(until, self.passed(&sync.cut)).await else {
@@ -206,14 +214,15 @@ impl Mirror {
         passed
     }
 
-    async fn write(&mut self, PendingSync { time_ms, mut originals, cut }: PendingSync) -> Result<()> {
+    async fn write(&mut self, PendingSync { time_ms, mut originals, cut, group_offsets }: PendingSync) -> Result<()> {
         let target = &self.link.target;
         // Another mirror may have written a newer sync.
         let (map, _) = target.map().await?;
         originals.retain(|it| {
             map.imports.get(&it.topic.id).is_some_and(|import| import.synced_ms < complete_until(it, time_ms))
         });
-        if self.cleared_at.elapsed() > REWRITE_AFTER {
+        let rewrites = self.cleared_at.elapsed() > REWRITE_AFTER;
+        if rewrites {
             (self.written, self.cleared_at) = (BTreeMap::new(), Instant::now());
         }
         let (mut map, problems) = settings::reconcile(target, &originals, settings::subscriptions).await?;
@@ -240,6 +249,8 @@ impl Mirror {
         }
         each(changed.iter().map(|(to, positions)| target.set_positions(*to, positions.clone()))).await?;
         self.written.extend(changed);
+        let importing: Vec<_> = originals.iter().filter(|it| it.importing_in(&map).is_some()).cloned().collect();
+        self.written_offsets.sync(&self.link, group_offsets, (&importing, &cut), rewrites).await;
         let mut by_time: BTreeMap<u64, Vec<_>> = BTreeMap::new();
         for original in &originals {
             by_time.entry(complete_until(original, time_ms)).or_default().push(original.topic.id);

@@ -1,5 +1,6 @@
 //! Imports a backup into a cluster. An interrupted restore resumes at the end of the target's logs.
 
+mod consumer_groups;
 mod partition;
 mod risks;
 
@@ -52,6 +53,8 @@ pub struct Restored {
     pub incomplete: Vec<TopicName>,
     /// Number of subscriptions and routes.
     pub subscriptions: u64,
+    /// Number of consumer groups with restored offsets.
+    pub consumer_groups: u64,
     /// Number of messages that this call imported.
     pub messages: u64,
     /// Topics that stay closed to clients, because a file of theirs is damaged.
@@ -151,6 +154,8 @@ pub async fn restore(store: &Store, client: &Client, options: &Options, warn: im
     damaged.sort_by(|one, other| one.file.cmp(&other.file));
     let closed: BTreeSet<_> = damaged.iter().filter(|_| !options.skip_damaged).map(|it| it.topic.clone()).collect();
     let complete = || copies().filter(|(original, _)| !closed.contains(&original.name));
+    let (consumer_groups, notes) = restorer.consumer_groups(complete().map(|(it, _)| it).collect()).await?;
+    not_restored.extend(notes);
     let (newest, now_ms) = target.map().await?;
     each(complete().map(|(_, copy)| catalog::restart_clocks(target, &newest, copy, now_ms))).await?;
     each(complete().map(|(_, copy)| target.fence(copy))).await?;
@@ -165,6 +170,7 @@ pub async fn restore(store: &Store, client: &Client, options: &Options, warn: im
         skipped,
         incomplete: names(&|it| restorer.is_incomplete(it)),
         subscriptions: complete().flat_map(|(it, _)| it.subscriptions()).count() as u64,
+        consumer_groups,
         messages,
         closed: closed.iter().cloned().collect(),
         damaged,
@@ -296,7 +302,8 @@ impl<'a> Restorer<'a> {
             let [before, after] = self.parts(group);
             after.or(before)?.incomplete(name)
         });
-        incomplete.collect()
+        let has_offsets = originals.iter().any(|it| !it.is_renamed());
+        incomplete.chain(self.before.iter().filter(|_| has_offsets).flat_map(Run::incomplete_coordinators)).collect()
     }
 
     /// The topics that existed at `until_ms`. A topic in both runs has the settings of the earlier run and the

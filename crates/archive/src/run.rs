@@ -1,6 +1,8 @@
 //! The format of a backup (docs/internals/data-layout.md). A run lists every file that it needs, and is written after
 //! them.
 
+pub(crate) mod groups;
+
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -39,6 +41,12 @@ pub(crate) struct Run {
     /// Pauses, circuit breakers and push destinations. Kept out of that file too.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) delivery_controls: quorate_model::meta::details::Controls,
+    /// Kafka's settings, and the names that the file with the map has aliases for.
+    #[serde(default, skip_serializing_if = "quorate_model::meta::kafka_export::KafkaTopics::is_empty")]
+    pub(crate) kafka_topics: quorate_model::meta::kafka_export::KafkaTopics,
+    /// The committed offsets of consumer groups, by coordinator.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) coordinators: BTreeMap<u32, groups::Coordinator>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -109,11 +117,13 @@ impl Run {
     }
 
     pub(crate) fn files(&self) -> impl Iterator<Item = &String> {
-        self.partitions.values().flat_map(Partition::files).chain([&self.map])
+        let offsets = self.coordinators.values().filter_map(|it| it.file.as_ref());
+        self.partitions.values().flat_map(Partition::files).chain(offsets).chain([&self.map])
     }
 
     pub(crate) fn incomplete(&self, map: &ClusterMap) -> Vec<Incomplete> {
-        self.partitions.values().filter_map(|it| it.incomplete(&map.topic_by_id(it.id.topic)?.name)).collect()
+        let partitions = self.partitions.values().filter_map(|it| it.incomplete(&map.topic_by_id(it.id.topic)?.name));
+        partitions.chain(self.incomplete_coordinators()).collect()
     }
 
     pub(crate) async fn map(&self, store: &Store) -> Result<Arc<ClusterMap>> {
@@ -121,6 +131,7 @@ impl Run {
         let mut map = ClusterMap::decode(&content).map_err(|error| Error::damaged(&self.map, &error))?;
         map.deduplication_windows = Arc::new(self.deduplication_windows.clone());
         map.details = Arc::new(quorate_model::meta::details::Details::of(self.delivery_controls.clone()));
+        map.add_kafka_topics(self.kafka_topics.clone());
         Ok(Arc::new(map))
     }
 }

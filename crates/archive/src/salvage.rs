@@ -82,7 +82,9 @@ pub async fn create<L: Log>(
         AccessSummary { mode: map.access.mode.to_string(), rules: map.access.rules(), is_included: with_access };
     let (exported, deduplication_windows) = (map.encode_for_export(with_access), (*map.deduplication_windows).clone());
     let delivery_controls = map.details.controls.clone();
-    let map = Arc::new(ClusterMap::decode(&exported)?);
+    let (kafka_topics, mut map) = (map.kafka_topics(), ClusterMap::decode(&exported)?);
+    map.add_kafka_topics(kafka_topics.clone());
+    let map = Arc::new(map);
     let (mut partitions, mut uncertain, mut time_ms) = (BTreeMap::new(), Vec::new(), 0);
     for original in Original::all(&map, None).into_iter().filter(|it| !it.is_partial()) {
         time_ms = time_ms.max(original.topic.created_ms);
@@ -103,6 +105,7 @@ pub async fn create<L: Log>(
     }
     let file = store.put(&format!("{DATA}/map"), exported).await?;
     let run = Run {
+        coordinators: BTreeMap::new(),
         format: FORMAT,
         cluster,
         time_ms,
@@ -111,6 +114,7 @@ pub async fn create<L: Log>(
         access: Some(access),
         deduplication_windows,
         delivery_controls,
+        kafka_topics,
     };
     run.save(store).await?;
     Ok(Salvaged { run: Summary::from(&run), incomplete: run.incomplete(&map), uncertain })

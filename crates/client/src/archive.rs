@@ -43,5 +43,7 @@ calls! {
     export_partition "ExportPartition" ExportPartitionRequest ExportPartitionResponse;
     import_metadata "ImportMetadata" ImportMetadataRequest ImportMetadataResponse;
     import_partition "ImportPartition" ImportPartitionRequest ImportPartitionResponse;
+    export_group_offsets "ExportGroupOffsets" ExportGroupOffsetsRequest ExportGroupOffsetsResponse;
+    import_group_offsets "ImportGroupOffsets" ImportGroupOffsetsRequest ImportGroupOffsetsResponse;
     record_backup "RecordBackup" RecordBackupRequest RecordBackupResponse;
 }

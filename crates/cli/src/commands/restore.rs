@@ -84,6 +84,9 @@ impl Restore {
                 began.elapsed()
             )
         })?;
+        if done.consumer_groups > 0 {
+            notice!("note: restored the offsets of {}", counted(done.consumer_groups, "consumer group"));
+        }
         for topic in &done.incomplete {
             notice!(
                 "warning: topic {topic} may lack messages of that time: it was deleted or trimmed before the next run"

@@ -1,0 +1,64 @@
+//! Mirrors the committed offsets of consumer groups.
+
+use std::collections::BTreeMap;
+
+use quorate_model::PartitionId;
+
+use super::follower::Link;
+use crate::Result;
+use crate::cluster::Cut;
+use crate::group_offsets::{ByCoordinator, GroupOffsets, is_unsupported};
+use crate::original::Original;
+
+/// The offsets that this process has written, by coordinator. It removes no others: they may belong to groups that read
+/// the copy.
+#[derive(Default)]
+pub(super) struct WrittenOffsets(BTreeMap<u32, GroupOffsets>);
+
+impl WrittenOffsets {
+    /// Writes the offsets in these topics that have changed, or with `rewrites` all. Reports problems, which don't hold
+    /// up the sync of the topics.
+    pub(super) async fn sync(
+        &mut self,
+        link: &Link,
+        read: ByCoordinator,
+        (originals, cut): (&[Original], &Cut),
+        rewrites: bool,
+    ) {
+        let partitions = originals.iter().flat_map(|it| it.topic.partition_ids());
+        let ends: BTreeMap<_, _> =
+            partitions.filter_map(|(id, it)| Some((id, cut.get(&it.group)?.end_offset))).collect();
+        for (index, offsets) in read {
+            let written = match offsets {
+                Ok(offsets) => self.write(link, index, offsets, &ends, rewrites).await,
+                Err(error) => Err(error),
+            };
+            match written {
+                Err(error) if is_unsupported(&error) => {
+                    let why = "the target has nodes of an older release";
+                    return (link.report)(format!("the offsets of consumer groups aren't synced: {why}"));
+                }
+                Err(error) => (link.report)(format!("the offsets of some consumer groups aren't synced: {error}")),
+                Ok(()) => {}
+            }
+        }
+    }
+
+    async fn write(
+        &mut self,
+        link: &Link,
+        coordinator: u32,
+        offsets: GroupOffsets,
+        ends: &BTreeMap<PartitionId, u64>,
+        rewrites: bool,
+    ) -> Result<()> {
+        // After an error, the next sync writes all of them again.
+        let before = self.0.remove(&coordinator).unwrap_or_default();
+        let wanted = offsets.within(ends);
+        let changed = wanted.without(&before, |new, old| !rewrites && new == old);
+        let removed = before.without(&wanted, |_, _| true).within(ends);
+        link.target.import_group_offsets(&changed, &removed).await?;
+        self.0.insert(coordinator, wanted);
+        Ok(())
+    }
+}

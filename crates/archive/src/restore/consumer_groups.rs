@@ -1,0 +1,43 @@
+//! Restores the committed offsets of consumer groups.
+
+use std::collections::BTreeMap;
+
+use super::Restorer;
+use crate::cluster::groups;
+use crate::group_offsets::{GroupOffsets, is_unsupported};
+use crate::original::Original;
+use crate::{Error, Result};
+
+impl Restorer<'_> {
+    /// Imports the groups' offsets in these topics, from the run that the subscriptions' positions come from. Returns
+    /// the number of groups, and notes on what wasn't restored.
+    pub(super) async fn consumer_groups(&self, originals: Vec<&Original>) -> Result<(u64, Vec<String>)> {
+        let Some(run) = &self.before else { return Ok((0, Vec::new())) };
+        let partitions = originals.into_iter().filter(|it| !it.is_renamed()).flat_map(|it| groups(&it.topic));
+        let ends: BTreeMap<_, _> =
+            partitions.filter_map(|it| run.partitions.get(&it)).map(|it| (it.id, it.end)).collect();
+        let (mut all, mut notes) = (GroupOffsets::default(), Vec::new());
+        for coordinator in run.coordinators.values().filter(|_| !ends.is_empty()) {
+            match coordinator.offsets(self.store).await {
+                Ok(offsets) => all.0.extend(offsets.within(&ends).0),
+                Err(error @ Error::Damaged { .. }) if self.options.skip_damaged => {
+                    notes.push(format!("the offsets of some consumer groups: {error}"));
+                }
+                Err(error @ Error::Damaged { .. }) => {
+                    return Err(Error::Refused(format!(
+                        "{error}\nThe file has offsets of consumer groups, so the topics stay closed; repair it and \
+                         run this again, or add --skip-damaged"
+                    )));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        match self.target.import_group_offsets(&all, &GroupOffsets::default()).await {
+            Err(error) if is_unsupported(&error) => {
+                notes.push("the offsets of consumer groups: the cluster has nodes of an older release".to_owned());
+                Ok((0, notes))
+            }
+            imported => imported.map(|()| (all.0.len() as u64, notes)),
+        }
+    }
+}
