@@ -223,6 +223,22 @@ groups:
           runbook_url: >-
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratesagastuck{{ end }}
 
+      # A group without members has usually been stopped on purpose, or abandoned.
+      - alert: QuorateConsumerGroupStalled
+        expr: >-
+          max by (group, topic) (quorate_consumer_group_lag{job="quorate"}) > 0
+          and max by (group, topic) (quorate_consumer_group_committed_offsets{job="quorate"})
+          == max by (group, topic) (quorate_consumer_group_committed_offsets{job="quorate"} offset 5m)
+          and on (group) max by (group) (quorate_consumer_group_members{job="quorate"}) > 0
+        for: 10m
+        labels: { severity: ticket }
+        annotations:
+          summary: "Consumer group {{ $labels.group }} has lag in {{ $labels.topic }}, and commits nothing"
+          action: Run `quorate group get` with its name, and read the logs of the members that own the partitions.
+          runbook: docs/operating/alerts.md#quorateconsumergroupstalled
+          runbook_url: >-
+            {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quorateconsumergroupstalled{{ end }}
+
       - alert: QuorateMirrorBehind
         expr: max(quorate_mirror_behind_seconds{job="quorate"}) > 300
         labels: { severity: ticket }

@@ -533,6 +533,48 @@ tests:
       - alertname: QuorateSagaStuck
         eval_time: 6m
 
+  - name: QuorateConsumerGroupStalled fires
+    external_labels: { quorate_docs_url: "https://git.example.com/quorate" }
+    interval: 1m
+    input_series:
+      - series: 'quorate_consumer_group_lag{job="quorate", instance="b1", group="billing", topic="orders"}'
+        values: '5+1x20'
+      - series: 'quorate_consumer_group_committed_offsets{job="quorate", instance="b1", group="billing", topic="orders"}'
+        values: '70x20'
+      - { series: 'quorate_consumer_group_members{job="quorate", instance="b1", group="billing"}', values: '2x20' }
+    alert_rule_test:
+      - alertname: QuorateConsumerGroupStalled
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: { severity: ticket, group: billing, topic: orders }
+            exp_annotations:
+              summary: Consumer group billing has lag in orders, and commits nothing
+              action: Run `quorate group get` with its name, and read the logs of the members that own the partitions.
+              runbook: docs/operating/alerts.md#quorateconsumergroupstalled
+              runbook_url: https://git.example.com/quorate/docs/operating/alerts.md#quorateconsumergroupstalled
+
+  - name: QuorateConsumerGroupStalled is silent for a group that commits, has no lag or has no members
+    interval: 1m
+    input_series:
+      - series: 'quorate_consumer_group_lag{job="quorate", instance="b1", group="busy", topic="orders"}'
+        values: '5x20'
+      - series: 'quorate_consumer_group_committed_offsets{job="quorate", instance="b1", group="busy", topic="orders"}'
+        values: '70+9x20'
+      - { series: 'quorate_consumer_group_members{job="quorate", instance="b1", group="busy"}', values: '2x20' }
+      - series: 'quorate_consumer_group_lag{job="quorate", instance="b1", group="idle", topic="orders"}'
+        values: '0x20'
+      - series: 'quorate_consumer_group_committed_offsets{job="quorate", instance="b1", group="idle", topic="orders"}'
+        values: '70x20'
+      - { series: 'quorate_consumer_group_members{job="quorate", instance="b1", group="idle"}', values: '2x20' }
+      - series: 'quorate_consumer_group_lag{job="quorate", instance="b1", group="stopped", topic="orders"}'
+        values: '5x20'
+      - series: 'quorate_consumer_group_committed_offsets{job="quorate", instance="b1", group="stopped", topic="orders"}'
+        values: '70x20'
+      - { series: 'quorate_consumer_group_members{job="quorate", instance="b1", group="stopped"}', values: '0x20' }
+    alert_rule_test:
+      - alertname: QuorateConsumerGroupStalled
+        eval_time: 16m
+
   - name: QuorateMirrorBehind fires
     external_labels: { quorate_docs_url: "https://git.example.com/quorate" }
     interval: 15s

@@ -104,6 +104,7 @@ fn prometheus_fills_every_dashboard_panel_and_alerts_on_a_dead_node() {
     run("topic create orders --partitions 3").ok();
     run("subscription create billing --topic orders").ok();
     run("topic create shop.sagas --keyed").ok();
+    run("group seek reports --topic orders --to earliest").ok();
 
     let directory = tempfile::tempdir().unwrap();
     let targets = cluster.nodes.iter().map(|node| format!("\"{}\"", node.metrics.trim_start_matches("http://")));
