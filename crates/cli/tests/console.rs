@@ -12,6 +12,7 @@ use crate::support::{Cluster, Running, User, eventually};
 use browser::{Browser, ENTER, TAB};
 
 mod browser;
+mod groups;
 mod messages;
 mod payloads;
 mod subscriptions;

@@ -11,6 +11,7 @@ import { AccessPage } from "./pages/access.js";
 import { AuditPage } from "./pages/audit.js";
 import { DeadLetterTopicsPage, DeadLettersPage } from "./pages/dead-letters.js";
 import { FlowPage } from "./pages/flow.js";
+import { GroupPage, GroupsPage } from "./pages/groups.js";
 import { MessagePage } from "./pages/message.js";
 import { NodePage, NodesPage } from "./pages/nodes.js";
 import { OverviewPage } from "./pages/overview.js";
@@ -35,6 +36,7 @@ const PAGES = new Map(
     "": [OverviewPage],
     topics: [TopicsPage, TopicPage],
     subscriptions: [SubscriptionsPage, SubscriptionPage],
+    groups: [GroupsPage, GroupPage],
     messages: [UnknownPage, MessagePage],
     flow: [FlowPage],
     "dead-letters": [DeadLetterTopicsPage, DeadLettersPage],

@@ -35,6 +35,7 @@ const FILES: &[(&str, &str)] = embedded![
     "pages/delivery-fields.js",
     "pages/flow-layout.js",
     "pages/flow.js",
+    "pages/groups.js",
     "pages/message.js",
     "pages/missing.js",
     "pages/nodes.js",

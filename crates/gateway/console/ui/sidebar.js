@@ -23,6 +23,7 @@ const sections = () => [
   ["", "Overview", "M1 8h3l2-5 4 10 2-5h3", true],
   ["topics", "Topics", "M2 3.5h12M2 8h12M2 12.5h8", canAny("topics.get")],
   ["subscriptions", "Subscriptions", "M8 2v7M5 6l3 3 3-3M2 10v4h12v-4", canAny("subscriptions.get")],
+  ["groups", "Consumer groups", "M2 3h5v4H2zM9 3h5v4H9zM4.5 7v3h7V7M8 10v4", canAny("subscriptions.get")],
   ["flow", "Flow", "M1 8h4c3 0 2-5 5-5h5M5 8c3 0 2 5 5 5h5", canAny("subscriptions.get")],
   ["dead-letters", "Dead letters", "M2 3h12v10H2zM6 6l4 4M10 6l-4 4", canAny("topics.read")],
   ["sagas", "Sagas", "M1 13h5V8h4V3h5", canAny("topics.read")],
