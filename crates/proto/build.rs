@@ -19,6 +19,7 @@ const PUBLIC: &[&str] = &[
     "quorate/v1/stream.proto",
     "quorate/v1/blob.proto",
     "quorate/v1/saga.proto",
+    "quorate/v1/consumer_group.proto",
     "quorate/v1/archive.proto",
     "quorate/v1/diagnostics.proto",
     "quorate/v1/decoder.proto",

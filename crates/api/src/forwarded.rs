@@ -6,6 +6,7 @@ use quorate_proto::v1::access_service_server::AccessService;
 use quorate_proto::v1::archive_service_server::ArchiveService;
 use quorate_proto::v1::blob_service_server::BlobService;
 use quorate_proto::v1::cluster_service_server::ClusterService;
+use quorate_proto::v1::consumer_group_service_server::ConsumerGroupService;
 use quorate_proto::v1::diagnostics_service_server::DiagnosticsService;
 use quorate_proto::v1::message_service_server::MessageService;
 use quorate_proto::v1::reader_service_server::ReaderService;
@@ -68,6 +69,8 @@ forward! {
         export_partition "ExportPartition" (ExportPartitionRequest) -> ExportPartitionResponse;
         import_metadata "ImportMetadata" (ImportMetadataRequest) -> ImportMetadataResponse;
         import_partition "ImportPartition" (ImportPartitionRequest) -> ImportPartitionResponse;
+        export_group_offsets "ExportGroupOffsets" (ExportGroupOffsetsRequest) -> ExportGroupOffsetsResponse;
+        import_group_offsets "ImportGroupOffsets" (ImportGroupOffsetsRequest) -> ImportGroupOffsetsResponse;
         record_backup "RecordBackup" (RecordBackupRequest) -> RecordBackupResponse;
     }
 }
@@ -103,6 +106,16 @@ forward! {
     }
     streaming {
         WatchClusterStream watch_cluster "WatchCluster" (WatchClusterRequest) -> WatchClusterResponse;
+    }
+}
+
+forward! {
+    ConsumerGroupService {
+        list_consumer_groups "ListConsumerGroups" (ListConsumerGroupsRequest) -> ListConsumerGroupsResponse;
+        get_consumer_group "GetConsumerGroup" (GetConsumerGroupRequest) -> GetConsumerGroupResponse;
+        set_consumer_group_offsets "SetConsumerGroupOffsets" (SetConsumerGroupOffsetsRequest)
+            -> SetConsumerGroupOffsetsResponse;
+        delete_consumer_group "DeleteConsumerGroup" (DeleteConsumerGroupRequest) -> DeleteConsumerGroupResponse;
     }
 }
 

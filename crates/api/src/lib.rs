@@ -28,6 +28,7 @@ use quorate_proto::v1::access_service_server::AccessServiceServer;
 use quorate_proto::v1::archive_service_server::ArchiveServiceServer;
 use quorate_proto::v1::blob_service_server::BlobServiceServer;
 use quorate_proto::v1::cluster_service_server::ClusterServiceServer;
+use quorate_proto::v1::consumer_group_service_server::ConsumerGroupServiceServer;
 use quorate_proto::v1::diagnostics_service_server::DiagnosticsServiceServer;
 use quorate_proto::v1::message_service_server::MessageServiceServer;
 use quorate_proto::v1::publisher_service_server::PublisherServiceServer;
@@ -64,6 +65,7 @@ pub fn add_services(broker: &Arc<Broker>, routes: &mut RoutesBuilder) -> Vec<&'s
         ArchiveServiceServer: PUBLISH_MESSAGE_BYTES,
         BlobServiceServer: 2 * quorate_model::blob::CHUNK_BYTES_MAX + ADMIN_MESSAGE_BYTES,
         ClusterServiceServer: ADMIN_MESSAGE_BYTES,
+        ConsumerGroupServiceServer: SUBSCRIPTION_MESSAGE_BYTES,
         DiagnosticsServiceServer: ADMIN_MESSAGE_BYTES,
         MessageServiceServer: ADMIN_MESSAGE_BYTES,
         PublisherServiceServer: PUBLISH_MESSAGE_BYTES,

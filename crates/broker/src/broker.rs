@@ -11,6 +11,7 @@ use quorate_storage::Storage;
 
 use crate::access::control::AccessControl;
 use crate::activity::Activity;
+use crate::coordinator::Coordinators;
 use crate::dispatch::Dispatch;
 use crate::metrics::NodeState;
 use crate::repliers::Repliers;
@@ -26,6 +27,7 @@ pub struct Broker {
     pub(crate) access: Arc<AccessControl>,
     pub(crate) dispatch: Arc<Dispatch>,
     pub(crate) transactions: Arc<Transactions>,
+    pub(crate) coordinators: Arc<Coordinators>,
     pub(crate) repliers: Arc<Repliers>,
     pub(crate) topologies: Topologies,
     pub(crate) sagas: SagaWatches,
@@ -59,6 +61,7 @@ impl Broker {
             access: Arc::new(AccessControl::new(Arc::clone(cluster), &settings.limits)),
             transactions: Arc::new(Transactions::new(Arc::clone(cluster), Arc::clone(&dispatch))),
             dispatch,
+            coordinators: Arc::new(Coordinators::new(Arc::clone(cluster))),
             repliers: Arc::default(),
             push_policy: Arc::clone(&settings.push),
             default_retention: settings.retention,
@@ -76,7 +79,8 @@ impl Broker {
 
     /// All metrics of this node, in the text format of Prometheus.
     pub(crate) async fn render_metrics(&self) -> String {
-        self.render_node_metrics() + &crate::dispatch::metrics::render(&self.dispatch).await
+        let groups = crate::consumer_groups::metrics::render(&self.cluster, self.coordinators.led()).await;
+        self.render_node_metrics() + &crate::dispatch::metrics::render(&self.dispatch).await + &groups
     }
 
     /// The metrics without the series that are collected from subscriptions.

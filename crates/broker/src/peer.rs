@@ -1,5 +1,6 @@
 //! The listener for other nodes. It serves none of the client APIs.
 
+mod consumer_groups;
 mod dispatch;
 mod joining;
 mod members;

@@ -14,6 +14,7 @@ use crate::commands::dlq::DlqCommand;
 use crate::commands::explain::Explain;
 use crate::commands::gateway::Gateway;
 use crate::commands::generate::GenerateCommand;
+use crate::commands::group::GroupCommand;
 use crate::commands::keyring::KeyringCommand;
 use crate::commands::ledger::LedgerCommand;
 use crate::commands::master_key::MasterKeyCommand;
@@ -71,6 +72,9 @@ pub(crate) enum Command {
     /// its consumers
     #[command(subcommand)]
     Subscription(SubscriptionCommand),
+    /// Show the members and lag of Kafka's consumer groups, set their offsets, delete them
+    #[command(subcommand)]
+    Group(GroupCommand),
     Apply(Apply),
     #[command(name = "pub", visible_alias = "publish")]
     Publish(Publish),

@@ -16,6 +16,7 @@ pub(crate) mod dlq;
 pub(crate) mod explain;
 pub(crate) mod gateway;
 pub(crate) mod generate;
+pub(crate) mod group;
 pub(crate) mod keyring;
 pub(crate) mod ledger;
 pub(crate) mod master_key;

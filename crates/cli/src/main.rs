@@ -94,6 +94,7 @@ fn run(arguments: &Arguments) -> Result<(), Failure> {
         Command::Dev(dev) => block_on(dev.run(output)),
         Command::Topic(topic) => block_on(topic.run(&arguments.connect, output)),
         Command::Subscription(subscription) => block_on(subscription.run(&arguments.connect, output)),
+        Command::Group(group) => block_on(group.run(&arguments.connect, output)),
         Command::Apply(apply) => block_on(apply.run(&arguments.connect, output)),
         Command::Publish(publish) => block_on(publish.run(&arguments.connect, output)),
         Command::Subscribe(subscribe) => block_on(subscribe.run(&arguments.connect, output)),

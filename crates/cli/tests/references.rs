@@ -92,7 +92,7 @@ fn the_metrics_reference_has_every_metric_that_a_node_exports() {
     let directory = tempfile::tempdir().unwrap();
     let commands = format!(
         "quorate topic create jobs; quorate subscription create workers --topic jobs; quorate pub jobs a b
-        quorate topic create shop.sagas --keyed
+        quorate topic create shop.sagas --keyed; quorate group seek reports --topic jobs --to earliest
         quorate sub workers --count 1; curl --silent --fail {}/metrics",
         cluster.node(1).metrics.trim_end_matches("/metrics")
     );

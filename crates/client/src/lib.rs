@@ -31,6 +31,7 @@
 //! | `reader` | [`Reader`]: an async stream that survives lost leaders |
 //! | `subscriber` | [`Subscriber`]: deliveries of a subscription, their handlers, acks and nacks |
 //! | `topics`, `subscriptions`, `routes` | [`Topics`], [`Subscriptions`] and [`Routes`]: administration |
+//! | `consumer_groups` | [`ConsumerGroups`]: members, offsets and lag of Kafka's consumer groups |
 //! | `access` | [`Access`]: the access mode, API keys, grants and quotas |
 //! | `cluster`, `placement` | [`Cluster`]: the status of nodes and replicas, and replica moves |
 //! | `messages` | [`Messages`]: single messages, looked up, listed, deleted |
@@ -65,6 +66,7 @@ mod call;
 mod client;
 mod cluster;
 mod connection;
+mod consumer_groups;
 mod details;
 #[cfg(feature = "envelope")]
 mod envelope;
@@ -108,6 +110,9 @@ pub use cluster::{Cluster, HealthStatus, NodeEncryption, NodeHealth, NodeMetrics
 #[cfg(feature = "tls")]
 pub use connection::TlsSettings;
 pub use connection::{BoxIo, ConnectionSettings, Connector, Io, tcp_connector};
+pub use consumer_groups::{
+    ConsumerGroup, ConsumerGroupList, ConsumerGroups, GroupMember, GroupOffset, GroupPartition, GroupPosition,
+};
 pub use details::{Envelope, MessageDetails};
 #[cfg(feature = "envelope")]
 pub use envelope::{
@@ -142,7 +147,8 @@ pub use unary::Unary;
 pub use topics::{CreatedTopic, PartitionStatus, Retention, Topic, TopicDetails, TopicSpec, TopicUpdate, Topics};
 
 pub use quorate_model::{
-    Codec as Compression, Executed, MessageId, NodeId, OpaqueIdError, Reason, TopicId, TopicName, partition_for_key,
+    Codec as Compression, Executed, MessageId, NodeId, OpaqueIdError, Partitioner, Reason, TopicId, TopicName,
+    partition_for_key,
 };
 
 /// The largest accepted response: a full batch or page, plus a margin.

@@ -21,6 +21,10 @@ pub const STORED_BATCH_BYTES_MAX: usize = BATCH_BYTES_MAX + 2 * PUBLISHER_BYTES_
 pub const MERGED_PARTS_MAX: usize = 256;
 /// Maximum number of records in one batch.
 pub const BATCH_RECORDS_MAX: usize = 10_000;
+/// Maximum number of records in one Kafka batch. The smallest records fill Kafka's default limit of 1 MiB with fewer.
+pub const KAFKA_BATCH_RECORDS_MAX: usize = 131_072;
+/// Maximum number of headers of all records in one Kafka batch. It limits the memory of the decoded batch.
+pub const KAFKA_BATCH_HEADERS_MAX: usize = 500_000;
 
 /// Highest priority of a message.
 pub const PRIORITY_MAX: u8 = 9;
@@ -224,6 +228,8 @@ pub const CATALOG_BYTES_MAX: u64 = 8 << 20;
 pub const POSITIONS_BYTES_MAX: usize = 16 << 20;
 /// Maximum number of batches in one request to import, or in one exported page.
 pub const IMPORT_BATCHES_MAX: usize = 256;
+/// Offsets of a consumer group in one request of an import.
+pub const IMPORT_OFFSETS_MAX: usize = 1_000;
 /// Size at which an import request or an exported page takes no further batch.
 pub const IMPORT_BYTES: usize = 2 << 20;
 

@@ -165,10 +165,10 @@ reasons! {
         "The request comes from a web page of another site, or uses a name that isn't this machine's."
         "If it is meant, add the page's origin to the setting `http.origins`, or the name to `http.hosts`."
     InvalidName "INVALID_NAME" INVALID_ARGUMENT No Surface
-        "The name isn't a letter followed by up to 248 letters, digits, dots, underscores and hyphens."
+        "A name has 1 to 249 letters, digits, dots, underscores and hyphens. Only a topic's may begin with no letter."
         "Choose another name."
     ReservedName "RESERVED_NAME" INVALID_ARGUMENT No Surface
-        "Names that begin with an underscore are reserved for the system."
+        "The system reserves the topics `_audit` and `_quorate*`, and all other names that begin with an underscore."
         "Choose a name that begins with a letter."
     MessageTooLarge "MESSAGE_TOO_LARGE" INVALID_ARGUMENT No Surface
         "A message's data is larger than its topic allows."
@@ -275,6 +275,12 @@ reasons! {
     SagaBusy "SAGA_BUSY" ABORTED No Surface
         "An attempt of the saga's current step may be running, and didn't end during the request."
         "Send the request again. The attempt ends soon after its step's timeout, at the latest."
+    GroupNotFound "GROUP_NOT_FOUND" NOT_FOUND No Surface
+        "There is no consumer group of this name. A group without members disappears with its last offset."
+        "`quorate group ls` lists the groups."
+    GroupNotEmpty "GROUP_NOT_EMPTY" FAILED_PRECONDITION No Surface
+        "The consumer group has members, so its offsets can't be set or deleted."
+        "Stop the consumers that `quorate group get` lists. One that was killed stays until its session expires."
     ResourceNotFound "RESOURCE_NOT_FOUND" NOT_FOUND No Surface
         "There is no Pub/Sub schema, schema revision or snapshot with this name. Snapshots expire."
         "Check the project and the name."

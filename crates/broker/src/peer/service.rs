@@ -16,6 +16,7 @@ use tokio_stream::wrappers::WatchStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::broker::Broker;
+use crate::consumer_groups::logs::led_ranges;
 use crate::convert;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
@@ -109,6 +110,7 @@ impl PeerService {
             consistency,
             reads: self.cluster.reads.clone(),
             stop_at_end: request.stop_at_end,
+            uncommitted: request.uncommitted,
             bytes_max: READ_BYTES_MIN,
             map: self.cluster.map.watch(),
             draining: self.cluster.draining.clone(),
@@ -242,6 +244,21 @@ service!(
             let page =
                 export(&session, request.into_inner().request.unwrap_or_default(), Routing::Direct, session.deadline());
             self.unary("FetchExport", page).await
+        }
+
+        async fn query_groups(
+            &self,
+            request: Request<wire::QueryGroupsRequest>,
+        ) -> Result<Response<wire::QueryGroupsResponse>, Status> {
+            let deadline = Deadline::of(request.metadata());
+            self.unary("QueryGroups", self.query_groups_here(request.into_inner(), deadline)).await
+        }
+
+        async fn get_log_ranges(
+            &self,
+            request: Request<wire::GetLogRangesRequest>,
+        ) -> Result<Response<wire::GetLogRangesResponse>, Status> {
+            self.unary("GetLogRanges", async { Ok(led_ranges(&self.cluster, request.get_ref())) }).await
         }
 
         async fn fetch_metrics(

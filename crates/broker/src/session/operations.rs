@@ -167,6 +167,19 @@ unary_operations! {
     import_metadata(ImportMetadataRequest) -> ImportMetadataResponse = handle_import_metadata;
     /// Appends exported batches to a partition that is being imported.
     import_partition(ImportPartitionRequest) -> ImportPartitionResponse = handle_import_partition;
+    /// Returns a page of the committed offsets of consumer groups, for a backup or a mirror.
+    export_group_offsets(ExportGroupOffsetsRequest) -> ExportGroupOffsetsResponse = handle_export_group_offsets;
+    /// Sets a consumer group's offsets in topics that are being imported.
+    import_group_offsets(ImportGroupOffsetsRequest) -> ImportGroupOffsetsResponse = handle_import_group_offsets;
+    /// Returns a page of the consumer groups that the caller may see.
+    list_consumer_groups(ListConsumerGroupsRequest) -> ListConsumerGroupsResponse = handle_list_consumer_groups;
+    /// Returns a consumer group with its members, offsets and lag.
+    get_consumer_group(GetConsumerGroupRequest) -> GetConsumerGroupResponse = handle_get_consumer_group;
+    /// Sets the offsets of a consumer group that has no members.
+    set_consumer_group_offsets(SetConsumerGroupOffsetsRequest) -> SetConsumerGroupOffsetsResponse =
+        handle_set_consumer_group_offsets;
+    /// Deletes a consumer group that has no members.
+    delete_consumer_group(DeleteConsumerGroupRequest) -> DeleteConsumerGroupResponse = handle_delete_consumer_group;
     /// Notes that a backup has added a run.
     record_backup(RecordBackupRequest) -> RecordBackupResponse = handle_record_backup;
     /// Returns the keys, grants and quotas that the caller may see.

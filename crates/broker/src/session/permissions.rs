@@ -156,6 +156,17 @@ governed! {
     ExportPartitionRequest (READS) |_it, needs| export(needs);
     ImportMetadataRequest |_it, needs| needs.cluster(P::ClusterImport);
     ImportPartitionRequest |_it, needs| needs.cluster(P::ClusterImport);
+    ExportGroupOffsetsRequest (READS) |_it, needs| export(needs);
+    ImportGroupOffsetsRequest |_it, needs| needs.cluster(P::ClusterImport);
+    // The response only includes what the caller may see.
+    ListConsumerGroupsRequest |_it, _needs| ();
+    GetConsumerGroupRequest |it, needs| needs.on(P::SubscriptionsGet, &it.name);
+    SetConsumerGroupOffsetsRequest |it, needs| {
+        needs.on(P::SubscriptionsSeek, &it.name);
+        let topics: std::collections::BTreeSet<_> = it.positions.iter().map(|position| &position.topic).collect();
+        topics.into_iter().for_each(|topic| needs.on(P::TopicsRead, topic));
+    };
+    DeleteConsumerGroupRequest |it, needs| needs.on(P::SubscriptionsDelete, &it.name);
     RecordBackupRequest |_it, needs| needs.cluster(P::ClusterOperate);
     PlanMovesRequest (WHILE_DRAINING) |_it, needs| needs.cluster(P::ClusterGet);
     TransferLeaderRequest |_it, needs| needs.cluster(P::ClusterOperate);

@@ -1,0 +1,154 @@
+//! [`Snapshot`]: a group of either protocol, copied out of the coordinator's state.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use quorate_model::coordinator::consumer::ConsumerGroup;
+use quorate_model::coordinator::{CONSUMER_PROTOCOL_TYPE, ClassicGroup, Membership, assigned_partitions};
+use quorate_model::{ClusterMap, PartitionId, TopicId};
+use quorate_proto::v1;
+
+use super::logs::Logs;
+use crate::coordinator::Led;
+
+/// Topics that a group in a list names.
+const LISTED_TOPICS_MAX: usize = 100;
+
+pub(super) struct Snapshot {
+    /// The group without its partitions and lag.
+    pub(super) group: v1::ConsumerGroup,
+    /// Only partitions that exist.
+    rows: BTreeMap<PartitionId, Row>,
+}
+
+#[derive(Default)]
+struct Row {
+    committed: Option<u64>,
+    /// A position in the group's `members`.
+    owner: Option<usize>,
+}
+
+impl Row {
+    /// Offsets before the log start aren't lag: no consumer can read them.
+    fn lag(&self, log: Option<&Range<u64>>) -> Option<u64> {
+        Some(log?.end.saturating_sub(self.committed?.max(log?.start)))
+    }
+}
+
+/// The sums of a group's partitions in one topic.
+#[derive(Default)]
+pub(super) struct TopicTotals {
+    pub(super) lag: u64,
+    pub(super) committed: u64,
+    pub(super) unreachable_partitions: u32,
+    pub(super) has_offset: bool,
+    pub(super) has_owner: bool,
+}
+
+impl Snapshot {
+    pub(super) fn of(led: &Led, name: &str, map: &ClusterMap) -> Option<Self> {
+        let (membership, rows) = led.look(|coordinator| {
+            let group = coordinator.groups().get(name)?;
+            // Clients commit -1 to say that they have no offset.
+            let offsets = group.offsets.iter().filter_map(|(id, it)| Some((*id, u64::try_from(it.offset).ok()?)));
+            let rows = offsets.map(|(id, offset)| (id, Row { committed: Some(offset), owner: None }));
+            Some((group.membership.clone(), rows.collect()))
+        })?;
+        let group = v1::ConsumerGroup {
+            name: name.to_owned(),
+            coordinator_node_id: led.cluster.node.get(),
+            ..v1::ConsumerGroup::default()
+        };
+        let mut snapshot = Self { group, rows };
+        match &membership {
+            Membership::Classic(group) => snapshot.add_classic(group, led.classic_state(name, group), map),
+            Membership::Consumer(group) => snapshot.add_consumer(group),
+        }
+        snapshot.group.member_count = u32::try_from(snapshot.group.members.len()).unwrap_or(u32::MAX);
+        if snapshot.group.members.is_empty() {
+            snapshot.group.assignor.clear();
+        }
+        snapshot.rows.retain(|id, _| map.topic_by_id(id.topic).is_some_and(|topic| id.index < topic.partition_count()));
+        Some(snapshot)
+    }
+
+    fn add_classic(&mut self, group: &ClassicGroup, state: &str, map: &ClusterMap) {
+        self.describe(["classic", &group.protocol_type, state, &group.protocol], group.generation);
+        for (id, member) in &group.members {
+            let is_consumer = group.protocol_type == CONSUMER_PROTOCOL_TYPE;
+            let assigned = is_consumer.then(|| assigned_partitions(&member.assignment.0)).flatten().unwrap_or_default();
+            let topics = assigned.iter().filter_map(|(name, indexes)| Some((map.topic(name)?, indexes)));
+            let owned = topics.flat_map(|(topic, indexes)| {
+                let indexes = indexes.iter().filter_map(|index| u32::try_from(*index).ok());
+                indexes.filter(|index| *index < topic.partition_count()).map(|index| PartitionId::new(topic.id, index))
+            });
+            self.add_member([id, &member.client_id, &member.client_host], member.instance_id.as_ref(), owned);
+        }
+    }
+
+    fn add_consumer(&mut self, group: &ConsumerGroup) {
+        self.describe(["consumer", CONSUMER_PROTOCOL_TYPE, group.state_name(), group.assignor().name()], group.epoch());
+        for (id, member) in group.members() {
+            let owned = member.owned().copied();
+            self.add_member([id, &member.client_id, &member.client_host], member.instance_id.as_ref(), owned);
+        }
+    }
+
+    fn describe(&mut self, texts: [&str; 4], generation: i32) {
+        let group = &mut self.group;
+        [group.protocol, group.protocol_type, group.state, group.assignor] = texts.map(str::to_owned);
+        group.generation = generation;
+    }
+
+    fn add_member(&mut self, texts: [&str; 3], instance: Option<&String>, owned: impl Iterator<Item = PartitionId>) {
+        for partition in owned {
+            self.rows.entry(partition).or_default().owner = Some(self.group.members.len());
+        }
+        let ([member_id, client_id, client_host], instance_id) = (texts.map(str::to_owned), instance.cloned());
+        let instance_id = instance_id.unwrap_or_default();
+        self.group.members.push(v1::ConsumerGroupMember { member_id, instance_id, client_id, client_host });
+    }
+
+    /// The partitions with a committed offset or an owner.
+    pub(super) fn partitions(&self) -> impl Iterator<Item = PartitionId> {
+        self.rows.keys().copied()
+    }
+
+    pub(super) fn totals(&self, logs: &Logs) -> BTreeMap<TopicId, TopicTotals> {
+        let mut topics = BTreeMap::<TopicId, TopicTotals>::new();
+        for (id, row) in &self.rows {
+            let (totals, lag) = (topics.entry(id.topic).or_default(), row.lag(logs.get(id)));
+            totals.lag = totals.lag.saturating_add(lag.unwrap_or(0));
+            totals.committed = totals.committed.saturating_add(row.committed.unwrap_or(0));
+            totals.unreachable_partitions += u32::from(row.committed.is_some() && lag.is_none());
+            totals.has_offset |= row.committed.is_some();
+            totals.has_owner |= row.owner.is_some();
+        }
+        topics
+    }
+
+    /// Adds the lag. Without details, the group has no members and partitions, as in a list.
+    pub(super) fn into_group(self, map: &ClusterMap, logs: &Logs, with_details: bool) -> v1::ConsumerGroup {
+        let name_of = |topic| map.topic_by_id(topic).map(|topic| topic.name.to_string()).unwrap_or_default();
+        let (totals, Self { mut group, rows }) = (self.totals(logs), self);
+        group.lag = totals.values().map(|it| it.lag).fold(0, u64::saturating_add);
+        group.unreachable_partitions = totals.values().map(|it| it.unreachable_partitions).sum();
+        group.topics = Vec::from_iter(totals.into_keys().map(name_of).collect::<BTreeSet<_>>());
+        if !with_details {
+            group.topics.truncate(LISTED_TOPICS_MAX);
+            group.members.clear();
+            return group;
+        }
+        let partitions = rows.iter().map(|(id, row)| v1::ConsumerGroupPartition {
+            topic: name_of(id.topic),
+            partition: id.index,
+            committed_offset: row.committed,
+            end_offset: logs.get(id).map(|log| log.end),
+            lag: row.lag(logs.get(id)),
+            member_id: row.owner.map(|owner| group.members[owner].member_id.clone()).unwrap_or_default(),
+        });
+        group.partitions = partitions.collect();
+        group.partitions.sort_by(|one, other| one.topic.cmp(&other.topic));
+        group
+    }
+}

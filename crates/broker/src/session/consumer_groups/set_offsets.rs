@@ -1,0 +1,88 @@
+//! `SetConsumerGroupOffsets`: resolves positions to offsets, and commits them as a client that is no member.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::stream::{self, StreamExt, TryStreamExt};
+use quorate_model::Reason;
+use quorate_model::coordinator::{Committer, GroupCommand, NewOffset, OffsetCommit};
+use quorate_proto::v1;
+
+use super::check_empty;
+use crate::convert;
+use crate::deadline::Deadline;
+use crate::error::ApiError;
+use crate::limits::PEER_CALLS_AT_ONCE;
+use crate::partition::Partition;
+use crate::routing::fetch::Start;
+use crate::session::Session;
+
+/// Partitions in one request.
+const PARTITIONS_MAX: usize = 10_000;
+
+/// A partition, its position, and the name of the position's field.
+type Target = (Partition, Start, String);
+
+impl Session {
+    pub(in crate::session) async fn handle_set_consumer_group_offsets(
+        &self,
+        request: v1::SetConsumerGroupOffsetsRequest,
+        deadline: Deadline,
+    ) -> Result<v1::SetConsumerGroupOffsetsResponse, ApiError> {
+        let v1::SetConsumerGroupOffsetsRequest { name, positions, dry_run } = request;
+        let targets = self.targets(positions).await?;
+        self.find_group(&name, deadline).await?.as_ref().map_or(Ok(()), check_empty)?;
+        let resolve = |(partition, start, field): Target| async move {
+            let offset = self.cluster.offset_in(&partition, start, &field, deadline).await?;
+            Ok::<_, ApiError>((partition, offset.get()))
+        };
+        let offsets: Vec<_> = stream::iter(targets).map(resolve).buffered(PEER_CALLS_AT_ONCE).try_collect().await?;
+        if !dry_run {
+            let topics: BTreeSet<_> = offsets.iter().map(|(partition, _)| partition.id.topic).collect();
+            let detail = match offsets.as_slice() {
+                [(partition, offset)] => format!("{} to offset {offset}", partition.label()),
+                [(first, _), ..] if topics.len() == 1 => format!("{} partitions of {}", offsets.len(), first.topic),
+                all => format!("{} partitions of {} topics", all.len(), topics.len()),
+            };
+            self.audit("group.seek", &name, detail, deadline).await?;
+            let offsets = offsets.iter().map(|(partition, offset)| NewOffset {
+                partition: partition.id,
+                offset: i64::try_from(*offset).unwrap_or(i64::MAX),
+                leader_epoch: -1,
+                metadata: String::new(),
+            });
+            let commit = OffsetCommit { group: name.clone(), by: Committer::outsider(), offsets: offsets.collect() };
+            self.change_group(&name, GroupCommand::Commit(commit), deadline).await?;
+        }
+        let offsets = offsets.into_iter().map(|(partition, offset)| v1::ConsumerGroupOffset {
+            topic: partition.topic.to_string(),
+            partition: partition.id.index,
+            offset,
+        });
+        Ok(v1::SetConsumerGroupOffsetsResponse { offsets: offsets.collect() })
+    }
+
+    /// Lists the partitions that the positions name, by topic and index.
+    async fn targets(&self, positions: Vec<v1::ConsumerGroupPosition>) -> Result<Vec<Target>, ApiError> {
+        let mut targets = BTreeMap::new();
+        for (place, wanted) in positions.into_iter().enumerate() {
+            let (topic, field) = (self.cluster.topic(&wanted.topic).await?, format!("positions[{place}].position"));
+            self.check_audit(&topic.name)?;
+            let start = convert::start(wanted.position.ok_or_else(|| ApiError::missing(&field))?, &field)?;
+            let partitions = self.cluster.partitions(&topic, wanted.partition.as_slice()).await?;
+            for partition in partitions {
+                let (key, label) = ((partition.topic.clone(), partition.id.index), partition.label());
+                if targets.insert(key, (partition, start, field.clone())).is_some() {
+                    return Err(ApiError::invalid(Reason::InvalidArgument, "positions", &label, "each partition once"));
+                }
+            }
+            if targets.len() > PARTITIONS_MAX {
+                let (value, expected) = (format!("{} partitions", targets.len()), format!("at most {PARTITIONS_MAX}"));
+                return Err(ApiError::invalid(Reason::InvalidArgument, "positions", &value, &expected));
+            }
+        }
+        if targets.is_empty() {
+            return Err(ApiError::missing("positions"));
+        }
+        Ok(targets.into_values().collect())
+    }
+}

@@ -1,0 +1,140 @@
+//! `quorate group`: the consumer groups of Kafka clients.
+
+mod offsets_file;
+mod seek;
+
+use crate::connect::Connect;
+use crate::failure::Failure;
+use crate::output::{Output, split_lines, table};
+use clap::Subcommand;
+use quorate_client::ConsumerGroup;
+use serde_json::{Value, json};
+
+/// Topics that a row of the list names.
+const TOPICS_SHOWN: usize = 3;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum GroupCommand {
+    /// List consumer groups with their lag
+    #[command(visible_alias = "list")]
+    Ls,
+    /// Show the members, committed offsets and lag of a group
+    Get {
+        /// Name of the group: Kafka's `group.id`
+        name: String,
+    },
+    Seek(seek::Seek),
+    /// Delete a group that has no members, and its offsets
+    #[command(visible_alias = "rm")]
+    Delete {
+        /// Name of the group
+        name: String,
+    },
+}
+
+impl GroupCommand {
+    pub(crate) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
+        match self {
+            Self::Ls => {
+                let list = connect.client()?.consumer_groups().list().await?;
+                if output.is_json() {
+                    list.groups.iter().try_for_each(|group| output.object(&summary(group)))?;
+                } else {
+                    let header = ["name", "protocol", "state", "members", "lag", "topics"];
+                    output.lines(&(), || split_lines(&table(&header, list.groups.iter().map(row))))?;
+                }
+                if list.warnings.is_empty() {
+                    return Ok(());
+                }
+                Err(Failure::partial(list.warnings.join("\n")).advise("see `quorate cluster status`"))
+            }
+            Self::Get { name } => {
+                let group = connect.client()?.consumer_groups().get(name).await?;
+                output.lines(&details(&group), || describe(&group))
+            }
+            Self::Seek(seek) => seek.run(connect, output).await,
+            Self::Delete { name } => {
+                connect.client()?.consumer_groups().delete(name).await?;
+                output.result(&json!({ "name": name }), || format!("group {name} deleted"))
+            }
+        }
+    }
+}
+
+fn summary(group: &ConsumerGroup) -> Value {
+    json!({
+        "name": group.name, "protocol": group.protocol, "protocol_type": group.protocol_type, "state": group.state,
+        "assignor": group.assignor, "generation": group.generation, "coordinator": group.coordinator.get(),
+        "member_count": group.member_count, "lag": group.lag, "unreachable_partitions": group.unreachable_partitions,
+        "topics": group.topics,
+    })
+}
+
+fn details(group: &ConsumerGroup) -> Value {
+    let members = group.members.iter().map(|it| {
+        json!({
+            "member_id": it.member_id, "instance_id": it.instance_id, "client_id": it.client_id,
+            "client_host": it.client_host,
+        })
+    });
+    let partitions = group.partitions.iter().map(|it| {
+        json!({
+            "topic": it.topic, "partition": it.partition, "committed_offset": it.committed_offset,
+            "end_offset": it.end_offset, "lag": it.lag, "member_id": it.member_id,
+        })
+    });
+    let mut object = summary(group);
+    object["members"] = members.collect();
+    object["partitions"] = partitions.collect();
+    object
+}
+
+/// The lag, with `+` if it lacks partitions.
+fn lag(group: &ConsumerGroup) -> String {
+    format!("{}{}", group.lag, if group.unreachable_partitions > 0 { "+" } else { "" })
+}
+
+fn or_dash(value: Option<impl ToString>) -> String {
+    value.map(|it| it.to_string()).filter(|it| !it.is_empty()).unwrap_or_else(|| "-".to_owned())
+}
+
+fn row(group: &ConsumerGroup) -> Vec<String> {
+    let more = (group.topics.len() > TOPICS_SHOWN).then_some("…");
+    let topics: Vec<&str> = group.topics.iter().take(TOPICS_SHOWN).map(String::as_str).chain(more).collect();
+    let ConsumerGroup { name, protocol, state, member_count, .. } = group;
+    let topics = or_dash(Some(topics.join(",")));
+    vec![name.clone(), protocol.clone(), state.clone(), member_count.to_string(), lag(group), topics]
+}
+
+fn describe(group: &ConsumerGroup) -> Vec<String> {
+    let facts = [
+        ("name", group.name.clone()),
+        ("state", group.state.clone()),
+        ("protocol", group.protocol.clone()),
+        ("type", group.protocol_type.clone()),
+        ("assignor", group.assignor.clone()),
+        ("generation", group.generation.to_string()),
+        ("coordinator", format!("node {}", group.coordinator)),
+        ("lag", lag(group)),
+    ];
+    let facts = facts.iter().filter(|(_, value)| !value.is_empty());
+    let mut lines: Vec<String> = facts.map(|(name, value)| format!("{name:<13}{value}")).collect();
+    if !group.members.is_empty() {
+        let rows = group.members.iter().map(|it| {
+            let owned = group.partitions.iter().filter(|own| own.member_id.as_ref() == Some(&it.member_id)).count();
+            let texts = [Some(&it.member_id), it.instance_id.as_ref(), Some(&it.client_id), Some(&it.client_host)];
+            texts.into_iter().map(or_dash).chain([owned.to_string()]).collect()
+        });
+        lines.push(String::new());
+        lines.extend(split_lines(&table(&["member", "instance", "client", "host", "partitions"], rows)));
+    }
+    if !group.partitions.is_empty() {
+        let rows = group.partitions.iter().map(|it| {
+            let [offset, end, lag] = [it.committed_offset, it.end_offset, it.lag].map(or_dash);
+            vec![it.topic.clone(), it.partition.to_string(), offset, end, lag, or_dash(it.member_id.as_ref())]
+        });
+        lines.push(String::new());
+        lines.extend(split_lines(&table(&["topic", "partition", "offset", "end", "lag", "member"], rows)));
+    }
+    lines
+}

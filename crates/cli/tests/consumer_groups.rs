@@ -1,0 +1,107 @@
+//! `quorate group`, and the offsets of consumer groups in backups and mirrors.
+
+#![allow(clippy::unwrap_used)]
+
+use std::fs;
+
+use serde_json::Value;
+
+use crate::manual::assert_printed;
+use crate::support::{Cluster, blocks, eventually, page, shell};
+use crate::teams::Teams;
+
+/// A group's offsets as `TOPIC/PARTITION@OFFSET`; none if it doesn't exist.
+fn offsets(cluster: &Cluster, group: &str) -> Vec<String> {
+    let groups = cluster.run(&["group", "get", group, "-o", "json"]).objects();
+    let show = |it: &Value| format!("{}/{}@{}", it["topic"].as_str().unwrap(), it["partition"], it["committed_offset"]);
+    groups.iter().flat_map(|group| group["partitions"].as_array().unwrap()).map(show).collect()
+}
+
+#[test]
+fn the_page_works_as_printed_and_wrong_input_changes_nothing() {
+    let (cluster, path) = (Cluster::start(1), "docs/operating/consumer-groups.md");
+    assert!(cluster.line("group ls -o json").ok().objects().is_empty());
+    cluster.line("group get billing").fails(1, &["GROUP_NOT_FOUND"]);
+    let directory = tempfile::tempdir().unwrap();
+    assert_printed(path, &shell(&cluster, directory.path(), &blocks(&page(path), "sh").join("\n")));
+    assert_eq!(offsets(&cluster, "billing"), ["orders/0@2"]);
+    assert_eq!(cluster.metric(r#"quorate_consumer_group_lag{group="billing",topic="orders"}"#), 1);
+
+    let seek = |input: &str| cluster.user().run_with_input(&["group", "seek", "--file", "-"], input.as_bytes());
+    seek("billing,orders,0,0\nreports,orders,0,9002\n").fails(1, &["group reports", "OFFSET_OUT_OF_RANGE", "--by-lag"]);
+    seek("billing,orders,0,0\nbilling,orders,0,1\n").fails(1, &["each partition once"]);
+    seek("billing,orders,7,0\n").fails(1, &["PARTITION_NOT_FOUND"]);
+    seek("orders,0,0\n").fails(1, &["names no group"]);
+    seek("").fails(1, &["no offsets"]);
+    cluster.line("group seek biling --to latest").fails(1, &["GROUP_NOT_FOUND", "--topic"]);
+    assert_eq!(offsets(&cluster, "billing"), ["orders/0@2"]);
+
+    let name = "night job/\u{1b}[2J";
+    cluster.run(&["group", "seek", name, "--topic", "orders", "--to", "latest"]).ok();
+    assert_eq!(offsets(&cluster, name), ["orders/0@3", "orders/1@0"]);
+    assert!(!cluster.line("group ls").ok().text().contains('\u{1b}'));
+
+    // Teams see and change only their own groups.
+    let teams = Teams::close(cluster);
+    teams.by("a.lead", "topic create a.orders --partitions 1").ok();
+    teams.by("a.lead", "group seek a.billing --topic a.orders --to latest").ok();
+    teams.by("a.lead", "group seek a.billing --topic orders --to latest").fails(1, &["topics.read"]);
+    for (line, permission) in [("get", "get"), ("rm", "delete"), ("seek --topic b.x --to latest", "seek")] {
+        teams.by("b.lead", &format!("group {line} a.billing")).fails(1, &[&format!("subscriptions.{permission}")]);
+    }
+    assert_eq!(teams.by("a.lead", "group ls -o json").ok().object()["name"], "a.billing");
+    teams.by("a.lead", "group rm a.billing").ok();
+    eventually("both changes are audited", || {
+        let events = teams.by("admin", "read _audit --from earliest --exit -o raw").ok().text();
+        (events.contains("group.seek") && events.contains("group.delete")).then_some(())
+    });
+}
+
+#[test]
+fn groups_resume_at_their_offsets_after_a_restore_and_a_promotion() {
+    let source = Cluster::start(1);
+    for topic in ["orders", "mails"] {
+        source.line(&format!("topic create {topic} --partitions 1")).ok();
+        source.line(&format!("pub {topic} a b c")).ok();
+    }
+    source.line("group seek billing --topic orders --topic mails --to 1").ok();
+    source.line("group seek reports --topic mails --to 3").ok();
+    let directory = tempfile::tempdir().unwrap();
+    let backup = directory.path().display().to_string();
+    source.line(&format!("backup create {backup}")).ok();
+    source.line("group seek billing --to 2").ok();
+    source.line(&format!("backup create {backup}")).ok();
+    source.line(&format!("backup prune {backup} --keep 0s")).ok();
+    source.line(&format!("backup verify {backup}")).ok();
+
+    let copy = source.another(1);
+    copy.line(&format!("restore {backup} --topic orders --as renamed")).ok();
+    assert!(offsets(&copy, "billing").is_empty());
+    // A damaged file of offsets keeps the topic closed until it is repaired.
+    let index = quorate_model::coordinator::partition_of("billing");
+    let mut files = fs::read_dir(directory.path().join("data/groups")).unwrap().map(|it| it.unwrap().path());
+    let file = files.find(|it| it.file_stem().unwrap().to_str() == Some(&index.to_string())).unwrap();
+    let content = fs::read(&file).unwrap();
+    fs::write(&file, "damaged").unwrap();
+    source.line(&format!("backup verify {backup}")).fails(1, &["data/groups"]);
+    copy.line(&format!("restore {backup} --topic orders")).fails(1, &["consumer groups", "--skip-damaged"]);
+    fs::write(&file, content).unwrap();
+    assert_eq!(copy.line(&format!("restore {backup} --topic orders -o json")).ok().object()["consumer_groups"], 1);
+    assert_eq!(offsets(&copy, "billing"), ["orders/0@2"]);
+
+    copy.line(&format!("context set source {}", source.node(1).client)).ok();
+    let mirror = copy.background("mirror run --sync-every 1s --from source --topic mails", "mirror.log");
+    let reaches = |group: &str, expected: &[&str]| {
+        eventually(&format!("{group} is at {expected:?}"), || (offsets(&copy, group) == expected).then_some(()));
+    };
+    reaches("reports", &["mails/0@3"]);
+    copy.line("group seek local --topic mails --to 1").ok();
+    source.line("group rm reports").ok();
+    source.line("group seek billing --to 0").ok();
+    reaches("reports", &[]);
+    reaches("billing", &["mails/0@0", "orders/0@2"]);
+    drop(mirror);
+    copy.line("mirror promote mails").ok();
+    assert_eq!(offsets(&copy, "billing"), ["mails/0@0", "orders/0@2"]);
+    assert_eq!(offsets(&copy, "local"), ["mails/0@1"]);
+}

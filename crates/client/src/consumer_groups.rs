@@ -1,0 +1,271 @@
+//! [`ConsumerGroups`]: lists, shows, moves and deletes the consumer groups of Kafka clients.
+
+use quorate_model::{NodeId, Reason};
+use quorate_proto::v1 as pb;
+use quorate_proto::v1::consumer_group_service_client::ConsumerGroupServiceClient;
+
+use crate::call::{TimedChannel, call};
+use crate::{ANSWER_BYTES_MAX, Cause, Client, ClientError, Start};
+
+/// The consumer groups of Kafka clients; from [`Client::consumer_groups`].
+#[derive(Debug, Clone)]
+pub struct ConsumerGroups(Client);
+
+/// A consumer group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ConsumerGroup {
+    /// Kafka's `group.id`.
+    pub name: String,
+    /// Kafka's `group.protocol`: `classic` or `consumer`.
+    pub protocol: String,
+    /// What the members are: `consumer`, `connect` and so on. Empty: the group has only ever had offsets.
+    pub protocol_type: String,
+    /// As Kafka names it: `Empty`, `Stable`, `PreparingRebalance`, `CompletingRebalance` or `Reconciling`.
+    pub state: String,
+    /// The assignor, such as `range`. Empty without members.
+    pub assignor: String,
+    /// The generation of a classic group, or the group's epoch.
+    pub generation: i32,
+    /// The node that coordinates the group.
+    pub coordinator: NodeId,
+    /// Number of members.
+    pub member_count: u32,
+    /// The sum of the partitions' known lags.
+    pub lag: u64,
+    /// Partitions with a committed offset whose leader didn't answer. `lag` lacks them.
+    pub unreachable_partitions: u32,
+    /// The topics with a committed offset or an assigned partition. In a list: the first 100.
+    pub topics: Vec<String>,
+    /// The members. Empty in a list.
+    pub members: Vec<GroupMember>,
+    /// The partitions with a committed offset or an owner. Empty in a list.
+    pub partitions: Vec<GroupPartition>,
+}
+
+/// A member of a consumer group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupMember {
+    /// Its id in the group.
+    pub member_id: String,
+    /// Kafka's `group.instance.id`, if the member is static.
+    pub instance_id: Option<String>,
+    /// The name that the client gives itself.
+    pub client_id: String,
+    /// The client's address.
+    pub client_host: String,
+}
+
+/// A group's progress in one partition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupPartition {
+    /// The topic.
+    pub topic: String,
+    /// The partition's index.
+    pub partition: u32,
+    /// The offset at which the group continues; `None`: it has committed none.
+    pub committed_offset: Option<u64>,
+    /// The end of the log; `None`: the partition's leader didn't answer.
+    pub end_offset: Option<u64>,
+    /// The offsets from the committed one, or from the log start if that is later, to the end.
+    pub lag: Option<u64>,
+    /// The member that owns the partition.
+    pub member_id: Option<String>,
+}
+
+/// The result of [`ConsumerGroups::list`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ConsumerGroupList {
+    /// The groups, by name.
+    pub groups: Vec<ConsumerGroup>,
+    /// One for each coordinator that didn't answer. The list lacks its groups.
+    pub warnings: Vec<String>,
+}
+
+/// Where a group is to continue.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GroupPosition {
+    topic: String,
+    partition: Option<u32>,
+    start: Start,
+}
+
+impl GroupPosition {
+    /// A position in all partitions of a topic.
+    pub fn topic(topic: impl Into<String>, start: Start) -> Self {
+        Self { topic: topic.into(), partition: None, start }
+    }
+
+    /// A position in one partition.
+    pub fn partition(topic: impl Into<String>, partition: u32, start: Start) -> Self {
+        Self { topic: topic.into(), partition: Some(partition), start }
+    }
+}
+
+/// The offset that a [`GroupPosition`] has in one partition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupOffset {
+    /// The topic.
+    pub topic: String,
+    /// The partition's index.
+    pub partition: u32,
+    /// The offset at which the group continues.
+    pub offset: u64,
+}
+
+impl Client {
+    /// The consumer groups of Kafka clients.
+    #[must_use]
+    pub fn consumer_groups(&self) -> ConsumerGroups {
+        ConsumerGroups(self.clone())
+    }
+}
+
+fn service(channel: TimedChannel) -> ConsumerGroupServiceClient<TimedChannel> {
+    ConsumerGroupServiceClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
+}
+
+impl ConsumerGroups {
+    /// Lists the groups that the caller may see, without their members and partitions.
+    ///
+    /// # Errors
+    /// If no node answers.
+    pub async fn list(&self) -> Result<ConsumerGroupList, ClientError> {
+        let (mut list, mut request) = (ConsumerGroupList::default(), pb::ListConsumerGroupsRequest::default());
+        loop {
+            let answered = call(self.0.router(), "ListConsumerGroups", |channel| {
+                let request = request.clone();
+                Box::pin(async move { service(channel).list_consumer_groups(request).await })
+            });
+            let page = answered.await.into_result().map_err(explained)?;
+            list.groups.extend(page.groups.into_iter().map(group_of));
+            list.warnings.extend(page.warnings);
+            if page.next_page_token.is_empty() {
+                list.warnings.sort();
+                list.warnings.dedup();
+                return Ok(list);
+            }
+            request.page_token = page.next_page_token;
+        }
+    }
+
+    /// Returns a group with its members, committed offsets and lag.
+    ///
+    /// # Errors
+    /// `GROUP_NOT_FOUND`.
+    pub async fn get(&self, name: impl Into<String>) -> Result<ConsumerGroup, ClientError> {
+        let request = pb::GetConsumerGroupRequest { name: name.into() };
+        let answered = call(self.0.router(), "GetConsumerGroup", |channel| {
+            let request = request.clone();
+            Box::pin(async move { service(channel).get_consumer_group(request).await })
+        });
+        let group = answered.await.into_result().map_err(explained)?.group;
+        group.map(group_of).ok_or_else(|| ClientError::new(Cause::Protocol, "an answer without a group"))
+    }
+
+    /// Sets the committed offsets of a group without members, all or none, and returns them. Creates the group if it
+    /// doesn't exist.
+    ///
+    /// # Errors
+    /// `GROUP_NOT_EMPTY`; `TOPIC_NOT_FOUND`; `PARTITION_NOT_FOUND`; `OFFSET_OUT_OF_RANGE`.
+    pub async fn seek(&self, name: impl Into<String>, to: &[GroupPosition]) -> Result<Vec<GroupOffset>, ClientError> {
+        self.set_offsets(name.into(), to, false).await
+    }
+
+    /// Returns the offsets that [`ConsumerGroups::seek`] would set, and changes nothing.
+    ///
+    /// # Errors
+    /// As [`ConsumerGroups::seek`].
+    pub async fn test_seek(
+        &self,
+        name: impl Into<String>,
+        to: &[GroupPosition],
+    ) -> Result<Vec<GroupOffset>, ClientError> {
+        self.set_offsets(name.into(), to, true).await
+    }
+
+    /// Deletes a group without members, and its offsets.
+    ///
+    /// # Errors
+    /// `GROUP_NOT_FOUND`; `GROUP_NOT_EMPTY`.
+    pub async fn delete(&self, name: impl Into<String>) -> Result<(), ClientError> {
+        let request = pb::DeleteConsumerGroupRequest { name: name.into() };
+        let answered = call(self.0.router(), "DeleteConsumerGroup", |channel| {
+            let request = request.clone();
+            Box::pin(async move { service(channel).delete_consumer_group(request).await })
+        });
+        let answered = answered.await;
+        match &answered.outcome {
+            // The attempt whose answer was lost has deleted it.
+            Err(error) if error.is(Reason::GroupNotFound) && answered.earlier_attempt_lost => Ok(()),
+            _ => answered.into_result().map(drop).map_err(explained),
+        }
+    }
+
+    async fn set_offsets(
+        &self,
+        name: String,
+        to: &[GroupPosition],
+        dry_run: bool,
+    ) -> Result<Vec<GroupOffset>, ClientError> {
+        let positions = to.iter().map(|it| pb::ConsumerGroupPosition {
+            topic: it.topic.clone(),
+            partition: it.partition,
+            position: Some(it.start.to_wire()),
+        });
+        let request = pb::SetConsumerGroupOffsetsRequest { name, positions: positions.collect(), dry_run };
+        let answered = call(self.0.router(), "SetConsumerGroupOffsets", |channel| {
+            let request = request.clone();
+            Box::pin(async move { service(channel).set_consumer_group_offsets(request).await })
+        });
+        let offsets = answered.await.into_result().map_err(explained)?.offsets.into_iter();
+        Ok(offsets.map(|it| GroupOffset { topic: it.topic, partition: it.partition, offset: it.offset }).collect())
+    }
+}
+
+/// Names the likely cause if a node doesn't know the service.
+fn explained(error: ClientError) -> ClientError {
+    match error.cause() {
+        Cause::Unrecognised { code, .. } if *code == tonic::Code::Unimplemented as i32 => {
+            error.with_note("the node is of a release without consumer groups")
+        }
+        _ => error,
+    }
+}
+
+fn group_of(wire: pb::ConsumerGroup) -> ConsumerGroup {
+    let if_any = |text: String| Some(text).filter(|text| !text.is_empty());
+    let members = wire.members.into_iter().map(|it| GroupMember {
+        member_id: it.member_id,
+        instance_id: if_any(it.instance_id),
+        client_id: it.client_id,
+        client_host: it.client_host,
+    });
+    let partitions = wire.partitions.into_iter().map(|it| GroupPartition {
+        topic: it.topic,
+        partition: it.partition,
+        committed_offset: it.committed_offset,
+        end_offset: it.end_offset,
+        lag: it.lag,
+        member_id: if_any(it.member_id),
+    });
+    ConsumerGroup {
+        name: wire.name,
+        protocol: wire.protocol,
+        protocol_type: wire.protocol_type,
+        state: wire.state,
+        assignor: wire.assignor,
+        generation: wire.generation,
+        coordinator: NodeId::new(wire.coordinator_node_id),
+        member_count: wire.member_count,
+        lag: wire.lag,
+        unreachable_partitions: wire.unreachable_partitions,
+        topics: wire.topics,
+        members: members.collect(),
+        partitions: partitions.collect(),
+    }
+}
