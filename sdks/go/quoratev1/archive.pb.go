@@ -89,8 +89,10 @@ type ExportMetadataResponse struct {
 	DeduplicationWindows []*ExportedWindow `protobuf:"bytes,5,rep,name=deduplication_windows,json=deduplicationWindows,proto3" json:"deduplication_windows,omitempty"`
 	// The pauses, circuit breakers and push destinations of subscriptions, with their secrets. Empty: there are none.
 	DeliveryControls []byte `protobuf:"bytes,6,opt,name=delivery_controls,json=deliveryControls,proto3" json:"delivery_controls,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// The Kafka settings of topics, and the real names of those that `cluster_map` has under an alias. Empty: none.
+	KafkaTopics   []byte `protobuf:"bytes,20,opt,name=kafka_topics,json=kafkaTopics,proto3" json:"kafka_topics,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ExportMetadataResponse) Reset() {
@@ -161,6 +163,13 @@ func (x *ExportMetadataResponse) GetDeduplicationWindows() []*ExportedWindow {
 func (x *ExportMetadataResponse) GetDeliveryControls() []byte {
 	if x != nil {
 		return x.DeliveryControls
+	}
+	return nil
+}
+
+func (x *ExportMetadataResponse) GetKafkaTopics() []byte {
+	if x != nil {
+		return x.KafkaTopics
 	}
 	return nil
 }
@@ -281,9 +290,12 @@ type ExportPartitionRequest struct {
 	// The `released_ms` of the previous batch, or an earlier time. Saves the server a search.
 	ReleasedMs uint64 `protobuf:"varint,3,opt,name=released_ms,json=releasedMs,proto3" json:"released_ms,omitempty"`
 	// Also returns `positions`. Can't be combined with `from_offset`.
-	Positions     bool `protobuf:"varint,4,opt,name=positions,proto3" json:"positions,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Positions bool `protobuf:"varint,4,opt,name=positions,proto3" json:"positions,omitempty"`
+	// The caller reads batches of version 2, which hold Kafka's records. Otherwise they are converted to version 1, as
+	// native readers see them: repeated and oversized headers are lost.
+	ReadsKafkaBatches bool `protobuf:"varint,5,opt,name=reads_kafka_batches,json=readsKafkaBatches,proto3" json:"reads_kafka_batches,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *ExportPartitionRequest) Reset() {
@@ -340,6 +352,13 @@ func (x *ExportPartitionRequest) GetReleasedMs() uint64 {
 func (x *ExportPartitionRequest) GetPositions() bool {
 	if x != nil {
 		return x.Positions
+	}
+	return false
+}
+
+func (x *ExportPartitionRequest) GetReadsKafkaBatches() bool {
+	if x != nil {
+		return x.ReadsKafkaBatches
 	}
 	return false
 }
@@ -827,6 +846,358 @@ func (*RecordBackupResponse) Descriptor() ([]byte, []int) {
 	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{12}
 }
 
+type ExportGroupOffsetsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The coordinator, from 0. Absent: the answer has only `coordinators`.
+	Coordinator *uint32 `protobuf:"varint,1,opt,name=coordinator,proto3,oneof" json:"coordinator,omitempty"`
+	// The page continues after this group's offset in this topic and partition. Empty: it is the first.
+	AfterGroup     string `protobuf:"bytes,2,opt,name=after_group,json=afterGroup,proto3" json:"after_group,omitempty"`
+	AfterTopicId   uint64 `protobuf:"varint,3,opt,name=after_topic_id,json=afterTopicId,proto3" json:"after_topic_id,omitempty"`
+	AfterPartition uint32 `protobuf:"varint,4,opt,name=after_partition,json=afterPartition,proto3" json:"after_partition,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *ExportGroupOffsetsRequest) Reset() {
+	*x = ExportGroupOffsetsRequest{}
+	mi := &file_quorate_v1_archive_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExportGroupOffsetsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExportGroupOffsetsRequest) ProtoMessage() {}
+
+func (x *ExportGroupOffsetsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_archive_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExportGroupOffsetsRequest.ProtoReflect.Descriptor instead.
+func (*ExportGroupOffsetsRequest) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *ExportGroupOffsetsRequest) GetCoordinator() uint32 {
+	if x != nil && x.Coordinator != nil {
+		return *x.Coordinator
+	}
+	return 0
+}
+
+func (x *ExportGroupOffsetsRequest) GetAfterGroup() string {
+	if x != nil {
+		return x.AfterGroup
+	}
+	return ""
+}
+
+func (x *ExportGroupOffsetsRequest) GetAfterTopicId() uint64 {
+	if x != nil {
+		return x.AfterTopicId
+	}
+	return 0
+}
+
+func (x *ExportGroupOffsetsRequest) GetAfterPartition() uint32 {
+	if x != nil {
+		return x.AfterPartition
+	}
+	return 0
+}
+
+type ExportGroupOffsetsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of coordinators. 0: the cluster has never had a group.
+	Coordinators uint32 `protobuf:"varint,1,opt,name=coordinators,proto3" json:"coordinators,omitempty"`
+	// By group, topic and partition. The last group may continue on the next page.
+	Groups        []*ExportedGroupOffsets `protobuf:"bytes,2,rep,name=groups,proto3" json:"groups,omitempty"`
+	More          bool                    `protobuf:"varint,3,opt,name=more,proto3" json:"more,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExportGroupOffsetsResponse) Reset() {
+	*x = ExportGroupOffsetsResponse{}
+	mi := &file_quorate_v1_archive_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExportGroupOffsetsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExportGroupOffsetsResponse) ProtoMessage() {}
+
+func (x *ExportGroupOffsetsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_archive_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExportGroupOffsetsResponse.ProtoReflect.Descriptor instead.
+func (*ExportGroupOffsetsResponse) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *ExportGroupOffsetsResponse) GetCoordinators() uint32 {
+	if x != nil {
+		return x.Coordinators
+	}
+	return 0
+}
+
+func (x *ExportGroupOffsetsResponse) GetGroups() []*ExportedGroupOffsets {
+	if x != nil {
+		return x.Groups
+	}
+	return nil
+}
+
+func (x *ExportGroupOffsetsResponse) GetMore() bool {
+	if x != nil {
+		return x.More
+	}
+	return false
+}
+
+// Also the content of a backup's files: field numbers never change.
+type ExportedGroupOffsets struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Group         string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	Offsets       []*ExportedOffset      `protobuf:"bytes,2,rep,name=offsets,proto3" json:"offsets,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExportedGroupOffsets) Reset() {
+	*x = ExportedGroupOffsets{}
+	mi := &file_quorate_v1_archive_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExportedGroupOffsets) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExportedGroupOffsets) ProtoMessage() {}
+
+func (x *ExportedGroupOffsets) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_archive_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExportedGroupOffsets.ProtoReflect.Descriptor instead.
+func (*ExportedGroupOffsets) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *ExportedGroupOffsets) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *ExportedGroupOffsets) GetOffsets() []*ExportedOffset {
+	if x != nil {
+		return x.Offsets
+	}
+	return nil
+}
+
+type ExportedOffset struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	TopicId   uint64                 `protobuf:"varint,1,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
+	Partition uint32                 `protobuf:"varint,2,opt,name=partition,proto3" json:"partition,omitempty"`
+	Offset    int64                  `protobuf:"varint,3,opt,name=offset,proto3" json:"offset,omitempty"`
+	// The text that the consumer has committed with the offset.
+	Metadata      string `protobuf:"bytes,4,opt,name=metadata,proto3" json:"metadata,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExportedOffset) Reset() {
+	*x = ExportedOffset{}
+	mi := &file_quorate_v1_archive_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExportedOffset) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExportedOffset) ProtoMessage() {}
+
+func (x *ExportedOffset) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_archive_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExportedOffset.ProtoReflect.Descriptor instead.
+func (*ExportedOffset) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *ExportedOffset) GetTopicId() uint64 {
+	if x != nil {
+		return x.TopicId
+	}
+	return 0
+}
+
+func (x *ExportedOffset) GetPartition() uint32 {
+	if x != nil {
+		return x.Partition
+	}
+	return 0
+}
+
+func (x *ExportedOffset) GetOffset() int64 {
+	if x != nil {
+		return x.Offset
+	}
+	return 0
+}
+
+func (x *ExportedOffset) GetMetadata() string {
+	if x != nil {
+		return x.Metadata
+	}
+	return ""
+}
+
+type ImportGroupOffsetsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Group string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	// With `removed`, at most 1,000.
+	Offsets []*ExportedOffset `protobuf:"bytes,2,rep,name=offsets,proto3" json:"offsets,omitempty"`
+	// Only their topics and partitions count.
+	Removed       []*ExportedOffset `protobuf:"bytes,3,rep,name=removed,proto3" json:"removed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ImportGroupOffsetsRequest) Reset() {
+	*x = ImportGroupOffsetsRequest{}
+	mi := &file_quorate_v1_archive_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ImportGroupOffsetsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ImportGroupOffsetsRequest) ProtoMessage() {}
+
+func (x *ImportGroupOffsetsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_archive_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ImportGroupOffsetsRequest.ProtoReflect.Descriptor instead.
+func (*ImportGroupOffsetsRequest) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *ImportGroupOffsetsRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *ImportGroupOffsetsRequest) GetOffsets() []*ExportedOffset {
+	if x != nil {
+		return x.Offsets
+	}
+	return nil
+}
+
+func (x *ImportGroupOffsetsRequest) GetRemoved() []*ExportedOffset {
+	if x != nil {
+		return x.Removed
+	}
+	return nil
+}
+
+type ImportGroupOffsetsResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ImportGroupOffsetsResponse) Reset() {
+	*x = ImportGroupOffsetsResponse{}
+	mi := &file_quorate_v1_archive_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ImportGroupOffsetsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ImportGroupOffsetsResponse) ProtoMessage() {}
+
+func (x *ImportGroupOffsetsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_archive_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ImportGroupOffsetsResponse.ProtoReflect.Descriptor instead.
+func (*ImportGroupOffsetsResponse) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{18}
+}
+
 var File_quorate_v1_archive_proto protoreflect.FileDescriptor
 
 const file_quorate_v1_archive_proto_rawDesc = "" +
@@ -836,7 +1207,7 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"\x15ExportMetadataRequest\x12\x1f\n" +
 	"\vwith_access\x18\x01 \x01(\bR\n" +
 	"withAccess\x12\x17\n" +
-	"\awith_ca\x18\x02 \x01(\bR\x06withCa\"\xa1\x02\n" +
+	"\awith_ca\x18\x02 \x01(\bR\x06withCa\"\xc4\x02\n" +
 	"\x16ExportMetadataResponse\x12\x1f\n" +
 	"\vcluster_map\x18\x01 \x01(\fR\n" +
 	"clusterMap\x12\x17\n" +
@@ -845,20 +1216,22 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"has_access\x18\x03 \x01(\bR\thasAccess\x120\n" +
 	"\x02ca\x18\x04 \x01(\v2 .quorate.v1.CertificateAuthorityR\x02ca\x12O\n" +
 	"\x15deduplication_windows\x18\x05 \x03(\v2\x1a.quorate.v1.ExportedWindowR\x14deduplicationWindows\x12+\n" +
-	"\x11delivery_controls\x18\x06 \x01(\fR\x10deliveryControls\"H\n" +
+	"\x11delivery_controls\x18\x06 \x01(\fR\x10deliveryControls\x12!\n" +
+	"\fkafka_topics\x18\x14 \x01(\fR\vkafkaTopics\"H\n" +
 	"\x0eExportedWindow\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\x04R\atopicId\x12\x1b\n" +
 	"\twindow_ms\x18\x02 \x01(\x04R\bwindowMs\"J\n" +
 	"\x14CertificateAuthority\x12 \n" +
 	"\vcertificate\x18\x01 \x01(\fR\vcertificate\x12\x10\n" +
-	"\x03key\x18\x02 \x01(\fR\x03key\"\xa8\x01\n" +
+	"\x03key\x18\x02 \x01(\fR\x03key\"\xd8\x01\n" +
 	"\x16ExportPartitionRequest\x12\x19\n" +
 	"\bgroup_id\x18\x01 \x01(\x04R\agroupId\x12$\n" +
 	"\vfrom_offset\x18\x02 \x01(\x04H\x00R\n" +
 	"fromOffset\x88\x01\x01\x12\x1f\n" +
 	"\vreleased_ms\x18\x03 \x01(\x04R\n" +
 	"releasedMs\x12\x1c\n" +
-	"\tpositions\x18\x04 \x01(\bR\tpositionsB\x0e\n" +
+	"\tpositions\x18\x04 \x01(\bR\tpositions\x12.\n" +
+	"\x13reads_kafka_batches\x18\x05 \x01(\bR\x11readsKafkaBatchesB\x0e\n" +
 	"\f_from_offset\"\x8b\x02\n" +
 	"\x17ExportPartitionResponse\x12(\n" +
 	"\x10log_start_offset\x18\x01 \x01(\x04R\x0elogStartOffset\x12\x1d\n" +
@@ -898,12 +1271,38 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"\x15incomplete_partitions\x18\x02 \x01(\x04R\x14incompletePartitions\x12)\n" +
 	"\x0ealert_after_ms\x18\x03 \x01(\x04H\x00R\falertAfterMs\x88\x01\x01B\x11\n" +
 	"\x0f_alert_after_ms\"\x16\n" +
-	"\x14RecordBackupResponse2\xfe\x04\n" +
+	"\x14RecordBackupResponse\"\xc2\x01\n" +
+	"\x19ExportGroupOffsetsRequest\x12%\n" +
+	"\vcoordinator\x18\x01 \x01(\rH\x00R\vcoordinator\x88\x01\x01\x12\x1f\n" +
+	"\vafter_group\x18\x02 \x01(\tR\n" +
+	"afterGroup\x12$\n" +
+	"\x0eafter_topic_id\x18\x03 \x01(\x04R\fafterTopicId\x12'\n" +
+	"\x0fafter_partition\x18\x04 \x01(\rR\x0eafterPartitionB\x0e\n" +
+	"\f_coordinator\"\x8e\x01\n" +
+	"\x1aExportGroupOffsetsResponse\x12\"\n" +
+	"\fcoordinators\x18\x01 \x01(\rR\fcoordinators\x128\n" +
+	"\x06groups\x18\x02 \x03(\v2 .quorate.v1.ExportedGroupOffsetsR\x06groups\x12\x12\n" +
+	"\x04more\x18\x03 \x01(\bR\x04more\"b\n" +
+	"\x14ExportedGroupOffsets\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x124\n" +
+	"\aoffsets\x18\x02 \x03(\v2\x1a.quorate.v1.ExportedOffsetR\aoffsets\"}\n" +
+	"\x0eExportedOffset\x12\x19\n" +
+	"\btopic_id\x18\x01 \x01(\x04R\atopicId\x12\x1c\n" +
+	"\tpartition\x18\x02 \x01(\rR\tpartition\x12\x16\n" +
+	"\x06offset\x18\x03 \x01(\x03R\x06offset\x12\x1a\n" +
+	"\bmetadata\x18\x04 \x01(\tR\bmetadata\"\x9d\x01\n" +
+	"\x19ImportGroupOffsetsRequest\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x124\n" +
+	"\aoffsets\x18\x02 \x03(\v2\x1a.quorate.v1.ExportedOffsetR\aoffsets\x124\n" +
+	"\aremoved\x18\x03 \x03(\v2\x1a.quorate.v1.ExportedOffsetR\aremoved\"\x1c\n" +
+	"\x1aImportGroupOffsetsResponse2\x9d\a\n" +
 	"\x0eArchiveService\x12s\n" +
 	"\x0eExportMetadata\x12!.quorate.v1.ExportMetadataRequest\x1a\".quorate.v1.ExportMetadataResponse\"\x1a\x82\xd3\xe4\x93\x02\x14\x12\x12/v1/cluster:export\x12\x80\x01\n" +
 	"\x0fExportPartition\x12\".quorate.v1.ExportPartitionRequest\x1a#.quorate.v1.ExportPartitionResponse\"$\x82\xd3\xe4\x93\x02\x1e\x12\x1c/v1/groups/{group_id}:export\x12v\n" +
 	"\x0eImportMetadata\x12!.quorate.v1.ImportMetadataRequest\x1a\".quorate.v1.ImportMetadataResponse\"\x1d\x82\xd3\xe4\x93\x02\x17:\x01*\"\x12/v1/cluster:import\x12\x83\x01\n" +
-	"\x0fImportPartition\x12\".quorate.v1.ImportPartitionRequest\x1a#.quorate.v1.ImportPartitionResponse\"'\x82\xd3\xe4\x93\x02!:\x01*\"\x1c/v1/groups/{group_id}:import\x12v\n" +
+	"\x0fImportPartition\x12\".quorate.v1.ImportPartitionRequest\x1a#.quorate.v1.ImportPartitionResponse\"'\x82\xd3\xe4\x93\x02!:\x01*\"\x1c/v1/groups/{group_id}:import\x12\x8b\x01\n" +
+	"\x12ExportGroupOffsets\x12%.quorate.v1.ExportGroupOffsetsRequest\x1a&.quorate.v1.ExportGroupOffsetsResponse\"&\x82\xd3\xe4\x93\x02 \x12\x1e/v1/cluster:exportGroupOffsets\x12\x8e\x01\n" +
+	"\x12ImportGroupOffsets\x12%.quorate.v1.ImportGroupOffsetsRequest\x1a&.quorate.v1.ImportGroupOffsetsResponse\")\x82\xd3\xe4\x93\x02#:\x01*\"\x1e/v1/cluster:importGroupOffsets\x12v\n" +
 	"\fRecordBackup\x12\x1f.quorate.v1.RecordBackupRequest\x1a .quorate.v1.RecordBackupResponse\"#\x82\xd3\xe4\x93\x02\x1d:\x01*\"\x18/v1/cluster:recordBackupBK\n" +
 	"\x16com.example.quorate.v1P\x01Z/example.com/quorate/sdks/go/quoratev1;quoratev1b\x06proto3"
 
@@ -919,42 +1318,56 @@ func file_quorate_v1_archive_proto_rawDescGZIP() []byte {
 	return file_quorate_v1_archive_proto_rawDescData
 }
 
-var file_quorate_v1_archive_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
+var file_quorate_v1_archive_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_quorate_v1_archive_proto_goTypes = []any{
-	(*ExportMetadataRequest)(nil),   // 0: quorate.v1.ExportMetadataRequest
-	(*ExportMetadataResponse)(nil),  // 1: quorate.v1.ExportMetadataResponse
-	(*ExportedWindow)(nil),          // 2: quorate.v1.ExportedWindow
-	(*CertificateAuthority)(nil),    // 3: quorate.v1.CertificateAuthority
-	(*ExportPartitionRequest)(nil),  // 4: quorate.v1.ExportPartitionRequest
-	(*ExportPartitionResponse)(nil), // 5: quorate.v1.ExportPartitionResponse
-	(*ExportedBatch)(nil),           // 6: quorate.v1.ExportedBatch
-	(*ImportMetadataRequest)(nil),   // 7: quorate.v1.ImportMetadataRequest
-	(*ImportMetadataResponse)(nil),  // 8: quorate.v1.ImportMetadataResponse
-	(*ImportPartitionRequest)(nil),  // 9: quorate.v1.ImportPartitionRequest
-	(*ImportPartitionResponse)(nil), // 10: quorate.v1.ImportPartitionResponse
-	(*RecordBackupRequest)(nil),     // 11: quorate.v1.RecordBackupRequest
-	(*RecordBackupResponse)(nil),    // 12: quorate.v1.RecordBackupResponse
+	(*ExportMetadataRequest)(nil),      // 0: quorate.v1.ExportMetadataRequest
+	(*ExportMetadataResponse)(nil),     // 1: quorate.v1.ExportMetadataResponse
+	(*ExportedWindow)(nil),             // 2: quorate.v1.ExportedWindow
+	(*CertificateAuthority)(nil),       // 3: quorate.v1.CertificateAuthority
+	(*ExportPartitionRequest)(nil),     // 4: quorate.v1.ExportPartitionRequest
+	(*ExportPartitionResponse)(nil),    // 5: quorate.v1.ExportPartitionResponse
+	(*ExportedBatch)(nil),              // 6: quorate.v1.ExportedBatch
+	(*ImportMetadataRequest)(nil),      // 7: quorate.v1.ImportMetadataRequest
+	(*ImportMetadataResponse)(nil),     // 8: quorate.v1.ImportMetadataResponse
+	(*ImportPartitionRequest)(nil),     // 9: quorate.v1.ImportPartitionRequest
+	(*ImportPartitionResponse)(nil),    // 10: quorate.v1.ImportPartitionResponse
+	(*RecordBackupRequest)(nil),        // 11: quorate.v1.RecordBackupRequest
+	(*RecordBackupResponse)(nil),       // 12: quorate.v1.RecordBackupResponse
+	(*ExportGroupOffsetsRequest)(nil),  // 13: quorate.v1.ExportGroupOffsetsRequest
+	(*ExportGroupOffsetsResponse)(nil), // 14: quorate.v1.ExportGroupOffsetsResponse
+	(*ExportedGroupOffsets)(nil),       // 15: quorate.v1.ExportedGroupOffsets
+	(*ExportedOffset)(nil),             // 16: quorate.v1.ExportedOffset
+	(*ImportGroupOffsetsRequest)(nil),  // 17: quorate.v1.ImportGroupOffsetsRequest
+	(*ImportGroupOffsetsResponse)(nil), // 18: quorate.v1.ImportGroupOffsetsResponse
 }
 var file_quorate_v1_archive_proto_depIdxs = []int32{
 	3,  // 0: quorate.v1.ExportMetadataResponse.ca:type_name -> quorate.v1.CertificateAuthority
 	2,  // 1: quorate.v1.ExportMetadataResponse.deduplication_windows:type_name -> quorate.v1.ExportedWindow
 	6,  // 2: quorate.v1.ExportPartitionResponse.batches:type_name -> quorate.v1.ExportedBatch
 	6,  // 3: quorate.v1.ImportPartitionRequest.batches:type_name -> quorate.v1.ExportedBatch
-	0,  // 4: quorate.v1.ArchiveService.ExportMetadata:input_type -> quorate.v1.ExportMetadataRequest
-	4,  // 5: quorate.v1.ArchiveService.ExportPartition:input_type -> quorate.v1.ExportPartitionRequest
-	7,  // 6: quorate.v1.ArchiveService.ImportMetadata:input_type -> quorate.v1.ImportMetadataRequest
-	9,  // 7: quorate.v1.ArchiveService.ImportPartition:input_type -> quorate.v1.ImportPartitionRequest
-	11, // 8: quorate.v1.ArchiveService.RecordBackup:input_type -> quorate.v1.RecordBackupRequest
-	1,  // 9: quorate.v1.ArchiveService.ExportMetadata:output_type -> quorate.v1.ExportMetadataResponse
-	5,  // 10: quorate.v1.ArchiveService.ExportPartition:output_type -> quorate.v1.ExportPartitionResponse
-	8,  // 11: quorate.v1.ArchiveService.ImportMetadata:output_type -> quorate.v1.ImportMetadataResponse
-	10, // 12: quorate.v1.ArchiveService.ImportPartition:output_type -> quorate.v1.ImportPartitionResponse
-	12, // 13: quorate.v1.ArchiveService.RecordBackup:output_type -> quorate.v1.RecordBackupResponse
-	9,  // [9:14] is the sub-list for method output_type
-	4,  // [4:9] is the sub-list for method input_type
-	4,  // [4:4] is the sub-list for extension type_name
-	4,  // [4:4] is the sub-list for extension extendee
-	0,  // [0:4] is the sub-list for field type_name
+	15, // 4: quorate.v1.ExportGroupOffsetsResponse.groups:type_name -> quorate.v1.ExportedGroupOffsets
+	16, // 5: quorate.v1.ExportedGroupOffsets.offsets:type_name -> quorate.v1.ExportedOffset
+	16, // 6: quorate.v1.ImportGroupOffsetsRequest.offsets:type_name -> quorate.v1.ExportedOffset
+	16, // 7: quorate.v1.ImportGroupOffsetsRequest.removed:type_name -> quorate.v1.ExportedOffset
+	0,  // 8: quorate.v1.ArchiveService.ExportMetadata:input_type -> quorate.v1.ExportMetadataRequest
+	4,  // 9: quorate.v1.ArchiveService.ExportPartition:input_type -> quorate.v1.ExportPartitionRequest
+	7,  // 10: quorate.v1.ArchiveService.ImportMetadata:input_type -> quorate.v1.ImportMetadataRequest
+	9,  // 11: quorate.v1.ArchiveService.ImportPartition:input_type -> quorate.v1.ImportPartitionRequest
+	13, // 12: quorate.v1.ArchiveService.ExportGroupOffsets:input_type -> quorate.v1.ExportGroupOffsetsRequest
+	17, // 13: quorate.v1.ArchiveService.ImportGroupOffsets:input_type -> quorate.v1.ImportGroupOffsetsRequest
+	11, // 14: quorate.v1.ArchiveService.RecordBackup:input_type -> quorate.v1.RecordBackupRequest
+	1,  // 15: quorate.v1.ArchiveService.ExportMetadata:output_type -> quorate.v1.ExportMetadataResponse
+	5,  // 16: quorate.v1.ArchiveService.ExportPartition:output_type -> quorate.v1.ExportPartitionResponse
+	8,  // 17: quorate.v1.ArchiveService.ImportMetadata:output_type -> quorate.v1.ImportMetadataResponse
+	10, // 18: quorate.v1.ArchiveService.ImportPartition:output_type -> quorate.v1.ImportPartitionResponse
+	14, // 19: quorate.v1.ArchiveService.ExportGroupOffsets:output_type -> quorate.v1.ExportGroupOffsetsResponse
+	18, // 20: quorate.v1.ArchiveService.ImportGroupOffsets:output_type -> quorate.v1.ImportGroupOffsetsResponse
+	12, // 21: quorate.v1.ArchiveService.RecordBackup:output_type -> quorate.v1.RecordBackupResponse
+	15, // [15:22] is the sub-list for method output_type
+	8,  // [8:15] is the sub-list for method input_type
+	8,  // [8:8] is the sub-list for extension type_name
+	8,  // [8:8] is the sub-list for extension extendee
+	0,  // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_archive_proto_init() }
@@ -965,13 +1378,14 @@ func file_quorate_v1_archive_proto_init() {
 	file_quorate_v1_archive_proto_msgTypes[4].OneofWrappers = []any{}
 	file_quorate_v1_archive_proto_msgTypes[9].OneofWrappers = []any{}
 	file_quorate_v1_archive_proto_msgTypes[11].OneofWrappers = []any{}
+	file_quorate_v1_archive_proto_msgTypes[13].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorate_v1_archive_proto_rawDesc), len(file_quorate_v1_archive_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   13,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -19,11 +19,13 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	ArchiveService_ExportMetadata_FullMethodName  = "/quorate.v1.ArchiveService/ExportMetadata"
-	ArchiveService_ExportPartition_FullMethodName = "/quorate.v1.ArchiveService/ExportPartition"
-	ArchiveService_ImportMetadata_FullMethodName  = "/quorate.v1.ArchiveService/ImportMetadata"
-	ArchiveService_ImportPartition_FullMethodName = "/quorate.v1.ArchiveService/ImportPartition"
-	ArchiveService_RecordBackup_FullMethodName    = "/quorate.v1.ArchiveService/RecordBackup"
+	ArchiveService_ExportMetadata_FullMethodName     = "/quorate.v1.ArchiveService/ExportMetadata"
+	ArchiveService_ExportPartition_FullMethodName    = "/quorate.v1.ArchiveService/ExportPartition"
+	ArchiveService_ImportMetadata_FullMethodName     = "/quorate.v1.ArchiveService/ImportMetadata"
+	ArchiveService_ImportPartition_FullMethodName    = "/quorate.v1.ArchiveService/ImportPartition"
+	ArchiveService_ExportGroupOffsets_FullMethodName = "/quorate.v1.ArchiveService/ExportGroupOffsets"
+	ArchiveService_ImportGroupOffsets_FullMethodName = "/quorate.v1.ArchiveService/ImportGroupOffsets"
+	ArchiveService_RecordBackup_FullMethodName       = "/quorate.v1.ArchiveService/RecordBackup"
 )
 
 // ArchiveServiceClient is the client API for ArchiveService service.
@@ -42,6 +44,10 @@ type ArchiveServiceClient interface {
 	ImportMetadata(ctx context.Context, in *ImportMetadataRequest, opts ...grpc.CallOption) (*ImportMetadataResponse, error)
 	// Writes to a partition of a topic that is being imported. Idempotent.
 	ImportPartition(ctx context.Context, in *ImportPartitionRequest, opts ...grpc.CallOption) (*ImportPartitionResponse, error)
+	// Returns a page of the committed offsets of the consumer groups that one coordinator has.
+	ExportGroupOffsets(ctx context.Context, in *ExportGroupOffsetsRequest, opts ...grpc.CallOption) (*ExportGroupOffsetsResponse, error)
+	// Sets and removes a consumer group's offsets in topics that are being imported. Idempotent.
+	ImportGroupOffsets(ctx context.Context, in *ImportGroupOffsetsRequest, opts ...grpc.CallOption) (*ImportGroupOffsetsResponse, error)
 	// Notes that a backup has added a run, for the metrics `quorate_backup_…`. Idempotent.
 	RecordBackup(ctx context.Context, in *RecordBackupRequest, opts ...grpc.CallOption) (*RecordBackupResponse, error)
 }
@@ -94,6 +100,26 @@ func (c *archiveServiceClient) ImportPartition(ctx context.Context, in *ImportPa
 	return out, nil
 }
 
+func (c *archiveServiceClient) ExportGroupOffsets(ctx context.Context, in *ExportGroupOffsetsRequest, opts ...grpc.CallOption) (*ExportGroupOffsetsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ExportGroupOffsetsResponse)
+	err := c.cc.Invoke(ctx, ArchiveService_ExportGroupOffsets_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *archiveServiceClient) ImportGroupOffsets(ctx context.Context, in *ImportGroupOffsetsRequest, opts ...grpc.CallOption) (*ImportGroupOffsetsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ImportGroupOffsetsResponse)
+	err := c.cc.Invoke(ctx, ArchiveService_ImportGroupOffsets_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *archiveServiceClient) RecordBackup(ctx context.Context, in *RecordBackupRequest, opts ...grpc.CallOption) (*RecordBackupResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(RecordBackupResponse)
@@ -120,6 +146,10 @@ type ArchiveServiceServer interface {
 	ImportMetadata(context.Context, *ImportMetadataRequest) (*ImportMetadataResponse, error)
 	// Writes to a partition of a topic that is being imported. Idempotent.
 	ImportPartition(context.Context, *ImportPartitionRequest) (*ImportPartitionResponse, error)
+	// Returns a page of the committed offsets of the consumer groups that one coordinator has.
+	ExportGroupOffsets(context.Context, *ExportGroupOffsetsRequest) (*ExportGroupOffsetsResponse, error)
+	// Sets and removes a consumer group's offsets in topics that are being imported. Idempotent.
+	ImportGroupOffsets(context.Context, *ImportGroupOffsetsRequest) (*ImportGroupOffsetsResponse, error)
 	// Notes that a backup has added a run, for the metrics `quorate_backup_…`. Idempotent.
 	RecordBackup(context.Context, *RecordBackupRequest) (*RecordBackupResponse, error)
 	mustEmbedUnimplementedArchiveServiceServer()
@@ -143,6 +173,12 @@ func (UnimplementedArchiveServiceServer) ImportMetadata(context.Context, *Import
 }
 func (UnimplementedArchiveServiceServer) ImportPartition(context.Context, *ImportPartitionRequest) (*ImportPartitionResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method ImportPartition not implemented")
+}
+func (UnimplementedArchiveServiceServer) ExportGroupOffsets(context.Context, *ExportGroupOffsetsRequest) (*ExportGroupOffsetsResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method ExportGroupOffsets not implemented")
+}
+func (UnimplementedArchiveServiceServer) ImportGroupOffsets(context.Context, *ImportGroupOffsetsRequest) (*ImportGroupOffsetsResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method ImportGroupOffsets not implemented")
 }
 func (UnimplementedArchiveServiceServer) RecordBackup(context.Context, *RecordBackupRequest) (*RecordBackupResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method RecordBackup not implemented")
@@ -240,6 +276,42 @@ func _ArchiveService_ImportPartition_Handler(srv interface{}, ctx context.Contex
 	return interceptor(ctx, in, info, handler)
 }
 
+func _ArchiveService_ExportGroupOffsets_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ExportGroupOffsetsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ArchiveServiceServer).ExportGroupOffsets(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: ArchiveService_ExportGroupOffsets_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ArchiveServiceServer).ExportGroupOffsets(ctx, req.(*ExportGroupOffsetsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _ArchiveService_ImportGroupOffsets_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ImportGroupOffsetsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ArchiveServiceServer).ImportGroupOffsets(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: ArchiveService_ImportGroupOffsets_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ArchiveServiceServer).ImportGroupOffsets(ctx, req.(*ImportGroupOffsetsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _ArchiveService_RecordBackup_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(RecordBackupRequest)
 	if err := dec(in); err != nil {
@@ -280,6 +352,14 @@ var ArchiveService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ImportPartition",
 			Handler:    _ArchiveService_ImportPartition_Handler,
+		},
+		{
+			MethodName: "ExportGroupOffsets",
+			Handler:    _ArchiveService_ExportGroupOffsets_Handler,
+		},
+		{
+			MethodName: "ImportGroupOffsets",
+			Handler:    _ArchiveService_ImportGroupOffsets_Handler,
 		},
 		{
 			MethodName: "RecordBackup",

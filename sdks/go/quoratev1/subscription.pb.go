@@ -992,7 +992,8 @@ type SubscriptionPartitionStatus struct {
 	Partition uint32                 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
 	// Messages that aren't settled, those in flight and delayed included.
 	BacklogMessages uint64 `protobuf:"varint,2,opt,name=backlog_messages,json=backlogMessages,proto3" json:"backlog_messages,omitempty"`
-	// Age of the oldest unsettled message, by its publish time. Absent: the backlog is empty.
+	// Age of the oldest unsettled message, by its publish time; for a Kafka record, by the time of its append. Absent:
+	// the backlog is empty.
 	OldestUnacknowledgedAge *durationpb.Duration `protobuf:"bytes,3,opt,name=oldest_unacknowledged_age,json=oldestUnacknowledgedAge,proto3" json:"oldest_unacknowledged_age,omitempty"`
 	InFlightMessages        uint64               `protobuf:"varint,4,opt,name=in_flight_messages,json=inFlightMessages,proto3" json:"in_flight_messages,omitempty"`
 	// Messages that wait for their next attempt.

@@ -27,7 +27,8 @@ const (
 
 type Topic struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// [A-Za-z][A-Za-z0-9._-]{0,248}
+	// [A-Za-z0-9._-]{1,249}, but not `.` or `..`. `_audit` and `_quorate*` are reserved. A name that begins with no
+	// letter needs feature level 3.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// Output only. Never reused, not even for a topic recreated with the same name.
 	TopicId uint64 `protobuf:"varint,2,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
@@ -55,6 +56,11 @@ type Topic struct {
 	// Input only, at creation. The limits that take the cluster's default instead of their value in `retention`: `age`,
 	// `bytes` or both. Older nodes ignore it.
 	DefaultLimits []string `protobuf:"bytes,13,rep,name=default_limits,json=defaultLimits,proto3" json:"default_limits,omitempty"`
+	// The hash that places ordering keys: `xxh3`, or `murmur2` as in Kafka's Java producer. Empty: `xxh3`. Chosen at
+	// creation. `murmur2` sets bit 51 of `topic_id`, fixes the number of partitions, and needs feature level 3.
+	Partitioner string `protobuf:"bytes,14,opt,name=partitioner,proto3" json:"partitioner,omitempty"`
+	// Output only. The settings that Kafka clients have given the topic, except those that other fields show.
+	KafkaSettings map[string]string `protobuf:"bytes,15,rep,name=kafka_settings,json=kafkaSettings,proto3" json:"kafka_settings,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// For how long a repeated `Message.deduplication_id` is recognised: 1 s to 7 days. Absent: 10 minutes. Any other
 	// value needs feature level 3.
 	DeduplicationWindow *durationpb.Duration `protobuf:"bytes,55,opt,name=deduplication_window,json=deduplicationWindow,proto3" json:"deduplication_window,omitempty"`
@@ -179,6 +185,20 @@ func (x *Topic) GetUpdateTime() *timestamppb.Timestamp {
 func (x *Topic) GetDefaultLimits() []string {
 	if x != nil {
 		return x.DefaultLimits
+	}
+	return nil
+}
+
+func (x *Topic) GetPartitioner() string {
+	if x != nil {
+		return x.Partitioner
+	}
+	return ""
+}
+
+func (x *Topic) GetKafkaSettings() map[string]string {
+	if x != nil {
+		return x.KafkaSettings
 	}
 	return nil
 }
@@ -859,7 +879,7 @@ var File_quorate_v1_topic_proto protoreflect.FileDescriptor
 const file_quorate_v1_topic_proto_rawDesc = "" +
 	"\n" +
 	"\x16quorate/v1/topic.proto\x12\n" +
-	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a google/protobuf/field_mask.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xe9\x05\n" +
+	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a google/protobuf/field_mask.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x9a\a\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\x04R\atopicId\x12#\n" +
@@ -878,9 +898,14 @@ const file_quorate_v1_topic_proto_rawDesc = "" +
 	"createTime\x12;\n" +
 	"\vupdate_time\x18\f \x01(\v2\x1a.google.protobuf.TimestampR\n" +
 	"updateTime\x12%\n" +
-	"\x0edefault_limits\x18\r \x03(\tR\rdefaultLimits\x12L\n" +
+	"\x0edefault_limits\x18\r \x03(\tR\rdefaultLimits\x12 \n" +
+	"\vpartitioner\x18\x0e \x01(\tR\vpartitioner\x12K\n" +
+	"\x0ekafka_settings\x18\x0f \x03(\v2$.quorate.v1.Topic.KafkaSettingsEntryR\rkafkaSettings\x12L\n" +
 	"\x14deduplication_window\x187 \x01(\v2\x19.google.protobuf.DurationR\x13deduplicationWindow\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a@\n" +
+	"\x12KafkaSettingsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\r\n" +
 	"\v_partitionsB\x15\n" +
@@ -955,7 +980,7 @@ func file_quorate_v1_topic_proto_rawDescGZIP() []byte {
 	return file_quorate_v1_topic_proto_rawDescData
 }
 
-var file_quorate_v1_topic_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
+var file_quorate_v1_topic_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
 var file_quorate_v1_topic_proto_goTypes = []any{
 	(*Topic)(nil),                 // 0: quorate.v1.Topic
 	(*Retention)(nil),             // 1: quorate.v1.Retention
@@ -971,40 +996,42 @@ var file_quorate_v1_topic_proto_goTypes = []any{
 	(*DeleteTopicRequest)(nil),    // 11: quorate.v1.DeleteTopicRequest
 	(*DeleteTopicResponse)(nil),   // 12: quorate.v1.DeleteTopicResponse
 	nil,                           // 13: quorate.v1.Topic.LabelsEntry
-	(*timestamppb.Timestamp)(nil), // 14: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),   // 15: google.protobuf.Duration
-	(*fieldmaskpb.FieldMask)(nil), // 16: google.protobuf.FieldMask
+	nil,                           // 14: quorate.v1.Topic.KafkaSettingsEntry
+	(*timestamppb.Timestamp)(nil), // 15: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),   // 16: google.protobuf.Duration
+	(*fieldmaskpb.FieldMask)(nil), // 17: google.protobuf.FieldMask
 }
 var file_quorate_v1_topic_proto_depIdxs = []int32{
 	1,  // 0: quorate.v1.Topic.retention:type_name -> quorate.v1.Retention
 	13, // 1: quorate.v1.Topic.labels:type_name -> quorate.v1.Topic.LabelsEntry
 	2,  // 2: quorate.v1.Topic.partition_status:type_name -> quorate.v1.PartitionStatus
-	14, // 3: quorate.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
-	14, // 4: quorate.v1.Topic.update_time:type_name -> google.protobuf.Timestamp
-	15, // 5: quorate.v1.Topic.deduplication_window:type_name -> google.protobuf.Duration
-	15, // 6: quorate.v1.Retention.age:type_name -> google.protobuf.Duration
-	0,  // 7: quorate.v1.CreateTopicRequest.topic:type_name -> quorate.v1.Topic
-	0,  // 8: quorate.v1.CreateTopicResponse.topic:type_name -> quorate.v1.Topic
-	0,  // 9: quorate.v1.GetTopicResponse.topic:type_name -> quorate.v1.Topic
-	0,  // 10: quorate.v1.ListTopicsResponse.topics:type_name -> quorate.v1.Topic
-	0,  // 11: quorate.v1.UpdateTopicRequest.topic:type_name -> quorate.v1.Topic
-	16, // 12: quorate.v1.UpdateTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
-	0,  // 13: quorate.v1.UpdateTopicResponse.topic:type_name -> quorate.v1.Topic
-	3,  // 14: quorate.v1.TopicService.CreateTopic:input_type -> quorate.v1.CreateTopicRequest
-	5,  // 15: quorate.v1.TopicService.GetTopic:input_type -> quorate.v1.GetTopicRequest
-	7,  // 16: quorate.v1.TopicService.ListTopics:input_type -> quorate.v1.ListTopicsRequest
-	9,  // 17: quorate.v1.TopicService.UpdateTopic:input_type -> quorate.v1.UpdateTopicRequest
-	11, // 18: quorate.v1.TopicService.DeleteTopic:input_type -> quorate.v1.DeleteTopicRequest
-	4,  // 19: quorate.v1.TopicService.CreateTopic:output_type -> quorate.v1.CreateTopicResponse
-	6,  // 20: quorate.v1.TopicService.GetTopic:output_type -> quorate.v1.GetTopicResponse
-	8,  // 21: quorate.v1.TopicService.ListTopics:output_type -> quorate.v1.ListTopicsResponse
-	10, // 22: quorate.v1.TopicService.UpdateTopic:output_type -> quorate.v1.UpdateTopicResponse
-	12, // 23: quorate.v1.TopicService.DeleteTopic:output_type -> quorate.v1.DeleteTopicResponse
-	19, // [19:24] is the sub-list for method output_type
-	14, // [14:19] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	15, // 3: quorate.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
+	15, // 4: quorate.v1.Topic.update_time:type_name -> google.protobuf.Timestamp
+	14, // 5: quorate.v1.Topic.kafka_settings:type_name -> quorate.v1.Topic.KafkaSettingsEntry
+	16, // 6: quorate.v1.Topic.deduplication_window:type_name -> google.protobuf.Duration
+	16, // 7: quorate.v1.Retention.age:type_name -> google.protobuf.Duration
+	0,  // 8: quorate.v1.CreateTopicRequest.topic:type_name -> quorate.v1.Topic
+	0,  // 9: quorate.v1.CreateTopicResponse.topic:type_name -> quorate.v1.Topic
+	0,  // 10: quorate.v1.GetTopicResponse.topic:type_name -> quorate.v1.Topic
+	0,  // 11: quorate.v1.ListTopicsResponse.topics:type_name -> quorate.v1.Topic
+	0,  // 12: quorate.v1.UpdateTopicRequest.topic:type_name -> quorate.v1.Topic
+	17, // 13: quorate.v1.UpdateTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
+	0,  // 14: quorate.v1.UpdateTopicResponse.topic:type_name -> quorate.v1.Topic
+	3,  // 15: quorate.v1.TopicService.CreateTopic:input_type -> quorate.v1.CreateTopicRequest
+	5,  // 16: quorate.v1.TopicService.GetTopic:input_type -> quorate.v1.GetTopicRequest
+	7,  // 17: quorate.v1.TopicService.ListTopics:input_type -> quorate.v1.ListTopicsRequest
+	9,  // 18: quorate.v1.TopicService.UpdateTopic:input_type -> quorate.v1.UpdateTopicRequest
+	11, // 19: quorate.v1.TopicService.DeleteTopic:input_type -> quorate.v1.DeleteTopicRequest
+	4,  // 20: quorate.v1.TopicService.CreateTopic:output_type -> quorate.v1.CreateTopicResponse
+	6,  // 21: quorate.v1.TopicService.GetTopic:output_type -> quorate.v1.GetTopicResponse
+	8,  // 22: quorate.v1.TopicService.ListTopics:output_type -> quorate.v1.ListTopicsResponse
+	10, // 23: quorate.v1.TopicService.UpdateTopic:output_type -> quorate.v1.UpdateTopicResponse
+	12, // 24: quorate.v1.TopicService.DeleteTopic:output_type -> quorate.v1.DeleteTopicResponse
+	20, // [20:25] is the sub-list for method output_type
+	15, // [15:20] is the sub-list for method input_type
+	15, // [15:15] is the sub-list for extension type_name
+	15, // [15:15] is the sub-list for extension extendee
+	0,  // [0:15] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_topic_proto_init() }
@@ -1020,7 +1047,7 @@ func file_quorate_v1_topic_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorate_v1_topic_proto_rawDesc), len(file_quorate_v1_topic_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   14,
+			NumMessages:   15,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

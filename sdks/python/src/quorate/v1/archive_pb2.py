@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18quorate/v1/archive.proto\x12\nquorate.v1\"Q\n\x15\x45xportMetadataRequest\x12\x1f\n\x0bwith_access\x18\x01 \x01(\x08R\nwithAccess\x12\x17\n\x07with_ca\x18\x02 \x01(\x08R\x06withCa\"\xa1\x02\n\x16\x45xportMetadataResponse\x12\x1f\n\x0b\x63luster_map\x18\x01 \x01(\x0cR\nclusterMap\x12\x17\n\x07time_ms\x18\x02 \x01(\x04R\x06timeMs\x12\x1d\n\nhas_access\x18\x03 \x01(\x08R\thasAccess\x12\x30\n\x02\x63\x61\x18\x04 \x01(\x0b\x32 .quorate.v1.CertificateAuthorityR\x02\x63\x61\x12O\n\x15\x64\x65\x64uplication_windows\x18\x05 \x03(\x0b\x32\x1a.quorate.v1.ExportedWindowR\x14\x64\x65\x64uplicationWindows\x12+\n\x11\x64\x65livery_controls\x18\x06 \x01(\x0cR\x10\x64\x65liveryControls\"H\n\x0e\x45xportedWindow\x12\x19\n\x08topic_id\x18\x01 \x01(\x04R\x07topicId\x12\x1b\n\twindow_ms\x18\x02 \x01(\x04R\x08windowMs\"J\n\x14\x43\x65rtificateAuthority\x12 \n\x0b\x63\x65rtificate\x18\x01 \x01(\x0cR\x0b\x63\x65rtificate\x12\x10\n\x03key\x18\x02 \x01(\x0cR\x03key\"\xa8\x01\n\x16\x45xportPartitionRequest\x12\x19\n\x08group_id\x18\x01 \x01(\x04R\x07groupId\x12$\n\x0b\x66rom_offset\x18\x02 \x01(\x04H\x00R\nfromOffset\x88\x01\x01\x12\x1f\n\x0breleased_ms\x18\x03 \x01(\x04R\nreleasedMs\x12\x1c\n\tpositions\x18\x04 \x01(\x08R\tpositionsB\x0e\n\x0c_from_offset\"\x8b\x02\n\x17\x45xportPartitionResponse\x12(\n\x10log_start_offset\x18\x01 \x01(\x04R\x0elogStartOffset\x12\x1d\n\nend_offset\x18\x02 \x01(\x04R\tendOffset\x12\x17\n\x07time_ms\x18\x03 \x01(\x04R\x06timeMs\x12\x1f\n\x0breleased_ms\x18\x04 \x01(\x04R\nreleasedMs\x12\x33\n\x07\x62\x61tches\x18\x05 \x03(\x0b\x32\x19.quorate.v1.ExportedBatchR\x07\x62\x61tches\x12\x1c\n\tpositions\x18\x06 \x01(\x0cR\tpositions\x12\x1a\n\x08\x66inished\x18\x07 \x01(\x08R\x08\x66inished\"\xa8\x01\n\rExportedBatch\x12\x1f\n\x0b\x62\x61se_offset\x18\x01 \x01(\x04R\nbaseOffset\x12\x1f\n\x0b\x61ppended_ms\x18\x02 \x01(\x04R\nappendedMs\x12\x1f\n\x0breleased_ms\x18\x03 \x01(\x04R\nreleasedMs\x12\x14\n\x05\x62\x61tch\x18\x04 \x01(\x0cR\x05\x62\x61tch\x12\x1e\n\npublishers\x18\x05 \x01(\x0cR\npublishers\"1\n\x15ImportMetadataRequest\x12\x18\n\x07\x63ommand\x18\x01 \x01(\x0cR\x07\x63ommand\"F\n\x16ImportMetadataResponse\x12,\n\x12\x63\x61_awaits_rotation\x18\x01 \x01(\x08R\x10\x63\x61\x41waitsRotation\"\xd7\x01\n\x16ImportPartitionRequest\x12\x19\n\x08group_id\x18\x01 \x01(\x04R\x07groupId\x12&\n\x0cstart_offset\x18\x02 \x01(\x04H\x00R\x0bstartOffset\x88\x01\x01\x12\x33\n\x07\x62\x61tches\x18\x03 \x03(\x0b\x32\x19.quorate.v1.ExportedBatchR\x07\x62\x61tches\x12\x1c\n\tpositions\x18\x04 \x01(\x0cR\tpositions\x12\x16\n\x06\x66inish\x18\x05 \x01(\x08R\x06\x66inishB\x0f\n\r_start_offset\"\x19\n\x17ImportPartitionResponse\"\xa1\x01\n\x13RecordBackupRequest\x12\x17\n\x07time_ms\x18\x01 \x01(\x04R\x06timeMs\x12\x33\n\x15incomplete_partitions\x18\x02 \x01(\x04R\x14incompletePartitions\x12)\n\x0e\x61lert_after_ms\x18\x03 \x01(\x04H\x00R\x0c\x61lertAfterMs\x88\x01\x01\x42\x11\n\x0f_alert_after_ms\"\x16\n\x14RecordBackupResponse2\xcd\x03\n\x0e\x41rchiveService\x12W\n\x0e\x45xportMetadata\x12!.quorate.v1.ExportMetadataRequest\x1a\".quorate.v1.ExportMetadataResponse\x12Z\n\x0f\x45xportPartition\x12\".quorate.v1.ExportPartitionRequest\x1a#.quorate.v1.ExportPartitionResponse\x12W\n\x0eImportMetadata\x12!.quorate.v1.ImportMetadataRequest\x1a\".quorate.v1.ImportMetadataResponse\x12Z\n\x0fImportPartition\x12\".quorate.v1.ImportPartitionRequest\x1a#.quorate.v1.ImportPartitionResponse\x12Q\n\x0cRecordBackup\x12\x1f.quorate.v1.RecordBackupRequest\x1a .quorate.v1.RecordBackupResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18quorate/v1/archive.proto\x12\nquorate.v1\"Q\n\x15\x45xportMetadataRequest\x12\x1f\n\x0bwith_access\x18\x01 \x01(\x08R\nwithAccess\x12\x17\n\x07with_ca\x18\x02 \x01(\x08R\x06withCa\"\xc4\x02\n\x16\x45xportMetadataResponse\x12\x1f\n\x0b\x63luster_map\x18\x01 \x01(\x0cR\nclusterMap\x12\x17\n\x07time_ms\x18\x02 \x01(\x04R\x06timeMs\x12\x1d\n\nhas_access\x18\x03 \x01(\x08R\thasAccess\x12\x30\n\x02\x63\x61\x18\x04 \x01(\x0b\x32 .quorate.v1.CertificateAuthorityR\x02\x63\x61\x12O\n\x15\x64\x65\x64uplication_windows\x18\x05 \x03(\x0b\x32\x1a.quorate.v1.ExportedWindowR\x14\x64\x65\x64uplicationWindows\x12+\n\x11\x64\x65livery_controls\x18\x06 \x01(\x0cR\x10\x64\x65liveryControls\x12!\n\x0ckafka_topics\x18\x14 \x01(\x0cR\x0bkafkaTopics\"H\n\x0e\x45xportedWindow\x12\x19\n\x08topic_id\x18\x01 \x01(\x04R\x07topicId\x12\x1b\n\twindow_ms\x18\x02 \x01(\x04R\x08windowMs\"J\n\x14\x43\x65rtificateAuthority\x12 \n\x0b\x63\x65rtificate\x18\x01 \x01(\x0cR\x0b\x63\x65rtificate\x12\x10\n\x03key\x18\x02 \x01(\x0cR\x03key\"\xd8\x01\n\x16\x45xportPartitionRequest\x12\x19\n\x08group_id\x18\x01 \x01(\x04R\x07groupId\x12$\n\x0b\x66rom_offset\x18\x02 \x01(\x04H\x00R\nfromOffset\x88\x01\x01\x12\x1f\n\x0breleased_ms\x18\x03 \x01(\x04R\nreleasedMs\x12\x1c\n\tpositions\x18\x04 \x01(\x08R\tpositions\x12.\n\x13reads_kafka_batches\x18\x05 \x01(\x08R\x11readsKafkaBatchesB\x0e\n\x0c_from_offset\"\x8b\x02\n\x17\x45xportPartitionResponse\x12(\n\x10log_start_offset\x18\x01 \x01(\x04R\x0elogStartOffset\x12\x1d\n\nend_offset\x18\x02 \x01(\x04R\tendOffset\x12\x17\n\x07time_ms\x18\x03 \x01(\x04R\x06timeMs\x12\x1f\n\x0breleased_ms\x18\x04 \x01(\x04R\nreleasedMs\x12\x33\n\x07\x62\x61tches\x18\x05 \x03(\x0b\x32\x19.quorate.v1.ExportedBatchR\x07\x62\x61tches\x12\x1c\n\tpositions\x18\x06 \x01(\x0cR\tpositions\x12\x1a\n\x08\x66inished\x18\x07 \x01(\x08R\x08\x66inished\"\xa8\x01\n\rExportedBatch\x12\x1f\n\x0b\x62\x61se_offset\x18\x01 \x01(\x04R\nbaseOffset\x12\x1f\n\x0b\x61ppended_ms\x18\x02 \x01(\x04R\nappendedMs\x12\x1f\n\x0breleased_ms\x18\x03 \x01(\x04R\nreleasedMs\x12\x14\n\x05\x62\x61tch\x18\x04 \x01(\x0cR\x05\x62\x61tch\x12\x1e\n\npublishers\x18\x05 \x01(\x0cR\npublishers\"1\n\x15ImportMetadataRequest\x12\x18\n\x07\x63ommand\x18\x01 \x01(\x0cR\x07\x63ommand\"F\n\x16ImportMetadataResponse\x12,\n\x12\x63\x61_awaits_rotation\x18\x01 \x01(\x08R\x10\x63\x61\x41waitsRotation\"\xd7\x01\n\x16ImportPartitionRequest\x12\x19\n\x08group_id\x18\x01 \x01(\x04R\x07groupId\x12&\n\x0cstart_offset\x18\x02 \x01(\x04H\x00R\x0bstartOffset\x88\x01\x01\x12\x33\n\x07\x62\x61tches\x18\x03 \x03(\x0b\x32\x19.quorate.v1.ExportedBatchR\x07\x62\x61tches\x12\x1c\n\tpositions\x18\x04 \x01(\x0cR\tpositions\x12\x16\n\x06\x66inish\x18\x05 \x01(\x08R\x06\x66inishB\x0f\n\r_start_offset\"\x19\n\x17ImportPartitionResponse\"\xa1\x01\n\x13RecordBackupRequest\x12\x17\n\x07time_ms\x18\x01 \x01(\x04R\x06timeMs\x12\x33\n\x15incomplete_partitions\x18\x02 \x01(\x04R\x14incompletePartitions\x12)\n\x0e\x61lert_after_ms\x18\x03 \x01(\x04H\x00R\x0c\x61lertAfterMs\x88\x01\x01\x42\x11\n\x0f_alert_after_ms\"\x16\n\x14RecordBackupResponse\"\xc2\x01\n\x19\x45xportGroupOffsetsRequest\x12%\n\x0b\x63oordinator\x18\x01 \x01(\rH\x00R\x0b\x63oordinator\x88\x01\x01\x12\x1f\n\x0b\x61\x66ter_group\x18\x02 \x01(\tR\nafterGroup\x12$\n\x0e\x61\x66ter_topic_id\x18\x03 \x01(\x04R\x0c\x61\x66terTopicId\x12\'\n\x0f\x61\x66ter_partition\x18\x04 \x01(\rR\x0e\x61\x66terPartitionB\x0e\n\x0c_coordinator\"\x8e\x01\n\x1a\x45xportGroupOffsetsResponse\x12\"\n\x0c\x63oordinators\x18\x01 \x01(\rR\x0c\x63oordinators\x12\x38\n\x06groups\x18\x02 \x03(\x0b\x32 .quorate.v1.ExportedGroupOffsetsR\x06groups\x12\x12\n\x04more\x18\x03 \x01(\x08R\x04more\"b\n\x14\x45xportedGroupOffsets\x12\x14\n\x05group\x18\x01 \x01(\tR\x05group\x12\x34\n\x07offsets\x18\x02 \x03(\x0b\x32\x1a.quorate.v1.ExportedOffsetR\x07offsets\"}\n\x0e\x45xportedOffset\x12\x19\n\x08topic_id\x18\x01 \x01(\x04R\x07topicId\x12\x1c\n\tpartition\x18\x02 \x01(\rR\tpartition\x12\x16\n\x06offset\x18\x03 \x01(\x03R\x06offset\x12\x1a\n\x08metadata\x18\x04 \x01(\tR\x08metadata\"\x9d\x01\n\x19ImportGroupOffsetsRequest\x12\x14\n\x05group\x18\x01 \x01(\tR\x05group\x12\x34\n\x07offsets\x18\x02 \x03(\x0b\x32\x1a.quorate.v1.ExportedOffsetR\x07offsets\x12\x34\n\x07removed\x18\x03 \x03(\x0b\x32\x1a.quorate.v1.ExportedOffsetR\x07removed\"\x1c\n\x1aImportGroupOffsetsResponse2\x97\x05\n\x0e\x41rchiveService\x12W\n\x0e\x45xportMetadata\x12!.quorate.v1.ExportMetadataRequest\x1a\".quorate.v1.ExportMetadataResponse\x12Z\n\x0f\x45xportPartition\x12\".quorate.v1.ExportPartitionRequest\x1a#.quorate.v1.ExportPartitionResponse\x12W\n\x0eImportMetadata\x12!.quorate.v1.ImportMetadataRequest\x1a\".quorate.v1.ImportMetadataResponse\x12Z\n\x0fImportPartition\x12\".quorate.v1.ImportPartitionRequest\x1a#.quorate.v1.ImportPartitionResponse\x12\x63\n\x12\x45xportGroupOffsets\x12%.quorate.v1.ExportGroupOffsetsRequest\x1a&.quorate.v1.ExportGroupOffsetsResponse\x12\x63\n\x12ImportGroupOffsets\x12%.quorate.v1.ImportGroupOffsetsRequest\x1a&.quorate.v1.ImportGroupOffsetsResponse\x12Q\n\x0cRecordBackup\x12\x1f.quorate.v1.RecordBackupRequest\x1a .quorate.v1.RecordBackupResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,29 +34,41 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_EXPORTMETADATAREQUEST']._serialized_start=40
   _globals['_EXPORTMETADATAREQUEST']._serialized_end=121
   _globals['_EXPORTMETADATARESPONSE']._serialized_start=124
-  _globals['_EXPORTMETADATARESPONSE']._serialized_end=413
-  _globals['_EXPORTEDWINDOW']._serialized_start=415
-  _globals['_EXPORTEDWINDOW']._serialized_end=487
-  _globals['_CERTIFICATEAUTHORITY']._serialized_start=489
-  _globals['_CERTIFICATEAUTHORITY']._serialized_end=563
-  _globals['_EXPORTPARTITIONREQUEST']._serialized_start=566
-  _globals['_EXPORTPARTITIONREQUEST']._serialized_end=734
-  _globals['_EXPORTPARTITIONRESPONSE']._serialized_start=737
-  _globals['_EXPORTPARTITIONRESPONSE']._serialized_end=1004
-  _globals['_EXPORTEDBATCH']._serialized_start=1007
-  _globals['_EXPORTEDBATCH']._serialized_end=1175
-  _globals['_IMPORTMETADATAREQUEST']._serialized_start=1177
-  _globals['_IMPORTMETADATAREQUEST']._serialized_end=1226
-  _globals['_IMPORTMETADATARESPONSE']._serialized_start=1228
-  _globals['_IMPORTMETADATARESPONSE']._serialized_end=1298
-  _globals['_IMPORTPARTITIONREQUEST']._serialized_start=1301
-  _globals['_IMPORTPARTITIONREQUEST']._serialized_end=1516
-  _globals['_IMPORTPARTITIONRESPONSE']._serialized_start=1518
-  _globals['_IMPORTPARTITIONRESPONSE']._serialized_end=1543
-  _globals['_RECORDBACKUPREQUEST']._serialized_start=1546
-  _globals['_RECORDBACKUPREQUEST']._serialized_end=1707
-  _globals['_RECORDBACKUPRESPONSE']._serialized_start=1709
-  _globals['_RECORDBACKUPRESPONSE']._serialized_end=1731
-  _globals['_ARCHIVESERVICE']._serialized_start=1734
-  _globals['_ARCHIVESERVICE']._serialized_end=2195
+  _globals['_EXPORTMETADATARESPONSE']._serialized_end=448
+  _globals['_EXPORTEDWINDOW']._serialized_start=450
+  _globals['_EXPORTEDWINDOW']._serialized_end=522
+  _globals['_CERTIFICATEAUTHORITY']._serialized_start=524
+  _globals['_CERTIFICATEAUTHORITY']._serialized_end=598
+  _globals['_EXPORTPARTITIONREQUEST']._serialized_start=601
+  _globals['_EXPORTPARTITIONREQUEST']._serialized_end=817
+  _globals['_EXPORTPARTITIONRESPONSE']._serialized_start=820
+  _globals['_EXPORTPARTITIONRESPONSE']._serialized_end=1087
+  _globals['_EXPORTEDBATCH']._serialized_start=1090
+  _globals['_EXPORTEDBATCH']._serialized_end=1258
+  _globals['_IMPORTMETADATAREQUEST']._serialized_start=1260
+  _globals['_IMPORTMETADATAREQUEST']._serialized_end=1309
+  _globals['_IMPORTMETADATARESPONSE']._serialized_start=1311
+  _globals['_IMPORTMETADATARESPONSE']._serialized_end=1381
+  _globals['_IMPORTPARTITIONREQUEST']._serialized_start=1384
+  _globals['_IMPORTPARTITIONREQUEST']._serialized_end=1599
+  _globals['_IMPORTPARTITIONRESPONSE']._serialized_start=1601
+  _globals['_IMPORTPARTITIONRESPONSE']._serialized_end=1626
+  _globals['_RECORDBACKUPREQUEST']._serialized_start=1629
+  _globals['_RECORDBACKUPREQUEST']._serialized_end=1790
+  _globals['_RECORDBACKUPRESPONSE']._serialized_start=1792
+  _globals['_RECORDBACKUPRESPONSE']._serialized_end=1814
+  _globals['_EXPORTGROUPOFFSETSREQUEST']._serialized_start=1817
+  _globals['_EXPORTGROUPOFFSETSREQUEST']._serialized_end=2011
+  _globals['_EXPORTGROUPOFFSETSRESPONSE']._serialized_start=2014
+  _globals['_EXPORTGROUPOFFSETSRESPONSE']._serialized_end=2156
+  _globals['_EXPORTEDGROUPOFFSETS']._serialized_start=2158
+  _globals['_EXPORTEDGROUPOFFSETS']._serialized_end=2256
+  _globals['_EXPORTEDOFFSET']._serialized_start=2258
+  _globals['_EXPORTEDOFFSET']._serialized_end=2383
+  _globals['_IMPORTGROUPOFFSETSREQUEST']._serialized_start=2386
+  _globals['_IMPORTGROUPOFFSETSREQUEST']._serialized_end=2543
+  _globals['_IMPORTGROUPOFFSETSRESPONSE']._serialized_start=2545
+  _globals['_IMPORTGROUPOFFSETSRESPONSE']._serialized_end=2573
+  _globals['_ARCHIVESERVICE']._serialized_start=2576
+  _globals['_ARCHIVESERVICE']._serialized_end=3239
 # @@protoc_insertion_point(module_scope)

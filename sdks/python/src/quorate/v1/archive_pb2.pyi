@@ -40,10 +40,12 @@ class ExportMetadataResponse(google.protobuf.message.Message):
     CA_FIELD_NUMBER: builtins.int
     DEDUPLICATION_WINDOWS_FIELD_NUMBER: builtins.int
     DELIVERY_CONTROLS_FIELD_NUMBER: builtins.int
+    KAFKA_TOPICS_FIELD_NUMBER: builtins.int
     cluster_map: builtins.bytes
     time_ms: builtins.int
     has_access: builtins.bool
     delivery_controls: builtins.bytes
+    kafka_topics: builtins.bytes
     @property
     def ca(self) -> global___CertificateAuthority: ...
     @property
@@ -57,9 +59,10 @@ class ExportMetadataResponse(google.protobuf.message.Message):
         ca: global___CertificateAuthority | None = ...,
         deduplication_windows: collections.abc.Iterable[global___ExportedWindow] | None = ...,
         delivery_controls: builtins.bytes = ...,
+        kafka_topics: builtins.bytes = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["ca", b"ca"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ca", b"ca", "cluster_map", b"cluster_map", "deduplication_windows", b"deduplication_windows", "delivery_controls", b"delivery_controls", "has_access", b"has_access", "time_ms", b"time_ms"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["ca", b"ca", "cluster_map", b"cluster_map", "deduplication_windows", b"deduplication_windows", "delivery_controls", b"delivery_controls", "has_access", b"has_access", "kafka_topics", b"kafka_topics", "time_ms", b"time_ms"]) -> None: ...
 
 global___ExportMetadataResponse = ExportMetadataResponse
 
@@ -107,10 +110,12 @@ class ExportPartitionRequest(google.protobuf.message.Message):
     FROM_OFFSET_FIELD_NUMBER: builtins.int
     RELEASED_MS_FIELD_NUMBER: builtins.int
     POSITIONS_FIELD_NUMBER: builtins.int
+    READS_KAFKA_BATCHES_FIELD_NUMBER: builtins.int
     group_id: builtins.int
     from_offset: builtins.int
     released_ms: builtins.int
     positions: builtins.bool
+    reads_kafka_batches: builtins.bool
     def __init__(
         self,
         *,
@@ -118,9 +123,10 @@ class ExportPartitionRequest(google.protobuf.message.Message):
         from_offset: builtins.int | None = ...,
         released_ms: builtins.int = ...,
         positions: builtins.bool = ...,
+        reads_kafka_batches: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_from_offset", b"_from_offset", "from_offset", b"from_offset"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_from_offset", b"_from_offset", "from_offset", b"from_offset", "group_id", b"group_id", "positions", b"positions", "released_ms", b"released_ms"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_from_offset", b"_from_offset", "from_offset", b"from_offset", "group_id", b"group_id", "positions", b"positions", "reads_kafka_batches", b"reads_kafka_batches", "released_ms", b"released_ms"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_from_offset", b"_from_offset"]) -> typing.Literal["from_offset"] | None: ...
 
 global___ExportPartitionRequest = ExportPartitionRequest
@@ -288,3 +294,127 @@ class RecordBackupResponse(google.protobuf.message.Message):
     ) -> None: ...
 
 global___RecordBackupResponse = RecordBackupResponse
+
+@typing.final
+class ExportGroupOffsetsRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    COORDINATOR_FIELD_NUMBER: builtins.int
+    AFTER_GROUP_FIELD_NUMBER: builtins.int
+    AFTER_TOPIC_ID_FIELD_NUMBER: builtins.int
+    AFTER_PARTITION_FIELD_NUMBER: builtins.int
+    coordinator: builtins.int
+    after_group: builtins.str
+    after_topic_id: builtins.int
+    after_partition: builtins.int
+    def __init__(
+        self,
+        *,
+        coordinator: builtins.int | None = ...,
+        after_group: builtins.str = ...,
+        after_topic_id: builtins.int = ...,
+        after_partition: builtins.int = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_coordinator", b"_coordinator", "coordinator", b"coordinator"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_coordinator", b"_coordinator", "after_group", b"after_group", "after_partition", b"after_partition", "after_topic_id", b"after_topic_id", "coordinator", b"coordinator"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_coordinator", b"_coordinator"]) -> typing.Literal["coordinator"] | None: ...
+
+global___ExportGroupOffsetsRequest = ExportGroupOffsetsRequest
+
+@typing.final
+class ExportGroupOffsetsResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    COORDINATORS_FIELD_NUMBER: builtins.int
+    GROUPS_FIELD_NUMBER: builtins.int
+    MORE_FIELD_NUMBER: builtins.int
+    coordinators: builtins.int
+    more: builtins.bool
+    @property
+    def groups(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ExportedGroupOffsets]: ...
+    def __init__(
+        self,
+        *,
+        coordinators: builtins.int = ...,
+        groups: collections.abc.Iterable[global___ExportedGroupOffsets] | None = ...,
+        more: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["coordinators", b"coordinators", "groups", b"groups", "more", b"more"]) -> None: ...
+
+global___ExportGroupOffsetsResponse = ExportGroupOffsetsResponse
+
+@typing.final
+class ExportedGroupOffsets(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: builtins.int
+    OFFSETS_FIELD_NUMBER: builtins.int
+    group: builtins.str
+    @property
+    def offsets(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ExportedOffset]: ...
+    def __init__(
+        self,
+        *,
+        group: builtins.str = ...,
+        offsets: collections.abc.Iterable[global___ExportedOffset] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["group", b"group", "offsets", b"offsets"]) -> None: ...
+
+global___ExportedGroupOffsets = ExportedGroupOffsets
+
+@typing.final
+class ExportedOffset(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    TOPIC_ID_FIELD_NUMBER: builtins.int
+    PARTITION_FIELD_NUMBER: builtins.int
+    OFFSET_FIELD_NUMBER: builtins.int
+    METADATA_FIELD_NUMBER: builtins.int
+    topic_id: builtins.int
+    partition: builtins.int
+    offset: builtins.int
+    metadata: builtins.str
+    def __init__(
+        self,
+        *,
+        topic_id: builtins.int = ...,
+        partition: builtins.int = ...,
+        offset: builtins.int = ...,
+        metadata: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["metadata", b"metadata", "offset", b"offset", "partition", b"partition", "topic_id", b"topic_id"]) -> None: ...
+
+global___ExportedOffset = ExportedOffset
+
+@typing.final
+class ImportGroupOffsetsRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: builtins.int
+    OFFSETS_FIELD_NUMBER: builtins.int
+    REMOVED_FIELD_NUMBER: builtins.int
+    group: builtins.str
+    @property
+    def offsets(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ExportedOffset]: ...
+    @property
+    def removed(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ExportedOffset]: ...
+    def __init__(
+        self,
+        *,
+        group: builtins.str = ...,
+        offsets: collections.abc.Iterable[global___ExportedOffset] | None = ...,
+        removed: collections.abc.Iterable[global___ExportedOffset] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["group", b"group", "offsets", b"offsets", "removed", b"removed"]) -> None: ...
+
+global___ImportGroupOffsetsRequest = ImportGroupOffsetsRequest
+
+@typing.final
+class ImportGroupOffsetsResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+
+global___ImportGroupOffsetsResponse = ImportGroupOffsetsResponse

@@ -54,6 +54,16 @@ class ArchiveServiceStub(object):
                 request_serializer=quorate_dot_v1_dot_archive__pb2.ImportPartitionRequest.SerializeToString,
                 response_deserializer=quorate_dot_v1_dot_archive__pb2.ImportPartitionResponse.FromString,
                 _registered_method=True)
+        self.ExportGroupOffsets = channel.unary_unary(
+                '/quorate.v1.ArchiveService/ExportGroupOffsets',
+                request_serializer=quorate_dot_v1_dot_archive__pb2.ExportGroupOffsetsRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_archive__pb2.ExportGroupOffsetsResponse.FromString,
+                _registered_method=True)
+        self.ImportGroupOffsets = channel.unary_unary(
+                '/quorate.v1.ArchiveService/ImportGroupOffsets',
+                request_serializer=quorate_dot_v1_dot_archive__pb2.ImportGroupOffsetsRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_archive__pb2.ImportGroupOffsetsResponse.FromString,
+                _registered_method=True)
         self.RecordBackup = channel.unary_unary(
                 '/quorate.v1.ArchiveService/RecordBackup',
                 request_serializer=quorate_dot_v1_dot_archive__pb2.RecordBackupRequest.SerializeToString,
@@ -88,6 +98,18 @@ class ArchiveServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ExportGroupOffsets(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ImportGroupOffsets(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def RecordBackup(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -116,6 +138,16 @@ def add_ArchiveServiceServicer_to_server(servicer, server):
                     servicer.ImportPartition,
                     request_deserializer=quorate_dot_v1_dot_archive__pb2.ImportPartitionRequest.FromString,
                     response_serializer=quorate_dot_v1_dot_archive__pb2.ImportPartitionResponse.SerializeToString,
+            ),
+            'ExportGroupOffsets': grpc.unary_unary_rpc_method_handler(
+                    servicer.ExportGroupOffsets,
+                    request_deserializer=quorate_dot_v1_dot_archive__pb2.ExportGroupOffsetsRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_archive__pb2.ExportGroupOffsetsResponse.SerializeToString,
+            ),
+            'ImportGroupOffsets': grpc.unary_unary_rpc_method_handler(
+                    servicer.ImportGroupOffsets,
+                    request_deserializer=quorate_dot_v1_dot_archive__pb2.ImportGroupOffsetsRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_archive__pb2.ImportGroupOffsetsResponse.SerializeToString,
             ),
             'RecordBackup': grpc.unary_unary_rpc_method_handler(
                     servicer.RecordBackup,
@@ -231,6 +263,60 @@ class ArchiveService(object):
             '/quorate.v1.ArchiveService/ImportPartition',
             quorate_dot_v1_dot_archive__pb2.ImportPartitionRequest.SerializeToString,
             quorate_dot_v1_dot_archive__pb2.ImportPartitionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ExportGroupOffsets(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorate.v1.ArchiveService/ExportGroupOffsets',
+            quorate_dot_v1_dot_archive__pb2.ExportGroupOffsetsRequest.SerializeToString,
+            quorate_dot_v1_dot_archive__pb2.ExportGroupOffsetsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ImportGroupOffsets(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorate.v1.ArchiveService/ImportGroupOffsets',
+            quorate_dot_v1_dot_archive__pb2.ImportGroupOffsetsRequest.SerializeToString,
+            quorate_dot_v1_dot_archive__pb2.ImportGroupOffsetsResponse.FromString,
             options,
             channel_credentials,
             insecure,

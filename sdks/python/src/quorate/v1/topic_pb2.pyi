@@ -35,6 +35,22 @@ class Topic(google.protobuf.message.Message):
         ) -> None: ...
         def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
 
+    @typing.final
+    class KafkaSettingsEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.str
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.str = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
     NAME_FIELD_NUMBER: builtins.int
     TOPIC_ID_FIELD_NUMBER: builtins.int
     PARTITIONS_FIELD_NUMBER: builtins.int
@@ -48,6 +64,8 @@ class Topic(google.protobuf.message.Message):
     CREATE_TIME_FIELD_NUMBER: builtins.int
     UPDATE_TIME_FIELD_NUMBER: builtins.int
     DEFAULT_LIMITS_FIELD_NUMBER: builtins.int
+    PARTITIONER_FIELD_NUMBER: builtins.int
+    KAFKA_SETTINGS_FIELD_NUMBER: builtins.int
     DEDUPLICATION_WINDOW_FIELD_NUMBER: builtins.int
     name: builtins.str
     topic_id: builtins.int
@@ -56,6 +74,7 @@ class Topic(google.protobuf.message.Message):
     max_message_bytes: builtins.int
     etag: builtins.str
     keyed: builtins.bool
+    partitioner: builtins.str
     @property
     def retention(self) -> global___Retention: ...
     @property
@@ -68,6 +87,8 @@ class Topic(google.protobuf.message.Message):
     def update_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
     @property
     def default_limits(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    @property
+    def kafka_settings(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]: ...
     @property
     def deduplication_window(self) -> google.protobuf.duration_pb2.Duration: ...
     def __init__(
@@ -86,10 +107,12 @@ class Topic(google.protobuf.message.Message):
         create_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         update_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         default_limits: collections.abc.Iterable[builtins.str] | None = ...,
+        partitioner: builtins.str = ...,
+        kafka_settings: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
         deduplication_window: google.protobuf.duration_pb2.Duration | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "create_time", b"create_time", "deduplication_window", b"deduplication_window", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "update_time", b"update_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "create_time", b"create_time", "deduplication_window", b"deduplication_window", "default_limits", b"default_limits", "etag", b"etag", "keyed", b"keyed", "labels", b"labels", "max_message_bytes", b"max_message_bytes", "name", b"name", "partition_status", b"partition_status", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "topic_id", b"topic_id", "update_time", b"update_time"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "create_time", b"create_time", "deduplication_window", b"deduplication_window", "default_limits", b"default_limits", "etag", b"etag", "kafka_settings", b"kafka_settings", "keyed", b"keyed", "labels", b"labels", "max_message_bytes", b"max_message_bytes", "name", b"name", "partition_status", b"partition_status", "partitioner", b"partitioner", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "topic_id", b"topic_id", "update_time", b"update_time"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_partitions", b"_partitions"]) -> typing.Literal["partitions"] | None: ...
     @typing.overload
