@@ -1,4 +1,4 @@
-"""Clusters of real processes for Google's clients. QUORATE_BIN names the binary."""
+"""Clusters of real processes for Pub/Sub and Kafka clients. QUORATE_BIN names the binary."""
 
 import contextlib
 import json
@@ -17,14 +17,13 @@ DEAD_PROXY = "http://127.0.0.1:1"
 
 
 class Cluster:
-    def __init__(self, home, *options):
-        self.home = home
-        self.env = {"PATH": os.environ["PATH"], "HOME": str(home), "TMPDIR": str(home)}
+    def __init__(self, home, *options, prefix=(), env=None):
+        self.home, self.command = home, [*prefix, os.environ["QUORATE_BIN"]]
+        self.env = {"PATH": os.environ["PATH"], "HOME": str(home), "TMPDIR": str(home), **(env or {})}
         self.servers = self.json("dev", "--ephemeral", "--detach", *options)[0]["servers"]
 
     def run(self, *arguments):
-        command = [os.environ["QUORATE_BIN"], *arguments]
-        done = subprocess.run(command, env=self.env, capture_output=True, text=True, check=False)
+        done = subprocess.run([*self.command, *arguments], env=self.env, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stderr
         return done.stdout
 

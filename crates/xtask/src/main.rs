@@ -1,8 +1,9 @@
 //! All automation of the repository, in Rust: `cargo xtask <task>`.
 //!
 //! - [`bench`]: measurements of whole clusters
-//! - [`clients`]: tests with Google's Pub/Sub clients
+//! - [`clients`]: tests with Pub/Sub and Kafka clients
 //! - [`jepsen`]: clusters under faults, simulated and real
+//! - [`kafka`]: Kafka's jars, and the Java programs that use them
 //! - [`linters`]: cargo-deny, and the linters of other languages
 //! - [`package`]: the Debian package, the image and the Helm chart
 //! - [`pytest`]: tests written in Python
@@ -21,6 +22,7 @@ use std::process::ExitCode;
 mod bench;
 mod clients;
 mod jepsen;
+mod kafka;
 mod linters;
 mod package;
 mod programs;
@@ -54,7 +56,7 @@ enum Task {
     },
     /// Set up, build, and run every test of the workspace
     Test,
-    /// Test with Google's Pub/Sub clients for Python, Go, Node and Java; needs go, npm and mvn
+    /// Test with Pub/Sub and Kafka clients for Python, Go, Node and Java; needs go, npm and mvn
     Clients {
         /// Passed on to pytest
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]

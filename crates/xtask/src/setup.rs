@@ -14,7 +14,7 @@ const FOR_BUILDING: [&str; 6] = ["libclang-dev", "clang", "g++", "ccache", "pkg-
 
 /// Further packages for tests, which change networks, disks, clocks and system calls, run the programs that the manual
 /// prints, open the console in a browser, and check the alerts in `cluster-configs`.
-const FOR_TESTS: [&str; 19] = [
+const FOR_TESTS: [&str; 20] = [
     "iproute2",
     "nftables",
     "ethtool",
@@ -22,6 +22,7 @@ const FOR_TESTS: [&str; 19] = [
     "faketime",
     "e2fsprogs",
     "curl",
+    "kcat",
     "python3",
     "python3-venv",
     "mypy",

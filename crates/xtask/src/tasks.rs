@@ -3,7 +3,7 @@
 use crate::setup::{self, Purpose, Workspace};
 use crate::steps::{Done, Failure, Steps, run};
 use crate::tidy;
-use crate::{clients, linters, programs, rocksdb, sabotage, sdks};
+use crate::{clients, kafka, linters, programs, rocksdb, sabotage, sdks};
 use std::fs;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -72,7 +72,7 @@ pub(crate) fn test() -> Result<(), Failure> {
     });
     steps
         .check("tests, among them clusters of real processes", || programs::run(&tests, &workspace.built("tests", "")));
-    steps.check("Google's Pub/Sub client for Python", || clients::quick(&workspace));
+    steps.check("Pub/Sub and Kafka clients for Python", || clients::quick(&workspace));
     steps.check("the Python SDK", || sdks::python(&workspace));
     steps.check("the Go SDK", || sdks::go(&workspace));
     steps.check("the scenarios of all SDKs", || sdks::scenarios(&workspace));
@@ -84,7 +84,7 @@ pub(crate) fn test() -> Result<(), Failure> {
 
 pub(crate) fn verify() -> Result<(), Failure> {
     let mut workspace = Workspace::find()?;
-    let mut steps = Steps::new(19);
+    let mut steps = Steps::new(20);
     steps.check("system packages", setup::check_packages);
     steps.check("flags of RocksDB", || rocksdb::check(&workspace));
     steps.check("RocksDB", || rocksdb::provide(&mut workspace));
@@ -118,6 +118,7 @@ pub(crate) fn verify() -> Result<(), Failure> {
     steps.check("JavaScript", || linters::javascript(&workspace));
     steps.check("Python", || linters::python(&workspace));
     steps.check("Go", || linters::go(&workspace));
+    steps.check("Java", || kafka::lint(&workspace));
     steps.check("shell scripts", || linters::shell(&workspace));
     steps.finish("verify", "Each failed step's own last line above says what to do.")
 }

@@ -1,0 +1,64 @@
+"""Other Kafka clients, in an open cluster and in a closed one.
+
+Each program takes a client's name, a server and a topic. It produces the values 0 to 99 with gzip, consumes them in the
+group with the topic's name, prints them and commits. With KAFKA_PASSWORD and KAFKA_CA_FILE it uses TLS and SASL PLAIN.
+"""
+
+import os
+import shutil
+import sys
+
+import pytest
+from conftest import Cluster
+from kafka_clients import PROGRAMS, Kafka, java, output, values
+
+pytestmark = [pytest.mark.all_clients, pytest.mark.timeout(1800)]
+
+LANGUAGES = {
+    "kafka-python": "python",
+    "aiokafka": "python",
+    "franz-go": "go",
+    "sarama": "go",
+    "sarama-newest": "go",
+    "kafka-go": "go",
+    "kafkajs": "node",
+    "classic": "java",
+    "consumer": "java",
+}
+
+
+@pytest.fixture(scope="module")
+def commands(tmp_path_factory):
+    built = tmp_path_factory.mktemp("programs")
+    output(["go", "build", "-buildvcs=false", "-o", built / "smoke", "."], cwd=PROGRAMS / "go")
+    output(["npm", "install"], cwd=shutil.copytree(PROGRAMS / "node", built / "node"))
+    return {
+        "python": [sys.executable, PROGRAMS / "python/smoke.py"],
+        "go": [built / "smoke"],
+        "node": ["node", built / "node/smoke.mjs"],
+        "java": java("Smoke"),
+    }
+
+
+@pytest.fixture(scope="module", params=["open", "closed"])
+def access(request, tmp_path_factory):
+    """Clients of a cluster, and the variables with which the programs connect to it."""
+    home, settings, env = tmp_path_factory.mktemp("home"), {}, {}
+    cluster = Cluster(home, *(["--secure"] if request.param == "closed" else []))
+    request.addfinalizer(lambda: cluster.run("dev", "stop"))
+    if request.param == "closed":
+        (home / "ca.pem").write_text(cluster.run("access", "ca"))
+        cluster.run("access", "key", "create", "smoke", "--role", "owner", "--on", "smoke-*", "--file", str(home / "key"))
+        env = {"KAFKA_CA_FILE": str(home / "ca.pem"), "KAFKA_PASSWORD": (home / "key").read_text().strip()}
+        settings = {"security.protocol": "SASL_SSL", "ssl.ca.location": env["KAFKA_CA_FILE"], "sasl.mechanism": "PLAIN"}
+        settings |= {"sasl.username": "smoke", "sasl.password": env["KAFKA_PASSWORD"]}
+    return Kafka(cluster.servers[:1], settings), {**os.environ, **env}
+
+
+@pytest.mark.parametrize("client", LANGUAGES, ids=lambda it: f"java-{it}" if LANGUAGES[it] == "java" else it)
+def test_a_client_produces_consumes_and_commits(commands, access, client):
+    (kafka, env), topic = access, f"smoke-{client}"
+    kafka.create(topic, 3)
+    printed = output([*commands[LANGUAGES[client]], client, kafka.servers, topic], env=env)
+    assert sorted(map(int, printed.split())) == sorted(map(int, values(kafka.read(topic)))) == list(range(100))
+    assert sum(kafka.committed(topic, topic)) == 100
