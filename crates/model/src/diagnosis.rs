@@ -3,10 +3,12 @@
 //! `quorate diagnose` collects the [`Facts`] through the public API. A node collects them for the RPC `Diagnose`.
 
 mod backups;
+mod compaction;
 mod consumers;
 mod facts;
 mod hardware;
 mod nodes;
+mod open_transactions;
 #[cfg(test)]
 mod tests;
 
@@ -98,9 +100,11 @@ impl Symptom {
         match self {
             Self::Publishing => nodes::publishing(facts),
             Self::Latency => nodes::latency(facts),
-            Self::Backlog => consumers::backlog(facts),
+            Self::Backlog => {
+                [open_transactions::faults(facts), consumers::backlog(facts), compaction::growing(facts)].concat()
+            }
             Self::Duplicates => consumers::duplicates(facts),
-            Self::Transactions => consumers::transactions(facts),
+            Self::Transactions => [consumers::transactions(facts), open_transactions::faults(facts)].concat(),
             Self::Bottleneck => nodes::bottleneck(facts),
             Self::Hardware => hardware::faults(facts),
             Self::Backup => backups::faults(facts),

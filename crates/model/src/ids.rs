@@ -5,6 +5,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::partitioner::Partitioner;
+
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
@@ -110,6 +112,8 @@ impl TopicId {
     /// Flag bit in the ids of keyed topics. Allocated ids never reach it, and flagged ids are still exact as JSON
     /// numbers.
     const KEYED: u64 = 1 << 52;
+    /// Flag bit in the ids of topics with [`Partitioner::Murmur2`].
+    const MURMUR2: u64 = 1 << 51;
 
     /// Whether the topic indexes its messages by ordering key. Part of the id, so that every replica knows it from its
     /// first entry on.
@@ -117,14 +121,40 @@ impl TopicId {
         self.get() & Self::KEYED != 0
     }
 
-    /// The id without the keyed-topic flag.
+    /// The topic's partitioner. Part of the id, so that a client which can publish to the topic knows it.
+    pub const fn partitioner(self) -> Partitioner {
+        if self.get() & Self::MURMUR2 == 0 { Partitioner::Xxh3 } else { Partitioner::Murmur2 }
+    }
+
+    /// The partition of an ordering key in this topic.
+    ///
+    /// # Panics
+    /// When there are no partitions. A topic always has one.
+    pub fn partition_for_key(self, key: &[u8], partitions: u32) -> u32 {
+        self.partitioner().partition(key, partitions)
+    }
+
+    /// Whether each ordering key is accepted in only one partition. The number of partitions is then fixed.
+    pub const fn has_fixed_placement(self) -> bool {
+        self.get() & (Self::KEYED | Self::MURMUR2) != 0
+    }
+
+    /// The id with the flag of a partitioner.
+    pub(crate) const fn with_partitioner(self, partitioner: Partitioner) -> Self {
+        match partitioner {
+            Partitioner::Xxh3 => self,
+            Partitioner::Murmur2 => Self::new(self.get() | Self::MURMUR2),
+        }
+    }
+
+    /// The id without its flags.
     pub(crate) const fn unmarked(self) -> u64 {
-        self.get() & !Self::KEYED
+        self.get() & !(Self::KEYED | Self::MURMUR2)
     }
 
     /// Whether the id is in the allocated range and leaves enough ids above it for later topics.
     pub(crate) fn is_importable(self) -> bool {
-        (1..Self::KEYED / 2).contains(&self.unmarked())
+        (1..Self::MURMUR2).contains(&self.unmarked())
     }
 
     /// The id with the keyed-topic flag set.

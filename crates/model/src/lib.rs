@@ -29,6 +29,7 @@
 //! | [`partition`] | appends, idempotent producers, the offset index, subscriptions and their deliveries |
 //! | [`meta`] | nodes, topics, subscriptions, placement on a hash ring, the cluster map |
 //! | `saga` | with the feature `sagas`: the stored state of a saga, and its transitions |
+//! | [`coordinator`] | Kafka's consumer groups, committed offsets and transactional ids |
 //! | [`reason`] | the one table of errors that a caller can see |
 //! | [`diagnosis`] | the rules that find causes of problems in status and metrics |
 //! | [`sabotage`] | injected bugs that the tests must catch |
@@ -40,6 +41,7 @@ pub mod blob;
 pub mod codec;
 pub mod command;
 pub mod controls;
+pub mod coordinator;
 pub mod diagnosis;
 pub mod ids;
 pub mod level;
@@ -86,7 +88,7 @@ pub use partition::{
     AppendRejected, Appended, Deleted, DeletionRejected, IndexBlock, LogSegment, LogSegments, PartitionMachine,
     RetentionInputs,
 };
-pub use partitioner::partition_for_key;
+pub use partitioner::{Partitioner, partition_for_key};
 pub use policy::{DeadLetterPolicy, PolicyError, RetryPolicy};
 pub use reason::{Executed, Reason, RetryAdvice};
 pub use record::{DeliveryOptions, Record, RecordError};

@@ -11,6 +11,8 @@ mod cluster_rejected;
 pub mod deduplication;
 pub mod details;
 pub mod import;
+pub mod kafka_export;
+pub mod kafka_settings;
 mod labels;
 mod moves;
 mod node;
@@ -28,6 +30,7 @@ mod subscription_rejected;
 mod subscriptions;
 mod tombstones;
 mod topic;
+pub mod topic_options;
 mod topics;
 mod usage;
 
@@ -66,7 +69,7 @@ use self::import::Imports;
 use self::nodes::Nodes;
 use self::requests::Requests;
 use self::subscriptions::Subscriptions;
-use crate::access::{Access, PrivateKey};
+use crate::access::{Access, PrivateKey, QuotaScope};
 use crate::codec::{self, CodecError};
 use crate::command::MetaCommand;
 use crate::ids::{ClusterId, GroupId, NodeId, ReplicaId, SubscriptionId, TopicId};
@@ -279,6 +282,7 @@ impl MetaMachine {
             MetaCommand::Import(command) => self.import(*command),
             MetaCommand::Window(command) => self.apply_with_window(*command),
             MetaCommand::Controls(command) => self.apply_with_controls(*command),
+            MetaCommand::Options(command) => self.apply_with_options(command.topic, command.options),
         };
         self.conclude(before, outcome)
     }
@@ -305,7 +309,9 @@ impl MetaMachine {
     }
 
     fn format(&self) -> Format {
-        let has_additions = !self.deduplication_windows.is_empty() || !self.details.is_empty();
+        let has_additions = !self.deduplication_windows.is_empty()
+            || !self.details.is_empty()
+            || has_extended_names(&self.topics, &self.access);
         if !self.owners.is_empty() || self.access.limits_counts() || has_additions {
             return CHECKPOINT_WITH_OWNERS;
         }
@@ -400,4 +406,11 @@ impl MetaMachine {
         let replicas = nodes.into_iter().map(|node| Replica { id: self.allocate_replica(), node }).collect();
         PartitionState::new(group, replicas)
     }
+}
+
+/// Whether a topic's name, a grant or a quota needs feature level 3 to be decoded.
+fn has_extended_names(topics: &BTreeMap<TopicName, Arc<TopicState>>, access: &Access) -> bool {
+    topics.keys().any(TopicName::is_extended)
+        || access.grants.values().flatten().any(|grant| grant.pattern.is_extended())
+        || access.quotas.keys().any(|scope| matches!(scope, QuotaScope::Names(names) if names.is_extended()))
 }

@@ -8,10 +8,14 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::limits::NAME_BYTES_MAX;
+use crate::meta::AUDIT_TOPIC;
 use crate::reason::Reason;
 
+/// The prefix of all system topics but the audit log.
+const SYSTEM_TOPIC_PREFIX: &str = "_quorate";
+
 macro_rules! name {
-    ($(#[$doc:meta])* $name:ident, $kind:literal) => {
+    ($(#[$doc:meta])* $name:ident, $kind:literal, $check:ident, $is_reserved:ident) => {
         $(#[$doc])*
         #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         #[serde(try_from = "String", into = "String")]
@@ -20,26 +24,28 @@ macro_rules! name {
         impl $name {
             /// Validates an untrusted name.
             pub fn parse(name: &str) -> Result<Self, NameError> {
-                check($kind, name)?;
-                Ok(Self(name.into()))
+                if $is_reserved(name) && name.len() <= NAME_BYTES_MAX {
+                    return Err(NameError::Reserved { kind: $kind, name: name.to_owned() });
+                }
+                Self::parse_existing(name)
             }
 
             /// A name that is reserved for the system.
             #[allow(dead_code, reason = "only topics have such names so far")]
             pub(crate) fn of_system(name: &str) -> Self {
-                debug_assert!(name.starts_with('_'), "names of users begin with a letter");
+                debug_assert!($is_reserved(name), "a user could choose this name");
                 Self(name.into())
             }
 
             /// Validates the name of an existing resource. Also accepts system names.
             pub fn parse_existing(name: &str) -> Result<Self, NameError> {
-                check($kind, name.strip_prefix('_').filter(|rest| !rest.is_empty()).unwrap_or(name))?;
+                $check($kind, name)?;
                 Ok(Self(name.into()))
             }
 
             /// Whether the name is reserved for the system.
             pub fn is_of_system(&self) -> bool {
-                self.0.starts_with('_')
+                $is_reserved(&self.0)
             }
 
             /// The name as text.
@@ -99,33 +105,70 @@ macro_rules! name {
 }
 
 name! {
-    /// The name of a topic: `[A-Za-z][A-Za-z0-9._-]{0,248}`. Cheap to clone.
-    TopicName, "topic"
+    /// The name of a topic, with Kafka's syntax: `[A-Za-z0-9._-]{1,249}`, but not `.` or `..`. Cheap to clone.
+    TopicName, "topic", check_topic, is_system_topic
 }
 
 name! {
-    /// The name of a subscription, with the same syntax as a [`TopicName`]. Cheap to clone.
-    SubscriptionName, "subscription"
+    /// The name of a subscription, `[A-Za-z][A-Za-z0-9._-]{0,248}`. Cheap to clone.
+    SubscriptionName, "subscription", check_plain_or_system, begins_with_underscore
 }
 
 name! {
-    /// The name of an API key, with the same syntax as a [`TopicName`]. Cheap to clone.
-    KeyName, "key"
+    /// The name of an API key, with the same syntax as a [`SubscriptionName`]. Cheap to clone.
+    KeyName, "key", check_plain_or_system, begins_with_underscore
+}
+
+impl TopicName {
+    /// Validates a name that must begin with a letter: that of a request, a bus or a step of a saga.
+    pub fn parse_plain(name: &str) -> Result<Self, NameError> {
+        check_plain("topic", name)?;
+        Ok(Self(name.into()))
+    }
+
+    /// Whether only feature level 3 allows the name. Earlier levels need a letter first.
+    pub fn is_extended(&self) -> bool {
+        !self.is_of_system() && !self.0.starts_with(|first: char| first.is_ascii_alphabetic())
+    }
+}
+
+fn is_system_topic(name: &str) -> bool {
+    name == AUDIT_TOPIC || name.starts_with(SYSTEM_TOPIC_PREFIX)
+}
+
+fn begins_with_underscore(name: &str) -> bool {
+    name.starts_with('_')
+}
+
+fn check_topic(kind: &'static str, name: &str) -> Result<(), NameError> {
+    if matches!(name, "." | "..") {
+        return Err(NameError::Dots { kind, name: name.to_owned() });
+    }
+    check_characters(kind, name)
+}
+
+fn check_plain_or_system(kind: &'static str, name: &str) -> Result<(), NameError> {
+    check_plain(kind, name.strip_prefix('_').filter(|rest| !rest.is_empty()).unwrap_or(name))
+}
+
+/// Checks a name that begins with a letter.
+fn check_plain(kind: &'static str, name: &str) -> Result<(), NameError> {
+    match name.chars().next().filter(|_| name.len() <= NAME_BYTES_MAX) {
+        Some('_') => Err(NameError::Reserved { kind, name: name.to_owned() }),
+        Some(character) if !character.is_ascii_alphabetic() => {
+            Err(NameError::FirstCharacter { kind, name: name.to_owned(), character })
+        }
+        _ => check_characters(kind, name),
+    }
 }
 
 /// Checks the syntax that all kinds of names share.
-fn check(kind: &'static str, name: &str) -> Result<(), NameError> {
-    let Some(first) = name.chars().next() else {
+fn check_characters(kind: &'static str, name: &str) -> Result<(), NameError> {
+    if name.is_empty() {
         return Err(NameError::Empty { kind });
-    };
+    }
     if name.len() > NAME_BYTES_MAX {
         return Err(NameError::TooLong { kind, bytes: name.len(), limit: NAME_BYTES_MAX });
-    }
-    if first == '_' {
-        return Err(NameError::Reserved { kind, name: name.to_owned() });
-    }
-    if !first.is_ascii_alphabetic() {
-        return Err(NameError::FirstCharacter { kind, name: name.to_owned(), character: first });
     }
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
     match name.char_indices().find(|(_, c)| !allowed(*c)) {
@@ -153,8 +196,8 @@ pub enum NameError {
         /// Length allowed.
         limit: usize,
     },
-    /// Names that begin with an underscore belong to the system.
-    #[error("{kind} name {name:?} begins with '_', which is reserved for the system")]
+    /// The name belongs to the system.
+    #[error("{kind} name {name:?} is reserved for the system")]
     Reserved {
         /// The kind of name, such as `topic`.
         kind: &'static str,
@@ -170,6 +213,14 @@ pub enum NameError {
         name: String,
         /// The name's first character.
         character: char,
+    },
+    /// The name is `.` or `..`, which a path in a URL can't hold.
+    #[error("{kind} name {name:?} is not allowed; a name can't be \".\" or \"..\"")]
+    Dots {
+        /// The kind of name, such as `topic`.
+        kind: &'static str,
+        /// The name given.
+        name: String,
     },
     /// A character that no name may hold.
     #[error("{kind} name {name:?} holds {character:?} at byte {position}; allowed are A-Z a-z 0-9 . _ -")]
@@ -208,6 +259,7 @@ impl NameError {
             }
             NameError::Reserved { name, .. }
             | NameError::FirstCharacter { name, .. }
+            | NameError::Dots { name, .. }
             | NameError::Character { name, .. } => facts.push(("value", name.clone())),
         }
         facts
@@ -232,11 +284,12 @@ mod tests {
     fn each_kind_of_invalid_name_has_its_own_error() {
         let refused = |name: &str| TopicName::parse(name).expect_err("refused").to_string();
         insta::assert_snapshot!(
-            ["", "_system", "9lives", "a b", "größe", "a/b"].map(refused).join("\n"),
+            ["", "_audit", "_quorate.x", "..", "a b", "größe", "a/b"].map(refused).join("\n"),
             @r#"
         topic name is empty; it needs 1 to 249 characters
-        topic name "_system" begins with '_', which is reserved for the system
-        topic name "9lives" begins with '9'; it must begin with a letter A-Z or a-z
+        topic name "_audit" is reserved for the system
+        topic name "_quorate.x" is reserved for the system
+        topic name ".." is not allowed; a name can't be "." or ".."
         topic name "a b" holds ' ' at byte 1; allowed are A-Z a-z 0-9 . _ -
         topic name "größe" holds 'ö' at byte 2; allowed are A-Z a-z 0-9 . _ -
         topic name "a/b" holds '/' at byte 1; allowed are A-Z a-z 0-9 . _ -
@@ -244,6 +297,19 @@ mod tests {
         );
         for name in ["a", "Orders.eu-west_1", "z.", "A-"] {
             assert!(TopicName::parse(name).is_ok(), "{name}");
+        }
+    }
+
+    #[test]
+    fn only_topics_may_begin_with_another_character_than_a_letter() {
+        for name in ["9lives", "_schemas", "__consumer_offsets", "_auditing", "_", "-a", "..."] {
+            let topic = TopicName::parse(name).expect("Kafka allows it");
+            assert!(topic.is_extended() && !topic.is_of_system(), "{name}");
+            assert!(SubscriptionName::parse(name).is_err() && TopicName::parse_plain(name).is_err(), "{name}");
+        }
+        for name in ["_audit", "_quorate.groups"] {
+            let topic = TopicName::parse_existing(name).expect("a system topic");
+            assert!(topic.is_of_system() && !topic.is_extended(), "{name}");
         }
     }
 

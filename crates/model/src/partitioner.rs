@@ -1,8 +1,77 @@
 //! Which partition a message with an ordering key goes to.
 
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The partition of an ordering key: `XXH3-64(key, seed 0) mod partitions`.
+/// The hash by which a topic places ordering keys. It is chosen at creation. A new variant needs a new command tag.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum Partitioner {
+    /// [`partition_for_key`].
+    #[default]
+    Xxh3,
+    /// That of Kafka's Java producer.
+    Murmur2,
+}
+
+impl Partitioner {
+    /// The name in the API and on the command line.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Xxh3 => "xxh3",
+            Self::Murmur2 => "murmur2",
+        }
+    }
+
+    /// The partition of an ordering key.
+    ///
+    /// # Panics
+    /// When there are no partitions. A topic always has one.
+    pub fn partition(self, key: &[u8], partitions: u32) -> u32 {
+        match self {
+            Self::Xxh3 => partition_for_key(key, partitions),
+            Self::Murmur2 => (murmur2(key) & 0x7fff_ffff) % partitions,
+        }
+    }
+}
+
+impl fmt::Display for Partitioner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+impl FromStr for Partitioner {
+    type Err = &'static str;
+
+    /// The error lists the valid names.
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        [Self::Xxh3, Self::Murmur2].into_iter().find(|it| it.as_str() == text).ok_or("xxh3 or murmur2")
+    }
+}
+
+/// The 32-bit `MurmurHash2`, with Kafka's seed.
+fn murmur2(key: &[u8]) -> u32 {
+    const SEED: u32 = 0x9747_b28c;
+    const FACTOR: u32 = 0x5bd1_e995;
+    let (words, rest) = key.as_chunks::<4>();
+    let mut hash = SEED ^ u32::try_from(key.len()).unwrap_or(u32::MAX);
+    for word in words {
+        let word = u32::from_le_bytes(*word).wrapping_mul(FACTOR);
+        hash = hash.wrapping_mul(FACTOR) ^ (word ^ (word >> 24)).wrapping_mul(FACTOR);
+    }
+    if !rest.is_empty() {
+        hash = (hash ^ rest.iter().rev().fold(0, |word, byte| (word << 8) | u32::from(*byte))).wrapping_mul(FACTOR);
+    }
+    hash = (hash ^ (hash >> 13)).wrapping_mul(FACTOR);
+    hash ^ (hash >> 15)
+}
+
+/// The partition of an ordering key in a topic with the default [`Partitioner`]: `XXH3-64(key, seed 0) mod partitions`.
 ///
 /// Every SDK in every language must compute the same number, or one key's messages would spread over
 /// partitions and lose their order; so this function never changes.
@@ -17,7 +86,16 @@ pub fn partition_for_key(key: &[u8], partitions: u32) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use super::partition_for_key;
+    use super::{Partitioner, murmur2, partition_for_key};
+
+    #[test]
+    fn murmur2_equals_that_of_kafka() {
+        let hashes =
+            ["21", "foobar", "a-little-bit-long-string", "abc"].map(|key| murmur2(key.as_bytes()).cast_signed());
+        assert_eq!(hashes, [-973_932_308, -790_332_482, -985_981_536, 479_470_107]);
+        let placed = ["21", "foobar", "abc"].map(|key| Partitioner::Murmur2.partition(key.as_bytes(), 1_000));
+        assert_eq!(placed, [340, 166, 107]);
+    }
 
     #[test]
     fn the_key_to_partition_mapping_is_stable() {

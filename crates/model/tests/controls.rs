@@ -143,7 +143,7 @@ fn controls_have_stable_formats_of_level_3_and_are_exported_apart_from_the_map()
 
     let (map, stored) = (machine.cluster_map(), [&[1, 1, 1, 1, 50, 20, 5, 100, 1][..], &push_bytes].concat());
     for encoded in [machine.checkpoint(), map.encode()] {
-        assert!(encoded[0] == 8 && encoded.ends_with(&[&stored[..], &[0, 1, 1, 7]].concat()), "{encoded:?}");
+        assert!(encoded[0] == 8 && encoded.ends_with(&[&stored[..], &[0, 1, 1, 7, 0, 0]].concat()), "{encoded:?}");
     }
     assert_eq!(MetaMachine::restore(&machine.checkpoint()).unwrap(), machine);
     assert_eq!(ClusterMap::decode(&map.encode()).unwrap(), map);

@@ -101,7 +101,7 @@ fn the_formats_with_windows_are_stable_and_not_exported() {
     apply(&mut machine, create(1_000));
     let map = machine.cluster_map();
     for encoded in [machine.checkpoint(), map.encode()] {
-        assert!(encoded[0] == 8 && encoded.ends_with(&[0, 1, 1, 251, 232, 3, 0, 0, 0]), "{encoded:?}");
+        assert!(encoded[0] == 8 && encoded.ends_with(&[0, 1, 1, 251, 232, 3, 0, 0, 0, 0, 0]), "{encoded:?}");
     }
     assert_eq!(MetaMachine::restore(&machine.checkpoint()).as_ref(), Ok(&machine));
     assert_eq!(ClusterMap::decode(&map.encode()).as_ref(), Ok(&map));

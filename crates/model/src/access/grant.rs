@@ -7,6 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{Permission, Role};
+use crate::limits::NAME_BYTES_MAX;
 use crate::names::{KeyName, NameError, TopicName};
 
 /// A principal that roles can be granted to. The prefix of its text form names the authentication method. A new variant
@@ -78,8 +79,8 @@ pub struct Grant {
     pub pattern: Pattern,
 }
 
-/// The resource names that a grant covers: `*` matches all, `payments.*` those with the prefix `payments.`, and
-/// `payments` only itself. Applies to topics, subscriptions and keys alike.
+/// The resource names that a grant covers: `*` matches all, `payments.*` those with the prefix `payments.`,
+/// `payments-*` those with the prefix `payments-`, and `payments` only itself. Applies to all kinds of names alike.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Pattern(Arc<str>);
@@ -92,8 +93,13 @@ impl Pattern {
 
     /// Validates an untrusted pattern.
     pub fn parse(text: &str) -> Result<Self, PatternError> {
-        let is_name = TopicName::parse(text.strip_suffix(".*").unwrap_or(text)).is_ok();
+        let is_name = TopicName::parse(text.strip_suffix(".*").or(text.strip_suffix("-*")).unwrap_or(text)).is_ok();
         if is_name || text == "*" { Ok(Self(text.into())) } else { Err(PatternError { pattern: text.to_owned() }) }
+    }
+
+    /// Whether only feature level 3 allows the pattern: it ends in `-*`, or begins with no letter.
+    pub fn is_extended(&self) -> bool {
+        self.0.ends_with("-*") || !self.0.starts_with(|first: char| first.is_ascii_alphabetic() || first == '*')
     }
 
     /// The pattern as text.
@@ -103,7 +109,9 @@ impl Pattern {
 
     /// Every pattern that matches a name.
     pub fn all_matching(name: &str) -> Vec<Self> {
-        let beginnings = name.match_indices('.').map(|(dot, _)| format!("{}*", &name[..=dot]));
+        // The name may be unchecked input. No pattern has a longer prefix than a valid name.
+        let ends = name.match_indices(['.', '-']).map(|(end, _)| end).take_while(|end| *end <= NAME_BYTES_MAX);
+        let beginnings = ends.map(|end| format!("{}*", &name[..=end]));
         let beginnings = beginnings.map(|pattern| Self(pattern.into()));
         [Self::everything(), Self(name.into())].into_iter().chain(beginnings).collect()
     }
@@ -163,7 +171,7 @@ impl From<Pattern> for String {
 
 /// An invalid pattern.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{pattern:?} is no pattern; expected `*`, a name, or the beginning of names followed by `.*`")]
+#[error("{pattern:?} is no pattern; expected `*`, a name, or the beginning of names followed by `.*` or `-*`")]
 pub struct PatternError {
     /// The text given.
     pub pattern: String,
@@ -238,6 +246,18 @@ mod tests {
     }
 
     #[test]
+    fn a_pattern_may_end_after_a_hyphen() {
+        let streams = pattern("counts-*");
+        assert!(streams.matches("counts-store-changelog") && !streams.matches("counts") && !streams.matches("counts2"));
+        assert!(streams.covers(&pattern("counts-store-*")) && !streams.covers(&pattern("counts.*")));
+        assert!(Pattern::all_matching("counts-store-changelog").contains(&streams));
+        assert_eq!(Pattern::all_matching(&"-".repeat(30_000)).len(), 2 + 250);
+        assert!(["a-*", "_schemas", "9.*"].iter().all(|text| pattern(text).is_extended()));
+        assert!(["*", "a-", "a-b.*"].iter().all(|text| !pattern(text).is_extended()));
+        assert!(["-*", "_audit", "_quorate.*"].iter().all(|text| Pattern::parse(text).is_err()));
+    }
+
+    #[test]
     fn a_pattern_covers_only_equal_or_narrower_patterns() {
         for (wide, narrow) in
             [("*", "*"), ("*", "a.*"), ("*", "a"), ("a.*", "a.b"), ("a.*", "a.b.*"), ("a.*", "a.*"), ("a", "a")]
@@ -253,9 +273,9 @@ mod tests {
     fn invalid_patterns_and_callers_report_the_expected_syntax() {
         let refused = |text: &str| Pattern::parse(text).expect_err("refused").to_string();
         insta::assert_snapshot!(["", "pay*", "a.*.b"].map(refused).join("\n"), @r#"
-        "" is no pattern; expected `*`, a name, or the beginning of names followed by `.*`
-        "pay*" is no pattern; expected `*`, a name, or the beginning of names followed by `.*`
-        "a.*.b" is no pattern; expected `*`, a name, or the beginning of names followed by `.*`
+        "" is no pattern; expected `*`, a name, or the beginning of names followed by `.*` or `-*`
+        "pay*" is no pattern; expected `*`, a name, or the beginning of names followed by `.*` or `-*`
+        "a.*.b" is no pattern; expected `*`, a name, or the beginning of names followed by `.*` or `-*`
         "#);
         let refused = |text: &str| text.parse::<Caller>().expect_err("refused").to_string();
         insta::assert_snapshot!(["billing", "key:", "key:a b"].map(refused).join("\n"), @r#"

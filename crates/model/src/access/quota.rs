@@ -224,8 +224,8 @@ mod tests {
         }
         assert_eq!(
             "pay*".parse::<QuotaScope>().unwrap_err(),
-            "\"pay*\" is no pattern; expected `*`, a name, or the beginning of names followed by `.*`; for one caller, use \
-             key:NAME"
+            "\"pay*\" is no pattern; expected `*`, a name, or the beginning of names followed by `.*` or `-*`; \
+             for one caller, use key:NAME"
         );
     }
 }

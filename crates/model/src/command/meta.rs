@@ -3,19 +3,22 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::access::QuotaScope;
 use crate::codec::{self, CodecError};
 use crate::ids::ClusterId;
 use crate::level::Tag;
 use crate::limits::META_COMMAND_BYTES_MAX;
-use crate::meta::catalog::CatalogCommand;
+use crate::meta::catalog::{CatalogCommand, ResourceChange};
 use crate::meta::deduplication::WindowCommand;
 use crate::meta::details::ControlsCommand;
 use crate::meta::import::{ImportChange, ImportCommand};
+use crate::meta::topic_options::OptionsCommand;
 use crate::meta::{
     AccessChange, AccessCommand, Attribution, AuditNote, AuditedCommand, CertificateCommand, NewSubscription, NewTopic,
     NodeCommand, ReplicaCommand, RouteCommand, SubscriptionChange, TopicChange,
 };
 use crate::names::{SubscriptionName, TopicName};
+use crate::partitioner::Partitioner;
 
 const TAG_META: u8 = Tag::Meta as u8;
 const TAG_META_CLUSTER_ID: u8 = Tag::MetaClusterId as u8;
@@ -27,8 +30,11 @@ const TAG_META_CATALOG: u8 = Tag::MetaCatalog as u8;
 const TAG_META_IMPORT: u8 = Tag::MetaImport as u8;
 const TAG_META_ATTRIBUTED: u8 = Tag::MetaAttributed as u8;
 const TAG_META_COUNT_QUOTA: u8 = Tag::MetaCountQuota as u8;
+const TAG_META_KAFKA_ADDRESS: u8 = Tag::MetaKafkaAddress as u8;
 const TAG_META_WINDOW: u8 = Tag::MetaWindow as u8;
 const TAG_META_CONTROLS: u8 = Tag::MetaControls as u8;
+const TAG_META_OPTIONS: u8 = Tag::MetaOptions as u8;
+const TAG_META_EXTENDED_NAME: u8 = Tag::MetaExtendedName as u8;
 /// Extra bytes allowed for the caller and its groups in a [`MetaCommand::Attributed`]. They all fit into one token.
 const IDENTITIES_BYTES_MAX: usize = 128 << 10;
 /// Extra bytes allowed for the caller's identity in a [`MetaCommand::AuditedCommand`].
@@ -92,6 +98,8 @@ pub enum MetaCommand {
     Window(Box<WindowCommand>),
     /// Create or update a subscription, and pause it, or set its circuit breaker or push destination.
     Controls(Box<ControlsCommand>),
+    /// Create or update a topic, and set its partitioner or its Kafka settings.
+    Options(Box<OptionsCommand>),
 }
 
 impl MetaCommand {
@@ -105,9 +113,20 @@ impl MetaCommand {
         const WHAT: &str = "metadata command";
         let tag = match bytes.first() {
             Some(
-                &tag @ (TAG_META_CLUSTER_ID | TAG_META_ACCESS | TAG_META_AUDITED | TAG_META_ROUTE | TAG_META_KEYED
-                | TAG_META_CATALOG | TAG_META_IMPORT | TAG_META_ATTRIBUTED | TAG_META_COUNT_QUOTA
-                | TAG_META_CONTROLS | TAG_META_WINDOW),
+                &tag @ (TAG_META_KAFKA_ADDRESS
+                | TAG_META_CLUSTER_ID
+                | TAG_META_ACCESS
+                | TAG_META_AUDITED
+                | TAG_META_ROUTE
+                | TAG_META_KEYED
+                | TAG_META_CATALOG
+                | TAG_META_IMPORT
+                | TAG_META_ATTRIBUTED
+                | TAG_META_COUNT_QUOTA
+                | TAG_META_CONTROLS
+                | TAG_META_WINDOW
+                | TAG_META_OPTIONS
+                | TAG_META_EXTENDED_NAME),
             ) => tag,
             _ => TAG_META,
         };
@@ -125,8 +144,44 @@ impl MetaCommand {
         Ok(command)
     }
 
+    /// Whether a command of an earlier feature level holds a topic name or a pattern that only level 3 can decode.
+    fn has_extended_name(&self) -> bool {
+        let in_resource = |change: &ResourceChange| match change {
+            ResourceChange::CreateTopic(NewTopic { name, .. })
+            | ResourceChange::UpdateTopic(TopicChange { name, .. })
+            | ResourceChange::RetireTopic(name) => name.is_extended(),
+            _ => false,
+        };
+        match self {
+            MetaCommand::CreateTopic(NewTopic { name, .. })
+            | MetaCommand::CreateKeyedTopic(NewTopic { name, .. })
+            | MetaCommand::UpdateTopic(TopicChange { name, .. })
+            | MetaCommand::DeleteTopic { name, .. } => name.is_extended(),
+            MetaCommand::Catalog(command) => command.change.as_ref().is_some_and(in_resource),
+            MetaCommand::Import(command) => match &**command {
+                ImportCommand::Begin { topic, .. } => topic.name.is_extended(),
+                ImportCommand::Change(
+                    _,
+                    ImportChange::Resource(change)
+                    | ImportChange::Document(CatalogCommand { change: Some(change), .. }),
+                ) => in_resource(change),
+                _ => false,
+            },
+            MetaCommand::Access(command) => match &command.change {
+                AccessChange::Grant { grant, .. } => grant.pattern.is_extended(),
+                AccessChange::Revoke { pattern: Some(pattern), .. }
+                | AccessChange::SetQuota { scope: QuotaScope::Names(pattern), .. } => pattern.is_extended(),
+                _ => false,
+            },
+            _ => false,
+        }
+    }
+
     /// The command's tag, which determines its feature level. Each new command gets a new tag.
     fn tag(&self) -> u8 {
+        if self.has_extended_name() {
+            return TAG_META_EXTENDED_NAME;
+        }
         let topic = match self {
             MetaCommand::CreateTopic(new) => Some(&new.name),
             MetaCommand::UpdateTopic(change) => Some(&change.name),
@@ -158,6 +213,7 @@ impl MetaCommand {
                 | ReplicaCommand::Moved { .. }
                 | ReplicaCommand::Prefer { .. },
             ) => TAG_META,
+            MetaCommand::Node(NodeCommand::SetKafkaAddress { .. }) => TAG_META_KAFKA_ADDRESS,
             MetaCommand::SetClusterId(_) => TAG_META_CLUSTER_ID,
             MetaCommand::Attributed(..) => TAG_META_ATTRIBUTED,
             MetaCommand::Access(AccessCommand { change: AccessChange::SetQuota { limits, .. }, .. })
@@ -192,7 +248,10 @@ impl MetaCommand {
             MetaCommand::Catalog(_) => TAG_META_CATALOG,
             MetaCommand::Window(_) => TAG_META_WINDOW,
             MetaCommand::Controls(_) => TAG_META_CONTROLS,
+            MetaCommand::Options(_) => TAG_META_OPTIONS,
             MetaCommand::Import(command) => match **command {
+                ImportCommand::Begin { id, .. } if id.partitioner() != Partitioner::default() => TAG_META_OPTIONS,
+                ImportCommand::Change(_, ImportChange::KafkaSettings(_)) => TAG_META_OPTIONS,
                 ImportCommand::Change(_, ImportChange::Controls(..)) => TAG_META_CONTROLS,
                 ImportCommand::Change(_, ImportChange::DeduplicationWindow(_)) => TAG_META_WINDOW,
                 _ => TAG_META_IMPORT,

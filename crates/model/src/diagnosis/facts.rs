@@ -25,6 +25,8 @@ pub struct Facts {
     pub pending: Vec<PendingFacts>,
     /// Topics that are mirrored or being restored, with the time since their last sync.
     pub copies: BTreeMap<String, Option<Duration>>,
+    /// The size of each topic with `cleanup.policy=compact`.
+    pub uncompacted_bytes: BTreeMap<String, u64>,
     /// The age from which a waiting message or transaction counts as stuck.
     pub stuck_after: Duration,
 }

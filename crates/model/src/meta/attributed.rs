@@ -45,6 +45,7 @@ impl MetaMachine {
             MetaCommand::CreateTopic(_)
             | MetaCommand::CreateKeyedTopic(_)
             | MetaCommand::UpdateTopic(_)
+            | MetaCommand::Options(_)
             | MetaCommand::Window(_) => false,
             // Imports are exempt from quotas, and their subscriptions must not depend on the key that restored them.
             _ => return self.apply(command),

@@ -243,6 +243,7 @@ fn described(command: &MetaCommand) -> (&'static str, String, String) {
         MetaCommand::DeleteSubscription { name, .. } => ("subscriptions.delete", name.to_string(), none()),
         MetaCommand::Import(command) => command.described(),
         MetaCommand::Controls(command) => command.described(),
+        MetaCommand::Options(command) => command.described(),
         MetaCommand::Catalog(command) => (command.action(), command.name.clone(), "Pub/Sub".to_owned()),
         MetaCommand::Route(command) => {
             let action = match **command {
@@ -255,6 +256,7 @@ fn described(command: &MetaCommand) -> (&'static str, String, String) {
             NodeCommand::Register { node, .. } => ("nodes.register", node.to_string(), none()),
             NodeCommand::Join { info } => ("nodes.join", info.peer_address.clone(), none()),
             NodeCommand::Drain { node, .. } => ("nodes.drain", node.to_string(), none()),
+            NodeCommand::SetKafkaAddress { node, .. } => ("nodes.register", node.to_string(), none()),
             NodeCommand::Undrain { node } => ("nodes.undrain", node.to_string(), none()),
             NodeCommand::Remove { node } => ("nodes.remove", node.to_string(), none()),
         },
@@ -305,7 +307,7 @@ fn described(command: &MetaCommand) -> (&'static str, String, String) {
     }
 }
 
-fn changed_fields(change: &TopicChange) -> String {
+pub(super) fn changed_fields(change: &TopicChange) -> String {
     let fields = [
         ("partitions", change.partitions.is_some()),
         ("replication_factor", change.replication_factor.is_some()),

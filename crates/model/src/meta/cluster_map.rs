@@ -322,7 +322,9 @@ impl ClusterMap {
             deduplication_windows: Arc::default(),
             details: Arc::default(),
         };
-        let has_additions = !self.deduplication_windows.is_empty() || !self.details.is_empty();
+        let has_additions = !self.deduplication_windows.is_empty()
+            || !self.details.is_empty()
+            || super::has_extended_names(&self.topics, &self.access);
         if !self.owners.is_empty() || self.access.limits_counts() || has_additions {
             let all = (parts, self.id, &self.access, &self.routes, &self.catalog, &self.imports, &self.owners);
             return codec::encode(MAP_WITH_OWNERS.version, &(all, &self.deduplication_windows, &self.details));
@@ -344,13 +346,26 @@ impl ClusterMap {
     }
 
     /// Encodes the map for a backup or a mirror, without owners, certificates, deduplication windows and details.
+    /// Topics with extended names get an alias, which [`ClusterMap::add_kafka_topics`] reverts.
     ///
     /// Without `with_access` it has no access control, and a format of feature level 2, which the released commands
-    /// can read. With it, a quota on a count needs the format of level 3.
+    /// can read. With it, a quota on a count or an extended pattern needs the format of level 3.
     pub fn encode_for_export(&self, with_access: bool) -> Bytes {
         let access = if with_access { self.access.without_certificates() } else { Access::default() };
         let (owners, deduplication_windows, details) = Default::default();
-        ClusterMap { access: Arc::new(access), owners, deduplication_windows, details, ..self.clone() }.encode()
+        let mut map = ClusterMap { access: Arc::new(access), owners, deduplication_windows, details, ..self.clone() };
+        map.alias_extended_names();
+        map.encode()
+    }
+
+    /// Gives topics other names, which must be free.
+    pub(super) fn rename_topics(&mut self, names: BTreeMap<TopicId, TopicName>) {
+        for (id, name) in names {
+            let Some(topic) = self.by_id.get_mut(&id) else { continue };
+            self.topics.remove(&topic.name);
+            Arc::make_mut(topic).name = name.clone();
+            self.topics.insert(name, Arc::clone(topic));
+        }
     }
 
     /// Reads a map.

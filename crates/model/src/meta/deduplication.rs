@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::topic_options::TopicOptions;
 use super::{ClusterMap, MetaMachine, MetaRejected, MetaReply, NewTopic, TopicChange};
 use crate::ids::TopicId;
 use crate::level::DEDUPLICATION_WINDOW_LEVEL;
@@ -50,23 +51,15 @@ impl ClusterMap {
 
 impl MetaMachine {
     pub(super) fn apply_with_window(&mut self, command: WindowCommand) -> Result<MetaReply, MetaRejected> {
-        let window_ms = Some(command.window_ms);
-        match command.topic {
-            TopicCommand::Create(new) => self.create_topic_as(new, None, false, window_ms),
-            TopicCommand::CreateKeyed(new) => self.create_topic_as(new, None, true, window_ms),
-            TopicCommand::Update(change) => self.update_topic_with(change, window_ms),
-        }
+        let options = TopicOptions { window_ms: Some(command.window_ms), ..TopicOptions::default() };
+        self.apply_with_options(command.topic, options)
     }
 
     /// Sets the window of a topic that is being imported.
     pub(super) fn import_window(&mut self, topic: TopicId, window_ms: u64) -> Result<MetaReply, MetaRejected> {
         check(window_ms)?;
         let is_changed = self.set_window(topic, window_ms);
-        let reply = self.reply_with_version(is_changed);
-        if let Some(state) = self.topics.values_mut().find(|state| is_changed && state.id == topic) {
-            Arc::make_mut(state).etag = self.version;
-        }
-        Ok(reply)
+        Ok(self.reply_with_etag(topic, is_changed))
     }
 
     /// Returns whether the window has changed. The default isn't stored, so that the older formats can be written.

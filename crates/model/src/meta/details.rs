@@ -1,5 +1,5 @@
-//! The delivery controls of subscriptions, and the update times of topics and subscriptions. They are kept apart from
-//! [`TopicState`] and [`SubscriptionInfo`], whose encodings are released.
+//! The delivery controls of subscriptions, the Kafka settings of topics, and the update times of both. They are kept
+//! apart from [`TopicState`] and [`SubscriptionInfo`], whose encodings are released.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,6 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::catalog::{CatalogCommand, ResourceChange};
+use super::kafka_settings::SettingsByTopic;
 use super::{
     ClusterMap, MetaMachine, MetaRejected, MetaReply, NewSubscription, RouteCommand, SubscriptionChange,
     SubscriptionInfo, SubscriptionRejected, TopicState,
@@ -15,7 +16,7 @@ use super::{
 use crate::codec::{self, CodecError};
 use crate::command::MetaCommand;
 use crate::controls::{ControlsChange, DeliveryControls};
-use crate::ids::{SubscriptionId, TopicId};
+use crate::ids::{NodeId, SubscriptionId, TopicId};
 use crate::limits::{CHECKPOINT_BYTES_MAX, PUSH_BYTES_MAX};
 use crate::names::SubscriptionName;
 
@@ -36,6 +37,9 @@ pub struct Details {
     topics_updated_ms: BTreeMap<TopicId, u64>,
     /// When each subscription was last changed, if it was.
     subscriptions_updated_ms: BTreeMap<SubscriptionId, u64>,
+    pub(super) kafka: SettingsByTopic,
+    /// The `node.kafka_address` of each node that has one.
+    pub(super) kafka_addresses: BTreeMap<NodeId, String>,
 }
 
 /// Creates or updates a subscription, and changes its controls, atomically.
@@ -83,7 +87,9 @@ impl Details {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.controls.is_empty() && self.topics_updated_ms.is_empty() && self.subscriptions_updated_ms.is_empty()
+        let Self { controls, topics_updated_ms, subscriptions_updated_ms, kafka, kafka_addresses } = self;
+        let has_no_times = topics_updated_ms.is_empty() && subscriptions_updated_ms.is_empty();
+        controls.is_empty() && has_no_times && kafka.is_empty() && kafka_addresses.is_empty()
     }
 
     fn controls_of(&self, subscription: SubscriptionId) -> &DeliveryControls {
@@ -272,14 +278,15 @@ impl MetaMachine {
         }
         let topics: BTreeSet<_> = self.topics.values().map(|it| it.id).collect();
         let subscriptions: BTreeSet<_> = self.subscriptions.by_name.values().map(|it| it.id).collect();
-        let Details { controls, topics_updated_ms, subscriptions_updated_ms } = &*self.details;
-        if topics_updated_ms.keys().all(|id| topics.contains(id))
+        let Details { controls, topics_updated_ms, subscriptions_updated_ms, kafka, .. } = &*self.details;
+        if topics_updated_ms.keys().chain(kafka.keys()).all(|id| topics.contains(id))
             && controls.keys().chain(subscriptions_updated_ms.keys()).all(|id| subscriptions.contains(id))
         {
             return;
         }
         let details = Arc::make_mut(&mut self.details);
         details.controls.retain(|id, _| subscriptions.contains(id));
+        details.kafka.retain(|id, _| topics.contains(id));
         details.topics_updated_ms.retain(|id, _| topics.contains(id));
         details.subscriptions_updated_ms.retain(|id, _| subscriptions.contains(id));
     }

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::catalog::{CatalogCommand, ResourceChange};
+use super::kafka_settings::KafkaSettings;
+use super::topic_options::TopicOptions;
 use super::{ClusterMap, MetaMachine, MetaRejected, MetaReply, NewTopic, RouteCommand};
 use crate::controls::DeliveryControls;
 use crate::ids::{ClusterId, GroupId, TopicId};
@@ -72,6 +74,8 @@ pub enum ImportChange {
     DeduplicationWindow(u64),
     /// New delivery controls of a subscription.
     Controls(SubscriptionName, DeliveryControls),
+    /// New Kafka settings.
+    KafkaSettings(KafkaSettings),
 }
 
 impl ClusterMap {
@@ -101,7 +105,8 @@ impl MetaMachine {
                 if keeps_id {
                     self.check_free(id, &topic.name)?;
                 }
-                let reply = self.create_topic_as(topic, keeps_id.then_some(id), id.is_keyed(), None)?;
+                let options = TopicOptions { partitioner: id.partitioner(), ..TopicOptions::default() };
+                let reply = self.create_topic_as(topic, keeps_id.then_some(id), id.is_keyed(), options)?;
                 if let MetaReply::TopicCreated { topic, .. } = &reply {
                     Arc::make_mut(&mut self.imports)
                         .insert(topic.id, Import { origin, synced_ms: 0, is_finished: false });
@@ -117,6 +122,9 @@ impl MetaMachine {
             ImportCommand::Change(topic, ImportChange::DeduplicationWindow(ms)) => self.import_window(topic, ms),
             ImportCommand::Change(topic, ImportChange::Controls(name, controls)) => {
                 self.import_controls(topic, &name, controls)
+            }
+            ImportCommand::Change(topic, ImportChange::KafkaSettings(settings)) => {
+                self.import_kafka_settings(topic, settings)
             }
             ImportCommand::Synced(topics, time_ms) => {
                 Ok(self.change_imports(&topics, |it| it.synced_ms = it.synced_ms.max(time_ms)))

@@ -216,6 +216,14 @@ pub enum MetaRejected {
         /// The requested window.
         asked_ms: u64,
     },
+    /// A setting of a topic contradicts another, or is too large.
+    #[error("{field}: {why}")]
+    Setting {
+        /// The setting.
+        field: String,
+        /// The human-readable cause.
+        why: String,
+    },
 }
 
 impl MetaRejected {
@@ -245,6 +253,7 @@ impl MetaRejected {
             | MetaRejected::ReplicationFactorAboveLimit { .. }
             | MetaRejected::MaxMessageBytes { .. }
             | MetaRejected::DeduplicationWindow { .. }
+            | MetaRejected::Setting { .. }
             | MetaRejected::TooManyLabels { .. }
             | MetaRejected::LabelLength { .. }
             | MetaRejected::RequestIdTooLong { .. }
@@ -269,6 +278,7 @@ impl MetaRejected {
             ],
             MetaRejected::DocumentChanged { name } => vec![("name", name.clone())],
             MetaRejected::ImportRefused { .. } => Vec::new(),
+            MetaRejected::Setting { field, .. } => vec![("field", field.clone())],
             MetaRejected::CatalogFull { bytes, limit } => bounded("catalog", *bytes, *limit),
             MetaRejected::NoPartitions => bounded("partitions", 0, PARTITIONS_MAX.into()),
             MetaRejected::TooManyPartitions { asked } => bounded("partitions", (*asked).into(), PARTITIONS_MAX.into()),

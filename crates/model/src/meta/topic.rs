@@ -103,6 +103,11 @@ pub struct Retention {
     pub messages: Option<u64>,
 }
 
+impl Retention {
+    /// No limits.
+    pub const UNLIMITED: Self = Self { age_ms: None, bytes: None, messages: None };
+}
+
 impl Default for Retention {
     /// Seven days, with no size limit.
     fn default() -> Self {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::requests::{Request, RequestKind};
+use super::topic_options::TopicOptions;
 use super::{MetaMachine, MetaRejected, MetaReply, NewTopic, TopicChange, TopicState, deduplication, labels};
 use crate::ids::TopicId;
 use crate::limits::{
@@ -28,7 +29,7 @@ impl MetaMachine {
     }
 
     pub(super) fn create_topic(&mut self, new: NewTopic, is_keyed: bool) -> Result<MetaReply, MetaRejected> {
-        self.create_topic_as(new, None, is_keyed, None)
+        self.create_topic_as(new, None, is_keyed, TopicOptions::default())
     }
 
     /// Makes sure that no later topic is given the id of an imported one.
@@ -43,7 +44,7 @@ impl MetaMachine {
         new: NewTopic,
         id: Option<TopicId>,
         is_keyed: bool,
-        window_ms: Option<u64>,
+        TopicOptions { window_ms, partitioner, kafka }: TopicOptions,
     ) -> Result<MetaReply, MetaRejected> {
         let request = Request::new(RequestKind::Create, &new.name, &new.request_id)?;
         if let Some(made) = self.requests.subject(&request) {
@@ -55,11 +56,17 @@ impl MetaMachine {
         }
         new.check()?;
         window_ms.map_or(Ok(()), deduplication::check)?;
+        if let Some(settings) = &kafka {
+            self.check_kafka_settings(None, is_keyed, settings)?;
+            settings.check_retention(new.retention)?;
+        }
         let replication_factor = self.replication_factor(new.replication_factor)?;
-        self.check_capacity(new.partitions)?;
+        if new.name.counts_against_limits() {
+            self.check_capacity(new.partitions)?;
+        }
 
         let id = if let Some(id) = id { self.reserve(id) } else { self.allocate_topic() };
-        let id = if is_keyed { id.keyed() } else { id };
+        let id = if is_keyed { id.keyed() } else { id }.with_partitioner(partitioner);
         let partitions = self.place(id, 0..new.partitions, replication_factor);
         self.version += 1;
         let topic = Arc::new(TopicState {
@@ -76,20 +83,21 @@ impl MetaMachine {
         if let Some(window_ms) = window_ms {
             self.set_window(id, window_ms);
         }
+        self.set_kafka_settings(id, kafka.unwrap_or_default());
         self.requests.remember(request, id);
         self.topics.insert(new.name, Arc::clone(&topic));
         Ok(MetaReply::TopicCreated { topic, existing: false })
     }
 
     pub(super) fn update_topic(&mut self, change: TopicChange) -> Result<MetaReply, MetaRejected> {
-        self.update_topic_with(change, None)
+        self.update_topic_with(change, TopicOptions::default())
     }
 
-    /// Updates a topic, and its deduplication window if one is given.
+    /// Updates a topic, and those of its options that are given.
     pub(super) fn update_topic_with(
         &mut self,
         change: TopicChange,
-        window_ms: Option<u64>,
+        TopicOptions { window_ms, kafka, .. }: TopicOptions,
     ) -> Result<MetaReply, MetaRejected> {
         let name = &change.name;
         let request = Request::new(RequestKind::Update, name, &change.request_id)?;
@@ -110,15 +118,26 @@ impl MetaMachine {
             labels::check(labels)?;
         }
         window_ms.map_or(Ok(()), deduplication::check)?;
+        if let Some(settings) = &kafka {
+            self.check_kafka_settings(Some(topic.id), topic.id.is_keyed(), settings)?;
+            settings.check_retention(change.retention.unwrap_or(topic.retention))?;
+        } else if let Some(retention) = change.retention {
+            self.kafka_settings(topic.id).check_retention(retention)?;
+        }
         let mut changed = TopicState::clone(topic);
         if let Some(factor) = change.replication_factor {
             changed.replication_factor = self.replication_factor(Some(factor))?;
         }
         let more = change.partitions.map_or(Ok(0), |asked| more_partitions(changed.partition_count(), asked))?;
         if more > 0 {
+            let present = changed.partition_count();
             if changed.id.is_keyed() {
-                let present = changed.partition_count();
                 return Err(MetaRejected::KeyedPartitions { asked: present + more, present });
+            }
+            if changed.id.has_fixed_placement() {
+                let partitioner = changed.id.partitioner();
+                let why = format!("a topic with the partitioner {partitioner} keeps the {present} it was created with");
+                return Err(MetaRejected::Setting { field: "partitions".to_owned(), why });
             }
             self.check_capacity(more)?;
             self.replication_factor(Some(changed.replication_factor))?;
@@ -129,8 +148,9 @@ impl MetaMachine {
         changed.max_message_bytes = change.max_message_bytes.unwrap_or(changed.max_message_bytes);
         changed.labels = change.labels.unwrap_or(changed.labels);
         let is_window_changed = window_ms.is_some_and(|window_ms| self.set_window(changed.id, window_ms));
+        let is_kafka_changed = kafka.is_some_and(|settings| self.set_kafka_settings(changed.id, settings));
         // An update that changes nothing leaves the etag alone, so that repeating one is harmless.
-        if is_window_changed || self.topics.get(name).is_none_or(|topic| changed != **topic) {
+        if is_window_changed || is_kafka_changed || self.topics.get(name).is_none_or(|topic| changed != **topic) {
             self.version += 1;
             changed.etag = self.version;
         }
@@ -166,6 +186,15 @@ impl MetaMachine {
         Ok(MetaReply::TopicDeleted { topic: topic.id })
     }
 
+    /// Concludes a command that may have changed an option of a topic, and renews the topic's etag if it has.
+    pub(super) fn reply_with_etag(&mut self, topic: TopicId, is_changed: bool) -> MetaReply {
+        let reply = self.reply_with_version(is_changed);
+        if let Some(state) = self.topics.values_mut().find(|state| is_changed && state.id == topic) {
+            Arc::make_mut(state).etag = self.version;
+        }
+        reply
+    }
+
     /// Looks up the topic that an earlier attempt of a request affected. Fails if it has since been deleted.
     pub(super) fn find_unless_deleted(
         &self,
@@ -194,10 +223,11 @@ impl MetaMachine {
     }
 
     pub(super) fn check_capacity(&self, partitions: u32) -> Result<(), MetaRejected> {
-        if self.topics.len() >= TOPICS_MAX {
+        let counted = || self.topics.values().filter(|topic| topic.name.counts_against_limits());
+        if counted().count() >= TOPICS_MAX {
             return Err(MetaRejected::TooManyTopics { limit: TOPICS_MAX as u64 });
         }
-        let existing: usize = self.topics.values().map(|t| t.partitions.len()).sum();
+        let existing: usize = counted().map(|t| t.partitions.len()).sum();
         if existing + partitions as usize > CLUSTER_PARTITIONS_MAX {
             return Err(MetaRejected::ClusterPartitionsFull { existing: existing as u64, asked: partitions });
         }

@@ -128,8 +128,9 @@ pub fn check_reason(reason: &str) -> Result<(), SagaError> {
 
 /// Checks the name and the steps of a new saga.
 pub fn check_steps(name: &str, steps: &[SagaStep]) -> Result<(), SagaError> {
-    let check_name =
-        |field: String, name: &str| TopicName::parse(name).map(drop).map_err(|error| SagaError::Name { field, error });
+    let check_name = |field: String, name: &str| {
+        TopicName::parse_plain(name).map(drop).map_err(|error| SagaError::Name { field, error })
+    };
     check_name("name".to_owned(), name)?;
     if !(1..=STEPS_MAX).contains(&steps.len()) {
         return Err(SagaError::StepCount(steps.len()));

@@ -33,7 +33,7 @@ pub fn deadlines_subscription(bus: &str) -> String {
 /// The subscription that delivers a step. `None` unless the step is `do:NAME` or `undo:NAME`.
 pub fn step_subscription(bus: &str, step: &str) -> Option<Result<SubscriptionName, NameError>> {
     let (kind, name) = step.split_once(':').filter(|(kind, _)| matches!(*kind, "do" | "undo"))?;
-    Some(TopicName::parse(name).and_then(|_| SubscriptionName::parse(&format!("{bus}.{kind}.{name}"))))
+    Some(TopicName::parse_plain(name).and_then(|_| SubscriptionName::parse(&format!("{bus}.{kind}.{name}"))))
 }
 
 /// The filter of the subscription for a step, or for [`DEADLINE`].

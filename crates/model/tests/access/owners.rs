@@ -215,7 +215,7 @@ fn the_formats_of_level_3_are_stable_and_not_exported_by_default() {
     assert_eq!(command_level(&counts.encode()), 3);
 
     let owned = attributed("key:admin", false, &subscription("s"));
-    let owners = [1, 1, 1, 0, 1, 0, 5, b'a', b'd', b'm', b'i', b'n', 0, 0, 0, 0, 0];
+    let owners = [1, 1, 1, 0, 1, 0, 5, b'a', b'd', b'm', b'i', b'n', 0, 0, 0, 0, 0, 0, 0];
     for (command, end) in [(counts, &[0; 5][..]), (owned, &owners)] {
         let mut cluster = Cluster::with_topics();
         cluster.apply(&command).unwrap();

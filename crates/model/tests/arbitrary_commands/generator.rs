@@ -140,7 +140,7 @@ impl Generator {
             return text.repeat(times);
         }
         let choices: Names = match self.field {
-            "pattern" | "Names" => &["*", "a", "a.*"],
+            "pattern" | "Names" => &["*", "a", "a.*", "a-*"],
             "request_id" | "fingerprint" => &["", "", "0"],
             _ => &["a", "b", "c"],
         };
@@ -166,8 +166,8 @@ impl<'de> de::Deserializer<'de> for &mut Generator {
 
     integers!(deserialize_u8 visit_u8, deserialize_u16 visit_u16, deserialize_u32 visit_u32);
     integers!(deserialize_u64 visit_u64, deserialize_u128 visit_u128);
-    integers!(deserialize_i32 visit_i32, deserialize_i64 visit_i64);
-    serde::forward_to_deserialize_any!(i8 i16 f32 f64 char unit unit_struct identifier ignored_any);
+    integers!(deserialize_i16 visit_i16, deserialize_i32 visit_i32, deserialize_i64 visit_i64);
+    serde::forward_to_deserialize_any!(i8 f32 f64 char unit unit_struct identifier ignored_any);
 
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
         panic!("the generator doesn't support the type of {}", self.field)

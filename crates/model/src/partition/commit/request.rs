@@ -12,7 +12,7 @@ use crate::limits::BATCH_BYTES_MAX;
 use crate::names::TopicName;
 use crate::partition::streams::{Expected, StreamKey};
 use crate::partition::{Acknowledged, Payload};
-use crate::partitioner::partition_for_key;
+use crate::partitioner::Partitioner;
 
 const VERSION: u8 = 1;
 
@@ -130,10 +130,10 @@ impl Request {
 
 /// Picks the partition for a message of transaction `id`. A retry picks the same one, and messages without a key stay
 /// together.
-pub fn partition_in_transaction(id: u128, ordering_key: &[u8], partitions: u32) -> u32 {
+pub fn partition_in_transaction(id: u128, ordering_key: &[u8], partitioner: Partitioner, partitions: u32) -> u32 {
     let partitions = partitions.max(1);
     if ordering_key.is_empty() {
         return u32::try_from(id % u128::from(partitions)).expect("a remainder is less than its divisor");
     }
-    partition_for_key(ordering_key, partitions)
+    partitioner.partition(ordering_key, partitions)
 }

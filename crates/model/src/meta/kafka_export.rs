@@ -1,0 +1,72 @@
+//! What an exported cluster map lacks about Kafka's topics, because released backup and mirror commands must decode it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::ClusterMap;
+use super::kafka_settings::SettingsByTopic;
+use crate::codec::{self, CodecError};
+use crate::ids::TopicId;
+use crate::limits::{CHECKPOINT_BYTES_MAX, NAME_BYTES_MAX};
+use crate::names::TopicName;
+
+/// The version byte of the encoding.
+const VERSION: u8 = 1;
+
+/// The names and settings that accompany an exported map.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KafkaTopics {
+    /// The real names of the topics that the map has under an alias.
+    names: BTreeMap<TopicId, TopicName>,
+    settings: SettingsByTopic,
+}
+
+impl KafkaTopics {
+    /// Whether the exported map is complete.
+    pub fn is_empty(&self) -> bool {
+        self.names.is_empty() && self.settings.is_empty()
+    }
+
+    /// Encodes the value for a backup or a mirror. An empty one has no bytes.
+    pub fn encode(&self) -> Bytes {
+        if self.is_empty() { Bytes::new() } else { codec::encode(VERSION, self) }
+    }
+
+    /// Decodes [`KafkaTopics::encode`].
+    pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        if bytes.is_empty() {
+            return Ok(Self::default());
+        }
+        codec::decode("Kafka's topics", VERSION, CHECKPOINT_BYTES_MAX, bytes)
+    }
+}
+
+impl ClusterMap {
+    /// The names and settings that [`ClusterMap::encode_for_export`] leaves out.
+    pub fn kafka_topics(&self) -> KafkaTopics {
+        let extended = self.topics.values().filter(|topic| topic.name.is_extended());
+        let names = extended.map(|topic| (topic.id, topic.name.clone())).collect();
+        KafkaTopics { names, settings: self.details.kafka.clone() }
+    }
+
+    /// Completes an exported map. Call it after replacing the map's details.
+    pub fn add_kafka_topics(&mut self, topics: KafkaTopics) {
+        self.rename_topics(topics.names);
+        Arc::make_mut(&mut self.details).kafka = topics.settings;
+    }
+
+    /// Gives each topic with an extended name the alias `topic-ID.NAME`. A released command can't decode such a name,
+    /// or skips it as a system topic. Under the alias, it copies the messages.
+    pub(super) fn alias_extended_names(&mut self) {
+        let alias = |(id, name): (TopicId, TopicName)| {
+            let candidates = (0..NAME_BYTES_MAX / 2).map(|attempt| format!("topic-{}{id}.{name}", "0".repeat(attempt)));
+            let mut names = candidates.filter_map(|it| TopicName::parse(&it[..it.len().min(NAME_BYTES_MAX)]).ok());
+            Some((id, names.find(|name| !self.topics.contains_key(name))?))
+        };
+        let aliases = self.kafka_topics().names.into_iter().filter_map(alias).collect();
+        self.rename_topics(aliases);
+    }
+}

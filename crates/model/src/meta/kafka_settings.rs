@@ -1,0 +1,147 @@
+//! The topic settings that Kafka clients have set. They are stored as text; the broker acts on only two of them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{ClusterMap, MetaMachine, MetaRejected, MetaReply, Retention};
+use crate::ids::TopicId;
+
+/// The name of the setting that selects retention, compaction or both.
+pub const CLEANUP_POLICY: &str = "cleanup.policy";
+/// The name of the setting that selects whose clock stamps a record.
+pub const TIMESTAMP_TYPE: &str = "message.timestamp.type";
+/// The name of the setting for [`Retention::age_ms`].
+pub const RETENTION_MS: &str = "retention.ms";
+/// The name of the setting for [`Retention::bytes`].
+pub const RETENTION_BYTES: &str = "retention.bytes";
+/// The name of the setting for a topic's `max_message_bytes`.
+pub const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
+
+/// Maximum bytes of the names and values of one topic's settings.
+const TOPIC_BYTES_MAX: u64 = 4 << 10;
+/// Maximum bytes of the settings of all topics. They are part of the cluster map.
+const CLUSTER_BYTES_MAX: u64 = 4 << 20;
+
+static NO_SETTINGS: KafkaSettings = KafkaSettings(BTreeMap::new());
+
+/// The values of a topic's settings, by Kafka's names. A setting that is absent has its default.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct KafkaSettings(pub BTreeMap<String, String>);
+
+/// The settings of each topic that has any.
+pub type SettingsByTopic = BTreeMap<TopicId, Arc<KafkaSettings>>;
+
+impl KafkaSettings {
+    /// Whether the cleanup policy includes `compact`. Messages then need a key, and can't have delivery options.
+    pub fn is_compacted(&self) -> bool {
+        self.has_policy("compact") == Some(true)
+    }
+
+    /// Whether the cleanup policy lacks `delete`. The topic then has no retention limits.
+    pub fn keeps_everything(&self) -> bool {
+        self.has_policy("delete") == Some(false)
+    }
+
+    /// Whether the leader's clock replaces the timestamps of Kafka producers.
+    pub fn has_log_append_time(&self) -> bool {
+        self.0.get(TIMESTAMP_TYPE).is_some_and(|kind| kind == "LogAppendTime")
+    }
+
+    /// The settings that a topic has no field for. The text of the others is outdated after a native update.
+    pub fn without_native(&self) -> BTreeMap<String, String> {
+        let mut values = self.0.clone();
+        values.retain(|name, _| ![RETENTION_MS, RETENTION_BYTES, MAX_MESSAGE_BYTES].contains(&name.as_str()));
+        values
+    }
+
+    /// `None` if the cleanup policy isn't set.
+    fn has_policy(&self, policy: &str) -> Option<bool> {
+        Some(self.0.get(CLEANUP_POLICY)?.split(',').any(|it| it == policy))
+    }
+
+    /// Counts two more bytes per name and value, for their lengths.
+    fn bytes(&self) -> u64 {
+        self.0.iter().map(|(name, value)| (name.len() + value.len() + 4) as u64).sum()
+    }
+
+    /// Refuses retention limits that contradict the cleanup policy.
+    pub(super) fn check_retention(&self, retention: Retention) -> Result<(), MetaRejected> {
+        if self.keeps_everything() && retention != Retention::UNLIMITED {
+            let why = "the topic keeps everything, because its Kafka setting cleanup.policy lacks `delete`; \
+                       set that to `compact,delete` first";
+            return Err(refused("retention", why.to_owned()));
+        }
+        Ok(())
+    }
+}
+
+fn refused(field: &str, why: String) -> MetaRejected {
+    MetaRejected::Setting { field: field.to_owned(), why }
+}
+
+impl ClusterMap {
+    /// The settings that Kafka clients have given a topic.
+    pub fn kafka_settings(&self, topic: TopicId) -> &KafkaSettings {
+        self.details.kafka.get(&topic).map_or(&NO_SETTINGS, |settings| &**settings)
+    }
+}
+
+impl MetaMachine {
+    pub(super) fn kafka_settings(&self, topic: TopicId) -> &KafkaSettings {
+        self.details.kafka.get(&topic).map_or(&NO_SETTINGS, |settings| &**settings)
+    }
+
+    /// Checks the new settings of a topic. A topic that is being created has no id yet.
+    pub(super) fn check_kafka_settings(
+        &self,
+        topic: Option<TopicId>,
+        is_keyed: bool,
+        settings: &KafkaSettings,
+    ) -> Result<(), MetaRejected> {
+        if is_keyed && settings.is_compacted() {
+            let why = "a keyed topic can't be compacted, because its streams need all their events";
+            return Err(refused(CLEANUP_POLICY, why.to_owned()));
+        }
+        let others = self.details.kafka.iter().filter(|(id, _)| Some(**id) != topic);
+        let all = settings.bytes() + others.map(|(_, it)| it.bytes()).sum::<u64>();
+        for (whose, bytes, limit) in
+            [("the topic", settings.bytes(), TOPIC_BYTES_MAX), ("all topics", all, CLUSTER_BYTES_MAX)]
+        {
+            if bytes > limit {
+                return Err(refused(
+                    "kafka_settings",
+                    format!("{whose} would have {bytes} bytes, the limit is {limit}"),
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the settings have changed. Empty ones aren't stored, so that the older formats can be written.
+    pub(super) fn set_kafka_settings(&mut self, topic: TopicId, settings: KafkaSettings) -> bool {
+        if *self.kafka_settings(topic) == settings {
+            return false;
+        }
+        let all = &mut Arc::make_mut(&mut self.details).kafka;
+        if settings.0.is_empty() {
+            all.remove(&topic);
+        } else {
+            all.insert(topic, Arc::new(settings));
+        }
+        true
+    }
+
+    /// Sets the settings of a topic that is being imported.
+    pub(super) fn import_kafka_settings(
+        &mut self,
+        topic: TopicId,
+        settings: KafkaSettings,
+    ) -> Result<MetaReply, MetaRejected> {
+        self.check_kafka_settings(Some(topic), topic.is_keyed(), &settings)?;
+        let is_changed = self.set_kafka_settings(topic, settings);
+        Ok(self.reply_with_etag(topic, is_changed))
+    }
+}

@@ -1,0 +1,107 @@
+//! The command that creates or updates a topic together with the options that feature level 3 adds.
+
+use serde::{Deserialize, Serialize};
+
+use super::deduplication::{TopicCommand, WindowCommand};
+use super::kafka_settings::KafkaSettings;
+use super::{Attribution, ClusterMap, MetaMachine, MetaRejected, MetaReply};
+use crate::command::MetaCommand;
+use crate::ids::TopicId;
+use crate::partitioner::Partitioner;
+use crate::reply::Reply;
+
+/// The options of a topic that [`NewTopic`](super::NewTopic) and [`TopicChange`](super::TopicChange) lack, because
+/// their encodings are released. `None` leaves an option as it is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TopicOptions {
+    /// The deduplication window.
+    pub window_ms: Option<u64>,
+    /// The partitioner of a new topic. An update ignores it.
+    pub partitioner: Partitioner,
+    /// Replaces all Kafka settings.
+    pub kafka: Option<KafkaSettings>,
+}
+
+/// Creates or updates a topic, and sets its options, atomically.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OptionsCommand {
+    /// The topic's other settings.
+    pub topic: TopicCommand,
+    /// The options.
+    pub options: TopicOptions,
+}
+
+impl TopicCommand {
+    /// Builds the command with the lowest feature level that can hold the options.
+    pub fn with_options(self, options: TopicOptions) -> MetaCommand {
+        if options.kafka.is_some() || options.partitioner != Partitioner::default() {
+            return MetaCommand::Options(Box::new(OptionsCommand { topic: self, options }));
+        }
+        match (self, options.window_ms) {
+            (topic, Some(window_ms)) => MetaCommand::Window(Box::new(WindowCommand { topic, window_ms })),
+            (Self::Create(new), None) => MetaCommand::CreateTopic(new),
+            (Self::CreateKeyed(new), None) => MetaCommand::CreateKeyedTopic(new),
+            (Self::Update(change), None) => MetaCommand::UpdateTopic(change),
+        }
+    }
+}
+
+impl OptionsCommand {
+    /// Action, name and detail for the audit log.
+    pub(super) fn described(&self) -> (&'static str, String, String) {
+        let (action, name, others) = match &self.topic {
+            TopicCommand::Create(new) | TopicCommand::CreateKeyed(new) => {
+                ("topics.create", &new.name, format!("{} partitions", new.partitions))
+            }
+            TopicCommand::Update(change) => ("topics.update", &change.name, super::audit::changed_fields(change)),
+        };
+        let TopicOptions { window_ms, partitioner, kafka } = &self.options;
+        let mut parts = Vec::from_iter(Some(others).filter(|others| !others.is_empty()));
+        parts.extend(window_ms.map(|ms| format!("deduplication_window {ms} ms")));
+        parts.extend((*partitioner != Partitioner::default()).then(|| format!("partitioner {partitioner}")));
+        parts.extend(kafka.as_ref().map(|settings| {
+            let pairs = Vec::from_iter(settings.0.iter().map(|(name, value)| format!("{name}={value}")));
+            format!("Kafka settings [{}]", pairs.join(" "))
+        }));
+        (action, name.to_string(), parts.join(", "))
+    }
+}
+
+impl MetaMachine {
+    pub(super) fn apply_with_options(
+        &mut self,
+        topic: TopicCommand,
+        options: TopicOptions,
+    ) -> Result<MetaReply, MetaRejected> {
+        match topic {
+            TopicCommand::Create(new) => self.create_topic_as(new, None, false, options),
+            TopicCommand::CreateKeyed(new) => self.create_topic_as(new, None, true, options),
+            TopicCommand::Update(change) => self.update_topic_with(change, options),
+        }
+    }
+}
+
+impl ClusterMap {
+    /// Returns what a caller's command about a topic would yield on this map, including the quotas on counts. The ids
+    /// of new topics, groups and replicas are meaningless.
+    pub fn dry_run(&self, topic: TopicCommand, options: TopicOptions) -> Result<MetaReply, MetaRejected> {
+        let mut machine = MetaMachine {
+            topics: self.topics.clone(),
+            access: self.access.clone(),
+            details: self.details.clone(),
+            ..MetaMachine::new()
+        };
+        (machine.nodes.known, machine.nodes.draining) = (self.nodes.clone(), self.draining.clone());
+        let last = self.topics.values().map(|topic| topic.id.unmarked()).max();
+        machine.next_topic = TopicId::new(last.unwrap_or_default() + 1);
+        let name = match &topic {
+            TopicCommand::Create(new) | TopicCommand::CreateKeyed(new) => new.name.clone(),
+            TopicCommand::Update(change) => change.name.clone(),
+        };
+        let command = topic.with_options(options);
+        match machine.apply_attributed(command, &Attribution::default(), name.as_str(), &mut String::new()).reply {
+            Reply::Meta(outcome) => outcome,
+            _ => unreachable!("a decoded metadata command gets a metadata reply"),
+        }
+    }
+}
