@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use prost::Message;
-use quorate_model::level::{CONTROLS_LEVEL, DEDUPLICATION_WINDOW_LEVEL};
+use quorate_model::level::{CONTROLS_LEVEL, DEDUPLICATION_WINDOW_LEVEL, TOPIC_OPTIONS_LEVEL};
 use quorate_model::meta::catalog::{CatalogCommand, Kind, Owner, ResourceChange};
 use quorate_model::meta::import::{ImportChange, ImportCommand};
 use quorate_model::{
-    ClusterMap, NewSubscription, NewTopic, RouteCommand, SubscriptionChange, SubscriptionInfo, TopicChange, TopicId,
-    TopicName, TopicState,
+    ClusterMap, NewSubscription, NewTopic, Partitioner, RouteCommand, SubscriptionChange, SubscriptionInfo,
+    TopicChange, TopicId, TopicName, TopicState,
 };
 
 use crate::cluster::Cluster;
@@ -72,6 +72,13 @@ pub(crate) fn topic(original: &Original, target: &ClusterMap) -> Result<Vec<Impo
     let Some(copy) = original.copy_in(target)? else {
         let (replication_factor, labels) = (Some(self::replication_factor(replication_factor, target)), labels.clone());
         let name = name_before_deletion(original, target).unwrap_or(name);
+        if (name.is_extended() || id.partitioner() != Partitioner::default())
+            && target.writable_level() < TOPIC_OPTIONS_LEVEL
+        {
+            return Err(Error::Refused(
+                "its name or partitioner needs an upgrade of all nodes of the target".to_owned(),
+            ));
+        }
         let topic = NewTopic {
             time_ms,
             request_id,
@@ -89,6 +96,12 @@ pub(crate) fn topic(original: &Original, target: &ClusterMap) -> Result<Vec<Impo
     let may_set_window = target.is_importing(copy.id) && target.writable_level() >= DEDUPLICATION_WINDOW_LEVEL;
     if may_set_window && target.deduplication_window_ms(copy.id) != window_ms {
         return Ok(vec![ImportCommand::Change(copy.id, ImportChange::DeduplicationWindow(window_ms))]);
+    }
+    // The cleanup policy comes first, because it may forbid the retention that follows.
+    let settings = original.map.kafka_settings(id);
+    let may_set_kafka = target.is_importing(copy.id) && target.writable_level() >= TOPIC_OPTIONS_LEVEL;
+    if may_set_kafka && target.kafka_settings(copy.id) != settings {
+        return Ok(vec![ImportCommand::Change(copy.id, ImportChange::KafkaSettings(settings.clone()))]);
     }
     let present = (copy.partition_count(), copy.retention, copy.max_message_bytes, &copy.labels);
     if !target.is_importing(copy.id) || present == (partitions, retention, max_message_bytes, labels) {

@@ -119,6 +119,8 @@ pub(crate) fn topic(state: &TopicState, deduplication_window_ms: u64, map: &quor
         etag: state.etag.to_string(),
         partition_status: Vec::new(),
         keyed: state.id.is_keyed(),
+        partitioner: state.id.partitioner().to_string(),
+        kafka_settings: map.kafka_settings(state.id).without_native(),
         deduplication_window: Duration::from_millis(deduplication_window_ms).try_into().ok(),
     }
 }

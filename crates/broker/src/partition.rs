@@ -1,6 +1,9 @@
 //! [`Partition`]: one partition, copied out of the cluster map.
 
-use quorate_model::{GroupId, PartitionId, Reason, Replica, TopicName, TopicState, partition_for_key};
+use quorate_model::{
+    ClusterMap, DeliveryOptions, GroupId, PartitionId, Partitioner, Reason, Record, Replica, TopicId, TopicName,
+    TopicState,
+};
 
 use crate::error::ApiError;
 
@@ -44,13 +47,18 @@ impl Partition {
         Ok(())
     }
 
-    /// Refuses a message of a keyed topic if its key belongs to another partition, where readers of its stream would
-    /// look for it.
+    /// Refuses a message whose key belongs to another partition, if the topic is keyed or has another partitioner than
+    /// the default. Readers of a stream look only in the key's partition, and older SDKs know only the default.
     pub(crate) fn check_key(&self, ordering_key: &[u8]) -> Result<(), ApiError> {
-        let has_stream = self.id.topic.is_keyed() && !ordering_key.is_empty();
-        match has_stream.then(|| partition_for_key(ordering_key, self.count)) {
-            Some(home) if home != self.id.index => {
-                let expected = format!("{home}: topic {} is keyed, so the ordering key decides", self.topic);
+        let topic = self.id.topic;
+        let is_placed = topic.has_fixed_placement() && !ordering_key.is_empty();
+        match is_placed.then(|| topic.partition_for_key(ordering_key, self.count)) {
+            Some(index) if index != self.id.index => {
+                let why = match topic.partitioner() {
+                    Partitioner::Xxh3 => "is keyed, so the ordering key decides".to_owned(),
+                    other => format!("places ordering keys with {other}; name no partition, and use a current SDK"),
+                };
+                let expected = format!("{index}: topic {} {why}", self.topic);
                 Err(ApiError::invalid(Reason::InvalidArgument, "partition", &self.id.index, &expected))
             }
             _ => Ok(()),
@@ -61,4 +69,20 @@ impl Partition {
     pub(crate) fn label(&self) -> String {
         format!("{}/{}", self.topic, self.id.index)
     }
+}
+
+/// Refuses a client's message that compaction couldn't handle, if the topic's cleanup policy includes `compact`.
+pub(crate) fn check_compactable(map: &ClusterMap, topic: TopicId, record: &Record) -> Result<(), ApiError> {
+    if !map.kafka_settings(topic).is_compacted() {
+        return Ok(());
+    }
+    let (reason, field, rule) = if record.ordering_key.is_empty() {
+        (Reason::InvalidOrderingKey, "ordering_key", "needs an ordering key")
+    } else if record.options != DeliveryOptions::default() {
+        (Reason::InvalidArgument, "options", "can't have a priority, a delay or an expiry")
+    } else {
+        return Ok(());
+    };
+    let text = format!("{field}: the topic has cleanup.policy=compact, so a message {rule}");
+    Err(ApiError::new(reason, text).with("field", &field))
 }

@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use quorate_model::level::EXCLUSIONS_LEVEL;
 use quorate_model::{
     DeliveryOptions, Destination, Offset, PartitionId, Record, Route, Strategy, TopicId, TopicName, TopicState,
-    partition_for_key,
 };
 
 use crate::dispatch::content_bytes;
@@ -127,7 +126,12 @@ impl Rule {
         let Record { timestamp_ms, ordering_key, mut attributes, data: old, options, publisher } = record;
         // Clear the delay, which has passed.
         let options = DeliveryOptions { deliver_at_ms: 0, ..options };
-        attributes.retain(|(name, _)| !self.remove.contains(name) && !set.iter().any(|(new, _)| new == name));
+        let is_replaced =
+            |name: &str| self.remove.iter().any(|old| old == name) || set.iter().any(|(new, _)| new == name);
+        attributes.retain(|(name, _)| !is_replaced(name));
+        let has_new_key = key.as_ref().is_some_and(|key| key.as_bytes() != ordering_key);
+        let has_new_data = data.as_ref().is_some_and(|data| !data.is_empty());
+        quorate_model::batch::kafka::drop_outdated_forms(&mut attributes, has_new_key, has_new_data, is_replaced);
         attributes.extend(set);
         let key = key.map_or(ordering_key, Into::into);
         let changed = Record { options, publisher, ..Record::new(timestamp_ms, key, attributes, data.unwrap_or(old)) };
@@ -222,7 +226,7 @@ fn accepted(partition: Partition, record: &Record) -> Result<Partition, Unroutab
 fn place(topic: &TopicState, source: PartitionId, record: &Record) -> Result<Partition, ApiError> {
     let count = topic.partition_count().max(1);
     let has_key = !record.ordering_key.is_empty();
-    let index = if has_key { partition_for_key(&record.ordering_key, count) } else { source.index % count };
+    let index = if has_key { topic.id.partition_for_key(&record.ordering_key, count) } else { source.index % count };
     Partition::of(topic, index)
 }
 

@@ -80,7 +80,7 @@ impl SagaMetrics {
         let Some(steps) = self.steps.get_mut(bus) else { return };
         if let Some(step) = failed_step {
             // A client that appends states itself can put any text into them.
-            let is_name = step.split_once(':').is_some_and(|(_, name)| TopicName::parse(name).is_ok());
+            let is_name = step.split_once(':').is_some_and(|(_, name)| TopicName::parse_plain(name).is_ok());
             let has_series = is_name && (steps.len() <= STEPS_MAX || steps.contains(&step));
             let step = if has_series { step } else { "other".to_owned() };
             self.failed_attempts.with_label_values(&[bus, step.as_str()]).inc();

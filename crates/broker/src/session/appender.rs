@@ -144,8 +144,12 @@ impl Appender {
         if has_source_topic && batch.records()?.iter().any(|record| cluster.blobs.needs_registration(topic, record)) {
             cluster.blobs.register(cluster.map.current(), topic).await?;
         }
-        if partition.id.topic.is_keyed() {
-            batch.records()?.iter().try_for_each(|record| partition.check_key(&record.ordering_key))?;
+        let map = cluster.map.current();
+        if topic.has_fixed_placement() || map.kafka_settings(topic).is_compacted() {
+            for record in batch.records()? {
+                crate::partition::check_compactable(&map, topic, &record)?;
+                partition.check_key(&record.ordering_key)?;
+            }
         }
         if has_source_topic { self.session.check_provenance_of_batch(batch, partition.id) } else { Ok(batch) }
     }

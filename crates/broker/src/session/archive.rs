@@ -12,6 +12,7 @@ use quorate_model::level::{IMPORT_LEVEL, PUBLISHERS_LEVEL};
 use quorate_model::limits::{IMPORT_BATCHES_MAX, MESSAGE_BYTES_CAP};
 use quorate_model::meta::import::ImportCommand;
 use quorate_model::partition::import::{ImportStep, ImportedBatch, Positions};
+use quorate_model::partition::kafka_transactions::placeholder;
 use quorate_model::{
     AccessChange, AccessCommand, ClusterMap, CodecError, GroupId, MetaCommand, Offset, PartitionCommand, PartitionId,
     Reason, RecordBatch, TopicId, TopicName,
@@ -41,6 +42,7 @@ impl Session {
             cluster_map: map.encode_for_export(request.with_access),
             time_ms,
             delivery_controls: map.details.export(),
+            kafka_topics: map.kafka_topics().encode(),
             has_access: request.with_access,
             ca,
             deduplication_windows: map.deduplication_windows.iter().map(window).collect(),
@@ -154,7 +156,14 @@ fn commands(
         // The topic's own limit may have been higher when the batch was published.
         let publishers = if stores_publishers { &publishers[..] } else { &[] };
         let batch = RecordBatch::decode(batch, partition)?.with_publishers(publishers)?;
+        if batch.header().is_kafka && map.writable_level() < quorate_model::level::KAFKA_LEVEL {
+            return Err(ApiError::not_yet_supported(quorate_model::level::KAFKA_LEVEL, map));
+        }
         batch.check_records(MESSAGE_BYTES_CAP)?;
+        // An older replica would show the placeholders of aborted records as empty messages.
+        if map.writable_level() < quorate_model::level::KAFKA_LEVEL && placeholder::is_placeholder(&batch) {
+            return Err(ApiError::not_yet_supported(quorate_model::level::KAFKA_LEVEL, map));
+        }
         let batch = batch.bytes().clone();
         let base_offset = Offset::new(base_offset);
         commands.push(PartitionCommand::ImportBatch(ImportedBatch {

@@ -189,7 +189,7 @@ fn catalog_needs(needs: &mut Needs<'_>, map: &ClusterMap, command: &CatalogComma
     }
 }
 
-fn topic_change_needs(needs: &mut Needs<'_>, map: &ClusterMap, change: &TopicChange) {
+pub(super) fn topic_change_needs(needs: &mut Needs<'_>, map: &ClusterMap, change: &TopicChange) {
     needs.on(P::TopicsUpdate, change.name.as_str());
     let limits = |it: Retention| [it.age_ms, it.bytes, it.messages].map(|limit| limit.unwrap_or(u64::MAX));
     // A lower retention limit deletes messages.

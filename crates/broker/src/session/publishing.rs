@@ -11,7 +11,6 @@ use quorate_model::partition::Payload;
 use quorate_model::partition::commit::{self, deduplication_key};
 use quorate_model::{
     Appended, CodecChoice, MessageId, Offset, PartitionId, Reason, Record, RecordBatch, RecordBatchBuilder, TopicName,
-    partition_for_key,
 };
 use tokio::time::Instant;
 
@@ -108,7 +107,8 @@ impl Session {
             None => None,
         };
         self.cluster.check_open(topic.id).await?;
-        let count = topic.partition_count();
+        let (map, count) = (self.cluster.map.current(), topic.partition_count());
+        let place = |key: &[u8]| topic.id.partition_for_key(key, count);
 
         // Groups valid messages by partition. An invalid message gets its error at once.
         let next = self.broker.round_robin.fetch_add(1, Ordering::Relaxed) % count.max(1);
@@ -122,6 +122,7 @@ impl Session {
                 self.check_provenance(&mut message.record);
                 check_id(message.deduplication_id.as_deref())?;
                 message.record.validate(topic.max_message_bytes)?;
+                crate::partition::check_compactable(&map, topic.id, &message.record)?;
                 chosen.as_ref().map_or(Ok(()), |named| named.check_key(&message.record.ordering_key)).map(|()| message)
             });
             let NewMessage { record, deduplication_id: id } = match valid {
@@ -136,8 +137,8 @@ impl Session {
             ids[position] = id.as_deref().map(deduplication_key);
             let partition = match named {
                 Some(named) => named,
-                None if record.ordering_key.is_empty() => id.map_or(next, |id| partition_for_key(id.as_bytes(), count)),
-                None => partition_for_key(&record.ordering_key, count),
+                None if record.ordering_key.is_empty() => id.map_or(next, |id| place(id.as_bytes())),
+                None => place(&record.ordering_key),
             };
             shares.entry(partition).or_default().push((position, record));
         }

@@ -38,7 +38,7 @@ impl Session {
         request: v1::SendRequestRequest,
         deadline: Deadline,
     ) -> Result<v1::SendRequestResponse, ApiError> {
-        TopicName::parse(&request.name)?;
+        TopicName::parse_plain(&request.name)?;
         check_size(request.encoded_len(), "data")?;
         let _permit = self.reserve(request.encoded_len())?;
         let (name, mut request) = (request.name.clone(), request);

@@ -74,7 +74,7 @@ impl From<SagaError> for ApiError {
 
 /// The topic of a bus's sagas.
 fn topic_of(bus: &str) -> Result<String, ApiError> {
-    let topic = TopicName::parse(bus).and_then(|_| TopicName::parse(&sagas_topic(bus)));
+    let topic = TopicName::parse_plain(bus).and_then(|_| TopicName::parse(&sagas_topic(bus)));
     topic.map(|topic| topic.to_string()).map_err(|error| invalid_name("bus", &error))
 }
 

@@ -5,7 +5,7 @@ mod page;
 
 use quorate_model::partition::commit::{self, append_key};
 use quorate_model::partition::streams::{ANY_VERSION, Expected, NO_VERSION, StreamKey, version};
-use quorate_model::{Executed, MessageId, Offset, Reason, TopicName, partition_for_key};
+use quorate_model::{Executed, MessageId, Offset, Reason, TopicName};
 use quorate_proto::internal::FetchEventsRequest;
 use quorate_proto::v1;
 use tonic::Response;
@@ -103,7 +103,8 @@ impl<'a> Stream<'a> {
             let text = format!("topic {} isn't keyed, so it has no streams", topic.name);
             return Err(ApiError::new(Reason::TopicNotKeyed, text).with("topic", &topic.name));
         }
-        Ok(Self { partition: Partition::of(&topic, partition_for_key(key.as_bytes(), topic.partition_count()))?, key })
+        let index = topic.id.partition_for_key(key.as_bytes(), topic.partition_count());
+        Ok(Self { partition: Partition::of(&topic, index)?, key })
     }
 
     fn hash(&self) -> StreamKey {

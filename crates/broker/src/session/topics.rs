@@ -6,9 +6,11 @@ use futures::stream::{self, StreamExt};
 use quorate_model::access::Permission;
 use quorate_model::level::{CLUSTER_ID_LEVEL, DEDUPLICATION_WINDOW_LEVEL};
 use quorate_model::limits::{DEDUPLICATION_MS, MESSAGE_BYTES_DEFAULT, REPLICATION_FACTOR_DEFAULT};
-use quorate_model::meta::deduplication::{TopicCommand, WindowCommand};
+use quorate_model::meta::deduplication::TopicCommand;
+use quorate_model::meta::topic_options::TopicOptions;
 use quorate_model::{
-    ClusterMap, Executed, MetaCommand, MetaReply, NewTopic, Reason, Retention, TopicChange, TopicName, TopicState,
+    ClusterMap, Executed, MetaCommand, MetaReply, NewTopic, Partitioner, Reason, Retention, TopicChange, TopicName,
+    TopicState,
 };
 use quorate_proto::internal::{GetOffsetsRequest, GetOffsetsResponse};
 use quorate_proto::v1;
@@ -57,11 +59,16 @@ impl Session {
         let _ = soon.limit(map.wait_for(|map| map.id.is_some() || is_upgraded_later(map))).await;
     }
 
+    /// The retention of a topic that sets none.
+    #[must_use]
+    pub fn default_retention(&self, is_keyed: bool) -> Retention {
+        // An event stream that loses its first events replays to the wrong state.
+        if is_keyed { Retention::UNLIMITED } else { self.broker.default_retention }
+    }
+
     /// The retention of a new topic, with the cluster's defaults.
     fn new_retention(&self, topic: &v1::Topic) -> Result<Retention, ApiError> {
-        // An event stream that loses its first events replays to the wrong state.
-        let unlimited = Retention { age_ms: None, bytes: None, messages: None };
-        let default = if topic.keyed { unlimited } else { self.broker.default_retention };
+        let default = self.default_retention(topic.keyed);
         let mut retention = topic.retention.map_or(Ok(default), convert::retention)?;
         for limit in &topic.default_limits {
             match limit.as_str() {
@@ -109,8 +116,12 @@ impl Session {
         let topic = topic.ok_or_else(|| ApiError::missing("topic"))?;
         let (create, window_ms) =
             (if topic.keyed { TopicCommand::CreateKeyed } else { TopicCommand::Create }, window_ms(&topic)?);
-        let command = create(self.new_topic(topic, request_id, deadline).await?);
-        let command = with_window(command, Some(window_ms).filter(|ms| *ms != DEDUPLICATION_MS));
+        let options = TopicOptions {
+            window_ms: Some(window_ms).filter(|ms| *ms != DEDUPLICATION_MS),
+            partitioner: partitioner(&topic)?.unwrap_or_default(),
+            kafka: None,
+        };
+        let command = create(self.new_topic(topic, request_id, deadline).await?).with_options(options);
         let MetaReply::TopicCreated { topic: created, .. } = self.change(&command, deadline).await? else {
             return Err(ApiError::unexpected_reply());
         };
@@ -145,8 +156,8 @@ impl Session {
             return Ok(());
         }
         let partitions = topic.partitions.unwrap_or(1);
-        let held: usize =
-            map.topics.values().flat_map(|topic| topic.partition_ids()).map(|(_, it)| it.replicas.len()).sum();
+        let counted = map.topics.values().filter(|topic| topic.name.counts_against_limits());
+        let held: usize = counted.flat_map(|topic| topic.partition_ids()).map(|(_, it)| it.replicas.len()).sum();
         // Voters count before they have registered, as they do for the replication factor.
         let nodes = map.nodes.len().max(self.cluster.map.metadata_replicas().len());
         let factor = replication_factor.unwrap_or(if nodes < REPLICATION_FACTOR_DEFAULT as usize {
@@ -217,6 +228,13 @@ impl Session {
             let expected = "false: only a new topic can be keyed";
             return Err(ApiError::invalid(Reason::InvalidArgument, "topic.keyed", &true, expected));
         }
+        if let Some(asked) = partitioner(&topic)? {
+            let present = self.cluster.topic(&topic.name).await?.id.partitioner();
+            if asked != present {
+                let expected = format!("{present}: the partitioner is chosen at creation");
+                return Err(ApiError::invalid(Reason::InvalidArgument, "topic.partitioner", &asked, &expected));
+            }
+        }
         let fields = [
             ("retention", topic.retention.is_some()),
             ("max_message_bytes", topic.max_message_bytes != 0),
@@ -243,7 +261,8 @@ impl Session {
         // A client may send back the topic that it has read, also while the cluster is being upgraded.
         let is_unchanged = window_ms == Some(DEDUPLICATION_MS)
             && self.cluster.fresh_map(deadline).await.writable_level() < DEDUPLICATION_WINDOW_LEVEL;
-        let command = with_window(command, window_ms.filter(|_| !is_unchanged));
+        let options = TopicOptions { window_ms: window_ms.filter(|_| !is_unchanged), ..TopicOptions::default() };
+        let command = command.with_options(options);
         let MetaReply::TopicUpdated { topic } = self.change(&command, deadline).await? else {
             return Err(ApiError::unexpected_reply());
         };
@@ -342,14 +361,11 @@ fn window_ms(topic: &v1::Topic) -> Result<u64, ApiError> {
     topic.deduplication_window.map_or(Ok(DEDUPLICATION_MS), parse)
 }
 
-/// Builds the command for a topic. Only one that sets a deduplication window needs feature level 3.
-fn with_window(topic: TopicCommand, window_ms: Option<u64>) -> MetaCommand {
-    match (topic, window_ms) {
-        (topic, Some(window_ms)) => MetaCommand::Window(Box::new(WindowCommand { topic, window_ms })),
-        (TopicCommand::Create(new), None) => MetaCommand::CreateTopic(new),
-        (TopicCommand::CreateKeyed(new), None) => MetaCommand::CreateKeyedTopic(new),
-        (TopicCommand::Update(change), None) => MetaCommand::UpdateTopic(change),
-    }
+/// The partitioner in a request, if it names one.
+fn partitioner(topic: &v1::Topic) -> Result<Option<Partitioner>, ApiError> {
+    let invalid =
+        |expected| ApiError::invalid(Reason::InvalidArgument, "topic.partitioner", &topic.partitioner, expected);
+    (!topic.partitioner.is_empty()).then(|| topic.partitioner.parse().map_err(invalid)).transpose()
 }
 
 fn or_default(max_message_bytes: u64) -> u64 {

@@ -144,10 +144,8 @@ impl Overdue {
         };
         let time_ms = broker.cluster.env.wall_clock_ms();
         let message = self.held.check_message(handle, time_ms)?;
-        let to = broker
-            .cluster
-            .partition(check.topic, partition_in_transaction(self.id, &message.ordering_key, partitions))
-            .await?;
+        let index = partition_in_transaction(self.id, &message.ordering_key, check.topic.partitioner(), partitions);
+        let to = broker.cluster.partition(check.topic, index).await?;
         let batch = Payload::of(to.id, [message])?.batch()?;
         broker.access.publishing(&Caller::system(), [(to.topic.as_str(), batch.len_bytes())].into_iter())?.charge();
         broker.cluster.append_own(&to, Append::of_broker(&batch, time_ms), SETTLEMENT_TIMEOUT).await??;

@@ -8,7 +8,7 @@ use quorate_model::{PartitionId, Reason, Record, TopicName};
 
 use crate::error::ApiError;
 use crate::limits::TRANSACTION_DATA_BYTES;
-use crate::partition::Partition;
+use crate::partition::{Partition, check_compactable};
 use crate::routing::cluster::Cluster;
 
 /// A message for a topic.
@@ -48,9 +48,10 @@ pub(crate) async fn shares(
             let text = format!("messages: more than {TRANSACTION_DATA_BYTES} bytes in one request");
             return Err(ApiError::new(Reason::BatchTooLarge, text).with("limit", &TRANSACTION_DATA_BYTES));
         }
-        let index =
-            partition.unwrap_or_else(|| partition_in_transaction(id, &record.ordering_key, topic.partition_count()));
-        if topic.id.is_keyed() && partition.is_some() {
+        check_compactable(&cluster.map.current(), topic.id, &record).map_err(place)?;
+        let (partitioner, count) = (topic.id.partitioner(), topic.partition_count());
+        let index = partition.unwrap_or_else(|| partition_in_transaction(id, &record.ordering_key, partitioner, count));
+        if topic.id.has_fixed_placement() && partition.is_some() {
             Partition::of(&topic, index).and_then(|named| named.check_key(&record.ordering_key)).map_err(place)?;
         }
         let partition = PartitionId::new(topic.id, index);

@@ -59,6 +59,9 @@ impl Session {
         for topic in topics.iter().filter(|topic| topic.partition_count() > 1) {
             facts.growth.extend(reports.growth(topic).map(|growth| (topic.name.to_string(), growth)));
         }
+        for topic in topics.iter().filter(|topic| map.kafka_settings(topic.id).keeps_everything()) {
+            facts.uncompacted_bytes.insert(topic.name.to_string(), reports.topic(topic).bytes);
+        }
         for topic in topics.iter().copied().chain(subscriptions.iter().filter_map(|it| map.topic_by_id(it.topic))) {
             let Some(import) = map.imports.get(&topic.id).filter(|import| !import.is_finished) else { continue };
             let behind = Duration::from_millis(self.now_ms().saturating_sub(import.synced_ms));

@@ -101,7 +101,7 @@ impl Reports {
         (0..topic.partition_count()).map(|index| self.partitions.get(&(topic.id.get(), index))?.growth).collect()
     }
 
-    fn topic(&self, topic: &TopicState) -> v1::TopicSummary {
+    pub(super) fn topic(&self, topic: &TopicState) -> v1::TopicSummary {
         let (id, mut sum) = (topic.id.get(), v1::TopicSummary { name: topic.name.to_string(), ..Default::default() });
         for index in 0..topic.partition_count() {
             match self.partitions.get(&(id, index)) {

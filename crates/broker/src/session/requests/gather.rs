@@ -25,7 +25,7 @@ impl Session {
     ) -> Result<v1::GatherRepliesResponse, ApiError> {
         let v1::GatherRepliesRequest { name, data, attributes, max_replies, wait } = request;
         let request = v1::SendRequestRequest { name, data, attributes };
-        TopicName::parse(&request.name)?;
+        TopicName::parse_plain(&request.name)?;
         check_size(request.encoded_len(), "data")?;
         let wait = wait.map_or(Ok(WAIT_DEFAULT), check_wait)?;
         let mut errors = Vec::new();

@@ -41,7 +41,7 @@ async fn serve(
     };
     let admission = Admission { lasts: true, ..Admission::default() };
     session.enter(admission, &|needs| needs.on(Permission::SubscriptionsConsume, &name)).await?;
-    TopicName::parse(&name)?;
+    TopicName::parse_plain(&name)?;
     if concurrency > REQUESTS_AT_ONCE_MAX {
         let expected = format!("1 to {REQUESTS_AT_ONCE_MAX}");
         return Err(ApiError::invalid(Reason::InvalidArgument, "open.concurrency", &concurrency, &expected)

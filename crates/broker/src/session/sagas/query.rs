@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use prost::Message as _;
 use quorate_model::partition::streams::StreamKey;
-use quorate_model::{MessageId, Reason, partition_for_key};
+use quorate_model::{MessageId, Reason};
 use quorate_proto::v1;
 
 use super::start::check_keyed;
@@ -43,7 +43,8 @@ impl Session {
     ) -> Result<v1::GetSagaResponse, ApiError> {
         let (topic, until) = (topic_of(&request.bus)?, wait_until(request.wait, deadline)?);
         let found = self.cluster.topic(&topic).await?;
-        let partition = Partition::of(&found, partition_for_key(request.id.as_bytes(), found.partition_count()))?;
+        let index = found.id.partition_for_key(request.id.as_bytes(), found.partition_count());
+        let partition = Partition::of(&found, index)?;
         let (replica, key) = (self.cluster.router.groups().get(partition.group), StreamKey::of(request.id.as_bytes()));
         let mut pause = READ_PAUSE_MIN;
         loop {

@@ -1,0 +1,143 @@
+//! Administration of topics for a front end whose requests name many topics, and may ask for validation only. Each
+//! operation counts as a request of its own.
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use quorate_model::access::Permission;
+use quorate_model::meta::deduplication::TopicCommand;
+use quorate_model::meta::topic_options::TopicOptions;
+use quorate_model::{MetaReply, NewTopic, PartitionId, Retention, TopicChange, TopicName, TopicState};
+use quorate_proto::v1;
+
+use super::Session;
+use super::catalog::topic_change_needs;
+use crate::error::ApiError;
+use crate::routing::status::offsets;
+
+/// A topic that is to be created.
+#[derive(Clone, Debug)]
+pub struct TopicPlan {
+    /// The topic's name.
+    pub name: TopicName,
+    /// Number of partitions.
+    pub partitions: u32,
+    /// Replicas of each partition; `None`: the default.
+    pub replication_factor: Option<u32>,
+    /// The retention limits.
+    pub retention: Retention,
+    /// Maximum size of a message's data.
+    pub max_message_bytes: u64,
+    /// The partitioner and the Kafka settings.
+    pub options: TopicOptions,
+}
+
+/// The data directory of this node.
+#[derive(Clone, Debug)]
+pub struct LocalLogs {
+    /// The directory's path.
+    pub directory: String,
+    /// The size of its file system, and the free space there; `None` if they can't be read.
+    pub total_and_free_bytes: Option<(u64, u64)>,
+    /// The size of the retained records in each replica.
+    pub replicas: Vec<(PartitionId, u64)>,
+}
+
+impl Session {
+    /// Creates a topic, and waits until it has leaders and every reachable node knows it. With `validate_only`, returns
+    /// the topic as it would be, with meaningless ids.
+    pub fn create_planned_topic(
+        &self,
+        plan: TopicPlan,
+        validate_only: bool,
+    ) -> BoxFuture<'_, Result<Arc<TopicState>, ApiError>> {
+        Box::pin(async move {
+            let TopicPlan { name, partitions, replication_factor, retention, max_message_bytes, options } = plan;
+            let (name, partitions) = (name.to_string(), Some(partitions));
+            let asked = v1::Topic { name, partitions, replication_factor, ..v1::Topic::default() };
+            let new = NewTopic { retention, max_message_bytes, ..self.fork().prepare_topic(asked).await? };
+            self.commit_topic(TopicCommand::Create(new), options, validate_only).await
+        })
+    }
+
+    /// Changes a topic, and waits until new partitions have leaders and every reachable node knows the change.
+    pub fn change_topic_options(
+        &self,
+        change: TopicChange,
+        options: TopicOptions,
+        validate_only: bool,
+    ) -> BoxFuture<'_, Result<Arc<TopicState>, ApiError>> {
+        Box::pin(async move {
+            let map = self.metadata();
+            self.fork().require(&|needs| topic_change_needs(needs, &map, &change)).await?;
+            TopicName::parse(change.name.as_str())?;
+            self.commit_topic(TopicCommand::Update(change), options, validate_only).await
+        })
+    }
+
+    /// Deletes a topic, like [`Session::delete_topic`].
+    pub fn delete_named_topic(&self, name: String) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async move {
+            self.fork().delete_topic(v1::DeleteTopicRequest { name, request_id: String::new() }).await.map(drop)
+        })
+    }
+
+    async fn commit_topic(
+        &self,
+        command: TopicCommand,
+        options: TopicOptions,
+        validate_only: bool,
+    ) -> Result<Arc<TopicState>, ApiError> {
+        let adds_partitions = !matches!(command, TopicCommand::Update(TopicChange { partitions: None, .. }));
+        let reply = if validate_only {
+            self.cluster.known_map(self.deadline).await?.dry_run(command, options)?
+        } else {
+            self.change(&command.with_options(options), self.deadline).await?
+        };
+        let (MetaReply::TopicCreated { topic, .. } | MetaReply::TopicUpdated { topic }) = reply else {
+            return Err(ApiError::unexpected_reply());
+        };
+        if !validate_only {
+            self.cluster.wait_for_all_maps(self.deadline).await;
+            if adds_partitions {
+                self.wait_for_leaders(&topic, self.deadline).await?;
+            }
+        }
+        Ok(topic)
+    }
+
+    /// Admits a request that reads the metadata. `is_about_cluster`: it shows more than [`Session::may`] can filter.
+    pub fn admit_description(&self, is_about_cluster: bool) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async move {
+            self.require(&|needs| {
+                if is_about_cluster {
+                    needs.on(Permission::ClusterGet, "");
+                }
+            })
+            .await
+        })
+    }
+
+    /// Reserves memory for a part of a response, until the result is dropped.
+    ///
+    /// # Errors
+    /// If the node's memory for requests, or the caller's share of it, is used up.
+    pub fn reserve_description(&self, bytes: usize) -> Result<impl Send + use<>, ApiError> {
+        self.reserve(bytes)
+    }
+
+    /// Describes this node's data directory.
+    pub fn local_logs(&self) -> BoxFuture<'_, Result<LocalLogs, ApiError>> {
+        Box::pin(async move {
+            self.admit_description(true).await?;
+            let (cluster, map) = (&self.cluster, self.metadata());
+            let groups = cluster.router.groups().list().into_iter();
+            let replicas = groups.filter_map(|group| Some((map.partition(group.id())?.0, offsets(&group).bytes)));
+            Ok(LocalLogs {
+                directory: cluster.data_dir.display().to_string(),
+                total_and_free_bytes: cluster.env.disk_space(&cluster.data_dir).map(|disk| (disk.total, disk.free)),
+                replicas: replicas.collect(),
+            })
+        })
+    }
+}
