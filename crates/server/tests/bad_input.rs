@@ -39,7 +39,7 @@ async fn invalid_topics_are_refused() {
             Expected("long name", invalid, "INVALID_NAME", &[("field", "name"), ("value", "250"), ("limit", "249")]),
         ),
         (topic("no spaces"), Expected("characters", invalid, "INVALID_NAME", &[("value", "no spaces")])),
-        (topic("_system"), Expected("reserved", invalid, "RESERVED_NAME", &[("value", "_system")])),
+        (topic("_quorate"), Expected("reserved", invalid, "RESERVED_NAME", &[("value", "_quorate")])),
         (topic("books"), Expected("duplicate", Code::AlreadyExists, "TOPIC_EXISTS", &[("topic", "books")])),
         (
             v1::Topic { partitions: Some(0), ..topic("t") },
@@ -111,7 +111,7 @@ async fn invalid_publish_requests_are_refused_entirely() {
     let invalid = Code::InvalidArgument;
     let cases = [
         (request("films", None, 1), Expected("topic", Code::NotFound, "TOPIC_NOT_FOUND", &[("topic", "films")])),
-        (request("_films", None, 1), Expected("reserved", invalid, "RESERVED_NAME", &[])),
+        (request("_audit", None, 1), Expected("reserved", invalid, "RESERVED_NAME", &[])),
         (request("books", None, 0), Expected("empty", invalid, "EMPTY_BATCH", &[("field", "messages")])),
         (
             request("books", None, 10_001),

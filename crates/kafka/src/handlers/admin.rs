@@ -1,0 +1,124 @@
+//! The administration of topics and their settings. Every topic of a request succeeds or fails alone.
+
+mod alter;
+mod create;
+mod delete;
+mod describe;
+mod partitions;
+mod refusal;
+mod replicas;
+mod schema;
+mod values;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::stream::{self, StreamExt};
+use quorate_model::{TopicChange, TopicName, TopicState};
+
+pub(crate) use self::alter::{alter_configs, incremental_alter_configs};
+pub(crate) use self::create::{create_missing_topic, create_topics};
+pub(crate) use self::delete::delete_topics;
+pub(crate) use self::describe::describe_configs;
+pub(crate) use self::partitions::create_partitions;
+use self::refusal::Refusal;
+pub(crate) use self::replicas::{describe_acls, describe_log_dirs, list_partition_reassignments};
+use crate::call::Call;
+use crate::topics::is_hidden;
+use crate::wire::ErrorCode;
+
+/// The resource type of a topic.
+const TOPIC: i8 = 2;
+/// The resource type of a broker.
+const BROKER: i8 = 4;
+
+/// Maximum number of topics that one request changes.
+const CHANGES_MAX: usize = 1_000;
+/// Maximum number of a request's changes that run concurrently.
+const CHANGES_AT_ONCE: usize = 16;
+/// How long a request waits for the newest cluster map, before it uses this node's.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Runs `change` for each distinct key of a request, and returns the outcomes in order. As in Kafka, a key that occurs
+/// twice is refused, and has one outcome.
+async fn for_each_distinct<'a, Item: Sync, Key: Ord + Send, T: Send + 'a>(
+    call: &Call,
+    items: &'a [Item],
+    key: impl Fn(&'a Item) -> Key + Send,
+    change: impl Fn(&'a Item) -> BoxFuture<'a, Result<T, Refusal>> + Send,
+) -> Vec<(&'a Item, Result<T, Refusal>)> {
+    let mut counts: BTreeMap<Key, usize> = BTreeMap::new();
+    for item in items {
+        *counts.entry(key(item)).or_default() += 1;
+    }
+    let (deadline, mut changes) = (call.session.deadline(), Vec::<BoxFuture<'a, _>>::new());
+    for item in items {
+        let Some(count) = counts.remove(&key(item)) else { continue };
+        let change = if count > 1 {
+            Err(Refusal::new(ErrorCode::INVALID_REQUEST, "the request names this resource more than once"))
+        } else if changes.len() >= CHANGES_MAX {
+            Err(Refusal::new(ErrorCode::POLICY_VIOLATION, format!("a request may change at most {CHANGES_MAX} topics")))
+        } else {
+            Ok(change(item))
+        };
+        changes.push(Box::pin(async move {
+            // A validation computes without waiting for anything.
+            tokio::task::consume_budget().await;
+            let outcome = match change {
+                Ok(_) if deadline.remaining().is_zero() => {
+                    Err(Refusal::new(ErrorCode::REQUEST_TIMED_OUT, "the request's time ended before this change began"))
+                }
+                Ok(change) => change.await,
+                Err(refusal) => Err(refusal),
+            };
+            (item, outcome)
+        }));
+    }
+    let outcomes: BoxFuture<'a, Vec<_>> = Box::pin(stream::iter(changes).buffered(CHANGES_AT_ONCE).collect());
+    outcomes.await
+}
+
+/// Brings this node's cluster map up to date. Returns whether that has succeeded.
+async fn refresh(call: &Call) -> bool {
+    call.session.newest_metadata(call.session.deadline().within(REFRESH_TIMEOUT)).await.is_ok()
+}
+
+/// Finds a topic in this node's map, after [`refresh`] has returned `is_newest`.
+fn find(call: &Call, name: &str, is_newest: bool) -> Result<Arc<TopicState>, Refusal> {
+    let (session, name) = (&call.session, TopicName::parse_existing(name)?);
+    let map = session.metadata();
+    match map.topic(name.as_str()).filter(|topic| !is_hidden(topic)) {
+        Some(topic) if session.sees(&map, topic) => Ok(Arc::clone(topic)),
+        None if session.sees_name(&map, name.as_str()) => {
+            Err(Refusal::missing(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, &format!("topic {name}"), is_newest))
+        }
+        _ => Err(Refusal::new(ErrorCode::TOPIC_AUTHORIZATION_FAILED, format!("the caller has no role on {name}"))),
+    }
+}
+
+/// An update of a topic that changes nothing yet.
+fn no_change(topic: &TopicState) -> TopicChange {
+    TopicChange {
+        request_id: String::new(),
+        name: topic.name.clone(),
+        etag: None,
+        partitions: None,
+        replication_factor: None,
+        retention: None,
+        max_message_bytes: None,
+        labels: None,
+    }
+}
+
+/// Checks a client's placement of one partition. The cluster places and moves replicas itself, so it can honour only a
+/// list of all its nodes.
+fn check_assignment(call: &Call, broker_ids: &[i32]) -> Result<(), Refusal> {
+    let nodes = Vec::from_iter(call.session.metadata().nodes.keys().map(|node| crate::topics::broker_id(*node)));
+    if broker_ids.len() == nodes.len() && nodes.iter().all(|node| broker_ids.contains(node)) {
+        return Ok(());
+    }
+    let text = "the cluster places replicas itself: give the numbers of partitions and replicas, and no assignment";
+    Err(Refusal::new(ErrorCode::INVALID_REPLICA_ASSIGNMENT, text))
+}

@@ -1,0 +1,197 @@
+//! [`Values`]: a topic's settings by Kafka's names, and their conversion to and from the topic's own fields.
+
+use std::collections::BTreeSet;
+
+use quorate_broker::Session;
+use quorate_model::limits::MESSAGE_BYTES_DEFAULT;
+use quorate_model::meta::kafka_settings::{KafkaSettings, MAX_MESSAGE_BYTES, RETENTION_BYTES, RETENTION_MS};
+use quorate_model::{Partitioner, Retention, TopicState};
+
+use super::refusal::Refusal;
+use super::schema::{Kind, MIN_INSYNC_REPLICAS, PARTITIONER, SETTINGS, Setting, items};
+use crate::wire::ErrorCode;
+
+/// The `config_source` of a value that was set on the topic.
+pub(super) const SOURCE_TOPIC: i8 = 1;
+/// The `config_source` of a value from the node's configuration.
+pub(super) const SOURCE_NODE: i8 = 4;
+/// The `config_source` of a default.
+pub(super) const SOURCE_DEFAULT: i8 = 5;
+
+/// The operations of `IncrementalAlterConfigs`.
+pub(super) const SET: i8 = 0;
+const DELETE: i8 = 1;
+const APPEND: i8 = 2;
+const SUBTRACT: i8 = 3;
+
+/// An age from a thousand years on means forever. Clients write `Long.MAX_VALUE`, which no protobuf duration holds.
+const FOREVER_MS: u64 = 1_000 * 365 * 24 * 3_600_000;
+
+/// A setting's name, an operation, and its operand.
+pub(super) type Change<'a> = (&'a str, i8, Option<&'a str>);
+
+/// The settings of one topic.
+pub(super) struct Values {
+    /// The settings that don't follow their default, including the partitioner.
+    set: KafkaSettings,
+    default_retention: Retention,
+    replication_factor: u32,
+}
+
+impl Values {
+    /// The settings of a topic that sets none.
+    pub(super) fn new(default_retention: Retention, replication_factor: u32) -> Self {
+        Self { set: KafkaSettings::default(), default_retention, replication_factor }
+    }
+
+    /// The settings of a topic. Its own fields take precedence over `stored`, because native clients change only those.
+    pub(super) fn of(session: &Session, topic: &TopicState, stored: &KafkaSettings) -> Self {
+        let mut values = Self::new(session.default_retention(topic.id.is_keyed()), topic.replication_factor);
+        values.set = stored.clone();
+        let retention = values.retention();
+        if !stored.keeps_everything() {
+            values.correct(RETENTION_MS, retention.age_ms, topic.retention.age_ms);
+            values.correct(RETENTION_BYTES, retention.bytes, topic.retention.bytes);
+        }
+        values.correct(MAX_MESSAGE_BYTES, Some(values.max_message_bytes()), Some(topic.max_message_bytes));
+        if topic.id.partitioner() != Partitioner::default() {
+            values.set.0.insert(PARTITIONER.to_owned(), topic.id.partitioner().to_string());
+        }
+        values
+    }
+
+    fn correct(&mut self, name: &str, derived: Option<u64>, actual: Option<u64>) {
+        if derived != actual {
+            self.set.0.insert(name.to_owned(), limit_text(actual));
+        }
+    }
+
+    /// Returns all settings to their defaults. The partitioner stays.
+    pub(super) fn clear(&mut self) {
+        self.set.0.retain(|name, _| name == PARTITIONER);
+    }
+
+    /// Applies the changes of a request.
+    pub(super) fn change(&mut self, changes: &[Change<'_>]) -> Result<(), Refusal> {
+        let mut seen = BTreeSet::new();
+        for &(name, operation, operand) in changes {
+            let setting = Setting::named(name)?;
+            let invalid = |code, text: &str| Err(Refusal::new(code, format!("{name} {text}")));
+            if !seen.insert(name) {
+                return invalid(ErrorCode::INVALID_REQUEST, "occurs more than once");
+            }
+            let value = match (operation, operand) {
+                (DELETE, _) => {
+                    self.set.0.remove(name);
+                    continue;
+                }
+                (SET | APPEND | SUBTRACT, None) => return invalid(ErrorCode::INVALID_CONFIG, "has a null value"),
+                (SET, Some(operand)) => setting.parse(operand)?,
+                (APPEND | SUBTRACT, Some(operand)) if matches!(setting.kind, Kind::List(_)) => {
+                    let (present, operand) = (self.value(setting).unwrap_or_default().0, setting.parse(operand)?);
+                    let (mut list, operand) = (items(&present), items(&operand));
+                    if operation == APPEND {
+                        list.extend(operand);
+                    } else {
+                        list.retain(|item| !operand.contains(item));
+                    }
+                    setting.parse(&list.join(","))?
+                }
+                (APPEND | SUBTRACT, _) => {
+                    return invalid(ErrorCode::INVALID_CONFIG, "isn't a list, so it can only be set or deleted");
+                }
+                _ => return invalid(ErrorCode::INVALID_REQUEST, &format!("has the unknown operation {operation}")),
+            };
+            self.set.0.insert(name.to_owned(), value);
+        }
+        Ok(())
+    }
+
+    /// The limits of age and size that the settings ask for.
+    pub(super) fn retention(&self) -> Retention {
+        if self.set.keeps_everything() {
+            return Retention::UNLIMITED;
+        }
+        // A negative value is no limit. The broker's lowest limit is 1.
+        let limit = |name: &str| self.set.0.get(name).map(|text| text.parse::<u64>().ok().map(|it| it.max(1)));
+        let age_ms = limit(RETENTION_MS).map(|ms| ms.filter(|ms| *ms < FOREVER_MS));
+        Retention {
+            age_ms: age_ms.unwrap_or(self.default_retention.age_ms),
+            bytes: limit(RETENTION_BYTES).unwrap_or(self.default_retention.bytes),
+            messages: self.default_retention.messages,
+        }
+    }
+
+    pub(super) fn max_message_bytes(&self) -> u64 {
+        self.set.0.get(MAX_MESSAGE_BYTES).and_then(|text| text.parse().ok()).unwrap_or(MESSAGE_BYTES_DEFAULT)
+    }
+
+    pub(super) fn partitioner(&self) -> Partitioner {
+        self.set.0.get(PARTITIONER).and_then(|text| text.parse().ok()).unwrap_or_default()
+    }
+
+    /// The settings for the cluster map. The partitioner is part of the topic's id instead.
+    pub(super) fn stored(&self) -> KafkaSettings {
+        let mut stored = self.set.clone();
+        stored.0.remove(PARTITIONER);
+        stored
+    }
+
+    /// The settings that have a value, each with its value and that value's source.
+    pub(super) fn described(&self) -> impl Iterator<Item = (&'static Setting, String, i8)> {
+        SETTINGS.iter().filter_map(|setting| self.value(setting).map(|(value, source)| (setting, value, source)))
+    }
+
+    fn value(&self, setting: &Setting) -> Option<(String, i8)> {
+        let set = self.set.0.get(setting.name).map(|value| (value.clone(), SOURCE_TOPIC));
+        set.or_else(|| Some((self.default(setting)?, SOURCE_DEFAULT)))
+    }
+
+    pub(super) fn default(&self, setting: &Setting) -> Option<String> {
+        match setting.name {
+            RETENTION_MS => Some(limit_text(self.default_retention.age_ms)),
+            RETENTION_BYTES => Some(limit_text(self.default_retention.bytes)),
+            MAX_MESSAGE_BYTES => Some(MESSAGE_BYTES_DEFAULT.to_string()),
+            // Every write waits for a majority.
+            MIN_INSYNC_REPLICAS => Some((self.replication_factor / 2 + 1).to_string()),
+            _ => setting.default.map(str::to_owned),
+        }
+    }
+}
+
+/// A limit as a Java `long`.
+fn limit_text(limit: Option<u64>) -> String {
+    limit.map_or(-1, |limit| i64::try_from(limit).unwrap_or(i64::MAX)).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn after(changes: &[Change<'_>]) -> Result<Values, ErrorCode> {
+        let mut values = Values::new(Retention::default(), 3);
+        values.change(changes).map(|()| values).map_err(|refusal| refusal.code)
+    }
+
+    #[test]
+    fn retention_follows_the_limits_and_the_cleanup_policy() {
+        let age = |changes: &[Change<'_>]| after(changes).map(|values| values.retention().age_ms);
+        for (text, age_ms) in [("0", Some(1)), ("5", Some(5)), ("-1", None), ("9223372036854775807", None)] {
+            assert_eq!(age(&[(RETENTION_MS, SET, Some(text))]), Ok(age_ms));
+        }
+        let policy = |operation, operand| age(&[("cleanup.policy", operation, Some(operand))]);
+        assert_eq!(policy(SET, "compact"), Ok(None));
+        assert_eq!(policy(SUBTRACT, "delete"), Ok(None));
+        assert_eq!(policy(APPEND, "compact"), Ok(Retention::default().age_ms));
+        assert_eq!(policy(DELETE, "ignored"), Ok(Retention::default().age_ms));
+    }
+
+    #[test]
+    fn malformed_changes_are_refused() {
+        let code = |changes: &[Change<'_>]| after(changes).err();
+        assert_eq!(code(&[(RETENTION_MS, SET, None)]), Some(ErrorCode::INVALID_CONFIG));
+        assert_eq!(code(&[(RETENTION_MS, APPEND, Some("1"))]), Some(ErrorCode::INVALID_CONFIG));
+        assert_eq!(code(&[(RETENTION_MS, 4, Some("1"))]), Some(ErrorCode::INVALID_REQUEST));
+        assert_eq!(code(&[(RETENTION_MS, DELETE, None); 2]), Some(ErrorCode::INVALID_REQUEST));
+    }
+}
