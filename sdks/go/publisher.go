@@ -253,7 +253,7 @@ func (p *Publisher) choosePartition(key string, partitions int) uint32 {
 		return *p.partition
 	}
 	if key != "" {
-		return batch.PartitionForKey(key, partitions)
+		return batch.PartitionForKey(p.topic.id, key, partitions)
 	}
 	queue := func() *partitionQueue { return p.queues[uint32(p.current%partitions)] }
 	if q := queue(); q == nil || !q.isRunning || q.isFailing.Load() || p.currentCount >= p.batchMessages {

@@ -42,7 +42,7 @@ func (s *Stream) service() pb.StreamServiceClient {
 	conn := retryingConn{client: s.client}
 	topic, _ := s.client.router.lookUp(s.topic)
 	if count, _ := s.client.router.describe(topic); count > 0 {
-		conn.leaderOf = &partitionRef{topic, batch.PartitionForKey(s.key, count)}
+		conn.leaderOf = &partitionRef{topic, batch.PartitionForKey(topic.id, s.key, count)}
 	}
 	return pb.NewStreamServiceClient(conn)
 }

@@ -60,6 +60,11 @@ func Keyed() TopicOption {
 	return TopicOption{"keyed", func(t *pb.Topic) { t.Keyed = true }}
 }
 
+// Murmur2 makes a new topic place ordering keys as Kafka's Java producer does. Its number of partitions is then fixed.
+func Murmur2() TopicOption {
+	return TopicOption{"partitioner", func(t *pb.Topic) { t.Partitioner = "murmur2" }}
+}
+
 func topicWith(name string, options []TopicOption) (*pb.Topic, *fieldmaskpb.FieldMask) {
 	topic, mask := &pb.Topic{Name: name}, &fieldmaskpb.FieldMask{}
 	for _, option := range options {

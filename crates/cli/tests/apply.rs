@@ -24,6 +24,7 @@ labels = { team = "blå" }
 [[topic]]
 name = "shop.accounts"
 keyed = true
+partitioner = "murmur2"
 
 [[topic]]
 name = "shop.dead"

@@ -441,7 +441,7 @@ async fn create_topics(client: &Client, bus: &str, settings: &BusSettings) -> Re
 
 fn check_name(name: &str) -> Result<(), ClientError> {
     let invalid = |error: NameError| ClientError::known(error.reason(), error.to_string());
-    TopicName::parse(name).map(drop).map_err(invalid)
+    TopicName::parse_plain(name).map(drop).map_err(invalid)
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -13,7 +13,7 @@ pub use version::{Expected, Version};
 
 use std::sync::Arc;
 
-use quorate_model::{Executed, Reason, partition_for_key};
+use quorate_model::{Executed, Reason};
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::stream_service_client::StreamServiceClient;
 
@@ -230,7 +230,7 @@ impl Streams {
     fn partition(&self, key: &str) -> Option<(TopicRef, u32)> {
         let view = self.client.router().view_with(&self.topic);
         let topic = TopicRef { name: Arc::clone(&self.topic), id: view.topic(&self.topic)?.id };
-        let partition = partition_for_key(key.as_bytes(), view.partition_count(&topic)?.max(1));
+        let partition = topic.id.partition_for_key(key.as_bytes(), view.partition_count(&topic)?.max(1));
         Some((topic, partition))
     }
 

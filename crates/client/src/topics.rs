@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use quorate_model::limits::DEDUPLICATION_MS;
-use quorate_model::{Executed, Reason, TopicId};
+use quorate_model::{Executed, Partitioner, Reason, TopicId};
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::topic_service_client::TopicServiceClient;
 
@@ -25,12 +25,13 @@ pub struct Topics {
     client: Client,
     deduplication_window: Option<Duration>,
     default_limits: Vec<String>,
+    partitioner: Partitioner,
 }
 
 /// The settings of a new topic. Unset fields take the broker's defaults.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TopicSpec {
-    /// The name: `[A-Za-z][A-Za-z0-9._-]{0,248}`.
+    /// The name: `[A-Za-z0-9._-]{1,249}`, but not `.` or `..`. `_audit` and `_quorate*` are reserved.
     pub name: String,
     /// Number of partitions, 1 to 1,000. Default 1.
     pub partitions: Option<u32>,
@@ -107,6 +108,8 @@ pub struct TopicDetails {
     pub create_time: Option<SystemTime>,
     /// When its settings were last changed; `None` from an older node.
     pub update_time: Option<SystemTime>,
+    /// The settings that Kafka clients have given the topic, except those that [`Topic`] shows.
+    pub kafka_settings: BTreeMap<String, String>,
 }
 
 /// One partition of a topic, as its leader describes it.
@@ -141,7 +144,15 @@ pub struct CreatedTopic {
 
 impl Topics {
     pub(crate) fn new(client: Client) -> Self {
-        Self { client, deduplication_window: None, default_limits: Vec::new() }
+        Self { client, deduplication_window: None, default_limits: Vec::new(), partitioner: Partitioner::default() }
+    }
+
+    /// Makes the following creations choose the hash that places ordering keys. With [`Partitioner::Murmur2`], a key
+    /// has the partition that Kafka's Java producer gives it. Such a topic keeps its number of partitions, and fails
+    /// with `NOT_YET_SUPPORTED` until all nodes are upgraded.
+    #[must_use]
+    pub fn with_partitioner(self, partitioner: Partitioner) -> Self {
+        Self { partitioner, ..self }
     }
 
     /// Makes the following creations and updates set the topic's deduplication window: the time for which it
@@ -190,6 +201,7 @@ impl Topics {
         let name = topic.name.clone();
         let topic = pb::Topic { deduplication_window: self.deduplication_window.map(wire_duration), ..topic };
         let topic = pb::Topic { default_limits: self.default_limits.clone(), ..topic };
+        let topic = pb::Topic { partitioner: self.partitioner.to_string(), ..topic };
         let request = pb::CreateTopicRequest { topic: Some(topic), request_id: request_id() };
         let response = call(self.client.router(), "CreateTopic", |channel| {
             let request = request.clone();
@@ -199,6 +211,9 @@ impl Topics {
         let lacks_window = response.topic.as_ref().is_some_and(|topic| topic.deduplication_window.is_none());
         if self.deduplication_window.is_some() && lacks_window {
             response.warnings.push("the node runs an older version, which ignored the deduplication window".to_owned());
+        }
+        if response.topic.as_ref().is_some_and(|topic| TopicId::new(topic.topic_id).partitioner() != self.partitioner) {
+            response.warnings.push("the node runs an older version, which ignored the partitioner".to_owned());
         }
         // Wait for the topic to reach the client's map. A timeout is harmless: a new publisher waits for it too.
         let _ = self.client.find_by(&name, Deadline::after(MAP_UPDATE_TIMEOUT)).await;
@@ -240,7 +255,7 @@ impl Topics {
         Ok(self.describe(name).await?.topic)
     }
 
-    /// Like [`Topics::get`], and also returns the topic's deduplication window and times.
+    /// Like [`Topics::get`], and also returns the topic's deduplication window, times and Kafka settings.
     ///
     /// # Errors
     /// `TOPIC_NOT_FOUND`.
@@ -250,13 +265,7 @@ impl Topics {
             let request = request.clone();
             Box::pin(async move { TopicServiceClient::new(channel).get_topic(request).await })
         });
-        let topic = response.await.into_result()?.topic;
-        // Older nodes report no window, and always use the default.
-        let window = topic.as_ref().and_then(|topic| Duration::try_from(topic.deduplication_window?).ok());
-        let deduplication_window = window.unwrap_or(Duration::from_millis(DEDUPLICATION_MS));
-        let times = topic.as_ref().map(|topic| [topic.create_time, topic.update_time]).unwrap_or_default();
-        let [create_time, update_time] = times.map(|time| SystemTime::try_from(time?).ok());
-        Ok(TopicDetails { topic: present(topic)?, deduplication_window, create_time, update_time })
+        response.await.into_result()?.topic.map(TopicDetails::from).ok_or_else(missing_topic)
     }
 
     /// Lists all topics, sorted by name, without the status of their partitions.
@@ -264,6 +273,14 @@ impl Topics {
     /// # Errors
     /// If the cluster can't be reached.
     pub async fn list(&self) -> Result<Vec<Topic>, ClientError> {
+        Ok(self.describe_all().await?.into_iter().map(|details| details.topic).collect())
+    }
+
+    /// Like [`Topics::list`], and also returns what [`Topics::describe`] adds.
+    ///
+    /// # Errors
+    /// If the cluster can't be reached.
+    pub async fn describe_all(&self) -> Result<Vec<TopicDetails>, ClientError> {
         let mut topics = Vec::new();
         let mut page_token = String::new();
         loop {
@@ -276,7 +293,7 @@ impl Topics {
                 })
             });
             let response = response.await.into_result()?;
-            topics.extend(response.topics.into_iter().map(Topic::from));
+            topics.extend(response.topics.into_iter().map(TopicDetails::from));
             page_token = response.next_page_token;
             if page_token.is_empty() {
                 return Ok(topics);
@@ -313,8 +330,23 @@ impl Topics {
 }
 
 fn present(topic: Option<pb::Topic>) -> Result<Topic, ClientError> {
-    let missing = || ClientError::new(Cause::Protocol, "an answer without a topic").with_executed(Executed::Maybe);
-    topic.map(Topic::from).ok_or_else(missing)
+    topic.map(Topic::from).ok_or_else(missing_topic)
+}
+
+fn missing_topic() -> ClientError {
+    ClientError::new(Cause::Protocol, "an answer without a topic").with_executed(Executed::Maybe)
+}
+
+impl From<pb::Topic> for TopicDetails {
+    fn from(mut topic: pb::Topic) -> Self {
+        // Older nodes report no window, and always use the default.
+        let window = topic.deduplication_window.and_then(|window| Duration::try_from(window).ok());
+        let deduplication_window = window.unwrap_or(Duration::from_millis(DEDUPLICATION_MS));
+        let times = [topic.create_time, topic.update_time];
+        let [create_time, update_time] = times.map(|time| SystemTime::try_from(time?).ok());
+        let kafka_settings = std::mem::take(&mut topic.kafka_settings);
+        Self { topic: topic.into(), deduplication_window, create_time, update_time, kafka_settings }
+    }
 }
 
 impl Topic {
@@ -322,6 +354,12 @@ impl Topic {
     #[must_use]
     pub fn is_keyed(&self) -> bool {
         TopicId::new(self.topic_id).is_keyed()
+    }
+
+    /// Returns the hash that places the topic's ordering keys.
+    #[must_use]
+    pub fn partitioner(&self) -> Partitioner {
+        TopicId::new(self.topic_id).partitioner()
     }
 }
 

@@ -178,7 +178,8 @@ impl Transaction {
         let view = self.client.router().view_with(&first.topic);
         let topic = TopicRef { name: first.topic.as_str().into(), id: view.topic(&first.topic)?.id };
         let key = first.message.as_ref()?.ordering_key.as_bytes();
-        let chosen = partition_in_transaction(transaction_key(&self.id), key, view.partition_count(&topic)?);
+        let (partitioner, count) = (topic.id.partitioner(), view.partition_count(&topic)?);
+        let chosen = partition_in_transaction(transaction_key(&self.id), key, partitioner, count);
         Some((topic, first.partition.unwrap_or(chosen)))
     }
 

@@ -43,7 +43,8 @@ class Order:
 
 
 def test_keys_and_message_ids_match_the_values_that_the_broker_fixes() -> None:
-    assert [partition_for_key(key, 1_000) for key in ("", "a", "customer-42", "größe")] == [138, 719, 433, 244]
+    assert [partition_for_key(1, key, 1_000) for key in ("", "a", "customer-42", "größe")] == [138, 719, 433, 244]
+    assert [partition_for_key(1 << 51, key, 1_000) for key in ("21", "foobar", "abc")] == [340, 166, 107]
     assert message_id(1, 0, 0) == "0400010"
     assert message_id(1, 5, 12_345) == "042vjr6c"
     assert message_id(2**64 - 1, 2**32 - 1, 2**64 - 1) == "zzzzzzzzzzzzzzr1zzzzzzrfzzzzzzzzzzzzzzr194"

@@ -100,6 +100,12 @@ impl Diagnose {
             let client = connect.client()?;
             let mut seen = Observation::collect(&client, self.watch, self.stuck_after).await?;
             let is_asked = self.symptom.is_none_or(|symptom| symptom == Symptom::Backlog);
+            if let Some((largest, bytes)) =
+                seen.facts.uncompacted_bytes.iter().max_by_key(|it| it.1).filter(|_| is_asked)
+            {
+                let topics = counted(seen.facts.uncompacted_bytes.len() as u64, "topic");
+                notice!("note: cleanup.policy=compact keeps every record, in {topics}; {largest} has {bytes} bytes");
+            }
             let stopped = if is_asked { owners::stopped(&client).await } else { Vec::new() };
             let mut findings = Symptom::Backlog.findings(stopped.into_iter().map(|it| (it.cause, it.remedy)));
             findings.extend(self.look(&mut seen));

@@ -9,7 +9,9 @@ use crate::output::{Output, print_line, split_lines, table};
 use crate::terminal::notice;
 use crate::values::{Limit, age_limit, count_limit, counted, pair, size_limit, size_up_to};
 use clap::{Args, Subcommand};
-use quorate_client::{PartitionStatus, Reason, Retention, Topic, TopicDetails, TopicSpec, TopicUpdate, Topics};
+use quorate_client::{
+    PartitionStatus, Partitioner, Reason, Retention, Topic, TopicDetails, TopicSpec, TopicUpdate, Topics,
+};
 use quorate_model::period::duration_text;
 use serde::{Serialize, Serializer};
 use std::collections::BTreeMap;
@@ -49,7 +51,7 @@ const DEFAULTS: [(&str, &str); 7] = [
 #[derive(Debug, Args)]
 #[command(mut_args(|argument| with_default(argument, &DEFAULTS)))]
 pub(crate) struct Create {
-    /// Name of the topic: a letter, then letters, digits, `.`, `_` and `-`; up to 249 characters
+    /// Name of the topic: letters, digits, `.`, `_` and `-`; up to 249 characters
     name: String,
     /// Succeed if the topic exists already, and leave it as it is
     #[arg(long)]
@@ -58,6 +60,10 @@ pub(crate) struct Create {
     /// defaults to forever
     #[arg(long)]
     keyed: bool,
+    /// Hash that places ordering keys: xxh3, or murmur2 like Kafka's Java producer. With murmur2, the number of
+    /// partitions is fixed
+    #[arg(long, value_name = "HASH", default_value = "xxh3", value_parser = partitioner)]
+    partitioner: Partitioner,
     #[command(flatten)]
     settings: Settings,
 }
@@ -110,7 +116,7 @@ impl TopicCommand {
             TopicCommand::Create(create) => {
                 let chosen = &create.settings;
                 let topics = with_default_limits(topics, chosen.retention.is_none(), chosen.retention_bytes.is_none());
-                create.run(&chosen.with_window(topics), output).await
+                create.run(&chosen.with_window(topics).with_partitioner(create.partitioner), output).await
             }
             TopicCommand::Ls => {
                 let rows: Vec<TopicRow> = topics.list().await?.iter().map(TopicRow::of).collect();
@@ -159,7 +165,11 @@ impl Create {
         let spec = self.spec();
         let topic =
             if self.keyed { topics.create_keyed_if_missing(spec).await } else { topics.create_if_missing(spec).await };
-        report(&topic?, "exists already", output)
+        let topic = topic?;
+        if self.partitioner != Partitioner::default() && topic.partitioner() != self.partitioner {
+            notice!("warning: the topic has the partitioner {}, which can't change", topic.partitioner());
+        }
+        report(&topic, "exists already", output)
     }
 
     fn spec(&self) -> TopicSpec {
@@ -216,6 +226,10 @@ impl Settings {
     }
 }
 
+fn partitioner(text: &str) -> Result<Partitioner, String> {
+    text.parse().map_err(|expected| format!("expected {expected}"))
+}
+
 /// Makes creations take the cluster's defaults for the retention limits that weren't given.
 pub(super) fn with_default_limits(topics: Topics, age: bool, bytes: bool) -> Topics {
     let limits = [("age", age), ("bytes", bytes)].into_iter().filter(|(_, is_default)| *is_default);
@@ -234,7 +248,12 @@ struct TopicRow {
     labels: BTreeMap<String, String>,
     etag: String,
     keyed: bool,
+    /// Absent for the default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    partitioner: Option<Partitioner>,
     /// Only in `topic get`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    kafka_settings: BTreeMap<String, String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     deduplication_window: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -290,6 +309,8 @@ impl TopicRow {
             labels: topic.labels.clone(),
             etag: topic.etag.clone(),
             keyed: topic.is_keyed(),
+            partitioner: Some(topic.partitioner()).filter(|it| *it != Partitioner::default()),
+            kafka_settings: BTreeMap::new(),
             deduplication_window: None,
             create_time: None,
             update_time: None,
@@ -300,7 +321,8 @@ impl TopicRow {
     fn detailed(details: &TopicDetails) -> TopicRow {
         let window = duration_text(details.deduplication_window);
         let [create_time, update_time] = [details.create_time, details.update_time].map(|time| time.map(time_text));
-        TopicRow { deduplication_window: Some(window), create_time, update_time, ..TopicRow::of(&details.topic) }
+        let (kafka_settings, row) = (details.kafka_settings.clone(), TopicRow::of(&details.topic));
+        TopicRow { kafka_settings, deduplication_window: Some(window), create_time, update_time, ..row }
     }
 
     fn cells(&self) -> Vec<String> {
@@ -382,9 +404,11 @@ fn describe(details: &TopicDetails) -> Vec<String> {
         format!("created      {}", row.create_time.as_deref().unwrap_or("unknown")),
         format!("updated      {}", row.update_time.as_deref().unwrap_or("unknown")),
     ];
+    let kafka = row.kafka_settings.iter().map(|(name, value)| format!("kafka        {name}={value}"));
+    let options = row.partitioner.map(|it| format!("partitioner  {it}")).into_iter().chain(kafka).collect();
     let header = ["partition", "leader", "replicas", "start", "end", "bytes", "deleted"];
     let partitions = table(&header, row.partition_status.iter().map(PartitionRow::cells));
-    [facts.into(), vec![String::new()], split_lines(&partitions)].concat()
+    [facts.into(), options, vec![String::new()], split_lines(&partitions)].concat()
 }
 
 #[cfg(test)]

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::FutureExt;
+use quorate_model::Reason;
 use quorate_model::saga::{SagaFailure, SagaIntervention, SagaStatus, SagaStep};
-use quorate_model::{Reason, partition_for_key};
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::saga_service_client::SagaServiceClient;
 use serde_json::Value;
@@ -57,7 +57,9 @@ impl Sagas {
         let view = self.client.router().view_with(self.topic());
         let topic = TopicRef { name: self.topic().into(), id: view.topic(self.topic())?.id };
         let count = view.partition_count(&topic)?.max(1);
-        Some((topic, if id.is_empty() { fastrand::u32(..count) } else { partition_for_key(id.as_bytes(), count) }))
+        let index =
+            if id.is_empty() { fastrand::u32(..count) } else { topic.id.partition_for_key(id.as_bytes(), count) };
+        Some((topic, index))
     }
 }
 

@@ -1,6 +1,6 @@
 //! [`Partitioner`]: which partition a message goes to.
 
-use quorate_model::partition_for_key;
+use quorate_model::Partitioner as KeyHash;
 
 /// How many of a publisher's first messages each go to a different partition. A short-lived publisher then reaches
 /// several partitions, and a long-lived one pays for a few small batches once.
@@ -13,6 +13,7 @@ const SPREAD_MAX: u32 = 16;
 /// message.
 #[derive(Debug)]
 pub(crate) struct Partitioner {
+    key_hash: KeyHash,
     partitions: u32,
     run_records: usize,
     run_bytes: usize,
@@ -37,7 +38,12 @@ impl Partitioner {
     /// `start` spreads publishers that begin at the same time.
     pub(crate) fn new(partitions: u32, run_records: usize, run_bytes: usize, start: u32) -> Self {
         let (current, spread) = (start % partitions, partitions.min(SPREAD_MAX));
-        Self { partitions, run_records, run_bytes, current, records: 0, bytes: 0, spread }
+        Self { key_hash: KeyHash::default(), partitions, run_records, run_bytes, current, records: 0, bytes: 0, spread }
+    }
+
+    /// Places keys with the topic's hash.
+    pub(crate) fn with_key_hash(self, key_hash: KeyHash) -> Self {
+        Self { key_hash, ..self }
     }
 
     /// Adds a partition. Keys may map to other partitions afterwards.
@@ -48,7 +54,7 @@ impl Partitioner {
     /// Chooses a message's partition. A message without a key skips stalled partitions, unless all are stalled.
     pub(crate) fn choose(&mut self, key: &[u8], bytes: usize, load: impl Fn(u32) -> Load) -> u32 {
         if !key.is_empty() {
-            return partition_for_key(key, self.partitions);
+            return self.key_hash.partition(key, self.partitions);
         }
         let begun = self.records > 0;
         let full = self.records >= self.run_records || self.bytes >= self.run_bytes;

@@ -108,7 +108,8 @@ impl Worker {
         let (streams, events) = Streams::new();
         let start = fastrand::u32(..settings.partitions);
         let partitioner =
-            Partitioner::new(settings.partitions, settings.lane.batch_records, settings.lane.batch_bytes, start);
+            Partitioner::new(settings.partitions, settings.lane.batch_records, settings.lane.batch_bytes, start)
+                .with_key_hash(settings.topic.id.partitioner());
         let slots = (0..settings.partitions).map(|_| Slot::new(settings.lane, &router)).collect();
         Self {
             settings,
@@ -157,9 +158,7 @@ impl Worker {
             {
                 self.take_requests(request);
             }
-            while !is_congested(&self.streams)
-                && let Some(partition) = self.held_back.pop()
-            {
+            while let Some(partition) = self.held_back.pop(&self.streams) {
                 self.service(partition);
             }
             for partition in std::mem::take(&mut self.touched) {
@@ -323,8 +322,8 @@ impl Worker {
             self.begin_call(partition);
             // Check on every iteration: an abandoned attempt may allow the lane to change its route.
             let may_send = self.find_route(partition, now);
-            let lane = &mut self.slots[partition as usize].lane;
-            lane.is_congested = is_congested(&self.streams);
+            let Slot { lane, route, .. } = &mut self.slots[partition as usize];
+            lane.is_congested = route.as_ref().is_some_and(|(stream, _)| is_congested(&self.streams, *stream));
             let effects = lane.poll(now, may_send);
             if effects.is_empty() {
                 break may_send;
@@ -332,8 +331,8 @@ impl Worker {
             self.perform(partition, effects);
         };
         let slot = &mut self.slots[partition as usize];
-        if slot.lane.is_held_back() {
-            self.held_back.push(partition);
+        if let Some((stream, _)) = slot.route.as_ref().filter(|_| slot.lane.is_held_back()) {
+            self.held_back.push(*stream, partition);
         }
         let timer = slot.lane.wakeup(may_send);
         if timer != slot.timer {

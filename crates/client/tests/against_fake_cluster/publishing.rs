@@ -178,7 +178,7 @@ async fn invalid_messages_topics_and_addresses_fail_with_their_reason() {
     assert_eq!(reason(attributes).await, "TOO_MANY_ATTRIBUTES");
     assert_eq!(reason(Message::new("").partition(1)).await, "PARTITION_NOT_FOUND");
     assert_eq!(client.publisher("nowhere").build().await.unwrap_err().reason(), "TOPIC_NOT_FOUND");
-    assert_eq!(client.publisher("_system").build().await.unwrap_err().reason(), "RESERVED_NAME");
+    assert_eq!(client.publisher("_audit").build().await.unwrap_err().reason(), "RESERVED_NAME");
 
     cluster.hide(1);
     let unreachable = cluster.client(&[1]).publisher(TOPIC).build().await.unwrap_err();

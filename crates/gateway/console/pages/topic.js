@@ -136,6 +136,8 @@ function Settings({ topic }) {
     ["Largest message", exactSize(settings.max_message_bytes)],
     ["Deduplication window", exactDuration(settings.deduplication_window)],
     ["Keyed", settings.keyed ? "yes" : "no"],
+    ["Partitioner", settings.partitioner || "xxh3"],
+    ["Kafka settings", code(pairLines(settings.kafka_settings ?? {}))],
     ["Labels", code(pairLines(settings.labels))],
     ["Dead letters from", joined(topic.deadLetterSources.map((it) => link("subscriptions", it.name)))],
     ["Created", time(settings.create_time)],

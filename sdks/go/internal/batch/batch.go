@@ -120,6 +120,10 @@ func opaque(numbers ...uint64) string {
 }
 
 // PartitionForKey returns the partition of an ordering key. The broker and all SDKs compute the same number.
-func PartitionForKey(key string, partitions int) uint32 {
+// The topic's partitioner is a bit of its id.
+func PartitionForKey(topicID uint64, key string, partitions int) uint32 {
+	if topicID&murmur2Flag != 0 {
+		return (murmur2([]byte(key)) & 0x7fffffff) % uint32(partitions)
+	}
 	return uint32(xxh3.HashString(key) % uint64(partitions))
 }

@@ -7,8 +7,13 @@ import (
 
 func TestKeysMapToTheSamePartitionsAsInTheBroker(t *testing.T) {
 	for key, want := range map[string]uint32{"": 138, "a": 719, "customer-42": 433, "größe": 244} {
-		if got := PartitionForKey(key, 1000); got != want {
+		if got := PartitionForKey(1, key, 1000); got != want {
 			t.Errorf("key %q has partition %d, want %d", key, got, want)
+		}
+	}
+	for key, want := range map[string]uint32{"21": 340, "foobar": 166, "abc": 107} {
+		if got := PartitionForKey(murmur2Flag, key, 1000); got != want {
+			t.Errorf("key %q has partition %d with murmur2, want %d", key, got, want)
 		}
 	}
 }

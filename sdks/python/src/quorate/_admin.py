@@ -141,11 +141,20 @@ class AsyncTopics:
         self._cluster = cluster
 
     async def create(
-        self, name: str, *, keyed: bool = False, if_missing: bool = False, **settings: Unpack[TopicSettings]
+        self,
+        name: str,
+        *,
+        keyed: bool = False,
+        partitioner: Literal["xxh3", "murmur2"] = "xxh3",
+        if_missing: bool = False,
+        **settings: Unpack[TopicSettings],
     ) -> v1.Topic:
-        """Creates a topic. Event streams need a `keyed` one. With `if_missing`, an existing one stays as it is."""
+        """Creates a topic. Event streams need a `keyed` one. With `if_missing`, an existing one stays as it is.
+
+        The partitioner `murmur2` places keys as Kafka's Java producer does, and fixes the number of partitions.
+        """
         wire = _topic(name, settings)
-        wire.keyed = keyed
+        wire.keyed, wire.partitioner = keyed, partitioner
 
         async def create() -> v1.Topic:
             request = v1.CreateTopicRequest(topic=wire, request_id=request_id())

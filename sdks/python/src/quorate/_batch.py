@@ -15,11 +15,28 @@ from ._message import Message
 _HEADER = struct.Struct("<IBBHIIQQQIQI")
 _FORMAT_VERSION = 1
 _UNCOMPRESSED = 0
+_MURMUR2_FLAG = 1 << 51
 _ALPHABET = "0123456789abcdefghjkmnpqrstvwxyz"
 
 
-def partition_for_key(key: str, partitions: int) -> int:
+def partition_for_key(topic_id: int, key: str, partitions: int) -> int:
+    """Places a key with the topic's partitioner, which is a bit of its id."""
+    if topic_id & _MURMUR2_FLAG:
+        return (_murmur2(key.encode()) & 0x7FFFFFFF) % partitions
     return xxhash.xxh3_64_intdigest(key.encode()) % partitions
+
+
+def _murmur2(key: bytes) -> int:
+    """The 32-bit MurmurHash2, with Kafka's seed."""
+    factor, mask, whole = 0x5BD1E995, 0xFFFFFFFF, len(key) & ~3
+    value = 0x9747B28C ^ len(key)
+    for (word,) in struct.iter_unpack("<I", key[:whole]):
+        mixed = word * factor & mask
+        value = (value * factor ^ (mixed ^ mixed >> 24) * factor) & mask
+    if whole < len(key):
+        value = (value ^ int.from_bytes(key[whole:], "little")) * factor & mask
+    value = (value ^ value >> 13) * factor & mask
+    return value ^ value >> 15
 
 
 def message_id(topic_id: int, partition: int, offset: int) -> str:

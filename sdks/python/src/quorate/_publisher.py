@@ -185,7 +185,7 @@ class AsyncPublisher:
         if message.partition is not None:
             return message.partition
         if key := message.ordering_key or message.deduplication_id:
-            return partition_for_key(key, len(topic.partitions))
+            return partition_for_key(topic.topic_id, key, len(topic.partitions))
         # Stay with a partition while its next batch is filling: small batches cost more.
         count = len(topic.partitions)
         if len(self._queues[topic.topic_id, self._round_robin % count].queued) % self._batch_messages == 0:

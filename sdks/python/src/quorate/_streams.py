@@ -166,4 +166,6 @@ class AsyncStreams:
 
     def _leader(self, key: str) -> str | None:
         topic = self._cluster.topics.get(self._topic)
-        return self._cluster.leader(self._topic, partition_for_key(key, len(topic.partitions))) if topic else None
+        if not topic:
+            return None
+        return self._cluster.leader(self._topic, partition_for_key(topic.topic_id, key, len(topic.partitions)))

@@ -34,5 +34,5 @@ def quorate_client(quorate_cluster: DevCluster, monkeypatch: pytest.MonkeyPatch)
             for subscription in client.subscriptions.list():
                 client.subscriptions.delete(subscription.name)
             for topic in client.topics.list():
-                if not topic.name.startswith("_"):
+                if topic.name != "_audit" and not topic.name.startswith("_quorate"):
                     client.topics.delete(topic.name)

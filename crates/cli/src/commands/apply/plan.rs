@@ -5,8 +5,8 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use quorate_client::{
-    Client, ClientError, DeliveryControls, Reason, Route, Start, Subscription, SubscriptionSpec, SubscriptionUpdate,
-    Topic, TopicSpec, TopicUpdate, Topics,
+    Client, ClientError, DeliveryControls, Partitioner, Reason, Route, Start, Subscription, SubscriptionSpec,
+    SubscriptionUpdate, Topic, TopicSpec, TopicUpdate, Topics,
 };
 use quorate_model::access::Pattern;
 use serde::Serialize;
@@ -54,6 +54,7 @@ pub(super) enum Operation {
     CreateTopic {
         spec: TopicSpec,
         keyed: bool,
+        partitioner: Partitioner,
         /// Whether these limits take the cluster's defaults.
         default_age: bool,
         default_bytes: bool,
@@ -170,8 +171,8 @@ fn deletions<'a>(
     if topics.is_empty() && subscriptions.is_empty() {
         return Err("--prune is refused with a file that declares nothing".to_owned());
     }
-    // The broker's own names begin with an underscore.
-    let is_selected = |name: &str| pattern.matches(name) && !name.starts_with('_');
+    // The names of the broker and of Kafka's tools begin with an underscore. `*` doesn't select them.
+    let is_selected = |name: &str| pattern.matches(name) && (!name.starts_with('_') || pattern.as_str() != "*");
     let mut steps = Vec::new();
     for (name, subscription) in existing.subscriptions.iter().filter(|(name, _)| !subscriptions.contains(name.as_str()))
     {
@@ -234,9 +235,9 @@ impl Step {
             |window: Option<Duration>| window.into_iter().fold(client.topics(), Topics::with_deduplication_window);
         let is_gone = |error: ClientError, reason| if error.is(reason) { Ok(()) } else { Err(error) };
         match &self.operation {
-            Operation::CreateTopic { spec, keyed, window, default_age, default_bytes } => {
-                let (topics, spec) =
-                    (with_default_limits(with_window(*window), *default_age, *default_bytes), spec.clone());
+            Operation::CreateTopic { spec, keyed, partitioner, window, default_age, default_bytes } => {
+                let topics = with_window(*window).with_partitioner(*partitioner);
+                let (topics, spec) = (with_default_limits(topics, *default_age, *default_bytes), spec.clone());
                 let created = if *keyed { topics.create_keyed(spec).await } else { topics.create(spec).await }?;
                 for warning in &created.warnings {
                     notice!("warning: {warning}");

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-use quorate_client::{Retention, Topic, TopicSpec, TopicUpdate};
+use quorate_client::{Partitioner, Retention, Topic, TopicId, TopicSpec, TopicUpdate};
 use quorate_model::period::duration_text;
 use serde::Deserialize;
 
@@ -16,6 +16,7 @@ use super::values::{AgeLimit, CountLimit, MessageSize, Period, SizeLimit, pairs}
 pub(super) struct DeclaredTopic {
     pub(super) name: String,
     keyed: Option<bool>,
+    partitioner: Option<Partitioner>,
     partitions: Option<NonZeroU32>,
     replication_factor: Option<NonZeroU32>,
     retention: Option<AgeLimit>,
@@ -45,6 +46,7 @@ impl DeclaredTopic {
             Operation::CreateTopic {
                 spec,
                 keyed,
+                partitioner: self.partitioner.unwrap_or_default(),
                 window: self.deduplication_window.as_ref().map(|it| it.0),
                 default_age: self.retention.is_none(),
                 default_bytes: self.retention_bytes.is_none(),
@@ -55,6 +57,7 @@ impl DeclaredTopic {
     /// `old_window` is the topic's deduplication window, if the file declares one.
     pub(super) fn update(&self, old: &Topic, old_window: Option<Duration>) -> Result<Option<Step>, String> {
         unchangeable("keyed", &old.is_keyed(), &self.keyed.unwrap_or(old.is_keyed()))?;
+        unchangeable("partitioner", &old.partitioner(), &self.partitioner.unwrap_or(old.partitioner()))?;
         let new = Topic {
             partitions: self.partitions.map_or(old.partitions, NonZeroU32::get),
             replication_factor: self.replication_factor.map_or(old.replication_factor, NonZeroU32::get),
@@ -63,7 +66,7 @@ impl DeclaredTopic {
             labels: self.labels.as_ref().unwrap_or(&old.labels).clone(),
             ..old.clone()
         };
-        if old.is_keyed() {
+        if TopicId::new(old.topic_id).has_fixed_placement() {
             unchangeable("partitions", &old.partitions, &new.partitions)?;
         } else if new.partitions < old.partitions {
             return Err(format!("partitions is {}, but it has {} and can only grow", new.partitions, old.partitions));

@@ -6,6 +6,7 @@ use quorate_client::{
     Cause, Client, ClientError, ClusterStatus, NodeId, NodeMetrics, Reason, SubscriptionDetails, Topic,
 };
 use quorate_model::diagnosis::{self, Facts, MetricsSample, NodeFacts, PendingFacts, SubscriptionFacts};
+use quorate_model::meta::kafka_settings::KafkaSettings;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -41,8 +42,11 @@ impl Observation {
         let ids: Vec<NodeId> = status.nodes.iter().filter(|node| node.answers).map(|node| node.node_id).collect();
         unknown.extend(status.nodes.iter().filter(|node| !node.answers).map(|node| format!("node {}", node.node_id)));
         let metrics = || ids.iter().map(async |id| Ok((*id, cluster.metrics(*id).await?)));
-        let listed = ask("topics", [topics.list()], &mut unknown).await.concat();
-        let partitioned = || listed.iter().filter(|topic| topic.partitions > 1).map(|topic| topics.get(&topic.name));
+        let listed = ask("topics", [topics.describe_all()], &mut unknown).await.concat();
+        let partitioned = || listed.iter().filter(|it| it.topic.partitions > 1).map(|it| topics.get(&it.topic.name));
+        let uncompacted = listed.iter().filter(|it| KafkaSettings(it.kafka_settings.clone()).keeps_everything());
+        let uncompacted = ask("a topic", uncompacted.map(|it| topics.get(&it.topic.name)), &mut unknown).await;
+        let size = |topic: &Topic| (topic.name.clone(), topic.partition_status.iter().map(|it| it.bytes).sum::<u64>());
 
         let earlier: BTreeMap<_, _> = ask("metrics", metrics(), &mut unknown).await.into_iter().collect();
         let earlier_ends: Ends =
@@ -81,6 +85,7 @@ impl Observation {
                 .map(|it| PendingFacts { handle: it.handle, to: it.to, messages: it.messages, age: it.age })
                 .collect(),
             copies,
+            uncompacted_bytes: uncompacted.iter().map(size).collect(),
             stuck_after,
         };
         let settings = later.into_iter().map(|(id, now)| (id, now.settings)).collect();
