@@ -21,6 +21,7 @@ mod early;
 mod ended;
 mod expired;
 mod invariants;
+mod kafka;
 mod key_order;
 mod lost;
 mod operations;
@@ -136,6 +137,9 @@ pub fn judge(history: &History) -> Verdict {
         ("torn: a transaction is in all of its topics once, or in none", torn::check(history)),
         ("streams: versions are linearizable", streams::check(history)),
         ("sagas: each ends completed or compensated, and no action follows a compensation", sagas::check(history)),
+        ("kafka errors: a client gets only errors that it recovers from", kafka::errors(history)),
+        ("kafka transactions: readers see all of a committed one, and nothing of others", kafka::transactions(history)),
+        ("kafka offsets: a group has its last commit, and none of a fenced member", kafka::offsets(history)),
         ("audit: the audit log has every change once, and revoked keys open nothing", audited::check(history)),
         ("invariants: Raft's hold at every moment", invariants::check(history)),
         (

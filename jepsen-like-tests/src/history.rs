@@ -5,12 +5,14 @@
 
 mod action;
 mod counters;
+mod kafka;
 mod recorder;
 
 use serde::{Deserialize, Serialize};
 
 pub use self::action::{Action, DeadLetter, DeliveryOptions, Purpose, Seen, Settled, TopicOperation};
 pub use self::counters::Counters;
+pub use self::kafka::KafkaAction;
 pub use self::recorder::{History, Op, Recorder};
 
 /// One line of a history.

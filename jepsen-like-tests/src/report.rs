@@ -53,6 +53,7 @@ impl Report {
                 Action::SagaAttempt { .. } => "attempt of a step",
                 Action::SagaLog { states, .. } => states.last().map_or("saga", |(_, status)| status.as_str()),
                 Action::Misbehave { request, .. } => request.as_str(),
+                Action::Kafka { kafka } => kafka.name(),
                 Action::Input { .. } => "input",
                 Action::Commit { .. } => "transaction",
                 Action::Results { messages, .. } => {

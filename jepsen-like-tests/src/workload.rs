@@ -2,6 +2,7 @@
 
 pub mod administrator;
 mod counting;
+pub mod kafka;
 pub mod log;
 pub mod lulls;
 pub mod metadata;
@@ -46,6 +47,8 @@ pub enum Job {
     Streams,
     /// Run sagas whose steps fail, hang, and miss their deadlines.
     Sagas,
+    /// Produce, consume in a group and run transactions, in Kafka's protocol.
+    Kafka,
 }
 
 impl Job {
@@ -61,6 +64,7 @@ impl Job {
             Self::Routes => "routes",
             Self::Streams => "streams",
             Self::Sagas => "sagas",
+            Self::Kafka => "kafka",
         }
     }
 
@@ -74,6 +78,7 @@ impl Job {
             Self::Routes => routes::start(world, course, load),
             Self::Streams => streams::start(world, course, load),
             Self::Sagas => sagas::start(world, course),
+            Self::Kafka => kafka::start(world, course, load),
         }
     }
 
@@ -94,6 +99,13 @@ impl Job {
             Self::Routes => Expected { routes: true, groups: routes::GROUPS, ..Expected::default() },
             Self::Streams => Expected { streams: true, groups: streams::GROUPS, ..Expected::default() },
             Self::Sagas => Expected { sagas: true, groups: sagas::GROUPS, ..Expected::default() },
+            Self::Kafka => Expected {
+                kafka: true,
+                partitions: kafka::PARTITIONS,
+                final_reads: 1,
+                groups: kafka::GROUPS,
+                ..Expected::default()
+            },
             Self::Metadata => Expected { topics: true, groups: 1, ..Expected::default() },
             Self::Queue => Expected {
                 partitions: load.partitions,

@@ -7,7 +7,7 @@ pub mod sim;
 use std::sync::{Arc, OnceLock};
 
 use futures::future::BoxFuture;
-use quorate_client::{Client, ClientError, Connector};
+use quorate_client::{BoxIo, Client, ClientError, Connector};
 
 /// A cluster and its client processes.
 pub trait World {
@@ -54,6 +54,8 @@ pub struct Access {
     is_closed: bool,
     /// The API key of all clients, once there is one.
     key: Arc<OnceLock<String>>,
+    /// The nodes' addresses and a way to reach them, for clients that don't use the SDK.
+    sockets: (Vec<String>, Connector),
 }
 
 impl Access {
@@ -61,9 +63,24 @@ impl Access {
     pub fn new(
         nodes: impl IntoIterator<Item = u64>,
         is_closed: bool,
+        sockets: (Vec<String>, Connector),
         connect: impl Fn(Option<&str>) -> Result<Client, ClientError> + Send + Sync + 'static,
     ) -> Self {
-        Self { nodes: nodes.into_iter().collect(), connect: Arc::new(connect), is_closed, key: Arc::default() }
+        Self { nodes: nodes.into_iter().collect(), connect: Arc::new(connect), is_closed, key: Arc::default(), sockets }
+    }
+
+    /// The nodes' client addresses.
+    #[must_use]
+    pub fn servers(&self) -> &[String] {
+        &self.sockets.0
+    }
+
+    /// Opens a connection without TLS.
+    ///
+    /// # Errors
+    /// If the node can't be reached.
+    pub async fn connect(&self, address: &str) -> std::io::Result<BoxIo> {
+        (self.sockets.1)(address.to_owned()).await
     }
 
     /// Whether the cluster is to be closed.

@@ -123,6 +123,13 @@ fn streams_are_linearizable_and_sagas_finish() {
     }
 }
 
+/// In the second seed the cluster is closed, so the clients authenticate.
+#[test]
+fn kafka_clients_lose_nothing_and_see_only_committed_transactions() {
+    let options = ["--workload", "kafka", "--faults", "crash,partition", "--seconds", "12", "--tick", "5"];
+    simulate_all(&[1, 5_000_001], &options).iter().for_each(Run::assert_passed);
+}
+
 #[test]
 fn routes_forward_each_message_once_and_in_order() {
     let options = ["--workload", "routes", "--faults", "crash,partition", "--seconds", "20", "--tick", "2"];

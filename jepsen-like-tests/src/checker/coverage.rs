@@ -43,6 +43,9 @@ pub struct Expected {
     /// Sagas must have been both completed and compensated.
     #[serde(default)]
     pub sagas: bool,
+    /// Kafka clients must have committed and aborted transactions, and committed offsets in several generations.
+    #[serde(default)]
+    pub kafka: bool,
     /// Nodes must have responded to the misbehaving client.
     #[serde(default)]
     pub misbehaving: bool,
@@ -151,6 +154,9 @@ pub(super) fn missing(history: &History, operations: &Operations<'_>) -> Vec<Str
     }
     if expected.streams {
         missing.extend(super::streams::missing(history));
+    }
+    if expected.kafka {
+        missing.extend(super::kafka::missing(history));
     }
     if expected.sagas {
         missing.extend(super::sagas::missing(history));

@@ -3,7 +3,7 @@
 use quorate_client::SagaStatus;
 use serde::{Deserialize, Serialize};
 
-use super::Counters;
+use super::{Counters, KafkaAction};
 use crate::checker::Expected;
 
 /// An operation, with its arguments and results.
@@ -147,6 +147,11 @@ pub enum Action {
         steps: usize,
         /// Turn and status of each.
         states: Vec<(u64, SagaStatus)>,
+    },
+    /// An operation of a Kafka client, other than a plain publish or read.
+    Kafka {
+        /// The operation.
+        kafka: KafkaAction,
     },
     /// In the end: the content of a result topic.
     Results {

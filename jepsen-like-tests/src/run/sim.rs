@@ -58,6 +58,9 @@ const STREAMS_FROM: u64 = 1_000_000_000;
 /// From this seed on, log entries are damaged.
 const DAMAGED_FROM: u64 = 3_000_000_000;
 
+/// From this seed on, a sixth of the runs use `kafka`.
+const KAFKA_FROM: u64 = 4_000_000_000;
+
 /// Selects faults by name. For `some` and `all`, the seed decides.
 ///
 /// # Errors
@@ -74,6 +77,9 @@ pub fn faults_of(seed: u64, names: &str) -> Result<Vec<Kind<SimWorld>>, String> 
 /// Returns a seed's workload. `log` is the most frequent, because it checks durability.
 #[must_use]
 pub fn job_of(seed: u64) -> Job {
+    if seed >= KAFKA_FROM && fastrand::Rng::with_seed(seed ^ 0x10).u8(..6) == 0 {
+        return Job::Kafka;
+    }
     match fastrand::Rng::with_seed(seed ^ 0x0f).u8(..16) {
         0 if seed >= STREAMS_FROM => return Job::Streams,
         1 if seed >= STREAMS_FROM => return Job::Sagas,
@@ -108,9 +114,9 @@ const KEPT_MESSAGES_OF_QUEUE: u64 = 500;
 pub fn run(options: &Options, trace: &Trace) -> Result<Outcome, String> {
     let clients_per_host = if options.seed >= LULLS_FROM { 4 } else { 1 };
     let scale = Scale::of(options.seed);
-    // These workloads need feature level 2, which a cluster of mixed versions may never reach.
-    let is_upgraded =
-        scale.is_upgraded && !matches!(options.job, Job::Transactions | Job::Routes | Job::Streams | Job::Sagas);
+    // These workloads need a higher feature level, which a cluster of mixed versions may never reach.
+    let needs_level = matches!(options.job, Job::Transactions | Job::Routes | Job::Streams | Job::Sagas | Job::Kafka);
+    let is_upgraded = scale.is_upgraded && !needs_level;
     let rereads_disks = options.faults.iter().any(|kind| kind.name == DAMAGED_ENTRIES);
     let scale = Scale { tick_ms: options.tick_ms, clients_per_host, is_upgraded, rereads_disks, ..scale };
     let mut world = SimWorld::new(options.seed, &scale, options.lying_disks, trace.clone())?;

@@ -406,7 +406,7 @@ impl World for SimWorld {
 
     fn access(&self) -> Access {
         let servers: Vec<String> = self.nodes.iter().copied().map(client_address).collect();
-        Access::new(self.nodes.clone(), self.scale.is_closed, move |key| {
+        Access::new(self.nodes.clone(), self.scale.is_closed, (servers.clone(), connector()), move |key| {
             let builder = Client::builder().servers(servers.clone()).connector(connector()).wall_clock(wall_clock_ms);
             match key {
                 Some(key) => builder.api_key(key).build(),

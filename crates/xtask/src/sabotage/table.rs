@@ -80,6 +80,8 @@ const CLOSED: &[u64] =
     &[5_000_001, 5_000_003, 5_000_004, 5_000_006, 5_000_007, 5_000_009, 5_000_010, 5_000_012, 5_000_013];
 const SEEDS: &[u64] = &[1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12];
 
+const KAFKA: &[&str] = &["--workload", "kafka", "--faults", "slow-disk", "--seconds", "15", "--tick", "5"];
+
 const CRASH: (u8, &str, &str) = (2, "storage", "crash::a_simulated_disk_crashed_at_any_step_recovers_a_prefix");
 const SCENARIOS: (u8, &str, &str) = (1, "model", "scenarios::every_scenario_file_produces_its_expected_output");
 const TORN_WRITES: (u8, &str, &str) =
@@ -438,5 +440,13 @@ pub(crate) const ROWS: &[Row] = &[
         "sagas:",
         60,
     ),
+    simulation(
+        "out-of-range-without-barrier",
+        (SEEDS, &["--workload", "kafka", "--faults", "partition", "--seconds", "20", "--tick", "5"]),
+        "OFFSET_OUT_OF_RANGE",
+        240,
+    ),
+    simulation("commit-fenced-outside-apply", (SEEDS, KAFKA), "kafka offsets:", 120),
+    simulation("batch-after-end", (SEEDS, KAFKA), "kafka transactions:", 120),
     simulation("audited-twice", (CLOSED, &["--workload", "log", "--faults", "crash", "--seconds", "40"]), "audit:", 60),
 ];

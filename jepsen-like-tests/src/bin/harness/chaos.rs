@@ -118,6 +118,9 @@ pub(crate) fn chaos(arguments: &Arguments) -> Result<Verdict, String> {
     if arguments.close && arguments.faults != "none" {
         return Err("--close needs --faults none: faults find leaders and replace nodes without an API key".to_owned());
     }
+    if job == Job::Kafka && arguments.upgrade_from.is_some() {
+        return Err("the workload kafka can't begin on an older version: all nodes must know the protocol".to_owned());
+    }
     let mut faults = choose(kinds, &missing, arguments)?;
     faults.extend(arguments.upgrade_from.iter().map(|_| nemesis::real::upgrade()));
     faults.extend(arguments.close.then(nemesis::real::close));

@@ -44,7 +44,8 @@ impl Credentials {
         let servers: Vec<String> = nodes.iter().map(|node| node.client.clone()).collect();
         let (authority, held) = (Arc::new(OnceLock::<String>::new()), Arc::new(()));
         let (trusted, keyless) = (Arc::clone(&authority), Arc::downgrade(&held));
-        let access = Access::new(nodes.iter().map(|node| node.id), false, move |key| {
+        let sockets = (servers.clone(), tcp_connector());
+        let access = Access::new(nodes.iter().map(|node| node.id), false, sockets, move |key| {
             let builder = Client::builder().servers(servers.clone());
             match key.zip(trusted.get()) {
                 Some((key, authority)) => {
