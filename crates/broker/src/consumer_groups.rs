@@ -19,6 +19,7 @@ use quorate_proto::internal::{QueryGroupsRequest, QueryGroupsResponse};
 use quorate_proto::v1;
 
 use self::snapshot::Snapshot;
+pub(crate) use self::snapshot::is_unreachable;
 use crate::coordinator::{Coordinators, Led};
 use crate::deadline::Deadline;
 use crate::error::ApiError;

@@ -50,6 +50,13 @@ fn the_page_works_as_printed_and_wrong_input_changes_nothing() {
         teams.by("b.lead", &format!("group {line} a.billing")).fails(1, &[&format!("subscriptions.{permission}")]);
     }
     assert_eq!(teams.by("a.lead", "group ls -o json").ok().object()["name"], "a.billing");
+    teams.by("admin", "group seek a.billing --topic orders --to earliest").ok();
+    for line in ["group ls -o json", "group get a.billing -o json"] {
+        let group = teams.by("a.lead", line).ok().object();
+        assert_eq!(format!("{} {}", group["topics"], group["lag"]), r#"["a.orders"] 0"#);
+    }
+    let listed = teams.by("admin", "group ls -o json").ok().objects().remove(0);
+    assert_eq!(format!("{} {}", listed["topics"], listed["lag"]), r#"["a.orders","orders"] 3"#);
     teams.by("a.lead", "group rm a.billing").ok();
     eventually("both changes are audited", || {
         let events = teams.by("admin", "read _audit --from earliest --exit -o raw").ok().text();

@@ -1,6 +1,6 @@
 //! [`Snapshot`]: a group of either protocol, copied out of the coordinator's state.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use quorate_model::coordinator::consumer::ConsumerGroup;
@@ -10,9 +10,6 @@ use quorate_proto::v1;
 
 use super::logs::Logs;
 use crate::coordinator::Led;
-
-/// Topics that a group in a list names.
-const LISTED_TOPICS_MAX: usize = 100;
 
 pub(super) struct Snapshot {
     /// The group without its partitions and lag.
@@ -127,18 +124,11 @@ impl Snapshot {
         topics
     }
 
-    /// Adds the lag. Without details, the group has no members and partitions, as in a list.
+    /// The group with its partitions, but without the sums over them, which depend on the topics that a caller may see.
+    /// Without details it has no members, and the partitions of a topic are merged, except unreachable ones.
     pub(super) fn into_group(self, map: &ClusterMap, logs: &Logs, with_details: bool) -> v1::ConsumerGroup {
         let name_of = |topic| map.topic_by_id(topic).map(|topic| topic.name.to_string()).unwrap_or_default();
-        let (totals, Self { mut group, rows }) = (self.totals(logs), self);
-        group.lag = totals.values().map(|it| it.lag).fold(0, u64::saturating_add);
-        group.unreachable_partitions = totals.values().map(|it| it.unreachable_partitions).sum();
-        group.topics = Vec::from_iter(totals.into_keys().map(name_of).collect::<BTreeSet<_>>());
-        if !with_details {
-            group.topics.truncate(LISTED_TOPICS_MAX);
-            group.members.clear();
-            return group;
-        }
+        let Self { mut group, rows } = self;
         let partitions = rows.iter().map(|(id, row)| v1::ConsumerGroupPartition {
             topic: name_of(id.topic),
             partition: id.index,
@@ -149,6 +139,21 @@ impl Snapshot {
         });
         group.partitions = partitions.collect();
         group.partitions.sort_by(|one, other| one.topic.cmp(&other.topic));
+        if !with_details {
+            group.members.clear();
+            group.partitions.dedup_by(|next, kept| {
+                let merges = next.topic == kept.topic && !is_unreachable(next) && !is_unreachable(kept);
+                if merges {
+                    kept.lag = Some(kept.lag.unwrap_or(0).saturating_add(next.lag.unwrap_or(0)));
+                }
+                merges
+            });
+        }
         group
     }
+}
+
+/// Whether a partition has a committed offset, but its leader didn't answer.
+pub(crate) fn is_unreachable(partition: &v1::ConsumerGroupPartition) -> bool {
+    partition.committed_offset.is_some() && partition.lag.is_none()
 }

@@ -8,17 +8,17 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_model::Reason;
 use quorate_model::access::Permission;
 use quorate_model::coordinator::{
     CoordinatorCommand, CoordinatorReply, GROUP_ID_BYTES_MAX, GROUPS_TOPIC, GroupCommand, GroupRejected, partition_of,
 };
+use quorate_model::{AUDIT_TOPIC, Reason, TopicName};
 use quorate_proto::internal::query_groups_request::Query;
 use quorate_proto::internal::{GroupNames, QueryGroupsResponse};
 use quorate_proto::v1;
 
 use super::Session;
-use crate::consumer_groups;
+use crate::consumer_groups::{self, is_unreachable};
 use crate::convert::paging::{self, Paging};
 use crate::deadline::Deadline;
 use crate::error::ApiError;
@@ -27,6 +27,9 @@ use crate::routing::router::Routing;
 
 /// How long each of the two steps of a list waits for a coordinator.
 const LIST_WAIT: Duration = Duration::from_secs(2);
+
+/// Topics that a group in a list names.
+const LISTED_TOPICS_MAX: usize = 100;
 
 impl Session {
     /// Collects the names of the page from all coordinators, then asks each for its groups among them.
@@ -63,7 +66,11 @@ impl Session {
         let mut groups = Vec::new();
         for (partition, answer) in join_all(queries.collect::<Vec<_>>()).await {
             match answer {
-                Ok(answer) => groups.extend(answer.groups),
+                Ok(answer) => groups.extend(answer.groups.into_iter().map(|group| {
+                    let mut group = self.as_seen(group);
+                    group.topics.truncate(LISTED_TOPICS_MAX);
+                    v1::ConsumerGroup { partitions: Vec::new(), ..group }
+                })),
                 Err(error) => warn(partition, error),
             }
         }
@@ -77,7 +84,7 @@ impl Session {
         deadline: Deadline,
     ) -> Result<v1::GetConsumerGroupResponse, ApiError> {
         let group = self.find_group(&request.name, deadline).await?.ok_or_else(|| not_found(&request.name))?;
-        Ok(v1::GetConsumerGroupResponse { group: Some(group) })
+        Ok(v1::GetConsumerGroupResponse { group: Some(self.as_seen(group)) })
     }
 
     pub(super) async fn handle_delete_consumer_group(
@@ -90,6 +97,23 @@ impl Session {
         self.audit("group.delete", name, String::new(), deadline).await?;
         self.change_group(name, GroupCommand::Delete { group: name.clone(), with_offsets: true }, deadline).await?;
         Ok(v1::DeleteConsumerGroupResponse {})
+    }
+
+    /// Removes the partitions of topics that the caller may not see, and sums up the others. The members of a classic
+    /// group can assign themselves any topic.
+    fn as_seen(&self, mut group: v1::ConsumerGroup) -> v1::ConsumerGroup {
+        let map = self.cluster.map.current();
+        group.topics = group.partitions.iter().map(|it| it.topic.clone()).collect();
+        group.topics.dedup();
+        group.topics.retain(|topic| match topic.as_str() {
+            AUDIT_TOPIC => self.check_audit(&TopicName::audit()).is_ok(),
+            topic => self.may(&map, Permission::TopicsGet, topic),
+        });
+        group.partitions.retain(|it| group.topics.binary_search(&it.topic).is_ok());
+        group.lag = group.partitions.iter().filter_map(|it| it.lag).fold(0, u64::saturating_add);
+        let unreachable = group.partitions.iter().filter(|it| is_unreachable(it)).count();
+        group.unreachable_partitions = u32::try_from(unreachable).unwrap_or(u32::MAX);
+        group
     }
 
     /// The coordinators' partitions; none if no client has used a group yet.
