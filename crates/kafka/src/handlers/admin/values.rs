@@ -75,7 +75,11 @@ impl Values {
     pub(super) fn change(&mut self, changes: &[Change<'_>]) -> Result<(), Refusal> {
         let mut seen = BTreeSet::new();
         for &(name, operation, operand) in changes {
-            let setting = Setting::named(name)?;
+            let setting = match Setting::named(name) {
+                // MirrorMaker deletes every setting that has its default, also those of a newer Kafka.
+                Err(_) if operation == DELETE => continue,
+                found => found?,
+            };
             let invalid = |code, text: &str| Err(Refusal::new(code, format!("{name} {text}")));
             if !seen.insert(name) {
                 return invalid(ErrorCode::INVALID_REQUEST, "occurs more than once");
@@ -189,6 +193,8 @@ mod tests {
     #[test]
     fn malformed_changes_are_refused() {
         let code = |changes: &[Change<'_>]| after(changes).err();
+        assert_eq!(code(&[("unknown", SET, Some("1"))]), Some(ErrorCode::INVALID_CONFIG));
+        assert_eq!(code(&[("unknown", DELETE, None)]), None);
         assert_eq!(code(&[(RETENTION_MS, SET, None)]), Some(ErrorCode::INVALID_CONFIG));
         assert_eq!(code(&[(RETENTION_MS, APPEND, Some("1"))]), Some(ErrorCode::INVALID_CONFIG));
         assert_eq!(code(&[(RETENTION_MS, 4, Some("1"))]), Some(ErrorCode::INVALID_REQUEST));
