@@ -37,6 +37,8 @@ pub enum Reply {
     Transacted(Result<Committed, TransactionRejected>),
     /// The result of a group commit: the offset of the first message that it appended to its own partition.
     GroupCommitted(Result<Offset, TransactionRejected>),
+    /// The results of the commands in an entry of a coordinator, in their order.
+    Coordinated(Vec<crate::coordinator::CoordinatorReply>),
 }
 
 impl Reply {

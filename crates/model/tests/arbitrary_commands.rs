@@ -9,6 +9,7 @@
 
 mod extremes;
 mod generator;
+mod kafka;
 mod metadata;
 mod partition;
 
@@ -140,7 +141,7 @@ impl Group {
 fn is_success(reply: &Reply) -> bool {
     match reply {
         Reply::Refused(_) => false,
-        Reply::LogStart(_) | Reply::Seeked(_) | Reply::Released(_) => true,
+        Reply::LogStart(_) | Reply::Seeked(_) | Reply::Released(_) | Reply::Coordinated(_) => true,
         Reply::Partition(outcome) => outcome.is_ok(),
         Reply::Meta(outcome) => outcome.is_ok(),
         Reply::Subscription(outcome) => outcome.is_ok(),

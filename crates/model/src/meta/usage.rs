@@ -18,7 +18,8 @@ struct Counted<'a> {
 impl Counted<'_> {
     /// The usage of a quota resource by the topics, subscriptions or documents that match `names`.
     fn usage(&self, names: &Pattern, resource: Resource) -> u64 {
-        let topics = self.topics.values().filter(|topic| names.matches(topic.name.as_str()));
+        let topics =
+            self.topics.values().filter(|it| it.name.counts_against_limits() && names.matches(it.name.as_str()));
         let documents = |kind| self.catalog.all(kind).filter(|(name, _)| names.matches(name));
         let amount = match resource {
             Resource::Topics => topics.count(),

@@ -1,0 +1,196 @@
+//! Tests of offsets, of the limit on the state's size, and of expiry.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::*;
+use crate::ids::{NodeId, PartitionId, TopicId};
+use crate::meta::{ClusterMap, MetaMachine, NewTopic, NodeCommand, NodeInfo, Retention};
+use crate::partition::Payload;
+use crate::{MetaCommand, TopicName};
+
+/// A map with the topics `t` and `u`, whose ids are 1 and 2.
+fn map() -> ClusterMap {
+    let mut meta = MetaMachine::new();
+    let (client_address, peer_address) = ("a:1".to_owned(), "a:2".to_owned());
+    let info = NodeInfo { client_address, peer_address, store_id: 1, zone: String::new(), level: 3 };
+    meta.apply(MetaCommand::Node(NodeCommand::Register { node: NodeId::new(1), info }));
+    for name in ["t", "u"] {
+        meta.apply(MetaCommand::CreateTopic(NewTopic {
+            time_ms: 0,
+            request_id: String::new(),
+            name: TopicName::parse(name).expect("a valid name"),
+            partitions: 1,
+            replication_factor: None,
+            retention: Retention::default(),
+            max_message_bytes: 1,
+            labels: BTreeMap::new(),
+        }));
+    }
+    let map = meta.cluster_map();
+    assert_eq!(map.topic("u").map(|topic| topic.id), Some(TopicId::new(2)));
+    map
+}
+
+fn of_topic(topic: u64) -> PartitionId {
+    PartitionId::new(TopicId::new(topic), 0)
+}
+
+fn commit(offsets: &[(u64, i64)]) -> OffsetCommit {
+    let offset = |&(topic, offset): &(u64, i64)| NewOffset {
+        partition: of_topic(topic),
+        offset,
+        leader_epoch: -1,
+        metadata: String::new(),
+    };
+    OffsetCommit { group: "g".to_owned(), by: Committer::outsider(), offsets: offsets.iter().map(offset).collect() }
+}
+
+/// The time of an entry is its index.
+fn at(index: u64) -> At {
+    At { index, time_ms: index }
+}
+
+fn offsets(state: &Coordinator) -> Vec<(u64, i64)> {
+    let offsets = state.groups().get("g").into_iter().flat_map(|group| &group.offsets);
+    offsets.map(|(partition, stored)| (partition.topic.get(), stored.offset)).collect()
+}
+
+/// A generation with one member, which subscribes to `t`, or without members.
+fn generation(revision: u64, protocol_type: &str, has_member: bool) -> GroupCommand {
+    let metadata = Payload(Bytes::from_static(b"\0\0\0\0\0\x01\0\x01t"));
+    let member = ClassicMember {
+        instance_id: None,
+        client_id: "c".to_owned(),
+        client_host: String::new(),
+        session_timeout_ms: 6_000,
+        rebalance_timeout_ms: 6_000,
+        protocols: vec![Protocol { name: "range".to_owned(), metadata }],
+        assignment: Payload(Bytes::new()),
+    };
+    let change = ClassicChange::Generation {
+        protocol_type: protocol_type.to_owned(),
+        protocol: "range".to_owned(),
+        leader: "m".to_owned(),
+        members: has_member.then(|| ("m".to_owned(), member)).into_iter().collect(),
+    };
+    GroupCommand::Classic { group: "g".to_owned(), revision, change }
+}
+
+fn delete(with_offsets: bool) -> GroupCommand {
+    GroupCommand::Delete { group: "g".to_owned(), with_offsets }
+}
+
+#[test]
+fn pending_offsets_count_once_committed_unless_a_later_commit_has_replaced_them() {
+    let mut state = Coordinator::default();
+    assert_eq!(state.commit_pending(at(1), 7, commit(&[(1, 10), (2, 20)])), Ok(()));
+    assert_eq!(state.commit_pending(at(2), 8, commit(&[(1, 11)])), Ok(()));
+    assert_eq!(state.commit(at(3), commit(&[(2, 5)])), Ok(()));
+    assert_eq!(offsets(&state), [(2, 5)]);
+    state.end_pending(at(4), 8, false);
+    assert!(state.groups().get("g").is_some_and(|group| group.is_pending(of_topic(1))));
+    state.end_pending(at(5), 7, true);
+    assert_eq!(offsets(&state), [(1, 10), (2, 5)]);
+    assert!(state.groups().get("g").is_some_and(|group| !group.is_pending(of_topic(1))));
+
+    assert_eq!(state.commit_pending(at(6), 7, commit(&[(1, 12)])), Ok(()));
+    assert_eq!(state.apply_group(at(7), delete(true)), Ok(()));
+    state.end_pending(at(8), 7, true);
+    assert_eq!(state, Coordinator::default(), "a deleted group leaves nothing, and doesn't return");
+}
+
+#[test]
+fn a_command_that_was_built_from_another_state_changes_nothing() {
+    let mut state = Coordinator::default();
+    let of_member = |generation| OffsetCommit {
+        by: Committer { member_id: "m".to_owned(), instance_id: None, generation },
+        ..commit(&[(1, 1)])
+    };
+    assert_eq!(state.commit(at(1), of_member(1)), Err(GroupRejected::NotFound));
+    assert_eq!(state.apply_group(at(2), generation(1, "consumer", true)), Err(GroupRejected::Outdated));
+    assert_eq!(state, Coordinator::default());
+    assert_eq!(state.apply_group(at(3), generation(0, "consumer", true)), Ok(()));
+    let before = state.clone();
+    assert_eq!(state.apply_group(at(4), generation(0, "consumer", false)), Err(GroupRejected::Outdated));
+    assert_eq!(state.commit(at(5), of_member(0)), Err(GroupRejected::IllegalGeneration));
+    assert_eq!(state.commit_pending(at(6), 7, of_member(0)), Err(GroupRejected::IllegalGeneration));
+    assert_eq!(state.apply_group(at(7), delete(true)), Err(GroupRejected::NotEmpty));
+    assert_eq!(state, before);
+    assert_eq!(state.commit_pending(at(8), 7, commit(&[(1, 1)])), Ok(()), "old producers name no member");
+}
+
+#[test]
+fn a_full_coordinator_still_takes_changes_that_add_nothing() {
+    let mut state = Coordinator::default();
+    assert_eq!(state.commit(at(1), commit(&[(1, 1)])), Ok(()));
+    let mut large = OffsetCommit { group: "large".to_owned(), ..commit(&[(1, 1)]) };
+    large.offsets[0].metadata = "x".repeat(STATE_BYTES_MAX - state.bytes() - 2 * ROW_BYTES - large.group.len());
+    assert_eq!((state.commit(at(2), large), state.bytes()), (Ok(()), STATE_BYTES_MAX));
+    assert_eq!(state.commit(at(3), commit(&[(1, 2), (2, 2)])), Err(GroupRejected::Full));
+    assert_eq!(state.commit_pending(at(4), 7, commit(&[(1, 2)])), Err(GroupRejected::Full));
+    assert_eq!(state.apply_group(at(5), generation(0, "consumer", true)), Err(GroupRejected::Full));
+    assert_eq!((state.commit(at(6), commit(&[(1, 3)])), offsets(&state)), (Ok(()), vec![(1, 3)]));
+    assert_eq!(
+        state.apply_group(at(7), GroupCommand::Delete { group: "large".to_owned(), with_offsets: true }),
+        Ok(())
+    );
+    assert_eq!(state.commit(at(8), commit(&[(2, 2)])), Ok(()));
+}
+
+#[test]
+fn an_import_is_not_fenced_and_deletes_a_group_that_it_leaves_unused() {
+    let mut state = Coordinator::default();
+    let import = |offsets: &[(u64, i64)], removed| GroupCommand::Import {
+        group: "g".to_owned(),
+        offsets: commit(offsets).offsets,
+        removed,
+    };
+    assert_eq!(state.apply_group(at(1), generation(0, "consumer", true)), Ok(()));
+    assert_eq!((state.apply_group(at(2), import(&[(1, 4)], vec![])), offsets(&state)), (Ok(()), vec![(1, 4)]));
+    assert_eq!(state.apply_group(at(3), generation(1, "consumer", false)), Ok(()));
+    assert_eq!(state.apply_group(at(4), import(&[], vec![of_topic(1)])), Ok(()));
+    assert_eq!(state, Coordinator::default());
+}
+
+/// Applies what has expired at `now_ms`, and returns the offsets that are left.
+fn expire(state: &mut Coordinator, through_index: u64, now_ms: Option<u64>) -> Vec<(u64, i64)> {
+    let group = state.groups().get("g").expect("the group exists");
+    if let Some(command) = group.expiry("g", &map(), through_index, now_ms) {
+        assert_eq!(state.apply_group(at(1_000), command), Ok(()));
+    }
+    offsets(state)
+}
+
+#[test]
+fn offsets_expire_a_week_after_their_topic_was_last_consumed() {
+    let mut state = Coordinator::default();
+    assert_eq!(state.commit(at(1), commit(&[(1, 1), (2, 2), (3, 3)])), Ok(()));
+    assert_eq!(state.apply_group(at(2), generation(0, "connect", true)), Ok(()));
+    assert_eq!(expire(&mut state, 0, None).len(), 3, "the map may be older than the commit");
+    assert_eq!(expire(&mut state, 9, None), [(1, 1), (2, 2)], "topic 3 is deleted");
+    assert_eq!(expire(&mut state, 9, Some(u64::MAX)).len(), 2, "the members' topics are unknown");
+    assert_eq!(state.apply_group(at(3), generation(1, "consumer", true)), Ok(()));
+    assert_eq!(expire(&mut state, 9, Some(OFFSETS_KEPT_MS)).len(), 2);
+    assert_eq!(expire(&mut state, 9, Some(OFFSETS_KEPT_MS + 1)), [(1, 1)], "nobody subscribes to `u`");
+
+    assert_eq!(state.apply_group(at(50), generation(2, "consumer", false)), Ok(()));
+    assert_eq!(expire(&mut state, 99, Some(OFFSETS_KEPT_MS + 49)), [(1, 1)]);
+    assert_eq!(expire(&mut state, 99, None), [(1, 1)], "the time is uncertain");
+    assert_eq!(expire(&mut state, 99, Some(OFFSETS_KEPT_MS + 50)), []);
+    expire(&mut state, 99, Some(EMPTY_GROUP_KEPT_MS + 49));
+    expire(&mut state, 99, Some(EMPTY_GROUP_KEPT_MS + 50));
+    assert_eq!(state, Coordinator::default());
+}
+
+#[test]
+fn a_commit_that_overtakes_the_expiry_is_kept() {
+    let mut state = Coordinator::default();
+    assert_eq!(state.commit(at(1), commit(&[(1, 1), (2, 2)])), Ok(()));
+    let expiry = state.groups().get("g").and_then(|group| group.expiry("g", &map(), 1, Some(u64::MAX)));
+    assert_eq!(state.commit(at(2), commit(&[(2, 3)])), Ok(()));
+    assert_eq!(state.apply_group(at(3), expiry.expect("both have expired")), Ok(()));
+    assert_eq!(state.apply_group(at(4), delete(false)), Err(GroupRejected::Outdated));
+    assert_eq!(offsets(&state), [(2, 3)]);
+}
