@@ -1,17 +1,15 @@
 //! Publishes the audit log: the leader of the metadata group appends pending events to the topic `_audit`, in order.
 //! Publishing is idempotent, also across leaders.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, SecondsFormat};
 use quorate_consensus::Repeats;
-use quorate_model::limits::{MESSAGE_BYTES_DEFAULT, REPLICATION_FACTOR_DEFAULT};
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{
-    AUDIT_TOPIC, AppendRejected, AuditEvent, AuditNote, AuditedCommand, ClusterMap, Codec, MetaCommand, NewTopic,
-    ProducerId, ProducerStamp, Reason, Record, RecordBatchBuilder, Retention, TopicChange, TopicName,
+    AUDIT_TOPIC, AppendRejected, AuditEvent, AuditNote, AuditedCommand, ClusterMap, Codec, MetaCommand, ProducerId,
+    ProducerStamp, Record, RecordBatchBuilder, Retention, TopicName,
 };
 use serde_json::json;
 use tracing::warn;
@@ -90,21 +88,9 @@ pub(crate) async fn report_attempts(cluster: Arc<Cluster>, access: Arc<AccessCon
 
 async fn publish(cluster: &Cluster, map: &ClusterMap) -> Result<(), ApiError> {
     let Some(topic) = map.topic(AUDIT_TOPIC) else {
-        return if map.audit.is_empty() { Ok(()) } else { create_topic(cluster, map).await };
+        return if map.audit.is_empty() { Ok(()) } else { create_topic(cluster).await };
     };
-    if topic.replication_factor != replication_factor(map) {
-        let change = MetaCommand::UpdateTopic(TopicChange {
-            request_id: String::new(),
-            name: TopicName::audit(),
-            etag: Some(topic.etag),
-            partitions: None,
-            replication_factor: Some(replication_factor(map)),
-            retention: None,
-            max_message_bytes: None,
-            labels: None,
-        });
-        cluster.change(&change, Deadline::after(REQUEST_TIME_MAX)).await?;
-    }
+    cluster.follow_nodes(map, topic).await?;
     let partition = Partition::of(topic, 0)?;
     let mut next = None;
     for (number, event) in map.audit.events() {
@@ -122,27 +108,9 @@ async fn publish(cluster: &Cluster, map: &ClusterMap) -> Result<(), ApiError> {
     cluster.change(&MetaCommand::AuditPublished { next }, Deadline::after(PEER_CALL_TIMEOUT)).await.map(drop)
 }
 
-/// The default replication factor, limited to the number of nodes that aren't draining.
-fn replication_factor(map: &ClusterMap) -> u32 {
-    let nodes = map.nodes.keys().filter(|node| !map.draining.contains_key(node)).count();
-    u32::try_from(nodes).unwrap_or(u32::MAX).clamp(1, REPLICATION_FACTOR_DEFAULT)
-}
-
-async fn create_topic(cluster: &Cluster, map: &ClusterMap) -> Result<(), ApiError> {
-    let command = MetaCommand::CreateTopic(NewTopic {
-        time_ms: cluster.env.wall_clock_ms(),
-        request_id: String::new(),
-        name: TopicName::audit(),
-        partitions: 1,
-        replication_factor: Some(replication_factor(map)),
-        retention: Retention { age_ms: Some(KEPT_MS), bytes: None, messages: None },
-        max_message_bytes: MESSAGE_BYTES_DEFAULT,
-        labels: BTreeMap::new(),
-    });
-    match cluster.change(&command, Deadline::after(REQUEST_TIME_MAX)).await {
-        Err(error) if error.reason() != Reason::TopicExists => Err(error),
-        _ => Ok(()),
-    }
+async fn create_topic(cluster: &Cluster) -> Result<(), ApiError> {
+    let retention = Retention { age_ms: Some(KEPT_MS), bytes: None, messages: None };
+    cluster.create_system_topic(TopicName::audit(), 1, retention, Deadline::after(REQUEST_TIME_MAX)).await
 }
 
 async fn append(cluster: &Cluster, partition: &Partition, number: u32, event: &AuditEvent) -> Result<(), ApiError> {

@@ -1,0 +1,113 @@
+//! Committed offsets, the permissions on them, and the log that holds them.
+
+use quorate_kafka::wire::messages::offset_delete_request::{OffsetDeleteRequestPartition, OffsetDeleteRequestTopic};
+use quorate_kafka::wire::messages::offset_fetch_request::OffsetFetchRequestGroup;
+use quorate_kafka::wire::messages::{
+    DeleteGroupsRequest, ListGroupsRequest, OffsetCommitRequest, OffsetDeleteRequest, OffsetFetchRequest,
+};
+use quorate_kafka::wire::{ErrorCode, Field};
+use quorate_proto::v1;
+
+use super::{Member, committed, describe, fetch_offsets, find, join_alone, single_node};
+use crate::access::{close, grant, key};
+use crate::kafka::{Kafka, connect_with_key};
+use crate::nodes::{create, topics};
+
+async fn codes(client: &mut Kafka, version: i16, commit: &OffsetCommitRequest) -> Vec<ErrorCode> {
+    client.call(version, commit).await.unwrap().topics.iter().map(Field::first_error).collect()
+}
+
+fn delete_offsets(group: &str, topics: &[&str]) -> OffsetDeleteRequest {
+    let topic = |name: &&str| OffsetDeleteRequestTopic {
+        name: (*name).to_owned(),
+        partitions: vec![OffsetDeleteRequestPartition { partition_index: 0 }],
+    };
+    OffsetDeleteRequest { group_id: group.to_owned(), topics: topics.iter().map(topic).collect() }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn offsets_are_committed_fetched_and_deleted_per_partition() {
+    const UNKNOWN: ErrorCode = ErrorCode::UNKNOWN_TOPIC_OR_PARTITION;
+    let (cluster, mut client) = single_node().await;
+    let address = cluster.place(1).client;
+    create(&address, "refunds", 1).await;
+    let outsider = Member::outsider("billing");
+
+    let all = [("orders", 0, 7), ("orders", 2, 1), ("missing", 0, 1), ("_quorate.groups", 0, 1), ("orders", 1, 1)];
+    let mut commit = outsider.commit(&all);
+    commit.topics[4].partitions[0].committed_metadata = Some("x".repeat(4_097));
+    let expected = [ErrorCode::NONE, UNKNOWN, UNKNOWN, UNKNOWN, ErrorCode::OFFSET_METADATA_TOO_LARGE];
+    assert_eq!(codes(&mut client, 8, &commit).await, expected);
+    for version in 1..=7 {
+        let named = fetch_offsets("billing", &[("orders", 0), ("orders", 1), ("missing", 0), ("orders", 0)]);
+        let response = client.call(version, &named).await.unwrap();
+        let partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
+        let found: Vec<_> = partitions.map(|it| (it.committed_offset, it.metadata.as_deref())).collect();
+        assert_eq!(found, [(7, Some("at 7")), (-1, Some("")), (-1, Some(""))], "version {version}");
+        assert_eq!(response.first_error(), ErrorCode::NONE);
+    }
+    let invalid = client.call(1, &fetch_offsets("", &[("orders", 0)])).await.unwrap();
+    assert_eq!(invalid.topics[0].partitions[0].error_code, ErrorCode::INVALID_GROUP_ID);
+
+    // An offset may go back. An epoch that the partition never had comes from another cluster.
+    let mut commit = outsider.commit(&[("orders", 0, 3), ("refunds", 0, 4)]);
+    commit.topics[0].partitions[0].committed_leader_epoch = 0;
+    commit.topics[1].partitions[0].committed_leader_epoch = 900;
+    assert_eq!(codes(&mut client, 9, &commit).await, [ErrorCode::NONE; 2]);
+    let group = |id: &str| OffsetFetchRequestGroup { group_id: id.to_owned(), topics: None, ..Default::default() };
+    let both = OffsetFetchRequest { groups: vec![group("billing"), group("unknown")], ..Default::default() };
+    let groups = client.call(9, &both).await.unwrap().groups;
+    let partitions = groups[0].topics.iter().map(|topic| &topic.partitions[0]);
+    let found: Vec<_> = partitions.map(|it| (it.committed_offset, it.committed_leader_epoch)).collect();
+    assert_eq!((found, groups[1].error_code, groups[1].topics.len()), (vec![(3, 0), (4, -1)], ErrorCode::NONE, 0));
+
+    let of_no_group = Member { id: "m".to_owned(), generation: 1, ..Member::outsider("unknown") }.commit(&all[..1]);
+    assert_eq!(codes(&mut client, 8, &of_no_group).await, [ErrorCode::ILLEGAL_GENERATION]);
+    assert_eq!(codes(&mut client, 9, &of_no_group).await, [ErrorCode::GROUP_ID_NOT_FOUND]);
+
+    let member = join_alone(&mut client, "billing").await;
+    assert_eq!(codes(&mut client, 8, &outsider.commit(&all[..1])).await, [ErrorCode::UNKNOWN_MEMBER_ID]);
+    let deleted = client.call(0, &delete_offsets("billing", &["orders", "refunds", "missing"])).await.unwrap();
+    let deleted: Vec<_> = deleted.topics.iter().map(Field::first_error).collect();
+    assert_eq!(deleted, [ErrorCode::GROUP_SUBSCRIBED_TO_TOPIC, ErrorCode::NONE, UNKNOWN]);
+    let unknown = client.call(0, &delete_offsets("unknown", &["orders"])).await.unwrap();
+    assert_eq!(unknown.error_code, ErrorCode::GROUP_ID_NOT_FOUND);
+    assert_eq!(committed(&mut client, "billing").await, ["orders/0=3"]);
+
+    // A topic that is created again has no offsets.
+    assert_eq!(codes(&mut client, 8, &member.commit(&[("refunds", 0, 9)])).await, [ErrorCode::NONE]);
+    let request = v1::DeleteTopicRequest { name: "refunds".to_owned(), ..Default::default() };
+    topics(&address).await.delete_topic(request).await.unwrap();
+    create(&address, "refunds", 1).await;
+    assert_eq!(committed(&mut client, "billing").await, ["orders/0=3"]);
+    let named = client.call(7, &fetch_offsets("billing", &[("refunds", 0)])).await.unwrap();
+    assert_eq!(named.topics[0].partitions[0].committed_offset, -1);
+
+    // In a closed cluster, groups and topics are refused one by one.
+    assert_eq!(codes(&mut client, 8, &Member::outsider("app-2").commit(&[("refunds", 0, 1)])).await, [ErrorCode::NONE]);
+    let admin = close(&address).await;
+    let secret = key(&address, &admin, "clerk").await;
+    grant(&address, &admin, "key:clerk", "subscriber", "app-*").await.unwrap();
+    grant(&address, &admin, "key:clerk", "reader", "orders").await.unwrap();
+    let mut clerk = connect_with_key(&address, &secret).await;
+    let refused = [
+        clerk.call(2, &find("billing")).await.unwrap().first_error(),
+        clerk.call(9, &outsider.join()).await.unwrap().first_error(),
+        clerk.call(4, &member.heartbeat()).await.unwrap().first_error(),
+        clerk.call(5, &member.sync(&[])).await.unwrap().first_error(),
+        clerk.call(8, &member.commit(&all[..1])).await.unwrap().first_error(),
+        clerk.call(7, &fetch_offsets("billing", &[])).await.unwrap().first_error(),
+        clerk.call(5, &describe("billing")).await.unwrap().first_error(),
+        clerk.call(0, &delete_offsets("app-2", &["orders"])).await.unwrap().first_error(),
+        clerk.call(2, &DeleteGroupsRequest { groups_names: vec!["app-2".to_owned()] }).await.unwrap().first_error(),
+    ];
+    assert_eq!(refused, [ErrorCode::GROUP_AUTHORIZATION_FAILED; 9]);
+    let commit = Member::outsider("app-2").commit(&[("orders", 0, 1), ("refunds", 0, 2), ("missing", 0, 2)]);
+    let denied = ErrorCode::TOPIC_AUTHORIZATION_FAILED;
+    assert_eq!(codes(&mut clerk, 8, &commit).await, [ErrorCode::NONE, denied, denied]);
+    assert_eq!(committed(&mut clerk, "app-2").await, ["orders/0=1"]);
+    assert_eq!(clerk.call(7, &fetch_offsets("app-2", &[("refunds", 0)])).await.unwrap().first_error(), denied);
+    let listed = clerk.call(4, &ListGroupsRequest::default()).await.unwrap().groups;
+    assert_eq!(listed.iter().map(|it| (&*it.group_id, &*it.protocol_type)).collect::<Vec<_>>(), [("app-2", "")]);
+    cluster.stop().await;
+}
