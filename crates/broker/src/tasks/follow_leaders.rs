@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::join;
 use quorate_model::{GroupId, NodeId, Reason, ReplicaId};
@@ -23,6 +24,9 @@ use crate::routing::leaders::KnownLeader;
 use crate::routing::led_groups::LedGroups;
 use crate::routing::map::{ask, jittered};
 use crate::routing::peers::Traffic;
+
+/// How long a leader stays out of the cache although its node still reports it. Requests try other replicas meanwhile.
+const REFILL_PAUSE: Duration = Duration::from_secs(1);
 
 /// Listens to every other node of the map, for as long as the node runs.
 pub(crate) async fn listen(cluster: Arc<Cluster>, tasks: TaskTracker, alarm: FailureSignal) {
@@ -58,7 +62,17 @@ async fn listen_to(cluster: &Cluster, node: NodeId, alarm: &FailureSignal, repor
             Some(mut client) => match client.watch_leaders(WatchLeadersRequest { changes: true }).await {
                 Ok(responses) => {
                     let (mut responses, mut led) = (responses.into_inner(), LedGroups::default());
-                    while let Ok(Some(response)) = responses.message().await {
+                    let mut cached = cluster.router.leaders().watch();
+                    loop {
+                        let response = tokio::select! {
+                            biased;
+                            response = responses.message() => response,
+                            () = cache_changed(&mut cached) => {
+                                record_leaders(cluster, node, &led);
+                                continue;
+                            }
+                        };
+                        let Ok(Some(response)) = response else { break };
                         pause = RETRY_PAUSE.start;
                         led.apply(&response);
                         // Record all groups, because a failed request may have removed a leader from the cache.
@@ -80,6 +94,15 @@ async fn listen_to(cluster: &Cluster, node: NodeId, alarm: &FailureSignal, repor
         tokio::time::sleep(jittered(pause)).await;
         pause = (pause * 2).min(RETRY_PAUSE.end);
     }
+}
+
+/// Returns a while after a change of the cache. A failed request or a closed replica removes a leader from it, and the
+/// leader's node doesn't report again what hasn't changed.
+async fn cache_changed(cached: &mut watch::Receiver<BTreeMap<GroupId, KnownLeader>>) {
+    if cached.changed().await.is_err() {
+        return std::future::pending().await;
+    }
+    tokio::time::sleep(REFILL_PAUSE).await;
 }
 
 /// Fetches another node's newer map unless it arrives soon by itself. A replica that was removed from the metadata
