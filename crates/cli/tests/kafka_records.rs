@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use crate::http::{curl, post};
 use crate::support::{Cluster, eventually};
 
-fn call<R: Request>(cluster: &Cluster, version: i16, request: &R) -> R::Response {
+pub(crate) fn call<R: Request>(cluster: &Cluster, version: i16, request: &R) -> R::Response {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let stream = TcpStream::connect(cluster.node(1).client.to_string()).await.unwrap();

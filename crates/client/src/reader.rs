@@ -12,7 +12,7 @@ pub use cursor::Start;
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -130,8 +130,10 @@ impl ReaderBuilder {
         let budget = Arc::new(Semaphore::new(self.prefetch_bytes as usize));
         // Bounded by the byte budget: every chunk holds a share of it.
         let (output, chunks) = mpsc::unbounded_channel();
+        let ends = Arc::default();
         let settings = WorkerSettings {
             topic,
+            ends: Arc::clone(&ends),
             later,
             stop_at_end: self.stop_at_end,
             follower: self.follower,
@@ -140,7 +142,7 @@ impl ReaderBuilder {
             leader_timeout: self.leader_timeout,
         };
         tokio::spawn(Worker::new(settings, Arc::clone(self.client.router()), cursors, output, budget).run());
-        Ok(Reader { chunks, current: Vec::new().into_iter(), share: None, positions: BTreeMap::new() })
+        Ok(Reader { chunks, current: Vec::new().into_iter(), share: None, positions: BTreeMap::new(), ends })
     }
 }
 
@@ -160,6 +162,7 @@ pub struct Reader {
     current: std::vec::IntoIter<MessageDetails>,
     share: Option<OwnedSemaphorePermit>,
     positions: BTreeMap<u32, u64>,
+    ends: Arc<Mutex<BTreeMap<u32, u64>>>,
 }
 
 impl Reader {
@@ -168,6 +171,13 @@ impl Reader {
     #[must_use]
     pub fn positions(&self) -> &BTreeMap<u32, u64> {
         &self.positions
+    }
+
+    /// The offset at which a partition was read to its end with [`ReaderBuilder::stop_at_end`]; `None` if the broker
+    /// hasn't reported it yet. While a Kafka transaction is open, that is the transaction's first offset.
+    #[must_use]
+    pub fn end_offset(&self, partition: u32) -> Option<u64> {
+        self.ends.lock().unwrap_or_else(PoisonError::into_inner).get(&partition).copied()
     }
 
     /// Returns a stream of the same messages, each with its `publisher_id`.

@@ -121,8 +121,9 @@ impl<'a> Context<'a> {
         if !source.reaches(end).await? {
             return Err(diverged(topic, &format!("partition {} ends before offset {end}", status.partition)));
         }
-        while log.checkpoint.end_offset() < status.end_offset {
-            let entries = next_entries(topic, &source, log).await?;
+        let readable_end = if end < status.end_offset { source.readable_end().await? } else { end };
+        while log.checkpoint.end_offset() < readable_end {
+            let entries = next_entries(topic, &source, log, readable_end).await?;
             let (name, entries) = (step_name(log.tree.size), entries.as_flattened());
             let tag = self.key.private()?.step_tag(&log.checkpoint.text(), entries);
             log.directory.put_if_missing(&name, [&tag[..], entries].concat()).await?;
@@ -198,9 +199,9 @@ impl<'a> Context<'a> {
 }
 
 /// Computes the entries of the next step. Reads the last signed message again, to notice a replaced history.
-async fn next_entries(topic: &Topic, source: &Source<'_>, log: &mut Log<'_>) -> Result<Vec<Entry>> {
+async fn next_entries(topic: &Topic, source: &Source<'_>, log: &mut Log<'_>, end: u64) -> Result<Vec<Entry>> {
     let (start, has_last) = (log.checkpoint.end_offset(), log.tree.size > 0);
-    let offsets = start - u64::from(has_last)..source.status.end_offset.min(start.saturating_add(ENTRIES_MAX));
+    let offsets = start - u64::from(has_last)..end.min(start.saturating_add(ENTRIES_MAX));
     let mut entries = source.agreed_entries(offsets, has_last.into()).await?;
     if has_last {
         let (last, signed) = (entries.remove(0), log.leaf(start - 1).await?);

@@ -55,6 +55,14 @@ impl<'a> Source<'a> {
         }
     }
 
+    /// The end of what can be signed. Readers don't get the messages from an open Kafka transaction on.
+    pub(super) async fn readable_end(&self) -> Result<u64> {
+        let (mut reader, partition) = (self.reader(Start::Latest).build().await?, self.origin.partition);
+        while reader.try_next().await?.is_some() {}
+        let end = reader.end_offset(partition).map(|end| end.min(self.status.end_offset));
+        end.ok_or_else(|| Error::Source(format!("partition {partition} hasn't reported its end")))
+    }
+
     /// Opens the connections to the followers. Without them, a read would fall back to the leader.
     pub(super) async fn connect(&self) -> Result<()> {
         self.reader(Start::Latest).from_follower().build().await?.try_next().await?;

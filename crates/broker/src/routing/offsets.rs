@@ -38,9 +38,21 @@ impl Cluster {
         field: &str,
         deadline: Deadline,
     ) -> Result<Offset, ApiError> {
-        let Start::Offset(offset) = start else { return self.offset_of(partition, start, deadline).await };
-        let log_start = self.offset_of(partition, Start::Earliest, deadline).await?;
-        let end = self.offset_of(partition, Start::Latest, deadline).await?;
+        self.offset_within(partition, start, field, false, deadline).await
+    }
+
+    /// Like [`Cluster::offset_in`]. With `uncommitted`, the log doesn't end at an open Kafka transaction.
+    pub(crate) async fn offset_within(
+        &self,
+        partition: &Partition,
+        start: Start,
+        field: &str,
+        uncommitted: bool,
+        deadline: Deadline,
+    ) -> Result<Offset, ApiError> {
+        let offset_of = |start| self.offset_of(partition, start, uncommitted, deadline);
+        let Start::Offset(offset) = start else { return offset_of(start).await };
+        let (log_start, end) = (offset_of(Start::Earliest).await?, offset_of(Start::Latest).await?);
         if (log_start..=end).contains(&offset) {
             return Ok(offset);
         }
@@ -51,8 +63,14 @@ impl Cluster {
     }
 
     /// Resolves a position by opening a fetch and reading only its start offset.
-    async fn offset_of(&self, partition: &Partition, start: Start, deadline: Deadline) -> Result<Offset, ApiError> {
-        let options = self.fetch_to_end(start);
+    async fn offset_of(
+        &self,
+        partition: &Partition,
+        start: Start,
+        uncommitted: bool,
+        deadline: Deadline,
+    ) -> Result<Offset, ApiError> {
+        let options = FetchOptions { uncommitted, ..self.fetch_to_end(start) };
         Ok(self.fetch(partition, Routing::Forward, deadline, &options).await?.start)
     }
 

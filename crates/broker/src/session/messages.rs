@@ -110,11 +110,8 @@ impl Session {
         let whole = before.map_or(Ok(Start::Latest), |before| convert::start(before, "before"))?;
         let targets = targets(Partition::all(&topic)?, Some(whole), partitions, "before")?;
         let work = stream::iter(targets).map(|(partition, start)| async move {
-            let end = match start {
-                // Includes the messages that wait behind an open Kafka transaction.
-                Start::Latest => self.cluster.fetch_uncommitted(&partition, start, deadline).await?.start,
-                _ => self.cluster.offset_in(&partition, start, "before", deadline).await?,
-            };
+            // Includes the messages that wait behind an open Kafka transaction.
+            let end = self.cluster.offset_within(&partition, start, "before", true, deadline).await?;
             Ok::<_, ApiError>((partition, vec![Offset::ZERO..end]))
         });
         let work: Vec<_> = work.buffered(PEER_CALLS_AT_ONCE).try_collect().await?;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -34,6 +34,8 @@ const IDLE_CONSUMER: Duration = Duration::from_secs(15);
 #[derive(Debug)]
 pub(super) struct WorkerSettings {
     pub(super) topic: TopicRef,
+    /// Receives the end offset of each partition.
+    pub(super) ends: Arc<Mutex<BTreeMap<u32, u64>>>,
     /// The start position in partitions that are added later; `None` if those aren't read.
     pub(super) later: Option<Start>,
     pub(super) stop_at_end: bool,
@@ -304,6 +306,7 @@ impl Worker {
         }
         state.stream = None;
         if cursor.ended(end.end_offset) {
+            self.settings.ends.lock().unwrap_or_else(PoisonError::into_inner).insert(end.partition, end.end_offset);
             state.record_success();
         } else {
             let error = ClientError::known(Reason::NoLeader, "the node that answered lags behind");

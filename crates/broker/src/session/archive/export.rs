@@ -74,6 +74,8 @@ impl Exporter {
         let page = self.group.look(|machine| ExportPartitionResponse {
             log_start_offset: machine.log_start().get(),
             end_offset: machine.stable_offset().get(),
+            uncommitted_end_offset: Some(machine.next_offset().get())
+                .filter(|end| *end > machine.stable_offset().get()),
             released_ms: machine.lanes().released_ms(),
             finished: machine.is_imported(),
             ..ExportPartitionResponse::default()
@@ -113,8 +115,11 @@ impl Exporter {
         let mut released_ms = request.released_ms;
         let (mut batches, mut bytes) = (Vec::new(), 0);
         loop {
-            let step =
+            let mut step =
                 self.group.read(from, STEP_BYTES).await.map_err(|error| ApiError::from_read(error, &self.label))?;
+            // Readers go further if DeleteRecords has passed the start of an open transaction.
+            let stable = self.group.look(PartitionMachine::stable_offset).unwrap_or_default();
+            step.retain(|stored| stored.end_offset() <= stable);
             let Some(last) = step.last() else { return Ok(batches) };
             let first = std::mem::replace(&mut from, last.end_offset());
             for stored in self.without_aborted(step, first).await? {

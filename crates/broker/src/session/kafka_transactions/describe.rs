@@ -3,13 +3,11 @@
 use quorate_model::access::Permission;
 use quorate_model::coordinator::transactions::{Phase, TransactionalId};
 use quorate_model::partition::kafka_transactions::Producer;
-use quorate_model::{Executed, Offset, TopicState};
+use quorate_model::{Offset, TopicState};
 
 use super::TransactionError;
 use crate::error::ApiError;
 use crate::partition::Partition;
-use crate::routing::cluster::Leader;
-use crate::routing::router::Routing;
 use crate::session::Session;
 
 /// A transactional id in a list.
@@ -68,26 +66,24 @@ impl Session {
         Ok(listed)
     }
 
-    /// The transactional producers of a partition. Needs `topics.read`.
+    /// The transactional producers of a partition, as this node's replica knows them. Needs `topics.read`.
     ///
     /// # Errors
-    /// If this node doesn't lead the partition.
+    /// If this node has no replica of the partition.
     pub async fn describe_producers(&self, topic: &TopicState, index: u32) -> Result<Vec<ActiveProducer>, ApiError> {
         self.require(&|needs| needs.on(Permission::TopicsRead, topic.name.as_str())).await?;
         let partition = Partition::of(topic, index)?;
-        let ask = |leader| async {
-            let Leader::Local(group) = leader else { return Err(ApiError::no_leader(&partition.label())) };
-            group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, &partition.label()))?;
-            let producers = group.look(|machine| {
-                let all = machine.kafka_transactions();
-                let open = all.open().map(|(producer, it)| {
-                    let open = it.offsets.first().map(|first| (first.start, it.last_sequence, it.appended_ms));
-                    ActiveProducer { producer, open }
-                });
-                open.chain(all.idle().map(|producer| ActiveProducer { producer, open: None })).collect::<Vec<_>>()
+        let group = self.cluster.router.groups().get(partition.group);
+        let group =
+            group.ok_or_else(|| ApiError::no_replica(&partition.label(), self.cluster.node, &partition.replicas))?;
+        let producers = group.look(|machine| {
+            let all = machine.kafka_transactions();
+            let open = all.open().map(|(producer, it)| {
+                let open = it.offsets.first().map(|first| (first.start, it.last_sequence, it.appended_ms));
+                ActiveProducer { producer, open }
             });
-            producers.ok_or_else(ApiError::unexpected_reply)
-        };
-        self.cluster.ask_leader(&partition, Routing::Direct, self.deadline, Executed::No, ask).await
+            open.chain(all.idle().map(|producer| ActiveProducer { producer, open: None })).collect::<Vec<_>>()
+        });
+        producers.ok_or_else(ApiError::unexpected_reply)
     }
 }

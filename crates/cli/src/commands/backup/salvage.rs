@@ -20,10 +20,14 @@ impl Log for SurvivingLog {
     }
 
     fn state(&self) -> LogState {
+        let open = self.0.partition().kafka_transactions().open();
         LogState {
             start: self.0.log_start().get(),
             committed_end: self.0.committed_end().get(),
             positions: self.0.positions(),
+            open_transactions: open
+                .filter_map(|(_, it)| Some(it.offsets.first()?.start.get()..it.offsets.last()?.end.get()))
+                .collect(),
             damage: self.0.damage().map(str::to_owned),
         }
     }
@@ -70,6 +74,13 @@ impl Salvage {
             notice!(
                 "uncertain: {topic}/{partition}: offsets {first} to {last} are included, but may never have been \
                  acknowledged"
+            );
+        }
+        for Uncertain { topic, partition, offsets } in &salvaged.open_transactions {
+            let (first, last) = (offsets.start, offsets.end - 1);
+            notice!(
+                "left out: {topic}/{partition}: the records of an open Kafka transaction at offsets {first} to {last}, \
+                 which may have been committed"
             );
         }
         notice!(

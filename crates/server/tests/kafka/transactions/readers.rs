@@ -30,8 +30,8 @@ async fn topic(address: &str) -> v1::Topic {
     nodes::topics(address).await.get_topic(request).await.unwrap().into_inner().topic.unwrap()
 }
 
-/// The end of an export, and for each of its batches whether it is a placeholder.
-async fn exported(address: &str) -> (u64, Vec<bool>) {
+/// The ends of an export, and for each of its batches whether it is a placeholder.
+async fn exported(address: &str) -> (u64, Option<u64>, Vec<bool>) {
     let mut archive = ArchiveServiceClient::new(channel(address).await);
     let map = archive.export_metadata(v1::ExportMetadataRequest::default()).await.unwrap().into_inner().cluster_map;
     let map = quorate_model::ClusterMap::decode(&map).unwrap();
@@ -39,7 +39,7 @@ async fn exported(address: &str) -> (u64, Vec<bool>) {
     let request = v1::ExportPartitionRequest { group_id, from_offset: Some(0), ..Default::default() };
     let page = archive.export_partition(request).await.unwrap().into_inner();
     let batches = page.batches.into_iter().map(|it| is_placeholder(&RecordBatch::trusted(it.batch).unwrap()));
-    (page.end_offset, batches.collect())
+    (page.end_offset, page.uncommitted_end_offset, batches.collect())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -59,7 +59,7 @@ async fn subscriptions_reads_and_exports_wait_for_open_transactions_and_skip_abo
     committed.end(&mut client, true).await.unwrap();
 
     assert_eq!(read(&address, "orders").await, ["0:before"]);
-    assert_eq!(exported(&address).await, (1, vec![false]));
+    assert_eq!(exported(&address).await, (1, Some(5), vec![false]));
     assert_eq!(status(&address, "all").await.backlog_messages, 1);
     // The urgent message waits too, and doesn't hold up the one before the transaction.
     let mut stream = Stream::open(&address, "all", 10).await;
@@ -69,7 +69,7 @@ async fn subscriptions_reads_and_exports_wait_for_open_transactions_and_skip_abo
     assert_eq!(texts(&stream.at_least(2).await), ["kept".to_owned(), "urgent".to_owned()].into());
     stream.close().await;
     assert_eq!(status(&address, "filtered").await.backlog_messages, 2);
-    assert_eq!(exported(&address).await, (5, vec![false, true, false, true, false]));
+    assert_eq!(exported(&address).await, (5, None, vec![false, true, false, true, false]));
 
     // A node stores a checkpoint when it stops, so only the stored rows have the aborted offsets afterwards.
     committed.write(&mut client, "orders", "open").await.unwrap();
