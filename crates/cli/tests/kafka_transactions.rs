@@ -44,9 +44,8 @@ fn copies_and_ledgers_get_the_message_that_waits_behind_an_open_transaction() {
     let run = |commands: &str| typed(&source, directory.path(), commands).ok();
     // The aborted offset is signed as missed, which has exit code 3.
     let sign = "quorate ledger run t --store store --key k.key --once || test $? = 3";
-    run(
-        "quorate ledger keygen example.com/test --file k.key; quorate topic create t --partitions 1; quorate pub t before",
-    );
+    run("quorate ledger keygen example.com/test --file k.key");
+    run("quorate topic create t --partitions 1; quorate pub t before");
     abandon_transaction(&source);
     run(&format!("quorate pub t behind; {sign}; quorate backup create backup; {sign}"));
 
