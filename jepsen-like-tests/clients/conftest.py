@@ -17,9 +17,9 @@ DEAD_PROXY = "http://127.0.0.1:1"
 
 
 class Cluster:
-    def __init__(self, home, *options, prefix=(), env=None):
+    def __init__(self, home, *options, prefix=()):
         self.home, self.command = home, [*prefix, os.environ["QUORATE_BIN"]]
-        self.env = {"PATH": os.environ["PATH"], "HOME": str(home), "TMPDIR": str(home), **(env or {})}
+        self.env = {"PATH": os.environ["PATH"], "HOME": str(home), "TMPDIR": str(home)}
         self.servers = self.json("dev", "--ephemeral", "--detach", *options)[0]["servers"]
 
     def run(self, *arguments):

@@ -49,7 +49,7 @@ class Kafka:
 
     def read(self, topic, isolation="read_committed"):
         """Returns the messages up to the end of each partition, ordered by partition and offset."""
-        consumer = self.consumer("reader", {"enable.partition.eof": True, "isolation.level": isolation})
+        consumer = self.consumer(f"{topic}-reader", {"enable.partition.eof": True, "isolation.level": isolation})
         unfinished, messages, deadline = set(self.partitions(topic)), [], time.monotonic() + TIMEOUT
         consumer.assign([TopicPartition(topic, it, -2) for it in unfinished])
         while unfinished:

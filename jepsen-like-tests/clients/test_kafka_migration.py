@@ -4,7 +4,7 @@ import re
 import shutil
 
 import pytest
-from confluent_kafka import ConsumerGroupTopicPartitions, TopicPartition
+from confluent_kafka import TopicPartition
 from confluent_kafka.admin import ConfigResource
 from conftest import eventually, running
 from kafka_clients import GUIDE, PROGRAMS, TIMEOUT, Kafka, free_port, java, output, properties
@@ -45,8 +45,10 @@ def test_records_settings_and_group_offsets_arrive(cluster, source, tmp_path):
     # After this, the copies have other offsets than the originals.
     [deleted] = source.admin.delete_records([TopicPartition("orders", 0, 30)]).values()
     deleted.result(TIMEOUT)
-    position = ConsumerGroupTopicPartitions("billing", [TopicPartition("orders", 0, 90), TopicPartition("orders", 1, 50)])
-    source.admin.alter_consumer_group_offsets([position])["billing"].result(TIMEOUT)
+    # The first call waits until Kafka has created its topic of offsets.
+    assert source.committed("billing", "orders") == [None, None]
+    source.consumer("billing").commit(offsets=[TopicPartition("orders", 0, 90), TopicPartition("orders", 1, 50)], asynchronous=False)
+    assert source.committed("billing", "orders") == [90, 50]
 
     [settings] = [it for it in re.findall(r"```properties\n(.*?)```", GUIDE.read_text(), re.DOTALL) if "clusters" in it]
     for printed, actual in {"kafka-1:9092": source.servers, "quorate-1:50051": target.servers, ":8083": f":{free_port()}"}.items():

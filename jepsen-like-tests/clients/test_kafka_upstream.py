@@ -36,7 +36,7 @@ SERVICE = "class ExternalService:\n    def __init__(self, host, port): pass\nSpa
 
 
 @contextlib.contextmanager
-def isolated_cluster(home, *options, env=None):
+def isolated_cluster(home, *options):
     """Yields a cluster in its own network namespace, and the prefix of commands that run there.
 
     The suites connect to fixed ports on which they expect no server.
@@ -46,7 +46,7 @@ def isolated_cluster(home, *options, env=None):
     with subprocess.Popen(unshare, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
         assert holder.stdout.readline() == b"ready\n", "no network namespace could be created"
         prefix = ["nsenter", f"--target={holder.pid}", "--net", "--preserve-credentials", *user]
-        cluster = Cluster(home, *options, prefix=prefix, env=env)
+        cluster = Cluster(home, *options, prefix=prefix)
         try:
             yield cluster, prefix
         finally:
@@ -93,9 +93,12 @@ def test_kafka_python(tmp_path):
     # The other files start brokers with settings of their own.
     files = [f"test/integration/test_{it}_integration.py" for it in ["admin", "consumer", "producer"]]
     # The tests assume one broker that creates topics with four partitions.
-    with isolated_cluster(tmp_path, "--nodes", "1", env={"QUORATE_KAFKA_DEFAULT_PARTITIONS": "4"}) as (cluster, prefix):
+    with isolated_cluster(tmp_path, "--nodes", "1") as (cluster, prefix):
+        with open(cluster.json("dev", "status")[0]["config"], "a") as config:
+            config.write("\n[kafka]\ndefault_partitions = 4\n")
+        cluster.run("dev", "restart", "1")
         env = {**os.environ, "KAFKA_URI": f"kafka://{cluster.servers[0]}", "KAFKA_VERSION": "3.0.0", "KAFKA_ROOT": "."}
-        command = [*prefix, sys.executable, "-m", "pytest", "-v", "--timeout=300", "--tb=short", "--junitxml=report.xml", *files]
+        command = [*prefix, sys.executable, "-m", "pytest", "-v", "--timeout=120", "--tb=short", "--junitxml=report.xml", *files]
         subprocess.run(command, cwd=tmp_path, env=env, check=False)
     outcomes = {}
     for case in ElementTree.parse(tmp_path / "report.xml").iter("testcase"):
