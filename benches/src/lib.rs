@@ -10,8 +10,10 @@
 //! - [`compare`]: an older version against this one, or an open cluster against a closed one
 //! - [`failover`]: how long publishing stops when nodes die, freeze, or are restarted
 //! - [`idle`]: CPU and memory of an idle cluster
+//! - [`kafka`]: Kafka's own load tools against Quorate and against Kafka, which [`processes`] runs
 //! - [`memory`]: peak memory of a node under load and overload, and a restart after a crash
 //! - [`neighbours`]: latency of a small caller beside a greedy one
+//! - [`steady`]: latency, processor time and memory at a fixed rate
 //! - [`streams`]: loading a stream among millions of events, and the cost of an expected version
 //! - [`sweep`]: throughput and latency as one parameter grows, with plots
 //! - [`cluster`], [`usage`], [`machine`], [`figures`]: starting clusters, resource usage, and result tables
@@ -24,10 +26,13 @@ pub mod failover;
 pub mod failure;
 pub mod figures;
 pub mod idle;
+pub mod kafka;
 pub mod machine;
 pub mod memory;
 pub mod neighbours;
 mod plot;
+pub mod processes;
+pub mod steady;
 pub mod streams;
 pub mod sweep;
 pub mod usage;

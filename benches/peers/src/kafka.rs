@@ -1,16 +1,16 @@
 //! Kafka: three brokers that are their own controllers (KRaft), `acks=all`.
 
-use crate::processes::{Processes, free_ports};
 use crate::workload::{Kind, Publish, Workload, random_key, random_payload};
 use futures::FutureExt;
 use quorate_benches::failure::Failure;
+use quorate_benches::kafka::brokers::{self, Brokers};
+use quorate_benches::processes::Processes;
 use rdkafka::ClientConfig;
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::error::KafkaError;
 use rdkafka::producer::{FutureProducer, FutureRecord, Producer};
 use std::path::Path;
-use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -26,9 +26,6 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long brokers may take to discover each other after they listen.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A cluster id is any 16 bytes in base64.
-const CLUSTER_ID: &str = "cXVvcmF0ZS1iZW5jaDEyMw";
-
 pub(crate) struct Kafka {
     bootstrap: Vec<String>,
     pub(crate) processes: Option<Processes>,
@@ -37,12 +34,7 @@ pub(crate) struct Kafka {
 impl Kafka {
     /// Returns the version and the durability. `None` if `home` has no Kafka libraries.
     pub(crate) fn about(home: &Path, fsync: bool) -> Option<[String; 2]> {
-        let files = std::fs::read_dir(home.join("libs")).ok()?;
-        let names = files.filter_map(|file| file.ok()?.file_name().into_string().ok());
-        let version = names.filter_map(|name| {
-            Some(name.strip_prefix("kafka_2.13-")?.strip_suffix(".jar")?.to_owned()).filter(|rest| !rest.contains('-'))
-        });
-        Some([format!("Kafka {}", version.into_iter().next()?), Kafka::durability(fsync)])
+        Some([format!("Kafka {}", brokers::version(home)?), Kafka::durability(fsync)])
     }
 
     pub(crate) fn durability(fsync: bool) -> String {
@@ -55,49 +47,7 @@ impl Kafka {
     }
 
     pub(crate) async fn start(home: &Path) -> Result<Kafka, Failure> {
-        let mut processes = Processes::new()?;
-        let ports: [u16; 6] = free_ports()?;
-        let (client_ports, controller_ports) = ports.split_at(3);
-        let voters: Vec<String> =
-            (1..).zip(controller_ports).map(|(node, port): (u32, _)| format!("{node}@127.0.0.1:{port}")).collect();
-        let mut configs = Vec::new();
-        for (node, (client, controller)) in (1..).zip(client_ports.iter().zip(controller_ports)) {
-            let data = processes.directory().join(format!("data-{node}"));
-            let text = format!(
-                "process.roles=broker,controller\nnode.id={node}\ncontroller.quorum.voters={}\n\
-                 listeners=PLAINTEXT://127.0.0.1:{client},CONTROLLER://127.0.0.1:{controller}\n\
-                 advertised.listeners=PLAINTEXT://127.0.0.1:{client}\ncontroller.listener.names=CONTROLLER\n\
-                 listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT\nlog.dirs={}\n\
-                 default.replication.factor=3\nmin.insync.replicas=2\noffsets.topic.replication.factor=3\n",
-                voters.join(","),
-                data.display()
-            );
-            configs.push(processes.write(&format!("k{node}.properties"), &text)?);
-        }
-        let java = |class: &str| {
-            let mut command = Command::new("java");
-            command.args(["-Xmx1g", "-cp", &format!("{}/libs/*", home.display()), class]);
-            command
-        };
-        let mut formatting = Vec::new();
-        for config in &configs {
-            let mut format = java("kafka.tools.StorageTool");
-            format.args(["format", "--cluster-id", CLUSTER_ID, "--config"]).arg(config);
-            formatting.push(format.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?);
-        }
-        for child in formatting {
-            let output = child.wait_with_output()?;
-            if !output.status.success() {
-                return Err(Failure::new(format!("Kafka: {}", String::from_utf8_lossy(&output.stderr))));
-            }
-        }
-        for (node, config) in (1..).zip(&configs) {
-            processes.start(&format!("k{node}"), java("kafka.Kafka").arg(config))?;
-        }
-        for (node, port) in (1..).zip(client_ports) {
-            processes.wait_for_port(&format!("k{node}"), *port).await?;
-        }
-        let bootstrap = client_ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+        let Brokers { bootstrap, processes } = Brokers::start(home).await?;
         Ok(Kafka { bootstrap, processes: Some(processes) })
     }
 

@@ -7,7 +7,6 @@
 //! - [`followed`]: tracks messages until they are acknowledged
 //! - [`quorate`], [`nats`], [`rabbitmq`], [`kafka`]: starting three nodes, and publishing with the usual client; the
 //!   first two also consume
-//! - [`processes`]: starts and stops the brokers' processes
 //! - [`report`]: medians and ratios
 
 mod followed;
@@ -15,7 +14,6 @@ mod kafka;
 mod nats;
 #[path = "../../../crates/cli/src/commands/bench/payload.rs"]
 mod payload;
-mod processes;
 mod quorate;
 mod rabbitmq;
 mod report;

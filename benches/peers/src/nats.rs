@@ -3,7 +3,6 @@
 mod fast_batch;
 
 use crate::followed::Followed;
-use crate::processes::{Processes, first_line_of, free_ports};
 use crate::workload::{Kind, Publish, Workload};
 use async_nats::jetstream::consumer::{AckPolicy, pull};
 use async_nats::jetstream::context::Context;
@@ -11,6 +10,7 @@ use async_nats::jetstream::stream::{Config, StorageType};
 use futures::FutureExt;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use quorate_benches::failure::Failure;
+use quorate_benches::processes::{Processes, first_line_of, free_ports};
 use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

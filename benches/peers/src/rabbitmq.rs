@@ -1,12 +1,12 @@
 //! RabbitMQ: quorum queues on three nodes, publisher confirms.
 
-use crate::processes::{Processes, free_ports};
 use crate::workload::{Publish, Workload};
 use futures::FutureExt;
 use lapin::options::{BasicPublishOptions, ConfirmSelectOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{BasicProperties, Confirmation, Connection, ConnectionProperties};
 use quorate_benches::failure::Failure;
+use quorate_benches::processes::{Processes, free_ports};
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;

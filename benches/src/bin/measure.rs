@@ -5,8 +5,10 @@ use quorate_benches::compare::Compare;
 use quorate_benches::failover::Failover;
 use quorate_benches::failure::Failure;
 use quorate_benches::idle::Idle;
+use quorate_benches::kafka::Kafka;
 use quorate_benches::memory::Memory;
 use quorate_benches::neighbours::Neighbours;
+use quorate_benches::steady::Steady;
 use quorate_benches::streams::Streams;
 use quorate_benches::sweep::Sweep;
 use std::path::PathBuf;
@@ -31,10 +33,14 @@ enum Measurement {
     Failover(Failover),
     /// CPU and memory of an idle cluster
     Idle(Idle),
+    /// Kafka's own load tools against Quorate and against Kafka
+    Kafka(Kafka),
     /// Peak memory of a node under load and overload, and the time of a restart after a crash
     Memory(Memory),
     /// Latency of a small caller beside a greedy one
     Neighbours(Neighbours),
+    /// Latency, processor time and memory at a fixed rate
+    Steady(Steady),
     /// Loading a stream among millions of events, and the cost of an expected version
     Streams(Streams),
     /// Throughput and latency against partitions, message size, messages in flight, and backlog
@@ -68,8 +74,10 @@ async fn run(arguments: &Arguments) -> Result<(), Failure> {
         Measurement::Compare(compare) => compare.run(&arguments.quorate).await,
         Measurement::Failover(failover) => failover.run(&arguments.quorate).await,
         Measurement::Idle(idle) => idle.run(&arguments.quorate).await,
+        Measurement::Kafka(kafka) => kafka.run(&arguments.quorate).await,
         Measurement::Memory(memory) => memory.run(&arguments.quorate).await,
         Measurement::Neighbours(neighbours) => neighbours.run(&arguments.quorate).await,
+        Measurement::Steady(steady) => steady.run(&arguments.quorate).await,
         Measurement::Streams(streams) => streams.run(&arguments.quorate).await,
         Measurement::Sweep(sweep) => sweep.run(&arguments.quorate).await,
     }

@@ -1,12 +1,13 @@
 //! `cargo xtask bench`: builds the broker and the benchmark program, and runs the latter.
 
-use crate::rocksdb;
 use crate::setup::Workspace;
 use crate::steps::{Done, Failure, Steps, run};
 use crate::tasks::BUILD_ADVICE;
 use crate::versions::{self, RELEASED};
+use crate::{kafka, rocksdb};
 use clap::{Args, Subcommand};
 use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
 use std::process::Command;
 
 /// The clients of other brokers have a workspace and a lock file of their own.
@@ -38,12 +39,27 @@ enum Measurement {
     Idle(Rest),
     /// Peak memory of a node under load and overload, and the time of a restart after a crash
     Memory(Rest),
+    /// Latency, processor time and memory at 1,000 and 10,000 messages per second
+    Steady(Rest),
     /// Latency of a small caller beside a greedy one
     Neighbours(Rest),
     /// Loading a stream among millions of events, and the cost of an expected version
     Streams(Rest),
     /// Google's Go client against Quorate and against Google's emulator and fake, and HTTP; needs go
     Pubsub(Rest),
+    /// Kafka's own load tools against Quorate and against Kafka; needs mvn
+    Kafka(KafkaTools),
+}
+
+/// Further options are passed on; `--help` lists them.
+#[derive(Args)]
+#[command(disable_help_flag = true)]
+struct KafkaTools {
+    /// Measure this binary instead of building one; must be the first option
+    #[arg(long, value_name = "FILE")]
+    quorate: Option<PathBuf>,
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    arguments: Vec<String>,
 }
 
 /// Arguments for the benchmark program; `--help` lists them.
@@ -96,6 +112,10 @@ impl Bench {
             }
             match self.measurement {
                 Measurement::Peers(_) => build(&["--manifest-path", PEERS, "--bins"]),
+                Measurement::Kafka(_) => {
+                    build(&["--workspace", "--bin", "measure"])?;
+                    kafka::download(&workspace)
+                }
                 Measurement::Pubsub(_) => {
                     let mut go = workspace.command("go");
                     go.args(["build", "-o"]).arg(workspace.built(profile, "measure-pubsub")).arg("./bench");
@@ -108,15 +128,22 @@ impl Bench {
             Measurement::Peers(rest) => ("quorate-peers", None, &rest.arguments),
             Measurement::Pubsub(rest) => ("measure-pubsub", None, &rest.arguments),
             Measurement::Compare(compare) => ("measure", Some("compare"), &compare.arguments),
+            Measurement::Kafka(tools) => ("measure", Some("kafka"), &tools.arguments),
             Measurement::Sweep(rest) => ("measure", Some("sweep"), &rest.arguments),
             Measurement::Failover(rest) => ("measure", Some("failover"), &rest.arguments),
             Measurement::Neighbours(rest) => ("measure", Some("neighbours"), &rest.arguments),
+            Measurement::Steady(rest) => ("measure", Some("steady"), &rest.arguments),
             Measurement::Streams(rest) => ("measure", Some("streams"), &rest.arguments),
             Measurement::Idle(rest) => ("measure", Some("idle"), &rest.arguments),
             Measurement::Memory(rest) => ("measure", Some("memory"), &rest.arguments),
         };
         let mut command = Command::new(workspace.built(profile, program));
-        command.arg("--quorate").arg(workspace.built(profile, "quorate"));
+        let mut quorate = workspace.built(profile, "quorate");
+        if let Measurement::Kafka(tools) = &self.measurement {
+            quorate = tools.quorate.clone().unwrap_or(quorate);
+            command.env("KAFKA_HOME", kafka::home(&workspace));
+        }
+        command.arg("--quorate").arg(quorate);
         command.args(name).args(sides).args(rest).current_dir(&workspace.root);
         steps.run(name.unwrap_or(program), || {
             // Replaces this process, so that Ctrl-C reaches the benchmark and it can stop its cluster.
@@ -125,16 +152,21 @@ impl Bench {
         })
     }
 
-    /// Whether `peers` is given a `quorate` binary, so that none has to be built.
+    /// Whether the measurement is given a `quorate` binary, so that none has to be built.
     fn names_binary(&self) -> bool {
-        let Measurement::Peers(rest) = &self.measurement else { return false };
-        rest.arguments.iter().any(|argument| argument.starts_with("--quorate"))
+        match &self.measurement {
+            Measurement::Peers(rest) => rest.arguments.iter().any(|argument| argument.starts_with("--quorate")),
+            Measurement::Kafka(tools) => tools.quorate.is_some(),
+            _ => false,
+        }
     }
 
     /// The directory of the binaries, and the options of `cargo build` that put them there.
     fn profile(&self) -> (&'static str, &'static [&'static str]) {
         match self.measurement {
             Measurement::Compare(Compare { secure: false, .. }) => (versions::DIRECTORY, versions::FLAGS),
+            // Only the program that starts the tools is built.
+            Measurement::Kafka(KafkaTools { quorate: Some(_), .. }) => ("debug", &["--examples"]),
             _ if self.release => ("release", &["--release"]),
             // See `tasks::BUILD_LIKE_TESTS`.
             _ if self.dev => ("debug", &["--examples"]),

@@ -27,6 +27,7 @@ const TICKS_PER_HALF: u32 = 5;
 pub(super) struct LatencyRow {
     pub(super) p50: f64,
     p90: f64,
+    p95: f64,
     pub(super) p99: f64,
     p999: f64,
     max: f64,
@@ -69,6 +70,7 @@ impl LatencyRow {
         (!latency.is_empty()).then(|| LatencyRow {
             p50: at(0.5),
             p90: at(0.9),
+            p95: at(0.95),
             p99: at(0.99),
             p999: at(0.999),
             max: ms(latency.max()),
