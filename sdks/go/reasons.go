@@ -24,6 +24,8 @@ const (
 	ErrEtagMismatch             Reason = "ETAG_MISMATCH"
 	ErrForeignOrigin            Reason = "FOREIGN_ORIGIN"
 	ErrGrantNotFound            Reason = "GRANT_NOT_FOUND"
+	ErrGroupNotEmpty            Reason = "GROUP_NOT_EMPTY"
+	ErrGroupNotFound            Reason = "GROUP_NOT_FOUND"
 	ErrImportRefused            Reason = "IMPORT_REFUSED"
 	ErrInternal                 Reason = "INTERNAL"
 	ErrInvalidArgument          Reason = "INVALID_ARGUMENT"
@@ -130,6 +132,8 @@ var executedByReason = map[Reason]Executed{
 	ErrEtagMismatch:             NotExecuted,
 	ErrForeignOrigin:            NotExecuted,
 	ErrGrantNotFound:            NotExecuted,
+	ErrGroupNotEmpty:            NotExecuted,
+	ErrGroupNotFound:            NotExecuted,
 	ErrImportRefused:            NotExecuted,
 	ErrInternal:                 MaybeExecuted,
 	ErrInvalidArgument:          NotExecuted,

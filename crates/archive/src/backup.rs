@@ -24,6 +24,9 @@ const SMALL_BYTES: u64 = 256 << 10;
 /// The age from which a file that no run lists is pruned. A younger one may belong to a backup in progress.
 const ORPHAN_AGE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
+/// How long a run waits for open Kafka transactions: a little longer than their longest timeout.
+const TRANSACTION_WAIT: Duration = Duration::from_secs(16 * 60);
+
 /// Attempts to take a consistent cut of the partitions while topics are being deleted or changed.
 const CUT_ATTEMPTS: usize = 5;
 
@@ -126,7 +129,7 @@ pub async fn create(client: &Client, store: &Store, options: Options) -> Result<
             Original::all(&map, None).into_iter().partition(Original::is_partial);
         let cut = async {
             let mut failures = source.probe(&originals).await?;
-            Ok(source.cut(&originals, &mut failures).await?.map(|cut| (cut, failures)))
+            Ok(source.cut(&originals, &mut failures, TRANSACTION_WAIT).await?.map(|cut| (cut, failures)))
         };
         match cut.await {
             Ok(Some((cut, failures))) => break (map, time_ms, cut, failures, partial),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_client::{Archive, Cause, Client};
@@ -15,6 +16,7 @@ use quorate_proto::v1::{
     CertificateAuthority, ExportMetadataRequest, ExportPartitionRequest, ExportPartitionResponse, ExportedBatch,
     ImportMetadataRequest, ImportPartitionRequest, RecordBackupRequest,
 };
+use tokio::time::{Instant, sleep};
 
 use crate::access::AccessSummary;
 use crate::original::Original;
@@ -22,6 +24,9 @@ use crate::{Error, Result, each, each_up_to, placeholders};
 
 /// Partitions that [`Cluster::probe`] asks at the same time. Each one without a leader takes a whole timeout.
 const PROBES_AT_ONCE: usize = 128;
+
+/// The interval between checks whether a partition's open Kafka transactions have ended.
+const TRANSACTION_POLL: Duration = Duration::from_millis(250);
 
 #[derive(Clone)]
 pub(crate) struct Cluster(Archive, Client);
@@ -140,21 +145,47 @@ impl Cluster {
         Ok(self.0.export_partition(ExportPartitionRequest { group_id: group.get(), ..Default::default() }).await?)
     }
 
+    /// Like [`Cluster::offsets`], but waits until no open Kafka transaction holds back an acknowledged message.
+    async fn complete_offsets(&self, group: GroupId, until: Instant) -> Result<ExportPartitionResponse> {
+        let mut offsets = self.offsets(group).await?;
+        let end = offsets.uncommitted_end_offset.unwrap_or_default();
+        while offsets.end_offset < end {
+            if Instant::now() >= until {
+                let first = offsets.end_offset;
+                return Err(Error::Source(format!("a Kafka transaction is still open at offset {first}")));
+            }
+            sleep(TRANSACTION_POLL).await;
+            offsets = self.offsets(group).await?;
+        }
+        Ok(offsets)
+    }
+
+    /// The ends of the logs, including what waits behind open Kafka transactions.
     pub(crate) async fn ends(&self, groups: impl Iterator<Item = GroupId>) -> Result<BTreeMap<GroupId, u64>> {
-        Ok(each(groups.map(async |group| Ok((group, self.offsets(group).await?.end_offset))))
-            .await?
-            .into_iter()
-            .collect())
+        Ok(each(groups.map(async |group| {
+            Ok((group, self.offsets(group).await.map(|it| it.uncommitted_end_offset.unwrap_or(it.end_offset))?))
+        }))
+        .await?
+        .into_iter()
+        .collect())
     }
 
     /// Takes a cut of the topics, without the partitions that are in `failures` or are added to it. Returns `None` if
     /// partitions or destinations were added meanwhile, because the cut may then lack a destination.
-    pub(crate) async fn cut(&self, originals: &[Original], failures: &mut Failures) -> Result<Option<Cut>> {
+    ///
+    /// A partition fails if a Kafka transaction that is open in it doesn't end within `wait`.
+    pub(crate) async fn cut(
+        &self,
+        originals: &[Original],
+        failures: &mut Failures,
+        wait: Duration,
+    ) -> Result<Option<Cut>> {
+        let until = Instant::now() + wait;
         let wanted = originals.iter().flat_map(|it| groups(&it.topic)).filter(|group| !failures.contains_key(group));
         let positions = each(wanted.map(async |group| Ok((group, self.isolate(self.positions(group).await).await?))));
         let ends = positions.await?.into_iter().map(async |(group, positions)| match positions {
             Ok(positions) => {
-                let offsets = self.isolate(self.offsets(group).await).await?;
+                let offsets = self.isolate(self.complete_offsets(group, until).await).await?;
                 Ok((group, offsets.map(|offsets| ExportPartitionResponse { positions, ..offsets })))
             }
             Err(error) => Ok((group, Err(error))),

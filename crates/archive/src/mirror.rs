@@ -34,6 +34,9 @@ use crate::{AT_ONCE, Error, Result, Selection, catalog, each, settings};
 /// Unchanged positions are written again after this time, in case a slower mirror has overwritten them.
 const REWRITE_AFTER: Duration = Duration::from_secs(300);
 
+/// How long a sync waits for open Kafka transactions. After that, it goes on without their topics.
+const TRANSACTION_WAIT: Duration = Duration::from_secs(30);
+
 /// How a mirror runs.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -108,7 +111,7 @@ struct PendingSync {
     time_ms: u64,
     originals: Vec<Original>,
     cut: Cut,
-    /// Read before the cut.
+    /// The offsets of consumer groups, read before the ends of the logs.
     group_offsets: ByCoordinator,
 }
 
@@ -154,7 +157,8 @@ impl Mirror {
             None => {
                 let group_offsets = link.source.group_offsets().await?;
                 let mut failures = Failures::new();
-                let Some(cut) = link.source.cut(&originals, &mut failures).await? else { return Ok(()) };
+                let cut = link.source.cut(&originals, &mut failures, TRANSACTION_WAIT).await?;
+                let Some(cut) = cut else { return Ok(()) };
                 for original in &originals {
                     if let Some(error) = groups(&original.topic).find_map(|group| failures.get(&group)) {
                         (link.report)(format!("{} isn't synced: {error}", original.name));

@@ -35,6 +35,8 @@ pub struct LogState {
     pub committed_end: u64,
     /// Subscriptions, deletions, pending transactions, and the end of the log.
     pub positions: Positions,
+    /// From the first to the last record of each open Kafka transaction. `positions` has its records as deleted.
+    pub open_transactions: Vec<Range<u64>>,
     /// The error that ended the log early.
     pub damage: Option<String>,
 }
@@ -49,9 +51,12 @@ pub struct Salvaged {
     pub incomplete: Vec<Incomplete>,
     /// Messages in the backup whose publishers may or may not have received an acknowledgement.
     pub uncertain: Vec<Uncertain>,
+    /// Kafka transactions whose outcome a log lacks. Their records are left out, although they may have been committed.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub open_transactions: Vec<Uncertain>,
 }
 
-/// The end of a log that its replica didn't know to be committed.
+/// Offsets of a log that its replica didn't know to be committed.
 #[derive(Debug, Serialize)]
 pub struct Uncertain {
     /// The topic.
@@ -86,15 +91,18 @@ pub async fn create<L: Log>(
     map.add_kafka_topics(kafka_topics.clone());
     let map = Arc::new(map);
     let (mut partitions, mut uncertain, mut time_ms) = (BTreeMap::new(), Vec::new(), 0);
+    let mut open_transactions = Vec::new();
     for original in Original::all(&map, None).into_iter().filter(|it| !it.is_partial()) {
         time_ms = time_ms.max(original.topic.created_ms);
         for ((id, _), group) in original.topic.partition_ids().zip(groups(&original.topic)) {
             let partition = match open(id, group).await {
                 Ok(log) => {
-                    let (partition, committed_end) = copy(store, (id, group), log, &mut time_ms).await?;
+                    let (partition, committed_end, open) = copy(store, (id, group), log, &mut time_ms).await?;
+                    let listed = |offsets| Uncertain { topic: original.name.clone(), partition: id.index, offsets };
+                    open_transactions.extend(open.into_iter().map(listed));
                     let offsets = committed_end.max(partition.start)..partition.end;
                     if !offsets.is_empty() {
-                        uncertain.push(Uncertain { topic: original.name.clone(), partition: id.index, offsets });
+                        uncertain.push(listed(offsets));
                     }
                     partition
                 }
@@ -117,16 +125,16 @@ pub async fn create<L: Log>(
         kafka_topics,
     };
     run.save(store).await?;
-    Ok(Salvaged { run: Summary::from(&run), incomplete: run.incomplete(&map), uncertain })
+    Ok(Salvaged { run: Summary::from(&run), incomplete: run.incomplete(&map), uncertain, open_transactions })
 }
 
-/// Copies one log, and raises `time_ms` to its last append. Also returns [`LogState::committed_end`].
+/// Copies one log, and raises `time_ms` to its last append. Also returns its committed end and open transactions.
 async fn copy(
     store: &Store,
     (id, group): (PartitionId, GroupId),
     mut log: impl Log,
     time_ms: &mut u64,
-) -> Result<(Partition, u64)> {
+) -> Result<(Partition, u64, Vec<Range<u64>>)> {
     let (mut writer, mut newest_ms) = (SegmentWriter::new(store, group, id, Vec::new(), 0), None);
     while let Some(batches) = log.next_batches().await {
         for ImportedBatch { base_offset, appended_ms, released_ms, batch, .. } in batches {
@@ -139,11 +147,11 @@ async fn copy(
         }
     }
     *time_ms = newest_ms.unwrap_or_default().max(*time_ms);
-    let LogState { start, committed_end, positions, damage } = log.state();
+    let LogState { start, committed_end, positions, open_transactions, damage } = log.state();
     let mut segments = writer.finish().await?;
     segments.retain(|it| it.end > start);
     let end = positions.end.get();
     let positions = store.put(&format!("{DATA}/{group}/positions"), positions.encode()).await?;
     let stale = damage.map(|why| Stale { as_of_ms: newest_ms, why });
-    Ok((Partition { id, start, end, positions, segments, stale }, committed_end))
+    Ok((Partition { id, start, end, positions, segments, stale }, committed_end, open_transactions))
 }

@@ -376,9 +376,11 @@ type ExportPartitionResponse struct {
 	// Subscriptions, deletions and pending transactions.
 	Positions []byte `protobuf:"bytes,6,opt,name=positions,proto3" json:"positions,omitempty"`
 	// The partition is a copy whose import is finished.
-	Finished      bool `protobuf:"varint,7,opt,name=finished,proto3" json:"finished,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Finished bool `protobuf:"varint,7,opt,name=finished,proto3" json:"finished,omitempty"`
+	// Set while a Kafka transaction is open: the real end of the log. `end_offset` is the transaction's first offset.
+	UncommittedEndOffset *uint64 `protobuf:"varint,8,opt,name=uncommitted_end_offset,json=uncommittedEndOffset,proto3,oneof" json:"uncommitted_end_offset,omitempty"`
+	unknownFields        protoimpl.UnknownFields
+	sizeCache            protoimpl.SizeCache
 }
 
 func (x *ExportPartitionResponse) Reset() {
@@ -458,6 +460,13 @@ func (x *ExportPartitionResponse) GetFinished() bool {
 		return x.Finished
 	}
 	return false
+}
+
+func (x *ExportPartitionResponse) GetUncommittedEndOffset() uint64 {
+	if x != nil && x.UncommittedEndOffset != nil {
+		return *x.UncommittedEndOffset
+	}
+	return 0
 }
 
 // Also the content of a backup's files: field numbers never change.
@@ -1232,7 +1241,7 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"releasedMs\x12\x1c\n" +
 	"\tpositions\x18\x04 \x01(\bR\tpositions\x12.\n" +
 	"\x13reads_kafka_batches\x18\x05 \x01(\bR\x11readsKafkaBatchesB\x0e\n" +
-	"\f_from_offset\"\x8b\x02\n" +
+	"\f_from_offset\"\xe1\x02\n" +
 	"\x17ExportPartitionResponse\x12(\n" +
 	"\x10log_start_offset\x18\x01 \x01(\x04R\x0elogStartOffset\x12\x1d\n" +
 	"\n" +
@@ -1242,7 +1251,9 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"releasedMs\x123\n" +
 	"\abatches\x18\x05 \x03(\v2\x19.quorate.v1.ExportedBatchR\abatches\x12\x1c\n" +
 	"\tpositions\x18\x06 \x01(\fR\tpositions\x12\x1a\n" +
-	"\bfinished\x18\a \x01(\bR\bfinished\"\xa8\x01\n" +
+	"\bfinished\x18\a \x01(\bR\bfinished\x129\n" +
+	"\x16uncommitted_end_offset\x18\b \x01(\x04H\x00R\x14uncommittedEndOffset\x88\x01\x01B\x19\n" +
+	"\x17_uncommitted_end_offset\"\xa8\x01\n" +
 	"\rExportedBatch\x12\x1f\n" +
 	"\vbase_offset\x18\x01 \x01(\x04R\n" +
 	"baseOffset\x12\x1f\n" +
@@ -1376,6 +1387,7 @@ func file_quorate_v1_archive_proto_init() {
 		return
 	}
 	file_quorate_v1_archive_proto_msgTypes[4].OneofWrappers = []any{}
+	file_quorate_v1_archive_proto_msgTypes[5].OneofWrappers = []any{}
 	file_quorate_v1_archive_proto_msgTypes[9].OneofWrappers = []any{}
 	file_quorate_v1_archive_proto_msgTypes[11].OneofWrappers = []any{}
 	file_quorate_v1_archive_proto_msgTypes[13].OneofWrappers = []any{}

@@ -27,7 +27,7 @@ pub(super) struct Outcome {
     pub(super) skip: Skip,
 }
 
-/// Whether a batch stands in for the records of an aborted Kafka transaction.
+/// Whether a batch is a placeholder for the records of an aborted Kafka transaction.
 fn is_aborted(batch: &ExportedBatch) -> bool {
     RecordBatch::trusted(batch.batch.clone()).is_ok_and(|batch| placeholder::is_placeholder(&batch))
 }

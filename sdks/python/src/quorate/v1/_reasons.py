@@ -21,6 +21,8 @@ REASONS = {
     "ETAG_MISMATCH": (False, False),
     "FOREIGN_ORIGIN": (False, False),
     "GRANT_NOT_FOUND": (False, False),
+    "GROUP_NOT_EMPTY": (False, False),
+    "GROUP_NOT_FOUND": (False, False),
     "IMPORT_REFUSED": (False, False),
     "INTERNAL": (True, False),
     "INVALID_ARGUMENT": (False, False),

@@ -142,12 +142,14 @@ class ExportPartitionResponse(google.protobuf.message.Message):
     BATCHES_FIELD_NUMBER: builtins.int
     POSITIONS_FIELD_NUMBER: builtins.int
     FINISHED_FIELD_NUMBER: builtins.int
+    UNCOMMITTED_END_OFFSET_FIELD_NUMBER: builtins.int
     log_start_offset: builtins.int
     end_offset: builtins.int
     time_ms: builtins.int
     released_ms: builtins.int
     positions: builtins.bytes
     finished: builtins.bool
+    uncommitted_end_offset: builtins.int
     @property
     def batches(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ExportedBatch]: ...
     def __init__(
@@ -160,8 +162,11 @@ class ExportPartitionResponse(google.protobuf.message.Message):
         batches: collections.abc.Iterable[global___ExportedBatch] | None = ...,
         positions: builtins.bytes = ...,
         finished: builtins.bool = ...,
+        uncommitted_end_offset: builtins.int | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["batches", b"batches", "end_offset", b"end_offset", "finished", b"finished", "log_start_offset", b"log_start_offset", "positions", b"positions", "released_ms", b"released_ms", "time_ms", b"time_ms"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_uncommitted_end_offset", b"_uncommitted_end_offset", "uncommitted_end_offset", b"uncommitted_end_offset"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_uncommitted_end_offset", b"_uncommitted_end_offset", "batches", b"batches", "end_offset", b"end_offset", "finished", b"finished", "log_start_offset", b"log_start_offset", "positions", b"positions", "released_ms", b"released_ms", "time_ms", b"time_ms", "uncommitted_end_offset", b"uncommitted_end_offset"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_uncommitted_end_offset", b"_uncommitted_end_offset"]) -> typing.Literal["uncommitted_end_offset"] | None: ...
 
 global___ExportPartitionResponse = ExportPartitionResponse
 
