@@ -7,7 +7,7 @@ use quorate_model::coordinator::{ClassicGroup, GROUP_ID_BYTES_MAX, GroupRejected
 
 use crate::error::ApiError;
 
-/// What a coordinator is wanted for.
+/// The kind of id whose coordinator a client looks up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CoordinatorKind {
     /// A consumer group.

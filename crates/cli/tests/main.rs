@@ -25,6 +25,7 @@ mod hostile;
 mod http;
 mod kafka_records;
 mod kafka_topics;
+mod kafka_transactions;
 mod ledger;
 mod lost_majority;
 mod main_job;

@@ -105,7 +105,7 @@ impl RaftGroup {
         };
         let has_removed = progress.log_start > progress.stored_start;
         let due = due.or_else(|| retained.due_for_removed(has_removed.then_some(progress.log_start)?));
-        // Readers haven't had a chance to get what follows an open Kafka transaction.
+        // Readers can't have read the records that follow an open Kafka transaction.
         let due = match due {
             Some(PartitionCommand::TrimTo { offset }) if offset > progress.stable => {
                 retained.due_for_deleted(progress.stable).or_else(|| retained.closing_due(retention, now_ms))

@@ -8,7 +8,7 @@ use quorate_broker::limits::REQUEST_TIME_MAX;
 use quorate_broker::{Deadline, Session};
 use tokio_util::sync::CancellationToken;
 
-/// The listener that a client came through. The client is told every node's address for the same listener.
+/// The listener that a client came through. The client is given every node's address for the same listener.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Listener {
     /// `listen.client`, which also serves gRPC and HTTP.

@@ -72,7 +72,7 @@ pub struct Options {
 #[derive(Clone)]
 pub struct FrontEnd(Arc<Shared>);
 
-/// What all connections of a node use.
+/// The state that all connections of a node share.
 struct Shared {
     broker: Arc<Broker>,
     context: ListenerContext,

@@ -17,7 +17,7 @@ pub(crate) fn code(error: &ApiError) -> ErrorCode {
     log(error);
     match error.reason() {
         R::NotLeader | R::NoLeader | R::NoReplica | R::Unreachable | R::Draining => ErrorCode::NOT_LEADER_OR_FOLLOWER,
-        // These may have been executed, so their code must not read as "not written".
+        // The request may have been executed, so the code must not mean "not written".
         R::CommitUnknown | R::DeadlineExceeded => ErrorCode::REQUEST_TIMED_OUT,
         R::Overloaded | R::RateLimited | R::AuditFull | R::TooManyMoves => ErrorCode::NOT_ENOUGH_REPLICAS,
         R::DiskFull | R::CorruptLog | R::BlobStoreUnavailable => ErrorCode::KAFKA_STORAGE_ERROR,

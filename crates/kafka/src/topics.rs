@@ -30,7 +30,7 @@ impl<'a> Topics<'a> {
     ///
     /// # Errors
     /// `TOPIC_AUTHORIZATION_FAILED` if the caller has no permission on the name, whether or not the topic exists.
-    /// `UNKNOWN_TOPIC_OR_PARTITION`, or `NOT_LEADER_OR_FOLLOWER` if the node can't tell.
+    /// `UNKNOWN_TOPIC_OR_PARTITION`, or `NOT_LEADER_OR_FOLLOWER` if the node's map may be outdated.
     pub(crate) async fn by_name(&mut self, name: &str) -> Result<Arc<TopicState>, ErrorCode> {
         let session = self.session;
         self.find(|map| match map.topic(name).filter(|topic| !is_hidden(topic)) {

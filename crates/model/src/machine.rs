@@ -22,6 +22,7 @@ use crate::reply::Reply;
 
 /// The state of one replica of one group.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "a node has one machine of the metadata; all others are partitions")]
 pub enum Machine {
     /// A partition.
     Partition(PartitionMachine),

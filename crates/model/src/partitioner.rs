@@ -14,7 +14,7 @@ pub enum Partitioner {
     /// [`partition_for_key`].
     #[default]
     Xxh3,
-    /// That of Kafka's Java producer.
+    /// The hash of Kafka's Java producer.
     Murmur2,
 }
 

@@ -165,7 +165,7 @@ reasons! {
         "The request comes from a web page of another site, or uses a name that isn't this machine's."
         "If it is meant, add the page's origin to the setting `http.origins`, or the name to `http.hosts`."
     InvalidName "INVALID_NAME" INVALID_ARGUMENT No Surface
-        "A name has 1 to 249 letters, digits, dots, underscores and hyphens. Only a topic's may begin with no letter."
+        "A name has 1 to 249 letters, digits, dots, underscores and hyphens. Non-topic names begin with a letter."
         "Choose another name."
     ReservedName "RESERVED_NAME" INVALID_ARGUMENT No Surface
         "The system reserves the topics `_audit` and `_quorate*`, and all other names that begin with an underscore."

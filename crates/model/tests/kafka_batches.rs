@@ -23,7 +23,7 @@ const GOLDEN: [&str; 2] = [
     "2600000004ff0001060268023102680102620280b80100f59fabfef9620201a001",
 ];
 
-/// The same with gzip.
+/// [`sample`] as kafka-python encodes it with gzip.
 const GOLDEN_GZIP: &str = "00000000000000000000006b0000000002d46f5ad30001000000010000018bcfe568000000018bcfe56800000000\
     000000000700030000002800000002\
     1f8b0800a37c336b02ff5363606060f9cfc0c8c694c164c894c1c894c4d4b0\
@@ -157,17 +157,17 @@ fn a_refusal_names_its_cause() {
     CorruptBatch: CRC
     InvalidArgument: 175 bytes follow the batch; a request must have exactly one batch for a partition
     InvalidArgument: the batch has message format 1; only format 2 (Kafka 0.11 and later) is supported
-    InvalidArgument: the batch has codec 5; expected is 0 (none), 1 (gzip), 2 (snappy), 3 (lz4) or 4 (zstd)
-    InvalidArgument: the batch has timestamp type 1; expected is 0 (CreateTime)
-    InvalidArgument: the batch has control flag 1; expected is 0
-    InvalidArgument: the batch has last offset delta 2; expected is one less than the number of records
-    InvalidArgument: the batch has producer epoch -1; expected is at least 0
-    InvalidArgument: the batch has base sequence -1; expected is at least 0
-    InvalidArgument: the batch has record count 0; expected is at least 1
+    InvalidArgument: the batch has codec 5; expected 0 (none), 1 (gzip), 2 (snappy), 3 (lz4) or 4 (zstd)
+    InvalidArgument: the batch has timestamp type 1; expected 0 (CreateTime)
+    InvalidArgument: the batch has control flag 1; expected 0
+    InvalidArgument: the batch has last offset delta 2; expected one less than the number of records
+    InvalidArgument: the batch has producer epoch -1; expected at least 0
+    InvalidArgument: the batch has base sequence -1; expected at least 0
+    InvalidArgument: the batch has record count 0; expected at least 1
     InvalidArgument: record 0 of the batch has offset delta 1
     InvalidArgument: record 0 of the batch is malformed or cut short
     InvalidArgument: the batch has 1 bytes after its last record
-    InvalidArgument: the batch has producer id -1; expected is at least 0 in a transaction
+    InvalidArgument: the batch has producer id -1; expected at least 0 in a transaction
     MessageTooLarge: record 1 of the batch has 80 bytes of key, value and headers, the topic's limit is 79
     InvalidArgument: record 1 of the batch has no key, which a topic with cleanup.policy=compact requires
     ");

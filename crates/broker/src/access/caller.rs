@@ -206,7 +206,7 @@ impl Caller {
 
     fn passes(&self, map: &ClusterMap, name: &str, allowed: impl Fn(&Identity) -> bool) -> bool {
         if name == quorate_model::coordinator::GROUPS_TOPIC {
-            // It has no messages, so no list shows it.
+            // The groups topic has no messages, so no list shows it.
             return self.is_system;
         }
         let is_served_anyway = map.access.mode != AccessMode::Closed && name != AUDIT_TOPIC;

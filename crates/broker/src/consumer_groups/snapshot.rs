@@ -46,7 +46,7 @@ impl Snapshot {
     pub(super) fn of(led: &Led, name: &str, map: &ClusterMap) -> Option<Self> {
         let (membership, rows) = led.look(|coordinator| {
             let group = coordinator.groups().get(name)?;
-            // Clients commit -1 to say that they have no offset.
+            // A committed offset of -1 means that the client has none.
             let offsets = group.offsets.iter().filter_map(|(id, it)| Some((*id, u64::try_from(it.offset).ok()?)));
             let rows = offsets.map(|(id, offset)| (id, Row { committed: Some(offset), owner: None }));
             Some((group.membership.clone(), rows.collect()))

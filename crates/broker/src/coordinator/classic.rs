@@ -162,7 +162,7 @@ impl Led {
             return Ok(state);
         }
         drop(state);
-        // The machine's lock comes first everywhere. It also keeps the row from changing before the rebalancer exists.
+        // The state machine is always locked first. That also keeps the row unchanged until the rebalancer exists.
         self.look(|coordinator| {
             let row = coordinator.groups().get(id);
             if row.and_then(Group::consumer).is_some_and(|group| !group.is_empty()) {

@@ -16,7 +16,7 @@ const PERIOD: Duration = Duration::from_secs(60);
 /// Groups that are checked while the state machine is locked.
 const GROUPS_AT_ONCE: usize = 64;
 
-/// Never returns.
+/// Removes expired offsets and groups periodically. Never returns.
 pub(super) async fn run(led: &Led) {
     loop {
         tokio::time::sleep(PERIOD).await;
@@ -49,7 +49,7 @@ async fn expire(led: &Led) {
         }
         let changes: Vec<_> = commands.into_iter().map(|command| led.change_group(command)).collect();
         if let Some(error) = join_all(changes).await.into_iter().find_map(Result::err) {
-            debug!(partition = led.partition.label(), %error, "the expiry of offsets has to wait");
+            debug!(partition = led.partition.label(), %error, "expiring offsets failed, retrying");
         }
         tokio::task::yield_now().await;
     }

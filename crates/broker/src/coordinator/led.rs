@@ -31,10 +31,10 @@ const WAITING_BYTES_MAX: usize = 16 << 20;
 /// The log is cut when it has grown by this much, plus twice the size of the state: each cut stores a checkpoint.
 const CUT_BYTES: usize = 1 << 20;
 
-/// The least that an entry adds to the log. Entries that another node has proposed count for this much.
+/// The minimum size of an entry in the log. It is also the estimate for entries that another node has proposed.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
 
-/// How often an idle leader looks whether the entries of other nodes have made a cut due.
+/// How often an idle leader checks whether the log must be trimmed because of other nodes' entries.
 const CUT_CHECK_PERIOD: Duration = Duration::from_secs(10);
 
 /// A coordinator. It begins after a read barrier, so its state has all that earlier leaders committed.

@@ -96,7 +96,7 @@ async fn finish(led: &Led, id: String, end: TransactionEnd, mut partitions: Vec<
         let sent = stream::iter(partitions).map(|partition| async move {
             let is_coordinator = partition.topic == led.partition.id.topic;
             let error = send_end(&led.cluster, partition, is_coordinator, end).await.err()?;
-            debug!(%partition, why = error.message(), "the end of a Kafka transaction has to wait");
+            debug!(%partition, why = error.message(), "ending a Kafka transaction failed, retrying");
             Some(partition)
         });
         let failed: Vec<Option<PartitionId>> = sent.buffer_unordered(ENDS_AT_ONCE).collect().await;

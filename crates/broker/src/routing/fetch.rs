@@ -223,7 +223,7 @@ impl LogTail {
                 let whole = batch.base_offset..end;
                 let kept = self.group.kept(whole.clone());
                 if kept != [whole] {
-                    // Before the log start, committed records can no longer be told from aborted ones.
+                    // Before the log start, committed records can no longer be distinguished from aborted ones.
                     self.check_retained()?;
                     self.left = self.parts(&batch, self.next..end, kept)?.into();
                 }

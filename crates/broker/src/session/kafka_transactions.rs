@@ -79,7 +79,7 @@ impl Session {
         let valid = u32::try_from(timeout_ms).ok().filter(|ms| (1..=TIMEOUT_MS_MAX).contains(ms));
         let timeout_ms = valid.ok_or(TransactionError::InvalidTimeout(timeout_ms))?;
         let init = TransactionCommand::Init { id: id.to_owned(), timeout_ms, expected, fresh: fresh_producer_id() };
-        producer_of(self.after_ending(&led, id, init).await?)
+        producer_of(&self.after_ending(&led, id, init).await?)
     }
 
     /// Adds partitions to the producer's transaction, and begins one if there is none.
@@ -152,7 +152,7 @@ impl Session {
         let led = self.transaction_coordinator(id, Permission::TopicsPublish, true).await?;
         let fresh = raises_epoch.then(fresh_producer_id);
         let end = TransactionCommand::End { id: id.to_owned(), producer, commit, fresh };
-        let next = producer_of(self.after_ending(&led, id, end).await?)?;
+        let next = producer_of(&self.after_ending(&led, id, end).await?)?;
         led.await_ended(id, self.deadline.within(ENDING_WAIT)).await;
         Ok(next)
     }
@@ -273,9 +273,9 @@ impl Session {
     }
 }
 
-fn producer_of(outcome: Outcome) -> Result<Producer, TransactionError> {
+fn producer_of(outcome: &Outcome) -> Result<Producer, TransactionError> {
     match outcome {
-        Outcome::Producer(producer) => Ok(producer),
+        Outcome::Producer(producer) => Ok(*producer),
         _ => Err(TransactionError::Api(ApiError::unexpected_reply())),
     }
 }

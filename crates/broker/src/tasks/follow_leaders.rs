@@ -96,7 +96,7 @@ async fn listen_to(cluster: &Cluster, node: NodeId, alarm: &FailureSignal, repor
     }
 }
 
-/// Returns a while after a change of the cache. A failed request or a closed replica removes a leader from it, and the
+/// Waits for a cache change, then for a delay. A failed request or a closed replica removes a leader from it, and the
 /// leader's node doesn't report again what hasn't changed.
 async fn cache_changed(cached: &mut watch::Receiver<BTreeMap<GroupId, KnownLeader>>) {
     if cached.changed().await.is_err() {

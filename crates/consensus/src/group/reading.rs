@@ -23,7 +23,7 @@ impl RaftGroup {
 
     /// Reads about `bytes_max` bytes of applied batches, starting with the one that holds `from`. Returns at least one
     /// unless `from` has reached [`Progress::stable`], where the read ends. Batches are stored whole, so the first may
-    /// begin before `from`. They include deleted and aborted records, which [`RaftGroup::kept`] tells apart.
+    /// begin before `from`. They include deleted and aborted records, which [`RaftGroup::kept`] excludes.
     ///
     /// # Errors
     /// [`ReadError::OutOfRange`], or if the storage can't be read.

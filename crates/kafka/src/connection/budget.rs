@@ -9,7 +9,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::frames::FRAME_BYTES_MAX;
 
-/// How often a request looks for memory that the other protocols use.
+/// How often a waiting request checks whether the other protocols have released memory.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The part of `limits.receive_bytes` that Kafka's requests may take.

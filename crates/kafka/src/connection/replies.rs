@@ -25,7 +25,7 @@ pub(super) struct Reply {
     pub(super) guards: Guards,
 }
 
-/// What a client gets for a request.
+/// The content of the reply to a request.
 pub(super) enum Content {
     Response(Frame),
     /// The success of a SASL exchange outside of Kafka's requests.

@@ -54,7 +54,7 @@ pub(super) struct Requests<'a, R> {
     count: usize,
 }
 
-/// What the metrics and the access log record of a request.
+/// A request's data for the metrics and the access log.
 struct Record {
     metrics: Arc<Metrics>,
     api: Api,
@@ -137,7 +137,7 @@ impl<'a, R: AsyncRead + Unpin> Requests<'a, R> {
             _ => {
                 let call = self.call(api, header).await?;
                 let answering = dispatch::start(api, &call, body).ok_or(Closing::Unsupported { key, version })??;
-                // These wait for the requests of other members, which may need the memory.
+                // JoinGroup and SyncGroup wait for the requests of other members, which may need the memory.
                 let _reservation = reservation.filter(|_| !matches!(api, Api::JoinGroup | Api::SyncGroup));
                 let answer = self.watch(answering).await?;
                 // The caller's key may have been revoked while the request waited.
@@ -191,7 +191,7 @@ impl<'a, R: AsyncRead + Unpin> Requests<'a, R> {
             let has_failed = answer.error.is_error();
             let content = match record.finish(answer, throttle) {
                 response if is_answered => response,
-                // Nothing else makes such a producer look for the new leader.
+                // A producer with `acks=0` looks for the new leader only when its connection closes.
                 _ if has_failed => Content::Close(Closing::ProduceFailed),
                 _ => Content::Nothing,
             };

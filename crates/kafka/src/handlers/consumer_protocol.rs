@@ -18,7 +18,7 @@ use crate::wire::messages::{
     consumer_group_heartbeat_response as answered,
 };
 
-/// The time between the heartbeats of a member that has its partitions. It hears of a rebalance this late.
+/// The time between the heartbeats of a member that has its partitions. A rebalance may wait this long for it.
 const HEARTBEAT_MS: u32 = 3_000;
 
 /// The time between the heartbeats of a member that has yet to give up or to receive partitions.

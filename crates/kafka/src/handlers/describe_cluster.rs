@@ -67,7 +67,7 @@ pub(super) fn controller(call: &Call) -> i32 {
     topics::broker_id(leader.map_or_else(|| call.session.node_id(), |(node, _)| node))
 }
 
-/// What the caller may do with the cluster.
+/// The caller's authorized operations on the cluster.
 pub(super) fn cluster_operations(call: &Call, map: &ClusterMap) -> i32 {
     let needs = [
         (Operation::Create, Permission::TopicsCreate),

@@ -79,7 +79,7 @@ fn limits(call: &Call, request: &FetchRequest) -> FetchLimits {
         bytes_max: size(request.max_bytes),
         wait: Duration::from_millis(request.max_wait_ms.try_into().unwrap_or(0)).min(REQUEST_TIME_MAX),
         takes_zstd: call.version >= ZSTD_VERSION,
-        // Scrambled, because a client may alternate between fetches and other requests.
+        // The request counter is scrambled, because a client may alternate between fetches and other requests.
         rotation: call.number.wrapping_mul(0x9E37_79B1) >> 8,
     }
 }

@@ -67,7 +67,7 @@ fn fill(answer: &mut DescribedGroup, groups::DescribedGroup { state, group }: gr
         (state.to_owned(), group.protocol_type, group.protocol);
 }
 
-/// What the caller may do with a group, as a set of Kafka's ACL operations.
+/// The caller's permissions on a group, as a set of Kafka's ACL operations.
 pub(super) fn authorized_operations(call: &Call, group: &str) -> i32 {
     let map = call.session.metadata();
     OPERATIONS.iter().filter(|(_, permission)| call.session.may(&map, *permission, group)).map(|(bit, _)| bit).sum()

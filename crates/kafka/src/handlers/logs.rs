@@ -1,4 +1,4 @@
-//! What the requests for partition leaders share: naming partitions, offsets, and hints about other leaders.
+//! Shared parts of the requests for partition leaders: partition names, offsets, and hints about other leaders.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -35,7 +35,7 @@ const ZSTD_VERSION: i16 = 7;
 /// From this version on, a batch adds its partition to the transaction (KIP-890).
 const ADDING_VERSION: i16 = 12;
 
-/// What a connection remembers between its Produce requests.
+/// The state that a connection keeps between its Produce requests.
 #[derive(Default)]
 pub(crate) struct ProduceState {
     first_batches: FirstBatches,

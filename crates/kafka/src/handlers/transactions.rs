@@ -72,7 +72,7 @@ pub(crate) async fn add_partitions_to_txn(
         Err(_) => ErrorCode::OPERATION_NOT_ATTEMPTED,
     };
     let mut codes = checked.into_iter().map(|checked| match checked {
-        // This node can't tell whether the topic exists.
+        // This node can't determine whether the topic exists.
         Err(ErrorCode::NOT_LEADER_OR_FOLLOWER) => ErrorCode::UNKNOWN_TOPIC_OR_PARTITION,
         checked => checked.err().unwrap_or(shared),
     });

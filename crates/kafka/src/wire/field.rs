@@ -122,7 +122,7 @@ impl Field for Uuid {
     }
 }
 
-/// Implements [`Field`] for a type whose length says whether it is null.
+/// Implements [`Field`] for a type whose length field also encodes null.
 macro_rules! not_null {
     ($kind:ty) => {
         impl Field for $kind {

@@ -97,7 +97,7 @@ impl Pattern {
         if is_name || text == "*" { Ok(Self(text.into())) } else { Err(PatternError { pattern: text.to_owned() }) }
     }
 
-    /// Whether only feature level 3 allows the pattern: it ends in `-*`, or begins with no letter.
+    /// Whether only feature level 3 allows the pattern: it ends in `-*`, or its name doesn't begin with a letter.
     pub fn is_extended(&self) -> bool {
         self.0.ends_with("-*") || !self.0.starts_with(|first: char| first.is_ascii_alphabetic() || first == '*')
     }

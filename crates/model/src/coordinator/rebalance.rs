@@ -79,7 +79,7 @@ pub struct Joined {
     pub members: Vec<JoinedMember>,
 }
 
-/// What the leader learns about a member.
+/// A member in the leader's answer to JoinGroup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinedMember {
     /// The member's id.
@@ -138,7 +138,7 @@ pub enum Answer {
     Rejected(GroupRejected),
 }
 
-/// What the caller of a [`Rebalancer`] must do, in order.
+/// An action that the caller of a [`Rebalancer`] must carry out, in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Propose a change. If it fails, discard the rebalancer and the answers that weren't sent.

@@ -1,4 +1,4 @@
-//! What an exported cluster map lacks about Kafka's topics, because released backup and mirror commands must decode it.
+//! Kafka's topic names and settings. An exported map omits them, so that released commands can decode it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

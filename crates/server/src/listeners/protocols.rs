@@ -1,5 +1,5 @@
-//! Accepts a node's clients, and tells Kafka's protocol from HTTP by the first byte, which is inside TLS if the client
-//! uses that. After this byte, an HTTP connection doesn't pass through here.
+//! Accepts a node's clients, and distinguishes Kafka's protocol from HTTP by the first byte, which is inside TLS if the
+//! client uses that. After this byte, an HTTP connection doesn't pass through here.
 
 use std::future::Future;
 use std::io;

@@ -101,7 +101,7 @@ async fn a_closed_cluster_serves_only_callers_with_a_valid_key() {
     assert_eq!(old.stream().read_u32().await.unwrap(), 0);
     assert_eq!(metadata(&mut old, &["salaries"]).await.first_error(), ErrorCode::NONE);
 
-    // A reader sees its own topics, and can't tell whether others exist.
+    // A reader sees its own topics, and can't find out whether others exist.
     let secret = key(&address, &admin, "clerk").await;
     grant(&address, &admin, "key:clerk", "reader", "orders").await.unwrap();
     let mut clerk = connect_securely((&address, &admin), &address, None).await;

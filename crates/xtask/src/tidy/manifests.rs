@@ -4,7 +4,7 @@ use toml::{Table, Value};
 
 /// A crate and the crates of this workspace that it may depend on. What is not listed is forbidden;
 /// a new crate needs a row.
-const ARROWS: [(&str, &[&str]); 18] = [
+const ARROWS: [(&str, &[&str]); 20] = [
     ("quorate-model", &[]),
     ("quorate-proto", &[]),
     ("quorate-encryption", &[]),
@@ -16,12 +16,14 @@ const ARROWS: [(&str, &[&str]); 18] = [
     ("quorate-broker", &["quorate-consensus", "quorate-storage", "quorate-model", "quorate-proto"]),
     // No front end depends on another, or on anything below the broker that holds state.
     ("quorate-api", &["quorate-broker", "quorate-model", "quorate-proto"]),
+    ("quorate-kafka", &["quorate-broker", "quorate-model", "quorate-proto"]),
     ("quorate-pubsub", &["quorate-broker", "quorate-model", "quorate-proto"]),
     (
         "quorate-server",
         &[
             "quorate-api",
             "quorate-broker",
+            "quorate-kafka",
             "quorate-pubsub",
             "quorate-gateway",
             "quorate-consensus",
@@ -30,15 +32,35 @@ const ARROWS: [(&str, &[&str]); 18] = [
             "quorate-proto",
         ],
     ),
-    ("quorate-cli", &["quorate-archive", "quorate-client", "quorate-encryption", "quorate-server", "quorate-model"]),
+    // Its tests use the client of `quorate-kafka`.
+    (
+        "quorate-cli",
+        &[
+            "quorate-archive",
+            "quorate-client",
+            "quorate-encryption",
+            "quorate-kafka",
+            "quorate-server",
+            "quorate-model",
+        ],
+    ),
     // The harness and the benchmarks build the simulated outside world, which lives below the server.
     // Its misbehaving client sends requests that the SDK can't build.
     (
         "quorate-jepsen",
-        &["quorate-client", "quorate-server", "quorate-model", "quorate-proto", "quorate-consensus", "quorate-storage"],
+        &[
+            "quorate-client",
+            "quorate-kafka",
+            "quorate-server",
+            "quorate-model",
+            "quorate-proto",
+            "quorate-consensus",
+            "quorate-storage",
+        ],
     ),
     ("quorate-benches", &["quorate-client", "quorate-server", "quorate-model", "quorate-consensus", "quorate-storage"]),
     ("quorate-peers", &["quorate-benches", "quorate-client"]),
+    ("quorate-kafka-fuzz", &[]),
     ("quorate-model-fuzz", &["quorate-model"]),
     ("xtask", &[]),
 ];

@@ -169,7 +169,7 @@ impl Exporter {
             }
             let looked = self.group.look(|machine| (machine.partition(), machine.log_start()));
             let (partition, start) = looked.ok_or_else(ApiError::unexpected_reply)?;
-            // Before the log start, committed records can no longer be told from aborted ones.
+            // Before the log start, committed records can no longer be distinguished from aborted ones.
             if end <= start {
                 return Err(ApiError::out_of_range(&self.label, stored.base_offset, start, start));
             }

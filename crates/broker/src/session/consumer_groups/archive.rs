@@ -47,7 +47,7 @@ impl Session {
         if let Some(it) = offsets.iter().find(|it| it.metadata.len() > OFFSET_METADATA_BYTES_MAX) {
             return too_large("offsets.metadata", it.metadata.len(), OFFSET_METADATA_BYTES_MAX);
         }
-        // A mirror must not move a group after a promotion that this node has yet to hear of.
+        // A mirror must not move a group after a promotion that this node hasn't applied yet.
         let map = self.cluster.newest_map(deadline).await.ok_or_else(|| self.cluster.no_metadata_leader())?;
         let partition = |it: &v1::ExportedOffset| PartitionId::new(TopicId::new(it.topic_id), it.partition);
         for PartitionId { topic, index } in offsets.iter().chain(&removed).map(partition) {

@@ -73,7 +73,7 @@ pub(super) struct Cursor {
     taken: Taken,
 }
 
-/// What a response has of one partition.
+/// One partition's part of a response.
 #[derive(Default)]
 struct Taken {
     chunks: Vec<Bytes>,

@@ -16,7 +16,7 @@ use crate::session::Session;
 /// The longest wait of a fetch that finds `limits.readers` reached. It is answered after this time, whatever arrives.
 const UNWATCHED_WAIT_MAX: Duration = Duration::from_millis(100);
 
-/// What a fetch waits for.
+/// The growth of the logs that ends the wait of a fetch.
 #[derive(Clone, Copy)]
 pub(super) struct Growth {
     pub(super) isolation: Isolation,
@@ -33,7 +33,7 @@ pub(super) enum Wake {
     Due,
 }
 
-/// A partition's state at the last look.
+/// A partition's state at the last check.
 struct Seen<'a> {
     group: &'a RaftGroup,
     range: LogRange,
@@ -41,8 +41,8 @@ struct Seen<'a> {
 }
 
 impl Session {
-    /// Takes one place of `limits.readers` for all partitions. Kafka has no error for a full node, and its clients
-    /// repeat an empty fetch at once, so a fetch without a place pauses.
+    /// Takes one slot of `limits.readers` for all partitions. Kafka has no error for a full node, and its clients
+    /// repeat an empty fetch at once, so a fetch without a slot pauses.
     pub(super) async fn wait_for_growth(
         &self,
         cursors: &[Result<Cursor, ApiError>],
@@ -78,7 +78,7 @@ async fn grown(cursors: &[Result<Cursor, ApiError>], growth: Growth) {
 
 impl Seen<'_> {
     /// Waits until more of the log is readable, and returns how many stored bytes that is. `None` if the fetch must
-    /// look for itself: the leader has changed, or the size is unknown.
+    /// check the partition again: the leader has changed, or the size is unknown.
     async fn next(self, isolation: Isolation) -> Option<(Self, u64)> {
         let (mut progress, mut leadership) = (self.group.progress(), self.group.watch_leadership());
         let end = self.range.readable_end(isolation);

@@ -155,7 +155,7 @@ impl Setting {
     pub(super) fn documentation(&self) -> &'static str {
         match self.name {
             CLEANUP_POLICY => "`delete` applies retention. `compact` requires keys, but removes no records.",
-            MAX_MESSAGE_BYTES => "The limit of each record's value, without compression.",
+            MAX_MESSAGE_BYTES => "The limit of each record's key, value and headers, before compression.",
             TIMESTAMP_TYPE => "Whether the records of Kafka producers keep their time, or get the leader's.",
             RETENTION_BYTES => "The size of a partition above which its oldest records are deleted; -1: no limit.",
             RETENTION_MS => "How long records are kept after their append; -1: forever.",

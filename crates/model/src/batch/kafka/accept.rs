@@ -11,7 +11,7 @@ use crate::limits::{BATCH_BYTES_MAX, KAFKA_BATCH_HEADERS_MAX, KAFKA_BATCH_RECORD
 /// The most bytes of records, before and after compression. So any part of a batch can be stored uncompressed.
 pub(super) const RECORDS_BYTES_MAX: usize = BATCH_BYTES_MAX - HEADER_BYTES - KAFKA_HEADER_BYTES;
 
-/// What the topic and the caller contribute to [`accept`].
+/// The topic's rules and the caller's identity, for [`accept`].
 #[derive(Clone, Copy, Debug)]
 pub struct ProduceRules<'a> {
     /// The most bytes of one record's key, value and headers together, uncompressed.
@@ -40,7 +40,7 @@ pub struct Accepted {
     pub names_blob: bool,
 }
 
-/// What a pass over a batch's records has found.
+/// A summary of a batch's records.
 pub(super) struct Summary {
     pub(super) min_timestamp_ms: i64,
     pub(super) max_timestamp_ms: i64,

@@ -44,7 +44,7 @@ fn invalid(error: impl std::fmt::Display) -> Failure {
 }
 
 impl Compression {
-    /// All of them.
+    /// All kinds of compression.
     pub const ALL: [Self; 6] = [Self::None, Self::Gzip, Self::Snappy, Self::SnappyFramed, Self::Lz4, Self::Zstd];
 
     /// The compression of `records`, whose batch has this codec in its header.

@@ -29,7 +29,7 @@ pub enum Refused {
         actual: u32,
     },
     /// The header has a value that a producer may not send.
-    #[error("the batch has {field} {value}; expected is {expected}")]
+    #[error("the batch has {field} {value}; expected {expected}")]
     Header {
         /// The field.
         field: &'static str,

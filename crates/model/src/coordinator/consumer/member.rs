@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::{Assignor, Partitions};
 use crate::PartitionId;
 
-/// What a member asks for. A change of it makes the group compute new targets.
+/// A member's topics and preferred assignor. A change makes the group compute new targets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subscription {
     /// Topics by name. They need not exist.

@@ -1,4 +1,4 @@
-//! Stories of one group.
+//! Tests of heartbeats, commits and limits in one group.
 
 use super::*;
 use crate::coordinator::{GroupCommand, NewOffset, OffsetCommit};

@@ -48,7 +48,7 @@ pub enum Phase {
 /// The outcome of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decision {
-    /// What the partitions receive.
+    /// The end that is sent to the partitions.
     pub end: TransactionEnd,
     /// The coordinator has aborted it, because of its timeout or a new producer.
     is_forced: bool,
@@ -123,7 +123,7 @@ impl TransactionalId {
         } else if !is_repeat && !self.phase.is_active() {
             self.raise_epoch(fresh);
         }
-        // A new instance takes from the old one the right to ask again.
+        // After a new instance has started, the old one may no longer retry.
         if expected.is_none() {
             self.previous = None;
         }

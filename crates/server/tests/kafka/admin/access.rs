@@ -30,7 +30,7 @@ async fn an_owner_of_a_prefix_administers_only_its_topics_and_is_audited() {
         let codes = Vec::from_iter(create_all(&mut app, topics, validate_only).await.iter().map(|it| it.error_code));
         assert_eq!(codes, [ErrorCode::NONE, DENIED]);
     }
-    // An existing topic can't be told from a missing one.
+    // An existing topic can't be distinguished from a missing one.
     for name in ["other", "absent", "input"] {
         assert_eq!(create(&mut app, topic(name, 1, &[])).await.error_code, DENIED);
         assert_eq!(alter(&mut app, name, ("segment.ms", SET, "1")).await, DENIED);

@@ -156,7 +156,7 @@ async fn a_waiting_fetch_takes_one_reader_place_and_ends_when_it_has_enough() {
     let (_, timed_out) = fetching(FetchRequest { max_wait_ms: 10, ..waiting(&[0; 3], 1) }).await.unwrap();
     assert!(timed_out.iter().all(|data| shown(data).is_empty()));
 
-    // One fetch takes the place. The other one is answered after a pause, without an error.
+    // One fetch takes the only reader slot. The other one is answered after a pause, without an error.
     let both = select(fetching(waiting(&[0; 3], 2_500)), fetching(waiting(&[0; 3], 2_500)));
     let (paused, consuming) = both.await.factor_first();
     let (mut other, unwatched) = paused.unwrap();

@@ -26,7 +26,7 @@ async fn status(address: &str, name: &str) -> v1::SubscriptionPartitionStatus {
 }
 
 async fn topic(address: &str) -> v1::Topic {
-    let request = v1::GetTopicRequest { name: "orders".to_owned(), ..Default::default() };
+    let request = v1::GetTopicRequest { name: "orders".to_owned() };
     nodes::topics(address).await.get_topic(request).await.unwrap().into_inner().topic.unwrap()
 }
 

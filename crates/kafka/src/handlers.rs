@@ -1,0 +1,43 @@
+//! One function for each API, named like it.
+
+mod api_versions;
+mod describe_cluster;
+mod metadata;
+pub(crate) use self::api_versions::api_versions;
+pub(crate) use self::describe_cluster::describe_cluster;
+pub(crate) use self::metadata::metadata;
+mod admin;
+pub(crate) use admin::{
+    alter_configs, create_missing_topic, create_partitions, create_topics, delete_topics, describe_acls,
+    describe_configs, describe_log_dirs, incremental_alter_configs, list_partition_reassignments,
+};
+
+mod fetch;
+mod init_producer_id;
+mod logs;
+mod offsets;
+mod produce;
+
+pub(crate) use fetch::fetch;
+pub(crate) use init_producer_id::init_producer_id;
+pub(crate) use offsets::{delete_records, list_offsets, offset_for_leader_epoch};
+pub(crate) use produce::{ProduceState, produce};
+mod consumer_protocol;
+pub(crate) use self::consumer_protocol::{consumer_group_describe, consumer_group_heartbeat};
+mod classic_groups;
+mod find_coordinator;
+mod group_admin;
+pub(crate) mod group_errors;
+mod group_offsets;
+pub(crate) use classic_groups::{heartbeat, join_group, leave_group, sync_group};
+pub(crate) use find_coordinator::find_coordinator;
+pub(crate) use group_admin::{delete_groups, describe_groups, list_groups};
+pub(crate) use group_offsets::{offset_commit, offset_delete, offset_fetch};
+
+mod describe_transactions;
+mod transaction_errors;
+mod transactions;
+pub(crate) use describe_transactions::{describe_producers, describe_transactions, list_transactions};
+pub(crate) use transactions::{
+    add_offsets_to_txn, add_partitions_to_txn, end_txn, init_transactional_id, txn_offset_commit,
+};
