@@ -7,6 +7,7 @@ import subprocess
 import sys
 import tarfile
 from importlib.metadata import version
+from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
@@ -94,8 +95,8 @@ def test_kafka_python(tmp_path):
     files = [f"test/integration/test_{it}_integration.py" for it in ["admin", "consumer", "producer"]]
     # The tests assume one broker that creates topics with four partitions.
     with isolated_cluster(tmp_path, "--nodes", "1") as (cluster, prefix):
-        with open(cluster.json("dev", "status")[0]["config"], "a") as config:
-            config.write("\n[kafka]\ndefault_partitions = 4\n")
+        config = Path(cluster.json("dev", "status")[0]["config"])
+        config.write_text(config.read_text().replace("[kafka]\n", "[kafka]\ndefault_partitions = 4\n"))
         cluster.run("dev", "restart", "1")
         env = {**os.environ, "KAFKA_URI": f"kafka://{cluster.servers[0]}", "KAFKA_VERSION": "3.0.0", "KAFKA_ROOT": "."}
         command = [*prefix, sys.executable, "-m", "pytest", "-v", "--timeout=120", "--tb=short", "--junitxml=report.xml", *files]
