@@ -175,6 +175,8 @@ fn entries_that_are_damaged_on_all_nodes_are_repaired_from_their_last_good_copy(
     }
     let options = [&options[..], &["damaged-entries,power"]].concat();
     simulate_all(&[3_000_000_001, 3_000_000_003], &options).iter().for_each(Run::assert_passed);
+    // The metadata group shrinks from five replicas to three just after the damage.
+    simulate(4_000_122_910, &["--seconds", "15", "--tick", "5"]).assert_passed();
 }
 
 /// In the first seed the cluster is open, and in the second one it is closed.

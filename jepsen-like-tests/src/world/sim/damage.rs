@@ -11,6 +11,9 @@ use super::machine::lock;
 /// Maximum number of a group's entries that one fault damages. A replica repairs one entry per round trip.
 const ENTRIES_PER_GROUP_MAX: usize = 8;
 
+/// The fewest replicas that a group has after any move.
+const REPLICAS_KEPT: usize = 3;
+
 /// One replica's damaged copy of an entry.
 struct DamagedCopy {
     disk: SimDisk,
@@ -51,7 +54,7 @@ impl DamagedCopy {
 }
 
 impl SimWorld {
-    /// Damages some committed entries of every group. Each keeps one good copy among the replicas that know it to be
+    /// Damages some committed entries of every group. Each keeps a good copy among the replicas that know it to be
     /// committed. Returns the node of each damaged copy.
     pub fn damage_entries(&mut self, rng: &mut Rng) -> Vec<u64> {
         let Some(map) = self.running.cluster_map() else { return Vec::new() };
@@ -70,6 +73,8 @@ impl SimWorld {
                 .filter(stays)
                 .filter_map(|replica| Some((*replica, disks.get(&replica.node.get())?)));
             let replicas: Vec<(Replica, &SimDisk)> = replicas.collect();
+            // A drain shrinks a metadata group of five to three, and no new replica copies the entries.
+            let good_copies = 1 + replicas.len().saturating_sub(REPLICAS_KEPT);
             for _ in 0..rng.usize(1..=ENTRIES_PER_GROUP_MAX) {
                 let Some(index) = rng.choice(&replicas).and_then(|(replica, disk)| any_index(disk, replica.id, rng))
                 else {
@@ -82,7 +87,7 @@ impl SimWorld {
                 };
                 let mut copies: Vec<DamagedCopy> = replicas.iter().filter_map(copy).collect();
                 rng.shuffle(&mut copies);
-                for copy in copies.into_iter().skip(1) {
+                for copy in copies.into_iter().skip(good_copies) {
                     copy.disk.damage_entry(copy.replica.id, index);
                     nodes.push(copy.replica.node.get());
                     self.damage.unrepaired.push(copy);
