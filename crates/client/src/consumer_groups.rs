@@ -19,7 +19,7 @@ pub struct ConsumerGroup {
     pub name: String,
     /// Kafka's `group.protocol`: `classic` or `consumer`.
     pub protocol: String,
-    /// What the members are: `consumer`, `connect` and so on. Empty: the group has only ever had offsets.
+    /// The members' protocol type, such as `consumer` or `connect`. Empty if the group has only ever had offsets.
     pub protocol_type: String,
     /// As Kafka names it: `Empty`, `Stable`, `PreparingRebalance`, `CompletingRebalance` or `Reconciling`.
     pub state: String,

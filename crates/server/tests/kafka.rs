@@ -24,7 +24,7 @@ use quorate_kafka::wire::{ErrorCode, Uuid};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
-use crate::nodes::{Cluster, eventually};
+use crate::nodes::{Cluster, create, eventually};
 
 /// A connection to a node.
 pub(crate) type Kafka = Client<TcpStream>;
@@ -94,4 +94,16 @@ pub(crate) async fn leader(cluster: &Cluster, topic: &str, partition: usize) -> 
 /// Connects to the node that leads a partition.
 pub(crate) async fn connect_to_leader(cluster: &Cluster, topic: &str, partition: usize) -> Kafka {
     connect(&cluster.place(leader(cluster, topic, partition).await).client).await
+}
+
+/// Starts one node with these topics, each of one partition. Returns its address and a connection.
+async fn one_node(topics: &[&str]) -> (Cluster, String, Kafka) {
+    let cluster = Cluster::start(1).await;
+    let address = cluster.place(1).client;
+    for topic in topics {
+        create(&address, topic, 1).await;
+        led_topic(&cluster, topic).await;
+    }
+    let client = connect(&address).await;
+    (cluster, address, client)
 }

@@ -27,7 +27,7 @@ pub struct Principal {
     connection: Connection,
     tokens: Option<Arc<Tokens>>,
     caller: Caller,
-    /// Who has authenticated. It stays known after the credential has expired.
+    /// The authenticated caller. It stays known after the credential has expired.
     authenticated: Option<Identity>,
     throttle: Arc<Throttle>,
 }
@@ -129,7 +129,7 @@ impl Principal {
 
 /// For front ends whose clients find the leaders themselves.
 impl Session {
-    /// The same session with another deadline.
+    /// Returns this session with another deadline.
     #[must_use]
     pub fn with_deadline(&self, deadline: Deadline) -> Self {
         Self { deadline, ..self.clone() }

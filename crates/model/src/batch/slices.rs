@@ -37,8 +37,8 @@ impl RecordBatch {
         ranges.iter().map(slice).collect()
     }
 
-    /// The same records in consecutive batches of version 1, for programs that read no other. A Kafka record becomes
-    /// its native view.
+    /// Converts the batch to consecutive batches of version 1, for programs that read no other version. A Kafka
+    /// record becomes its native view.
     pub fn to_native(&self, partition: PartitionId) -> Result<Vec<RecordBatch>, BatchError> {
         if !self.header.is_kafka {
             return Ok(vec![self.clone()]);

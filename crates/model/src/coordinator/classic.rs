@@ -45,7 +45,7 @@ pub struct ClassicMember {
     pub rebalance_timeout_ms: u32,
     /// The protocols that the member supports, the preferred one first.
     pub protocols: Vec<Protocol>,
-    /// What the leader assigned to the member. Opaque.
+    /// The member's assignment from the group leader. Opaque.
     pub assignment: Payload,
 }
 
@@ -54,7 +54,7 @@ pub struct ClassicMember {
 pub struct Protocol {
     /// Its name.
     pub name: String,
-    /// What the member sends to the leader if this protocol is chosen. Opaque.
+    /// The member's metadata, which the group leader gets if this protocol is chosen. Opaque.
     pub metadata: Payload,
 }
 

@@ -110,7 +110,7 @@ pub struct Synced {
     pub protocol_type: String,
     /// The chosen protocol.
     pub protocol: String,
-    /// What the leader assigned to the member.
+    /// The member's assignment from the group leader.
     pub assignment: Bytes,
 }
 

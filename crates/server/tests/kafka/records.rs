@@ -13,9 +13,9 @@ use quorate_model::{PartitionId, RecordBatch, TopicId, partition_for_key};
 use quorate_proto::v1;
 use quorate_proto::v1::read_response::Content;
 
-use super::{Kafka, connect, led_topic};
+use super::{Kafka, led_topic, one_node};
 use crate::nodes::stream::{Stream, ids, subscribers};
-use crate::nodes::{self, Cluster, create, eventually, read_from};
+use crate::nodes::{self, create, eventually, read_from};
 use crate::redrive::{dead_letters, get, subscribe};
 
 async fn produce(client: &mut Kafka, topic: &str, index: i32, batch: &KafkaBatch) -> ErrorCode {
@@ -39,18 +39,6 @@ async fn fetch(client: &mut Kafka, topic: &str, count: usize) -> Vec<KafkaRecord
     .await
 }
 
-/// A cluster of one node with these topics, its address and a Kafka connection.
-async fn start(topics: &[&str]) -> (Cluster, String, Kafka) {
-    let cluster = Cluster::start(1).await;
-    let address = cluster.place(1).client;
-    for topic in topics {
-        create(&address, topic, 1).await;
-        led_topic(&cluster, topic).await;
-    }
-    let client = connect(&address).await;
-    (cluster, address, client)
-}
-
 fn tombstone() -> KafkaRecord {
     let record = KafkaRecord { timestamp_ms: 1_000, ..KafkaRecord::default() }.keyed(vec![0xff, 0]);
     record.with_header("h", "first").with_header("b", vec![0x80]).with_header("h", "last")
@@ -58,7 +46,7 @@ fn tombstone() -> KafkaRecord {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_binary_key_and_a_null_value_survive_fetch_routes_and_dead_letters() {
-    let (cluster, address, mut client) = start(&["orders", "dead", "copy", "changed"]).await;
+    let (cluster, address, mut client) = one_node(&["orders", "dead", "copy", "changed"]).await;
     let route = |topic: &str, more: v1::Route| {
         let to = vec![v1::RouteDestination { topic: topic.to_owned(), weight: 0 }];
         v1::Subscription { route: Some(v1::Route { to, ..more }), ..Default::default() }
@@ -126,7 +114,7 @@ fn native_batches(topic_id: u64, batches: impl IntoIterator<Item = (u64, Bytes)>
 
 #[tokio::test(flavor = "multi_thread")]
 async fn released_readers_and_backups_get_a_large_kafka_batch_in_batches_of_version_1() {
-    let (cluster, address, mut client) = start(&[]).await;
+    let (cluster, address, mut client) = one_node(&[]).await;
     let topic_id = create(&address, "orders", 1).await.topic_id;
     led_topic(&cluster, "orders").await;
     let records = (0..25_000).map(|number: u32| KafkaRecord::of(number.to_string()));
@@ -171,7 +159,7 @@ async fn released_readers_and_backups_get_a_large_kafka_batch_in_batches_of_vers
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_keyed_topic_indexes_kafka_records_and_refuses_them_in_another_partition() {
-    let (cluster, address, mut client) = start(&[]).await;
+    let (cluster, address, mut client) = one_node(&[]).await;
     let topic = v1::Topic { name: "events".to_owned(), partitions: Some(2), keyed: true, ..Default::default() };
     let request = v1::CreateTopicRequest { topic: Some(topic), ..Default::default() };
     nodes::topics(&address).await.create_topic(request).await.unwrap();

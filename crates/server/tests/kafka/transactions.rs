@@ -14,8 +14,8 @@ use quorate_kafka::wire::messages::{
 };
 use quorate_model::batch::kafka::{KafkaBatch, KafkaProducer, KafkaRecord};
 
-use super::{Kafka, connect, led_topic};
-use crate::nodes::{Cluster, create, eventually, read_from};
+use super::{Kafka, one_node};
+use crate::nodes::{eventually, read_from};
 
 /// The errors after which a client looks for the coordinator again.
 const RETRIED: [ErrorCode; 4] = [
@@ -24,18 +24,6 @@ const RETRIED: [ErrorCode; 4] = [
     ErrorCode::COORDINATOR_LOAD_IN_PROGRESS,
     ErrorCode::CONCURRENT_TRANSACTIONS,
 ];
-
-/// Starts one node with these topics, each of one partition. Returns its address and a connection.
-async fn one_node(topics: &[&str]) -> (Cluster, String, Kafka) {
-    let cluster = Cluster::start(1).await;
-    let address = cluster.place(1).client;
-    for topic in topics {
-        create(&address, topic, 1).await;
-        led_topic(&cluster, topic).await;
-    }
-    let client = connect(&address).await;
-    (cluster, address, client)
-}
 
 fn outcome<T>(code: ErrorCode, value: T) -> Result<T, ErrorCode> {
     if code == ErrorCode::NONE { Ok(value) } else { Err(code) }

@@ -48,7 +48,7 @@ struct Member {
     generation: i32,
 }
 
-/// What the group has done since the faults ended. The members go on until it has done both, so a group that doesn't
+/// The group's progress since the faults ended. The members go on until both steps are done, so a group that doesn't
 /// recover fails the run.
 #[derive(Default)]
 pub(super) struct Recovery {

@@ -19,7 +19,7 @@ use crate::workload::{PUBLISH_DEADLINE, RunState, Stage, transactions};
 /// Most batches in flight. Kafka allows five.
 const IN_FLIGHT_MAX: usize = 3;
 
-/// What the producers know about each partition.
+/// The producers' view of each partition.
 #[derive(Default)]
 pub(super) struct Progress {
     /// The offset after the last acknowledged record.

@@ -151,7 +151,7 @@ impl Setting {
         }
     }
 
-    /// What the setting does here, for `DescribeConfigs`.
+    /// The setting's description, for `DescribeConfigs`.
     pub(super) fn documentation(&self) -> &'static str {
         match self.name {
             CLEANUP_POLICY => "`delete` applies retention. `compact` requires keys, but removes no records.",

@@ -35,7 +35,7 @@ pub enum Refused {
         field: &'static str,
         /// Its value.
         value: i64,
-        /// What is allowed.
+        /// The allowed values.
         expected: &'static str,
     },
     /// More bytes follow the batch.

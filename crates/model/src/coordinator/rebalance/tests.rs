@@ -16,7 +16,7 @@ struct World {
     now_ms: u64,
     /// The client of each ticket.
     tickets: Vec<char>,
-    /// What each client knows about its membership.
+    /// Each client's view of its membership.
     clients: BTreeMap<char, Committer>,
     transcript: String,
 }

@@ -16,7 +16,7 @@ pub const EPOCH_MAX: i16 = i16::MAX - 1;
 pub struct TransactionalId {
     /// The instance that may write.
     pub producer: Producer,
-    /// The same instance before its epoch was raised. It may have missed the response, and may ask again.
+    /// The current producer before its epoch was raised. It may have missed the response, and may ask again.
     previous: Option<Producer>,
     /// The timeout of its transactions.
     pub timeout_ms: u32,
