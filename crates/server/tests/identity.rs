@@ -116,6 +116,37 @@ async fn a_sole_initial_voter_with_an_emptied_disk_abandons_its_second_cluster()
     cluster.stop().await;
 }
 
+/// Both clusters number their groups alike, so the other cluster's node has a group for every forwarded request.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_of_another_cluster_at_the_address_of_a_stopped_member_serves_no_forwarded_request() {
+    let mut cluster = Cluster::start(3).await;
+    let first = cluster.place(1).client;
+    let topic =
+        v1::Topic { name: "books".to_owned(), partitions: Some(6), replication_factor: Some(1), ..Default::default() };
+    let request = v1::CreateTopicRequest { topic: Some(topic), request_id: String::new() };
+    nodes::topics(&first).await.create_topic(request).await.unwrap();
+    let map = nodes::watch_until(&first, |map| !map.topics.is_empty() && !map.cluster_id.is_empty()).await;
+    let partition = map.topics[0].partitions.iter().find(|placed| placed.replica_node_ids == [3]).unwrap().partition;
+    cluster.stop_node(3).await;
+
+    let mut other = Cluster::prepare(1);
+    other.places[0].peer = cluster.place(3).peer;
+    let voters = format!("cluster.voters=1={}", other.place(1).peer);
+    let stranger = other.try_start(1, &["cluster.name=other", &voters]).await.unwrap();
+    let address = other.place(1).client;
+    nodes::ready(&address).await;
+    nodes::watch_until(&address, |map| !map.cluster_id.is_empty()).await;
+    nodes::create(&address, "papers", 6).await;
+    nodes::watch_until(&address, |map| !map.topics.is_empty()).await;
+
+    let partitions = vec![v1::PartitionPosition { partition, start: None }];
+    let request = v1::ReadRequest { topic: "books".to_owned(), partitions, stop_at_end: true, ..Default::default() };
+    let refused = nodes::read(&first, request).await.expect_err("the other cluster's empty partition was read");
+    assert_eq!(nodes::refusal(&refused).1, "NO_LEADER", "{refused}");
+    stranger.shutdown().await;
+    cluster.stop().await;
+}
+
 /// Without its map, an initial voter would bootstrap the cluster again, although the metadata group may have moved to
 /// other nodes.
 #[tokio::test(flavor = "multi_thread")]

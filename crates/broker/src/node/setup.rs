@@ -108,8 +108,8 @@ pub(super) async fn start(
     let cluster = Arc::new(Cluster {
         name: config.cluster.name.clone(),
         node: config.node.id,
+        peers: Peers::new(Arc::clone(&env), map.clone(), &config.cluster.voters),
         map,
-        peers: Peers::new(Arc::clone(&env), &config.cluster.voters),
         node_tls,
         router,
         started_ms: env.wall_clock_ms(),

@@ -1,4 +1,5 @@
-//! Restricts the peer listener to cluster members, once all of them have certificates.
+//! Restricts the peer listener to cluster members, once all of them have certificates. Nodes of another cluster are
+//! always refused.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -18,6 +19,7 @@ use crate::limits::PEER_CALL_TIMEOUT;
 use crate::net::connections::Connection;
 use crate::net::node_tls::node_of;
 use crate::routing::cluster::{Cluster, METADATA_GROUP};
+use crate::routing::peers::CLUSTER_ID_HEADER;
 
 /// The calls that need no certificate: the node presents an invitation or an administrator's key to get one.
 const ENROLLING: [&str; 2] = ["/quorate.internal.v1.NodeService/Enroll", "/quorate.internal.v1.NodeService/Rejoin"];
@@ -31,6 +33,8 @@ pub(crate) struct MembersOnly(pub(crate) Arc<Cluster>);
 
 /// Why a caller isn't recognised as a member.
 enum NonMember {
+    /// The caller has sent another cluster's id.
+    OtherCluster,
     /// The caller has no certificate.
     Unknown,
     /// The caller's certificate is for a key that this node's map doesn't list.
@@ -41,6 +45,10 @@ impl MembersOnly {
     /// Identifies the calling node by its certificate; `None` if it is unidentified but allowed.
     fn admit<B>(&self, request: &Request<B>) -> Result<Option<CertifiedNode>, NonMember> {
         let map = self.0.map.current();
+        let caller = request.headers().get(CLUSTER_ID_HEADER).and_then(|id| id.to_str().ok()?.parse::<u64>().ok());
+        if caller.zip(map.id).is_some_and(|(caller, own)| caller != own.get()) {
+            return Err(NonMember::OtherCluster);
+        }
         let connection = request.extensions().get::<Connection>();
         if let Some(node) = connection.and_then(Connection::node).filter(|node| map.nodes.contains_key(node)) {
             return Ok(Some(CertifiedNode(node)));
@@ -86,6 +94,10 @@ impl MembersOnly {
 impl NonMember {
     async fn refuse(self, cluster: &Cluster) -> ApiError {
         match self {
+            // The caller must retry as if its peer were down. `CLUSTER_MISMATCH` would stop a node that is registering.
+            NonMember::OtherCluster => {
+                ApiError::new(Reason::NoLeader, "a node of another cluster listens at the peer's address".to_owned())
+            }
             NonMember::Unknown => ApiError::new(
                 Reason::CertificateRequired,
                 format!(

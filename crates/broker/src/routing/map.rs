@@ -28,10 +28,12 @@ impl MapView {
         Self { newest: Arc::new(watch::Sender::new(Arc::new(recovered))), initial_voters: initial_voters.into() }
     }
 
-    /// Adopts a map if it is newer than the current one.
+    /// Adopts a map if it is newer than the current one. Ignores the map of another cluster: a node of an older version
+    /// sends its map to any caller.
     pub(crate) fn offer(&self, map: Arc<ClusterMap>) {
         self.newest.send_if_modified(|newest| {
-            let newer = map.version > newest.version;
+            let is_foreign = newest.id.zip(map.id).is_some_and(|(own, offered)| own != offered);
+            let newer = map.version > newest.version && !is_foreign;
             if newer {
                 *newest = map;
             }
@@ -209,4 +211,26 @@ async fn watch_node(node: NodeId, peers: &Peers, view: &MapView) -> Result<(), S
 /// A random duration between half of `pause` and all of it.
 pub(crate) fn jittered(pause: Duration) -> Duration {
     pause.mul_f64(0.5 + fastrand::f64() / 2.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_model::ClusterId;
+
+    use super::*;
+
+    fn map(id: Option<u64>, version: u64) -> ClusterMap {
+        let mut map = ClusterMap::default();
+        (map.id, map.version) = (id.map(ClusterId::new), version);
+        map
+    }
+
+    #[test]
+    fn a_newer_map_of_another_cluster_is_ignored() {
+        let view = MapView::new(map(None, 1), &[]);
+        for (id, version, expected) in [(7, 2, 2), (8, 9, 2), (7, 3, 3)] {
+            view.offer(Arc::new(map(Some(id), version)));
+            assert_eq!(view.current().version, expected, "after version {version} of cluster {id}");
+        }
+    }
 }

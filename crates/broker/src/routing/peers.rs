@@ -3,18 +3,54 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll};
 
+use http::{HeaderName, HeaderValue, Request, Response};
 use quorate_consensus::Env;
 use quorate_consensus::env::{ChannelSettings, channel};
-use quorate_model::{ClusterMap, NodeId};
+use quorate_model::{ClusterId, ClusterMap, NodeId};
 use quorate_proto::internal::node_service_client::NodeServiceClient;
+use tonic::body::Body;
 use tonic::transport::Channel;
+use tonic::transport::channel::ResponseFuture;
+use tower::Service;
 
+use super::map::MapView;
 use crate::limits::{PEER_MESSAGE_BYTES, SENT_MESSAGE_BYTES};
 use crate::settings::Voter;
 
+/// The header with the caller's cluster id, in decimal. Older nodes neither send nor check it.
+pub(crate) const CLUSTER_ID_HEADER: &str = "quorate-cluster-id";
+
 /// A client of another node's `NodeService`.
-pub(crate) type PeerClient = NodeServiceClient<Channel>;
+pub(crate) type PeerClient = NodeServiceClient<PeerChannel>;
+
+/// A channel that sends the cluster id with each call, because a node of another cluster may have taken the address.
+#[derive(Clone, Debug)]
+pub(crate) struct PeerChannel {
+    channel: Channel,
+    /// Zero while the cluster has no id.
+    cluster_id: u64,
+}
+
+impl Service<Request<Body>> for PeerChannel {
+    type Response = Response<Body>;
+    type Error = tonic::transport::Error;
+    type Future = ResponseFuture;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        Service::poll_ready(&mut self.channel, cx)
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        if self.cluster_id != 0 {
+            request
+                .headers_mut()
+                .insert(HeaderName::from_static(CLUSTER_ID_HEADER), HeaderValue::from(self.cluster_id));
+        }
+        Service::call(&mut self.channel, request)
+    }
+}
 
 /// The class of a request. Each has its own connection, so that a slow reader's records can't fill the flow-control
 /// window of control calls.
@@ -28,6 +64,7 @@ pub(crate) enum Traffic {
 #[derive(Clone)]
 pub(crate) struct Peers {
     env: Arc<dyn Env>,
+    map: MapView,
     /// The voters, whose addresses always come from the configuration (see `reconcile::peers`).
     voters: Arc<[NodeId]>,
     known: Arc<Mutex<BTreeMap<NodeId, Known>>>,
@@ -53,10 +90,10 @@ pub(crate) fn is_encrypted(map: &ClusterMap, this: NodeId, other: NodeId) -> boo
 
 impl Peers {
     /// Starts with the voters' addresses. The others come from the cluster map.
-    pub(crate) fn new(env: Arc<dyn Env>, voters: &[Voter]) -> Self {
+    pub(crate) fn new(env: Arc<dyn Env>, map: MapView, voters: &[Voter]) -> Self {
         let known = voters.iter().map(|voter| (voter.node, Known::at(voter.peer_address.clone(), false))).collect();
         let voters = voters.iter().map(|voter| voter.node).collect();
-        Self { env, voters, known: Arc::new(Mutex::new(known)) }
+        Self { env, map, voters, known: Arc::new(Mutex::new(known)) }
     }
 
     /// Updates the addresses of non-voters from a cluster map. A node's channels are replaced when its address or its
@@ -83,6 +120,7 @@ impl Peers {
 
     /// A client of another node's service; `None` if no usable address is known.
     pub(crate) fn client(&self, node: NodeId, traffic: Traffic) -> Option<PeerClient> {
+        let cluster_id = self.map.current().id.map_or(0, ClusterId::get);
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         let peer = known.get_mut(&node)?;
         let channel = match peer.channels.entry(traffic) {
@@ -92,7 +130,7 @@ impl Peers {
             }
         };
         Some(
-            NodeServiceClient::new(channel)
+            NodeServiceClient::new(PeerChannel { channel, cluster_id })
                 .max_decoding_message_size(PEER_MESSAGE_BYTES)
                 .max_encoding_message_size(SENT_MESSAGE_BYTES),
         )
