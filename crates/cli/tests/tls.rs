@@ -117,6 +117,27 @@ fn clients_connect_with_tls_or_without_and_certificates_are_replaced_under_load(
     assert!(check().ok().text().contains("isn't for 127.0.0.1"));
 }
 
+#[test]
+fn cluster_health_names_the_certificate_error_of_a_node() {
+    let cluster = Cluster::start(3);
+    let directory = tempfile::tempdir().unwrap();
+    let [trusted, other] = ["trusted-authority", "other-authority"].map(|name| Authority::new(directory.path(), name));
+    for (id, authority) in [(1, &trusted), (2, &other), (3, &trusted)] {
+        let [certificate, key] = ["pem", "key"].map(|ending| directory.path().join(format!("node-{id}.{ending}")));
+        authority.certify(&["127.0.0.1"], &certificate, &key);
+        let file = &cluster.node(id).config;
+        let config = fs::read_to_string(file).unwrap();
+        fs::write(file, format!("{config}\n[tls]\ncertificate_file = {certificate:?}\nkey_file = {key:?}\n")).unwrap();
+        cluster.run(&["dev", "restart", &id.to_string()]).ok();
+    }
+    cluster.wait_healthy();
+
+    let ca_file = trusted.file.to_str().unwrap();
+    let health = ["--server", &cluster.node(1).client, "--ca-file", ca_file, "cluster", "health"];
+    let node = format!("node 2 at {} can't be reached", cluster.node(2).client);
+    cluster.run(&health).fails(10, &[&node, "doesn't trust its certificate"]);
+}
+
 /// A client authenticates with a certificate from another CA, as in a service mesh.
 #[test]
 fn a_client_certificate_authenticates_without_an_api_key() {

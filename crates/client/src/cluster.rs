@@ -203,10 +203,11 @@ impl Cluster {
             Ok(Ok(response)) if response.get_ref().status() == ServingStatus::Serving => HealthStatus::Ready,
             Ok(Ok(_)) => HealthStatus::NotReady,
             Ok(Err(status)) => HealthStatus::Unreachable(ClientError::from_status(&status)),
-            Err(_) => HealthStatus::Unreachable(ClientError::new(
-                Cause::Unreachable,
-                format!("no answer from {address} within {timeout:?}"),
-            )),
+            Err(_) => {
+                let failure = self.client.router().connection_failure(address);
+                let why = failure.unwrap_or_else(|| format!("no answer from {address} within {timeout:?}"));
+                HealthStatus::Unreachable(ClientError::new(Cause::Unreachable, why))
+            }
         }
     }
 }

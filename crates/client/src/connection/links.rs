@@ -169,6 +169,16 @@ impl Links {
         !self.reached.load(Ordering::Relaxed) && !table.is_empty() && table.values().all(is_absent)
     }
 
+    /// The reason why the link to this address is down; `None` if it is up or still on its first attempt.
+    pub(crate) fn failure(&self, address: &str) -> Option<String> {
+        let table = locked(&self.table);
+        let state = locked(&table.get(address)?.state);
+        match &*state {
+            LinkState::Down(failed) => Some(failed.why.clone()),
+            LinkState::Dialling | LinkState::Up(_) => None,
+        }
+    }
+
     /// Describes the connection error of each address.
     pub(crate) fn describe_down(&self) -> String {
         let described = locked(&self.table)

@@ -254,6 +254,11 @@ impl Router {
         }
     }
 
+    /// The reason why there is no connection to this address, if an attempt has failed.
+    pub(crate) fn connection_failure(&self, address: &str) -> Option<String> {
+        self.links.failure(address)
+    }
+
     /// Updates the router after a failed request: replaces a broken connection, and applies a `NOT_LEADER` hint to the
     /// view.
     pub(crate) fn learn(&self, route: &Route, topic: &TopicRef, partition: u32, error: &ClientError) {
