@@ -1,5 +1,7 @@
 //! Without any option, no message of a restored or promoted topic gets the id of a lost one.
 
+use futures::TryStreamExt;
+use quorate_client::Start;
 use serde_json::json;
 
 use super::exact::{mirror, offsets};
@@ -47,6 +49,20 @@ for topic in few small; do quorate pub $topic lost; quorate topic delete $topic;
     trim_beyond("few", SKIPPED.start);
     run("quorate topic delete few; quorate topic delete other");
     assert!(run("quorate backup create c").starts_with("backed up 3 messages"));
+}
+
+#[test]
+fn the_last_messages_of_a_reader_do_not_include_skipped_offsets() {
+    let cluster = Cluster::start(1);
+    let commands = "quorate topic create orders; quorate pub orders a b c; quorate backup create b
+quorate topic delete orders; quorate restore b; quorate pub orders new";
+    shell(&cluster, cluster.user().home(), commands);
+    let last = tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let client = cluster.client();
+        let reader = client.reader("orders").from(Start::Last(3)).stop_at_end().build().await.unwrap();
+        reader.map_ok(|message| message.offset).try_collect::<Vec<_>>().await.unwrap()
+    });
+    assert!(last.len() == 3 && last[..2] == [1, 2] && SKIPPED.contains(&(last[2] - 3)), "{last:?}");
 }
 
 #[test]

@@ -7,6 +7,8 @@
 //!
 //! The end is asked for once and kept, so that "everything up to now" means the same before and after
 //! the loss of a leader.
+//!
+//! [`Start::Last`] is `Locating` after `Surveying`, because only the broker knows which offsets are deleted.
 
 use std::ops::Range;
 use std::time::SystemTime;
@@ -62,6 +64,8 @@ impl Start {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
     Surveying,
+    /// Asks the broker where the last records begin.
+    Locating,
     Reading,
     Done,
 }
@@ -113,6 +117,7 @@ impl Cursor {
         use pb::position::{Earliest, Latest, Position};
         let position = match (self.phase, self.next, self.start) {
             (Phase::Surveying, ..) => Position::Latest(Latest {}),
+            (Phase::Locating, ..) => return self.start.to_wire(),
             (_, Some(_), _) if self.from_log_start => Position::Earliest(Earliest {}),
             (_, Some(next), _) => Position::Offset(next),
             (_, None, Start::Time(ms)) => Position::Time(timestamp(ms)),
@@ -128,9 +133,18 @@ impl Cursor {
             Phase::Surveying => self.surveyed(end_offset),
             Phase::Reading if end_offset < self.end.unwrap_or(0) => return false,
             Phase::Reading => self.phase = Phase::Done,
-            Phase::Done => {}
+            Phase::Locating | Phase::Done => {}
         }
         true
+    }
+
+    /// Records where the last records begin according to the broker; `None` if it is too old to report that. A later
+    /// start than the counted one is ignored: it includes records that were published after the survey.
+    pub(crate) fn located(&mut self, start: Option<u64>) {
+        if self.phase == Phase::Locating {
+            self.next = self.next.map(|counted| start.map_or(counted, |start| start.min(counted)));
+            self.phase = Phase::Reading;
+        }
     }
 
     /// Handles `OFFSET_OUT_OF_RANGE`. Returns true if the cursor can continue from the log start.
@@ -209,7 +223,12 @@ impl Cursor {
         self.phase = Phase::Reading;
         match self.start {
             Start::Latest => self.next = Some(end_offset),
-            Start::Last(records) => self.next = Some(end_offset.saturating_sub(records)),
+            Start::Last(records) => {
+                self.next = Some(end_offset.saturating_sub(records));
+                if (1..end_offset).contains(&records) {
+                    self.phase = Phase::Locating;
+                }
+            }
             _ => {}
         }
         if self.stop_at_end {

@@ -151,7 +151,8 @@ impl Worker {
             topic: self.settings.topic.name.to_string(),
             partitions: positions,
             start: None,
-            stop_at_end: phase == Phase::Surveying || self.settings.stop_at_end,
+            stop_at_end: phase != Phase::Reading || self.settings.stop_at_end,
+            report_start: phase == Phase::Locating,
             as_batches: self.settings.filter.is_empty(),
             consistency: self.consistency().into(),
             filter: self.settings.filter.clone(),
@@ -179,7 +180,11 @@ impl Worker {
         match event {
             // Ignore events from a stream that was closed.
             StreamEvent::Content(id, _) | StreamEvent::Ended(id, _) if !self.assignment.is_open(id) => Ok(()),
-            // Never requested.
+            StreamEvent::Content(id, content) if self.is_locating(id) => {
+                self.take_starts(id, &content);
+                Ok(())
+            }
+            // Requested only while locating.
             StreamEvent::Content(_, Content::Started(_)) => Ok(()),
             StreamEvent::Content(id, Content::Batch(batch)) => self.take_batch(id, batch).await,
             StreamEvent::Content(id, Content::Deleted(deleted)) => self.take_deleted(id, &deleted),
@@ -208,6 +213,21 @@ impl Worker {
                 self.lose(id, &error.unwrap_or_else(ended))
             }
         }
+    }
+
+    fn is_locating(&self, id: StreamId) -> bool {
+        self.assignment.stream(id).is_some_and(|stream| stream.phase == Phase::Locating)
+    }
+
+    /// Takes the start offsets from a stream's first response, and closes the stream. An older node sends none.
+    fn take_starts(&mut self, id: StreamId, first: &Content) {
+        let starts = if let Content::Started(started) = first { Some(&started.next_offsets) } else { None };
+        for partition in self.assignment.partitions_of(id) {
+            if let Some(cursor) = self.cursors.get_mut(&partition) {
+                cursor.located(starts.and_then(|starts| starts.get(&partition)).copied());
+            }
+        }
+        self.assignment.leave(id);
     }
 
     fn take_deleted(&mut self, id: StreamId, deleted: &pb::read_response::Deleted) -> Result<(), ClientError> {

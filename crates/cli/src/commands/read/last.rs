@@ -1,5 +1,5 @@
-//! Finds the last messages of partitions that have deleted ones. The SDK's [`Start::Last`] counts offsets, and a
-//! restored partition ends in many deleted ones.
+//! Finds the last messages of partitions that have deleted ones. With older nodes, the SDK's [`Start::Last`] counts
+//! offsets, and a restored partition ends in many deleted ones.
 
 use crate::failure::Failure;
 use futures::TryStreamExt;
