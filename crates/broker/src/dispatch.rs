@@ -118,6 +118,8 @@ pub enum AckAction {
     /// Acknowledges the message, provided that its lease is valid and the earlier messages of its ordering key are
     /// acknowledged.
     AckInOrder,
+    /// Settles the message as expired. A leader of an older version counts it as acknowledged.
+    Expire,
     /// Returns the message for redelivery.
     Nack(Return),
     /// Extends the ack deadline.
@@ -131,7 +133,7 @@ impl AckAction {
     /// The kind of the action, without its arguments.
     pub fn action(&self) -> AckKind {
         match self {
-            Self::Ack | Self::AckInOrder => AckKind::Ack,
+            Self::Ack | Self::AckInOrder | Self::Expire => AckKind::Ack,
             Self::Nack(_) => AckKind::Nack,
             Self::Extend { .. } => AckKind::Extend,
         }

@@ -32,6 +32,7 @@ impl RemoteLeader {
             partition: self.partition.index,
             subscription_id: self.subscription.get(),
             say: Some(to_wire(action, deliveries)),
+            expired: matches!(action, AckAction::Expire),
         };
         let response = self.client.settle(request).await.map_err(|status| ApiError::from_peer(self.node, &status))?;
         let read = |settlement| convert::delivery::result_from_wire(settlement, action.action());

@@ -106,7 +106,7 @@ pub(super) fn to_wire(say: &AckAction, deliveries: &[AckId]) -> wire::settle_req
     let duration = |ms: u64| prost_types::Duration::try_from(std::time::Duration::from_millis(ms)).ok();
     match say {
         AckAction::AckInOrder => wire::settle_request::Say::AckInOrder(v1::Ack { ack_ids }),
-        AckAction::Ack => wire::settle_request::Say::Ack(v1::Ack { ack_ids }),
+        AckAction::Ack | AckAction::Expire => wire::settle_request::Say::Ack(v1::Ack { ack_ids }),
         AckAction::Nack(Return::Failed { pause_ms, error }) => wire::settle_request::Say::Nack(v1::Nack {
             ack_ids,
             pause: pause_ms.and_then(duration),

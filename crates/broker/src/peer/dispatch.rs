@@ -57,6 +57,7 @@ impl PeerService {
         let (handle, _) =
             self.actor(request.group_id, request.topic_id, request.partition, request.subscription_id).await?;
         let (say, ack_ids) = match request.say {
+            Some(settle_request::Say::Ack(ack)) if request.expired => (AckAction::Expire, ack.ack_ids),
             Some(settle_request::Say::Ack(ack)) => AckRequest::Ack(ack).check()?,
             Some(settle_request::Say::AckInOrder(ack)) => (AckAction::AckInOrder, ack.ack_ids),
             Some(settle_request::Say::Nack(nack)) => AckRequest::Nack(nack).check()?,

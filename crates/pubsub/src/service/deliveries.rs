@@ -178,7 +178,7 @@ impl Subscriber {
         Ok(())
     }
 
-    /// Converts deliveries, and settles those that are older than the subscription's retention.
+    /// Converts deliveries, and expires those that are older than the subscription's retention.
     pub(super) async fn received(&self, deliveries: Vec<Delivery>) -> Vec<g::ReceivedMessage> {
         let retention_ms = self.retention_ms.filter(|_| !self.session.is_time_uncertain());
         let oldest_ms = retention_ms.map(|ms| self.session.now_ms().saturating_sub(ms));
@@ -189,7 +189,7 @@ impl Subscriber {
         let (kept, old): (Vec<_>, Vec<_>) = deliveries.into_iter().map(|it| self.converted(it)).partition(is_kept);
         if !old.is_empty() {
             self.settle(
-                &AckAction::Ack,
+                &AckAction::Expire,
                 old.into_iter().map(|it| it.ack_id).collect(),
                 Deadline::after(SETTLEMENT_TIMEOUT),
             )

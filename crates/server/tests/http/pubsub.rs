@@ -1,11 +1,14 @@
 //! Google's REST API for Pub/Sub. Google's own client is tested in `jepsen-like-tests/clients/test_rest.py`.
 
+use std::time::Duration;
+
 use prost_reflect::DescriptorPool;
+use quorate_proto::v1;
 use serde_json::{Value as Json, json};
 
 use super::{Answer, send};
 use crate::access::{close, grant, key};
-use crate::nodes::Cluster;
+use crate::nodes::{self, Cluster};
 
 async fn call(address: &str, method: &str, path: &str, body: Json) -> Answer {
     let body = if body.is_null() { String::new() } else { body.to_string() };
@@ -49,6 +52,31 @@ async fn messages_are_published_and_consumed_in_the_json_of_google() {
     ok("GET", "subscriptions/billing:getIamPolicy?options.requestedPolicyVersion=3", Json::Null).await;
     assert_eq!(ok("GET", "schemas?view=2&%24alt=json%3Benum-encoding%3Dint", Json::Null).await, json!({}));
     assert_eq!(ok("DELETE", "topics/orders", Json::Null).await, json!({}));
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_beyond_the_retention_of_its_subscription_counts_as_expired() {
+    let mut cluster = Cluster::start(1).await;
+    let address = cluster.place(1).client;
+    assert_eq!(call(&address, "PUT", "topics/orders", Json::Null).await.status, 200);
+    let billing = json!({"topic": "projects/shop/topics/orders", "messageRetentionDuration": "600s"});
+    assert_eq!(call(&address, "PUT", "subscriptions/billing", billing).await.status, 200);
+    nodes::publish_with_retries(&address, "shop.orders", 0, "old").await;
+    cluster.stop_node(1).await;
+    cluster.start_node_ahead(1, Duration::from_secs(3_600)).await;
+    nodes::ready(&address).await;
+    nodes::publish_with_retries(&address, "shop.orders", 0, "new").await;
+
+    let pull = async || {
+        let pulled = call(&address, "POST", "subscriptions/billing:pull", json!({"maxMessages": 10})).await.json();
+        pulled["receivedMessages"][0]["message"]["data"].as_str().map(str::to_owned)
+    };
+    assert_eq!(nodes::eventually("a message is delivered", pull).await, "bmV3", "only the new one");
+    let request = v1::GetSubscriptionRequest { name: "shop.billing".to_owned(), without_status: false };
+    let response = nodes::subscriptions(&address).await.get_subscription(request).await.unwrap().into_inner();
+    let status = response.subscription.unwrap().partition_status.remove(0);
+    assert_eq!((status.acknowledged_total, status.expired_total), (0, 1));
     cluster.stop().await;
 }
 

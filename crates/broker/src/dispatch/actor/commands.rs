@@ -83,6 +83,7 @@ impl DispatchLoop {
                     pending.answer(AckOutcome::Deferred);
                 }
             }
+            AckAction::Expire => self.dispatcher.expire_delivery(lease, position, waiter),
             AckAction::Nack(returned) => {
                 let now = (now_ms, fastrand::u64(..));
                 self.dispatcher.nack(lease, position, returned.clone(), now, waiter);

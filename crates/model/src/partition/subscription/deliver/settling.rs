@@ -53,6 +53,22 @@ impl Dispatcher {
         true
     }
 
+    /// Settles a message in flight as expired, because it is too old for its subscriber. The circuit breaker counts
+    /// neither a success nor a failure.
+    pub fn expire_delivery(&mut self, lease: Option<LeaseId>, position: Position, waiter: WaiterId) {
+        if self.is_settled(position) {
+            return self.answer_after_commit(waiter, Outcome::AlreadySettled);
+        }
+        let lease = lease.filter(|lease| self.holds(*lease, position));
+        let Some(held) = lease.and_then(|lease| self.end_lease(lease)) else {
+            return self.answer(waiter, Outcome::LeaseLost);
+        };
+        self.settle_message(position, held.key);
+        self.pending.expired += 1;
+        self.pending.observed.push((position.offset(), TraceOutcome::Expired, None));
+        self.answer_after_commit(waiter, Outcome::Done);
+    }
+
     /// The leases of all messages in flight with the same ordering key, if order is kept.
     fn leases_of_key(&self, lease: LeaseId) -> BTreeSet<LeaseId> {
         let key = self.leases.get(lease).and_then(|held| held.key).filter(|_| self.rules.ordered);

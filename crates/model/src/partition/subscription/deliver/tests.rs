@@ -91,6 +91,25 @@ fn a_message_that_expires_while_it_is_read_is_recalled_and_holds_up_no_other() {
     }
 }
 
+#[test]
+fn an_expired_delivery_is_not_counted_as_acknowledged_and_frees_its_key() {
+    let rules =
+        DeliverySettings { ack_deadline_ms: 1_000, retry: RetryPolicy::Immediate, ordered: true, max_attempts: None };
+    let state = SubscriptionState::new(Offset::ZERO);
+    let mut dispatcher = Dispatcher::new(SubscriptionId::new(1), rules, DispatchLimits::among(1), &state, LeaseId(1));
+    dispatcher.join(SessionId(1));
+    let (place, meta) = (|at| LanePosition::at(Offset::new(at)), MessageMeta { bytes: 5, expires_ms: 0 });
+    let all = [0, 1].map(|at| Candidate { place: place(at), meta, key: KeyHash::of(b"k") });
+    dispatcher.offer(Lane::LOG, place(0)..place(1), &all[..1]);
+    let out = dispatcher.take(0, &mut Endless, |_| false);
+    dispatcher.expire_delivery(Some(out[0].lease), out[0].position, WaiterId(1));
+    assert_eq!(dispatcher.settlement(true).map(|it| (it.acknowledged, it.expired)), Some((0, 1)));
+    dispatcher.confirmed();
+    dispatcher.offer(Lane::LOG, place(1)..place(2), &all[1..]);
+    let next: Vec<_> = dispatcher.take(1, &mut Endless, |_| false).iter().map(|it| it.position.place).collect();
+    assert_eq!(next, [place(1)]);
+}
+
 /// A subscription whose subscribers have unlimited credit.
 struct Queue {
     dispatcher: Dispatcher,
