@@ -36,16 +36,7 @@ fn new(name: &str) -> NewTopic {
 }
 
 fn change(name: &str) -> TopicChange {
-    TopicChange {
-        request_id: String::new(),
-        name: name.parse().unwrap(),
-        etag: None,
-        partitions: None,
-        replication_factor: None,
-        retention: None,
-        max_message_bytes: None,
-        labels: None,
-    }
+    TopicChange::new(name.parse().unwrap())
 }
 
 fn setting(name: &str, value: &str) -> TopicOptions {

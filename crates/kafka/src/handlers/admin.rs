@@ -100,16 +100,7 @@ fn find(call: &Call, name: &str, is_newest: bool) -> Result<Arc<TopicState>, Ref
 
 /// An update of a topic that changes nothing yet.
 fn no_change(topic: &TopicState) -> TopicChange {
-    TopicChange {
-        request_id: String::new(),
-        name: topic.name.clone(),
-        etag: None,
-        partitions: None,
-        replication_factor: None,
-        retention: None,
-        max_message_bytes: None,
-        labels: None,
-    }
+    TopicChange::new(topic.name.clone())
 }
 
 /// Checks a client's placement of one partition. The cluster places and moves replicas itself, so it can honour only a

@@ -75,6 +75,22 @@ pub struct TopicChange {
     pub labels: Option<BTreeMap<String, String>>,
 }
 
+impl TopicChange {
+    /// An update that changes nothing yet, and has no request id.
+    pub fn new(name: TopicName) -> Self {
+        Self {
+            request_id: String::new(),
+            name,
+            etag: None,
+            partitions: None,
+            replication_factor: None,
+            retention: None,
+            max_message_bytes: None,
+            labels: None,
+        }
+    }
+}
+
 impl TopicState {
     /// The partition with this index.
     pub fn partition(&self, index: u32) -> Option<&PartitionState> {

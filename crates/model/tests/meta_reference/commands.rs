@@ -34,16 +34,7 @@ pub(crate) fn create(name: &str, request_id: &str, partitions: u32, replication_
 
 /// A topic update with no fields set.
 pub(crate) fn change(name: &str, request_id: &str) -> TopicChange {
-    TopicChange {
-        request_id: request_id.to_owned(),
-        name: TopicName::parse(name).unwrap(),
-        etag: None,
-        partitions: None,
-        replication_factor: None,
-        retention: None,
-        max_message_bytes: None,
-        labels: None,
-    }
+    TopicChange { request_id: request_id.to_owned(), ..TopicChange::new(TopicName::parse(name).unwrap()) }
 }
 
 pub(crate) fn subscribe(name: &str, topic: TopicId, start: Vec<Offset>) -> NewSubscription {
