@@ -121,6 +121,37 @@ async fn a_lost_node_is_replaced_in_partitions_and_the_metadata_group() {
     cluster.stop().await;
 }
 
+/// The leader's node reports only changes, and nothing changes after the move.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_knows_the_leader_of_a_partition_after_its_own_replica_has_moved_away() {
+    let cluster = Cluster::start_with_voters(4, 3).await;
+    let (first, group) = (cluster.place(1).client, GroupId::new(1));
+    create(&first, "books", 1).await;
+    let leader = |map: &v1::ClusterMap| map.topics.first().map_or(0, |topic| topic.partitions[0].leader_node_id);
+    let map = watch_until(&first, |map| leader(map) != 0).await;
+    let before = holders(&map, "books").remove(0);
+    let from_node_id = *before.iter().find(|node| **node != leader(&map)).unwrap();
+    let to_node_id = (1..=4).find(|node| !before.contains(node)).unwrap();
+    let (address, groups) = (cluster.place(from_node_id).client, cluster.nodes[&from_node_id].groups());
+    // A replica takes its leader out of the cache when its last handle is dropped. This handle delays that.
+    let replica = nodes::eventually("the replica opens", async || groups.get(group)).await;
+
+    let request = v1::MoveReplicaRequest { topic: "books".to_owned(), from_node_id, to_node_id, ..Default::default() };
+    nodes::eventually("the move begins", async || clusters(&first).await.move_replica(request.clone()).await.ok())
+        .await;
+    nodes::eventually("the replica closes", async || groups.get(group).is_none().then_some(())).await;
+    settled(&first).await;
+    watch_until(&address, |map| leader(map) != 0).await;
+
+    let mut leadership = replica.watch_leadership();
+    drop(replica);
+    let dropped = async { while leadership.changed().await.is_ok() {} };
+    tokio::time::timeout(TEST_TIMEOUT, dropped).await.expect("the last handle is dropped");
+    let map = watch_until(&address, |map| leader(map) != 0).await;
+    assert_ne!(leader(&map), from_node_id);
+    cluster.stop().await;
+}
+
 async fn replica_of(storage: &Storage, group: GroupId) -> ReplicaId {
     let replicas = storage.replicas_with_groups().await.unwrap();
     replicas.into_iter().find(|(_, noted)| *noted == Some(group)).unwrap().0
