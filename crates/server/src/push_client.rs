@@ -9,6 +9,7 @@ use futures::future::BoxFuture;
 use quorate_broker::push::{PushRequest, Transport};
 use quorate_broker::push_policy::PushPolicy;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use reqwest::header::CONTENT_LENGTH;
 use reqwest::redirect::Policy;
 use reqwest::{Client, StatusCode};
 use tokio::sync::OnceCell;
@@ -57,7 +58,9 @@ impl Transport for PushClient {
     fn post(&self, PushRequest { url, headers, body }: PushRequest) -> BoxFuture<'_, Result<StatusCode, String>> {
         Box::pin(async move {
             let client = self.client.get_or_try_init(|| self.build()).await?;
-            let sent = client.post(url).headers(headers).body(body).send().await;
+            // The client omits the length of an empty body, and some servers answer such a POST with 411.
+            let request = client.post(url).headers(headers).header(CONTENT_LENGTH, body.len());
+            let sent = request.body(body).send().await;
             // The URL's query may hold a token.
             let mut response = sent.map_err(|error| root_cause(error.without_url()))?;
             let (status, mut bytes) = (response.status(), 0);
