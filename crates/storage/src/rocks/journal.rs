@@ -18,6 +18,7 @@ mod collect;
 mod files;
 mod frame;
 mod index;
+mod prefetch;
 mod recover;
 mod rows;
 mod sync;
@@ -25,6 +26,7 @@ mod writer;
 
 pub(super) use collect::{collect, plan};
 pub(super) use files::{JournalFiles, Resolver};
+pub(super) use prefetch::prefetch;
 pub(super) use recover::Recovery;
 pub(super) use writer::JournalWriter;
 

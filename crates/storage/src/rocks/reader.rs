@@ -117,7 +117,12 @@ impl RowReader for RocksReader {
         limit: ScanLimit,
         direction: Direction,
     ) -> BoxFuture<'static, Result<Vec<(Bytes, Bytes)>, StorageError>> {
-        self.run(move |db, resolver| scan(db, ReadOptions::default(), resolver, table, range.clone(), limit, direction))
+        self.run(move |db, resolver| {
+            if table == Table::Log && matches!(direction, Direction::Forward) && limit.rows > 1 {
+                journal::prefetch(db, resolver.files, range.clone(), limit.bytes);
+            }
+            scan(db, ReadOptions::default(), resolver, table, range.clone(), limit, direction)
+        })
     }
 }
 

@@ -12,6 +12,8 @@ use bytes::Bytes;
 use nix::fcntl::{OFlag, PosixFadviseAdvice, posix_fadvise};
 use quorate_model::ReplicaId;
 use quorate_model::sabotage::{Bug, is_planted};
+use rustix::buffer::spare_capacity;
+use rustix::io::{pread, retry_on_intr};
 
 use super::checksum;
 use super::rows::Pointer;
@@ -122,7 +124,7 @@ fn failure(path: &Path, error: &io::Error) -> StorageError {
 
 /// Resolves journal pointers to log entries for the duration of one read.
 pub(in crate::rocks) struct Resolver<'a> {
-    files: &'a JournalFiles,
+    pub(in crate::rocks) files: &'a JournalFiles,
     /// The file that was read last.
     open: Option<(u64, ReadOnlyFile)>,
     is_direct: bool,
@@ -157,8 +159,7 @@ impl Resolver<'_> {
             Some(open) if open.0 == file => open,
             other => other.insert((file, ReadOnlyFile::open(&self.files.path(file), self.is_direct)?)),
         };
-        let mut value = vec![0; len];
-        open.read_exact_at(&mut value, offset)?;
+        let value = open.read(offset, len)?;
         if checksum(&value) != crc && !is_planted(Bug::EntryChecksumSkipped) {
             let detail = format!("checksum mismatch in the {len} bytes at offset {offset}");
             return Err(io::Error::new(io::ErrorKind::InvalidData, detail));
@@ -187,18 +188,31 @@ impl ReadOnlyFile {
         Ok(ReadOnlyFile { file: File::options().read(true).custom_flags(flags).open(path)?, is_direct })
     }
 
-    fn read_exact_at(&self, value: &mut [u8], offset: u64) -> io::Result<()> {
-        if !self.is_direct {
-            return self.file.read_exact_at(value, offset);
+    /// Reads exactly `len` bytes.
+    fn read(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
+        if self.is_direct {
+            return self.read_pages(offset, len);
         }
+        // Zeroing the buffer first would cost about as much as copying into it.
+        let mut value = Vec::with_capacity(len);
+        while value.len() < len {
+            let at = offset + value.len() as u64;
+            if retry_on_intr(|| pread(&self.file, spare_capacity(&mut value), at))? == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+        }
+        value.truncate(len);
+        Ok(value)
+    }
+
+    /// Reads the whole pages around the bytes into an aligned buffer, as a direct read must.
+    fn read_pages(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
         let skipped = usize::try_from(offset % PAGE_BYTES as u64).map_err(io::Error::other)?;
-        let len = (skipped + value.len()).next_multiple_of(PAGE_BYTES);
-        let mut buffer = vec![0; len + PAGE_BYTES];
+        let pages_len = (skipped + len).next_multiple_of(PAGE_BYTES);
+        let mut buffer = vec![0; pages_len + PAGE_BYTES];
         let aligned = buffer.as_ptr().addr().wrapping_neg() % PAGE_BYTES;
-        let pages = &mut buffer[aligned..aligned + len];
+        let pages = &mut buffer[aligned..aligned + pages_len];
         let read = self.file.read_at(pages, offset - skipped as u64)?;
-        let found = pages[..read].get(skipped..skipped + value.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
-        value.copy_from_slice(found);
-        Ok(())
+        Ok(pages[..read].get(skipped..skipped + len).ok_or(io::ErrorKind::UnexpectedEof)?.to_vec())
     }
 }
