@@ -1,7 +1,8 @@
 //! Runs Kafka's own load tools against three Quorate nodes and three Kafka brokers, in turns.
 //!
 //! Both clusters run for the whole measurement, and a first round that doesn't count warms them up. In each turn,
-//! `ProducerPerformance` fills a new topic, and `ConsumerPerformance` reads it.
+//! `ProducerPerformance` fills a new topic, and `ConsumerPerformance` reads it twice. Only the second read is sure to
+//! come from the page cache.
 
 pub mod brokers;
 mod tools;
@@ -52,6 +53,9 @@ pub struct Kafka {
     /// Leave Kafka's brokers out, such as for profiling
     #[arg(long)]
     only_quorate: bool,
+    /// Leave out Kafka with `flush.messages=1`, which takes half of the time
+    #[arg(long)]
+    without_fsync: bool,
 }
 
 /// A running cluster, and the options of the topics that are created in it.
@@ -60,7 +64,8 @@ struct Side {
     name: &'static str,
     servers: Vec<String>,
     pids: Vec<i32>,
-    topic_options: &'static str,
+    /// Whether its topics have `flush.messages=1`. That makes no difference to readers, so they are not read.
+    has_fsync_option: bool,
 }
 
 /// The result of one run of a load tool.
@@ -70,6 +75,9 @@ struct Sample {
     /// Processor time of all three servers per record, in microseconds.
     server_us: f64,
 }
+
+/// The samples of one topic, each with the name of its action.
+type Turn = Vec<(&'static str, Sample)>;
 
 /// The samples of each round, by load and by the side's index.
 type Samples = BTreeMap<(String, usize), Vec<Sample>>;
@@ -89,12 +97,14 @@ impl Kafka {
         let cluster = Cluster::start(quorate, 3)?;
         let pids = cluster.nodes().iter().filter_map(|node| cluster.pid(node.id).transpose());
         let pids = pids.collect::<Result<_, _>>()?;
-        let mut sides = vec![Side { name: "Quorate", servers: cluster.servers(), pids, topic_options: "" }];
+        let mut sides = vec![Side { name: "Quorate", servers: cluster.servers(), pids, has_fsync_option: false }];
         let brokers = if self.only_quorate { None } else { Some(Brokers::start(&self.kafka_home).await?) };
         if let Some(Brokers { bootstrap, processes }) = &brokers {
-            let kafka = Side { name: "Kafka", servers: bootstrap.clone(), pids: processes.pids()?, topic_options: "" };
-            let synced = Side { name: "Kafka with fsync", topic_options: "--config flush.messages=1", ..kafka.clone() };
-            sides.extend([kafka, synced]);
+            let kafka =
+                Side { name: "Kafka", servers: bootstrap.clone(), pids: processes.pids()?, has_fsync_option: false };
+            let synced = Side { name: "Kafka with fsync", has_fsync_option: true, ..kafka.clone() };
+            sides.push(kafka);
+            sides.extend((!self.without_fsync).then_some(synced));
         }
 
         let mut samples = Samples::new();
@@ -102,8 +112,7 @@ impl Kafka {
             for batch_size in &self.batch_size {
                 for (index, side) in sides.iter().enumerate() {
                     let topic = format!("bench-{round}-{batch_size}-{index}");
-                    let both = self.turn(side, &topic, *batch_size, records).await?;
-                    for (action, sample) in ["publish", "read"].into_iter().zip(both) {
+                    for (action, sample) in self.turn(side, &topic, *batch_size, records).await? {
                         let load = format!("{action}, batch.size={batch_size}");
                         eprintln!("round {round} of {rounds}: {load}: {} {:.0}/s", side.name, sample.per_second);
                         samples.entry((load, index)).or_default().extend((round > 0).then_some(sample));
@@ -117,10 +126,11 @@ impl Kafka {
     }
 
     /// Creates a topic, fills it, reads it and deletes it.
-    async fn turn(&self, side: &Side, topic: &str, batch_size: u32, records: u32) -> Result<[Sample; 2], Failure> {
+    async fn turn(&self, side: &Side, topic: &str, batch_size: u32, records: u32) -> Result<Turn, Failure> {
         let (tools, total) = (Tools { home: &self.kafka_home, servers: &side.servers }, 2 * records);
         let create = format!("--create --topic {topic} --partitions {} --replication-factor 3", self.partitions);
-        tools.run("TopicCommand", &format!("{create} {}", side.topic_options)).await?;
+        let fsync = if side.has_fsync_option { "--config flush.messages=1" } else { "" };
+        tools.run("TopicCommand", &format!("{create} {fsync}")).await?;
 
         let measure = async |class: &str, options: String, rate: &dyn Fn(&str) -> Option<f64>| {
             // The meter writes out the page cache, so that no run pays for the writes of the one before.
@@ -137,10 +147,16 @@ impl Kafka {
              --command-property acks=all batch.size={batch_size} {settings}"
         );
         let produced = measure("ProducerPerformance", produce, &|it| tools::produced_per_second(it, records)).await?;
-        let consume = format!("--group {topic} --timeout 60000");
-        let consumed = measure("ConsumerPerformance", consume, &|it| tools::consumed_per_second(it, total)).await?;
+        let mut turn = vec![("publish", produced)];
+        if !side.has_fsync_option {
+            for (group, action) in ["read", "reread"].into_iter().enumerate() {
+                let consume = format!("--group {topic}-{group} --timeout 60000");
+                let rate = |report: &str| tools::consumed_per_second(report, total);
+                turn.push((action, measure("ConsumerPerformance", consume, &rate).await?));
+            }
+        }
         tools.run("TopicCommand", &format!("--delete --topic {topic}")).await?;
-        Ok([produced, consumed])
+        Ok(turn)
     }
 }
 
