@@ -28,7 +28,8 @@ pub(crate) struct Sweep {
 }
 
 /// The crates that `--optimised` compiles again. Third-party crates and our assertions stay as they are.
-const OPTIMISED: [&str; 9] = ["api", "broker", "client", "consensus", "jepsen", "model", "proto", "server", "storage"];
+const OPTIMISED: [&str; 10] =
+    ["api", "broker", "client", "consensus", "jepsen", "kafka", "model", "proto", "server", "storage"];
 
 /// Turns off openraft's validation of its state on every access, which takes an eighth of a run's time. Tests keep it.
 const WITHOUT_STATE_CHECKS: [&str; 2] = ["--config", "profile.dev.package.validit.debug-assertions=false"];

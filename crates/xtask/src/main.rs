@@ -2,6 +2,7 @@
 //!
 //! - [`bench`]: measurements of whole clusters
 //! - [`clients`]: tests with Pub/Sub and Kafka clients
+//! - [`coverage`]: which lines the tests execute
 //! - [`jepsen`]: clusters under faults, simulated and real
 //! - [`kafka`]: Kafka's jars, and the Java programs that use them
 //! - [`linters`]: cargo-deny, and the linters of other languages
@@ -21,6 +22,7 @@ use std::process::ExitCode;
 
 mod bench;
 mod clients;
+mod coverage;
 mod jepsen;
 mod kafka;
 mod linters;
@@ -56,6 +58,8 @@ enum Task {
     },
     /// Set up, build, and run every test of the workspace
     Test,
+    /// Run the tests with instrumented programs, and report which lines they execute; needs rustup
+    Coverage,
     /// Test with Pub/Sub and Kafka clients for Python, Go, Node and Java; needs go, npm and mvn
     Clients {
         /// Passed on to pytest
@@ -91,6 +95,7 @@ fn main() -> ExitCode {
         Task::Setup => tasks::set_up(),
         Task::Dev { arguments } => tasks::dev(&arguments),
         Task::Test => tasks::test(),
+        Task::Coverage => coverage::measure(),
         Task::Clients { arguments } => clients::all(&arguments),
         Task::Package(package) => package.run(),
         Task::Bench(bench) => bench.run(),

@@ -1,6 +1,6 @@
 //! Builds the test programs and runs them in parallel.
 
-use crate::setup::Workspace;
+use crate::setup::{Variable, Workspace};
 use crate::steps::{Done, Failure, seconds, shown};
 use std::collections::VecDeque;
 use std::fs::{self, File};
@@ -14,7 +14,7 @@ use std::time::Instant;
 
 /// This program runs at low priority. It needs minutes of CPU time, but has a simulated clock, so delays cannot fail
 /// it.
-const AT_LOW_PRIORITY: &str = "simulation";
+pub(crate) const SIMULATION: &str = "simulation";
 
 /// The slowest programs start first, so that they do not run alone at the end.
 const LONGEST: [&str; 2] = ["cli", "chaos"];
@@ -61,16 +61,17 @@ fn parse_programs(messages: &str) -> Vec<TestProgram> {
 }
 
 /// Runs test programs beside one another, and reports every failure at the end. Their output is kept in `outputs`.
-pub(crate) fn run(programs: &[TestProgram], outputs: &Path) -> Result<Done, Failure> {
+pub(crate) fn run(programs: &[TestProgram], variables: &[Variable], outputs: &Path) -> Result<Done, Failure> {
     fs::create_dir_all(outputs)
         .map_err(|error| Failure::new(format!("{} can't be made: {error}.", outputs.display()), ""))?;
     let (mut ordered, mut others): (VecDeque<_>, VecDeque<_>) =
-        programs.iter().partition(|program| program.name == AT_LOW_PRIORITY);
+        programs.iter().partition(|program| program.name == SIMULATION);
     others.make_contiguous().sort_by_key(|program| !LONGEST.contains(&program.name.as_str()));
     ordered.append(&mut others);
     let waiting = Mutex::new(ordered);
     let next = || waiting.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
-    let worker = || from_fn(next).filter_map(|program| run_one(program, outputs).err()).collect::<Vec<String>>();
+    let worker =
+        || from_fn(next).filter_map(|program| run_one(program, variables, outputs).err()).collect::<Vec<String>>();
     let mut failed: Vec<String> = thread::scope(|scope| {
         let workers: Vec<_> = (0..WORKERS).map(|_| scope.spawn(worker)).collect();
         workers.into_iter().flat_map(|worker| worker.join().expect("it never panics")).collect()
@@ -84,15 +85,15 @@ pub(crate) fn run(programs: &[TestProgram], outputs: &Path) -> Result<Done, Fail
 }
 
 /// Runs a program, and prints its output at the end, so that the outputs of parallel programs do not interleave.
-fn run_one(program: &TestProgram, outputs: &Path) -> Result<(), String> {
+fn run_one(program: &TestProgram, variables: &[Variable], outputs: &Path) -> Result<(), String> {
     let (started, TestProgram { name, executable, package }) = (Instant::now(), program);
     println!("  {name} begins: {}", executable.display());
     let failed = |error: io::Error| format!("{name} ({error})");
     let path = outputs.join(executable.file_name().unwrap_or_default()).with_extension("txt");
     let output = File::create(&path).map_err(failed)?;
     let mut command = Command::new("nice");
-    command.arg(if name == AT_LOW_PRIORITY { "-n19" } else { "-n0" }).arg(executable);
-    command.current_dir(package).env("CARGO_MANIFEST_DIR", package);
+    command.arg(if name == SIMULATION { "-n19" } else { "-n0" }).arg(executable);
+    command.current_dir(package).env("CARGO_MANIFEST_DIR", package).envs(variables.iter().cloned());
     command.stdin(Stdio::null()).stderr(output.try_clone().map_err(failed)?).stdout(output);
     let passed = command.status().map_err(failed)?.success();
     let text = fs::read(&path).map_err(failed)?;
@@ -129,10 +130,10 @@ mod tests {
             executable: executable.into(),
             package: "/".into(),
         };
-        let run = |programs: &[TestProgram]| run(programs, &outputs).map(|_| ()).map_err(|failure| failure.to_string());
-        assert_eq!(run(&[program(AT_LOW_PRIORITY, "/bin/true"), program("a", "/bin/true")]), Ok(()));
-        let failed =
-            run(&[program(AT_LOW_PRIORITY, "/bin/false"), program("a", "/bin/false"), program("b", "/bin/true")]);
+        let run =
+            |programs: &[TestProgram]| run(programs, &[], &outputs).map(|_| ()).map_err(|failure| failure.to_string());
+        assert_eq!(run(&[program(SIMULATION, "/bin/true"), program("a", "/bin/true")]), Ok(()));
+        let failed = run(&[program(SIMULATION, "/bin/false"), program("a", "/bin/false"), program("b", "/bin/true")]);
         let failed = failed.expect_err("two programs fail");
         assert!(failed.starts_with("Tests failed in a, simulation."), "{failed}");
         fs::remove_dir_all(outputs).expect("the outputs");

@@ -65,6 +65,9 @@ impl Purpose {
 /// the build's fingerprint.
 const CCACHE_COMPILERS: &str = "/usr/lib/ccache";
 
+/// The name and the value of an environment variable.
+pub(crate) type Variable = (&'static str, OsString);
+
 /// The environment of every command that a task starts.
 pub(crate) struct Workspace {
     pub(crate) root: PathBuf,
@@ -74,6 +77,8 @@ pub(crate) struct Workspace {
     /// it.
     pub(crate) rocksdb: Option<PathBuf>,
     pub(crate) target: PathBuf,
+    /// Further variables for every command.
+    pub(crate) variables: Vec<Variable>,
     path: OsString,
 }
 
@@ -84,13 +89,13 @@ impl Workspace {
         let target = target_directory(&root, &cache);
         let inherited = env::var_os("PATH").unwrap_or_default();
         let path = extended_path(&inherited, &target.join("tools/bin"))?;
-        Ok(Workspace { root, cache, rocksdb: None, target, path })
+        Ok(Workspace { root, cache, rocksdb: None, target, variables: Vec::new(), path })
     }
 
     /// A command that finds compilers through the compiler cache.
     pub(crate) fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new(program);
-        command.env("PATH", &self.path);
+        command.env("PATH", &self.path).envs(self.variables.iter().cloned());
         command
     }
 

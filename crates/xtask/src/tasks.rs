@@ -1,5 +1,6 @@
 //! The tasks, each a list of steps.
 
+use crate::programs::TestProgram;
 use crate::setup::{self, Purpose, Workspace};
 use crate::steps::{Done, Failure, Steps, run};
 use crate::tidy;
@@ -54,12 +55,10 @@ pub(crate) fn test() -> Result<(), Failure> {
     let mut steps = Steps::new(10);
     steps.run("system packages", || setup::install_packages(Purpose::Testing))?;
     steps.run("RocksDB", || rocksdb::provide(&mut workspace))?;
-    let cargo = |arguments: &[&str], advice: &str| run(&mut workspace.cargo(arguments), advice);
     let mut tests = Vec::new();
     steps.run("build everything: programs, tests, examples and benchmarks", || {
-        tests = programs::build(&workspace, &["--locked", "--workspace", "--tests", "--benches"], LOCKED_ADVICE)?;
-        // Tests run the examples as programs.
-        cargo(&BUILD_LIKE_TESTS, LOCKED_ADVICE)
+        tests = build_tests(&workspace)?;
+        Ok(Done::Passed)
     })?;
     // This check needs the `quorate` binary, which `verify` does not build.
     steps.check("generated pages", || {
@@ -70,16 +69,30 @@ pub(crate) fn test() -> Result<(), Failure> {
         }
         Err(Failure::new(format!("{ERRORS_PAGE} is not what the table of errors says."), "Run `cargo xtask fix`."))
     });
-    steps
-        .check("tests, among them clusters of real processes", || programs::run(&tests, &workspace.built("tests", "")));
-    steps.check("Pub/Sub and Kafka clients for Python", || clients::quick(&workspace));
-    steps.check("the Python SDK", || sdks::python(&workspace));
-    steps.check("the Go SDK", || sdks::go(&workspace));
-    steps.check("the scenarios of all SDKs", || sdks::scenarios(&workspace));
+    run_tests(&workspace, &tests, &mut steps);
     steps.check("examples in the documentation", || {
-        cargo(&["test", "--locked", "--workspace", "--doc"], "Fix the example named above.")
+        run(&mut workspace.cargo(&["test", "--locked", "--workspace", "--doc"]), "Fix the example named above.")
     });
     steps.finish("test", "The step's own last line above says what to do.")
+}
+
+/// Builds all programs, and returns the test programs.
+pub(crate) fn build_tests(workspace: &Workspace) -> Result<Vec<TestProgram>, Failure> {
+    let tests = programs::build(workspace, &["--locked", "--workspace", "--tests", "--benches"], LOCKED_ADVICE)?;
+    // Tests run the examples as programs.
+    run(&mut workspace.cargo(&BUILD_LIKE_TESTS), LOCKED_ADVICE)?;
+    Ok(tests)
+}
+
+/// Runs test programs, and the tests in other languages. These are five steps.
+pub(crate) fn run_tests(workspace: &Workspace, tests: &[TestProgram], steps: &mut Steps) {
+    steps.check("tests, among them clusters of real processes", || {
+        programs::run(tests, &workspace.variables, &workspace.built("tests", ""))
+    });
+    steps.check("Pub/Sub and Kafka clients for Python", || clients::quick(workspace));
+    steps.check("the Python SDK", || sdks::python(workspace));
+    steps.check("the Go SDK", || sdks::go(workspace));
+    steps.check("the scenarios of all SDKs", || sdks::scenarios(workspace));
 }
 
 pub(crate) fn verify() -> Result<(), Failure> {
