@@ -55,12 +55,12 @@ fn simulation_traces_are_equal_only_for_equal_seeds() {
     assert_ne!(trace(0), trace(2), "runs of two seeds");
 }
 
-/// A hundred seeds, of which some are run twice: all workloads, all faults, clusters of three and five.
+/// Mixed workloads and faults on clusters of three and five. Some seeds run twice. `cargo xtask sim` runs more.
 #[test]
-fn a_hundred_seeds_pass() {
+fn thirty_mixed_seeds_pass() {
     let mut sweep = Command::new(env!("CARGO_BIN_EXE_harness"));
     let output = sweep
-        .args(["sweep", "--seeds", "100", "--seed", "1", "--no-shrinking", "--seconds", "15", "--tick", "2"])
+        .args(["sweep", "--seeds", "30", "--seed", "1", "--no-shrinking", "--seconds", "15", "--tick", "2"])
         .output()
         .unwrap();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
