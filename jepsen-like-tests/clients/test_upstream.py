@@ -27,7 +27,7 @@ def test_python(cluster, tmp_path):
         tests = next(name for name in archive.getnames() if name.endswith("/tests/system.py"))
         (tmp_path / "system.py").write_bytes(archive.extractfile(tests).read())
     (tmp_path / "conftest.py").write_text(CONFTEST)
-    # docs/clients/google-pubsub.md says why these are left out.
+    # Only the tests for gRPC run. Those of IAM set roles that Quorate refuses.
     chosen = "not rest and not iam_policy"
     env = {**os.environ, "https_proxy": DEAD_PROXY, "no_proxy": "127.0.0.1"}
     subprocess.run([sys.executable, "-m", "pytest", "-v", "system.py", "-k", chosen], cwd=tmp_path, env=env, check=True)

@@ -294,8 +294,8 @@ reasons! {
         "A message doesn't match the topic's schema. No message of the request was published."
         "Correct the field that the error names, or commit a revision of the schema that allows it."
     CatalogFull "CATALOG_FULL" FAILED_PRECONDITION No Surface
-        "Pub/Sub settings, schemas and snapshots have reached their common size limit."
-        "Delete snapshots and schema revisions that are no longer needed."
+        "Pub/Sub settings, schemas and snapshots, or the consumer groups of a coordinator, are at their size limit."
+        "Delete the snapshots, schema revisions or consumer groups that are no longer needed."
     TopicImporting "TOPIC_IMPORTING" FAILED_PRECONDITION No Surface
         "The topic is a mirror, or is being restored. It can be read, but takes no publishers and no subscribers."
         "Wait for `quorate restore` to end, and run it again if it was interrupted. `quorate mirror promote` opens a mirror."

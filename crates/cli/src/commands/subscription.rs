@@ -157,7 +157,7 @@ struct Settings {
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     max_attempts: Option<u32>,
     /// Deliver only messages that match this CEL expression, such as 'attributes["region"] == "eu" && size < 1000'. A
-    /// change applies to messages that haven't been delivered yet
+    /// change applies to messages that the subscription hasn't reached yet
     #[arg(long, value_name = "EXPRESSION", allow_hyphen_values = true)]
     filter: Option<String>,
     /// Label of the subscription; may be repeated. An update replaces all labels

@@ -96,7 +96,7 @@ impl IndexBlock {
 
     /// Reads a row.
     pub fn decode(row: &[u8]) -> Result<Self, CodecError> {
-        const WHAT: &str = "index segment";
+        const WHAT: &str = "index block";
         let Some((&actual, fields)) = row.split_first() else {
             return Err(CodecError::Empty { what: WHAT });
         };

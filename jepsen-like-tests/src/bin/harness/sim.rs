@@ -49,7 +49,7 @@ pub(crate) struct Arguments {
     /// Writes the history to this file, as JSON lines.
     #[arg(long)]
     history: Option<PathBuf>,
-    /// Prints logs of the nodes and clients to the error output, such as `quorate_server=debug`.
+    /// Prints logs of the nodes and clients to the error output, such as `quorate_broker=debug`.
     #[arg(long)]
     log: Option<String>,
 }

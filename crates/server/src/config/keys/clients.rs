@@ -9,7 +9,8 @@ pub(super) const KEYS: &[Key] = &[
         default: Some(""),
         about: "File with the certificate that this node shows to clients, in PEM format, followed by those of \
                 intermediate authorities. With it, listen.client takes TLS connections beside plain ones. A new \
-                certificate is in use within seconds after the file was replaced. Empty: no TLS.",
+                certificate is in use within seconds after the file was replaced. Empty: no TLS in an open cluster; \
+                other clusters use a certificate of their own authority.",
     },
     Key {
         name: "tls.key_file",
@@ -96,8 +97,8 @@ pub(super) const KEYS: &[Key] = &[
         name: "http.hosts",
         kind: Kind::Text,
         default: Some(""),
-        about: "Host names under which HTTP clients on the same machine reach this node, separated by commas, such as that of a \
-                reverse proxy. Addresses, localhost and the host of node.client_address need no entry.",
+        about: "Host names under which browsers, and HTTP clients on the same machine, reach this node, separated by \
+                commas, such as that of a reverse proxy. Addresses, localhost and the host of node.client_address need no entry.",
     },
     Key {
         name: "kafka.enabled",
