@@ -31,12 +31,15 @@ impl Brokers {
         let mut configs = Vec::new();
         for (node, (client, controller)) in (1..).zip(client_ports.iter().zip(controller_ports)) {
             let data = processes.directory().join(format!("data-{node}"));
+            // As in `quorate dev`, a group's first rebalance isn't delayed. A consumer's JVM would use the delay to
+            // compile, which its rate doesn't count.
             let text = format!(
                 "process.roles=broker,controller\nnode.id={node}\ncontroller.quorum.voters={}\n\
                  listeners=PLAINTEXT://127.0.0.1:{client},CONTROLLER://127.0.0.1:{controller}\n\
                  advertised.listeners=PLAINTEXT://127.0.0.1:{client}\ncontroller.listener.names=CONTROLLER\n\
                  listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT\nlog.dirs={}\n\
-                 default.replication.factor=3\nmin.insync.replicas=2\noffsets.topic.replication.factor=3\n",
+                 default.replication.factor=3\nmin.insync.replicas=2\noffsets.topic.replication.factor=3\n\
+                 group.initial.rebalance.delay.ms=0\n",
                 voters.join(","),
                 data.display()
             );
