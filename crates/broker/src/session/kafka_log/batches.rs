@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_consensus::{RaftGroup, ReadError};
 use quorate_model::batch::HEADER_BYTES;
 use quorate_model::batch::kafka::{put_fetched, put_fetched_parts};
-use quorate_model::{BatchError, Offset, PartitionId, RecordBatch};
+use quorate_model::{BatchError, IndexBlock, Offset, PartitionId, RecordBatch};
 
 use super::Isolation;
 use crate::error::ApiError;
@@ -41,7 +41,7 @@ impl LogView<'_> {
     /// Reads at least one batch of `wanted`, and about as many as `bytes_max` holds.
     ///
     /// A read of the log ends after the batch that reaches its limit. That batch would have to be read again by the
-    /// next fetch, so the first read asks for half, and the second leaves space for one more batch.
+    /// next fetch, so each read leaves space for one more batch. A second read follows only if another batch fits.
     pub(super) async fn read(
         self,
         wanted: Range<Offset>,
@@ -49,7 +49,8 @@ impl LogView<'_> {
         what: impl Fn() -> String,
     ) -> Result<Vec<ReadBatch>, ApiError> {
         let mut batches = Vec::new();
-        self.read_more(&mut batches, &wanted, bytes_max / 2).await.map_err(|error| error.convert(&what))?;
+        let first_bytes = first_read_bytes(bytes_max, self.group.progress().borrow().open_index_block);
+        self.read_more(&mut batches, &wanted, first_bytes).await.map_err(|error| error.convert(&what))?;
         let Some(last) = batches.last() else { return Ok(batches) };
         let rest = self.first_kept(last.offsets.end)..wanted.end;
         let taken: usize = batches.iter().map(ReadBatch::bytes).sum();
@@ -88,6 +89,13 @@ impl LogView<'_> {
         }
         Ok(())
     }
+}
+
+/// The limit of a fetch's first read. It leaves space for a batch of the size of the newest ones, and at most half.
+fn first_read_bytes(bytes_max: usize, newest: Option<IndexBlock>) -> usize {
+    let average = newest.and_then(|block| block.bytes.checked_div(block.accepted.count_ones().into()));
+    let batch_bytes = average.and_then(|bytes| usize::try_from(bytes).ok()).unwrap_or(usize::MAX);
+    bytes_max.saturating_sub(batch_bytes).max(bytes_max / 2)
 }
 
 enum Unreadable {
@@ -138,5 +146,17 @@ impl ReadBatch {
             Some(parts) => put_fetched_parts(chunks, &self.batch, base_offset, parts),
         };
         put.map_err(damaged)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_read_leaves_space_for_one_batch_or_half_of_the_limit() {
+        let newest = |accepted, bytes| Some(IndexBlock { accepted, bytes, ..IndexBlock::empty(1, Offset::ZERO) });
+        let blocks = [newest(0b1011, 300), newest(0b1, 900), newest(0b1, 5_000), newest(0, 0), None];
+        assert_eq!(blocks.map(|block| first_read_bytes(1_000, block)), [900, 500, 500, 500, 500]);
     }
 }
