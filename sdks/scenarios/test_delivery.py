@@ -60,6 +60,8 @@ def test_a_killed_leader_and_a_killed_worker_lose_nothing_store_nothing_twice_an
         publish_more()
         handled = first_worker.kill()
         second_worker = programs.start(language, "work", "workers", 8)
+        # A client that has never reached a node fails at once while all are down, so it must connect before that.
+        publish_until(lambda: second_worker.lines)
         publish_more()
     finally:
         publish_during("dev", "restart", "all")
