@@ -20,6 +20,8 @@ class Cluster:
     def __init__(self, home, *options, prefix=()):
         self.home, self.command = home, [*prefix, os.environ["QUORATE_BIN"]]
         self.env = {"PATH": os.environ["PATH"], "HOME": str(home), "TMPDIR": str(home)}
+        # `cargo xtask coverage` names the file for the nodes' counters.
+        self.env |= {name: value for name, value in os.environ.items() if name == "LLVM_PROFILE_FILE"}
         self.servers = self.json("dev", "--ephemeral", "--detach", *options)[0]["servers"]
 
     def run(self, *arguments):
