@@ -220,3 +220,24 @@ async fn the_identity_is_readable_while_the_storage_is_writing() {
     storage.close().await;
     assert_eq!(peek_identity(dir.path()).unwrap(), Some(identity));
 }
+
+/// A node may set a corrupt database aside, so a read error must not count as corruption.
+#[tokio::test]
+async fn an_unreadable_manifest_is_no_corruption_and_loses_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    write_log(dir.path(), 5).await;
+    let current = std::fs::read_to_string(dir.path().join("db/CURRENT")).unwrap();
+    let (manifest, aside) = (dir.path().join("db").join(current.trim()), dir.path().join("aside"));
+    // Unlike a file without permissions, a directory fails the reads of root too.
+    std::fs::rename(&manifest, &aside).unwrap();
+    std::fs::create_dir(&manifest).unwrap();
+    let error = open(dir.path()).err().unwrap();
+    assert!(matches!(&error, OpenError::Io { detail, .. } if detail.starts_with("the manifest: ")), "{error}");
+
+    std::fs::remove_dir(&manifest).unwrap();
+    std::fs::rename(&aside, &manifest).unwrap();
+    let storage = open(dir.path()).unwrap();
+    let log = RaftLog::open(&storage, REPLICA, TailCacheLimits::default()).await.unwrap();
+    assert_eq!(log.read(0..100, u64::MAX).await.unwrap(), entries(5));
+    storage.close().await;
+}
