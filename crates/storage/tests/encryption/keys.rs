@@ -124,3 +124,22 @@ async fn a_rotation_that_is_killed_at_any_step_loses_nothing() {
         }
     }
 }
+
+#[tokio::test]
+async fn an_unreadable_copy_of_the_keys_is_no_damage_even_if_the_other_is_damaged() {
+    let fixture = filled().await;
+    let [first, second] = COPIES.map(|name| fixture.dir().join(name));
+    let intact = fs::read(&second).unwrap();
+    fs::write(&first, "damaged").unwrap();
+    // Unlike a file without permissions, a directory fails the reads of root too.
+    fs::remove_file(&second).unwrap();
+    fs::create_dir(&second).unwrap();
+    let before = files(&fixture.dir());
+    let error = fixture.open().err().unwrap();
+    assert!(matches!(&error, OpenError::Io { detail, .. } if detail.starts_with("keys.copy: ")), "{error}");
+    assert!(files(&fixture.dir()) == before);
+
+    fs::remove_dir(&second).unwrap();
+    fs::write(&second, intact).unwrap();
+    assert_filled(fixture.open().unwrap()).await;
+}
