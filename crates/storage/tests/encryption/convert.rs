@@ -93,3 +93,19 @@ async fn a_directory_with_an_unreadable_entry_stays_as_it_is() {
     fs::write(path, intact).unwrap();
     assert_filled(fixture.open_without_key().unwrap()).await;
 }
+
+/// Replacing the link would leave the plaintext at its target.
+#[tokio::test]
+async fn a_directory_with_a_linked_database_or_journal_stays_unencrypted_and_usable() {
+    for part in ["db", "journal"] {
+        let fixture = unencrypted(true).await;
+        let (link, target) = (fixture.dir().join(part), fixture.root.path().join("elsewhere"));
+        fs::rename(&link, &target).unwrap();
+        std::os::unix::fs::symlink(&target, &link).unwrap();
+        let error = fixture.open().err().unwrap();
+        let expected = format!("stays unencrypted: {part}/ is a link or a mount point");
+        assert!(matches!(&error, OpenError::Io { detail, .. } if detail.contains(&expected)), "{error}");
+        assert!(link.is_symlink() && !fixture.dir().join("encrypting").exists());
+        assert_filled(fixture.open_without_key().unwrap()).await;
+    }
+}
