@@ -100,3 +100,33 @@ async fn a_repeated_decision_reports_the_messages_that_are_still_pending() {
     assert_eq!(read_from(&address, "audit", None).await.unwrap().len(), 1);
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_half_message_whose_check_could_never_be_published_is_refused_and_not_stored() {
+    let cluster = Cluster::start(1).await;
+    let address = cluster.place(1).client;
+    for topic in ["invoices", "checks"] {
+        create(&address, topic, 1).await;
+    }
+    let checked = v1::Hold { check_topic: "checks".to_owned(), ..Default::default() };
+    let minute = Some(prost_types::Duration { seconds: 60, nanos: 0 });
+    let too_late = v1::Hold { check_after: minute, expire_after: minute, ..checked.clone() };
+    // A check adds two attributes to the first message.
+    let attributes = (1..quorate_model::limits::ATTRIBUTES_MAX).map(|n| (format!("a{n}"), "x".to_owned())).collect();
+    let crowded = v1::Message { attributes, ..nodes::message("a") };
+    for (options, message, expected) in [
+        (too_late, nodes::message("a"), ("INVALID_ARGUMENT", "hold.check_after")),
+        (checked, crowded, ("TOO_MANY_ATTRIBUTES", "hold.check_topic")),
+    ] {
+        let messages = vec![v1::TransactionMessage { message: Some(message), ..to("invoices", "") }];
+        let request = v1::CommitTransactionRequest { hold: Some(options), ..named("", messages) };
+        let (_, reason, facts) = refusal(&commit(&address, request).await.unwrap_err());
+        assert_eq!((reason.as_str(), facts["field"].as_str()), expected);
+    }
+    assert_eq!(read_from(&address, "invoices", None).await.unwrap(), []);
+    // A stored half message would keep both topics from being deleted.
+    for topic in ["checks", "invoices"] {
+        delete(&address, topic).await.unwrap();
+    }
+    cluster.stop().await;
+}
