@@ -159,3 +159,29 @@ async fn a_cluster_map_that_cannot_be_read_keeps_the_node_from_starting() {
     let refused = cluster.try_start(1, &[]).await.err().unwrap();
     assert!(matches!(refused, StartError::Identity(IdentityError::ClusterMap(_))), "{refused}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_may_replace_a_lost_disk_names_an_unusable_ca_file_or_key_file() {
+    // The files are read before any node is asked, so the certificate needs only the PEM format.
+    const PEM: &str = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
+    for (ca, key, setting, why) in [
+        ("no certificate", Some("no key"), "cluster.ca_file", "expected the output of `quorate access ca`"),
+        (PEM, None, "cluster.admin_key_file", "No such file"),
+        (PEM, Some("no key"), "cluster.admin_key_file", "doesn't contain an API key"),
+    ] {
+        let files = tempfile::tempdir().unwrap();
+        let (ca_file, key_file) = (files.path().join("ca.pem"), files.path().join("admin.key"));
+        std::fs::write(&ca_file, ca).unwrap();
+        if let Some(key) = key {
+            std::fs::write(&key_file, key).unwrap();
+        }
+        let ca_setting = format!("cluster.ca_file={}", ca_file.display());
+        let key_setting = format!("cluster.admin_key_file={}", key_file.display());
+        let settings = ["cluster.replace_lost_disk=true", ca_setting.as_str(), key_setting.as_str()];
+        let cluster = Cluster::prepare(3);
+        let refused = cluster.try_start(3, &settings).await.err().unwrap();
+        assert!(matches!(refused, StartError::Join(_)), "{refused}");
+        let text = refused.to_string();
+        assert!(text.contains(&format!("{setting}: {}", files.path().display())) && text.contains(why), "{text}");
+    }
+}
