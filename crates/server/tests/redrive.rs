@@ -7,6 +7,7 @@ use std::time::Duration;
 use quorate_proto::v1;
 use tonic::Status;
 
+use crate::leaderless::create_unreplicated;
 use crate::nodes::stream::{Stream, ids, subscribers, texts};
 use crate::nodes::{self, Cluster, TEST_TIMEOUT, create, eventually, message, publish, refusal};
 
@@ -201,4 +202,38 @@ async fn a_new_topic_takes_the_retention_that_the_cluster_sets() {
         assert_eq!((retention.age.map(|age| age.seconds), retention.bytes), expected, "{name}");
     }
     cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_letters_wait_while_their_topic_has_no_leader_and_then_arrive_once() {
+    let mut cluster = Cluster::start(3).await;
+    let holder = create_unreplicated(&cluster.place(1).client, "dead", 1).await[0];
+    let address = cluster.place(1 + holder % 3).client;
+    create(&address, "orders", 1).await;
+    subscribe(&address, "billing", v1::Subscription::default()).await.unwrap();
+    publish(&address, "orders", None, &["a", "b"]).await;
+    cluster.stop_node(holder).await;
+    nack(&address, "billing", &pull(&address, "billing", 2).await, true).await;
+
+    // This publish waits for a leader as long as the first dead letter does, which then needs a retry.
+    let request = v1::PublishRequest { topic: "dead".to_owned(), partition: Some(0), messages: vec![message("c")] };
+    let mut response = nodes::publisher(&address).await.publish(request).await.unwrap().into_inner();
+    nodes::published(response.results.remove(0)).unwrap_err();
+    await_waiting_dead_letters(&address, 2).await;
+
+    cluster.start_node(holder).await;
+    await_waiting_dead_letters(&address, 0).await;
+    let mut arrived = nodes::texts(&dead_letters(&address, 2).await);
+    arrived.sort();
+    assert_eq!(arrived, ["a", "b"]);
+    cluster.stop().await;
+}
+
+/// Waits until the status of `billing` shows this many unpublished dead letters in its only partition.
+async fn await_waiting_dead_letters(address: &str, count: u64) {
+    eventually(&format!("{count} dead letters are waiting"), async || {
+        let status = get(address, "billing").await.partition_status.remove(0);
+        (!status.unavailable && status.dead_letters_waiting == count).then_some(())
+    })
+    .await;
 }
