@@ -291,3 +291,24 @@ quorate transaction publish "$(quorate transaction hold --to a argument)" > /dev
     assert_eq!(read, ["option", "option", "line", "line", "object", "object", "line", "argument"]);
     cluster.line("transaction commit --to a hello").fails(1, &["hello", "--message"]);
 }
+
+#[test]
+fn a_refused_line_stops_transaction_commit_and_the_error_says_where_to_continue() {
+    let cluster = Cluster::start(1);
+    cluster.line("topic create a").ok();
+    cluster.line("topic create small --max-message-bytes 100").ok();
+    let commit = |flags: &[&str], input: &str| {
+        let arguments = [&["transaction", "commit", "--to", "a", "--to", "small"], flags].concat();
+        cluster.user().run_with_input(&arguments, input.as_bytes())
+    };
+    // With one id for all lines, each line after the first would be dropped as a duplicate.
+    commit(&["--id", "order-7"], "8\n9\n").fails(2, &["--id names one transaction"]);
+
+    let input = format!("1\n2\n{}\n4\n", "3".repeat(200));
+    let advice = "continue after line 3, and commit again what was not committed: line 3\n";
+    commit(&["--in-flight", "1"], &input).fails(1, &["line 3: MESSAGE_TOO_LARGE", advice]);
+    commit(&[], "3\n4\n").ok();
+    for topic in ["a", "small"] {
+        assert_eq!(numbers(&cluster, topic), [1, 2, 3, 4], "each line once in {topic}");
+    }
+}
