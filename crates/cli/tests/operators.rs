@@ -196,6 +196,24 @@ fn an_interrupted_redrive_resumes_where_it_stopped() {
     assert_eq!(data(&read(&cluster, "tea")), ["one", "two", "three", "one", "two", "three"]);
 }
 
+#[test]
+fn a_dead_letter_that_its_destination_refuses_is_kept_for_the_next_redrive() {
+    let cluster = prepare();
+    let large = "x".repeat(200);
+    cluster.run(&["pub", "tea", &large, "-k", "cup"]).ok();
+    cluster.run(&["sub", "waiters", "--count", "4", "--nack", "no cup"]).ok();
+    support::eventually("all are in their topic", || (read(&cluster, "dregs").len() == 4).then_some(()));
+
+    cluster.line("topic create small --partitions 1 --max-message-bytes 100").ok();
+    let refused = ["after 3 redriven messages", "dregs 0@3, to topic small", "MESSAGE_TOO_LARGE"];
+    cluster.line("dlq redrive dregs --to small").fails(1, &refused);
+    assert_eq!(data(&read(&cluster, "small")), ["one", "two", "three"]);
+
+    cluster.line("topic update small --max-message-bytes 1KiB").ok();
+    assert_eq!(cluster.line("dlq redrive dregs --to small -o json").ok().object()["redriven"], 1);
+    assert_eq!(data(&read(&cluster, "small")), ["one", "two", "three", large.as_str()]);
+}
+
 /// Moves a replica of the topic `orders`.
 fn partition_move(cluster: &Cluster, partition: &Value, from: &Value, to: &Value) {
     let [partition, from, to] = [partition, from, to].map(Value::to_string);
