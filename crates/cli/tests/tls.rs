@@ -3,10 +3,11 @@
 #![allow(clippy::unwrap_used)]
 
 use std::fs;
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::support::{Cluster, eventually, shell};
+use crate::support::{Cluster, User, eventually, shell};
 use quorate_client::{Client, Message, TlsSettings};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, date_time_ymd};
 
@@ -168,6 +169,34 @@ fn a_client_certificate_authenticates_without_an_api_key() {
     let other = Authority::new(directory.path(), "other-authority");
     other.certify(&["billing.corp"], Path::new(&certificate), Path::new(&key));
     run(&["--timeout", "3s", "pub", "orders", "2"]).fails(1, &[]);
+}
+
+#[test]
+fn a_wrong_tls_file_is_named_and_its_private_key_is_never_printed() {
+    let user = User::new();
+    let [certificate, key, other_key] = ["own.pem", "own.key", "other.key"].map(|name| user.home().join(name));
+    let authority = Authority::new(user.home(), "authority");
+    authority.certify(&["billing.corp"], &certificate, &key);
+    fs::write(&other_key, KeyPair::generate().unwrap().serialize_pem()).unwrap();
+    let secrets = [&key, &other_key].map(|file| fs::read_to_string(file).unwrap());
+    let [ca, certificate, key, other_key] =
+        [&authority.file, &certificate, &key, &other_key].map(|file| file.to_str().unwrap());
+
+    // The files are checked before the first connection, so no node is needed.
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let server = listener.local_addr().unwrap().to_string();
+    for ([ca_file, cert_file, key_file], expected) in [
+        ([key, certificate, key], format!("certificate authorities in {key}: contains no certificate")),
+        ([ca, key, key], format!("client certificate: {key} contains no certificate")),
+        ([ca, key, certificate], format!("client certificate: {certificate} contains no private key")),
+        ([ca, certificate, other_key], format!("client certificate: {certificate} can't be used")),
+    ] {
+        let files = ["--ca-file", ca_file, "--cert-file", cert_file, "--cert-key-file", key_file];
+        let result = user.run(&[&["--server", &server, "topic", "ls"], &files[..]].concat()).fails(1, &[&expected]);
+        for secret in &secrets {
+            assert!(!result.err.contains(secret.lines().nth(1).unwrap()), "{}", result.err);
+        }
+    }
 }
 
 /// Publishes without a pause while the node gets a certificate of another authority.
