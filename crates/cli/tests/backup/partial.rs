@@ -77,3 +77,18 @@ echo x >> $(ls -S older/data/*/* | head -1)"#)
     run("quorate topic delete orders; quorate restore older").ok();
     assert_eq!(run("quorate read orders -p 1 --exit -o raw").ok().text(), "old\nnew\n");
 }
+
+#[test]
+fn damaged_positions_keep_a_topic_closed_and_skipping_them_loses_no_message() {
+    let cluster = Cluster::start(1);
+    let run = |commands: &str| typed(&cluster, cluster.user().home(), commands);
+    run(r#"quorate topic create orders --partitions 1; quorate subscription create billing --topic orders
+quorate pub orders a b; quorate sub billing --count 1; quorate backup create b; quorate topic delete orders
+for file in b/data/*/positions.*; do echo x >> "$file"; done"#)
+    .ok();
+    let lost = "orders/0 lacks its positions, deletions and pending transactions";
+    run("quorate restore b").fails(1, &[lost, "orders stays closed", "--skip-damaged"]);
+    run("quorate pub orders c").fails(1, &["TOPIC_IMPORTING"]);
+    run("quorate restore b --skip-damaged").fails(3, &[lost, "the topics are open"]);
+    assert!(consume(&cluster, "billing", 2).iter().eq(["a", "b"]), "the acknowledged message is delivered again");
+}
