@@ -92,3 +92,19 @@ for file in b/data/*/positions.*; do echo x >> "$file"; done"#)
     run("quorate restore b --skip-damaged").fails(3, &[lost, "the topics are open"]);
     assert!(consume(&cluster, "billing", 2).iter().eq(["a", "b"]), "the acknowledged message is delivered again");
 }
+
+#[test]
+fn an_unfinished_restore_to_a_point_in_time_resumes_only_with_that_time() {
+    let cluster = Cluster::start(1);
+    let run = |commands: &str| typed(&cluster, cluster.user().home(), commands);
+    run("quorate topic create orders --partitions 1; quorate pub orders a b; quorate backup create b").ok();
+    let until = format!("--until {:.3}", jiff::Timestamp::now());
+    run(r#"quorate pub orders wrong; quorate backup create b; quorate topic delete orders; cp -r b damaged
+for file in damaged/data/*/0*; do echo x >> "$file"; done"#)
+    .ok();
+    run(&format!("quorate restore damaged {until}")).fails(1, &["orders stays closed"]);
+    let advice = format!("resume with {until}");
+    run("quorate restore b").fails(1, &["topic orders is partly restored, to another time", &advice]);
+    run(&format!("quorate restore b {until}")).ok();
+    assert_eq!(run("quorate read orders --exit -o raw").ok().text(), "a\nb\n");
+}
