@@ -108,3 +108,20 @@ for file in damaged/data/*/0*; do echo x >> "$file"; done"#)
     run(&format!("quorate restore b {until}")).ok();
     assert_eq!(run("quorate read orders --exit -o raw").ok().text(), "a\nb\n");
 }
+
+#[test]
+fn the_run_before_a_damaged_one_is_restored_by_its_time() {
+    let cluster = Cluster::start(1);
+    let run = |commands: &str| typed(&cluster, cluster.user().home(), commands);
+    run("quorate topic create orders --partitions 1; quorate pub orders old").ok();
+    let time_ms = run("quorate backup create b -o json").ok().object()["time_ms"].as_i64().unwrap();
+    let time = jiff::Timestamp::from_millisecond(time_ms).unwrap();
+    run("quorate pub orders new; quorate backup create b; quorate topic delete orders").ok();
+    run("echo x >> $(ls b/runs/* | tail -1)").ok();
+
+    // A restore never falls back to an older run by itself.
+    run("quorate restore b").fails(1, &["SHA-256", "`quorate backup verify` lists all damage"]);
+    run("quorate restore b --until 2020-01-01T00:00:00Z").fails(1, &["the backup has no topics at that time"]);
+    run(&format!("quorate restore b --until {time:.3}")).ok();
+    assert_eq!(run("quorate read orders --exit -o raw").ok().text(), "old\n");
+}
