@@ -28,7 +28,7 @@ fn check(name: &str, title: &str, body: &str) {
 /// Appends the help of a command and of all its subcommands. The common options stand once, with the top command.
 fn describe(user: &User, command: &[&str], out: &mut String) {
     // Under `cargo xtask coverage`, this variable keeps the program from writing into the current directory.
-    let counters = std::env::vars_os().filter(|(name, _)| name == "LLVM_PROFILE_FILE");
+    let counters = env::vars_os().filter(|(name, _)| name == "LLVM_PROFILE_FILE");
     let help = user.command(&[command, &["--help"]].concat()).env_clear().envs(counters).output().unwrap();
     let help = String::from_utf8(help.stdout).unwrap();
     assert!(help.contains("Usage: quorate"), "{command:?}: {help}");
