@@ -91,7 +91,8 @@ impl LogView<'_> {
     }
 }
 
-/// The limit of a fetch's first read. It leaves space for a batch of the size of the newest ones, and at most half.
+/// The limit of a fetch's first read: `bytes_max` minus the average size of the newest batches, but at least half of
+/// `bytes_max`.
 fn first_read_bytes(bytes_max: usize, newest: Option<IndexBlock>) -> usize {
     let average = newest.and_then(|block| block.bytes.checked_div(block.accepted.count_ones().into()));
     let batch_bytes = average.and_then(|bytes| usize::try_from(bytes).ok()).unwrap_or(usize::MAX);

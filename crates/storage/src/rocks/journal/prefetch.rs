@@ -16,16 +16,16 @@ use super::rows::Pointer;
 use crate::engine::Table;
 use crate::rocks::Families;
 
-/// A smaller read is taken for a lookup, which no further read follows.
+/// Smaller reads are usually single lookups, so nothing is prefetched for them.
 const READ_BYTES_MIN: u64 = 128 << 10;
-/// The window is twice the read, which covers the next read too, and this much more.
+/// The prefetch window covers this read, a next one of the same size, and this many more bytes.
 const EXTRA_BYTES: u64 = 1 << 20;
 const WINDOW_BYTES_MAX: u64 = 8 << 20;
 /// The search for pointers ends after this many bytes of rows that hold their entry themselves.
 const INLINE_BYTES_MAX: usize = 16 << 10;
-/// Entries that are closer share a disk request.
+/// Entries that are at most this far apart are loaded as one range.
 const GAP_BYTES_MAX: u64 = 32 << 10;
-/// The kernel loads at most one disk request of each advice.
+/// Longer ranges are split, because the kernel limits how much one `posix_fadvise` call loads.
 const ADVICE_BYTES_MAX: u64 = 512 << 10;
 
 /// Starts loading the entries of a read of `read_bytes` from the log rows `keys`, and those after them. Errors are
