@@ -179,11 +179,15 @@ async fn a_quota_pauses_a_producer_and_refuses_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_answered_before_all_nodes_have_the_feature_level() {
     let mut cluster = Cluster::prepare(2);
-    cluster.start_node(1).await;
+    // Both nodes start at the old level: a new node that registers first would raise the cluster's level.
+    cluster.start_node_of_level(1, 2).await;
     cluster.start_node_of_level(2, 2).await;
     let address = cluster.place(1).client;
-    nodes::ready(&address).await;
     nodes::watch_until(&address, |map| map.nodes.len() == 2 && !map.cluster_id.is_empty()).await;
+
+    cluster.stop_node(1).await;
+    cluster.start_node(1).await;
+    nodes::ready(&address).await;
     let mut early = connect(&address).await;
     early.send(0, &ApiVersionsRequest::default()).await.unwrap();
     assert_closed(early.stream(), "during the upgrade").await;
