@@ -130,8 +130,8 @@ fn a_closed_cluster_shows_each_caller_what_it_may_see() {
 
 #[test]
 fn the_demo_has_traffic_dead_letters_and_a_stuck_saga_that_can_be_skipped() {
-    // The demo runs only in the foreground. This idle cluster keeps other tests from starting theirs meanwhile.
-    let _turn = Cluster::start(1);
+    // The demo runs only in the foreground. This idle cluster holds a slot for it.
+    let _slot = Cluster::start(1);
     let user = User::new();
     let mut demo = Running(user.command(&["dev", "--nodes", "1", "--ephemeral", "--demo"]).spawn().unwrap());
     let saga = || user.run(&["saga", "get", "shop", "checkout-1", "-o", "json"]);

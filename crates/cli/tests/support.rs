@@ -1,14 +1,16 @@
 //! Test fixtures: real clusters, started and stopped through `quorate dev`.
 
+mod slots;
+
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
+use slots::Slot;
 use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
@@ -18,9 +20,6 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Poll interval of [`eventually`].
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// Serialises the tests that start a cluster: two at once would slow each other down.
-static TURN: Mutex<()> = Mutex::new(());
 
 /// An isolated home directory, with its own contexts and development cluster. The cluster is stopped on drop.
 pub(crate) struct User {
@@ -37,10 +36,10 @@ pub(crate) struct CommandOutput {
 
 /// A cluster that lives as long as this value; torn down even when the test panics.
 pub(crate) struct Cluster {
-    // Declared before `_turn`, so that the cluster stops before the lock is released.
+    // Declared before `_slot`, so that the cluster stops before the slot is released.
     user: User,
     pub(crate) nodes: Vec<Node>,
-    _turn: Option<MutexGuard<'static, ()>>,
+    _slot: Option<Slot>,
 }
 
 #[derive(Clone, Debug)]
@@ -168,21 +167,21 @@ impl Cluster {
 
     /// Starts a new cluster with options of `quorate dev`.
     pub(crate) fn start_with(nodes: usize, options: &[&str]) -> Cluster {
-        Cluster::launch(nodes, options, Some(TURN.lock().unwrap_or_else(PoisonError::into_inner)))
+        Cluster::launch(nodes, options, Some(Slot::take()))
     }
 
-    /// Starts a second cluster, for another user, while this one holds the lock.
+    /// Starts a second cluster, for another user, within this one's slot.
     pub(crate) fn another(&self, nodes: usize) -> Cluster {
         Cluster::launch(nodes, &[], None)
     }
 
-    fn launch(nodes: usize, options: &[&str], turn: Option<MutexGuard<'static, ()>>) -> Cluster {
+    fn launch(nodes: usize, options: &[&str], slot: Option<Slot>) -> Cluster {
         let user = User::new();
-        let count = nodes.to_string();
-        let start = ["dev", "--nodes", &count, "--ephemeral", "--detach", "-o", "json"];
+        let (count, port) = (nodes.to_string(), slots::first_port().to_string());
+        let start = ["dev", "--nodes", &count, "--first-port", &port, "--ephemeral", "--detach", "-o", "json"];
         let started = user.run(&[&start, options].concat()).ok().object();
         let nodes = started["nodes"].as_array().expect("a list of nodes").iter().map(Node::of).collect();
-        Cluster { user, nodes, _turn: turn }
+        Cluster { user, nodes, _slot: slot }
     }
 
     pub(crate) fn user(&self) -> &User {

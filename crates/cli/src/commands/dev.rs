@@ -48,6 +48,9 @@ struct Start {
     /// Use a temporary directory, and delete it when the cluster stops
     #[arg(long)]
     ephemeral: bool,
+    /// Listen on the first free ports from this one upwards, three for each node
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1024..))]
+    first_port: Option<u16>,
     /// Enforce access control and use TLS, as in production. Your commands get the administrator's key automatically
     #[arg(long)]
     secure: bool,
@@ -197,7 +200,8 @@ impl Start {
             cluster.forget()?;
         }
         let directory = self.directory()?;
-        let nodes = layout::lay_out(&directory, self.nodes, self.encrypted)?.into_iter().map(DevNode::new).collect();
+        let layouts = layout::lay_out(&directory, self.nodes, self.encrypted, self.first_port)?;
+        let nodes = layouts.into_iter().map(DevNode::new).collect();
         let cluster = DevCluster { directory, ephemeral: self.ephemeral, previous_context, nodes };
         cluster.save()?;
         Ok(cluster)

@@ -50,18 +50,18 @@ pub(crate) struct NodeLayout {
 }
 
 /// Assigns ports and writes the configurations for `nodes` nodes, or for those already in `directory`.
-pub(crate) fn lay_out(directory: &Path, nodes: Option<u64>, encrypted: bool) -> Result<Vec<NodeLayout>, Failure> {
+pub(crate) fn lay_out(
+    directory: &Path,
+    nodes: Option<u64>,
+    encrypted: bool,
+    first_port: Option<u16>,
+) -> Result<Vec<NodeLayout>, Failure> {
     let ids = numbers(directory, nodes)?;
     if encrypted && !directory.join(MASTER_KEY).exists() {
         fs::create_dir_all(directory)?;
         master_key::create(&directory.join(MASTER_KEY))?;
     }
-    let first = directories::dev_data().is_ok_and(|usual| usual == directory).then_some(FIRST_CLIENT_PORT);
-    let new_ports = || free_ports(ids.len() * 3, first);
-    let ports = previous_ports(directory, &ids).map_or_else(new_ports, Ok).map_err(|error| {
-        Failure::new(format!("no free ports from {} to {}: {error}", PORTS.start, PORTS.end))
-            .advise("stop programs that listen on these ports")
-    })?;
+    let ports = choose_ports(directory, &ids, first_port)?;
     let address = |port: u16| format!("127.0.0.1:{port}");
     let node = |(id, ports): (u64, &[u16])| NodeLayout {
         id,
@@ -173,6 +173,22 @@ fn configuration(node: &NodeLayout, others: &str) -> String {
     text
 }
 
+/// Chooses three ports for each node: from `first_port` upwards, else those of the last start, else random ones.
+fn choose_ports(directory: &Path, ids: &[u64], first_port: Option<u16>) -> Result<Vec<u16>, Failure> {
+    let count = ids.len() * 3;
+    if let Some(first) = first_port {
+        return first_free(count, first..=u16::MAX).map_err(|_| {
+            Failure::new(format!("--first-port {first}: fewer than {count} ports are free up to {}", u16::MAX))
+                .advise("choose a lower port")
+        });
+    }
+    let first = directories::dev_data().is_ok_and(|usual| usual == directory).then_some(FIRST_CLIENT_PORT);
+    previous_ports(directory, ids).map_or_else(|| free_ports(count, first), Ok).map_err(|error| {
+        Failure::new(format!("no free ports from {} to {}: {error}", PORTS.start, PORTS.end))
+            .advise("stop programs that listen on these ports")
+    })
+}
+
 /// Returns the ports of the last start, if all are free, so that the nodes keep their addresses.
 fn previous_ports(directory: &Path, ids: &[u64]) -> Option<Vec<u16>> {
     let mut ports = Vec::new();
@@ -188,10 +204,14 @@ fn previous_ports(directory: &Path, ids: &[u64]) -> Option<Vec<u16>> {
     free.then_some(ports)
 }
 
-/// Finds `count` free ports, beginning with `first` if it is free. All stay bound until the last is found.
+/// Finds `count` free ports, beginning with `first` if it is free.
 fn free_ports(count: usize, first: Option<u16>) -> io::Result<Vec<u16>> {
     let start = fastrand::u16(PORTS);
-    let candidates = first.into_iter().chain(start..PORTS.end).chain(PORTS.start..start);
+    first_free(count, first.into_iter().chain(start..PORTS.end).chain(PORTS.start..start))
+}
+
+/// Returns the first `count` free ports among `candidates`. All stay bound until the last is found.
+fn first_free(count: usize, candidates: impl Iterator<Item = u16>) -> io::Result<Vec<u16>> {
     let listeners: Vec<TcpListener> =
         candidates.filter_map(|port| TcpListener::bind(("127.0.0.1", port)).ok()).take(count).collect();
     if listeners.len() < count {
@@ -223,9 +243,19 @@ mod tests {
     }
 
     #[test]
+    fn ports_rise_from_the_first_port_and_skip_those_in_use() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let taken = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let port = taken.local_addr().expect("its address").port();
+        let ports = choose_ports(directory.path(), &[1, 2], Some(port)).expect("six ports are free");
+        assert!(ports.len() == 6 && ports.is_sorted() && ports[0] > port, "{ports:?} from {port}");
+        assert!(choose_ports(directory.path(), &[1, 2], Some(u16::MAX - 2)).is_err());
+    }
+
+    #[test]
     fn each_node_gets_a_configuration_with_all_voters() {
         let directory = tempfile::tempdir().expect("a directory");
-        let nodes = lay_out(directory.path(), Some(3), false).expect("laid out");
+        let nodes = lay_out(directory.path(), Some(3), false, None).expect("laid out");
         let text = fs::read_to_string(directory.path().join("node-2/config.toml")).expect("written");
         let config: toml::Table = text.parse().expect("well-formed");
         assert_eq!(config["node"]["id"].as_integer(), Some(2));
@@ -237,18 +267,18 @@ mod tests {
     fn a_restarted_dev_cluster_reuses_its_ports_unless_one_is_in_use() {
         let directory = tempfile::tempdir().expect("a directory");
         let addresses = |nodes: Vec<NodeLayout>| nodes.into_iter().map(|node| node.peer).collect::<Vec<_>>();
-        let first = addresses(lay_out(directory.path(), Some(3), false).expect("laid out"));
-        assert_eq!(addresses(lay_out(directory.path(), None, false).expect("laid out")), first);
+        let first = addresses(lay_out(directory.path(), Some(3), false, None).expect("laid out"));
+        assert_eq!(addresses(lay_out(directory.path(), None, false, None).expect("laid out")), first);
 
         let _taken = TcpListener::bind(&first[1]).expect("it is free");
-        let third = addresses(lay_out(directory.path(), None, false).expect("laid out"));
+        let third = addresses(lay_out(directory.path(), None, false, None).expect("laid out"));
         assert!(!third.contains(&first[1]), "{third:?}");
     }
 
     #[test]
     fn dev_refuses_a_directory_with_another_cluster_size_or_unrelated_files() {
         let directory = tempfile::tempdir().expect("a directory");
-        lay_out(directory.path(), Some(5), false).expect("laid out");
+        lay_out(directory.path(), Some(5), false, None).expect("laid out");
         assert_eq!(numbers(directory.path(), None).expect("known"), [1, 2, 3, 4, 5]);
         assert!(numbers(directory.path(), Some(3)).is_err());
         retire(&node_directory(directory.path(), 4)).expect("noted");
@@ -257,13 +287,13 @@ mod tests {
 
         let foreign = tempfile::tempdir().expect("a directory");
         fs::write(foreign.path().join("thesis.txt"), "words").expect("written");
-        assert!(lay_out(foreign.path(), Some(3), false).is_err());
+        assert!(lay_out(foreign.path(), Some(3), false, None).is_err());
     }
 
     #[test]
     fn an_even_number_of_nodes_gets_an_odd_number_of_voters() {
         let directory = tempfile::tempdir().expect("a directory");
-        lay_out(directory.path(), Some(4), false).expect("laid out");
+        lay_out(directory.path(), Some(4), false, None).expect("laid out");
         let text = fs::read_to_string(directory.path().join("node-4/config.toml")).expect("written");
         assert_eq!(text.matches("=127.0.0.1:").count(), 3, "{text}");
     }
