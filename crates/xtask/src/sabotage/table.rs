@@ -385,7 +385,7 @@ pub(crate) const ROWS: &[Row] = &[
         "B/s",
         20,
     ),
-    test("call-unguarded", (5, "server", "access::every_rpc_requires_a_key_and_permission"), "PurgeMessages with", 60),
+    test("call-unguarded", (5, "server", "access::every_rpc_requires_a_key_and_permission"), "\"PurgeMessages\"", 60),
     test(
         "revoked-key-stays",
         (5, "server", "access::keys_and_grants_apply_at_every_node_and_revocation_ends_streams"),
