@@ -1,5 +1,5 @@
 //! Varies one parameter at a time, and measures each point with `quorate bench`. Writes a CSV file and a plot per
-//! sweep, and prints the tables of `docs/reference/performance.md`.
+//! sweep, and prints its table.
 
 use crate::cluster::{Cluster, build_of};
 use crate::failure::Failure;
