@@ -57,11 +57,11 @@ pub(crate) fn lay_out(
     first_port: Option<u16>,
 ) -> Result<Vec<NodeLayout>, Failure> {
     let ids = numbers(directory, nodes)?;
+    let ports = choose_ports(directory, &ids, first_port)?;
     if encrypted && !directory.join(MASTER_KEY).exists() {
         fs::create_dir_all(directory)?;
         master_key::create(&directory.join(MASTER_KEY))?;
     }
-    let ports = choose_ports(directory, &ids, first_port)?;
     let address = |port: u16| format!("127.0.0.1:{port}");
     let node = |(id, ports): (u64, &[u16])| NodeLayout {
         id,
@@ -250,6 +250,13 @@ mod tests {
         let ports = choose_ports(directory.path(), &[1, 2], Some(port)).expect("six ports are free");
         assert!(ports.len() == 6 && ports.is_sorted() && ports[0] > port, "{ports:?} from {port}");
         assert!(choose_ports(directory.path(), &[1, 2], Some(u16::MAX - 2)).is_err());
+    }
+
+    #[test]
+    fn a_start_without_free_ports_leaves_the_directory_usable() {
+        let directory = tempfile::tempdir().expect("a directory");
+        assert!(lay_out(directory.path(), Some(3), true, Some(u16::MAX)).is_err());
+        lay_out(directory.path(), Some(3), true, None).expect("laid out");
     }
 
     #[test]
