@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::{Condvar, LazyLock, Mutex, PoisonError};
 
-/// The tests mostly wait, so two take about half the time of one. More would slow each other down on two processors.
+/// The tests mostly wait, so two can run at once. More would slow each other down on two processors.
 const SLOTS: usize = 2;
 
 /// Below Linux's ephemeral range, like the ports that `quorate dev` chooses by itself.

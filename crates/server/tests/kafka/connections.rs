@@ -179,7 +179,7 @@ async fn a_quota_pauses_a_producer_and_refuses_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_answered_before_all_nodes_have_the_feature_level() {
     let mut cluster = Cluster::prepare(2);
-    // Both nodes start at the old level: a new node that registers first would raise the cluster's level.
+    // Both nodes start at the old level: a newer one that registered first would raise the cluster's level.
     cluster.start_node_of_level(1, 2).await;
     cluster.start_node_of_level(2, 2).await;
     let address = cluster.place(1).client;
