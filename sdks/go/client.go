@@ -142,17 +142,23 @@ func Connect(ctx context.Context, servers string, options ...Option) (*Client, e
 
 // ConnectFromEnv connects as these environment variables say. Options take precedence.
 //
-//	QUORATE_SERVER       addresses of nodes; 127.0.0.1:50051 by default
-//	QUORATE_KEY_FILE     as WithKeyFile
-//	QUORATE_CA_FILE      as WithCAFile
-//	QUORATE_SERVER_NAME  with QUORATE_CA_FILE: the name to expect in certificates
+//	QUORATE_SERVER         addresses of nodes; 127.0.0.1:50051 by default
+//	QUORATE_KEY_FILE       as WithKeyFile
+//	QUORATE_CA_FILE        as WithCAFile
+//	QUORATE_SERVER_NAME    with QUORATE_CA_FILE: the name to expect in certificates
+//	QUORATE_CERT_FILE      with QUORATE_CA_FILE: a client certificate, which every new connection rereads
+//	QUORATE_CERT_KEY_FILE  its private key
 func ConnectFromEnv(ctx context.Context, options ...Option) (*Client, error) {
 	var all []Option
 	if path := os.Getenv("QUORATE_KEY_FILE"); path != "" {
 		all = append(all, WithKeyFile(path))
 	}
 	if path := os.Getenv("QUORATE_CA_FILE"); path != "" {
-		all = append(all, WithTLS(&tls.Config{ServerName: os.Getenv("QUORATE_SERVER_NAME")}), WithCAFile(path))
+		config, err := tlsFromEnv()
+		if err != nil {
+			return nil, err
+		}
+		all = append(all, WithTLS(config), WithCAFile(path))
 	}
 	return Connect(ctx, cmp.Or(os.Getenv("QUORATE_SERVER"), "127.0.0.1:50051"), append(all, options...)...)
 }

@@ -9,6 +9,7 @@ import (
 	"os"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc/credentials"
@@ -115,4 +116,30 @@ func trusting(config *tls.Config, caFile string) (credentials.TransportCredentia
 		return nil, newError(ErrInvalidSetting, "the CA file %s holds no certificate in PEM format", caFile)
 	}
 	return credentials.NewTLS(config), nil
+}
+
+// tlsFromEnv reads the server name and the client certificate that the environment names.
+func tlsFromEnv() (*tls.Config, error) {
+	config := &tls.Config{ServerName: os.Getenv("QUORATE_SERVER_NAME")}
+	certFile, keyFile := os.Getenv("QUORATE_CERT_FILE"), os.Getenv("QUORATE_CERT_KEY_FILE")
+	if certFile == "" && keyFile == "" {
+		return config, nil
+	}
+	if certFile == "" || keyFile == "" {
+		return nil, newError(ErrInvalidSetting, "QUORATE_CERT_FILE and QUORATE_CERT_KEY_FILE belong together")
+	}
+	first, err := tls.LoadX509KeyPair(certFile, keyFile)
+	if err != nil {
+		return nil, newError(ErrInvalidSetting, "the client certificate %s with the key %s: %w", certFile, keyFile, err)
+	}
+	var latest atomic.Pointer[tls.Certificate]
+	latest.Store(&first)
+	config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+		// During a renewal, the two files don't match for a moment.
+		if current, err := tls.LoadX509KeyPair(certFile, keyFile); err == nil {
+			latest.Store(&current)
+		}
+		return latest.Load(), nil
+	}
+	return config, nil
 }

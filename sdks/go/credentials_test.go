@@ -6,6 +6,9 @@ import (
 	"time"
 )
 
+// TLSFromEnv is exported for the tests of package quorate_test.
+var TLSFromEnv = tlsFromEnv
+
 // Streams outlive their key, and nodes end them at different times.
 func TestALateRefusalOfAReplacedKeyIsRetried(t *testing.T) {
 	current := "old"

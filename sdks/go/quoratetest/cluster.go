@@ -153,7 +153,7 @@ func (c *Cluster) Connect(t testing.TB, options ...quorate.Option) *quorate.Clie
 func (c *Cluster) Env() []string {
 	return []string{
 		"QUORATE_SERVER=" + c.Servers, "QUORATE_KEY_FILE=" + c.KeyFile, "QUORATE_CA_FILE=" + c.CAFile,
-		"QUORATE_SERVER_NAME=",
+		"QUORATE_SERVER_NAME=", "QUORATE_CERT_FILE=", "QUORATE_CERT_KEY_FILE=",
 	}
 }
 
