@@ -85,7 +85,7 @@ pub(crate) fn lay_out(
 pub(crate) fn add(directory: &Path, others: &[String], invitation: Option<String>) -> Result<NodeLayout, Failure> {
     let id = (1..=NODES_MAX).find(|id| !node_directory(directory, *id).is_dir());
     let id = id.ok_or_else(|| Failure::new(format!("a development cluster has at most {NODES_MAX} nodes")))?;
-    let ports = free_ports(3, None).map_err(|error| Failure::new(format!("no free ports: {error}")))?;
+    let ports = joining_ports(directory).map_err(|error| Failure::new(format!("no free ports: {error}")))?;
     let address = |port: u16| format!("127.0.0.1:{port}");
     let (client, peer, metrics) = (address(ports[0]), address(ports[1]), address(ports[2]));
     let layout = NodeLayout { id, directory: node_directory(directory, id), client, peer, metrics };
@@ -191,17 +191,25 @@ fn choose_ports(directory: &Path, ids: &[u64], first_port: Option<u16>) -> Resul
 
 /// Returns the ports of the last start, if all are free, so that the nodes keep their addresses.
 fn previous_ports(directory: &Path, ids: &[u64]) -> Option<Vec<u16>> {
-    let mut ports = Vec::new();
-    for id in ids {
-        let text = fs::read_to_string(node_directory(directory, *id).join("config.toml")).ok()?;
-        let config: toml::Table = text.parse().ok()?;
-        for listener in ["client", "peer", "metrics"] {
-            let (_, port) = config.get("listen")?.get(listener)?.as_str()?.rsplit_once(':')?;
-            ports.push(port.parse().ok()?);
-        }
-    }
+    let ports = ids.iter().map(|id| configured_ports(directory, *id)).collect::<Option<Vec<_>>>()?.concat();
     let free = ports.iter().all(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok());
     free.then_some(ports)
+}
+
+/// Reads a node's client, peer and metrics ports from its configuration.
+fn configured_ports(directory: &Path, id: u64) -> Option<Vec<u16>> {
+    let text = fs::read_to_string(node_directory(directory, id).join("config.toml")).ok()?;
+    let config: toml::Table = text.parse().ok()?;
+    let port = |listener| config.get("listen")?.get(listener)?.as_str()?.rsplit_once(':')?.1.parse().ok();
+    ["client", "peer", "metrics"].into_iter().map(port).collect()
+}
+
+/// Chooses the ports that follow those of the last node. A killed node's ports are free, but it needs them again.
+fn joining_ports(directory: &Path) -> io::Result<Vec<u16>> {
+    let ids = (1..=NODES_MAX).filter(|id| !node_directory(directory, *id).join(REMOVED).exists());
+    let configured: Vec<u16> = ids.filter_map(|id| configured_ports(directory, id)).flatten().collect();
+    let last = configured.last().copied().unwrap_or(PORTS.start);
+    first_free(3, (last..=u16::MAX).chain(PORTS).filter(|port| !configured.contains(port)))
 }
 
 /// Finds `count` free ports, beginning with `first` if it is free.
@@ -250,6 +258,19 @@ mod tests {
         let ports = choose_ports(directory.path(), &[1, 2], Some(port)).expect("six ports are free");
         assert!(ports.len() == 6 && ports.is_sorted() && ports[0] > port, "{ports:?} from {port}");
         assert!(choose_ports(directory.path(), &[1, 2], Some(u16::MAX - 2)).is_err());
+    }
+
+    #[test]
+    fn a_joining_node_gets_the_next_ports_although_the_others_are_stopped() {
+        let directory = tempfile::tempdir().expect("a directory");
+        // Below the range of random ports.
+        lay_out(directory.path(), Some(2), false, Some(15_000)).expect("laid out");
+        for id in 3..=4 {
+            add(directory.path(), &[], None).expect("one more");
+            let ports: Vec<u16> =
+                (1..=id).flat_map(|id| configured_ports(directory.path(), id).expect("read")).collect();
+            assert!(ports.is_sorted_by(|a, b| a < b) && ports.iter().all(|port| *port < PORTS.start), "{ports:?}");
+        }
     }
 
     #[test]
