@@ -21,7 +21,7 @@ const RATE: &str = "500";
 #[derive(Debug, Args)]
 pub struct Sweep {
     /// Directory for CSV files and plots
-    #[arg(long, value_name = "DIR", default_value = "docs/performance")]
+    #[arg(long, value_name = "DIR", default_value = "target/sweep")]
     out: PathBuf,
     /// Seconds per point, for throughput and for latency each; a second of warm-up comes on top
     #[arg(long, default_value_t = 6, value_parser = clap::value_parser!(u64).range(1..=600))]
@@ -135,6 +135,7 @@ impl Sweep {
         header.push("errors");
         let rows: Vec<Vec<String>> = points.iter().map(Point::cells).collect();
         println!("### {}\n\n{}", dimension.title(), markdown(&header, &rows));
+        println!("Written: {} and {}\n", table.display(), plot.display());
         Ok(())
     }
 }
