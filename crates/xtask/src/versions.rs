@@ -19,6 +19,9 @@ pub(crate) const FLAGS: &[&str] = &[
     "--config=profile.compared.inherits=\"release\"",
     "--config=profile.compared.lto=false",
     "--config=profile.compared.codegen-units=16",
+    "--config=profile.compared.package.quorate-broker.codegen-units=16",
+    "--config=profile.compared.package.quorate-cli.codegen-units=16",
+    "--config=profile.compared.package.quorate-server.codegen-units=16",
     "--config=profile.compared.debug=false",
 ];
 
@@ -80,4 +83,21 @@ fn forget_own_crates(workspace: &Workspace) -> io::Result<()> {
 fn git(root: &Path, arguments: &[&str]) -> Option<String> {
     let output = Command::new("git").arg("-C").arg(root).args(arguments).output().ok()?;
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::FLAGS;
+
+    /// An older version lacks these settings, so a comparison would favour the newer one.
+    #[test]
+    fn the_flags_override_every_setting_of_a_single_crate() {
+        let manifest: toml::Table = include_str!("../../../Cargo.toml").parse().expect("the manifest is TOML");
+        for (name, settings) in manifest["profile"]["release"]["package"].as_table().expect("a table of crates") {
+            for setting in settings.as_table().expect("a table of settings").keys() {
+                let flag = format!("--config=profile.compared.package.{name}.{setting}=");
+                assert!(FLAGS.iter().any(|it| it.starts_with(&flag)), "FLAGS lacks {flag}");
+            }
+        }
+    }
 }
