@@ -7,6 +7,7 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/pem"
+	"log/slog"
 	"net"
 	"os"
 	"path/filepath"
@@ -69,9 +70,12 @@ func TestClientCertificateFromTheEnvironment(t *testing.T) {
 	f.ok(conn.HandshakeContext(ctx))
 	f.equal(conn.ConnectionState().PeerCertificates[0].DNSNames, []string{"first"})
 
-	config := must(quorate.TLSFromEnv())
+	var log strings.Builder
+	config := must(quorate.TLSFromEnv(slog.New(slog.NewTextHandler(&log, nil))))
 	writeCertificate(f, "renewed", path("client.pem"), path("client.key"))
 	f.equal(must(config.GetClientCertificate(nil)).Leaf.DNSNames, []string{"renewed"})
+	f.equal(log.String(), "")
 	f.ok(os.Remove(path("client.key")))
 	f.equal(must(config.GetClientCertificate(nil)).Leaf.DNSNames, []string{"renewed"})
+	f.equal(strings.Contains(log.String(), "client.key"), true)
 }

@@ -87,8 +87,8 @@ func WithLeaderTimeout(timeout time.Duration) Option {
 	return func(s *clientSettings) { s.leaderTimeout = timeout }
 }
 
-// WithLogger sets the logger for handler panics (level Error), messages that can't be opened (Warn) and retries
-// (Debug). The default is [slog.Default].
+// WithLogger sets the logger for handler panics (level Error), messages that can't be opened and unusable TLS
+// files (Warn), and retries (Debug). The default is [slog.Default].
 func WithLogger(logger *slog.Logger) Option {
 	return func(s *clientSettings) { s.logger = cmp.Or(logger, slog.Default()) }
 }
@@ -154,7 +154,11 @@ func ConnectFromEnv(ctx context.Context, options ...Option) (*Client, error) {
 		all = append(all, WithKeyFile(path))
 	}
 	if path := os.Getenv("QUORATE_CA_FILE"); path != "" {
-		config, err := tlsFromEnv()
+		given := clientSettings{logger: slog.Default()}
+		for _, option := range options {
+			option(&given)
+		}
+		config, err := tlsFromEnv(given.logger)
 		if err != nil {
 			return nil, err
 		}
@@ -183,7 +187,7 @@ func (c *Client) transport() (credentials.TransportCredentials, error) {
 		return credentials.NewTLS(c.tls), nil
 	}
 	first, err := trusting(c.tls, c.caFile)
-	return reloadingTLS{first, c.tls, c.caFile}, err
+	return reloadingTLS{first, c.tls, c.caFile, c.logger}, err
 }
 
 // withTimeout applies a timeout unless the context has a deadline.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
+	"log/slog"
 	"net"
 	"net/netip"
 	"os"
@@ -91,6 +92,7 @@ type reloadingTLS struct {
 	credentials.TransportCredentials // Trusts the file's first contents, for when the file is unusable.
 	config                           *tls.Config
 	caFile                           string
+	logger                           *slog.Logger
 }
 
 func (r reloadingTLS) ClientHandshake(
@@ -98,6 +100,7 @@ func (r reloadingTLS) ClientHandshake(
 ) (net.Conn, credentials.AuthInfo, error) {
 	current, err := trusting(r.config, r.caFile)
 	if err != nil {
+		r.logger.Warn("quorate: can't reread the CA file; using its first contents", "error", err)
 		current = r.TransportCredentials
 	}
 	return current.ClientHandshake(ctx, authority, conn)
@@ -119,7 +122,7 @@ func trusting(config *tls.Config, caFile string) (credentials.TransportCredentia
 }
 
 // tlsFromEnv reads the server name and the client certificate that the environment names.
-func tlsFromEnv() (*tls.Config, error) {
+func tlsFromEnv(logger *slog.Logger) (*tls.Config, error) {
 	config := &tls.Config{ServerName: os.Getenv("QUORATE_SERVER_NAME")}
 	certFile, keyFile := os.Getenv("QUORATE_CERT_FILE"), os.Getenv("QUORATE_CERT_KEY_FILE")
 	if certFile == "" && keyFile == "" {
@@ -135,11 +138,15 @@ func tlsFromEnv() (*tls.Config, error) {
 	var latest atomic.Pointer[tls.Certificate]
 	latest.Store(&first)
 	config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
-		// During a renewal, the two files don't match for a moment.
-		if current, err := tls.LoadX509KeyPair(certFile, keyFile); err == nil {
-			latest.Store(&current)
+		current, err := tls.LoadX509KeyPair(certFile, keyFile)
+		if err != nil {
+			// During a renewal, the two files don't match for a moment.
+			logger.Warn("quorate: can't reread the client certificate; using the previous one",
+				"file", certFile, "error", err)
+			return latest.Load(), nil
 		}
-		return latest.Load(), nil
+		latest.Store(&current)
+		return &current, nil
 	}
 	return config, nil
 }
