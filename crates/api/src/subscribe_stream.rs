@@ -218,8 +218,7 @@ impl Stream {
         for v1::AckRange { ack_id, following } in ranges {
             match AckId::parse(&ack_id) {
                 Ok(first)
-                    if first.belongs_to(self.consumer.subscription())
-                        && self.prefetched.has_following(first, following) =>
+                    if self.consumer.subscription().owns(&first) && self.prefetched.has_following(first, following) =>
                 {
                     if settles {
                         first.range(following).for_each(|id| self.prefetched.settle(&id));

@@ -126,7 +126,7 @@ impl Drop for Worker {
 fn the_rust_examples_compile_against_only_the_packaged_client_crate() {
     let repository = repository();
     let kept = Path::new(env!("CARGO_TARGET_TMPDIR")).join("readme");
-    let names = ["quorate-model", "quorate-proto", "quorate-client"];
+    let names = ["quorate-types", "quorate-proto", "quorate-client"];
     let mut pack = cargo(&repository, &["package", "--offline", "--no-verify", "--allow-dirty", "--quiet"]);
     for name in names {
         pack.args(["--package", name]);

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use quorate_model::NodeId;
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::access_service_client::AccessServiceClient;
+use quorate_types::NodeId;
 
-pub use quorate_model::access::AccessMode;
+pub use quorate_types::AccessMode;
 
 use crate::call::{TimedChannel, call};
 use crate::client::Client;

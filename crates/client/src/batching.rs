@@ -12,7 +12,7 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use prost::Message;
-use quorate_model::Executed;
+use quorate_types::Executed;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tonic::Status;

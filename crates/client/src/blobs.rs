@@ -5,7 +5,7 @@ mod upload;
 
 use std::io;
 
-use quorate_model::blob::BlobReference;
+use quorate_types::blob::BlobReference;
 
 pub use self::reader::BlobReader;
 use crate::retry::{Backoff, Deadline, RetrySettings};

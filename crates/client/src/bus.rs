@@ -24,7 +24,7 @@ mod task_options;
 mod work;
 
 pub use definition::Saga;
-pub use quorate_model::saga::{SagaFailure, SagaIntervention, SagaStatus, SagaStep, step};
+pub use quorate_types::saga::{SagaFailure, SagaIntervention, SagaStatus, SagaStep, step};
 pub use saga::{SagaCall, SagaState};
 pub use sagas::{SagaQuery, Sagas};
 pub use settings::BusSettings;
@@ -36,8 +36,8 @@ use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 use std::time::Duration;
 
-use quorate_model::saga::{ACK_DEADLINE, DEADLINE, deadlines_subscription, filter};
-use quorate_model::{Executed, NameError, Reason, TopicName};
+use quorate_types::saga::{ACK_DEADLINE, DEADLINE, deadlines_subscription, filter};
+use quorate_types::{Executed, NameError, Reason, TopicName};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::Mutex as AsyncMutex;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::HeaderValue;
-use quorate_model::{Executed, Reason};
+use quorate_types::{Executed, Reason};
 use tonic::body::Body;
 use tonic::transport::channel::ResponseFuture;
 use tonic::{Response, Status};

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use quorate_model::{Reason, TopicName};
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::topic_service_client::TopicServiceClient;
+use quorate_types::{Reason, TopicName};
 
 use crate::access::Access;
 use crate::call::call;
@@ -235,7 +235,7 @@ impl Client {
 
     /// Finds a topic in the cluster map. If a node reports that it exists, waits for a map that has it.
     pub(crate) async fn resolve(&self, name: &str) -> Result<(TopicRef, TopicView), ClientError> {
-        let invalid = |error: quorate_model::NameError| ClientError::known(error.reason(), error.to_string());
+        let invalid = |error: quorate_types::NameError| ClientError::known(error.reason(), error.to_string());
         TopicName::parse_existing(name).map_err(invalid)?;
         let deadline = Deadline::after(self.router.retry().total);
         self.router.watch_topic(Some(name));

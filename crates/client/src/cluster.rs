@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use futures::{Stream, StreamExt as _};
-use quorate_model::NodeId;
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::cluster_service_client::ClusterServiceClient;
 use quorate_proto::v1::diagnostics_service_client::DiagnosticsServiceClient;
+use quorate_types::NodeId;
 use tokio_stream::wrappers::WatchStream;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
@@ -137,7 +137,7 @@ impl Cluster {
             Ok(Some(view)) => Ok(view),
             _ => Err(ClientError::deadline(
                 "the cluster didn't reach the awaited state in time",
-                quorate_model::Executed::No,
+                quorate_types::Executed::No,
             )),
         }
     }

@@ -1,8 +1,8 @@
 //! [`ConsumerGroups`]: lists, shows, moves and deletes the consumer groups of Kafka clients.
 
-use quorate_model::{NodeId, Reason};
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::consumer_group_service_client::ConsumerGroupServiceClient;
+use quorate_types::{NodeId, Reason};
 
 use crate::call::{TimedChannel, call};
 use crate::{ANSWER_BYTES_MAX, Cause, Client, ClientError, Start};

@@ -6,8 +6,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_model::{Executed, Reason, RetryAdvice};
 use quorate_proto::v1 as pb;
+use quorate_types::{Executed, Reason, RetryAdvice};
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 

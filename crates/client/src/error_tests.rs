@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used, clippy::cast_possible_truncation)]
 
 use super::{Cause, ClientError};
-use quorate_model::{Executed, Reason};
+use quorate_types::{Executed, Reason};
 use std::collections::HashMap;
 use std::time::Duration;
 use tonic::{Code, Status};

@@ -49,7 +49,7 @@ mod tests {
 
     use std::collections::BTreeMap;
 
-    use quorate_model::TopicId;
+    use quorate_types::TopicId;
     use serde::{Deserialize, Serialize};
 
     use crate::message::{Message, ReceivedMessage};

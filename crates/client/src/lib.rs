@@ -146,7 +146,7 @@ pub use unary::Unary;
 
 pub use topics::{CreatedTopic, PartitionStatus, Retention, Topic, TopicDetails, TopicSpec, TopicUpdate, Topics};
 
-pub use quorate_model::{
+pub use quorate_types::{
     Codec as Compression, Executed, MessageId, NodeId, OpaqueIdError, Partitioner, Reason, TopicId, TopicName,
     partition_for_key,
 };

@@ -1,7 +1,7 @@
 //! What a producer sends ([`Message`]) and what a reader gets ([`ReceivedMessage`]).
 
 use bytes::Bytes;
-use quorate_model::{DeliveryOptions, MessageId, Offset, Record, TopicId};
+use quorate_types::{DeliveryOptions, MessageId, Offset, Record, TopicId};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::{Message, ReceivedMessage};
-use quorate_model::TopicId;
+use quorate_types::TopicId;
 
 fn delivered(message: Message) -> ReceivedMessage {
     ReceivedMessage::new(&"orders".into(), TopicId::new(7), 2, 5, message.into_record(1_000))

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use quorate_model::limits::DELETIONS_MAX;
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::message_service_client::MessageServiceClient;
+use quorate_types::limits::DELETIONS_MAX;
 
 use crate::ANSWER_BYTES_MAX;
 use crate::call::call;

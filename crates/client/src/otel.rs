@@ -6,7 +6,7 @@ use opentelemetry::propagation::TextMapPropagator;
 use opentelemetry::trace::{FutureExt, SpanKind, Status, TraceContextExt, Tracer};
 use opentelemetry::{Context, KeyValue, global};
 use opentelemetry_sdk::propagation::TraceContextPropagator;
-use quorate_model::limits::{ATTRIBUTE_VALUE_BYTES_MAX, ATTRIBUTES_MAX};
+use quorate_types::limits::{ATTRIBUTE_VALUE_BYTES_MAX, ATTRIBUTES_MAX};
 
 use crate::ReceivedMessage;
 

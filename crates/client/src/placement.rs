@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
-use quorate_model::NodeId;
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::cluster_service_client::ClusterServiceClient;
+use quorate_types::NodeId;
 
 use crate::call::call;
 use crate::cluster::Cluster;

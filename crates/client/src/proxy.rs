@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use http::{Request, Response};
 use http_body_util::BodyExt;
-use quorate_model::Reason;
+use quorate_types::Reason;
 use tonic::body::Body;
 use tonic::codegen::Body as _;
 use tower::ServiceExt;

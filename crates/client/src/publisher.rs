@@ -22,7 +22,7 @@ pub use settings::PublisherBuilder;
 
 use std::sync::Arc;
 
-use quorate_model::{Executed, Reason, Record};
+use quorate_types::{Executed, Reason, Record};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 

@@ -17,7 +17,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::Stream;
-use quorate_model::Reason;
+use quorate_types::Reason;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use self::cursor::Cursor;

@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
-use quorate_model::{Executed, NodeId, Reason};
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::request_service_client::RequestServiceClient;
+use quorate_types::{Executed, NodeId, Reason};
 use tracing::warn;
 
 use crate::call::{TimedChannel, answer_of};

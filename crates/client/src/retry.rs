@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
-use quorate_model::RetryAdvice;
+use quorate_types::RetryAdvice;
 use tokio::time::Instant;
 
 use crate::error::ClientError;
@@ -109,7 +109,7 @@ impl Deadline {
 mod tests {
     use super::{Backoff, RetrySettings};
     use crate::error::{Cause, ClientError};
-    use quorate_model::Reason;
+    use quorate_types::Reason;
     use std::time::Duration;
 
     #[test]

@@ -192,7 +192,7 @@ impl Routes {
         let subscription = response.await.into_result()?.subscription;
         subscription.and_then(Route::from_wire).ok_or_else(|| {
             let text = format!("subscription {:?} isn't a route", request.name);
-            ClientError::known(quorate_model::Reason::SubscriptionNotFound, text)
+            ClientError::known(quorate_types::Reason::SubscriptionNotFound, text)
         })
     }
 

@@ -13,9 +13,9 @@ pub use version::{Expected, Version};
 
 use std::sync::Arc;
 
-use quorate_model::{Executed, Reason};
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::stream_service_client::StreamServiceClient;
+use quorate_types::{Executed, Reason};
 
 use crate::ANSWER_BYTES_MAX;
 use crate::call::call_leader;

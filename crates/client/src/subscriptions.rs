@@ -20,9 +20,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_model::{Executed, Reason};
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::subscription_service_client::SubscriptionServiceClient;
+use quorate_types::{Executed, Reason};
 
 use crate::call::{call, found_or_created};
 use crate::client::Client;

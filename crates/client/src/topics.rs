@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use quorate_model::limits::DEDUPLICATION_MS;
-use quorate_model::{Executed, Partitioner, Reason, TopicId};
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::topic_service_client::TopicServiceClient;
+use quorate_types::limits::DEDUPLICATION_MS;
+use quorate_types::{Executed, Partitioner, Reason, TopicId};
 
 use crate::call::{call, found_or_created};
 use crate::client::Client;

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, SystemTime};
 
-use quorate_model::MessageId;
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::message_service_client::MessageServiceClient;
+use quorate_types::MessageId;
 
 use crate::call::call_lasting;
 use crate::wire::wire_duration;

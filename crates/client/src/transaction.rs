@@ -4,10 +4,10 @@ mod batching;
 mod pending;
 
 use futures::FutureExt as _;
-use quorate_model::Executed;
-use quorate_model::partition::commit::{partition_in_transaction, transaction_key};
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::transaction_service_client::TransactionServiceClient;
+use quorate_types::Executed;
+use quorate_types::transaction::{partition_in_transaction, transaction_key};
 use tokio::sync::oneshot;
 
 pub(crate) use self::batching::Batches;

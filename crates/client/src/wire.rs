@@ -2,8 +2,8 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use quorate_model::Record;
 use quorate_proto::v1 as pb;
+use quorate_types::Record;
 
 /// Generates a random id by which the broker recognises a retried request.
 pub(crate) fn request_id() -> String {

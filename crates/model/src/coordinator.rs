@@ -33,10 +33,7 @@ pub use self::groups::{Group, GroupCommand, Groups, Membership};
 pub use self::member_metadata::{CONSUMER_PROTOCOL_TYPE, assigned_partitions, subscribed_topics};
 pub use self::offsets::{CommittedOffset, Committer, NewOffset, OFFSET_METADATA_BYTES_MAX, OffsetCommit};
 pub use self::rejected::GroupRejected;
-use crate::names::TopicName;
-
-/// The system topic whose partitions hold the state of coordinators.
-pub const GROUPS_TOPIC: &str = "_quorate.groups";
+pub use crate::names::GROUPS_TOPIC;
 
 /// Number of partitions of [`GROUPS_TOPIC`].
 pub const PARTITIONS: u32 = 16;
@@ -56,18 +53,6 @@ const ROW_BYTES: usize = 64;
 /// The partition of [`GROUPS_TOPIC`] that holds a group or a transactional id. Stored state depends on this function.
 pub fn partition_of(id: &str) -> u32 {
     u32::try_from(xxh3_64(id.as_bytes()) % u64::from(PARTITIONS)).expect("the remainder is below a u32")
-}
-
-impl TopicName {
-    /// The name of [`GROUPS_TOPIC`].
-    pub fn groups() -> Self {
-        Self::of_system(GROUPS_TOPIC)
-    }
-
-    /// Whether the topic counts against quotas, and against the limits on topics and partitions.
-    pub fn counts_against_limits(&self) -> bool {
-        self.as_str() != GROUPS_TOPIC
-    }
 }
 
 /// One log entry: the commands that were waiting at the leader.

@@ -44,7 +44,7 @@ use serde::{Deserialize, Serialize};
 pub use access::{AccessChange, AccessCommand};
 pub use access_rejected::AccessRejected;
 pub use attributed::Attribution;
-pub use audit::{AUDIT_TOPIC, AuditEvent, AuditLog, AuditNote, AuditedCommand};
+pub use audit::{AuditEvent, AuditLog, AuditNote, AuditedCommand};
 pub use certificates::CertificateCommand;
 pub use cluster_map::{ClusterMap, LocalReplica};
 pub use cluster_rejected::ClusterRejected;
@@ -76,6 +76,7 @@ use crate::ids::{ClusterId, GroupId, NodeId, ReplicaId, SubscriptionId, TopicId}
 use crate::level::{CATALOG_LEVEL, CLUSTER_ID_LEVEL, FIRST_LEVEL, Format, IMPORT_LEVEL, OWNERS_LEVEL};
 use crate::limits::CHECKPOINT_BYTES_MAX;
 use crate::machine::{Applied, Effect};
+pub use crate::names::AUDIT_TOPIC;
 use crate::names::TopicName;
 use crate::reply::Reply;
 

@@ -2,7 +2,7 @@
 //! test must also pass without the bug.
 //!
 //! - [`table`]: which test catches which bug
-//! - [`bugs`]: the list of bugs in `quorate-model`, read from its source
+//! - [`bugs`]: the list of bugs in `quorate-types`, read from its source
 //! - [`process`]: a test as a process with a time limit
 
 use crate::setup::Workspace;

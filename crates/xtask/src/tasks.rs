@@ -23,7 +23,7 @@ pub(crate) fn build_quorate(workspace: &Workspace) -> Result<Done, Failure> {
     run(workspace.cargo(&BUILD_LIKE_TESTS).args(["--bin", "quorate"]), LOCKED_ADVICE)
 }
 
-/// The page that is generated from the table of errors in `quorate-model`.
+/// The page that is generated from the table of errors in `quorate-types`.
 const ERRORS_PAGE: &str = "docs/reference/errors.md";
 
 /// A separate workspace, because only the comparison with other brokers needs their clients.

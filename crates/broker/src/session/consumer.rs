@@ -197,7 +197,7 @@ impl Consumer {
     pub async fn settle(&mut self, request: &AckAction, deliveries: Vec<AckId>) {
         let mut by_partition = BTreeMap::<PartitionId, Vec<AckId>>::new();
         for delivery in deliveries {
-            if delivery.belongs_to(&self.subscription) {
+            if self.subscription.owns(&delivery) {
                 by_partition.entry(delivery.partition).or_default().push(delivery);
             } else {
                 self.member.send(Event::AckResult(AckResult {

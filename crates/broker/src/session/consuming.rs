@@ -79,7 +79,7 @@ impl Session {
         Box::pin(async move {
             self.may_settle(subscription.name.as_str()).await?;
             self.cluster.check_open(subscription.topic).await?;
-            let (own, foreign): (Vec<_>, Vec<_>) = deliveries.into_iter().partition(|id| id.belongs_to(subscription));
+            let (own, foreign): (Vec<_>, Vec<_>) = deliveries.into_iter().partition(|id| subscription.owns(id));
             let mut results =
                 settle::settle_at_leaders(&self.broker.dispatch, subscription, request, own, deadline).await;
             let invalid = |delivery| AckResult { delivery, action: request.action(), outcome: AckOutcome::Invalid };

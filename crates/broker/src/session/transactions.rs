@@ -120,7 +120,7 @@ impl Session {
         }
         let subscription = self.cluster.subscription(subscription).await?;
         let parse = |text: &String| {
-            let id = AckId::parse(text).ok().filter(|id| id.belongs_to(&subscription));
+            let id = AckId::parse(text).ok().filter(|id| subscription.owns(id));
             let expected = format!("an ack id of subscription {}", subscription.name);
             id.ok_or_else(|| ApiError::invalid(Reason::InvalidArgument, "ack_ids", text, &expected))
         };

@@ -4,10 +4,10 @@ use std::fmt;
 
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
-use quorate_model::Reason;
-use quorate_model::blob::sha256_text;
 use quorate_proto::v1::blob_service_client::BlobServiceClient;
 use quorate_proto::v1::{ReadBlobRequest, ReadBlobResponse};
+use quorate_types::Reason;
+use quorate_types::blob::sha256_text;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tonic::{Response, Streaming};
 

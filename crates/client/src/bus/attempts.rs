@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
-use quorate_model::saga::TEXT_BYTES_MAX;
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::report_saga_step_request::Outcome;
+use quorate_types::saga::TEXT_BYTES_MAX;
 use serde_json::Value;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};

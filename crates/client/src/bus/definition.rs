@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_model::saga::SagaStep;
+use quorate_types::saga::SagaStep;
 
 /// A sequence of steps. If one fails permanently, it and the earlier steps are compensated in reverse order.
 #[derive(Debug, Clone, PartialEq, Eq)]

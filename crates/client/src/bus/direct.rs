@@ -7,7 +7,7 @@ pub(super) mod steps;
 use std::time::Duration;
 
 use futures::TryStreamExt;
-use quorate_model::saga::{DEADLINE, NEXT, SagaEvent, SagaState, Transition, transition};
+use quorate_types::saga::{DEADLINE, NEXT, SagaEvent, SagaState, Transition, transition};
 
 use self::claims::SeenClaims;
 use super::saga::SagaState as PublicState;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_model::saga::{self as model, SagaStep, check_steps};
 use quorate_proto::v1 as pb;
+use quorate_types::saga::{self as model, SagaStep, check_steps};
 use serde::Serialize;
 use tracing::warn;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_model::saga::{self as model, SagaFailure, SagaIntervention, SagaStatus, SagaStep};
+use quorate_types::saga::{self as model, SagaFailure, SagaIntervention, SagaStatus, SagaStep};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

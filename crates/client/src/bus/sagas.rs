@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
 
-use quorate_model::saga::{SagaError, check_reason, sagas_topic};
 use quorate_proto::v1 as pb;
+use quorate_types::saga::{SagaError, check_reason, sagas_topic};
 
 use super::direct::Direct;
 use super::saga::SagaState;

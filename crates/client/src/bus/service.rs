@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::FutureExt;
-use quorate_model::Reason;
-use quorate_model::saga::{SagaFailure, SagaIntervention, SagaStatus, SagaStep};
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::saga_service_client::SagaServiceClient;
+use quorate_types::Reason;
+use quorate_types::saga::{SagaFailure, SagaIntervention, SagaStatus, SagaStep};
 use serde_json::Value;
 use tonic::{Code, Response, Status};
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use http::HeaderValue;
 use http::header::AUTHORIZATION;
-use quorate_model::pem;
+use quorate_types::pem;
 use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::transport::Channel;

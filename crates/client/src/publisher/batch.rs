@@ -1,7 +1,7 @@
 //! [`Batch`]: records that are sent together, and the state of the attempts to append them.
 
 use bytes::Bytes;
-use quorate_model::{
+use quorate_types::{
     CodecChoice, Executed, PartitionId, ProducerId, ProducerStamp, Reason, Record, RecordBatchBuilder, RetryAdvice,
 };
 use tokio::time::Instant;
@@ -171,6 +171,6 @@ pub(super) fn encode(
 ) -> Result<Bytes, ClientError> {
     let producer = producer.map(|id| ProducerStamp { id, epoch: stamp.epoch, base_sequence: stamp.sequence });
     let builder = RecordBatchBuilder::new(partition, codec, producer);
-    let refused = |error: quorate_model::BatchError| ClientError::known(error.reason(), error.to_string());
+    let refused = |error: quorate_types::BatchError| ClientError::known(error.reason(), error.to_string());
     Ok(builder.build_with(records).map_err(refused)?.bytes().clone())
 }

@@ -5,9 +5,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_model::{Executed, Reason};
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::publisher_service_client::PublisherServiceClient;
+use quorate_types::{Executed, Reason};
 use tokio::time::{Instant, sleep};
 
 use super::lane::{Lane, Outcome, Queued};

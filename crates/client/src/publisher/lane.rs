@@ -15,8 +15,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_model::sabotage::{Bug, is_planted};
-use quorate_model::{Executed, Record};
+use quorate_types::sabotage::{Bug, is_planted};
+use quorate_types::{Executed, Record};
 use tokio::time::Instant;
 
 use super::batch::{Batch, ErrorClass, Stamp, State, classify};

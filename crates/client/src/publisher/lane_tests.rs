@@ -3,7 +3,7 @@
 use super::{Effect, Lane, LaneSettings, Outcome, Queued};
 use crate::error::{Cause, ClientError};
 use bytes::Bytes;
-use quorate_model::{Executed, Reason, Record};
+use quorate_types::{Executed, Reason, Record};
 use std::time::Duration;
 use tokio::time::Instant;
 

@@ -5,7 +5,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use quorate_model::MessageId;
+use quorate_types::MessageId;
 use tokio::sync::oneshot;
 
 use crate::error::ClientError;

@@ -1,6 +1,6 @@
 //! [`Partitioner`]: which partition a message goes to.
 
-use quorate_model::Partitioner as KeyHash;
+use quorate_types::Partitioner as KeyHash;
 
 /// How many of a publisher's first messages each go to a different partition. A short-lived publisher then reaches
 /// several partitions, and a long-lived one pays for a few small batches once.

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_model::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, PRODUCER_WINDOW_BATCHES};
-use quorate_model::{Codec, CodecChoice, NameError, ProducerId, TopicName};
+use quorate_types::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, PRODUCER_WINDOW_BATCHES};
+use quorate_types::{Codec, CodecChoice, NameError, ProducerId, TopicName};
 
 use super::Publisher;
 use super::lane::LaneSettings;

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_model::Reason;
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::publisher_service_client::PublisherServiceClient;
+use quorate_types::Reason;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tokio_util::sync::{CancellationToken, DropGuard};

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
-use quorate_model::{CodecChoice, PartitionId, ProducerId, Reason, Record};
 use quorate_proto::v1 as pb;
+use quorate_types::{CodecChoice, PartitionId, ProducerId, Reason, Record};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::Instant;
 use tracing::debug;
@@ -282,7 +282,7 @@ impl Worker {
         }
         let now = Instant::now();
         // A stream that was refused before it opened carried nothing, and the refusal holds for each batch.
-        let refused = !opened && error.executed() == quorate_model::Executed::No;
+        let refused = !opened && error.executed() == quorate_types::Executed::No;
         for sent in outstanding {
             let slot = &mut self.slots[sent.partition as usize];
             let backoff = &mut slot.backoff;

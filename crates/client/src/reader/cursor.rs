@@ -13,8 +13,8 @@
 use std::ops::Range;
 use std::time::SystemTime;
 
-use quorate_model::Record;
 use quorate_proto::v1 as pb;
+use quorate_types::Record;
 
 use crate::error::{Cause, ClientError};
 use crate::wire::{since_epoch_ms, timestamp};

@@ -1,8 +1,8 @@
 #![allow(clippy::unwrap_used, clippy::cast_possible_truncation)]
 
 use super::{Cursor, Gap, Phase, Start};
-use quorate_model::Record;
 use quorate_proto::v1::position::{Earliest, Latest, Position};
+use quorate_types::Record;
 
 /// Records whose publish time in ms is ten times their offset.
 fn records(offsets: std::ops::Range<u64>) -> Vec<Record> {

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
-use quorate_model::{PartitionId, Reason, RecordBatch, RetryAdvice};
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::read_response::Content;
+use quorate_types::{PartitionId, Reason, RecordBatch, RetryAdvice};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 use tracing::debug;
@@ -412,7 +412,7 @@ impl Worker {
     }
 }
 
-fn decode(partition: PartitionId, bytes: Bytes, publishers: &[u8]) -> Result<Vec<quorate_model::Record>, ClientError> {
+fn decode(partition: PartitionId, bytes: Bytes, publishers: &[u8]) -> Result<Vec<quorate_types::Record>, ClientError> {
     let records = RecordBatch::decode(bytes, partition).and_then(|batch| batch.with_publishers(publishers)?.records());
     records.map_err(|error| {
         ClientError::known(error.reason(), format!("a batch of partition {} can't be read: {error}", partition.index))

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _};
-use quorate_model::limits::BATCHED_REQUESTS_MAX;
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::request_result::Outcome;
 use quorate_proto::v1::request_service_client::RequestServiceClient;
+use quorate_types::limits::BATCHED_REQUESTS_MAX;
 use tonic::Status;
 
 use crate::batching::{Batched, Outcomes};

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
-use quorate_model::limits::REQUEST_BYTES_MAX;
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::reply_request::{Answer, Close, Message, Open};
 use quorate_proto::v1::request_service_client::RequestServiceClient;
+use quorate_types::limits::REQUEST_BYTES_MAX;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tokio_util::sync::CancellationToken;

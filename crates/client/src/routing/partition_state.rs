@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_model::Reason;
+use quorate_types::Reason;
 use tokio::time::Instant;
 
 use crate::error::ClientError;

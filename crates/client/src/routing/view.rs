@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
-use quorate_model::{NodeId, Reason, TopicId};
 use quorate_proto::v1 as pb;
+use quorate_types::{NodeId, Reason, TopicId};
 
 use crate::error::ClientError;
 

@@ -1,8 +1,8 @@
 #![allow(clippy::unwrap_used, clippy::cast_possible_truncation)]
 
 use super::{ClusterIdentity, ClusterView, LeaderHint, Leadership, TopicRef};
-use quorate_model::{NodeId, TopicId};
 use quorate_proto::v1 as pb;
+use quorate_types::{NodeId, TopicId};
 use std::collections::BTreeMap;
 
 fn map(version: u64, topic_id: u64, leader: u64, term: u64) -> pb::ClusterMap {

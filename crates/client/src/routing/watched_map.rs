@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quorate_model::TopicName;
 use quorate_proto::v1 as pb;
+use quorate_types::TopicName;
 use tokio::sync::watch;
 
 use super::interest::{Coverage, Interest};

@@ -3,9 +3,9 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use quorate_model::Reason;
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::cluster_service_client::ClusterServiceClient;
+use quorate_types::Reason;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tonic::Streaming;

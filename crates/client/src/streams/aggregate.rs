@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_model::Reason;
+use quorate_types::Reason;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -1,8 +1,8 @@
 //! Deletes streams.
 
-use quorate_model::Reason;
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::stream_service_client::StreamServiceClient;
+use quorate_types::Reason;
 
 use super::{Expected, Streams, Version};
 use crate::call::call_lasting;

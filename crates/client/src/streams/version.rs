@@ -3,8 +3,8 @@
 use std::fmt;
 use std::str::FromStr;
 
-use quorate_model::partition::streams::{ANY_VERSION, NO_VERSION};
-use quorate_model::{MessageId, Reason};
+use quorate_types::transaction::{ANY_VERSION, NO_VERSION};
+use quorate_types::{MessageId, Reason};
 
 use crate::error::ClientError;
 

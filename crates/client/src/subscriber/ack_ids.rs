@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use quorate_model::AckId;
 use quorate_proto::v1 as pb;
+use quorate_types::AckId;
 
 /// The ack id of one delivery. `Display` writes it exactly as the node does.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use quorate_model::{MessageId, Reason};
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::subscriber_service_client::SubscriberServiceClient;
+use quorate_types::{MessageId, Reason};
 use tokio::time::Instant;
 
 use super::Settled;
@@ -52,7 +52,7 @@ fn unknown() -> ClientError {
 
 /// Truncates an error text to the length that the broker stores.
 pub(super) fn truncate_error(mut error: String) -> String {
-    let mut end = error.len().min(quorate_model::limits::RETURN_ERROR_BYTES_MAX);
+    let mut end = error.len().min(quorate_types::limits::RETURN_ERROR_BYTES_MAX);
     while !error.is_char_boundary(end) {
         end -= 1;
     }

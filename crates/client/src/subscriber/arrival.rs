@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use quorate_model::{MessageId, Offset};
 use quorate_proto::v1 as pb;
+use quorate_types::{MessageId, Offset};
 
 use super::ack_ids::DeliveryId;
 use crate::details::MessageDetails;

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_model::sabotage::{Bug, is_planted};
 use quorate_proto::v1 as pb;
+use quorate_types::sabotage::{Bug, is_planted};
 use tokio::time::Instant;
 
 use super::in_flight::DeliveryNumber;

@@ -6,10 +6,10 @@ mod pause;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use quorate_model::Reason;
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::subscribe_request::{Open, Request};
 use quorate_proto::v1::subscribe_response::Response;
+use quorate_types::Reason;
 use rustc_hash::FxHashMap;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;

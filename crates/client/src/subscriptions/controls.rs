@@ -3,9 +3,9 @@
 use std::fmt;
 use std::time::Duration;
 
-use quorate_model::{Executed, Reason};
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::subscription_service_client::SubscriptionServiceClient;
+use quorate_types::{Executed, Reason};
 
 use super::{Subscription, Subscriptions, present};
 use crate::call::call;

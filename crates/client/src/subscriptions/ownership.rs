@@ -1,8 +1,8 @@
 //! [`Ownership`]: the callers with whose permissions a subscription or route reads and publishes.
 
-use quorate_model::Executed;
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::subscription_service_client::SubscriptionServiceClient;
+use quorate_types::Executed;
 
 use super::Subscriptions;
 use crate::call::call;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use quorate_model::partition::commit::HANDLE_ATTRIBUTE;
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::transaction_service_client::TransactionServiceClient;
+use quorate_types::transaction::HANDLE_ATTRIBUTE;
 
 use crate::call::call;
 use crate::client::Client;

@@ -318,16 +318,6 @@ pub(super) fn changed_fields(change: &TopicChange) -> String {
     fields.into_iter().filter(|(_, is_changed)| *is_changed).map(|(field, _)| field).collect::<Vec<_>>().join(", ")
 }
 
-impl TopicName {
-    /// The topic that holds the audit log.
-    pub fn audit() -> Self {
-        Self::of_system(AUDIT_TOPIC)
-    }
-}
-
-/// The topic that holds the audit log. Only the cluster writes to it.
-pub const AUDIT_TOPIC: &str = "_audit";
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]

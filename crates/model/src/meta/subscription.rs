@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::labels;
+use crate::ack_id::AckId;
 use crate::ids::{Offset, SubscriptionId, TopicId};
 use crate::limits::{ACK_DEADLINE_MS_MAX, ACK_DEADLINE_MS_MIN, DELIVERY_ATTEMPTS_MAX, FILTER_BYTES_MAX};
 use crate::meta::{MetaRejected, SubscriptionRejected};
@@ -90,6 +91,11 @@ pub struct SubscriptionChange {
 }
 
 impl SubscriptionInfo {
+    /// Whether an ack id names this subscription and its topic. Clients can make up ids, so check each one.
+    pub fn owns(&self, id: &AckId) -> bool {
+        id.subscription == self.id && id.partition.topic == self.topic
+    }
+
     /// The subscription's start offset in a partition.
     pub fn start_of(&self, partition: u32) -> Offset {
         self.start.get(partition as usize).copied().unwrap_or(Offset::ZERO)

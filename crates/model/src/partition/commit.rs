@@ -15,10 +15,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-pub use self::half_messages::{CheckBack, Decision, HANDLE_ATTRIBUTE, HalfMessage, Handle};
-pub use self::ids::{Deduplication, IdRows, Ids, Outcome, Remembered, append_key, deduplication_key, transaction_key};
+pub use self::half_messages::{CheckBack, Decision, HalfMessage, Handle};
+pub use self::ids::{Deduplication, IdRows, Ids, Outcome, Remembered, append_key, deduplication_key};
 pub use self::plan::{Lookup, MessageLocation, Plan, Verdict};
-pub use self::request::{Request, partition_in_transaction};
+pub use self::request::Request;
 use super::log_segments::Times;
 use super::outbox::bytes_of;
 use super::streams::Unchanged;
@@ -27,6 +27,7 @@ use crate::ids::{Offset, PartitionId};
 use crate::machine::{Applied, Change};
 use crate::reply::Reply;
 use crate::sabotage::{Bug, is_planted};
+pub use quorate_types::transaction::{HANDLE_ATTRIBUTE, partition_in_transaction, transaction_key};
 
 /// The log entry of a group commit. It is applied atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

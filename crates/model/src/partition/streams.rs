@@ -18,10 +18,7 @@ use crate::limits::RECENT_KEYS;
 use crate::message_id::MessageId;
 use crate::record::Record;
 
-/// The version of an empty stream, as clients write it.
-pub const NO_VERSION: &str = "none";
-/// The expected version of an append without a condition, as clients write it.
-pub const ANY_VERSION: &str = "any";
+pub use quorate_types::transaction::{ANY_VERSION, NO_VERSION};
 
 /// Events up to this size are copied into the index, where those of one stream are adjacent. Loading them reads no log
 /// entry.

@@ -46,7 +46,7 @@ impl Report {
         table
     }
 
-    /// One line for each file with lines that were not executed, such as `crates/model/src/ids.rs: 3-5 9`.
+    /// One line for each file with lines that were not executed, such as `crates/types/src/ids.rs: 3-5 9`.
     pub(super) fn uncovered(&self) -> String {
         let mut text = String::new();
         for (path, lines) in &self.0 {

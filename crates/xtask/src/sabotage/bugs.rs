@@ -1,11 +1,11 @@
-//! The bugs that can be planted, as `quorate-model` lists them, and where they are planted.
+//! The bugs that can be planted, as `quorate-types` lists them, and where they are planted.
 
 use crate::steps::Failure;
 use crate::tidy;
 use std::path::Path;
 
 /// The file that defines the bugs.
-const LIST: &str = "crates/model/src/sabotage.rs";
+const LIST: &str = "crates/types/src/sabotage.rs";
 
 /// A bug that can be planted.
 #[derive(Debug, PartialEq, Eq)]

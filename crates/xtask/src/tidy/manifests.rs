@@ -1,16 +1,18 @@
 //! Which crate may depend on which: the arrows of docs/ARCHITECTURE.md, held by a machine.
 
+use std::collections::BTreeSet;
 use toml::{Table, Value};
 
 /// A crate and the crates of this workspace that it may depend on. What is not listed is forbidden;
 /// a new crate needs a row.
-const ARROWS: [(&str, &[&str]); 20] = [
-    ("quorate-model", &[]),
+const ARROWS: [(&str, &[&str]); 21] = [
+    ("quorate-types", &[]),
+    ("quorate-model", &["quorate-types"]),
     ("quorate-proto", &[]),
     ("quorate-encryption", &[]),
     ("quorate-storage", &["quorate-encryption", "quorate-model"]),
     ("quorate-consensus", &["quorate-storage", "quorate-model", "quorate-proto"]),
-    ("quorate-client", &["quorate-proto", "quorate-model"]),
+    ("quorate-client", &["quorate-proto", "quorate-types"]),
     ("quorate-archive", &["quorate-client", "quorate-encryption", "quorate-proto", "quorate-model"]),
     ("quorate-gateway", &["quorate-proto", "quorate-model"]),
     ("quorate-broker", &["quorate-consensus", "quorate-storage", "quorate-model", "quorate-proto"]),
@@ -32,18 +34,7 @@ const ARROWS: [(&str, &[&str]); 20] = [
             "quorate-proto",
         ],
     ),
-    // Its tests use the client of `quorate-kafka`.
-    (
-        "quorate-cli",
-        &[
-            "quorate-archive",
-            "quorate-client",
-            "quorate-encryption",
-            "quorate-kafka",
-            "quorate-server",
-            "quorate-model",
-        ],
-    ),
+    ("quorate-cli", &["quorate-archive", "quorate-client", "quorate-encryption", "quorate-server", "quorate-model"]),
     // The harness and the benchmarks build the simulated outside world, which lives below the server.
     // Its misbehaving client sends requests that the SDK can't build.
     (
@@ -65,6 +56,9 @@ const ARROWS: [(&str, &[&str]); 20] = [
     ("xtask", &[]),
 ];
 
+/// Further crates that a crate may name only as dev-dependencies.
+const FOR_TESTS: [(&str, &str); 2] = [("quorate-client", "quorate-model"), ("quorate-cli", "quorate-kafka")];
+
 /// Crates from outside that only one crate may name, by prefix, and why.
 const CONFINED: [(&str, &str, &str); 3] = [
     ("rocksdb", "quorate-storage", "rows must be reachable only through the storage crate"),
@@ -72,7 +66,7 @@ const CONFINED: [(&str, &str, &str); 3] = [
     ("openraft", "quorate-consensus", "its types must not leak out of the consensus crate"),
 ];
 
-/// Crates from outside that the pure crate must not name: each would bring IO, a clock or chance.
+/// Crates from outside that the pure crates must not name: each would bring IO, a clock or chance.
 const IMPURE: [&str; 8] = ["tokio", "tonic", "futures", "rand", "fastrand", "chrono", "time", "tracing"];
 
 /// What a manifest says that it must not.
@@ -89,7 +83,9 @@ pub(crate) fn complaints(path: &str, text: &str) -> Vec<String> {
         return vec![format!("{path}: {name} has no row in the table of arrows")];
     };
     let forbidden = |dependency: &String| forbidden_because(name, allowed, dependency);
-    let dependencies = dependencies(&manifest);
+    let mut of_tests = dependencies(&manifest, &["dev-dependencies"]);
+    of_tests.retain(|dependency| !FOR_TESTS.contains(&(name, dependency)));
+    let dependencies = &dependencies(&manifest, &["dependencies", "build-dependencies"]) | &of_tests;
     let found = dependencies.iter().filter_map(|dependency| Some((dependency, forbidden(dependency)?)));
     found.map(|(dependency, why)| format!("{path}: {name} → {dependency}: {why}")).collect()
 }
@@ -103,22 +99,18 @@ fn forbidden_because(name: &str, allowed: &[&str], dependency: &String) -> Optio
     {
         return Some(format!("only {owner} may name it: {why}"));
     }
-    if name == "quorate-model" && IMPURE.contains(&dependency.as_str()) {
+    if matches!(name, "quorate-model" | "quorate-types") && IMPURE.contains(&dependency.as_str()) {
         return Some("the model performs no IO, reads no clock and knows no chance".to_owned());
     }
     None
 }
 
-/// Names of the packages in every table of dependencies: normal, dev and build, for any target.
-fn dependencies(manifest: &Table) -> Vec<String> {
-    const KINDS: [&str; 3] = ["dependencies", "dev-dependencies", "build-dependencies"];
+/// Names of the packages in these tables of dependencies, for any target.
+fn dependencies(manifest: &Table, kinds: &[&str]) -> BTreeSet<String> {
     let targets = manifest.get("target").and_then(Value::as_table);
     let tables = targets.into_iter().flat_map(Table::values).filter_map(Value::as_table).chain([manifest]);
-    let listed = tables.flat_map(|table| KINDS.iter().filter_map(|kind| table.get(*kind)?.as_table()));
-    let mut names: Vec<String> = listed.flatten().map(|(key, value)| package(key, value)).collect();
-    names.sort();
-    names.dedup();
-    names
+    let listed = tables.flat_map(|table| kinds.iter().filter_map(|kind| table.get(*kind)?.as_table()));
+    listed.flatten().map(|(key, value)| package(key, value)).collect()
 }
 
 /// The package behind a dependency, which may be renamed.
@@ -155,6 +147,13 @@ mod tests {
             assert_eq!(found.len(), 1, "{hidden}: {found:?}");
             assert!(found[0].contains("only quorate-consensus"), "{found:?}");
         }
+    }
+
+    #[test]
+    fn only_the_tests_of_the_sdk_may_use_the_state_machines() {
+        let with = |table| format!("[package]\nname = \"quorate-client\"\n[{table}]\nquorate-model = \"1\"\n");
+        assert_eq!(complaints("Cargo.toml", &with("dev-dependencies")), [""; 0]);
+        assert_eq!(complaints("Cargo.toml", &with("dependencies")).len(), 1);
     }
 
     #[test]

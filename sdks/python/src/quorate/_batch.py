@@ -1,6 +1,6 @@
 """The encodings that all SDKs share: record batches, message ids, and the partition of a key.
 
-`batch`, `opaque` and `partitioner` in crates/model define them.
+`batch`, `opaque` and `partitioner` in crates/types define them.
 """
 
 import functools

@@ -83,7 +83,7 @@ impl Session {
     pub(super) async fn settle_token(&self, bus: &str, token: &Token<'_>, action: &AckAction, deadline: Deadline) {
         let name = subscription_of(bus, token.step).ok();
         let subscription = name.and_then(|name| self.cluster.map.current().subscription(name.as_str()).cloned());
-        if let Some(subscription) = subscription.filter(|it| token.ack_id.belongs_to(it)) {
+        if let Some(subscription) = subscription.filter(|it| it.owns(&token.ack_id)) {
             self.settle_saga_delivery(&subscription, token.ack_id, action, deadline).await;
         }
     }

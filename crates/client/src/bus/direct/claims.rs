@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use quorate_model::sabotage::{Bug, is_planted};
-use quorate_model::saga::{CLAIM_TIME, SagaState};
+use quorate_types::sabotage::{Bug, is_planted};
+use quorate_types::saga::{CLAIM_TIME, SagaState};
 use tokio::time::Instant;
 
 use crate::Version;

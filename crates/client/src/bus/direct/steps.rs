@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use quorate_model::saga::{SagaEvent, SagaState, SagaStatus, failed_topic};
+use quorate_types::saga::{SagaEvent, SagaState, SagaStatus, failed_topic};
 use tokio::time::{Instant, sleep};
 
 use super::claims::time_for_attempt;

@@ -11,9 +11,7 @@ use crate::limits::ATTRIBUTE_VALUE_BYTES_MAX;
 use crate::names::TopicName;
 use crate::partition::Payload;
 use crate::record::Record;
-
-/// The attribute of a check-back message that holds the half message's [`Handle`].
-pub const HANDLE_ATTRIBUTE: &str = "quorate.transaction";
+use quorate_types::transaction::HANDLE_ATTRIBUTE;
 /// The attribute of a check-back message that holds the client's transaction id.
 const ID_ATTRIBUTE: &str = "quorate.transaction_id";
 

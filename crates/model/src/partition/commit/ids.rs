@@ -10,7 +10,7 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::{xxh3_128, xxh3_128_with_seed};
+use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::Decision;
 use crate::codec::{self, CodecError};
@@ -20,11 +20,6 @@ use crate::partition::streams::StreamKey;
 
 const ROW_VERSION: u8 = 1;
 const ROW_BYTES_MAX: usize = 64;
-
-/// The hash under which the id of a transaction is remembered. Never changes.
-pub fn transaction_key(id: &str) -> u128 {
-    xxh3_128(id.as_bytes())
-}
 
 /// The hash of a deduplication id. Feature level 2 remembers the id under it, whatever the ordering key. Never changes.
 pub fn deduplication_key(id: &str) -> u128 {

@@ -12,7 +12,6 @@ use crate::limits::BATCH_BYTES_MAX;
 use crate::names::TopicName;
 use crate::partition::streams::{Expected, StreamKey};
 use crate::partition::{Acknowledged, Payload};
-use crate::partitioner::Partitioner;
 
 const VERSION: u8 = 1;
 
@@ -126,14 +125,4 @@ impl Request {
             request => Ok(request),
         }
     }
-}
-
-/// Picks the partition for a message of transaction `id`. A retry picks the same one, and messages without a key stay
-/// together.
-pub fn partition_in_transaction(id: u128, ordering_key: &[u8], partitioner: Partitioner, partitions: u32) -> u32 {
-    let partitions = partitions.max(1);
-    if ordering_key.is_empty() {
-        return u32::try_from(id % u128::from(partitions)).expect("a remainder is less than its divisor");
-    }
-    partitioner.partition(ordering_key, partitions)
 }

@@ -46,6 +46,7 @@ use self::pending::{OnCommit, Pending};
 use self::ready::ReadyQueue;
 use self::sessions::Sessions;
 use super::{Exclusions, KeyHash, Lane, LanePosition, Position, Retry, Settled, SubscriptionState};
+pub use crate::ack_id::LeaseId;
 use crate::ids::{Offset, SubscriptionId};
 use crate::partition::trace::Observation;
 use crate::policy::RetryPolicy;
@@ -55,10 +56,6 @@ use crate::sabotage::{Bug, is_planted};
 /// Identifies a subscriber's session.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SessionId(pub u64);
-
-/// Identifies a delivery. Unique within the leader's term.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct LeaseId(pub u64);
 
 /// Identifies a request that waits for an [`Answer`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

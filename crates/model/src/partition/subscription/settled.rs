@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::position::LanePosition;
+use super::LanePosition;
 
 /// A set of positions in a priority lane, stored as merged intervals. The dispatcher also settles the unused positions
 /// between messages. So a lane that is settled in order is one interval, and each unsettled message adds at most one

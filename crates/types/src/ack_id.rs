@@ -3,13 +3,15 @@
 
 use std::fmt;
 
-use crate::SubscriptionInfo;
 use crate::ids::{Offset, PartitionId, SubscriptionId, TopicId};
 use crate::opaque::{self, OpaqueIdError};
-use crate::partition::subscription::deliver::LeaseId;
-use crate::partition::subscription::{Lane, LanePosition, Position};
+use crate::position::{Lane, LanePosition, Position};
 
 const WHAT: &str = "ack_id";
+
+/// Identifies a delivery. Unique within the leader's term.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct LeaseId(pub u64);
 
 /// One delivery of one message to one subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -29,11 +31,6 @@ pub struct AckId {
 }
 
 impl AckId {
-    /// Whether the id names this subscription and its topic. Clients can make up ids, so check each one that they send.
-    pub fn belongs_to(&self, subscription: &SubscriptionInfo) -> bool {
-        self.subscription == subscription.id && self.partition.topic == subscription.topic
-    }
-
     /// Parses an id. Accepts only the canonical form that `Display` writes.
     pub fn parse(text: &str) -> Result<AckId, OpaqueIdError> {
         let [topic, partition, subscription, generation, term, lease, lane, due_ms, offset] =

@@ -35,7 +35,7 @@ const NUMBERS_MAX: usize = 9;
 type Buffer = [u8; characters_max(NUMBERS_MAX)];
 
 /// Formats numbers as an id.
-pub(crate) fn format<const N: usize>(f: &mut fmt::Formatter<'_>, numbers: [u64; N]) -> fmt::Result {
+pub fn format<const N: usize>(f: &mut fmt::Formatter<'_>, numbers: [u64; N]) -> fmt::Result {
     const { assert!(N <= NUMBERS_MAX) };
     let (mut bytes, mut length): (Buffer, usize) = ([0; _], 0);
     for number in numbers {
@@ -49,7 +49,7 @@ pub(crate) fn format<const N: usize>(f: &mut fmt::Formatter<'_>, numbers: [u64; 
 }
 
 /// Parses an id into its numbers; `what` names it in errors. Accepts only the canonical form that [`format`] writes.
-pub(crate) fn parse<const N: usize>(what: &'static str, text: &str) -> Result<[u64; N], OpaqueIdError> {
+pub fn parse<const N: usize>(what: &'static str, text: &str) -> Result<[u64; N], OpaqueIdError> {
     let limit = characters_max(N);
     if text.is_empty() || text.len() > limit {
         return Err(OpaqueIdError::Length { what, characters: text.len(), limit });
@@ -141,7 +141,8 @@ pub enum OpaqueIdError {
 }
 
 impl OpaqueIdError {
-    pub(crate) fn malformed(what: &'static str) -> Self {
+    /// The error for an id of the kind `what` that holds an impossible number.
+    pub fn malformed(what: &'static str) -> Self {
         Self::Malformed { what }
     }
 

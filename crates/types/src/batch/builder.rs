@@ -26,7 +26,7 @@ impl RecordBatchBuilder {
     }
 
     /// Starts a batch that has the same bytes on every replica and in every version.
-    pub(crate) fn reproducible(partition: PartitionId) -> Self {
+    pub fn reproducible(partition: PartitionId) -> Self {
         Self { lz4: Lz4Encoder::Reproducible, ..Self::new(partition, CodecChoice::WhenItPays, None) }
     }
 

@@ -140,7 +140,7 @@ impl TopicId {
     }
 
     /// The id with the flag of a partitioner.
-    pub(crate) const fn with_partitioner(self, partitioner: Partitioner) -> Self {
+    pub const fn with_partitioner(self, partitioner: Partitioner) -> Self {
         match partitioner {
             Partitioner::Xxh3 => self,
             Partitioner::Murmur2 => Self::new(self.get() | Self::MURMUR2),
@@ -148,12 +148,12 @@ impl TopicId {
     }
 
     /// The id without its flags.
-    pub(crate) const fn unmarked(self) -> u64 {
+    pub const fn unmarked(self) -> u64 {
         self.get() & !(Self::KEYED | Self::MURMUR2)
     }
 
     /// Whether the id is in the allocated range and leaves enough ids above it for later topics.
-    pub(crate) fn is_importable(self) -> bool {
+    pub fn is_importable(self) -> bool {
         (1..Self::MURMUR2).contains(&self.unmarked())
     }
 

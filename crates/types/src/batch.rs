@@ -14,7 +14,7 @@ pub use builder::RecordBatchBuilder;
 pub use compression::CodecChoice;
 pub use error::BatchError;
 pub use header::{BatchFlags, BatchHeader, Codec, FORMAT_VERSION, HEADER_BYTES, KAFKA_FORMAT_VERSION, ProducerStamp};
-pub(crate) use payload::{decode_alone, encode_alone};
+pub use payload::{decode_alone, encode_alone};
 
 use bytes::Bytes;
 
@@ -84,7 +84,7 @@ impl RecordBatch {
     }
 
     /// Whether a replica below feature level 3 would misread a stored batch.
-    pub(crate) fn needs_level_3(stored: &[u8]) -> bool {
+    pub fn needs_level_3(stored: &[u8]) -> bool {
         Self::names_publishers(stored) || Self::holds_kafka(stored)
     }
 

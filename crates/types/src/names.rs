@@ -8,8 +8,13 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::limits::NAME_BYTES_MAX;
-use crate::meta::AUDIT_TOPIC;
 use crate::reason::Reason;
+
+/// The topic that holds the audit log. Only the cluster writes to it.
+pub const AUDIT_TOPIC: &str = "_audit";
+
+/// The system topic whose partitions hold the state of coordinators.
+pub const GROUPS_TOPIC: &str = "_quorate.groups";
 
 /// The prefix of all system topics but the audit log.
 const SYSTEM_TOPIC_PREFIX: &str = "_quorate";
@@ -32,7 +37,7 @@ macro_rules! name {
 
             /// A name that is reserved for the system.
             #[allow(dead_code, reason = "only topics have such names so far")]
-            pub(crate) fn of_system(name: &str) -> Self {
+            fn of_system(name: &str) -> Self {
                 debug_assert!($is_reserved(name), "a user could choose this name");
                 Self(name.into())
             }
@@ -120,6 +125,21 @@ name! {
 }
 
 impl TopicName {
+    /// The topic that holds the audit log.
+    pub fn audit() -> Self {
+        Self::of_system(AUDIT_TOPIC)
+    }
+
+    /// The name of [`GROUPS_TOPIC`].
+    pub fn groups() -> Self {
+        Self::of_system(GROUPS_TOPIC)
+    }
+
+    /// Whether the topic counts against quotas, and against the limits on topics and partitions.
+    pub fn counts_against_limits(&self) -> bool {
+        self.as_str() != GROUPS_TOPIC
+    }
+
     /// Validates a name that must begin with a letter: that of a request, a bus or a step of a saga.
     pub fn parse_plain(name: &str) -> Result<Self, NameError> {
         check_plain("topic", name)?;

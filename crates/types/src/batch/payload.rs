@@ -50,7 +50,7 @@ const ALONE: BatchFlags = BatchFlags { options: true, lanes: false };
 
 /// Encodes a record by itself, as the first of a batch whose base timestamp is 0, followed by its publisher's name.
 /// `None` if it may exceed `bytes_max`.
-pub(crate) fn encode_alone(record: &Record, bytes_max: usize) -> Option<Bytes> {
+pub fn encode_alone(record: &Record, bytes_max: usize) -> Option<Bytes> {
     let publisher = record.publisher.as_deref().unwrap_or_default().as_bytes();
     let bytes = record_bytes_max(record) + publisher.len();
     let mut out = Vec::with_capacity(Some(bytes).filter(|bytes| *bytes <= bytes_max)?);
@@ -60,7 +60,7 @@ pub(crate) fn encode_alone(record: &Record, bytes_max: usize) -> Option<Bytes> {
 }
 
 /// Decodes the result of [`encode_alone`].
-pub(crate) fn decode_alone(bytes: &Bytes) -> Result<Record, BatchError> {
+pub fn decode_alone(bytes: &Bytes) -> Result<Record, BatchError> {
     let mut reader = RecordReader { rest: bytes, index: 0 };
     let record = reader.record(0, MESSAGE_BYTES_CAP, ALONE)?.into_record(bytes);
     let publisher = (!reader.rest.is_empty()).then(|| String::from_utf8_lossy(reader.rest).into());

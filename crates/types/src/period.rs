@@ -21,7 +21,7 @@ pub fn duration_text(duration: Duration) -> String {
 }
 
 /// A duration in milliseconds. Shown in the largest unit that needs no fraction, such as `12 h` or `1500 ms`.
-pub(crate) struct Period(pub(crate) u64);
+pub struct Period(pub u64);
 
 impl fmt::Display for Period {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
