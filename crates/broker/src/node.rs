@@ -7,6 +7,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use quorate_consensus::{Env, Listener, OpenGroupError, RaftGroups};
 use quorate_model::{NodeId, Reason};
 use quorate_storage::{OpenError, Storage};
@@ -192,14 +193,15 @@ impl BrokerNode {
     ///
     /// # Errors
     /// [`StartError`]. The caller then closes `storage`.
-    pub async fn start(
+    #[inline(never)]
+    pub fn start(
         env: Arc<dyn Env>,
         settings: Settings,
         runtimes: Runtimes,
         storage: Storage,
         sockets: Sockets,
-    ) -> Result<(Self, ClientListeners), StartError> {
-        Box::pin(setup::start(env, settings, runtimes, storage, sockets)).await
+    ) -> BoxFuture<'static, Result<(Self, ClientListeners), StartError>> {
+        Box::pin(setup::start(env, settings, runtimes, storage, sockets))
     }
 
     /// The broker, for front ends.

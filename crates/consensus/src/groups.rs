@@ -8,6 +8,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
 use openraft::Config;
 use quorate_model::{ClusterId, GroupId, MachineKind, NodeId, Replica, ReplicaId, Reply};
@@ -127,13 +128,17 @@ impl RaftGroups {
     ///
     /// # Errors
     /// See [`OpenGroupError`].
-    pub async fn open(&self, spec: GroupSpec) -> Result<RaftGroup, OpenGroupError> {
-        let this = self.clone();
-        let opening = self.inner.runtime.spawn(async move { this.open_here(spec).await });
-        match opening.await {
-            Ok(result) => result,
-            Err(panic) => std::panic::resume_unwind(panic.into_panic()),
-        }
+    #[inline(never)]
+    pub fn open(&self, spec: GroupSpec) -> BoxFuture<'_, Result<RaftGroup, OpenGroupError>> {
+        // Boxed, so that openraft's core is compiled in this crate, and not in each one that polls the future.
+        Box::pin(async move {
+            let this = self.clone();
+            let opening = self.inner.runtime.spawn(async move { this.open_here(spec).await });
+            match opening.await {
+                Ok(result) => result,
+                Err(panic) => std::panic::resume_unwind(panic.into_panic()),
+            }
+        })
     }
 
     async fn open_here(&self, spec: GroupSpec) -> Result<RaftGroup, OpenGroupError> {

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use futures::FutureExt;
-use futures::future::{FusedFuture, OptionFuture, pending};
+use futures::future::{BoxFuture, FusedFuture, OptionFuture, pending};
 use quorate_broker::node::{BrokerNode, Sockets};
 use quorate_broker::settings::Settings;
 use quorate_consensus::{Env, Listener, RaftGroups};
@@ -29,14 +29,21 @@ impl Node {
     ///
     /// # Errors
     /// [`StartError`]. Nothing is left running.
-    pub async fn start(env: Arc<dyn Env>, config: Config, runtimes: Runtimes) -> Result<Self, StartError> {
-        let storage = quorate_broker::node::open_storage(&env, &config.for_broker()).await?;
-        let started = Self::start_on(env, &config, runtimes, storage.clone()).await;
-        if started.is_err() {
-            // Frees the data directory for the next attempt.
-            storage.close().await;
-        }
-        started
+    #[inline(never)]
+    pub fn start(
+        env: Arc<dyn Env>,
+        config: Config,
+        runtimes: Runtimes,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(async move {
+            let storage = quorate_broker::node::open_storage(&env, &config.for_broker()).await?;
+            let started = Self::start_on(env, &config, runtimes, storage.clone()).await;
+            if started.is_err() {
+                // Frees the data directory for the next attempt.
+                storage.close().await;
+            }
+            started
+        })
     }
 
     async fn start_on(
