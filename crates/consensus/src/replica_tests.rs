@@ -261,6 +261,24 @@ async fn leadership_is_not_transferred_to_a_node_that_announced_its_shutdown() {
     assert!(group.leadership().is_self);
 }
 
+#[tokio::test]
+async fn a_stopping_leader_gives_up_its_transfer_once_all_other_voters_are_stopping() {
+    let cluster = Cluster::start().await;
+    let leader = cluster.leader().await;
+    cluster.publish(leader, "a").await.unwrap();
+    for node in NODES.into_iter().filter(|node| *node != leader) {
+        wait_until_end(&cluster.group(node), 1).await;
+        cluster.nodes[&node].groups.close(GROUP).await;
+    }
+    let group = cluster.group(leader);
+    let mut transfer = std::pin::pin!(group.transfer_leader(None));
+    assert!(futures::poll!(&mut transfer).is_pending(), "the other nodes still seem able to take over");
+    for node in cluster.nodes.values() {
+        node.groups.peers().detector().announce_leaving(&node.groups);
+    }
+    assert_eq!(transfer.await, Err(crate::TransferError::Unreachable));
+}
+
 /// A node of an older version doesn't announce its shutdown, and closes its groups while it still answers heartbeats.
 #[tokio::test]
 async fn leadership_moves_to_another_voter_if_the_transfer_target_is_shutting_down() {

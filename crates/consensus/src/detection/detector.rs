@@ -151,6 +151,11 @@ impl FailureDetector {
         self.inbox().leaving.contains(&node)
     }
 
+    /// Whether this node is shutting down.
+    pub(crate) fn has_announced_leaving(&self) -> bool {
+        *self.shared.is_leaving.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn send_heartbeat(&self, report: &PeerReport, groups: &RaftGroups) {
         let is_leaving = self.shared.is_leaving.lock().unwrap_or_else(PoisonError::into_inner);
         let heartbeat = NodeHeartbeat {

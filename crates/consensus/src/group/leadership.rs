@@ -85,6 +85,10 @@ impl RaftGroup {
         let (begun, mut asked) = (tokio::time::Instant::now(), target);
         let asking = async {
             loop {
+                // The group is about to be closed, so it doesn't matter that openraft keeps refusing writes.
+                if self.inner.peers.detector().has_announced_leaving() && self.most_caught_up(None).is_none() {
+                    return TransferError::Unreachable;
+                }
                 if asked == target && (begun.elapsed() >= TRANSFER_TARGET_TIME || !self.can_take_over(target)) {
                     asked = self.most_caught_up(Some(target)).unwrap_or(target);
                 }
@@ -93,7 +97,7 @@ impl RaftGroup {
                 let _ = raft.trigger().heartbeat().await;
                 // Ignored by openraft once this replica doesn't lead any more.
                 if raft.trigger().transfer_leader(asked.get()).await.is_err() {
-                    return;
+                    return TransferError::Stopped;
                 }
                 tokio::time::sleep(TRANSFER_REPEAT).await;
             }
@@ -101,18 +105,18 @@ impl RaftGroup {
         let elsewhere = |now: &Leadership| now.leader.is_some_and(|leader| leader.id != self.inner.replica);
         let moved = async {
             tokio::select! {
-                now = leadership.wait_for(elsewhere) => now.ok().map(|now| *now),
-                () = asking => None,
+                now = leadership.wait_for(elsewhere) => now.map(|now| *now).map_err(|_| TransferError::Stopped),
+                error = asking => Err(error),
             }
         };
         let moved = tokio::time::timeout(TRANSFER_TIMEOUT, moved).await;
         match moved {
-            Ok(Some(now)) if asked != target && now.leader.is_some_and(|leader| leader.id != target) => {
+            Ok(Ok(now)) if asked != target && now.leader.is_some_and(|leader| leader.id != target) => {
                 let is_late = begun.elapsed() >= TRANSFER_TARGET_TIME;
                 Err(if is_late { TransferError::Timeout(TRANSFER_TARGET_TIME) } else { TransferError::Unreachable })
             }
-            Ok(Some(now)) => Ok(now.leader.map_or(target, |leader| leader.id)),
-            Ok(None) => Err(TransferError::Stopped),
+            Ok(Ok(now)) => Ok(now.leader.map_or(target, |leader| leader.id)),
+            Ok(Err(error)) => Err(error),
             Err(_) => {
                 // After a failed transfer, openraft refuses writes for as long as it leads. Stop it, so that the
                 // supervisor rebuilds it as a follower and the group elects a leader.
