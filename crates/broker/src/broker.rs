@@ -79,7 +79,7 @@ impl Broker {
 
     /// All metrics of this node, in the text format of Prometheus.
     pub(crate) async fn render_metrics(&self) -> String {
-        let groups = crate::consumer_groups::metrics::render(&self.cluster, self.coordinators.led()).await;
+        let groups = crate::coordinator::consumer_groups::metrics::render(&self.cluster, self.coordinators.led()).await;
         self.render_node_metrics() + &crate::dispatch::metrics::render(&self.dispatch).await + &groups
     }
 

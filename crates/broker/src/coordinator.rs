@@ -8,10 +8,14 @@
 //! | `consumer` | groups that use the protocol of KIP-848 |
 //! | `transactions` | transactional ids |
 //! | `expiry` | removes old offsets, and those of deleted topics |
+//! | `groups` | the requests, answers and errors of consumer groups |
+//! | `consumer_groups` | the members and lag of consumer groups, for operators |
 
 pub(crate) mod classic;
 pub(crate) mod consumer;
+pub(crate) mod consumer_groups;
 mod expiry;
+pub mod groups;
 mod led;
 pub(crate) mod transactions;
 

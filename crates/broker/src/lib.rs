@@ -17,9 +17,7 @@
 //! | `routes` | moves messages between topics |
 //! | `membership` | bootstrap, joining, registration, certificates, readiness |
 //! | `broker` | holds the parts of one node |
-//! | `consumer_groups` | the members and lag of consumer groups, for operators |
 //! | `coordinator` | coordinates Kafka's consumer groups and transactions in led partitions |
-//! | `groups` | the requests, answers and errors of consumer groups |
 //! | `sagas` | follows the sagas of led partitions, to time their claims and to count them |
 //! | `activity` | samples of rates and backlogs of the last hour |
 //! | `repliers` | programs that answer requests |
@@ -46,7 +44,6 @@ mod access;
 mod activity;
 pub mod blobs;
 mod broker;
-mod consumer_groups;
 mod consumers;
 pub mod convert;
 mod coordinator;
@@ -55,7 +52,6 @@ mod dispatch;
 pub mod error;
 mod failure;
 mod filter;
-pub mod groups;
 pub mod grpc;
 mod last_backup;
 pub mod limits;
@@ -95,7 +91,7 @@ pub use session::{
 
 pub use access::caller::hide_keys;
 pub use coordinator::consumer::HeartbeatError;
+pub use coordinator::groups;
 pub use session::Principal;
-pub use session::kafka_log;
-pub use session::kafka_transactions;
+pub use session::kafka::{log as kafka_log, transactions as kafka_transactions};
 pub use session::{LocalLogs, TopicPlan};

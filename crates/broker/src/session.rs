@@ -6,7 +6,22 @@
 //! | `consuming`, `consumer` | pulls, subscribes and settles |
 //! | `blobs` | uploads and reads large payloads, and deletes unused ones |
 //! | `catalog` | reads the metadata, and stores what only one protocol knows about a resource |
-//! | `operations` | all others, in the messages of `quorate.v1`; `permissions` lists what each needs |
+//! | `kafka`, `topic_options` | Kafka's logs, groups and transactions; its administration of topics |
+//! | `operations` | admits the operations below, in the messages of `quorate.v1`; `permissions` lists what each needs |
+//! | `topics`, `subscriptions`, `consumer_groups` | creates, describes, changes and deletes these resources |
+//! | `reader`, `messages` | reads topics; looks up, traces and deletes single messages |
+//! | `transactions`, `streams`, `sagas`, `requests` | commits; event streams; sagas; request and reply |
+//! | `test_filter`, `test_route` | tries a filter or a route without side effects |
+//! | `access` | keys, grants and quotas |
+//! | `topology`, `placement` | the cluster map and leadership transfers; nodes and replica moves |
+//! | `archive`, `diagnostics` | exports and imports; metrics and findings |
+//!
+//! | shared module | what it does |
+//! |---|---|
+//! | `principal` | holds the caller of a connection that authenticates once |
+//! | `guard`, `allowance` | rechecks the permissions of open streams, and applies quotas to their credit |
+//! | `changes` | commits changes of the metadata, and writes the audit log |
+//! | `provenance` | records who published a message |
 
 mod access;
 mod allowance;
@@ -17,15 +32,10 @@ mod catalog;
 mod changes;
 mod consumer;
 mod consumer_groups;
-mod consumer_protocol;
 mod consuming;
 pub(crate) mod diagnostics;
-mod group_offsets;
-mod groups;
 mod guard;
-mod kafka_batches;
-pub mod kafka_log;
-pub mod kafka_transactions;
+pub(crate) mod kafka;
 pub(crate) mod messages;
 mod operations;
 mod permissions;

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::Led;
-use crate::groups::GroupError;
+use crate::coordinator::groups::GroupError;
 
 /// JoinGroup is refused while the rebalancers of one coordinator have this size. Their members may not be stored yet.
 const SOFT_BYTES_MAX: usize = 2 * STATE_BYTES_MAX;

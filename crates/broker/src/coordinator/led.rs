@@ -14,9 +14,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::{classic, consumer};
+use crate::coordinator::groups::GroupError;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
-use crate::groups::GroupError;
 use crate::limits::REQUEST_TIME_MAX;
 use crate::partition::Partition;
 use crate::routing::cluster::Cluster;

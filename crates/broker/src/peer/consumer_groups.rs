@@ -4,7 +4,7 @@ use quorate_model::coordinator::GROUPS_TOPIC;
 use quorate_proto::internal::{QueryGroupsRequest, QueryGroupsResponse};
 
 use super::service::PeerService;
-use crate::consumer_groups;
+use crate::coordinator::consumer_groups;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::partition::Partition;

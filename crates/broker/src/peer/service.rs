@@ -16,8 +16,8 @@ use tokio_stream::wrappers::WatchStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::broker::Broker;
-use crate::consumer_groups::logs::led_ranges;
 use crate::convert;
+use crate::coordinator::consumer_groups::logs::led_ranges;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::grpc::Responses;

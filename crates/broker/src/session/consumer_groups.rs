@@ -18,8 +18,8 @@ use quorate_proto::internal::{GroupNames, QueryGroupsResponse};
 use quorate_proto::v1;
 
 use super::Session;
-use crate::consumer_groups::{self, is_unreachable};
 use crate::convert::paging::{self, Paging};
+use crate::coordinator::consumer_groups::{self, is_unreachable};
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::partition::Partition;

@@ -11,10 +11,10 @@ use quorate_model::limits::{NAME_BYTES_MAX, TOPICS_MAX};
 use quorate_model::{ClusterMap, Reason};
 use regex::bytes::{Regex, RegexBuilder};
 
-use super::Session;
 use crate::coordinator::consumer::{HeartbeatError, group_in};
 use crate::error::ApiError;
 use crate::limits::PEER_CALL_TIMEOUT;
+use crate::session::Session;
 
 /// The length of a member id, an instance id, a rack, a client id or a regular expression.
 const TEXT_BYTES_MAX: usize = 1_024;

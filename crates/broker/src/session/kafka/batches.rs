@@ -3,10 +3,10 @@
 use quorate_model::batch::kafka::{self, Accepted, ProduceRules};
 use quorate_model::{Reason, RecordBatch};
 
-use super::Session;
 use crate::error::ApiError;
 use crate::pacing::{pace_costly, pace_decompression};
 use crate::partition::Partition;
+use crate::session::Session;
 
 impl Session {
     /// Checks a producer's batch against the rules of the topic, and returns it as a batch of version 2 that names the

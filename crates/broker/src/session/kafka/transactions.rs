@@ -14,11 +14,11 @@ use quorate_model::coordinator::{Committer, CoordinatorCommand, OffsetCommit};
 use quorate_model::partition::kafka_transactions::{InTransaction, Producer};
 
 pub use self::describe::{ActiveProducer, ListedTransaction};
-use super::{Admission, Session};
 use crate::coordinator::Led;
+use crate::coordinator::groups::{GroupError, TopicOffset};
 use crate::coordinator::transactions::{fresh_producer_id, transaction_reply};
 use crate::error::ApiError;
-use crate::groups::{GroupError, TopicOffset};
+use crate::session::{Admission, Session};
 
 /// How long a request waits for a decided transaction to reach its partitions.
 const ENDING_WAIT: Duration = Duration::from_secs(1);

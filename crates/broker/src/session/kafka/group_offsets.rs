@@ -11,10 +11,10 @@ use quorate_model::coordinator::{
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{ClusterMap, PartitionId, Reason, TopicState};
 
-use super::Session;
+use crate::coordinator::groups::{FetchedOffset, GroupError, OffsetQuery, TopicOffset};
 use crate::error::ApiError;
-use crate::groups::{FetchedOffset, GroupError, OffsetQuery, TopicOffset};
 use crate::limits::PEER_CALL_TIMEOUT;
+use crate::session::Session;
 
 /// Looks up the topics of one request. It refreshes the cluster map and the grants at most once each.
 struct Lookup<'a> {

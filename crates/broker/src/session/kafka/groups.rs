@@ -12,11 +12,11 @@ use quorate_model::coordinator::{
 };
 use quorate_model::{NodeId, NodeInfo, Reason};
 
-use super::{Admission, Session};
 use crate::coordinator::Led;
+use crate::coordinator::groups::{CoordinatorKind, DescribedGroup, GroupError, JoinOutcome, ListedGroup};
 use crate::error::ApiError;
-use crate::groups::{CoordinatorKind, DescribedGroup, GroupError, JoinOutcome, ListedGroup};
 use crate::routing::router::{LEADER_POLL, LEADER_WAIT};
+use crate::session::{Admission, Session};
 
 /// A member's client id is cut to this many characters.
 const CLIENT_ID_CHARS_MAX: usize = 255;
@@ -63,7 +63,11 @@ impl Session {
         Ok(self.coordinator_for(permission, group).await?)
     }
 
-    pub(super) async fn coordinator_for(&self, permission: Permission, group: &str) -> Result<Arc<Led>, ApiError> {
+    pub(in crate::session) async fn coordinator_for(
+        &self,
+        permission: Permission,
+        group: &str,
+    ) -> Result<Arc<Led>, ApiError> {
         let admission = Admission { exempt: true, ..Admission::default() };
         // A request may name many groups. Each is admitted by itself.
         self.fork().enter(admission, &|needs| needs.on(permission, group)).await?;

@@ -22,10 +22,10 @@ use quorate_model::{GroupId, Offset, Reason, TopicState};
 pub use self::fetch::{FetchLimits, FetchMemory, FetchedLog};
 pub use self::offsets::{FoundOffset, OffsetQuery};
 pub use self::produce::{CheckedBatch, Produced};
-use super::{Admission, Session};
 use crate::access::quotas::Meters;
 use crate::error::ApiError;
 use crate::routing::leaders::known;
+use crate::session::{Admission, Session};
 
 /// A partition that a request names. Its topic may have no such partition.
 #[derive(Clone)]
