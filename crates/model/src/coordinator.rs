@@ -33,6 +33,7 @@ pub use self::groups::{Group, GroupCommand, Groups, Membership};
 pub use self::member_metadata::{CONSUMER_PROTOCOL_TYPE, assigned_partitions, subscribed_topics};
 pub use self::offsets::{CommittedOffset, Committer, NewOffset, OFFSET_METADATA_BYTES_MAX, OffsetCommit};
 pub use self::rejected::GroupRejected;
+use crate::invariant::{Violation, require};
 pub use crate::names::GROUPS_TOPIC;
 
 /// Number of partitions of [`GROUPS_TOPIC`].
@@ -158,5 +159,30 @@ impl Coordinator {
             }
         };
         entry.commands.into_iter().map(apply).collect()
+    }
+
+    /// Checks the invariants of all groups and transactional ids.
+    pub fn check_invariants(&self) -> Result<(), Violation> {
+        self.groups.check_invariants()?;
+        self.transactions.check_invariants()
+    }
+
+    /// Checks the invariants, and that no epoch has fallen since `before`, the state one command earlier.
+    pub fn check_step(&self, before: &Self) -> Result<(), Violation> {
+        for (new, old) in self.groups.iter().filter_map(|(id, new)| Some((new, before.groups.get(id)?))) {
+            if let Some((new, old)) = new.classic().zip(old.classic()) {
+                let wraps = old.generation == i32::MAX;
+                require("a group's generation never falls", new.generation >= old.generation || wraps)?;
+            }
+            if let Some((new, old)) = new.consumer().zip(old.consumer()) {
+                require("a group's epoch never falls", new.epoch() >= old.epoch())?;
+            }
+        }
+        for (new, old) in self.transactions.iter().filter_map(|(id, new)| Some((new, before.transactions.get(id)?))) {
+            let is_replaced = new.producer.id != old.producer.id;
+            require("a producer's epoch never falls", is_replaced || new.producer.epoch >= old.producer.epoch)?;
+            require("a transaction's serial number never falls", new.serial >= old.serial)?;
+        }
+        self.check_invariants()
     }
 }

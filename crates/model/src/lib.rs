@@ -21,6 +21,7 @@
 //! | [`partition`] | appends, idempotent producers, the offset index, subscriptions and their deliveries |
 //! | [`meta`] | nodes, topics, subscriptions, placement on a hash ring, the cluster map |
 //! | [`coordinator`] | Kafka's consumer groups, committed offsets and transactional ids |
+//! | [`invariant`] | the result of the checks that tests run after each step |
 //! | [`diagnosis`] | the rules that find causes of problems in status and metrics |
 
 pub mod access;
@@ -29,6 +30,7 @@ pub mod command;
 pub mod controls;
 pub mod coordinator;
 pub mod diagnosis;
+pub mod invariant;
 pub mod level;
 pub mod machine;
 pub mod meta;

@@ -18,8 +18,9 @@ use std::ops::RangeInclusive;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
+use quorate_model::coordinator::CoordinatorEntry;
 use quorate_model::level::command_level;
-use quorate_model::{Command, Machine, MachineKind, Reply};
+use quorate_model::{Command, Machine, MachineKind, PartitionCommand, Reply};
 
 use self::generator::{Generator, Variant};
 use crate::mutations::damage;
@@ -125,16 +126,32 @@ impl Group {
 
     fn apply(&mut self, command: &Bytes) -> Reply {
         self.index += 1;
+        self.check_coordinator_steps(command);
         let applied = self.machine.apply(self.index, command);
         assert_eq!(self.restarted.apply(self.index, command), applied, "the replicas' results differ");
         assert_eq!(Reply::decode(&applied.reply.encode()).as_ref(), Ok(&applied.reply));
         self.restarted = Machine::restore(self.machine.kind(), &self.restarted.checkpoint()).unwrap();
         assert_eq!(self.restarted, self.machine, "the restarted replica has another state");
         match &self.machine {
-            Machine::Partition(machine) => partition::read(machine),
+            Machine::Partition(machine) => {
+                assert_eq!(machine.check_invariants(), Ok(()));
+                partition::read(machine);
+            }
             Machine::Meta(machine) => metadata::read(machine, &applied),
         }
         applied.reply
+    }
+
+    /// Applies a coordinator's commands one by one, to a copy: within an entry, a group may end and begin again.
+    fn check_coordinator_steps(&self, command: &Bytes) {
+        let Some(machine) = self.machine.as_partition() else { return };
+        let Ok(PartitionCommand::Coordinate(entry)) = PartitionCommand::decode(command) else { return };
+        let mut coordinator = machine.coordinator().clone();
+        for command in entry.commands {
+            let before = coordinator.clone();
+            coordinator.apply(self.index, CoordinatorEntry { commands: vec![command], ..entry });
+            assert_eq!(coordinator.check_step(&before), Ok(()));
+        }
     }
 }
 

@@ -81,6 +81,7 @@ fn run(program: Program) {
     let mut world = World::new(program);
     for command in world.program.commands.clone() {
         world.run(&command);
+        assert_eq!(world.dispatcher.check_invariants(), Ok(()));
     }
     drain(&mut world);
     check_end(&mut world);

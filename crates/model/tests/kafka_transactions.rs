@@ -44,6 +44,7 @@ impl Replica {
         }
         let restored = PartitionMachine::restore(self.machine.partition(), &self.machine.checkpoint()).unwrap();
         assert_eq!(restored, self.machine);
+        assert_eq!(self.machine.check_invariants(), Ok(()));
         applied.reply
     }
 

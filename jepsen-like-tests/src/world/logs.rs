@@ -86,6 +86,9 @@ impl Restored {
             EntryKind::Command => _ = self.machine.apply(index, &entry.body),
             EntryKind::Blank | EntryKind::Membership => _ = self.machine.skip(index),
         }
+        if let Some(partition) = self.machine.as_partition() {
+            assert_eq!(partition.check_invariants(), Ok(()), "after entry {index} of {}", partition.partition());
+        }
     }
 }
 

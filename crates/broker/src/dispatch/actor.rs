@@ -6,6 +6,7 @@ mod dead_letters;
 mod delays;
 mod delivering;
 mod gathering;
+mod invariants;
 mod proposing;
 mod reading;
 mod seeks;
@@ -249,6 +250,7 @@ impl DispatchLoop {
             if let Err(end) = self.run_once().await {
                 return end;
             }
+            debug_assert_eq!(self.check_invariants(), Ok(()));
         }
     }
 

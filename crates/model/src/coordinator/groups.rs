@@ -11,6 +11,7 @@ use super::{
     At, ClassicChange, ClassicGroup, CommittedOffset, Coordinator, GroupRejected, NewOffset, OffsetCommit, ROW_BYTES,
 };
 use crate::ids::PartitionId;
+use crate::invariant::{Violation, require};
 
 /// The consumer groups of one coordinator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -208,6 +209,23 @@ impl Groups {
         self.bytes = self.bytes.saturating_sub(ROW_BYTES + id.len() + group.bytes());
         self.rows.remove(id);
         Ok(())
+    }
+
+    pub(super) fn check_invariants(&self) -> Result<(), Violation> {
+        for (id, group) in &self.rows {
+            let mut owned = BTreeSet::new();
+            let members = group.consumer().into_iter().flat_map(ConsumerGroup::members);
+            let is_exclusive = members.flat_map(|(_, member)| member.owned()).all(|partition| owned.insert(partition));
+            require("a partition has one owner in a group", is_exclusive)?;
+            require("exactly the empty groups can expire", group.is_empty() == group.empty_since_ms.is_some())?;
+            require("a group's offsets count with their size", group.offsets_bytes == group.measure_offsets())?;
+            let is_indexed = |producer| self.pending.get(producer).is_some_and(|groups| groups.contains(id));
+            require("pending offsets are indexed by producer", group.pending.keys().all(is_indexed))?;
+        }
+        let exist = self.pending.values().flatten().all(|id| self.rows.contains_key(id));
+        require("only existing groups have pending offsets", exist)?;
+        let bytes: usize = self.iter().map(|(id, group)| ROW_BYTES + id.len() + group.bytes()).sum();
+        require("all groups count with their size", self.bytes == bytes)
     }
 }
 

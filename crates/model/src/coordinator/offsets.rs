@@ -111,6 +111,12 @@ impl Groups {
 }
 
 impl Group {
+    /// Adds up the sizes of the committed and pending offsets.
+    pub(super) fn measure_offsets(&self) -> usize {
+        let all = self.pending.values().chain([&self.offsets]).flat_map(Offsets::values);
+        self.pending.len() * TRANSACTION_BYTES + all.map(CommittedOffset::bytes).sum::<usize>()
+    }
+
     /// Removes the committed and pending offsets of these partitions, unless they were stored after `through_index`.
     pub(super) fn remove_offsets(&mut self, partitions: &[PartitionId], through_index: u64) {
         for offsets in self.pending.values_mut().chain([&mut self.offsets]) {

@@ -29,7 +29,10 @@ impl World {
     }
 
     pub(super) fn apply(&mut self, change: Change) -> ConsumerReply {
-        self.coordinator.apply_consumer(AT, ConsumerCommand::Change { group: "g".to_owned(), change })
+        let before = self.coordinator.clone();
+        let reply = self.coordinator.apply_consumer(AT, ConsumerCommand::Change { group: "g".to_owned(), change });
+        assert_eq!(self.coordinator.check_step(&before), Ok(()));
+        reply
     }
 
     pub(super) fn beat(&mut self, beat: &Heartbeat) -> Result<Progress, HeartbeatRefused> {

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::{EXPIRY_MS, PARTITION_BYTES, Phase, Refusal, TransactionalId};
-use crate::ids::PartitionId;
+use crate::ids::{Offset, PartitionId};
+use crate::invariant::{Violation, require};
 use crate::partition::kafka_transactions::{InTransaction, KafkaTransactions, Producer};
 
 /// Maximum number of transactional ids of one coordinator.
@@ -124,5 +125,25 @@ impl TransactionalIds {
             self.ending.remove(id);
         }
         Ok(result)
+    }
+
+    pub(crate) fn check_invariants(&self) -> Result<(), Violation> {
+        for state in self.by_id.values() {
+            require(
+                "only an active transaction has partitions",
+                state.phase.is_active() || state.partitions.is_empty(),
+            )?;
+            require("no transaction is newer than the newest", state.serial <= self.serial)?;
+        }
+        let ending = self.by_id.iter().filter(|(_, it)| matches!(it.phase, Phase::Ending(_))).map(|(id, _)| id);
+        require("exactly the decided transactions wait to be ended", ending.eq(&self.ending))?;
+        let id_bytes: usize = self.by_id.keys().map(String::len).sum();
+        let partitions: usize = self.by_id.values().map(|it| it.partitions.len()).sum();
+        require("transactional ids count with their size", (id_bytes, partitions) == (self.id_bytes, self.partitions))?;
+        require(
+            "transactional ids stay within their limits",
+            self.by_id.len() <= IDS_MAX && partitions <= PARTITIONS_MAX,
+        )?;
+        self.with_offsets.check_invariants(Offset::ZERO)
     }
 }

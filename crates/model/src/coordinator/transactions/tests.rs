@@ -200,3 +200,12 @@ fn offsets_count_only_if_their_own_transaction_commits() {
         assert_eq!((group.offsets.get(&ONE).map(|it| it.offset), group.is_pending(ONE)), state, "{command:?}");
     }
 }
+
+#[test]
+fn a_falling_producer_epoch_violates_an_invariant() {
+    let mut it = Driver::new();
+    let first = it.state.clone();
+    it.init(None).unwrap();
+    assert_eq!(it.state.check_step(&first), Ok(()));
+    assert_eq!(first.check_step(&it.state).unwrap_err().0, "a producer's epoch never falls");
+}

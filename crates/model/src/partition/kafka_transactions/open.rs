@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{InTransaction, Producer, TransactionEnd};
 use crate::ids::{Offset, ProducerId};
+use crate::invariant::{Violation, require};
 use crate::partition::AppendRejected;
 use crate::sabotage::{Bug, is_planted};
 
@@ -201,6 +202,20 @@ impl KafkaTransactions {
             self.ended.remove(&oldest);
         }
     }
+
+    /// Checks the invariants, for a log that ends before `end`.
+    pub(crate) fn check_invariants(&self, end: Offset) -> Result<(), Violation> {
+        let mut ranges: Vec<_> = self.open.values().flat_map(|open| &open.offsets).collect();
+        ranges.sort_by_key(|range| range.start);
+        require("open offsets are in the log", ranges.iter().all(|range| range.start < range.end && range.end <= end))?;
+        require("an offset belongs to one transaction", ranges.is_sorted_by(|one, next| one.end <= next.start))?;
+        require("all open offset ranges are counted", ranges.len() == self.ranges)?;
+        let first: BTreeSet<_> = self.open.values().filter_map(|open| Some(open.offsets.first()?.start)).collect();
+        require("exactly the open transactions hold back the stable offset", first == self.first_offsets)?;
+        let by_age: BTreeMap<_, _> = self.ended.iter().map(|(id, ended)| (ended.age, *id)).collect();
+        require("ended transactions are indexed by age", by_age == self.by_age && by_age.len() == self.ended.len())?;
+        require("transactions stay within their limits", self.open.len() <= OPEN_MAX && self.ended.len() <= ENDED_MAX)
+    }
 }
 
 #[cfg(test)]
@@ -216,6 +231,19 @@ mod tests {
     }
 
     #[test]
+    fn overlapping_transactions_and_offsets_beyond_the_log_violate_invariants() {
+        let mut all = KafkaTransactions::default();
+        let mut write = |id: usize, start, end| {
+            all.begin(producer(id), &serial(1), 0);
+            all.add(id as u64, ProducerId::new(1), 0, Offset::new(start)..Offset::new(end), 0);
+            all.check_invariants(Offset::new(5))
+        };
+        assert_eq!(write(1, 0, 3), Ok(()));
+        assert_eq!(write(2, 2, 5), Err(Violation("an offset belongs to one transaction")));
+        assert_eq!(write(3, 5, 6), Err(Violation("open offsets are in the log")));
+    }
+
+    #[test]
     fn open_transactions_are_limited_until_one_ends() {
         let mut all = KafkaTransactions::default();
         (0..OPEN_MAX).for_each(|id| assert_eq!(all.begin(producer(id), &serial(1), 0), None));
@@ -226,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn at_the_limit_of_ranges_a_transaction_can_only_extend_its_last_one() {
+    fn a_transaction_gets_no_new_offset_range_at_the_limit() {
         let (mut all, end) = (KafkaTransactions::default(), 2 * OPEN_RANGES_MAX as u64);
         all.begin(producer(1), &serial(1), 0);
         for offset in (0..end).step_by(2).map(Offset::new) {

@@ -48,6 +48,7 @@ use self::sessions::Sessions;
 use super::{Exclusions, KeyHash, Lane, LanePosition, Position, Retry, Settled, SubscriptionState};
 pub use crate::ack_id::LeaseId;
 use crate::ids::{Offset, SubscriptionId};
+use crate::invariant::{Violation, require};
 use crate::partition::trace::Observation;
 use crate::policy::RetryPolicy;
 use crate::record::Record;
@@ -351,6 +352,13 @@ impl Dispatcher {
         let due = self.schedule.range(later..).next().map(|(due_ms, _)| *due_ms);
         let probe = self.breaker.as_ref().and_then(Breaker::next_probe_ms).filter(|probe_ms| *probe_ms > now_ms);
         due.into_iter().chain(probe).chain(self.leases.first_deadline_ms()).min()
+    }
+
+    /// Checks the invariants. Its cost grows with the sessions, and the messages that are ready or in flight.
+    pub fn check_invariants(&self) -> Result<(), Violation> {
+        self.leases.check_invariants()?;
+        self.sessions.check_invariants(&self.leases)?;
+        require("no ready message is in flight", self.ready.positions().all(|it| self.leases.at(it).is_none()))
     }
 }
 

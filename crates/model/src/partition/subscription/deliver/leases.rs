@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{KeyHash, LeaseId, MessageMeta, Position, SessionId};
+use crate::invariant::{Violation, require};
 
 /// A delivery that isn't settled yet.
 #[derive(Clone, Debug)]
@@ -103,5 +104,13 @@ impl Leases {
     /// Finds a lease that has expired by `now_ms`.
     pub(super) fn overdue(&self, now_ms: u64) -> Option<LeaseId> {
         self.by_deadline.first().filter(|(deadline_ms, _)| *deadline_ms <= now_ms).map(|(_, id)| *id)
+    }
+
+    pub(super) fn check_invariants(&self) -> Result<(), Violation> {
+        for (id, lease) in &self.leases {
+            require("a message has one lease", self.at(lease.position) == Some(*id))?;
+            require("every lease expires", self.by_deadline.contains(&(lease.deadline_ms, *id)))?;
+        }
+        require("only current leases are indexed", [self.by_position.len(), self.by_deadline.len()] == [self.len(); 2])
     }
 }

@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
+use super::leases::Leases;
 use super::pace::Pace;
 use super::{LeaseId, SessionId};
+use crate::invariant::{Violation, require};
 use crate::sabotage::{Bug, is_planted};
 
 /// The flow-control credit of sessions. It lives outside the dispatcher, because a session's credit spans partitions.
@@ -163,5 +165,15 @@ impl Sessions {
                 deliveries.bytes
             );
         }
+    }
+
+    pub(super) fn check_invariants(&self, leases: &Leases) -> Result<(), Violation> {
+        for (session, deliveries) in &self.sessions {
+            let own = |id: &LeaseId| leases.get(*id).filter(|lease| lease.session == *session);
+            let bytes: Option<u64> = deliveries.leases.iter().map(|id| Some(u64::from(own(id)?.meta.bytes))).sum();
+            require("a session has only its own leases in flight", bytes.is_some())?;
+            require("a session's bytes in flight are those of its leases", bytes == Some(deliveries.bytes))?;
+        }
+        Ok(())
     }
 }

@@ -1,0 +1,11 @@
+//! Named invariants. Tests check them after each step; `apply` never does, because it must not panic.
+
+/// An invariant that doesn't hold, by its name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("violated invariant: {0}")]
+pub struct Violation(pub &'static str);
+
+/// Fails with the invariant's name unless it holds.
+pub fn require(name: &'static str, holds: bool) -> Result<(), Violation> {
+    if holds { Ok(()) } else { Err(Violation(name)) }
+}
