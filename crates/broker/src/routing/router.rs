@@ -233,3 +233,6 @@ impl Partition {
         Target { group: self.group, replicas: &self.replicas }
     }
 }
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -24,6 +24,7 @@ use crate::routing::leaders::KnownLeader;
 use crate::routing::led_groups::LedGroups;
 use crate::routing::map::{ask, jittered};
 use crate::routing::peers::Traffic;
+use crate::routing::router::Router;
 
 /// How long a leader stays out of the cache although its node still reports it. Requests try other replicas meanwhile.
 const REFILL_PAUSE: Duration = Duration::from_secs(1);
@@ -63,20 +64,13 @@ async fn listen_to(cluster: &Cluster, node: NodeId, alarm: &FailureSignal, repor
                 Ok(responses) => {
                     let (mut responses, mut led) = (responses.into_inner(), LedGroups::default());
                     let mut cached = cluster.router.leaders().watch();
-                    loop {
-                        let response = tokio::select! {
-                            biased;
-                            response = responses.message() => response,
-                            () = cache_changed(&mut cached) => {
-                                record_leaders(cluster, node, &led);
-                                continue;
-                            }
-                        };
-                        let Ok(Some(response)) = response else { break };
+                    while let Ok(Some(response)) =
+                        refill_until(responses.message(), &cluster.router, node, &led, &mut cached).await
+                    {
                         pause = RETRY_PAUSE.start;
                         led.apply(&response);
                         // Record all groups, because a failed request may have removed a leader from the cache.
-                        report.send_replace(record_leaders(cluster, node, &led));
+                        report.send_replace(record_leaders(&cluster.router, node, &led));
                         catch_up(cluster, node, response.map_version).await;
                     }
                 }
@@ -90,9 +84,27 @@ async fn listen_to(cluster: &Cluster, node: NodeId, alarm: &FailureSignal, repor
             None => debug!(%node, "no usable address yet"),
         }
         // Forget the leaderships of a disconnected node, so that no request is routed to it.
-        report.send_replace(record_leaders(cluster, node, &LedGroups::default()));
+        report.send_replace(record_leaders(&cluster.router, node, &LedGroups::default()));
         tokio::time::sleep(jittered(pause)).await;
         pause = (pause * 2).min(RETRY_PAUSE.end);
+    }
+}
+
+/// Waits for a node's next report, and meanwhile keeps its last one, `led`, in the cache.
+async fn refill_until<T>(
+    report: impl Future<Output = T>,
+    router: &Router,
+    node: NodeId,
+    led: &LedGroups,
+    cached: &mut watch::Receiver<BTreeMap<GroupId, KnownLeader>>,
+) -> T {
+    let mut report = std::pin::pin!(report);
+    loop {
+        tokio::select! {
+            biased;
+            report = &mut report => return report,
+            () = cache_changed(cached) => drop(record_leaders(router, node, led)),
+        }
     }
 }
 
@@ -118,9 +130,9 @@ async fn catch_up(cluster: &Cluster, node: NodeId, version: u64) {
 }
 
 /// Records `node` as the leader of the groups that have no replica here. Returns all groups that it leads.
-fn record_leaders(cluster: &Cluster, node: NodeId, groups: &LedGroups) -> BTreeSet<GroupId> {
-    let leaders = cluster.router.leaders();
-    let is_here = |group: GroupId| cluster.router.groups().get(group).is_some();
+fn record_leaders(router: &Router, node: NodeId, groups: &LedGroups) -> BTreeSet<GroupId> {
+    let leaders = router.leaders();
+    let is_here = |group: GroupId| router.groups().get(group).is_some();
     let mut led = BTreeSet::new();
     for (id, group) in groups.iter() {
         led.insert(id);
@@ -135,4 +147,31 @@ fn record_leaders(cluster: &Cluster, node: NodeId, groups: &LedGroups) -> BTreeS
         }
     }
     led
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_consensus::Leadership;
+    use quorate_proto::internal::{LedGroup, WatchLeadersResponse};
+
+    use super::*;
+    use crate::routing::router::tests::isolated_router;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_drained_node_learns_the_leader_again_without_a_new_report() {
+        let (router, group) = (isolated_router().await, GroupId::new(5));
+        let leader = KnownLeader { replica: ReplicaId::new(7), node: NodeId::new(2), term: 3 };
+        let (mut led, mut cached) = (LedGroups::default(), router.leaders().watch());
+        let groups = vec![LedGroup { group_id: 5, replica_id: 7, term: 3 }];
+        led.apply(&WatchLeadersResponse { groups, ..WatchLeadersResponse::default() });
+
+        // The local replica closes after the leader's last report.
+        let (_, closed) = watch::channel(Leadership { leader: Some(leader.as_replica()), term: 3, is_self: false });
+        router.leaders().clone().follow(group, closed).await;
+        assert_eq!(router.leader(group), None);
+
+        let next_report = tokio::time::sleep(2 * REFILL_PAUSE);
+        refill_until(next_report, &router, leader.node, &led, &mut cached).await;
+        assert_eq!(router.leader(group), Some(leader));
+    }
 }

@@ -63,11 +63,7 @@ impl Session {
         Ok(self.coordinator_for(permission, group).await?)
     }
 
-    pub(in crate::session) async fn coordinator_for(
-        &self,
-        permission: Permission,
-        group: &str,
-    ) -> Result<Arc<Led>, ApiError> {
+    pub(super) async fn coordinator_for(&self, permission: Permission, group: &str) -> Result<Arc<Led>, ApiError> {
         let admission = Admission { exempt: true, ..Admission::default() };
         // A request may name many groups. Each is admitted by itself.
         self.fork().enter(admission, &|needs| needs.on(permission, group)).await?;
