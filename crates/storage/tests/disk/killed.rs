@@ -1,8 +1,8 @@
 //! A child process writes until it is killed, and prints each acknowledged write to its standard output.
 
-use std::io::{BufRead as _, BufReader, Write as _};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, ChildStdout, Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
@@ -31,6 +31,12 @@ async fn acknowledged_writes_survive_a_process_kill() {
         // Kill at a random moment: the writer has printed everything acknowledged until then.
         thread::sleep(Duration::from_millis(rng.u64(30..400)));
         acknowledged += writer.kill(&mut acked);
+        if generation % 2 == 1 {
+            // A second kill, which may interrupt the recovery from the first.
+            let recovering = Writer::spawn(dir.path(), generation);
+            thread::sleep(Duration::from_millis(rng.u64(0..100)));
+            acknowledged += recovering.kill(&mut acked);
+        }
         if let Err(refusal) = verify(dir.path(), &acked).await {
             panic!("generation {generation}: {refusal:?}");
         }
@@ -42,12 +48,29 @@ async fn acknowledged_writes_survive_a_process_kill() {
 /// A writer in a child process.
 pub(crate) struct Writer {
     process: Child,
+    output: BufReader<ChildStdout>,
+    /// The output that was read so far.
+    printed: String,
 }
 
 impl Writer {
+    /// Starts a writer, and waits for its first acknowledgement: opening the storage takes long on a busy machine.
     pub(crate) fn start(dir: &Path, generation: usize) -> Writer {
+        let mut writer = Writer::spawn(dir, generation);
+        while !writer.printed.ends_with(".\n") {
+            assert_ne!(
+                writer.output.read_line(&mut writer.printed).unwrap(),
+                0,
+                "the writer ended: {}",
+                writer.printed
+            );
+        }
+        writer
+    }
+
+    fn spawn(dir: &Path, generation: usize) -> Writer {
         // Runs this test program again with only the `writer` entry point.
-        let process = Command::new(std::env::current_exe().unwrap())
+        let mut process = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "disk::killed::writer", "--nocapture"])
             .env(DIRECTORY, dir)
             .env(LEVEL, if generation < GENERATIONS_WITH_WAL { logs::WAL } else { logs::JOURNAL }.to_string())
@@ -55,7 +78,7 @@ impl Writer {
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
-        Writer { process }
+        Writer { output: BufReader::new(process.stdout.take().unwrap()), process, printed: String::new() }
     }
 
     /// Stops all threads of the writer, as a power loss would. A writer that still runs while ext4 shuts down may see a
@@ -70,10 +93,10 @@ impl Writer {
     /// Kills the writer, adds the acknowledgements that it printed to `acked`, and returns their number.
     pub(crate) fn kill(mut self, acked: &mut AckedWrites) -> usize {
         self.process.kill().unwrap();
-        let output = BufReader::new(self.process.stdout.take().unwrap()).lines().map(Result::unwrap);
+        self.output.read_to_string(&mut self.printed).unwrap();
         let mut count = 0;
         // A torn last line lacks its final dot.
-        for line in output.filter(|line| line.ends_with('.')) {
+        for line in self.printed.lines().filter(|line| line.ends_with('.')) {
             let words: Vec<&str> = line.trim_end_matches('.').split(' ').collect();
             let [kind, replica, number] = words[..] else { continue };
             let Some(replica) = REPLICAS.iter().find(|known| known.get().to_string() == replica) else { continue };
