@@ -6,6 +6,7 @@ mod access;
 mod arbitrary_commands;
 mod batch;
 mod breaker;
+mod checkpoint_formats;
 mod controls;
 mod coordinator;
 mod deduplication_windows;
