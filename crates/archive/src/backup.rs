@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use quorate_client::Client;
-use quorate_model::{GroupId, PartitionId, Reason, TopicName};
+use quorate_model::{GroupId, MapSupplement, PartitionId, Reason, TopicName};
 use quorate_proto::v1::{ExportPartitionResponse, RecordBackupRequest};
 use serde::Serialize;
 
@@ -176,14 +176,15 @@ pub async fn create(client: &Client, store: &Store, options: Options) -> Result<
         partitions.insert(group, partition);
     }
     partitions.retain(|_, it| !deleted.contains(&it.id.topic));
+    let MapSupplement { deduplication_windows, delivery_controls, kafka_topics } = map.supplement();
     let run = Run {
         format: FORMAT,
         cluster: map.id.unwrap_or_default(),
         time_ms: cut.values().map(|it| it.time_ms).chain(runs.last().map(|(ms, _)| ms + 1)).fold(time_ms, u64::max),
         map: writer.put(&format!("{DATA}/map"), map.encode_for_export(with_access)).await?,
-        deduplication_windows: (*map.deduplication_windows).clone(),
-        delivery_controls: map.details.controls.clone(),
-        kafka_topics: map.kafka_topics(),
+        deduplication_windows,
+        delivery_controls,
+        kafka_topics,
         partitions,
         coordinators: Coordinator::store_all(store, group_offsets, last.as_ref(), &writer.reusable).await?,
         access: access.map(|it| AccessSummary { is_included: with_access, ..it }),

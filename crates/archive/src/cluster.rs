@@ -7,10 +7,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_client::{Archive, Cause, Client};
 use quorate_model::access::PrivateKey;
+use quorate_model::meta::details::Details;
 use quorate_model::meta::import::ImportCommand;
+use quorate_model::meta::kafka_export::KafkaTopics;
 use quorate_model::partition::import::Positions;
 use quorate_model::{
-    AccessChange, AccessCommand, ClusterMap, GroupId, MetaCommand, Reason, RecordBatch, TopicId, TopicState,
+    AccessChange, AccessCommand, ClusterMap, GroupId, MapSupplement, MetaCommand, Reason, RecordBatch, TopicId,
+    TopicState,
 };
 use quorate_proto::v1::{
     CertificateAuthority, ExportMetadataRequest, ExportPartitionRequest, ExportPartitionResponse, ExportedBatch,
@@ -79,12 +82,13 @@ impl Cluster {
         if with_access && !answer.has_access {
             return Err(Error::Refused("--with-access needs a newer version on the cluster's nodes".to_owned()));
         }
-        let mut map = ClusterMap::decode(&answer.cluster_map)?;
         let windows = answer.deduplication_windows.iter().map(|it| (TopicId::new(it.topic_id), it.window_ms));
-        map.deduplication_windows = Arc::new(windows.collect());
-        map.details = Arc::new(quorate_model::meta::details::Details::import(&answer.delivery_controls)?);
-        map.add_kafka_topics(quorate_model::meta::kafka_export::KafkaTopics::decode(&answer.kafka_topics)?);
-        Ok((Arc::new(map), answer.time_ms))
+        let supplement = MapSupplement {
+            deduplication_windows: windows.collect(),
+            delivery_controls: Details::import(&answer.delivery_controls)?.controls,
+            kafka_topics: KafkaTopics::decode(&answer.kafka_topics)?,
+        };
+        Ok((Arc::new(ClusterMap::decode(&answer.cluster_map)?.with_supplement(supplement)), answer.time_ms))
     }
 
     /// Returns the certificate authority that signs the nodes' certificates.

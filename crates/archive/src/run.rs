@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use prost::Message;
 use quorate_model::partition::import::Positions;
-use quorate_model::{ClusterId, ClusterMap, GroupId, PartitionId, RecordBatch, TopicName};
+use quorate_model::{ClusterId, ClusterMap, GroupId, MapSupplement, PartitionId, RecordBatch, TopicName};
 use quorate_proto::v1::ExportedBatch;
 use serde::{Deserialize, Serialize};
 
@@ -128,11 +128,12 @@ impl Run {
 
     pub(crate) async fn map(&self, store: &Store) -> Result<Arc<ClusterMap>> {
         let content = store.get(&self.map).await?;
-        let mut map = ClusterMap::decode(&content).map_err(|error| Error::damaged(&self.map, &error))?;
-        map.deduplication_windows = Arc::new(self.deduplication_windows.clone());
-        map.details = Arc::new(quorate_model::meta::details::Details::of(self.delivery_controls.clone()));
-        map.add_kafka_topics(self.kafka_topics.clone());
-        Ok(Arc::new(map))
+        let map = ClusterMap::decode(&content).map_err(|error| Error::damaged(&self.map, &error))?;
+        Ok(Arc::new(map.with_supplement(MapSupplement {
+            deduplication_windows: self.deduplication_windows.clone(),
+            delivery_controls: self.delivery_controls.clone(),
+            kafka_topics: self.kafka_topics.clone(),
+        })))
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use quorate_model::RecordBatch;
 use quorate_model::partition::import::{ImportedBatch, Positions};
-use quorate_model::{ClusterMap, GroupId, PartitionId, TopicName};
+use quorate_model::{ClusterMap, GroupId, MapSupplement, PartitionId, TopicName};
 use quorate_proto::v1::ExportedBatch;
 use serde::Serialize;
 
@@ -85,11 +85,8 @@ pub async fn create<L: Log>(
         map.id.ok_or_else(|| Error::Refused("the cluster has no id: its version has no backups".to_owned()))?;
     let access =
         AccessSummary { mode: map.access.mode.to_string(), rules: map.access.rules(), is_included: with_access };
-    let (exported, deduplication_windows) = (map.encode_for_export(with_access), (*map.deduplication_windows).clone());
-    let delivery_controls = map.details.controls.clone();
-    let (kafka_topics, mut map) = (map.kafka_topics(), ClusterMap::decode(&exported)?);
-    map.add_kafka_topics(kafka_topics.clone());
-    let map = Arc::new(map);
+    let (exported, supplement) = (map.encode_for_export(with_access), map.supplement());
+    let map = Arc::new(ClusterMap::decode(&exported)?.with_supplement(supplement.clone()));
     let (mut partitions, mut uncertain, mut time_ms) = (BTreeMap::new(), Vec::new(), 0);
     let mut open_transactions = Vec::new();
     for original in Original::all(&map, None).into_iter().filter(|it| !it.is_partial()) {
@@ -112,6 +109,7 @@ pub async fn create<L: Log>(
         }
     }
     let file = store.put(&format!("{DATA}/map"), exported).await?;
+    let MapSupplement { deduplication_windows, delivery_controls, kafka_topics } = supplement;
     let run = Run {
         coordinators: BTreeMap::new(),
         format: FORMAT,

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use prost::Message;
-use quorate_model::level::{CONTROLS_LEVEL, DEDUPLICATION_WINDOW_LEVEL, TOPIC_OPTIONS_LEVEL};
+use quorate_model::level::{CONTROLS_LEVEL, TOPIC_OPTIONS_LEVEL};
 use quorate_model::meta::catalog::{CatalogCommand, Kind, Owner, ResourceChange};
 use quorate_model::meta::import::{ImportChange, ImportCommand};
 use quorate_model::{
-    ClusterMap, NewSubscription, NewTopic, Partitioner, RouteCommand, SubscriptionChange, SubscriptionInfo,
-    TopicChange, TopicId, TopicName, TopicState,
+    ClusterMap, NewSubscription, NewTopic, Partitioner, RouteCommand, SubscriptionChange, SubscriptionInfo, TopicId,
+    TopicName, TopicSettingsChange, TopicState,
 };
 
 use crate::cluster::Cluster;
@@ -91,35 +91,13 @@ pub(crate) fn topic(original: &Original, target: &ClusterMap) -> Result<Vec<Impo
         };
         return Ok(vec![ImportCommand::Begin { topic, id, keeps_id: !original.is_renamed(), origin: original.origin }]);
     };
-    let window_ms = original.map.deduplication_window_ms(id);
-    // A target that is being upgraded still gets the messages. A mirror sets the window after the upgrade.
-    let may_set_window = target.is_importing(copy.id) && target.writable_level() >= DEDUPLICATION_WINDOW_LEVEL;
-    if may_set_window && target.deduplication_window_ms(copy.id) != window_ms {
-        return Ok(vec![ImportCommand::Change(copy.id, ImportChange::DeduplicationWindow(window_ms))]);
-    }
-    // The cleanup policy comes first, because it may forbid the retention that follows.
-    let settings = original.map.kafka_settings(id);
-    let may_set_kafka = target.is_importing(copy.id) && target.writable_level() >= TOPIC_OPTIONS_LEVEL;
-    if may_set_kafka && target.kafka_settings(copy.id) != settings {
-        return Ok(vec![ImportCommand::Change(copy.id, ImportChange::KafkaSettings(settings.clone()))]);
-    }
-    let present = (copy.partition_count(), copy.retention, copy.max_message_bytes, &copy.labels);
-    if !target.is_importing(copy.id) || present == (partitions, retention, max_message_bytes, labels) {
+    if !target.is_importing(copy.id) {
         return Ok(Vec::new());
     }
-    let (partitions, retention, max_message_bytes, labels) =
-        (Some(partitions), Some(retention), Some(max_message_bytes), Some(labels.clone()));
-    let change = TopicChange {
-        request_id,
-        name: copy.name.clone(),
-        etag: None,
-        partitions,
-        replication_factor: None,
-        retention,
-        max_message_bytes,
-        labels,
-    };
-    Ok(vec![ImportCommand::Change(copy.id, ImportChange::Resource(ResourceChange::UpdateTopic(change)))])
+    let change = target.topic_settings(copy).change_to(original.map.topic_settings(&original.topic));
+    let next =
+        TopicSettingsChange { replication_factor: None, ..change }.next_import(&copy.name, target.writable_level());
+    Ok(Vec::from_iter(next.map(|change| ImportCommand::Change(copy.id, change))))
 }
 
 /// The replication factor of a new copy.
@@ -245,7 +223,7 @@ fn destination(id: TopicId, source: &ClusterMap, target: &ClusterMap) -> Result<
 
 /// The fields of `quorate.catalog.v1.TopicSettings` that name its schema.
 #[derive(Message)]
-struct TopicSettings {
+struct TopicDocument {
     #[prost(message, tag = 2)]
     schema: Option<SchemaBinding>,
 }
@@ -274,7 +252,7 @@ fn documents(original: &Original, target: &ClusterMap) -> Result<Vec<CatalogComm
     for it in target.subscriptions_of(original.topic.id) {
         owners.insert((Kind::Subscription, it.name.as_str()), Some(Owner::Subscription(it.id)));
     }
-    let schema = source.get(Kind::Topic, name).and_then(|it| TopicSettings::decode(&*it.bytes).ok()?.schema);
+    let schema = source.get(Kind::Topic, name).and_then(|it| TopicDocument::decode(&*it.bytes).ok()?.schema);
     owners.extend(
         schema
             .iter()

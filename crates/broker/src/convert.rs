@@ -7,13 +7,12 @@ pub mod packing;
 pub mod paging;
 pub(crate) mod positions;
 pub mod subscription;
+pub(crate) mod topic;
 mod values;
-
-use std::time::Duration;
 
 use bytes::Bytes;
 use prost_types::Timestamp;
-use quorate_model::{DeliveryOptions, MessageId, Offset, PartitionId, Reason, Record, Retention, TopicState};
+use quorate_model::{DeliveryOptions, MessageId, Offset, PartitionId, Reason, Record};
 use quorate_proto::v1;
 
 use crate::error::ApiError;
@@ -103,28 +102,6 @@ pub fn timestamp(ms: u64) -> Timestamp {
     Timestamp { seconds, nanos }
 }
 
-/// Converts a topic to protobuf, without the status of its partitions.
-pub(crate) fn topic(state: &TopicState, deduplication_window_ms: u64, map: &quorate_model::ClusterMap) -> v1::Topic {
-    v1::Topic {
-        create_time: Some(timestamp(state.created_ms)),
-        default_limits: Vec::new(),
-        update_time: Some(timestamp(map.topic_updated_ms(state))),
-        name: state.name.to_string(),
-        topic_id: state.id.get(),
-        partitions: Some(state.partition_count()),
-        replication_factor: Some(state.replication_factor),
-        retention: Some(wire_retention(&state.retention)),
-        max_message_bytes: state.max_message_bytes,
-        labels: state.labels.clone(),
-        etag: state.etag.to_string(),
-        partition_status: Vec::new(),
-        keyed: state.id.is_keyed(),
-        partitioner: state.id.partitioner().to_string(),
-        kafka_settings: map.kafka_settings(state.id).without_native(),
-        deduplication_window: Duration::from_millis(deduplication_window_ms).try_into().ok(),
-    }
-}
-
 /// Parses an etag into a version; an empty etag matches any version. `field` names it in errors.
 pub(crate) fn etag(text: &str, field: &str) -> Result<Option<u64>, ApiError> {
     if text.is_empty() {
@@ -133,17 +110,6 @@ pub(crate) fn etag(text: &str, field: &str) -> Result<Option<u64>, ApiError> {
     text.parse().map(Some).map_err(|_| {
         ApiError::invalid(Reason::InvalidArgument, field, text, "an etag as an earlier answer gave it, or none")
     })
-}
-
-/// Parses a topic's retention limits. An absent field means no limit.
-pub(crate) fn retention(wire: v1::Retention) -> Result<Retention, ApiError> {
-    let age_ms = wire.age.map(|age| duration_ms(age, "topic.retention.age", 1..=u64::MAX)).transpose()?;
-    Ok(Retention { age_ms, bytes: wire.bytes, messages: wire.messages })
-}
-
-fn wire_retention(retention: &Retention) -> v1::Retention {
-    let age = retention.age_ms.map(Duration::from_millis).and_then(|age| prost_types::Duration::try_from(age).ok());
-    v1::Retention { age, bytes: retention.bytes, messages: retention.messages }
 }
 
 impl From<FilterError> for ApiError {

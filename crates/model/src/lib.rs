@@ -58,9 +58,10 @@ pub use message_id::MessageId;
 pub use meta::{
     AUDIT_TOPIC, AccessChange, AccessCommand, AccessRejected, Attribution, AuditEvent, AuditLog, AuditNote,
     AuditedCommand, BalanceTolerance, CertificateCommand, ClusterMap, ClusterRejected, Destination, LocalReplica,
-    MetaMachine, MetaRejected, MetaReply, Move, NewSubscription, NewTopic, NodeCommand, NodeInfo, PartitionState,
-    Replica, ReplicaCommand, Retention, Revoked, Route, RouteCommand, Routes, Strategy, SubscriptionChange,
-    SubscriptionInfo, SubscriptionRejected, TopicChange, TopicState, TopicUse, UnreachableNodes,
+    MapSupplement, MetaMachine, MetaRejected, MetaReply, Move, NewSubscription, NewTopic, NodeCommand, NodeInfo,
+    PartitionState, Replica, ReplicaCommand, Retention, Revoked, Route, RouteCommand, Routes, Strategy,
+    SubscriptionChange, SubscriptionInfo, SubscriptionRejected, TopicChange, TopicSettings, TopicSettingsChange,
+    TopicState, TopicUse, UnreachableNodes,
 };
 pub use names::{KeyName, NameError, SubscriptionName, TopicName};
 pub use opaque::OpaqueIdError;

@@ -28,9 +28,11 @@ mod route;
 mod subscription;
 mod subscription_rejected;
 mod subscriptions;
+mod supplement;
 mod tombstones;
 mod topic;
 pub mod topic_options;
+mod topic_settings;
 mod topics;
 mod usage;
 
@@ -58,8 +60,10 @@ pub use ring::HashRing;
 pub use route::{Destination, Route, RouteCommand, Routes, Strategy};
 pub use subscription::{NewSubscription, SubscriptionChange, SubscriptionInfo};
 pub use subscription_rejected::SubscriptionRejected;
+pub use supplement::MapSupplement;
 pub use tombstones::Tombstones;
 pub use topic::{NewTopic, Retention, TopicChange, TopicState};
+pub use topic_settings::{TopicSettings, TopicSettingsChange};
 
 use self::catalog::Catalog;
 use self::cluster_map::MapParts;

@@ -10,12 +10,13 @@ use std::sync::Arc;
 
 use quorate_model::level::{IMPORT_LEVEL, PUBLISHERS_LEVEL};
 use quorate_model::limits::{IMPORT_BATCHES_MAX, MESSAGE_BYTES_CAP};
+use quorate_model::meta::details::Details;
 use quorate_model::meta::import::ImportCommand;
 use quorate_model::partition::import::{ImportStep, ImportedBatch, Positions};
 use quorate_model::partition::kafka_transactions::placeholder;
 use quorate_model::{
-    AccessChange, AccessCommand, ClusterMap, CodecError, GroupId, MetaCommand, Offset, PartitionCommand, PartitionId,
-    Reason, RecordBatch, TopicId, TopicName,
+    AccessChange, AccessCommand, ClusterMap, CodecError, GroupId, MapSupplement, MetaCommand, Offset, PartitionCommand,
+    PartitionId, Reason, RecordBatch, TopicId, TopicName,
 };
 use quorate_proto::v1;
 
@@ -38,14 +39,15 @@ impl Session {
         let ca = if request.with_ca { Some(self.export_authority(&map, deadline).await?) } else { None };
         self.audit_export().await;
         let window = |(topic, ms): (&TopicId, &u64)| v1::ExportedWindow { topic_id: topic.get(), window_ms: *ms };
+        let MapSupplement { deduplication_windows, delivery_controls, kafka_topics } = map.supplement();
         Ok(v1::ExportMetadataResponse {
             cluster_map: map.encode_for_export(request.with_access),
             time_ms,
-            delivery_controls: map.details.export(),
-            kafka_topics: map.kafka_topics().encode(),
+            delivery_controls: Details::of(delivery_controls).export(),
+            kafka_topics: kafka_topics.encode(),
             has_access: request.with_access,
             ca,
-            deduplication_windows: map.deduplication_windows.iter().map(window).collect(),
+            deduplication_windows: deduplication_windows.iter().map(window).collect(),
         })
     }
 

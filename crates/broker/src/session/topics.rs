@@ -5,11 +5,11 @@ use std::ops::Bound;
 use futures::stream::{self, StreamExt};
 use quorate_model::access::Permission;
 use quorate_model::level::{CLUSTER_ID_LEVEL, DEDUPLICATION_WINDOW_LEVEL};
-use quorate_model::limits::{DEDUPLICATION_MS, MESSAGE_BYTES_DEFAULT, REPLICATION_FACTOR_DEFAULT};
+use quorate_model::limits::{DEDUPLICATION_MS, REPLICATION_FACTOR_DEFAULT};
 use quorate_model::meta::deduplication::TopicCommand;
 use quorate_model::meta::topic_options::TopicOptions;
 use quorate_model::{
-    ClusterMap, Executed, MetaCommand, MetaReply, NewTopic, Partitioner, Reason, Retention, TopicChange, TopicName,
+    ClusterMap, Executed, MetaCommand, MetaReply, NewTopic, Reason, Retention, TopicChange, TopicName, TopicSettings,
     TopicState,
 };
 use quorate_proto::internal::{GetOffsetsRequest, GetOffsetsResponse};
@@ -17,8 +17,9 @@ use quorate_proto::v1;
 
 use super::Session;
 use super::transactions::pending::check_deletable;
+use crate::convert;
 use crate::convert::paging::Paging;
-use crate::convert::{self, mask};
+use crate::convert::topic::{max_message_bytes, partitioner, to_wire, window_ms};
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::limits::{CREATE_POLL, CREATE_WAIT_MAX, MAP_CATCH_UP, PEER_CALL_TIMEOUT, PEER_CALLS_AT_ONCE};
@@ -69,7 +70,7 @@ impl Session {
     /// The retention of a new topic, with the cluster's defaults.
     fn new_retention(&self, topic: &v1::Topic) -> Result<Retention, ApiError> {
         let default = self.default_retention(topic.keyed);
-        let mut retention = topic.retention.map_or(Ok(default), convert::retention)?;
+        let mut retention = topic.retention.map_or(Ok(default), convert::topic::retention)?;
         for limit in &topic.default_limits {
             match limit.as_str() {
                 "age" => retention.age_ms = default.age_ms,
@@ -102,7 +103,7 @@ impl Session {
             partitions: topic.partitions.unwrap_or(1),
             replication_factor,
             retention,
-            max_message_bytes: or_default(topic.max_message_bytes),
+            max_message_bytes: max_message_bytes(&topic),
             labels: topic.labels,
         })
     }
@@ -137,10 +138,10 @@ impl Session {
         if !leaderless.is_empty() {
             warnings.push(format!("the topic exists, but has no leader yet in partitions {leaderless:?}"));
         }
-        Ok(v1::CreateTopicResponse {
-            topic: Some(convert::topic(&created, window_ms, &self.cluster.map.current())),
-            warnings,
-        })
+        // The reply may be ahead of this node's map.
+        let map = self.cluster.map.current();
+        let settings = TopicSettings { deduplication_window_ms: window_ms, ..map.topic_settings(&created) };
+        Ok(v1::CreateTopicResponse { topic: Some(to_wire(&created, settings, &map)), warnings })
     }
 
     /// Checks that the nodes have capacity for the new replicas. Uses the current map, so concurrent creations may
@@ -191,7 +192,7 @@ impl Session {
         let state = self.cluster.topic(name.as_str()).await?;
         self.check_audit(&state.name)?;
         let map = self.cluster.map.current();
-        let topic = convert::topic(&state, map.deduplication_window_ms(state.id), &map);
+        let topic = to_wire(&state, map.topic_settings(&state), &map);
         let status = stream::iter(Partition::all(&state)?)
             .map(|partition| async move { self.partition_status(&partition, deadline).await })
             .buffered(PEER_CALLS_AT_ONCE)
@@ -212,8 +213,7 @@ impl Session {
         let rest = map.topics.range::<TopicName, _>((asked.from(), Bound::Unbounded)).map(|(_, topic)| topic);
         let rest = rest.filter(|topic| caller.may(&map, Permission::TopicsGet, topic.name.as_str()));
         let (page, next_page_token) = asked.cut(rest, |topic| topic.name.clone());
-        let topics =
-            page.into_iter().map(|topic| convert::topic(topic, map.deduplication_window_ms(topic.id), &map)).collect();
+        let topics = page.into_iter().map(|topic| to_wire(topic, map.topic_settings(topic), &map)).collect();
         Ok(v1::ListTopicsResponse { topics, next_page_token })
     }
 
@@ -235,42 +235,26 @@ impl Session {
                 return Err(ApiError::invalid(Reason::InvalidArgument, "topic.partitioner", &asked, &expected));
             }
         }
-        let fields = [
-            ("retention", topic.retention.is_some()),
-            ("max_message_bytes", topic.max_message_bytes != 0),
-            ("labels", !topic.labels.is_empty()),
-            ("partitions", topic.partitions.is_some()),
-            ("replication_factor", topic.replication_factor.is_some()),
-            ("deduplication_window", topic.deduplication_window.is_some()),
-        ];
-        let meant = mask::meant(update_mask.as_ref(), &fields)?;
-        let is_meant = |field| meant.contains(field);
-        let window_ms = is_meant("deduplication_window").then(|| window_ms(&topic)).transpose()?;
-        let command = TopicCommand::Update(TopicChange {
-            request_id,
-            name: TopicName::parse(&topic.name)?,
-            etag: convert::etag(&topic.etag, "topic.etag")?,
-            retention: is_meant("retention")
-                .then(|| convert::retention(topic.retention.unwrap_or_default()))
-                .transpose()?,
-            max_message_bytes: is_meant("max_message_bytes").then(|| or_default(topic.max_message_bytes)),
-            labels: is_meant("labels").then_some(topic.labels),
-            partitions: topic.partitions.filter(|_| is_meant("partitions")),
-            replication_factor: topic.replication_factor.filter(|_| is_meant("replication_factor")),
-        });
+        let mut change = convert::topic::change(&topic, update_mask.as_ref())?;
+        let (name, etag) = (TopicName::parse(&topic.name)?, convert::etag(&topic.etag, "topic.etag")?);
+        let window_ms = change.deduplication_window_ms;
         // A client may send back the topic that it has read, also while the cluster is being upgraded.
-        let is_unchanged = window_ms == Some(DEDUPLICATION_MS)
-            && self.cluster.fresh_map(deadline).await.writable_level() < DEDUPLICATION_WINDOW_LEVEL;
-        let options = TopicOptions { window_ms: window_ms.filter(|_| !is_unchanged), ..TopicOptions::default() };
-        let command = command.with_options(options);
+        if window_ms == Some(DEDUPLICATION_MS)
+            && self.cluster.fresh_map(deadline).await.writable_level() < DEDUPLICATION_WINDOW_LEVEL
+        {
+            change.deduplication_window_ms = None;
+        }
+        let (change, options) = change.into_stored(name);
+        let command = TopicCommand::Update(TopicChange { request_id, etag, ..change }).with_options(options);
         let MetaReply::TopicUpdated { topic } = self.change(&command, deadline).await? else {
             return Err(ApiError::unexpected_reply());
         };
         // The reply may be ahead of this node's map.
         let map = self.cluster.map.reaching(topic.etag, deadline.within(MAP_CATCH_UP)).await;
         let map = map.unwrap_or_else(|| self.cluster.map.current());
-        let window_ms = window_ms.unwrap_or_else(|| map.deduplication_window_ms(topic.id));
-        Ok(v1::UpdateTopicResponse { topic: Some(convert::topic(&topic, window_ms, &map)) })
+        let mut settings = map.topic_settings(&topic);
+        settings.deduplication_window_ms = window_ms.unwrap_or(settings.deduplication_window_ms);
+        Ok(v1::UpdateTopicResponse { topic: Some(to_wire(&topic, settings, &map)) })
     }
 
     pub(in crate::session) async fn handle_delete_topic(
@@ -353,21 +337,4 @@ impl Session {
         };
         self.cluster.ask_leader(partition, Routing::Forward, deadline, Executed::No, ask).await
     }
-}
-
-/// The deduplication window in a request, or the default. The metadata group checks its range.
-fn window_ms(topic: &v1::Topic) -> Result<u64, ApiError> {
-    let parse = |window| convert::duration_ms(window, "deduplication_window", 0..=u64::MAX);
-    topic.deduplication_window.map_or(Ok(DEDUPLICATION_MS), parse)
-}
-
-/// The partitioner in a request, if it names one.
-fn partitioner(topic: &v1::Topic) -> Result<Option<Partitioner>, ApiError> {
-    let invalid =
-        |expected| ApiError::invalid(Reason::InvalidArgument, "topic.partitioner", &topic.partitioner, expected);
-    (!topic.partitioner.is_empty()).then(|| topic.partitioner.parse().map_err(invalid)).transpose()
-}
-
-fn or_default(max_message_bytes: u64) -> u64 {
-    if max_message_bytes == 0 { MESSAGE_BYTES_DEFAULT } else { max_message_bytes }
 }

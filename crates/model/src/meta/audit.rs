@@ -15,11 +15,11 @@ use crate::command::MetaCommand;
 use crate::machine::{Applied, Effect};
 use crate::meta::deduplication::TopicCommand;
 use crate::meta::import::ImportCommand;
+use crate::meta::topic_options::TopicOptions;
 use crate::meta::{
     AccessChange, AccessRejected, Attribution, CertificateCommand, MetaMachine, MetaRejected, MetaReply, NodeCommand,
-    ReplicaCommand, RouteCommand, TopicChange,
+    ReplicaCommand, RouteCommand,
 };
-use crate::names::TopicName;
 use crate::reply::Reply;
 
 /// Maximum number of unpublished events. Beyond it, changes are rejected. Urgent changes, which may make the audit
@@ -224,26 +224,20 @@ fn described(command: &MetaCommand) -> (&'static str, String, String) {
     let none = String::new;
     match command {
         MetaCommand::CreateTopic(new) | MetaCommand::CreateKeyedTopic(new) => {
-            ("topics.create", new.name.to_string(), format!("{} partitions", new.partitions))
+            TopicCommand::Create(new.clone()).described(TopicOptions::default())
         }
-        MetaCommand::UpdateTopic(change) => ("topics.update", change.name.to_string(), changed_fields(change)),
-        MetaCommand::Window(command) => {
-            let (action, name, others) = match &command.topic {
-                TopicCommand::Create(new) | TopicCommand::CreateKeyed(new) => {
-                    ("topics.create", &new.name, format!("{} partitions", new.partitions))
-                }
-                TopicCommand::Update(change) => ("topics.update", &change.name, changed_fields(change)),
-            };
-            let separator = if others.is_empty() { "" } else { ", " };
-            (action, name.to_string(), format!("{others}{separator}deduplication_window {} ms", command.window_ms))
-        }
+        MetaCommand::UpdateTopic(change) => TopicCommand::Update(change.clone()).described(TopicOptions::default()),
+        MetaCommand::Window(command) => command
+            .topic
+            .clone()
+            .described(TopicOptions { window_ms: Some(command.window_ms), ..TopicOptions::default() }),
         MetaCommand::DeleteTopic { name, .. } => ("topics.delete", name.to_string(), none()),
         MetaCommand::CreateSubscription(new) => ("subscriptions.create", new.name.to_string(), none()),
         MetaCommand::UpdateSubscription(change) => ("subscriptions.update", change.name.to_string(), none()),
         MetaCommand::DeleteSubscription { name, .. } => ("subscriptions.delete", name.to_string(), none()),
         MetaCommand::Import(command) => command.described(),
         MetaCommand::Controls(command) => command.described(),
-        MetaCommand::Options(command) => command.described(),
+        MetaCommand::Options(command) => command.topic.clone().described(command.options.clone()),
         MetaCommand::Catalog(command) => (command.action(), command.name.clone(), "Pub/Sub".to_owned()),
         MetaCommand::Route(command) => {
             let action = match **command {
@@ -305,17 +299,6 @@ fn described(command: &MetaCommand) -> (&'static str, String, String) {
         | MetaCommand::Note(_)
         | MetaCommand::AuditPublished { .. } => ("nodes", none(), none()),
     }
-}
-
-pub(super) fn changed_fields(change: &TopicChange) -> String {
-    let fields = [
-        ("partitions", change.partitions.is_some()),
-        ("replication_factor", change.replication_factor.is_some()),
-        ("retention", change.retention.is_some()),
-        ("max_message_bytes", change.max_message_bytes.is_some()),
-        ("labels", change.labels.is_some()),
-    ];
-    fields.into_iter().filter(|(_, is_changed)| *is_changed).map(|(field, _)| field).collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]

@@ -346,7 +346,7 @@ impl ClusterMap {
     }
 
     /// Encodes the map for a backup or a mirror, without owners, certificates, deduplication windows and details.
-    /// Topics with extended names get an alias, which [`ClusterMap::add_kafka_topics`] reverts.
+    /// Topics with extended names get an alias, which [`ClusterMap::with_supplement`] reverts.
     ///
     /// Without `with_access` it has no access control, and a format of feature level 2, which the released commands
     /// can read. With it, a quota on a count or an extended pattern needs the format of level 3.

@@ -28,7 +28,7 @@ static NO_CONTROLS: DeliveryControls = DeliveryControls::NONE;
 /// The controls of each subscription that has any.
 pub type Controls = BTreeMap<SubscriptionId, Arc<DeliveryControls>>;
 
-/// The last part of the cluster map.
+/// Settings and update times that the older map formats can't hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Details {
     /// The delivery controls.

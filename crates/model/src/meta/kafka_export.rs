@@ -1,7 +1,6 @@
 //! Kafka's topic names and settings. An exported map omits them, so that released commands can decode it.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -20,8 +19,8 @@ const VERSION: u8 = 1;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KafkaTopics {
     /// The real names of the topics that the map has under an alias.
-    names: BTreeMap<TopicId, TopicName>,
-    settings: SettingsByTopic,
+    pub(super) names: BTreeMap<TopicId, TopicName>,
+    pub(super) settings: SettingsByTopic,
 }
 
 impl KafkaTopics {
@@ -45,17 +44,10 @@ impl KafkaTopics {
 }
 
 impl ClusterMap {
-    /// The names and settings that [`ClusterMap::encode_for_export`] leaves out.
-    pub fn kafka_topics(&self) -> KafkaTopics {
+    /// The topic names that released commands can't decode.
+    pub(super) fn extended_names(&self) -> BTreeMap<TopicId, TopicName> {
         let extended = self.topics.values().filter(|topic| topic.name.is_extended());
-        let names = extended.map(|topic| (topic.id, topic.name.clone())).collect();
-        KafkaTopics { names, settings: self.details.kafka.clone() }
-    }
-
-    /// Completes an exported map. Call it after replacing the map's details.
-    pub fn add_kafka_topics(&mut self, topics: KafkaTopics) {
-        self.rename_topics(topics.names);
-        Arc::make_mut(&mut self.details).kafka = topics.settings;
+        extended.map(|topic| (topic.id, topic.name.clone())).collect()
     }
 
     /// Gives each topic with an extended name the alias `topic-ID.NAME`. A released command can't decode such a name,
@@ -66,7 +58,7 @@ impl ClusterMap {
             let mut names = candidates.filter_map(|it| TopicName::parse(&it[..it.len().min(NAME_BYTES_MAX)]).ok());
             Some((id, names.find(|name| !self.topics.contains_key(name))?))
         };
-        let aliases = self.kafka_topics().names.into_iter().filter_map(alias).collect();
+        let aliases = self.extended_names().into_iter().filter_map(alias).collect();
         self.rename_topics(aliases);
     }
 }

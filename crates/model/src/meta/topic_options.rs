@@ -4,13 +4,13 @@ use serde::{Deserialize, Serialize};
 
 use super::deduplication::{TopicCommand, WindowCommand};
 use super::kafka_settings::KafkaSettings;
-use super::{Attribution, ClusterMap, MetaMachine, MetaRejected, MetaReply};
+use super::{Attribution, ClusterMap, MetaMachine, MetaRejected, MetaReply, TopicChange, TopicSettingsChange};
 use crate::command::MetaCommand;
 use crate::ids::TopicId;
 use crate::partitioner::Partitioner;
 use crate::reply::Reply;
 
-/// The options of a topic that [`NewTopic`](super::NewTopic) and [`TopicChange`](super::TopicChange) lack, because
+/// The options of a topic that [`NewTopic`](super::NewTopic) and [`TopicChange`] lack, because
 /// their encodings are released. `None` leaves an option as it is.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicOptions {
@@ -44,26 +44,18 @@ impl TopicCommand {
             (Self::Update(change), None) => MetaCommand::UpdateTopic(change),
         }
     }
-}
 
-impl OptionsCommand {
     /// Action, name and detail for the audit log.
-    pub(super) fn described(&self) -> (&'static str, String, String) {
-        let (action, name, others) = match &self.topic {
-            TopicCommand::Create(new) | TopicCommand::CreateKeyed(new) => {
-                ("topics.create", &new.name, format!("{} partitions", new.partitions))
+    pub(super) fn described(self, options: TopicOptions) -> (&'static str, String, String) {
+        let (action, partitions, change) = match self {
+            Self::Create(new) | Self::CreateKeyed(new) => {
+                ("topics.create", Some(format!("{} partitions", new.partitions)), TopicChange::new(new.name))
             }
-            TopicCommand::Update(change) => ("topics.update", &change.name, super::audit::changed_fields(change)),
+            Self::Update(change) => ("topics.update", None, change),
         };
-        let TopicOptions { window_ms, partitioner, kafka } = &self.options;
-        let mut parts = Vec::from_iter(Some(others).filter(|others| !others.is_empty()));
-        parts.extend(window_ms.map(|ms| format!("deduplication_window {ms} ms")));
-        parts.extend((*partitioner != Partitioner::default()).then(|| format!("partitioner {partitioner}")));
-        parts.extend(kafka.as_ref().map(|settings| {
-            let pairs = Vec::from_iter(settings.0.iter().map(|(name, value)| format!("{name}={value}")));
-            format!("Kafka settings [{}]", pairs.join(" "))
-        }));
-        (action, name.to_string(), parts.join(", "))
+        let (name, partitioner) = (change.name.to_string(), options.partitioner);
+        let settings = TopicSettingsChange::from_stored(change, options).described(partitioner);
+        (action, name, Vec::from_iter(partitions.into_iter().chain(settings)).join(", "))
     }
 }
 

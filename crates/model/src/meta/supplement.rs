@@ -1,0 +1,61 @@
+//! [`MapSupplement`]: the settings that backups and mirrors carry beside the exported cluster map.
+
+use std::sync::Arc;
+
+use super::deduplication::DeduplicationWindows;
+use super::details::{Controls, Details};
+use super::kafka_export::KafkaTopics;
+use super::kafka_settings::SettingsByTopic;
+use super::{ClusterMap, TopicSettings};
+use crate::limits::DEDUPLICATION_MS;
+
+/// The settings that [`ClusterMap::encode_for_export`] leaves out, so that released commands can decode the map.
+#[derive(Clone, Debug)]
+pub struct MapSupplement {
+    /// The deduplication windows that differ from the default.
+    pub deduplication_windows: DeduplicationWindows,
+    /// Pauses, circuit breakers and push destinations.
+    pub delivery_controls: Controls,
+    /// Kafka's settings, and the names for which the exported map has aliases.
+    pub kafka_topics: KafkaTopics,
+}
+
+impl ClusterMap {
+    /// Collects the settings that the exported map lacks.
+    pub fn supplement(&self) -> MapSupplement {
+        let (mut deduplication_windows, mut settings) = (DeduplicationWindows::new(), SettingsByTopic::new());
+        for topic in self.topics.values() {
+            // The exported map has the settings that are ignored here.
+            let TopicSettings {
+                is_keyed: _,
+                partitioner: _,
+                partitions: _,
+                replication_factor: _,
+                retention: _,
+                max_message_bytes: _,
+                labels: _,
+                deduplication_window_ms,
+                kafka,
+            } = self.topic_settings(topic);
+            if deduplication_window_ms != DEDUPLICATION_MS {
+                deduplication_windows.insert(topic.id, deduplication_window_ms);
+            }
+            if !kafka.0.is_empty() {
+                settings.insert(topic.id, Arc::new(kafka));
+            }
+        }
+        let kafka_topics = KafkaTopics { names: self.extended_names(), settings };
+        MapSupplement { deduplication_windows, delivery_controls: self.details.controls.clone(), kafka_topics }
+    }
+
+    /// Completes an exported map.
+    #[must_use]
+    pub fn with_supplement(mut self, supplement: MapSupplement) -> Self {
+        let MapSupplement { deduplication_windows, delivery_controls, kafka_topics } = supplement;
+        let mut details = Details::of(delivery_controls);
+        details.kafka = kafka_topics.settings;
+        (self.details, self.deduplication_windows) = (Arc::new(details), Arc::new(deduplication_windows));
+        self.rename_topics(kafka_topics.names);
+        self
+    }
+}

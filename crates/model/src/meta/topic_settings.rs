@@ -1,0 +1,204 @@
+//! All settings of a topic in one type, and their changes in another (ADR 0078).
+//!
+//! Both exist only in memory: released formats store the settings in several places. Code that must handle every
+//! setting destructures these types without `..`, so that it stops compiling when one is added.
+
+use std::collections::BTreeMap;
+
+use super::catalog::ResourceChange;
+use super::import::ImportChange;
+use super::kafka_settings::KafkaSettings;
+use super::topic_options::TopicOptions;
+use super::{ClusterMap, Retention, TopicChange, TopicState};
+use crate::level::{DEDUPLICATION_WINDOW_LEVEL, TOPIC_OPTIONS_LEVEL};
+use crate::names::TopicName;
+use crate::partitioner::Partitioner;
+
+/// The settings of a topic.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TopicSettings {
+    /// Whether messages are indexed by ordering key. Fixed at creation.
+    pub is_keyed: bool,
+    /// The hash that places ordering keys. Fixed at creation.
+    pub partitioner: Partitioner,
+    /// Number of partitions.
+    pub partitions: u32,
+    /// Replicas of each partition.
+    pub replication_factor: u32,
+    /// The retention limits.
+    pub retention: Retention,
+    /// Maximum size of a message's data.
+    pub max_message_bytes: u64,
+    /// User-defined labels.
+    pub labels: BTreeMap<String, String>,
+    /// The time for which a repeated deduplication id is recognised.
+    pub deduplication_window_ms: u64,
+    /// The settings that Kafka clients have set.
+    pub kafka: KafkaSettings,
+}
+
+/// New values for the fields of [`TopicSettings`] with the same names. `None` leaves a setting as it is.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[allow(missing_docs, reason = "`TopicSettings` describes the fields")]
+pub struct TopicSettingsChange {
+    pub partitions: Option<u32>,
+    pub replication_factor: Option<u32>,
+    pub retention: Option<Retention>,
+    pub max_message_bytes: Option<u64>,
+    pub labels: Option<BTreeMap<String, String>>,
+    pub deduplication_window_ms: Option<u64>,
+    pub kafka: Option<KafkaSettings>,
+}
+
+impl ClusterMap {
+    /// Collects the settings of a topic.
+    pub fn topic_settings(&self, topic: &TopicState) -> TopicSettings {
+        TopicSettings {
+            is_keyed: topic.id.is_keyed(),
+            partitioner: topic.id.partitioner(),
+            partitions: topic.partition_count(),
+            replication_factor: topic.replication_factor,
+            retention: topic.retention,
+            max_message_bytes: topic.max_message_bytes,
+            labels: topic.labels.clone(),
+            deduplication_window_ms: self.deduplication_window_ms(topic.id),
+            kafka: self.kafka_settings(topic.id).clone(),
+        }
+    }
+}
+
+impl TopicSettings {
+    /// The changeable settings in which `wanted` differs.
+    pub fn change_to(&self, wanted: Self) -> TopicSettingsChange {
+        let Self {
+            is_keyed: _,
+            partitioner: _,
+            partitions,
+            replication_factor,
+            retention,
+            max_message_bytes,
+            labels,
+            deduplication_window_ms,
+            kafka,
+        } = wanted;
+        TopicSettingsChange {
+            partitions: Some(partitions).filter(|it| *it != self.partitions),
+            replication_factor: Some(replication_factor).filter(|it| *it != self.replication_factor),
+            retention: Some(retention).filter(|it| *it != self.retention),
+            max_message_bytes: Some(max_message_bytes).filter(|it| *it != self.max_message_bytes),
+            labels: Some(labels).filter(|it| *it != self.labels),
+            deduplication_window_ms: Some(deduplication_window_ms).filter(|it| *it != self.deduplication_window_ms),
+            kafka: Some(kafka).filter(|it| *it != self.kafka),
+        }
+    }
+}
+
+impl TopicSettingsChange {
+    /// Joins the two parts in which a command stores a change.
+    pub(super) fn from_stored(change: TopicChange, options: TopicOptions) -> Self {
+        let TopicChange { partitions, replication_factor, retention, max_message_bytes, labels, .. } = change;
+        let TopicOptions { window_ms: deduplication_window_ms, partitioner: _, kafka } = options;
+        Self { partitions, replication_factor, retention, max_message_bytes, labels, deduplication_window_ms, kafka }
+    }
+
+    /// Splits the change into the two parts that a command stores, without a request id or an etag.
+    pub fn into_stored(self, name: TopicName) -> (TopicChange, TopicOptions) {
+        let Self {
+            partitions,
+            replication_factor,
+            retention,
+            max_message_bytes,
+            labels,
+            deduplication_window_ms,
+            kafka,
+        } = self;
+        (
+            TopicChange {
+                partitions,
+                replication_factor,
+                retention,
+                max_message_bytes,
+                labels,
+                ..TopicChange::new(name)
+            },
+            TopicOptions { window_ms: deduplication_window_ms, partitioner: Partitioner::default(), kafka },
+        )
+    }
+
+    /// The next step that applies the change to an imported topic. Settings above the cluster's feature `level` are
+    /// left out: a target that is being upgraded still gets the messages, and a mirror sets them afterwards.
+    pub fn next_import(self, name: &TopicName, level: u32) -> Option<ImportChange> {
+        let (change, TopicOptions { window_ms, partitioner: _, kafka }) = self.into_stored(name.clone());
+        let window = window_ms.filter(|_| level >= DEDUPLICATION_WINDOW_LEVEL).map(ImportChange::DeduplicationWindow);
+        let kafka = kafka.filter(|_| level >= TOPIC_OPTIONS_LEVEL).map(ImportChange::KafkaSettings);
+        let others = Some(change).filter(|it| *it != TopicChange::new(name.clone())).map(ResourceChange::UpdateTopic);
+        // The cleanup policy comes before the retention, which it may forbid.
+        window.or(kafka).or(others.map(ImportChange::Resource))
+    }
+
+    /// Describes the change for the audit log. The text is replicated state, so a released command's must not change.
+    pub(super) fn described(self, partitioner: Partitioner) -> impl Iterator<Item = String> {
+        let Self {
+            partitions,
+            replication_factor,
+            retention,
+            max_message_bytes,
+            labels,
+            deduplication_window_ms,
+            kafka,
+        } = self;
+        let names = [
+            partitions.and(Some("partitions")),
+            replication_factor.and(Some("replication_factor")),
+            retention.and(Some("retention")),
+            max_message_bytes.and(Some("max_message_bytes")),
+            labels.and(Some("labels")),
+        ];
+        let with_values = [
+            deduplication_window_ms.map(|ms| format!("deduplication_window {ms} ms")),
+            (partitioner != Partitioner::default()).then(|| format!("partitioner {partitioner}")),
+            kafka.map(|settings| {
+                let pairs = Vec::from_iter(settings.0.iter().map(|(name, value)| format!("{name}={value}")));
+                format!("Kafka settings [{}]", pairs.join(" "))
+            }),
+        ];
+        names.into_iter().flatten().map(str::to_owned).chain(with_values.into_iter().flatten())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::meta::deduplication::TopicCommand;
+
+    fn everything() -> TopicSettingsChange {
+        TopicSettingsChange {
+            partitions: Some(2),
+            replication_factor: Some(3),
+            retention: Some(Retention::UNLIMITED),
+            max_message_bytes: Some(4),
+            labels: Some(BTreeMap::new()),
+            deduplication_window_ms: Some(5_000),
+            kafka: Some(KafkaSettings([("a".to_owned(), "b".to_owned())].into())),
+        }
+    }
+
+    #[test]
+    fn a_stored_change_keeps_every_setting_and_its_audit_text() {
+        let (change, options) = everything().into_stored(TopicName::audit());
+        assert_eq!(TopicSettingsChange::from_stored(change.clone(), options.clone()), everything());
+        assert_eq!(
+            TopicCommand::Update(change).described(options).2,
+            "partitions, replication_factor, retention, max_message_bytes, labels, deduplication_window 5000 ms, \
+             Kafka settings [a=b]"
+        );
+    }
+
+    #[test]
+    fn an_import_leaves_out_the_settings_above_the_level_of_its_target() {
+        let next = |change: TopicSettingsChange, level| change.next_import(&TopicName::audit(), level);
+        assert_eq!(next(everything(), 3), Some(ImportChange::DeduplicationWindow(5_000)));
+        assert!(matches!(next(everything(), 2), Some(ImportChange::Resource(_))));
+        assert_eq!(next(TopicSettingsChange { kafka: everything().kafka, ..TopicSettingsChange::default() }, 2), None);
+    }
+}
