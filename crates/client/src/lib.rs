@@ -144,7 +144,9 @@ pub use trace::{SubscriptionTrace, Trace, TraceCopy, TraceEvent};
 pub use transaction::{Committed, Decided, HalfMessage, Hold, PendingTransaction, PendingTransactions, Transaction};
 pub use unary::Unary;
 
-pub use topics::{CreatedTopic, PartitionStatus, Retention, Topic, TopicDetails, TopicSpec, TopicUpdate, Topics};
+pub use topics::{
+    CreatedTopic, PartitionStatus, Retention, Topic, TopicDetails, TopicOptions, TopicSpec, TopicUpdate, Topics,
+};
 
 pub use quorate_types::{
     Codec as Compression, Executed, MessageId, NodeId, OpaqueIdError, Partitioner, Reason, TopicId, TopicName,

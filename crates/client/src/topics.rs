@@ -23,9 +23,20 @@ const MAP_UPDATE_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone)]
 pub struct Topics {
     client: Client,
-    deduplication_window: Option<Duration>,
-    default_limits: Vec<String>,
-    partitioner: Partitioner,
+    options: TopicOptions,
+}
+
+/// The settings that [`TopicSpec`] and [`TopicUpdate`] have no field for; see [`Topics::with_options`]. Later versions
+/// add fields, so start from the default.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TopicOptions {
+    /// See [`Topics::with_deduplication_window`].
+    pub deduplication_window: Option<Duration>,
+    /// See [`Topics::with_partitioner`]. Only for creations.
+    pub partitioner: Partitioner,
+    /// See [`Topics::with_default_limit`]. Only for creations.
+    pub default_limits: Vec<String>,
 }
 
 /// The settings of a new topic. Unset fields take the broker's defaults.
@@ -144,15 +155,22 @@ pub struct CreatedTopic {
 
 impl Topics {
     pub(crate) fn new(client: Client) -> Self {
-        Self { client, deduplication_window: None, default_limits: Vec::new(), partitioner: Partitioner::default() }
+        Self { client, options: TopicOptions::default() }
+    }
+
+    /// Replaces all options of the following creations and updates.
+    #[must_use]
+    pub fn with_options(self, options: TopicOptions) -> Self {
+        Self { options, ..self }
     }
 
     /// Makes the following creations choose the hash that places ordering keys. With [`Partitioner::Murmur2`], a key
     /// has the partition that Kafka's Java producer gives it. Such a topic keeps its number of partitions, and fails
     /// with `NOT_YET_SUPPORTED` until all nodes are upgraded.
     #[must_use]
-    pub fn with_partitioner(self, partitioner: Partitioner) -> Self {
-        Self { partitioner, ..self }
+    pub fn with_partitioner(mut self, partitioner: Partitioner) -> Self {
+        self.options.partitioner = partitioner;
+        self
     }
 
     /// Makes the following creations and updates set the topic's deduplication window: the time for which it
@@ -168,15 +186,16 @@ impl Topics {
     /// # Ok(()) }
     /// ```
     #[must_use]
-    pub fn with_deduplication_window(self, window: Duration) -> Self {
-        Self { deduplication_window: Some(window), ..self }
+    pub fn with_deduplication_window(mut self, window: Duration) -> Self {
+        self.options.deduplication_window = Some(window);
+        self
     }
 
     /// Makes the following creations take the cluster's default for a retention limit, `age` or `bytes`, instead of the
     /// value in their spec. A spec's retention otherwise replaces all defaults.
     #[must_use]
     pub fn with_default_limit(mut self, limit: &str) -> Self {
-        self.default_limits.push(limit.to_owned());
+        self.options.default_limits.push(limit.to_owned());
         self
     }
 
@@ -199,9 +218,13 @@ impl Topics {
 
     async fn create_topic(&self, topic: pb::Topic) -> Result<CreatedTopic, ClientError> {
         let name = topic.name.clone();
-        let topic = pb::Topic { deduplication_window: self.deduplication_window.map(wire_duration), ..topic };
-        let topic = pb::Topic { default_limits: self.default_limits.clone(), ..topic };
-        let topic = pb::Topic { partitioner: self.partitioner.to_string(), ..topic };
+        let TopicOptions { deduplication_window, partitioner, default_limits } = self.options.clone();
+        let topic = pb::Topic {
+            deduplication_window: deduplication_window.map(wire_duration),
+            partitioner: partitioner.to_string(),
+            default_limits,
+            ..topic
+        };
         let request = pb::CreateTopicRequest { topic: Some(topic), request_id: request_id() };
         let response = call(self.client.router(), "CreateTopic", |channel| {
             let request = request.clone();
@@ -209,10 +232,10 @@ impl Topics {
         });
         let mut response = response.await.into_result()?;
         let lacks_window = response.topic.as_ref().is_some_and(|topic| topic.deduplication_window.is_none());
-        if self.deduplication_window.is_some() && lacks_window {
+        if deduplication_window.is_some() && lacks_window {
             response.warnings.push("the node runs an older version, which ignored the deduplication window".to_owned());
         }
-        if response.topic.as_ref().is_some_and(|topic| TopicId::new(topic.topic_id).partitioner() != self.partitioner) {
+        if response.topic.as_ref().is_some_and(|topic| TopicId::new(topic.topic_id).partitioner() != partitioner) {
             response.warnings.push("the node runs an older version, which ignored the partitioner".to_owned());
         }
         // Wait for the topic to reach the client's map. A timeout is harmless: a new publisher waits for it too.
@@ -306,7 +329,7 @@ impl Topics {
     /// # Errors
     /// `TOPIC_NOT_FOUND`; `ETAG_MISMATCH`.
     pub async fn update(&self, name: impl Into<String>, update: TopicUpdate) -> Result<Topic, ClientError> {
-        let request = update.into_request(name.into(), self.deduplication_window);
+        let request = update.into_request(name.into(), &self.options);
         let response = call(self.client.router(), "UpdateTopic", |channel| {
             let request = request.clone();
             Box::pin(async move { TopicServiceClient::new(channel).update_topic(request).await })
@@ -386,7 +409,8 @@ impl From<TopicSpec> for pb::Topic {
 }
 
 impl TopicUpdate {
-    fn into_request(self, name: String, deduplication_window: Option<Duration>) -> pb::UpdateTopicRequest {
+    fn into_request(self, name: String, options: &TopicOptions) -> pb::UpdateTopicRequest {
+        let TopicOptions { deduplication_window, partitioner: _, default_limits: _ } = options;
         let masked = [
             ("retention", self.retention.is_some()),
             ("max_message_bytes", self.max_message_bytes.is_some()),
