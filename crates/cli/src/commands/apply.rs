@@ -52,9 +52,7 @@ impl Apply {
             output.lines(step, || step.describe(self.dry_run))
         };
         if self.dry_run {
-            plan::plan(&resources, &Existing::load(&client, &resources).await?, prune)?
-                .iter()
-                .try_for_each(&mut report)?;
+            plan::plan(&resources, &Existing::load(&client).await?, prune)?.iter().try_for_each(&mut report)?;
         } else {
             resources.apply(&client, prune, &mut report).await?;
         }
@@ -82,7 +80,7 @@ impl Resources {
         let conflicts = [Reason::TopicExists, Reason::SubscriptionExists, Reason::EtagMismatch];
         let mut attempt = 1;
         'planning: loop {
-            for step in plan::plan(self, &Existing::load(client, self).await?, prune)? {
+            for step in plan::plan(self, &Existing::load(client).await?, prune)? {
                 match step.execute(client).await {
                     Ok(()) => report(&step)?,
                     Err(error) if attempt < ATTEMPTS && conflicts.iter().any(|reason| error.is(*reason)) => {

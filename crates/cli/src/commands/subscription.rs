@@ -1,6 +1,7 @@
 //! `quorate subscription`: creates, lists, shows, changes and deletes subscriptions.
 
 pub(super) mod controls;
+pub(super) mod dead_letters;
 pub(super) mod details;
 pub(super) mod owners;
 mod redrive;
@@ -204,7 +205,7 @@ impl SubscriptionCommand {
                     None
                 };
                 let subscriptions = update.with_controls(subscriptions).await?;
-                let changed = subscriptions.update(&update.name, update.change(present)?).await?;
+                let changed = subscriptions.update(&update.name, update.change(present.as_ref())?).await?;
                 report(&changed, "changed", output)
             }
             SubscriptionCommand::Adopt { name } => owners::adopt(&subscriptions, name, output).await,
@@ -290,7 +291,7 @@ impl Update {
         Ok(controls::changing(subscriptions, &old, &new))
     }
 
-    fn change(&self, present: Option<DeadLetterPolicy>) -> Result<SubscriptionUpdate, Failure> {
+    fn change(&self, present: Option<&DeadLetterPolicy>) -> Result<SubscriptionUpdate, Failure> {
         let chosen = &self.settings;
         let labels: BTreeMap<String, String> = chosen.labels.iter().cloned().collect();
         let dead_letter_policy =
@@ -312,18 +313,14 @@ impl Settings {
     }
 
     /// Merges the dead-letter options into the current policy; `None` if none was given.
-    fn dead_letters_over(&self, present: Option<DeadLetterPolicy>) -> Result<Option<DeadLetterPolicy>, Failure> {
+    fn dead_letters_over(&self, present: Option<&DeadLetterPolicy>) -> Result<Option<DeadLetterPolicy>, Failure> {
         if !self.names_dead_letters() {
             return Ok(None);
         }
-        let (present_topic, present_attempts) =
-            present.map(|policy| (policy.topic, policy.max_delivery_attempts)).unzip();
-        let Some(topic) = self.dead_letter_topic.clone().or(present_topic) else {
-            return Err(Failure::usage("--max-attempts needs a dead-letter topic, and the subscription has none")
-                .advise("name a topic with --dead-letter-topic"));
-        };
-        let max_delivery_attempts = self.max_attempts.or(present_attempts.flatten());
-        Ok(Some(DeadLetterPolicy { topic, max_delivery_attempts }))
+        dead_letters::merged(self.dead_letter_topic.as_deref(), self.max_attempts, present).map(Some).ok_or_else(|| {
+            Failure::usage("--max-attempts needs a dead-letter topic, and the subscription has none")
+                .advise("name a topic with --dead-letter-topic")
+        })
     }
 }
 
@@ -447,11 +444,11 @@ mod tests {
             let topic = topic.to_owned();
             Some(DeadLetterPolicy { topic, max_delivery_attempts: Some(attempts) })
         };
-        assert_eq!(nothing().dead_letters_over(policy("dead", 7)).ok(), Some(None));
+        assert_eq!(nothing().dead_letters_over(policy("dead", 7).as_ref()).ok(), Some(None));
         let attempts = Settings { max_attempts: Some(9), ..nothing() };
-        assert_eq!(attempts.dead_letters_over(policy("dead", 7)).ok(), Some(policy("dead", 9)));
+        assert_eq!(attempts.dead_letters_over(policy("dead", 7).as_ref()).ok(), Some(policy("dead", 9)));
         let topic = Settings { dead_letter_topic: Some("morgue".to_owned()), ..nothing() };
-        assert_eq!(topic.dead_letters_over(policy("dead", 7)).ok(), Some(policy("morgue", 7)));
+        assert_eq!(topic.dead_letters_over(policy("dead", 7).as_ref()).ok(), Some(policy("morgue", 7)));
         assert!(attempts.dead_letters_over(None).is_err());
     }
 }

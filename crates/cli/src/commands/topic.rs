@@ -1,5 +1,8 @@
 //! `quorate topic`: creates, lists, shows, changes and deletes topics.
 
+pub(super) mod settings;
+
+use self::settings::Settings;
 use super::dlq::missing_is_none;
 use super::subscription::details::time_text;
 use crate::arguments::with_default;
@@ -7,11 +10,9 @@ use crate::connect::Connect;
 use crate::failure::Failure;
 use crate::output::{Output, print_line, split_lines, table};
 use crate::terminal::notice;
-use crate::values::{Limit, age_limit, count_limit, counted, pair, size_limit, size_up_to};
+use crate::values::counted;
 use clap::{Args, Subcommand};
-use quorate_client::{
-    PartitionStatus, Partitioner, Reason, Retention, Topic, TopicDetails, TopicSpec, TopicUpdate, Topics,
-};
+use quorate_client::{PartitionStatus, Partitioner, Reason, Topic, TopicDetails, TopicSpec, TopicUpdate, Topics};
 use quorate_model::period::duration_text;
 use serde::{Serialize, Serializer};
 use std::collections::BTreeMap;
@@ -79,45 +80,11 @@ pub(crate) struct Update {
     etag: Option<String>,
 }
 
-/// Settings that both `create` and `update` accept.
-#[derive(Debug, Args)]
-struct Settings {
-    /// Number of partitions, which share the load; messages are in order within a partition. The number can grow later,
-    /// and then some ordering keys move to other partitions
-    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
-    partitions: Option<u32>,
-    /// Number of replicas of each partition, on different nodes
-    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
-    replication_factor: Option<u32>,
-    /// Delete messages older than this, such as 7d, or `forever` to keep messages of any age
-    #[arg(long, value_name = "AGE", value_parser = age_limit)]
-    retention: Option<Limit<Duration>>,
-    /// Delete the oldest messages of a partition that is larger than this, such as 10GiB, or `forever` for no limit
-    #[arg(long, value_name = "SIZE", value_parser = size_limit)]
-    retention_bytes: Option<Limit<u64>>,
-    /// Delete the oldest messages of a partition that has more than this number, or `forever` for no limit
-    #[arg(long, value_name = "COUNT", value_parser = count_limit)]
-    retention_messages: Option<Limit<u64>>,
-    /// Maximum size of a message, such as 256KiB; up to 16MiB
-    #[arg(long, value_name = "SIZE", value_parser = size_up_to::<u64>(16 << 20))]
-    max_message_bytes: Option<u64>,
-    /// For how long a message with the same --id and --key counts as a duplicate, from 1s to 7d
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
-    deduplication_window: Option<Duration>,
-    /// Label of the topic; may be repeated. An update replaces all labels
-    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = pair)]
-    labels: Vec<(String, String)>,
-}
-
 impl TopicCommand {
     pub(crate) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
         let topics = connect.client()?.topics();
         match self {
-            TopicCommand::Create(create) => {
-                let chosen = &create.settings;
-                let topics = with_default_limits(topics, chosen.retention.is_none(), chosen.retention_bytes.is_none());
-                create.run(&chosen.with_window(topics).with_partitioner(create.partitioner), output).await
-            }
+            TopicCommand::Create(create) => create.run(topics, output).await,
             TopicCommand::Ls => {
                 let rows: Vec<TopicRow> = topics.list().await?.iter().map(TopicRow::of).collect();
                 output.list(&["name", "partitions", "replicas", "retention", "max message"], &rows, TopicRow::cells)
@@ -126,13 +93,7 @@ impl TopicCommand {
                 let details = topics.describe(name).await?;
                 output.lines(&TopicRow::detailed(&details), || describe(&details))
             }
-            TopicCommand::Update(update) => {
-                // Retention is replaced as a whole, so changing one limit needs the others.
-                let present = topics.get(&update.name).await?;
-                let changed =
-                    update.settings.with_window(topics).update(&update.name, update.change(present.retention)?).await?;
-                report(&changed, "changed", output)
-            }
+            TopicCommand::Update(update) => update.run(topics, output).await,
             TopicCommand::Delete { name } => {
                 topics.delete(name).await?;
                 if output.is_json() { Ok(()) } else { print_line(&format!("topic {name} deleted")) }
@@ -142,16 +103,18 @@ impl TopicCommand {
 }
 
 impl Create {
-    async fn run(&self, topics: &Topics, output: Output) -> Result<(), Failure> {
+    async fn run(&self, topics: Topics, output: Output) -> Result<(), Failure> {
+        let (spec, options) = self.settings.creation(&self.name, self.keyed, self.partitioner);
+        let topics = topics.with_options(options);
         if self.if_missing && missing_is_none(topics.get(&self.name).await, Reason::TopicNotFound)?.is_some() {
-            return self.existing(topics, output).await;
+            return self.existing(&topics, spec, output).await;
         }
         let created =
-            if self.keyed { topics.create_keyed(self.spec()).await } else { topics.create(self.spec()).await };
+            if self.keyed { topics.create_keyed(spec.clone()).await } else { topics.create(spec.clone()).await };
         let created = match created {
             // Another program has created it meanwhile.
             Err(error) if self.if_missing && error.is(Reason::TopicExists) => {
-                return self.existing(topics, output).await;
+                return self.existing(&topics, spec, output).await;
             }
             created => created?,
         };
@@ -161,8 +124,7 @@ impl Create {
         report(&created.topic, "created", output)
     }
 
-    async fn existing(&self, topics: &Topics, output: Output) -> Result<(), Failure> {
-        let spec = self.spec();
+    async fn existing(&self, topics: &Topics, spec: TopicSpec, output: Output) -> Result<(), Failure> {
         let topic =
             if self.keyed { topics.create_keyed_if_missing(spec).await } else { topics.create_if_missing(spec).await };
         let topic = topic?;
@@ -171,69 +133,22 @@ impl Create {
         }
         report(&topic, "exists already", output)
     }
-
-    fn spec(&self) -> TopicSpec {
-        let chosen = &self.settings;
-        // Older nodes don't fill in single limits, so their default age is repeated here.
-        let default =
-            Retention { age: (!self.keyed).then_some(Duration::from_secs(7 * 24 * 60 * 60)), ..Retention::default() };
-        TopicSpec {
-            partitions: chosen.partitions,
-            replication_factor: chosen.replication_factor,
-            retention: chosen.retention_over(default),
-            max_message_bytes: chosen.max_message_bytes,
-            labels: chosen.labels.iter().cloned().collect(),
-            ..TopicSpec::named(&self.name)
-        }
-    }
 }
 
 impl Update {
-    fn change(&self, present: Retention) -> Result<TopicUpdate, Failure> {
-        let chosen = &self.settings;
-        let labels: BTreeMap<String, String> = chosen.labels.iter().cloned().collect();
-        let update = TopicUpdate {
-            retention: chosen.retention_over(present),
-            max_message_bytes: chosen.max_message_bytes,
-            labels: (!labels.is_empty()).then_some(labels),
-            partitions: chosen.partitions,
-            replication_factor: chosen.replication_factor,
-            etag: self.etag.clone(),
-        };
-        let nothing = TopicUpdate { etag: self.etag.clone(), ..TopicUpdate::default() };
-        if update == nothing && chosen.deduplication_window.is_none() {
+    async fn run(&self, topics: Topics, output: Output) -> Result<(), Failure> {
+        let present = topics.get(&self.name).await?;
+        if self.settings == Settings::default() {
             return Err(Failure::usage("nothing to change").advise("`quorate topic update --help` lists what can be"));
         }
-        Ok(update)
-    }
-}
-
-impl Settings {
-    fn with_window(&self, topics: Topics) -> Topics {
-        self.deduplication_window.into_iter().fold(topics, Topics::with_deduplication_window)
-    }
-
-    /// Merges the retention options into the current limits; `None` if none was given.
-    fn retention_over(&self, present: Retention) -> Option<Retention> {
-        if self.retention.is_none() && self.retention_bytes.is_none() && self.retention_messages.is_none() {
-            return None;
-        }
-        Some(Retention {
-            age: self.retention.map_or(present.age, Limit::limit),
-            bytes: self.retention_bytes.map_or(present.bytes, Limit::limit),
-            messages: self.retention_messages.map_or(present.messages, Limit::limit),
-        })
+        let (update, options) = self.settings.update(present.retention);
+        let update = TopicUpdate { etag: self.etag.clone(), ..update };
+        report(&topics.with_options(options).update(&self.name, update).await?, "changed", output)
     }
 }
 
 fn partitioner(text: &str) -> Result<Partitioner, String> {
     text.parse().map_err(|expected| format!("expected {expected}"))
-}
-
-/// Makes creations take the cluster's defaults for the retention limits that weren't given.
-pub(super) fn with_default_limits(topics: Topics, age: bool, bytes: bool) -> Topics {
-    let limits = [("age", age), ("bytes", bytes)].into_iter().filter(|(_, is_default)| *is_default);
-    limits.fold(topics, |topics, (limit, _)| topics.with_default_limit(limit))
 }
 
 /// A topic as JSON.
@@ -409,30 +324,4 @@ fn describe(details: &TopicDetails) -> Vec<String> {
     let header = ["partition", "leader", "replicas", "start", "end", "bytes", "deleted"];
     let partitions = table(&header, row.partition_status.iter().map(PartitionRow::cells));
     [facts.into(), options, vec![String::new()], split_lines(&partitions)].concat()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn one_retention_limit_can_be_changed_alone() {
-        let present = Retention { age: Some(Duration::from_secs(60)), bytes: Some(5), messages: None };
-        let none = Settings {
-            partitions: None,
-            replication_factor: None,
-            retention: None,
-            retention_bytes: None,
-            retention_messages: None,
-            max_message_bytes: None,
-            deduplication_window: None,
-            labels: Vec::new(),
-        };
-        assert_eq!(none.retention_over(present), None);
-        let forever = Settings { retention: Some(Limit::Unlimited), ..none };
-        assert_eq!(forever.retention_over(present), Some(Retention { age: None, ..present }));
-        let any_size =
-            Settings { retention: None, retention_bytes: Some(Limit::Unlimited), labels: Vec::new(), ..forever };
-        assert_eq!(any_size.retention_over(present), Some(Retention { bytes: None, ..present }));
-    }
 }

@@ -2,18 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
-use std::time::Duration;
 
 use quorate_client::{
-    Client, ClientError, DeliveryControls, Partitioner, Reason, Route, Start, Subscription, SubscriptionSpec,
-    SubscriptionUpdate, Topic, TopicSpec, TopicUpdate, Topics,
+    Client, ClientError, DeliveryControls, Reason, Route, Start, Subscription, SubscriptionSpec, SubscriptionUpdate,
+    TopicDetails, TopicOptions, TopicSpec, TopicUpdate,
 };
 use quorate_model::access::Pattern;
 use serde::Serialize;
 
 use super::Resources;
 use crate::commands::subscription::controls::changing;
-use crate::commands::topic::with_default_limits;
 use crate::failure::Failure;
 use crate::terminal::notice;
 
@@ -22,9 +20,7 @@ pub(super) type Settings = Vec<(&'static str, String)>;
 
 /// The resources that the caller can see, by name.
 pub(super) struct Existing {
-    topics: BTreeMap<String, Topic>,
-    /// The deduplication windows of the topics for which the file declares one.
-    windows: BTreeMap<String, Duration>,
+    topics: BTreeMap<String, TopicDetails>,
     /// Includes the subscription of every route.
     subscriptions: BTreeMap<String, Subscription>,
     controls: BTreeMap<String, DeliveryControls>,
@@ -54,16 +50,9 @@ pub(super) enum Operation {
     CreateTopic {
         spec: TopicSpec,
         keyed: bool,
-        partitioner: Partitioner,
-        /// Whether these limits take the cluster's defaults.
-        default_age: bool,
-        default_bytes: bool,
-        window: Option<Duration>,
+        options: TopicOptions,
     },
-    UpdateTopic {
-        update: TopicUpdate,
-        window: Option<Duration>,
-    },
+    UpdateTopic(TopicUpdate, TopicOptions),
     DeleteTopic,
     CreateSubscription(SubscriptionSpec, DeliveryControls),
     UpdateSubscription {
@@ -78,20 +67,13 @@ pub(super) enum Operation {
 }
 
 impl Existing {
-    pub(super) async fn load(client: &Client, declared: &Resources) -> Result<Self, Failure> {
+    pub(super) async fn load(client: &Client) -> Result<Self, Failure> {
         let (topics, subscriptions, routes) = (client.topics(), client.subscriptions(), client.routes());
-        let listed: BTreeMap<_, _> = topics.list().await?.into_iter().map(|it| (it.name.clone(), it)).collect();
-        let mut windows = BTreeMap::new();
-        for topic in
-            declared.topics.iter().filter(|it| it.deduplication_window.is_some() && listed.contains_key(&it.name))
-        {
-            windows.insert(topic.name.clone(), topics.describe(&topic.name).await?.deduplication_window);
-        }
+        let topics = topics.describe_all().await?.into_iter().map(|it| (it.topic.name.clone(), it)).collect();
         let subscriptions = subscriptions.describe_all().await?;
         Ok(Self {
             controls: subscriptions.iter().map(|it| (it.subscription.name.clone(), it.controls.clone())).collect(),
-            topics: listed,
-            windows,
+            topics,
             subscriptions: subscriptions
                 .into_iter()
                 .map(|it| (it.subscription.name.clone(), it.subscription))
@@ -119,8 +101,8 @@ pub(super) fn plan(declared: &Resources, existing: &Existing, prune: Option<&Pat
         Err(why) => problems.push(format!("{kind} {name}: {why}")),
     };
     for topic in &declared.topics {
-        let (old, window) = (existing.topics.get(&topic.name), existing.windows.get(&topic.name).copied());
-        add("topic", &topic.name, old.map_or_else(|| Ok(Some(topic.create())), |old| topic.update(old, window)));
+        let old = existing.topics.get(&topic.name);
+        add("topic", &topic.name, old.map_or_else(|| Ok(Some(topic.create())), |old| topic.update(old)));
     }
     // The topics that stay in use, each with one subscription or route that uses it.
     let mut used = BTreeMap::new();
@@ -192,6 +174,12 @@ fn deletions<'a>(
     Ok(steps)
 }
 
+/// Stores a declared value in `setting`, and returns it if it differs. Only changed settings are sent, because some
+/// need further permissions.
+pub(super) fn changed<T: Clone + PartialEq>(setting: &mut T, declared: Option<T>) -> Option<T> {
+    declared.filter(|value| value != setting).inspect(|value| setting.clone_from(value))
+}
+
 /// Fails if a setting that is fixed at creation differs from the file.
 pub(super) fn unchangeable<T: PartialEq + Display>(setting: &str, old: &T, new: &T) -> Result<(), String> {
     if old == new { Ok(()) } else { Err(format!("{setting} can't change from {old} to {new}")) }
@@ -231,21 +219,18 @@ impl Step {
 
     pub(super) async fn execute(&self, client: &Client) -> Result<(), ClientError> {
         let (topics, subscriptions, name) = (client.topics(), client.subscriptions(), &self.name);
-        let with_window =
-            |window: Option<Duration>| window.into_iter().fold(client.topics(), Topics::with_deduplication_window);
         let is_gone = |error: ClientError, reason| if error.is(reason) { Ok(()) } else { Err(error) };
         match &self.operation {
-            Operation::CreateTopic { spec, keyed, partitioner, window, default_age, default_bytes } => {
-                let topics = with_window(*window).with_partitioner(*partitioner);
-                let (topics, spec) = (with_default_limits(topics, *default_age, *default_bytes), spec.clone());
+            Operation::CreateTopic { spec, keyed, options } => {
+                let (topics, spec) = (topics.with_options(options.clone()), spec.clone());
                 let created = if *keyed { topics.create_keyed(spec).await } else { topics.create(spec).await }?;
                 for warning in &created.warnings {
                     notice!("warning: {warning}");
                 }
                 Ok(())
             }
-            Operation::UpdateTopic { update, window } => {
-                with_window(*window).update(name, update.clone()).await.map(drop)
+            Operation::UpdateTopic(update, options) => {
+                topics.with_options(options.clone()).update(name, update.clone()).await.map(drop)
             }
             Operation::DeleteTopic => topics.delete(name).await.or_else(|error| is_gone(error, Reason::TopicNotFound)),
             Operation::CreateSubscription(spec, controls) => {

@@ -10,10 +10,10 @@ use quorate_client::{
 use quorate_model::period::duration_text;
 use serde::Deserialize;
 
-use super::plan::{Operation, Settings, Step, unchangeable};
+use super::plan::{Operation, Settings, Step, changed, unchangeable};
 use super::values::{Format, Period, Position, Retry, pairs, unless_empty};
 use crate::commands::subscription::controls::{ControlOptions, breaker_text, push_text};
-use crate::commands::subscription::retry;
+use crate::commands::subscription::{dead_letters, retry};
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -67,25 +67,17 @@ impl DeclaredSubscription {
     pub(super) fn update(&self, old: &Subscription, old_controls: DeliveryControls) -> Result<Option<Step>, String> {
         unchangeable("topic", &old.topic, &self.topic)?;
         unchangeable("ordered", &old.ordered, &self.ordered.unwrap_or(old.ordered))?;
-        let new = Subscription {
-            ack_deadline: self.ack_deadline.as_ref().map_or(old.ack_deadline, |deadline| deadline.0),
-            retry_policy: self.retry_over(old.retry_policy.as_ref()),
-            dead_letter_policy: self.dead_letters_over(old.dead_letter_policy.as_ref())?,
-            filter: self.filter.as_ref().unwrap_or(&old.filter).clone(),
-            labels: self.labels.as_ref().unwrap_or(&old.labels).clone(),
-            ..old.clone()
+        let (mut new, dead_letters) = (old.clone(), self.dead_letters_over(old.dead_letter_policy.as_ref())?);
+        let update = SubscriptionUpdate {
+            ack_deadline: changed(&mut new.ack_deadline, self.ack_deadline.as_ref().map(|deadline| deadline.0)),
+            retry_policy: changed(&mut new.retry_policy, Some(self.retry_over(old.retry_policy.as_ref()))).flatten(),
+            dead_letter_policy: changed(&mut new.dead_letter_policy, Some(dead_letters)),
+            filter: changed(&mut new.filter, self.filter.clone()),
+            labels: changed(&mut new.labels, self.labels.clone()),
+            etag: Some(old.etag.clone()),
         };
         let controls = self.controls_over(&old_controls)?;
         let (before, after) = (settings(old, &old_controls), settings(&new, &controls));
-        // Only changed settings are sent, because some need further permissions.
-        let update = SubscriptionUpdate {
-            ack_deadline: Some(new.ack_deadline).filter(|deadline| *deadline != old.ack_deadline),
-            retry_policy: new.retry_policy.filter(|policy| Some(policy) != old.retry_policy.as_ref()),
-            dead_letter_policy: Some(new.dead_letter_policy).filter(|policy| *policy != old.dead_letter_policy),
-            filter: Some(new.filter).filter(|filter| *filter != old.filter),
-            labels: Some(new.labels).filter(|labels| *labels != old.labels),
-            etag: Some(old.etag.clone()),
-        };
         let operation = Operation::UpdateSubscription { update, old: old_controls, new: controls };
         Ok(Step::update("subscription", &self.name, before, after, operation))
     }
@@ -125,13 +117,13 @@ impl DeclaredSubscription {
     }
 
     fn dead_letters_over(&self, old: Option<&DeadLetterPolicy>) -> Result<Option<DeadLetterPolicy>, String> {
-        let topic = self.dead_letter_topic.as_deref().or(old.map(|old| old.topic.as_str())).and_then(unless_empty);
-        let attempts = self.max_attempts.map(NonZeroU32::get);
-        if topic.is_none() && attempts.is_some() {
-            return Err("max_attempts needs a dead_letter_topic".to_owned());
+        let policy =
+            dead_letters::merged(self.dead_letter_topic.as_deref(), self.max_attempts.map(NonZeroU32::get), old);
+        // An empty name removes the policy.
+        match policy.filter(|policy| !policy.topic.is_empty()) {
+            None if self.max_attempts.is_some() => Err("max_attempts needs a dead_letter_topic".to_owned()),
+            policy => Ok(policy),
         }
-        let max_delivery_attempts = attempts.or(old.and_then(|old| old.max_delivery_attempts));
-        Ok(topic.map(|topic| DeadLetterPolicy { topic, max_delivery_attempts }))
     }
 }
 

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
-use std::time::Duration;
 
-use quorate_client::{Partitioner, Retention, Topic, TopicId, TopicSpec, TopicUpdate};
+use quorate_client::{Partitioner, TopicDetails, TopicId, TopicUpdate};
 use quorate_model::period::duration_text;
 use serde::Deserialize;
 
-use super::plan::{Operation, Settings, Step, unchangeable};
+use super::plan::{Operation, Settings, Step, changed, unchangeable};
 use super::values::{AgeLimit, CountLimit, MessageSize, Period, SizeLimit, pairs};
+use crate::commands::topic;
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -23,78 +23,56 @@ pub(super) struct DeclaredTopic {
     retention_bytes: Option<SizeLimit>,
     retention_messages: Option<CountLimit>,
     max_message_bytes: Option<MessageSize>,
-    pub(super) deduplication_window: Option<Period>,
+    deduplication_window: Option<Period>,
     labels: Option<BTreeMap<String, String>>,
 }
 
 impl DeclaredTopic {
     pub(super) fn create(&self) -> Step {
         let keyed = self.keyed == Some(true);
-        // Older nodes don't fill in single limits, so their default age is repeated here.
-        let default = Retention { age: (!keyed).then_some(Duration::from_hours(7 * 24)), ..Retention::default() };
-        let spec = TopicSpec {
+        let (spec, options) = self.given().creation(&self.name, keyed, self.partitioner.unwrap_or_default());
+        Step::create("topic", &self.name, Operation::CreateTopic { spec, keyed, options })
+    }
+
+    pub(super) fn update(&self, old: &TopicDetails) -> Result<Option<Step>, String> {
+        let topic = &old.topic;
+        unchangeable("keyed", &topic.is_keyed(), &self.keyed.unwrap_or(topic.is_keyed()))?;
+        unchangeable("partitioner", &topic.partitioner(), &self.partitioner.unwrap_or(topic.partitioner()))?;
+        let ((given, mut options), mut new) = (self.given().update(topic.retention), old.clone());
+        let update = TopicUpdate {
+            partitions: changed(&mut new.topic.partitions, given.partitions),
+            replication_factor: changed(&mut new.topic.replication_factor, given.replication_factor),
+            retention: changed(&mut new.topic.retention, given.retention),
+            max_message_bytes: changed(&mut new.topic.max_message_bytes, given.max_message_bytes),
+            labels: changed(&mut new.topic.labels, given.labels),
+            etag: Some(topic.etag.clone()),
+        };
+        options.deduplication_window = changed(&mut new.deduplication_window, options.deduplication_window);
+        let (present, asked) = (topic.partitions, new.topic.partitions);
+        if TopicId::new(topic.topic_id).has_fixed_placement() {
+            unchangeable("partitions", &present, &asked)?;
+        } else if asked < present {
+            return Err(format!("partitions is {asked}, but it has {present} and can only grow"));
+        }
+        Ok(Step::update("topic", &self.name, settings(old), settings(&new), Operation::UpdateTopic(update, options)))
+    }
+
+    /// The declared settings, as the options of `quorate topic`.
+    fn given(&self) -> topic::settings::Settings {
+        topic::settings::Settings {
             partitions: self.partitions.map(NonZeroU32::get),
             replication_factor: self.replication_factor.map(NonZeroU32::get),
-            retention: Some(self.retention_over(default)),
+            retention: self.retention.as_ref().map(|age| age.0),
+            retention_bytes: self.retention_bytes.as_ref().map(|bytes| bytes.0),
+            retention_messages: self.retention_messages.as_ref().map(|count| count.0),
             max_message_bytes: self.max_message_bytes.as_ref().map(|size| size.0),
-            labels: self.labels.clone().unwrap_or_default(),
-            ..TopicSpec::named(&self.name)
-        };
-        Step::create(
-            "topic",
-            &self.name,
-            Operation::CreateTopic {
-                spec,
-                keyed,
-                partitioner: self.partitioner.unwrap_or_default(),
-                window: self.deduplication_window.as_ref().map(|it| it.0),
-                default_age: self.retention.is_none(),
-                default_bytes: self.retention_bytes.is_none(),
-            },
-        )
-    }
-
-    /// `old_window` is the topic's deduplication window, if the file declares one.
-    pub(super) fn update(&self, old: &Topic, old_window: Option<Duration>) -> Result<Option<Step>, String> {
-        unchangeable("keyed", &old.is_keyed(), &self.keyed.unwrap_or(old.is_keyed()))?;
-        unchangeable("partitioner", &old.partitioner(), &self.partitioner.unwrap_or(old.partitioner()))?;
-        let new = Topic {
-            partitions: self.partitions.map_or(old.partitions, NonZeroU32::get),
-            replication_factor: self.replication_factor.map_or(old.replication_factor, NonZeroU32::get),
-            retention: self.retention_over(old.retention),
-            max_message_bytes: self.max_message_bytes.as_ref().map_or(old.max_message_bytes, |size| size.0),
-            labels: self.labels.as_ref().unwrap_or(&old.labels).clone(),
-            ..old.clone()
-        };
-        if TopicId::new(old.topic_id).has_fixed_placement() {
-            unchangeable("partitions", &old.partitions, &new.partitions)?;
-        } else if new.partitions < old.partitions {
-            return Err(format!("partitions is {}, but it has {} and can only grow", new.partitions, old.partitions));
-        }
-        // Only changed settings are sent, because some need further permissions.
-        let update = TopicUpdate {
-            partitions: Some(new.partitions).filter(|count| *count != old.partitions),
-            replication_factor: Some(new.replication_factor).filter(|count| *count != old.replication_factor),
-            retention: Some(new.retention).filter(|retention| *retention != old.retention),
-            max_message_bytes: Some(new.max_message_bytes).filter(|bytes| *bytes != old.max_message_bytes),
-            labels: Some(new.labels.clone()).filter(|labels| *labels != old.labels),
-            etag: Some(old.etag.clone()),
-        };
-        let window = self.deduplication_window.as_ref().map(|window| window.0);
-        let operation = Operation::UpdateTopic { update, window: window.filter(|_| window != old_window) };
-        Ok(Step::update("topic", &self.name, settings(old, old_window), settings(&new, window), operation))
-    }
-
-    fn retention_over(&self, old: Retention) -> Retention {
-        Retention {
-            age: self.retention.as_ref().map_or(old.age, |age| age.0.limit()),
-            bytes: self.retention_bytes.as_ref().map_or(old.bytes, |bytes| bytes.0.limit()),
-            messages: self.retention_messages.as_ref().map_or(old.messages, |count| count.0.limit()),
+            deduplication_window: self.deduplication_window.as_ref().map(|window| window.0),
+            labels: self.labels.clone().map(Vec::from_iter),
         }
     }
 }
 
-fn settings(topic: &Topic, deduplication_window: Option<Duration>) -> Settings {
+fn settings(TopicDetails { topic, deduplication_window, .. }: &TopicDetails) -> Settings {
     let forever = || "forever".to_owned();
     vec![
         ("partitions", topic.partitions.to_string()),
@@ -103,7 +81,7 @@ fn settings(topic: &Topic, deduplication_window: Option<Duration>) -> Settings {
         ("retention_bytes", topic.retention.bytes.map_or_else(forever, |bytes| bytes.to_string())),
         ("retention_messages", topic.retention.messages.map_or_else(forever, |count| count.to_string())),
         ("max_message_bytes", topic.max_message_bytes.to_string()),
-        ("deduplication_window", deduplication_window.map(duration_text).unwrap_or_default()),
+        ("deduplication_window", duration_text(*deduplication_window)),
         ("labels", pairs(&topic.labels)),
     ]
 }

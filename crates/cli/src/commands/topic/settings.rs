@@ -1,0 +1,99 @@
+//! The settings that a user gives a topic, on the command line or in the file of `quorate apply`.
+
+use std::time::Duration;
+
+use clap::Args;
+use quorate_client::{Partitioner, Retention, TopicOptions, TopicSpec, TopicUpdate};
+
+use crate::values::{Limit, age_limit, count_limit, pair, size_limit, size_up_to};
+
+/// Settings that both `create` and `update` accept.
+#[derive(Clone, Debug, Default, PartialEq, Args)]
+pub(crate) struct Settings {
+    /// Number of partitions, which share the load; messages are in order within a partition. The number can grow later,
+    /// and then some ordering keys move to other partitions
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) partitions: Option<u32>,
+    /// Number of replicas of each partition, on different nodes
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) replication_factor: Option<u32>,
+    /// Delete messages older than this, such as 7d, or `forever` to keep messages of any age
+    #[arg(long, value_name = "AGE", value_parser = age_limit)]
+    pub(crate) retention: Option<Limit<Duration>>,
+    /// Delete the oldest messages of a partition that is larger than this, such as 10GiB, or `forever` for no limit
+    #[arg(long, value_name = "SIZE", value_parser = size_limit)]
+    pub(crate) retention_bytes: Option<Limit<u64>>,
+    /// Delete the oldest messages of a partition that has more than this number, or `forever` for no limit
+    #[arg(long, value_name = "COUNT", value_parser = count_limit)]
+    pub(crate) retention_messages: Option<Limit<u64>>,
+    /// Maximum size of a message, such as 256KiB; up to 16MiB
+    #[arg(long, value_name = "SIZE", value_parser = size_up_to::<u64>(16 << 20))]
+    pub(crate) max_message_bytes: Option<u64>,
+    /// For how long a message with the same --id and --key counts as a duplicate, from 1s to 7d
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    pub(crate) deduplication_window: Option<Duration>,
+    /// Label of the topic; may be repeated. An update replaces all labels
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = pair)]
+    pub(crate) labels: Option<Vec<(String, String)>>,
+}
+
+impl Settings {
+    /// The arguments that create a topic. Retention limits that weren't given take the cluster's defaults.
+    pub(crate) fn creation(&self, name: &str, keyed: bool, partitioner: Partitioner) -> (TopicSpec, TopicOptions) {
+        // Older nodes don't fill in single limits, so their default age is repeated here.
+        let default = Retention { age: (!keyed).then_some(Duration::from_hours(7 * 24)), ..Retention::default() };
+        let (given, mut options) = self.update(default);
+        let TopicUpdate { partitions, replication_factor, retention, max_message_bytes, labels, etag: _ } = given;
+        options.partitioner = partitioner;
+        options.default_limits.extend(self.retention.is_none().then(|| "age".to_owned()));
+        options.default_limits.extend(self.retention_bytes.is_none().then(|| "bytes".to_owned()));
+        let (name, labels) = (name.to_owned(), labels.unwrap_or_default());
+        (TopicSpec { name, partitions, replication_factor, retention, max_message_bytes, labels }, options)
+    }
+
+    /// The arguments that update a topic. Retention is replaced as a whole, so a change of one limit needs the others.
+    pub(crate) fn update(&self, present: Retention) -> (TopicUpdate, TopicOptions) {
+        let Self {
+            partitions,
+            replication_factor,
+            retention: _,
+            retention_bytes: _,
+            retention_messages: _,
+            max_message_bytes,
+            deduplication_window,
+            labels,
+        } = self.clone();
+        let (retention, labels) = (self.retention_over(present), labels.map(FromIterator::from_iter));
+        let mut options = TopicOptions::default();
+        options.deduplication_window = deduplication_window;
+        (TopicUpdate { partitions, replication_factor, retention, max_message_bytes, labels, etag: None }, options)
+    }
+
+    /// Merges the retention options into the current limits; `None` if none was given.
+    fn retention_over(&self, present: Retention) -> Option<Retention> {
+        if self.retention.is_none() && self.retention_bytes.is_none() && self.retention_messages.is_none() {
+            return None;
+        }
+        Some(Retention {
+            age: self.retention.map_or(present.age, Limit::limit),
+            bytes: self.retention_bytes.map_or(present.bytes, Limit::limit),
+            messages: self.retention_messages.map_or(present.messages, Limit::limit),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_retention_limit_can_be_changed_alone() {
+        let present = Retention { age: Some(Duration::from_secs(60)), bytes: Some(5), messages: None };
+        let none = Settings::default();
+        assert_eq!(none.retention_over(present), None);
+        let forever = Settings { retention: Some(Limit::Unlimited), ..none };
+        assert_eq!(forever.retention_over(present), Some(Retention { age: None, ..present }));
+        let any_size = Settings { retention: None, retention_bytes: Some(Limit::Unlimited), labels: None, ..forever };
+        assert_eq!(any_size.retention_over(present), Some(Retention { bytes: None, ..present }));
+    }
+}
