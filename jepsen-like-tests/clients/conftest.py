@@ -1,6 +1,7 @@
 """Clusters of real processes for Pub/Sub and Kafka clients. QUORATE_BIN names the binary."""
 
 import contextlib
+import itertools
 import json
 import os
 import subprocess
@@ -15,6 +16,9 @@ os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "false"
 # Keeps Google's code on the loopback interface: connections to any other host go to this proxy, and fail.
 DEAD_PROXY = "http://127.0.0.1:1"
 
+# Each cluster gets its own ports, from the range that `cargo xtask test` gives this suite.
+FIRST_PORTS = itertools.cycle(range(*map(int, os.environ.get("QUORATE_TEST_PORTS", "10000..20000").split("..")), 32))
+
 
 class Cluster:
     def __init__(self, home, *options, prefix=()):
@@ -22,6 +26,7 @@ class Cluster:
         self.env = {"PATH": os.environ["PATH"], "HOME": str(home), "TMPDIR": str(home)}
         # `cargo xtask coverage` names the file for the nodes' counters.
         self.env |= {name: value for name, value in os.environ.items() if name == "LLVM_PROFILE_FILE"}
+        options = ("--first-port", str(next(FIRST_PORTS)), *options)
         self.servers = self.json("dev", "--ephemeral", "--detach", *options)[0]["servers"]
 
     def run(self, *arguments):

@@ -1,6 +1,7 @@
 """Runs the image without a container engine: as its user, on a read-only root, each host in a network namespace."""
 
 import json
+import os
 import shlex
 import shutil
 import subprocess
@@ -14,9 +15,14 @@ ROOT = Path(__file__).parents[2]
 CONFIGS = ROOT / "cluster-configs"
 
 
+def require(program):
+    """Skips the test without this program. In CI it fails instead."""
+    if not shutil.which(program):
+        (pytest.fail if "QUORATE_REQUIRE_TOOLS" in os.environ else pytest.skip)(f"{program} isn't installed")
+
+
 def run(*command):
-    if not shutil.which(command[0]):
-        pytest.skip(f"{command[0]} isn't installed")
+    require(command[0])
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout

@@ -3,13 +3,12 @@
 import os
 import re
 import shlex
-import shutil
 import socket
 import subprocess
 import time
 
 import pytest
-from containers import ROOT, eventually, run
+from containers import ROOT, eventually, require, run
 from test_chart import render
 
 USER, PASSWORD = "quorate", "not-a-secret"
@@ -68,8 +67,7 @@ class Cluster:
 
 @pytest.fixture
 def minio(tmp_path):
-    if not shutil.which("minio"):
-        pytest.skip("minio isn't installed")
+    require("minio")
     server = Minio(tmp_path)
     yield server
     server.stop()

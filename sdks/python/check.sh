@@ -17,4 +17,4 @@ ruff check --no-cache . ../scenarios ../bench
 ruff format --no-cache --check . ../scenarios ../bench
 mypy --strict --cache-dir "$work/mypy"
 install_wheel
-pytest -p no:cacheprovider "$@"
+pytest -rfEs -p no:cacheprovider "$@"

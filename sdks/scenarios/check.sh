@@ -14,7 +14,7 @@ if [[ "$(go env GOVERSION 2>/dev/null)" =~ ^go1\.([0-9]+) ]] && ((BASH_REMATCH[1
     export GO_PROGRAM="$work/go-scenario"
     GOWORK=off go -C ../go build -buildvcs=false -o "$GO_PROGRAM" ./internal/scenario
 else
-    echo "Go 1.24 or later is not installed: the scenarios run without the Go SDK" >&2
+    echo "skipped: the scenarios of the Go SDK need Go 1.24 or later" >&2
 fi
 MYPYPATH="$sdk/src" mypy --config-file "$sdk/pyproject.toml" --cache-dir "$work/mypy" .
-pytest -p no:cacheprovider --timeout 300 "$@"
+pytest -rfEs -p no:cacheprovider --timeout 300 "$@"

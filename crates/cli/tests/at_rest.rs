@@ -46,7 +46,7 @@ fn node_keys(cluster: &Cluster, field: &str) -> Vec<Value> {
 #[test]
 fn published_text_and_ordering_keys_are_in_no_file_of_any_node_or_backup() {
     let cluster = Cluster::start_with(3, &["--encrypted", "--secure"]);
-    let (target, home) = (cluster.another(1), cluster.user().home());
+    let (target, home) = (Cluster::start(1), cluster.user().home());
     let run = |commands: &str| typed(&cluster, home, commands);
     run(FILL).ok();
     let published = messages(&cluster, "classified-topic");

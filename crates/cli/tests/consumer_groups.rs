@@ -81,7 +81,7 @@ fn groups_resume_at_their_offsets_after_a_restore_and_a_promotion() {
     source.line(&format!("backup prune {backup} --keep 0s")).ok();
     source.line(&format!("backup verify {backup}")).ok();
 
-    let copy = source.another(1);
+    let copy = Cluster::start(1);
     copy.line(&format!("restore {backup} --topic orders --as renamed")).ok();
     assert!(offsets(&copy, "billing").is_empty());
     // A damaged file of offsets keeps the topic closed until it is repaired.

@@ -26,7 +26,7 @@ fn controls(cluster: &Cluster) -> Option<Value> {
 #[test]
 fn controls_are_applied_from_a_file_and_survive_a_restore_and_a_mirror() {
     let (first, (_listener, url)) = (Cluster::start(1), endpoint());
-    let (second, directory) = (first.another(1), first.user().home());
+    let (second, directory) = (Cluster::start(1), first.user().home());
     let file = format!(
         "[[topic]]\nname = 'orders'\n[[subscription]]\nname = 'billing'\ntopic = 'orders'\npaused = true\n\
          breaker_window = 10\npush = '{url}'\npush_format = 'raw'\npush_secret_file = 'secret'\n"

@@ -97,7 +97,7 @@ fn a_destroyed_cluster_is_restored_into_five_nodes() {
     destroy(&first);
     drop((load, subscriber));
 
-    let second = first.another(5);
+    let second = Cluster::start(5);
     second.line(&format!("backup create {at}")).fails(1, &["another cluster"]);
     println!("{}", second.line(&format!("restore {at}")).ok().text());
     second.line("dev kill all").ok();
@@ -132,7 +132,7 @@ pub(crate) fn wait_for_sync(cluster: &Cluster, topic: &str) {
 #[test]
 fn a_promoted_mirror_lacks_exactly_the_reported_lag() {
     let first = open_shop();
-    let (second, from) = (first.another(3), format!(" --from {}", first.servers().join(",")));
+    let (second, from) = (Cluster::start(3), format!(" --from {}", first.servers().join(",")));
     first.line(&format!("mirror run{from}")).fails(1, &["same cluster"]);
     let load = first.background(LOAD, "load.log");
     let mirrors = ["a.log", "b.log"].map(|log| second.background(&format!("mirror run --sync-every 1s{from}"), log));
@@ -177,7 +177,7 @@ fn a_promoted_mirror_lacks_exactly_the_reported_lag() {
 #[test]
 fn a_standby_reports_topics_that_are_not_mirrored() {
     let first = Cluster::start(1);
-    let second = first.another(1);
+    let second = Cluster::start(1);
     let (from, directory) = (format!("--from {}", first.node(1).client), first.user().home());
     shell(
         &first,
@@ -206,7 +206,7 @@ quorate subscription create billing --topic orders; quorate pub orders a",
 #[test]
 fn a_mirror_stops_at_a_gap_and_never_mixes_histories() {
     let first = Cluster::start(1);
-    let second = first.another(1);
+    let second = Cluster::start(1);
     let run = format!("mirror run --sync-every 1s --from {}", first.node(1).client);
     let warns =
         |text: &str| eventually(text, || fs::read_to_string(second.user().home().join("log")).unwrap().find(text));
@@ -337,7 +337,7 @@ fn the_commands_of_the_disasters_page_work_as_printed() {
         directory.path(),
         &format!("quorate topic create orders; quorate pub orders tea\n{backup}{}", undo.replace("2h ago", "0s ago")),
     );
-    let second = first.another(1);
+    let second = Cluster::start(1);
     shell(&second, directory.path(), &format!("{restore}quorate topic delete orders"));
     let (context, run) = connect.split_once("\nquorate ").unwrap();
     shell(&second, directory.path(), &context.replace("eu-1:50051,eu-2:50051", &first.node(1).client));
@@ -360,7 +360,7 @@ fn the_commands_of_the_disasters_page_work_as_printed() {
     shell(&first, directory.path(), &format!("{switch}quorate pub orders pie"));
     assert_eq!(messages(&first, "orders").len(), 3);
 
-    let third = first.another(1);
+    let third = Cluster::start(1);
     let (create, restore) = closed.split_once('\n').unwrap();
     let admin = "quorate access key create admin --role admin --on '*' --file admin.key
 quorate access mode closed --key-file admin.key; export QUORATE_KEY_FILE=admin.key

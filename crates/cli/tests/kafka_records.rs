@@ -81,7 +81,7 @@ fn commands_show_the_view_and_copies_keep_the_whole_batch() {
     let backup = directory.path().display().to_string();
     source.line(&format!("backup create {backup}")).ok();
     source.line(&format!("backup verify {backup}")).ok();
-    let copy = source.another(1);
+    let copy = Cluster::start(1);
     copy.line(&format!("restore {backup} --topic orders --as restored")).ok();
     assert_eq!(fetch(&copy, "restored"), batch);
 

@@ -31,7 +31,7 @@ fn settings(cluster: &Cluster, topic: &str) -> Option<Value> {
 #[test]
 fn names_settings_and_the_partitioner_survive_a_restore_and_a_mirror() {
     let first = Cluster::start(1);
-    let (second, directory) = (first.another(1), first.user().home());
+    let (second, directory) = (Cluster::start(1), first.user().home());
     first.line("topic create 9lives --partitioner crc32").fails(2, &["xxh3 or murmur2"]);
     first.line("topic create 9lives --partitions 10 --partitioner murmur2").ok();
     first.line("topic update 9lives --partitions 11").fails(1, &["murmur2 keeps the 10"]);

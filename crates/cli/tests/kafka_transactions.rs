@@ -55,7 +55,7 @@ fn copies_and_ledgers_get_the_message_that_waits_behind_an_open_transaction() {
     let behind = source.line("read t --from 2 --count 1 -o json").ok().object();
     run(&format!("quorate ledger prove {} --store store --key k.audit", behind["message_id"].as_str().unwrap()));
 
-    let copy = source.another(1);
+    let copy = Cluster::start(1);
     copy.line(&format!("context set source {}", source.node(1).client)).ok();
     let _mirror = copy.background("mirror run --from source --topic t", "mirror.log");
     assert_eq!(eventually("the mirror has the messages", || read(&copy, "t").filter(|it| it.len() >= 2)), expected);

@@ -14,7 +14,7 @@ use crate::teams::Teams;
 #[test]
 fn an_encrypted_mirror_keeps_publishers_envelopes_blobs_stream_versions_and_controls() {
     let copy = Cluster::start_with(1, &["--encrypted"]);
-    let source = Teams::close(copy.another(1));
+    let source = Teams::close(Cluster::start(1));
     let admin = |line: &str| source.by("admin", line).ok();
     let lead = |line: &str| source.by("a.lead", line).ok();
     let path = |name: &str| source.0.user().home().join(name).display().to_string();

@@ -12,7 +12,7 @@ use quorate_server::config::{KEYS, Kind};
 
 use crate::support::{Cluster, User, page, shell};
 
-const NOTICE: &str = "<!-- Generated: UPDATE_REFERENCES=1 cargo test --workspace --test cli references:: -->";
+const NOTICE: &str = "<!-- Generated: UPDATE_REFERENCES=1 cargo xtask test cli references:: -->";
 
 fn check(name: &str, title: &str, body: &str) {
     let path = format!("docs/reference/{name}.md");
@@ -48,6 +48,12 @@ fn describe(user: &User, command: &[&str], out: &mut String) {
     for name in names.filter(|name| !name.is_empty() && *name != "help") {
         describe(user, &[command, &[name]].concat(), out);
     }
+}
+
+#[test]
+fn the_page_of_errors_is_what_explain_prints() {
+    let generated = User::new().run(&["explain", "--all", "--markdown"]).ok().text();
+    assert!(page("docs/reference/errors.md") == generated, "the page is out of date: run `cargo xtask fix`");
 }
 
 #[test]

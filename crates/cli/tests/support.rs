@@ -1,11 +1,10 @@
 //! Test fixtures: real clusters, started and stopped through `quorate dev`.
 
-mod slots;
+mod ports;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
-use slots::Slot;
 use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -36,10 +35,8 @@ pub(crate) struct CommandOutput {
 
 /// A cluster that lives as long as this value; torn down even when the test panics.
 pub(crate) struct Cluster {
-    // Declared before `_slot`, so that the cluster stops before the slot is released.
     user: User,
     pub(crate) nodes: Vec<Node>,
-    _slot: Option<Slot>,
 }
 
 #[derive(Clone, Debug)]
@@ -167,21 +164,12 @@ impl Cluster {
 
     /// Starts a new cluster with options of `quorate dev`.
     pub(crate) fn start_with(nodes: usize, options: &[&str]) -> Cluster {
-        Cluster::launch(nodes, options, Some(Slot::take()))
-    }
-
-    /// Starts a second cluster, for another user, within this one's slot.
-    pub(crate) fn another(&self, nodes: usize) -> Cluster {
-        Cluster::launch(nodes, &[], None)
-    }
-
-    fn launch(nodes: usize, options: &[&str], slot: Option<Slot>) -> Cluster {
         let user = User::new();
-        let (count, port) = (nodes.to_string(), slots::first_port().to_string());
+        let (count, port) = (nodes.to_string(), ports::first_port().to_string());
         let start = ["dev", "--nodes", &count, "--first-port", &port, "--ephemeral", "--detach", "-o", "json"];
         let started = user.run(&[&start, options].concat()).ok().object();
         let nodes = started["nodes"].as_array().expect("a list of nodes").iter().map(Node::of).collect();
-        Cluster { user, nodes, _slot: slot }
+        Cluster { user, nodes }
     }
 
     pub(crate) fn user(&self) -> &User {

@@ -10,7 +10,7 @@ use std::io;
 use std::iter::repeat_with;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -51,8 +51,12 @@ pub struct TestEnv {
 }
 
 /// Below the range from which Linux takes the ports of outgoing connections: one of those could take the port of a node
-/// that is being restarted.
-const PORTS: Range<u16> = 10_000..20_000;
+/// that is being restarted. `cargo xtask test` gives each running test its own part.
+static PORTS: LazyLock<Range<u16>> = LazyLock::new(|| {
+    let range = std::env::var("QUORATE_TEST_PORTS").unwrap_or_else(|_| "10000..20000".to_owned());
+    let (first, end) = range.split_once("..").expect("FIRST..END");
+    first.parse().expect("a port")..end.parse().expect("a port")
+});
 
 /// Ports that any test of this process has had. They aren't reused, because their node may be restarting.
 static RESERVED: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
@@ -60,7 +64,8 @@ static RESERVED: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 impl TestEnv {
     /// Binds a free port and returns its address.
     pub fn reserve(&self) -> String {
-        let mut ports = repeat_with(|| fastrand::u16(PORTS)).filter(|port| RESERVED.lock().unwrap().insert(*port));
+        let mut ports =
+            repeat_with(|| fastrand::u16(PORTS.clone())).filter(|port| RESERVED.lock().unwrap().insert(*port));
         let socket = ports.find_map(|port| std::net::TcpListener::bind(("127.0.0.1", port)).ok()).unwrap();
         let address = socket.local_addr().unwrap().to_string();
         self.bound.lock().unwrap().insert(address.clone(), socket);

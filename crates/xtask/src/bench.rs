@@ -1,9 +1,9 @@
 //! `cargo xtask bench`: builds the broker and the benchmark program, and runs the latter.
 
-use crate::setup::Workspace;
 use crate::steps::{Done, Failure, Steps, run};
 use crate::tasks::BUILD_ADVICE;
 use crate::versions::{self, RELEASED};
+use crate::workspace::Workspace;
 use crate::{kafka, rocksdb};
 use clap::{Args, Subcommand};
 use std::os::unix::process::CommandExt;
@@ -168,7 +168,7 @@ impl Bench {
             // Only the program that starts the tools is built.
             Measurement::Kafka(KafkaTools { quorate: Some(_), .. }) => ("debug", &["--examples"]),
             _ if self.release => ("release", &["--release"]),
-            // See `tasks::BUILD_LIKE_TESTS`.
+            // See `features::BUILD_LIKE_TESTS`.
             _ if self.dev => ("debug", &["--examples"]),
             _ => (versions::DIRECTORY, versions::FLAGS),
         }

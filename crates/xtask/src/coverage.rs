@@ -1,12 +1,13 @@
 //! `cargo xtask coverage`: runs the tests with instrumented programs, and reports the lines that they executed.
 
-use crate::programs::{self, TestProgram};
-use crate::setup::{self, Purpose, Workspace};
-use crate::steps::{Done, Failure, Steps, run};
-use crate::{rocksdb, tasks};
+use crate::programs::TestProgram;
+use crate::setup;
+use crate::steps::{Done, Failure, Steps, output, run};
+use crate::suites::{Selection, table};
+use crate::workspace::Workspace;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::{fs, io};
 
 mod report;
@@ -26,21 +27,17 @@ const PROFILE_PATTERN: &str = "%m%c.profraw";
 pub(crate) fn measure() -> Result<(), Failure> {
     let mut workspace = Workspace::find()?;
     let directory = workspace.target.join("coverage");
-    let mut steps = Steps::new(10);
-    steps.run("system packages", || setup::install_packages(Purpose::Testing))?;
+    let mut steps = Steps::new(7);
+    setup::prepare_build(&mut workspace, &mut steps)?;
     steps.run("LLVM's tools", || {
         run(workspace.command("rustup").args(["component", "add", "llvm-tools"]), "This needs Rust from rustup.")
     })?;
-    steps.run("RocksDB", || rocksdb::provide(&mut workspace))?;
-    let mut tests = Vec::new();
-    steps.run("build with counters", || {
-        instrument(&mut workspace, &directory).map_err(|error| unwritable(&directory, &error))?;
-        tests = tasks::build_tests(&workspace)?;
-        Ok(Done::Passed)
-    })?;
-    // The simulation is limited by the processors, and much slower with counters.
-    tests.retain(|program| program.name != programs::SIMULATION);
-    tasks::run_tests(&workspace, &tests, &mut steps);
+    instrument(&mut workspace, &directory).map_err(|error| unwritable(&directory, &error))?;
+    // The simulation is much slower with counters, and the examples in doc comments get none.
+    let suites = table::suites().filter(|suite| !["simulation", "seeds", "docs"].contains(&suite.name)).collect();
+    let selection = Selection { suites, filter: String::new() };
+    let tests = selection.prepare(&workspace, &mut steps)?;
+    steps.check("tests", || selection.run(&workspace, &tests));
     steps.check("report", || report(&workspace, &tests, &directory));
     steps.finish("coverage", "The step's own last line above says what to do.")
 }
@@ -93,15 +90,6 @@ fn report(workspace: &Workspace, tests: &[TestProgram], directory: &Path) -> Res
 fn llvm_tools(workspace: &Workspace) -> Result<PathBuf, Failure> {
     let libraries = output(workspace.command("rustc").args(["--print", "target-libdir"]))?;
     Ok(Path::new(libraries.trim()).with_file_name("bin"))
-}
-
-fn output(command: &mut Command) -> Result<String, Failure> {
-    let program = command.get_program().to_string_lossy().into_owned();
-    match command.stderr(Stdio::inherit()).output() {
-        Ok(output) if output.status.success() => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
-        Ok(output) => Err(Failure::new(format!("{program} failed ({}).", output.status), "Read the error above.")),
-        Err(error) => Err(Failure::new(format!("{program} could not be started: {error}."), "Check the toolchain.")),
-    }
 }
 
 fn unwritable(directory: &Path, error: &io::Error) -> Failure {

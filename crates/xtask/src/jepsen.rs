@@ -1,9 +1,10 @@
 //! `cargo xtask sim`, `chaos` and `failover`: build the harness in `jepsen-like-tests`, and run it.
 
-use crate::rocksdb;
-use crate::setup::Workspace;
+use crate::features::BUILD_LIKE_TESTS;
 use crate::steps::{Failure, Steps, run};
-use crate::tasks::{BUILD_ADVICE, BUILD_LIKE_TESTS};
+use crate::tasks::BUILD_ADVICE;
+use crate::workspace::Workspace;
+use crate::{setup, tools};
 use clap::Args;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -28,8 +29,8 @@ pub(crate) struct Sweep {
 }
 
 /// The crates that `--optimised` compiles again. Third-party crates and our assertions stay as they are.
-const OPTIMISED: [&str; 10] =
-    ["api", "broker", "client", "consensus", "jepsen", "kafka", "model", "proto", "server", "storage"];
+const OPTIMISED: [&str; 11] =
+    ["api", "broker", "client", "consensus", "jepsen", "kafka", "model", "proto", "server", "storage", "types"];
 
 /// Turns off openraft's validation of its state on every access, which takes an eighth of a run's time. Tests keep it.
 const WITHOUT_STATE_CHECKS: [&str; 2] = ["--config", "profile.dev.package.validit.debug-assertions=false"];
@@ -53,7 +54,8 @@ pub(crate) fn sweep(Sweep { optimised, rest }: &Sweep) -> Result<(), Failure> {
 
 /// Builds the harness and the broker, and runs a subcommand of the harness.
 pub(crate) fn run_harness(subcommand: &str, rest: &Rest) -> Result<(), Failure> {
-    let (workspace, steps) = prepare(0)?;
+    let (workspace, mut steps) = prepare(1)?;
+    steps.run("tools of the faults", || setup::try_install(&workspace, &tools::FOR_FAULTS))?;
     build_and_run(&workspace, steps, build_with_broker(&workspace), subcommand, rest)
 }
 
@@ -64,11 +66,11 @@ pub(crate) fn build_with_broker(workspace: &Workspace) -> Command {
     build
 }
 
-/// Provides RocksDB. `more` counts the caller's steps before the two of [`build_and_run`].
+/// Prepares the build. `more` counts the caller's steps before the two of [`build_and_run`].
 pub(crate) fn prepare(more: usize) -> Result<(Workspace, Steps), Failure> {
     let mut workspace = Workspace::find()?;
-    let mut steps = Steps::new(3 + more);
-    steps.run("RocksDB", || rocksdb::provide(&mut workspace))?;
+    let mut steps = Steps::new(4 + more);
+    setup::prepare_build(&mut workspace, &mut steps)?;
     Ok((workspace, steps))
 }
 

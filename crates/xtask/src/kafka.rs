@@ -1,9 +1,9 @@
 //! Kafka's jars, and the Java programs of the client tests.
 
 use crate::clients;
-use crate::setup::Workspace;
 use crate::steps::{Done, Failure, run};
 use crate::tidy;
+use crate::workspace::Workspace;
 use std::fs;
 use std::path::PathBuf;
 
@@ -41,12 +41,4 @@ pub(crate) fn compile(workspace: &Workspace) -> Result<Done, Failure> {
     javac.args(["-Xlint:all,-path", "-Werror", "-proc:none", "-cp"]).arg(home.join("libs/*"));
     javac.arg("-d").arg(home.join("classes")).args(files.iter().filter(|path| path.starts_with(&sources)));
     run(javac.current_dir(&workspace.root), "Fix the first error above.")
-}
-
-/// The step of `verify`. It is skipped without Maven.
-pub(crate) fn lint(workspace: &Workspace) -> Result<Done, Failure> {
-    match workspace.command("mvn").arg("--version").output() {
-        Ok(version) if version.status.success() => compile(workspace),
-        _ => Ok(Done::Skipped("Maven is not installed".to_owned())),
-    }
 }

@@ -8,10 +8,12 @@
 //! - [`linters`]: cargo-deny, and the linters of other languages
 //! - [`package`]: the Debian package, the image and the Helm chart
 //! - [`pytest`]: tests written in Python
-//! - [`programs`]: test programs, and how all of them are run
+//! - [`programs`]: builds test programs, and lists their tests
 //! - [`rocksdb`]: compiles RocksDB once for all clones
 //! - [`sabotage`]: planted bugs that the tests must catch
-//! - [`setup`]: system packages, and cargo's environment
+//! - [`suites`]: the suites of tests, and how they are run
+//! - [`tools`], [`setup`]: the tools that tasks need from the system, and their installation
+//! - [`workspace`], [`features`]: cargo's environment, and the features that all builds share
 //! - [`tasks`]: the tasks themselves, as lists of steps
 //! - [`steps`]: how a step is announced, timed and reported
 //! - [`upgrade`]: an older version that is upgraded under load
@@ -23,6 +25,7 @@ use std::process::ExitCode;
 mod bench;
 mod clients;
 mod coverage;
+mod features;
 mod jepsen;
 mod kafka;
 mod linters;
@@ -31,13 +34,15 @@ mod programs;
 mod pytest;
 mod rocksdb;
 mod sabotage;
-mod sdks;
 mod setup;
 mod steps;
+mod suites;
 mod tasks;
 mod tidy;
+mod tools;
 mod upgrade;
 mod versions;
+mod workspace;
 
 #[derive(Parser)]
 #[command(name = "cargo xtask", about = "Set-up, development cluster, tests and checks")]
@@ -48,16 +53,20 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Task {
-    /// Install the system packages that the build needs (Debian: through apt-get)
-    Setup,
+    /// Install a C++ compiler and libclang if they are missing, and compile RocksDB for all builds in this clone
+    Setup {
+        /// Also install the tools of all tests, and of `verify`. No service is started
+        #[arg(long)]
+        tests: bool,
+    },
     /// Set up, build, and run a three-node cluster of processes until Ctrl-C
     Dev {
         /// Passed on to `quorate dev`
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
-    /// Set up, build, and run every test of the workspace
-    Test,
+    /// Set up, build, and run the tests; `--help` lists the suites
+    Test(suites::Test),
     /// Run the tests with instrumented programs, and report which lines they execute; needs rustup
     Coverage,
     /// Test with Pub/Sub and Kafka clients for Python, Go, Node and Java; needs go, npm and mvn
@@ -92,9 +101,9 @@ enum Task {
 
 fn main() -> ExitCode {
     let outcome = match Arguments::parse().task {
-        Task::Setup => tasks::set_up(),
+        Task::Setup { tests } => tasks::set_up(tests),
         Task::Dev { arguments } => tasks::dev(&arguments),
-        Task::Test => tasks::test(),
+        Task::Test(test) => test.run(),
         Task::Coverage => coverage::measure(),
         Task::Clients { arguments } => clients::all(&arguments),
         Task::Package(package) => package.run(),

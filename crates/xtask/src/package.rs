@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 
-use crate::setup::{self, Purpose, Workspace};
 use crate::steps::{Done, Failure, Steps, run};
 use crate::tasks::BUILD_ADVICE;
+use crate::workspace::Workspace;
 use crate::{pytest, rocksdb};
+use crate::{setup, tools};
 
 pub(crate) const TESTS: &str = "jepsen-like-tests/packages";
 
@@ -26,8 +27,10 @@ impl Package {
     pub(crate) fn run(&self) -> Result<(), Failure> {
         let mut workspace = Workspace::find()?;
         let mut steps = Steps::new(4);
-        let purpose = if self.no_tests { Purpose::Packaging } else { Purpose::TestingPackages };
-        steps.run("system packages", || setup::install_packages(purpose))?;
+        let mut wanted = vec![tools::DPKG_DEV];
+        wanted.extend(tools::FOR_BUILDING.into_iter().filter(|_| self.binary.is_none()));
+        wanted.extend(tools::FOR_PACKAGE_TESTS.into_iter().filter(|_| !self.no_tests));
+        steps.run("tools", || setup::require(&workspace, &wanted))?;
         steps.run("release build", || {
             if self.binary.is_some() {
                 return Ok(Done::Skipped("--binary".to_owned()));
@@ -45,7 +48,7 @@ impl Package {
             if self.no_tests {
                 return Ok(Done::Skipped("--no-tests".to_owned()));
             }
-            run(pytest::command(&workspace, TESTS)?.env("QUORATE_DEB", &package), "Read the first failure above.")
+            run(pytest::command(&workspace, TESTS).env("QUORATE_DEB", &package), "Read the first failure above.")
         })?;
         steps.finish("package", "")
     }

@@ -1,26 +1,9 @@
-//! Builds the test programs and runs them in parallel.
+//! Builds test programs, and lists their tests.
 
-use crate::setup::{Variable, Workspace};
-use crate::steps::{Done, Failure, seconds, shown};
-use std::collections::VecDeque;
-use std::fs::{self, File};
-use std::io;
-use std::iter::from_fn;
+use crate::steps::{Failure, output, shown};
+use crate::workspace::Workspace;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{Mutex, PoisonError};
-use std::thread;
-use std::time::Instant;
-
-/// This program runs at low priority. It needs minutes of CPU time, but has a simulated clock, so delays cannot fail
-/// it.
-pub(crate) const SIMULATION: &str = "simulation";
-
-/// The slowest programs start first, so that they do not run alone at the end.
-const LONGEST: [&str; 2] = ["cli", "chaos"];
-
-/// Number of programs that run at once: the simulation, and two that mostly wait for real clusters.
-const WORKERS: usize = 3;
 
 /// A test program that cargo has built.
 #[derive(Debug, PartialEq, Eq)]
@@ -30,6 +13,25 @@ pub(crate) struct TestProgram {
     pub(crate) executable: PathBuf,
     /// The directory of its package, in which it runs.
     package: PathBuf,
+}
+
+impl TestProgram {
+    /// A command that runs the program as `cargo test` would.
+    pub(crate) fn command(&self, workspace: &Workspace) -> Command {
+        let mut command = workspace.command(&self.executable);
+        command.current_dir(&self.package).env("CARGO_MANIFEST_DIR", &self.package);
+        // Otherwise insta would run `cargo metadata` in each test's process.
+        command.env("INSTA_WORKSPACE_ROOT", &workspace.root);
+        command
+    }
+
+    /// The names of its tests, without the ignored ones: other tests start those.
+    pub(crate) fn tests(&self, workspace: &Workspace) -> Result<Vec<String>, Failure> {
+        let list = |options: &[&str]| output(self.command(workspace).args(["--list", "--format=terse"]).args(options));
+        let (all, ignored) = (list(&[])?, list(&["--ignored"])?);
+        let lines = all.lines().filter(|line| !ignored.lines().any(|other| other == *line));
+        Ok(lines.filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
+    }
 }
 
 /// Runs `cargo test --no-run` with `arguments`, and returns the programs that it built.
@@ -60,47 +62,6 @@ fn parse_programs(messages: &str) -> Vec<TestProgram> {
     messages.lines().filter_map(program).collect()
 }
 
-/// Runs test programs beside one another, and reports every failure at the end. Their output is kept in `outputs`.
-pub(crate) fn run(programs: &[TestProgram], variables: &[Variable], outputs: &Path) -> Result<Done, Failure> {
-    fs::create_dir_all(outputs)
-        .map_err(|error| Failure::new(format!("{} can't be made: {error}.", outputs.display()), ""))?;
-    let (mut ordered, mut others): (VecDeque<_>, VecDeque<_>) =
-        programs.iter().partition(|program| program.name == SIMULATION);
-    others.make_contiguous().sort_by_key(|program| !LONGEST.contains(&program.name.as_str()));
-    ordered.append(&mut others);
-    let waiting = Mutex::new(ordered);
-    let next = || waiting.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
-    let worker =
-        || from_fn(next).filter_map(|program| run_one(program, variables, outputs).err()).collect::<Vec<String>>();
-    let mut failed: Vec<String> = thread::scope(|scope| {
-        let workers: Vec<_> = (0..WORKERS).map(|_| scope.spawn(worker)).collect();
-        workers.into_iter().flat_map(|worker| worker.join().expect("it never panics")).collect()
-    });
-    if failed.is_empty() {
-        return Ok(Done::Passed);
-    }
-    failed.sort_unstable();
-    let advice = "Look for the first `panicked at` above; repeat one test with `cargo test --package PACKAGE NAME`.";
-    Err(Failure::new(format!("Tests failed in {}.", failed.join(", ")), advice))
-}
-
-/// Runs a program, and prints its output at the end, so that the outputs of parallel programs do not interleave.
-fn run_one(program: &TestProgram, variables: &[Variable], outputs: &Path) -> Result<(), String> {
-    let (started, TestProgram { name, executable, package }) = (Instant::now(), program);
-    println!("  {name} begins: {}", executable.display());
-    let failed = |error: io::Error| format!("{name} ({error})");
-    let path = outputs.join(executable.file_name().unwrap_or_default()).with_extension("txt");
-    let output = File::create(&path).map_err(failed)?;
-    let mut command = Command::new("nice");
-    command.arg(if name == SIMULATION { "-n19" } else { "-n0" }).arg(executable);
-    command.current_dir(package).env("CARGO_MANIFEST_DIR", package).envs(variables.iter().cloned());
-    command.stdin(Stdio::null()).stderr(output.try_clone().map_err(failed)?).stdout(output);
-    let passed = command.status().map_err(failed)?.success();
-    let text = fs::read(&path).map_err(failed)?;
-    println!("\n  {name} ended after {}\n{}", seconds(started.elapsed()), String::from_utf8_lossy(&text));
-    if passed { Ok(()) } else { Err(name.clone()) }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -120,22 +81,5 @@ mod tests {
         );
         let crash = TestProgram { name: "crash".into(), executable: "/t/crash-1".into(), package: "/c".into() };
         assert_eq!(parse_programs(messages), [crash]);
-    }
-
-    #[test]
-    fn a_failed_program_fails_the_run_without_stopping_the_others() {
-        let outputs = std::env::temp_dir().join(format!("xtask-programs-{}", std::process::id()));
-        let program = |name: &str, executable: &str| TestProgram {
-            name: name.to_owned(),
-            executable: executable.into(),
-            package: "/".into(),
-        };
-        let run =
-            |programs: &[TestProgram]| run(programs, &[], &outputs).map(|_| ()).map_err(|failure| failure.to_string());
-        assert_eq!(run(&[program(SIMULATION, "/bin/true"), program("a", "/bin/true")]), Ok(()));
-        let failed = run(&[program(SIMULATION, "/bin/false"), program("a", "/bin/false"), program("b", "/bin/true")]);
-        let failed = failed.expect_err("two programs fail");
-        assert!(failed.starts_with("Tests failed in a, simulation."), "{failed}");
-        fs::remove_dir_all(outputs).expect("the outputs");
     }
 }

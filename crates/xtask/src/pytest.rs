@@ -2,17 +2,15 @@
 
 use std::process::Command;
 
-use crate::setup::Workspace;
-use crate::steps::{Failure, run};
+use crate::workspace::Workspace;
 
-/// Installs what the tests in `directory` need, and returns the command that runs them.
-pub(crate) fn command(workspace: &Workspace, directory: &str) -> Result<Command, Failure> {
-    let (environment, directory) = (workspace.built("python", directory), workspace.root.join(directory));
-    let advice = "Python needs its module venv, and access to PyPI.";
-    run(workspace.command("python3").args(["-m", "venv"]).arg(&environment), advice)?;
-    let python = || workspace.command(environment.join("bin/python"));
-    run(python().args(["-m", "pip", "install", "--quiet", "-r"]).arg(directory.join("requirements.txt")), advice)?;
-    let mut pytest = python();
-    pytest.args(["-B", "-m", "pytest"]).current_dir(directory);
-    Ok(pytest)
+/// Creates the environment `$0`, and runs pytest in it.
+const SCRIPT: &str = r#"python3 -m venv "$0" && "$0/bin/python" -m pip install --quiet -r requirements.txt &&
+    exec "$0/bin/python" -B -m pytest -rfEs "$@""#;
+
+/// The command that installs what the tests in `directory` need, and runs them. Further arguments go to pytest.
+pub(crate) fn command(workspace: &Workspace, directory: &str) -> Command {
+    let mut pytest = workspace.command("sh");
+    pytest.args(["-c", SCRIPT]).arg(workspace.built("python", directory)).current_dir(workspace.root.join(directory));
+    pytest
 }

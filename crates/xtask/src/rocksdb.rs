@@ -5,8 +5,8 @@
 //! fifth of the processor time, and tells cargo where the library is. Without the library cargo compiles RocksDB
 //! itself, as it always could.
 
-use crate::setup::Workspace;
 use crate::steps::{Done, Failure, run, seconds};
+use crate::workspace::Workspace;
 use serde_json::Value;
 use std::fmt::Write as _;
 use std::fs;

@@ -5,10 +5,11 @@
 //! - [`bugs`]: the list of bugs in `quorate-types`, read from its source
 //! - [`process`]: a test as a process with a time limit
 
-use crate::setup::Workspace;
+use crate::features::BUILD_LIKE_TESTS;
 use crate::steps::{Done, Failure, Steps, run};
-use crate::tasks::{BUILD_ADVICE, BUILD_LIKE_TESTS};
+use crate::tasks::BUILD_ADVICE;
 use crate::tidy;
+use crate::workspace::Workspace;
 use crate::{jepsen, programs, rocksdb};
 use bugs::Bug;
 use clap::Args;

@@ -1,7 +1,7 @@
 //! Runs, numbers and times the steps of a task.
 
 use std::fmt;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// An error message, and advice on how to fix it.
@@ -94,6 +94,16 @@ pub(crate) fn run(command: &mut Command, advice: &str) -> Result<Done, Failure> 
         Ok(status) if status.success() => Ok(Done::Passed),
         Ok(status) => Err(Failure::new(format!("`{shown}` failed ({status})."), advice)),
         Err(error) => Err(Failure::new(format!("`{shown}` could not be started: {error}."), advice)),
+    }
+}
+
+/// Runs a command, and returns its standard output.
+pub(crate) fn output(command: &mut Command) -> Result<String, Failure> {
+    let program = command.get_program().to_string_lossy().into_owned();
+    match command.stderr(Stdio::inherit()).output() {
+        Ok(output) if output.status.success() => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
+        Ok(output) => Err(Failure::new(format!("{program} failed ({}).", output.status), "Read the error above.")),
+        Err(error) => Err(Failure::new(format!("{program} could not be started: {error}."), "Check the toolchain.")),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Builds of older versions, for upgrades and comparisons.
 
-use crate::setup::Workspace;
 use crate::steps::{Failure, run};
+use crate::workspace::Workspace;
 use std::fs;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;

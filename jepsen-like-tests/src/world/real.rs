@@ -85,7 +85,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 const STEPS_PER_MEASUREMENT: u64 = 100;
 
 /// Ports below Linux's ephemeral range, so that no outgoing connection takes the port of a node while it is down.
-const PORTS: Range<u16> = 20_000..32_000;
+/// `quorate dev` and the other tests use higher ones.
+const PORTS: Range<u16> = 6_000..9_000;
 
 /// The real world.
 pub struct RealWorld {

@@ -22,7 +22,7 @@ quorate dev restart all; quorate cluster health --wait");
     run("quorate backup create b --alert-after 0s");
     is_in_time();
 
-    let other = cluster.another(1);
+    let other = Cluster::start(1);
     shell(&other, cluster.user().home(), "quorate restore b");
     assert_eq!(other.metric("quorate_backup_age_seconds "), 0, "a restored cluster has no backup yet");
 }

@@ -7,7 +7,7 @@ use crate::support::{Cluster, eventually, shell, typed};
 #[test]
 fn the_certificate_authority_comes_back_for_an_administrator() {
     let first = Cluster::start_with(1, &["--secure"]);
-    let (open, observed, directory) = (first.another(3), first.another(1), first.user().home());
+    let (open, observed, directory) = (Cluster::start(3), Cluster::start(1), first.user().home());
     shell(
         &first,
         directory,

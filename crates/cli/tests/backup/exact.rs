@@ -52,7 +52,7 @@ quorate pub orders e -k ada; quorate backup create b; quorate topic delete order
 #[test]
 fn a_promotion_skips_lost_ids_and_records_the_offsets_for_failback() {
     let first = Cluster::start(1);
-    let (second, home) = (first.another(1), first.user().home());
+    let (second, home) = (Cluster::start(1), first.user().home());
     shell(
         &first,
         home,
@@ -83,7 +83,7 @@ quorate subscription create billing --topic orders; quorate pub orders a b; quor
 #[test]
 fn a_mirror_of_a_mirror_is_never_newer_than_its_source() {
     let first = Cluster::start(1);
-    let (second, third) = (first.another(1), first.another(1));
+    let (second, third) = (Cluster::start(1), Cluster::start(1));
     shell(
         &first,
         first.user().home(),
@@ -121,7 +121,7 @@ fn google(cluster: &Cluster, method: &str, name: &str, more: &[u8]) -> String {
 #[test]
 fn pubsub_clients_find_their_state_and_backlog_after_a_restore_and_a_promotion() {
     let first = Cluster::start(1);
-    let second = first.another(1);
+    let second = Cluster::start(1);
     first.run(&["restore", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/backup-pubsub")]).ok();
     let running = second.background(&mirror(&first), "log");
     wait_for_sync(&second, "orders");

@@ -5,7 +5,7 @@ use crate::support::{Cluster, shell, typed};
 #[test]
 fn access_control_comes_back_on_request_and_is_otherwise_reported() {
     let first = Cluster::start_with(1, &["--secure"]);
-    let (second, directory) = (first.another(1), first.user().home());
+    let (second, directory) = (Cluster::start(1), first.user().home());
     shell(
         &first,
         directory,
@@ -53,7 +53,7 @@ quorate access grant key:copier reader --on '*' --key-file root.key; quorate top
 #[test]
 fn the_check_topic_of_a_half_message_is_restored_with_its_topic() {
     let first = Cluster::start(1);
-    let (second, directory) = (first.another(1), first.user().home());
+    let (second, directory) = (Cluster::start(1), first.user().home());
     shell(
         &first,
         directory,

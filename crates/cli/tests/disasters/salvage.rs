@@ -11,7 +11,7 @@ use crate::support::{Cluster, blocks, eventually, page, shell, typed};
 fn one_surviving_directory_brings_back_topics_subscriptions_and_positions() {
     // All clusters start before a node is killed, so that none takes its ports.
     let first = Cluster::start(3);
-    let (second, third) = (first.another(1), first.another(1));
+    let (second, third) = (Cluster::start(1), Cluster::start(1));
     // With node 2 down, every commit needs node 1, which therefore lacks nothing.
     first.line("dev kill 2").ok();
     let first = stock_shop(first);
@@ -57,7 +57,7 @@ fn one_surviving_directory_brings_back_topics_subscriptions_and_positions() {
 #[test]
 fn salvage_takes_the_longest_log_and_names_what_is_missing() {
     let cluster = Cluster::start(3);
-    let other = cluster.another(1);
+    let other = Cluster::start(1);
     let run = |commands: &str| typed(&cluster, cluster.user().home(), commands);
     run("quorate topic create orders; quorate topic create single --replication-factor 1; quorate pub single x
 quorate pub orders a; quorate cluster health --wait")

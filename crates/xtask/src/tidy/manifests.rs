@@ -5,7 +5,7 @@ use toml::{Table, Value};
 
 /// A crate and the crates of this workspace that it may depend on. What is not listed is forbidden;
 /// a new crate needs a row.
-const ARROWS: [(&str, &[&str]); 21] = [
+const ARROWS: [(&str, &[&str]); 22] = [
     ("quorate-types", &[]),
     ("quorate-model", &["quorate-types"]),
     ("quorate-proto", &[]),
@@ -53,6 +53,7 @@ const ARROWS: [(&str, &[&str]); 21] = [
     ("quorate-peers", &["quorate-benches", "quorate-client"]),
     ("quorate-kafka-fuzz", &[]),
     ("quorate-model-fuzz", &["quorate-model"]),
+    ("quorate-features", &["quorate-benches", "quorate-jepsen"]),
     ("xtask", &[]),
 ];
 

@@ -1,0 +1,26 @@
+//! Keeps the ports of the tests' clusters apart.
+
+use std::ops::Range;
+use std::sync::{LazyLock, Mutex, PoisonError};
+
+/// Below Linux's ephemeral range. `cargo xtask test` gives each running test its own part.
+static PORTS: LazyLock<Range<u16>> = LazyLock::new(|| {
+    let range = std::env::var("QUORATE_TEST_PORTS").unwrap_or_else(|_| "10000..20000".to_owned());
+    let (first, end) = range.split_once("..").expect("FIRST..END");
+    first.parse().expect("a port")..end.parse().expect("a port")
+});
+
+/// Enough for nine nodes, and a few ports that other programs use.
+const PORTS_PER_CLUSTER: u16 = 32;
+
+/// Starts at random, because several test programs may run at once.
+static NEXT_PORT: LazyLock<Mutex<u16>> = LazyLock::new(|| Mutex::new(fastrand::u16(PORTS.clone())));
+
+/// The first port of a new cluster. Random ports could be those of another cluster's killed node, which needs them
+/// again when it restarts.
+pub(super) fn first_port() -> u16 {
+    let mut next = NEXT_PORT.lock().unwrap_or_else(PoisonError::into_inner);
+    let first = if *next + PORTS_PER_CLUSTER > PORTS.end { PORTS.start } else { *next };
+    *next = first + PORTS_PER_CLUSTER;
+    first
+}

@@ -1,0 +1,25 @@
+//! Gives all development builds the same features, so that they share their compiled crates (ADR 0079).
+
+use crate::steps::{Done, Failure, output};
+use crate::tidy;
+use crate::workspace::Workspace;
+use std::collections::BTreeSet;
+
+/// With these packages selected, cargo chooses the features that it chooses for the whole workspace. Neither has a
+/// library or an example.
+pub(crate) const SHARED: [&str; 2] = ["--package=quorate-features", "--package=quorate-cli"];
+
+/// Builds the programs that further arguments name. `--examples` only turns on the features of dev-dependencies.
+pub(crate) const BUILD_LIKE_TESTS: [&str; 6] =
+    ["build", "--locked", SHARED[0], SHARED[1], "--package=quorate-jepsen", "--examples"];
+
+/// Fails if the workspace has a dependency or a feature that [`SHARED`] doesn't select.
+pub(crate) fn check(workspace: &Workspace) -> Result<Done, Failure> {
+    let crates = |packages: &[&str]| {
+        let tree = output(workspace.cargo(&["tree", "--locked", "--prefix=none", "--format={p} {f}"]).args(packages))?;
+        let lines = tree.lines().filter(|line| !line.starts_with("xtask "));
+        Ok(BTreeSet::from_iter(lines.map(|line| line.trim_end_matches("(*)").trim().to_owned())))
+    };
+    let lacking = Vec::from_iter(&crates(&["--workspace"])? - &crates(&SHARED)?);
+    tidy::conclude(&lacking, "Add the new dev-dependency, or its feature, to crates/features/Cargo.toml.")
+}

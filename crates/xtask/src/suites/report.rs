@@ -1,0 +1,61 @@
+//! The end of a test run: the output of failures, each suite's time, all that was skipped, and how to repeat a failure.
+
+use super::queue::Outcome;
+use crate::steps::{Failure, seconds};
+use std::collections::BTreeMap;
+
+/// The lines to print. `skipped` has the tests that weren't started.
+pub(super) fn summary(outcomes: &[Outcome], mut skipped: Vec<String>) -> Vec<String> {
+    let (mut lines, mut suites) = (Vec::new(), BTreeMap::<_, Vec<&Outcome>>::new());
+    for outcome @ Outcome { job, passed, output, .. } in outcomes {
+        suites.entry(job.suite).or_default().push(outcome);
+        lines.extend((!passed).then(|| format!("\n--- {} {}\n{output}", job.suite, job.name)));
+        // The first form is that of our tests and scripts, the second is pytest's.
+        let own = output.lines().filter(|line| line.contains("skipped: ") || line.starts_with("SKIPPED "));
+        skipped.extend(own.map(|line| format!("{} {}: {line}", job.suite, job.name)));
+    }
+    lines.push(format!("\n{:<12}{:>8}{:>8}  time, added over its jobs", "suite", "passed", "failed"));
+    for (suite, jobs) in suites {
+        let (passed, time) = (jobs.iter().filter(|it| it.passed).count(), jobs.iter().map(|it| it.time).sum());
+        lines.push(format!("{suite:<12}{passed:>8}{:>8}  {}", jobs.len() - passed, seconds(time)));
+    }
+    lines.push(if skipped.is_empty() { "\nNo selected test was skipped." } else { "\nSkipped:" }.to_owned());
+    lines.extend(skipped.iter().map(|line| format!("  {line}")));
+    lines
+}
+
+/// Fails with the commands that repeat the failed jobs.
+pub(super) fn verdict(outcomes: &[Outcome]) -> Result<(), Failure> {
+    let command = |Outcome { job, .. }: &Outcome| {
+        let is_plain = job.name.chars().all(|it| it.is_ascii_alphanumeric() || "_:".contains(it));
+        let filter = if is_plain { job.name.clone() } else { format!("'{}'", job.name.replace('\'', r"'\''")) };
+        format!("\n  cargo xtask test {} {filter}", job.suite)
+    };
+    let commands: Vec<String> = outcomes.iter().filter(|it| !it.passed).map(command).collect();
+    if commands.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::new(
+        format!("{} of {} jobs failed.", commands.len(), outcomes.len()),
+        format!("To repeat them:{}", commands.concat()),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::suites::queue::{Sharing, tests::run_scripts};
+
+    #[test]
+    fn a_failure_stops_no_other_job_and_is_reported_with_its_command_and_all_skips() {
+        let outcomes =
+            run_scripts("mixed", Sharing::Background, &["echo broken; false", "echo skipped: no root", "true"]);
+        let text = summary(&outcomes, vec!["go: needs Go".to_owned()]).join("\n");
+        for expected in ["--- mixed test 0\nbroken", "   2       1  ", "go: needs Go", "mixed test 1: skipped: no root"]
+        {
+            assert!(text.contains(expected), "{expected:?} in {text}");
+        }
+        let failure = verdict(&outcomes).expect_err("one job fails").to_string();
+        assert_eq!(failure, "1 of 3 jobs failed. To repeat them:\n  cargo xtask test mixed 'test 0'");
+    }
+}

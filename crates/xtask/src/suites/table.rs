@@ -1,0 +1,271 @@
+//! The suites, and the tests that belong to each. Long suites stand first, because jobs start in this order.
+
+use super::queue::Sharing;
+use crate::tools::{self, BROWSER, CURL, GO, GRPC, JQ, KCAT, MKFS, OPENSSL, PROMETHEUS, PYTHON, SCRIPT, Tool};
+use Target::{Bin, Lib, Test};
+
+/// A named set of tests.
+pub(crate) struct Suite {
+    pub(crate) name: &'static str,
+    pub(super) about: &'static str,
+    pub(super) parts: &'static [Part],
+}
+
+/// Tests that have the same needs.
+pub(super) struct Part {
+    pub(super) tests: Tests,
+    /// The tests are skipped without these.
+    pub(super) tools: &'static [Tool],
+    /// The tests do more with these, and report themselves what they skip.
+    pub(super) optional_tools: &'static [Tool],
+    /// Arguments of `cargo build` for the programs that the tests start.
+    pub(super) programs: &'static [&'static str],
+    pub(super) sharing: Sharing,
+}
+
+#[derive(PartialEq, Eq)]
+pub(super) enum Tests {
+    /// The tests of a program whose names begin with one of these prefixes. Without any: all that no other part has.
+    Rust(Target, &'static [&'static str]),
+    /// A script, and its option that takes a filter.
+    Script(&'static str, &'static str),
+    /// The tests with outside clients that need only Python and kcat.
+    Clients,
+    /// The examples in doc comments.
+    DocExamples,
+}
+
+/// A test program, by its package and its name.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Target {
+    Lib(&'static str),
+    Bin(&'static str, &'static str),
+    Test(&'static str, &'static str),
+}
+
+const CLI: Target = Test("quorate-cli", "cli");
+const SIMULATION: Target = Test("quorate-jepsen", "simulation");
+const STORAGE: Target = Test("quorate-storage", "storage");
+const QUORATE: &[&str] = &["--bin=quorate"];
+
+/// These suites need only the tools of the build, and curl.
+pub(crate) const BASIC: &[Suite] = &[
+    Suite {
+        name: "cli",
+        about: "the command line, with clusters of processes",
+        parts: &[all(CLI).needs(&[CURL]), all(Bin("quorate-cli", "quorate"))],
+    },
+    Suite {
+        name: "simulation",
+        about: "the checkers, and a few seeds",
+        parts: &[
+            some(
+                SIMULATION,
+                &[
+                    "correct_disks_survive",
+                    "disks_that_acknowledge_before",
+                    "a_run_without_enough",
+                    "streams_are_linearizable",
+                    "kafka_clients_lose_nothing",
+                ],
+            )
+            .shares(Sharing::Background),
+            all(Lib("quorate-jepsen")),
+        ],
+    },
+    Suite {
+        name: "nodes",
+        about: "every service, with nodes in one process",
+        parts: &[all(Test("quorate-server", "server")), all(Test("quorate-server", "founding"))],
+    },
+    Suite {
+        name: "storage",
+        about: "logs, crashes, damage and encryption",
+        parts: &[all(STORAGE), all(Lib("quorate-storage")), all(Lib("quorate-encryption"))],
+    },
+    Suite { name: "consensus", about: "Raft groups and their network", parts: &[all(Lib("quorate-consensus"))] },
+    Suite { name: "docs", about: "the examples in doc comments", parts: &[part(Tests::DocExamples)] },
+    Suite {
+        name: "model",
+        about: "state machines, formats and shared types",
+        parts: &[all(Test("quorate-model", "model")), all(Lib("quorate-model")), all(Lib("quorate-types"))],
+    },
+    Suite { name: "broker", about: "the broker's unit tests", parts: &[all(Lib("quorate-broker"))] },
+    Suite {
+        name: "protocols",
+        about: "the unit tests of front ends and listeners",
+        parts: &[
+            all(Lib("quorate-api")),
+            all(Lib("quorate-gateway")),
+            all(Lib("quorate-kafka")),
+            all(Lib("quorate-pubsub")),
+            all(Lib("quorate-server")),
+        ],
+    },
+    Suite {
+        name: "rust",
+        about: "the Rust SDK",
+        parts: &[all(Lib("quorate-client")), all(Test("quorate-client", "against_fake_cluster"))],
+    },
+    Suite {
+        name: "xtask",
+        about: "the automation and the benchmarks' code",
+        parts: &[all(Bin("xtask", "xtask")), all(Lib("quorate-benches"))],
+    },
+];
+
+/// These suites need further tools or root, or take long.
+pub(crate) const EXTENDED: &[Suite] = &[
+    Suite { name: "python", about: "the Python SDK", parts: &[sdk("sdks/python/check.sh", "-k").needs(&[PYTHON])] },
+    Suite { name: "go", about: "the Go SDK", parts: &[sdk("sdks/go/check.sh", "-run").needs(&[GO])] },
+    Suite {
+        name: "scenarios",
+        about: "the same scenarios with all three SDKs",
+        parts: &[Part {
+            optional_tools: &[GO],
+            programs: &["--bin=quorate", "--bin=harness"],
+            ..sdk("sdks/scenarios/check.sh", "-k").needs(&[PYTHON])
+        }],
+    },
+    Suite {
+        name: "clients",
+        about: "Pub/Sub's and Kafka's clients for Python",
+        parts: &[Part { programs: QUORATE, ..part(Tests::Clients).needs(&[PYTHON, KCAT, OPENSSL]) }],
+    },
+    Suite {
+        name: "chaos",
+        about: "real nodes and file systems under faults",
+        parts: &[
+            Part {
+                optional_tools: &tools::FOR_FAULTS,
+                programs: QUORATE,
+                ..all(Test("quorate-jepsen", "chaos")).shares(Sharing::HeavyLoad)
+            },
+            some(STORAGE, &["disk::mounted::"]).needs(&[MKFS, PYTHON]),
+        ],
+    },
+    Suite {
+        name: "seeds",
+        about: "the simulation's other seeds",
+        parts: &[all(SIMULATION).shares(Sharing::Background)],
+    },
+    Suite {
+        name: "slow",
+        about: "memory, scale, disasters, and the SDK's examples and packages",
+        parts: &[
+            some(CLI, &["memory::", "scale::", "delivery::"]).needs(&[CURL]).shares(Sharing::HeavyLoad),
+            some(CLI, &["lost_majority::", "blobs::transfers_continue", "disasters::"]).needs(&[CURL]),
+            some(CLI, &["readme::the_rust_examples_compile"]).shares(Sharing::Background),
+            Part { programs: &["--package=quorate-client"], ..some(CLI, &["examples::"]) },
+        ],
+    },
+    Suite {
+        name: "console",
+        about: "the console, in Chromium",
+        parts: &[some(CLI, &["console::"]).needs(&[BROWSER, CURL])],
+    },
+    Suite {
+        name: "outside",
+        about: "Prometheus, OpenSSL, jq, a terminal, and the manual's programs in other languages",
+        parts: &[
+            some(CLI, &["monitoring::"]).needs(&[PROMETHEUS, CURL]),
+            some(CLI, &["grpc::"]).needs(&[GRPC]),
+            some(CLI, &["sagas::a_python_worker"]).needs(&[PYTHON]),
+            some(CLI, &["http::a_read_resumes_as", "manual::the_bus_protocol", "operations::a_failed_token_refresh"])
+                .needs(&[JQ, CURL]),
+            some(CLI, &["terminal::"]).needs(&[SCRIPT]),
+            some(CLI, &["access::tokens_are_checked", "operations::the_certificates_of_the_tls_page"])
+                .needs(&[OPENSSL, CURL]),
+        ],
+    },
+];
+
+const fn part(tests: Tests) -> Part {
+    Part { tests, tools: &[], optional_tools: &[], programs: &[], sharing: Sharing::Parallel }
+}
+
+const fn all(target: Target) -> Part {
+    some(target, &[])
+}
+
+const fn some(target: Target, prefixes: &'static [&'static str]) -> Part {
+    part(Tests::Rust(target, prefixes))
+}
+
+const fn sdk(script: &'static str, filter_option: &'static str) -> Part {
+    Part { programs: QUORATE, ..part(Tests::Script(script, filter_option)).shares(Sharing::DevPorts) }
+}
+
+impl Part {
+    const fn needs(self, tools: &'static [Tool]) -> Self {
+        Self { tools, ..self }
+    }
+
+    const fn shares(self, sharing: Sharing) -> Self {
+        Self { sharing, ..self }
+    }
+}
+
+impl Target {
+    /// The name under which cargo reports the program.
+    pub(super) fn name(self) -> String {
+        match self {
+            Lib(package) => package.replace('-', "_"),
+            Bin(_, name) | Test(_, name) => name.to_owned(),
+        }
+    }
+
+    /// The arguments of `cargo test` that build it.
+    pub(super) fn arguments(self) -> [String; 2] {
+        let (package, target) = match self {
+            Lib(package) => (package, "--lib".to_owned()),
+            Bin(package, name) => (package, format!("--bin={name}")),
+            Test(package, name) => (package, format!("--test={name}")),
+        };
+        [format!("--package={package}"), target]
+    }
+}
+
+pub(crate) fn suites() -> impl Iterator<Item = &'static Suite> {
+    EXTENDED.iter().chain(BASIC)
+}
+
+/// Finds the part that has a test of the program with this name.
+pub(super) fn owner(program: &str, test: &str) -> Option<(&'static Suite, &'static Part)> {
+    let find = |selects: &dyn Fn(&[&str]) -> bool| {
+        let mut parts = suites().flat_map(|suite| suite.parts.iter().map(move |part| (suite, part)));
+        parts.find(
+            |(_, it)| matches!(it.tests, Tests::Rust(target, names) if selects(names) && target.name() == program),
+        )
+    };
+    find(&|prefixes| prefixes.iter().any(|prefix| test.starts_with(prefix)))
+        .or_else(|| find(&|prefixes| prefixes.is_empty()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::steps::output;
+    use crate::workspace::Workspace;
+    use serde_json::Value;
+
+    #[test]
+    fn every_test_program_of_the_workspace_belongs_to_a_suite() {
+        let mut command = Workspace::find().expect("a clone").cargo(&["metadata", "--no-deps", "--format-version=1"]);
+        let metadata: Value = serde_json::from_str(&output(&mut command).expect("cargo runs")).expect("JSON");
+        let packages = metadata["packages"].as_array().expect("a list").iter();
+        let targets = packages.flat_map(|package| package["targets"].as_array().expect("a list"));
+        let names = Vec::from_iter(targets.filter(|it| it["test"] == true).filter_map(|it| it["name"].as_str()));
+        assert!(names.contains(&"xtask"), "{names:?}");
+        for name in &names {
+            assert!(owner(name, "a_new_test").is_some(), "no suite runs {name}");
+            assert_eq!(names.iter().filter(|other| *other == name).count(), 1, "two programs are called {name}");
+        }
+    }
+
+    #[test]
+    fn a_prefix_takes_a_test_out_of_its_programs_suite() {
+        let suite = |test| owner("cli", test).map(|(suite, _)| suite.name);
+        assert_eq!(["console::a", "publish::console::a"].map(suite), [Some("console"), Some("cli")]);
+    }
+}
