@@ -121,7 +121,7 @@ fn acknowledged_messages_are_not_redelivered_while_leaders_and_subscribers_die()
     };
     let numbers =
         || SUBSCRIPTIONS.map(|(name, _)| runtime.block_on(own.subscriptions().get(name)).map(|of| of.numbers()));
-    eventually_within(TIMEOUT, left, numbers);
+    wait_until_settled(TIMEOUT, left, numbers);
     eprintln!(
         "published in {:?} with {kills} leaders killed, settled {:?} later",
         published - begun,
@@ -305,16 +305,19 @@ async fn nack(delivery: Delivery, taken: u64) -> u64 {
 }
 
 /// Waits until `left` is empty. On timeout, panics with the broker's statistics.
-fn eventually_within<T: Debug>(time_limit: Duration, mut left: impl FnMut() -> Vec<u64>, broker: impl FnOnce() -> T) {
-    let deadline = Instant::now() + time_limit;
+fn wait_until_settled<T: Debug>(time_limit: Duration, mut left: impl FnMut() -> Vec<u64>, broker: impl FnOnce() -> T) {
+    let (mut fewest, mut deadline) = (usize::MAX, Instant::now());
     loop {
         let left = left();
         if left.is_empty() {
             return;
         }
+        if left.len() < fewest {
+            (fewest, deadline) = (left.len(), Instant::now() + time_limit);
+        }
         let some: Vec<&u64> = left.iter().take(20).collect();
         if Instant::now() > deadline {
-            panic!("not settled within {time_limit:?}: {} messages, of them {some:?}; {:?}", left.len(), broker());
+            panic!("none settled for {time_limit:?}: {} are left, of them {some:?}; {:?}", left.len(), broker());
         }
         std::thread::sleep(Duration::from_millis(250));
     }

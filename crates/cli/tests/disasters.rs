@@ -10,7 +10,7 @@ use std::fs;
 
 use serde_json::Value;
 
-use crate::support::{Cluster, Running, blocks, eventually, page, shell};
+use crate::support::{Cluster, Running, at_least, blocks, eventually, page, reaches, shell};
 
 /// Topics with every kind of state: retention, keys, routes, dead letters, acknowledgements, late and future messages,
 /// a half message.
@@ -49,7 +49,7 @@ fn open_shop() -> Cluster {
 fn stock_shop(cluster: Cluster) -> Cluster {
     shell(&cluster, cluster.user().home(), SHOP);
     for (topic, count) in [("invoices", 1000), ("dead", 2)] {
-        let arrived = eventually(topic, || Some(messages(&cluster, topic).len()).filter(|arrived| *arrived >= count));
+        let arrived = at_least(topic, count, || Vec::from_iter(messages(&cluster, topic))).len();
         assert_eq!(arrived, count, "messages in {topic}");
     }
     cluster
@@ -69,6 +69,7 @@ fn assert_goes_on(cluster: &Cluster) {
     cluster.run(&["transaction", "publish", held["handle"].as_str().unwrap()]).ok();
     cluster.line("pub orders a b c").ok();
     cluster.line("sub billing --count 3 --nack broken").ok();
+    reaches("invoices", 1004, || messages(cluster, "invoices").len());
     eventually("new messages are passed on", || {
         (messages(cluster, "invoices").len() == 1004 && messages(cluster, "dead").len() == 5).then_some(())
     });

@@ -7,7 +7,7 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::process::Command;
 
-use crate::support::{Cluster, Running, eventually};
+use crate::support::{Cluster, Running, eventually, reaches};
 use serde_json::Value;
 
 /// An example and its cluster. All its processes print to one file.
@@ -59,7 +59,12 @@ fn succeeds(mut process: Running) -> bool {
 #[test]
 fn the_order_example_ships_or_compensates_every_order() {
     let example = Example::new("order_saga");
-    assert!(succeeds(example.work_with_kills("100", "shop.sagas", ": reserved")));
+    let worker = example.work_with_kills("100", "shop.sagas", ": reserved");
+    reaches("orders that are shipped or released", 100, || {
+        let output = example.read("output");
+        output.matches(": shipped").chain(output.matches(": released")).count()
+    });
+    assert!(succeeds(worker));
     let output = example.read("output");
     for number in 1..=100 {
         let name = format!("order-{number}: ");
@@ -78,9 +83,9 @@ fn the_registration_example_sends_a_mail_to_every_user() {
     let names: Vec<String> = (0..100).map(|number| format!("user{number}")).collect();
     assert!(succeeds(example.start(&format!("{} user0", names.join(" ")))));
     let _services = example.work_with_kills("", "site.tasks", "mail to");
-    eventually("everybody has a mail", || {
+    reaches("users who have a mail", names.len(), || {
         let output = example.read("output");
-        names.iter().all(|name| output.contains(&format!("mail to {name}@"))).then_some(())
+        names.iter().filter(|name| output.contains(&format!("mail to {name}@"))).count()
     });
     assert!(example.read("output").contains("the name user0 is taken"));
 }
@@ -109,7 +114,7 @@ fn the_change_feed_example_applies_every_change_once_to_both_stores() {
 
 #[test]
 fn the_copy_once_example_writes_exactly_one_output_per_input() {
-    const COUNT: u64 = 2_000;
+    const COUNT: usize = 2_000;
     let example = Example::new("copy_once");
     let cluster = &example.cluster;
     for line in ["topic create numbers", "topic create doubles", "subscription create double --topic numbers"] {
@@ -117,12 +122,15 @@ fn the_copy_once_example_writes_exactly_one_output_per_input() {
     }
     let numbers: String = (1..=COUNT).map(|number| format!("{number}\n")).collect();
     cluster.user().run_with_input(&["pub", "numbers"], numbers.as_bytes()).ok();
-    let _worker = example.work_with_kills("", "numbers", "doubled");
-    eventually("all numbers are doubled", || {
-        (cluster.line("read doubles --exit -o raw").ok().text().lines().count() as u64 >= COUNT).then_some(())
+    let mut worker = example.work_with_kills("", "numbers", "doubled");
+    reaches("numbers that are doubled", COUNT, || {
+        assert_eq!(worker.0.try_wait().unwrap(), None, "the worker has ended");
+        // Reading the whole topic at each poll would take the processors from the worker.
+        let topic = cluster.line("topic get doubles -o json").ok().object();
+        topic["partition_status"][0]["end_offset"].as_u64().unwrap_or_default().try_into().unwrap()
     });
     let read = cluster.line("read doubles --exit -o raw").ok().text();
-    let mut doubles: Vec<u64> = read.lines().map(|line| line.parse().unwrap()).collect();
+    let mut doubles: Vec<usize> = read.lines().map(|line| line.parse().unwrap()).collect();
     doubles.sort_unstable();
     assert_eq!(doubles, Vec::from_iter((1..=COUNT).map(|number| 2 * number)));
 }

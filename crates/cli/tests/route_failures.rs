@@ -4,7 +4,7 @@
 
 use serde_json::{Value, json};
 
-use crate::support::{Cluster, eventually};
+use crate::support::{Cluster, at_least, eventually};
 
 fn cluster_with(nodes: usize, topics: &[&str]) -> Cluster {
     let cluster = Cluster::start(nodes);
@@ -18,7 +18,7 @@ fn publish(cluster: &Cluster, topic: &str, lines: &[&str]) {
 
 fn read(cluster: &Cluster, topic: &str, count: usize) -> Vec<Value> {
     let all = || cluster.run(&["read", topic, "--exit", "-o", "json"]).ok().objects();
-    let all = eventually(&format!("{topic} has {count} messages"), || Some(all()).filter(|all| all.len() >= count));
+    let all = at_least(topic, count, all);
     assert_eq!(all.len(), count, "{topic}");
     all
 }

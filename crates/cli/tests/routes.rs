@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 use std::process::Stdio;
 
-use crate::support::{Cluster, eventually};
+use crate::support::{Cluster, at_least, eventually};
 use serde_json::Value;
 
 fn read(cluster: &Cluster, topic: &str) -> Vec<Value> {
@@ -122,16 +122,16 @@ fn each_message_arrives_once_and_keys_keep_their_order_while_leaders_are_killed(
         let messages = read(&cluster, topic);
         messages.iter().map(|it| (it["ordering_key"].as_str().unwrap().to_owned(), number(it))).collect()
     };
-    let copied = eventually("all messages are copied", || Some(numbers("copy")).filter(|copied| copied.len() >= COUNT));
+    let copied = at_least("copied messages", COUNT, || numbers("copy"));
     let mut last: BTreeMap<String, usize> = BTreeMap::new();
     for (key, number) in &copied {
         let before = last.insert(key.clone(), *number);
         assert!(before.is_none_or(|before| before < *number), "{number} of {key} comes after {before:?}");
     }
-    let split = eventually("all messages are split", || {
+    let split = at_least("split messages", COUNT, || {
         let (one, two) = (numbers("one"), numbers("two"));
         assert!(one.len() + two.len() < COUNT || (!one.is_empty() && !two.is_empty()));
-        Some([one, two].concat()).filter(|split| split.len() >= COUNT)
+        [one, two].concat()
     });
     for mut arrived in [copied, split] {
         arrived.sort_by_key(|(_, number)| *number);

@@ -5,7 +5,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use crate::support::{Cluster, blocks, eventually, page, shell};
+use crate::support::{Cluster, blocks, page, reaches, shell};
 use futures::future::join_all;
 use quorate_client::{Aggregate, Expected, Message, Reason, ReceivedMessage, TopicSpec, Version, partition_for_key};
 use serde::{Deserialize, Serialize};
@@ -152,7 +152,7 @@ async fn a_failing_event_blocks_only_its_own_stream_until_the_projection_resumes
             std::future::ready(number.map(drop).ok_or("can't handle it"))
         };
         let running = tokio::spawn(async move { projection.run_until(stopped, handle).await });
-        eventually("the events are handled", || (seen.lock().unwrap().len() >= expected.len()).then_some(()));
+        reaches("handled events", expected.len(), || seen.lock().unwrap().len());
         drop(stop);
         running.await.unwrap().unwrap();
         let mut seen = std::mem::take(&mut *seen.lock().unwrap());

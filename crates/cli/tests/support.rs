@@ -1,6 +1,9 @@
 //! Test fixtures: real clusters, started and stopped through `quorate dev`.
 
 mod ports;
+mod waiting;
+
+pub(crate) use waiting::{at_least, eventually, reaches};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -11,14 +14,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tempfile::TempDir;
 
 /// Timeout of any single command. It only detects hangs, so it is generous.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
-
-/// Poll interval of [`eventually`].
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// An isolated home directory, with its own contexts and development cluster. The cluster is stopped on drop.
 pub(crate) struct User {
@@ -295,19 +295,6 @@ impl Node {
             config: text("config").into(),
             log: text("log").into(),
         }
-    }
-}
-
-/// Polls until `look` returns a value; panics after a minute.
-#[track_caller]
-pub(crate) fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    loop {
-        if let Some(answer) = look() {
-            return answer;
-        }
-        assert!(Instant::now() < deadline, "not within a minute: {what}");
-        thread::park_timeout(POLL_INTERVAL);
     }
 }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
-use crate::support::{Cluster, blocks, eventually, page, shell};
+use crate::support::{Cluster, blocks, eventually, page, reaches, shell};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use quorate_client::{Client, Executed, Message, Reason, SubscriptionSpec, TopicSpec};
 
@@ -84,7 +84,8 @@ fn a_topic_without_a_leader_delays_its_own_messages_only() {
     assert_eq!(cluster.metric("quorate_outgoing_messages"), 400);
     eventually("their age shows", || (cluster.metric("quorate_outgoing_oldest_seconds") > 0).then_some(()));
     cluster.run(&["dev", "restart", &node]).ok();
-    eventually("the others follow", || (numbers_of(&cluster, "lost") == 400).then_some(()));
+    reaches("messages that follow", 400, || numbers_of(&cluster, "lost"));
+    assert_eq!(numbers_of(&cluster, "lost"), 400);
 }
 
 #[test]

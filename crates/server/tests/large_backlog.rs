@@ -27,11 +27,12 @@ async fn large_messages_are_streamed_and_pulled_at_the_first_attempt() {
         let streamed = Stream::open(&address, &format!("streamed{node}"), 1_000).await.at_least(COUNT).await;
         let (mut client, mut pulled) = (subscribers(&address).await, Vec::new());
         let pull = v1::PullRequest { subscription: format!("pulled{node}"), max_messages: 1_000, ..Default::default() };
-        eventually("all are pulled", async || {
-            pulled.extend(client.pull(pull.clone()).await.unwrap().into_inner().deliveries);
-            (pulled.len() >= COUNT).then_some(())
-        })
-        .await;
+        while pulled.len() < COUNT {
+            let more = async || {
+                Some(client.pull(pull.clone()).await.unwrap().into_inner().deliveries).filter(|it| !it.is_empty())
+            };
+            pulled.extend(eventually(&format!("more than {} of {COUNT} are pulled", pulled.len()), more).await);
+        }
         for deliveries in [streamed, pulled] {
             let mut got: Vec<_> =
                 deliveries.into_iter().map(|it| (it.message.unwrap().offset, it.delivery_attempt)).collect();
