@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::support::{Cluster, eventually, shell};
 
 /// Sets one setting of a topic with `IncrementalAlterConfigs`, version 0. This crate doesn't depend on Kafka's codec.
-fn set(cluster: &Cluster, topic: &str, name: &str, value: &str) {
+pub(crate) fn set(cluster: &Cluster, topic: &str, name: &str, value: &str) {
     let text = |text: &str| [&u16::try_from(text.len()).unwrap().to_be_bytes(), text.as_bytes()].concat();
     let (header, one) = ([0, 44, 0, 0, 0, 0, 0, 1, 0, 0], 1_u32.to_be_bytes());
     let request = [&header[..], &one, &[2], &text(topic), &one, &text(name), &[0], &text(value), &[0]].concat();

@@ -57,5 +57,6 @@ mod telemetry;
 mod terminal;
 mod timeouts;
 mod tls;
+mod topic_settings;
 mod trace;
 mod transactions;

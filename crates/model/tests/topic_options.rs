@@ -69,7 +69,7 @@ fn settings_renew_the_etag_and_end_with_their_topic() {
     assert_eq!(etag_after(setting("message.timestamp.type", "LogAppendTime")), etag + 1);
     assert!(machine.cluster_map().kafka_settings(TopicId::new(1)).has_log_append_time());
     machine.apply(MetaCommand::DeleteTopic { request_id: String::new(), name: "t".parse().unwrap() });
-    assert!(machine.cluster_map().kafka_topics().is_empty());
+    assert!(machine.cluster_map().kafka_settings(TopicId::new(1)).0.is_empty());
 }
 
 #[test]
@@ -145,6 +145,8 @@ fn an_exported_map_has_a_released_format_and_can_be_completed() {
     let names: Vec<_> = copy.topics.keys().map(ToString::to_string).collect();
     assert_eq!(exported[0], 4);
     assert_eq!(names, ["topic-01._schemas", "topic-1._schemas", &format!("topic-3.{longest}")[..249]]);
-    copy.add_kafka_topics(KafkaTopics::decode(&map.kafka_topics().encode()).unwrap());
+    let mut supplement = map.supplement();
+    supplement.kafka_topics = KafkaTopics::decode(&supplement.kafka_topics.encode()).unwrap();
+    copy = copy.with_supplement(supplement);
     assert_eq!(copy, map);
 }
