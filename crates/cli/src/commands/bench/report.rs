@@ -8,7 +8,7 @@ use crate::output::{shows_progress, table};
 use hdrhistogram::Histogram;
 use indicatif::{ProgressBar, ProgressStyle};
 use nix::sys::resource::{UsageWho, getrusage};
-use nix::sys::time::TimeVal;
+use nix::sys::time::{TimeVal, TimeValLike};
 use serde::Serialize;
 use std::fmt::Write;
 use std::path::Path;
@@ -259,8 +259,7 @@ fn distribution(latency: &Histogram<u64>) -> String {
 
 /// Processor time that this process has used, in seconds.
 pub(super) fn cpu_seconds() -> f64 {
-    let seconds =
-        |time: TimeVal| Duration::from_micros(u64::try_from(time.tv_sec() * 1_000_000 + time.tv_usec()).unwrap_or(0));
+    let seconds = |time: TimeVal| Duration::from_micros(u64::try_from(time.num_microseconds()).unwrap_or(0));
     getrusage(UsageWho::RUSAGE_SELF)
         .map_or(0.0, |usage| (seconds(usage.user_time()) + seconds(usage.system_time())).as_secs_f64())
 }
