@@ -13,7 +13,7 @@ use std::time::Duration;
 #[derive(Args)]
 pub(crate) struct Upgrade {
     /// The older version: any commit that git knows
-    #[arg(long, value_name = "REV", default_value = RELEASED)]
+    #[arg(long, value_name = "REV", default_value = RELEASED, default_value_if("sabotage", "true", LOWER_LEVEL))]
     from: String,
     /// Upgrade to a build whose nodes ignore the others' feature level, and expect the test to fail
     #[arg(long)]
@@ -65,6 +65,8 @@ impl Upgrade {
     }
 }
 
+/// A release with a lower feature level than this version's. The planted bug harms no other.
+const LOWER_LEVEL: &str = "3daef79";
 /// The bug of `cargo xtask upgrade --sabotage`.
 const PLANTED: &str = "level-not-asked";
 /// The output that the planted bug must cause.
