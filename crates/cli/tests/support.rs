@@ -10,6 +10,7 @@ use nix::unistd::Pid;
 use serde_json::Value;
 use std::fs;
 use std::io::Write;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -37,6 +38,7 @@ pub(crate) struct CommandOutput {
 pub(crate) struct Cluster {
     user: User,
     pub(crate) nodes: Vec<Node>,
+    _watchdog: Running,
 }
 
 #[derive(Clone, Debug)]
@@ -93,6 +95,25 @@ impl User {
         // A command may exit without reading its input, so ignore write errors.
         thread::spawn(move || _ = pipe.write_all(&input));
         finish(child, arguments)
+    }
+
+    /// Starts a process that stops the cluster if the test is killed, such as by Ctrl-C. Its input closes then.
+    fn watchdog(&self) -> Running {
+        let mut shell = self.shell();
+        shell.args(["-c", r#"read -r _; exec "$0" dev stop"#, env!("CARGO_BIN_EXE_quorate")]).process_group(0);
+        Running(shell.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("a shell"))
+    }
+
+    /// Prepares a shell with this user's environment.
+    fn shell(&self) -> Command {
+        let mut shell = Command::new("sh");
+        for (name, value) in self.command(&[]).get_envs() {
+            match value {
+                Some(value) => shell.env(name, value),
+                None => shell.env_remove(name),
+            };
+        }
+        shell
     }
 
     pub(crate) fn home(&self) -> &Path {
@@ -169,7 +190,7 @@ impl Cluster {
         let start = ["dev", "--nodes", &count, "--first-port", &port, "--ephemeral", "--detach", "-o", "json"];
         let started = user.run(&[&start, options].concat()).ok().object();
         let nodes = started["nodes"].as_array().expect("a list of nodes").iter().map(Node::of).collect();
-        Cluster { user, nodes }
+        Cluster { _watchdog: user.watchdog(), user, nodes }
     }
 
     pub(crate) fn user(&self) -> &User {
@@ -331,16 +352,9 @@ pub(crate) fn shell(cluster: &Cluster, directory: &Path, commands: &str) -> Stri
 pub(crate) fn typed(cluster: &Cluster, directory: &Path, commands: &str) -> CommandOutput {
     let quorate = Path::new(env!("CARGO_BIN_EXE_quorate")).parent().expect("its directory");
     let others = std::env::var("PATH").expect("a search path");
-    let environment = cluster.user().command(&[]);
-    let mut shell = Command::new("sh");
+    let mut shell = cluster.user().shell();
     shell.args(["-e", "-x", "-c", commands]).current_dir(directory);
     shell.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    for (name, value) in environment.get_envs() {
-        match value {
-            Some(value) => shell.env(name, value),
-            None => shell.env_remove(name),
-        };
-    }
     shell.env("PATH", format!("{}:{}:{others}", directory.display(), quorate.display()));
     finish(shell.spawn().expect("a shell"), &[commands])
 }
