@@ -8,8 +8,6 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/protobuf/types/known/durationpb"
-
 	"example.com/quorate/sdks/go/internal/batch"
 	pb "example.com/quorate/sdks/go/quoratev1"
 )
@@ -31,6 +29,7 @@ type Delivery struct {
 
 	subscription string
 	ackID        batch.AckID
+	run          *handlerRun // Nil unless a handler has the delivery.
 }
 
 // Handler processes a delivery. Returning nil acknowledges the message. An error or a panic counts as a failed attempt,
@@ -61,7 +60,8 @@ func (d *deadLetter) Unwrap() error { return d.error }
 
 // Consume calls the handler for each message of a subscription, concurrently, until ctx ends. It extends the leases of
 // its messages, and follows failovers. A message is handled at least once. In an ordered subscription, it handles one
-// message of a key at a time, and the next only after the previous one succeeded.
+// message of a key at a time, and the next only after the previous one succeeded. A message that is redelivered
+// while its handler runs, as after a change of leader, gets that handler's result instead of a second call.
 //
 // When ctx ends, prefetched messages go to other consumers without counting as an attempt. Running handlers keep their
 // contexts until the shutdown timeout. Consume returns nil once they have finished and their acks are confirmed.
@@ -88,14 +88,14 @@ func (c *Client) Consume(ctx context.Context, subscription string, handler Handl
 		ctx:             lifetime,
 		stop:            ctx,
 		subscription:    subscription,
-		ackDeadline:     max(found.AckDeadline.AsDuration(), time.Second),
 		handler:         handler,
 		progress:        newSignal(),
-		jobs:            make(chan func()),
+		jobs:            make(chan *handlerRun),
 		streams:         map[*assignedStream]*subscribeStream{},
-		running:         map[*lease]struct{}{},
+		running:         map[messageRef]*handlerRun{},
 		busyKeys:        map[keyRef][]*lease{},
 	}
+	k.applySettings(found)
 	streams := &assignment{client: c, topic: topic, serve: k.serve, mayMove: k.closeIfIdle, addsPartitions: true}
 	var failure *Error
 	ended := make(chan struct{})
@@ -103,7 +103,8 @@ func (c *Client) Consume(ctx context.Context, subscription string, handler Handl
 		defer close(ended)
 		failure = streams.run(lifetime, nil)
 	}()
-	go k.extendLeases()
+	go k.keepLeases()
+	go k.followSettings()
 	isDone(ctx, ended)
 	unfinished := k.shutDown()
 	cancel()
@@ -130,16 +131,19 @@ type consumer struct {
 	ctx          context.Context // Ends after the shutdown.
 	stop         context.Context // Ends when the shutdown should begin.
 	subscription string
-	ackDeadline  time.Duration
 	handler      Handler
-	progress     signal      // Raised when a handler or a settlement has finished.
-	jobs         chan func() // Idle goroutines receive from it.
+	progress     signal           // Raised when a handler or a settlement has finished.
+	jobs         chan *handlerRun // Idle goroutines receive from it.
 
-	mu          sync.Mutex // Also guards the streams and leases.
+	mu sync.Mutex // Also guards the streams and leases.
+	crashGuard
+	ackDeadline time.Duration
+	attemptsMax int // 0 without a dead-letter policy.
 	isStopping  bool
 	streams     map[*assignedStream]*subscribeStream
 	prefetched  []*lease
-	running     map[*lease]struct{}
+	running     map[messageRef]*handlerRun
+	hung        int                 // The number of running handlers that ignore their canceled contexts.
 	busyKeys    map[keyRef][]*lease // For each key with a running handler, the deliveries that wait for it.
 	waiting     int                 // The number of deliveries in busyKeys.
 	strayAcks   []string            // Acks whose stream has ended.
@@ -162,11 +166,13 @@ type lease struct {
 	number    uint64    // Counts the stream's deliveries, from 1.
 	chain     *keyChain // Nil unless the subscription is ordered.
 	arrivedAt time.Time
-	expiresAt time.Time
-	isLost    bool
-	holdsKey  bool
-	cancel    context.CancelFunc // Cancels the running handler.
-	sent      pb.Action          // The ack or nack that was sent, if any.
+	extendAt  time.Time
+	attempt   int
+	sent      pb.Action // The ack or nack that was sent, if any.
+
+	extensionsSent, extensionsAnswered uint32
+	announcement                       uint32 // The extension whose response launches the handler, or 0.
+	isLost, isLossReported, runsAlone  bool
 }
 
 // isValid reports whether the delivery is still worth handling. Otherwise the broker will deliver it again.
@@ -178,7 +184,7 @@ func (l *lease) isValid() bool {
 // dispatch starts handlers for prefetched deliveries. The caller holds mu, as for all methods below but shutDown.
 func (k *consumer) dispatch() {
 	k.isStopping = k.isStopping || k.stop.Err() != nil
-	for len(k.prefetched) > 0 && (k.isStopping || len(k.running) < k.concurrency) {
+	for len(k.prefetched) > 0 && (k.isStopping || k.mayStart(k.prefetched[0])) {
 		l := k.prefetched[0]
 		k.prefetched[0], k.prefetched = nil, k.prefetched[1:]
 		l.stream.take(l)
@@ -187,7 +193,11 @@ func (k *consumer) dispatch() {
 		case k.isStopping || !l.isValid():
 			k.release(l)
 		case !isBusy:
-			k.start(l)
+			if r := k.running[l.message()]; r != nil {
+				k.adopt(r, l)
+			} else {
+				k.start(l)
+			}
 		case len(queue) == 0 || k.waiting < k.prefetchMessages/2:
 			k.busyKeys[l.key] = append(queue, l)
 			k.waiting++
@@ -197,71 +207,38 @@ func (k *consumer) dispatch() {
 	}
 }
 
-func (k *consumer) start(l *lease) {
-	if l.chain != nil {
-		l.holdsKey = true
+func (k *consumer) slots() int { return k.concurrency + min(k.hung, k.spareSlots) }
+
+func (k *consumer) mayStart(l *lease) bool { return len(k.running) < k.slots() && k.isolationAllows(l) }
+
+// holdKey makes the later deliveries of an ordered key wait for a handler.
+func (k *consumer) holdKey(r *handlerRun) {
+	if l := r.lease; l.chain != nil {
+		r.holdsKey = true
 		if _, isBusy := k.busyKeys[l.key]; !isBusy {
 			k.busyKeys[l.key] = nil
 		}
 	}
-	ctx, cancel := context.WithCancel(k.ctx)
-	delivery := l.delivery
-	l.delivery, l.cancel, k.running[l] = nil, cancel, struct{}{}
-	handle := func() error {
-		if err := k.opener.openMessage(ctx, &delivery.ReceivedMessage); err != nil {
-			k.client.logger.Warn("quorate: can't open a message", "subscription", k.subscription, "error", err)
-			return err
-		}
-		return k.handler(k.client.extract(ctx, delivery.Attributes), delivery)
-	}
-	done := func(err error) {
-		cancel()
-		var nack *pb.Nack
-		if err != nil {
-			nack = &pb.Nack{Error: errorText(err, nackErrorBytesMax), DeadLetter: errors.As(err, new(*deadLetter))}
-			if retry := (*retryAfter)(nil); errors.As(err, &retry) {
-				nack.Pause = durationpb.New(retry.pause)
-			}
-		}
-		k.mu.Lock()
-		defer k.mu.Unlock()
-		delete(k.running, l)
-		k.settle(l, nack)
-		k.freeKey(l)
-		k.dispatch()
-		k.progress.raise()
-	}
-	job := func() { k.client.runHandler(k.subscription, handle, done) }
-	select {
-	case k.jobs <- job:
-	default:
-		go k.work(job)
-	}
 }
 
-// work runs handlers until the consumer ends. A new goroutine for each would have to grow its stack every time.
-func (k *consumer) work(job func()) {
-	for ; job != nil; job = <-k.jobs {
-		job()
-	}
-}
-
-// freeKey starts the next valid delivery that waits for the key of l.
-func (k *consumer) freeKey(l *lease) {
-	if !l.holdsKey {
+// freeKey starts the next valid delivery that waits for a handler's key.
+func (k *consumer) freeKey(r *handlerRun) {
+	if !r.holdsKey {
 		return
 	}
-	l.holdsKey = false
-	for queue := k.busyKeys[l.key]; len(queue) > 0; queue = queue[1:] {
+	r.holdsKey = false
+	key := r.first.key
+	for queue := k.busyKeys[key]; len(queue) > 0; queue = queue[1:] {
 		k.waiting--
-		if next := queue[0]; next.isValid() && k.stop.Err() == nil && len(k.running) < k.concurrency {
-			k.busyKeys[l.key] = queue[1:]
+		next := queue[0]
+		if next.isValid() && k.stop.Err() == nil && k.mayStart(next) && k.running[next.message()] == nil {
+			k.busyKeys[key] = queue[1:]
 			k.start(next)
 			return
 		}
-		k.release(queue[0])
+		k.release(next)
 	}
-	delete(k.busyKeys, l.key)
+	delete(k.busyKeys, key)
 }
 
 // release returns a delivery that no handler has seen. This counts as no attempt.

@@ -8,8 +8,6 @@ import (
 	"slices"
 	"time"
 
-	"google.golang.org/protobuf/types/known/durationpb"
-
 	"example.com/quorate/sdks/go/internal/batch"
 	pb "example.com/quorate/sdks/go/quoratev1"
 )
@@ -37,6 +35,7 @@ type subscribeStream struct {
 	wake     signal
 	requests []*pb.SubscribeRequest
 	credit   *pb.Credit
+	isUrgent bool // A handler waits for the response to one of the requests.
 	// The newest ack, and the number of acks in its request.
 	lastAck batch.AckID
 	acks    int
@@ -131,7 +130,8 @@ func (k *consumer) write(ctx context.Context, s *subscribeStream, stream pb.Subs
 		if k.isStopping || !isOpen {
 			credit.Messages, credit.Bytes = 0, 0
 		}
-		isBusy := len(k.prefetched) > 0
+		isBusy := len(k.prefetched) > 0 && !s.isUrgent
+		s.isUrgent = false
 		k.mu.Unlock()
 		if credit.Messages > 0 || credit.Taken > 0 {
 			requests = append(requests, &pb.SubscribeRequest{Request: &pb.SubscribeRequest_Credit{Credit: credit}})
@@ -188,6 +188,13 @@ func (k *consumer) settled(l *lease, settlement *pb.Settlement) {
 		l.isLost = true
 		l.revokeChain()
 	}
+	if settlement.Action == pb.Action_ACTION_EXTEND {
+		l.extensionsAnswered++
+	}
+	if l.announcement > 0 && (l.extensionsAnswered >= l.announcement || settlement.Action == l.sent) {
+		l.isLost = l.isLost || settlement.Outcome != pb.Outcome_OUTCOME_DONE
+		k.announced(l)
+	}
 	if settlement.Action == l.sent {
 		if l.sent == pb.Action_ACTION_ACK && settlement.Outcome == pb.Outcome_OUTCOME_UNKNOWN {
 			k.ackElsewhere(l.ackID)
@@ -203,24 +210,35 @@ func (k *consumer) prefetch(s *subscribeStream, wire *pb.DeliveryRange) *Error {
 	if !ok {
 		return newError(ErrInternal, "the ack id %q has an unknown format", first.GetAckId())
 	}
-	d := &Delivery{received(first.Message), int(first.DeliveryAttempt), first.LastError, k.subscription, id}
-	k.prefetched = append(k.prefetched, k.admit(s, d, first.KeyOrder, now))
+	d := &Delivery{received(first.Message), int(first.DeliveryAttempt), first.LastError, k.subscription, id, nil}
+	k.enqueue(k.admit(s, d, first.KeyOrder, now), first.KeyOrder == pb.KeyOrder_KEY_ORDER_NEXT)
 	for _, m := range wire.Following {
 		next := *d
 		d, id = &next, id.Next()
 		d.Data, d.Attributes, d.OrderingKey = m.Data, m.Attributes, m.OrderingKey
 		d.ID, d.Offset, d.ackID = id.MessageID(), d.Offset+1, id
 		d.PublishTime = time.UnixMilli(int64(m.PublishTimeMs)).UTC()
-		k.prefetched = append(k.prefetched, k.admit(s, d, pb.KeyOrder_KEY_ORDER_UNSPECIFIED, now))
+		k.enqueue(k.admit(s, d, pb.KeyOrder_KEY_ORDER_UNSPECIFIED, now), false)
 	}
 	return nil
+}
+
+// enqueue queues a delivery, unless a running handler adopts it. One that follows another of its key is never adopted:
+// the earlier message runs again, so this one must run again after it.
+func (k *consumer) enqueue(l *lease, followsItsKey bool) {
+	if r := k.running[l.message()]; r != nil && r.canceledAt.IsZero() && !followsItsKey {
+		k.adopt(r, l)
+		return
+	}
+	k.classify(l)
+	k.prefetched = append(k.prefetched, l)
 }
 
 func (k *consumer) admit(s *subscribeStream, d *Delivery, order pb.KeyOrder, now time.Time) *lease {
 	s.arrived++
 	l := &lease{
 		delivery: d, ackID: d.ackID, key: keyRef{d.Partition, d.OrderingKey}, bytes: len(d.Data),
-		stream: s, number: s.arrived, arrivedAt: now, expiresAt: now.Add(k.ackDeadline),
+		stream: s, number: s.arrived, arrivedAt: now, extendAt: now.Add(leaseTick), attempt: d.Attempt,
 	}
 	s.leases[l.ackID] = l
 	if order == pb.KeyOrder_KEY_ORDER_UNSPECIFIED || d.OrderingKey == "" {
@@ -245,6 +263,9 @@ func (k *consumer) streamEnded(assigned *assignedStream, s *subscribeStream) {
 	delete(k.streams, assigned)
 	var unconfirmed []*lease
 	for _, l := range s.leases {
+		if l.announcement > 0 {
+			k.announced(l)
+		}
 		if l.sent == pb.Action_ACTION_ACK {
 			unconfirmed = append(unconfirmed, l)
 		}
@@ -255,6 +276,7 @@ func (k *consumer) streamEnded(assigned *assignedStream, s *subscribeStream) {
 		k.ackElsewhere(l.ackID)
 	}
 	k.prefetched = slices.DeleteFunc(k.prefetched, func(l *lease) bool { return l.stream == s })
+	k.dispatch()
 	k.progress.raise()
 }
 
@@ -268,50 +290,6 @@ func (k *consumer) closeIfIdle(assigned *assignedStream) bool {
 	}
 	s.isOpen = false
 	return true
-}
-
-// extendLeases extends every lease three times per ack deadline, so that one late extension does no harm.
-func (k *consumer) extendLeases() {
-	for sleep(k.ctx, k.ackDeadline/3) {
-		k.mu.Lock()
-		for _, s := range k.streams {
-			k.extend(s)
-		}
-		for l := range k.running {
-			if now := time.Now(); now.Sub(l.arrivedAt) >= k.maxExtension && now.After(l.expiresAt) {
-				l.cancel()
-				l.revokeChain()
-				k.freeKey(l) // A hung handler must not block the redelivery.
-			}
-		}
-		k.mu.Unlock()
-	}
-}
-
-func (k *consumer) extend(s *subscribeStream) {
-	now := time.Now()
-	var ackIDs []string
-	for _, l := range s.leases {
-		switch {
-		case l.sent != pb.Action_ACTION_UNSPECIFIED || l.isLost:
-		case now.Sub(l.arrivedAt) < k.maxExtension:
-			l.expiresAt = now.Add(k.ackDeadline)
-			ackIDs = append(ackIDs, l.ackID.String())
-		case now.Add(k.ackDeadline / 3).After(l.expiresAt):
-			// The lease ends before the next round, and the node won't report that.
-			l.isLost = true
-			l.revokeChain()
-		}
-	}
-	for chunk := range slices.Chunk(ackIDs, ackIDsMax) {
-		extend := &pb.Extend{AckIds: chunk, AckDeadline: durationpb.New(k.ackDeadline)}
-		s.send(&pb.SubscribeRequest{Request: &pb.SubscribeRequest_Extend{Extend: extend}})
-	}
-	for key, chain := range s.chains {
-		if chain.leases == 0 && now.Sub(chain.revokedAt) > chainMemory {
-			delete(s.chains, key)
-		}
-	}
 }
 
 func (s *subscribeStream) send(request *pb.SubscribeRequest) {

@@ -199,26 +199,53 @@ func TestLeasesAreExtendedWhileAHandlerRuns(t *testing.T) {
 	f.ok(stop())
 }
 
-func TestAHungHandlerLosesItsLeaseAndItsKey(t *testing.T) {
+func TestWorkContinuesWhenEverySlotHasAHungHandler(t *testing.T) {
+	for spare := range 2 {
+		t.Run(fmt.Sprint(spare, " spare slots"), func(t *testing.T) {
+			f := setUp(t)
+			f.topic()
+			f.subscribe(quorate.WithAckDeadline(time.Second), quorate.WithPauses(time.Hour))
+			f.publish(text("hangs"), text("good"))
+			wait, open := f.gate()
+			defer open()
+			started := make(chan string, 100)
+			handle := func(_ context.Context, d *quorate.Delivery) error {
+				if started <- fmt.Sprintf("%s %d", d.Data, d.Attempt); string(d.Data) == "hangs" {
+					wait()
+				}
+				return nil
+			}
+			f.consume(handle, quorate.WithConcurrency(1), quorate.WithPrefetch(2, 1<<20),
+				quorate.WithHandlerTimeout(time.Millisecond), quorate.WithSpareSlots(spare))
+			f.equal(next(f, started), "hangs 1")
+			if spare == 0 {
+				f.consume(handle) // Only another worker can continue.
+			}
+			f.equal(next(f, started), "good 1")
+		})
+	}
+}
+
+func TestALastAttemptWaitsForOtherHandlersOnlyUntilTheIsolationTimeout(t *testing.T) {
+	const isolation = 300 * time.Millisecond
 	f := setUp(t)
 	f.topic()
-	f.subscribe(quorate.Ordered(), quorate.WithAckDeadline(time.Second))
-	f.publish(numbered(2, 1)...)
+	f.ok(f.client.EnsureTopic(f.ctx, f.name+"dead", quorate.WithReplicas(1)))
+	f.subscribe(quorate.WithDeadLetters(f.name+"dead", 2))
+	f.publish(text("long"), text("fails once"))
 	wait, open := f.gate()
 	defer open()
-	hung, handled := make(chan context.Context, 1), make(chan string, 100)
-	var hasHung atomic.Bool
-	f.consume(func(ctx context.Context, d *quorate.Delivery) error {
-		if !hasHung.Swap(true) {
-			hung <- ctx
+	began, retried := time.Now(), make(chan time.Duration, 10)
+	f.consume(func(_ context.Context, d *quorate.Delivery) error {
+		if string(d.Data) == "long" {
 			wait()
+		} else if d.Attempt == 1 {
+			return errors.New("try again")
 		}
-		handled <- string(d.Data)
+		retried <- time.Since(began)
 		return nil
-	}, quorate.WithMaxExtension(0))
-	next(f, next(f, hung).Done())
-	f.equal(next(f, handled), "0")
-	f.awaitBacklog(0)
+	}, quorate.WithIsolationTimeout(isolation))
+	f.equal(next(f, retried) >= isolation, true)
 }
 
 // orderChecker verifies the handling of numbered messages. A message may repeat, but none may be skipped.

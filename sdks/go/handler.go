@@ -15,6 +15,9 @@ type handlerSettings struct {
 	prefetchMessages int
 	prefetchBytes    int64
 	maxExtension     time.Duration
+	handlerTimeout   time.Duration
+	isolationTimeout time.Duration
+	spareSlots       int
 	shutdownTimeout  time.Duration
 	onReady          func()
 	opener           *Opener
@@ -34,10 +37,29 @@ func WithPrefetch(messages int, bytes int64) HandlerOption {
 	return func(s *handlerSettings) { s.prefetchMessages, s.prefetchBytes = messages, bytes }
 }
 
-// WithMaxExtension sets how long a consumer extends the lease of a message. The default is 1 h. When the lease has
-// ended, the handler's context is canceled, and the message is redelivered.
+// WithMaxExtension sets how long a consumer extends the lease of a message, from the start of its handler. The default
+// is 1 h. One ack deadline later, the handler's context is canceled, and the message is redelivered.
 func WithMaxExtension(extension time.Duration) HandlerOption {
 	return func(s *handlerSettings) { s.maxExtension = extension }
+}
+
+// WithHandlerTimeout gives the context of each call of the handler a deadline, and replaces [WithMaxExtension]. The
+// default is 0: none.
+func WithHandlerTimeout(timeout time.Duration) HandlerOption {
+	return func(s *handlerSettings) { s.handlerTimeout = timeout }
+}
+
+// WithSpareSlots lets a consumer exceed its concurrency by one for each hung handler, up to this count: 0 to 10,000. A
+// handler is hung if it still runs one ack deadline after its lease has ended. The default is 0.
+func WithSpareSlots(count int) HandlerOption {
+	return func(s *handlerSettings) { s.spareSlots = count }
+}
+
+// WithIsolationTimeout limits how long one handler delays others for the sake of isolation. The default is 30 s, and 0
+// turns isolation off. With a dead-letter policy, a message runs alone after a crash and in its last retry, so that no
+// other message's crash makes it a dead letter.
+func WithIsolationTimeout(timeout time.Duration) HandlerOption {
+	return func(s *handlerSettings) { s.isolationTimeout = timeout }
 }
 
 // WithShutdownTimeout sets how long running handlers may take once the context has ended. The default is 30 s.
@@ -57,14 +79,21 @@ func OnReady(ready func()) HandlerOption {
 }
 
 func handlerSettingsWith(options []HandlerOption) (handlerSettings, *Error) {
-	s := handlerSettings{8, 1000, 64 << 20, time.Hour, 30 * time.Second, func() {}, nil}
+	s := handlerSettings{
+		concurrency: 8, prefetchMessages: 1000, prefetchBytes: 64 << 20, maxExtension: time.Hour,
+		isolationTimeout: 30 * time.Second, shutdownTimeout: 30 * time.Second, onReady: func() {},
+	}
 	for _, option := range options {
 		option(&s)
 	}
+	s.maxExtension = cmp.Or(s.handlerTimeout, s.maxExtension)
 	return s, cmp.Or(
 		checkRange("the concurrency", s.concurrency, 1, 10_000),
 		checkRange("the prefetch limit in messages", s.prefetchMessages, 1, prefetchMessagesMax),
 		checkRange("the prefetch limit in bytes", s.prefetchBytes, 1, math.MaxInt64),
+		checkRange("the handler timeout", s.handlerTimeout, 0, durationMax),
+		checkRange("the isolation timeout", s.isolationTimeout, 0, durationMax),
+		checkRange("the number of spare slots", s.spareSlots, 0, 10_000),
 		checkRange("the maximum extension", s.maxExtension, 0, durationMax),
 		checkRange("the shutdown timeout", s.shutdownTimeout, 0, durationMax),
 	)

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log"
 	"log/slog"
+	"os"
 	"reflect"
 	"strings"
 	"sync"
@@ -24,6 +25,9 @@ const timeout = 3 * time.Minute
 var cluster *quoratetest.Cluster
 
 func TestMain(m *testing.M) {
+	if len(os.Args) > 1 && os.Args[1] == "crashing-worker" {
+		crashingWorker(os.Args[2:])
+	}
 	var err error
 	if cluster, err = quoratetest.NewCluster(quoratetest.WithNodes(3)); err != nil {
 		log.Fatal(err)
@@ -232,4 +236,31 @@ func (f *fixture) awaitInFlight(want int) {
 func (f *fixture) gate() (wait, open func()) {
 	ctx, cancel := context.WithCancel(f.ctx)
 	return func() { <-ctx.Done() }, cancel
+}
+
+// logRecorder collects a client's log.
+type logRecorder struct {
+	mu   sync.Mutex
+	text strings.Builder
+}
+
+func (l *logRecorder) option() quorate.Option {
+	return quorate.WithLogger(slog.New(slog.NewTextHandler(l, nil)))
+}
+
+func (l *logRecorder) Write(line []byte) (int, error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.text.Write(line)
+}
+
+func (l *logRecorder) String() string {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.text.String()
+}
+
+func (l *logRecorder) await(f *fixture, part string) {
+	f.Helper()
+	f.eventually("the log has: "+part, func() bool { return strings.Contains(l.String(), part) })
 }

@@ -1,6 +1,7 @@
 package quorate
 
 import (
+	"cmp"
 	"context"
 	"io"
 	"sync"
@@ -142,7 +143,9 @@ func (r *replier) serve(stop context.Context, to route) *Error {
 			return call.failed(err)
 		}
 		r.pauses = backoff{}
-		handling, cancel := context.WithTimeout(r.ctx, time.Duration(request.TimeoutMs)*time.Millisecond)
+		timeout := time.Duration(request.TimeoutMs) * time.Millisecond
+		timeout = min(timeout, cmp.Or(r.handlerTimeout, timeout))
+		handling, cancel := context.WithTimeout(r.ctx, timeout)
 		select {
 		case r.slots <- struct{}{}:
 		case <-ctx.Done():

@@ -66,7 +66,7 @@ func (t *Transaction) Ack(delivery *Delivery) {
 			"and %q", other, delivery.subscription)
 	}
 	t.request.Subscription = delivery.subscription
-	t.request.AckIds = append(t.request.AckIds, delivery.ackID.String())
+	t.request.AckIds = append(t.request.AckIds, delivery.ackIDForTransaction().String())
 	if topic, ok := t.client.router.lookUp(delivery.Topic); ok {
 		t.primary = &partitionRef{topic, delivery.Partition}
 	}

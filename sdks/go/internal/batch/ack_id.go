@@ -2,10 +2,12 @@ package batch
 
 import "encoding/binary"
 
-// The positions of the numbers that grow by one within a range of deliveries (docs/adr/0034-delivery-ranges.md).
+// The positions of the numbers. The lease and the offset grow by one within a range of deliveries
+// (docs/adr/0034-delivery-ranges.md).
 const (
-	ackTopic, ackPartition = 0, 1
-	ackLease, ackOffset    = 5, 8
+	ackTopic, ackPartition         = 0, 1
+	ackSubscription, ackGeneration = 2, 3
+	ackLease, ackOffset            = 5, 8
 )
 
 // AckID is the numbers of an ack id.
@@ -35,3 +37,11 @@ func (id AckID) String() string { return opaque(id[:]...) }
 
 // MessageID returns the id of the delivered message.
 func (id AckID) MessageID() string { return opaque(id[ackTopic], id[ackPartition], id[ackOffset]) }
+
+// Offset returns the offset of the delivered message.
+func (id AckID) Offset() uint64 { return id[ackOffset] }
+
+// SameGeneration reports whether the subscription was neither moved by a seek nor recreated between two deliveries.
+func (id AckID) SameGeneration(other AckID) bool {
+	return id[ackSubscription] == other[ackSubscription] && id[ackGeneration] == other[ackGeneration]
+}

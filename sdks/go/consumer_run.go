@@ -1,0 +1,187 @@
+package quorate
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"example.com/quorate/sdks/go/internal/batch"
+	pb "example.com/quorate/sdks/go/quoratev1"
+)
+
+// messageRef identifies a message of the consumer's topic through all its deliveries.
+type messageRef struct{ partition, offset uint64 }
+
+func (l *lease) message() messageRef { return messageRef{uint64(l.key.partition), l.ackID.Offset()} }
+
+// handlerRun is one call of the handler. It can outlive its lease, and adopt a redelivery of its message. The
+// consumer's mutex guards its fields.
+type handlerRun struct {
+	consumer *consumer
+	first    *lease // The delivery that the handler got.
+	lease    *lease // The newest delivery of the message. Nil after a nack for the time limit.
+	// transacted is the delivery that the handler has added to a transaction, if any.
+	transacted *lease
+	ctx        context.Context
+	cancel     context.CancelFunc // Nil until the handler is launched.
+	startedAt  time.Time
+	canceledAt time.Time // Zero within the time limit.
+	holdsKey   bool
+	isHung     bool // The handler has ignored its canceled context for an ack deadline.
+}
+
+// start gives a delivery a handler slot. The caller holds mu, as for all methods in this file that don't lock it.
+func (k *consumer) start(l *lease) {
+	r := &handlerRun{consumer: k, first: l, lease: l, startedAt: time.Now()}
+	k.running[l.message()] = r
+	k.holdKey(r)
+	if !k.announce(r) {
+		k.launch(r)
+	}
+}
+
+func (k *consumer) launch(r *handlerRun) {
+	if k.handlerTimeout > 0 {
+		r.ctx, r.cancel = context.WithTimeout(k.ctx, k.handlerTimeout)
+	} else {
+		r.ctx, r.cancel = context.WithCancel(k.ctx)
+	}
+	select {
+	case k.jobs <- r:
+	default:
+		go k.work(r)
+	}
+}
+
+// work runs handlers until the consumer ends, without mu. A new goroutine for each would have to grow its stack.
+func (k *consumer) work(r *handlerRun) {
+	for ; r != nil; r = <-k.jobs {
+		d := r.first.delivery
+		d.run, r.first.delivery = r, nil
+		handle := func() error {
+			if err := k.opener.openMessage(r.ctx, &d.ReceivedMessage); err != nil {
+				return err
+			}
+			return k.handler(k.client.extract(r.ctx, d.Attributes), d)
+		}
+		k.client.runHandler(k.subscription, handle, func(err error) { k.finish(r, err) })
+	}
+}
+
+// finish settles the message of a handler that has returned.
+func (k *consumer) finish(r *handlerRun, err error) {
+	r.cancel()
+	var nack *pb.Nack
+	if err != nil {
+		nack = nackFor(err)
+		k.warn("quorate: an attempt failed", r.first, "error", nack.Error)
+	}
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	switch l := r.lease; {
+	case l == nil:
+		if nack == nil { // The broker accepts a late ack until it redelivers the message.
+			k.ackElsewhere(r.first.ackID)
+		}
+	case l == r.first || r.settlesRedelivery(nack):
+		k.settle(l, nack)
+	default:
+		k.release(l)
+	}
+	k.remove(r)
+	k.dispatch()
+}
+
+func nackFor(err error) *pb.Nack {
+	nack := &pb.Nack{Error: errorText(err, nackErrorBytesMax), DeadLetter: errors.As(err, new(*deadLetter))}
+	if retry := (*retryAfter)(nil); errors.As(err, &retry) {
+		nack.Pause = durationpb.New(retry.pause)
+	}
+	return nack
+}
+
+// settlesRedelivery reports whether the handler's result also holds for the redelivery that it has adopted.
+func (r *handlerRun) settlesRedelivery(nack *pb.Nack) bool {
+	switch {
+	case !r.canceledAt.IsZero() || !r.first.ackID.SameGeneration(r.lease.ackID):
+		return false
+	case r.transacted != nil && r.transacted != r.lease:
+		return false // The handler may have ignored DELIVERY_LOST, so an ack could lose the transaction's messages.
+	}
+	return nack == nil || nack.DeadLetter || r.lease.attempt == r.first.attempt // One run costs one attempt.
+}
+
+func (k *consumer) remove(r *handlerRun) {
+	delete(k.running, r.first.message())
+	if r.isHung {
+		k.hung--
+	}
+	k.freeKey(r)
+	k.progress.raise()
+}
+
+// adopt gives a redelivery to the handler that still has its message.
+func (k *consumer) adopt(r *handlerRun, l *lease) {
+	if r.lease != nil {
+		k.release(r.lease) // Its credit returns with the response.
+	}
+	r.lease, l.delivery = l, nil
+	k.holdKey(r)
+}
+
+// ackIDForTransaction returns the ack id of the message's newest delivery.
+func (d *Delivery) ackIDForTransaction() batch.AckID {
+	r := d.run
+	if r == nil {
+		return d.ackID
+	}
+	r.consumer.mu.Lock()
+	defer r.consumer.mu.Unlock()
+	if r.transacted = r.first; r.lease != nil && r.first.ackID.SameGeneration(r.lease.ackID) {
+		r.transacted = r.lease
+	}
+	return r.transacted.ackID
+}
+
+// supervise reports a handler's lost lease, and enforces its time limit.
+func (k *consumer) supervise(r *handlerRun, now time.Time) {
+	if r.cancel == nil {
+		return
+	}
+	if l := r.lease; l != nil && !l.isValid() && !l.isLossReported {
+		l.isLossReported = true
+		k.warn("quorate: a running handler has lost its lease; another worker may get its message", l)
+	}
+	if r.canceledAt.IsZero() {
+		if ran := now.Sub(r.startedAt); ran >= k.maxExtension+k.ackDeadline {
+			r.canceledAt = now
+			r.cancel()
+			k.giveUp(r, fmt.Sprintf("the handler was canceled after %s", ran.Round(time.Second)))
+		}
+		return
+	}
+	if !r.isHung && now.Sub(r.canceledAt) >= k.ackDeadline {
+		r.isHung = true
+		k.hung++
+		k.warn("quorate: a handler ignores its canceled context", r.first, "hung", k.hung, "concurrency", k.concurrency)
+	}
+	if r.lease != nil && now.Sub(r.lease.arrivedAt) >= k.ackDeadline {
+		k.giveUp(r, "the canceled handler of an earlier attempt is still running")
+	}
+}
+
+// giveUp nacks the message of a handler that hasn't returned.
+func (k *consumer) giveUp(r *handlerRun, reason string) {
+	k.warn("quorate: an attempt failed", r.lease, "error", reason)
+	k.settle(r.lease, &pb.Nack{Error: reason})
+	r.lease = nil
+	k.freeKey(r)
+}
+
+func (k *consumer) warn(text string, l *lease, details ...any) {
+	about := []any{"subscription", k.subscription, "message_id", l.ackID.MessageID(), "attempt", l.attempt}
+	k.client.logger.Warn(text, append(about, details...)...)
+}
