@@ -90,3 +90,23 @@ func TestBusRecreatesADeletedTopic(t *testing.T) {
 	for next(f, done) != "after" {
 	}
 }
+
+func TestATaskIsDeliveredAfterItsSubscriptionWasDeleted(t *testing.T) {
+	f := setUp(t)
+	sender, done := f.openBus("sender"), make(chan string, 10)
+	work := func() *bus.Bus {
+		worker := f.openBus("worker", bus.WithConcurrency(1))
+		f.ok(bus.RegisterTaskHandler(worker, "mail", into(done)))
+		f.ok(worker.Start(f.ctx))
+		return worker
+	}
+	f.ok(sender.SubmitTask(f.ctx, "mail", "finished"))
+	worker := work()
+	f.equal(next(f, done), "finished")
+	f.ok(worker.Close())
+	f.ok(f.client.DeleteSubscription(f.ctx, f.name+".task.mail"))
+	f.ok(sender.SubmitTask(f.ctx, "mail", "accepted"))
+	work()
+	f.ok(sender.SubmitTask(f.ctx, "mail", "last"))
+	f.equal(next(f, done), "accepted")
+}

@@ -35,11 +35,10 @@ type Bus struct {
 	hasSagas      atomic.Bool   // The topic of the sagas is known to exist.
 	waiting       chan struct{} // Has an item for each call that waits for the end of a saga.
 
-	mu            sync.Mutex
-	handlers      []*handler
-	subscriptions map[string]bool // Those that are known to exist.
-	publishers    map[kind]*quorate.Publisher
-	unfinished    []error // The errors of handlers that didn't stop cleanly.
+	mu         sync.Mutex
+	handlers   []*handler
+	publishers map[kind]*quorate.Publisher
+	unfinished []error // The errors of handlers that didn't stop cleanly.
 }
 
 type settings struct {
@@ -75,14 +74,13 @@ func WithShutdownTimeout(timeout time.Duration) Option {
 // instances of one service use the same service name, and share its events.
 func Open(ctx context.Context, client *quorate.Client, name, service string, options ...Option) (*Bus, error) {
 	b := &Bus{
-		settings:      settings{8, 5, 1, 100 * time.Millisecond, time.Minute, 30 * time.Second},
-		client:        client,
-		sagas:         pb.NewSagaServiceClient(client.Conn()),
-		waiting:       make(chan struct{}, waitingMax),
-		name:          name,
-		service:       service,
-		subscriptions: map[string]bool{},
-		publishers:    map[kind]*quorate.Publisher{},
+		settings:   settings{8, 5, 1, 100 * time.Millisecond, time.Minute, 30 * time.Second},
+		client:     client,
+		sagas:      pb.NewSagaServiceClient(client.Conn()),
+		waiting:    make(chan struct{}, waitingMax),
+		name:       name,
+		service:    service,
+		publishers: map[kind]*quorate.Publisher{},
 	}
 	for _, option := range options {
 		option(&b.settings)
@@ -140,17 +138,12 @@ const (
 
 func (b *Bus) topic(k kind) string { return b.name + "." + string(k) + "s" }
 
-// ensureSubscription creates the subscription of an event or task unless it exists, and returns its name.
+// ensureSubscription creates the subscription of an event or task unless it exists, and returns its name. It
+// asks the broker every time: a task that is published while its subscription is missing would never be delivered.
 func (b *Bus) ensureSubscription(ctx context.Context, k kind, name string) (string, error) {
 	subscription := b.name + ".task." + name
 	if k == event {
 		subscription = b.name + "." + b.service + ".on." + name
-	}
-	b.mu.Lock()
-	isKnown := b.subscriptions[subscription]
-	b.mu.Unlock()
-	if isKnown {
-		return subscription, nil
 	}
 	ensure := func() error {
 		return b.client.EnsureSubscription(ctx, subscription, b.topic(k),
@@ -164,13 +157,7 @@ func (b *Bus) ensureSubscription(ctx context.Context, k kind, name string) (stri
 			err = ensure()
 		}
 	}
-	if err != nil {
-		return "", err
-	}
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.subscriptions[subscription] = true
-	return subscription, nil
+	return subscription, err
 }
 
 // Start starts the handlers that were registered since the last call. When it returns, requests and messages reach
@@ -224,9 +211,6 @@ func (b *Bus) start(ctx context.Context, h *handler) error {
 				return
 			}
 			slog.Warn("quorate: restarting a handler", "bus", b.name, string(h.kind), h.name, "error", err)
-			b.mu.Lock()
-			clear(b.subscriptions) // The subscription may have been deleted.
-			b.mu.Unlock()
 			select {
 			case <-time.After(time.Second):
 			case <-running.Done():

@@ -72,7 +72,6 @@ func (b *Bus) publish(ctx context.Context, k kind, name string, payload any, opt
 		b.mu.Lock()
 		if b.publishers[k] == publisher {
 			delete(b.publishers, k)
-			clear(b.subscriptions)
 		}
 		b.mu.Unlock()
 		publisher.Close(ctx) // Its other messages report their own errors.
