@@ -5,6 +5,8 @@ import (
 	"errors"
 	"strings"
 	"time"
+
+	"example.com/quorate/sdks/go/internal/roundtrip"
 )
 
 // snapshotRetention lets snapshots expire, because the events give the state too.
@@ -50,10 +52,17 @@ func Load[A any, P interface {
 }
 
 // Snapshot stores the state that the stream has at a version. It creates the topic TOPIC.snapshots if that is missing.
+//
+// It fails with [ErrInvalidJSON] if the state wouldn't load as it is, such as with a value in an unexported field. The
+// check skips fields with the tag `quorate:"transient"`.
 func (s *Stream) Snapshot(ctx context.Context, version Version, state Aggregate) error {
 	message, err := JSON(state)
 	if err != nil {
 		return err
+	}
+	if err := roundtrip.Check(state, message.Data); err != nil {
+		return newError(ErrInvalidJSON, "the snapshot wouldn't load as it was saved: %w; export the field, implement "+
+			"MarshalJSON and UnmarshalJSON, or tag it `quorate:\"transient\"`", err)
 	}
 	message.Attributes = map[string]string{"version": string(version), "schema": state.Schema()}
 	snapshots, router := s.snapshots(), s.client.router

@@ -141,6 +141,18 @@ func TestAnAggregateStartsAtASnapshotOfItsSchemaUntilItsStreamIsDeleted(t *testi
 	loads(0, version)
 }
 
+func TestASnapshotThatWouldLoseStateIsRefused(t *testing.T) {
+	type privateAccount struct {
+		account
+		balance int
+	}
+	f := setUp(t)
+	f.topic(quorate.Keyed())
+	stream := f.client.Stream(f.name, "a")
+	version := must(stream.Append(f.ctx, quorate.NoVersion, text("120")))
+	f.fails(stream.Snapshot(f.ctx, version, &privateAccount{balance: 120}), quorate.ErrInvalidJSON)
+}
+
 func TestTheMessagesOfARangeAreDeliveredAsTheyAreRead(t *testing.T) {
 	f := setUp(t)
 	f.topic()
