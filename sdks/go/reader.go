@@ -49,6 +49,7 @@ func (c *cursor) advance(offset uint64) {
 type readerSettings struct {
 	start     Position
 	offsets   map[uint32]uint64
+	isResumed bool
 	stopAtEnd bool
 	filter    string
 	opener    *Opener
@@ -61,9 +62,16 @@ type ReaderOption func(*readerSettings)
 // From sets where reading starts in each partition. The default is [Earliest].
 func From(start Position) ReaderOption { return func(s *readerSettings) { s.start = start } }
 
-// FromOffsets resumes at the [Reader.Offsets] of an earlier reader. [From] applies to the other partitions.
+// FromOffsets sets the start of some partitions. [From] applies to the others, so with [Latest] it skips the messages
+// of a partition that was added since. To continue an earlier reader, use [ResumeFrom].
 func FromOffsets(offsets map[uint32]uint64) ReaderOption {
-	return func(s *readerSettings) { s.offsets = offsets }
+	return func(s *readerSettings) { s.offsets, s.isResumed = offsets, false }
+}
+
+// ResumeFrom continues at the [Reader.Offsets] of an earlier reader. A partition without an offset, such as one that
+// was added since, starts at its oldest message, or at the time of [AtTime]. Without any offsets, [From] applies.
+func ResumeFrom(offsets map[uint32]uint64) ReaderOption {
+	return func(s *readerSettings) { s.offsets, s.isResumed = offsets, len(offsets) > 0 }
 }
 
 // FromPartitions reads only these partitions, and ignores the [FromOffsets] of others. By default, and without
@@ -87,6 +95,9 @@ func (c *Client) NewReader(ctx context.Context, topic string, options ...ReaderO
 	r := &Reader{client: c, cursors: map[uint32]cursor{}}
 	for _, option := range options {
 		option(&r.readerSettings)
+	}
+	if r.isResumed && r.start.kind != positionTime {
+		r.start = Earliest()
 	}
 	if err := checkText(ErrInvalidFilter, "the filter", r.filter, 1024); err != nil {
 		return nil, err
@@ -170,7 +181,7 @@ func (r *Reader) read(
 	return call.failed(err)
 }
 
-// Offsets returns the next offset of each partition for which it is known, to resume with [FromOffsets].
+// Offsets returns the next offset of each partition for which it is known, to continue with [ResumeFrom].
 func (r *Reader) Offsets() map[uint32]uint64 {
 	offsets := map[uint32]uint64{}
 	for index, at := range r.cursors {

@@ -116,3 +116,15 @@ func TestLastStartsAtTheOldestMessageThatRetentionKept(t *testing.T) {
 		return last == newest.ID
 	})
 }
+
+func TestAResumedReaderMissesNoAddedPartition(t *testing.T) {
+	f := setUp(t)
+	f.topic()
+	f.publish(text("old"))
+	latest := quorate.From(quorate.Latest())
+	offsets := must(f.client.NewReader(f.ctx, f.name, latest, quorate.ResumeFrom(nil))).Offsets()
+	must(f.client.UpdateTopic(f.ctx, f.name, quorate.WithPartitions(2)))
+	must(f.publisher(quorate.ToPartition(1)).Publish(f.ctx, text("new")))
+	f.equal(dataOf(f.read(f.name, latest, quorate.ResumeFrom(offsets))), "new")
+	f.equal(dataOf(f.read(f.name, latest, quorate.FromOffsets(offsets))), "")
+}
