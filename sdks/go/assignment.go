@@ -25,12 +25,15 @@ type assignment struct {
 	mayMove func(s *assignedStream) bool
 	// addsPartitions includes the partitions that the topic gets later.
 	addsPartitions bool
+	// waitsOutOutages ignores the leader timeout.
+	waitsOutOutages bool
 
 	mu         sync.Mutex
 	wake       signal
 	partitions map[uint32]*partitionState
 	streams    map[*assignedStream]struct{}
 	fatal      *Error
+	outage     outageLog
 }
 
 type partitionState struct {
@@ -103,6 +106,9 @@ func (a *assignment) assign(ctx context.Context, streams *sync.WaitGroup) (wakeA
 			continue
 		}
 		isFinished = false
+		if p.stream == nil && p.lastError != nil && p.lastError.retryable {
+			a.outage.warn(a.client, p.failingSince, p.lastError, "topic", a.topic.name)
+		}
 		best, isConnected := router.pick(&partitionRef{a.topic, index})
 		switch {
 		case p.stream != nil:
@@ -110,7 +116,7 @@ func (a *assignment) assign(ctx context.Context, streams *sync.WaitGroup) (wakeA
 			if best.direct && best != p.stream.route {
 				moved[p.stream]++
 			}
-		case p.lastError != nil && now.Sub(p.failingSince) > a.client.leaderTimeout:
+		case p.lastError != nil && !a.waitsOutOutages && now.Sub(p.failingSince) > a.client.leaderTimeout:
 			a.fatal = p.lastError
 		case now.Before(p.retryAt):
 			wakeAt = earlier(wakeAt, p.retryAt)

@@ -76,7 +76,8 @@ func WithCAFile(path string) Option {
 	return func(s *clientSettings) { s.caFile, s.tls = path, cmp.Or(s.tls, &tls.Config{}) }
 }
 
-// WithRequestTimeout limits a call and its retries if its context has no deadline. The default is 30 s.
+// WithRequestTimeout limits a call and its retries if its context has no deadline. The default is 30 s. Publishing
+// has [WithDeliveryTimeout] instead.
 func WithRequestTimeout(timeout time.Duration) Option {
 	return func(s *clientSettings) { s.requestTimeout = timeout }
 }
@@ -87,8 +88,8 @@ func WithLeaderTimeout(timeout time.Duration) Option {
 	return func(s *clientSettings) { s.leaderTimeout = timeout }
 }
 
-// WithLogger sets the logger for handler panics (level Error), messages that can't be opened and unusable TLS
-// files (Warn), and retries (Debug). The default is [slog.Default].
+// WithLogger sets the logger for handler panics (level Error); failed attempts, lost leases, outages, abandoned
+// messages and unusable TLS files (Warn); and retries (Debug). The default is [slog.Default].
 func WithLogger(logger *slog.Logger) Option {
 	return func(s *clientSettings) { s.logger = cmp.Or(logger, slog.Default()) }
 }
@@ -174,6 +175,12 @@ func (c *Client) Close() error {
 	c.router.close()
 	return nil
 }
+
+// Logger returns the logger of [WithLogger].
+func (c *Client) Logger() *slog.Logger { return c.logger }
+
+// RequestTimeout returns the timeout of [WithRequestTimeout].
+func (c *Client) RequestTimeout() time.Duration { return c.requestTimeout }
 
 func (c *Client) mayConnectTo(address string) bool {
 	return c.key == nil || c.tls != nil || isLoopback(address)

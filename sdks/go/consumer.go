@@ -70,11 +70,14 @@ func (c *Client) Consume(ctx context.Context, subscription string, handler Handl
 	if invalid != nil {
 		return invalid
 	}
-	found, err := c.subscription(ctx, subscription, true)
+	var found *pb.Subscription
 	var topic topicRef
-	if err == nil {
-		topic, err = c.router.resolve(ctx, found.Topic)
-	}
+	err := c.prepare(ctx, settings, subscription, func() (err error) {
+		if found, err = c.subscription(ctx, subscription, true); err == nil {
+			topic, err = c.router.resolve(ctx, found.Topic)
+		}
+		return err
+	})
 	if err != nil {
 		return unlessCanceled(err)
 	}
@@ -97,6 +100,7 @@ func (c *Client) Consume(ctx context.Context, subscription string, handler Handl
 	}
 	k.applySettings(found)
 	streams := &assignment{client: c, topic: topic, serve: k.serve, mayMove: k.closeIfIdle, addsPartitions: true}
+	streams.waitsOutOutages = settings.waitsOutOutages
 	var failure *Error
 	ended := make(chan struct{})
 	go func() {

@@ -19,6 +19,7 @@ type handlerSettings struct {
 	isolationTimeout time.Duration
 	spareSlots       int
 	shutdownTimeout  time.Duration
+	waitsOutOutages  bool
 	onReady          func()
 	opener           *Opener
 }
@@ -71,6 +72,12 @@ func WithShutdownTimeout(timeout time.Duration) HandlerOption {
 // attempt instead. To decide that yourself, call [Opener.Open] in the handler. [Client.Serve] refuses this option.
 func WithOpener(opener Opener) HandlerOption {
 	return func(s *handlerSettings) { s.opener = &opener }
+}
+
+// WaitOutOutages makes a consumer wait for the cluster without a limit, instead of failing after [WithLeaderTimeout].
+// It also applies to the start of a consumer or replier. The client logs warnings while it waits.
+func WaitOutOutages() HandlerOption {
+	return func(s *handlerSettings) { s.waitsOutOutages = true }
 }
 
 // OnReady calls ready once: when requests can reach the handler, or when a consumer has found its subscription.

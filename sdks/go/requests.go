@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"io"
-	"sync"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -16,6 +15,8 @@ import (
 const (
 	replyBytesMax      = 1 << 20
 	replyErrorBytesMax = 1024
+	// cancelGrace is how long a handler may outlive its context without a warning.
+	cancelGrace = time.Second
 )
 
 // Payload is a request or a reply: at most 1 MiB, including the attributes.
@@ -61,7 +62,7 @@ func (c *Client) Gather(ctx context.Context, name string, request Payload, wait 
 }
 
 // Serve answers the requests of a name until ctx ends. It then answers those that have arrived, and returns nil. When
-// its connection breaks, it continues at another node.
+// its connection breaks, it continues at another node. Once it has been ready, it waits out any outage.
 func (c *Client) Serve(ctx context.Context, name string, handler RequestHandler, options ...HandlerOption) error {
 	settings, err := handlerSettingsWith(options)
 	if err == nil {
@@ -76,20 +77,9 @@ func (c *Client) Serve(ctx context.Context, name string, handler RequestHandler,
 	lifetime, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	defer cancel()
 	defer context.AfterFunc(ctx, func() { time.AfterFunc(settings.shutdownTimeout, cancel) })()
-	settings.onReady = sync.OnceFunc(settings.onReady)
-	r := &replier{settings, c, name, handler, lifetime, make(chan struct{}, settings.concurrency), backoff{}}
-	for ctx.Err() == nil && (err == nil || err.retryable) {
-		waiting, cancel := context.WithTimeout(ctx, c.requestTimeout)
-		to, unreachable := c.router.await(waiting, nil)
-		cancel()
-		if err = unreachable; err != nil {
-			break
-		}
-		if err = r.serve(ctx, to); err != nil && err.retryable {
-			sleep(ctx, r.pauses.after(err))
-		}
-	}
-	if ctx.Err() == nil {
+	r := &replier{handlerSettings: settings, client: c, name: name, handler: handler, ctx: lifetime}
+	r.slots = make(chan struct{}, settings.concurrency)
+	if err := r.run(ctx); ctx.Err() == nil {
 		return err
 	}
 	for range settings.concurrency { // Handlers can outlive their stream.
@@ -104,12 +94,39 @@ func (c *Client) Serve(ctx context.Context, name string, handler RequestHandler,
 
 type replier struct {
 	handlerSettings
-	client  *Client
-	name    string
-	handler RequestHandler
-	ctx     context.Context // Ends after the shutdown.
-	slots   chan struct{}   // Holds one item per running handler.
-	pauses  backoff
+	client       *Client
+	name         string
+	handler      RequestHandler
+	ctx          context.Context // Ends after the shutdown.
+	slots        chan struct{}   // Holds one item per running handler.
+	pauses       backoff
+	wasReady     bool
+	failingSince time.Time // The start, or the end of the last stream that a node had accepted.
+}
+
+// run serves at one node after another, until stop ends or an error is final.
+func (r *replier) run(stop context.Context) *Error {
+	var outage outageLog
+	for r.failingSince = time.Now(); stop.Err() == nil; {
+		mayWait, timeout := r.wasReady || r.waitsOutOutages, r.client.requestTimeout
+		if mayWait {
+			timeout = outageQuiet
+		}
+		waiting, cancel := context.WithTimeout(stop, timeout)
+		to, err := r.client.router.await(waiting, nil)
+		cancel()
+		if err == nil {
+			err = r.serve(stop, to)
+		} else if !mayWait {
+			return err
+		}
+		if err == nil || !err.retryable {
+			return err
+		}
+		outage.warn(r.client, r.failingSince, err, "replier", r.name)
+		sleep(stop, r.pauses.after(err))
+	}
+	return nil
 }
 
 // serve answers requests at one node. When stop ends, it asks the node to end the stream after the last answer.
@@ -133,7 +150,11 @@ func (r *replier) serve(stop context.Context, to route) *Error {
 	})()
 	// The node sends its headers once it has registered the replier.
 	if headers, _ := stream.Header(); headers != nil {
-		r.onReady()
+		defer func() { r.failingSince = time.Now() }()
+		if !r.wasReady {
+			r.wasReady = true
+			r.onReady()
+		}
 	}
 	for {
 		request, err := stream.Recv()
@@ -158,7 +179,11 @@ func (r *replier) serve(stop context.Context, to route) *Error {
 			reply, err = r.handler(traced, Payload{request.Data, request.Attributes})
 			return err
 		}
+		overdue := time.AfterFunc(timeout+cancelGrace, func() {
+			r.client.logger.Warn("quorate: a handler ignores its canceled context", "replier", r.name)
+		})
 		go r.client.runHandler(r.name, handle, func(err error) {
+			overdue.Stop()
 			cancel()
 			queue.push(&pb.ReplyRequest{Message: &pb.ReplyRequest_Answer_{Answer: answer(request.Number, reply, err)}})
 			<-r.slots

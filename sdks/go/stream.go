@@ -149,8 +149,15 @@ func (s *Stream) delete(ctx context.Context, expected Version) (uint64, error) {
 // ordered subscription of this name, which it creates at the first event. A failing event is retried forever, and
 // blocks only its own stream. To rebuild the read model, seek the subscription to [Earliest].
 func (c *Client) Project(ctx context.Context, name, topic string, handler Handler, options ...HandlerOption) error {
+	settings, invalid := handlerSettingsWith(options)
+	if invalid != nil {
+		return invalid
+	}
 	backoff := WithBackoff(100*time.Millisecond, time.Minute)
-	if err := c.EnsureSubscription(ctx, name, topic, Ordered(), StartingAt(Earliest()), backoff); err != nil {
+	ensure := func() error {
+		return c.EnsureSubscription(ctx, name, topic, Ordered(), StartingAt(Earliest()), backoff)
+	}
+	if err := c.prepare(ctx, settings, name, ensure); err != nil {
 		return unlessCanceled(err)
 	}
 	return c.Consume(ctx, name, handler, options...)

@@ -26,6 +26,7 @@ var validName = regexp.MustCompile(`^[A-Za-z][A-Za-z0-9._-]{0,248}$`)
 type Bus struct {
 	settings
 	client        *quorate.Client
+	log           *slog.Logger
 	name, service string
 	ctx           context.Context // Ends with Close.
 	cancel        context.CancelFunc
@@ -76,6 +77,7 @@ func Open(ctx context.Context, client *quorate.Client, name, service string, opt
 	b := &Bus{
 		settings:   settings{8, 5, 1, 100 * time.Millisecond, time.Minute, 30 * time.Second},
 		client:     client,
+		log:        client.Logger().With("bus", name),
 		sagas:      pb.NewSagaServiceClient(client.Conn()),
 		waiting:    make(chan struct{}, waitingMax),
 		name:       name,
@@ -210,7 +212,7 @@ func (b *Bus) start(ctx context.Context, h *handler) error {
 				b.mu.Unlock()
 				return
 			}
-			slog.Warn("quorate: restarting a handler", "bus", b.name, string(h.kind), h.name, "error", err)
+			b.log.Warn("quorate: restarting a handler", string(h.kind), h.name, "error", err)
 			select {
 			case <-time.After(time.Second):
 			case <-running.Done():
@@ -247,7 +249,7 @@ func (b *Bus) run(ctx context.Context, h *handler, ready func()) error {
 	} else if err != nil {
 		return err
 	}
-	return b.client.Consume(ctx, subscription, h.handle, options...)
+	return b.client.Consume(ctx, subscription, h.handle, append(options, quorate.WaitOutOutages())...)
 }
 
 // Close stops accepting work, and waits for running handlers, which can still send. It leaves the client open.

@@ -5,7 +5,6 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"log/slog"
 	"slices"
 	"time"
 
@@ -20,9 +19,7 @@ const (
 	// node.
 	firstTryTimeout = 4 * time.Second
 	tryTimeout      = 10 * time.Second
-	// changeTimeout limits all tries of starting, retrying or skipping, unless the context has a deadline.
-	changeTimeout = 30 * time.Second
-	retryPause    = 200 * time.Millisecond
+	retryPause      = 200 * time.Millisecond
 	// waitingMax calls of ExecuteSaga wait at the broker. Further ones take turns, so that they don't crowd out the
 	// workers.
 	waitingMax = 100
@@ -62,7 +59,7 @@ func (b *Bus) CreateSaga(name string, steps ...Step) (Saga, error) {
 		}
 		saga.steps = append(saga.steps, wire)
 		if step.Undo == "" && i < len(steps)-1 {
-			slog.Warn("quorate: a step has no compensation, so nothing undoes it", "saga", name, "action", step.Action)
+			b.log.Warn("quorate: a step has no compensation, so nothing undoes it", "saga", name, "action", step.Action)
 		}
 	}
 	if err != nil {
@@ -120,7 +117,7 @@ func (b *Bus) StartSaga(ctx context.Context, saga Saga, id string, input any) er
 		Bus: b.name, Id: id, Name: saga.name, Steps: saga.steps, Input: string(message.Data), Deadline: saga.deadline,
 		Traceparent: trace["traceparent"], Tracestate: trace["tracestate"],
 	}
-	return change(ctx, func(ctx context.Context) error { return errorOf(b.sagas.StartSaga(ctx, request)) })
+	return b.change(ctx, func(ctx context.Context) error { return errorOf(b.sagas.StartSaga(ctx, request)) })
 }
 
 // ExecuteSaga starts a saga like [Bus.StartSaga], and returns its final state. If ctx ends first, the saga continues.
@@ -140,6 +137,10 @@ func (b *Bus) ExecuteSaga(ctx context.Context, saga Saga, id string, input any) 
 		state := SagaState{response.GetSaga()}
 		if state.IsOver() || err != nil && (ctx.Err() != nil || !isTemporary(err)) {
 			return state, err
+		}
+		if err != nil {
+			b.log.Warn("quorate: waiting for the cluster", "saga", id, "error", err)
+			sleep(ctx, retryPause)
 		}
 	}
 }
@@ -172,7 +173,7 @@ func (b *Bus) ListSagas(ctx context.Context, query SagaQuery) ([]SagaState, erro
 			sagas = append(sagas, SagaState{saga})
 		}
 		for _, warning := range page.Warnings {
-			slog.Warn("quorate: listing sagas", "bus", b.name, "warning", warning)
+			b.log.Warn("quorate: listing sagas", "warning", warning)
 		}
 		request.PageToken = page.NextPageToken
 	}
@@ -189,7 +190,7 @@ func (b *Bus) RetrySaga(ctx context.Context, seen SagaState, reason string) (sta
 	request := &pb.RetrySagaRequest{
 		Bus: b.name, Id: seen.GetId(), Reason: reason, Step: seen.GetNext(), Position: &position,
 	}
-	err = change(ctx, func(ctx context.Context) error {
+	err = b.change(ctx, func(ctx context.Context) error {
 		response, err := b.sagas.RetrySaga(ctx, request)
 		state = SagaState{response.GetSaga()}
 		return err
@@ -203,7 +204,7 @@ func (b *Bus) SkipSagaStep(ctx context.Context, seen SagaState, reason string) (
 	request := &pb.SkipSagaStepRequest{
 		Bus: b.name, Id: seen.GetId(), Reason: reason, Step: seen.GetNext(), Position: &position,
 	}
-	err = change(ctx, func(ctx context.Context) error {
+	err = b.change(ctx, func(ctx context.Context) error {
 		response, err := b.sagas.SkipSagaStep(ctx, request)
 		state = SagaState{response.GetSaga()}
 		return err
@@ -221,19 +222,19 @@ func (b *Bus) ensureSagas(ctx context.Context) error {
 	return err
 }
 
-// change is repeat with a default timeout.
-func change(ctx context.Context, call func(context.Context) error) error {
+// change is repeat with the client's request timeout, unless the context has a deadline.
+func (b *Bus) change(ctx context.Context, call func(context.Context) error) error {
 	if _, hasDeadline := ctx.Deadline(); !hasDeadline {
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, changeTimeout)
+		ctx, cancel = context.WithTimeout(ctx, b.client.RequestTimeout())
 		defer cancel()
 	}
-	return repeat(ctx, call)
+	return b.repeat(ctx, call)
 }
 
 // repeat makes an idempotent call until it is answered or ctx ends.
-func repeat(ctx context.Context, call func(context.Context) error) error {
-	executed := false
+func (b *Bus) repeat(ctx context.Context, call func(context.Context) error) error {
+	executed, quietSince := false, time.Now()
 	for timeout := firstTryTimeout; ; timeout = tryTimeout {
 		try, cancel := context.WithTimeout(ctx, timeout)
 		err := call(try)
@@ -248,6 +249,10 @@ func repeat(ctx context.Context, call func(context.Context) error) error {
 				cause.Executed = quorate.MaybeExecuted
 			}
 			return err
+		}
+		if time.Since(quietSince) >= tryTimeout {
+			quietSince = time.Now()
+			b.log.Warn("quorate: repeating a call for a saga", "error", err)
 		}
 	}
 }

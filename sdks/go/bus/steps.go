@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"log/slog"
 	"runtime/debug"
 	"strings"
 	"sync"
@@ -23,6 +22,8 @@ const (
 	errorBytesMax = 512
 	// resultBytesMax is more than a state can hold. A much larger report wouldn't reach the saga at all.
 	resultBytesMax = 1 << 20
+	// cancelGrace is how long a handler may outlive its context without a warning.
+	cancelGrace = time.Second
 )
 
 // SagaCall describes one attempt of an action or compensation.
@@ -100,7 +101,7 @@ func (b *Bus) takeSteps(ctx context.Context, h *handler, ready func()) error {
 		if errors.Is(err, quorate.ErrClientClosed) {
 			return err
 		} else if err != nil && ctx.Err() == nil {
-			slog.Warn("quorate: a handler gets no steps", "bus", b.name, string(h.kind), h.name, "error", err)
+			b.log.Warn("quorate: a handler gets no steps", string(h.kind), h.name, "error", err)
 			if errors.Is(err, quorate.ErrTopicNotFound) {
 				b.hasSagas.Store(false)
 				b.ensureSagas(ctx) // The next call reports it if the topic is still missing.
@@ -159,14 +160,14 @@ func (b *Bus) poll(ctx context.Context, h *handler, most int) ([]string, error) 
 // take claims an attempt, also through an outage: a claim whose response is lost would count as a failed attempt. It
 // returns nil if there is nothing to do. sent is a time before the answered request was sent.
 func (b *Bus) take(ctx context.Context, token string) (attempt *pb.SagaAttempt, sent time.Time) {
-	err := repeat(ctx, func(ctx context.Context) error {
+	err := b.repeat(ctx, func(ctx context.Context) error {
 		sent = time.Now()
 		response, err := b.sagas.TakeSagaStep(ctx, &pb.TakeSagaStepRequest{Bus: b.name, Token: token})
 		attempt = response.GetAttempt()
 		return err
 	})
 	if err != nil {
-		slog.Warn("quorate: a saga's step can't be taken", "token", token, "error", err)
+		b.log.Warn("quorate: a saga's step can't be taken", "token", token, "error", err)
 	}
 	return attempt, sent
 }
@@ -181,6 +182,11 @@ func (b *Bus) attempt(ctx context.Context, h *handler, token string, isStopping 
 	timeout := attempt.Timeout.AsDuration()
 	limit := min(timeout, attempt.Lease.AsDuration()-time.Since(sent))
 	if isStopping || limit < timeout/2 {
+		if !isStopping {
+			b.log.Warn("quorate: a saga's step is returned, because taking it used up its lease; raise its timeout",
+				"key", attempt.Key, "took", time.Since(sent), "timeout", timeout)
+			defer sleep(ctx, retryPause)
+		}
 		report.Outcome = &pb.ReportSagaStepRequest_Untouched{Untouched: true}
 		b.report(ctx, attempt.Key, report)
 		return
@@ -188,11 +194,18 @@ func (b *Bus) attempt(ctx context.Context, h *handler, token string, isStopping 
 	report.Outcome = failed(errors.New("the handler exited its goroutine"))
 	defer func() {
 		if cause := recover(); cause != nil {
-			slog.Error("quorate: handler panicked", "name", h.name, "panic", cause, "stack", string(debug.Stack()))
+			b.log.Error("quorate: handler panicked", "name", h.name, "panic", cause, "stack", string(debug.Stack()))
 			report.Outcome = failed(fmt.Errorf("the handler panicked: %v", cause))
+		}
+		if outcome, ok := report.Outcome.(*pb.ReportSagaStepRequest_Error); ok {
+			b.log.Warn("quorate: an attempt failed", "key", attempt.Key, "attempt", attempt.Attempt,
+				"error", outcome.Error)
 		}
 		b.report(ctx, attempt.Key, report)
 	}()
+	defer time.AfterFunc(limit+cancelGrace, func() {
+		b.log.Warn("quorate: a handler ignores its canceled context", "key", attempt.Key)
+	}).Stop()
 	trace := map[string]string{"traceparent": attempt.Traceparent, "tracestate": attempt.Tracestate}
 	handling, cancel := context.WithTimeout(b.client.WithTrace(ctx, trace), limit)
 	defer cancel()
@@ -213,16 +226,16 @@ func (b *Bus) report(ctx context.Context, key string, report *pb.ReportSagaStepR
 		response, err = b.sagas.ReportSagaStep(ctx, report)
 		return err
 	}
-	err := repeat(ctx, send)
+	err := b.repeat(ctx, send)
 	isInvalid := errors.Is(err, quorate.ErrInvalidArgument) || errors.Is(err, quorate.ErrMessageTooLarge)
 	if isInvalid && report.GetResult() != "" {
 		report.Outcome = failed(fmt.Errorf("the result can't be stored: %w", err))
-		err = repeat(ctx, send)
+		err = b.repeat(ctx, send)
 	}
 	if err != nil {
-		slog.Warn("quorate: the outcome of a saga's step can't be reported", "key", key, "error", err)
+		b.log.Warn("quorate: the outcome of a saga's step can't be reported", "key", key, "error", err)
 	} else if !response.Accepted {
-		slog.Warn("quorate: the outcome of a saga's step came too late; the attempt counts as failed", "key", key)
+		b.log.Warn("quorate: the outcome of a saga's step came too late; the attempt counts as failed", "key", key)
 	}
 }
 

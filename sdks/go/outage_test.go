@@ -1,0 +1,105 @@
+package quorate_test
+
+import (
+	"context"
+	"errors"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	quorate "example.com/quorate/sdks/go"
+	"example.com/quorate/sdks/go/bus"
+	"example.com/quorate/sdks/go/quoratetest"
+	pb "example.com/quorate/sdks/go/quoratev1"
+)
+
+func echo(_ context.Context, request quorate.Payload) (quorate.Payload, error) { return request, nil }
+
+func TestWorkersWaitOutAnOutageAndLogIt(t *testing.T) {
+	var log logRecorder
+	node := quoratetest.Start(t)
+	f := setUpOn(t, node, log.option(), quorate.WithLeaderTimeout(time.Millisecond),
+		quorate.WithRequestTimeout(time.Second))
+	f.topic()
+	f.subscribe()
+	f.serve(echo)
+	handled, ready := make(chan string, 10), make(chan struct{})
+	handle := func(_ context.Context, d *quorate.Delivery) error {
+		handled <- string(d.Data)
+		return nil
+	}
+	f.consume(handle, quorate.WaitOutOutages(), quorate.OnReady(func() { close(ready) }))
+	next(f, ready)
+	must(node.Run("dev", "kill", "all"))
+	f.background(func(ctx context.Context) error {
+		withoutDeadline, cancel := context.WithCancel(context.Background())
+		context.AfterFunc(ctx, cancel)
+		return f.client.Project(withoutDeadline, f.name+"late", f.name, handle, quorate.WaitOutOutages())
+	})
+	for _, kind := range []string{"topic", "replier", "subscription"} {
+		log.await(f, `waiting for the cluster" `+kind)
+	}
+	must(node.Run("dev", "restart", "all"))
+	f.publish(text("a"))
+	f.equal(next(f, handled)+next(f, handled), "aa")
+	f.eventually("requests are answered again", func() bool { return errorOf(f.request("a")) == nil })
+}
+
+// afterCalls lets a test see or change the responses of unary calls.
+func afterCalls(each func(ctx context.Context, response any)) quorate.Option {
+	return quorate.WithDialOptions(grpc.WithUnaryInterceptor(func(
+		ctx context.Context, method string, in, out any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker,
+		options ...grpc.CallOption,
+	) error {
+		defer each(ctx, out)
+		return invoke(ctx, method, in, out, conn, options...)
+	}))
+}
+
+func TestSlowClaimsAndHungHandlersOfTheBusAreLogged(t *testing.T) {
+	var log logRecorder
+	var wasSlow atomic.Bool
+	f := setUp(t, log.option(), afterCalls(func(_ context.Context, response any) {
+		if taken, ok := response.(*pb.TakeSagaStepResponse); ok && taken.Attempt != nil && !wasSlow.Swap(true) {
+			taken.Attempt.Lease = durationpb.New(0)
+		}
+	}))
+	b := f.openBus("orders")
+	wait, open := f.gate()
+	defer open()
+	hang := func(context.Context, any) (any, error) {
+		wait()
+		return nil, errors.New("too late")
+	}
+	f.ok(bus.RegisterRequestHandler(b, "price", hang))
+	f.ok(bus.RegisterActionHandler(b, "ship", func(ctx context.Context, in any, _ bus.SagaCall) (any, error) {
+		return hang(ctx, in)
+	}))
+	f.ok(b.Start(f.ctx))
+	f.ok(b.StartSaga(f.ctx, must(b.CreateSaga("order", bus.Step{Action: "ship", Timeout: time.Second})), "o", nil))
+	f.eventually("the hung replier is logged", func() bool {
+		ctx, cancel := context.WithTimeout(f.ctx, time.Second)
+		defer cancel()
+		return b.SendRequest(ctx, "price", nil, nil) != nil && strings.Contains(log.String(), `context" replier`)
+	})
+	log.await(f, "taking it used up its lease")
+	log.await(f, `ignores its canceled context" bus`)
+	open()
+	log.await(f, `error="too late"`)
+}
+
+func TestSagaCallsObeyTheRequestTimeout(t *testing.T) {
+	var left time.Duration
+	f := setUp(t, quorate.WithRequestTimeout(2*time.Second), afterCalls(func(ctx context.Context, response any) {
+		if _, ok := response.(*pb.RetrySagaResponse); ok {
+			deadline, _ := ctx.Deadline()
+			left = time.Until(deadline)
+		}
+	}))
+	_, err := f.openBus("orders").RetrySaga(context.Background(), bus.SagaState{}, "")
+	f.equal(err != nil && left != 0 && left <= 2*time.Second, true)
+}
