@@ -14,6 +14,7 @@ import (
 	"net"
 	"os"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -24,7 +25,8 @@ import (
 // Client is a connection to a cluster. It is safe for concurrent use; create one per program.
 type Client struct {
 	clientSettings
-	router *router
+	router     *router
+	unresolved atomic.Int64 // The publishers' messages without an outcome.
 	// ctx ends when the client is closed.
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -171,6 +173,9 @@ func ConnectFromEnv(ctx context.Context, options ...Option) (*Client, error) {
 // Close closes the connections. Unfinished calls fail with [ErrClientClosed], so close publishers and stop consumers
 // first. It always returns nil.
 func (c *Client) Close() error {
+	if count := c.unresolved.Load(); count > 0 && c.ctx.Err() == nil {
+		c.logger.Warn("quorate: the client is closed with messages that may not be stored", "messages", count)
+	}
 	c.cancel()
 	c.router.close()
 	return nil

@@ -28,6 +28,7 @@ const (
 	ErrInvalidSetting Reason = "INVALID_SETTING" // An option or argument is invalid. Nothing was sent.
 	ErrInvalidJSON    Reason = "INVALID_JSON"    // A value can't be encoded or decoded as JSON.
 	ErrIO             Reason = "IO_ERROR"        // The source or target of a blob failed. The error wraps the cause.
+	ErrKeyPaused      Reason = "KEY_PAUSED"      // An earlier message of the ordering key has failed.
 	ErrUnrecognised   Reason = "UNRECOGNISED"    // A gRPC error has no reason, such as one from a proxy.
 )
 

@@ -28,6 +28,7 @@ type queuedMessage struct {
 	bytes      int
 	acceptedAt time.Time
 	isAwaited  bool // The caller of Publish gets the error, so Flush doesn't report it.
+	isPaused   bool // An earlier message of its key has failed.
 }
 
 // partitionQueue batches, sends and retries a publisher's messages for one partition.
@@ -97,6 +98,10 @@ func (q *partitionQueue) run() {
 			return
 		case messages == nil:
 			q.step(lingerUntil)
+		case messages[0].isPaused:
+			for _, m := range messages {
+				q.publisher.resolve(m, Published{}, keyPaused(m.OrderingKey))
+			}
 		case messages[0].DeduplicationID != "":
 			q.publishDeduplicated(messages)
 		default:
@@ -122,7 +127,7 @@ func (q *partitionQueue) cut() (messages []*queuedMessage, lingerUntil time.Time
 	first := q.waiting[0]
 	isUnary := first.DeduplicationID != ""
 	if len(q.window) > 0 {
-		if isUnary || len(q.window) >= batchesInFlightMax || q.isFailing.Load() {
+		if isUnary || first.isPaused || len(q.window) >= batchesInFlightMax || q.isFailing.Load() {
 			return nil, time.Time{}, false
 		}
 		if due := first.acceptedAt.Add(p.linger); !q.isFull() && q.flushed == 0 && time.Now().Before(due) {
@@ -136,7 +141,7 @@ func (q *partitionQueue) cut() (messages []*queuedMessage, lingerUntil time.Time
 	count, bytes := 1, first.bytes
 	for _, m := range q.waiting[1:min(len(q.waiting), countMax)] {
 		isLate := m.acceptedAt.Sub(first.acceptedAt) > batchSpan
-		if bytes+m.bytes > bytesMax || isLate || (m.DeduplicationID != "") != isUnary {
+		if bytes+m.bytes > bytesMax || isLate || (m.DeduplicationID != "") != isUnary || m.isPaused != first.isPaused {
 			break
 		}
 		count, bytes = count+1, bytes+m.bytes
@@ -294,13 +299,17 @@ func (q *partitionQueue) giveUp(err *Error) {
 			count = i + 1
 		}
 	}
-	for _, b := range q.window[:count] {
+	failed := q.window[:count]
+	q.window = q.window[count:]
+	for _, b := range failed {
+		q.pauseKeys(b.messages)
+	}
+	for _, b := range failed {
 		failure := err.withExecuted(b.mayBeStored)
 		for _, m := range b.messages {
 			q.publisher.resolve(m, Published{}, failure)
 		}
 	}
-	q.window = q.window[count:]
 	q.nextEpoch()
 }
 
@@ -349,6 +358,13 @@ func (q *partitionQueue) publishDeduplicated(messages []*queuedMessage) {
 		}
 		sleep(ctx, pauses.after(transient))
 	}
+	var failed []*queuedMessage
+	for i, m := range messages {
+		if results[i].GetPublished() == nil {
+			failed = append(failed, m)
+		}
+	}
+	q.pauseKeys(failed)
 	for i, m := range messages {
 		switch stored := results[i].GetPublished(); {
 		case stored != nil:

@@ -41,6 +41,7 @@ type Publisher struct {
 	// Messages without a key go to one partition until it has got a batch's worth, or is idle.
 	current, currentCount int
 	unreported            *Error // The first failure of a Send since the last Flush.
+	paused                pausedKeys
 }
 
 type publisherSettings struct {
@@ -49,6 +50,7 @@ type publisherSettings struct {
 	linger, deliveryTimeout   time.Duration
 	sealer                    *Sealer
 	partition                 *uint32 // Nil: chosen for each message.
+	pausesKeys                bool
 }
 
 // PublisherOption configures a [Publisher].
@@ -134,7 +136,7 @@ func isDone(ctx context.Context, done <-chan struct{}) bool {
 
 // NewPublisher returns a publisher for an existing topic. Close it before the program exits.
 func (c *Client) NewPublisher(ctx context.Context, topic string, options ...PublisherOption) (*Publisher, error) {
-	s := publisherSettings{500, 1_000_000, 64 << 20, 5 * time.Millisecond, time.Minute, nil, nil}
+	s := publisherSettings{500, 1_000_000, 64 << 20, 5 * time.Millisecond, time.Minute, nil, nil, false}
 	for _, option := range options {
 		option(&s)
 	}
@@ -234,6 +236,11 @@ func (p *Publisher) enqueue(ctx context.Context, message Message, isAwaited bool
 		p.buffer.Release(p.bufferShare(m))
 		return nil, publisherClosed()
 	}
+	if p.paused.has(message.OrderingKey) {
+		p.buffer.Release(p.bufferShare(m))
+		return nil, keyPaused(message.OrderingKey)
+	}
+	p.client.unresolved.Add(1)
 	m.acceptedAt = time.Now()
 	index := p.choosePartition(cmp.Or(message.OrderingKey, message.DeduplicationID), partitions)
 	if p.queues[index] == nil {
@@ -296,13 +303,19 @@ func (p *Publisher) Flush(ctx context.Context) error {
 	return nil
 }
 
-// Close refuses new messages, and flushes. If ctx ends first, the remaining messages fail with [ErrClientClosed].
+// Close refuses new messages, and flushes. If ctx ends first, the remaining messages fail with [ErrClientClosed]. So
+// if a signal cancels your context, pass [context.WithoutCancel] of it; the delivery timeout still limits the wait.
 func (p *Publisher) Close(ctx context.Context) error {
 	p.mu.Lock()
 	p.isClosed = true
 	p.mu.Unlock()
 	defer p.cancel()
-	return p.Flush(ctx)
+	err := p.Flush(ctx)
+	if err != nil { // A deferred Close drops its error.
+		p.client.logger.Warn("quorate: a publisher is closed with messages that may not be stored",
+			"topic", p.topic.name, "error", err)
+	}
+	return err
 }
 
 // resolve gives a message its outcome.
@@ -314,5 +327,6 @@ func (p *Publisher) resolve(m *queuedMessage, published Published, err *Error) {
 	}
 	m.published, m.err, m.Message = published, err, Message{}
 	p.buffer.Release(p.bufferShare(m))
+	p.client.unresolved.Add(-1)
 	close(m.done)
 }

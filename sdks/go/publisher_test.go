@@ -227,3 +227,40 @@ func TestSendWaitsWhileTheBufferIsFull(t *testing.T) {
 	must(p.Publish(f.ctx, text("c")))
 	f.equal(dataOf(f.read(f.name)), "a c")
 }
+
+func TestAFailurePausesItsKeyOnRequest(t *testing.T) {
+	queued := make(chan struct{})
+	f := setUp(t, interceptBatches(func(request *pb.PublishStreamRequest) {
+		<-queued
+		request.Batch = bytes.Replace(request.Batch, []byte("damage me"), []byte("damaged!!"), 1)
+	}, nil))
+	f.topic()
+	p := f.publisher(quorate.WithBatchSize(1, 1<<20), quorate.PauseKeysOnFailure())
+	messages := numbered(12, 2)
+	messages[2].Data = []byte("damage me")
+	var receipts []*quorate.Receipt
+	for _, message := range messages {
+		receipts = append(receipts, must(p.Send(f.ctx, message)))
+	}
+	close(queued)
+	f.fails(p.Flush(f.ctx), quorate.ErrCorruptBatch)
+	f.equal(f.fails(errorOf(receipts[4].Wait(f.ctx)), quorate.ErrKeyPaused).Executed, quorate.NotExecuted)
+	f.fails(errorOf(p.Send(f.ctx, messages[4])), quorate.ErrKeyPaused)
+	p.ResumeKeys("k0")
+	must(p.Publish(f.ctx, messages[4]))
+	f.equal(dataOf(f.read(f.name)), "0 1 3 5 7 9 11 4")
+}
+
+func TestClosingWithUnconfirmedMessagesIsLogged(t *testing.T) {
+	var log logRecorder
+	f := setUp(t, log.option(), interceptBatches(func(*pb.PublishStreamRequest) { <-t.Context().Done() }, nil))
+	f.topic()
+	p := f.publisher()
+	must(p.Send(f.ctx, text("a")))
+	must(f.publisher().Send(f.ctx, text("b")))
+	canceled, cancel := context.WithCancel(f.ctx)
+	cancel()
+	f.fails(p.Close(canceled), quorate.ErrCanceled)
+	f.client.Close()
+	f.equal(strings.Count(log.String(), "closed with messages that may not be stored"), 2)
+}

@@ -1,0 +1,71 @@
+package quorate
+
+import ()
+
+// pausedKeysMax limits the keys that a publisher remembers. One more pauses all keys.
+const pausedKeysMax = 10_000
+
+// PauseKeysOnFailure keeps an ordering key free of gaps. Once one of its messages has failed, its queued and later
+// ones fail with [ErrKeyPaused], until [Publisher.ResumeKeys]. Beyond 10,000 paused keys, all keys are paused.
+func PauseKeysOnFailure() PublisherOption { return func(s *publisherSettings) { s.pausesKeys = true } }
+
+// ResumeKeys accepts messages with these ordering keys again. Without arguments it resumes all keys, which is the only
+// way to continue once all are paused.
+func (p *Publisher) ResumeKeys(keys ...string) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if len(keys) == 0 {
+		p.paused = pausedKeys{}
+	}
+	for _, key := range keys {
+		delete(p.paused.keys, key)
+	}
+}
+
+type pausedKeys struct {
+	keys  map[string]bool
+	isAll bool
+}
+
+func (p *pausedKeys) has(key string) bool { return key != "" && (p.isAll || p.keys[key]) }
+
+func (p *pausedKeys) add(key string) {
+	switch {
+	case key == "" || p.has(key):
+	case p.keys == nil:
+		p.keys = map[string]bool{key: true}
+	case len(p.keys) < pausedKeysMax:
+		p.keys[key] = true
+	default:
+		*p = pausedKeys{isAll: true}
+	}
+}
+
+func keyPaused(key string) *Error {
+	return newError(ErrKeyPaused, "the ordering key %q is paused after a failed message; call ResumeKeys", key)
+}
+
+// pauseKeys pauses the keys of messages that are about to fail. The window's batches, of which none may be stored,
+// return to the queue. Paused messages fail when their turn comes, because Flush relies on the order of outcomes.
+func (q *partitionQueue) pauseKeys(failed []*queuedMessage) {
+	p := q.publisher
+	if !p.pausesKeys || len(failed) == 0 {
+		return
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, m := range failed {
+		p.paused.add(m.OrderingKey)
+	}
+	var returned []*queuedMessage
+	for _, b := range q.window {
+		for _, m := range b.messages {
+			returned = append(returned, m)
+			q.waitingBytes += m.bytes
+		}
+	}
+	q.window, q.waiting, q.flushed = nil, append(returned, q.waiting...), q.flushed+len(returned)
+	for _, m := range q.waiting {
+		m.isPaused = m.isPaused || p.paused.has(m.OrderingKey)
+	}
+}
