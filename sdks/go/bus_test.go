@@ -3,6 +3,7 @@ package quorate_test
 import (
 	"context"
 	"errors"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -109,4 +110,58 @@ func TestATaskIsDeliveredAfterItsSubscriptionWasDeleted(t *testing.T) {
 	work()
 	f.ok(sender.SubmitTask(f.ctx, "mail", "last"))
 	f.equal(next(f, done), "accepted")
+}
+
+func TestATaskHasAnIDAKeyAndAnExpiry(t *testing.T) {
+	f := setUp(t)
+	b, handled := f.openBus("worker", bus.WithOrderedTasks("mail")), make(chan *quorate.Delivery, 10)
+	options := []bus.TaskOption{bus.WithDeduplicationID("once"), bus.WithKey("ann"), bus.WithExpiry(time.Hour)}
+	id := must(b.Submit(f.ctx, "mail", "a", options...))
+	f.equal(must(b.Submit(f.ctx, "mail", "a", options...)), id)
+	f.ok(bus.RegisterTaskHandler(b, "mail", func(ctx context.Context, _ string) error {
+		handled <- bus.DeliveryOf(ctx)
+		return quorate.DeadLetter(errors.New("no such user"))
+	}))
+	f.ok(b.Start(f.ctx))
+	d := next(f, handled)
+	f.equal([]any{d.ID, d.Attempt, d.OrderingKey, d.ExpireAt.After(time.Now())}, []any{id, 1, "ann", true})
+	f.eventually("the task has failed", func() bool { return len(f.read(f.name+".failed")) == 1 })
+	f.equal(len(handled), 0)
+	f.equal(must(f.client.Subscription(f.ctx, f.name+".task.mail")).Ordered, true)
+}
+
+func TestAHandlersOwnSettingsReplaceThoseOfTheSender(t *testing.T) {
+	f := setUp(t)
+	b := f.openBus("worker", bus.WithBackoff(time.Hour, time.Hour))
+	for range 2 {
+		f.ok(b.SubmitTask(f.ctx, "mail", "a"))
+	}
+	var running, calls atomic.Int64
+	slow := func(ctx context.Context, _ string) error {
+		defer running.Add(-1)
+		if calls.Add(1); running.Add(1) > 1 {
+			t.Error("two calls run at once")
+		}
+		<-ctx.Done()
+		return ctx.Err()
+	}
+	for _, invalid := range []bus.HandlerOption{
+		bus.Concurrency(0), bus.Concurrency(10_001), bus.Timeout(0), bus.Attempts(1001), bus.Backoff(2, 1),
+	} {
+		f.fails(bus.RegisterTaskHandlerWith(b, "mail", slow, invalid), quorate.ErrInvalidSetting)
+	}
+	limit := bus.Timeout(50 * time.Millisecond)
+	f.ok(bus.RegisterTaskHandlerWith(b, "mail", slow, limit, bus.Concurrency(1), bus.Attempts(2),
+		bus.Backoff(time.Millisecond, time.Millisecond), bus.ConsumeWith(quorate.WithIsolationTimeout(0))))
+	answer := func(ctx context.Context, in string) (any, error) { return nil, slow(ctx, in) }
+	f.fails(bus.RegisterRequestHandlerWith(b, "price", answer, bus.Attempts(2)), quorate.ErrInvalidSetting)
+	f.ok(bus.RegisterRequestHandlerWith(b, "price", answer, limit))
+	ship := func(ctx context.Context, in string, _ bus.SagaCall) (any, error) { return answer(ctx, in) }
+	f.ok(bus.RegisterActionHandlerWith(b, "ship", ship, limit))
+	f.ok(b.Start(f.ctx))
+	f.eventually("the tasks have failed", func() bool { return len(f.read(f.name+".failed")) == 2 })
+	f.equal(calls.Load(), int64(4))
+	f.fails(b.SendRequest(f.ctx, "price", "tea", nil), quorate.ErrRequestFailed)
+	saga := must(b.CreateSaga("order", bus.Step{Action: "ship", Attempts: 1, Timeout: time.Hour}))
+	f.equal(must(b.ExecuteSaga(f.ctx, saga, "o", "tea")).Failure.Error, "context deadline exceeded")
 }

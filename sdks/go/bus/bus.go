@@ -12,6 +12,7 @@ import (
 	"fmt"
 	"log/slog"
 	"regexp"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -47,6 +48,7 @@ type settings struct {
 	attempts, partitions   uint32
 	backoffMin, backoffMax time.Duration
 	shutdownTimeout        time.Duration
+	orderedTasks           []string
 }
 
 // Option configures a [Bus]. Topics and subscriptions that exist keep their settings.
@@ -63,6 +65,12 @@ func WithBackoff(minimum, maximum time.Duration) Option {
 	return func(s *settings) { s.backoffMin, s.backoffMax = minimum, maximum }
 }
 
+// WithOrderedTasks runs the tasks of these names in order for each [WithKey], one at a time. Give it to senders and
+// workers alike: if a task's subscription exists without order, they fail with [quorate.ErrSubscriptionExists].
+func WithOrderedTasks(names ...string) Option {
+	return func(s *settings) { s.orderedTasks = append(s.orderedTasks, names...) }
+}
+
 // WithPartitions sets the number of partitions of each topic. The default is 1.
 func WithPartitions(count uint32) Option { return func(s *settings) { s.partitions = count } }
 
@@ -75,7 +83,7 @@ func WithShutdownTimeout(timeout time.Duration) Option {
 // instances of one service use the same service name, and share its events.
 func Open(ctx context.Context, client *quorate.Client, name, service string, options ...Option) (*Bus, error) {
 	b := &Bus{
-		settings:   settings{8, 5, 1, 100 * time.Millisecond, time.Minute, 30 * time.Second},
+		settings:   settings{8, 5, 1, 100 * time.Millisecond, time.Minute, 30 * time.Second, nil},
 		client:     client,
 		log:        client.Logger().With("bus", name),
 		sagas:      pb.NewSagaServiceClient(client.Conn()),
@@ -142,17 +150,22 @@ func (b *Bus) topic(k kind) string { return b.name + "." + string(k) + "s" }
 
 // ensureSubscription creates the subscription of an event or task unless it exists, and returns its name. It
 // asks the broker every time: a task that is published while its subscription is missing would never be delivered.
-func (b *Bus) ensureSubscription(ctx context.Context, k kind, name string) (string, error) {
+func (b *Bus) ensureSubscription(
+	ctx context.Context, k kind, name string, own ...quorate.SubscriptionOption,
+) (string, error) {
 	subscription := b.name + ".task." + name
 	if k == event {
 		subscription = b.name + "." + b.service + ".on." + name
 	}
-	ensure := func() error {
-		return b.client.EnsureSubscription(ctx, subscription, b.topic(k),
-			quorate.WithFilter(fmt.Sprintf("attributes.%s == %q", k, name)),
-			quorate.WithDeadLetters(b.name+".failed", b.attempts),
-			quorate.WithBackoff(b.backoffMin, b.backoffMax))
+	options := append([]quorate.SubscriptionOption{
+		quorate.WithFilter(fmt.Sprintf("attributes.%s == %q", k, name)),
+		quorate.WithDeadLetters(b.name+".failed", b.attempts),
+		quorate.WithBackoff(b.backoffMin, b.backoffMax),
+	}, own...)
+	if k == task && slices.Contains(b.orderedTasks, name) {
+		options = append(options, quorate.Ordered())
 	}
+	ensure := func() error { return b.client.EnsureSubscription(ctx, subscription, b.topic(k), options...) }
 	err := ensure()
 	if errors.Is(err, quorate.ErrTopicNotFound) {
 		if err = b.ensureTopics(ctx); err == nil {
@@ -235,15 +248,21 @@ func (b *Bus) run(ctx context.Context, h *handler, ready func()) error {
 		return b.takeSteps(ctx, h, ready)
 	}
 	options := []quorate.HandlerOption{
-		quorate.WithConcurrency(b.concurrency),
-		quorate.WithPrefetch(4*b.concurrency, 64<<20), // More would withhold work from idle processes.
+		quorate.WithConcurrency(*h.concurrency),
+		quorate.WithPrefetch(*h.concurrency*4, 64<<20), // More would withhold work from idle processes.
 		quorate.WithShutdownTimeout(b.shutdownTimeout),
-		quorate.OnReady(ready),
 	}
+	if h.timeout != nil {
+		options = append(options, quorate.WithHandlerTimeout(*h.timeout))
+	}
+	options = append(append(options, h.consumer...), quorate.OnReady(ready))
 	if h.kind == request {
 		return b.client.Serve(ctx, b.name+"."+h.name, h.answer, options...)
 	}
-	subscription, err := b.ensureSubscription(ctx, h.kind, h.name)
+	subscription, err := b.ensureSubscription(ctx, h.kind, h.name, b.retries(h)...)
+	if err == nil {
+		err = b.applyRetries(ctx, h, subscription)
+	}
 	if errors.Is(err, quorate.ErrCanceled) {
 		return nil
 	} else if err != nil {

@@ -1,6 +1,7 @@
 package bus
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -9,6 +10,7 @@ import (
 )
 
 type handler struct {
+	handlerSettings
 	kind      kind
 	name      string
 	handle    quorate.Handler        // For an event or task.
@@ -19,6 +21,13 @@ type handler struct {
 
 // RegisterRequestHandler registers the handler that answers [Bus.SendRequest] for a name. [Bus.Start] starts it.
 func RegisterRequestHandler[In, Out any](b *Bus, name string, handle func(context.Context, In) (Out, error)) error {
+	return RegisterRequestHandlerWith(b, name, handle)
+}
+
+// RegisterRequestHandlerWith is [RegisterRequestHandler] with options.
+func RegisterRequestHandlerWith[In, Out any](
+	b *Bus, name string, handle func(context.Context, In) (Out, error), options ...HandlerOption,
+) error {
 	answer := func(ctx context.Context, request quorate.Payload) (quorate.Payload, error) {
 		var in In
 		if err := json.Unmarshal(request.Data, &in); err != nil {
@@ -31,19 +40,42 @@ func RegisterRequestHandler[In, Out any](b *Bus, name string, handle func(contex
 		reply, err := quorate.JSON(out)
 		return quorate.Payload{Data: reply.Data}, err
 	}
-	return b.register(&handler{kind: request, name: name, answer: answer})
+	return b.register(&handler{kind: request, name: name, answer: answer}, options)
 }
 
 // RegisterEventHandler registers a handler for the events of a name. A service gets every event from the time that one
 // of its instances first starts the handler. An error or a panic leads to another attempt.
 func RegisterEventHandler[In any](b *Bus, name string, handle func(context.Context, In) error) error {
-	return b.register(&handler{kind: event, name: name, handle: decoding(handle)})
+	return RegisterEventHandlerWith(b, name, handle)
+}
+
+// RegisterEventHandlerWith is [RegisterEventHandler] with options.
+func RegisterEventHandlerWith[In any](
+	b *Bus, name string, handle func(context.Context, In) error, options ...HandlerOption,
+) error {
+	return b.register(&handler{kind: event, name: name, handle: decoding(handle)}, options)
 }
 
 // RegisterTaskHandler registers a handler for the tasks of a name. Each task goes to one of the programs that have a
-// handler. An error or a panic leads to another attempt.
+// handler. An error or a panic leads to another attempt, unless [quorate.DeadLetter] wraps the error.
 func RegisterTaskHandler[In any](b *Bus, name string, handle func(context.Context, In) error) error {
-	return b.register(&handler{kind: task, name: name, handle: decoding(handle)})
+	return RegisterTaskHandlerWith(b, name, handle)
+}
+
+// RegisterTaskHandlerWith is [RegisterTaskHandler] with options.
+func RegisterTaskHandlerWith[In any](
+	b *Bus, name string, handle func(context.Context, In) error, options ...HandlerOption,
+) error {
+	return b.register(&handler{kind: task, name: name, handle: decoding(handle)}, options)
+}
+
+type deliveryKey struct{}
+
+// DeliveryOf returns the event or task that a handler's context belongs to, or else nil. Its ID is the same in every
+// Attempt, so it can serve as an idempotency key.
+func DeliveryOf(ctx context.Context) *quorate.Delivery {
+	delivery, _ := ctx.Value(deliveryKey{}).(*quorate.Delivery)
+	return delivery
 }
 
 func decoding[In any](handle func(context.Context, In) error) quorate.Handler {
@@ -52,12 +84,16 @@ func decoding[In any](handle func(context.Context, In) error) quorate.Handler {
 		if err := delivery.DecodeJSON(&in); err != nil {
 			return err
 		}
-		return handle(ctx, in)
+		return handle(context.WithValue(ctx, deliveryKey{}, delivery), in)
 	}
 }
 
-func (b *Bus) register(h *handler) error {
-	if err := checkName(h.name); err != nil {
+func (b *Bus) register(h *handler, options []HandlerOption) error {
+	h.concurrency = &b.concurrency
+	for _, option := range options {
+		option(&h.handlerSettings)
+	}
+	if err := cmp.Or(checkName(h.name), h.checkSettings()); err != nil {
 		return err
 	}
 	b.mu.Lock()

@@ -31,7 +31,7 @@ func (b *Bus) SendRequest(ctx context.Context, name string, in, out any) error {
 
 // PublishEvent publishes an event to every service that has a handler for the name, and waits until it is stored.
 func (b *Bus) PublishEvent(ctx context.Context, name string, payload any) error {
-	return b.publish(ctx, event, name, payload, nil)
+	return errorOf(b.publish(ctx, event, name, payload, nil))
 }
 
 // TaskOption configures one task.
@@ -45,16 +45,38 @@ func WithDelay(delay time.Duration) TaskOption {
 	return func(m *quorate.Message) { m.DeliverAt = time.Now().Add(delay) }
 }
 
+// WithDeduplicationID makes it safe to submit a task again. Within the topic's window, ten minutes by default, the bus
+// stores one task with this id and key, whatever its name. [Bus.Submit] returns the id of that task.
+func WithDeduplicationID(id string) TaskOption {
+	return func(m *quorate.Message) { m.DeduplicationID = id }
+}
+
+// WithKey sets a task's ordering key, which chooses its partition. See also [WithOrderedTasks].
+func WithKey(key string) TaskOption { return func(m *quorate.Message) { m.OrderingKey = key } }
+
+// WithExpiry drops a task that still waits for an attempt this long after it was submitted.
+func WithExpiry(after time.Duration) TaskOption {
+	return func(m *quorate.Message) { m.ExpireAt = time.Now().Add(after) }
+}
+
 // SubmitTask stores a task for one of the programs that have a handler for the name. If there is none yet, the task
 // waits for the first.
 func (b *Bus) SubmitTask(ctx context.Context, name string, payload any, options ...TaskOption) error {
-	return b.publish(ctx, task, name, payload, options)
+	return errorOf(b.Submit(ctx, name, payload, options...))
 }
 
-func (b *Bus) publish(ctx context.Context, k kind, name string, payload any, options []TaskOption) error {
+// Submit is [Bus.SubmitTask], and also returns the task's message id, which its handler gets from [DeliveryOf].
+func (b *Bus) Submit(ctx context.Context, name string, payload any, options ...TaskOption) (id string, _ error) {
+	published, err := b.publish(ctx, task, name, payload, options)
+	return published.ID, err
+}
+
+func (b *Bus) publish(
+	ctx context.Context, k kind, name string, payload any, options []TaskOption,
+) (published quorate.Published, _ error) {
 	message, err := quorate.JSON(payload)
 	if err := cmp.Or(checkName(name), err); err != nil {
-		return err
+		return published, err
 	}
 	message.Attributes = map[string]string{string(k): name}
 	for _, option := range options {
@@ -65,9 +87,9 @@ func (b *Bus) publish(ctx context.Context, k kind, name string, payload any, opt
 		_, err = b.ensureSubscription(ctx, k, name)
 	}
 	if err != nil {
-		return err
+		return published, err
 	}
-	if _, err = publisher.Publish(ctx, message); errors.Is(err, quorate.ErrTopicNotFound) {
+	if published, err = publisher.Publish(ctx, message); errors.Is(err, quorate.ErrTopicNotFound) {
 		// The topic was deleted with its subscriptions. The next message looks it up again.
 		b.mu.Lock()
 		if b.publishers[k] == publisher {
@@ -76,7 +98,7 @@ func (b *Bus) publish(ctx context.Context, k kind, name string, payload any, opt
 		b.mu.Unlock()
 		publisher.Close(ctx) // Its other messages report their own errors.
 	}
-	return err
+	return published, err
 }
 
 func (b *Bus) publisher(ctx context.Context, k kind) (*quorate.Publisher, error) {

@@ -46,6 +46,13 @@ type stepHandler func(ctx context.Context, input string, call SagaCall) (string,
 func RegisterActionHandler[In, Out any](
 	b *Bus, name string, handle func(context.Context, In, SagaCall) (Out, error),
 ) error {
+	return RegisterActionHandlerWith(b, name, handle)
+}
+
+// RegisterActionHandlerWith is [RegisterActionHandler] with options.
+func RegisterActionHandlerWith[In, Out any](
+	b *Bus, name string, handle func(context.Context, In, SagaCall) (Out, error), options ...HandlerOption,
+) error {
 	step := func(ctx context.Context, input string, call SagaCall) (string, error) {
 		in, err := decodeInput[In](input)
 		if err != nil {
@@ -58,12 +65,19 @@ func RegisterActionHandler[In, Out any](
 		message, err := quorate.JSON(out)
 		return string(message.Data), err
 	}
-	return b.register(&handler{kind: action, name: name, step: step})
+	return b.register(&handler{kind: action, name: name, step: step}, options)
 }
 
 // RegisterCompensateHandler registers the handler that undoes an action, like [RegisterActionHandler]. It is called
 // until it succeeds, and also if there is nothing to undo: a failed action may have had no effect.
 func RegisterCompensateHandler[In any](b *Bus, name string, handle func(context.Context, In, SagaCall) error) error {
+	return RegisterCompensateHandlerWith(b, name, handle)
+}
+
+// RegisterCompensateHandlerWith is [RegisterCompensateHandler] with options.
+func RegisterCompensateHandlerWith[In any](
+	b *Bus, name string, handle func(context.Context, In, SagaCall) error, options ...HandlerOption,
+) error {
 	step := func(ctx context.Context, input string, call SagaCall) (string, error) {
 		in, err := decodeInput[In](input)
 		if err != nil {
@@ -71,7 +85,7 @@ func RegisterCompensateHandler[In any](b *Bus, name string, handle func(context.
 		}
 		return "", handle(ctx, in, call)
 	}
-	return b.register(&handler{kind: compensation, name: name, step: step})
+	return b.register(&handler{kind: compensation, name: name, step: step}, options)
 }
 
 func decodeInput[In any](input string) (in In, err error) {
@@ -95,7 +109,7 @@ func (b *Bus) takeSteps(ctx context.Context, h *handler, ready func()) error {
 		abandon()
 	})()
 	var running sync.WaitGroup
-	slots := make(chan struct{}, b.concurrency)
+	slots := make(chan struct{}, *h.concurrency)
 	for awaitSlot(ctx, slots) {
 		tokens, err := b.poll(working, h, min(cap(slots)-len(slots), tokensMax))
 		if errors.Is(err, quorate.ErrClientClosed) {
@@ -190,6 +204,9 @@ func (b *Bus) attempt(ctx context.Context, h *handler, token string, isStopping 
 		report.Outcome = &pb.ReportSagaStepRequest_Untouched{Untouched: true}
 		b.report(ctx, attempt.Key, report)
 		return
+	}
+	if h.timeout != nil {
+		limit = min(limit, *h.timeout)
 	}
 	report.Outcome = failed(errors.New("the handler exited its goroutine"))
 	defer func() {
