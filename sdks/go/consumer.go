@@ -32,6 +32,14 @@ type Delivery struct {
 	run          *handlerRun // Nil unless a handler has the delivery.
 }
 
+func delivered(wire *pb.Delivery, subscription string) (*Delivery, *Error) {
+	id, ok := batch.ParseAckID(wire.GetAckId())
+	if !ok {
+		return nil, newError(ErrInternal, "the ack id %q has an unknown format", wire.GetAckId())
+	}
+	return &Delivery{received(wire.Message), int(wire.DeliveryAttempt), wire.LastError, subscription, id, nil}, nil
+}
+
 // Handler processes a delivery. Returning nil acknowledges the message. An error or a panic counts as a failed attempt,
 // and the subscription's retry policy applies.
 type Handler func(ctx context.Context, delivery *Delivery) error
@@ -279,7 +287,8 @@ func (k *consumer) ackElsewhere(ackID batch.AckID) {
 			k.mu.Unlock()
 			var failure *Error
 			for chunk := range slices.Chunk(ackIDs, ackIDsMax) {
-				failure = cmp.Or(failure, k.client.acknowledge(k.ctx, k.subscription, chunk))
+				_, err := k.client.acknowledge(k.ctx, k.subscription, chunk)
+				failure = cmp.Or(failure, err)
 			}
 			k.mu.Lock()
 			// An earlier failure has led to a redelivery by now, which this consumer may have handled.
@@ -292,28 +301,31 @@ func (k *consumer) ackElsewhere(ackID batch.AckID) {
 	}()
 }
 
-// acknowledge repeats acks until their outcomes are known.
-func (c *Client) acknowledge(ctx context.Context, subscription string, ackIDs []string) *Error {
-	ctx, cancel := context.WithTimeout(ctx, c.requestTimeout)
+// acknowledge repeats acks until their outcomes are known, and counts those that were refused.
+func (c *Client) acknowledge(ctx context.Context, subscription string, ackIDs []string) (lost int, _ *Error) {
+	ctx, cancel := withTimeout(ctx, c.requestTimeout)
 	defer cancel()
 	service := pb.NewSubscriberServiceClient(retryingConn{client: c, isIdempotent: true})
 	for pauses := (backoff{}); ; {
 		response, err := service.Acknowledge(ctx, &pb.AcknowledgeRequest{Subscription: subscription, AckIds: ackIDs})
 		if err != nil {
-			return fromRPC(err)
+			return lost, fromRPC(err)
 		}
 		ackIDs = nil
 		for _, settlement := range response.Settlements {
-			if settlement.Outcome == pb.Outcome_OUTCOME_UNKNOWN {
+			switch settlement.Outcome {
+			case pb.Outcome_OUTCOME_LEASE_LOST, pb.Outcome_OUTCOME_SEEKED, pb.Outcome_OUTCOME_INVALID:
+				lost++
+			case pb.Outcome_OUTCOME_UNKNOWN:
 				ackIDs = append(ackIDs, settlement.AckId)
 			}
 		}
 		if ackIDs == nil {
-			return nil
+			return lost, nil
 		}
 		unknown := newError(ErrCommitUnknown, "the leader changed before acks were confirmed").withExecuted(true)
 		if !sleep(ctx, pauses.after(unknown)) {
-			return unknown
+			return lost, unknown
 		}
 	}
 }

@@ -206,11 +206,11 @@ func (k *consumer) settled(l *lease, settlement *pb.Settlement) {
 // prefetch queues the deliveries of a range.
 func (k *consumer) prefetch(s *subscribeStream, wire *pb.DeliveryRange) *Error {
 	first, now := wire.GetFirst(), time.Now()
-	id, ok := batch.ParseAckID(first.GetAckId())
-	if !ok {
-		return newError(ErrInternal, "the ack id %q has an unknown format", first.GetAckId())
+	d, err := delivered(first, k.subscription)
+	if err != nil {
+		return err
 	}
-	d := &Delivery{received(first.Message), int(first.DeliveryAttempt), first.LastError, k.subscription, id, nil}
+	id := d.ackID
 	k.enqueue(k.admit(s, d, first.KeyOrder, now), first.KeyOrder == pb.KeyOrder_KEY_ORDER_NEXT)
 	for _, m := range wire.Following {
 		next := *d
