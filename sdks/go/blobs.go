@@ -39,7 +39,11 @@ func (m *ReceivedMessage) Blob() (Blob, bool) {
 //
 // If source can seek, as a file can, the upload is skipped when the topic already has these bytes, and starts again at
 // another node after a failure. Only ctx limits the time of an upload.
-func (c *Client) PublishBlob(ctx context.Context, topic string, message Message, source io.Reader) (Published, error) {
+func (c *Client) PublishBlob(
+	ctx context.Context, topic string, message Message, source io.Reader,
+) (_ Published, err error) {
+	ctx, endSpan := c.startSend(ctx, topic)
+	defer func() { endSpan(err) }()
 	message.Attributes = c.traced(ctx, message.Attributes)
 	message.DeduplicationID = cmp.Or(message.DeduplicationID, rand.Text())
 	if err := message.check(); err != nil {

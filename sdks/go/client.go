@@ -41,6 +41,7 @@ type clientSettings struct {
 	logger         *slog.Logger
 	inject         func(context.Context, map[string]string)
 	extract        func(context.Context, map[string]string) context.Context
+	startSpan      func(context.Context, Span) (context.Context, func(error))
 	dialOptions    []grpc.DialOption
 }
 

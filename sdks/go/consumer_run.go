@@ -61,13 +61,19 @@ func (k *consumer) work(r *handlerRun) {
 	for ; r != nil; r = <-k.jobs {
 		d := r.first.delivery
 		d.run, r.first.delivery = r, nil
+		endSpan := func(error) {}
 		handle := func() error {
-			if err := k.opener.openMessage(r.ctx, &d.ReceivedMessage); err != nil {
+			ctx := k.client.extract(r.ctx, d.Attributes)
+			ctx, endSpan = k.client.StartSpan(ctx, Span{"process", d.Topic, k.subscription, d.ID, d.Attempt})
+			if err := k.opener.openMessage(ctx, &d.ReceivedMessage); err != nil {
 				return err
 			}
-			return k.handler(k.client.extract(r.ctx, d.Attributes), d)
+			return k.handler(ctx, d)
 		}
-		k.client.runHandler(k.subscription, handle, func(err error) { k.finish(r, err) })
+		k.client.runHandler(k.subscription, handle, func(err error) {
+			endSpan(err)
+			k.finish(r, err)
+		})
 	}
 }
 

@@ -332,7 +332,7 @@ func TestHandlersPassOnTheTrace(t *testing.T) {
 	f.topic()
 	f.subscribe(quorate.WithFilter("size == 0"))
 	trace := map[string]string{
-		"traceparent": "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01", "tracestate": "a=b",
+		"traceparent": "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01", "tracestate": "a=b", "baggage": "c=d",
 	}
 	f.publish(quorate.Message{Attributes: trace})
 	p := f.publisher()

@@ -37,7 +37,7 @@ type Batch struct {
 // Fetch returns up to count messages of a subscription, 1 to 1,000, as soon as there are any. If none arrives within
 // wait, the batch is empty. An ordered subscription gives one message per key. Every fetched message has an attempt,
 // so a crash charges the whole batch.
-func (c *Client) Fetch(ctx context.Context, subscription string, count int, wait time.Duration) (*Batch, error) {
+func (c *Client) Fetch(ctx context.Context, subscription string, count int, wait time.Duration) (_ *Batch, err error) {
 	invalid := cmp.Or(checkRange("the count", count, 1, ackIDsMax), checkRange("the wait", wait, 0, durationMax))
 	if invalid != nil {
 		return nil, invalid
@@ -47,6 +47,8 @@ func (c *Client) Fetch(ctx context.Context, subscription string, count int, wait
 	if err != nil {
 		return nil, err
 	}
+	ctx, endSpan := c.StartSpan(ctx, Span{Operation: "receive", Destination: found.Topic, Subscription: subscription})
+	defer func() { endSpan(err) }()
 	b := &Batch{client: c, subscription: subscription, unsettled: map[batch.AckID]bool{}, stopExtending: func() {}}
 	request := &pb.PullRequest{Subscription: subscription, MaxMessages: uint32(count)}
 	for isFirst := true; isFirst || b.Deliveries == nil && time.Now().Before(end); isFirst = false {

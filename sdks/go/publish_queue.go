@@ -27,6 +27,7 @@ type queuedMessage struct {
 	Receipt
 	bytes      int
 	acceptedAt time.Time
+	endSpan    func(error)
 	isAwaited  bool // The caller of Publish gets the error, so Flush doesn't report it.
 	isPaused   bool // An earlier message of its key has failed.
 }

@@ -207,6 +207,17 @@ func (p *Publisher) Send(ctx context.Context, message Message) (*Receipt, error)
 }
 
 func (p *Publisher) enqueue(ctx context.Context, message Message, isAwaited bool) (*Receipt, error) {
+	ctx, endSpan := p.client.startSend(ctx, p.topic.name)
+	receipt, err := p.accept(ctx, message, isAwaited, endSpan)
+	if err != nil {
+		endSpan(err)
+	}
+	return receipt, err
+}
+
+func (p *Publisher) accept(
+	ctx context.Context, message Message, isAwaited bool, endSpan func(error),
+) (*Receipt, error) {
 	message.Attributes = p.client.traced(ctx, message.Attributes)
 	if err := message.check(); err != nil {
 		return nil, err
@@ -223,6 +234,7 @@ func (p *Publisher) enqueue(ctx context.Context, message Message, isAwaited bool
 			p.topic.name, limit)
 	}
 	m := &queuedMessage{Message: message, isAwaited: isAwaited, Receipt: Receipt{done: make(chan struct{})}}
+	m.endSpan = endSpan
 	m.bytes = len(message.Data) + len(message.OrderingKey) + messageOverheadBytes
 	for name, value := range message.Attributes {
 		m.bytes += len(name) + len(value)
@@ -324,6 +336,11 @@ func (p *Publisher) resolve(m *queuedMessage, published Published, err *Error) {
 		p.mu.Lock()
 		p.unreported = cmp.Or(p.unreported, err)
 		p.mu.Unlock()
+	}
+	if err != nil {
+		m.endSpan(err)
+	} else {
+		m.endSpan(nil) // A nil *Error isn't a nil error.
 	}
 	m.published, m.err, m.Message = published, err, Message{}
 	p.buffer.Release(p.bufferShare(m))

@@ -31,7 +31,9 @@ type RequestHandler func(ctx context.Context, request Payload) (Payload, error)
 
 // Request sends a request to one of the programs that [Client.Serve] this name, and returns the reply. Nothing is
 // stored, and the request is executed at most once. It waits until the deadline of ctx, at most 30 s; by default 5 s.
-func (c *Client) Request(ctx context.Context, name string, request Payload) (Payload, error) {
+func (c *Client) Request(ctx context.Context, name string, request Payload) (_ Payload, err error) {
+	ctx, endSpan := c.startSend(ctx, name)
+	defer func() { endSpan(err) }()
 	ctx, cancel := withTimeout(ctx, attemptTimeout)
 	defer cancel()
 	wire := &pb.SendRequestRequest{Name: name, Data: request.Data, Attributes: c.traced(ctx, request.Attributes)}
@@ -48,7 +50,9 @@ type Gathered struct {
 
 // Gather sends a request to every program that serves a name. It returns when all have answered, or after wait, which
 // is at most 30 s.
-func (c *Client) Gather(ctx context.Context, name string, request Payload, wait time.Duration) (Gathered, error) {
+func (c *Client) Gather(ctx context.Context, name string, request Payload, wait time.Duration) (_ Gathered, err error) {
+	ctx, endSpan := c.startSend(ctx, name)
+	defer func() { endSpan(err) }()
 	ctx, cancel := withTimeout(ctx, wait+attemptTimeout)
 	defer cancel()
 	response, err := pb.NewRequestServiceClient(c.Conn()).GatherReplies(ctx, &pb.GatherRepliesRequest{
@@ -174,8 +178,10 @@ func (r *replier) serve(stop context.Context, to route) *Error {
 			return nil
 		}
 		var reply Payload
+		endSpan := func(error) {}
 		handle := func() (err error) {
 			traced := r.client.extract(handling, request.Attributes)
+			traced, endSpan = r.client.StartSpan(traced, Span{Operation: "process", Destination: r.name})
 			reply, err = r.handler(traced, Payload{request.Data, request.Attributes})
 			return err
 		}
@@ -184,6 +190,7 @@ func (r *replier) serve(stop context.Context, to route) *Error {
 		})
 		go r.client.runHandler(r.name, handle, func(err error) {
 			overdue.Stop()
+			endSpan(err)
 			cancel()
 			queue.push(&pb.ReplyRequest{Message: &pb.ReplyRequest_Answer_{Answer: answer(request.Number, reply, err)}})
 			<-r.slots

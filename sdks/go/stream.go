@@ -49,7 +49,9 @@ func (s *Stream) service() pb.StreamServiceClient {
 
 // Append appends events, all or none, and returns the new version. If the stream doesn't have the expected version, it
 // fails with [ErrVersionMismatch], and the error's Metadata["version"] is the current one. Retries never append twice.
-func (s *Stream) Append(ctx context.Context, expected Version, events ...Message) (Version, error) {
+func (s *Stream) Append(ctx context.Context, expected Version, events ...Message) (_ Version, err error) {
+	ctx, endSpan := s.client.startSend(ctx, s.topic)
+	defer func() { endSpan(err) }()
 	request := &pb.AppendToStreamRequest{
 		Topic: s.topic, Key: s.key, ExpectedVersion: string(expected), RequestId: rand.Text(),
 	}

@@ -9,7 +9,7 @@ import (
 // request. extract derives a handler's context from the attributes of an incoming one. With OpenTelemetry, both call
 // the propagator with propagation.MapCarrier(attributes).
 //
-// By default, whatever a handler sends with its context gets the traceparent and tracestate of the handled message.
+// By default, whatever a handler sends with its context gets the traceparent, tracestate and baggage of its message.
 func WithTracing(
 	inject func(ctx context.Context, attributes map[string]string),
 	extract func(ctx context.Context, attributes map[string]string) context.Context,
@@ -19,18 +19,22 @@ func WithTracing(
 
 type traceKey struct{}
 
-type traceContext struct{ parent, state string }
+type traceContext struct{ parent, state, baggage string }
 
 func extractTrace(ctx context.Context, attributes map[string]string) context.Context {
 	if attributes["traceparent"] == "" {
 		return ctx
 	}
-	return context.WithValue(ctx, traceKey{}, traceContext{attributes["traceparent"], attributes["tracestate"]})
+	trace := traceContext{attributes["traceparent"], attributes["tracestate"], attributes["baggage"]}
+	return context.WithValue(ctx, traceKey{}, trace)
 }
 
 func injectTrace(ctx context.Context, attributes map[string]string) {
 	if trace, ok := ctx.Value(traceKey{}).(traceContext); ok {
 		attributes["traceparent"] = trace.parent
+		if trace.baggage != "" {
+			attributes["baggage"] = trace.baggage
+		}
 		if trace.state != "" {
 			attributes["tracestate"] = trace.state
 		}

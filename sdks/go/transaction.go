@@ -107,6 +107,10 @@ func (t *Transaction) send(ctx context.Context, hold *pb.Hold) (*pb.CommitTransa
 	if t.invalid != nil {
 		return nil, t.invalid.withExecuted(t.inDoubt)
 	}
+	endSpan := func(error) {}
+	if len(t.request.Messages) > 0 {
+		ctx, endSpan = t.client.startSend(ctx, t.request.Messages[0].Topic)
+	}
 	if !t.isSent {
 		t.isSent, t.request.TransactionId = true, cmp.Or(t.ID, rand.Text())
 		for _, m := range t.request.Messages {
@@ -117,6 +121,7 @@ func (t *Transaction) send(ctx context.Context, hold *pb.Hold) (*pb.CommitTransa
 	conn := retryingConn{client: t.client, leaderOf: t.primary, isIdempotent: true, inDoubt: &t.inDoubt}
 	response, err := pb.NewTransactionServiceClient(conn).CommitTransaction(ctx, t.request)
 	t.inDoubt = t.inDoubt || err == nil // No later error may claim that nothing was committed.
+	endSpan(err)
 	return response, err
 }
 

@@ -208,23 +208,27 @@ func (b *Bus) attempt(ctx context.Context, h *handler, token string, isStopping 
 	if h.timeout != nil {
 		limit = min(limit, *h.timeout)
 	}
+	trace := map[string]string{"traceparent": attempt.Traceparent, "tracestate": attempt.Tracestate}
+	span := quorate.Span{Operation: "process", Destination: b.name + "." + h.name, Attempt: int(attempt.Attempt)}
+	traced, endSpan := b.client.StartSpan(b.client.WithTrace(ctx, trace), span)
 	report.Outcome = failed(errors.New("the handler exited its goroutine"))
 	defer func() {
 		if cause := recover(); cause != nil {
 			b.log.Error("quorate: handler panicked", "name", h.name, "panic", cause, "stack", string(debug.Stack()))
 			report.Outcome = failed(fmt.Errorf("the handler panicked: %v", cause))
 		}
+		var err error
 		if outcome, ok := report.Outcome.(*pb.ReportSagaStepRequest_Error); ok {
-			b.log.Warn("quorate: an attempt failed", "key", attempt.Key, "attempt", attempt.Attempt,
-				"error", outcome.Error)
+			err = errors.New(outcome.Error)
+			b.log.Warn("quorate: an attempt failed", "key", attempt.Key, "attempt", attempt.Attempt, "error", err)
 		}
+		endSpan(err)
 		b.report(ctx, attempt.Key, report)
 	}()
 	defer time.AfterFunc(limit+cancelGrace, func() {
 		b.log.Warn("quorate: a handler ignores its canceled context", "key", attempt.Key)
 	}).Stop()
-	trace := map[string]string{"traceparent": attempt.Traceparent, "tracestate": attempt.Tracestate}
-	handling, cancel := context.WithTimeout(b.client.WithTrace(ctx, trace), limit)
+	handling, cancel := context.WithTimeout(traced, limit)
 	defer cancel()
 	call := SagaCall{attempt.SagaId, attempt.Key, int(attempt.Attempt), attempt.Results}
 	if result, err := h.step(handling, attempt.Input, call); err != nil {
