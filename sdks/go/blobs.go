@@ -215,6 +215,9 @@ type download struct {
 }
 
 func (d *download) attempt(call call) (progressed bool, _ *Error) {
+	var cancel context.CancelFunc
+	call.ctx, cancel = context.WithCancel(call.ctx)
+	defer cancel()
 	stream, err := pb.NewBlobServiceClient(call.node.conn).ReadBlob(call.ctx, proto.CloneOf(d.request))
 	for err == nil {
 		var response *pb.ReadBlobResponse
@@ -228,7 +231,10 @@ func (d *download) attempt(call call) (progressed bool, _ *Error) {
 				d.request.Length = &rest
 			}
 		}
-		if _, err := d.target.Write(response.Chunk); err != nil {
+		idle := time.AfterFunc(call.client.idleTimeout, cancel) // The next attempt resumes.
+		_, err = d.target.Write(response.Chunk)
+		idle.Stop()
+		if err != nil {
 			return progressed, newError(ErrIO, "the blob can't be written: %w", err)
 		}
 		count := uint64(len(response.Chunk))

@@ -2,15 +2,20 @@ package quorate_test
 
 import (
 	"bytes"
+	"context"
 	"crypto/sha256"
 	"fmt"
 	"io"
 	"math/rand/v2"
 	"testing"
 	"testing/iotest"
+	"time"
+
+	"google.golang.org/grpc"
 
 	quorate "example.com/quorate/sdks/go"
 	"example.com/quorate/sdks/go/quoratetest"
+	pb "example.com/quorate/sdks/go/quoratev1"
 )
 
 var video = must(io.ReadAll(io.LimitReader(rand.NewChaCha8([32]byte{}), 3<<20)))
@@ -86,4 +91,23 @@ func TestAnUploadStartsAgainAfterACrashOnlyIfItsSourceCanSeek(t *testing.T) {
 	f.equal(f.fails(err, quorate.ErrConnectionLost).Executed, quorate.NotExecuted)
 	f.fetches(must(f.client.PublishBlob(f.ctx, f.name, text("kept"), observe(1, crash))).ID, video)
 	f.equal(dataOf(f.read(f.name)), "kept")
+}
+
+func TestADownloadClosesItsStreamWhileItsTargetBlocks(t *testing.T) {
+	downloads := make(chan context.Context, 1000)
+	f := setUp(t, quorate.WithIdleTimeout(50*time.Millisecond), quorate.WithDialOptions(grpc.WithStreamInterceptor(func(
+		ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer,
+		options ...grpc.CallOption,
+	) (grpc.ClientStream, error) {
+		if method == pb.BlobService_ReadBlob_FullMethodName {
+			downloads <- ctx
+		}
+		return open(ctx, desc, conn, method, options...)
+	})))
+	f.topic()
+	id := must(f.client.PublishBlob(f.ctx, f.name, text("a"), bytes.NewReader(video))).ID
+	source, target := io.Pipe()
+	go func() { target.CloseWithError(errorOf(f.client.ReadBlob(f.ctx, id, target))) }()
+	next(f, next(f, downloads).Done())
+	f.equal(bytes.Equal(must(io.ReadAll(source)), video), true)
 }

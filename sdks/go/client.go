@@ -38,6 +38,7 @@ type clientSettings struct {
 	caFile         string
 	requestTimeout time.Duration
 	leaderTimeout  time.Duration
+	idleTimeout    time.Duration
 	logger         *slog.Logger
 	inject         func(context.Context, map[string]string)
 	extract        func(context.Context, map[string]string) context.Context
@@ -108,6 +109,7 @@ func Connect(ctx context.Context, servers string, options ...Option) (*Client, e
 	c := &Client{clientSettings: clientSettings{
 		requestTimeout: 30 * time.Second,
 		leaderTimeout:  time.Minute,
+		idleTimeout:    readerIdleTimeout,
 		logger:         slog.Default(),
 		inject:         injectTrace,
 		extract:        extractTrace,

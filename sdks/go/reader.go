@@ -15,8 +15,8 @@ import (
 	pb "example.com/quorate/sdks/go/quoratev1"
 )
 
-// readerIdleTimeout is how long the program may stop iterating before a stream is closed. A node drops the whole
-// connection of a client that doesn't read its responses.
+// readerIdleTimeout is how long the program may stop iterating, or a blob's target may block, before a stream is
+// closed. A node drops the whole connection of a client that doesn't read its responses.
 const readerIdleTimeout = 15 * time.Second
 
 // Reader reads a topic's log, without any state in the broker. Within a partition it skips no message, repeats none and
@@ -327,7 +327,7 @@ func (f *fetcher) accept(s *assignedStream, response *pb.ReadResponse) *Error {
 
 // emit waits until the program wants the messages. It returns false if the iteration has ended.
 func (f *fetcher) emit(s *assignedStream, messages []*pb.ReceivedMessage) bool {
-	idle := time.AfterFunc(readerIdleTimeout, s.cancel)
+	idle := time.AfterFunc(f.reader.client.idleTimeout, s.cancel)
 	defer idle.Stop()
 	select {
 	case f.chunks <- messages:
