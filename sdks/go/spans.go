@@ -8,7 +8,7 @@ import (
 type Span struct {
 	// Operation is "send" for a producer, and "process" or "receive" for a consumer.
 	Operation string
-	// Destination is a topic, or the name of a request, a saga or a saga's step.
+	// Destination is a topic, or the name of a request or of a saga's step.
 	Destination string
 	// These are set where a consumer has them.
 	Subscription, MessageID string

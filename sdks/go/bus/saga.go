@@ -105,7 +105,7 @@ func result(results map[string]string, action string, out any) error {
 
 // StartSaga starts a saga with an input, unless one with this id exists. It continues even if this program stops.
 func (b *Bus) StartSaga(ctx context.Context, saga Saga, id string, input any) (err error) {
-	ctx, endSpan := b.client.StartSpan(ctx, quorate.Span{Operation: "send", Destination: b.name + "." + saga.name})
+	ctx, endSpan := b.client.StartSpan(ctx, quorate.Span{Operation: "send", Destination: b.name + ".sagas"})
 	defer func() { endSpan(err) }()
 	message, err := quorate.JSON(input)
 	if err != nil {
