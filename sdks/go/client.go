@@ -42,6 +42,7 @@ type clientSettings struct {
 	logger         *slog.Logger
 	inject         func(context.Context, map[string]string)
 	extract        func(context.Context, map[string]string) context.Context
+	hasTracing     bool // WithTracing has replaced inject and extract.
 	startSpan      func(context.Context, Span) (context.Context, func(error))
 	dialOptions    []grpc.DialOption
 }

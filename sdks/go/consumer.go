@@ -97,6 +97,7 @@ func (c *Client) Consume(ctx context.Context, subscription string, handler Handl
 		handlerSettings: settings,
 		client:          c,
 		ctx:             lifetime,
+		values:          context.WithoutCancel(ctx),
 		stop:            ctx,
 		subscription:    subscription,
 		handler:         handler,
@@ -141,6 +142,7 @@ type consumer struct {
 	handlerSettings
 	client       *Client
 	ctx          context.Context // Ends after the shutdown.
+	values       context.Context // The parent of handlers' contexts. It never ends, so they needn't register with it.
 	stop         context.Context // Ends when the shutdown should begin.
 	subscription string
 	handler      Handler
@@ -180,7 +182,8 @@ type lease struct {
 	arrivedAt time.Time
 	extendAt  time.Time
 	attempt   int
-	sent      pb.Action // The ack or nack that was sent, if any.
+	sent      pb.Action  // The ack or nack that was sent, if any.
+	run       handlerRun // Used if this delivery starts a handler. It saves an allocation.
 
 	extensionsSent, extensionsAnswered uint32
 	announcement                       uint32 // The extension whose response launches the handler, or 0.
@@ -351,6 +354,7 @@ func (k *consumer) shutDown() *Error {
 			k.mu.Lock()
 		case <-timeout:
 			k.mu.Lock()
+			k.cancelHandlers()
 			return shutdownTimedOut(k.shutdownTimeout)
 		}
 	}

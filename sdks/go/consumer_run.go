@@ -35,7 +35,8 @@ type handlerRun struct {
 
 // start gives a delivery a handler slot. The caller holds mu, as for all methods in this file that don't lock it.
 func (k *consumer) start(l *lease) {
-	r := &handlerRun{consumer: k, first: l, lease: l, startedAt: time.Now()}
+	r := &l.run
+	*r = handlerRun{consumer: k, first: l, lease: l, startedAt: time.Now()}
 	k.running[l.message()] = r
 	k.holdKey(r)
 	if !k.announce(r) {
@@ -45,14 +46,23 @@ func (k *consumer) start(l *lease) {
 
 func (k *consumer) launch(r *handlerRun) {
 	if k.handlerTimeout > 0 {
-		r.ctx, r.cancel = context.WithTimeout(k.ctx, k.handlerTimeout)
+		r.ctx, r.cancel = context.WithTimeout(k.values, k.handlerTimeout)
 	} else {
-		r.ctx, r.cancel = context.WithCancel(k.ctx)
+		r.ctx, r.cancel = context.WithCancel(k.values)
 	}
 	select {
 	case k.jobs <- r:
 	default:
 		go k.work(r)
+	}
+}
+
+// cancelHandlers ends the contexts of the handlers that have outlasted the shutdown.
+func (k *consumer) cancelHandlers() {
+	for _, r := range k.running {
+		if r.cancel != nil {
+			r.cancel()
+		}
 	}
 }
 

@@ -218,7 +218,9 @@ func (p *Publisher) enqueue(ctx context.Context, message Message, isAwaited bool
 func (p *Publisher) accept(
 	ctx context.Context, message Message, isAwaited bool, endSpan func(error),
 ) (*Receipt, error) {
-	message.Attributes = p.client.traced(ctx, message.Attributes)
+	if message.Attributes != nil || p.client.hasTracing || ctx.Value(traceKey{}) != nil { // Otherwise it needs no map.
+		message.Attributes = p.client.traced(ctx, message.Attributes)
+	}
 	if err := message.check(); err != nil {
 		return nil, err
 	}

@@ -14,7 +14,7 @@ func WithTracing(
 	inject func(ctx context.Context, attributes map[string]string),
 	extract func(ctx context.Context, attributes map[string]string) context.Context,
 ) Option {
-	return func(s *clientSettings) { s.inject, s.extract = inject, extract }
+	return func(s *clientSettings) { s.inject, s.extract, s.hasTracing = inject, extract, true }
 }
 
 type traceKey struct{}
