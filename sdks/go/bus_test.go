@@ -9,6 +9,7 @@ import (
 
 	quorate "example.com/quorate/sdks/go"
 	"example.com/quorate/sdks/go/bus"
+	pb "example.com/quorate/sdks/go/quoratev1"
 )
 
 func (f *fixture) openBus(service string, options ...bus.Option) *bus.Bus {
@@ -164,4 +165,28 @@ func TestAHandlersOwnSettingsReplaceThoseOfTheSender(t *testing.T) {
 	f.fails(b.SendRequest(f.ctx, "price", "tea", nil), quorate.ErrRequestFailed)
 	saga := must(b.CreateSaga("order", bus.Step{Action: "ship", Attempts: 1, Timeout: time.Hour}))
 	f.equal(must(b.ExecuteSaga(f.ctx, saga, "o", "tea")).Failure.Error, "context deadline exceeded")
+}
+
+func TestConcurrentSubmissionsShareTheirChecks(t *testing.T) {
+	const tasks = 200
+	var checks, started atomic.Int64
+	f := setUp(t, beforeCalls(func(request any) {
+		if _, ok := request.(*pb.GetSubscriptionRequest); ok && started.Load() > 0 {
+			for checks.Add(1); started.Load() < tasks; {
+				time.Sleep(time.Millisecond)
+			}
+		}
+	}))
+	b, results := f.openBus("sender"), make(chan error, tasks)
+	f.ok(b.SubmitTask(f.ctx, "mail", "a"))
+	for range tasks {
+		go func() {
+			started.Add(1)
+			results <- b.SubmitTask(f.ctx, "mail", "a")
+		}()
+	}
+	for range tasks {
+		f.ok(next(f, results))
+	}
+	f.equal(checks.Load() < tasks/2, true)
 }

@@ -19,11 +19,18 @@ import (
 
 func echo(_ context.Context, request quorate.Payload) (quorate.Payload, error) { return request, nil }
 
+// setUpImpatient gives the test a client whose request timeout may be too short to connect on a busy machine.
+func setUpImpatient(t *testing.T, on *quoratetest.Cluster, limit time.Duration, options ...quorate.Option) *fixture {
+	f := setUpOn(t, on)
+	f.client = must(quorate.Connect(f.ctx, on.Servers, append(options, quorate.WithRequestTimeout(limit))...))
+	t.Cleanup(func() { f.client.Close() })
+	return f
+}
+
 func TestWorkersWaitOutAnOutageAndLogIt(t *testing.T) {
 	var log logRecorder
 	node := quoratetest.Start(t)
-	f := setUpOn(t, node, log.option(), quorate.WithLeaderTimeout(time.Millisecond),
-		quorate.WithRequestTimeout(time.Second))
+	f := setUpImpatient(t, node, time.Second, log.option(), quorate.WithLeaderTimeout(time.Millisecond))
 	f.topic()
 	f.subscribe()
 	f.serve(echo)
@@ -94,7 +101,7 @@ func TestSlowClaimsAndHungHandlersOfTheBusAreLogged(t *testing.T) {
 
 func TestSagaCallsObeyTheRequestTimeout(t *testing.T) {
 	var left time.Duration
-	f := setUp(t, quorate.WithRequestTimeout(2*time.Second), afterCalls(func(ctx context.Context, response any) {
+	f := setUpImpatient(t, cluster, 2*time.Second, afterCalls(func(ctx context.Context, response any) {
 		if _, ok := response.(*pb.RetrySagaResponse); ok {
 			deadline, _ := ctx.Deadline()
 			left = time.Until(deadline)
@@ -102,4 +109,26 @@ func TestSagaCallsObeyTheRequestTimeout(t *testing.T) {
 	}))
 	_, err := f.openBus("orders").RetrySaga(context.Background(), bus.SagaState{}, "")
 	f.equal(err != nil && left != 0 && left <= 2*time.Second, true)
+}
+
+func TestATaskWaitsForTheClusterBeyondTheRequestTimeout(t *testing.T) {
+	f := setUpImpatient(t, cluster, time.Millisecond, beforeCalls(func(request any) {
+		if _, ok := request.(*pb.GetSubscriptionRequest); ok {
+			time.Sleep(20 * time.Millisecond)
+		}
+	}))
+	b := f.openBus("sender")
+	f.ok(b.SubmitTask(f.ctx, "mail", "a"))
+	f.ok(b.SubmitTask(context.Background(), "mail", "b"))
+}
+
+// beforeCalls lets a test delay unary calls.
+func beforeCalls(each func(request any)) quorate.Option {
+	return quorate.WithDialOptions(grpc.WithUnaryInterceptor(func(
+		ctx context.Context, method string, in, out any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker,
+		options ...grpc.CallOption,
+	) error {
+		each(in)
+		return invoke(ctx, method, in, out, conn, options...)
+	}))
 }

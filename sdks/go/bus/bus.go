@@ -36,6 +36,7 @@ type Bus struct {
 	sagas         pb.SagaServiceClient
 	hasSagas      atomic.Bool   // The topic of the sagas is known to exist.
 	waiting       chan struct{} // Has an item for each call that waits for the end of a saga.
+	checks        taskChecks
 
 	mu         sync.Mutex
 	handlers   []*handler

@@ -84,7 +84,9 @@ func (b *Bus) publish(
 	}
 	publisher, err := b.publisher(ctx, k)
 	if err == nil && k == task {
-		_, err = b.ensureSubscription(ctx, k, name)
+		err = b.checks.run(ctx, name, func(ctx context.Context) error {
+			return errorOf(b.ensureSubscription(ctx, k, name))
+		})
 	}
 	if err != nil {
 		return published, err
