@@ -30,8 +30,9 @@ type Batch struct {
 	subscription  string
 	stopExtending context.CancelFunc
 
-	mu        sync.Mutex
-	unsettled map[batch.AckID]bool
+	mu         sync.Mutex
+	unsettled  map[batch.AckID]bool
+	failedAcks map[batch.AckID]bool // No longer extended, but AckRest repeats them.
 }
 
 // Fetch returns up to count messages of a subscription, 1 to 1,000, as soon as there are any. If none arrives within
@@ -50,6 +51,7 @@ func (c *Client) Fetch(ctx context.Context, subscription string, count int, wait
 	ctx, endSpan := c.StartSpan(ctx, Span{Operation: "receive", Destination: found.Topic, Subscription: subscription})
 	defer func() { endSpan(err) }()
 	b := &Batch{client: c, subscription: subscription, unsettled: map[batch.AckID]bool{}, stopExtending: func() {}}
+	b.failedAcks = map[batch.AckID]bool{}
 	request := &pb.PullRequest{Subscription: subscription, MaxMessages: uint32(count)}
 	for isFirst := true; isFirst || b.Deliveries == nil && time.Now().Before(end); isFirst = false {
 		request.Wait = durationpb.New(min(max(time.Until(end), 0), pullWait))
@@ -95,10 +97,11 @@ func (b *Batch) extend(ctx context.Context, deadline time.Duration) {
 	}
 }
 
-// AckRest acknowledges the deliveries that aren't acked or nacked yet. It fails as [Batch.Ack] does.
+// AckRest acknowledges the deliveries that aren't acked or nacked yet, and repeats acks that got no answer. It fails
+// as [Batch.Ack] does.
 func (b *Batch) AckRest(ctx context.Context) error {
 	b.mu.Lock()
-	rest := slices.Collect(maps.Keys(b.unsettled))
+	rest := slices.AppendSeq(slices.Collect(maps.Keys(b.unsettled)), maps.Keys(b.failedAcks))
 	b.mu.Unlock()
 	return b.ack(ctx, rest)
 }
@@ -115,6 +118,11 @@ func (b *Batch) ack(ctx context.Context, ids []batch.AckID) error {
 	}
 	lost, err := b.client.acknowledge(ctx, b.subscription, b.remove(ids))
 	if err != nil {
+		b.mu.Lock()
+		defer b.mu.Unlock()
+		for _, id := range ids {
+			b.failedAcks[id] = true
+		}
 		return err
 	}
 	if lost > 0 {
@@ -152,6 +160,7 @@ func (b *Batch) remove(ids []batch.AckID) (texts []string) {
 	defer b.mu.Unlock()
 	for _, id := range ids {
 		delete(b.unsettled, id)
+		delete(b.failedAcks, id)
 		texts = append(texts, id.String())
 	}
 	if len(b.unsettled) == 0 {

@@ -44,3 +44,31 @@ func TestFetchedBatchesAreExtendedAndSettled(t *testing.T) {
 	f.equal(attempts, map[string]string{"0": "2boom", "1": "1", "3": "1"})
 	f.fails(first.Ack(f.ctx, first.Deliveries[0]), quorate.ErrDeliveryLost)
 }
+
+func TestAckRestRepeatsAnAckThatFailed(t *testing.T) {
+	f := setUp(t)
+	f.topic()
+	f.subscribe(quorate.WithAckDeadline(time.Hour))
+	f.publish(numbered(2, 2)...)
+	batch := must(f.client.Fetch(f.ctx, f.name, 2, timeout))
+	canceled, cancel := context.WithCancel(f.ctx)
+	cancel()
+	f.fails(batch.Nack(canceled, nil, batch.Deliveries[1]), quorate.ErrCanceled)
+	f.fails(batch.AckRest(canceled), quorate.ErrCanceled)
+	f.fails(batch.AckRest(canceled), quorate.ErrCanceled)
+	f.ok(batch.AckRest(f.ctx))
+	f.awaitBacklog(1) // A failed nack never becomes an ack.
+}
+
+// The situation of https://github.com/nats-io/nats.go/issues/1793.
+func TestAnAckFailsAfterItsSubscriptionWasRecreated(t *testing.T) {
+	f := setUp(t)
+	f.topic()
+	f.subscribe()
+	f.publish(text("a"))
+	batch := must(f.client.Fetch(f.ctx, f.name, 1, timeout))
+	f.ok(f.client.DeleteSubscription(f.ctx, f.name))
+	f.subscribe()
+	f.awaitBacklog(1)
+	f.fails(batch.AckRest(f.ctx), quorate.ErrDeliveryLost)
+}
