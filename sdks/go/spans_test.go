@@ -59,3 +59,16 @@ func TestConsumerSpansAreChildrenOfProducerSpans(t *testing.T) {
 	f.ok(b.StartSaga(f.ctx, must(b.CreateSaga("order", bus.Step{Action: "ship"})), "o", nil))
 	expect("/process true", "/send true") // A saga passes on only traceparent and tracestate.
 }
+
+func TestBaggageNeverDisplacesTheTrace(t *testing.T) {
+	const parent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
+	f := setUp(t)
+	f.topic()
+	attributes := map[string]string{}
+	for i := range 99 {
+		attributes[fmt.Sprint("a", i)] = "b"
+	}
+	ctx := f.client.WithTrace(f.ctx, map[string]string{"traceparent": parent, "baggage": "c=d"})
+	must(f.publisher().Publish(ctx, quorate.Message{Attributes: attributes}))
+	f.equal(f.read(f.name)[0].Attributes["traceparent"], parent)
+}

@@ -47,6 +47,9 @@ func (c *Client) traced(ctx context.Context, attributes map[string]string) map[s
 	if attributes["traceparent"] == "" {
 		c.inject(ctx, traced)
 		if len(traced)+len(attributes) > attributesMax {
+			delete(traced, "baggage") // The trace may fit without it.
+		}
+		if len(traced)+len(attributes) > attributesMax {
 			clear(traced)
 		}
 	}
