@@ -1,7 +1,5 @@
 package quorate
 
-import ()
-
 // pausedKeysMax limits the keys that a publisher remembers. One more pauses all keys.
 const pausedKeysMax = 10_000
 
