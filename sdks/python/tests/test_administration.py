@@ -8,7 +8,7 @@ import pytest
 from waiting import TIMEOUT, fails, on_event_loop
 
 from quorate import AsyncClient, Client, DeadLetter, Exponential, Retention, v1
-from quorate._cluster import Backoff
+from quorate._waiting import Backoff
 from quorate.testing import DevCluster
 
 

@@ -10,9 +10,10 @@ from typing import Literal, TypedDict, TypeVar, Unpack
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from . import v1
-from ._cluster import Backoff, Cluster
+from ._cluster import Cluster
 from ._errors import QuorateError, error_for
 from ._message import Seconds, Start, duration, position
+from ._waiting import Backoff
 
 T = TypeVar("T")
 

@@ -1,6 +1,5 @@
 """Blobs: payloads of any size, which the nodes keep outside the log."""
 
-import asyncio
 import hashlib
 import io
 import os
@@ -10,11 +9,14 @@ from typing import Any, BinaryIO, Unpack
 
 from . import v1
 from ._admin import request_id
-from ._cluster import Backoff, Cluster, read, write
+from ._cluster import Cluster
+from ._connections import read, write
 from ._credentials import FilePath
 from ._errors import QuorateError, error_for
 from ._message import Blob, Message, MessageOptions, ReceivedMessage, to_wire
 from ._publisher import Published
+from ._threads import to_thread
+from ._waiting import Backoff
 
 _CHUNK_BYTES = 256 << 10
 # Each upload may take longer than the client's timeout, so their number is limited too.
@@ -51,11 +53,11 @@ class AsyncBlobs:
         topic_id = (await self._cluster.topic(topic)).topic_id
         with ExitStack() as stack:
             if isinstance(source, str | os.PathLike):
-                source = stack.enter_context(await asyncio.to_thread(open, source, "rb"))
+                source = stack.enter_context(await to_thread(open, source, "rb"))
             upload = _Upload(io.BytesIO(source) if isinstance(source, bytes | bytearray) else source, first)
             if upload.file.seekable():
                 upload.start = upload.file.tell()
-                first.sha256 = await asyncio.to_thread(_hash, upload.file)
+                first.sha256 = await to_thread(_hash, upload.file)
                 first.size = upload.file.tell() - upload.start
             stored = await self._upload(upload)
         return Published(topic_id, stored.partition, stored.offset, stored.duplicate)
@@ -78,12 +80,12 @@ class AsyncBlobs:
             return await self._download(request, target)
         if os.path.exists(target) and not os.path.isfile(target):
             # A device or a pipe must not be replaced.
-            with await asyncio.to_thread(open, target, "wb") as file:
+            with await to_thread(open, target, "wb") as file:
                 return await self._download(request, file)
         target = os.path.realpath(target)
         partial = f"{target}.{request_id()[:8]}.part"
         try:
-            with await asyncio.to_thread(open, partial, "xb") as file:
+            with await to_thread(open, partial, "xb") as file:
                 blob = await self._download(request, file)
             os.replace(partial, target)
             return blob
@@ -123,7 +125,7 @@ class AsyncBlobs:
                             rest = max(blob.size - response.offset, 0)
                             request.length = min(rest, request.length) if request.HasField("length") else rest
                         if chunk := response.chunk:
-                            await asyncio.to_thread(file.write, chunk)
+                            await to_thread(file.write, chunk)
                             digest.update(chunk)
                             received += len(chunk)
                             request.offset, request.length = response.offset + len(chunk), request.length - len(chunk)
@@ -140,7 +142,7 @@ async def _send(upload: _Upload, call: Any) -> None:
     upload.attempts, upload.in_doubt, digest = upload.attempts + 1, False, hashlib.sha256()
     if upload.start is not None:
         upload.file.seek(upload.start)
-    while chunk := await asyncio.to_thread(upload.file.read, _CHUNK_BYTES):
+    while chunk := await to_thread(upload.file.read, _CHUNK_BYTES):
         if call.done():
             return
         if upload.start is None:

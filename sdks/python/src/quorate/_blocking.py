@@ -6,9 +6,6 @@ Each method takes its signature and its documentation from the asyncio method th
 import asyncio
 import concurrent.futures
 import functools
-import os
-import signal
-import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
@@ -18,13 +15,16 @@ from ._admin import AsyncSubscriptions, AsyncTopics
 from ._blobs import AsyncBlobs
 from ._bus import AsyncBus
 from ._client import AsyncClient
+from ._cluster import Cluster
 from ._credentials import FilePath, Tls
 from ._envelope import Opener
 from ._keyring import KeyService
+from ._loop_thread import finish_at_exit, submit
 from ._message import MessageOptions, ReceivedMessage
 from ._publisher import AsyncPublisher, Published
 from ._reader import AsyncReader
 from ._requests import AsyncReplier, Request
+from ._signals import stop_on_signal
 from ._streams import A, AsyncStreams
 from ._subscriber import AsyncDelivery, AsyncSubscriber
 from ._transaction import AsyncTransaction
@@ -34,39 +34,9 @@ T = TypeVar("T")
 W = TypeVar("W")
 C = TypeVar("C", bound=AbstractAsyncContextManager[Any, None])
 
-_loops: dict[int, tuple[asyncio.AbstractEventLoop, threading.Thread]] = {}
-_loops_lock = threading.Lock()
-
-
-def _report(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    # gRPC wakes all event loops of a process through one socket. The loop that comes second finds it empty.
-    if not (isinstance(context.get("exception"), BlockingIOError) and "PollerCompletionQueue" in context["message"]):
-        loop.default_exception_handler(context)
-
-
-def _submit(work: Awaitable[T]) -> concurrent.futures.Future[T]:
-    with _loops_lock:
-        # A forked process doesn't inherit the thread.
-        if os.getpid() not in _loops:
-            loop = asyncio.new_event_loop()
-            loop.set_exception_handler(_report)
-            thread = threading.Thread(target=loop.run_forever, name="quorate", daemon=True)
-            thread.start()
-            _loops[os.getpid()] = loop, thread
-        loop, thread = _loops[os.getpid()]
-    if threading.current_thread() is thread:
-        if isinstance(work, Coroutine):
-            work.close()
-        raise RuntimeError("a blocking call would deadlock in a coroutine or a future's callback; use AsyncClient")
-
-    async def run() -> T:
-        return await work
-
-    return asyncio.run_coroutine_threadsafe(run(), loop)
-
 
 def _wait(work: Awaitable[T]) -> T:
-    future = _submit(work)
+    future = submit(work)
     try:
         return future.result()
     finally:
@@ -85,25 +55,8 @@ async def _next(iterator: AsyncIterator[T]) -> T | None:
 
 
 def _run_until_signal(work: Coroutine[Any, Any, None], stop: Callable[[], None]) -> None:
-    """Runs `work`. In the main thread, the first SIGINT or SIGTERM calls `stop`, unless the program handles it."""
-    previous: dict[int, Any] = {}
-
-    def restore() -> None:
-        for number, handler in previous.items():
-            signal.signal(number, handler)
-
-    def on_signal(*_: object) -> None:
-        restore()
-        # The interrupted code may hold a lock that `stop` needs.
-        threading.Thread(target=stop).start()
-
-    try:
-        if threading.current_thread() is threading.main_thread():
-            for number in (signal.SIGINT, signal.SIGTERM):
-                if (handler := signal.getsignal(number)) in (signal.SIG_DFL, signal.default_int_handler):
-                    previous[number] = handler
-                    signal.signal(number, on_signal)
-        future = _submit(work)
+    with stop_on_signal(stop):
+        future = submit(work)
         try:
             # Python runs a signal handler only when the main thread wakes, and the signal may reach another thread.
             while not concurrent.futures.wait([future], timeout=0.2).done:
@@ -111,8 +64,6 @@ def _run_until_signal(work: Coroutine[Any, Any, None], stop: Callable[[], None])
             future.result()
         finally:
             future.cancel()
-    finally:
-        restore()
 
 
 def _blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Any, P], T]:
@@ -130,14 +81,31 @@ def _forward(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[A
 def _factory(method: Callable[Concatenate[Any, P], T], wrap: Callable[[T], W]) -> Callable[Concatenate[Any, P], W]:
     @functools.wraps(method)
     def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> W:
-        return wrap(_on_loop(lambda: method(self._inner, *args, **kwargs)))
+        return wrap(_on_loop(lambda: finish_at_exit(method(self._inner, *args, **kwargs))))
+
+    return call
+
+
+def _closing(method: Callable[[Any], Coroutine[Any, Any, None]]) -> Callable[[Any], None]:
+    """Like `_blocking`, but does nothing in a forked child, which also inherits its parent's clean-up code."""
+
+    @functools.wraps(method)
+    def call(self: Any, /) -> None:
+        if not self._cluster.is_inherited():
+            _wait(method(self._inner))
 
     return call
 
 
 class _Wrapper(Generic[T]):
     def __init__(self, inner: T) -> None:
-        self._inner = inner
+        self._wrapped = inner
+        self._cluster: Cluster = vars(inner)["_cluster"]
+
+    @property
+    def _inner(self) -> T:
+        self._cluster.refuse_inherited()
+        return self._wrapped
 
 
 class _Context(_Wrapper[C]):
@@ -148,7 +116,8 @@ class _Context(_Wrapper[C]):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        _wait(self._inner.__aexit__(kind, error, traceback))
+        if not self._cluster.is_inherited():
+            _wait(self._inner.__aexit__(kind, error, traceback))
 
 
 class Topics(_Wrapper[AsyncTopics]):
@@ -183,7 +152,7 @@ class Publisher(_Context[AsyncPublisher]):
     __doc__ = AsyncPublisher.__doc__
     publish = _blocking(AsyncPublisher.publish)
     flush = _blocking(AsyncPublisher.flush)
-    close = _blocking(AsyncPublisher.close)
+    close = _closing(AsyncPublisher.close)
 
     def send(self, data: object, **options: Unpack[MessageOptions]) -> concurrent.futures.Future[Published]:
         """Queues a message, and returns a future of its outcome. Waits only while the buffer is full."""
@@ -220,7 +189,7 @@ class Subscriber(_Context[AsyncSubscriber]):
     __doc__ = AsyncSubscriber.__doc__
     start = _blocking(AsyncSubscriber.start)
     stop = _forward(AsyncSubscriber.stop)
-    close = _blocking(AsyncSubscriber.close)
+    close = _closing(AsyncSubscriber.close)
 
     def run(self, handler: Callable[[Delivery], object], concurrency: int = 8) -> None:
         """Calls `handler` for each message, in up to `concurrency` threads, until `stop`, Ctrl-C or SIGTERM.
@@ -243,7 +212,7 @@ class Subscriber(_Context[AsyncSubscriber]):
 class Reader(_Context[AsyncReader]):
     __doc__ = AsyncReader.__doc__
     start = _blocking(AsyncReader.start)
-    close = _blocking(AsyncReader.close)
+    close = _closing(AsyncReader.close)
 
     @property
     def positions(self) -> dict[int, int]:
@@ -263,7 +232,7 @@ class Replier(_Wrapper[AsyncReplier]):
     __doc__ = AsyncReplier.__doc__
     start = _blocking(AsyncReplier.start)
     stop = _forward(AsyncReplier.stop)
-    close = _blocking(AsyncReplier.close)
+    close = _closing(AsyncReplier.close)
 
     def run(self, handler: Callable[[Request], object], concurrency: int = 16) -> None:
         """Like `start`, but returns only after `stop`, Ctrl-C or SIGTERM, and closes the replier."""
@@ -313,7 +282,7 @@ class Bus(_Context[AsyncBus]):
     submit_task = _blocking(AsyncBus.submit_task)
     start = _blocking(AsyncBus.start)
     stop = _forward(AsyncBus.stop)
-    close = _blocking(AsyncBus.close)
+    close = _closing(AsyncBus.close)
 
     def run(self) -> None:
         """Starts the handlers, runs until `stop`, Ctrl-C or SIGTERM, and closes the bus."""
@@ -323,7 +292,7 @@ class Bus(_Context[AsyncBus]):
 class Client(_Context[AsyncClient]):
     """A blocking connection to a cluster, which threads can share. Close it, or use `with`.
 
-    It has the arguments and methods of `AsyncClient`. Create it after a fork, not before.
+    It has the arguments and methods of `AsyncClient`. A forked process needs a client of its own.
     """
 
     def __init__(
@@ -352,7 +321,7 @@ class Client(_Context[AsyncClient]):
     streams = _factory(AsyncClient.streams, Streams)
     bus = _factory(AsyncClient.bus, Bus)
     call = _blocking(AsyncClient.call)
-    close = _blocking(AsyncClient.close)
+    close = _closing(AsyncClient.close)
 
     def projection(self, name: str, topic: str, *, keyring: KeyService | Opener | None = None) -> Subscriber:
         """Returns a subscriber that feeds a read model with a topic's events; see `AsyncClient.projection`."""

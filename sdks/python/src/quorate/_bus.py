@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Self
 
 from . import v1
 from ._admin import DeadLetter, Retry
-from ._cluster import Tasks
 from ._credentials import log
 from ._errors import QuorateError, check_range, error_for
 from ._handler import Handler
@@ -23,6 +22,7 @@ from ._saga import Saga, SagaState, Step, state_of
 from ._saga_worker import StepWorker
 from ._subscriber import AsyncSubscriber
 from ._tracing import with_trace
+from ._waiting import Tasks
 
 if TYPE_CHECKING:
     from ._client import AsyncClient
@@ -56,6 +56,7 @@ class AsyncBus:
     ) -> None:
         check_range("concurrency", concurrency, 1, 10_000)
         self._client, self._name, self._service = client, _checked(name), _checked(service)
+        self._cluster = client._cluster
         self._concurrency, self._attempts, self._retry = concurrency, attempts, retry
         self._partitions, self._shutdown_timeout = partitions, shutdown_timeout
         self._handlers: dict[tuple[str, str], tuple[Handler, Any]] = {}
@@ -151,7 +152,7 @@ class AsyncBus:
             tracestate=trace.get("tracestate", ""),
         )
         await self._ensure_topic("saga")
-        await self._client._cluster.call(request, v1.StartSagaResponse)
+        await self._cluster.call(request, v1.StartSagaResponse)
 
     async def execute_saga(
         self, saga: Saga, id: str, data: object = None, *, timeout: float | None = None
@@ -171,7 +172,7 @@ class AsyncBus:
     async def get_saga(self, id: str) -> SagaState:
         """Returns the current state of a saga. `SAGA_NOT_FOUND`: it was never started, or its states were deleted."""
         request = v1.GetSagaRequest(bus=self._name, id=id)
-        return state_of((await self._client._cluster.call(request, v1.GetSagaResponse)).saga)
+        return state_of((await self._cluster.call(request, v1.GetSagaResponse)).saga)
 
     async def list_sagas(
         self, *, since: Seconds | None = None, unfinished: bool = False, stuck: bool = False
@@ -182,7 +183,7 @@ class AsyncBus:
             request.changed_since.FromDatetime(datetime.fromtimestamp(max(time.time() - seconds(since), 0), UTC))
         sagas: dict[str, SagaState] = {}
         while True:
-            page = await self._client._cluster.call(request, v1.ListSagasResponse)
+            page = await self._cluster.call(request, v1.ListSagasResponse)
             sagas |= {saga.id: state_of(saga) for saga in page.sagas}
             for warning in page.warnings:
                 log.warning("%s", warning)
@@ -194,13 +195,13 @@ class AsyncBus:
         """Retries the current step now. `SAGA_CONFLICT`: the saga has moved on. `SAGA_BUSY`: an attempt is running."""
         position = seen.details.position
         request = v1.RetrySagaRequest(bus=self._name, id=seen.id, reason=reason, step=seen.next, position=position)
-        return state_of((await self._client._cluster.call(request, v1.RetrySagaResponse)).saga)
+        return state_of((await self._cluster.call(request, v1.RetrySagaResponse)).saga)
 
     async def skip_saga_step(self, seen: SagaState, reason: str) -> SagaState:
         """Skips the current compensation. It fails like `retry_saga`."""
         position = seen.details.position
         request = v1.SkipSagaStepRequest(bus=self._name, id=seen.id, reason=reason, step=seen.next, position=position)
-        return state_of((await self._client._cluster.call(request, v1.SkipSagaStepResponse)).saga)
+        return state_of((await self._cluster.call(request, v1.SkipSagaStepResponse)).saga)
 
     async def start(self) -> None:
         """Starts the handlers registered since the last call. When it returns, requests and messages reach them."""
@@ -259,7 +260,7 @@ class AsyncBus:
     def _register_step(self, kind: str, name: str, step: str, handler: Callable[..., object]) -> None:
         if (kind, _checked(name)) in self._workers:
             raise ValueError(f"there is a handler for the {kind} {name!r} already")
-        cluster, input_type = self._client._cluster, _payload_type(handler, has_one_argument=False)
+        cluster, input_type = self._cluster, _payload_type(handler, has_one_argument=False)
         self._workers[kind, name] = StepWorker(cluster, self._name, step, handler, input_type, self._concurrency)
 
     async def _take_steps(self, worker: StepWorker, kind: str, name: str) -> None:
@@ -285,7 +286,7 @@ class AsyncBus:
         """Waits a while for a saga's end, and returns its current state."""
         async with self._waiting:
             request = v1.GetSagaRequest(bus=self._name, id=id, wait=duration(_WAIT_SECONDS))
-            return state_of((await self._client._cluster.call(request, v1.GetSagaResponse)).saga)
+            return state_of((await self._cluster.call(request, v1.GetSagaResponse)).saga)
 
     async def _publish(self, kind: str, name: str, message: Message) -> None:
         for is_last in (False, True):
@@ -300,7 +301,7 @@ class AsyncBus:
                 self._topic_ids.clear()
 
     async def _ensure_topic(self, kind: str) -> int:
-        cluster, name = self._client._cluster, f"{self._name}.{kind}s"
+        cluster, name = self._cluster, f"{self._name}.{kind}s"
         async with self._setup:
             if name not in cluster.topics or cluster.topics[name].topic_id != self._topic_ids.get(kind):
                 for topic in (f"{self._name}.failed", name):

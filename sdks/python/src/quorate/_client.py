@@ -267,6 +267,8 @@ class AsyncClient:
 
     async def close(self) -> None:
         """Closes everything that the client has created, and then its connections. Raises what a flush raises."""
+        if self._cluster.is_inherited():
+            return
         outcomes: list[BaseException | None] = []
         try:
             # Handlers may publish until they end.
@@ -285,6 +287,7 @@ class AsyncClient:
         await self.close()
 
     def _adopt(self, child: Child) -> Child:
+        self._cluster.refuse_inherited()
         self._children.add(child)
         return child
 

@@ -12,6 +12,7 @@ from . import _crypto
 from ._errors import QuorateError, describe
 from ._keyring import ID, Keyring, KeyService
 from ._payload import to_bytes
+from ._threads import to_thread
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -217,7 +218,7 @@ async def with_keys(keyring: KeyService, work: Callable[P, T], *args: P.args, **
     if type(keyring) is Keyring:
         return work(*args, **kwargs)
     try:
-        return await asyncio.wait_for(asyncio.to_thread(work, *args, **kwargs), _SERVICE_SECONDS)
+        return await asyncio.wait_for(to_thread(work, *args, **kwargs), _SERVICE_SECONDS)
     except TimeoutError:
         raise _unavailable(f"the key service didn't answer within {_SERVICE_SECONDS} s") from None
 

@@ -59,7 +59,8 @@ def from_result(wire: v1.PublishError) -> QuorateError:
 
 
 def from_status(status: grpc.aio.AioRpcError) -> QuorateError:
-    code, message = status.code(), status.details() or ""
+    # A forked process has its own copy of the enum.
+    code, message = grpc.StatusCode[status.code().name], status.details() or ""
     info, retry = _status_pb2.ErrorInfo(), _status_pb2.RetryInfo()
     details = (status.trailing_metadata() or grpc.aio.Metadata()).get("grpc-status-details-bin")
     try:

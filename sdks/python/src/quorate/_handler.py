@@ -3,34 +3,59 @@
 import asyncio
 import contextvars
 import inspect
+import threading
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any
+
+from ._threads import DaemonThreads
+
+# The message with which a task is cancelled at its handler's time limit. Such a task ends only with its thread.
+TIME_LIMIT = "the handler has reached its time limit"
 
 
 class Handler:
     """Runs a coroutine function on the event loop, and any other function in a thread."""
 
-    def __init__(self, function: Callable[[Any], object], concurrency: int) -> None:
+    def __init__(self, function: Callable[..., object], concurrency: int) -> None:
         self._function = function
-        self._threads = None if inspect.iscoroutinefunction(function) else ThreadPoolExecutor(concurrency, "quorate")
+        self._threads = None if inspect.iscoroutinefunction(function) else DaemonThreads(concurrency)
 
-    async def __call__(self, argument: object) -> Any:
-        if self._threads is None:
-            result = self._function(argument)
-        else:
-            context = contextvars.copy_context()
-            result = await asyncio.wrap_future(self._threads.submit(context.run, self._in_thread, argument))
-        # A lambda may return a coroutine.
-        return await result if inspect.isawaitable(result) else result
-
-    def _in_thread(self, argument: object) -> object:
+    async def __call__(self, *arguments: object) -> Any:
         try:
-            return self._function(argument)
-        except (StopIteration, SystemExit, KeyboardInterrupt) as error:
-            # A future can't hold StopIteration, and the other two would end the event loop.
+            if self._threads is None:
+                coroutine: Any = self._function(*arguments)
+                return await coroutine
+            result = await self._await_thread(self._threads, arguments)
+            # A lambda may return a coroutine.
+            return await result if inspect.isawaitable(result) else result
+        except (Exception, asyncio.CancelledError, GeneratorExit):
+            raise
+        except BaseException as error:
+            # Only in the main thread do these end the program. Elsewhere they would end just the event loop.
+            is_exit = isinstance(error, SystemExit | KeyboardInterrupt)
+            if is_exit and threading.current_thread() is threading.main_thread():
+                raise
             raise RuntimeError(f"the handler raised {error!r}") from error
 
     def close(self) -> None:
         if self._threads:
-            self._threads.shutdown(wait=False)
+            self._threads.close()
+
+    async def _await_thread(self, threads: DaemonThreads, arguments: tuple[object, ...]) -> object:
+        context = contextvars.copy_context()
+        call = threads.submit(lambda: context.run(self._in_thread, arguments))
+        try:
+            return await asyncio.wrap_future(call)
+        except asyncio.CancelledError as cancelled:
+            if cancelled.args == (TIME_LIMIT,) and not call.cancel():
+                with suppress(Exception):
+                    await asyncio.wrap_future(call)
+            raise
+
+    def _in_thread(self, arguments: tuple[object, ...]) -> object:
+        try:
+            return self._function(*arguments)
+        except (StopIteration, SystemExit, KeyboardInterrupt) as error:
+            # A future can't hold StopIteration, and the other two would end the event loop.
+            raise RuntimeError(f"the handler raised {error!r}") from error

@@ -14,10 +14,11 @@ from typing import Self, Unpack
 
 from . import v1
 from ._batch import encode_batch, message_id, partition_for_key
-from ._cluster import Backoff, Cluster, Tasks
+from ._cluster import Cluster
 from ._envelope import Sealer
 from ._errors import QuorateError, check_range, error_for, from_result
 from ._message import Message, MessageOptions, as_message, sealed, to_wire
+from ._waiting import Backoff, Tasks
 
 # Up to these limits the broker stores a `Publish` as one batch, so its messages succeed or fail together.
 _DEDUPLICATED_MESSAGES_MAX = 1_000

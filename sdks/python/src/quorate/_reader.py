@@ -6,10 +6,12 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Self
 
 from . import v1
-from ._cluster import Backoff, Cluster, Tasks, read
+from ._cluster import Cluster
+from ._connections import read
 from ._envelope import Opener
 from ._errors import QuorateError
 from ._message import ReceivedMessage, Start, position
+from ._waiting import Backoff, Tasks
 
 
 class AsyncReader:

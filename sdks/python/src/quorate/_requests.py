@@ -6,12 +6,14 @@ from dataclasses import dataclass
 from typing import Any
 
 from . import v1
-from ._cluster import Backoff, Cluster, Tasks, is_cancelling, read, write
+from ._cluster import Cluster
+from ._connections import read, write
 from ._credentials import log
 from ._errors import QuorateError, check_range, describe
 from ._handler import Handler
 from ._message import Message, Payload, as_message
 from ._tracing import process_span
+from ._waiting import Backoff, Tasks, is_cancelling
 
 _REPLY_BYTES_MAX = 1 << 20
 _ERROR_BYTES_MAX = 1024

@@ -9,7 +9,7 @@ from typing import Any
 from google.protobuf.message import Message
 
 from . import v1
-from ._cluster import Cluster, M, Tasks, is_cancelling
+from ._cluster import Cluster, M
 from ._credentials import log
 from ._errors import QuorateError, describe
 from ._handler import Handler
@@ -17,6 +17,7 @@ from ._message import duration
 from ._payload import from_json, to_json
 from ._saga import SagaCall
 from ._tracing import process_span
+from ._waiting import Tasks, is_cancelling
 
 # A stopping worker waits for its poll, because a token that is lost delays its saga.
 _POLL_WAIT_SECONDS = 1

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from . import v1
-from ._cluster import write
+from ._connections import write
 
 ACK_IDS_MAX = 1_000
 # The time within which all deliveries of a key batch arrive. Nodes close a stream that reads nothing for 30 s.

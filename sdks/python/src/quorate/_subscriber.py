@@ -8,7 +8,8 @@ from contextlib import suppress
 from typing import Self
 
 from . import v1
-from ._cluster import Backoff, Cluster, Tasks, is_cancelling, read
+from ._cluster import Cluster
+from ._connections import read
 from ._credentials import log
 from ._envelope import Opener
 from ._errors import QuorateError, check_range, describe, error_for, from_result, truncate
@@ -16,6 +17,7 @@ from ._handler import Handler
 from ._message import ReceivedMessage, Seconds, duration, seconds
 from ._subscribe_stream import ACK_IDS_MAX, OUTCOMES, Lease, Settled, SubscribeStream
 from ._tracing import process_span
+from ._waiting import Backoff, Tasks, is_cancelling
 
 _ERROR_BYTES_MAX = 512
 # How long a closing subscriber waits for the broker to end its streams.
@@ -35,7 +37,7 @@ class AsyncDelivery(ReceivedMessage):
         self.attempt = lease.wire.delivery_attempt
         self.last_error = lease.wire.last_error
         self.subscription = subscriber._name
-        self._subscriber, self._lease = subscriber, lease
+        self._subscriber, self._cluster, self._lease = subscriber, subscriber._cluster, lease
 
     async def ack(self) -> Settled:
         """Acknowledges the message, and waits until that is durable."""
