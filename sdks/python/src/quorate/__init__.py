@@ -36,8 +36,9 @@ from ._blocking import (
 from ._bus import AsyncBus
 from ._client import AsyncClient
 from ._credentials import Tls
+from ._delivery import AsyncDelivery
 from ._envelope import Envelope, Opener, Sealer
-from ._errors import QuorateError
+from ._errors import PermanentError, QuorateError
 from ._keyring import Keyring, KeyService, SealingKey, Signer
 from ._message import Blob, Message, MessageOptions, Payload, ReceivedMessage, Start
 from ._publisher import AsyncPublisher, Published
@@ -46,7 +47,7 @@ from ._requests import AsyncReplier, Gathered, Request
 from ._saga import Saga, SagaCall, SagaFailure, SagaState, SagaStatus, Step
 from ._streams import Aggregate, AsyncStreams
 from ._subscribe_stream import Settled
-from ._subscriber import AsyncDelivery, AsyncSubscriber
+from ._subscriber import AsyncSubscriber
 from ._transaction import AsyncTransaction, Committed
 
 __all__ = [
@@ -80,6 +81,7 @@ __all__ = [
     "MessageOptions",
     "Opener",
     "Payload",
+    "PermanentError",
     "Published",
     "Publisher",
     "Push",

@@ -17,6 +17,7 @@ from ._bus import AsyncBus
 from ._client import AsyncClient
 from ._cluster import Cluster
 from ._credentials import FilePath, Tls
+from ._delivery import AsyncDelivery
 from ._envelope import Opener
 from ._keyring import KeyService
 from ._loop_thread import finish_at_exit, submit
@@ -26,7 +27,7 @@ from ._reader import AsyncReader
 from ._requests import AsyncReplier, Request
 from ._signals import stop_on_signal
 from ._streams import A, AsyncStreams
-from ._subscriber import AsyncDelivery, AsyncSubscriber
+from ._subscriber import AsyncSubscriber
 from ._transaction import AsyncTransaction
 
 P = ParamSpec("P")
@@ -179,6 +180,11 @@ class Delivery(ReceivedMessage):
         vars(self).update(vars(inner))
         self.attempt, self.last_error, self._inner = inner.attempt, inner.last_error, inner
 
+    @property
+    def lease_lost(self) -> bool:
+        """True if another worker may get the message. It turns false again if `run` gets the redelivery."""
+        return self._inner.lease_lost
+
     ack = _blocking(AsyncDelivery.ack)
     nack = _blocking(AsyncDelivery.nack)
     dead_letter = _blocking(AsyncDelivery.dead_letter)
@@ -191,14 +197,33 @@ class Subscriber(_Context[AsyncSubscriber]):
     stop = _forward(AsyncSubscriber.stop)
     close = _closing(AsyncSubscriber.close)
 
-    def run(self, handler: Callable[[Delivery], object], concurrency: int = 8) -> None:
+    def run(
+        self,
+        handler: Callable[[Delivery], object],
+        concurrency: int = 8,
+        *,
+        timeout: float | None = None,
+        spare_slots: int = 0,
+        isolation_timeout: float = 30,
+    ) -> None:
         """Calls `handler` for each message, in up to `concurrency` threads, until `stop`, Ctrl-C or SIGTERM.
 
         A return acknowledges the message, and an exception nacks it, unless the handler has settled it. In an ordered
         subscription, each key has one handler at a time. A message that the keyring can't open is nacked without a
-        call. The subscriber is closed at the end.
+        call. The subscriber is closed at the end. `AsyncSubscriber.run` describes the other arguments.
         """
-        _run_until_signal(self._inner.run(lambda delivery: handler(Delivery(delivery)), concurrency), self.stop)
+        work = self._inner.run(
+            lambda delivery: handler(Delivery(delivery)),
+            concurrency,
+            timeout=timeout,
+            spare_slots=spare_slots,
+            isolation_timeout=isolation_timeout,
+        )
+        _run_until_signal(work, self.stop)
+
+    def fetch(self, n: int, timeout: float) -> list[Delivery]:
+        """Returns `n` deliveries, or fewer after `timeout` or `stop`; see `AsyncSubscriber.fetch`."""
+        return [Delivery(delivery) for delivery in _wait(self._inner.fetch(n, timeout))]
 
     def __iter__(self) -> Self:
         return self
@@ -323,6 +348,9 @@ class Client(_Context[AsyncClient]):
     call = _blocking(AsyncClient.call)
     close = _closing(AsyncClient.close)
 
-    def projection(self, name: str, topic: str, *, keyring: KeyService | Opener | None = None) -> Subscriber:
+    def projection(
+        self, name: str, topic: str, *, keyring: KeyService | Opener | None = None, reconnect_timeout: float = 60
+    ) -> Subscriber:
         """Returns a subscriber that feeds a read model with a topic's events; see `AsyncClient.projection`."""
-        return Subscriber(_wait(self._inner.projection(name, topic, keyring=keyring)))
+        inner = _wait(self._inner.projection(name, topic, keyring=keyring, reconnect_timeout=reconnect_timeout))
+        return Subscriber(_on_loop(lambda: finish_at_exit(inner)))

@@ -15,6 +15,7 @@ from ._admin import AsyncSubscriptions, AsyncTopics, Exponential, Retry, request
 from ._blobs import AsyncBlobs
 from ._bus import AsyncBus
 from ._cluster import Cluster, M
+from ._consumer import Consumer
 from ._credentials import Authorization, FilePath, Tls, read_text
 from ._envelope import Opener, Sealer, as_opener, as_sealer
 from ._errors import check_range
@@ -128,13 +129,15 @@ class AsyncClient:
         Args:
             outstanding_messages: The most prefetched and unsettled messages, but at least one per leader.
             outstanding_bytes: The most bytes of their data. The last message may exceed it.
-            extend_for: How long a message's lease is extended. After that, it is redelivered.
+            extend_for: How long a message's lease is extended once the application has it. Then it is redelivered.
             reconnect_timeout: How long the subscriber waits for a node, or for a partition's leader, before it fails.
+                With `math.inf`, it waits out any outage, also at its start.
             shutdown_timeout: How long closing waits for running handlers.
             keyring: Opens each message; see `ReceivedMessage.envelope_error`.
         """
-        limits = (outstanding_messages, outstanding_bytes, extend_for, reconnect_timeout, shutdown_timeout)
-        return self._adopt(AsyncSubscriber(self._cluster, subscription, *limits, as_opener(keyring)))
+        limits = (outstanding_messages, outstanding_bytes, extend_for, reconnect_timeout)
+        consumer = Consumer(self._cluster, subscription, *limits)
+        return self._adopt(AsyncSubscriber(consumer, shutdown_timeout, as_opener(keyring)))
 
     def reader(
         self,
@@ -216,7 +219,9 @@ class AsyncClient:
         sealer, opener = keyring if isinstance(keyring, tuple) else (keyring, keyring)
         return AsyncStreams(self._cluster, topic, as_sealer(sealer), as_opener(opener))
 
-    async def projection(self, name: str, topic: str, *, keyring: KeyService | Opener | None = None) -> AsyncSubscriber:
+    async def projection(
+        self, name: str, topic: str, *, keyring: KeyService | Opener | None = None, reconnect_timeout: float = 60
+    ) -> AsyncSubscriber:
         """Returns a subscriber that feeds a read model with a topic's events, in the order of each stream.
 
         It creates an ordered subscription from the first event on, unless that exists. An event whose handler fails is
@@ -227,7 +232,7 @@ class AsyncClient:
         )
         if not found.ordered:
             raise ValueError(f"subscription {name!r} exists, and isn't ordered")
-        return self.subscriber(name, keyring=keyring)
+        return self.subscriber(name, keyring=keyring, reconnect_timeout=reconnect_timeout)
 
     def bus(
         self,

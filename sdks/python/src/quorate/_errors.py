@@ -45,6 +45,13 @@ class QuorateError(Exception):
         return f"{self.reason}: {self.message}"
 
 
+class PermanentError(Exception):
+    """Raised by the handler of a subscriber, an event or a task, it dead-letters the message without further attempts.
+
+    Without a dead-letter policy, and in a saga, it is an ordinary failure.
+    """
+
+
 def error_for(reason: str, message: str, code: int = 0) -> QuorateError:
     """Classifies an error by its reason, or by its gRPC code if the reason is newer than this client."""
     known = REASONS.get(reason) or _CLIENT_REASONS.get(reason)

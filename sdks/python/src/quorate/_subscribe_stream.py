@@ -10,8 +10,12 @@ from typing import Any
 
 from . import v1
 from ._connections import write
+from ._message import duration
 
 ACK_IDS_MAX = 1_000
+# The time between checks of the leases, and the age from which one is extended. A delivery doesn't say how long its
+# lease is, and the ack deadline may just have been lowered to its minimum of 1 s.
+LEASE_TICK_SECONDS = 0.2
 # The time within which all deliveries of a key batch arrive. Nodes close a stream that reads nothing for 30 s.
 _ARRIVAL_SECONDS = 60
 # The pause between the writes of a subscriber with prefetched messages. Fewer, larger acks cost both sides less.
@@ -57,11 +61,17 @@ class Lease:
     number: int
     size: int
     since: float
+    extend_at: float
+    expires: float
+    # When the application got it, or 0.
+    started: float = 0
     key: tuple[int, str] | None = None
     batch: KeyBatch | None = None
     action: int | None = None
     outcome: "asyncio.Future[Settled] | None" = None
     lost: bool = False
+    is_isolated: bool = False
+    answered: asyncio.Event | None = None
 
     def is_valid(self) -> bool:
         revoked = self.batch is not None and self.number >= self.batch.revoked_from
@@ -86,9 +96,10 @@ class SubscribeStream:
         self._ending = False
         self._wake = asyncio.Event()
 
-    def deliver(self, wire: v1.Delivery) -> Lease:
+    def deliver(self, wire: v1.Delivery, now: float, ack_deadline: float) -> Lease:
         self._delivered += 1
-        lease = Lease(self, wire, self._delivered, len(wire.message.message.data), time.monotonic())
+        size = len(wire.message.message.data)
+        lease = Lease(self, wire, self._delivered, size, now, now + LEASE_TICK_SECONDS, now + ack_deadline)
         self.leases[wire.ack_id] = lease
         if wire.key_order:
             lease.key = (wire.message.partition, wire.message.message.ordering_key)
@@ -139,6 +150,20 @@ class SubscribeStream:
         else:
             self.send(v1.SubscribeRequest(nack=v1.Nack(ack_ids=[ack_id], untouched=True)))
 
+    def extend(self, leases: list[Lease], ack_deadline: float) -> None:
+        """Also schedules the next extension: three per ack deadline, so that a late one does no harm."""
+        now = time.monotonic()
+        for lease in leases:
+            lease.extend_at, lease.expires = now + ack_deadline / 3 - LEASE_TICK_SECONDS, now + ack_deadline
+        for first in range(0, len(leases), ACK_IDS_MAX):
+            ack_ids = [lease.wire.ack_id for lease in leases[first : first + ACK_IDS_MAX]]
+            self.send(v1.SubscribeRequest(extend=v1.Extend(ack_ids=ack_ids, ack_deadline=duration(ack_deadline))))
+
+    def send_credit(self) -> None:
+        if self._credit.messages or self._credit.taken:
+            self.send(v1.SubscribeRequest(credit=self._credit))
+            self._credit = v1.Credit()
+
     def send(self, request: v1.SubscribeRequest) -> None:
         self._requests.append(request)
         self._wake.set()
@@ -151,11 +176,9 @@ class SubscribeStream:
     async def write_to(self, call: Any, is_busy: Callable[[], bool]) -> None:
         while not self._ending or self._wake.is_set():
             await self._wake.wait()
+            self.send_credit()
             self._wake.clear()
             requests, self._requests = self._requests, []
-            if self._credit.messages or self._credit.taken:
-                requests.append(v1.SubscribeRequest(credit=self._credit))
-                self._credit = v1.Credit()
             for request in requests:
                 await write(call, request)
             if is_busy():

@@ -6,9 +6,9 @@ from typing import Self, Unpack
 from . import v1
 from ._admin import request_id
 from ._cluster import Cluster
+from ._delivery import AsyncDelivery
 from ._errors import QuorateError
 from ._message import MessageOptions, Seconds, as_message, duration, to_wire
-from ._subscriber import AsyncDelivery
 
 
 @dataclass(frozen=True)
@@ -52,7 +52,6 @@ class AsyncTransaction:
         if self._request.subscription not in ("", subscription):
             raise ValueError(f"the transaction acknowledges deliveries of {self._request.subscription}, not of others")
         self._request.subscription = subscription
-        self._request.ack_ids.append(delivery._lease.wire.ack_id)
         self._deliveries.append(delivery)
 
     async def commit(self) -> Committed:
@@ -60,7 +59,7 @@ class AsyncTransaction:
         response = await self._send(None)
         for delivery in self._deliveries:
             # The commit has settled the message. This ack frees the subscriber's credit.
-            delivery._subscriber._settle(delivery._lease, None)
+            delivery._consumer.settle(delivery._lease, None)
         return Committed([it.message_id or None for it in response.published], response.pending, response.duplicate)
 
     async def hold(
@@ -90,6 +89,10 @@ class AsyncTransaction:
             self._check_unsent()
         if hold is not None:
             self._request.hold.CopyFrom(hold)
+        if not self._was_sent:
+            for delivery in self._deliveries:
+                delivery._is_transacted = True
+                self._request.ack_ids.append(delivery._lease.wire.ack_id)
         if self._response is None:
             leader = next((self._cluster.leader(it.topic, it.partition) for it in self._deliveries), None)
             # Set before the call, which may be cancelled.

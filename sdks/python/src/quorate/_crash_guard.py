@@ -1,0 +1,30 @@
+"""Decides which deliveries need precautions, so that a crash is charged to the message that causes it.
+
+The broker charges every delivery that is reported as taken and isn't settled. Those reports and the acks normally lag
+behind the handlers, because waiting for them would cost a round trip per message.
+"""
+
+from ._subscribe_stream import Lease
+
+
+class CrashGuard:
+    def __init__(self, outstanding_messages: int) -> None:
+        self._window = outstanding_messages
+        self._max_attempts = 0
+        # The number of further handlers that start only once the node has all earlier reports.
+        self.announcements = 0
+
+    def set_max_attempts(self, max_attempts: int) -> None:
+        """Takes the limit of the dead-letter policy, or 0 without one."""
+        if max_attempts == 1 and self._max_attempts != 1:
+            # No redelivery will show that this worker's predecessor has crashed.
+            self.announcements = self._window
+        self._max_attempts = max_attempts
+
+    def note_redelivery(self, lease: Lease) -> None:
+        # A crash leaves no error text. Its cause is among the messages that the crashed worker had prefetched.
+        follows_crash = not lease.wire.last_error
+        if follows_crash:
+            self.announcements = self._window
+        if self._max_attempts:
+            lease.is_isolated = follows_crash or lease.wire.delivery_attempt >= self._max_attempts

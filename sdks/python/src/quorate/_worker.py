@@ -1,0 +1,263 @@
+"""The handler loop of `subscriber.run`: slots, ordering keys, time limits, and redeliveries of running messages."""
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+
+from . import v1
+from ._consumer import END_SECONDS, Consumer
+from ._credentials import log
+from ._delivery import ERROR_BYTES_MAX, AsyncDelivery
+from ._envelope import Opener
+from ._errors import PermanentError, QuorateError, check_range, describe
+from ._handler import TIME_LIMIT
+from ._subscribe_stream import Lease
+from ._threads import NoThreadError
+from ._tracing import process_span
+from ._waiting import Tasks, is_cancelling
+
+# How long a cancelled handler may take to end before it counts as hung.
+_HUNG_SECONDS = 1
+# How long a slot waits for the node to confirm a report. A partition without a leader confirms nothing.
+_CONFIRMATION_SECONDS = 5
+
+
+@dataclass(frozen=True)
+class WorkerLimits:
+    concurrency: int
+    timeout: float | None = None
+    spare_slots: int = 0
+    isolation_timeout: float = 30
+
+    def __post_init__(self) -> None:
+        check_range("concurrency", self.concurrency, 1, 10_000)
+        check_range("spare_slots", self.spare_slots, 0, 10_000)
+        check_range("isolation_timeout", self.isolation_timeout, 0, 86_400)
+        if self.timeout is not None:
+            check_range("timeout", self.timeout, 0.001, 7 * 86_400)
+
+    @property
+    def threads(self) -> int:
+        return self.concurrency + self.spare_slots
+
+
+@dataclass(slots=True, eq=False)
+class _Run:
+    """One call of the handler. It can outlive its lease, and adopt a redelivery of its message."""
+
+    delivery: AsyncDelivery
+    task: asyncio.Task[None] | None = None
+    # A redelivery that isn't adopted. It is released when the handler ends.
+    redelivery: Lease | None = None
+    cancelled_at: float = 0
+    loss_was_logged: bool = False
+    is_hung: bool = False
+
+
+class Worker:
+    def __init__(
+        self,
+        consumer: Consumer,
+        handler: Callable[[AsyncDelivery], Awaitable[object]],
+        opener: Opener | None,
+        limits: WorkerLimits,
+    ) -> None:
+        self._consumer, self._handler, self._opener, self._limits = consumer, handler, opener, limits
+        self._runs: dict[str, _Run] = {}
+        self._slots, self._busy, self._hung = limits.concurrency, 0, 0
+        # The ordering keys that have a running handler, with the deliveries that wait for it.
+        self._key_queues: dict[tuple[int, str], deque[Lease]] = {}
+        self._waiting_for_key = 0
+        self._isolated: _Run | None = None
+        self._handlers, self._adoptions = Tasks(), Tasks()
+        consumer.extend_for = max(consumer.extend_for, limits.timeout or 0)
+        consumer.workers.append(self)
+
+    async def run(self) -> None:
+        consumer = self._consumer
+        while not consumer.is_stopping:
+            # A message is taken only when a handler is free, so that until then it costs no attempt.
+            lease = consumer.peek() if self._busy < self._slots else None
+            if lease is None or ((lease.is_isolated or self._isolated) and self._awaits_isolation(lease)):
+                await consumer.await_change()
+            elif self._admit(consumer.take()) and (run := self._begin(lease)):
+                self._busy += 1
+                run.task = self._handlers.spawn(self._work(run))
+
+    async def close(self, timeout: float) -> None:
+        """Waits for the running handlers, and gives up on those that take longer."""
+        await self._handlers.wait(timeout)
+        for run in self._runs.values():
+            self._give_up(run, f"not done within the shutdown timeout of {timeout:g} s")
+        await self._handlers.cancel(END_SECONDS)
+        await self._adoptions.cancel()
+
+    def claim(self, lease: Lease) -> bool:
+        """Returns true, and keeps the delivery, if its message has a running handler."""
+        if not self._runs or not (run := self._runs.get(lease.wire.message.message_id)):
+            return False
+        if run.redelivery:
+            self._consumer.release(run.redelivery)
+        run.redelivery = lease
+        # If an earlier message of its key runs again, this one must run again after it.
+        if run.delivery._may_adopt() and lease.wire.key_order != v1.KeyOrder.KEY_ORDER_NEXT:
+            self._adoptions.spawn(self._adopt(run, lease))
+        return True
+
+    def supervise(self, now: float) -> None:
+        """Reports lost leases and hung handlers, and ends the handlers whose leases are no longer extended."""
+        consumer = self._consumer
+        for id, run in self._runs.items():
+            lease = run.delivery._lease
+            if run.redelivery and now - run.redelivery.since >= consumer.ack_deadline:
+                log.warning("message %s of %s is returned, because its handler is still running", id, consumer.name)
+                consumer.release(run.redelivery)
+                run.redelivery = None
+            if run.cancelled_at:
+                if not run.is_hung and now - run.cancelled_at >= _HUNG_SECONDS:
+                    run.is_hung = True
+                    self._count_hung(1)
+                    text = "handler of %s hangs in message %s; %d of %d slots are left"
+                    log.error(text, consumer.name, id, self._slots - self._hung, self._limits.concurrency)
+            elif lease.action is None:
+                if now >= max(lease.started + consumer.extend_for, lease.expires):
+                    self._cancel(run, now - lease.started)
+                elif not lease.is_valid() and not run.loss_was_logged:
+                    run.loss_was_logged = True
+                    log.warning("handler of %s has lost the lease of message %s", consumer.name, id)
+        for queue in self._key_queues.values():
+            while queue and queue[0].action is not None:
+                self._waiting_for_key -= 1
+                queue.popleft()
+
+    def _awaits_isolation(self, lease: Lease) -> bool:
+        """Returns true while this delivery and a running one must not share a crash."""
+        oldest = time.monotonic() - self._limits.isolation_timeout
+        if self._isolated and not self._isolated.is_hung and self._isolated.delivery._lease.started > oldest:
+            return True
+        return lease.is_isolated and any(
+            run.delivery._lease.started > oldest and not run.is_hung for run in self._runs.values()
+        )
+
+    def _admit(self, lease: Lease) -> bool:
+        """Returns true if a handler may start. Otherwise queues the delivery behind the handler of its key."""
+        if lease.key is None or lease.key not in self._key_queues:
+            return True
+        # Busy keys must not use up the credit. A released first message would come back at once, so it is kept.
+        is_first = lease.wire.key_order == v1.KeyOrder.KEY_ORDER_FIRST
+        if is_first or self._waiting_for_key < self._consumer.outstanding_messages // 2:
+            self._waiting_for_key += 1
+            self._key_queues[lease.key].append(lease)
+        else:
+            self._consumer.release(lease)
+        return False
+
+    def _begin(self, lease: Lease) -> _Run | None:
+        delivery = AsyncDelivery(self._consumer, lease)
+        if delivery.message_id in self._runs:
+            self.claim(lease)
+            return None
+        lease.started = time.monotonic()
+        run = self._runs[delivery.message_id] = _Run(delivery)
+        if lease.is_isolated and self._limits.isolation_timeout:
+            self._isolated = run
+        if lease.key and lease.key not in self._key_queues:
+            self._key_queues[lease.key] = deque()
+        return run
+
+    async def _work(self, first: _Run) -> None:
+        key = first.delivery._lease.key
+        try:
+            await self._handle(first)
+            if key is None:
+                return
+            queue = self._key_queues[key]
+            while queue:
+                self._waiting_for_key -= 1
+                lease = queue.popleft()
+                # A hung handler that has returned may have lost its slot.
+                if self._busy > self._slots or not lease.is_valid():
+                    self._consumer.release(lease)
+                elif run := self._begin(lease):
+                    run.task = first.task
+                    await self._handle(run)
+            del self._key_queues[key]
+        finally:
+            self._busy -= 1
+            self._consumer.changed.set()
+
+    async def _handle(self, run: _Run) -> None:
+        consumer, delivery, timer = self._consumer, run.delivery, None
+        try:
+            if consumer.guard.announcements or run is self._isolated:
+                await consumer.announce(delivery._lease, _CONFIRMATION_SECONDS)
+            if consumer.is_stopping or not delivery._lease.is_valid():
+                consumer.release(delivery._lease)
+                return
+            if self._opener:
+                await delivery._open(self._opener)
+                if delivery.envelope_error:
+                    raise delivery.envelope_error
+            if timeout := self._limits.timeout:
+                timer = asyncio.get_running_loop().call_later(timeout, self._cancel, run, timeout)
+            with process_span(delivery.topic, delivery.attributes):
+                await self._handler(delivery)
+            consumer.settle(delivery._lease, None)
+        except NoThreadError as error:
+            consumer.release(delivery._lease)
+            consumer.fail(error)
+        except (Exception, asyncio.CancelledError) as error:
+            nack = v1.Nack(error=describe(error, ERROR_BYTES_MAX), dead_letter=isinstance(error, PermanentError))
+            consumer.settle(delivery._lease, nack)
+            if not is_cancelling():
+                log.warning("handler of %s failed in attempt %d", consumer.name, delivery.attempt, exc_info=True)
+        finally:
+            if timer:
+                timer.cancel()
+            self._end(run)
+            if run is self._isolated:
+                await self._end_isolation(run)
+
+    def _end(self, run: _Run) -> None:
+        del self._runs[run.delivery.message_id]
+        if run.redelivery:
+            self._consumer.release(run.redelivery)
+        if run.cancelled_at and run.task:
+            run.task.uncancel()
+        if run.is_hung:
+            self._count_hung(-1)
+
+    async def _end_isolation(self, run: _Run) -> None:
+        """Waits until the message is settled, because the next handler's crash could charge it until then."""
+        if (outcome := run.delivery._lease.outcome) and not self._consumer.is_stopping:
+            await asyncio.wait([outcome], timeout=_CONFIRMATION_SECONDS)
+        if run is self._isolated:
+            self._isolated = None
+
+    async def _adopt(self, run: _Run, lease: Lease) -> None:
+        """Lets a handler's result settle a redelivery, unless a seek asks for the message to be handled again."""
+        old = run.delivery._lease
+        # Without an answer, the message runs again after its handler.
+        with suppress(QuorateError):
+            was_lost = await self._consumer.was_lost(old)
+            if was_lost and run.redelivery is lease and lease.is_valid() and run.delivery._may_adopt():
+                lease.started = old.started
+                run.delivery._lease, run.redelivery, run.loss_was_logged = lease, None, False
+                self._consumer.release(old)
+
+    def _cancel(self, run: _Run, seconds: float) -> None:
+        if run.task and not run.cancelled_at:
+            run.cancelled_at = time.monotonic()
+            self._give_up(run, f"not done within {round(seconds, 3):g} s")
+            run.task.cancel(TIME_LIMIT)
+
+    def _give_up(self, run: _Run, why: str) -> None:
+        log.warning("handler of %s loses message %s: %s", self._consumer.name, run.delivery.message_id, why)
+        self._consumer.settle(run.delivery._lease, v1.Nack(error=f"TimeoutError: {why}"))
+
+    def _count_hung(self, change: int) -> None:
+        self._hung += change
+        self._slots = self._limits.concurrency + min(self._hung, self._limits.spare_slots)
