@@ -10,7 +10,7 @@ from typing import Any, BinaryIO, Unpack
 from . import v1
 from ._admin import request_id
 from ._cluster import Cluster
-from ._connections import read, write
+from ._connections import UnreadTimer, read, write
 from ._credentials import FilePath
 from ._errors import QuorateError, error_for
 from ._message import Blob, Message, MessageOptions, ReceivedMessage, to_wire
@@ -114,23 +114,24 @@ class AsyncBlobs:
     async def _download(self, request: v1.ReadBlobRequest, file: BinaryIO) -> Blob:
         backoff, digest, received = Backoff(self._cluster.timeout), hashlib.sha256(), 0
         blob: Blob | None = None
-        while True:
+        while blob is None or request.length:
             try:
                 async with self._cluster.stream(request, v1.ReadBlobResponse, backoff) as call:
                     await call.done_writing()
-                    while blob is None or request.length:
+                    unread = UnreadTimer(call)
+                    while (blob is None or request.length) and not unread.has_cancelled:
                         response: v1.ReadBlobResponse = await read(call)
                         if blob is None:
                             blob = Blob(response.blob.sha256, response.blob.size)
                             rest = max(blob.size - response.offset, 0)
                             request.length = min(rest, request.length) if request.HasField("length") else rest
                         if chunk := response.chunk:
-                            await to_thread(file.write, chunk)
+                            with unread:
+                                await to_thread(file.write, chunk)
                             digest.update(chunk)
                             received += len(chunk)
                             request.offset, request.length = response.offset + len(chunk), request.length - len(chunk)
                             backoff.reset()
-                break
             except QuorateError as error:
                 await backoff.wait(error)
         if received == blob.size and digest.hexdigest() != blob.sha256:

@@ -23,7 +23,7 @@ from ._keyring import KeyService
 from ._message import MessageOptions, Payload, Start, duration
 from ._payload import to_bytes
 from ._publisher import AsyncPublisher, Published
-from ._reader import AsyncReader
+from ._reader import AsyncReader, Fetcher
 from ._requests import AsyncReplier, Gathered
 from ._streams import AsyncStreams
 from ._subscriber import AsyncSubscriber
@@ -155,7 +155,8 @@ class AsyncClient:
 
         Args:
             start: "earliest", "latest", an offset or a `datetime`, for the partitions that aren't in `positions`.
-            positions: The offset to start at by partition, such as another reader's `positions`.
+            positions: The offset to start at by partition, such as another reader's `positions`. If they resume a
+                "latest" reader of all partitions, those added since start at their oldest message.
             partitions: By default all, including those that are added later.
             filter: A CEL expression that selects messages.
             stop_at_end: Ends after the messages that were stored at the start, instead of waiting for new ones.
@@ -163,7 +164,7 @@ class AsyncClient:
             keyring: Opens each message; see `ReceivedMessage.envelope_error`.
         """
         settings = (start, positions or {}, partitions, filter, stop_at_end, reconnect_timeout, as_opener(keyring))
-        return self._adopt(AsyncReader(self._cluster, topic, *settings))
+        return self._adopt(AsyncReader(Fetcher(self._cluster, topic, *settings)))
 
     async def request(
         self, name: str, data: object = b"", *, attributes: Mapping[str, str] | None = None, timeout: float = 5

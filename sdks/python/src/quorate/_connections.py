@@ -20,7 +20,7 @@ from ._errors import QuorateError, error_for, from_status
 from ._waiting import OUTAGE_SECONDS, Backoff, Tasks, is_cancelling, time_limit
 
 # How long a stream may wait for the application in all. After 30 s unread, a node closes the whole connection.
-UNREAD_SECONDS_MAX = 10.0
+_UNREAD_SECONDS_MAX = 10.0
 # How long the first calls wait for the other nodes' addresses.
 _DISCOVERY_SECONDS = 1
 # A client that has never reached a node fails after this time if all connections are refused.
@@ -302,6 +302,26 @@ class Connections:
 
     def _may_use(self, address: str) -> bool:
         return self._key is None or self._tls is not None or is_loopback(address)
+
+
+class UnreadTimer:
+    """Cancels a stream once its `with` blocks, in which it isn't read, have taken too long in all."""
+
+    def __init__(self, call: Any) -> None:
+        self._call, self._seconds_left = call, _UNREAD_SECONDS_MAX
+        self.has_cancelled = False
+
+    def __enter__(self) -> None:
+        self._since = time.monotonic()
+        self._timer = asyncio.get_running_loop().call_later(self._seconds_left, self._cancel)
+
+    def __exit__(self, *_: object) -> None:
+        self._timer.cancel()
+        self._seconds_left -= time.monotonic() - self._since
+
+    def _cancel(self) -> None:
+        self.has_cancelled = True
+        self._call.cancel()
 
 
 async def read(call: Any) -> Any:

@@ -1,24 +1,69 @@
 """The reader: a topic's log, without state on the broker."""
 
 import asyncio
+import copy
+import random
+import weakref
 from collections import deque
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from typing import Any, Self
 
 from . import v1
 from ._cluster import Cluster
-from ._connections import read
+from ._connections import UnreadTimer, read
 from ._envelope import Opener
 from ._errors import QuorateError
 from ._message import ReceivedMessage, Start, position
-from ._waiting import Backoff, Tasks
+from ._waiting import Backoff, Tasks, time_limit
 
 
 class AsyncReader:
     """Iterates over a topic's messages, in order within each partition. From `client.reader`.
 
-    After a failover it resumes without a gap or a repeat. Use it in a `with` block, unless you read to the end.
+    After a failover it resumes without a gap or a repeat. It stops fetching when it is closed or dropped.
     """
+
+    def __init__(self, fetcher: "Fetcher") -> None:
+        self._fetcher, self._cluster = fetcher, fetcher.cluster
+        weakref.finalize(self, _abandon, fetcher).atexit = False
+
+    @property
+    def positions(self) -> dict[int, int]:
+        """The next offset of each partition. To resume, give it to a new reader with the same `start`."""
+        return dict(self._fetcher.positions)
+
+    async def start(self) -> None:
+        """Fixes what "latest" and the end of the log are, and starts to fetch. Iteration and `with` call this."""
+        await self._fetcher.start()
+
+    async def close(self) -> None:
+        """Stops fetching, and ends the iteration."""
+        if not self._cluster.is_inherited():
+            await self._fetcher.close()
+
+    async def __aenter__(self) -> Self:
+        await self.start()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> ReceivedMessage:
+        return await self._fetcher.next()
+
+
+def _abandon(fetcher: "Fetcher") -> None:
+    if fetcher.loop and fetcher.cluster.is_open():
+        with suppress(RuntimeError):  # The event loop is closed.
+            fetcher.loop.call_soon_threadsafe(fetcher.stop)
+
+
+class Fetcher:
+    """A reader's streams and buffer. Its tasks don't refer to the reader, so that dropping the reader can end them."""
 
     def __init__(
         self,
@@ -33,13 +78,16 @@ class AsyncReader:
         opener: Opener | None,
     ) -> None:
         self._opener = opener
-        self._cluster, self._name, self._start = cluster, topic, position(start)
+        self.cluster, self._name, self._start = cluster, topic, position(start)
         self._filter, self._stop_at_end, self._reconnect_timeout = filter, stop_at_end, reconnect_timeout
         self._chosen = None if partitions is None else list(partitions)
         self._topic: v1.TopicPlacement | None = None
         self._partitions = 0
         # The next offsets for the application, and for the streams, which are ahead by the buffered responses.
-        self._positions, self._fetched = dict(positions), dict(positions)
+        # JSON turns the partitions of stored positions into strings.
+        self.positions = {int(partition): offset for partition, offset in positions.items()}
+        self._fetched = dict(self.positions)
+        self.loop: asyncio.AbstractEventLoop | None = None
         self._ends: dict[int, int] = {}
         self._buffer: deque[v1.ReceivedMessage] = deque()
         self._changed = asyncio.Event()
@@ -47,45 +95,39 @@ class AsyncReader:
         self._closed = False
         self._tasks = Tasks()
 
-    @property
-    def positions(self) -> dict[int, int]:
-        """The next offset of each partition. To resume, give it to a new reader with the same `start`."""
-        return dict(self._positions)
-
     async def start(self) -> None:
-        """Fixes what "latest" and the end of the log are, and starts to fetch. Iteration and `with` call this."""
+        self.cluster.refuse_inherited()
         if self._topic is not None or self._closed:
             return
-        await self._cluster.refresh()
-        topic = await self._cluster.topic(self._name)
+        await self.cluster.refresh()
+        topic = await self.cluster.topic(self._name)
         partitions = list(range(len(topic.partitions))) if self._chosen is None else self._chosen
+        if self._start.HasField("latest") and self._chosen is None and 0 in self.positions:
+            # A reader from "latest" has a position for each partition of its time, so the others were added since.
+            self._start = position("earliest")
         if partitions and (self._stop_at_end or self._start.HasField("latest")):
-            self._ends = await self._find_ends(partitions)
+            async with time_limit(self.cluster.timeout, f"finding the end of {self._name}"):
+                self._ends = await self._find_ends(partitions)
         if self._start.HasField("latest"):
-            self._positions, self._fetched = self._ends | self._positions, self._ends | self._fetched
+            self.positions, self._fetched = self._ends | self.positions, self._ends | self._fetched
         self._topic, self._partitions = topic, len(topic.partitions)
+        self.loop = asyncio.get_running_loop()
         self._spawn(topic, partitions, self._start)
         if self._chosen is None and not self._stop_at_end:
-            self._cluster.map_listeners.add(self._follow_new_partitions)
+            self.cluster.map_listeners.add(self._follow_new_partitions)
+            self._follow_new_partitions()
+
+    def stop(self) -> None:
+        self._closed = True
+        self.cluster.map_listeners.discard(self._follow_new_partitions)
+        self._changed.set()
+        self._tasks.abort()
 
     async def close(self) -> None:
-        """Stops fetching, and ends the iteration."""
-        self._closed = True
-        self._cluster.map_listeners.discard(self._follow_new_partitions)
-        self._changed.set()
-        await self._tasks.cancel()
+        self.stop()
+        await self._tasks.wait()
 
-    async def __aenter__(self) -> Self:
-        await self.start()
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.close()
-
-    def __aiter__(self) -> Self:
-        return self
-
-    async def __anext__(self) -> ReceivedMessage:
+    async def next(self) -> ReceivedMessage:
         await self.start()
         while not self._closed:
             if self._buffer:
@@ -96,7 +138,7 @@ class AsyncReader:
                     if not self._buffer or self._buffer[0] is not message._wire:
                         continue
                 self._buffer.popleft()
-                self._positions[message.partition] = message.offset + 1
+                self.positions[message.partition] = message.offset + 1
                 if not self._buffer:
                     self._changed.set()
                 return message
@@ -104,14 +146,15 @@ class AsyncReader:
                 await self.close()
             else:
                 await self._await_change()
-        raise self._error or StopAsyncIteration
+        # A stored error's traceback would refer to the reader, and keep it alive.
+        raise copy.copy(self._error) or StopAsyncIteration
 
     async def _await_change(self) -> None:
         self._changed.clear()
         await self._changed.wait()
 
     def _follow_new_partitions(self) -> None:
-        topic = self._cluster.topics.get(self._name)
+        topic = self.cluster.topics.get(self._name)
         if topic and self._topic and topic.topic_id == self._topic.topic_id:
             new, self._partitions = range(self._partitions, len(topic.partitions)), len(topic.partitions)
             self._spawn(topic, new, position("earliest"))
@@ -119,18 +162,18 @@ class AsyncReader:
     def _spawn(self, topic: v1.TopicPlacement, partitions: Iterable[int], start: v1.Position) -> None:
         by_leader: dict[str | None, set[int]] = {}
         for partition in partitions:
-            by_leader.setdefault(self._cluster.leader(self._name, partition), set()).add(partition)
+            by_leader.setdefault(self.cluster.leader(self._name, partition), set()).add(partition)
         for group in by_leader.values():
             self._tasks.spawn(self._fetch(topic, group, start)).add_done_callback(lambda _: self._changed.set())
 
     async def _find_ends(self, partitions: list[int]) -> dict[int, int]:
         wanted = [v1.PartitionPosition(partition=partition) for partition in partitions]
         request = v1.ReadRequest(topic=self._name, partitions=wanted, start=position("latest"), stop_at_end=True)
-        backoff = Backoff(self._cluster.timeout)
+        backoff = Backoff(self.cluster.timeout)
         ends: dict[int, int] = {}
         while True:
             try:
-                async with self._cluster.stream(request, v1.ReadResponse, backoff) as call:
+                async with self.cluster.stream(request, v1.ReadResponse, backoff) as call:
                     await call.done_writing()
                     while len(ends) < len(set(partitions)):
                         if (response := await read(call)).HasField("end"):
@@ -140,35 +183,40 @@ class AsyncReader:
                 await backoff.wait(error)
 
     async def _fetch(self, topic: v1.TopicPlacement, partitions: set[int], start: v1.Position) -> None:
-        backoff = Backoff(self._reconnect_timeout)
+        backoff = Backoff(self._reconnect_timeout, f"reader of {self._name}")
         try:
             while partitions:
-                self._cluster.current(topic)
+                self.cluster.current(topic)
                 request = v1.ReadRequest(
                     topic=self._name, start=start, stop_at_end=self._stop_at_end, filter=self._filter
                 )
-                for partition in partitions:
+                # A slow reader reopens its stream often, and must not favour one partition.
+                for partition in random.sample(list(partitions), len(partitions)):
                     resume = position(self._fetched[partition]) if partition in self._fetched else None
                     request.partitions.add(partition=partition, start=resume)
-                leader = self._cluster.leader(self._name, min(partitions))
+                leader = self.cluster.leader(self._name, min(partitions))
                 try:
-                    async with self._cluster.stream(request, v1.ReadResponse, backoff, leader) as call:
+                    async with self.cluster.stream(request, v1.ReadResponse, backoff, leader) as call:
                         await call.done_writing()
                         await self._receive(call, partitions, backoff)
                 except QuorateError as error:
                     if error.reason in ("TOPIC_NOT_FOUND", "PARTITION_NOT_FOUND"):
                         # If a current map has the partitions, the node's metadata was only lagging.
-                        await self._cluster.refresh()
-                        error.retryable = max(partitions) < len(self._cluster.current(topic).partitions)
+                        await self.cluster.try_refresh()
+                        error.retryable = max(partitions) < len(self.cluster.current(topic).partitions)
                     await backoff.wait(error)
         except Exception as error:  # noqa: BLE001 - the iteration raises it
             self._error = self._error or error
 
     async def _receive(self, call: Any, partitions: set[int], backoff: Backoff) -> None:
-        while partitions:
+        """Returns at the end of all partitions, or once a slow application needs a new stream."""
+        unread = UnreadTimer(call)
+        while partitions and not unread.has_cancelled:
             response: v1.ReadResponse = await read(call)
-            while self._buffer:
-                await self._await_change()
+            if self._buffer:
+                with unread:
+                    while self._buffer:
+                        await self._await_change()
             backoff.reset()
             for wire in response.messages.messages:
                 self._fetched[wire.partition] = wire.offset + 1
@@ -176,6 +224,8 @@ class AsyncReader:
                 if not self._stop_at_end or wire.offset < self._ends[wire.partition]:
                     self._buffer.append(wire)
                     self._changed.set()
+                else:
+                    partitions.discard(wire.partition)
             if response.HasField("looked_through"):
                 self._fetched[response.looked_through.partition] = response.looked_through.next_offset
             elif response.HasField("deleted"):

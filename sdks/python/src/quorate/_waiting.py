@@ -81,9 +81,12 @@ class Tasks:
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=timeout)
 
-    async def cancel(self, timeout: float | None = None) -> None:
+    def abort(self) -> None:
         for task in self._tasks:
             task.cancel()
+
+    async def cancel(self, timeout: float | None = None) -> None:
+        self.abort()
         await self.wait(timeout)
 
 
