@@ -200,8 +200,14 @@ class AsyncClient:
         replies = [Payload(reply.data, reply.attributes) for reply in result.replies]
         return Gathered(replies, list(result.errors), result.unanswered)
 
-    def replier(self, name: str, *, reconnect_timeout: float = 60, shutdown_timeout: float = 30) -> AsyncReplier:
-        """Returns a replier for the requests of this name. The timeouts are those of `subscriber`."""
+    def replier(
+        self, name: str, *, reconnect_timeout: float | None = None, shutdown_timeout: float = 30
+    ) -> AsyncReplier:
+        """Returns a replier for the requests of this name. The timeouts are those of `subscriber`.
+
+        Without `reconnect_timeout`, `run` fails after an outage of 60 s, and a replier whose `start` has returned
+        waits out any outage.
+        """
         return self._adopt(AsyncReplier(self._cluster, name, reconnect_timeout, shutdown_timeout))
 
     def transaction(self, id: str | None = None) -> AsyncTransaction:

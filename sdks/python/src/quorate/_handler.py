@@ -4,7 +4,7 @@ import asyncio
 import contextvars
 import inspect
 import threading
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
 
@@ -59,3 +59,14 @@ class Handler:
         except (StopIteration, SystemExit, KeyboardInterrupt) as error:
             # A future can't hold StopIteration, and the other two would end the event loop.
             raise RuntimeError(f"the handler raised {error!r}") from error
+
+
+async def limited(work: Awaitable[Any], seconds: float | None) -> Any:
+    limit = asyncio.timeout(seconds)
+    try:
+        async with limit:
+            return await work
+    except TimeoutError:
+        if limit.expired():
+            raise TimeoutError(f"not done within {seconds:.3g} s") from None
+        raise

@@ -1,6 +1,7 @@
 """Request-reply messaging. Nothing is stored."""
 
 import asyncio
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -18,6 +19,7 @@ from ._waiting import Backoff, Tasks, is_cancelling
 _REPLY_BYTES_MAX = 1 << 20
 _ERROR_BYTES_MAX = 1024
 _REFUSAL_SECONDS = 5
+_RECONNECT_SECONDS = 60
 
 
 class Request(Payload):
@@ -40,12 +42,14 @@ class Gathered:
 class AsyncReplier:
     """Answers the requests of one name. Each request goes to one of the name's repliers. From `client.replier`."""
 
-    def __init__(self, cluster: Cluster, name: str, reconnect_timeout: float, shutdown_timeout: float) -> None:
+    def __init__(self, cluster: Cluster, name: str, reconnect_timeout: float | None, shutdown_timeout: float) -> None:
         self._cluster, self._name = cluster, name
         self._reconnect_timeout, self._shutdown_timeout = reconnect_timeout, shutdown_timeout
         self._ready, self._stopping = asyncio.Event(), asyncio.Event()
         self._serving: asyncio.Task[None] | None = None
         self._handlers = Tasks()
+        self._is_connected = False
+        self._unreported: Exception | None = None
 
     async def start(self, handler: Callable[[Request], object], concurrency: int = 16) -> None:
         """Answers requests in the background, and returns once they can arrive.
@@ -53,19 +57,12 @@ class AsyncReplier:
         The handler returns the reply: data, a `Message` with attributes, or `None` for no data. The sender gets an
         exception as `REQUEST_FAILED`. A handler that isn't a coroutine function runs in a thread.
         """
-        check_range("concurrency", concurrency, 1, 10_000)
-        if self._serving:
-            raise RuntimeError("the replier was already started")
-        self._serving = asyncio.create_task(self._serve(Handler(handler, concurrency), concurrency))
-        self._serving.add_done_callback(lambda _: self._ready.set())
-        await self._ready.wait()
-        if self._serving.done():
-            self._serving.result()
+        await self._start(handler, concurrency, math.inf)
 
     async def run(self, handler: Callable[[Request], object], concurrency: int = 16) -> None:
         """Like `start`, but returns only after `stop` or cancellation, and closes the replier."""
         try:
-            await self.start(handler, concurrency)
+            await self._start(handler, concurrency, _RECONNECT_SECONDS)
             await self._wait()
         finally:
             await self.close()
@@ -73,25 +70,48 @@ class AsyncReplier:
     def stop(self) -> None:
         """Takes no more requests, and ends `run`. A handler may call this."""
         self._stopping.set()
+        self._ready.set()
 
     async def close(self) -> None:
-        """Stops, and waits up to `shutdown_timeout` for running handlers."""
+        """Stops, and waits up to `shutdown_timeout` for running handlers. Raises the error that has ended it early."""
+        if self._cluster.is_inherited():
+            return
         self.stop()
         if self._serving:
-            await asyncio.wait([self._serving], timeout=self._shutdown_timeout)
+            if self._is_connected:
+                await asyncio.wait([self._serving], timeout=self._shutdown_timeout)
+            else:
+                await self._handlers.wait(self._shutdown_timeout)
             self._serving.cancel()
             await asyncio.wait([self._serving])
+        self._raise_unreported()
+
+    async def _start(self, handler: Callable[[Request], object], concurrency: int, default_timeout: float) -> None:
+        check_range("concurrency", concurrency, 1, 10_000)
+        if self._serving:
+            raise RuntimeError("the replier was already started")
+        given = self._reconnect_timeout
+        backoff = Backoff(_RECONNECT_SECONDS if given is None else given, f"replier of {self._name}")
+        self._serving = asyncio.create_task(self._serve(Handler(handler, concurrency), concurrency, backoff))
+        self._serving.add_done_callback(lambda _: self._ready.set())
+        await self._ready.wait()
+        self._raise_unreported()
+        if given is None:
+            backoff.timeout = default_timeout
+            backoff.reset()
 
     async def _wait(self) -> None:
         """Waits for `stop`, or raises the error that ends the replier."""
-        assert self._serving
         await self._stopping.wait()
-        if self._serving.done() and not self._serving.cancelled():
-            self._serving.result()
+        self._raise_unreported()
 
-    async def _serve(self, handler: Handler, concurrency: int) -> None:
+    def _raise_unreported(self) -> None:
+        error, self._unreported = self._unreported, None
+        if error:
+            raise error
+
+    async def _serve(self, handler: Handler, concurrency: int, backoff: Backoff) -> None:
         opening = v1.ReplyRequest(open=v1.ReplyRequest.Open(name=self._name, concurrency=concurrency))
-        backoff = Backoff(self._reconnect_timeout)
         try:
             while not self._stopping.is_set():
                 try:
@@ -101,6 +121,10 @@ class AsyncReplier:
                     if not self._stopping.is_set():
                         await backoff.wait(error)
             await self._handlers.wait()
+        except Exception as error:  # noqa: BLE001 - `start`, `run` or `close` raises it
+            self._unreported = error
+            if self._ready.is_set():
+                log.error("replier of %s has stopped: %s", self._name, error)
         finally:
             await self._handlers.cancel()
             handler.close()
@@ -122,7 +146,7 @@ class AsyncReplier:
             await send(v1.ReplyRequest(close=v1.ReplyRequest.Close()))
 
         closer = self._handlers.spawn(close_when_stopping())
-        ready = None
+        ready, self._is_connected = None, True
         try:
             # The node sends headers once the replier is registered. Without any, either a refusal follows or a proxy
             # has removed them.
@@ -132,6 +156,7 @@ class AsyncReplier:
                 self._handlers.spawn(answer(await read(call)))
                 backoff.reset()
         finally:
+            self._is_connected = False
             closer.cancel()
             if ready:
                 ready.cancel()

@@ -2,8 +2,9 @@
 
 import asyncio
 import inspect
+import math
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Any
 
 from google.protobuf.message import Message
@@ -12,12 +13,13 @@ from . import v1
 from ._cluster import Cluster, M
 from ._credentials import log
 from ._errors import QuorateError, describe
-from ._handler import Handler
+from ._handler import Handler, limited
 from ._message import duration
 from ._payload import from_json, to_json
 from ._saga import SagaCall
+from ._threads import NoThreadError
 from ._tracing import process_span
-from ._waiting import Tasks, is_cancelling
+from ._waiting import Backoff, Tasks, is_cancelling
 
 # A stopping worker waits for its poll, because a token that is lost delays its saga.
 _POLL_WAIT_SECONDS = 1
@@ -25,7 +27,8 @@ _TOKENS_MAX = 100
 # The first try of a call is short, so that a node that hangs doesn't use up a claim. Later ones allow for a slow node.
 _FIRST_TRY_SECONDS = 4
 _TRY_SECONDS = 10
-_PAUSE_SECONDS = 0.2
+# How long a handler may outlast its time limit before it is logged as hung.
+_HUNG_SECONDS = 1
 _ERROR_BYTES_MAX = 512
 _INVALID_RESULT = ("INVALID_ARGUMENT", "BATCH_TOO_LARGE", "MESSAGE_TOO_LARGE")
 
@@ -75,7 +78,11 @@ class StepWorker:
             attempt, report = taken.attempt, v1.ReportSagaStepRequest(bus=self._bus, token=token)
             now, timeout = time.monotonic(), attempt.timeout.ToMilliseconds() / 1000
             until = min(now + timeout, sent + attempt.lease.ToMilliseconds() / 1000)
-            if self._is_stopping or until - now < timeout / 2:
+            if self._is_stopping:
+                report.untouched = True
+            elif until - now < timeout / 2:
+                text = "%s is returned unhandled: claiming it took %.1f s, too long for the step's timeout of %g s"
+                log.warning(text, attempt.key, now - sent, timeout)
                 report.untouched = True
             else:
                 await self._handle(attempt, until, report)
@@ -90,21 +97,29 @@ class StepWorker:
     async def _handle(self, attempt: v1.SagaAttempt, until: float, report: v1.ReportSagaStepRequest) -> None:
         call = SagaCall(attempt.saga_id, attempt.key, attempt.attempt, dict(attempt.results), until)
         trace = {"traceparent": attempt.traceparent, "tracestate": attempt.tracestate} if attempt.traceparent else {}
+        text = "handler of %s hangs beyond the step's timeout, and keeps its slot"
+        alarm = asyncio.get_running_loop().call_later(call.remaining() + _HUNG_SECONDS, log.error, text, attempt.key)
         try:
             with process_span(f"{self._bus}.sagas", trace):
                 result = await self._handler((from_json(attempt.input.encode(), self._input_type), call))
             # The result of a compensation isn't stored.
             report.result = "" if self._step.startswith("undo:") else to_json(result).decode()
+        except NoThreadError as error:
+            log.error("%s is returned unhandled: %s", attempt.key, error)
+            report.untouched = True
+            await asyncio.sleep(min(_POLL_WAIT_SECONDS, call.remaining()))
         except (Exception, asyncio.CancelledError) as error:
             if isinstance(error, asyncio.CancelledError) and is_cancelling():
                 raise
             log.warning("attempt %d of %s failed", attempt.attempt, attempt.key, exc_info=True)
             report.error = describe(error, _ERROR_BYTES_MAX)
+        finally:
+            alarm.cancel()
 
     def _invoke(self, arguments: tuple[Any, SagaCall]) -> Any:
         data, call = arguments
         result = self._function(data, call) if self._takes_call else self._function(data)
-        return _limited(result, call) if inspect.isawaitable(result) else result
+        return limited(result, call.remaining()) if inspect.isawaitable(result) else result
 
     async def _await(self, arguments: tuple[Any, SagaCall]) -> Any:
         return await self._invoke(arguments)
@@ -123,26 +138,13 @@ class StepWorker:
 
         Returns a time before the answered request was sent, and the response.
         """
-        timeout = _FIRST_TRY_SECONDS
+        timeout, backoff = _FIRST_TRY_SECONDS, Backoff(math.inf, f"worker of {self._step}")
         while True:
             try:
                 return time.monotonic(), await self._cluster.call(request, response_type, timeout=timeout)
             except QuorateError as error:
-                if not error.retryable:
-                    raise
                 timeout = _TRY_SECONDS
-                await asyncio.sleep(_PAUSE_SECONDS)
-
-
-async def _limited(work: Awaitable[Any], call: SagaCall) -> Any:
-    limit = asyncio.timeout(seconds := call.remaining())
-    try:
-        async with limit:
-            return await work
-    except TimeoutError:
-        if limit.expired():
-            raise TimeoutError(f"not done within {seconds:.3g} s") from None
-        raise
+                await backoff.wait(error)
 
 
 def _takes_call(function: Callable[..., object]) -> bool:
