@@ -50,7 +50,8 @@ class MessageOptions(TypedDict, total=False):
 class Message:
     """A message to publish. Bytes are sent as they are, a `str` as UTF-8, and anything else as JSON.
 
-    JSON may contain dataclasses, Pydantic models, enums, dates, UUIDs and decimals. See `MessageOptions` for the rest.
+    JSON may contain dataclasses, Pydantic models, Protobuf messages, enums, dates, durations, bytes, UUIDs and
+    decimals. See `MessageOptions` for the rest.
     """
 
     ordering_key = ""

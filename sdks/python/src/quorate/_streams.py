@@ -11,6 +11,7 @@ from ._cluster import Cluster
 from ._envelope import Opener, Sealer
 from ._errors import QuorateError, error_for
 from ._message import Message, ReceivedMessage, as_message, sealed, to_wire
+from ._round_trip import check_round_trip
 
 # Snapshots may expire, because the events give the state too.
 _SNAPSHOT_SECONDS = 7 * 86_400
@@ -90,9 +91,13 @@ class AsyncStreams:
         return state, await self._visit(key, "none", state.apply)
 
     async def snapshot(self, key: str, version: str, state: Aggregate) -> None:
-        """Stores the state that a stream has at `version`. Creates the topic `TOPIC.snapshots` if it is missing."""
+        """Stores the state that a stream has at `version`. Creates the topic `TOPIC.snapshots` if it is missing.
+
+        Raises `ValueError` if the state wouldn't load as it is, such as with an attribute that JSON leaves out.
+        """
         snapshots = self._snapshots()
         message = Message(state, attributes={"version": version, "schema": state.SCHEMA})
+        check_round_trip(state, message.data)
         if snapshots._topic not in self._cluster.topics:
             count, retention = len((await self._cluster.topic(self._topic)).partitions), Retention(_SNAPSHOT_SECONDS)
             topics = AsyncTopics(self._cluster)
