@@ -114,3 +114,20 @@ __all__ = [
     "Transaction",
     "v1",
 ]
+
+
+def _installed_version(name: str) -> str:
+    if name != "__version__":
+        raise AttributeError(f"module 'quorate' has no attribute {name!r}")
+    # This import would slow down the start of every program.
+    from importlib import metadata
+
+    try:
+        return metadata.version("quorate")
+    except metadata.PackageNotFoundError:
+        return "0+unknown"
+
+
+__version__: str
+# A type checker that sees `__getattr__` accepts any misspelled name.
+globals()["__getattr__"] = _installed_version

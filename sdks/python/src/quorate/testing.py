@@ -12,11 +12,15 @@ from ._blocking import Client
 from ._client import AsyncClient
 from ._credentials import Tls
 
+# Stops the nodes once its input ends, as when the process that has started them is killed.
+_WATCHDOG = 'read -r line; "$0" dev kill all; "$0" dev stop; rm -rf "$1"'
+
 
 class DevCluster:
     """Local nodes on free ports, with their data in a temporary directory. Close it, or use `with`.
 
-    It runs `quorate dev`, apart from your own development cluster and contexts.
+    It runs `quorate dev`, apart from your own development cluster and contexts. The nodes end with this process,
+    even if it is killed.
 
     Args:
         nodes: 1 to 9.
@@ -35,6 +39,14 @@ class DevCluster:
         self._binary = os.path.abspath(found)
         self._directory = Path(tempfile.mkdtemp(prefix="quorate-"))
         data = self._directory / "data"
+        self._watchdog = subprocess.Popen(
+            ["sh", "-c", _WATCHDOG, self._binary, self._directory],
+            env=self._cli_env(),
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            start_new_session=True,
+        )
         try:
             options = ["--nodes", str(nodes), "--data", str(data), *(["--secure"] if secure else [])]
             self.servers: list[str] = json.loads(self.cli("dev", "--detach", "--output", "json", *options))["servers"]
@@ -69,6 +81,8 @@ class DevCluster:
             self._run("dev", "kill", "all")
             self._run("dev", "stop")
             shutil.rmtree(self._directory)
+        with self._watchdog:
+            self._watchdog.kill()
 
     def __enter__(self) -> Self:
         return self
@@ -77,7 +91,10 @@ class DevCluster:
         self.close()
 
     def _run(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        env = {name: value for name, value in os.environ.items() if not name.startswith("QUORATE_")}
-        env |= {f"XDG_{kind}_HOME": str(self._directory / "user") for kind in ("CONFIG", "STATE", "DATA")}
+        env = self._cli_env()
         command = [self._binary, *arguments]
         return subprocess.run(command, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+
+    def _cli_env(self) -> dict[str, str]:
+        env = {name: value for name, value in os.environ.items() if not name.startswith("QUORATE_")}
+        return env | {f"XDG_{kind}_HOME": str(self._directory / "user") for kind in ("CONFIG", "STATE", "DATA")}
