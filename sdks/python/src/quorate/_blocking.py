@@ -222,7 +222,7 @@ class Subscriber(_Context[AsyncSubscriber]):
         _run_until_signal(work, self.stop)
 
     def fetch(self, n: int, timeout: float) -> list[Delivery]:
-        """Returns `n` deliveries, or fewer after `timeout` or `stop`; see `AsyncSubscriber.fetch`."""
+        """Returns up to `n` deliveries as soon as there are any; see `AsyncSubscriber.fetch`."""
         return [Delivery(delivery) for delivery in _wait(self._inner.fetch(n, timeout))]
 
     def __iter__(self) -> Self:

@@ -134,9 +134,6 @@ class Consumer:
         lease.stream.take(lease)
         return lease
 
-    def has_prefetched(self, count: int) -> bool:
-        return len(self._prefetched) >= count and sum(map(Lease.is_valid, self._prefetched)) >= count
-
     async def announce(self, lease: Lease, timeout: float) -> None:
         """Waits until the node has the stream's earlier acks, and knows that this delivery is taken."""
         self.guard.announcements = max(self.guard.announcements - 1, 0)

@@ -57,17 +57,16 @@ class AsyncSubscriber:
             call.close()
 
     async def fetch(self, n: int, timeout: float) -> list[AsyncDelivery]:
-        """Returns `n` deliveries, or fewer after `timeout` or `stop`. Settle each one yourself.
+        """Returns up to `n` deliveries as soon as there are any, or none after `timeout` or `stop`.
 
-        Unsettled deliveries count towards `outstanding_messages`. The timeout begins once the subscriber has started.
+        Settle each one yourself. The timeout begins once the subscriber has started.
         """
         check_range("n", n, 1, self._consumer.outstanding_messages)
         check_range("timeout", timeout, 0, 86_400)
         await self.start()
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
-                # Nothing is taken while the call waits, so a crash or a cancellation costs no attempt.
-                while not self._consumer.is_stopping and not self._consumer.has_prefetched(n):
+                while not self._consumer.is_stopping and not self._consumer.peek():
                     await self._consumer.await_change()
         if self._consumer.error:
             raise self._consumer.error

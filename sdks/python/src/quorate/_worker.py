@@ -114,7 +114,9 @@ class Worker:
             lease = run.delivery._lease
             if run.redelivery and now - run.redelivery.since >= consumer.ack_deadline:
                 log.warning("message %s of %s is returned, because its handler is still running", id, consumer.name)
-                consumer.release(run.redelivery)
+                # A message whose handler hangs must become a dead letter in the end.
+                failure = v1.Nack(error="TimeoutError: the handler of an earlier attempt still hangs")
+                consumer.settle(run.redelivery, failure if run.cancelled_at else v1.Nack(untouched=True))
                 run.redelivery = None
             if run.cancelled_at:
                 if not run.is_hung and now - run.cancelled_at >= _HUNG_SECONDS:
@@ -209,7 +211,7 @@ class Worker:
         except NoThreadError as error:
             consumer.release(delivery._lease)
             consumer.fail(error)
-        except (Exception, asyncio.CancelledError) as error:
+        except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - it becomes a nack
             nack = v1.Nack(error=describe(error, ERROR_BYTES_MAX), dead_letter=isinstance(error, PermanentError))
             consumer.settle(delivery._lease, nack)
             if not is_cancelling():
