@@ -152,6 +152,7 @@ class Blobs(_Wrapper[AsyncBlobs]):
 class Publisher(_Context[AsyncPublisher]):
     __doc__ = AsyncPublisher.__doc__
     publish = _blocking(AsyncPublisher.publish)
+    resume_keys = _forward(AsyncPublisher.resume_keys)
     flush = _blocking(AsyncPublisher.flush)
     close = _closing(AsyncPublisher.close)
 
@@ -327,7 +328,7 @@ class Client(_Context[AsyncClient]):
         key: str | Callable[[], str] | None = None,
         key_file: FilePath | None = None,
         tls: Tls | None = None,
-        timeout: float = 30,
+        timeout: float | None = None,
     ) -> None:
         super().__init__(AsyncClient(servers, key=key, key_file=key_file, tls=tls, timeout=timeout))
         self.topics = Topics(self._inner.topics)

@@ -52,7 +52,8 @@ class AsyncClient:
             localhost.
         key_file: A file with the key or token. It is reread as often as a function is called.
         tls: Turns on TLS.
-        timeout: The time for one request with all its retries.
+        timeout: The time for one request with all its retries. By default 30 s, and 60 s for `publish`, events and
+            tasks.
     """
 
     def __init__(
@@ -62,7 +63,7 @@ class AsyncClient:
         key: str | Callable[[], str] | None = None,
         key_file: FilePath | None = None,
         tls: Tls | None = None,
-        timeout: float = 30,
+        timeout: float | None = None,
     ) -> None:
         if key is not None and key_file is not None:
             raise ValueError("give key or key_file, not both")
@@ -75,6 +76,7 @@ class AsyncClient:
         for address in seeds or [""]:
             if not re.fullmatch(r"(\[[^\]]+\]|[^\s:/]+):\d{1,5}", address):
                 raise ValueError(f"the address is {address!r}; it must be host:port")
+        timeout, self._publish_timeout = (30, 60) if timeout is None else (timeout, timeout)
         check_range("timeout", timeout, 0.001, 86_400)
         source = key if key_file is None else lambda: read_text(key_file)
         self._cluster = Cluster(seeds, tls, None if source is None else Authorization(source), timeout)
@@ -85,11 +87,13 @@ class AsyncClient:
         self.subscriptions = AsyncSubscriptions(self._cluster)
         self.blobs = AsyncBlobs(self._cluster)
 
-    async def publish(self, topic: str, data: object, **options: Unpack[MessageOptions]) -> Published:
+    async def publish(
+        self, topic: str, data: object, *, timeout: float | None = None, **options: Unpack[MessageOptions]
+    ) -> Published:
         """Publishes data or a `Message`, and waits until it is stored. Concurrent calls share batches."""
         if topic not in self._publishers:
-            self._publishers[topic] = self.publisher(topic)
-        return await self._publishers[topic].publish(data, **options)
+            self._publishers[topic] = self.publisher(topic, timeout=self._publish_timeout)
+        return await self._publishers[topic].publish(data, timeout=timeout, **options)
 
     def publisher(
         self,
@@ -100,6 +104,7 @@ class AsyncClient:
         buffer_bytes: int = 64 << 20,
         timeout: float = 60,
         keyring: KeyService | Sealer | None = None,
+        pause_keys_on_failure: bool = False,
     ) -> AsyncPublisher:
         """Returns a publisher, which can queue messages without waiting for each.
 
@@ -109,8 +114,10 @@ class AsyncClient:
             buffer_bytes: The most bytes of messages without an outcome. Beyond it, `send` waits.
             timeout: The time for all attempts to publish a message.
             keyring: Seals each message. The topic's size limit applies to the envelope.
+            pause_keys_on_failure: Once a queued message has failed, the other queued and later ones of its ordering key
+                fail with `KEY_PAUSED`, until `resume_keys`. Beyond 10,000 paused keys, all keys are paused.
         """
-        settings = (batch_messages, batch_bytes, buffer_bytes, timeout, as_sealer(keyring))
+        settings = (batch_messages, batch_bytes, buffer_bytes, timeout, as_sealer(keyring), pause_keys_on_failure)
         return self._adopt(AsyncPublisher(self._cluster, topic, *settings))
 
     def subscriber(

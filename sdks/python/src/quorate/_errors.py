@@ -22,7 +22,8 @@ class QuorateError(Exception):
 
     Attributes:
         reason: A stable name, such as `TOPIC_NOT_FOUND`. `quorate explain REASON` describes those of the broker. The
-            client adds `CONNECTION_LOST`, `CLIENT_CLOSED`, `KEYRING_UNAVAILABLE` and those that begin with `ENVELOPE_`.
+            client adds `CONNECTION_LOST`, `CLIENT_CLOSED`, `KEY_PAUSED`, `KEYRING_UNAVAILABLE` and those that begin
+            with `ENVELOPE_`.
         message: A human-readable description.
         maybe_executed: The request may have taken effect. If false, it certainly hasn't.
         retryable: The same request may succeed later.

@@ -6,27 +6,33 @@ next epoch, which fences any attempt that is still in transit.
 """
 
 import asyncio
+import itertools
 import secrets
 import time
 from collections import defaultdict, deque
+from collections.abc import Iterator
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Self, Unpack
 
 from . import v1
 from ._batch import encode_batch, message_id, partition_for_key
 from ._cluster import Cluster
+from ._credentials import log
 from ._envelope import Sealer
 from ._errors import QuorateError, check_range, error_for, from_result
 from ._message import Message, MessageOptions, as_message, sealed, to_wire
-from ._waiting import Backoff, Tasks
+from ._waiting import GRACE_SECONDS, Backoff, Tasks, time_limit
 
 # Up to these limits the broker stores a `Publish` as one batch, so its messages succeed or fail together.
 _DEDUPLICATED_MESSAGES_MAX = 1_000
 _DEDUPLICATED_BYTES_MAX = 256 << 10
-# A batch fails at the deadline of its oldest message, so it takes none whose deadline is much later.
+# The messages of a batch fail together, so their deadlines differ by at most this much.
 _DEADLINE_SPREAD_SECONDS = 1
 # A call needs several turns of the event loop to get under way, so a caller that sends in a loop yields this often.
 _MESSAGES_PER_TURN = 32
+_PAUSED_KEYS_MAX = 10_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,16 +57,22 @@ class _Queued:
     deadline: float
     receipt: asyncio.Future[Published]
     reported_by_flush: bool
+    # Its `publish` has given up, or its key was paused. It isn't sent any more, and no flush waits for it.
+    is_dropped: bool = False
 
 
 @dataclass
 class _PartitionQueue:
     queued: deque[_Queued] = field(default_factory=deque)
+    in_flight: list[_Queued] = field(default_factory=list)
     sending: bool = False
     epoch: int = 0
     sequence: int = 0
     accepted: int = 0
     settled: int = 0
+
+    def awaited(self) -> Iterator[_Queued]:
+        return (entry for entry in itertools.chain(self.in_flight, self.queued) if not entry.is_dropped)
 
 
 class AsyncPublisher:
@@ -79,6 +91,7 @@ class AsyncPublisher:
         buffer_bytes: int,
         timeout: float,
         sealer: Sealer | None,
+        pause_keys_on_failure: bool,
     ) -> None:
         check_range("batch_messages", batch_messages, 1, 10_000)
         check_range("batch_bytes", batch_bytes, 1, 8 << 20)
@@ -86,7 +99,12 @@ class AsyncPublisher:
         check_range("timeout", timeout, 0.001, 86_400)
         self._cluster, self._topic, self._timeout = cluster, topic, timeout
         self._batch_messages, self._batch_bytes, self._buffer_bytes = batch_messages, batch_bytes, buffer_bytes
-        self._sealer = sealer
+        self._sealer, self._pauses_keys = sealer, pause_keys_on_failure
+        self._paused_keys: set[str] = set()
+        self._all_keys_are_paused = False
+        # The partitions for messages without a key, and the placement from which they were chosen.
+        self._available: list[int] = []
+        self._available_in: v1.TopicPlacement | None = None
         self._producer = 1 + secrets.randbelow((1 << 64) - 1)
         self._queues: defaultdict[tuple[int, int], _PartitionQueue] = defaultdict(_PartitionQueue)
         self._round_robin = secrets.randbelow(1_000)
@@ -99,19 +117,44 @@ class AsyncPublisher:
         self._tasks = Tasks()
         self._closed = False
 
-    async def publish(self, data: object, **options: Unpack[MessageOptions]) -> Published:
-        """Publishes data or a `Message`, and waits until it is on disk on a majority of the replicas."""
-        return await (await self._accept(as_message(data, options), reported_by_flush=False))
+    async def publish(
+        self, data: object, *, timeout: float | None = None, **options: Unpack[MessageOptions]
+    ) -> Published:
+        """Publishes data or a `Message`, and waits until it is on disk on a majority of the replicas.
+
+        `timeout` replaces the publisher's. A message that is still queued when the call ends is never sent.
+        """
+        timeout = self._timeout if timeout is None else timeout
+        check_range("timeout", timeout, 0.001, 86_400)
+        entry = await self._accept(as_message(data, options), timeout)
+        # The message may wait behind a batch with a later deadline.
+        seconds = entry.deadline - time.monotonic() + GRACE_SECONDS
+        timer = asyncio.get_running_loop().call_later(seconds, self._time_out, entry, timeout)
+        try:
+            return await entry.receipt
+        except asyncio.CancelledError:
+            self._drop(entry)
+            raise
+        finally:
+            timer.cancel()
 
     async def send(self, data: object, **options: Unpack[MessageOptions]) -> asyncio.Future[Published]:
         """Queues a message, and returns a future of its outcome. Waits only while the buffer is full."""
-        return await self._accept(as_message(data, options), reported_by_flush=True)
+        return (await self._accept(as_message(data, options), None)).receipt
+
+    def resume_keys(self, *keys: str) -> None:
+        """Accepts messages with these paused ordering keys again. Without arguments, it resumes all keys."""
+        self._paused_keys.difference_update(keys)
+        if not keys:
+            self._paused_keys.clear()
+            self._all_keys_are_paused = False
 
     async def flush(self) -> None:
         """Waits for the messages queued so far. Raises the first failure of a `send` since the last flush."""
+        self._cluster.refuse_inherited()
         async with self._admission:
             targets = [(queue, queue.accepted) for queue in self._queues.values()]
-        while any(queue.settled < target for queue, target in targets):
+        while any(queue.settled < target and any(queue.awaited()) for queue, target in targets):
             await self._await_progress()
         error, self._unreported = self._unreported, None
         if error:
@@ -119,8 +162,14 @@ class AsyncPublisher:
 
     async def close(self) -> None:
         """Refuses further messages, and flushes."""
+        if self._cluster.is_inherited():
+            return
         self._closed = True
-        await self.flush()
+        try:
+            await self.flush()
+        finally:
+            if not any(any(queue.awaited()) for queue in self._queues.values()):
+                await self._tasks.cancel()
 
     async def __aenter__(self) -> Self:
         return self
@@ -132,26 +181,33 @@ class AsyncPublisher:
         self._progress.clear()
         await self._progress.wait()
 
-    async def _accept(self, message: Message, *, reported_by_flush: bool) -> asyncio.Future[Published]:
+    async def _accept(self, message: Message, timeout: float | None) -> _Queued:
+        """Queues a message. Only `publish` gives a `timeout`: `send` waits for space in the buffer without a limit."""
+        self._cluster.refuse_inherited()
+        deadline = timeout and time.monotonic() + timeout
         if self._closed:
             raise error_for("CLIENT_CLOSED", "the publisher is closed")
         topic, size = self._cluster.topics.get(self._topic), _size(message)
         is_full = self._buffered + size > self._buffer_bytes
         if self._admitting or self._sealer or is_full or topic is None or _check_fit(topic, message):
-            topic, message = await self._admit(message)
+            async with time_limit(timeout, f"queueing a message for {self._topic}") if timeout else nullcontext():
+                topic, message = await self._admit(message)
             size = _size(message)
+        if self._pauses_keys and (paused := self._check_key(message.ordering_key)):
+            raise paused
         partition = self._partition(topic, message)
         queue = self._queues[topic.topic_id, partition]
         receipt: asyncio.Future[Published] = asyncio.get_running_loop().create_future()
-        queue.queued.append(_Queued(message, size, time.monotonic() + self._timeout, receipt, reported_by_flush))
+        entry = _Queued(message, size, deadline or time.monotonic() + self._timeout, receipt, timeout is None)
+        queue.queued.append(entry)
         queue.accepted += 1
         self._buffered += size
         if not queue.sending:
             queue.sending = True
-            self._tasks.spawn(self._drain(topic, partition, queue))
-        if queue.accepted % _MESSAGES_PER_TURN == 0:
+            self._tasks.spawn(self._drain(topic, partition, queue)).add_done_callback(partial(self._log_loss, queue))
+        if queue.accepted % _MESSAGES_PER_TURN == 0 and timeout is None:
             await asyncio.sleep(0)
-        return receipt
+        return entry
 
     async def _admit(self, message: Message) -> tuple[v1.TopicPlacement, Message]:
         """Waits for earlier calls, the topic's placement, the message's envelope, and space in the buffer."""
@@ -164,7 +220,7 @@ class AsyncPublisher:
                     # This call waited behind the lookup. Repeating it for each would add up their timeouts.
                     raise replace(self._failed_lookup)
                 try:
-                    topic = await self._cluster.topic(self._topic)
+                    topic = self._cluster.topics.get(self._topic) or await self._look_up()
                 except QuorateError as failure:
                     failure.maybe_executed = False
                     self._failed_lookup = failure
@@ -182,22 +238,36 @@ class AsyncPublisher:
         finally:
             self._admitting -= 1
 
+    async def _look_up(self) -> v1.TopicPlacement:
+        async with time_limit(self._timeout, f"looking up the topic {self._topic}"):
+            return await self._cluster.topic(self._topic)
+
+    def _check_key(self, key: str) -> QuorateError | None:
+        if key and (self._all_keys_are_paused or key in self._paused_keys):
+            return QuorateError("KEY_PAUSED", f"ordering key {key!r} is paused after a failure; call resume_keys")
+        return None
+
     def _partition(self, topic: v1.TopicPlacement, message: Message) -> int:
         if message.partition is not None:
             return message.partition
         if key := message.ordering_key or message.deduplication_id:
             return partition_for_key(topic.topic_id, key, len(topic.partitions))
+        if topic is not self._available_in:
+            with_leader = [it.partition for it in topic.partitions if it.leader_node_id]
+            self._available, self._available_in = with_leader or list(range(len(topic.partitions))), topic
         # Stay with a partition while its next batch is filling: small batches cost more.
-        count = len(topic.partitions)
-        if len(self._queues[topic.topic_id, self._round_robin % count].queued) % self._batch_messages == 0:
-            self._round_robin += 1
-        return self._round_robin % count
+        partition = self._available[self._round_robin % len(self._available)]
+        if len(self._queues[topic.topic_id, partition].queued) % self._batch_messages:
+            return partition
+        self._round_robin += 1
+        return self._available[self._round_robin % len(self._available)]
 
     async def _drain(self, topic: v1.TopicPlacement, partition: int, queue: _PartitionQueue) -> None:
         while queue.queued:
-            batch = self._cut(queue.queued)
+            cut = self._cut(queue.queued)
+            batch = queue.in_flight = [entry for entry in cut if not entry.is_dropped]
             try:
-                results = await self._store(topic, partition, queue, batch)
+                results = await self._store(topic, partition, queue, batch) if batch else []
             except QuorateError as error:
                 self._fail(queue, batch, error)
             except Exception as error:  # noqa: BLE001 - every receipt needs an outcome
@@ -206,20 +276,53 @@ class AsyncPublisher:
                 for entry, result in zip(batch, results, strict=True):
                     if not entry.receipt.done():
                         entry.receipt.set_result(result)
-            queue.settled += len(batch)
-            self._buffered -= sum(entry.size for entry in batch)
+            queue.in_flight = []
+            queue.settled += len(cut)
+            self._buffered -= sum(entry.size for entry in cut)
             self._progress.set()
         queue.sending = False
+
+    def _log_loss(self, queue: _PartitionQueue, drain: asyncio.Task[None]) -> None:
+        if drain.cancelled() and (count := sum(entry.reported_by_flush for entry in queue.awaited())):
+            log.error("%d messages for %s may be lost: close the publisher before its event loop", count, self._topic)
 
     def _fail(self, queue: _PartitionQueue, batch: list[_Queued], error: QuorateError) -> None:
         queue.epoch, queue.sequence = queue.epoch + 1, 0
         for entry in batch:
-            if entry.reported_by_flush:
-                self._unreported = self._unreported or error
-            if not entry.receipt.done():
-                entry.receipt.set_exception(replace(error))
-                # Keeps asyncio from logging each receipt that isn't awaited.
-                entry.receipt.exception()
+            self._reject(entry, error)
+        self._pause_keys([entry for entry in batch if not entry.is_dropped])
+
+    def _reject(self, entry: _Queued, error: QuorateError) -> None:
+        if entry.reported_by_flush:
+            self._unreported = self._unreported or error
+        if not entry.receipt.done():
+            entry.receipt.set_exception(replace(error))
+            # Keeps asyncio from logging each receipt that isn't awaited.
+            entry.receipt.exception()
+
+    def _time_out(self, entry: _Queued, timeout: float) -> None:
+        if not entry.receipt.done():
+            was_sent = any(it is entry for queue in self._queues.values() for it in queue.in_flight)
+            self._reject(entry, QuorateError("DEADLINE_EXCEEDED", f"not stored within {timeout:.3g} s", was_sent, True))
+            self._drop(entry)
+
+    def _drop(self, entry: _Queued) -> None:
+        entry.is_dropped = True
+        self._pause_keys([entry])
+        self._progress.set()
+
+    def _pause_keys(self, failed: list[_Queued]) -> None:
+        if not self._pauses_keys:
+            return
+        self._paused_keys.update(filter(None, (entry.message.ordering_key for entry in failed)))
+        if len(self._paused_keys) > _PAUSED_KEYS_MAX:
+            self._paused_keys.clear()
+            self._all_keys_are_paused = True
+        for queue in self._queues.values():
+            for entry in queue.queued:
+                if not entry.is_dropped and (paused := self._check_key(entry.message.ordering_key)):
+                    entry.is_dropped = True
+                    self._reject(entry, paused)
 
     def _cut(self, queued: deque[_Queued]) -> list[_Queued]:
         batch = [first := queued.popleft()]
@@ -228,7 +331,7 @@ class AsyncPublisher:
         bytes_max = self._batch_bytes if plain else min(self._batch_bytes, _DEDUPLICATED_BYTES_MAX)
         while queued and len(batch) < messages_max and (queued[0].message.deduplication_id is None) == plain:
             size += queued[0].size
-            if size > bytes_max or queued[0].deadline > first.deadline + _DEADLINE_SPREAD_SECONDS:
+            if size > bytes_max or abs(queued[0].deadline - first.deadline) > _DEADLINE_SPREAD_SECONDS:
                 break
             batch.append(queued.popleft())
         return batch
@@ -238,7 +341,7 @@ class AsyncPublisher:
     ) -> list[Published]:
         messages, backoff = [entry.message for entry in batch], Backoff(batch[0].deadline - time.monotonic())
         if not backoff.remaining():
-            raise QuorateError("DEADLINE_EXCEEDED", f"not sent within {self._timeout} s", retryable=True)
+            raise QuorateError("DEADLINE_EXCEEDED", "not sent within its timeout", retryable=True)
         while True:
             self._cluster.current(topic)
             try:
