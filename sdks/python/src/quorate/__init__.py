@@ -34,6 +34,7 @@ from ._blocking import (
     Transaction,
 )
 from ._bus import AsyncBus
+from ._bus_handler import BusCall, HandlerOptions
 from ._client import AsyncClient
 from ._credentials import Tls
 from ._delivery import AsyncDelivery
@@ -67,6 +68,7 @@ __all__ = [
     "Blob",
     "Blobs",
     "Bus",
+    "BusCall",
     "CircuitBreaker",
     "Client",
     "Committed",
@@ -75,6 +77,7 @@ __all__ = [
     "Envelope",
     "Exponential",
     "Gathered",
+    "HandlerOptions",
     "KeyService",
     "Keyring",
     "Message",

@@ -343,7 +343,7 @@ def _subscription(name: str, settings: SubscriptionSettings) -> v1.Subscription:
     wire = v1.Subscription(
         name=name,
         ack_deadline=duration(settings.get("ack_deadline")),
-        retry_policy=_retry_policy(settings.get("retry")),
+        retry_policy=retry_policy(settings.get("retry")),
         filter=settings.get("filter", ""),
         labels=settings.get("labels"),
         route=settings.get("route"),
@@ -366,7 +366,7 @@ def _subscription(name: str, settings: SubscriptionSettings) -> v1.Subscription:
     return wire
 
 
-def _retry_policy(retry: Retry | None) -> v1.RetryPolicy | None:
+def retry_policy(retry: Retry | None) -> v1.RetryPolicy | None:
     policy = v1.RetryPolicy
     if retry is None:
         return None

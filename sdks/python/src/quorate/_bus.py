@@ -1,28 +1,27 @@
 """The bus: requests, events, tasks and sagas by name, in JSON. docs/clients/bus-protocol.md specifies it."""
 
 import asyncio
-import inspect
+import math
 import re
 import time
-import typing
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Self, Unpack
 
 from . import v1
 from ._admin import DeadLetter, Retry
+from ._bus_handler import BusHandler, HandlerOptions, payload_type
 from ._credentials import log
 from ._errors import QuorateError, check_range, error_for
-from ._handler import Handler
-from ._message import Message, Payload, Seconds, duration, seconds
+from ._message import Message, Seconds, duration, seconds
 from ._payload import from_json, to_json
 from ._requests import AsyncReplier
 from ._saga import Saga, SagaState, Step, state_of
 from ._saga_worker import StepWorker
 from ._subscriber import AsyncSubscriber
 from ._tracing import with_trace
-from ._waiting import Tasks
+from ._waiting import Backoff, Tasks, is_cancelling, time_limit
 
 if TYPE_CHECKING:
     from ._client import AsyncClient
@@ -39,8 +38,8 @@ class AsyncBus:
     """Requests, events, tasks and sagas between the services of a system. From `client.bus`.
 
     A handler takes one argument: the payload, converted to the type of its annotation, such as a dataclass or a
-    Pydantic model. A handler that isn't a coroutine function runs in a thread. A `with` block starts the handlers, and
-    closes the bus at its end.
+    Pydantic model. That of an event or a task may require a second one, a `BusCall`. A handler that isn't a coroutine
+    function runs in a thread. A `with` block starts the handlers, and closes the bus at its end.
     """
 
     def __init__(
@@ -53,67 +52,114 @@ class AsyncBus:
         retry: Retry,
         partitions: int,
         shutdown_timeout: float,
+        start_timeout: float,
+        ordered_tasks: Iterable[str],
     ) -> None:
         check_range("concurrency", concurrency, 1, 10_000)
+        check_range("start_timeout", start_timeout, 0, math.inf)
+        if isinstance(ordered_tasks, str):
+            raise TypeError(f"ordered_tasks is {ordered_tasks!r}; it must be a list of names")
+        self._start_timeout, self._ordered_tasks = start_timeout, set(map(_checked, ordered_tasks))
         self._client, self._name, self._service = client, _checked(name), _checked(service)
         self._cluster = client._cluster
         self._concurrency, self._attempts, self._retry = concurrency, attempts, retry
         self._partitions, self._shutdown_timeout = partitions, shutdown_timeout
-        self._handlers: dict[tuple[str, str], tuple[Handler, Any]] = {}
+        self._handlers: dict[tuple[str, str], BusHandler] = {}
         self._started: set[tuple[str, str]] = set()
-        # The id of each topic when it was last set up, and the subscriptions known to exist on it.
+        # The id of each topic when it was last set up, and when the last check of each task's subscription began.
         self._topic_ids: dict[str, int] = {}
-        self._subscriptions: dict[str, int] = {}
+        self._checked_at: dict[str, float] = {}
         self._consumers: dict[tuple[str, str], AsyncSubscriber | AsyncReplier] = {}
         self._workers: dict[tuple[str, str], StepWorker] = {}
         self._taking = Tasks()
         self._waiting = asyncio.Semaphore(_WAITING_MAX)
-        self._setup = asyncio.Lock()
+        self._setup, self._checking = asyncio.Lock(), asyncio.Lock()
         self._stopping = asyncio.Event()
-        self._tasks = Tasks()
+        self._tasks, self._starts = Tasks(), Tasks()
 
-    def register_request_handler(self, name: str, handler: Callable[[Any], object]) -> None:
-        """Answers `send_request` with the handler's result."""
-        self._register("request", name, handler)
+    def register_request_handler(
+        self,
+        name: str,
+        handler: Callable[[Any], object],
+        *,
+        concurrency: int | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        """Answers `send_request` with the handler's result. `HandlerOptions` describes the other arguments."""
+        self._register("request", name, handler, {"concurrency": concurrency, "timeout": timeout})
 
-    def register_event_handler(self, name: str, handler: Callable[[Any], object]) -> None:
+    def register_event_handler(
+        self, name: str, handler: Callable[..., object], **options: Unpack[HandlerOptions]
+    ) -> None:
         """Handles every event of this name from the service's first start on. The service's instances share them."""
-        self._register("event", name, handler)
+        self._register("event", name, handler, options)
 
-    def register_task_handler(self, name: str, handler: Callable[[Any], object]) -> None:
+    def register_task_handler(
+        self, name: str, handler: Callable[..., object], **options: Unpack[HandlerOptions]
+    ) -> None:
         """Handles tasks of this name. Each goes to one of the programs that have a handler."""
-        self._register("task", name, handler)
+        self._register("task", name, handler, options)
 
-    def register_action_handler(self, name: str, handler: Callable[..., object]) -> None:
+    def register_action_handler(
+        self, name: str, handler: Callable[..., object], *, concurrency: int | None = None
+    ) -> None:
         """Runs an action of sagas. The handler takes the saga's input, and optionally a `SagaCall`.
 
         It may be called more than once for a step, with the same `call.key`. Later steps get its result. At the step's
         timeout, a coroutine is cancelled. A thread can't be: it must keep to `call.remaining()` itself.
         """
-        self._register_step("action", name, f"do:{name}", handler)
+        self._register_step("action", name, f"do:{name}", handler, concurrency)
 
-    def register_compensate_handler(self, name: str, handler: Callable[..., object]) -> None:
+    def register_compensate_handler(
+        self, name: str, handler: Callable[..., object], *, concurrency: int | None = None
+    ) -> None:
         """Undoes an action of sagas, like `register_action_handler`.
 
         It is called until it succeeds, and also if there is nothing to undo: a failed action may have had no effect.
         """
-        self._register_step("compensation", name, f"undo:{name}", handler)
+        self._register_step("compensation", name, f"undo:{name}", handler, concurrency)
 
     async def send_request(self, name: str, data: object, *, returns: Any = None, timeout: float = 5) -> Any:
         """Sends a request, which is executed at most once. Returns the reply, converted to the type `returns`."""
         reply = await self._client.request(f"{self._name}.{_checked(name)}", to_json(data), timeout=timeout)
         return from_json(reply.data, returns)
 
-    async def publish_event(self, name: str, data: object) -> None:
-        """Publishes an event to every service that has a handler for it."""
-        await self._publish("event", name, Message(to_json(data), attributes={"event": _checked(name)}))
+    async def publish_event(self, name: str, data: object, *, timeout: float | None = None) -> None:
+        """Publishes an event to every service that has a handler for it. `timeout` replaces the client's."""
+        await self._publish("event", name, Message(to_json(data), attributes={"event": _checked(name)}), timeout)
 
     async def submit_task(
-        self, name: str, data: object, *, priority: int = 0, delay: Seconds | datetime | None = None
-    ) -> None:
-        """Submits a task, which waits until a handler runs. Tasks with a higher `priority`, up to 9, come first."""
-        message = Message(to_json(data), attributes={"task": _checked(name)}, priority=priority, delay=delay)
-        await self._publish("task", name, message)
+        self,
+        name: str,
+        data: object,
+        *,
+        priority: int = 0,
+        delay: Seconds | datetime | None = None,
+        expire: Seconds | datetime | None = None,
+        key: str = "",
+        deduplication_id: str | None = None,
+        timeout: float | None = None,
+    ) -> str:
+        """Submits a task, which waits until a handler runs. Returns its message id.
+
+        Args:
+            priority: Tasks with a higher one, up to 9, come first.
+            delay: The task runs after this time from now, or at this `datetime`.
+            expire: The task is dropped if it still waits then.
+            key: The ordering key, which chooses the partition. For order, see `ordered_tasks` of `client.bus`.
+            deduplication_id: Within ten minutes, the bus stores one task with this id and key, whatever its name.
+            timeout: Replaces the client's.
+        """
+        message = Message(
+            to_json(data),
+            attributes={"task": _checked(name)},
+            priority=priority,
+            delay=delay,
+            expire=expire,
+            ordering_key=key,
+            deduplication_id=deduplication_id,
+        )
+        return await self._publish("task", name, message, timeout)
 
     def create_saga(self, name: str, steps: Iterable[Step], *, deadline: Seconds | None = None) -> Saga:
         """Defines a saga. If a step fails for good, it and the earlier steps are compensated in reverse order.
@@ -151,7 +197,8 @@ class AsyncBus:
             traceparent=trace.get("traceparent", ""),
             tracestate=trace.get("tracestate", ""),
         )
-        await self._ensure_topic("saga")
+        async with time_limit(self._cluster.timeout, f"preparing {self._name}.sagas"):
+            await self._ensure_topic("saga")
         await self._cluster.call(request, v1.StartSagaResponse)
 
     async def execute_saga(
@@ -167,6 +214,7 @@ class AsyncBus:
                 except QuorateError as error:
                     if not error.retryable:
                         raise
+                    log.warning("still waiting for saga %s after %s", id, error)
                     await asyncio.sleep(_RESTART_SECONDS)
 
     async def get_saga(self, id: str) -> SagaState:
@@ -205,6 +253,74 @@ class AsyncBus:
 
     async def start(self) -> None:
         """Starts the handlers registered since the last call. When it returns, requests and messages reach them."""
+        starting = self._starts.spawn(self._start_with_retries())
+        try:
+            await starting
+        except asyncio.CancelledError:
+            if is_cancelling() or not self._stopping.is_set():
+                raise
+
+    async def run(self) -> None:
+        """Starts the handlers, runs until `stop` or cancellation, and closes the bus."""
+        async with self:
+            await self._stopping.wait()
+
+    def stop(self) -> None:
+        """Takes no more work, and ends `run`. A handler may call this."""
+        self._stopping.set()
+        self._starts.abort()
+        for consumer in self._consumers.values():
+            consumer.stop()
+        for worker in self._workers.values():
+            worker.stop()
+
+    async def close(self) -> None:
+        """Stops, and waits up to `shutdown_timeout` for running handlers."""
+        if self._cluster.is_inherited():
+            return
+        self.stop()
+        # A consumer has logged its own failure.
+        await asyncio.gather(
+            self._close_workers(), *(it.close() for it in self._consumers.values()), return_exceptions=True
+        )
+        await self._tasks.cancel()
+        for handler in self._handlers.values():
+            handler.close()
+
+    async def __aenter__(self) -> Self:
+        try:
+            await self.start()
+        except BaseException:
+            await self.close()
+            raise
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    def _register(self, kind: str, name: str, handler: Callable[..., object], options: HandlerOptions) -> None:
+        if (kind, _checked(name)) in self._handlers:
+            raise ValueError(f"there is a handler for the {kind} {name!r} already")
+        self._handlers[kind, name] = BusHandler(handler, options, self._concurrency, may_take_call=kind != "request")
+
+    def _register_step(
+        self, kind: str, name: str, step: str, handler: Callable[..., object], concurrency: int | None
+    ) -> None:
+        if (kind, _checked(name)) in self._workers:
+            raise ValueError(f"there is a handler for the {kind} {name!r} already")
+        calls = self._concurrency if concurrency is None else concurrency
+        check_range("concurrency", calls, 1, 10_000)
+        self._workers[kind, name] = StepWorker(self._cluster, self._name, step, handler, payload_type(handler), calls)
+
+    async def _start_with_retries(self) -> None:
+        backoff = Backoff(self._start_timeout, f"bus {self._name}")
+        while True:
+            try:
+                return await self._start_handlers()
+            except QuorateError as error:
+                await backoff.wait(error)
+
+    async def _start_handlers(self) -> None:
         for key, worker in list(self._workers.items()):
             await self._ensure_topic("saga")
             if key not in self._started and not self._stopping.is_set():
@@ -220,58 +336,15 @@ class AsyncBus:
                     raise
                 self._tasks.spawn(self._supervise(kind, name))
 
-    async def run(self) -> None:
-        """Starts the handlers, runs until `stop` or cancellation, and closes the bus."""
-        async with self:
-            await self._stopping.wait()
-
-    def stop(self) -> None:
-        """Takes no more work, and ends `run`. A handler may call this."""
-        self._stopping.set()
-        for consumer in self._consumers.values():
-            consumer.stop()
-        for worker in self._workers.values():
-            worker.stop()
-
-    async def close(self) -> None:
-        """Stops, and waits up to `shutdown_timeout` for running handlers."""
-        self.stop()
-        await asyncio.gather(self._close_workers(), *(consumer.close() for consumer in self._consumers.values()))
-        await self._tasks.cancel()
-        for handler, _ in self._handlers.values():
-            handler.close()
-
-    async def __aenter__(self) -> Self:
-        try:
-            await self.start()
-        except BaseException:
-            await self.close()
-            raise
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.close()
-
-    def _register(self, kind: str, name: str, handler: Callable[[Any], object]) -> None:
-        if (kind, _checked(name)) in self._handlers:
-            raise ValueError(f"there is a handler for the {kind} {name!r} already")
-        self._handlers[kind, name] = Handler(handler, self._concurrency), _payload_type(handler)
-
-    def _register_step(self, kind: str, name: str, step: str, handler: Callable[..., object]) -> None:
-        if (kind, _checked(name)) in self._workers:
-            raise ValueError(f"there is a handler for the {kind} {name!r} already")
-        cluster, input_type = self._cluster, _payload_type(handler, has_one_argument=False)
-        self._workers[kind, name] = StepWorker(cluster, self._name, step, handler, input_type, self._concurrency)
-
     async def _take_steps(self, worker: StepWorker, kind: str, name: str) -> None:
         """Runs a worker of sagas. After a failure it restarts it, and recreates a deleted topic."""
         while not self._stopping.is_set():
             try:
                 await self._ensure_topic("saga")
                 await worker.run()
-            except QuorateError as error:
+            except Exception as error:  # noqa: BLE001 - no caller would see it
                 log.warning("restarting the handler of %s %s after %s", kind, name, error)
-                if error.reason == "TOPIC_NOT_FOUND":
+                if isinstance(error, QuorateError) and error.reason == "TOPIC_NOT_FOUND":
                     self._topic_ids.clear()
                 with suppress(TimeoutError):
                     await asyncio.wait_for(self._stopping.wait(), _RESTART_SECONDS)
@@ -288,16 +361,20 @@ class AsyncBus:
             request = v1.GetSagaRequest(bus=self._name, id=id, wait=duration(_WAIT_SECONDS))
             return state_of((await self._cluster.call(request, v1.GetSagaResponse)).saga)
 
-    async def _publish(self, kind: str, name: str, message: Message) -> None:
-        for is_last in (False, True):
+    async def _publish(self, kind: str, name: str, message: Message, timeout: float | None) -> str:
+        self._cluster.refuse_inherited()
+        timeout = self._client._publish_timeout if timeout is None else timeout
+        check_range("timeout", timeout, 0.001, 86_400)
+        topic, deadline, is_last = f"{self._name}.{kind}s", Backoff(timeout), False
+        while True:
             try:
-                # A task's subscription must exist first, or a task submitted before the first worker would be lost.
-                await (self._ensure_subscription(kind, name) if kind == "task" else self._ensure_topic(kind))
-                await self._client.publish(f"{self._name}.{kind}s", message)
-                return
+                async with time_limit(deadline.remaining(), f"preparing {topic}"):
+                    await (self._check_task_subscription(name) if kind == "task" else self._ensure_topic(kind))
+                return (await self._client.publish(topic, message, timeout=max(deadline.remaining(), 0.001))).message_id
             except QuorateError as error:
                 if is_last or error.reason != "TOPIC_NOT_FOUND" or error.maybe_executed:
                     raise
+                is_last = True
                 self._topic_ids.clear()
 
     async def _ensure_topic(self, kind: str) -> int:
@@ -311,39 +388,48 @@ class AsyncBus:
                 self._topic_ids[kind] = (await cluster.topic(name)).topic_id
             return self._topic_ids[kind]
 
-    async def _ensure_subscription(self, kind: str, name: str) -> str:
-        subscription = f"{self._name}.task.{name}" if kind == "task" else f"{self._name}.{self._service}.on.{name}"
-        topic_id = await self._ensure_topic(kind)
-        async with self._setup:
-            if self._subscriptions.get(subscription) != topic_id:
-                await self._client.subscriptions.create(
-                    subscription,
-                    f"{self._name}.{kind}s",
-                    filter=f'attributes.{kind} == "{name}"',
-                    retry=self._retry,
-                    dead_letter=DeadLetter(f"{self._name}.failed", self._attempts),
-                    if_missing=True,
-                )
-                self._subscriptions[subscription] = topic_id
-        return subscription
+    async def _check_task_subscription(self, name: str) -> None:
+        """Asks the broker every time: a task that is published while its subscription is missing is never delivered."""
+        called = time.monotonic()
+        # The lock is fair, so submissions keep their order. Those that wait for it share the next check.
+        async with self._checking:
+            if self._checked_at.get(name, -math.inf) <= called:
+                began = time.monotonic()
+                await self._ensure_subscription("task", name)
+                self._checked_at[name] = began
 
-    async def _call(self, kind: str, name: str, payload: Payload) -> Any:
-        handler, payload_type = self._handlers[kind, name]
-        return await handler(from_json(payload.data, payload_type))
+    async def _ensure_subscription(self, kind: str, name: str) -> v1.Subscription:
+        await self._ensure_topic(kind)
+        own = handler.options if (handler := self._handlers.get((kind, name))) else HandlerOptions()
+        ordered = kind == "task" and name in self._ordered_tasks
+        found = await self._client.subscriptions.create(
+            f"{self._name}.task.{name}" if kind == "task" else f"{self._name}.{self._service}.on.{name}",
+            f"{self._name}.{kind}s",
+            filter=f'attributes.{kind} == "{name}"',
+            ordered=ordered,
+            retry=own.get("retry", self._retry),
+            dead_letter=DeadLetter(f"{self._name}.failed", own.get("attempts", self._attempts)),
+            if_missing=True,
+        )
+        if ordered and not found.ordered:
+            raise error_for("SUBSCRIPTION_EXISTS", f"subscription {found.name!r} exists, and isn't ordered")
+        return found
 
     async def _open(self, kind: str, name: str) -> None:
-        async def answer(request: Payload) -> bytes:
-            return to_json(await self._call(kind, name, request))
-
+        handler = self._handlers[kind, name]
         consumer: AsyncReplier | AsyncSubscriber
         if kind == "request":
             consumer = self._client.replier(f"{self._name}.{name}", shutdown_timeout=self._shutdown_timeout)
             self._consumers[kind, name] = consumer
-            await consumer.start(answer, self._concurrency)
+            await consumer.start(handler.answer, handler.limits.concurrency)
         else:
+            subscription = await self._ensure_subscription(kind, name)
+            if changes := handler.changes_to(subscription, f"{self._name}.failed"):
+                await self._client.subscriptions.update(subscription.name, **changes)
             consumer = self._client.subscriber(
-                await self._ensure_subscription(kind, name),
-                outstanding_messages=_PREFETCH * self._concurrency,
+                subscription.name,
+                outstanding_messages=_PREFETCH * handler.limits.concurrency,
+                reconnect_timeout=math.inf,
                 shutdown_timeout=self._shutdown_timeout,
             )
             self._consumers[kind, name] = consumer
@@ -353,23 +439,19 @@ class AsyncBus:
 
     async def _supervise(self, kind: str, name: str) -> None:
         """Runs a handler's consumer. After a failure it restarts it, and recreates what was deleted."""
-
-        async def handle(delivery: Payload) -> None:
-            await self._call(kind, name, delivery)
-
-        is_open = True
+        handler, is_open = self._handlers[kind, name], True
         while not self._stopping.is_set():
             try:
                 if not is_open:
                     await self._open(kind, name)
                 consumer = self._consumers[kind, name]
-                await (
-                    consumer._wait() if isinstance(consumer, AsyncReplier) else consumer.run(handle, self._concurrency)
-                )
-            except QuorateError as error:
+                if isinstance(consumer, AsyncReplier):
+                    await consumer._wait()
+                else:
+                    await consumer._run(handler.handle, handler.limits)
+            except Exception as error:  # noqa: BLE001 - no caller would see it
                 log.warning("restarting the handler of %s %s after %s", kind, name, error)
                 self._topic_ids.clear()
-                self._subscriptions.clear()
             is_open = False
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._stopping.wait(), _RESTART_SECONDS)
@@ -380,23 +462,3 @@ def _checked(name: str) -> str:
         text = f"{name!r} isn't a letter followed by up to 248 letters, digits, dots, underscores and hyphens"
         raise error_for("INVALID_NAME", text)
     return name
-
-
-def _payload_type(handler: Callable[..., object], *, has_one_argument: bool = True) -> Any:
-    """Returns the annotation of the handler's first parameter, or `None`."""
-    try:
-        signature = inspect.signature(handler)
-    except ValueError:  # Some built-in functions have no signature.
-        return None
-    (signature.bind if has_one_argument else signature.bind_partial)(None)
-    annotation = next(iter(signature.parameters.values())).annotation
-    if annotation is inspect.Parameter.empty:
-        return None
-
-    # Only this annotation is resolved: the others may name types that are imported only for type checkers.
-    def holder() -> None: ...
-
-    holder.__annotations__ = {"payload": annotation}
-    function = inspect.unwrap(getattr(handler, "func", handler))
-    namespace = getattr(function, "__globals__", None) or getattr(inspect.getmodule(function), "__dict__", {})
-    return typing.get_type_hints(holder, namespace)["payload"]

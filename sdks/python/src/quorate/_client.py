@@ -258,6 +258,8 @@ class AsyncClient:
         retry: Retry = _DEFAULT_RETRY,
         partitions: int = 1,
         shutdown_timeout: float = 30,
+        start_timeout: float = 0,
+        ordered_tasks: Iterable[str] = (),
     ) -> AsyncBus:
         """Returns a bus, which creates its topics and subscriptions when needed. Existing ones stay as they are.
 
@@ -269,8 +271,12 @@ class AsyncClient:
             retry: The pauses between these attempts.
             partitions: The partitions of each topic.
             shutdown_timeout: How long closing waits for running handlers.
+            start_timeout: How long `start` and `run` try again during an outage, such as `math.inf`. Handlers that have
+                started wait out any outage.
+            ordered_tasks: The names of tasks that run in order for each `key`. Give them to senders and workers alike.
         """
-        return self._adopt(AsyncBus(self, name, service, concurrency, attempts, retry, partitions, shutdown_timeout))
+        settings = (concurrency, attempts, retry, partitions, shutdown_timeout, start_timeout, ordered_tasks)
+        return self._adopt(AsyncBus(self, name, service, *settings))
 
     async def call(self, request: ProtobufMessage, response_type: type[M], *, idempotent: bool = False) -> M:
         """Calls any unary RPC of `quorate.v1`, such as `call(v1.GetStatusRequest(), v1.GetStatusResponse)`.
