@@ -49,6 +49,7 @@ from ._saga import Saga, SagaCall, SagaFailure, SagaState, SagaStatus, Step
 from ._streams import Aggregate, AsyncStreams
 from ._subscribe_stream import Settled
 from ._subscriber import AsyncSubscriber
+from ._tracing import configure_tracing
 from ._transaction import AsyncTransaction, Committed
 
 __all__ = [
@@ -115,6 +116,7 @@ __all__ = [
     "TopicSettings",
     "Topics",
     "Transaction",
+    "configure_tracing",
     "v1",
 ]
 

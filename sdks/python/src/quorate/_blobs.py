@@ -16,6 +16,7 @@ from ._errors import QuorateError, error_for
 from ._message import Blob, Message, MessageOptions, ReceivedMessage, to_wire
 from ._publisher import Published
 from ._threads import to_thread
+from ._tracing import call_span
 from ._waiting import Backoff
 
 _CHUNK_BYTES = 256 << 10
@@ -47,19 +48,20 @@ class AsyncBlobs:
         `data` and the options are those of the message. The upload is skipped if the topic already has these bytes.
         After a failure it starts again at another node, unless the source is a file that can't seek.
         """
-        message = Message(data, **options)
-        message.deduplication_id = message.deduplication_id or request_id()
-        first = v1.PublishBlobRequest(topic=topic, partition=message.partition, message=to_wire(message))
-        topic_id = (await self._cluster.topic(topic)).topic_id
-        with ExitStack() as stack:
-            if isinstance(source, str | os.PathLike):
-                source = stack.enter_context(await to_thread(open, source, "rb"))
-            upload = _Upload(io.BytesIO(source) if isinstance(source, bytes | bytearray) else source, first)
-            if upload.file.seekable():
-                upload.start = upload.file.tell()
-                first.sha256 = await to_thread(_hash, upload.file)
-                first.size = upload.file.tell() - upload.start
-            stored = await self._upload(upload)
+        with call_span("send", topic):
+            message = Message(data, **options)
+            message.deduplication_id = message.deduplication_id or request_id()
+            first = v1.PublishBlobRequest(topic=topic, partition=message.partition, message=to_wire(message))
+            topic_id = (await self._cluster.topic(topic)).topic_id
+            with ExitStack() as stack:
+                if isinstance(source, str | os.PathLike):
+                    source = stack.enter_context(await to_thread(open, source, "rb"))
+                upload = _Upload(io.BytesIO(source) if isinstance(source, bytes | bytearray) else source, first)
+                if upload.file.seekable():
+                    upload.start = upload.file.tell()
+                    first.sha256 = await to_thread(_hash, upload.file)
+                    first.size = upload.file.tell() - upload.start
+                stored = await self._upload(upload)
         return Published(topic_id, stored.partition, stored.offset, stored.duplicate)
 
     async def read(

@@ -20,7 +20,7 @@ from ._requests import AsyncReplier
 from ._saga import Saga, SagaState, Step, state_of
 from ._saga_worker import StepWorker
 from ._subscriber import AsyncSubscriber
-from ._tracing import with_trace
+from ._tracing import call_span, with_trace
 from ._waiting import Backoff, Tasks, is_cancelling, time_limit
 
 if TYPE_CHECKING:
@@ -186,20 +186,21 @@ class AsyncBus:
             )
             for it in saga.steps
         ]
-        trace = with_trace({})
-        request = v1.StartSagaRequest(
-            bus=self._name,
-            id=id,
-            name=saga.name,
-            steps=steps,
-            input=to_json(data).decode(),
-            deadline=duration(saga.deadline),
-            traceparent=trace.get("traceparent", ""),
-            tracestate=trace.get("tracestate", ""),
-        )
-        async with time_limit(self._cluster.timeout, f"preparing {self._name}.sagas"):
-            await self._ensure_topic("saga")
-        await self._cluster.call(request, v1.StartSagaResponse)
+        with call_span("send", f"{self._name}.sagas"):
+            trace = with_trace({})
+            request = v1.StartSagaRequest(
+                bus=self._name,
+                id=id,
+                name=saga.name,
+                steps=steps,
+                input=to_json(data).decode(),
+                deadline=duration(saga.deadline),
+                traceparent=trace.get("traceparent", ""),
+                tracestate=trace.get("tracestate", ""),
+            )
+            async with time_limit(self._cluster.timeout, f"preparing {self._name}.sagas"):
+                await self._ensure_topic("saga")
+            await self._cluster.call(request, v1.StartSagaResponse)
 
     async def execute_saga(
         self, saga: Saga, id: str, data: object = None, *, timeout: float | None = None

@@ -27,7 +27,7 @@ from ._reader import AsyncReader, Fetcher
 from ._requests import AsyncReplier, Gathered
 from ._streams import AsyncStreams
 from ._subscriber import AsyncSubscriber
-from ._tracing import with_trace
+from ._tracing import call_span, with_trace
 from ._transaction import AsyncTransaction
 
 Child = TypeVar("Child", AsyncBus, AsyncPublisher, AsyncReader, AsyncReplier, AsyncSubscriber)
@@ -181,8 +181,9 @@ class AsyncClient:
         Fails with `NO_REPLIER` if there is none, and with `REQUEST_FAILED` if the handler raises.
         """
         check_range("timeout", timeout, 0.001, 30)
-        request = v1.SendRequestRequest(name=name, data=to_bytes(data), attributes=with_trace(attributes or {}))
-        reply = await self._cluster.call(request, v1.SendRequestResponse, timeout=timeout, idempotent=False)
+        with call_span("send", name):
+            request = v1.SendRequestRequest(name=name, data=to_bytes(data), attributes=with_trace(attributes or {}))
+            reply = await self._cluster.call(request, v1.SendRequestResponse, timeout=timeout, idempotent=False)
         return Payload(reply.data, reply.attributes)
 
     async def gather(
@@ -196,14 +197,15 @@ class AsyncClient:
     ) -> Gathered:
         """Sends a request to every replier. Returns when all or `max_replies` have answered, or after `timeout`."""
         check_range("timeout", timeout, 0.001, 30)
-        request = v1.GatherRepliesRequest(
-            name=name,
-            data=to_bytes(data),
-            attributes=with_trace(attributes or {}),
-            max_replies=max_replies,
-            wait=duration(timeout),
-        )
-        result = await self._cluster.call(request, v1.GatherRepliesResponse, timeout=timeout + 1, idempotent=False)
+        with call_span("send", name):
+            request = v1.GatherRepliesRequest(
+                name=name,
+                data=to_bytes(data),
+                attributes=with_trace(attributes or {}),
+                max_replies=max_replies,
+                wait=duration(timeout),
+            )
+            result = await self._cluster.call(request, v1.GatherRepliesResponse, timeout=timeout + 1, idempotent=False)
         replies = [Payload(reply.data, reply.attributes) for reply in result.replies]
         return Gathered(replies, list(result.errors), result.unanswered)
 

@@ -51,7 +51,7 @@ class Consumer:
         self.changed = asyncio.Event()
         self.is_stopping = False
         self.error: Exception | None = None
-        self._topic = v1.TopicPlacement()
+        self.topic = v1.TopicPlacement()
         self._partitions = 0
         self._streams: set[SubscribeStream] = set()
         self._prefetched: deque[Lease] = deque()
@@ -222,14 +222,14 @@ class Consumer:
 
     def _assign_new_partitions(self) -> None:
         with suppress(QuorateError):  # The streams report a deleted topic.
-            count = len(self.cluster.current(self._topic).partitions)
+            count = len(self.cluster.current(self.topic).partitions)
             new, self._partitions = range(self._partitions, count), count
             self._assign(new)
 
     def _assign(self, partitions: Iterable[int]) -> None:
         by_leader = defaultdict(list)
         for partition in partitions:
-            by_leader[self.cluster.leader(self._topic.name, partition)].append(partition)
+            by_leader[self.cluster.leader(self.topic.name, partition)].append(partition)
         for group in by_leader.values():
             self._calls.spawn(self._consume(group))
 
@@ -246,7 +246,7 @@ class Consumer:
                     if error.reason in ("TOPIC_NOT_FOUND", "PARTITION_NOT_FOUND"):
                         # Unless the topic is gone from a current map, the node's metadata was only lagging.
                         await self.cluster.try_refresh()
-                        self.cluster.current(self._topic)
+                        self.cluster.current(self.topic)
                         error.retryable = True
                     await backoff.wait(error)
         except Exception as error:  # noqa: BLE001 - `run` or the iteration raises it
@@ -260,7 +260,7 @@ class Consumer:
         opening = v1.SubscribeRequest.Open(
             subscription=self.name, partitions=partitions, credit=credit, has_store=True, partition_errors=True
         )
-        leader = self.cluster.leader(self._topic.name, partitions[0])
+        leader = self.cluster.leader(self.topic.name, partitions[0])
         request = v1.SubscribeRequest(open=opening)
         async with self.cluster.stream(request, v1.SubscribeResponse, backoff, leader) as call:
             stream = SubscribeStream()
@@ -339,7 +339,7 @@ class Consumer:
             try:
                 topic = await self._read_settings()
                 await self.cluster.refresh()
-                self._topic = await self.cluster.topic(topic)
+                self.topic = await self.cluster.topic(topic)
                 return
             except QuorateError as error:
                 await backoff.wait(error)

@@ -6,6 +6,7 @@ next epoch, which fences any attempt that is still in transit.
 """
 
 import asyncio
+import copy
 import itertools
 import secrets
 import time
@@ -16,7 +17,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Self, Unpack
 
-from . import v1
+from . import _tracing, v1
 from ._batch import encode_batch, message_id, partition_for_key
 from ._cluster import Cluster
 from ._credentials import log
@@ -126,7 +127,8 @@ class AsyncPublisher:
         """
         timeout = self._timeout if timeout is None else timeout
         check_range("timeout", timeout, 0.001, 86_400)
-        entry = await self._accept(as_message(data, options), timeout)
+        accept = self._accept_in_span if _tracing.settings.spans else self._accept
+        entry = await accept(as_message(data, options), timeout)
         # The message may wait behind a batch with a later deadline.
         seconds = entry.deadline - time.monotonic() + GRACE_SECONDS
         timer = asyncio.get_running_loop().call_later(seconds, self._time_out, entry, timeout)
@@ -140,7 +142,8 @@ class AsyncPublisher:
 
     async def send(self, data: object, **options: Unpack[MessageOptions]) -> asyncio.Future[Published]:
         """Queues a message, and returns a future of its outcome. Waits only while the buffer is full."""
-        return (await self._accept(as_message(data, options), None)).receipt
+        accept = self._accept_in_span if _tracing.settings.spans else self._accept
+        return (await accept(as_message(data, options), None)).receipt
 
     def resume_keys(self, *keys: str) -> None:
         """Accepts messages with these paused ordering keys again. Without arguments, it resumes all keys."""
@@ -180,6 +183,17 @@ class AsyncPublisher:
     async def _await_progress(self) -> None:
         self._progress.clear()
         await self._progress.wait()
+
+    async def _accept_in_span(self, message: Message, timeout: float | None) -> _Queued:
+        message = copy.copy(message)
+        message.attributes, end = _tracing.start_send_span(self._topic, message.attributes)
+        try:
+            entry = await self._accept(message, timeout)
+        except BaseException as error:
+            end(error)
+            raise
+        entry.receipt.add_done_callback(lambda it: end(asyncio.CancelledError() if it.cancelled() else it.exception()))
+        return entry
 
     async def _accept(self, message: Message, timeout: float | None) -> _Queued:
         """Queues a message. Only `publish` gives a `timeout`: `send` waits for space in the buffer without a limit."""

@@ -12,6 +12,7 @@ from ._envelope import Opener, Sealer
 from ._errors import QuorateError, error_for
 from ._message import Message, ReceivedMessage, as_message, sealed, to_wire
 from ._round_trip import check_round_trip
+from ._tracing import call_span
 
 # Snapshots may expire, because the events give the state too.
 _SNAPSHOT_SECONDS = 7 * 86_400
@@ -47,19 +48,20 @@ class AsyncStreams:
 
         `expected` is a version, "none" for a new stream, or "any". `VERSION_MISMATCH`: another writer came first.
         """
-        request = v1.AppendToStreamRequest(
-            topic=self._topic,
-            key=key,
-            expected_version=expected,
-            events=[to_wire(await sealed(as_message(event, {}), self._topic, self._sealer)) for event in events],
-            request_id=request_id(),
-        )
-        try:
-            return (await self._cluster.call(request, v1.AppendToStreamResponse, prefer=self._leader(key))).version
-        except QuorateError as error:
-            # The broker would have recognised a lost attempt that succeeded, and none can succeed any more.
-            error.maybe_executed &= error.reason != "VERSION_MISMATCH"
-            raise
+        with call_span("send", self._topic):
+            request = v1.AppendToStreamRequest(
+                topic=self._topic,
+                key=key,
+                expected_version=expected,
+                events=[to_wire(await sealed(as_message(event, {}), self._topic, self._sealer)) for event in events],
+                request_id=request_id(),
+            )
+            try:
+                return (await self._cluster.call(request, v1.AppendToStreamResponse, prefer=self._leader(key))).version
+            except QuorateError as error:
+                # The broker would have recognised a lost attempt that succeeded, and none can succeed any more.
+                error.maybe_executed &= error.reason != "VERSION_MISMATCH"
+                raise
 
     async def read(self, key: str, *, after: str = "none") -> tuple[Sequence[ReceivedMessage], str]:
         """Returns the events after a version, and the stream's version.

@@ -11,6 +11,7 @@ from ._delivery import AsyncDelivery
 from ._envelope import Opener
 from ._errors import check_range
 from ._handler import Handler
+from ._tracing import call_span
 from ._worker import Worker, WorkerLimits
 
 
@@ -64,13 +65,14 @@ class AsyncSubscriber:
         check_range("n", n, 1, self._consumer.outstanding_messages)
         check_range("timeout", timeout, 0, 86_400)
         await self.start()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout):
-                while not self._consumer.is_stopping and not self._consumer.peek():
-                    await self._consumer.await_change()
-        if self._consumer.error:
-            raise self._consumer.error
-        return await self._take(n)
+        with call_span("receive", self._consumer.topic.name):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout):
+                    while not self._consumer.is_stopping and not self._consumer.peek():
+                        await self._consumer.await_change()
+            if self._consumer.error:
+                raise self._consumer.error
+            return await self._take(n)
 
     async def start(self) -> None:
         """Starts to prefetch. `run`, `fetch`, iteration and `with` call this."""

@@ -1,40 +1,110 @@
-"""Carries OpenTelemetry traces in the W3C attributes `traceparent` and `tracestate`, if its API is installed."""
+"""OpenTelemetry spans, and the W3C attributes that carry their context, if its API is installed."""
 
-from collections.abc import Mapping
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from dataclasses import dataclass
 
 try:
-    from opentelemetry import trace
-    from opentelemetry.context import Context
+    from opentelemetry import context, trace
+    from opentelemetry.baggage.propagation import W3CBaggagePropagator
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
     _ENABLED = True
 except ImportError:
     _ENABLED = False
 
+_NO_SPAN = nullcontext()
+_ATTRIBUTES_MAX = 100
+_VALUE_BYTES_MAX = 1024
+
+
+@dataclass
+class _Settings:
+    spans: bool = False
+    unsampled: bool = False
+    baggage: bool = False
+
+
+settings = _Settings()
+
+
+def configure_tracing(*, spans: bool = False, unsampled: bool = False, baggage: bool = False) -> None:
+    """Extends what all clients of this process trace. It needs the extra `otel`.
+
+    Args:
+        spans: Records producer spans, and consumer spans also for `fetch` and for messages without a trace.
+        unsampled: Messages also carry a context that isn't sampled, so that consumers keep to that decision.
+        baggage: Messages carry the current baggage, and handlers run with it. Whoever reads a message can see it.
+    """
+    if not _ENABLED:
+        raise ImportError("tracing needs opentelemetry-api: install quorate with the extra `otel`")
+    settings.spans, settings.unsampled, settings.baggage = spans, unsampled, baggage
+
 
 def with_trace(attributes: Mapping[str, str]) -> Mapping[str, str]:
-    """Adds the current span if it is sampled, unless there is a trace already or the limits don't allow it."""
-    if not _ENABLED or not trace.get_current_span().get_span_context().trace_flags.sampled:
+    """Adds the current context, unless the attributes have one already or the limits don't allow it."""
+    if not _ENABLED:
         return attributes
-    if len(attributes) > 98 or "traceparent" in attributes or "tracestate" in attributes:
-        return attributes
-    added: dict[str, str] = {}
-    TraceContextTextMapPropagator().inject(added)
-    return {**attributes, **{name: value for name, value in added.items() if len(value) <= 1024}}
+    is_wanted = settings.unsampled or trace.get_current_span().get_span_context().trace_flags.sampled
+    if is_wanted and "traceparent" not in attributes and "tracestate" not in attributes:
+        attributes = _inject(attributes, TraceContextTextMapPropagator().inject)
+    if settings.baggage and "baggage" not in attributes:
+        attributes = _inject(attributes, W3CBaggagePropagator().inject)
+    return attributes
+
+
+def start_send_span(
+    destination: str, attributes: Mapping[str, str]
+) -> tuple[Mapping[str, str], Callable[[BaseException | None], None]]:
+    """Starts the span of a queued message. Returns the attributes that carry it, and a function that ends it."""
+    propagator = TraceContextTextMapPropagator()
+    parent = propagator.extract(attributes, context.get_current())
+    span = _start("send", destination, parent)
+    if settings.unsampled or span.get_span_context().trace_flags.sampled:
+        attributes = _inject(attributes, lambda added: propagator.inject(added, trace.set_span_in_context(span)))
+
+    def end(error: BaseException | None) -> None:
+        if error:
+            span.set_status(trace.StatusCode.ERROR, str(error))
+        span.end()
+
+    return attributes, end
+
+
+def call_span(operation: str, destination: str) -> AbstractContextManager[object]:
+    """Returns the span of a call that does a "send" or a "receive"."""
+    return trace.use_span(_start(operation, destination, None), end_on_exit=True) if settings.spans else _NO_SPAN
 
 
 def process_span(destination: str, attributes: Mapping[str, str]) -> AbstractContextManager[object]:
-    """Returns the span in which the handler of a traced message runs."""
-    if not _ENABLED or "traceparent" not in attributes:
-        return nullcontext()
-    return trace.get_tracer("quorate").start_as_current_span(
-        f"process {destination}",
-        TraceContextTextMapPropagator().extract(attributes, Context()),
-        trace.SpanKind.CONSUMER,
+    """Enters the span and the baggage with which a message's handler runs."""
+    has_span = settings.spans or "traceparent" in attributes
+    if not _ENABLED or not (has_span or settings.baggage):
+        return _NO_SPAN
+    with ExitStack() as stack:
+        if settings.baggage:
+            stack.callback(context.detach, context.attach(W3CBaggagePropagator().extract(attributes)))
+        if has_span:
+            parent = TraceContextTextMapPropagator().extract(attributes, context.Context())
+            stack.enter_context(trace.use_span(_start("process", destination, parent), end_on_exit=True))
+        return stack.pop_all()
+
+
+def _start(operation: str, destination: str, parent: "context.Context | None") -> "trace.Span":
+    return trace.get_tracer("quorate").start_span(
+        f"{operation} {destination}",
+        parent,
+        trace.SpanKind.PRODUCER if operation == "send" else trace.SpanKind.CONSUMER,
         {
             "messaging.system": "quorate",
-            "messaging.operation.name": "process",
+            "messaging.operation.name": operation,
             "messaging.destination.name": destination,
         },
     )
+
+
+def _inject(attributes: Mapping[str, str], inject: Callable[[dict[str, str]], None]) -> Mapping[str, str]:
+    added: dict[str, str] = {}
+    inject(added)
+    merged = {**attributes, **{name: value for name, value in added.items() if len(value) <= _VALUE_BYTES_MAX}}
+    return merged if len(merged) <= _ATTRIBUTES_MAX else attributes

@@ -9,6 +9,7 @@ from ._cluster import Cluster
 from ._delivery import AsyncDelivery
 from ._errors import QuorateError
 from ._message import MessageOptions, Seconds, as_message, duration, to_wire
+from ._tracing import call_span
 
 
 @dataclass(frozen=True)
@@ -98,7 +99,10 @@ class AsyncTransaction:
             # Set before the call, which may be cancelled.
             was_in_doubt, self._was_sent, self._in_doubt = self._in_doubt, True, True
             try:
-                self._response = await self._cluster.call(self._request, v1.CommitTransactionResponse, prefer=leader)
+                with call_span("send", next((it.topic for it in self._request.messages), self._request.subscription)):
+                    self._response = await self._cluster.call(
+                        self._request, v1.CommitTransactionResponse, prefer=leader
+                    )
             except QuorateError as error:
                 self._in_doubt = error.maybe_executed = error.maybe_executed or was_in_doubt
                 raise
