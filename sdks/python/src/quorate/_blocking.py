@@ -6,7 +6,7 @@ Each method takes its signature and its documentation from the asyncio method th
 import asyncio
 import concurrent.futures
 import functools
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack
@@ -27,6 +27,7 @@ from ._reader import AsyncReader
 from ._requests import AsyncReplier, Request
 from ._signals import stop_on_signal
 from ._streams import A, AsyncStreams
+from ._subscribe_stream import Settled
 from ._subscriber import AsyncSubscriber
 from ._transaction import AsyncTransaction
 
@@ -225,6 +226,10 @@ class Subscriber(_Context[AsyncSubscriber]):
     def fetch(self, n: int, timeout: float) -> list[Delivery]:
         """Returns up to `n` deliveries as soon as there are any; see `AsyncSubscriber.fetch`."""
         return [Delivery(delivery) for delivery in _wait(self._inner.fetch(n, timeout))]
+
+    def ack(self, deliveries: Iterable[Delivery]) -> list[Settled]:
+        """Acknowledges those of the deliveries that aren't settled yet, and waits for all outcomes at once."""
+        return _wait(self._inner.ack([delivery._inner for delivery in deliveries]))
 
     def __iter__(self) -> Self:
         return self

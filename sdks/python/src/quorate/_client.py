@@ -76,7 +76,8 @@ class AsyncClient:
         for address in seeds or [""]:
             if not re.fullmatch(r"(\[[^\]]+\]|[^\s:/]+):\d{1,5}", address):
                 raise ValueError(f"the address is {address!r}; it must be host:port")
-        timeout, self._publish_timeout = (30, 60) if timeout is None else (timeout, timeout)
+        self._publish_timeout: float = 60 if timeout is None else timeout
+        timeout = 30 if timeout is None else timeout
         check_range("timeout", timeout, 0.001, 86_400)
         source = key if key_file is None else lambda: read_text(key_file)
         self._cluster = Cluster(seeds, tls, None if source is None else Authorization(source), timeout)

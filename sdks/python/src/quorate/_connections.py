@@ -154,7 +154,7 @@ class Connections:
     ) -> AsyncIterator[tuple[grpc.aio.Channel, list[tuple[str, str]]]]:
         """Yields a connected channel and the metadata for one call."""
         self.refuse_inherited()
-        if self._pid is None:
+        if self._pid is None and not self._closed:
             self._grpc, self._pid, self._loop = _process.grpc_runtime(self), _process.pid, asyncio.get_running_loop()
         header = await self._header(backoff) if self._key else None
         connection = await self._connected(prefer, backoff)
@@ -264,14 +264,16 @@ class Connections:
         if connection and connection.channel.get_state().name == "READY":
             return "READY"
         if not connection or self._renew(connection):
-            if pem := self._tls.current() if self._tls else None:
-                channel = self._grpc.aio.secure_channel(
-                    address, self._grpc.ssl_channel_credentials(*pem), self._options
-                )
-            else:
-                channel = self._grpc.aio.insecure_channel(address, self._options)
-            connection = self._current[address] = _Connection(address, channel, pem)
+            connection = self._current[address] = self._open(address)
         return connection.channel.get_state(try_to_connect=True).name
+
+    def _open(self, address: str) -> _Connection:
+        pem = self._tls.current() if self._tls else None
+        with _process.without_fork_handlers():
+            if pem is None:
+                return _Connection(address, self._grpc.aio.insecure_channel(address, self._options), None)
+            credentials = self._grpc.ssl_channel_credentials(*pem)
+            return _Connection(address, self._grpc.aio.secure_channel(address, credentials, self._options), pem)
 
     def _renew(self, connection: _Connection) -> bool:
         """Retires a connection, and returns true, if the TLS files have changed since it was made."""

@@ -49,7 +49,7 @@ class Consumer:
         self.workers: list[Worker] = []
         self.guard = CrashGuard(outstanding_messages)
         self.changed = asyncio.Event()
-        self.is_stopping = False
+        self.is_stopping = self._is_paused = False
         self.error: Exception | None = None
         self.topic = v1.TopicPlacement()
         self._partitions = 0
@@ -87,11 +87,19 @@ class Consumer:
             self._lookup.cancel()
         self._prefetched.clear()
         for stream in self._streams:
-            stream.grants_credit = False
+            stream.set_granting(False)
             for lease in stream.leases.values():
                 if not lease.started:
                     self.release(lease)
         self.changed.set()
+
+    def set_paused(self, is_paused: bool) -> None:
+        """While no handler can start, deliveries are released without new credit, so that other workers get them."""
+        self._is_paused = is_paused
+        for stream in self._streams:
+            stream.set_granting(not is_paused and not self.is_stopping)
+        while is_paused and self._prefetched:
+            self.release(self.take())
 
     def fail(self, error: Exception) -> None:
         if not self.error:
@@ -264,7 +272,7 @@ class Consumer:
         request = v1.SubscribeRequest(open=opening)
         async with self.cluster.stream(request, v1.SubscribeResponse, backoff, leader) as call:
             stream = SubscribeStream()
-            stream.grants_credit = not self.is_stopping
+            stream.set_granting(not self.is_stopping and not self._is_paused)
             self._streams.add(stream)
             writer = self._background.spawn(stream.write_to(call, self._is_busy))
             try:
@@ -312,7 +320,7 @@ class Consumer:
                 if worker.claim(delivered):
                     break
             else:
-                if self.is_stopping:
+                if self.is_stopping or self._is_paused:
                     self.release(delivered)
                 else:
                     self._prefetched.append(delivered)

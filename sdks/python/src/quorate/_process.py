@@ -24,6 +24,11 @@ import grpc
 
 KEEPALIVE_TIMEOUT_MS = 5_000
 _EXTENSION = "grpc._cython.cygrpc"
+_FORK_SUPPORT = "GRPC_ENABLE_FORK_SUPPORT"
+
+
+class _SharedLibraryError(ImportError):
+    """A copy of the extension module would share its state with the original."""
 
 
 class ChannelOwner(Protocol):
@@ -35,6 +40,7 @@ pid = os.getpid()
 runtime: Any = grpc
 # The process that has used `runtime`, if any has.
 _runtime_pid: int | None = None
+_configured_pid: int | None = None
 _owners: weakref.WeakSet[ChannelOwner] = weakref.WeakSet()
 # Collecting an inherited channel would wait for the missing poller thread.
 _inherited: list[ChannelOwner] = []
@@ -42,7 +48,10 @@ _lock = threading.Lock()
 
 
 def grpc_runtime(owner: ChannelOwner) -> Any:
-    """Returns the package `grpc` with which this process can open channels."""
+    """Returns the package `grpc` with which this process can open channels.
+
+    Use only those of `aio`: the blocking ones import their modules late, and would get the inherited copy.
+    """
     global runtime, _runtime_pid
     check_process()
     with _lock:
@@ -50,11 +59,10 @@ def grpc_runtime(owner: ChannelOwner) -> Any:
             try:
                 runtime = _load_copy()
             except (ImportError, OSError) as error:
-                # gRPC restarts by itself if the parent had closed all its channels.
-                if _inherited:
+                # A shared libgrpc restarts by itself if the parent had closed all its channels.
+                if _inherited or not isinstance(error, _SharedLibraryError):
                     raise RuntimeError(
-                        f"gRPC can't be restarted in this forked process ({error}); close the parent's clients before "
-                        "the fork, or use the start method 'spawn'"
+                        f"gRPC can't be restarted in this forked process ({error}); use the start method 'spawn'"
                     ) from error
         _runtime_pid = pid
         _owners.add(owner)
@@ -73,11 +81,38 @@ def check_process() -> None:
         )
 
 
+@contextmanager
+def without_fork_handlers() -> Iterator[None]:
+    """Keeps gRPC from restarting its threads in a child, where they poll the parent's connections and can abort.
+
+    Channels are created in this block, because gRPC reads the variable once, for its first one.
+    """
+    global _configured_pid
+    with _lock:
+        sets_variable = _configured_pid != pid and _FORK_SUPPORT not in os.environ and _is_self_contained()
+        _configured_pid = pid
+        if sets_variable:
+            os.environ[_FORK_SUPPORT] = "0"
+        try:
+            yield
+        finally:
+            if sets_variable:
+                del os.environ[_FORK_SUPPORT]
+
+
+def _is_self_contained() -> bool:
+    """Returns false if gRPC may be a shared library. That can't be copied, so its children need the fork handlers."""
+    try:
+        return b"/libgrpc.so" not in Path("/proc/self/maps").read_bytes()
+    except OSError:
+        return False
+
+
 def _load_copy() -> Any:
     """Imports `grpc` once more, from a copy of its extension module. Other users of `grpc` keep the original."""
     code = Path(sys.modules[_EXTENSION].__file__ or "").read_bytes()
     if re.search(rb"libgrpc\.(so|[\d.]*dylib)", code):
-        raise ImportError("this build of grpcio keeps its state in a shared library, unlike its wheels")
+        raise _SharedLibraryError("this grpcio uses a shared libgrpc, so the parent must close its clients first")
     with _file_with(code) as path:
         finder, original = _ExtensionFinder(path), _remove_modules()
         sys.meta_path.insert(0, finder)
@@ -127,8 +162,7 @@ def _after_fork() -> None:
 def _detach_sockets(ports: set[int]) -> None:
     """Replaces the child's descriptors of the parent's connections with a socket that leads nowhere.
 
-    gRPC restarts its timers in the child, where they would ping on these connections and then shut them down. A child
-    would also keep them open after the parent has crashed.
+    Otherwise the child could write to them when it exits, and would keep them open after the parent has crashed.
     """
     with socket.socket() as unconnected:
         for descriptor in map(int, os.listdir("/proc/self/fd")):

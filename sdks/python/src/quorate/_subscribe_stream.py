@@ -87,12 +87,13 @@ class Lease:
 class SubscribeStream:
     def __init__(self) -> None:
         self.is_open = True
-        self.grants_credit = True
+        self._is_granting = True
         self.leases: dict[str, Lease] = {}
         self._batches: dict[tuple[int, str], KeyBatch] = {}
         self._delivered = 0
         self._requests: list[v1.SubscribeRequest] = []
-        self._credit = v1.Credit()
+        # The next `Credit`, as plain numbers, which are faster to change.
+        self._freed_messages = self._freed_bytes = self._taken = 0
         self._ending = False
         self._wake = asyncio.Event()
 
@@ -115,7 +116,7 @@ class SubscribeStream:
 
     def take(self, lease: Lease) -> None:
         """Reports that this delivery and all before it count as attempts if the stream ends."""
-        self._credit.taken = lease.number
+        self._taken = lease.number
         self._wake.set()
 
     def forget(self, lease: Lease) -> None:
@@ -126,10 +127,14 @@ class SubscribeStream:
             is_finished = not lease.batch.unsettled and lease.batch.revoked_from == sys.maxsize
             if is_finished and self._batches.get(lease.key) is lease.batch:
                 del self._batches[lease.key]
-        if self.grants_credit:
-            self._credit.messages += 1
-            self._credit.bytes += lease.size
-            self._wake.set()
+        self._freed_messages += 1
+        self._freed_bytes += lease.size
+        self._wake.set()
+
+    def set_granting(self, is_granting: bool) -> None:
+        """Withholds the credit of settled deliveries, or grants it again."""
+        self._is_granting = is_granting
+        self._wake.set()
 
     def prune(self) -> None:
         """Drops revoked key batches of which no delivery can arrive any more."""
@@ -160,9 +165,12 @@ class SubscribeStream:
             self.send(v1.SubscribeRequest(extend=v1.Extend(ack_ids=ack_ids, ack_deadline=duration(ack_deadline))))
 
     def send_credit(self) -> None:
-        if self._credit.messages or self._credit.taken:
-            self.send(v1.SubscribeRequest(credit=self._credit))
-            self._credit = v1.Credit()
+        credit, self._taken = v1.Credit(taken=self._taken), 0
+        if self._is_granting:
+            credit.messages, credit.bytes = self._freed_messages, self._freed_bytes
+            self._freed_messages = self._freed_bytes = 0
+        if credit.messages or credit.taken:
+            self.send(v1.SubscribeRequest(credit=credit))
 
     def send(self, request: v1.SubscribeRequest) -> None:
         self._requests.append(request)

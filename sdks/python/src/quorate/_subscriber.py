@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from typing import Self
 
@@ -11,6 +11,7 @@ from ._delivery import AsyncDelivery
 from ._envelope import Opener
 from ._errors import check_range
 from ._handler import Handler
+from ._subscribe_stream import Settled
 from ._tracing import call_span
 from ._worker import Worker, WorkerLimits
 
@@ -60,7 +61,7 @@ class AsyncSubscriber:
     async def fetch(self, n: int, timeout: float) -> list[AsyncDelivery]:
         """Returns up to `n` deliveries as soon as there are any, or none after `timeout` or `stop`.
 
-        Settle each one yourself. The timeout begins once the subscriber has started.
+        Settle them singly, or with `ack`. The timeout begins once the subscriber has started.
         """
         check_range("n", n, 1, self._consumer.outstanding_messages)
         check_range("timeout", timeout, 0, 86_400)
@@ -73,6 +74,10 @@ class AsyncSubscriber:
             if self._consumer.error:
                 raise self._consumer.error
             return await self._take(n)
+
+    async def ack(self, deliveries: Iterable[AsyncDelivery]) -> list[Settled]:
+        """Acknowledges those of the deliveries that aren't settled yet, and waits for all outcomes at once."""
+        return await asyncio.gather(*(delivery._settle(None) for delivery in deliveries))
 
     async def start(self) -> None:
         """Starts to prefetch. `run`, `fetch`, iteration and `with` call this."""

@@ -102,8 +102,10 @@ class Worker:
         if run.redelivery:
             self._consumer.release(run.redelivery)
         run.redelivery = lease
+        # A new lease must not give more time to a handler whose own has expired at the limit.
+        has_time = time.monotonic() < run.delivery._lease.started + self._consumer.extend_for
         # If an earlier message of its key runs again, this one must run again after it.
-        if run.delivery._may_adopt() and lease.wire.key_order != v1.KeyOrder.KEY_ORDER_NEXT:
+        if has_time and run.delivery._may_adopt() and lease.wire.key_order != v1.KeyOrder.KEY_ORDER_NEXT:
             self._adoptions.spawn(self._adopt(run, lease))
         return True
 
@@ -263,3 +265,4 @@ class Worker:
     def _count_hung(self, change: int) -> None:
         self._hung += change
         self._slots = self._limits.concurrency + min(self._hung, self._limits.spare_slots)
+        self._consumer.set_paused(all(worker._hung >= worker._slots for worker in self._consumer.workers))
