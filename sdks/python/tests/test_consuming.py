@@ -6,20 +6,9 @@ from collections import defaultdict
 
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
-from waiting import TIMEOUT, fails, on_event_loop, status, until
+from waiting import TIMEOUT, attempts, fails, on_event_loop, publish, status, until
 
 from quorate import AsyncClient, AsyncDelivery, Client, DeadLetter, Delivery, Settled
-
-
-def publish(client: Client, count: int) -> None:
-    with client.publisher("jobs") as publisher:
-        for number in range(count):
-            publisher.send(number)
-
-
-def attempts(client: Client, count: int) -> dict[int, int]:
-    with client.subscriber("workers") as deliveries:
-        return {it.json(): it.attempt for it in (next(deliveries) for _ in range(count))}
 
 
 def test_a_failing_handler_is_retried_and_then_dead_lettered(client: Client, jobs: None) -> None:

@@ -3,7 +3,7 @@ import pickle
 import subprocess
 import sys
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import Any, Literal
 from uuid import UUID
@@ -12,7 +12,7 @@ import pydantic
 import pytest
 from waiting import fails
 
-from quorate import Message, Payload, QuorateError
+from quorate import Message, Payload, QuorateError, v1
 from quorate._batch import message_id, partition_for_key
 
 
@@ -55,6 +55,50 @@ def test_nested_dataclasses_and_models_round_trip() -> None:
     order = Order(UUID(int=7), [Line(Decimal("9.90"), Size.SMALL)], customer, (1, 2.5), {3: 4}, "paid", "ü", {"a"})
     assert Payload(Message(order).data, {}).json(Order) == order
     assert Payload(b'{"price": 1, "size": "s", "added": 0}', {}).json(Line) == Line(Decimal(1), Size.SMALL)
+
+
+@dataclass
+class Placed:
+    id: int
+
+
+@dataclass
+class Cancelled:
+    id: int
+    reason: str = ""
+
+
+@dataclass
+class Shipped:
+    id: int
+
+
+@pytest.mark.parametrize(
+    ("value", "target", "data"),
+    [
+        ([b"\xff"], list[bytes], b'["/w=="]'),
+        (["text"], list[bytes | str], b'["text"]'),
+        (timedelta(seconds=1.5), timedelta, b"1500000000"),
+        ({UUID(int=0): Placed(1)}, dict[UUID, Placed], b'{"00000000-0000-0000-0000-000000000000":{"id":1}}'),
+        ({Size.SMALL: {0.5: 1}}, dict[Size, dict[float, int]], b'{"s":{"0.5":1}}'),
+        (v1.Credit(messages=2), v1.Credit, b'{"messages":2}'),
+        (Cancelled(1, "late"), Placed | Cancelled, b'{"id":1,"reason":"late"}'),
+        (Placed(1), Cancelled | Placed, b'{"id":1}'),
+        (None, list[str] | None, b"null"),
+    ],
+)
+def test_a_payload_arrives_as_it_was_sent(value: object, target: Any, data: bytes) -> None:
+    assert Message(value).data == data
+    assert Payload(data, {}).json(target) == value
+
+
+def test_the_nil_slices_and_maps_of_go_are_empty() -> None:
+    assert Payload(b"[null,null,null]", {}).json(tuple[list[str], dict[str, int], bytes]) == ([], {}, b"")
+
+
+def test_an_ambiguous_union_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    assert Payload(b'[{"id":1},{"id":2}]', {}).json(list[Placed | Shipped]) == [Placed(1), Placed(2)]
+    assert caplog.text.count("fits both Placed and Shipped") == 1
 
 
 @pytest.mark.parametrize(

@@ -1,10 +1,11 @@
 import asyncio
+import json
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
-from waiting import TIMEOUT, fails, on_event_loop, texts
+from waiting import TIMEOUT, fails, on_event_loop, texts, until
 
 from quorate import AsyncClient, Client, QuorateError, v1
 from quorate._cluster import Cluster
@@ -110,7 +111,8 @@ def test_a_publisher_follows_a_recreated_topic(client: Client) -> None:
 
 def test_messages_without_a_key_reach_all_partitions(client: Client) -> None:
     client.topics.create("books", partitions=3)
-    assert {client.publish("books", "x").partition for _ in range(3)} == {0, 1, 2}
+    # A new partition gets none until it has a leader.
+    until(lambda: {client.publish("books", "x").partition for _ in range(3)} == {0, 1, 2})
 
 
 def test_closing_the_client_flushes_its_publishers(client: Client) -> None:
@@ -147,3 +149,36 @@ def test_a_reader_of_new_messages_follows_added_partitions(client: Client) -> No
         client.topics.delete("books")
         with fails("TOPIC_NOT_FOUND"):
             next(reader)
+
+
+def test_a_resumed_reader_of_new_messages_misses_no_added_partition(client: Client) -> None:
+    client.topics.create("books")
+    client.publish("books", "old")
+    with client.reader("books", start="latest") as reader:
+        stored = json.dumps(reader.positions)
+    client.topics.update("books", partitions=2)
+    for partition in range(2):
+        client.publish("books", partition, partition=partition)
+    resumed = client.reader("books", start="latest", positions=json.loads(stored), stop_at_end=True)
+    assert sorted(message.text for message in resumed) == ["0", "1"]
+
+
+@pytest.mark.parametrize("keys_max", [1, 0])
+@on_event_loop
+async def test_a_failed_key_is_paused_on_request(
+    client: Client, monkeypatch: pytest.MonkeyPatch, keys_max: int
+) -> None:
+    client.topics.create("books")
+    monkeypatch.setattr("quorate._publisher._PAUSED_KEYS_MAX", keys_max)
+    lose_responses(monkeypatch, [QuorateError("PERMISSION_DENIED", "revoked")])
+    async with AsyncClient() as aio:
+        publisher = aio.publisher("books", batch_messages=1, pause_keys_on_failure=True)
+        receipts = [await publisher.send(text, ordering_key=text[0]) for text in ("a1", "a2", "b1")]
+        with fails("PERMISSION_DENIED"):
+            await publisher.flush()
+        for refused in (receipts[1], publisher.publish("a3", ordering_key="a")):
+            with fails("KEY_PAUSED"):
+                await refused
+        publisher.resume_keys(*["a"][:keys_max])
+        await publisher.publish("a4", ordering_key="a")
+    assert texts(client, "books") == (["a1", "b1", "a4"] if keys_max else ["a1", "a4"])

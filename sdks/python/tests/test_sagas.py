@@ -8,11 +8,13 @@ import threading
 import time
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import pytest
 from waiting import TIMEOUT, fails, on_event_loop, until
 
-from quorate import AsyncClient, Client, SagaCall, SagaFailure, Step
+from quorate import AsyncClient, Client, SagaCall, SagaFailure, Step, v1
+from quorate._cluster import Cluster
 
 GUIDE = (Path(__file__).parents[3] / "docs/guides/sagas.md").read_text()
 
@@ -103,3 +105,24 @@ def test_waiting_sagas_lose_no_time_and_a_stop_costs_no_attempt(client: Client) 
         with bus:
             assert all(began.acquire(timeout=TIMEOUT) for _ in range(calls))
     assert [starter.get_saga(id).status for id in ids] == ["completed"] * len(ids)
+
+
+def test_a_slow_claim_and_a_hung_thread_are_logged(
+    client: Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    original, finish = Cluster.call, threading.Event()
+
+    async def call(self: Cluster, *arguments: Any, **options: Any) -> Any:
+        response = await original(self, *arguments, **options)
+        if isinstance(response, v1.TakeSagaStepResponse) and response.HasField("attempt") and not caplog.text:
+            response.attempt.lease.FromSeconds(0)
+        return response
+
+    monkeypatch.setattr(Cluster, "call", call)
+    bus = client.bus("shop", "orders")
+    bus.register_action_handler("ship", lambda _: finish.wait(TIMEOUT), concurrency=1)
+    with bus:
+        bus.start_saga(bus.create_saga("order", [Step("ship", timeout=0.1)]), "o")
+        until(lambda: "hangs beyond the step's timeout" in caplog.text)
+        finish.set()
+    assert "o/0/do:ship is returned unhandled" in caplog.text

@@ -3,12 +3,14 @@
 import io
 from collections.abc import Iterator
 from dataclasses import replace
+from importlib.resources import files
 from pathlib import Path
+from queue import Queue
 
 import pytest
-from waiting import fails, texts
+from waiting import fails, texts, until
 
-from quorate import Client, Tls, v1
+from quorate import Client, QuorateError, Tls, v1
 from quorate.testing import DevCluster
 
 
@@ -94,3 +96,28 @@ def test_a_key_needs_tls_for_another_machine() -> None:
     # The constructor makes no connection.
     with pytest.raises(ValueError, match="only with TLS"):
         Client("broker.invalid:50051", key="secret")
+
+
+def test_a_new_connection_uses_the_current_tls_files(closed: DevCluster, tmp_path: Path) -> None:
+    file = tmp_path / "ca.pem"
+    file.write_bytes(files("grpc").joinpath("_cython/_credentials/roots.pem").read_bytes())
+
+    def connects() -> bool:
+        try:
+            return bool(client.topics.list())
+        except QuorateError:
+            return False
+
+    with Client(closed.servers, key_file=closed.key_file, tls=Tls(file), timeout=1) as client:
+        assert not connects()
+        file.write_text(Path(closed.env["QUORATE_CA_FILE"]).read_text())
+        until(connects)
+
+
+def test_a_key_function_that_hangs_does_not_outlast_the_timeout(closed: DevCluster) -> None:
+    keys = Queue[str]()
+    try:
+        with Client(closed.servers, key=keys.get, tls=closed.tls, timeout=0.1) as client, fails("DEADLINE_EXCEEDED"):
+            client.topics.list()
+    finally:
+        keys.put("late")

@@ -4,12 +4,13 @@ import asyncio
 import functools
 import time
 from collections.abc import Callable, Coroutine, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Any, ParamSpec
 
 import pytest
 
-from quorate import Client, QuorateError
+from quorate import Client, Delivery, QuorateError, Subscriber
 
 P = ParamSpec("P")
 TIMEOUT = 120
@@ -43,3 +44,26 @@ def status(client: Client, subscription: str, counter: str) -> int:
 
 def texts(client: Client, topic: str) -> list[str]:
     return [message.text for message in client.reader(topic, stop_at_end=True)]
+
+
+def publish(client: Client, count: int) -> None:
+    with client.publisher("jobs") as publisher:
+        for number in range(count):
+            publisher.send(number)
+
+
+def attempts(client: Client, count: int) -> dict[int, int]:
+    with client.subscriber("workers") as deliveries:
+        return {it.json(): it.attempt for it in (next(deliveries) for _ in range(count))}
+
+
+@contextmanager
+def running(subscriber: Subscriber, handler: Callable[[Delivery], object], **options: Any) -> Iterator[None]:
+    """Runs a subscriber in the background, and raises its error at the end."""
+    with ThreadPoolExecutor(1) as thread:
+        run = thread.submit(subscriber.run, handler, **options)
+        try:
+            yield
+        finally:
+            subscriber.stop()
+            run.result()

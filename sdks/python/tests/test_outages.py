@@ -1,0 +1,113 @@
+"""Nodes that are killed and restarted."""
+
+import asyncio
+import math
+import threading
+from collections.abc import Iterator
+from queue import Queue
+
+import pytest
+from waiting import TIMEOUT, fails, on_event_loop, running, status, until
+
+from quorate import AsyncClient, Client, Delivery, QuorateError
+from quorate.testing import DevCluster
+
+
+@pytest.fixture
+def node() -> Iterator[DevCluster]:
+    with DevCluster() as node:
+        with node.client() as client:
+            client.topics.create("jobs")
+            client.subscriptions.create("workers", "jobs", retry=0)
+        yield node
+
+
+def test_one_address_is_enough_and_messages_avoid_a_partition_without_a_leader() -> None:
+    with DevCluster(3) as cluster, cluster.client() as admin:
+        admin.topics.create("jobs", partitions=3, replication_factor=1)
+        nodes = [it.replica_node_ids[0] for it in admin.topics.get("jobs").partition_status]
+        with Client(cluster.servers[nodes[0] - 1], timeout=TIMEOUT) as client:
+            client.subscriptions.list()
+            cluster.cli("dev", "kill", str(nodes[0]))
+            assert client.subscriptions.list() == []
+            client.publish("jobs", "x", partition=next(at for at, it in enumerate(nodes) if it != nodes[0]))
+            until(lambda: not client._inner._cluster.leader("jobs", 0))
+            assert 0 not in {client.publish("jobs", "x").partition for _ in range(6)}
+
+
+def test_a_handler_keeps_its_message_through_a_restart(node: DevCluster, caplog: pytest.LogCaptureFixture) -> None:
+    seen, finish = Queue[Delivery](), threading.Event()
+
+    def handle(job: Delivery) -> None:
+        seen.put(job)
+        finish.wait(TIMEOUT)
+
+    with node.client() as client, running(client.subscriber("workers"), handle):
+        client.publish("jobs", "long")
+        job = seen.get(timeout=TIMEOUT)
+        node.cli("dev", "kill", "all")
+        until(lambda: "has lost the lease" in caplog.text)
+        assert job.lease_lost
+        node.cli("dev", "restart", "all")
+        until(lambda: not job.lease_lost)
+        finish.set()
+        until(lambda: status(client, "workers", "backlog_messages") == 0)
+    assert seen.empty()
+
+
+@on_event_loop
+async def test_workers_wait_out_an_outage_or_say_that_they_stop(
+    node: DevCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    seen = asyncio.Queue[object]()
+    async with node.async_client() as client, AsyncClient(node.servers, timeout=2) as late:
+        await client.topics.list()
+        monkeypatch.setattr("quorate._requests._RECONNECT_SECONDS", 1)
+        await client.replier("patient").start(lambda _: "here")
+        await (impatient := client.replier("impatient", reconnect_timeout=1)).start(print)
+        await asyncio.to_thread(node.cli, "dev", "kill", "all")
+
+        worker, stopped = (late.subscriber("workers", reconnect_timeout=math.inf) for _ in range(2))
+        bus = late.bus("shop", "mailer", start_timeout=math.inf)
+        bus.register_task_handler("mail", seen.put)
+        runs = [asyncio.create_task(it) for it in (stopped.run(print), worker.run(seen.put), bus.run())]
+        lines = ("patient has been reconnecting", "impatient has stopped", "workers has been", "bus shop has been")
+        await asyncio.to_thread(until, lambda: all(line in caplog.text for line in lines))
+        stopped.stop()
+        await runs[0]
+        with pytest.raises(QuorateError):
+            await impatient.close()
+
+        await asyncio.to_thread(node.cli, "dev", "restart", "all")
+        await client.bus("shop", "till").submit_task("mail", "task")
+        assert await seen.get() == "task"
+        await client.publish("jobs", "job")
+        assert "job" in repr(await seen.get())
+        while True:
+            try:
+                assert (await client.request("patient", timeout=30)).text == "here"
+                break
+            except QuorateError:
+                # The replier may still be reconnecting.
+                await asyncio.sleep(0.1)
+    await asyncio.gather(*runs)
+
+
+@on_event_loop
+async def test_publishing_and_closing_obey_their_timeouts(node: DevCluster) -> None:
+    async with AsyncClient(node.servers, timeout=3) as brief, AsyncClient(node.servers, timeout=3_600) as patient:
+        for client in (brief, patient):
+            await client.publish("jobs", "stored")
+        await asyncio.to_thread(node.cli, "dev", "kill", "all")
+        abandoned = asyncio.create_task(patient.publish("jobs", "abandoned"))
+        bus = patient.bus("shop", "till")
+        # The limit is far from both the timeouts that apply and those that don't.
+        async with asyncio.timeout(40):
+            by_client = asyncio.create_task(brief.publish("jobs", "late"))
+            for call in (bus.submit_task, bus.publish_event, patient.publish):
+                with fails("DEADLINE_EXCEEDED"):
+                    await call("jobs", "late", timeout=0.1)
+            with pytest.raises(QuorateError):
+                await by_client
+            abandoned.cancel()
+            await patient.close()

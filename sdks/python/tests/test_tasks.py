@@ -1,0 +1,87 @@
+"""What the bus offers to idempotent handlers."""
+
+import asyncio
+import threading
+from queue import Queue
+from typing import Any
+
+import pytest
+from waiting import TIMEOUT, fails, on_event_loop
+
+import quorate
+from quorate import AsyncClient, Client, Exponential
+
+
+def test_a_task_is_delivered_after_its_subscription_was_deleted(client: Client) -> None:
+    sender, done = client.bus("shop", "till"), Queue[int]()
+    for number in range(2):
+        sender.submit_task("mail", number)
+        worker = client.bus("shop", "mailer", concurrency=1)
+        worker.register_task_handler("mail", done.put)
+        with worker:
+            assert done.get(timeout=TIMEOUT) == number
+        client.subscriptions.delete("shop.task.mail")
+
+
+def test_a_task_has_an_id_a_key_and_an_expiry(client: Client) -> None:
+    bus, calls = client.bus("shop", "mailer", ordered_tasks=["mail"]), Queue[quorate.BusCall]()
+    bus.submit_task("mail", "expired", key="ann", expire=-60)
+    first = bus.submit_task("mail", "fails once", key="ann", deduplication_id="1")
+    assert bus.submit_task("mail", "again", key="ann", deduplication_id="1") == first
+    second = bus.submit_task("mail", "next", key="ann")
+
+    def send(text: str, call: quorate.BusCall) -> None:
+        calls.put(call)
+        if text == "fails once" and call.attempt == 1:
+            raise OSError
+
+    bus.register_task_handler("mail", send)
+    with bus:
+        for expected in ((first, 1, "ann", ""), (first, 2, "ann", "OSError"), (second, 1, "ann", "")):
+            assert calls.get(timeout=TIMEOUT) == quorate.BusCall(*expected)
+    bus.submit_task("print", 1)
+    with fails("SUBSCRIPTION_EXISTS"):
+        client.bus("shop", "till", ordered_tasks=["print"]).submit_task("print", 2)
+
+
+@on_event_loop
+async def test_a_handlers_own_settings_replace_those_of_the_first_sender(client: Client) -> None:
+    calls, etags = [], set()
+
+    async def hang(data: int) -> None:
+        calls.append(data)
+        await asyncio.Event().wait()
+
+    async with AsyncClient() as aio:
+        await aio.bus("shop", "till", attempts=100, retry=3_600).submit_task("mail", 1)
+        for _ in range(2):
+            bus = aio.bus("shop", "mailer")
+            bus.register_task_handler("mail", hang, attempts=2, retry=Exponential(0.01, 0.02), timeout=0.05)
+            bus.register_request_handler("price", hang, timeout=0.05)
+            async with bus:
+                failed = await anext(aio.reader("shop.failed"))
+                with fails("REQUEST_FAILED", maybe_executed=True):
+                    await bus.send_request("price", 2, timeout=30)
+            etags.add(client.subscriptions.get("shop.task.mail").etag)
+    assert failed.attributes["quorate.last_error"] == "TimeoutError: not done within 0.05 s"
+    assert (calls, len(etags)) == ([1, 1, 2, 2], 1)
+
+
+def test_a_handler_has_its_own_concurrency(client: Client) -> None:
+    bus, together = client.bus("shop", "mailer", concurrency=1), threading.Barrier(3, timeout=TIMEOUT)
+    bus.register_event_handler("placed", lambda _: together.wait(), concurrency=2)
+    with bus:
+        for number in range(2):
+            bus.publish_event("placed", number)
+        assert together.wait() in range(3)
+
+
+def test_invalid_handlers_are_refused(client: Client) -> None:
+    bus: Any = client.bus("shop", "mailer")
+    for name, value in (("attempts", 1_001), ("concurrency", 0), ("timeout", 0)):
+        with pytest.raises(ValueError, match=f"{name} is {value}; it must be"):
+            bus.register_task_handler("mail", print, **{name: value})
+    with pytest.raises(TypeError, match="unknown handler option 'tries'"):
+        bus.register_task_handler("mail", print, tries=1)
+    with pytest.raises(TypeError, match="call"):
+        bus.register_request_handler("price", lambda data, call: None)

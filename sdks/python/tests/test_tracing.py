@@ -1,0 +1,62 @@
+"""What `configure_tracing` turns on."""
+
+from collections.abc import Iterator
+from queue import Queue
+
+import pytest
+from opentelemetry import baggage, context, trace
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from waiting import TIMEOUT, fails, running
+
+from quorate import Client, Message, configure_tracing
+
+
+@pytest.fixture(autouse=True)
+def exporter(monkeypatch: pytest.MonkeyPatch) -> Iterator[InMemorySpanExporter]:
+    provider, exporter = TracerProvider(), InMemorySpanExporter()
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    monkeypatch.setattr(trace, "get_tracer", provider.get_tracer)
+    yield exporter
+    configure_tracing()
+
+
+def test_a_handlers_span_is_a_child_of_the_producers(
+    client: Client, jobs: None, exporter: InMemorySpanExporter
+) -> None:
+    configure_tracing(spans=True)
+    client.publish("jobs", 1)
+    subscriber = client.subscriber("workers")
+    subscriber.run(lambda _: subscriber.stop())
+    client.subscriber("workers").fetch(1, 0)
+    with fails("TOPIC_NOT_FOUND"):
+        client.publish("missing", 1)
+    with fails("NO_REPLIER"):
+        client.request("price", timeout=30)
+    spans = exporter.get_finished_spans()
+    assert [(it.name, it.kind.name, it.status.is_ok) for it in spans] == [
+        ("send jobs", "PRODUCER", True),
+        ("process jobs", "CONSUMER", True),
+        ("receive jobs", "CONSUMER", True),
+        ("send missing", "PRODUCER", False),
+        ("send price", "PRODUCER", False),
+    ]
+    assert spans[1].parent and spans[1].parent.span_id == spans[0].context.span_id
+
+
+def test_an_unsampled_context_and_baggage_reach_the_handler_on_request(client: Client, jobs: None) -> None:
+    unsampled = trace.NonRecordingSpan(trace.SpanContext(7, 8, is_remote=False))
+    token = context.attach(baggage.set_baggage("tenant", "ann", trace.set_span_in_context(unsampled)))
+    try:
+        assert Message(1).attributes == {}
+        configure_tracing(unsampled=True, baggage=True)
+        client.publish("jobs", 1)
+        assert len(Message(1, attributes={str(number): "" for number in range(100)}).attributes) == 100
+    finally:
+        context.detach(token)
+    seen = Queue[context.Context]()
+    with running(client.subscriber("workers"), lambda _: seen.put(context.get_current())):
+        found = seen.get(timeout=TIMEOUT)
+    span = trace.get_current_span(found).get_span_context()
+    assert (span.trace_id, span.trace_flags.sampled, baggage.get_baggage("tenant", found)) == (7, False, "ann")
