@@ -152,6 +152,19 @@ def test_a_child_does_not_keep_the_parents_connections_or_restart_its_threads(cl
     assert output_of(program) == "1 False\n2 True\n"
 
 
+def test_a_child_collects_what_is_left_of_a_closed_client(client: Client) -> None:
+    program = """
+        import asyncio, gc, os, quorate
+        async def leave_a_cycle():
+            async with quorate.AsyncClient() as client:
+                client.errors = await asyncio.gather(client.topics.get("none"), return_exceptions=True), client
+        gc.disable()
+        asyncio.run(leave_a_cycle())
+        print(os.wait()[1] if os.fork() else gc.collect() > 0)
+    """
+    assert output_of(program) == "True\n0\n"
+
+
 @pytest.mark.parametrize("method", ["fork", "spawn"])
 def test_a_process_pool_publishes(client: Client, tmp_path: Path, method: str) -> None:
     file = tmp_path / "squares.py"

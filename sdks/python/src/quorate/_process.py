@@ -5,6 +5,7 @@ queue without the thread, and gRPC has no way to reset them: every call would ha
 copy alone, and loads another.
 """
 
+import asyncio
 import importlib
 import importlib.util
 import os
@@ -41,8 +42,9 @@ runtime: Any = grpc
 # The process that has used `runtime`, if any has.
 _runtime_pid: int | None = None
 _configured_pid: int | None = None
+_pinned_pid: int | None = None
 _owners: weakref.WeakSet[ChannelOwner] = weakref.WeakSet()
-# Collecting an inherited channel would wait for the missing poller thread.
+# Collecting an inherited channel would call into the inherited copy.
 _inherited: list[ChannelOwner] = []
 _lock = threading.Lock()
 
@@ -148,6 +150,26 @@ def _file_with(code: bytes) -> Iterator[str]:
         yield f"{os.path.realpath('/proc/self')}/fd/{file.fileno()}" if in_memory else file.name
 
 
+def _pin_poller() -> None:
+    """Takes a permanent reference to gRPC's poller before a fork.
+
+    A child that collected the last inherited channel or call, even a closed one, would wait for that thread forever.
+    """
+    global _pinned_pid
+    # With its fork handlers, gRPC must be able to stop.
+    if _runtime_pid != pid or _pinned_pid == pid or os.environ.get(_FORK_SUPPORT) == "1" or not _is_self_contained():
+        return
+    _pinned_pid = pid
+    # gRPC binds the poller to the running event loop, which must not be one of the application's.
+    running, unused = asyncio._get_running_loop(), asyncio.SelectorEventLoop()
+    asyncio._set_running_loop(unused)
+    try:
+        runtime.aio.init_grpc_aio()
+    finally:
+        asyncio._set_running_loop(running)
+        unused.close()
+
+
 def _after_fork() -> None:
     global pid, _lock
     pid, _lock = os.getpid(), threading.Lock()
@@ -182,4 +204,4 @@ def _is_channel(descriptor: int, ports: set[int]) -> bool:
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_after_fork)
+    os.register_at_fork(before=_pin_poller, after_in_child=_after_fork)
