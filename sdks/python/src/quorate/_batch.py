@@ -55,7 +55,8 @@ def encode_batch(
     options = lanes or any(message.expire_at_ms for message in messages)
     parts = []
     for index, message in enumerate(messages):
-        parts += [_varint(index), b"\0", _text(message.ordering_key), _varint(len(message.attributes))]
+        key = _text(message.ordering_key) if message.ordering_key else b"\0"
+        parts += [_varint(index), b"\0", key, _varint(len(message.attributes))]
         if message.attributes:
             # Sorting by code point gives the required order of the UTF-8 bytes.
             for name, value in sorted(message.attributes.items()):

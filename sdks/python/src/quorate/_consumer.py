@@ -168,7 +168,7 @@ class Consumer:
         """Sends a nack, or an ack for `None`, unless the delivery has one already."""
         if lease.outcome is not None:
             return lease.outcome
-        lease.outcome = asyncio.get_running_loop().create_future()
+        lease.outcome = lease.stream.loop.create_future()
         lease.action = _ACK if nack is None else _NACK
         self._unconfirmed += 1
         if nack is not None:

@@ -66,6 +66,8 @@ class _Queued:
 class _PartitionQueue:
     queued: deque[_Queued] = field(default_factory=deque)
     in_flight: list[_Queued] = field(default_factory=list)
+    # Looking up the running loop costs a system call.
+    loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
     sending: bool = False
     epoch: int = 0
     sequence: int = 0
@@ -211,7 +213,7 @@ class AsyncPublisher:
             raise paused
         partition = self._partition(topic, message)
         queue = self._queues[topic.topic_id, partition]
-        receipt: asyncio.Future[Published] = asyncio.get_running_loop().create_future()
+        receipt: asyncio.Future[Published] = queue.loop.create_future()
         entry = _Queued(message, size, deadline or time.monotonic() + self._timeout, receipt, timeout is None)
         queue.queued.append(entry)
         queue.accepted += 1

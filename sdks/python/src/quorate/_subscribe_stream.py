@@ -87,6 +87,8 @@ class Lease:
 class SubscribeStream:
     def __init__(self) -> None:
         self.is_open = True
+        # Looking up the running loop costs a system call.
+        self.loop = asyncio.get_running_loop()
         self._is_granting = True
         self.leases: dict[str, Lease] = {}
         self._batches: dict[tuple[int, str], KeyBatch] = {}
