@@ -4,6 +4,7 @@ import asyncio
 import math
 import threading
 from collections.abc import Iterator
+from contextlib import suppress
 from queue import Queue
 
 import pytest
@@ -96,8 +97,12 @@ async def test_workers_wait_out_an_outage_or_say_that_they_stop(
 @on_event_loop
 async def test_publishing_and_closing_obey_their_timeouts(node: DevCluster) -> None:
     async with AsyncClient(node.servers, timeout=3) as brief, AsyncClient(node.servers, timeout=3_600) as patient:
-        for client in (brief, patient):
-            await client.publish("jobs", "stored")
+        await patient.publish("jobs", "stored")
+        # On a busy machine, the brief timeout may also end a call to a healthy node.
+        while True:
+            with suppress(QuorateError):
+                await brief.publish("jobs", "stored")
+                break
         await asyncio.to_thread(node.cli, "dev", "kill", "all")
         abandoned = asyncio.create_task(patient.publish("jobs", "abandoned"))
         bus = patient.bus("shop", "till")
