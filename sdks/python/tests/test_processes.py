@@ -165,6 +165,56 @@ def test_a_child_collects_what_is_left_of_a_closed_client(client: Client) -> Non
     assert output_of(program) == "True\n0\n"
 
 
+OWN_GRPC = """
+import asyncio, gc, os, time, quorate
+channels, method = [], "/quorate.v1.ClusterService/GetCluster"
+target = os.environ["QUORATE_SERVER"], [("grpc.enable_http_proxy", 0)]
+def blocking():
+    import grpc
+    channels.append(grpc.insecure_channel(*target))
+    channels[-1].unary_unary(method)(b"")
+async def aio():
+    import grpc
+    channels.append(grpc.aio.insecure_channel(*target))
+    await channels[-1].unary_unary(method)(b"")
+def sdk(forks=False):
+    with quorate.Client() as client:
+        client.topics.list()
+        if forks:
+            os.wait() if os.fork() else os._exit(0)
+def await_shutdown():
+    while len(os.listdir("/proc/self/task")) > 2:
+        gc.collect(), time.sleep(0.1)
+"""
+
+
+@pytest.mark.parametrize(
+    ("parent", "child"),
+    [
+        ("sdk(forks=True); await_shutdown()", "blocking(); asyncio.run(aio())"),
+        ("os.environ['GRPC_ENABLE_FORK_SUPPORT'] = '0'; asyncio.run(aio())", "sdk()"),
+        ("import grpc; client = quorate.Client(); client.topics.list()", "sdk(); asyncio.run(aio())"),
+    ],
+    ids=["in the child", "in the parent", "beside an open client"],
+)
+def test_a_program_that_forks_also_uses_grpc_itself(client: Client, parent: str, child: str) -> None:
+    assert output_of(f"{OWN_GRPC}{parent}\nif not os.fork(): {child}; os._exit(0)\nprint(os.wait()[1])") == "0\n"
+
+
+def test_ctrl_c_skips_the_flush_also_with_multiprocessing(jobs: None) -> None:
+    code = """if True:
+        import multiprocessing.util, quorate
+        async def flush(_):
+            print("flushed")
+        quorate.AsyncPublisher.flush = flush
+        publisher = quorate.Client().publisher("jobs")
+        print(publisher.publish(1).offset)
+        raise KeyboardInterrupt
+    """
+    with python("-c", code) as program:
+        assert program.communicate(timeout=TIMEOUT)[0] == "0\n"
+
+
 @pytest.mark.parametrize("method", ["fork", "spawn"])
 def test_a_process_pool_publishes(client: Client, tmp_path: Path, method: str) -> None:
     file = tmp_path / "squares.py"

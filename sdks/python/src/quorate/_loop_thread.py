@@ -59,7 +59,7 @@ def _start() -> tuple[asyncio.AbstractEventLoop, threading.Thread]:
             thread = threading.Thread(target=_run, args=[loop], name="quorate", daemon=True)
             thread.start()
             _loops[os.getpid()] = loop, thread
-            if util := sys.modules.get("multiprocessing.util"):
+            if (util := sys.modules.get("multiprocessing.util")) and util.process.parent_process():
                 # A child of `multiprocessing` skips `atexit`. Its other threads still run then, so consumers stay open.
                 util.Finalize(None, lambda: submit(_flush()).result(), exitpriority=0)
         return _loops[os.getpid()]

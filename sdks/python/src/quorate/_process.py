@@ -19,6 +19,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from importlib.machinery import ExtensionFileLoader, ModuleSpec
 from pathlib import Path
+from types import ModuleType
 from typing import Any, Protocol
 
 import grpc
@@ -42,7 +43,7 @@ runtime: Any = grpc
 # The process that has used `runtime`, if any has.
 _runtime_pid: int | None = None
 _configured_pid: int | None = None
-_pinned_pid: int | None = None
+_pinning_threads: set[int] = set()
 _owners: weakref.WeakSet[ChannelOwner] = weakref.WeakSet()
 # Collecting an inherited channel would call into the inherited copy.
 _inherited: list[ChannelOwner] = []
@@ -66,6 +67,10 @@ def grpc_runtime(owner: ChannelOwner) -> Any:
                     raise RuntimeError(
                         f"gRPC can't be restarted in this forked process ({error}); use the start method 'spawn'"
                     ) from error
+        elif _runtime_pid is None and _is_self_contained() and _has_other_users() and _no_other_thread_runs():
+            # They may need the fork handlers, which an open client can't have.
+            with suppress(ImportError, OSError):
+                runtime = _load_copy()
         _runtime_pid = pid
         _owners.add(owner)
         return runtime
@@ -92,6 +97,7 @@ def without_fork_handlers() -> Iterator[None]:
     global _configured_pid
     with _lock:
         sets_variable = _configured_pid != pid and _FORK_SUPPORT not in os.environ and _is_self_contained()
+        sets_variable = sets_variable and not _has_other_users()
         _configured_pid = pid
         if sets_variable:
             os.environ[_FORK_SUPPORT] = "0"
@@ -100,6 +106,22 @@ def without_fork_handlers() -> Iterator[None]:
         finally:
             if sets_variable:
                 del os.environ[_FORK_SUPPORT]
+
+
+def _no_other_thread_runs() -> bool:
+    """Returns true if no thread can import from `grpc` while `_load_copy` has replaced its modules."""
+    # The main thread either makes this call, or waits for the blocking clients' thread.
+    return all(it is threading.main_thread() or it.name == "quorate" for it in threading.enumerate())
+
+
+def _has_other_users() -> bool:
+    """Returns true if the program or another library has imported `runtime`, and so may use it in a child."""
+    return any(
+        # A subclass may be a lazy module, which `vars` would load.
+        type(module) is ModuleType and vars(module).get("grpc") is runtime
+        for name, module in sys.modules.copy().items()
+        if name.partition(".")[0] not in ("grpc", "quorate")
+    )
 
 
 def _is_self_contained() -> bool:
@@ -150,29 +172,54 @@ def _file_with(code: bytes) -> Iterator[str]:
         yield f"{os.path.realpath('/proc/self')}/fd/{file.fileno()}" if in_memory else file.name
 
 
+class _UnusedLoop:
+    """gRPC binds its poller to the running event loop, which must not be one of the application's during a fork."""
+
+    def add_reader(self, *_: object) -> None:
+        pass
+
+    remove_reader = add_reader
+
+    def is_closed(self) -> bool:
+        return True
+
+
+_UNUSED_LOOP: Any = _UnusedLoop()
+
+
 def _pin_poller() -> None:
-    """Takes a permanent reference to gRPC's poller before a fork.
+    """Takes a reference to gRPC's poller before a fork, which the child never drops.
 
     A child that collected the last inherited channel or call, even a closed one, would wait for that thread forever.
     """
-    global _pinned_pid
-    # With its fork handlers, gRPC must be able to stop.
-    if _runtime_pid != pid or _pinned_pid == pid or os.environ.get(_FORK_SUPPORT) == "1" or not _is_self_contained():
+    global _runtime_pid
+    # A poller that has stopped must stay so, or the child couldn't use the inherited copy for its own calls.
+    if _runtime_pid not in (None, pid) or not any("_poll_wrapper" in it.name for it in threading.enumerate()):
         return
-    _pinned_pid = pid
-    # gRPC binds the poller to the running event loop, which must not be one of the application's.
-    running, unused = asyncio._get_running_loop(), asyncio.SelectorEventLoop()
-    asyncio._set_running_loop(unused)
+    # The poller may be another library's. The child needs a new copy then too.
+    _runtime_pid = pid
+    # With its fork handlers, gRPC must be able to stop.
+    if os.environ.get(_FORK_SUPPORT) == "1" or not _is_self_contained():
+        return
+    running = asyncio._get_running_loop()
+    asyncio._set_running_loop(_UNUSED_LOOP)
     try:
         runtime.aio.init_grpc_aio()
+        _pinning_threads.add(threading.get_ident())
     finally:
         asyncio._set_running_loop(running)
-        unused.close()
+
+
+def _unpin_poller() -> None:
+    if threading.get_ident() in _pinning_threads:
+        _pinning_threads.remove(threading.get_ident())
+        runtime.aio.shutdown_grpc_aio()
 
 
 def _after_fork() -> None:
     global pid, _lock
     pid, _lock = os.getpid(), threading.Lock()
+    _pinning_threads.clear()
     connected = [owner for owner in _owners if any(owner.ports())]
     _owners.clear()
     _inherited.extend(connected)
@@ -204,4 +251,4 @@ def _is_channel(descriptor: int, ports: set[int]) -> bool:
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(before=_pin_poller, after_in_child=_after_fork)
+    os.register_at_fork(before=_pin_poller, after_in_parent=_unpin_poller, after_in_child=_after_fork)
