@@ -96,6 +96,30 @@ def test_the_nil_slices_and_maps_of_go_are_empty() -> None:
     assert Payload(b"[null,null,null]", {}).json(tuple[list[str], dict[str, int], bytes]) == ([], {}, b"")
 
 
+def test_a_later_member_of_a_union_may_refuse_a_payload_with_any_error() -> None:
+    @dataclass
+    class Refunded:
+        id: int
+        cents: int = 0
+
+        def __post_init__(self) -> None:
+            assert self.cents
+
+    assert Payload(b'[{"id":1}]', {}).json(list[Placed | Refunded]) == [Placed(1)]
+
+
+def test_a_computed_field_is_not_replaced_by_its_json_form() -> None:
+    @dataclass
+    class Visit:
+        at: int
+        times: Any = field(init=False)
+
+        def __post_init__(self) -> None:
+            self.times = [datetime.fromtimestamp(self.at, UTC)]
+
+    assert Payload(Message(Visit(1)).data, {}).json(Visit) == Visit(1)
+
+
 def test_an_ambiguous_union_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     assert Payload(b'[{"id":1},{"id":2}]', {}).json(list[Placed | Shipped]) == [Placed(1), Placed(2)]
     assert caplog.text.count("fits both Placed and Shipped") == 1

@@ -179,6 +179,10 @@ def _convert_union(value: Any, union: Any, path: str) -> Any:
                 return _convert(value, option, path)
         except ValueError as error:
             errors.append(str(error))
+        except Exception:
+            # A class's own checks may raise anything. That must not fail a payload that fits an earlier member.
+            if not records:
+                raise
     if not records:
         raise ValueError("; ".join(errors))
     records.sort(key=lambda it: it[0])
@@ -208,6 +212,14 @@ def _convert_key(key: str, target: Any, path: str) -> Any:
         raise
 
 
+def _is_written_as(record: object, name: str, value: object) -> bool:
+    """Returns true if a field has this JSON form already. Its own value may have types that its annotation lacks."""
+    try:
+        return bool(json.loads(to_json(getattr(record, name))) == value)
+    except (AttributeError, TypeError, ValueError):
+        return False
+
+
 def _convert_object(value: dict[str, Any], kind: Any, arguments: tuple[Any, ...], path: str) -> Any:
     if isinstance(kind, type) and dataclasses.is_dataclass(kind):
         # Unknown fields are ignored, so that a publisher can add some.
@@ -221,7 +233,8 @@ def _convert_object(value: dict[str, Any], kind: Any, arguments: tuple[Any, ...]
         for name, hint in _later_fields(kind):
             # A field that is missing or doesn't fit keeps the value that the class has given it.
             with suppress(KeyError, ValueError, AttributeError):
-                object.__setattr__(result, name, _convert(value[name], hint, f"{path}.{name}"))
+                if not _is_written_as(result, name, value[name]):
+                    object.__setattr__(result, name, _convert(value[name], hint, f"{path}.{name}"))
         return result
     if kind in (dict, abc.Mapping):
         keys, items = arguments or (Any, Any)
