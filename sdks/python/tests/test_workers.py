@@ -64,16 +64,28 @@ def test_a_last_attempt_waits_for_others_only_until_the_isolation_timeout(client
         assert retried.wait(TIMEOUT) and time.monotonic() - began >= 0.5
 
 
+def test_a_workers_own_nack_without_a_text_is_no_sign_of_a_crash(client: Client, two_attempts: None) -> None:
+    client.subscriptions.update("workers", dead_letter=DeadLetter("failed", 5))
+    publish(client, 2)
+    together = threading.Barrier(3, timeout=TIMEOUT)
+
+    def handle(job: Delivery) -> object:
+        return job.nack() if job.attempt == 1 else together.wait()
+
+    with running(client.subscriber("workers", shutdown_timeout=1), handle, isolation_timeout=3_600):
+        together.wait()
+
+
 def test_neither_the_prefetch_nor_a_lowered_deadline_shortens_a_lease(client: Client, jobs: None) -> None:
     client.subscriptions.update("workers", ack_deadline=600)
-    client.subscriptions.create("prefetching", "jobs", ack_deadline=3, retry=0)
-    client.subscriptions.create("clock", "jobs", ack_deadline=2, retry=0)
+    client.subscriptions.create("prefetching", "jobs", ack_deadline=7, retry=0)
+    client.subscriptions.create("clock", "jobs", ack_deadline=6, retry=0)
     with (
         client.subscriber("workers") as lowered,
         client.subscriber("prefetching", extend_for=0) as prefetching,
         client.subscriber("clock", extend_for=0) as clock,
     ):
-        client.subscriptions.update("workers", ack_deadline=3)
+        client.subscriptions.update("workers", ack_deadline=7)
         publish(client, 1)
         early = next(lowered)
         assert [next(clock).attempt, next(clock).attempt] == [1, 2]
@@ -155,6 +167,15 @@ def test_a_seek_repeats_a_running_message_after_its_handler(client: Client, jobs
         assert events.get(timeout=TIMEOUT) == "later"
         finish.set()
         assert events.get(timeout=TIMEOUT) == "0"
+
+
+def test_a_generator_exit_in_a_thread_is_a_failed_attempt(client: Client, two_attempts: None) -> None:
+    def handle(job: Delivery) -> None:
+        raise GeneratorExit
+
+    publish(client, 1)
+    with running(client.subscriber("workers"), handle):
+        assert "GeneratorExit" in next(client.reader("failed")).attributes["quorate.last_error"]
 
 
 def test_a_permanent_error_is_not_retried(client: Client, two_attempts: None) -> None:

@@ -180,6 +180,8 @@ class Consumer:
         elif nack.untouched:
             lease.stream.release(lease.wire.ack_id)
         else:
+            if not nack.error:
+                self.guard.note_silent_nack(lease)
             nack.ack_ids.append(lease.wire.ack_id)
             lease.stream.send(v1.SubscribeRequest(nack=nack))
         return lease.outcome

@@ -56,8 +56,8 @@ class Handler:
     def _in_thread(self, arguments: tuple[object, ...]) -> object:
         try:
             return self._function(*arguments)
-        except (StopIteration, SystemExit, KeyboardInterrupt) as error:
-            # A future can't hold StopIteration, and the other two would end the event loop.
+        except (StopIteration, GeneratorExit, SystemExit, KeyboardInterrupt) as error:
+            # A future can't hold StopIteration, and the others would end the task or the event loop.
             raise RuntimeError(f"the handler raised {error!r}") from error
 
 
