@@ -48,12 +48,38 @@ const SIMULATION: Target = Test("quorate-jepsen", "simulation");
 const STORAGE: Target = Test("quorate-storage", "storage");
 const QUORATE: &[&str] = &["--bin=quorate"];
 
+/// The modules of `cli` in which some tests run curl.
+const WITH_CURL: &[&str] = &[
+    "access::",
+    "at_rest::",
+    "backup::",
+    "blobs::",
+    "consumer_groups::",
+    "controls::",
+    "deduplication_window::",
+    "diagnose::",
+    "hostile::",
+    "http::",
+    "kafka_records::",
+    "manual::",
+    "open_files::",
+    "publisher_id::",
+    "references::",
+    "repair::",
+    "routes::",
+    "stream_deletion::",
+    "streams::",
+    "tls::",
+    "trace::",
+    "transactions::",
+];
+
 /// These suites need only the tools of the build, and curl.
 pub(crate) const BASIC: &[Suite] = &[
     Suite {
         name: "cli",
         about: "the command line, with clusters of processes",
-        parts: &[all(CLI).needs(&[CURL]), all(Bin("quorate-cli", "quorate"))],
+        parts: &[some(CLI, WITH_CURL).needs(&[CURL]), all(CLI), all(Bin("quorate-cli", "quorate"))],
     },
     Suite {
         name: "simulation",
@@ -230,7 +256,7 @@ pub(crate) fn suites() -> impl Iterator<Item = &'static Suite> {
     EXTENDED.iter().chain(BASIC)
 }
 
-/// Finds the part that has a test of the program with this name.
+/// Finds the part that has a test of the program with this name. Of two matching prefixes, an extended suite's wins.
 pub(super) fn owner(program: &str, test: &str) -> Option<(&'static Suite, &'static Part)> {
     let find = |selects: &dyn Fn(&[&str]) -> bool| {
         let mut parts = suites().flat_map(|suite| suite.parts.iter().map(move |part| (suite, part)));
@@ -267,5 +293,6 @@ mod tests {
     fn a_prefix_takes_a_test_out_of_its_programs_suite() {
         let suite = |test| owner("cli", test).map(|(suite, _)| suite.name);
         assert_eq!(["console::a", "publish::console::a"].map(suite), [Some("console"), Some("cli")]);
+        assert_eq!(["access::tokens_are_checked", "access::a"].map(suite), [Some("outside"), Some("cli")]);
     }
 }
