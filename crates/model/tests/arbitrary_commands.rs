@@ -5,7 +5,7 @@
 //! variant of any enum within a command is never applied. So a new command can't be left out.
 //!
 //! For a long run, set the seed and the number of commands:
-//! `ARBITRARY_COMMANDS=7:1000000 cargo test --test model arbitrary_commands`.
+//! `ARBITRARY_COMMANDS=7:1000000 cargo xtask test model arbitrary_commands`.
 
 mod extremes;
 mod generator;
