@@ -40,7 +40,8 @@ pub(crate) fn run(command: &mut Command, limit: Duration, path: &Path) -> Result
     };
     let took = started.elapsed();
     if status.is_none() {
-        let _ = Command::new("kill").args(["-9", "--", &format!("-{}", child.id())]).status();
+        // The shell has `kill` built in; a minimal Debian lacks the program.
+        let _ = Command::new("sh").args(["-c", &format!("kill -s KILL -- -{}", child.id())]).status();
         let _ = child.wait();
     }
     let output = fs::read(path).map_err(|error| failed("No output could be read from", &error))?;
@@ -72,8 +73,9 @@ mod tests {
 
     #[test]
     fn a_timeout_kills_the_process_group() {
-        let ended = shell("sleep 100 & sleep 100", Duration::from_millis(50), "late");
+        let ended = shell("sleep 100 & sleep 100; echo survived", Duration::from_millis(50), "late");
         assert!(ended.out_of_time && !ended.passed);
+        assert_eq!(ended.output, "");
         assert!(ended.took < Duration::from_secs(60));
     }
 }
