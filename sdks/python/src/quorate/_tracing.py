@@ -34,7 +34,7 @@ def configure_tracing(*, spans: bool = False, unsampled: bool = False, baggage: 
     Args:
         spans: Records producer spans, and consumer spans also for `fetch` and for messages without a trace.
         unsampled: Messages also carry a context that isn't sampled, so that consumers keep to that decision.
-        baggage: Messages carry the current baggage, and handlers run with it. Whoever reads a message can see it.
+        baggage: Messages carry the current baggage, and handlers run with it. Every reader of a message sees it.
     """
     if not _ENABLED:
         raise ImportError("tracing needs opentelemetry-api: install quorate with the extra `otel`")
