@@ -15,8 +15,10 @@ pub(crate) const BUILD_LIKE_TESTS: [&str; 6] =
 
 /// Fails if the workspace has a dependency or a feature that [`SHARED`] doesn't select.
 pub(crate) fn check(workspace: &Workspace) -> Result<Done, Failure> {
+    // Build dependencies are left out: `cargo tree` merges them with equal normal ones, and then omits lines.
+    let arguments = ["tree", "--locked", "--edges=normal,dev,no-proc-macro", "--prefix=none", "--format={p} {f}"];
     let crates = |packages: &[&str]| {
-        let tree = output(workspace.cargo(&["tree", "--locked", "--prefix=none", "--format={p} {f}"]).args(packages))?;
+        let tree = output(workspace.cargo(&arguments).args(packages))?;
         let lines = tree.lines().filter(|line| !line.starts_with("xtask "));
         Ok(BTreeSet::from_iter(lines.map(|line| line.trim_end_matches("(*)").trim().to_owned())))
     };
