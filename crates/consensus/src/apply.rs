@@ -339,6 +339,8 @@ impl StateMachine {
                     stored_start: partition.log_start().max(self.floor),
                     stable: partition.stable_offset().max(partition.first_offset()).max(self.floor),
                     end: partition.next_offset(),
+                    append_offset: partition.append_offset(),
+                    removed_before: partition.removed_before(),
                     bytes: partition.bytes(),
                     seeks: partition.subscriptions().seeks(),
                     deletions: partition.deleted().deletions(),

@@ -44,6 +44,7 @@ const TAG_ACCOUNT: u8 = Tag::Account as u8;
 const TAG_TRANSACT_ROUTE: u8 = Tag::TransactRoute as u8;
 const TAG_IMPORT_BATCH: u8 = Tag::ImportBatch as u8;
 const TAG_IMPORT_STEP: u8 = Tag::ImportStep as u8;
+const TAG_IMPORT_GAP_STEP: u8 = Tag::ImportGapStep as u8;
 const TAG_APPEND_SCOPED: u8 = Tag::AppendScoped as u8;
 const TAG_WINDOWED_COMMIT: u8 = Tag::WindowedCommit as u8;
 const TAG_COMMIT_WITH_OUTPUTS: u8 = Tag::CommitWithOutputs as u8;
@@ -250,6 +251,7 @@ impl PartitionCommand {
             PartitionCommand::AppendKafka(append) => Some(append.batch),
             PartitionCommand::GroupCommit(commit) => commit.here.map(|batch| batch.0),
             PartitionCommand::ImportBatch(imported) => Some(imported.batch),
+            PartitionCommand::ImportStep(ImportStep::Placeholders { batch, .. }) => Some(batch.0),
             _ => None,
         }
     }

@@ -118,6 +118,12 @@ pub struct Coordinator {
     cut_index: u64,
 }
 
+crate::inventory::classify!(Coordinator {
+    groups: GroupOffsets | KafkaSessions,
+    transactions: KafkaSessions,
+    cut_index: Nodes
+});
+
 impl Coordinator {
     /// The consumer groups.
     pub fn groups(&self) -> &Groups {

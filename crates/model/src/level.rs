@@ -82,6 +82,12 @@ pub const SKIP_IDS_LEVEL: u32 = 4;
 /// From this feature level on, subscriptions have rate limits, and routes can skip unhealthy destinations.
 pub const SETTINGS_LEVEL: u32 = 4;
 
+/// From this feature level on, a log can have gaps, and an import takes owners and the removals of Kafka's clients.
+pub const GAPS_LEVEL: u32 = 4;
+
+/// From this feature level on, blobs can be imported and encrypted, and nodes check that they share their store.
+pub const BLOB_COPIES_LEVEL: u32 = 4;
+
 /// The version byte of a checkpoint or cluster map, and the feature level needed to read that format.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Format {
@@ -182,6 +188,8 @@ tags! {
     EndKafkaTransaction = 55 since KAFKA_LEVEL;
     /// Commands for consumer groups and transactional ids, in the first version of their encoding.
     Coordinate = 49 since KAFKA_LEVEL;
+    /// An import step about gaps or removed messages, encoded like [`Tag::ImportStep`].
+    ImportGapStep = 56 since GAPS_LEVEL;
     /// A metadata command in the third version of its encoding. Its predecessors, 128 and 129, were never released.
     Meta = 130 since FIRST_LEVEL;
     /// A metadata command that sets the cluster id, encoded like [`Tag::Meta`].
@@ -214,7 +222,7 @@ tags! {
     MetaKafkaAddress = 156 since KAFKA_LEVEL;
     /// A metadata command that skips ids and map versions, encoded like [`Tag::Meta`].
     MetaSkipIds = 160 since SKIP_IDS_LEVEL;
-    /// A metadata command with numbered settings, encoded like [`Tag::Meta`].
+    /// A metadata command with numbered settings or imported owners, encoded like [`Tag::Meta`].
     MetaSettings = 161 since SETTINGS_LEVEL;
 }
 

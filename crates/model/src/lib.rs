@@ -21,6 +21,7 @@
 //! | [`partition`] | appends, idempotent producers, the offset index, subscriptions and their deliveries |
 //! | [`meta`] | nodes, topics, subscriptions, placement on a hash ring, the cluster map |
 //! | [`coordinator`] | Kafka's consumer groups, committed offsets and transactional ids |
+//! | [`inventory`] | all replicated state, and which copies have it |
 //! | [`invariant`] | the result of the checks that tests run after each step |
 //! | [`diagnosis`] | the rules that find causes of problems in status and metrics |
 //! | [`forecast`] | when a backlog is gone or loses messages, and when a disk is full |
@@ -33,6 +34,7 @@ pub mod coordinator;
 pub mod diagnosis;
 pub mod forecast;
 pub mod invariant;
+pub mod inventory;
 pub mod level;
 pub mod machine;
 pub mod meta;

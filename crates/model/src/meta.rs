@@ -11,6 +11,7 @@ mod cluster_rejected;
 pub mod deduplication;
 pub mod details;
 pub mod import;
+mod inventory;
 pub mod kafka_export;
 pub mod kafka_settings;
 mod labels;
@@ -54,7 +55,7 @@ pub use cluster_map::{ClusterMap, LocalReplica};
 pub use cluster_rejected::ClusterRejected;
 pub use labels::check as check_labels;
 pub use node::{NodeCommand, NodeInfo};
-pub use owners::{Owner, Owners, Revoked, TopicUse};
+pub use owners::{ExportedOwner, ExportedOwners, Owner, Owners, Revoked, TopicUse};
 pub use plan::{BalanceTolerance, UnreachableNodes};
 pub use rejected::MetaRejected;
 pub use replicas::{Move, PartitionState, Replica, ReplicaCommand};
@@ -62,7 +63,7 @@ pub use ring::HashRing;
 pub use route::{Destination, Route, RouteCommand, Routes, Strategy};
 pub use subscription::{NewSubscription, SubscriptionChange, SubscriptionInfo};
 pub use subscription_rejected::SubscriptionRejected;
-pub use supplement::MapSupplement;
+pub use supplement::{MapSupplement, decode_owners, encode_owners};
 pub use tombstones::Tombstones;
 pub use topic::{NewTopic, Retention, TopicChange, TopicState};
 pub use topic_settings::{TopicSettings, TopicSettingsChange};
@@ -100,6 +101,8 @@ const CHECKPOINT_WITH_IMPORTS: Format = Format { version: 7, since: IMPORT_LEVEL
 const CHECKPOINT_WITH_OWNERS: Format = Format { version: 8, since: OWNERS_LEVEL };
 /// [`CHECKPOINT_WITH_OWNERS`] followed by the numbered settings.
 const CHECKPOINT_WITH_SETTINGS: Format = Format { version: 9, since: SETTINGS_LEVEL };
+/// [`CHECKPOINT_WITH_SETTINGS`] followed by the numbered settings of topics.
+const CHECKPOINT_WITH_TOPIC_NUMBERS: Format = Format { version: 10, since: SETTINGS_LEVEL };
 
 /// The result of a successful metadata command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -320,6 +323,9 @@ impl MetaMachine {
     }
 
     fn format(&self) -> Format {
+        if !self.details.topic_numbers.is_empty() {
+            return CHECKPOINT_WITH_TOPIC_NUMBERS;
+        }
         if !self.details.settings.is_empty() {
             return CHECKPOINT_WITH_SETTINGS;
         }
@@ -354,7 +360,8 @@ impl MetaMachine {
             CHECKPOINT_WITH_CATALOG => codec::encode(format.version, &(parts, &self.catalog)),
             CHECKPOINT_WITH_IMPORTS => codec::encode(format.version, &(parts, &self.catalog, &self.imports)),
             CHECKPOINT_WITH_OWNERS => codec::encode(format.version, &all),
-            _ => codec::encode(format.version, &(all, &self.details.settings)),
+            CHECKPOINT_WITH_SETTINGS => codec::encode(format.version, &(all, &self.details.settings)),
+            _ => codec::encode(format.version, &(all, &self.details.settings, &self.details.topic_numbers)),
         }
     }
 
@@ -367,27 +374,29 @@ impl MetaMachine {
         type Parts = (MetaMachine, Option<ClusterId>, Access, Vec<PrivateKey>, AuditLog, Routes);
         let (mut imports, mut owners, mut deduplication_windows) = (Arc::default(), Arc::default(), Arc::default());
         let mut details = Arc::default();
-        let (parts, catalog): (Parts, _) = if checkpoint.first() == Some(&CHECKPOINT_WITH_SETTINGS.version) {
-            let (earlier, released, settings);
-            (earlier, imports, owners, deduplication_windows, released, settings) =
-                codec::decode(WHAT, CHECKPOINT_WITH_SETTINGS.version, CHECKPOINT_BYTES_MAX, checkpoint)?;
-            details = Details::with_settings(released, settings);
-            earlier
-        } else if checkpoint.first() == Some(&CHECKPOINT_WITH_OWNERS.version) {
-            let earlier;
-            (earlier, imports, owners, deduplication_windows, details) =
-                codec::decode(WHAT, CHECKPOINT_WITH_OWNERS.version, CHECKPOINT_BYTES_MAX, checkpoint)?;
-            earlier
-        } else if checkpoint.first() == Some(&CHECKPOINT_WITH_IMPORTS.version) {
-            let earlier;
-            (earlier, imports) =
-                codec::decode(WHAT, CHECKPOINT_WITH_IMPORTS.version, CHECKPOINT_BYTES_MAX, checkpoint)?;
-            earlier
-        } else if checkpoint.first() == Some(&CHECKPOINT_WITH_CATALOG.version) {
-            codec::decode(WHAT, CHECKPOINT_WITH_CATALOG.version, CHECKPOINT_BYTES_MAX, checkpoint)?
-        } else {
-            (codec::decode(WHAT, CHECKPOINT_WITH_ID.version, CHECKPOINT_BYTES_MAX, checkpoint)?, Arc::default())
-        };
+        let has_topics = checkpoint.first() == Some(&CHECKPOINT_WITH_TOPIC_NUMBERS.version);
+        let (parts, catalog): (Parts, _) =
+            if has_topics || checkpoint.first() == Some(&CHECKPOINT_WITH_SETTINGS.version) {
+                let (earlier, released, settings, topics);
+                ((earlier, imports, owners, deduplication_windows, released), settings, topics) =
+                    numbered::decode_with(WHAT, checkpoint, has_topics)?;
+                details = Details::with_numbered(released, settings, topics);
+                earlier
+            } else if checkpoint.first() == Some(&CHECKPOINT_WITH_OWNERS.version) {
+                let earlier;
+                (earlier, imports, owners, deduplication_windows, details) =
+                    codec::decode(WHAT, CHECKPOINT_WITH_OWNERS.version, CHECKPOINT_BYTES_MAX, checkpoint)?;
+                earlier
+            } else if checkpoint.first() == Some(&CHECKPOINT_WITH_IMPORTS.version) {
+                let earlier;
+                (earlier, imports) =
+                    codec::decode(WHAT, CHECKPOINT_WITH_IMPORTS.version, CHECKPOINT_BYTES_MAX, checkpoint)?;
+                earlier
+            } else if checkpoint.first() == Some(&CHECKPOINT_WITH_CATALOG.version) {
+                codec::decode(WHAT, CHECKPOINT_WITH_CATALOG.version, CHECKPOINT_BYTES_MAX, checkpoint)?
+            } else {
+                (codec::decode(WHAT, CHECKPOINT_WITH_ID.version, CHECKPOINT_BYTES_MAX, checkpoint)?, Arc::default())
+            };
         let (machine, id, access, authority_keys, audit, routes) = parts;
         let (access, audit, routes) = (Arc::new(access), Arc::new(audit), Arc::new(routes));
         Ok(Self {

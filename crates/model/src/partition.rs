@@ -9,8 +9,10 @@ mod checkpoint;
 pub mod commit;
 mod coordination;
 mod deleted;
+pub mod gaps;
 pub mod import;
 mod index_block;
+mod inventory;
 mod kafka_append;
 pub mod kafka_transactions;
 mod lanes;
@@ -134,7 +136,7 @@ impl PartitionMachine {
         self.log_segments.log_start()
     }
 
-    /// The offset that the next record will get.
+    /// The end of the log. The next record gets this offset, unless a [gap](gaps) is pending.
     pub fn next_offset(&self) -> Offset {
         self.next_offset
     }
@@ -301,6 +303,7 @@ impl PartitionMachine {
         let mut changes = Vec::new();
         self.subscriptions.trim_to(self.log_start());
         self.deleted.trim_to(self.log_start());
+        self.parts.gaps.trim_to(self.log_start());
         let trimmed = self.lanes.trimmed(self.log_start(), self.log_segments.released_ms());
         changes.extend((!trimmed.is_empty()).then_some(Change::LanesTrimmed(trimmed)));
         if self.partition.topic.is_keyed() {

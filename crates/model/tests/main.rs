@@ -15,6 +15,7 @@ mod delivery_reference;
 mod encodings;
 mod exclusions;
 mod first_offset;
+mod gaps;
 mod kafka_addresses;
 mod kafka_batches;
 mod kafka_transactions;

@@ -102,7 +102,8 @@ impl RecordReader {
     }
 
     /// Reads batches, starting with the one that contains offset `from`, up to the end of `open`. Stops after the batch
-    /// that reaches `bytes_max`. The result is empty only if `from` is at or past the end.
+    /// that reaches `bytes_max`, or before a gap. If `from` is in a gap, starts with the batch after it. The result is
+    /// empty only if no record follows `from`.
     pub async fn read(
         &self,
         from: Offset,
@@ -113,7 +114,16 @@ impl RecordReader {
         let mut bytes_left = bytes_max.max(1);
         let mut next = from;
         while next < open.end_offset && bytes_left > 0 {
-            let blocks = self.blocks(next, open).await?;
+            let mut blocks = self.blocks(next, open).await?;
+            match blocks.iter().position(IndexBlock::is_gap) {
+                Some(0) if batches.is_empty() => {
+                    next = blocks[0].end_offset;
+                    continue;
+                }
+                Some(0) => break,
+                Some(gap) => blocks.truncate(gap),
+                None => {}
+            }
             let found = self.read_blocks(next, &blocks, bytes_left).await?;
             let bytes: u64 = found.iter().map(|batch| batch.batch.len() as u64).sum();
             bytes_left = bytes_left.saturating_sub(bytes);
@@ -282,7 +292,9 @@ impl RecordReader {
     /// Returns the closest known read position at or before `from` in the block.
     fn start(&self, from: Offset, block: &IndexBlock) -> Position {
         let ends = self.ends.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = ends.iter().filter(|end| block.indices().contains(&end.index) && end.offset <= from);
+        // A read that ended before a gap has the first index of the block after it, and a lower offset.
+        let offsets = block.base_offset..=from;
+        let known = ends.iter().filter(|end| block.indices().contains(&end.index) && offsets.contains(&end.offset));
         let nearest = known.max_by_key(|end| end.index).copied();
         nearest.unwrap_or(Position { offset: block.base_offset, index: block.first_index })
     }

@@ -17,10 +17,13 @@ pub const CHUNK_BYTES_MAX: usize = 1 << 20;
 /// The size of the chunks that nodes and clients send.
 pub const CHUNK_BYTES: usize = 256 << 10;
 
+/// The size of all stored parts of a blob but the last.
+pub const PART_BYTES: usize = 4 << 20;
+
 /// Identifies one stored blob. The token is random, so only a reader of the message can name the blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BlobId {
-    /// The cluster that stored the blob. No other cluster deletes it.
+    /// The cluster to which the blob was uploaded. Its copies in other clusters have the same id.
     pub cluster: ClusterId,
     /// The topic to which the blob was uploaded.
     pub topic: TopicId,

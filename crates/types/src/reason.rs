@@ -403,12 +403,12 @@ reasons! {
         "Find out what its topic `_audit` lacks with `quorate cluster health`. Changes to nodes and replicas are still accepted."
     BlobNotFound "BLOB_NOT_FOUND" NOT_FOUND NotApplicable Surface
         "The message has no blob, or the blob isn't in this cluster's store."
-        "Backups and mirrors copy only messages. Check that all nodes have the same `blobs.store`."
+        "Check that all nodes have the same `blobs.store`, or restore the topic from a backup."
     BlobDamaged "BLOB_DAMAGED" DATA_LOSS NotApplicable Surface
         "A blob is incomplete, or doesn't match its checksum."
-        "Restore it from a copy of the blob store, or publish the file again."
+        "Restore the topic from a backup, or publish the file again."
     BlobStoreUnavailable "BLOB_STORE_UNAVAILABLE" UNAVAILABLE No BackOff
-        "The node can't read or write the store that `blobs.store` names."
+        "The node can't read or write its `blobs.store`, or most nodes have another store or `blobs.key_file`."
         "Retry. The node's log has the store's error."
     CorruptLog "CORRUPT_LOG" DATA_LOSS NotApplicable Surface
         "Stored bytes don't match their checksum."

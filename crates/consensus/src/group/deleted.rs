@@ -32,6 +32,13 @@ impl RaftGroup {
         self.first_readable(offset, true)
     }
 
+    /// The end of the gap that `offset` is in, or else `offset`.
+    #[must_use]
+    pub fn after_gap(&self, offset: Offset) -> Offset {
+        let gap = if self.has_deleted() { self.look(|machine| machine.next_gap(offset)).flatten() } else { None };
+        gap.filter(|gap| gap.contains(&offset)).map_or(offset, |gap| gap.end)
+    }
+
     /// The parts of `range` that were neither deleted nor aborted, in order.
     #[must_use]
     pub fn kept(&self, range: Range<Offset>) -> Vec<Range<Offset>> {

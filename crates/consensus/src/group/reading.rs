@@ -23,7 +23,8 @@ impl RaftGroup {
 
     /// Reads about `bytes_max` bytes of applied batches, starting with the one that holds `from`. Returns at least one
     /// unless `from` has reached [`Progress::stable`], where the read ends. Batches are stored whole, so the first may
-    /// begin before `from`. They include deleted and aborted records, which [`RaftGroup::kept`] excludes.
+    /// begin before `from`. They include deleted and aborted records, which [`RaftGroup::kept`] excludes. They are
+    /// consecutive: a read that starts in a gap returns those after it, if there are any.
     ///
     /// # Errors
     /// [`ReadError::OutOfRange`], or if the storage can't be read.

@@ -27,8 +27,12 @@ pub struct Progress {
     pub(crate) stored_start: Offset,
     /// Offset below which no Kafka transaction is open. For all readers but `read_uncommitted`, the log ends here.
     pub stable: Offset,
-    /// Offset that the next record will get.
+    /// The end of the log.
     pub end: Offset,
+    /// Offset that the next record will get. It is beyond `end` while a gap is pending.
+    pub append_offset: Offset,
+    /// Offset before which a client has removed all messages.
+    pub removed_before: Offset,
     /// Bytes of all record batches kept.
     pub bytes: u64,
     /// Number of seeks by the partition's subscriptions.

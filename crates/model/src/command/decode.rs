@@ -15,7 +15,7 @@ use crate::codec::{self, CodecError};
 use crate::ids::{Offset, SubscriptionId};
 use crate::limits::{DELETION_BYTES_MAX, SETTLEMENT_BYTES_MAX, STORED_BATCH_BYTES_MAX, TRANSACTION_BYTES_MAX};
 use crate::partition::commit::GroupCommit;
-use crate::partition::import::ImportedBatch;
+use crate::partition::import::{ImportStep, ImportedBatch};
 use crate::partition::{KafkaAppend, MergedAppend};
 
 /// Bytes of an encoded [`PartitionCommand::TrimTo`], [`PartitionCommand::EndSubscription`] or
@@ -148,8 +148,13 @@ impl PartitionCommand {
                     batch: bytes.slice(FOUR_NUMBERS_BYTES..),
                 }));
             }
-            Some(&TAG_IMPORT_STEP) => {
-                return codec::decode("import", TAG_IMPORT_STEP, limit, bytes).map(PartitionCommand::ImportStep);
+            Some(&tag @ (TAG_IMPORT_STEP | super::TAG_IMPORT_GAP_STEP)) => {
+                let step: ImportStep = codec::decode("import", tag, limit, bytes)?;
+                if step.tag() as u8 != tag {
+                    let detail = format!("its tag is {tag}, which belongs to other steps");
+                    return Err(CodecError::Malformed { what: "import", detail });
+                }
+                return Ok(PartitionCommand::ImportStep(step));
             }
             Some(&TAG_OUTBOX_ENTRIES_SENT) => {
                 let numbers =

@@ -6,8 +6,8 @@ use super::{
     APPEND_PREFIX_BYTES, FOUR_NUMBERS_BYTES, PartitionCommand, TAG_ACCOUNT, TAG_APPEND, TAG_APPEND_MERGED,
     TAG_APPEND_OUTBOX_BATCH, TAG_APPEND_SCOPED, TAG_BEGIN_SUBSCRIPTION, TAG_BEGIN_SUBSCRIPTION_COUNTING,
     TAG_CLOSE_SEGMENT, TAG_COMMIT_WITH_OUTPUTS, TAG_CONDITIONAL_COMMIT, TAG_DEAD_LETTERS_SENT, TAG_DELETE,
-    TAG_END_SUBSCRIPTION, TAG_GROUP_COMMIT, TAG_IMPORT_BATCH, TAG_IMPORT_STEP, TAG_OUTBOX_ENTRIES_SENT, TAG_REDRIVE,
-    TAG_RELEASE, TAG_RESTORE, TAG_SEEK, TAG_SETTLE, TAG_SETTLE_NOTED, TAG_TRANSACT, TAG_TRANSACT_ROUTE, TAG_TRIM_TO,
+    TAG_END_SUBSCRIPTION, TAG_GROUP_COMMIT, TAG_IMPORT_BATCH, TAG_OUTBOX_ENTRIES_SENT, TAG_REDRIVE, TAG_RELEASE,
+    TAG_RESTORE, TAG_SEEK, TAG_SETTLE, TAG_SETTLE_NOTED, TAG_TRANSACT, TAG_TRANSACT_ROUTE, TAG_TRIM_TO,
     TAG_WINDOWED_COMMIT, TAG_WITH_PUBLISHERS, TWO_NUMBERS_BYTES,
 };
 use crate::batch::RecordBatch;
@@ -124,7 +124,7 @@ impl PartitionCommand {
                 [*time_ms, base_offset.get(), *appended_ms, *released_ms].into_iter().for_each(|it| out.put_u64_le(it));
                 out.put_slice(batch);
             }
-            PartitionCommand::ImportStep(step) => return codec::encode(TAG_IMPORT_STEP, step),
+            PartitionCommand::ImportStep(step) => return codec::encode(step.tag() as u8, step),
             PartitionCommand::OutboxEntriesSent { numbers } => return codec::encode(TAG_OUTBOX_ENTRIES_SENT, numbers),
             PartitionCommand::Restore { subscription, request, snapshot } => {
                 return codec::encode(TAG_RESTORE, &(subscription, request, snapshot));

@@ -264,7 +264,10 @@ impl MetaCommand {
                 ImportCommand::Change(_, ImportChange::KafkaSettings(_)) => TAG_META_OPTIONS,
                 ImportCommand::Change(_, ImportChange::Controls(..)) => TAG_META_CONTROLS,
                 ImportCommand::Change(_, ImportChange::DeduplicationWindow(_)) => TAG_META_WINDOW,
-                ImportCommand::Change(_, ImportChange::Settings(..)) => TAG_META_SETTINGS,
+                ImportCommand::Change(
+                    _,
+                    ImportChange::Settings(..) | ImportChange::Owners(..) | ImportChange::LeaderEpochBase(_),
+                ) => TAG_META_SETTINGS,
                 _ => TAG_META_IMPORT,
             },
             MetaCommand::Route(command) => match &**command {

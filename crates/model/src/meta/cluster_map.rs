@@ -19,7 +19,8 @@ use crate::meta::deduplication::DeduplicationWindows;
 use crate::meta::details::Details;
 use crate::meta::import::Imports;
 use crate::meta::{
-    AuditLog, MetaMachine, NodeInfo, Owners, PartitionState, Routes, SubscriptionInfo, Tombstones, TopicState,
+    AuditLog, ExportedOwners, MetaMachine, NodeInfo, Owners, PartitionState, Routes, SubscriptionInfo, Tombstones,
+    TopicState,
 };
 use crate::names::{KeyName, SubscriptionName, TopicName};
 use crate::sabotage::{Bug, is_planted};
@@ -37,6 +38,8 @@ const MAP_WITH_IMPORTS: Format = Format { version: 7, since: IMPORT_LEVEL };
 const MAP_WITH_OWNERS: Format = Format { version: 8, since: OWNERS_LEVEL };
 /// [`MAP_WITH_OWNERS`] followed by the numbered settings.
 const MAP_WITH_SETTINGS: Format = Format { version: 9, since: SETTINGS_LEVEL };
+/// [`MAP_WITH_SETTINGS`] followed by the numbered settings of topics.
+const MAP_WITH_TOPIC_NUMBERS: Format = Format { version: 10, since: SETTINGS_LEVEL };
 
 /// An immutable snapshot of the cluster's metadata, built by the metadata state machine or [`ClusterMap::decode`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,6 +75,8 @@ pub struct ClusterMap {
     pub imports: Arc<Imports>,
     /// The callers by whose permissions subscriptions read and publish.
     pub owners: Arc<Owners>,
+    /// The owners of an exported map, which has no `owners`. `None` in a node's map, and if the source exports none.
+    pub exported_owners: Option<Arc<ExportedOwners>>,
     /// The deduplication windows that differ from the default.
     pub deduplication_windows: Arc<DeduplicationWindows>,
     /// Delivery controls and update times.
@@ -192,6 +197,7 @@ impl ClusterMap {
             subscriptions,
             imports,
             owners,
+            exported_owners: None,
             deduplication_windows,
             details,
             catalog,
@@ -333,10 +339,12 @@ impl ClusterMap {
         if !self.owners.is_empty() || self.access.limits_counts() || has_additions {
             let all = (parts, self.id, &self.access, &self.routes, &self.catalog, &self.imports, &self.owners);
             let all = (all, &self.deduplication_windows, &self.details);
-            if self.details.settings.is_empty() {
-                return codec::encode(MAP_WITH_OWNERS.version, &all);
-            }
-            return codec::encode(MAP_WITH_SETTINGS.version, &(all, &self.details.settings));
+            let Details { settings, topic_numbers, .. } = &*self.details;
+            return match (settings.is_empty(), topic_numbers.is_empty()) {
+                (true, true) => codec::encode(MAP_WITH_OWNERS.version, &all),
+                (false, true) => codec::encode(MAP_WITH_SETTINGS.version, &(all, settings)),
+                (_, false) => codec::encode(MAP_WITH_TOPIC_NUMBERS.version, &(all, settings, topic_numbers)),
+            };
         }
         if !self.imports.is_empty() {
             let all = (parts, self.id, &self.access, &self.routes, &self.catalog, &self.imports);
@@ -383,10 +391,11 @@ impl ClusterMap {
         if bytes.first() == Some(&MAP.version) {
             return codec::decode(WHAT, MAP.version, CHECKPOINT_BYTES_MAX, bytes).map(ClusterMap::new);
         }
-        if bytes.first() == Some(&MAP_WITH_SETTINGS.version) {
-            let (parts, id, access, routes, catalog, imports, owners, deduplication_windows, details, settings) =
-                codec::decode(WHAT, MAP_WITH_SETTINGS.version, CHECKPOINT_BYTES_MAX, bytes)?;
-            let details = Details::with_settings(details, settings);
+        let has_topics = bytes.first() == Some(&MAP_WITH_TOPIC_NUMBERS.version);
+        if has_topics || bytes.first() == Some(&MAP_WITH_SETTINGS.version) {
+            let (earlier, settings, topics) = super::numbered::decode_with(WHAT, bytes, has_topics)?;
+            let (parts, id, access, routes, catalog, imports, owners, deduplication_windows, details) = earlier;
+            let details = Details::with_numbered(details, settings, topics);
             let parts =
                 MapParts { id, access, routes, catalog, imports, owners, deduplication_windows, details, ..parts };
             return Ok(ClusterMap::new(parts));

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::catalog::{CatalogCommand, ResourceChange};
 use super::kafka_settings::SettingsByTopic;
-use super::numbered::SettingsBySubscription;
+use super::numbered::{NumbersByTopic, SettingsBySubscription};
 use super::{
     ClusterMap, MetaMachine, MetaRejected, MetaReply, NewSubscription, RouteCommand, SubscriptionChange,
     SubscriptionInfo, SubscriptionRejected, TopicState,
@@ -44,7 +44,20 @@ pub struct Details {
     /// The numbered settings. They are encoded after the details, from feature level 4 on.
     #[serde(skip)]
     pub settings: SettingsBySubscription,
+    /// The numbered settings of topics. They are encoded after those of subscriptions.
+    #[serde(skip)]
+    pub(super) topic_numbers: NumbersByTopic,
 }
+
+crate::inventory::classify!(Details {
+    controls: Subscriptions,
+    topics_updated_ms: Statistics,
+    subscriptions_updated_ms: Statistics,
+    kafka: Topics,
+    kafka_addresses: Nodes,
+    settings: Subscriptions,
+    topic_numbers: Topics,
+});
 
 /// Creates or updates a subscription, and changes its controls, atomically.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,14 +103,12 @@ impl Details {
         codec::decode("delivery controls", EXPORT_VERSION, CHECKPOINT_BYTES_MAX, bytes).map(Self::of)
     }
 
-    pub(super) fn with_settings(self, settings: SettingsBySubscription) -> Arc<Self> {
-        Arc::new(Self { settings, ..self })
+    pub(super) fn with_numbered(self, settings: SettingsBySubscription, topic_numbers: NumbersByTopic) -> Arc<Self> {
+        Arc::new(Self { settings, topic_numbers, ..self })
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        let Self { controls, topics_updated_ms, subscriptions_updated_ms, kafka, kafka_addresses, settings } = self;
-        let has_no_times = topics_updated_ms.is_empty() && subscriptions_updated_ms.is_empty();
-        controls.is_empty() && has_no_times && kafka.is_empty() && kafka_addresses.is_empty() && settings.is_empty()
+        *self == Self::default()
     }
 
     fn controls_of(&self, subscription: SubscriptionId) -> &DeliveryControls {
@@ -291,8 +302,9 @@ impl MetaMachine {
         }
         let topics: BTreeSet<_> = self.topics.values().map(|it| it.id).collect();
         let subscriptions: BTreeSet<_> = self.subscriptions.by_name.values().map(|it| it.id).collect();
-        let Details { controls, topics_updated_ms, subscriptions_updated_ms, kafka, settings, .. } = &*self.details;
-        if topics_updated_ms.keys().chain(kafka.keys()).all(|id| topics.contains(id))
+        let Details { controls, topics_updated_ms, subscriptions_updated_ms, kafka, settings, topic_numbers, .. } =
+            &*self.details;
+        if topics_updated_ms.keys().chain(kafka.keys()).chain(topic_numbers.keys()).all(|id| topics.contains(id))
             && controls
                 .keys()
                 .chain(settings.keys())
@@ -304,6 +316,7 @@ impl MetaMachine {
         let details = Arc::make_mut(&mut self.details);
         details.controls.retain(|id, _| subscriptions.contains(id));
         details.settings.retain(|id, _| subscriptions.contains(id));
+        details.topic_numbers.retain(|id, _| topics.contains(id));
         details.kafka.retain(|id, _| topics.contains(id));
         details.topics_updated_ms.retain(|id, _| topics.contains(id));
         details.subscriptions_updated_ms.retain(|id, _| subscriptions.contains(id));

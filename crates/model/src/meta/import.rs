@@ -78,6 +78,10 @@ pub enum ImportChange {
     KafkaSettings(KafkaSettings),
     /// New numbered settings of a subscription.
     Settings(SubscriptionName, super::numbered::Settings),
+    /// New owners of a subscription.
+    Owners(SubscriptionName, Vec<super::ExportedOwner>),
+    /// A higher [`LeaderEpochBase`](super::numbered::TopicSetting::LeaderEpochBase).
+    LeaderEpochBase(u32),
 }
 
 impl ClusterMap {
@@ -129,6 +133,10 @@ impl MetaMachine {
                 self.import_kafka_settings(topic, settings)
             }
             ImportCommand::Change(topic, ImportChange::Settings(name, new)) => self.import_settings(topic, &name, new),
+            ImportCommand::Change(topic, ImportChange::Owners(name, new)) => self.import_owners(topic, &name, new),
+            ImportCommand::Change(topic, ImportChange::LeaderEpochBase(base)) => {
+                Ok(self.import_leader_epoch_base(topic, base))
+            }
             ImportCommand::Synced(topics, time_ms) => {
                 Ok(self.change_imports(&topics, |it| it.synced_ms = it.synced_ms.max(time_ms)))
             }

@@ -1,9 +1,11 @@
-//! The settings of subscriptions from feature level 4 on. Each has a number, so a new one needs no new format.
+//! The settings of subscriptions and topics from feature level 4 on. Each has a number, so a new one needs no new
+//! format.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::details::{ControlsCommand, SubscriptionCommand};
@@ -30,6 +32,18 @@ pub enum Setting {
     /// The age of a backlog, in ms, above which the route counts its subscription as unhealthy.
     MaxBacklogAgeMs,
 }
+
+/// A setting of a topic, numbered like a [`Setting`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TopicSetting {
+    /// Is added to Raft's terms to get the leader epochs of a copied topic. Kafka's clients ignore a leader whose epoch
+    /// is below one that they saw in the original.
+    LeaderEpochBase,
+}
+
+/// The numbered settings of each topic that has any.
+pub type NumbersByTopic = BTreeMap<TopicId, BTreeMap<TopicSetting, u64>>;
 
 /// The settings of one subscription.
 pub type Settings = BTreeMap<Setting, u64>;
@@ -67,6 +81,21 @@ impl Setting {
     }
 }
 
+/// Decodes a map or a checkpoint that ends with the numbered settings of subscriptions, or with `has_topics` with those
+/// of topics after them. The caller has checked the version byte.
+pub(super) fn decode_with<T: DeserializeOwned>(
+    what: &'static str,
+    bytes: &[u8],
+    has_topics: bool,
+) -> Result<(T, SettingsBySubscription, NumbersByTopic), CodecError> {
+    let version = bytes.first().copied().unwrap_or_default();
+    if has_topics {
+        return codec::decode(what, version, CHECKPOINT_BYTES_MAX, bytes);
+    }
+    let (earlier, settings) = codec::decode(what, version, CHECKPOINT_BYTES_MAX, bytes)?;
+    Ok((earlier, settings, NumbersByTopic::new()))
+}
+
 /// Encodes the settings for a backup or a mirror. Empty if there are none.
 pub fn export(settings: &SettingsBySubscription) -> Bytes {
     if settings.is_empty() { Bytes::new() } else { codec::encode(EXPORT_VERSION, settings) }
@@ -84,6 +113,17 @@ impl ClusterMap {
     /// A subscription's setting, if it is set.
     pub fn setting(&self, subscription: SubscriptionId, setting: Setting) -> Option<u64> {
         self.details.settings.get(&subscription)?.get(&setting).copied()
+    }
+
+    /// The epoch of a partition's leader for Kafka's clients.
+    pub fn leader_epoch(&self, topic: TopicId, term: u64) -> i32 {
+        let base = self.topic_setting(topic, TopicSetting::LeaderEpochBase).unwrap_or(0);
+        i32::try_from(base.saturating_add(term)).unwrap_or(i32::MAX)
+    }
+
+    /// A topic's numbered setting, if it is set.
+    pub fn topic_setting(&self, topic: TopicId, setting: TopicSetting) -> Option<u64> {
+        self.details.topic_numbers.get(&topic)?.get(&setting).copied()
     }
 }
 
@@ -131,6 +171,16 @@ impl MetaMachine {
         new.iter().try_for_each(|(setting, value)| setting.check(*value))?;
         self.change_settings(name.as_str(), self.version, |settings| *settings = new);
         Ok(self.reply_with_version(false))
+    }
+
+    /// Raises the [`TopicSetting::LeaderEpochBase`] of a topic that is being imported.
+    pub(super) fn import_leader_epoch_base(&mut self, topic: TopicId, base: u32) -> MetaReply {
+        let numbers = Arc::make_mut(&mut self.details).topic_numbers.entry(topic).or_default();
+        let is_higher = numbers.get(&TopicSetting::LeaderEpochBase).is_none_or(|present| *present < base.into());
+        if is_higher {
+            numbers.insert(TopicSetting::LeaderEpochBase, base.into());
+        }
+        self.reply_with_version(is_higher)
     }
 
     /// Returns the subscription with a new etag if its settings have changed. `before` is the map's version before the

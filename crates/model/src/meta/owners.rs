@@ -10,13 +10,16 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::catalog::retired_suffix;
-use super::{Attribution, ClusterMap, MetaMachine, Routes, SubscriptionInfo};
+use super::{
+    Attribution, ClusterMap, MetaMachine, MetaRejected, MetaReply, Routes, SubscriptionInfo, SubscriptionRejected,
+};
 use crate::access::{AccessMode, Caller, Permission};
 use crate::ids::{SubscriptionId, TopicId};
-use crate::names::TopicName;
+use crate::names::{SubscriptionName, TopicName};
 
 /// For each subscription, the owner of each [`TopicUse`]. There is no owner if the access dates from before feature
-/// level 3, was imported, or was set up without the permission while access control wasn't enforced.
+/// level 3, was imported from an owner that this cluster doesn't know, or was set up without the permission while
+/// access control wasn't enforced.
 pub type Owners = BTreeMap<SubscriptionId, BTreeMap<TopicUse, Owner>>;
 
 /// A subscription's access to a topic: reading or publishing. A new variant needs a new cluster map format.
@@ -36,6 +39,20 @@ pub struct Owner {
     /// The caller's group that had the permission. The membership is never rechecked, because only a token shows it.
     pub group: Option<Caller>,
 }
+
+/// An owner in a backup or a mirror.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExportedOwner {
+    /// The access that it owns.
+    pub used: TopicUse,
+    /// The owner.
+    pub owner: Owner,
+    /// Whether the owner had lost the permission, so that this access was stopped.
+    pub is_revoked: bool,
+}
+
+/// The owners of each subscription that has any.
+pub type ExportedOwners = BTreeMap<SubscriptionId, Vec<ExportedOwner>>;
 
 /// The lost permission that stops a subscription from reading or publishing to a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -110,6 +127,17 @@ impl ClusterMap {
         is_revoked.then(|| Revoked { owner: caller.clone(), permission, topic: topic.clone() })
     }
 
+    /// Lists all owners for a backup or a mirror.
+    pub fn owners_for_export(&self) -> ExportedOwners {
+        let exported = |id, used, owner: &Owner| ExportedOwner {
+            used,
+            owner: owner.clone(),
+            is_revoked: self.revoked(id, used).is_some(),
+        };
+        let of = |id, owners: &BTreeMap<_, _>| owners.iter().map(|(used, it)| exported(id, *used, it)).collect();
+        self.owners.iter().map(|(id, owners)| (*id, of(*id, owners))).collect()
+    }
+
     /// The lost permission that blocks a subscription's deliveries: to read its topic, or to publish to a destination
     /// of its route.
     pub fn delivery_revoked(&self, subscription: &SubscriptionInfo) -> Option<Revoked> {
@@ -150,6 +178,40 @@ impl MetaMachine {
             is_changed |= owners.insert(used, owner.clone()) != Some(owner);
         }
         is_changed
+    }
+
+    /// Replaces the owners of a subscription of a topic that is being imported. Leaves out an owner that had its
+    /// permission at the source and means nothing here, because it would stop the subscription.
+    pub(super) fn import_owners(
+        &mut self,
+        topic: TopicId,
+        name: &SubscriptionName,
+        exported: Vec<ExportedOwner>,
+    ) -> Result<MetaReply, MetaRejected> {
+        let present = self.subscriptions.by_name.get(name).filter(|it| it.topic == topic);
+        let id = present.ok_or_else(|| SubscriptionRejected::NotFound { name: name.clone() })?.id;
+        let is_from_here = self.imports.get(&topic).is_some_and(|import| Some(import.origin.cluster) == self.id);
+        let (uses, access) = (self.uses_by_name(name.as_str()), &self.access);
+        let is_kept = |ExportedOwner { used, owner, is_revoked }: &ExportedOwner| {
+            let Some(topic) = self.named(used.topic()).filter(|_| uses.contains(used)) else { return false };
+            let mut callers = std::iter::once(&owner.caller).chain(&owner.group);
+            let has_key = matches!(&owner.caller, Caller::Key(key) if access.keys.contains_key(key));
+            *is_revoked
+                || if access.mode == AccessMode::Closed {
+                    is_from_here || has_key || callers.any(|caller| access.grants_of(caller).next().is_some())
+                } else {
+                    callers.any(|caller| access.allows(caller, used.permission(), topic.as_str()).is_some())
+                }
+        };
+        let new: BTreeMap<_, _> = exported.into_iter().filter(is_kept).map(|it| (it.used, it.owner)).collect();
+        let new = Some(new).filter(|new| !new.is_empty());
+        let is_changed = self.owners.get(&id) != new.as_ref();
+        if is_changed {
+            let owners = Arc::make_mut(&mut self.owners);
+            owners.remove(&id);
+            owners.extend(new.map(|new| (id, new)));
+        }
+        Ok(self.reply_with_version(is_changed))
     }
 
     /// Upper estimate of the owners' size in a checkpoint.

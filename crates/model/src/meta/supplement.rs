@@ -2,12 +2,15 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use super::deduplication::DeduplicationWindows;
 use super::details::{Controls, Details};
 use super::kafka_export::KafkaTopics;
 use super::kafka_settings::SettingsByTopic;
-use super::{ClusterMap, TopicSettings};
-use crate::limits::DEDUPLICATION_MS;
+use super::{ClusterMap, ExportedOwners, TopicSettings};
+use crate::codec::{self, CodecError};
+use crate::limits::{CHECKPOINT_BYTES_MAX, DEDUPLICATION_MS};
 
 /// The settings that [`ClusterMap::encode_for_export`] leaves out, so that released commands can decode the map.
 #[derive(Clone, Debug)]
@@ -20,6 +23,19 @@ pub struct MapSupplement {
     pub kafka_topics: KafkaTopics,
     /// The numbered settings of subscriptions.
     pub subscription_settings: super::numbered::SettingsBySubscription,
+}
+
+/// The version byte of exported owners.
+const OWNERS_VERSION: u8 = 1;
+
+/// Encodes owners for a backup or a mirror. The result is never empty.
+pub fn encode_owners(owners: &ExportedOwners) -> Bytes {
+    codec::encode(OWNERS_VERSION, owners)
+}
+
+/// Decodes [`encode_owners`]. `None`: a node of an older version has sent none.
+pub fn decode_owners(bytes: &[u8]) -> Result<Option<ExportedOwners>, CodecError> {
+    (!bytes.is_empty()).then(|| codec::decode("owners", OWNERS_VERSION, CHECKPOINT_BYTES_MAX, bytes)).transpose()
 }
 
 impl ClusterMap {

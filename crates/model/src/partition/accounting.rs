@@ -15,7 +15,12 @@ impl PartitionMachine {
         self.parts.first_offset.max(self.log_start())
     }
 
-    fn remove_before(&mut self, removed: &Range<Offset>, lost: &[Lost]) {
+    /// The offset before which a client has removed all messages; 0 if none has.
+    pub fn removed_before(&self) -> Offset {
+        self.parts.first_offset
+    }
+
+    pub(super) fn remove_before(&mut self, removed: &Range<Offset>, lost: &[Lost]) {
         let (from, to) = (self.first_offset(), removed.end.min(self.next_offset));
         if to <= from {
             return;

@@ -22,7 +22,7 @@ impl PartitionMachine {
             Ok((SequenceCheck::Expected, records, batch)) => {
                 let header = batch.header();
                 if let Some(stamp) = header.producer {
-                    self.remember_producer(stamp, source, (header.count, header.crc), self.next_offset, index);
+                    self.remember_producer(stamp, source, (header.count, header.crc), self.append_offset(), index);
                 }
                 let (appended, changes) = self.append(index, time_ms, &batch, &records);
                 (Ok(appended), changes)
@@ -54,7 +54,7 @@ impl PartitionMachine {
     }
 
     pub(super) fn check_offsets_left(&self, count: u32) -> Result<(), AppendRejected> {
-        let end = self.next_offset.checked_add(u64::from(count));
+        let end = self.append_offset().checked_add(u64::from(count));
         end.map(drop).ok_or(AppendRejected::OffsetsExhausted { next_offset: self.next_offset })
     }
 
@@ -75,7 +75,21 @@ impl PartitionMachine {
         }
     }
 
+    /// Appends a client's batch, after the pending gap if there is one.
     pub(super) fn append(
+        &mut self,
+        index: u64,
+        time_ms: u64,
+        batch: &RecordBatch,
+        records: &[Record],
+    ) -> (Appended, Vec<Change>) {
+        let mut changes = self.add_pending_gap(index);
+        let (appended, more) = self.append_at_end(index, time_ms, batch, records);
+        changes.extend(more);
+        (appended, changes)
+    }
+
+    pub(super) fn append_at_end(
         &mut self,
         index: u64,
         time_ms: u64,

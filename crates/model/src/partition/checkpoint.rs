@@ -10,7 +10,7 @@ use super::{PartitionMachine, Payload};
 use crate::codec::{self, CodecError};
 use crate::ids::PartitionId;
 use crate::level::{
-    EXCLUSIONS_LEVEL, FIRST_LEVEL, Format, IMPORT_LEVEL, KAFKA_LEVEL, STREAMS_LEVEL, TRANSACTIONS_LEVEL,
+    EXCLUSIONS_LEVEL, FIRST_LEVEL, Format, GAPS_LEVEL, IMPORT_LEVEL, KAFKA_LEVEL, STREAMS_LEVEL, TRANSACTIONS_LEVEL,
 };
 use crate::limits::CHECKPOINT_BYTES_MAX;
 use crate::sabotage::{Bug, is_planted};
@@ -24,6 +24,8 @@ const WITH_STREAMS: Format = Format { version: 7, since: STREAMS_LEVEL };
 const WITH_IMPORT: Format = Format { version: 8, since: IMPORT_LEVEL };
 const WITH_EXCLUSIONS: Format = Format { version: 9, since: EXCLUSIONS_LEVEL };
 const WITH_PARTS: Format = Format { version: 10, since: KAFKA_LEVEL };
+/// As [`WITH_PARTS`], with parts that feature level 3 doesn't know.
+const WITH_LEVEL_4_PARTS: Format = Format { version: 11, since: GAPS_LEVEL };
 
 impl PartitionMachine {
     /// The feature level needed to read this state machine's checkpoint.
@@ -32,7 +34,9 @@ impl PartitionMachine {
     }
 
     fn format(&self) -> Format {
-        if !self.parts.is_unused() {
+        if self.parts.need_level_4() {
+            WITH_LEVEL_4_PARTS
+        } else if !self.parts.is_unused() {
             WITH_PARTS
         } else if !self.subscriptions.excluded.is_empty() || self.subscriptions.redrives.count() > 0 {
             WITH_EXCLUSIONS
@@ -56,7 +60,7 @@ impl PartitionMachine {
         }
         let format = self.format();
         match format {
-            WITH_PARTS => {
+            WITH_PARTS | WITH_LEVEL_4_PARTS => {
                 let earlier = (self, &self.outgoing, &self.commits, &self.streams, self.import);
                 let (excluded, redrives) = (&self.subscriptions.excluded, &self.subscriptions.redrives);
                 codec::encode(format.version, &(earlier, excluded, redrives, self.parts.encode()))
@@ -78,12 +82,12 @@ impl PartitionMachine {
     /// Restores the state machine from a checkpoint.
     pub fn restore(partition: PartitionId, checkpoint: &Bytes) -> Result<Self, CodecError> {
         let is = |format: Format| checkpoint.first() == Some(&format.version);
-        let machine = if is(WITH_PARTS) || is(WITH_EXCLUSIONS) {
+        let with_parts = [WITH_PARTS, WITH_LEVEL_4_PARTS].into_iter().find(|format| is(*format));
+        let machine = if with_parts.is_some() || is(WITH_EXCLUSIONS) {
             let (((machine, outgoing, commits, streams, import), excluded, redrives), parts): (_, Vec<Payload>) =
-                if is(WITH_PARTS) {
-                    decode(WITH_PARTS, checkpoint)?
-                } else {
-                    (decode(WITH_EXCLUSIONS, checkpoint)?, Vec::new())
+                match with_parts {
+                    Some(format) => decode(format, checkpoint)?,
+                    None => (decode(WITH_EXCLUSIONS, checkpoint)?, Vec::new()),
                 };
             let mut machine = Self { outgoing, commits, streams, import, parts: Parts::decode(&parts)?, ..machine };
             machine.subscriptions.excluded = excluded;

@@ -84,6 +84,8 @@ pub struct Commits {
     held: BTreeMap<u128, HalfMessage>,
 }
 
+crate::inventory::classify!(Commits { count: Retries, ids: Retries, held: PendingTransactions });
+
 impl Commits {
     /// How many group commits were applied.
     pub fn count(&self) -> u64 {
@@ -117,7 +119,8 @@ impl PartitionMachine {
 
     /// Runs all checks before the first change, so that a rejection has no effect.
     pub(super) fn apply_group_commit(&mut self, index: u64, commit: GroupCommit) -> Applied {
-        let base = self.next_offset;
+        let end = self.next_offset;
+        let base = if commit.here.is_some() { self.append_offset() } else { end };
         let (outcome, mut changes, effects) = match (self.verify(&commit), &commit.here) {
             (Ok(()), Some(here)) => {
                 match self.apply_append(index, commit.time_ms, here.0.clone(), super::producers::Source::Plain) {
@@ -132,7 +135,7 @@ impl PartitionMachine {
         if outcome.is_ok() {
             changes.extend(self.commit(commit, base).map(Change::Ids));
         } else {
-            assert_eq!(self.next_offset, base, "a rejected group commit appends nothing");
+            assert_eq!(self.next_offset, end, "a rejected group commit appends nothing");
         }
         Applied { reply: Reply::GroupCommitted(outcome.map(|()| base)), changes, effects }
     }

@@ -12,18 +12,21 @@ use serde::{Deserialize, Serialize};
 use super::commit::HalfMessage;
 use super::kafka_transactions::{AbortedRange, placeholder};
 use super::subscription::SubscriptionState;
-use super::{AppendRejected, Appended, LogSegment, OutboxEntry, PartitionMachine, TransactionOutbox, to_index};
+use super::{
+    AppendRejected, Appended, LogSegment, OutboxEntry, PartitionMachine, Payload, TransactionOutbox, to_index,
+};
 use crate::batch::RecordBatch;
 use crate::codec::{self, CodecError};
 use crate::command::PartitionCommand;
-use crate::ids::{Offset, SubscriptionId};
+use crate::ids::{Offset, SubscriptionId, TopicId};
+use crate::level::Tag;
 use crate::limits::POSITIONS_BYTES_MAX;
 use crate::machine::{Applied, Change, Effect};
 use crate::reply::Reply;
 
 const POSITIONS_VERSION: u8 = 1;
 
-/// The highest start offset of an import. It leaves enough offsets for all later messages.
+/// The highest offset at which an import starts, or a gap ends. It leaves enough offsets for all later messages.
 const OFFSET_MAX: Offset = Offset::new(1 << 62);
 
 /// The progress of an import into a partition.
@@ -66,6 +69,43 @@ pub enum ImportStep {
         /// Half messages restart their age at this time, so that their producers have time to decide.
         time_ms: u64,
     },
+    /// Add a gap, if it begins at the end of the log.
+    Gap(Range<Offset>),
+    /// Give clients' records no offset before this one. Imports can still use them.
+    SkipTo(Offset),
+    /// Like [`ImportStep::Finish`], and skip further offsets. No import can come between the two.
+    FinishAndSkip {
+        /// As in [`ImportStep::Finish`].
+        series: u32,
+        /// As in [`ImportStep::Finish`].
+        time_ms: u64,
+        /// The number of offsets.
+        count: u64,
+    },
+    /// Remove the messages before this offset, as a client has at the source.
+    RemoveBefore(Offset),
+    /// Append and delete the placeholders of a released command, so that no reader gets them.
+    Placeholders {
+        /// As in [`ImportedBatch`].
+        time_ms: u64,
+        /// As in [`ImportedBatch`].
+        base_offset: Offset,
+        /// The placeholders.
+        batch: Payload,
+    },
+}
+
+impl ImportStep {
+    pub(crate) fn tag(&self) -> Tag {
+        match self {
+            Self::StartAt(_) | Self::Positions(_) | Self::Finish { .. } => Tag::ImportStep,
+            Self::Gap(_)
+            | Self::SkipTo(_)
+            | Self::FinishAndSkip { .. }
+            | Self::RemoveBefore(_)
+            | Self::Placeholders { .. } => Tag::ImportGapStep,
+        }
+    }
 }
 
 /// The state of a partition apart from its log. Backups contain it, so its encoding must stay readable forever.
@@ -105,6 +145,17 @@ impl Positions {
         Ok(positions)
     }
 
+    /// The topics in which the half messages ask for their decisions.
+    pub fn check_topics(&self) -> impl Iterator<Item = TopicId> {
+        self.held.values().filter_map(|held| Some(held.check?.topic))
+    }
+
+    /// The messages of pending transactions and half messages.
+    pub fn batches(&self) -> impl Iterator<Item = &Payload> {
+        let held = self.held.values().flat_map(|held| &held.batches).map(|(_, batch)| batch);
+        self.staged.values().map(|entry| &entry.batch).chain(held)
+    }
+
     /// Drops the outbox entries and dead letters that have been sent since the export. Returns whether any are left.
     pub fn drop_sent(&mut self, now: &PartitionMachine) -> bool {
         self.staged.retain(|number, _| now.outgoing.get(*number).is_some());
@@ -130,11 +181,13 @@ impl PartitionMachine {
 
     /// The state to export with the log, which ends at the stable offset.
     pub fn positions(&self) -> Positions {
+        // A copy may still have the messages that a client has removed, and that retention has freed here.
+        let freed = Some(Offset::ZERO..self.removed_before().min(self.log_start())).filter(|it| !it.is_empty());
         Positions {
             end: self.stable_offset(),
             released_ms: self.lanes.released_ms(),
             subscriptions: self.subscriptions.states().clone(),
-            deleted: self.deleted.ranges().collect(),
+            deleted: freed.into_iter().chain(self.deleted.ranges()).collect(),
             staged: self.outgoing.staged().map(|(number, batch)| (number, batch.clone())).collect(),
             held: self.commits.held().clone(),
         }
@@ -166,7 +219,8 @@ impl PartitionMachine {
         match read {
             Ok((records, batch)) if base_offset == self.next_offset => {
                 self.lanes.release(released_ms);
-                let (appended, mut changes) = self.append(index, time_ms, &batch, &records);
+                let (appended, mut changes) = self.append_at_end(index, time_ms, &batch, &records);
+                self.parts.gaps.follow_end(self.next_offset);
                 if placeholder::is_placeholder(&batch) {
                     let offsets = base_offset..self.next_offset;
                     changes.push(Change::Aborted(vec![AbortedRange { offsets, is_placeholder: true }]));
@@ -183,29 +237,67 @@ impl PartitionMachine {
     }
 
     pub(super) fn import_step(&mut self, index: u64, step: ImportStep) -> Applied {
-        let mut changes = self.skip(index);
+        let mut changes = if matches!(step, ImportStep::Placeholders { .. }) { Vec::new() } else { self.skip(index) };
         let outcome = match step {
-            ImportStep::StartAt(next_offset) if next_offset > OFFSET_MAX => {
+            ImportStep::StartAt(next_offset)
+            | ImportStep::SkipTo(next_offset)
+            | ImportStep::Gap(Range { end: next_offset, .. })
+                if next_offset > OFFSET_MAX =>
+            {
                 Err(AppendRejected::OffsetsExhausted { next_offset })
             }
             ImportStep::StartAt(offset) => {
                 self.begin_import(Offset::ZERO).map(|()| changes.extend(self.start_at(index, offset)))
             }
             ImportStep::Positions(positions) => {
-                self.begin_import(positions.end).map(|()| self.import_positions(positions))
+                // The source's log may end in a gap that is still pending here.
+                let end = if positions.end <= self.append_offset() { Offset::ZERO } else { positions.end };
+                self.begin_import(end).map(|()| self.import_positions(positions))
             }
             ImportStep::Finish { series, time_ms } => {
-                if self.begin_import(Offset::ZERO).is_ok() {
-                    self.commits.half_messages_mut().values_mut().for_each(|held| held.time_ms = time_ms);
-                    self.outgoing =
-                        TransactionOutbox::imported(series, self.outgoing.staged().map(|(_, batch)| batch.clone()));
-                }
-                self.import = Stage::Finished;
+                self.finish_import(series, time_ms, 0);
                 Ok(())
+            }
+            ImportStep::FinishAndSkip { series, time_ms, count } => {
+                self.finish_import(series, time_ms, count);
+                Ok(())
+            }
+            ImportStep::Gap(gap) => self.begin_import(gap.start).map(|()| {
+                if gap.start == self.next_offset && !gap.is_empty() {
+                    changes.extend(self.add_gap(index + 1, gap.end));
+                }
+            }),
+            ImportStep::SkipTo(offset) => self.begin_import(Offset::ZERO).map(|()| self.skip_to(offset)),
+            ImportStep::RemoveBefore(offset) => self.begin_import(Offset::ZERO).map(|()| {
+                self.remove_before(&(Offset::ZERO..offset), &[]);
+                // The copy may have begun after the removed messages.
+                self.parts.first_offset = self.parts.first_offset.max(offset.min(self.next_offset));
+            }),
+            ImportStep::Placeholders { time_ms, base_offset, batch } => {
+                return self.import_placeholders(index, time_ms, base_offset, batch);
             }
         };
         let end = outcome.map(|()| Appended { base_offset: self.next_offset, count: 0, duplicate: false });
         Applied { reply: Reply::Partition(end), changes, effects: Vec::new() }
+    }
+
+    fn import_placeholders(&mut self, index: u64, time_ms: u64, base_offset: Offset, batch: Payload) -> Applied {
+        let batch = ImportedBatch { time_ms, base_offset, appended_ms: 0, released_ms: 0, batch: batch.0 };
+        let (before, applied) = (self.next_offset, self.import_batch(index, batch));
+        let appended = before..self.next_offset;
+        self.deleted.import(vec![appended.clone()], appended);
+        applied
+    }
+
+    fn finish_import(&mut self, series: u32, time_ms: u64, skipped: u64) {
+        if self.begin_import(Offset::ZERO).is_ok() {
+            self.commits.half_messages_mut().values_mut().for_each(|held| held.time_ms = time_ms);
+            self.outgoing = TransactionOutbox::imported(series, self.outgoing.staged().map(|(_, batch)| batch.clone()));
+            if skipped > 0 {
+                self.skip_to(self.append_offset().checked_add(skipped).map_or(OFFSET_MAX, |end| end.min(OFFSET_MAX)));
+            }
+        }
+        self.import = Stage::Finished;
     }
 
     /// Checks that the partition takes imports, and that its log reaches `offset`.
@@ -228,6 +320,7 @@ impl PartitionMachine {
             return Vec::new();
         }
         (self.next_offset, self.open_times) = (offset, None);
+        self.parts.gaps.follow_end(offset);
         let (end_bytes, released_ms) = (self.appended_bytes, self.lanes.released_ms());
         self.log_segments.start_after(LogSegment {
             last_index: index,

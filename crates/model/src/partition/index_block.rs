@@ -59,6 +59,11 @@ impl IndexBlock {
         self.accepted == 0
     }
 
+    /// Whether the block stands for offsets that have no records.
+    pub fn is_gap(&self) -> bool {
+        self.is_empty() && self.base_offset < self.end_offset
+    }
+
     /// The log indices that the block covers.
     pub fn indices(&self) -> Range<u64> {
         self.first_index..self.first_index + u64::from(self.entries)

@@ -83,7 +83,7 @@ impl PartitionMachine {
             None if !appending.is_transactional => Ok(()),
             // The stream index would show the records before their commit.
             Some(transaction) if !self.partition.topic.is_keyed() => {
-                self.kafka_transactions().check(producer_of(appending), transaction, Some(self.next_offset))
+                self.kafka_transactions().check(producer_of(appending), transaction, Some(self.append_offset()))
             }
             _ => Err(AppendRejected::NotTransactional),
         }
@@ -117,10 +117,11 @@ impl PartitionMachine {
         (!ranges.is_empty()).then_some(Change::Aborted(ranges))
     }
 
-    /// Checks the invariants of Kafka's transactions and of the coordinator.
+    /// Checks the invariants of Kafka's transactions, of gaps and of the coordinator.
     pub fn check_invariants(&self) -> Result<(), Violation> {
         require("start <= stable <= end", [self.log_start(), self.stable_offset(), self.next_offset].is_sorted())?;
         self.kafka_transactions().check_invariants(self.next_offset)?;
+        self.check_gaps()?;
         self.coordinator().check_invariants()
     }
 }

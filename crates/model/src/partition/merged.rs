@@ -85,7 +85,7 @@ impl PartitionMachine {
         if let Err(rejected) = self.check_parts(&merged) {
             return Applied { reply: Reply::Partition(Err(rejected)), changes: self.skip(index), effects: Vec::new() };
         }
-        let base = self.next_offset;
+        let base = self.append_offset();
         let applied = self.apply_append(index, merged.time_ms, merged.batch, Source::Plain);
         if self.next_offset > base {
             for MergedPart { scope, stamp, position, count, crc } in merged.parts {

@@ -46,10 +46,17 @@ parts! {
     2 => kafka_transactions: super::kafka_transactions::KafkaTransactions;
     /// The offset before which a client has removed all messages. Their log segments may still be stored.
     3 => first_offset: crate::ids::Offset;
+    /// The offsets that a restore or a promotion has skipped.
+    4 => gaps: super::gaps::Gaps;
 }
 
 impl Parts {
     pub(super) fn is_unused(&self) -> bool {
         *self == Self::default()
+    }
+
+    /// Whether a part is used that feature level 3 doesn't know.
+    pub(super) fn need_level_4(&self) -> bool {
+        self.gaps != super::gaps::Gaps::default()
     }
 }

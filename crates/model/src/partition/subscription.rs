@@ -160,6 +160,13 @@ pub struct Subscriptions {
     pub(super) redrives: RedriveLog,
 }
 
+crate::inventory::classify!(Subscriptions {
+    states: Positions,
+    seeks: Statistics,
+    excluded: Statistics,
+    redrives: Statistics
+});
+
 impl Subscriptions {
     /// The state of one subscription.
     pub fn get(&self, subscription: SubscriptionId) -> Option<&SubscriptionState> {

@@ -67,6 +67,9 @@ const IMPORT_COMMANDS: &[Make] = &[
     import_batch,
     |g| PartitionCommand::ImportStep(ImportStep::StartAt(g.value("offset"))),
     |g| PartitionCommand::ImportStep(ImportStep::Positions(g.value(""))),
+    |g| PartitionCommand::ImportStep(ImportStep::Gap(g.value("offset")..g.value("offset"))),
+    |g| PartitionCommand::ImportStep(ImportStep::SkipTo(g.value("offset"))),
+    |g| PartitionCommand::ImportStep(ImportStep::RemoveBefore(g.value("offset"))),
 ];
 
 fn append(g: &mut Generator) -> PartitionCommand {

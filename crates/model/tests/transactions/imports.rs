@@ -1,10 +1,13 @@
 //! Tests imports of partitions and topics, including their pending transactions.
 
-use quorate_model::meta::import::{ImportCommand, Origin};
+use quorate_model::access::Caller;
+use quorate_model::level::command_level;
+use quorate_model::meta::import::{ImportChange, ImportCommand, Origin};
+use quorate_model::meta::{ExportedOwner, Owner, encode_owners};
 use quorate_model::partition::import::{ImportStep, ImportedBatch, Positions};
 use quorate_model::{
     AppendRejected, ClusterId, ClusterMap, GroupId, Machine, MetaCommand, MetaMachine, NewTopic, NodeCommand, NodeInfo,
-    Offset, PartitionCommand, Reason, Reply, Retention, TopicId,
+    Offset, PartitionCommand, Reason, Reply, Retention, SubscriptionId, TopicId, TopicUse,
 };
 
 use super::{PRIMARY, Partition, THERE, batch};
@@ -155,4 +158,27 @@ fn formats_of_imports_never_change() {
     ];
     let lines = steps.iter().chain(&metadata).chain(&others).map(|bytes| format!("{bytes:x}\n"));
     insta::assert_snapshot!(lines.collect::<String>());
+}
+
+#[test]
+fn formats_of_owners_and_leader_epochs_never_change() {
+    let owner = Owner { caller: Caller::Key("b".parse().unwrap()), group: None };
+    let owners = vec![ExportedOwner { used: TopicUse::Read(ID), owner, is_revoked: true }];
+    let [with_owners, higher, lower] = [
+        ImportChange::Owners("tap".parse().unwrap(), owners.clone()),
+        ImportChange::LeaderEpochBase(500),
+        ImportChange::LeaderEpochBase(400),
+    ]
+    .map(|change| MetaCommand::Import(Box::new(ImportCommand::Change(ID, change))));
+    let mut machine = cluster();
+    [higher.clone(), lower].into_iter().for_each(|command| _ = machine.apply(command));
+    let map = ClusterMap::decode(&machine.cluster_map().encode()).unwrap();
+    assert_eq!([map.leader_epoch(ID, 2), map.leader_epoch(ID, u64::MAX)], [502, i32::MAX]);
+    assert_eq!(MetaMachine::restore(&machine.checkpoint()).unwrap(), machine);
+    assert_eq!(map.encode_for_export(false)[0], 7, "released commands can decode the exported map");
+
+    let commands = [with_owners.encode(), higher.encode()];
+    assert_eq!(commands.each_ref().map(|command| command_level(command)), [4, 4]);
+    let others = [encode_owners(&[(SubscriptionId::new(3), owners)].into()), machine.checkpoint(), map.encode()];
+    insta::assert_snapshot!(commands.iter().chain(&others).map(|bytes| format!("{bytes:x}\n")).collect::<String>());
 }

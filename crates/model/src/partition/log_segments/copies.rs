@@ -1,5 +1,5 @@
-//! Retention in mirrored and restored partitions. Their deleted messages may be placeholders for skipped offsets
-//! (ADR 0046), which must not push real messages beyond a limit on size.
+//! Retention in mirrored and restored partitions. Their gaps, and the placeholders that stand for gaps (ADR 0046),
+//! must not push real messages beyond a limit on size.
 
 use super::LogSegment;
 use crate::command::PartitionCommand;
@@ -17,7 +17,7 @@ const MARKING_TIME_MS: u64 = 15_000;
 
 impl PartitionMachine {
     /// Like [`RetentionInputs::due`](super::RetentionInputs::due). In a copy, the limits on messages and bytes don't
-    /// count placeholders.
+    /// count gaps and placeholders.
     pub fn retention_due(&self, retention: &Retention, now_ms: u64) -> Option<PartitionCommand> {
         let retained = self.retained();
         if !self.is_importing() && !self.is_imported() {
@@ -29,10 +29,10 @@ impl PartitionMachine {
         let unmarked = if self.is_importing() { BATCH_RECORDS_MAX as u64 } else { 0 };
         let is_excess = |segment: &&LogSegment| {
             let after = segment.end..end.max(segment.end);
-            let offsets = after.end.get() - after.start.get();
+            let stored = after.end.get() - after.start.get() - self.parts.gaps.count_in(&after);
             let messages: u64 = self.deleted.kept(after).map(|kept| kept.end.get() - kept.start.get()).sum();
             let messages = messages.saturating_sub(unmarked);
-            let placeholder_bytes = (offsets - messages).saturating_mul(PLACEHOLDER_BYTES_MAX);
+            let placeholder_bytes = stored.saturating_sub(messages).saturating_mul(PLACEHOLDER_BYTES_MAX);
             let bytes = end_bytes.saturating_sub(segment.end_bytes).saturating_sub(placeholder_bytes);
             segment.end <= first_kept
                 || retention.messages.is_some_and(|limit| messages >= limit)

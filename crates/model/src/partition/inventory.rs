@@ -1,0 +1,31 @@
+//! The fields of a partition in the [inventory](crate::inventory).
+
+use super::PartitionMachine;
+use super::parts::Parts;
+use crate::inventory::classify;
+
+classify!(PartitionMachine {
+    partition: Topics,
+    last_index: Nodes,
+    next_offset: Messages,
+    appended_bytes: Messages,
+    open_index_block: Messages,
+    producers: Retries,
+    log_segments: Messages,
+    open_times: Statistics,
+    subscriptions: Positions | Statistics,
+    lanes: Messages,
+    deleted: Deletions,
+    outgoing: PendingTransactions,
+    commits: PendingTransactions | Retries,
+    streams: Messages,
+    import: Statistics,
+    parts: GroupOffsets | KafkaSessions | Deletions | Gaps,
+});
+
+classify!(Parts {
+    coordinator: GroupOffsets | KafkaSessions,
+    kafka_transactions: KafkaSessions,
+    first_offset: Deletions,
+    gaps: Gaps,
+});
