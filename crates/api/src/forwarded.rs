@@ -71,6 +71,8 @@ forward! {
         import_partition "ImportPartition" (ImportPartitionRequest) -> ImportPartitionResponse;
         export_group_offsets "ExportGroupOffsets" (ExportGroupOffsetsRequest) -> ExportGroupOffsetsResponse;
         import_group_offsets "ImportGroupOffsets" (ImportGroupOffsetsRequest) -> ImportGroupOffsetsResponse;
+        export_blob "ExportBlob" (ExportBlobRequest) -> ExportBlobResponse;
+        import_blob "ImportBlob" (ImportBlobRequest) -> ImportBlobResponse;
         record_backup "RecordBackup" (RecordBackupRequest) -> RecordBackupResponse;
     }
 }

@@ -5,12 +5,16 @@
 //! | `store` | calls the store, and reports its failures |
 //! | `area` | one cluster's objects in the store, and their names |
 //! | `file` | one blob's objects: renews, reads and deletes them |
+//! | `cipher` | encrypts the parts of blobs |
+//! | `markers` | finds out whether the nodes share the store and the key |
 //! | `writer` | uploads a blob |
 //! | `transfers` | limits the number of uploads and downloads |
 //! | `usage` | counts stored bytes for quotas |
 
 pub(crate) mod area;
+mod cipher;
 pub(crate) mod file;
+mod markers;
 mod store;
 pub(crate) mod transfers;
 pub(crate) mod usage;
@@ -56,9 +60,10 @@ impl Blobs {
         self.settings.as_ref().ok_or_else(|| ApiError::new(Reason::Unsupported, text))
     }
 
-    /// The objects of a cluster. Mirrors and restored clusters read those of their source.
+    /// The objects of a cluster. A cluster writes only its own.
     pub(crate) fn area(&self, cluster: ClusterId) -> Result<Area, ApiError> {
-        Ok(Area::new(Store::new(Arc::clone(&self.settings()?.store), Arc::clone(&self.metrics)), cluster))
+        let BlobSettings { store, keys, .. } = self.settings()?;
+        Ok(Area::new(Store::new(Arc::clone(store), keys.clone(), Arc::clone(&self.metrics)), cluster))
     }
 
     /// Admits an upload or a download, which holds one part of its blob in memory.

@@ -73,8 +73,8 @@ pub enum StartError {
         /// The error of the operating system.
         source: std::io::Error,
     },
-    /// The blob store can't be used.
-    #[error("blobs.store: {0}")]
+    /// The blob store or its key file can't be used. The text names the setting.
+    #[error("{0}")]
     BlobStore(String),
     /// A Raft group can't be opened.
     #[error(transparent)]

@@ -45,5 +45,7 @@ calls! {
     import_partition "ImportPartition" ImportPartitionRequest ImportPartitionResponse;
     export_group_offsets "ExportGroupOffsets" ExportGroupOffsetsRequest ExportGroupOffsetsResponse;
     import_group_offsets "ImportGroupOffsets" ImportGroupOffsetsRequest ImportGroupOffsetsResponse;
+    export_blob "ExportBlob" ExportBlobRequest ExportBlobResponse;
+    import_blob "ImportBlob" ImportBlobRequest ImportBlobResponse;
     record_backup "RecordBackup" RecordBackupRequest RecordBackupResponse;
 }

@@ -121,6 +121,8 @@ pub struct TopicDetails {
     pub update_time: Option<SystemTime>,
     /// The settings that Kafka clients have given the topic, except those that [`Topic`] shows.
     pub kafka_settings: BTreeMap<String, String>,
+    /// By partition, the offset before which Kafka's `DeleteRecords` has removed all messages.
+    pub removed_before_offsets: Vec<u64>,
 }
 
 /// One partition of a topic, as its leader describes it.
@@ -368,7 +370,15 @@ impl From<pb::Topic> for TopicDetails {
         let times = [topic.create_time, topic.update_time];
         let [create_time, update_time] = times.map(|time| SystemTime::try_from(time?).ok());
         let kafka_settings = std::mem::take(&mut topic.kafka_settings);
-        Self { topic: topic.into(), deduplication_window, create_time, update_time, kafka_settings }
+        let removed_before_offsets = topic.partition_status.iter().map(|it| it.removed_before_offset).collect();
+        Self {
+            topic: topic.into(),
+            deduplication_window,
+            create_time,
+            update_time,
+            kafka_settings,
+            removed_before_offsets,
+        }
     }
 }
 

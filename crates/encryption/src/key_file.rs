@@ -17,6 +17,12 @@ pub struct KeyFile {
     keys: Vec<MasterKey>,
 }
 
+impl std::fmt::Debug for KeyFile {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("KeyFile").field("path", &self.path).finish_non_exhaustive()
+    }
+}
+
 /// Why a key file can't be used. The text never quotes the file's content.
 #[derive(Debug, thiserror::Error)]
 #[error("the key file {} can't be used: {why}", path.display())]

@@ -53,6 +53,11 @@ impl MasterKey {
         self.wrap_with_nonce(purpose, plain, random())
     }
 
+    /// Hashes `data` under this key, so that the result reveals nothing to others.
+    pub fn hash(&self, purpose: &str, data: &[u8]) -> Secret {
+        derive(&derive(&self.0, &[purpose.as_bytes()]), &[data])
+    }
+
     pub(crate) fn wrap_with_nonce(&self, purpose: &str, plain: &[u8], nonce: [u8; NONCE_LEN]) -> Vec<u8> {
         let mut ciphertext = plain.to_vec();
         self.cipher(purpose)

@@ -123,10 +123,11 @@ fn host_and_port(address: &str) -> Option<(&str, u16)> {
     Some((host.trim_start_matches('[').trim_end_matches(']'), port.parse().ok()?))
 }
 
-/// A partition's leader, and its Raft term as the leader epoch. `None` if no leader is known, or it is unreachable.
-pub(crate) fn leader(call: &Call, partition: &PartitionState) -> Option<(NodeId, i32)> {
+/// A partition's leader and its epoch: the Raft term, plus a base in a copied topic. `None` if no leader is known, or
+/// it is unreachable.
+pub(crate) fn leader(call: &Call, topic: TopicId, partition: &PartitionState) -> Option<(NodeId, i32)> {
     let (node, term) = call.session.known_leader(partition.group)?;
-    Some((node, i32::try_from(term).unwrap_or(i32::MAX)))
+    Some((node, call.session.metadata().leader_epoch(topic, term)))
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryStreamExt};
 use quorate_broker::settings::{BlobSettings, BlobStore, StoredObject};
+use quorate_encryption::KeyFile;
 use quorate_objects::{Caller, Location, ObjectMeta, Objects};
 
 use crate::config::BlobsConfig;
@@ -24,12 +25,22 @@ pub(crate) fn open(config: &BlobsConfig) -> Result<Option<BlobSettings>, String>
         None => return Ok(None),
         // The directory isn't created: a share that isn't mounted would become a directory of this node alone.
         Some(Location::Directory(root)) if !root.is_dir() => {
-            return Err(format!("there is no directory {}", root.display()));
+            return Err(format!("blobs.store: there is no directory {}", root.display()));
         }
-        Some(location) => ObjectBlobStore(Objects::open(location, Caller::Node)?),
+        Some(location) => {
+            ObjectBlobStore(Objects::open(location, Caller::Node).map_err(|why| format!("blobs.store: {why}"))?)
+        }
     };
     let BlobsConfig { max_bytes, transfers, grace_ms, .. } = *config;
-    Ok(Some(BlobSettings { store: Arc::new(store), max_bytes, transfers, grace: Duration::from_millis(grace_ms) }))
+    let keys = config.key_file.as_deref().map(KeyFile::load).transpose();
+    let keys = keys.map_err(|error| format!("blobs.key_file: {error}"))?.map(Arc::new);
+    Ok(Some(BlobSettings {
+        store: Arc::new(store),
+        keys,
+        max_bytes,
+        transfers,
+        grace: Duration::from_millis(grace_ms),
+    }))
 }
 
 /// Limits the time of an operation.

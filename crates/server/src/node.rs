@@ -82,6 +82,7 @@ impl Node {
         }
         let cleanup = stopping.clone().run_until_cancelled_owned(node.system_session().clean_up_blobs());
         node.spawn(cleanup.map(drop));
+        node.spawn(stopping.clone().run_until_cancelled_owned(node.system_session().watch_blob_store()).map(drop));
         let client = Arc::new(crate::push_client::PushClient::new(Arc::clone(&config.push)));
         let pushing =
             stopping.clone().run_until_cancelled_owned(quorate_broker::push::run(Arc::clone(node.broker()), client));

@@ -310,7 +310,9 @@ impl Replay {
         };
         let command = PartitionCommand::decode(body).map_err(text)?;
         let (appended_ms, released_ms) = (command.appended_ms().unwrap_or_default(), partition.lanes().released_ms());
-        let imported = |batch| ImportedBatch { time_ms: 0, base_offset: before, appended_ms, released_ms, batch };
+        // The batch may follow a gap.
+        let base_offset = partition.next_gap(before).map_or(before, |gap| gap.end);
+        let imported = |batch| ImportedBatch { time_ms: 0, base_offset, appended_ms, released_ms, batch };
         Ok(command.into_batch().map(imported))
     }
 

@@ -4,7 +4,10 @@
 //! CLUSTER/files/TOPIC/TOKEN/…              the objects of one blob
 //! CLUSTER/sha256/TOPIC/SHA256/TOKEN.SIZE   empty; finds a blob by its content
 //! CLUSTER/topics/TOPIC                     empty; the topic's messages may name blobs
+//! CLUSTER/markers/NODE.KEY                 empty; see `markers`
 //! ```
+//!
+//! The files include the cluster's copies of imported blobs. With a master key, SHA256 is a keyed hash of it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,6 +15,7 @@ use bytes::Bytes;
 use quorate_model::blob::{BlobId, BlobReference};
 use quorate_model::{ClusterId, TopicId};
 
+use super::cipher;
 use super::file::BlobFile;
 use super::store::Store;
 use crate::error::ApiError;
@@ -20,10 +24,17 @@ use crate::settings::StoredObject;
 /// The objects of every blob, finished or not.
 pub(crate) type Inventory = BTreeMap<BlobId, Vec<StoredObject>>;
 
+/// An object that finds a blob by its content.
+pub(crate) struct IndexEntry {
+    pub(crate) id: BlobId,
+    size: u64,
+    name: String,
+}
+
 /// One cluster's objects. Objects with unknown names are ignored.
 #[derive(Clone)]
 pub(crate) struct Area {
-    store: Store,
+    pub(super) store: Store,
     pub(crate) cluster: ClusterId,
 }
 
@@ -39,9 +50,9 @@ impl Area {
     /// Finds a topic's blob with this content, and renews it. The clean-up then keeps it for the grace period.
     pub(crate) async fn reuse(&self, topic: TopicId, sha256: &str) -> Result<Option<BlobReference>, ApiError> {
         for object in self.store.list(&self.index_directory(topic, sha256)).await? {
-            let Some(found) = self.parse_index_entry(&object.name) else { continue };
-            if self.file(found.id).renew(found.size).await? {
-                return Ok(Some(found));
+            let Some(IndexEntry { id, size, .. }) = self.parse_index_entry(object.name) else { continue };
+            if self.file(id).renew(size).await? {
+                return Ok(Some(BlobReference { id, sha256: sha256.to_owned(), size }));
             }
         }
         Ok(None)
@@ -52,13 +63,13 @@ impl Area {
         self.store.put(&self.index_entry(blob), Bytes::new()).await
     }
 
-    pub(crate) async fn remove_from_index(&self, blob: &BlobReference) -> Result<(), ApiError> {
-        self.store.delete(&self.index_entry(blob)).await
+    pub(crate) async fn remove_from_index(&self, entry: &IndexEntry) -> Result<(), ApiError> {
+        self.store.delete(&entry.name).await
     }
 
-    pub(crate) async fn index(&self) -> Result<Vec<BlobReference>, ApiError> {
+    pub(crate) async fn index(&self) -> Result<Vec<IndexEntry>, ApiError> {
         let objects = self.store.list(&format!("{}/sha256", self.cluster)).await?;
-        Ok(objects.iter().filter_map(|object| self.parse_index_entry(&object.name)).collect())
+        Ok(objects.into_iter().filter_map(|object| self.parse_index_entry(object.name)).collect())
     }
 
     pub(crate) async fn inventory(&self) -> Result<Inventory, ApiError> {
@@ -89,17 +100,18 @@ impl Area {
     }
 
     fn index_directory(&self, topic: TopicId, sha256: &str) -> String {
-        format!("{}/sha256/{topic}/{sha256}", self.cluster)
+        let name = self.store.keys.as_ref().map_or_else(|| sha256.to_owned(), |keys| cipher::index_name(keys, sha256));
+        format!("{}/sha256/{topic}/{name}", self.cluster)
     }
 
     fn index_entry(&self, BlobReference { id, sha256, size }: &BlobReference) -> String {
         format!("{}/{:032x}.{size}", self.index_directory(id.topic, sha256), id.token)
     }
 
-    fn parse_index_entry(&self, name: &str) -> Option<BlobReference> {
-        let [_, _, topic, sha256, entry] = name.split('/').collect::<Vec<_>>()[..] else { return None };
+    fn parse_index_entry(&self, name: String) -> Option<IndexEntry> {
+        let [_, _, topic, _, entry] = name.split('/').collect::<Vec<_>>()[..] else { return None };
         let (token, size) = entry.split_once('.')?;
-        Some(BlobReference { id: self.parse_id(topic, token)?, sha256: sha256.to_owned(), size: size.parse().ok()? })
+        Some(IndexEntry { id: self.parse_id(topic, token)?, size: size.parse().ok()?, name })
     }
 
     fn parse_id(&self, topic: &str, token: &str) -> Option<BlobId> {

@@ -1,9 +1,10 @@
 //! [`BlobFile`]: the objects of one blob.
 //!
 //! ```text
-//! part-NUMBER.CHECKSUM   the content, in order; the checksum is the part's XXH3-64
-//! renewed                empty; written before each message that names the blob is published
-//! retired                empty; no new message may name the blob
+//! part-NUMBER.CHECKSUM             the content, in order; the checksum is the object's XXH3-64
+//! encrypted-NUMBER.CHECKSUM.SIZE   the same, encrypted; SIZE is that of the plain content
+//! renewed                          empty; written before each message that names the blob is published
+//! retired                          empty; no new message may name the blob
 //! ```
 //!
 //! A publisher may reuse a blob while the clean-up deletes it. Each writes its own object first, and then looks for the
@@ -20,6 +21,7 @@ use bytes::Bytes;
 use quorate_model::Reason;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::cipher;
 use super::store::Store;
 use crate::error::ApiError;
 use crate::settings::StoredObject;
@@ -27,6 +29,7 @@ use crate::settings::StoredObject;
 const RENEWED: &str = "renewed";
 const RETIRED: &str = "retired";
 const PART: &str = "part-";
+const ENCRYPTED: &str = "encrypted-";
 
 /// The objects of one blob.
 #[derive(Clone)]
@@ -37,9 +40,11 @@ pub(crate) struct BlobFile {
 
 /// One object with content.
 pub(crate) struct Part {
-    name: String,
+    pub(crate) name: String,
     number: u64,
     checksum: u64,
+    is_encrypted: bool,
+    /// The size of the plain content.
     pub(crate) bytes: u64,
 }
 
@@ -67,12 +72,17 @@ impl BlobFile {
         self.store.put(&self.name(RENEWED), Bytes::new()).await
     }
 
-    pub(super) async fn write_part(&self, number: u64, content: Bytes) -> Result<(), ApiError> {
-        self.store.put(&self.name(&format!("{PART}{number:08}.{:016x}", xxh3_64(&content))), content).await
+    pub(crate) async fn write_part(&self, number: u64, content: Bytes) -> Result<(), ApiError> {
+        let Some(keys) = &self.store.keys else {
+            return self.store.put(&self.name(&format!("{PART}{number:08}.{:016x}", xxh3_64(&content))), content).await;
+        };
+        let (stored, size) = (cipher::encrypt(keys, &self.context(number), &content), content.len());
+        drop(content);
+        self.store.put(&self.name(&format!("{ENCRYPTED}{number:08}.{:016x}.{size}", xxh3_64(&stored))), stored).await
     }
 
     /// Restarts the grace period. Returns whether a new message may name the blob.
-    pub(super) async fn renew(&self, size: u64) -> Result<bool, ApiError> {
+    pub(crate) async fn renew(&self, size: u64) -> Result<bool, ApiError> {
         self.store.put(&self.name(RENEWED), Bytes::new()).await?;
         // Not taken from the listing, which isn't atomic: it could show the parts, and miss `retired` a moment later.
         if self.store.get(&self.name(RETIRED)).await?.is_some() {
@@ -90,18 +100,27 @@ impl BlobFile {
         if parts.is_empty() {
             return Err(not_found());
         }
-        let stored: u64 = parts.iter().map(|part| part.bytes).sum();
+        let stored = stored_bytes(&parts);
         Err(ApiError::new(Reason::BlobDamaged, format!("the store has {stored} bytes of a blob of {size} bytes")))
     }
 
     /// Reads a part, and verifies its checksum.
     pub(crate) async fn read(&self, part: &Part) -> Result<Bytes, ApiError> {
         let content = self.store.get(&part.name).await?.ok_or_else(not_found)?;
-        if xxh3_64(&content) == part.checksum && content.len() as u64 == part.bytes {
+        if xxh3_64(&content) != part.checksum {
+            let text = format!("part {} of the stored blob doesn't match its checksum", part.number);
+            return Err(ApiError::new(Reason::BlobDamaged, text));
+        }
+        if !part.is_encrypted {
             return Ok(content);
         }
-        let text = format!("part {} of the stored blob doesn't match its checksum", part.number);
-        Err(ApiError::new(Reason::BlobDamaged, text))
+        cipher::decrypt(self.store.keys.as_deref(), &self.context(part.number), &content)
+    }
+
+    /// Reads the part with this [`Part::name`]. `None`: no part of this blob can have the name.
+    pub(crate) async fn read_named(&self, name: &str) -> Option<Result<Bytes, ApiError>> {
+        name.strip_prefix(&self.name("")).filter(|object| !object.contains('/'))?;
+        Some(self.read(&Part::of(StoredObject { name: name.to_owned(), bytes: 0, modified_ms: 0 })?).await)
     }
 
     /// Keeps new messages from naming the blob. It stays readable.
@@ -130,7 +149,14 @@ impl BlobFile {
     async fn list_parts(&self) -> Result<Vec<Part>, ApiError> {
         let mut parts: Vec<Part> = self.store.list(&self.directory).await?.into_iter().filter_map(Part::of).collect();
         parts.sort_by_key(|part| part.number);
+        // An import that is repeated encrypts its parts again.
+        parts.dedup_by_key(|part| part.number);
         Ok(parts)
+    }
+
+    /// What the encryption of a part authenticates besides its content: the blob's token, and the part's number.
+    fn context(&self, number: u64) -> String {
+        format!("{}/{number}", self.directory.rsplit('/').next().unwrap_or_default())
     }
 
     fn name(&self, object: &str) -> String {
@@ -140,15 +166,23 @@ impl BlobFile {
 
 impl Part {
     fn of(StoredObject { name, bytes, .. }: StoredObject) -> Option<Self> {
-        let (number, checksum) = name.rsplit('/').next()?.strip_prefix(PART)?.split_once('.')?;
+        let object = name.rsplit('/').next()?;
+        let (object, bytes, is_encrypted) = match object.strip_prefix(ENCRYPTED) {
+            Some(rest) => rest.rsplit_once('.').and_then(|(rest, size)| Some((rest, size.parse().ok()?, true)))?,
+            None => (object.strip_prefix(PART)?, bytes, false),
+        };
+        let (number, checksum) = object.split_once('.')?;
         let (number, checksum) = (number.parse().ok()?, u64::from_str_radix(checksum, 16).ok()?);
-        Some(Self { name, number, checksum, bytes })
+        Some(Self { name, number, checksum, is_encrypted, bytes })
     }
 }
 
 fn is_complete(parts: &[Part], size: u64) -> bool {
-    parts.iter().zip(0..).all(|(part, number)| part.number == number)
-        && parts.iter().map(|part| part.bytes).sum::<u64>() == size
+    parts.iter().zip(0..).all(|(part, number)| part.number == number) && stored_bytes(parts) == size
+}
+
+fn stored_bytes(parts: &[Part]) -> u64 {
+    parts.iter().map(|part| part.bytes).fold(0, u64::saturating_add)
 }
 
 fn not_found() -> ApiError {

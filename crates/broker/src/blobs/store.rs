@@ -5,6 +5,7 @@ use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use quorate_consensus::Repeats;
+use quorate_encryption::KeyFile;
 use quorate_model::Reason;
 use tracing::warn;
 
@@ -20,11 +21,13 @@ static FAILURES: LazyLock<Repeats> = LazyLock::new(Repeats::default);
 pub(super) struct Store {
     objects: Arc<dyn BlobStore>,
     metrics: Arc<Metrics>,
+    /// The keys for the parts of blobs.
+    pub(super) keys: Option<Arc<KeyFile>>,
 }
 
 impl Store {
-    pub(super) fn new(objects: Arc<dyn BlobStore>, metrics: Arc<Metrics>) -> Self {
-        Self { objects, metrics }
+    pub(super) fn new(objects: Arc<dyn BlobStore>, keys: Option<Arc<KeyFile>>, metrics: Arc<Metrics>) -> Self {
+        Self { objects, metrics, keys }
     }
 
     pub(super) async fn put(&self, name: &str, content: Bytes) -> Result<(), ApiError> {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
-use quorate_model::blob::{BlobId, BlobReference, sha256_text};
+use quorate_model::blob::{BlobId, BlobReference, PART_BYTES, sha256_text};
 use quorate_model::{Reason, TopicId};
 use tokio::runtime::Handle;
 
@@ -12,9 +12,6 @@ use super::area::Area;
 use super::file::BlobFile;
 use super::usage::Usage;
 use crate::error::ApiError;
-
-/// The size of all parts but the last.
-const PART_BYTES: usize = 4 << 20;
 
 /// An upload. Dropping it before it is finished deletes its parts.
 pub(crate) struct BlobWriter {

@@ -109,8 +109,8 @@ impl Records {
         most: usize,
         mut filtering: Option<&mut Filtering>,
     ) -> Result<(Offset, Vec<Candidate>), ApiError> {
-        // A restore or promotion leaves millions of deleted messages in a row. They are skipped without being read.
-        let first_kept = if filtering.is_some() { self.group.first_kept(from) } else { from };
+        // A purge leaves millions of deleted messages in a row. They are skipped without being read.
+        let first_kept = if filtering.is_some() { self.group.first_kept(from) } else { self.group.after_gap(from) };
         if first_kept > from {
             return Ok((first_kept, Vec::new()));
         }

@@ -167,7 +167,8 @@ async fn resolve(group: &RaftGroup, now: &Progress, what: &str, options: &FetchO
             let found = group.offset_for_time(ms).await.map_err(|error| ApiError::from_read(error, what))?;
             Ok(found.clamp(now.log_start, end))
         }
-        Start::Offset(offset) if (now.log_start..=now.end).contains(&offset) => Ok(offset),
+        // A reader in a pending gap was ahead of a restored log. It waits for the next record.
+        Start::Offset(offset) if (now.log_start..=now.append_offset).contains(&offset) => Ok(offset),
         // This replica may lag behind the one that the reader used before, so the record will arrive.
         Start::Offset(offset) if offset > now.end && options.consistency == Consistency::Local => Ok(offset),
         Start::Offset(offset) => Err(ApiError::out_of_range(what, offset, now.log_start, now.end)),

@@ -83,5 +83,6 @@ pub(crate) fn offsets(group: &RaftGroup) -> wire::GetOffsetsResponse {
         end_offset: Offset::get(now.end),
         bytes: now.bytes,
         deleted: now.deleted,
+        removed_before_offset: Offset::get(now.removed_before),
     }
 }

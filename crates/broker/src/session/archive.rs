@@ -1,22 +1,19 @@
 //! `ArchiveService`: export and import of topics, for backups and mirrors.
 
 mod authority;
+mod commands;
 pub(crate) mod export;
 mod record_backup;
-#[cfg(test)]
-mod tests;
 
 use std::sync::Arc;
 
-use quorate_model::level::{IMPORT_LEVEL, PUBLISHERS_LEVEL};
-use quorate_model::limits::{IMPORT_BATCHES_MAX, MESSAGE_BYTES_CAP};
+use quorate_model::level::IMPORT_LEVEL;
 use quorate_model::meta::details::Details;
+use quorate_model::meta::encode_owners;
 use quorate_model::meta::import::ImportCommand;
-use quorate_model::partition::import::{ImportStep, ImportedBatch, Positions};
-use quorate_model::partition::kafka_transactions::placeholder;
 use quorate_model::{
-    AccessChange, AccessCommand, ClusterMap, CodecError, GroupId, MapSupplement, MetaCommand, Offset, PartitionCommand,
-    PartitionId, Reason, RecordBatch, TopicId, TopicName,
+    AccessChange, AccessCommand, ClusterMap, CodecError, GroupId, MapSupplement, MetaCommand, Reason, TopicId,
+    TopicName,
 };
 use quorate_proto::v1;
 
@@ -39,8 +36,12 @@ impl Session {
         let ca = if request.with_ca { Some(self.export_authority(&map, deadline).await?) } else { None };
         self.audit_export().await;
         let window = |(topic, ms): (&TopicId, &u64)| v1::ExportedWindow { topic_id: topic.get(), window_ms: *ms };
-        let MapSupplement { deduplication_windows, delivery_controls, kafka_topics, subscription_settings } =
+        let MapSupplement { deduplication_windows, mut delivery_controls, kafka_topics, subscription_settings } =
             map.supplement();
+        // A copy without owners would resume what a revoked permission has stopped.
+        for stopped in map.subscriptions.values().filter(|it| !request.reads_owners && map.any_revoked(it).is_some()) {
+            Arc::make_mut(delivery_controls.entry(stopped.id).or_default()).paused = true;
+        }
         Ok(v1::ExportMetadataResponse {
             cluster_map: map.encode_for_export(request.with_access),
             time_ms,
@@ -49,6 +50,8 @@ impl Session {
             subscription_settings: quorate_model::meta::numbered::export(&subscription_settings),
             has_access: request.with_access,
             ca,
+            owners: encode_owners(&map.owners_for_export()),
+            has_blob_store: Some(self.cluster.blobs.settings().is_ok()),
             deduplication_windows: deduplication_windows.iter().map(window).collect(),
         })
     }
@@ -112,7 +115,7 @@ impl Session {
             ));
         }
         let _permit = self.reserve(prost::Message::encoded_len(&request))?;
-        let commands = commands(request, partition.id, cluster.env.wall_clock_ms(), &map)?;
+        let commands = commands::of(request, partition.id, cluster.env.wall_clock_ms(), &map)?;
         let failed = |error| cluster.route_error(error, &partition, Routing::Forward);
         let applied = async {
             let mut pending = Vec::with_capacity(commands.len());
@@ -135,64 +138,6 @@ impl Session {
             .await
             .map_err(|_| failed(RouteError::Unknown("no reply before the deadline".to_owned())))?
     }
-}
-
-/// Checks a request, and turns it into log entries. While a node has an older version, no publishers are stored.
-fn commands(
-    request: v1::ImportPartitionRequest,
-    partition: PartitionId,
-    time_ms: u64,
-    map: &ClusterMap,
-) -> Result<Vec<PartitionCommand>, ApiError> {
-    let stores_publishers = map.writable_level() >= PUBLISHERS_LEVEL;
-    let v1::ImportPartitionRequest { start_offset, batches, positions, finish, .. } = request;
-    if batches.len() > IMPORT_BATCHES_MAX {
-        return Err(ApiError::invalid(
-            Reason::InvalidArgument,
-            "batches",
-            &batches.len(),
-            &format!("at most {IMPORT_BATCHES_MAX}"),
-        ));
-    }
-    let step = PartitionCommand::ImportStep;
-    let mut commands = Vec::from_iter(start_offset.map(|offset| step(ImportStep::StartAt(Offset::new(offset)))));
-    for v1::ExportedBatch { base_offset, appended_ms, released_ms, batch, publishers } in batches {
-        // The topic's own limit may have been higher when the batch was published.
-        let publishers = if stores_publishers { &publishers[..] } else { &[] };
-        let batch = RecordBatch::decode(batch, partition)?.with_publishers(publishers)?;
-        if batch.header().is_kafka && map.writable_level() < quorate_model::level::KAFKA_LEVEL {
-            return Err(ApiError::not_yet_supported(quorate_model::level::KAFKA_LEVEL, map));
-        }
-        batch.check_records(MESSAGE_BYTES_CAP)?;
-        // An older replica would show the placeholders of aborted records as empty messages.
-        if map.writable_level() < quorate_model::level::KAFKA_LEVEL && placeholder::is_placeholder(&batch) {
-            return Err(ApiError::not_yet_supported(quorate_model::level::KAFKA_LEVEL, map));
-        }
-        let batch = batch.bytes().clone();
-        let base_offset = Offset::new(base_offset);
-        commands.push(PartitionCommand::ImportBatch(ImportedBatch {
-            time_ms,
-            base_offset,
-            appended_ms,
-            released_ms,
-            batch,
-        }));
-    }
-    if !positions.is_empty() {
-        let positions = Positions::decode(&positions).map_err(|error| malformed("positions", &error))?;
-        let held = positions.held.values().flat_map(|held| &held.batches).map(|(_, batch)| batch);
-        let staged = positions.staged.values().map(|entry| &entry.batch);
-        // An older replica would accept the command, and later fail to read these batches.
-        if !stores_publishers && staged.chain(held).any(|batch| RecordBatch::names_publishers(&batch.0)) {
-            return Err(ApiError::not_yet_supported(PUBLISHERS_LEVEL, map));
-        }
-        commands.push(step(ImportStep::Positions(positions)));
-    }
-    if finish && !commands.is_empty() {
-        return Err(ApiError::invalid(Reason::InvalidArgument, "finish", &finish, "it in a request of its own"));
-    }
-    commands.extend(finish.then(|| step(ImportStep::Finish { series: fastrand::u32(..), time_ms })));
-    Ok(commands)
 }
 
 /// Whether a restore makes this kind of change.
@@ -223,7 +168,7 @@ impl Session {
         export::export(self, request, Routing::Forward, deadline).await
     }
 
-    async fn audit_export(&self) {
+    pub(super) async fn audit_export(&self) {
         self.audit_frequent("cluster.export", "", "backup or mirror".to_owned()).await;
     }
 }

@@ -1,8 +1,10 @@
-//! `BlobService`, and the clean-up of the blob store.
+//! `BlobService`, the export and import of blobs, and the clean-up of their store.
 
 mod cleanup;
+mod copies;
 mod download;
 mod references;
+mod sharing;
 mod upload;
 
 use quorate_model::blob::BlobReference;

@@ -175,6 +175,10 @@ unary_operations! {
     export_group_offsets(ExportGroupOffsetsRequest) -> ExportGroupOffsetsResponse = handle_export_group_offsets;
     /// Sets a consumer group's offsets in topics that are being imported.
     import_group_offsets(ImportGroupOffsetsRequest) -> ImportGroupOffsetsResponse = handle_import_group_offsets;
+    /// Returns the parts of a blob, for a backup or a mirror.
+    export_blob(ExportBlobRequest) -> ExportBlobResponse = handle_export_blob;
+    /// Stores a blob of a topic that is being imported.
+    import_blob(ImportBlobRequest) -> ImportBlobResponse = handle_import_blob;
     /// Returns a page of the consumer groups that the caller may see.
     list_consumer_groups(ListConsumerGroupsRequest) -> ListConsumerGroupsResponse = handle_list_consumer_groups;
     /// Returns a consumer group with its members, offsets and lag.

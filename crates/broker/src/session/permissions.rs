@@ -158,6 +158,8 @@ governed! {
     ImportPartitionRequest |_it, needs| needs.cluster(P::ClusterImport);
     ExportGroupOffsetsRequest (READS) |_it, needs| export(needs);
     ImportGroupOffsetsRequest |_it, needs| needs.cluster(P::ClusterImport);
+    ExportBlobRequest (READS) |_it, needs| export(needs);
+    ImportBlobRequest |_it, needs| needs.cluster(P::ClusterImport);
     // The response only includes what the caller may see.
     ListConsumerGroupsRequest |_it, _needs| ();
     GetConsumerGroupRequest |it, needs| needs.on(P::SubscriptionsGet, &it.name);

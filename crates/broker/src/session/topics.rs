@@ -320,6 +320,7 @@ impl Session {
             bytes: known.bytes,
             unavailable: offsets.is_err(),
             deleted_messages: known.deleted,
+            removed_before_offset: known.removed_before_offset,
         }
     }
 

@@ -7,12 +7,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use quorate_encryption::KeyFile;
 
 /// Section `blobs`, with the opened store.
 #[derive(Clone, Debug)]
 pub struct BlobSettings {
     /// The store.
     pub store: Arc<dyn BlobStore>,
+    /// The first key encrypts new blobs, and all decrypt.
+    pub keys: Option<Arc<KeyFile>>,
     /// The size of the largest blob.
     pub max_bytes: u64,
     /// The most uploads and downloads at a time.

@@ -47,7 +47,7 @@ impl LeaderHints {
         if code != ErrorCode::NOT_LEADER_OR_FOLLOWER {
             return None;
         }
-        let (node, epoch) = topics::leader(call, log.topic.partition(log.index)?)?;
+        let (node, epoch) = topics::leader(call, log.topic.id, log.topic.partition(log.index)?)?;
         if node == call.session.node_id() {
             return None;
         }

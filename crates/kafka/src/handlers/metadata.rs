@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorate_broker::Deadline;
 use quorate_model::access::Permission;
-use quorate_model::{ClusterMap, PartitionState, TopicName, TopicState};
+use quorate_model::{ClusterMap, PartitionState, TopicId, TopicName, TopicState};
 
 use super::create_missing_topic;
 use super::describe_cluster::{Operation, brokers, cluster_operations, controller, operations};
@@ -140,7 +140,8 @@ fn describe(
         Ok(topic) => topic,
         Err(error_code) => return MetadataResponseTopic { error_code, name, topic_id: id, ..Default::default() },
     };
-    let partitions = topic.partitions.iter().zip(0..).map(|(state, index)| partition(call, brokers, state, index));
+    let partitions =
+        topic.partitions.iter().zip(0..).map(|(state, index)| partition(call, brokers, topic.id, state, index));
     let mut described = MetadataResponseTopic {
         name: Some(topic.name.to_string()),
         topic_id: topics::uuid(map, topic.id),
@@ -155,10 +156,16 @@ fn describe(
 }
 
 /// The replicas on the listed `brokers` are the in-sync ones. A leader must be listed, or clients can't connect to it.
-fn partition(call: &Call, brokers: &BTreeSet<i32>, state: &PartitionState, index: i32) -> MetadataResponsePartition {
+fn partition(
+    call: &Call,
+    brokers: &BTreeSet<i32>,
+    topic: TopicId,
+    state: &PartitionState,
+    index: i32,
+) -> MetadataResponsePartition {
     let replica_nodes: Vec<i32> = state.replicas.iter().map(|replica| topics::broker_id(replica.node)).collect();
     let (isr_nodes, offline_replicas) = replica_nodes.iter().copied().partition(|node| brokers.contains(node));
-    let leader = topics::leader(call, state).map(|(node, epoch)| (topics::broker_id(node), epoch));
+    let leader = topics::leader(call, topic, state).map(|(node, epoch)| (topics::broker_id(node), epoch));
     let (error_code, (leader_id, leader_epoch)) = match leader.filter(|(node, _)| brokers.contains(node)) {
         Some(leader) => (ErrorCode::NONE, leader),
         None => (ErrorCode::LEADER_NOT_AVAILABLE, (-1, -1)),

@@ -89,7 +89,7 @@ fn offset_query(timestamp: i64, version: i16) -> Result<OffsetQuery, ErrorCode> 
     }
 }
 
-/// Every epoch ends at the end of the log, so no consumer rewinds.
+/// Every epoch ends at the end of the log, or of its pending gap, so no consumer rewinds.
 pub(crate) async fn offset_for_leader_epoch(
     call: &Call,
     request: OffsetForLeaderEpochRequest,
@@ -97,7 +97,7 @@ pub(crate) async fn offset_for_leader_epoch(
     let (mut topics, mut asked) = (Topics::new(call), Asked::new());
     for named in &request.topics {
         let topic = topics.by_name(&named.topic).await;
-        named.partitions.iter().for_each(|it| asked.push(named_log(&topic, it.partition), Ok(OffsetQuery::End)));
+        named.partitions.iter().for_each(|it| asked.push(named_log(&topic, it.partition), Ok(OffsetQuery::WaitLimit)));
     }
     let results = call.session.find_offsets(&asked.queries, Isolation::Uncommitted).await;
     let mut next_answer = asked.answers(results, errors::read_code);

@@ -268,7 +268,11 @@ impl Reading {
             self.invalid("blobs.store", Location::FORMS.to_owned());
         }
         let (max_bytes, grace_ms) = (self.integer("blobs.max_bytes"), self.integer("blobs.grace_ms"));
-        BlobsConfig { store: store.flatten(), max_bytes, transfers: self.size("blobs.transfers"), grace_ms }
+        let key_file = self.text("blobs.key_file").filter(|text| !text.is_empty()).map(PathBuf::from);
+        if key_file.is_some() && store.is_none() {
+            self.invalid("blobs.key_file", "no file, because blobs.store is not set".to_owned());
+        }
+        BlobsConfig { store: store.flatten(), key_file, max_bytes, transfers: self.size("blobs.transfers"), grace_ms }
     }
 
     fn http(&mut self) -> HttpConfig {

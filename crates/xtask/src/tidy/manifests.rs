@@ -16,7 +16,10 @@ const ARROWS: [(&str, &[&str]); 23] = [
     ("quorate-client", &["quorate-proto", "quorate-types"]),
     ("quorate-archive", &["quorate-client", "quorate-encryption", "quorate-objects", "quorate-proto", "quorate-model"]),
     ("quorate-gateway", &["quorate-proto", "quorate-model"]),
-    ("quorate-broker", &["quorate-consensus", "quorate-storage", "quorate-model", "quorate-proto"]),
+    (
+        "quorate-broker",
+        &["quorate-consensus", "quorate-encryption", "quorate-storage", "quorate-model", "quorate-proto"],
+    ),
     // No front end depends on another, or on anything below the broker that holds state.
     ("quorate-api", &["quorate-broker", "quorate-model", "quorate-proto"]),
     ("quorate-kafka", &["quorate-broker", "quorate-model", "quorate-proto"]),
@@ -28,6 +31,7 @@ const ARROWS: [(&str, &[&str]); 23] = [
             "quorate-broker",
             "quorate-kafka",
             "quorate-pubsub",
+            "quorate-encryption",
             "quorate-gateway",
             "quorate-objects",
             "quorate-consensus",

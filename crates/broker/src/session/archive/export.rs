@@ -1,17 +1,20 @@
 //! `ExportPartition`: reads a partition's offsets, positions or batches at its leader.
 //!
-//! The log ends at its stable offset here, and placeholders replace the records of aborted Kafka transactions.
+//! The log ends at its stable offset unless the caller asks for more. Placeholders replace the records of aborted Kafka
+//! transactions.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_consensus::RaftGroup;
-use quorate_model::limits::{IMPORT_BATCHES_MAX, IMPORT_BYTES, POSITIONS_BYTES_MAX};
+use quorate_model::limits::{BATCH_RECORDS_MAX, IMPORT_BATCHES_MAX, IMPORT_BYTES, POSITIONS_BYTES_MAX};
+use quorate_model::partition::gaps;
 use quorate_model::partition::kafka_transactions::placeholder;
 use quorate_model::partition::subscription::{Lane, LanePosition};
 use quorate_model::{Executed, Offset, PartitionMachine, Reason, RecordBatch};
 use quorate_proto::internal::FetchExportRequest;
-use quorate_proto::v1::{ExportPartitionRequest, ExportPartitionResponse, ExportedBatch};
+use quorate_proto::v1::{ExportPartitionRequest, ExportPartitionResponse, ExportedBatch, ExportedRange};
 use quorate_storage::StoredBatch;
 
 use super::partition_of;
@@ -55,6 +58,29 @@ pub(crate) async fn export(
     session.cluster.ask_leader(&partition, routing, deadline, Executed::No, ask).await
 }
 
+fn open_transactions(machine: &PartitionMachine) -> Vec<ExportedRange> {
+    let ranges = machine.kafka_transactions().open().flat_map(|(_, open)| &open.offsets);
+    ranges.map(|it| ExportedRange { start_offset: it.start.get(), end_offset: it.end.get() }).collect()
+}
+
+/// The batches of one response.
+#[derive(Default)]
+struct Page {
+    batches: Vec<ExportedBatch>,
+    bytes: usize,
+}
+
+impl Page {
+    fn push(&mut self, batch: ExportedBatch) {
+        self.bytes += batch.batch.len() + batch.publishers.len();
+        self.batches.push(batch);
+    }
+
+    fn is_full(&self) -> bool {
+        self.bytes >= IMPORT_BYTES || self.batches.len() == IMPORT_BATCHES_MAX
+    }
+}
+
 struct Exporter {
     group: RaftGroup,
     label: String,
@@ -71,6 +97,7 @@ impl Exporter {
         if request.from_offset.is_none_or(|from| from > self.group.progress().borrow().stable.get()) {
             self.group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, &self.label))?;
         }
+        let lists_open = request.uncommitted && request.from_offset.is_none();
         let page = self.group.look(|machine| ExportPartitionResponse {
             log_start_offset: machine.log_start().get(),
             end_offset: machine.stable_offset().get(),
@@ -78,6 +105,9 @@ impl Exporter {
                 .filter(|end| *end > machine.stable_offset().get()),
             released_ms: machine.lanes().released_ms(),
             finished: machine.is_imported(),
+            append_offset: Some(machine.append_offset().get()).filter(|offset| *offset > machine.next_offset().get()),
+            removed_before_offset: machine.removed_before().get(),
+            open_transactions: if lists_open { open_transactions(machine) } else { Vec::new() },
             ..ExportPartitionResponse::default()
         });
         let mut page = page.ok_or_else(ApiError::unexpected_reply)?;
@@ -86,9 +116,10 @@ impl Exporter {
             page.positions = self.positions(deadline.within(SENDING_TIME.min(deadline.remaining() / 2))).await?;
         }
         if let Some(from) = request.from_offset {
+            let end = page.uncommitted_end_offset.filter(|_| request.uncommitted).unwrap_or(page.end_offset);
             page.batches = match self.batches(Offset::new(from.max(page.log_start_offset)), request).await {
                 // Retention has just deleted the offset. The caller retries.
-                Err(error) if error.reason() == Reason::OffsetOutOfRange && from <= page.end_offset => Vec::new(),
+                Err(error) if error.reason() == Reason::OffsetOutOfRange && from <= end => Vec::new(),
                 other => other?,
             };
         }
@@ -112,29 +143,70 @@ impl Exporter {
     }
 
     async fn batches(&self, mut from: Offset, request: ExportPartitionRequest) -> Result<Vec<ExportedBatch>, ApiError> {
-        let mut released_ms = request.released_ms;
-        let (mut batches, mut bytes) = (Vec::new(), 0);
+        let (mut page, mut released_ms) = (Page::default(), request.released_ms);
         loop {
-            let mut step =
-                self.group.read(from, STEP_BYTES).await.map_err(|error| ApiError::from_read(error, &self.label))?;
-            // Readers go further if DeleteRecords has passed the start of an open transaction.
-            let stable = self.group.look(PartitionMachine::stable_offset).unwrap_or_default();
-            step.retain(|stored| stored.end_offset() <= stable);
-            let Some(last) = step.last() else { return Ok(batches) };
-            let first = std::mem::replace(&mut from, last.end_offset());
+            let step = self.step(from, request.uncommitted).await?;
+            let first = step.first().map_or_else(|| self.group.after_gap(from), |stored| stored.base_offset).max(from);
+            if first > from {
+                self.add_gap(&mut page, from..first, released_ms, request.reads_gaps)?;
+            }
+            let Some(last) = step.last().filter(|_| !page.is_full()) else { return Ok(page.batches) };
+            from = last.end_offset();
             for stored in self.without_aborted(step, first).await? {
                 released_ms = self.released_before(&stored, released_ms).await?;
                 for part in self.readable(stored, first, request.reads_kafka_batches).await? {
                     let StoredBatch { base_offset, batch, appended_ms, .. } = part;
-                    bytes += batch.len();
                     let (base_offset, (batch, publishers)) = (base_offset.get(), RecordBatch::split_stored(batch));
-                    batches.push(ExportedBatch { base_offset, appended_ms, released_ms, batch, publishers });
-                    if bytes >= IMPORT_BYTES || batches.len() == IMPORT_BATCHES_MAX {
-                        return Ok(batches);
+                    page.push(ExportedBatch {
+                        base_offset,
+                        appended_ms,
+                        released_ms,
+                        batch,
+                        publishers,
+                        gap_offsets: 0,
+                    });
+                    if page.is_full() {
+                        return Ok(page.batches);
                     }
                 }
             }
         }
+    }
+
+    /// Reads the next batches.
+    async fn step(&self, from: Offset, uncommitted: bool) -> Result<Vec<StoredBatch>, ApiError> {
+        let failed = |error| ApiError::from_read(error, &self.label);
+        if uncommitted {
+            return self.group.read_uncommitted(from, STEP_BYTES).await.map_err(failed);
+        }
+        let mut step = self.group.read(from, STEP_BYTES).await.map_err(failed)?;
+        // Readers go further if DeleteRecords has passed the start of an open transaction.
+        let stable = self.group.look(PartitionMachine::stable_offset).unwrap_or_default();
+        step.retain(|stored| stored.end_offset() <= stable);
+        Ok(step)
+    }
+
+    /// Adds a gap to a page. A caller that doesn't read gaps gets placeholders, until the page is full.
+    fn add_gap(&self, page: &mut Page, gap: Range<Offset>, released_ms: u64, reads_gaps: bool) -> Result<(), ApiError> {
+        let (start, end) = (gap.start.get(), gap.end.get());
+        let at = |base_offset| ExportedBatch { base_offset, released_ms, ..ExportedBatch::default() };
+        if reads_gaps {
+            page.push(ExportedBatch { gap_offsets: end - start, ..at(start) });
+            return Ok(());
+        }
+        let partition = self.group.look(PartitionMachine::partition).ok_or_else(ApiError::unexpected_reply)?;
+        let build =
+            |count| gaps::placeholder::batch(partition, "export".to_owned(), count).map(|it| it.bytes().clone());
+        let first = build(end - start)?;
+        for base_offset in (start..end).step_by(BATCH_RECORDS_MAX) {
+            let count = end - base_offset;
+            let batch = if count >= BATCH_RECORDS_MAX as u64 { first.clone() } else { build(count)? };
+            page.push(ExportedBatch { batch, ..at(base_offset) });
+            if page.is_full() {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Converts a Kafka batch to batches of version 1, unless the caller `reads_kafka`. So a copy can end in a Kafka

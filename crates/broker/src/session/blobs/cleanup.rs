@@ -107,8 +107,8 @@ impl Cleanup<'_> {
             }
         }
         self.session.report_stored(&inventory);
-        for blob in index.iter().filter(|blob| !inventory.contains_key(&blob.id)) {
-            area.remove_from_index(blob).await?;
+        for entry in index.iter().filter(|entry| !inventory.contains_key(&entry.id)) {
+            area.remove_from_index(entry).await?;
         }
         Ok(())
     }
@@ -116,10 +116,11 @@ impl Cleanup<'_> {
     /// Finds the blobs that kept messages name.
     async fn find_used(&mut self, area: &Area, inventory: &Inventory) -> Result<BTreeSet<BlobId>, ApiError> {
         let cluster = &self.session.cluster;
-        // The map is newer than the list, so a topic that it lacks was deleted.
-        let mut topics = area.registered().await?;
+        // The map is newer than the lists, so a topic or a node that it lacks is gone.
+        let (mut topics, markers) = (area.registered().await?, area.update_markers(cluster.node).await?);
         let map = cluster.newest_map(Deadline::after(REQUEST_TIME_MAX)).await;
         let map = map.ok_or_else(|| cluster.no_metadata_leader())?;
+        area.prune_markers(&markers, &map).await?;
         for deleted in topics.iter().filter(|topic| map.topic_by_id(**topic).is_none()) {
             area.unregister(*deleted).await?;
         }
@@ -133,7 +134,7 @@ impl Cleanup<'_> {
         for topic in topics.iter().filter_map(|topic| map.topic_by_id(*topic)) {
             for partition in Partition::all(topic)? {
                 let references = self.references.entry(partition.id).or_default();
-                references.update(self.session, &partition, inventory).await?;
+                references.update(self.session, &partition, (area.cluster, inventory)).await?;
                 used.extend(references.ids());
             }
         }

@@ -52,9 +52,9 @@ impl Session {
             .ok_or_else(|| ApiError::new(Reason::BlobNotFound, format!("message {id} has no blob")))?;
         let range = range_of(&request, blob.size)?;
         let transfer = self.cluster.blobs.begin_transfer(self.fairness_key().producer_scope())?;
-        let file = self.cluster.blobs.area(blob.id.cluster)?.file(blob.id);
+        let (file, parts) = self.find_blob(blob.id, blob.size).await?;
         let mut end = 0;
-        let parts = file.parts(blob.size).await?.into_iter().filter_map(|part| {
+        let parts = parts.into_iter().filter_map(|part| {
             end += part.bytes;
             (end > range.start).then_some((end - part.bytes, part))
         });

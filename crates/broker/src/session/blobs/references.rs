@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use futures::TryStreamExt;
 use quorate_model::blob::BlobId;
-use quorate_model::{Offset, Reason};
+use quorate_model::{ClusterId, Offset, Reason};
 
 use crate::blobs::area::Inventory;
 use crate::deadline::Deadline;
@@ -46,7 +46,7 @@ impl References {
         &mut self,
         session: &Session,
         partition: &Partition,
-        inventory: &Inventory,
+        (cluster, inventory): (ClusterId, &Inventory),
     ) -> Result<(), ApiError> {
         let deadline = || Deadline::after(REQUEST_TIME_MAX);
         // A message that waits behind an open Kafka transaction needs its blob, too.
@@ -70,6 +70,8 @@ impl References {
                 Some(Fetched::Batch(stored)) => {
                     let (records, _memory) = decoder.records(&stored, partition.id).await?;
                     for (offset, id) in records.iter().filter_map(|(offset, it)| Some((*offset, BlobId::of(it)?))) {
+                        // An imported message names this cluster's copy by the id of the original.
+                        let id = BlobId { cluster, ..id };
                         if self.newest.len() < IDS_MAX || inventory.contains_key(&id) {
                             self.newest.insert(id, offset);
                         } else {

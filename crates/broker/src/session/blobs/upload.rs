@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use quorate_model::access::{Permission, Resource};
 use quorate_model::blob::{BlobId, BlobReference, CHUNK_BYTES_MAX, is_sha256};
-use quorate_model::level::BLOBS_LEVEL;
+use quorate_model::level::{BLOB_COPIES_LEVEL, BLOBS_LEVEL};
 use quorate_model::{Reason, TopicName};
 use quorate_proto::v1::{self, PublishBlobRequest, PublishBlobResponse};
 
@@ -80,8 +80,9 @@ async fn begin(
     let topic = cluster.topic(TopicName::parse(&name)?.as_str()).await?;
     cluster.check_open(topic.id).await?;
     let map = cluster.map.current();
-    let cluster_id = map.id.filter(|_| map.writable_level() >= BLOBS_LEVEL);
-    let area = cluster.blobs.area(cluster_id.ok_or_else(|| ApiError::not_yet_supported(BLOBS_LEVEL, &map))?)?;
+    let level = if cluster.blobs.settings()?.keys.is_some() { BLOB_COPIES_LEVEL } else { BLOBS_LEVEL };
+    let cluster_id = map.id.filter(|_| map.writable_level() >= level);
+    let area = cluster.blobs.area(cluster_id.ok_or_else(|| ApiError::not_yet_supported(level, &map))?)?;
 
     // Refuse an invalid message before the upload instead of after it.
     let (sha256, size) = (sha256_of(&first)?, first.size);
@@ -98,6 +99,7 @@ async fn begin(
     }
 
     let transfer = cluster.blobs.begin_transfer(session.fairness_key().producer_scope())?;
+    session.check_shared(&area).await?;
     let announcement = Announcement { session, topic: name, partition: first.partition, message };
     if let Some(sha256) = sha256
         && let Some(blob) = area.reuse(topic.id, &sha256).await?
@@ -141,7 +143,10 @@ impl Upload {
         check_declared("size", self.size.as_ref(), &self.writer.size())?;
         check_declared("sha256", declared.as_ref(), &self.writer.sha256())?;
         let Self { announcement, writer, .. } = *self;
-        announcement.publish(&writer.finish(session.now_ms()).await?).await
+        let blob = writer.finish(session.now_ms()).await?;
+        // The share may have been unmounted during the upload.
+        session.check_shared(&session.cluster.blobs.area(blob.id.cluster)?).await?;
+        announcement.publish(&blob).await
     }
 }
 

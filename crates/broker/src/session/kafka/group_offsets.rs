@@ -176,6 +176,10 @@ impl Session {
                     (offset.offset, offset.metadata) = (committed.offset, committed.metadata);
                     None
                 }
+                // The offset may not be imported yet. A consumer without one would reset its position.
+                Ok((id, _)) if map.imports.get(&id.topic).is_some_and(|it| !it.is_finished && it.synced_ms == 0) => {
+                    Some(GroupError::UnstableOffset)
+                }
                 Ok(_) => None,
                 Err(error) => Some(error).filter(|error| !is_missing(error)),
             };
@@ -184,12 +188,12 @@ impl Session {
         Ok(named.into_iter().map(fetched).collect())
     }
 
-    /// A committed leader epoch, or -1 if it is above the partition's term. That happens to offsets from another
+    /// A committed leader epoch, or -1 if it is above the partition's own. That happens to offsets from another
     /// cluster, and the Java client would then ignore all metadata of the partition.
     fn known_epoch(&self, map: &ClusterMap, partition: PartitionId, epoch: i32) -> i32 {
         let state = map.topic_by_id(partition.topic).and_then(|topic| topic.partition(partition.index));
         let term = state.and_then(|state| self.cluster.router.leader(state.group)).map(|leader| leader.term);
-        if u64::try_from(epoch).ok().zip(term).is_some_and(|(epoch, term)| epoch <= term) { epoch } else { -1 }
+        if term.is_some_and(|term| (0..=map.leader_epoch(partition.topic, term)).contains(&epoch)) { epoch } else { -1 }
     }
 
     /// Deletes a group's offsets for partitions of topics that it doesn't consume, and returns the outcome for each.

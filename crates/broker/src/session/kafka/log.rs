@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use quorate_consensus::{Progress, RaftGroup};
 use quorate_model::access::{Permission, Resource};
-use quorate_model::{GroupId, Offset, Reason, TopicState};
+use quorate_model::{ClusterMap, GroupId, Offset, Reason, TopicState};
 
 pub use self::fetch::{FetchLimits, FetchMemory, FetchedLog};
 pub use self::offsets::{FoundOffset, OffsetQuery};
@@ -52,8 +52,10 @@ pub struct LogRange {
     pub start: Offset,
     /// The first offset of the oldest open transaction, or else the end.
     pub stable: Offset,
-    /// The offset that the next record will get.
+    /// The end of the log.
     pub end: Offset,
+    /// The offset that the next record will get. It is beyond `end` while a gap is pending.
+    append_offset: Offset,
 }
 
 impl NamedLog {
@@ -64,7 +66,8 @@ impl NamedLog {
 
 impl LogRange {
     fn of(progress: &Progress) -> Self {
-        Self { start: progress.log_start, stable: progress.stable.max(progress.log_start), end: progress.end }
+        let Progress { log_start: start, stable, end, append_offset, .. } = *progress;
+        Self { start, stable: stable.max(start), end, append_offset }
     }
 
     fn now(group: &RaftGroup) -> Self {
@@ -74,6 +77,12 @@ impl LogRange {
     /// The offset at which reading ends.
     fn readable_end(self, isolation: Isolation) -> Offset {
         if isolation == Isolation::Committed { self.stable } else { self.end }
+    }
+
+    /// The highest offset at which a consumer waits for records. One that has read the original of a copy may be ahead
+    /// of the log: while the copy is imported, and afterwards within the pending gap.
+    fn wait_limit(self, map: &ClusterMap, log: &NamedLog) -> Offset {
+        if map.is_importing(log.topic.id) { Offset::new(i64::MAX.unsigned_abs()) } else { self.append_offset }
     }
 
     fn check(self, offset: Offset, log: &NamedLog) -> Result<(), ApiError> {

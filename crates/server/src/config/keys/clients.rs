@@ -69,6 +69,13 @@ pub(super) const KEYS: &[Key] = &[
                 The same on all nodes. Empty: blobs are refused.",
     },
     Key {
+        name: "blobs.key_file",
+        kind: Kind::Text,
+        default: Some(""),
+        about: "File with the master key that encrypts new blobs, the same on all nodes; `quorate master-key create` \
+                makes one. Blobs that are stored already stay readable. Empty: no encryption.",
+    },
+    Key {
         name: "blobs.max_bytes",
         kind: Kind::Integer { min: 1, max: 1 << 40 },
         default: Some("64GiB"),

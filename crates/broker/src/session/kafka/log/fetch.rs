@@ -10,7 +10,7 @@ use quorate_consensus::RaftGroup;
 use quorate_model::access::{AccessMode, Permission, Resource};
 use quorate_model::batch::kafka::commit_marker;
 use quorate_model::sabotage::{Bug, is_planted};
-use quorate_model::{Offset, PartitionId, Reason};
+use quorate_model::{ClusterMap, Offset, PartitionId, Reason};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
@@ -101,6 +101,10 @@ impl Cursor {
         LogView { group: &self.group, isolation: limits.isolation, takes_zstd: limits.takes_zstd }
     }
 
+    fn is_within(&self, range: LogRange, map: &ClusterMap) -> bool {
+        self.offset >= range.start && (self.offset <= range.end || self.offset <= range.wait_limit(map, &self.log))
+    }
+
     fn has_unread(&self, isolation: Isolation) -> bool {
         self.offset < self.range.readable_end(isolation)
     }
@@ -173,12 +177,12 @@ impl Session {
 
     /// Notes each log's range. Fails a partition whose offset is outside of it even after a read barrier.
     async fn check_ranges(&self, cursors: &mut Cursors) {
-        let mut outside = Vec::new();
+        let (mut outside, map) = (Vec::new(), self.cluster.map.current());
         for slot in cursors {
             let Ok(cursor) = &mut *slot else { continue };
             let progress = *cursor.group.progress().borrow();
             (cursor.range, cursor.log_bytes) = (LogRange::of(&progress), progress.bytes);
-            if !(cursor.range.start..=cursor.range.end).contains(&cursor.offset) {
+            if !cursor.is_within(cursor.range, &map) {
                 outside.push(self.confirm_offset(slot));
             }
         }
@@ -192,7 +196,9 @@ impl Session {
         } else {
             self.confirmed_range(&cursor.log, &cursor.group).await
         };
-        match range.and_then(|range| range.check(cursor.offset, &cursor.log).map(|()| range)) {
+        let is_within = |range| cursor.is_within(range, &self.cluster.map.current());
+        let check = |range: LogRange| if is_within(range) { Ok(()) } else { range.check(cursor.offset, &cursor.log) };
+        match range.and_then(|range| check(range).map(|()| range)) {
             Ok(range) => cursor.range = range,
             Err(error) => *slot = Err(error),
         }

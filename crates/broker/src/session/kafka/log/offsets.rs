@@ -24,6 +24,8 @@ pub enum OffsetQuery {
     Start,
     /// The offset at which reading ends.
     End,
+    /// The highest offset at which a consumer may wait. One beyond it must reset its position.
+    WaitLimit,
     /// The first record whose timestamp isn't before this one.
     Time(u64),
     /// The first record with the greatest timestamp.
@@ -70,6 +72,10 @@ impl Session {
         let since_ms = match query {
             OffsetQuery::Start => return Ok(Some(FoundOffset { offset: range.start, time_ms: None })),
             OffsetQuery::End => return Ok(Some(FoundOffset { offset: end, time_ms: None })),
+            OffsetQuery::WaitLimit => {
+                let offset = range.wait_limit(&self.cluster.map.current(), log);
+                return Ok(Some(FoundOffset { offset, time_ms: None }));
+            }
             OffsetQuery::Time(time_ms) => Some(time_ms),
             OffsetQuery::NewestTime => None,
         };
