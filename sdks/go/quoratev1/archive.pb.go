@@ -28,7 +28,9 @@ type ExportMetadataRequest struct {
 	WithAccess bool `protobuf:"varint,1,opt,name=with_access,json=withAccess,proto3" json:"with_access,omitempty"`
 	// Also returns `ca`. Needs an administrator in every access mode. Only members of the metadata group have the key:
 	// the error of another node names them.
-	WithCa        bool `protobuf:"varint,2,opt,name=with_ca,json=withCa,proto3" json:"with_ca,omitempty"`
+	WithCa bool `protobuf:"varint,2,opt,name=with_ca,json=withCa,proto3" json:"with_ca,omitempty"`
+	// The caller reads `owners`. Otherwise a subscription that a revoked permission has stopped is exported as paused.
+	ReadsOwners   bool `protobuf:"varint,3,opt,name=reads_owners,json=readsOwners,proto3" json:"reads_owners,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -77,6 +79,13 @@ func (x *ExportMetadataRequest) GetWithCa() bool {
 	return false
 }
 
+func (x *ExportMetadataRequest) GetReadsOwners() bool {
+	if x != nil {
+		return x.ReadsOwners
+	}
+	return false
+}
+
 type ExportMetadataResponse struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
 	ClusterMap []byte                 `protobuf:"bytes,1,opt,name=cluster_map,json=clusterMap,proto3" json:"cluster_map,omitempty"`
@@ -93,8 +102,12 @@ type ExportMetadataResponse struct {
 	KafkaTopics []byte `protobuf:"bytes,20,opt,name=kafka_topics,json=kafkaTopics,proto3" json:"kafka_topics,omitempty"`
 	// The rate limits of subscriptions, and `skip_unhealthy` of routes. Empty: there are none.
 	SubscriptionSettings []byte `protobuf:"bytes,21,opt,name=subscription_settings,json=subscriptionSettings,proto3" json:"subscription_settings,omitempty"`
-	unknownFields        protoimpl.UnknownFields
-	sizeCache            protoimpl.SizeCache
+	// The owners of subscriptions, and which of them have lost their permission. Empty: the node has an older version.
+	Owners []byte `protobuf:"bytes,22,opt,name=owners,proto3" json:"owners,omitempty"`
+	// Whether the node has a store for blobs. Absent: it has an older version.
+	HasBlobStore  *bool `protobuf:"varint,23,opt,name=has_blob_store,json=hasBlobStore,proto3,oneof" json:"has_blob_store,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ExportMetadataResponse) Reset() {
@@ -181,6 +194,20 @@ func (x *ExportMetadataResponse) GetSubscriptionSettings() []byte {
 		return x.SubscriptionSettings
 	}
 	return nil
+}
+
+func (x *ExportMetadataResponse) GetOwners() []byte {
+	if x != nil {
+		return x.Owners
+	}
+	return nil
+}
+
+func (x *ExportMetadataResponse) GetHasBlobStore() bool {
+	if x != nil && x.HasBlobStore != nil {
+		return *x.HasBlobStore
+	}
+	return false
 }
 
 type ExportedWindow struct {
@@ -303,8 +330,13 @@ type ExportPartitionRequest struct {
 	// The caller reads batches of version 2, which hold Kafka's records. Otherwise they are converted to version 1, as
 	// native readers see them: repeated and oversized headers are lost.
 	ReadsKafkaBatches bool `protobuf:"varint,5,opt,name=reads_kafka_batches,json=readsKafkaBatches,proto3" json:"reads_kafka_batches,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// The caller reads `gap_offsets`. Otherwise it gets empty, deleted messages for a gap.
+	ReadsGaps bool `protobuf:"varint,6,opt,name=reads_gaps,json=readsGaps,proto3" json:"reads_gaps,omitempty"`
+	// Returns batches up to `uncommitted_end_offset`, also those of open Kafka transactions. Without `from_offset`,
+	// returns `open_transactions`.
+	Uncommitted   bool `protobuf:"varint,7,opt,name=uncommitted,proto3" json:"uncommitted,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ExportPartitionRequest) Reset() {
@@ -372,6 +404,20 @@ func (x *ExportPartitionRequest) GetReadsKafkaBatches() bool {
 	return false
 }
 
+func (x *ExportPartitionRequest) GetReadsGaps() bool {
+	if x != nil {
+		return x.ReadsGaps
+	}
+	return false
+}
+
+func (x *ExportPartitionRequest) GetUncommitted() bool {
+	if x != nil {
+		return x.Uncommitted
+	}
+	return false
+}
+
 type ExportPartitionResponse struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	LogStartOffset uint64                 `protobuf:"varint,1,opt,name=log_start_offset,json=logStartOffset,proto3" json:"log_start_offset,omitempty"`
@@ -388,8 +434,14 @@ type ExportPartitionResponse struct {
 	Finished bool `protobuf:"varint,7,opt,name=finished,proto3" json:"finished,omitempty"`
 	// Set while a Kafka transaction is open: the real end of the log. `end_offset` is the transaction's first offset.
 	UncommittedEndOffset *uint64 `protobuf:"varint,8,opt,name=uncommitted_end_offset,json=uncommittedEndOffset,proto3,oneof" json:"uncommitted_end_offset,omitempty"`
-	unknownFields        protoimpl.UnknownFields
-	sizeCache            protoimpl.SizeCache
+	// Set while a gap is pending at the end of the log: the offset that a client's next record will get.
+	AppendOffset *uint64 `protobuf:"varint,9,opt,name=append_offset,json=appendOffset,proto3,oneof" json:"append_offset,omitempty"`
+	// Kafka's DeleteRecords has removed the messages before this offset.
+	RemovedBeforeOffset uint64 `protobuf:"varint,10,opt,name=removed_before_offset,json=removedBeforeOffset,proto3" json:"removed_before_offset,omitempty"`
+	// The records of open Kafka transactions.
+	OpenTransactions []*ExportedRange `protobuf:"bytes,11,rep,name=open_transactions,json=openTransactions,proto3" json:"open_transactions,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *ExportPartitionResponse) Reset() {
@@ -478,6 +530,80 @@ func (x *ExportPartitionResponse) GetUncommittedEndOffset() uint64 {
 	return 0
 }
 
+func (x *ExportPartitionResponse) GetAppendOffset() uint64 {
+	if x != nil && x.AppendOffset != nil {
+		return *x.AppendOffset
+	}
+	return 0
+}
+
+func (x *ExportPartitionResponse) GetRemovedBeforeOffset() uint64 {
+	if x != nil {
+		return x.RemovedBeforeOffset
+	}
+	return 0
+}
+
+func (x *ExportPartitionResponse) GetOpenTransactions() []*ExportedRange {
+	if x != nil {
+		return x.OpenTransactions
+	}
+	return nil
+}
+
+type ExportedRange struct {
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	StartOffset uint64                 `protobuf:"varint,1,opt,name=start_offset,json=startOffset,proto3" json:"start_offset,omitempty"`
+	// Exclusive.
+	EndOffset     uint64 `protobuf:"varint,2,opt,name=end_offset,json=endOffset,proto3" json:"end_offset,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExportedRange) Reset() {
+	*x = ExportedRange{}
+	mi := &file_quorate_v1_archive_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExportedRange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExportedRange) ProtoMessage() {}
+
+func (x *ExportedRange) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_archive_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExportedRange.ProtoReflect.Descriptor instead.
+func (*ExportedRange) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *ExportedRange) GetStartOffset() uint64 {
+	if x != nil {
+		return x.StartOffset
+	}
+	return 0
+}
+
+func (x *ExportedRange) GetEndOffset() uint64 {
+	if x != nil {
+		return x.EndOffset
+	}
+	return 0
+}
+
 // Also the content of a backup's files: field numbers never change.
 type ExportedBatch struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
@@ -488,14 +614,16 @@ type ExportedBatch struct {
 	ReleasedMs uint64 `protobuf:"varint,3,opt,name=released_ms,json=releasedMs,proto3" json:"released_ms,omitempty"`
 	Batch      []byte `protobuf:"bytes,4,opt,name=batch,proto3" json:"batch,omitempty"`
 	// As in `ReadResponse.Batch`.
-	Publishers    []byte `protobuf:"bytes,5,opt,name=publishers,proto3" json:"publishers,omitempty"`
+	Publishers []byte `protobuf:"bytes,5,opt,name=publishers,proto3" json:"publishers,omitempty"`
+	// Above 0: this is no batch, but a gap of that many offsets without records. An import needs feature level 4.
+	GapOffsets    uint64 `protobuf:"varint,6,opt,name=gap_offsets,json=gapOffsets,proto3" json:"gap_offsets,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ExportedBatch) Reset() {
 	*x = ExportedBatch{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[6]
+	mi := &file_quorate_v1_archive_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -507,7 +635,7 @@ func (x *ExportedBatch) String() string {
 func (*ExportedBatch) ProtoMessage() {}
 
 func (x *ExportedBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[6]
+	mi := &file_quorate_v1_archive_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -520,7 +648,7 @@ func (x *ExportedBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportedBatch.ProtoReflect.Descriptor instead.
 func (*ExportedBatch) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{6}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ExportedBatch) GetBaseOffset() uint64 {
@@ -558,6 +686,13 @@ func (x *ExportedBatch) GetPublishers() []byte {
 	return nil
 }
 
+func (x *ExportedBatch) GetGapOffsets() uint64 {
+	if x != nil {
+		return x.GapOffsets
+	}
+	return 0
+}
+
 type ImportMetadataRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Command       []byte                 `protobuf:"bytes,1,opt,name=command,proto3" json:"command,omitempty"`
@@ -567,7 +702,7 @@ type ImportMetadataRequest struct {
 
 func (x *ImportMetadataRequest) Reset() {
 	*x = ImportMetadataRequest{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[7]
+	mi := &file_quorate_v1_archive_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -579,7 +714,7 @@ func (x *ImportMetadataRequest) String() string {
 func (*ImportMetadataRequest) ProtoMessage() {}
 
 func (x *ImportMetadataRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[7]
+	mi := &file_quorate_v1_archive_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -592,7 +727,7 @@ func (x *ImportMetadataRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportMetadataRequest.ProtoReflect.Descriptor instead.
 func (*ImportMetadataRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{7}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ImportMetadataRequest) GetCommand() []byte {
@@ -613,7 +748,7 @@ type ImportMetadataResponse struct {
 
 func (x *ImportMetadataResponse) Reset() {
 	*x = ImportMetadataResponse{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[8]
+	mi := &file_quorate_v1_archive_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -625,7 +760,7 @@ func (x *ImportMetadataResponse) String() string {
 func (*ImportMetadataResponse) ProtoMessage() {}
 
 func (x *ImportMetadataResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[8]
+	mi := &file_quorate_v1_archive_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -638,7 +773,7 @@ func (x *ImportMetadataResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportMetadataResponse.ProtoReflect.Descriptor instead.
 func (*ImportMetadataResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{8}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ImportMetadataResponse) GetCaAwaitsRotation() bool {
@@ -648,25 +783,31 @@ func (x *ImportMetadataResponse) GetCaAwaitsRotation() bool {
 	return false
 }
 
-// The fields are applied in order.
+// The fields are applied in the order in which they stand here.
 type ImportPartitionRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	GroupId uint64                 `protobuf:"varint,1,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
 	// Drops the log and starts at this offset, unless the log reaches it.
 	StartOffset *uint64 `protobuf:"varint,2,opt,name=start_offset,json=startOffset,proto3,oneof" json:"start_offset,omitempty"`
-	// At most 256 batches. They must continue the log without a gap.
+	// At most 256 batches. Each must begin where the log ends.
 	Batches []*ExportedBatch `protobuf:"bytes,3,rep,name=batches,proto3" json:"batches,omitempty"`
+	// Clients' records will get no offset before this one. The gap begins with the first of them. Needs feature level 4.
+	AppendOffset *uint64 `protobuf:"varint,6,opt,name=append_offset,json=appendOffset,proto3,oneof" json:"append_offset,omitempty"`
+	// Removes the messages before this offset, like Kafka's DeleteRecords. Needs feature level 4.
+	RemovedBeforeOffset *uint64 `protobuf:"varint,7,opt,name=removed_before_offset,json=removedBeforeOffset,proto3,oneof" json:"removed_before_offset,omitempty"`
 	// Exported positions, translated to this cluster's subscription ids. Empty: unchanged.
 	Positions []byte `protobuf:"bytes,4,opt,name=positions,proto3" json:"positions,omitempty"`
-	// Ends the import permanently. Can't be combined with `start_offset`, `batches` or `positions`.
-	Finish        bool `protobuf:"varint,5,opt,name=finish,proto3" json:"finish,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// Ends the import permanently. Can't be combined with the fields above.
+	Finish bool `protobuf:"varint,5,opt,name=finish,proto3" json:"finish,omitempty"`
+	// With `finish`: raises `append_offset` by this count, in the same step. Needs feature level 4.
+	SkippedOffsets uint64 `protobuf:"varint,8,opt,name=skipped_offsets,json=skippedOffsets,proto3" json:"skipped_offsets,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ImportPartitionRequest) Reset() {
 	*x = ImportPartitionRequest{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[9]
+	mi := &file_quorate_v1_archive_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -678,7 +819,7 @@ func (x *ImportPartitionRequest) String() string {
 func (*ImportPartitionRequest) ProtoMessage() {}
 
 func (x *ImportPartitionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[9]
+	mi := &file_quorate_v1_archive_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -691,7 +832,7 @@ func (x *ImportPartitionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportPartitionRequest.ProtoReflect.Descriptor instead.
 func (*ImportPartitionRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{9}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ImportPartitionRequest) GetGroupId() uint64 {
@@ -715,6 +856,20 @@ func (x *ImportPartitionRequest) GetBatches() []*ExportedBatch {
 	return nil
 }
 
+func (x *ImportPartitionRequest) GetAppendOffset() uint64 {
+	if x != nil && x.AppendOffset != nil {
+		return *x.AppendOffset
+	}
+	return 0
+}
+
+func (x *ImportPartitionRequest) GetRemovedBeforeOffset() uint64 {
+	if x != nil && x.RemovedBeforeOffset != nil {
+		return *x.RemovedBeforeOffset
+	}
+	return 0
+}
+
 func (x *ImportPartitionRequest) GetPositions() []byte {
 	if x != nil {
 		return x.Positions
@@ -729,6 +884,13 @@ func (x *ImportPartitionRequest) GetFinish() bool {
 	return false
 }
 
+func (x *ImportPartitionRequest) GetSkippedOffsets() uint64 {
+	if x != nil {
+		return x.SkippedOffsets
+	}
+	return 0
+}
+
 type ImportPartitionResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -737,7 +899,7 @@ type ImportPartitionResponse struct {
 
 func (x *ImportPartitionResponse) Reset() {
 	*x = ImportPartitionResponse{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[10]
+	mi := &file_quorate_v1_archive_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -749,7 +911,7 @@ func (x *ImportPartitionResponse) String() string {
 func (*ImportPartitionResponse) ProtoMessage() {}
 
 func (x *ImportPartitionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[10]
+	mi := &file_quorate_v1_archive_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -762,7 +924,248 @@ func (x *ImportPartitionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportPartitionResponse.ProtoReflect.Descriptor instead.
 func (*ImportPartitionResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{10}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{11}
+}
+
+type ExportBlobRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The attributes `quorate.blob.id` and `quorate.blob.size` of a message.
+	BlobId string `protobuf:"bytes,1,opt,name=blob_id,json=blobId,proto3" json:"blob_id,omitempty"`
+	Size   uint64 `protobuf:"varint,2,opt,name=size,proto3" json:"size,omitempty"`
+	// One of `parts`. Empty: lists them.
+	Part          string `protobuf:"bytes,3,opt,name=part,proto3" json:"part,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExportBlobRequest) Reset() {
+	*x = ExportBlobRequest{}
+	mi := &file_quorate_v1_archive_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExportBlobRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExportBlobRequest) ProtoMessage() {}
+
+func (x *ExportBlobRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_archive_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExportBlobRequest.ProtoReflect.Descriptor instead.
+func (*ExportBlobRequest) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *ExportBlobRequest) GetBlobId() string {
+	if x != nil {
+		return x.BlobId
+	}
+	return ""
+}
+
+func (x *ExportBlobRequest) GetSize() uint64 {
+	if x != nil {
+		return x.Size
+	}
+	return 0
+}
+
+func (x *ExportBlobRequest) GetPart() string {
+	if x != nil {
+		return x.Part
+	}
+	return ""
+}
+
+type ExportBlobResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// In order. Each has 4 MiB, except the last.
+	Parts []string `protobuf:"bytes,1,rep,name=parts,proto3" json:"parts,omitempty"`
+	// The content of `part`, not encrypted.
+	Content       []byte `protobuf:"bytes,2,opt,name=content,proto3" json:"content,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExportBlobResponse) Reset() {
+	*x = ExportBlobResponse{}
+	mi := &file_quorate_v1_archive_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExportBlobResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExportBlobResponse) ProtoMessage() {}
+
+func (x *ExportBlobResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_archive_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExportBlobResponse.ProtoReflect.Descriptor instead.
+func (*ExportBlobResponse) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *ExportBlobResponse) GetParts() []string {
+	if x != nil {
+		return x.Parts
+	}
+	return nil
+}
+
+func (x *ExportBlobResponse) GetContent() []byte {
+	if x != nil {
+		return x.Content
+	}
+	return nil
+}
+
+type ImportBlobRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A topic that is being imported, and has or will get a message that names the blob.
+	TopicId uint64 `protobuf:"varint,1,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
+	// As in `ExportBlobRequest`.
+	BlobId string `protobuf:"bytes,2,opt,name=blob_id,json=blobId,proto3" json:"blob_id,omitempty"`
+	Size   uint64 `protobuf:"varint,3,opt,name=size,proto3" json:"size,omitempty"`
+	// The number of the part in `content`, from 0. Absent: asks whether the cluster has the blob, and restarts its grace
+	// period. Ask first, and then send the parts in order.
+	Part          *uint64 `protobuf:"varint,4,opt,name=part,proto3,oneof" json:"part,omitempty"`
+	Content       []byte  `protobuf:"bytes,5,opt,name=content,proto3" json:"content,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ImportBlobRequest) Reset() {
+	*x = ImportBlobRequest{}
+	mi := &file_quorate_v1_archive_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ImportBlobRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ImportBlobRequest) ProtoMessage() {}
+
+func (x *ImportBlobRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_archive_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ImportBlobRequest.ProtoReflect.Descriptor instead.
+func (*ImportBlobRequest) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *ImportBlobRequest) GetTopicId() uint64 {
+	if x != nil {
+		return x.TopicId
+	}
+	return 0
+}
+
+func (x *ImportBlobRequest) GetBlobId() string {
+	if x != nil {
+		return x.BlobId
+	}
+	return ""
+}
+
+func (x *ImportBlobRequest) GetSize() uint64 {
+	if x != nil {
+		return x.Size
+	}
+	return 0
+}
+
+func (x *ImportBlobRequest) GetPart() uint64 {
+	if x != nil && x.Part != nil {
+		return *x.Part
+	}
+	return 0
+}
+
+func (x *ImportBlobRequest) GetContent() []byte {
+	if x != nil {
+		return x.Content
+	}
+	return nil
+}
+
+type ImportBlobResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The cluster has the whole blob. Only set for a request without `part`, or with the last one.
+	Complete      bool `protobuf:"varint,1,opt,name=complete,proto3" json:"complete,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ImportBlobResponse) Reset() {
+	*x = ImportBlobResponse{}
+	mi := &file_quorate_v1_archive_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ImportBlobResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ImportBlobResponse) ProtoMessage() {}
+
+func (x *ImportBlobResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_archive_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ImportBlobResponse.ProtoReflect.Descriptor instead.
+func (*ImportBlobResponse) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *ImportBlobResponse) GetComplete() bool {
+	if x != nil {
+		return x.Complete
+	}
+	return false
 }
 
 type RecordBackupRequest struct {
@@ -779,7 +1182,7 @@ type RecordBackupRequest struct {
 
 func (x *RecordBackupRequest) Reset() {
 	*x = RecordBackupRequest{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[11]
+	mi := &file_quorate_v1_archive_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -791,7 +1194,7 @@ func (x *RecordBackupRequest) String() string {
 func (*RecordBackupRequest) ProtoMessage() {}
 
 func (x *RecordBackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[11]
+	mi := &file_quorate_v1_archive_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -804,7 +1207,7 @@ func (x *RecordBackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordBackupRequest.ProtoReflect.Descriptor instead.
 func (*RecordBackupRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{11}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *RecordBackupRequest) GetTimeMs() uint64 {
@@ -836,7 +1239,7 @@ type RecordBackupResponse struct {
 
 func (x *RecordBackupResponse) Reset() {
 	*x = RecordBackupResponse{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[12]
+	mi := &file_quorate_v1_archive_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -848,7 +1251,7 @@ func (x *RecordBackupResponse) String() string {
 func (*RecordBackupResponse) ProtoMessage() {}
 
 func (x *RecordBackupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[12]
+	mi := &file_quorate_v1_archive_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -861,7 +1264,7 @@ func (x *RecordBackupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordBackupResponse.ProtoReflect.Descriptor instead.
 func (*RecordBackupResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{12}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{17}
 }
 
 type ExportGroupOffsetsRequest struct {
@@ -878,7 +1281,7 @@ type ExportGroupOffsetsRequest struct {
 
 func (x *ExportGroupOffsetsRequest) Reset() {
 	*x = ExportGroupOffsetsRequest{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[13]
+	mi := &file_quorate_v1_archive_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -890,7 +1293,7 @@ func (x *ExportGroupOffsetsRequest) String() string {
 func (*ExportGroupOffsetsRequest) ProtoMessage() {}
 
 func (x *ExportGroupOffsetsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[13]
+	mi := &file_quorate_v1_archive_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -903,7 +1306,7 @@ func (x *ExportGroupOffsetsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportGroupOffsetsRequest.ProtoReflect.Descriptor instead.
 func (*ExportGroupOffsetsRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{13}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ExportGroupOffsetsRequest) GetCoordinator() uint32 {
@@ -947,7 +1350,7 @@ type ExportGroupOffsetsResponse struct {
 
 func (x *ExportGroupOffsetsResponse) Reset() {
 	*x = ExportGroupOffsetsResponse{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[14]
+	mi := &file_quorate_v1_archive_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -959,7 +1362,7 @@ func (x *ExportGroupOffsetsResponse) String() string {
 func (*ExportGroupOffsetsResponse) ProtoMessage() {}
 
 func (x *ExportGroupOffsetsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[14]
+	mi := &file_quorate_v1_archive_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -972,7 +1375,7 @@ func (x *ExportGroupOffsetsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportGroupOffsetsResponse.ProtoReflect.Descriptor instead.
 func (*ExportGroupOffsetsResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{14}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ExportGroupOffsetsResponse) GetCoordinators() uint32 {
@@ -1007,7 +1410,7 @@ type ExportedGroupOffsets struct {
 
 func (x *ExportedGroupOffsets) Reset() {
 	*x = ExportedGroupOffsets{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[15]
+	mi := &file_quorate_v1_archive_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1019,7 +1422,7 @@ func (x *ExportedGroupOffsets) String() string {
 func (*ExportedGroupOffsets) ProtoMessage() {}
 
 func (x *ExportedGroupOffsets) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[15]
+	mi := &file_quorate_v1_archive_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1032,7 +1435,7 @@ func (x *ExportedGroupOffsets) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportedGroupOffsets.ProtoReflect.Descriptor instead.
 func (*ExportedGroupOffsets) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{15}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ExportedGroupOffsets) GetGroup() string {
@@ -1062,7 +1465,7 @@ type ExportedOffset struct {
 
 func (x *ExportedOffset) Reset() {
 	*x = ExportedOffset{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[16]
+	mi := &file_quorate_v1_archive_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1074,7 +1477,7 @@ func (x *ExportedOffset) String() string {
 func (*ExportedOffset) ProtoMessage() {}
 
 func (x *ExportedOffset) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[16]
+	mi := &file_quorate_v1_archive_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1087,7 +1490,7 @@ func (x *ExportedOffset) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportedOffset.ProtoReflect.Descriptor instead.
 func (*ExportedOffset) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{16}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ExportedOffset) GetTopicId() uint64 {
@@ -1131,7 +1534,7 @@ type ImportGroupOffsetsRequest struct {
 
 func (x *ImportGroupOffsetsRequest) Reset() {
 	*x = ImportGroupOffsetsRequest{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[17]
+	mi := &file_quorate_v1_archive_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1143,7 +1546,7 @@ func (x *ImportGroupOffsetsRequest) String() string {
 func (*ImportGroupOffsetsRequest) ProtoMessage() {}
 
 func (x *ImportGroupOffsetsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[17]
+	mi := &file_quorate_v1_archive_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1156,7 +1559,7 @@ func (x *ImportGroupOffsetsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportGroupOffsetsRequest.ProtoReflect.Descriptor instead.
 func (*ImportGroupOffsetsRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{17}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ImportGroupOffsetsRequest) GetGroup() string {
@@ -1188,7 +1591,7 @@ type ImportGroupOffsetsResponse struct {
 
 func (x *ImportGroupOffsetsResponse) Reset() {
 	*x = ImportGroupOffsetsResponse{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[18]
+	mi := &file_quorate_v1_archive_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1200,7 +1603,7 @@ func (x *ImportGroupOffsetsResponse) String() string {
 func (*ImportGroupOffsetsResponse) ProtoMessage() {}
 
 func (x *ImportGroupOffsetsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[18]
+	mi := &file_quorate_v1_archive_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1213,7 +1616,7 @@ func (x *ImportGroupOffsetsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportGroupOffsetsResponse.ProtoReflect.Descriptor instead.
 func (*ImportGroupOffsetsResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{18}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{23}
 }
 
 var File_quorate_v1_archive_proto protoreflect.FileDescriptor
@@ -1221,11 +1624,12 @@ var File_quorate_v1_archive_proto protoreflect.FileDescriptor
 const file_quorate_v1_archive_proto_rawDesc = "" +
 	"\n" +
 	"\x18quorate/v1/archive.proto\x12\n" +
-	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\"Q\n" +
+	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\"t\n" +
 	"\x15ExportMetadataRequest\x12\x1f\n" +
 	"\vwith_access\x18\x01 \x01(\bR\n" +
 	"withAccess\x12\x17\n" +
-	"\awith_ca\x18\x02 \x01(\bR\x06withCa\"\xf9\x02\n" +
+	"\awith_ca\x18\x02 \x01(\bR\x06withCa\x12!\n" +
+	"\freads_owners\x18\x03 \x01(\bR\vreadsOwners\"\xcf\x03\n" +
 	"\x16ExportMetadataResponse\x12\x1f\n" +
 	"\vcluster_map\x18\x01 \x01(\fR\n" +
 	"clusterMap\x12\x17\n" +
@@ -1236,13 +1640,16 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"\x15deduplication_windows\x18\x05 \x03(\v2\x1a.quorate.v1.ExportedWindowR\x14deduplicationWindows\x12+\n" +
 	"\x11delivery_controls\x18\x06 \x01(\fR\x10deliveryControls\x12!\n" +
 	"\fkafka_topics\x18\x14 \x01(\fR\vkafkaTopics\x123\n" +
-	"\x15subscription_settings\x18\x15 \x01(\fR\x14subscriptionSettings\"H\n" +
+	"\x15subscription_settings\x18\x15 \x01(\fR\x14subscriptionSettings\x12\x16\n" +
+	"\x06owners\x18\x16 \x01(\fR\x06owners\x12)\n" +
+	"\x0ehas_blob_store\x18\x17 \x01(\bH\x00R\fhasBlobStore\x88\x01\x01B\x11\n" +
+	"\x0f_has_blob_store\"H\n" +
 	"\x0eExportedWindow\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\x04R\atopicId\x12\x1b\n" +
 	"\twindow_ms\x18\x02 \x01(\x04R\bwindowMs\"J\n" +
 	"\x14CertificateAuthority\x12 \n" +
 	"\vcertificate\x18\x01 \x01(\fR\vcertificate\x12\x10\n" +
-	"\x03key\x18\x02 \x01(\fR\x03key\"\xd8\x01\n" +
+	"\x03key\x18\x02 \x01(\fR\x03key\"\x99\x02\n" +
 	"\x16ExportPartitionRequest\x12\x19\n" +
 	"\bgroup_id\x18\x01 \x01(\x04R\agroupId\x12$\n" +
 	"\vfrom_offset\x18\x02 \x01(\x04H\x00R\n" +
@@ -1250,8 +1657,11 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"\vreleased_ms\x18\x03 \x01(\x04R\n" +
 	"releasedMs\x12\x1c\n" +
 	"\tpositions\x18\x04 \x01(\bR\tpositions\x12.\n" +
-	"\x13reads_kafka_batches\x18\x05 \x01(\bR\x11readsKafkaBatchesB\x0e\n" +
-	"\f_from_offset\"\xe1\x02\n" +
+	"\x13reads_kafka_batches\x18\x05 \x01(\bR\x11readsKafkaBatches\x12\x1d\n" +
+	"\n" +
+	"reads_gaps\x18\x06 \x01(\bR\treadsGaps\x12 \n" +
+	"\vuncommitted\x18\a \x01(\bR\vuncommittedB\x0e\n" +
+	"\f_from_offset\"\x99\x04\n" +
 	"\x17ExportPartitionResponse\x12(\n" +
 	"\x10log_start_offset\x18\x01 \x01(\x04R\x0elogStartOffset\x12\x1d\n" +
 	"\n" +
@@ -1262,8 +1672,17 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"\abatches\x18\x05 \x03(\v2\x19.quorate.v1.ExportedBatchR\abatches\x12\x1c\n" +
 	"\tpositions\x18\x06 \x01(\fR\tpositions\x12\x1a\n" +
 	"\bfinished\x18\a \x01(\bR\bfinished\x129\n" +
-	"\x16uncommitted_end_offset\x18\b \x01(\x04H\x00R\x14uncommittedEndOffset\x88\x01\x01B\x19\n" +
-	"\x17_uncommitted_end_offset\"\xa8\x01\n" +
+	"\x16uncommitted_end_offset\x18\b \x01(\x04H\x00R\x14uncommittedEndOffset\x88\x01\x01\x12(\n" +
+	"\rappend_offset\x18\t \x01(\x04H\x01R\fappendOffset\x88\x01\x01\x122\n" +
+	"\x15removed_before_offset\x18\n" +
+	" \x01(\x04R\x13removedBeforeOffset\x12F\n" +
+	"\x11open_transactions\x18\v \x03(\v2\x19.quorate.v1.ExportedRangeR\x10openTransactionsB\x19\n" +
+	"\x17_uncommitted_end_offsetB\x10\n" +
+	"\x0e_append_offset\"Q\n" +
+	"\rExportedRange\x12!\n" +
+	"\fstart_offset\x18\x01 \x01(\x04R\vstartOffset\x12\x1d\n" +
+	"\n" +
+	"end_offset\x18\x02 \x01(\x04R\tendOffset\"\xc9\x01\n" +
 	"\rExportedBatch\x12\x1f\n" +
 	"\vbase_offset\x18\x01 \x01(\x04R\n" +
 	"baseOffset\x12\x1f\n" +
@@ -1274,19 +1693,42 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"\x05batch\x18\x04 \x01(\fR\x05batch\x12\x1e\n" +
 	"\n" +
 	"publishers\x18\x05 \x01(\fR\n" +
-	"publishers\"1\n" +
+	"publishers\x12\x1f\n" +
+	"\vgap_offsets\x18\x06 \x01(\x04R\n" +
+	"gapOffsets\"1\n" +
 	"\x15ImportMetadataRequest\x12\x18\n" +
 	"\acommand\x18\x01 \x01(\fR\acommand\"F\n" +
 	"\x16ImportMetadataResponse\x12,\n" +
-	"\x12ca_awaits_rotation\x18\x01 \x01(\bR\x10caAwaitsRotation\"\xd7\x01\n" +
+	"\x12ca_awaits_rotation\x18\x01 \x01(\bR\x10caAwaitsRotation\"\x8f\x03\n" +
 	"\x16ImportPartitionRequest\x12\x19\n" +
 	"\bgroup_id\x18\x01 \x01(\x04R\agroupId\x12&\n" +
 	"\fstart_offset\x18\x02 \x01(\x04H\x00R\vstartOffset\x88\x01\x01\x123\n" +
-	"\abatches\x18\x03 \x03(\v2\x19.quorate.v1.ExportedBatchR\abatches\x12\x1c\n" +
+	"\abatches\x18\x03 \x03(\v2\x19.quorate.v1.ExportedBatchR\abatches\x12(\n" +
+	"\rappend_offset\x18\x06 \x01(\x04H\x01R\fappendOffset\x88\x01\x01\x127\n" +
+	"\x15removed_before_offset\x18\a \x01(\x04H\x02R\x13removedBeforeOffset\x88\x01\x01\x12\x1c\n" +
 	"\tpositions\x18\x04 \x01(\fR\tpositions\x12\x16\n" +
-	"\x06finish\x18\x05 \x01(\bR\x06finishB\x0f\n" +
-	"\r_start_offset\"\x19\n" +
-	"\x17ImportPartitionResponse\"\xa1\x01\n" +
+	"\x06finish\x18\x05 \x01(\bR\x06finish\x12'\n" +
+	"\x0fskipped_offsets\x18\b \x01(\x04R\x0eskippedOffsetsB\x0f\n" +
+	"\r_start_offsetB\x10\n" +
+	"\x0e_append_offsetB\x18\n" +
+	"\x16_removed_before_offset\"\x19\n" +
+	"\x17ImportPartitionResponse\"T\n" +
+	"\x11ExportBlobRequest\x12\x17\n" +
+	"\ablob_id\x18\x01 \x01(\tR\x06blobId\x12\x12\n" +
+	"\x04size\x18\x02 \x01(\x04R\x04size\x12\x12\n" +
+	"\x04part\x18\x03 \x01(\tR\x04part\"D\n" +
+	"\x12ExportBlobResponse\x12\x14\n" +
+	"\x05parts\x18\x01 \x03(\tR\x05parts\x12\x18\n" +
+	"\acontent\x18\x02 \x01(\fR\acontent\"\x97\x01\n" +
+	"\x11ImportBlobRequest\x12\x19\n" +
+	"\btopic_id\x18\x01 \x01(\x04R\atopicId\x12\x17\n" +
+	"\ablob_id\x18\x02 \x01(\tR\x06blobId\x12\x12\n" +
+	"\x04size\x18\x03 \x01(\x04R\x04size\x12\x17\n" +
+	"\x04part\x18\x04 \x01(\x04H\x00R\x04part\x88\x01\x01\x12\x18\n" +
+	"\acontent\x18\x05 \x01(\fR\acontentB\a\n" +
+	"\x05_part\"0\n" +
+	"\x12ImportBlobResponse\x12\x1a\n" +
+	"\bcomplete\x18\x01 \x01(\bR\bcomplete\"\xa1\x01\n" +
 	"\x13RecordBackupRequest\x12\x17\n" +
 	"\atime_ms\x18\x01 \x01(\x04R\x06timeMs\x123\n" +
 	"\x15incomplete_partitions\x18\x02 \x01(\x04R\x14incompletePartitions\x12)\n" +
@@ -1316,14 +1758,18 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x124\n" +
 	"\aoffsets\x18\x02 \x03(\v2\x1a.quorate.v1.ExportedOffsetR\aoffsets\x124\n" +
 	"\aremoved\x18\x03 \x03(\v2\x1a.quorate.v1.ExportedOffsetR\aremoved\"\x1c\n" +
-	"\x1aImportGroupOffsetsResponse2\x9d\a\n" +
+	"\x1aImportGroupOffsetsResponse2\xfa\b\n" +
 	"\x0eArchiveService\x12s\n" +
 	"\x0eExportMetadata\x12!.quorate.v1.ExportMetadataRequest\x1a\".quorate.v1.ExportMetadataResponse\"\x1a\x82\xd3\xe4\x93\x02\x14\x12\x12/v1/cluster:export\x12\x80\x01\n" +
 	"\x0fExportPartition\x12\".quorate.v1.ExportPartitionRequest\x1a#.quorate.v1.ExportPartitionResponse\"$\x82\xd3\xe4\x93\x02\x1e\x12\x1c/v1/groups/{group_id}:export\x12v\n" +
 	"\x0eImportMetadata\x12!.quorate.v1.ImportMetadataRequest\x1a\".quorate.v1.ImportMetadataResponse\"\x1d\x82\xd3\xe4\x93\x02\x17:\x01*\"\x12/v1/cluster:import\x12\x83\x01\n" +
 	"\x0fImportPartition\x12\".quorate.v1.ImportPartitionRequest\x1a#.quorate.v1.ImportPartitionResponse\"'\x82\xd3\xe4\x93\x02!:\x01*\"\x1c/v1/groups/{group_id}:import\x12\x8b\x01\n" +
 	"\x12ExportGroupOffsets\x12%.quorate.v1.ExportGroupOffsetsRequest\x1a&.quorate.v1.ExportGroupOffsetsResponse\"&\x82\xd3\xe4\x93\x02 \x12\x1e/v1/cluster:exportGroupOffsets\x12\x8e\x01\n" +
-	"\x12ImportGroupOffsets\x12%.quorate.v1.ImportGroupOffsetsRequest\x1a&.quorate.v1.ImportGroupOffsetsResponse\")\x82\xd3\xe4\x93\x02#:\x01*\"\x1e/v1/cluster:importGroupOffsets\x12v\n" +
+	"\x12ImportGroupOffsets\x12%.quorate.v1.ImportGroupOffsetsRequest\x1a&.quorate.v1.ImportGroupOffsetsResponse\")\x82\xd3\xe4\x93\x02#:\x01*\"\x1e/v1/cluster:importGroupOffsets\x12k\n" +
+	"\n" +
+	"ExportBlob\x12\x1d.quorate.v1.ExportBlobRequest\x1a\x1e.quorate.v1.ExportBlobResponse\"\x1e\x82\xd3\xe4\x93\x02\x18\x12\x16/v1/cluster:exportBlob\x12n\n" +
+	"\n" +
+	"ImportBlob\x12\x1d.quorate.v1.ImportBlobRequest\x1a\x1e.quorate.v1.ImportBlobResponse\"!\x82\xd3\xe4\x93\x02\x1b:\x01*\"\x16/v1/cluster:importBlob\x12v\n" +
 	"\fRecordBackup\x12\x1f.quorate.v1.RecordBackupRequest\x1a .quorate.v1.RecordBackupResponse\"#\x82\xd3\xe4\x93\x02\x1d:\x01*\"\x18/v1/cluster:recordBackupBK\n" +
 	"\x16com.example.quorate.v1P\x01Z/example.com/quorate/sdks/go/quoratev1;quoratev1b\x06proto3"
 
@@ -1339,7 +1785,7 @@ func file_quorate_v1_archive_proto_rawDescGZIP() []byte {
 	return file_quorate_v1_archive_proto_rawDescData
 }
 
-var file_quorate_v1_archive_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
+var file_quorate_v1_archive_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
 var file_quorate_v1_archive_proto_goTypes = []any{
 	(*ExportMetadataRequest)(nil),      // 0: quorate.v1.ExportMetadataRequest
 	(*ExportMetadataResponse)(nil),     // 1: quorate.v1.ExportMetadataResponse
@@ -1347,48 +1793,58 @@ var file_quorate_v1_archive_proto_goTypes = []any{
 	(*CertificateAuthority)(nil),       // 3: quorate.v1.CertificateAuthority
 	(*ExportPartitionRequest)(nil),     // 4: quorate.v1.ExportPartitionRequest
 	(*ExportPartitionResponse)(nil),    // 5: quorate.v1.ExportPartitionResponse
-	(*ExportedBatch)(nil),              // 6: quorate.v1.ExportedBatch
-	(*ImportMetadataRequest)(nil),      // 7: quorate.v1.ImportMetadataRequest
-	(*ImportMetadataResponse)(nil),     // 8: quorate.v1.ImportMetadataResponse
-	(*ImportPartitionRequest)(nil),     // 9: quorate.v1.ImportPartitionRequest
-	(*ImportPartitionResponse)(nil),    // 10: quorate.v1.ImportPartitionResponse
-	(*RecordBackupRequest)(nil),        // 11: quorate.v1.RecordBackupRequest
-	(*RecordBackupResponse)(nil),       // 12: quorate.v1.RecordBackupResponse
-	(*ExportGroupOffsetsRequest)(nil),  // 13: quorate.v1.ExportGroupOffsetsRequest
-	(*ExportGroupOffsetsResponse)(nil), // 14: quorate.v1.ExportGroupOffsetsResponse
-	(*ExportedGroupOffsets)(nil),       // 15: quorate.v1.ExportedGroupOffsets
-	(*ExportedOffset)(nil),             // 16: quorate.v1.ExportedOffset
-	(*ImportGroupOffsetsRequest)(nil),  // 17: quorate.v1.ImportGroupOffsetsRequest
-	(*ImportGroupOffsetsResponse)(nil), // 18: quorate.v1.ImportGroupOffsetsResponse
+	(*ExportedRange)(nil),              // 6: quorate.v1.ExportedRange
+	(*ExportedBatch)(nil),              // 7: quorate.v1.ExportedBatch
+	(*ImportMetadataRequest)(nil),      // 8: quorate.v1.ImportMetadataRequest
+	(*ImportMetadataResponse)(nil),     // 9: quorate.v1.ImportMetadataResponse
+	(*ImportPartitionRequest)(nil),     // 10: quorate.v1.ImportPartitionRequest
+	(*ImportPartitionResponse)(nil),    // 11: quorate.v1.ImportPartitionResponse
+	(*ExportBlobRequest)(nil),          // 12: quorate.v1.ExportBlobRequest
+	(*ExportBlobResponse)(nil),         // 13: quorate.v1.ExportBlobResponse
+	(*ImportBlobRequest)(nil),          // 14: quorate.v1.ImportBlobRequest
+	(*ImportBlobResponse)(nil),         // 15: quorate.v1.ImportBlobResponse
+	(*RecordBackupRequest)(nil),        // 16: quorate.v1.RecordBackupRequest
+	(*RecordBackupResponse)(nil),       // 17: quorate.v1.RecordBackupResponse
+	(*ExportGroupOffsetsRequest)(nil),  // 18: quorate.v1.ExportGroupOffsetsRequest
+	(*ExportGroupOffsetsResponse)(nil), // 19: quorate.v1.ExportGroupOffsetsResponse
+	(*ExportedGroupOffsets)(nil),       // 20: quorate.v1.ExportedGroupOffsets
+	(*ExportedOffset)(nil),             // 21: quorate.v1.ExportedOffset
+	(*ImportGroupOffsetsRequest)(nil),  // 22: quorate.v1.ImportGroupOffsetsRequest
+	(*ImportGroupOffsetsResponse)(nil), // 23: quorate.v1.ImportGroupOffsetsResponse
 }
 var file_quorate_v1_archive_proto_depIdxs = []int32{
 	3,  // 0: quorate.v1.ExportMetadataResponse.ca:type_name -> quorate.v1.CertificateAuthority
 	2,  // 1: quorate.v1.ExportMetadataResponse.deduplication_windows:type_name -> quorate.v1.ExportedWindow
-	6,  // 2: quorate.v1.ExportPartitionResponse.batches:type_name -> quorate.v1.ExportedBatch
-	6,  // 3: quorate.v1.ImportPartitionRequest.batches:type_name -> quorate.v1.ExportedBatch
-	15, // 4: quorate.v1.ExportGroupOffsetsResponse.groups:type_name -> quorate.v1.ExportedGroupOffsets
-	16, // 5: quorate.v1.ExportedGroupOffsets.offsets:type_name -> quorate.v1.ExportedOffset
-	16, // 6: quorate.v1.ImportGroupOffsetsRequest.offsets:type_name -> quorate.v1.ExportedOffset
-	16, // 7: quorate.v1.ImportGroupOffsetsRequest.removed:type_name -> quorate.v1.ExportedOffset
-	0,  // 8: quorate.v1.ArchiveService.ExportMetadata:input_type -> quorate.v1.ExportMetadataRequest
-	4,  // 9: quorate.v1.ArchiveService.ExportPartition:input_type -> quorate.v1.ExportPartitionRequest
-	7,  // 10: quorate.v1.ArchiveService.ImportMetadata:input_type -> quorate.v1.ImportMetadataRequest
-	9,  // 11: quorate.v1.ArchiveService.ImportPartition:input_type -> quorate.v1.ImportPartitionRequest
-	13, // 12: quorate.v1.ArchiveService.ExportGroupOffsets:input_type -> quorate.v1.ExportGroupOffsetsRequest
-	17, // 13: quorate.v1.ArchiveService.ImportGroupOffsets:input_type -> quorate.v1.ImportGroupOffsetsRequest
-	11, // 14: quorate.v1.ArchiveService.RecordBackup:input_type -> quorate.v1.RecordBackupRequest
-	1,  // 15: quorate.v1.ArchiveService.ExportMetadata:output_type -> quorate.v1.ExportMetadataResponse
-	5,  // 16: quorate.v1.ArchiveService.ExportPartition:output_type -> quorate.v1.ExportPartitionResponse
-	8,  // 17: quorate.v1.ArchiveService.ImportMetadata:output_type -> quorate.v1.ImportMetadataResponse
-	10, // 18: quorate.v1.ArchiveService.ImportPartition:output_type -> quorate.v1.ImportPartitionResponse
-	14, // 19: quorate.v1.ArchiveService.ExportGroupOffsets:output_type -> quorate.v1.ExportGroupOffsetsResponse
-	18, // 20: quorate.v1.ArchiveService.ImportGroupOffsets:output_type -> quorate.v1.ImportGroupOffsetsResponse
-	12, // 21: quorate.v1.ArchiveService.RecordBackup:output_type -> quorate.v1.RecordBackupResponse
-	15, // [15:22] is the sub-list for method output_type
-	8,  // [8:15] is the sub-list for method input_type
-	8,  // [8:8] is the sub-list for extension type_name
-	8,  // [8:8] is the sub-list for extension extendee
-	0,  // [0:8] is the sub-list for field type_name
+	7,  // 2: quorate.v1.ExportPartitionResponse.batches:type_name -> quorate.v1.ExportedBatch
+	6,  // 3: quorate.v1.ExportPartitionResponse.open_transactions:type_name -> quorate.v1.ExportedRange
+	7,  // 4: quorate.v1.ImportPartitionRequest.batches:type_name -> quorate.v1.ExportedBatch
+	20, // 5: quorate.v1.ExportGroupOffsetsResponse.groups:type_name -> quorate.v1.ExportedGroupOffsets
+	21, // 6: quorate.v1.ExportedGroupOffsets.offsets:type_name -> quorate.v1.ExportedOffset
+	21, // 7: quorate.v1.ImportGroupOffsetsRequest.offsets:type_name -> quorate.v1.ExportedOffset
+	21, // 8: quorate.v1.ImportGroupOffsetsRequest.removed:type_name -> quorate.v1.ExportedOffset
+	0,  // 9: quorate.v1.ArchiveService.ExportMetadata:input_type -> quorate.v1.ExportMetadataRequest
+	4,  // 10: quorate.v1.ArchiveService.ExportPartition:input_type -> quorate.v1.ExportPartitionRequest
+	8,  // 11: quorate.v1.ArchiveService.ImportMetadata:input_type -> quorate.v1.ImportMetadataRequest
+	10, // 12: quorate.v1.ArchiveService.ImportPartition:input_type -> quorate.v1.ImportPartitionRequest
+	18, // 13: quorate.v1.ArchiveService.ExportGroupOffsets:input_type -> quorate.v1.ExportGroupOffsetsRequest
+	22, // 14: quorate.v1.ArchiveService.ImportGroupOffsets:input_type -> quorate.v1.ImportGroupOffsetsRequest
+	12, // 15: quorate.v1.ArchiveService.ExportBlob:input_type -> quorate.v1.ExportBlobRequest
+	14, // 16: quorate.v1.ArchiveService.ImportBlob:input_type -> quorate.v1.ImportBlobRequest
+	16, // 17: quorate.v1.ArchiveService.RecordBackup:input_type -> quorate.v1.RecordBackupRequest
+	1,  // 18: quorate.v1.ArchiveService.ExportMetadata:output_type -> quorate.v1.ExportMetadataResponse
+	5,  // 19: quorate.v1.ArchiveService.ExportPartition:output_type -> quorate.v1.ExportPartitionResponse
+	9,  // 20: quorate.v1.ArchiveService.ImportMetadata:output_type -> quorate.v1.ImportMetadataResponse
+	11, // 21: quorate.v1.ArchiveService.ImportPartition:output_type -> quorate.v1.ImportPartitionResponse
+	19, // 22: quorate.v1.ArchiveService.ExportGroupOffsets:output_type -> quorate.v1.ExportGroupOffsetsResponse
+	23, // 23: quorate.v1.ArchiveService.ImportGroupOffsets:output_type -> quorate.v1.ImportGroupOffsetsResponse
+	13, // 24: quorate.v1.ArchiveService.ExportBlob:output_type -> quorate.v1.ExportBlobResponse
+	15, // 25: quorate.v1.ArchiveService.ImportBlob:output_type -> quorate.v1.ImportBlobResponse
+	17, // 26: quorate.v1.ArchiveService.RecordBackup:output_type -> quorate.v1.RecordBackupResponse
+	18, // [18:27] is the sub-list for method output_type
+	9,  // [9:18] is the sub-list for method input_type
+	9,  // [9:9] is the sub-list for extension type_name
+	9,  // [9:9] is the sub-list for extension extendee
+	0,  // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_archive_proto_init() }
@@ -1396,18 +1852,20 @@ func file_quorate_v1_archive_proto_init() {
 	if File_quorate_v1_archive_proto != nil {
 		return
 	}
+	file_quorate_v1_archive_proto_msgTypes[1].OneofWrappers = []any{}
 	file_quorate_v1_archive_proto_msgTypes[4].OneofWrappers = []any{}
 	file_quorate_v1_archive_proto_msgTypes[5].OneofWrappers = []any{}
-	file_quorate_v1_archive_proto_msgTypes[9].OneofWrappers = []any{}
-	file_quorate_v1_archive_proto_msgTypes[11].OneofWrappers = []any{}
-	file_quorate_v1_archive_proto_msgTypes[13].OneofWrappers = []any{}
+	file_quorate_v1_archive_proto_msgTypes[10].OneofWrappers = []any{}
+	file_quorate_v1_archive_proto_msgTypes[14].OneofWrappers = []any{}
+	file_quorate_v1_archive_proto_msgTypes[16].OneofWrappers = []any{}
+	file_quorate_v1_archive_proto_msgTypes[18].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorate_v1_archive_proto_rawDesc), len(file_quorate_v1_archive_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   19,
+			NumMessages:   24,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

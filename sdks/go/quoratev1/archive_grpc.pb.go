@@ -25,6 +25,8 @@ const (
 	ArchiveService_ImportPartition_FullMethodName    = "/quorate.v1.ArchiveService/ImportPartition"
 	ArchiveService_ExportGroupOffsets_FullMethodName = "/quorate.v1.ArchiveService/ExportGroupOffsets"
 	ArchiveService_ImportGroupOffsets_FullMethodName = "/quorate.v1.ArchiveService/ImportGroupOffsets"
+	ArchiveService_ExportBlob_FullMethodName         = "/quorate.v1.ArchiveService/ExportBlob"
+	ArchiveService_ImportBlob_FullMethodName         = "/quorate.v1.ArchiveService/ImportBlob"
 	ArchiveService_RecordBackup_FullMethodName       = "/quorate.v1.ArchiveService/RecordBackup"
 )
 
@@ -48,6 +50,10 @@ type ArchiveServiceClient interface {
 	ExportGroupOffsets(ctx context.Context, in *ExportGroupOffsetsRequest, opts ...grpc.CallOption) (*ExportGroupOffsetsResponse, error)
 	// Sets and removes a consumer group's offsets in topics that are being imported. Idempotent.
 	ImportGroupOffsets(ctx context.Context, in *ImportGroupOffsetsRequest, opts ...grpc.CallOption) (*ImportGroupOffsetsResponse, error)
+	// Lists the parts of a blob, or returns one of them.
+	ExportBlob(ctx context.Context, in *ExportBlobRequest, opts ...grpc.CallOption) (*ExportBlobResponse, error)
+	// Stores this cluster's own copy of a blob that an imported message names. Idempotent.
+	ImportBlob(ctx context.Context, in *ImportBlobRequest, opts ...grpc.CallOption) (*ImportBlobResponse, error)
 	// Notes that a backup has added a run, for the metrics `quorate_backup_…`. Idempotent.
 	RecordBackup(ctx context.Context, in *RecordBackupRequest, opts ...grpc.CallOption) (*RecordBackupResponse, error)
 }
@@ -120,6 +126,26 @@ func (c *archiveServiceClient) ImportGroupOffsets(ctx context.Context, in *Impor
 	return out, nil
 }
 
+func (c *archiveServiceClient) ExportBlob(ctx context.Context, in *ExportBlobRequest, opts ...grpc.CallOption) (*ExportBlobResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ExportBlobResponse)
+	err := c.cc.Invoke(ctx, ArchiveService_ExportBlob_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *archiveServiceClient) ImportBlob(ctx context.Context, in *ImportBlobRequest, opts ...grpc.CallOption) (*ImportBlobResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ImportBlobResponse)
+	err := c.cc.Invoke(ctx, ArchiveService_ImportBlob_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *archiveServiceClient) RecordBackup(ctx context.Context, in *RecordBackupRequest, opts ...grpc.CallOption) (*RecordBackupResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(RecordBackupResponse)
@@ -150,6 +176,10 @@ type ArchiveServiceServer interface {
 	ExportGroupOffsets(context.Context, *ExportGroupOffsetsRequest) (*ExportGroupOffsetsResponse, error)
 	// Sets and removes a consumer group's offsets in topics that are being imported. Idempotent.
 	ImportGroupOffsets(context.Context, *ImportGroupOffsetsRequest) (*ImportGroupOffsetsResponse, error)
+	// Lists the parts of a blob, or returns one of them.
+	ExportBlob(context.Context, *ExportBlobRequest) (*ExportBlobResponse, error)
+	// Stores this cluster's own copy of a blob that an imported message names. Idempotent.
+	ImportBlob(context.Context, *ImportBlobRequest) (*ImportBlobResponse, error)
 	// Notes that a backup has added a run, for the metrics `quorate_backup_…`. Idempotent.
 	RecordBackup(context.Context, *RecordBackupRequest) (*RecordBackupResponse, error)
 	mustEmbedUnimplementedArchiveServiceServer()
@@ -179,6 +209,12 @@ func (UnimplementedArchiveServiceServer) ExportGroupOffsets(context.Context, *Ex
 }
 func (UnimplementedArchiveServiceServer) ImportGroupOffsets(context.Context, *ImportGroupOffsetsRequest) (*ImportGroupOffsetsResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method ImportGroupOffsets not implemented")
+}
+func (UnimplementedArchiveServiceServer) ExportBlob(context.Context, *ExportBlobRequest) (*ExportBlobResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method ExportBlob not implemented")
+}
+func (UnimplementedArchiveServiceServer) ImportBlob(context.Context, *ImportBlobRequest) (*ImportBlobResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method ImportBlob not implemented")
 }
 func (UnimplementedArchiveServiceServer) RecordBackup(context.Context, *RecordBackupRequest) (*RecordBackupResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method RecordBackup not implemented")
@@ -312,6 +348,42 @@ func _ArchiveService_ImportGroupOffsets_Handler(srv interface{}, ctx context.Con
 	return interceptor(ctx, in, info, handler)
 }
 
+func _ArchiveService_ExportBlob_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ExportBlobRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ArchiveServiceServer).ExportBlob(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: ArchiveService_ExportBlob_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ArchiveServiceServer).ExportBlob(ctx, req.(*ExportBlobRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _ArchiveService_ImportBlob_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ImportBlobRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ArchiveServiceServer).ImportBlob(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: ArchiveService_ImportBlob_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ArchiveServiceServer).ImportBlob(ctx, req.(*ImportBlobRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _ArchiveService_RecordBackup_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(RecordBackupRequest)
 	if err := dec(in); err != nil {
@@ -360,6 +432,14 @@ var ArchiveService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ImportGroupOffsets",
 			Handler:    _ArchiveService_ImportGroupOffsets_Handler,
+		},
+		{
+			MethodName: "ExportBlob",
+			Handler:    _ArchiveService_ExportBlob_Handler,
+		},
+		{
+			MethodName: "ImportBlob",
+			Handler:    _ArchiveService_ImportBlob_Handler,
 		},
 		{
 			MethodName: "RecordBackup",

@@ -278,15 +278,17 @@ type PartitionStatus struct {
 	LeaderNodeId   uint64   `protobuf:"varint,2,opt,name=leader_node_id,json=leaderNodeId,proto3" json:"leader_node_id,omitempty"`
 	ReplicaNodeIds []uint64 `protobuf:"varint,3,rep,packed,name=replica_node_ids,json=replicaNodeIds,proto3" json:"replica_node_ids,omitempty"`
 	LogStartOffset uint64   `protobuf:"varint,4,opt,name=log_start_offset,json=logStartOffset,proto3" json:"log_start_offset,omitempty"`
-	// Offset that the next record will get.
+	// Offset that the next record will get. The first record after a restore or a promotion may get a higher one.
 	EndOffset uint64 `protobuf:"varint,5,opt,name=end_offset,json=endOffset,proto3" json:"end_offset,omitempty"`
 	Bytes     uint64 `protobuf:"varint,6,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// The leader didn't answer in time: offsets are unknown.
 	Unavailable bool `protobuf:"varint,7,opt,name=unavailable,proto3" json:"unavailable,omitempty"`
-	// Records between the offsets that were deleted.
+	// Records between the offsets that were deleted, and offsets that a restore or a promotion has skipped.
 	DeletedMessages uint64 `protobuf:"varint,8,opt,name=deleted_messages,json=deletedMessages,proto3" json:"deleted_messages,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Kafka's DeleteRecords has removed the messages before this offset.
+	RemovedBeforeOffset uint64 `protobuf:"varint,9,opt,name=removed_before_offset,json=removedBeforeOffset,proto3" json:"removed_before_offset,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *PartitionStatus) Reset() {
@@ -371,6 +373,13 @@ func (x *PartitionStatus) GetUnavailable() bool {
 func (x *PartitionStatus) GetDeletedMessages() uint64 {
 	if x != nil {
 		return x.DeletedMessages
+	}
+	return 0
+}
+
+func (x *PartitionStatus) GetRemovedBeforeOffset() uint64 {
+	if x != nil {
+		return x.RemovedBeforeOffset
 	}
 	return 0
 }
@@ -915,7 +924,7 @@ const file_quorate_v1_topic_proto_rawDesc = "" +
 	"\x05bytes\x18\x02 \x01(\x04H\x00R\x05bytes\x88\x01\x01\x12\x1f\n" +
 	"\bmessages\x18\x03 \x01(\x04H\x01R\bmessages\x88\x01\x01B\b\n" +
 	"\x06_bytesB\v\n" +
-	"\t_messages\"\xab\x02\n" +
+	"\t_messages\"\xdf\x02\n" +
 	"\x0fPartitionStatus\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12$\n" +
 	"\x0eleader_node_id\x18\x02 \x01(\x04R\fleaderNodeId\x12(\n" +
@@ -925,7 +934,8 @@ const file_quorate_v1_topic_proto_rawDesc = "" +
 	"end_offset\x18\x05 \x01(\x04R\tendOffset\x12\x14\n" +
 	"\x05bytes\x18\x06 \x01(\x04R\x05bytes\x12 \n" +
 	"\vunavailable\x18\a \x01(\bR\vunavailable\x12)\n" +
-	"\x10deleted_messages\x18\b \x01(\x04R\x0fdeletedMessages\"\\\n" +
+	"\x10deleted_messages\x18\b \x01(\x04R\x0fdeletedMessages\x122\n" +
+	"\x15removed_before_offset\x18\t \x01(\x04R\x13removedBeforeOffset\"\\\n" +
 	"\x12CreateTopicRequest\x12'\n" +
 	"\x05topic\x18\x01 \x01(\v2\x11.quorate.v1.TopicR\x05topic\x12\x1d\n" +
 	"\n" +

@@ -36,11 +36,16 @@ from .archive_pb2 import ExportedWindow as ExportedWindow
 from .archive_pb2 import CertificateAuthority as CertificateAuthority
 from .archive_pb2 import ExportPartitionRequest as ExportPartitionRequest
 from .archive_pb2 import ExportPartitionResponse as ExportPartitionResponse
+from .archive_pb2 import ExportedRange as ExportedRange
 from .archive_pb2 import ExportedBatch as ExportedBatch
 from .archive_pb2 import ImportMetadataRequest as ImportMetadataRequest
 from .archive_pb2 import ImportMetadataResponse as ImportMetadataResponse
 from .archive_pb2 import ImportPartitionRequest as ImportPartitionRequest
 from .archive_pb2 import ImportPartitionResponse as ImportPartitionResponse
+from .archive_pb2 import ExportBlobRequest as ExportBlobRequest
+from .archive_pb2 import ExportBlobResponse as ExportBlobResponse
+from .archive_pb2 import ImportBlobRequest as ImportBlobRequest
+from .archive_pb2 import ImportBlobResponse as ImportBlobResponse
 from .archive_pb2 import RecordBackupRequest as RecordBackupRequest
 from .archive_pb2 import RecordBackupResponse as RecordBackupResponse
 from .archive_pb2 import ExportGroupOffsetsRequest as ExportGroupOffsetsRequest

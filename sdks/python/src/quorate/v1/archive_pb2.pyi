@@ -18,15 +18,18 @@ class ExportMetadataRequest(google.protobuf.message.Message):
 
     WITH_ACCESS_FIELD_NUMBER: builtins.int
     WITH_CA_FIELD_NUMBER: builtins.int
+    READS_OWNERS_FIELD_NUMBER: builtins.int
     with_access: builtins.bool
     with_ca: builtins.bool
+    reads_owners: builtins.bool
     def __init__(
         self,
         *,
         with_access: builtins.bool = ...,
         with_ca: builtins.bool = ...,
+        reads_owners: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["with_access", b"with_access", "with_ca", b"with_ca"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["reads_owners", b"reads_owners", "with_access", b"with_access", "with_ca", b"with_ca"]) -> None: ...
 
 global___ExportMetadataRequest = ExportMetadataRequest
 
@@ -42,12 +45,16 @@ class ExportMetadataResponse(google.protobuf.message.Message):
     DELIVERY_CONTROLS_FIELD_NUMBER: builtins.int
     KAFKA_TOPICS_FIELD_NUMBER: builtins.int
     SUBSCRIPTION_SETTINGS_FIELD_NUMBER: builtins.int
+    OWNERS_FIELD_NUMBER: builtins.int
+    HAS_BLOB_STORE_FIELD_NUMBER: builtins.int
     cluster_map: builtins.bytes
     time_ms: builtins.int
     has_access: builtins.bool
     delivery_controls: builtins.bytes
     kafka_topics: builtins.bytes
     subscription_settings: builtins.bytes
+    owners: builtins.bytes
+    has_blob_store: builtins.bool
     @property
     def ca(self) -> global___CertificateAuthority: ...
     @property
@@ -63,9 +70,12 @@ class ExportMetadataResponse(google.protobuf.message.Message):
         delivery_controls: builtins.bytes = ...,
         kafka_topics: builtins.bytes = ...,
         subscription_settings: builtins.bytes = ...,
+        owners: builtins.bytes = ...,
+        has_blob_store: builtins.bool | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["ca", b"ca"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ca", b"ca", "cluster_map", b"cluster_map", "deduplication_windows", b"deduplication_windows", "delivery_controls", b"delivery_controls", "has_access", b"has_access", "kafka_topics", b"kafka_topics", "subscription_settings", b"subscription_settings", "time_ms", b"time_ms"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_has_blob_store", b"_has_blob_store", "ca", b"ca", "has_blob_store", b"has_blob_store"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_has_blob_store", b"_has_blob_store", "ca", b"ca", "cluster_map", b"cluster_map", "deduplication_windows", b"deduplication_windows", "delivery_controls", b"delivery_controls", "has_access", b"has_access", "has_blob_store", b"has_blob_store", "kafka_topics", b"kafka_topics", "owners", b"owners", "subscription_settings", b"subscription_settings", "time_ms", b"time_ms"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_has_blob_store", b"_has_blob_store"]) -> typing.Literal["has_blob_store"] | None: ...
 
 global___ExportMetadataResponse = ExportMetadataResponse
 
@@ -114,11 +124,15 @@ class ExportPartitionRequest(google.protobuf.message.Message):
     RELEASED_MS_FIELD_NUMBER: builtins.int
     POSITIONS_FIELD_NUMBER: builtins.int
     READS_KAFKA_BATCHES_FIELD_NUMBER: builtins.int
+    READS_GAPS_FIELD_NUMBER: builtins.int
+    UNCOMMITTED_FIELD_NUMBER: builtins.int
     group_id: builtins.int
     from_offset: builtins.int
     released_ms: builtins.int
     positions: builtins.bool
     reads_kafka_batches: builtins.bool
+    reads_gaps: builtins.bool
+    uncommitted: builtins.bool
     def __init__(
         self,
         *,
@@ -127,9 +141,11 @@ class ExportPartitionRequest(google.protobuf.message.Message):
         released_ms: builtins.int = ...,
         positions: builtins.bool = ...,
         reads_kafka_batches: builtins.bool = ...,
+        reads_gaps: builtins.bool = ...,
+        uncommitted: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_from_offset", b"_from_offset", "from_offset", b"from_offset"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_from_offset", b"_from_offset", "from_offset", b"from_offset", "group_id", b"group_id", "positions", b"positions", "reads_kafka_batches", b"reads_kafka_batches", "released_ms", b"released_ms"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_from_offset", b"_from_offset", "from_offset", b"from_offset", "group_id", b"group_id", "positions", b"positions", "reads_gaps", b"reads_gaps", "reads_kafka_batches", b"reads_kafka_batches", "released_ms", b"released_ms", "uncommitted", b"uncommitted"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_from_offset", b"_from_offset"]) -> typing.Literal["from_offset"] | None: ...
 
 global___ExportPartitionRequest = ExportPartitionRequest
@@ -146,6 +162,9 @@ class ExportPartitionResponse(google.protobuf.message.Message):
     POSITIONS_FIELD_NUMBER: builtins.int
     FINISHED_FIELD_NUMBER: builtins.int
     UNCOMMITTED_END_OFFSET_FIELD_NUMBER: builtins.int
+    APPEND_OFFSET_FIELD_NUMBER: builtins.int
+    REMOVED_BEFORE_OFFSET_FIELD_NUMBER: builtins.int
+    OPEN_TRANSACTIONS_FIELD_NUMBER: builtins.int
     log_start_offset: builtins.int
     end_offset: builtins.int
     time_ms: builtins.int
@@ -153,8 +172,12 @@ class ExportPartitionResponse(google.protobuf.message.Message):
     positions: builtins.bytes
     finished: builtins.bool
     uncommitted_end_offset: builtins.int
+    append_offset: builtins.int
+    removed_before_offset: builtins.int
     @property
     def batches(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ExportedBatch]: ...
+    @property
+    def open_transactions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ExportedRange]: ...
     def __init__(
         self,
         *,
@@ -166,12 +189,36 @@ class ExportPartitionResponse(google.protobuf.message.Message):
         positions: builtins.bytes = ...,
         finished: builtins.bool = ...,
         uncommitted_end_offset: builtins.int | None = ...,
+        append_offset: builtins.int | None = ...,
+        removed_before_offset: builtins.int = ...,
+        open_transactions: collections.abc.Iterable[global___ExportedRange] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_uncommitted_end_offset", b"_uncommitted_end_offset", "uncommitted_end_offset", b"uncommitted_end_offset"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_uncommitted_end_offset", b"_uncommitted_end_offset", "batches", b"batches", "end_offset", b"end_offset", "finished", b"finished", "log_start_offset", b"log_start_offset", "positions", b"positions", "released_ms", b"released_ms", "time_ms", b"time_ms", "uncommitted_end_offset", b"uncommitted_end_offset"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_uncommitted_end_offset", b"_uncommitted_end_offset", "append_offset", b"append_offset", "uncommitted_end_offset", b"uncommitted_end_offset"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_uncommitted_end_offset", b"_uncommitted_end_offset", "append_offset", b"append_offset", "batches", b"batches", "end_offset", b"end_offset", "finished", b"finished", "log_start_offset", b"log_start_offset", "open_transactions", b"open_transactions", "positions", b"positions", "released_ms", b"released_ms", "removed_before_offset", b"removed_before_offset", "time_ms", b"time_ms", "uncommitted_end_offset", b"uncommitted_end_offset"]) -> None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_append_offset", b"_append_offset"]) -> typing.Literal["append_offset"] | None: ...
+    @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_uncommitted_end_offset", b"_uncommitted_end_offset"]) -> typing.Literal["uncommitted_end_offset"] | None: ...
 
 global___ExportPartitionResponse = ExportPartitionResponse
+
+@typing.final
+class ExportedRange(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    START_OFFSET_FIELD_NUMBER: builtins.int
+    END_OFFSET_FIELD_NUMBER: builtins.int
+    start_offset: builtins.int
+    end_offset: builtins.int
+    def __init__(
+        self,
+        *,
+        start_offset: builtins.int = ...,
+        end_offset: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["end_offset", b"end_offset", "start_offset", b"start_offset"]) -> None: ...
+
+global___ExportedRange = ExportedRange
 
 @typing.final
 class ExportedBatch(google.protobuf.message.Message):
@@ -182,11 +229,13 @@ class ExportedBatch(google.protobuf.message.Message):
     RELEASED_MS_FIELD_NUMBER: builtins.int
     BATCH_FIELD_NUMBER: builtins.int
     PUBLISHERS_FIELD_NUMBER: builtins.int
+    GAP_OFFSETS_FIELD_NUMBER: builtins.int
     base_offset: builtins.int
     appended_ms: builtins.int
     released_ms: builtins.int
     batch: builtins.bytes
     publishers: builtins.bytes
+    gap_offsets: builtins.int
     def __init__(
         self,
         *,
@@ -195,8 +244,9 @@ class ExportedBatch(google.protobuf.message.Message):
         released_ms: builtins.int = ...,
         batch: builtins.bytes = ...,
         publishers: builtins.bytes = ...,
+        gap_offsets: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["appended_ms", b"appended_ms", "base_offset", b"base_offset", "batch", b"batch", "publishers", b"publishers", "released_ms", b"released_ms"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["appended_ms", b"appended_ms", "base_offset", b"base_offset", "batch", b"batch", "gap_offsets", b"gap_offsets", "publishers", b"publishers", "released_ms", b"released_ms"]) -> None: ...
 
 global___ExportedBatch = ExportedBatch
 
@@ -237,12 +287,18 @@ class ImportPartitionRequest(google.protobuf.message.Message):
     GROUP_ID_FIELD_NUMBER: builtins.int
     START_OFFSET_FIELD_NUMBER: builtins.int
     BATCHES_FIELD_NUMBER: builtins.int
+    APPEND_OFFSET_FIELD_NUMBER: builtins.int
+    REMOVED_BEFORE_OFFSET_FIELD_NUMBER: builtins.int
     POSITIONS_FIELD_NUMBER: builtins.int
     FINISH_FIELD_NUMBER: builtins.int
+    SKIPPED_OFFSETS_FIELD_NUMBER: builtins.int
     group_id: builtins.int
     start_offset: builtins.int
+    append_offset: builtins.int
+    removed_before_offset: builtins.int
     positions: builtins.bytes
     finish: builtins.bool
+    skipped_offsets: builtins.int
     @property
     def batches(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ExportedBatch]: ...
     def __init__(
@@ -251,11 +307,19 @@ class ImportPartitionRequest(google.protobuf.message.Message):
         group_id: builtins.int = ...,
         start_offset: builtins.int | None = ...,
         batches: collections.abc.Iterable[global___ExportedBatch] | None = ...,
+        append_offset: builtins.int | None = ...,
+        removed_before_offset: builtins.int | None = ...,
         positions: builtins.bytes = ...,
         finish: builtins.bool = ...,
+        skipped_offsets: builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_start_offset", b"_start_offset", "start_offset", b"start_offset"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_start_offset", b"_start_offset", "batches", b"batches", "finish", b"finish", "group_id", b"group_id", "positions", b"positions", "start_offset", b"start_offset"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_removed_before_offset", b"_removed_before_offset", "_start_offset", b"_start_offset", "append_offset", b"append_offset", "removed_before_offset", b"removed_before_offset", "start_offset", b"start_offset"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_removed_before_offset", b"_removed_before_offset", "_start_offset", b"_start_offset", "append_offset", b"append_offset", "batches", b"batches", "finish", b"finish", "group_id", b"group_id", "positions", b"positions", "removed_before_offset", b"removed_before_offset", "skipped_offsets", b"skipped_offsets", "start_offset", b"start_offset"]) -> None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_append_offset", b"_append_offset"]) -> typing.Literal["append_offset"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_removed_before_offset", b"_removed_before_offset"]) -> typing.Literal["removed_before_offset"] | None: ...
+    @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_start_offset", b"_start_offset"]) -> typing.Literal["start_offset"] | None: ...
 
 global___ImportPartitionRequest = ImportPartitionRequest
@@ -269,6 +333,90 @@ class ImportPartitionResponse(google.protobuf.message.Message):
     ) -> None: ...
 
 global___ImportPartitionResponse = ImportPartitionResponse
+
+@typing.final
+class ExportBlobRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    BLOB_ID_FIELD_NUMBER: builtins.int
+    SIZE_FIELD_NUMBER: builtins.int
+    PART_FIELD_NUMBER: builtins.int
+    blob_id: builtins.str
+    size: builtins.int
+    part: builtins.str
+    def __init__(
+        self,
+        *,
+        blob_id: builtins.str = ...,
+        size: builtins.int = ...,
+        part: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["blob_id", b"blob_id", "part", b"part", "size", b"size"]) -> None: ...
+
+global___ExportBlobRequest = ExportBlobRequest
+
+@typing.final
+class ExportBlobResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PARTS_FIELD_NUMBER: builtins.int
+    CONTENT_FIELD_NUMBER: builtins.int
+    content: builtins.bytes
+    @property
+    def parts(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        parts: collections.abc.Iterable[builtins.str] | None = ...,
+        content: builtins.bytes = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["content", b"content", "parts", b"parts"]) -> None: ...
+
+global___ExportBlobResponse = ExportBlobResponse
+
+@typing.final
+class ImportBlobRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    TOPIC_ID_FIELD_NUMBER: builtins.int
+    BLOB_ID_FIELD_NUMBER: builtins.int
+    SIZE_FIELD_NUMBER: builtins.int
+    PART_FIELD_NUMBER: builtins.int
+    CONTENT_FIELD_NUMBER: builtins.int
+    topic_id: builtins.int
+    blob_id: builtins.str
+    size: builtins.int
+    part: builtins.int
+    content: builtins.bytes
+    def __init__(
+        self,
+        *,
+        topic_id: builtins.int = ...,
+        blob_id: builtins.str = ...,
+        size: builtins.int = ...,
+        part: builtins.int | None = ...,
+        content: builtins.bytes = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_part", b"_part", "part", b"part"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_part", b"_part", "blob_id", b"blob_id", "content", b"content", "part", b"part", "size", b"size", "topic_id", b"topic_id"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_part", b"_part"]) -> typing.Literal["part"] | None: ...
+
+global___ImportBlobRequest = ImportBlobRequest
+
+@typing.final
+class ImportBlobResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    COMPLETE_FIELD_NUMBER: builtins.int
+    complete: builtins.bool
+    def __init__(
+        self,
+        *,
+        complete: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["complete", b"complete"]) -> None: ...
+
+global___ImportBlobResponse = ImportBlobResponse
 
 @typing.final
 class RecordBackupRequest(google.protobuf.message.Message):

@@ -64,6 +64,16 @@ class ArchiveServiceStub(object):
                 request_serializer=quorate_dot_v1_dot_archive__pb2.ImportGroupOffsetsRequest.SerializeToString,
                 response_deserializer=quorate_dot_v1_dot_archive__pb2.ImportGroupOffsetsResponse.FromString,
                 _registered_method=True)
+        self.ExportBlob = channel.unary_unary(
+                '/quorate.v1.ArchiveService/ExportBlob',
+                request_serializer=quorate_dot_v1_dot_archive__pb2.ExportBlobRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_archive__pb2.ExportBlobResponse.FromString,
+                _registered_method=True)
+        self.ImportBlob = channel.unary_unary(
+                '/quorate.v1.ArchiveService/ImportBlob',
+                request_serializer=quorate_dot_v1_dot_archive__pb2.ImportBlobRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_archive__pb2.ImportBlobResponse.FromString,
+                _registered_method=True)
         self.RecordBackup = channel.unary_unary(
                 '/quorate.v1.ArchiveService/RecordBackup',
                 request_serializer=quorate_dot_v1_dot_archive__pb2.RecordBackupRequest.SerializeToString,
@@ -110,6 +120,18 @@ class ArchiveServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ExportBlob(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ImportBlob(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def RecordBackup(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -148,6 +170,16 @@ def add_ArchiveServiceServicer_to_server(servicer, server):
                     servicer.ImportGroupOffsets,
                     request_deserializer=quorate_dot_v1_dot_archive__pb2.ImportGroupOffsetsRequest.FromString,
                     response_serializer=quorate_dot_v1_dot_archive__pb2.ImportGroupOffsetsResponse.SerializeToString,
+            ),
+            'ExportBlob': grpc.unary_unary_rpc_method_handler(
+                    servicer.ExportBlob,
+                    request_deserializer=quorate_dot_v1_dot_archive__pb2.ExportBlobRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_archive__pb2.ExportBlobResponse.SerializeToString,
+            ),
+            'ImportBlob': grpc.unary_unary_rpc_method_handler(
+                    servicer.ImportBlob,
+                    request_deserializer=quorate_dot_v1_dot_archive__pb2.ImportBlobRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_archive__pb2.ImportBlobResponse.SerializeToString,
             ),
             'RecordBackup': grpc.unary_unary_rpc_method_handler(
                     servicer.RecordBackup,
@@ -317,6 +349,60 @@ class ArchiveService(object):
             '/quorate.v1.ArchiveService/ImportGroupOffsets',
             quorate_dot_v1_dot_archive__pb2.ImportGroupOffsetsRequest.SerializeToString,
             quorate_dot_v1_dot_archive__pb2.ImportGroupOffsetsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ExportBlob(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorate.v1.ArchiveService/ExportBlob',
+            quorate_dot_v1_dot_archive__pb2.ExportBlobRequest.SerializeToString,
+            quorate_dot_v1_dot_archive__pb2.ExportBlobResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ImportBlob(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorate.v1.ArchiveService/ImportBlob',
+            quorate_dot_v1_dot_archive__pb2.ImportBlobRequest.SerializeToString,
+            quorate_dot_v1_dot_archive__pb2.ImportBlobResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -159,6 +159,7 @@ class PartitionStatus(google.protobuf.message.Message):
     BYTES_FIELD_NUMBER: builtins.int
     UNAVAILABLE_FIELD_NUMBER: builtins.int
     DELETED_MESSAGES_FIELD_NUMBER: builtins.int
+    REMOVED_BEFORE_OFFSET_FIELD_NUMBER: builtins.int
     partition: builtins.int
     leader_node_id: builtins.int
     log_start_offset: builtins.int
@@ -166,6 +167,7 @@ class PartitionStatus(google.protobuf.message.Message):
     bytes: builtins.int
     unavailable: builtins.bool
     deleted_messages: builtins.int
+    removed_before_offset: builtins.int
     @property
     def replica_node_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
     def __init__(
@@ -179,8 +181,9 @@ class PartitionStatus(google.protobuf.message.Message):
         bytes: builtins.int = ...,
         unavailable: builtins.bool = ...,
         deleted_messages: builtins.int = ...,
+        removed_before_offset: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bytes", b"bytes", "deleted_messages", b"deleted_messages", "end_offset", b"end_offset", "leader_node_id", b"leader_node_id", "log_start_offset", b"log_start_offset", "partition", b"partition", "replica_node_ids", b"replica_node_ids", "unavailable", b"unavailable"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bytes", b"bytes", "deleted_messages", b"deleted_messages", "end_offset", b"end_offset", "leader_node_id", b"leader_node_id", "log_start_offset", b"log_start_offset", "partition", b"partition", "removed_before_offset", b"removed_before_offset", "replica_node_ids", b"replica_node_ids", "unavailable", b"unavailable"]) -> None: ...
 
 global___PartitionStatus = PartitionStatus
 
