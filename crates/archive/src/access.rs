@@ -32,7 +32,7 @@ impl AccessSummary {
 
 /// Adds keys, grants and quotas to the target. Returns what it left out.
 pub(crate) async fn restore_rules(target: &Cluster, wanted: &Access) -> Result<Vec<String>> {
-    let (present, _) = target.export_map(true).await?;
+    let present = target.export(true).await?.map;
     let (changes, left_out) = plan(wanted, &present.access);
     for change in changes {
         target.change_access(change).await?;
@@ -42,7 +42,7 @@ pub(crate) async fn restore_rules(target: &Cluster, wanted: &Access) -> Result<V
 
 /// Raises the target's access mode.
 pub(crate) async fn restore_mode(target: &Cluster, mode: AccessMode) -> Result<()> {
-    if mode > target.export_map(true).await?.0.access.mode {
+    if mode > target.export(true).await?.map.access.mode {
         target.change_access(AccessChange::SetMode(mode)).await.map_err(|error| {
             Error::Refused(format!(
                 "the access mode wasn't set to {mode}, so no topic was restored: {error}; \

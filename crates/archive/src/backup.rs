@@ -1,31 +1,33 @@
 //! Creates, lists, verifies and prunes backups. A backup consists of runs, each a restorable point in time.
 
+mod writer;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
-use bytes::Bytes;
 use quorate_client::Client;
-use quorate_model::{GroupId, MapSupplement, PartitionId, Reason, TopicName};
-use quorate_proto::v1::{ExportPartitionResponse, RecordBackupRequest};
+use quorate_model::inventory::{self, Method, State};
+use quorate_model::{ClusterMap, GroupId, Reason, TopicName};
+use quorate_proto::v1::RecordBackupRequest;
 use serde::Serialize;
 
+use self::writer::{CopiedBlobs, Writer};
 use crate::access::AccessSummary;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Exported};
+use crate::cut::{Cut, TransactionWait};
 use crate::original::Original;
+use crate::run::blobs::{self, BlobFiles, Content};
 use crate::run::groups::Coordinator;
-use crate::run::{DATA, FORMAT, Partition, Run, Segment, Stale};
-use crate::segments::SegmentWriter;
-use crate::{Error, Result, Store, authority, each};
-
-/// A last segment below this size is rewritten together with the new messages, so that frequent runs don't leave many
-/// small files.
-const SMALL_BYTES: u64 = 256 << 10;
+use crate::run::{DATA, Partition, Run, Stale, marks};
+use crate::{Error, MissingBlob, Result, Store, authority, each};
 
 /// The age from which a file that no run lists is pruned. A younger one may belong to a backup in progress.
 const ORPHAN_AGE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
-/// How long a run waits for open Kafka transactions: a little longer than their longest timeout.
-const TRANSACTION_WAIT: Duration = Duration::from_secs(16 * 60);
+/// A transaction that was committed before the run ends in its partitions within seconds. At a node of an older
+/// version, the run waits a little longer than the longest timeout.
+const TRANSACTION_WAIT: TransactionWait =
+    TransactionWait { skip_after: Some(Duration::from_secs(5)), fail_after: Duration::from_secs(16 * 60) };
 
 /// Attempts to take a consistent cut of the partitions while topics are being deleted or changed.
 const CUT_ATTEMPTS: usize = 5;
@@ -75,7 +77,7 @@ pub struct Created {
     /// The new run.
     #[serde(flatten)]
     pub run: Summary,
-    /// Size of the message files that this run added.
+    /// Size of the message files and blobs that this run added.
     pub copied_bytes: u64,
     /// Messages that retention removed before a run could copy them.
     pub missed_messages: u64,
@@ -87,6 +89,23 @@ pub struct Created {
     pub damaged_runs: Vec<String>,
     /// Why the cluster wasn't informed of the run. Its metrics then show an older one.
     pub unrecorded: Option<String>,
+    /// Blobs that messages name, and that the run lacks.
+    pub missing_blobs: Vec<MissingBlob>,
+    /// Partitions with an open Kafka transaction, whose records the run leaves out.
+    pub open_transactions: Vec<OpenTransaction>,
+    /// The kinds of state that the run doesn't have.
+    pub left_out: Vec<&'static str>,
+}
+
+/// A partition with an open Kafka transaction.
+#[derive(Debug, Serialize)]
+pub struct OpenTransaction {
+    /// The topic.
+    pub topic: TopicName,
+    /// The partition's index.
+    pub partition: u32,
+    /// The first record that is left out.
+    pub offset: u64,
 }
 
 impl From<&Run> for Summary {
@@ -116,23 +135,23 @@ pub async fn create(client: &Client, store: &Store, options: Options) -> Result<
     let present = store.list(DATA).await?;
     let group_offsets = source.group_offsets().await?;
     let mut attempts = 1..CUT_ATTEMPTS;
-    let (map, time_ms, cut, mut failures, partial) = loop {
-        let (map, time_ms) = source.export_map(with_access).await?;
+    let (Exported { map, time_ms, has_blob_store }, cut, mut failures, originals, partial) = loop {
+        let exported = source.export(with_access).await?;
         // After a disaster, the empty new cluster must not become the newest run.
-        if last.as_ref().is_some_and(|last| Some(last.cluster) != map.id) {
+        if last.as_ref().is_some_and(|last| Some(last.cluster) != exported.map.id) {
             return Err(Error::Refused(format!(
                 "{} holds the backup of another cluster; choose another location",
                 store.location
             )));
         }
         let (partial, originals): (Vec<_>, Vec<_>) =
-            Original::all(&map, None).into_iter().partition(Original::is_partial);
+            Original::all(&exported.map, None).into_iter().partition(Original::is_partial);
         let cut = async {
             let mut failures = source.probe(&originals).await?;
             Ok(source.cut(&originals, &mut failures, TRANSACTION_WAIT).await?.map(|cut| (cut, failures)))
         };
         match cut.await {
-            Ok(Some((cut, failures))) => break (map, time_ms, cut, failures, partial),
+            Ok(Some((cut, failures))) => break (exported, cut, failures, originals, partial),
             Ok(None) => {}
             Err(Error::Cluster(error)) if error.is(Reason::TopicNotFound) => {}
             Err(error) => return Err(error),
@@ -141,7 +160,8 @@ pub async fn create(client: &Client, store: &Store, options: Options) -> Result<
     };
     let access = source.access().await?;
     let reusable = last.iter().flat_map(Run::files).filter(|file| present.contains_key(*file)).collect();
-    let writer = Writer { source, store, reusable };
+    let blobs = (has_blob_store == Some(true)).then(CopiedBlobs::default);
+    let writer = Writer { source, store, present: &present, reusable, blobs };
     let earlier = |group: &GroupId| last.as_ref()?.partitions.get(group);
     let listed = cut.iter().filter_map(|(group, cut)| Some((*group, map.partition(*group)?.0, cut)));
     let copied = each(listed.map(async |(group, id, cut)| {
@@ -176,23 +196,16 @@ pub async fn create(client: &Client, store: &Store, options: Options) -> Result<
         partitions.insert(group, partition);
     }
     partitions.retain(|_, it| !deleted.contains(&it.id.topic));
-    let MapSupplement { deduplication_windows, delivery_controls, kafka_topics, subscription_settings } =
-        map.supplement();
-    let run = Run {
-        format: FORMAT,
-        cluster: map.id.unwrap_or_default(),
-        time_ms: cut.values().map(|it| it.time_ms).chain(runs.last().map(|(ms, _)| ms + 1)).fold(time_ms, u64::max),
-        map: writer.put(&format!("{DATA}/map"), map.encode_for_export(with_access)).await?,
-        deduplication_windows,
-        delivery_controls,
-        kafka_topics,
-        subscription_settings,
-        partitions,
-        coordinators: Coordinator::store_all(store, group_offsets, last.as_ref(), &writer.reusable).await?,
-        access: access.map(|it| AccessSummary { is_included: with_access, ..it }),
-    };
-    let present = store.list(DATA).await?;
-    if let Some(file) = run.files().find(|file| !present.contains_key(*file)) {
+    marks::hold_back(store, &originals, &mut partitions, last.as_ref()).await?;
+    let time_ms = cut.values().map(|it| it.time_ms).chain(runs.last().map(|(ms, _)| ms + 1)).fold(time_ms, u64::max);
+    let map_file = writer.put(&format!("{DATA}/map"), map.encode_for_export(with_access)).await?;
+    let mut run = Run::new(&map, map_file, time_ms, partitions);
+    run.coordinators = Coordinator::store_all(store, group_offsets, last.as_ref(), &writer.reusable).await?;
+    run.access = access.map(|it| AccessSummary { is_included: with_access, ..it });
+    run.has_blobs = has_blob_store.is_some();
+    let (missing_blobs, present) = (missing_blobs(store, &run, &map).await?, store.list(DATA).await?);
+    let blob_files = BlobFiles::default().of(store, &run).await?;
+    if let Some(file) = run.files().chain(&blob_files).find(|file| !present.contains_key(*file)) {
         return Err(Error::damaged(file, "it was deleted during the backup; run that again"));
     }
     if let Some(ca) = &ca {
@@ -200,23 +213,65 @@ pub async fn create(client: &Client, store: &Store, options: Options) -> Result<
     }
     run.save(store).await?;
     let summary = Summary::from(&run);
+    let lacking_blobs: BTreeSet<_> =
+        missing_blobs.iter().filter(|it| !it.was_lost).map(|it| (&it.topic, it.partition)).collect();
     let record = RecordBackupRequest {
         time_ms: run.time_ms,
-        incomplete_partitions: summary.incomplete_partitions,
+        incomplete_partitions: summary.incomplete_partitions + lacking_blobs.len() as u64,
         alert_after_ms: alert_after.map(|it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX)),
     };
     let unrecorded = writer.source.record_backup(record).await.err().map(|error| error.to_string());
     let added = run.partitions.values().flat_map(|it| &it.segments).filter(|it| !writer.reusable.contains(&it.file));
-    let missed = run.partitions.iter().filter_map(|(group, now)| now.start.checked_sub(earlier(group)?.end));
+    let missed = run
+        .partitions
+        .iter()
+        .filter_map(|(group, now)| now.start.checked_sub(earlier(group)?.used_end().max(now.removed_before)));
+    let flags = [(with_access, "--with-access"), (with_ca, "--with-ca")];
+    let flags: Vec<_> = flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)).collect();
     Ok(Created {
         run: summary,
-        copied_bytes: added.map(|it| it.bytes).sum(),
+        copied_bytes: added.map(|it| it.bytes).chain(writer.blobs.iter().map(CopiedBlobs::bytes)).sum(),
         missed_messages: missed.sum(),
         skipped: partial.into_iter().map(|it| it.name).collect(),
         incomplete: run.incomplete(&map),
         damaged_runs,
         unrecorded,
+        missing_blobs,
+        open_transactions: open_transactions(&cut, &map),
+        left_out: left_out(&run, &flags),
     })
+}
+
+/// The kinds of state that a restore of the run with these flags leaves out.
+pub(crate) fn left_out(run: &Run, flags: &[&str]) -> Vec<&'static str> {
+    let lacking = [(run.owners.is_none(), State::Owners), (!run.has_blobs, State::Blobs)];
+    let lacking = lacking.into_iter().filter_map(|(is_lacking, state)| is_lacking.then_some(state.name()));
+    lacking.chain(inventory::left_out(Method::Backup, flags)).collect()
+}
+
+fn open_transactions(cut: &Cut, map: &ClusterMap) -> Vec<OpenTransaction> {
+    let open = cut.iter().filter_map(|(group, cut)| {
+        let (offset, id) = (cut.open_transactions.iter().map(|it| it.start_offset).min()?, map.partition(*group)?.0);
+        Some(OpenTransaction { topic: map.topic_by_id(id.topic)?.name.clone(), partition: id.index, offset })
+    });
+    open.collect()
+}
+
+async fn missing_blobs(store: &Store, run: &Run, map: &ClusterMap) -> Result<Vec<MissingBlob>> {
+    let mut missing = Vec::new();
+    for partition in run.partitions.values() {
+        let Some(topic) = map.topic_by_id(partition.id.topic) else { continue };
+        for it in partition.blobs(store).await? {
+            let (was_lost, why) = match it.content {
+                Content::Files(_) | Content::Deleted => continue,
+                Content::Lost(why) => (true, why),
+                Content::NotCopied(why) => (false, why),
+            };
+            let (topic, partition) = (topic.name.clone(), partition.id.index);
+            missing.push(MissingBlob { topic, partition, offset: it.offset, was_lost, why });
+        }
+    }
+    Ok(missing)
 }
 
 /// Loads the newest run that isn't damaged, and lists the damaged ones after it. Fails if all are damaged, because the
@@ -230,49 +285,6 @@ async fn newest_readable(store: &Store, runs: &[(u64, String)]) -> Result<(Optio
         }
     }
     Ok((None, damaged))
-}
-
-struct Writer<'a> {
-    source: Cluster,
-    store: &'a Store,
-    /// The files of the last run that are still there.
-    reusable: BTreeSet<&'a String>,
-}
-
-impl Writer<'_> {
-    async fn put(&self, stem: &str, content: Bytes) -> Result<String> {
-        let name = self.store.name_for(stem, content.clone())?;
-        if self.reusable.contains(&name) { Ok(name) } else { self.store.put(stem, content).await }
-    }
-
-    async fn partition(
-        &self,
-        group: GroupId,
-        id: PartitionId,
-        cut: &ExportPartitionResponse,
-        earlier: Option<&Partition>,
-    ) -> Result<Partition> {
-        let retained = earlier.iter().flat_map(|it| &it.segments).filter(|it| it.end > cut.log_start_offset);
-        let mut segments: Vec<Segment> = retained.take_while(|it| self.reusable.contains(&it.file)).cloned().collect();
-        segments.pop_if(|last| last.bytes < SMALL_BYTES && last.end < cut.end_offset);
-        let mut start = cut.log_start_offset;
-        let mut writer = SegmentWriter::new(self.store, group, id, segments, start);
-        while writer.cursor.offset < cut.end_offset {
-            let page = self.source.page(group, writer.cursor).await?;
-            if page.log_start_offset > writer.cursor.offset {
-                // Retention has removed messages that weren't copied yet. A log can't have gaps, so the run restarts at
-                // the new log start.
-                start = page.log_start_offset;
-                writer.restart_at(start);
-            }
-            for batch in page.batches.iter().take_while(|batch| batch.base_offset < cut.end_offset) {
-                writer.push(batch).await?;
-            }
-        }
-        let (end, segments) = (writer.cursor.offset, writer.finish().await?);
-        let positions = self.put(&format!("{DATA}/{group}/positions"), cut.positions.clone()).await?;
-        Ok(Partition { id, start, end, positions, segments, stale: None })
-    }
 }
 
 /// Lists the readable runs, the oldest first, and the error of an unreadable one.
@@ -331,6 +343,18 @@ pub async fn verify(store: &Store) -> Result<(Tally, BTreeMap<String, String>)> 
         findings.extend(each(segments.map(async |(id, it)| finding(it.batches(store, id).await.map(drop)))).await?);
         let offsets = run.coordinators.values().filter(|it| it.file.as_ref().is_some_and(|file| !seen.contains(file)));
         findings.extend(each(offsets.map(async |it| finding(it.offsets(store).await.map(drop)))).await?);
+        for list in run.partitions.values().filter_map(|it| it.blobs.as_ref()) {
+            if !seen.insert(list.clone()) {
+                continue;
+            }
+            match blobs::load(store, list).await {
+                Ok(listed) => {
+                    let parts = listed.iter().flat_map(|it| it.files()).filter(|file| seen.insert((*file).clone()));
+                    findings.extend(each(parts.map(async |file| finding(store.get(file).await.map(drop)))).await?);
+                }
+                Err(error) => findings.push(finding(Err(error))?),
+            }
+        }
         seen.extend(run.files().cloned());
     }
     for file in store.list(crate::encryption::KEYS).await?.into_keys() {
@@ -357,12 +381,15 @@ pub async fn prune(store: &Store, keep: Duration) -> Result<Tally> {
     let is_old = |written: &SystemTime| written.elapsed().is_ok_and(|age| age > ORPHAN_AGE);
     let mut unused: BTreeSet<String> =
         files.into_iter().filter(|(_, written)| is_old(written)).map(|(file, _)| file).collect();
+    let mut blob_files = BlobFiles::default();
     for (_, file) in old {
-        // A damaged run lists no files. They are deleted as orphans after `ORPHAN_AGE`.
-        unused.extend(Run::load(store, file).await.iter().flat_map(Run::files).cloned());
+        // A damaged run or list names no files. They are deleted as orphans after `ORPHAN_AGE`.
+        let Ok(run) = Run::load(store, file).await else { continue };
+        unused.extend(run.files().cloned().chain(blob_files.of(store, &run).await.unwrap_or_default()));
     }
     for (_, file) in kept {
-        Run::load(store, file).await?.files().for_each(|file| _ = unused.remove(file));
+        let run = Run::load(store, file).await?;
+        run.files().chain(&blob_files.of(store, &run).await?).for_each(|file| _ = unused.remove(file));
     }
     let oldest_ms = kept.first().map_or(0, |(time_ms, _)| *time_ms);
     unused.extend(authority::list(store).await?.into_iter().filter(|(ms, _)| *ms < oldest_ms).map(|(_, file)| file));

@@ -1,51 +1,44 @@
 //! A cluster as the source or the target of a copy.
 
 use std::collections::BTreeMap;
-use std::iter::repeat;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_client::{Archive, Cause, Client};
 use quorate_model::access::PrivateKey;
+use quorate_model::level::GAPS_LEVEL;
+use quorate_model::meta::decode_owners;
 use quorate_model::meta::details::Details;
-use quorate_model::meta::import::ImportCommand;
+use quorate_model::meta::import::{ImportChange, ImportCommand};
 use quorate_model::meta::kafka_export::KafkaTopics;
 use quorate_model::partition::import::Positions;
-use quorate_model::partition::subscription::SubscriptionState;
 use quorate_model::{
-    AccessChange, AccessCommand, ClusterMap, GroupId, MapSupplement, MetaCommand, Reason, RecordBatch, SubscriptionId,
-    TopicId, TopicState,
+    AccessChange, AccessCommand, ClusterMap, GroupId, MapSupplement, MetaCommand, Reason, RecordBatch, TopicId,
+    TopicState,
 };
 use quorate_proto::v1::{
     CertificateAuthority, ExportMetadataRequest, ExportPartitionRequest, ExportPartitionResponse, ExportedBatch,
     ImportMetadataRequest, ImportPartitionRequest, RecordBackupRequest,
 };
-use tokio::time::{Instant, sleep};
 
 use crate::access::AccessSummary;
-use crate::original::Original;
-use crate::{Error, Result, each, each_up_to, placeholders};
+use crate::{Error, Result, each, placeholders};
 
-/// Partitions that [`Cluster::probe`] asks at the same time. Each one without a leader takes a whole timeout.
-const PROBES_AT_ONCE: usize = 128;
-
-/// The interval between checks whether a partition's open Kafka transactions have ended.
-const TRANSACTION_POLL: Duration = Duration::from_millis(250);
+/// The time from which the leader epochs of copies count, in ms since 1970: the start of 2026.
+const EPOCH_ORIGIN_MS: u64 = 1_767_225_600_000;
 
 #[derive(Clone)]
 pub(crate) struct Cluster(Archive, Client);
 
-/// A consistent cut across partitions: each one's positions, and its log end as read after the positions of all
-/// partitions.
-///
-/// A message that a position counts as routed, committed or dead-lettered is therefore within the log of its
-/// destination. A redrive marks a dead letter after it has unsettled its message, so those marks are read before all
-/// other positions.
-pub(crate) type Cut = BTreeMap<GroupId, ExportPartitionResponse>;
-
-/// The partitions that couldn't be read, each with its error.
-pub(crate) type Failures = BTreeMap<GroupId, Error>;
+/// The metadata of a cluster.
+pub(crate) struct Exported {
+    pub(crate) map: Arc<ClusterMap>,
+    /// The cluster's time before the map was read.
+    pub(crate) time_ms: u64,
+    /// `None`: the node has an older version, which neither exports nor imports blobs.
+    pub(crate) has_blob_store: Option<bool>,
+}
 
 /// The position at which an export continues.
 #[derive(Clone, Copy, Default)]
@@ -57,17 +50,27 @@ pub(crate) struct Cursor {
 impl Cursor {
     pub(crate) fn after(batch: &ExportedBatch) -> Self {
         let count = RecordBatch::trusted(batch.batch.clone()).map_or(0, |batch| batch.header().count);
-        Self { offset: batch.base_offset.saturating_add(count.into()), released_ms: batch.released_ms }
+        Self {
+            offset: batch.base_offset.saturating_add(batch.gap_offsets.max(count.into())),
+            released_ms: batch.released_ms,
+        }
+    }
+
+    /// The request for the batches and gaps from here on.
+    pub(crate) fn request(self, group: GroupId) -> ExportPartitionRequest {
+        ExportPartitionRequest {
+            group_id: group.get(),
+            from_offset: Some(self.offset),
+            released_ms: self.released_ms,
+            reads_kafka_batches: true,
+            reads_gaps: true,
+            ..Default::default()
+        }
     }
 }
 
 pub(crate) fn groups(topic: &TopicState) -> impl Iterator<Item = GroupId> {
     topic.partitions.iter().map(|partition| partition.group)
-}
-
-pub(crate) fn replace_state(positions: &mut Positions, id: SubscriptionId, state: Option<SubscriptionState>) {
-    positions.subscriptions.remove(&id);
-    positions.subscriptions.extend(state.map(|state| (id, state)));
 }
 
 impl Cluster {
@@ -81,12 +84,13 @@ impl Cluster {
 
     /// Returns the newest cluster map, and the cluster's time before it was read.
     pub(crate) async fn map(&self) -> Result<(Arc<ClusterMap>, u64)> {
-        self.export_map(false).await
+        self.export(false).await.map(|it| (it.map, it.time_ms))
     }
 
-    /// Like [`Cluster::map`]. With `with_access`, the map has keys, grants, quotas and the access mode.
-    pub(crate) async fn export_map(&self, with_access: bool) -> Result<(Arc<ClusterMap>, u64)> {
-        let answer = self.0.export_metadata(ExportMetadataRequest { with_access, with_ca: false }).await?;
+    /// Reads the newest metadata. With `with_access`, the map has keys, grants, quotas and the access mode.
+    pub(crate) async fn export(&self, with_access: bool) -> Result<Exported> {
+        let request = ExportMetadataRequest { with_access, with_ca: false, reads_owners: true };
+        let answer = self.0.export_metadata(request).await?;
         if with_access && !answer.has_access {
             return Err(Error::Refused("--with-access needs a newer version on the cluster's nodes".to_owned()));
         }
@@ -97,12 +101,15 @@ impl Cluster {
             subscription_settings: quorate_model::meta::numbered::import(&answer.subscription_settings)?,
             kafka_topics: KafkaTopics::decode(&answer.kafka_topics)?,
         };
-        Ok((Arc::new(ClusterMap::decode(&answer.cluster_map)?.with_supplement(supplement)), answer.time_ms))
+        let mut map = ClusterMap::decode(&answer.cluster_map)?.with_supplement(supplement);
+        map.exported_owners = decode_owners(&answer.owners)?.map(Arc::new);
+        Ok(Exported { map: Arc::new(map), time_ms: answer.time_ms, has_blob_store: answer.has_blob_store })
     }
 
     /// Returns the certificate authority that signs the nodes' certificates.
     pub(crate) async fn authority(&self) -> Result<CertificateAuthority> {
-        let answer = self.0.export_metadata(ExportMetadataRequest { with_access: true, with_ca: true }).await?;
+        let request = ExportMetadataRequest { with_access: true, with_ca: true, ..Default::default() };
+        let answer = self.0.export_metadata(request).await?;
         answer.ca.ok_or_else(|| Error::Refused("--with-ca needs a newer version on the cluster's nodes".to_owned()))
     }
 
@@ -139,15 +146,6 @@ impl Cluster {
         }
     }
 
-    /// Finds the partitions that don't answer.
-    pub(crate) async fn probe(&self, originals: &[Original]) -> Result<Failures> {
-        let probes = originals
-            .iter()
-            .flat_map(|it| groups(&it.topic))
-            .map(async |group| Ok(self.isolate(self.offsets(group).await).await?.err().map(|error| (group, error))));
-        Ok(each_up_to(PROBES_AT_ONCE, probes).await?.into_iter().flatten().collect())
-    }
-
     pub(crate) async fn positions(&self, group: GroupId) -> Result<Bytes> {
         let request = ExportPartitionRequest { group_id: group.get(), positions: true, ..Default::default() };
         Ok(self.0.export_partition(request).await?.positions)
@@ -156,21 +154,6 @@ impl Cluster {
     /// The offsets of a partition, including everything acknowledged so far.
     pub(crate) async fn offsets(&self, group: GroupId) -> Result<ExportPartitionResponse> {
         Ok(self.0.export_partition(ExportPartitionRequest { group_id: group.get(), ..Default::default() }).await?)
-    }
-
-    /// Like [`Cluster::offsets`], but waits until no open Kafka transaction holds back an acknowledged message.
-    async fn complete_offsets(&self, group: GroupId, until: Instant) -> Result<ExportPartitionResponse> {
-        let mut offsets = self.offsets(group).await?;
-        let end = offsets.uncommitted_end_offset.unwrap_or_default();
-        while offsets.end_offset < end {
-            if Instant::now() >= until {
-                let first = offsets.end_offset;
-                return Err(Error::Source(format!("a Kafka transaction is still open at offset {first}")));
-            }
-            sleep(TRANSACTION_POLL).await;
-            offsets = self.offsets(group).await?;
-        }
-        Ok(offsets)
     }
 
     /// The ends of the logs, including what waits behind open Kafka transactions.
@@ -183,84 +166,9 @@ impl Cluster {
         .collect())
     }
 
-    /// Takes a cut of the topics, without the partitions that are in `failures` or are added to it. Returns `None` if
-    /// partitions or destinations were added meanwhile, because the cut may then lack a destination.
-    ///
-    /// A partition fails if a Kafka transaction that is open in it doesn't end within `wait`.
-    pub(crate) async fn cut(
-        &self,
-        originals: &[Original],
-        failures: &mut Failures,
-        wait: Duration,
-    ) -> Result<Option<Cut>> {
-        let until = Instant::now() + wait;
-        let marks = self.redrive_marks(originals, failures).await?;
-        let wanted = originals.iter().flat_map(|it| groups(&it.topic)).filter(|group| !failures.contains_key(group));
-        let with_marks = |group: GroupId, positions: Bytes| {
-            let Some((id, earlier)) = marks.get(&group) else { return Ok(positions) };
-            let mut positions = Positions::decode(&positions)?;
-            replace_state(&mut positions, *id, earlier.clone());
-            Ok(positions.encode())
-        };
-        let positions = each(wanted.map(async |group| {
-            Ok((group, self.isolate(self.positions(group).await.and_then(|it| with_marks(group, it))).await?))
-        }));
-        let ends = positions.await?.into_iter().map(async |(group, positions)| match positions {
-            Ok(positions) => {
-                let offsets = self.isolate(self.complete_offsets(group, until).await).await?;
-                Ok((group, offsets.map(|offsets| ExportPartitionResponse { positions, ..offsets })))
-            }
-            Err(error) => Ok((group, Err(error))),
-        });
-        let mut cut = Cut::new();
-        for (group, outcome) in each(ends).await? {
-            match outcome {
-                Ok(answer) => _ = cut.insert(group, answer),
-                Err(error) => _ = failures.insert(group, error),
-            }
-        }
-        let (now, _) = self.map().await?;
-        Ok(Some(cut).filter(|_| !originals.iter().any(|it| it.has_grown_in(&now))))
-    }
-
-    /// Reads the marks of redrives in each partition that has any.
-    async fn redrive_marks(
-        &self,
-        originals: &[Original],
-        failures: &mut Failures,
-    ) -> Result<BTreeMap<GroupId, (SubscriptionId, Option<SubscriptionState>)>> {
-        let marked = originals.iter().filter_map(|it| Some(groups(&it.topic).zip(repeat(it.redrive_marks()?.id))));
-        let wanted = marked.flatten().filter(|(group, _)| !failures.contains_key(group));
-        let reads =
-            wanted.map(async |(group, id)| Ok((group, id, self.isolate(self.state_of(group, id).await).await?)));
-        let (read, mut marks) = (each(reads).await?, BTreeMap::new());
-        for (group, id, state) in read {
-            match state {
-                Ok(state) => _ = marks.insert(group, (id, state)),
-                Err(error) => _ = failures.insert(group, error),
-            }
-        }
-        Ok(marks)
-    }
-
-    /// The state of a subscription; `None` if it hasn't begun in the partition.
-    pub(crate) async fn state_of(&self, group: GroupId, id: SubscriptionId) -> Result<Option<SubscriptionState>> {
-        Ok(Positions::decode(&self.positions(group).await?)?.subscriptions.remove(&id))
-    }
-
-    pub(crate) async fn page(
-        &self,
-        group: GroupId,
-        Cursor { offset, released_ms }: Cursor,
-    ) -> Result<ExportPartitionResponse> {
-        let request = ExportPartitionRequest {
-            group_id: group.get(),
-            from_offset: Some(offset),
-            released_ms,
-            reads_kafka_batches: true,
-            ..Default::default()
-        };
-        Ok(self.0.export_partition(request).await?)
+    /// Reads batches and gaps.
+    pub(crate) async fn page(&self, group: GroupId, cursor: Cursor) -> Result<ExportPartitionResponse> {
+        Ok(self.0.export_partition(cursor.request(group)).await?)
     }
 
     pub(crate) async fn change(&self, command: ImportCommand) -> Result<()> {
@@ -305,10 +213,25 @@ impl Cluster {
         self.import(group, ImportPartitionRequest { positions, ..Default::default() }).await
     }
 
+    /// Puts the leader epochs of a copy above those that Kafka's clients have seen under its topic id. Elections add
+    /// less than one a second, so the base is the time in seconds.
+    pub(crate) async fn raise_leader_epochs(&self, map: &ClusterMap, topic: TopicId, now_ms: u64) -> Result<()> {
+        if map.writable_level() < GAPS_LEVEL {
+            return Ok(());
+        }
+        let seconds = Duration::from_millis(now_ms.saturating_sub(EPOCH_ORIGIN_MS)).as_secs();
+        let base = u32::try_from(seconds).unwrap_or(u32::MAX).min(i32::MAX.unsigned_abs() / 4 * 3);
+        self.change(ImportCommand::Change(topic, ImportChange::LeaderEpochBase(base))).await
+    }
+
+    /// Makes a partition refuse imports, and skips `skipped_offsets` offsets after its end.
+    pub(crate) async fn finish(&self, group: GroupId, skipped_offsets: u64) -> Result<()> {
+        self.import(group, ImportPartitionRequest { finish: true, skipped_offsets, ..Default::default() }).await
+    }
+
     /// Makes the partitions of a topic refuse imports, so that no import can follow a client's write.
     pub(crate) async fn fence(&self, topic: &TopicState) -> Result<()> {
-        let finish = |group| self.import(group, ImportPartitionRequest { finish: true, ..Default::default() });
-        each(groups(topic).map(finish)).await.map(drop)
+        each(groups(topic).map(|group| self.finish(group, 0))).await.map(drop)
     }
 
     /// Opens a fenced topic to clients.
@@ -316,7 +239,7 @@ impl Cluster {
         self.change(ImportCommand::Finish(topic.id, topic.partition_count())).await
     }
 
-    async fn import(&self, group: GroupId, request: ImportPartitionRequest) -> Result<()> {
+    pub(crate) async fn import(&self, group: GroupId, request: ImportPartitionRequest) -> Result<()> {
         self.0.import_partition(ImportPartitionRequest { group_id: group.get(), ..request }).await?;
         Ok(())
     }

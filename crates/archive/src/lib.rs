@@ -9,13 +9,17 @@
 mod access;
 mod authority;
 pub mod backup;
+mod blobs;
 mod catalog;
 mod cluster;
+mod cut;
 mod encryption;
 mod group_offsets;
+mod import;
 pub mod ledger;
 pub mod mirror;
 mod original;
+mod owners;
 mod placeholders;
 pub mod restore;
 mod run;
@@ -28,6 +32,7 @@ mod store;
 use quorate_client::ClientError;
 use quorate_model::{CodecError, TopicName};
 
+pub use blobs::MissingBlob;
 pub use original::Selection;
 pub use placeholders::SKIP_OFFSETS_MAX;
 pub use store::Store;
@@ -58,6 +63,9 @@ pub enum Error {
     /// A partition of the source holds a damaged batch.
     #[error("{0}")]
     Source(String),
+    /// A cluster's store lacks a blob, or has a damaged one.
+    #[error("{0}")]
+    BlobLost(String),
     /// The target has an unrelated topic with this name.
     #[error("topic {0} exists already, with another history")]
     NameTaken(TopicName),

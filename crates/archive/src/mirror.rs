@@ -18,24 +18,27 @@ use bytes::Bytes;
 use quorate_client::Client;
 use quorate_model::meta::import::ImportCommand;
 use quorate_model::partition::import::Positions;
-use quorate_model::{ClusterMap, GroupId, TopicName};
-use tokio::sync::Semaphore;
+use quorate_model::{ClusterMap, GroupId, TopicId, TopicName};
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use self::consumer_groups::WrittenOffsets;
-use self::follower::{Follower, Link};
+use self::follower::{Abilities, Follower, Link, Pair};
 pub use self::promotion::{Promoted, promote, promotions};
 pub use self::status::{Status, copies, status};
-use crate::cluster::{Cluster, Cut, Failures, groups, replace_state};
+use crate::blobs::Named;
+use crate::cluster::{Cluster, groups};
+use crate::cut::{Cut, Failures, TransactionWait, replace_state};
 use crate::group_offsets::ByCoordinator;
 use crate::original::Original;
+use crate::owners::SentOwners;
 use crate::{AT_ONCE, Error, Result, Selection, catalog, each, settings};
 
 /// Unchanged positions are written again after this time, in case a slower mirror has overwritten them.
 const REWRITE_AFTER: Duration = Duration::from_secs(300);
 
 /// How long a sync waits for open Kafka transactions. After that, it goes on without their topics.
-const TRANSACTION_WAIT: Duration = Duration::from_secs(30);
+const TRANSACTION_WAIT: TransactionWait = TransactionWait { skip_after: None, fail_after: Duration::from_secs(30) };
 
 /// How a mirror runs.
 #[derive(Clone, Debug)]
@@ -60,8 +63,8 @@ pub async fn run(
     report: impl Fn(String) + Send + Sync + 'static,
 ) -> Result<Infallible> {
     let (source, target) = (Cluster::new(source), Cluster::new(target));
-    let (map, _) = source.map().await?;
-    let target_id = target.map().await?.0.id;
+    let (there, here) = (source.export(false).await?, target.export(false).await?);
+    let (abilities, map, target_id) = (Abilities::of(&there, &here), there.map, here.map.id);
     if map.id == target_id {
         return Err(Error::Refused("source and target are the same cluster; name the target with --server".to_owned()));
     }
@@ -75,6 +78,7 @@ pub async fn run(
         target,
         target_id,
         options,
+        abilities: watch::Sender::new(abilities),
         page_permits: Semaphore::new(AT_ONCE),
         report: Box::new(report),
     });
@@ -84,6 +88,8 @@ pub async fn run(
         pending: None,
         written: BTreeMap::new(),
         written_offsets: WrittenOffsets::default(),
+        sent_owners: SentOwners::default(),
+        check_topics: BTreeSet::new(),
         cleared_at: Instant::now(),
     };
     loop {
@@ -104,6 +110,9 @@ struct Mirror {
     /// The positions last written to each target group. Saves idle partitions a log entry per sync.
     written: BTreeMap<GroupId, Bytes>,
     written_offsets: WrittenOffsets,
+    sent_owners: SentOwners,
+    /// The topics in which half messages of the selected topics have asked for their decisions. They are mirrored too.
+    check_topics: BTreeSet<TopicId>,
     cleared_at: Instant,
 }
 
@@ -129,9 +138,10 @@ fn pairs(original: &Original, target: &ClusterMap) -> Vec<(GroupId, GroupId)> {
 impl Mirror {
     async fn round(&mut self, until: Instant) -> Result<()> {
         let link = Arc::clone(&self.link);
-        let (map, time_ms) = link.source.map().await?;
+        let (there, here) = (link.source.export(false).await?, link.target.export(false).await?);
+        link.abilities.send_replace(Abilities::of(&there, &here));
+        let (map, time_ms, target) = (there.map, there.time_ms, here.map);
         let mut all = Original::all(&map, None);
-        let (target, _) = link.target.map().await?;
         // With mirrors in both directions, the source has copies of the target's own topics.
         all.retain(|it| {
             map.imports.get(&it.topic.id).is_none_or(|it| it.is_finished || Some(it.origin.cluster) != target.id)
@@ -141,7 +151,10 @@ impl Mirror {
                 (link.report)(format!("{name} isn't synced yet: the source is still importing it"));
             }
         }
-        let mut originals = link.options.topics.with_destinations(all, |it| it.copy_in(&target).is_ok());
+        let (mut topics, may_add) = (link.options.topics.clone(), |it: &Original| it.copy_in(&target).is_ok());
+        self.check_topics.retain(|id| map.topic_by_id(*id).is_some());
+        topics.add(&self.check_topics, &all, may_add);
+        let mut originals = topics.with_destinations(all, may_add);
         let (target, problems) = settings::reconcile(&link.target, &originals, settings::topic).await?;
         self.leave_out(&mut originals, &problems);
         for Original { name, .. } in originals.extract_if(.., |it| it.importing_in(&target).is_none()) {
@@ -159,6 +172,9 @@ impl Mirror {
                 let mut failures = Failures::new();
                 let cut = link.source.cut(&originals, &mut failures, TRANSACTION_WAIT).await?;
                 let Some(cut) = cut else { return Ok(()) };
+                if self.finds_check_topics(&cut, &originals, &map)? {
+                    return Ok(());
+                }
                 for original in &originals {
                     if let Some(error) = groups(&original.topic).find_map(|group| failures.get(&group)) {
                         (link.report)(format!("{} isn't synced: {error}", original.name));
@@ -187,6 +203,18 @@ impl Mirror {
         self.write(sync).await
     }
 
+    /// Notes the check topics of the cut's half messages. Returns whether one is new and not among `originals`.
+    fn finds_check_topics(&mut self, cut: &Cut, originals: &[Original], source: &ClusterMap) -> Result<bool> {
+        let mut is_any_new = false;
+        for partition in cut.values().filter(|_| !self.link.options.topics.0.is_empty()) {
+            for id in Positions::decode(&partition.positions)?.check_topics() {
+                let is_new = source.topic_by_id(id).is_some() && self.check_topics.insert(id);
+                is_any_new |= is_new && originals.iter().all(|it| it.topic.id != id);
+            }
+        }
+        Ok(is_any_new)
+    }
+
     fn leave_out(&self, originals: &mut Vec<Original>, problems: &BTreeMap<TopicName, Error>) {
         problems.iter().for_each(|(name, error)| (self.link.report)(format!("{name} isn't synced: {error}")));
         originals.retain(|it| !problems.contains_key(&it.name));
@@ -197,9 +225,12 @@ impl Mirror {
         let mut running = std::mem::take(&mut self.followers);
         for original in originals {
             let was_synced = target.imports.get(&original.topic.id).is_some_and(|import| import.synced_ms > 0);
-            for (index, pair) in pairs(original, target).into_iter().enumerate() {
-                let start = || Follower::start(&self.link, format!("{}/{index}", original.name), pair, was_synced);
-                self.followers.insert(pair, running.remove(&pair).unwrap_or_else(start));
+            for (index, (from, to)) in pairs(original, target).into_iter().enumerate() {
+                let start = || {
+                    let pair = Pair { label: format!("{}/{index}", original.name), topic: original.topic.id, from, to };
+                    Follower::start(&self.link, pair, was_synced)
+                };
+                self.followers.insert((from, to), running.remove(&(from, to)).unwrap_or_else(start));
             }
         }
         running.keys().for_each(|(_, to)| _ = self.written.remove(to));
@@ -227,10 +258,17 @@ impl Mirror {
         });
         let rewrites = self.cleared_at.elapsed() > REWRITE_AFTER;
         if rewrites {
-            (self.written, self.cleared_at) = (BTreeMap::new(), Instant::now());
+            (self.written, self.sent_owners, self.cleared_at) =
+                (BTreeMap::new(), SentOwners::default(), Instant::now());
         }
         let (mut map, problems) = settings::reconcile(target, &originals, settings::subscriptions).await?;
         self.leave_out(&mut originals, &problems);
+        if self.sent_owners.sync(target, &originals, &map).await? {
+            // The owners decide which subscriptions need a pause.
+            let problems;
+            (map, problems) = settings::reconcile(target, &originals, settings::subscriptions).await?;
+            self.leave_out(&mut originals, &problems);
+        }
         if originals.iter().any(Original::is_retired) {
             let problems;
             (map, problems) = settings::reconcile(target, &originals, catalog::retirement).await?;
@@ -254,8 +292,13 @@ impl Mirror {
                 if let Some((id, copy)) = marks.filter(|_| keep_marks.contains(&original.topic.id)) {
                     replace_state(&mut positions, id, target.state_of(to, copy).await?);
                 }
+                let mut named = Named::default();
+                if self.link.abilities.borrow().has_blobs() {
+                    named.add_pending(&positions);
+                }
                 let positions = original.translate(positions, &map);
                 if self.written.get(&to) != Some(&positions) {
+                    self.link.copy_blobs(original.name.as_str(), original.topic.id, &named).await?;
                     self.written.remove(&to);
                     if marks.is_some() { marked.push((to, positions)) } else { changed.push((to, positions)) }
                 }

@@ -57,6 +57,20 @@ impl Selection {
         chosen.sort_by(|one, other| one.name.cmp(&other.name));
         chosen
     }
+
+    /// Adds the topics with these ids that `may_add` allows. Returns whether any was new.
+    pub(crate) fn add(
+        &mut self,
+        ids: &BTreeSet<TopicId>,
+        all: &[Original],
+        may_add: impl Fn(&Original) -> bool,
+    ) -> bool {
+        let added = all.iter().filter(|it| ids.contains(&it.topic.id) && may_add(it) && !self.has(&it.name));
+        let added: Vec<_> = added.map(|it| it.name.to_string()).collect();
+        let has_added = !added.is_empty();
+        self.0.extend(added);
+        has_added
+    }
 }
 
 impl Original {

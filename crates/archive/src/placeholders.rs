@@ -1,24 +1,21 @@
-//! Placeholders: empty, deleted messages that occupy the offsets of lost ones (ADR 0046).
+//! Placeholders: empty, deleted messages that stand for a gap in a cluster below feature level 4 (ADR 0046).
+//!
+//! Their gap's name is `CLUSTER/GROUP/OFFSET`: the partition that it was written to, and its first offset.
 
 use std::ops::Range;
 
 use bytes::Bytes;
 use quorate_model::limits::BATCH_RECORDS_MAX;
+use quorate_model::partition::gaps::placeholder;
 use quorate_model::partition::import::Positions;
-use quorate_model::{
-    ClusterId, ClusterMap, Codec, GroupId, Offset, PartitionId, Record, RecordBatch, RecordBatchBuilder,
-};
+use quorate_model::{ClusterId, ClusterMap, GroupId, Offset, PartitionId, RecordBatch};
 use quorate_proto::v1::{ExportPartitionResponse, ExportedBatch};
 
 use crate::cluster::{Cluster, Cursor};
 use crate::{Error, Result};
 
-/// The most offsets that a partition skips. Each costs time in the import, and space until retention removes it.
+/// The most offsets that a partition skips. A placeholder costs time in an import or export, and space.
 pub const SKIP_OFFSETS_MAX: u64 = 100_000_000;
-
-/// The attribute of a batch's first placeholder. Its value is `CLUSTER/GROUP/OFFSET`: the partition that the gap was
-/// written to, and the gap's first offset.
-const ATTRIBUTE: &str = "quorate.placeholder";
 
 /// Batches per import request. The broker decodes all their records before it answers.
 const BATCHES_PER_REQUEST: usize = 16;
@@ -28,13 +25,14 @@ pub(crate) struct Placeholders<'a> {
     target: &'a Cluster,
     partition: PartitionId,
     group: GroupId,
-    /// The value of [`ATTRIBUTE`] without the offset.
+    /// The name of the gap without the offset.
     prefix: String,
 }
 
-/// The offsets of a batch, if it consists of placeholders.
+/// The offsets of a gap, or of a batch that consists of placeholders.
 pub(crate) fn offsets_of(batch: &ExportedBatch) -> Option<Range<Offset>> {
-    attribute_of(batch).map(|_| Offset::new(batch.base_offset)..Offset::new(Cursor::after(batch).offset))
+    let is_gap = batch.gap_offsets > 0 || gap_name(batch).is_some();
+    is_gap.then(|| Offset::new(batch.base_offset)..Offset::new(Cursor::after(batch).offset))
 }
 
 /// Finds the gap that an interrupted command wrote at the end of a log. Ignores a gap that was copied from elsewhere.
@@ -48,7 +46,7 @@ pub(crate) async fn last_gap(
         return Ok(None);
     }
     let page = target.page(group, Cursor { offset: log.end_offset - 1, released_ms: 0 }).await?;
-    let value = page.batches.first().and_then(attribute_of);
+    let value = page.batches.first().and_then(gap_name);
     let start = value.and_then(|value| value.strip_prefix(&prefix(cluster, group))?.parse().ok());
     Ok(start.map(|start| start..log.end_offset))
 }
@@ -57,13 +55,8 @@ fn prefix(cluster: Option<ClusterId>, group: GroupId) -> String {
     format!("{}/{group}/", cluster.unwrap_or_default())
 }
 
-fn attribute_of(batch: &ExportedBatch) -> Option<String> {
-    // Publishers can set the attribute, but not the time of the append.
-    if batch.appended_ms != 0 {
-        return None;
-    }
-    let first = RecordBatch::trusted(batch.batch.clone()).ok()?.records().ok()?.into_iter().next()?;
-    first.attributes.into_iter().find(|(key, _)| key == ATTRIBUTE).map(|(_, value)| value)
+fn gap_name(batch: &ExportedBatch) -> Option<String> {
+    placeholder::gap_name(&RecordBatch::trusted(batch.batch.clone()).ok()?, batch.appended_ms)
 }
 
 impl<'a> Placeholders<'a> {
@@ -108,11 +101,7 @@ impl<'a> Placeholders<'a> {
 
     /// Builds the batch that follows `gap`.
     fn batch(&self, gap: &Range<u64>, count: u64) -> Result<ExportedBatch> {
-        let mut builder = RecordBatchBuilder::new(self.partition, Codec::Zstd, None);
-        let attributes = vec![(ATTRIBUTE.to_owned(), format!("{}{}", self.prefix, gap.start))];
-        let mut records =
-            std::iter::once(Record { attributes, ..Record::default() }).chain((1..count).map(|_| Record::default()));
-        let built = records.try_for_each(|record| builder.push(record)).and_then(|()| builder.build());
+        let built = placeholder::batch(self.partition, format!("{}{}", self.prefix, gap.start), count);
         let batch = built.map_err(|error| Error::Refused(format!("placeholders can't be encoded: {error}")))?;
         Ok(ExportedBatch { base_offset: gap.end, batch: batch.bytes().clone(), ..ExportedBatch::default() })
     }

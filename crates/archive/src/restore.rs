@@ -1,22 +1,25 @@
 //! Imports a backup into a cluster. An interrupted restore resumes at the end of the target's logs.
 
+mod blobs;
 mod consumer_groups;
 mod partition;
+mod restorer;
 mod risks;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
 use quorate_client::Client;
-use quorate_model::{ClusterMap, GroupId, TopicId, TopicName};
+use quorate_model::{ClusterMap, TopicName};
 use serde::Serialize;
 
-use crate::backup::Incomplete;
+use self::restorer::Restorer;
+use crate::backup::{self, Incomplete};
 use crate::cluster::{Cluster, groups};
 use crate::original::Original;
-use crate::run::{Partition, Run};
-use crate::{Error, Result, Selection, Store, access, authority, catalog, each, settings};
+use crate::owners::{self, SentOwners};
+use crate::{Error, MissingBlob, Result, Selection, Store, access, authority, catalog, each, settings};
 
 /// The part of a backup to restore.
 #[derive(Clone, Debug, Default)]
@@ -36,7 +39,8 @@ pub struct Options {
     pub with_access: bool,
     /// Also restores the certificate authority. Needs `with_access`.
     pub with_ca: bool,
-    /// Refuses to open closed data, to lower a replication factor, or to restore an incomplete partition.
+    /// Refuses to open closed data, to lower a replication factor, or to restore an incomplete partition or without
+    /// blobs.
     pub strict: bool,
 }
 
@@ -75,6 +79,14 @@ pub struct Restored {
     pub not_restored: Vec<String>,
     /// The warnings that were reported before the first change.
     pub warnings: Vec<String>,
+    /// Number of blobs of which the cluster now has its own copy.
+    pub blobs: u64,
+    /// Blobs that restored messages name, and that neither the backup nor the cluster's store has.
+    pub missing_blobs: Vec<MissingBlob>,
+    /// The subscriptions that deliver nothing, because an owner has lost a permission.
+    pub stopped: Vec<String>,
+    /// The kinds of state that this restore doesn't copy.
+    pub left_out: Vec<&'static str>,
 }
 
 /// A damaged or missing file of a partition.
@@ -90,6 +102,8 @@ pub struct Damage {
     pub why: String,
     /// The messages in the file; `None`: it holds the positions, deletions and pending transactions.
     pub offsets: Option<Range<u64>>,
+    /// Whether the file belongs to a blob, or lists blobs. `offsets` then has the newest message that names the blob.
+    pub is_of_blob: bool,
 }
 
 /// Restores topics, and then opens the complete ones to clients. Calls `warn` before it changes anything.
@@ -99,15 +113,17 @@ pub struct Damage {
 pub async fn restore(store: &Store, client: &Client, options: &Options, warn: impl Fn(&str)) -> Result<Restored> {
     let restorer = Restorer::new(store, Cluster::new(client), options).await?;
     let (run, target) = (restorer.first_run(), &restorer.target);
-    let ((mut map, _), access) = (target.map().await?, target.access().await?);
-    let (originals, skipped) = unfinished(restorer.select(&map).await?, options, &map)?;
-    let warnings = restorer.risks(&originals, &map, access.as_ref());
+    let (exported, access) = (target.export(false).await?, target.access().await?);
+    let mut map = Arc::clone(&exported.map);
+    let (originals, skipped) = unfinished(restorer.select(&map).await?, &map)?;
+    let blobs = restorer.find_blobs(&originals, &exported).await?;
+    let warnings = [restorer.risks(&originals, &map, access.as_ref()), Vec::from_iter(blobs.warning.clone())].concat();
     let incomplete_partitions = restorer.incomplete_partitions(&originals);
     if options.strict {
         let gaps = incomplete_partitions
             .iter()
             .map(|it| format!("the backup lacks messages of {}/{}", it.topic, it.partition));
-        let objections: Vec<_> = warnings.iter().cloned().chain(gaps).collect();
+        let objections: Vec<_> = warnings.iter().cloned().chain(gaps).chain(blobs.objection()).collect();
         if !objections.is_empty() {
             return Err(Error::Refused(format!("--strict: nothing was restored\n{}", objections.join("\n"))));
         }
@@ -129,10 +145,11 @@ pub async fn restore(store: &Store, client: &Client, options: &Options, warn: im
         }
         access::restore_mode(target, wanted.mode).await?;
     }
-    for plan in [settings::topic, settings::subscriptions, catalog::retirement] {
-        let problems;
-        (map, problems) = settings::reconcile(target, &originals, plan).await?;
-        problems.into_values().next().map_or(Ok(()), Err)?;
+    map = copy_settings(target, &originals).await?;
+    let unowned: Vec<_> = owners::without_owner(&originals, &map).iter().map(ToString::to_string).collect();
+    if !unowned.is_empty() {
+        let names = risks::listed(&unowned, "subscriptions");
+        not_restored.push(format!("the owners of {names}: this cluster doesn't know them, or has older nodes"));
     }
     let copies = || originals.iter().filter_map(|original| Some((original, original.importing_in(&map)?)));
     if let Some((_, copy)) = copies().next().filter(|_| options.topics.0.is_empty()) {
@@ -150,11 +167,12 @@ pub async fn restore(store: &Store, client: &Client, options: &Options, warn: im
     let skipped_offsets = outcomes.iter().map(|it| it.skip.count).max().unwrap_or_default();
     let messages = outcomes.iter().map(|it| it.messages).sum();
     let undeleted_messages = outcomes.iter().map(|it| it.undeleted).sum();
-    let mut damaged: Vec<_> = outcomes.into_iter().flat_map(|it| it.damage).collect();
+    let blobs = restorer.import_blobs(blobs, &map).await?;
+    let mut damaged: Vec<_> = outcomes.into_iter().flat_map(|it| it.damage).chain(blobs.damaged).collect();
     damaged.sort_by(|one, other| one.file.cmp(&other.file));
     let closed: BTreeSet<_> = damaged.iter().filter(|_| !options.skip_damaged).map(|it| it.topic.clone()).collect();
     let complete = || copies().filter(|(original, _)| !closed.contains(&original.name));
-    let (consumer_groups, notes) = restorer.consumer_groups(complete().map(|(it, _)| it).collect()).await?;
+    let (consumer_groups, notes) = restorer.consumer_groups(complete().collect()).await?;
     not_restored.extend(notes);
     let (newest, now_ms) = target.map().await?;
     each(complete().map(|(_, copy)| catalog::restart_clocks(target, &newest, copy, now_ms))).await?;
@@ -164,7 +182,13 @@ pub async fn restore(store: &Store, client: &Client, options: &Options, warn: im
         complete().filter(|(it, _)| is_listed(it)).map(|(it, _)| it.name.clone()).collect()
     };
     let time_ms = restorer.runs().map(|run| run.time_ms.min(options.until_ms.unwrap_or(u64::MAX))).max();
+    let flags = [(options.with_access, "--with-access"), (options.with_ca, "--with-ca")];
+    let flags: Vec<_> = flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)).collect();
     Ok(Restored {
+        blobs: blobs.imported,
+        missing_blobs: blobs.missing,
+        stopped: owners::stopped(&originals, &map),
+        left_out: backup::left_out(run, &flags),
         time_ms: time_ms.unwrap_or_default(),
         topics: names(&|_| true),
         skipped,
@@ -186,13 +210,33 @@ pub async fn restore(store: &Store, client: &Client, options: &Options, warn: im
     })
 }
 
+/// Creates the topics with their subscriptions, owners and documents. Returns the target's map.
+async fn copy_settings(target: &Cluster, originals: &[Original]) -> Result<Arc<ClusterMap>> {
+    let reconcile = async |plan: settings::Plan| {
+        let (map, problems) = settings::reconcile(target, originals, plan).await?;
+        problems.into_values().next().map_or(Ok(map), Err)
+    };
+    reconcile(settings::topic).await?;
+    let (map, now_ms) = target.map().await?;
+    let copies = originals.iter().filter_map(|it| it.importing_in(&map));
+    each(copies.map(|copy| target.raise_leader_epochs(&map, copy.id, now_ms))).await?;
+    let map = reconcile(settings::subscriptions).await?;
+    if SentOwners::default().sync(target, originals, &map).await? {
+        // A subscription that its owner now stops needs no pause.
+        reconcile(settings::subscriptions).await?;
+    }
+    reconcile(catalog::retirement).await
+}
+
 /// Splits the selected topics into those to restore, and the names of those that an earlier restore has finished.
-fn unfinished(selected: Vec<Original>, options: &Options, map: &ClusterMap) -> Result<(Vec<Original>, Vec<TopicName>)> {
+fn unfinished(selected: Vec<Original>, map: &ClusterMap) -> Result<(Vec<Original>, Vec<TopicName>)> {
     let (mut originals, mut finished) = (Vec::new(), Vec::new());
     for original in selected {
         let begun =
             map.topics.get(&original.name).and_then(|copy| map.imports.get(&copy.id)).filter(|it| !it.is_finished);
-        if let Some(until_ms) = begun.and_then(|it| it.origin.until_ms).filter(|it| Some(*it) != options.until_ms) {
+        if let Some(until_ms) =
+            begun.and_then(|it| it.origin.until_ms).filter(|it| Some(*it) != original.origin.until_ms)
+        {
             return Err(Error::OtherTime { topic: original.name, until_ms });
         }
         match original.copy_in(map)?.and_then(|copy| map.imports.get(&copy.id)) {
@@ -204,143 +248,4 @@ fn unfinished(selected: Vec<Original>, options: &Options, map: &ClusterMap) -> R
         }
     }
     Ok((originals, finished))
-}
-
-struct Restorer<'a> {
-    store: &'a Store,
-    target: Cluster,
-    options: &'a Options,
-    /// The last run at or before `until_ms`. It is restored completely.
-    before: Option<Run>,
-    /// The next run, which has the messages between `before` and `until_ms`.
-    after: Option<Run>,
-    /// For skipping offsets: the highest end of each partition in any run from `before` on, and the time of that state.
-    newest_ends: BTreeMap<GroupId, (u64, Option<u64>)>,
-}
-
-impl<'a> Restorer<'a> {
-    async fn new(store: &'a Store, target: Cluster, options: &'a Options) -> Result<Self> {
-        let (runs, until_ms) = (Run::list_some(store).await?, options.until_ms);
-        let (before, after) =
-            runs.split_at(runs.partition_point(|(time_ms, _)| *time_ms <= until_ms.unwrap_or(u64::MAX)));
-        let mut newest_ends = BTreeMap::new();
-        let skips = options.skip_offsets != Some(0) && options.rename.is_none();
-        for (_, file) in before.last().into_iter().chain(after).filter(|_| skips) {
-            let run = match Run::load(store, file).await {
-                Err(Error::Damaged { .. }) => continue,
-                run => run?,
-            };
-            for (group, partition) in run.partitions {
-                let as_of_ms = partition.stale.map_or(Some(run.time_ms), |stale| stale.as_of_ms);
-                let newest: &mut (u64, Option<u64>) = newest_ends.entry(group).or_default();
-                *newest = (partition.end, as_of_ms).max(*newest);
-            }
-        }
-        let load = async |run: Option<&(u64, String)>| match run {
-            Some((_, file)) => Run::load(store, file).await.map(Some),
-            None => Ok(None),
-        };
-        // If `until_ms` is exactly a run's time, use only that run, so that a damaged next run doesn't matter.
-        let after = after.first().filter(|_| before.last().map(|(time_ms, _)| *time_ms) != until_ms);
-        Ok(Self { store, target, options, before: load(before.last()).await?, after: load(after).await?, newest_ends })
-    }
-
-    fn runs(&self) -> impl Iterator<Item = &Run> {
-        self.before.iter().chain(&self.after)
-    }
-
-    /// The run that supplies the settings.
-    fn first_run(&self) -> &Run {
-        self.runs().next().expect("the backup has a run")
-    }
-
-    /// The selected topics, with the topics that their routes, dead letters and check-backs go to.
-    async fn select(&self, target: &ClusterMap) -> Result<Vec<Original>> {
-        let (all, mut topics) = (self.originals().await?, self.options.topics.clone());
-        if all.is_empty() {
-            return Err(Error::Refused("the backup has no topics at that time; see `quorate backup ls`".to_owned()));
-        }
-        topics.check("topic of that run (--until chooses an earlier one)", all.iter().map(|it| &it.name))?;
-        if let Some(name) = &self.options.rename {
-            let renamed =
-                all.into_iter().filter(|it| topics.has(&it.name)).map(|it| Original { name: name.clone(), ..it });
-            return match renamed.collect::<Vec<_>>() {
-                one if one.len() == 1 => Ok(one),
-                many => Err(Error::Refused(format!("--as takes one topic, and --topic selects {}", many.len()))),
-            };
-        }
-        let may_add = |it: &Original| it.copy_in(target).is_ok();
-        loop {
-            let chosen = topics.with_destinations(all.clone(), may_add);
-            if topics.0.is_empty() {
-                return Ok(chosen);
-            }
-            let checks = self.check_topics(&chosen).await?;
-            let added = all.iter().filter(|it| checks.contains(&it.topic.id) && may_add(it) && !topics.has(&it.name));
-            let added: Vec<_> = added.map(|it| it.name.to_string()).collect();
-            if added.is_empty() {
-                return Ok(chosen);
-            }
-            topics.0.extend(added);
-        }
-    }
-
-    /// The topics in which the half messages of these topics ask for their decisions.
-    async fn check_topics(&self, originals: &[Original]) -> Result<BTreeSet<TopicId>> {
-        let partitions = originals.iter().flat_map(|it| groups(&it.topic)).filter_map(|group| self.parts(group)[0]);
-        let checks = each(partitions.map(async |it| match it.positions(self.store).await {
-            // The restore of the partition reports it.
-            Err(Error::Damaged { .. }) => Ok(Vec::new()),
-            positions => Ok(positions?.held.values().filter_map(|held| Some(held.check?.topic)).collect()),
-        }));
-        Ok(checks.await?.into_iter().flatten().collect())
-    }
-
-    fn incomplete_partitions(&self, originals: &[Original]) -> Vec<Incomplete> {
-        let partitions = originals.iter().flat_map(|it| groups(&it.topic).map(|group| (&it.name, group)));
-        let incomplete = partitions.filter_map(|(name, group)| {
-            let [before, after] = self.parts(group);
-            after.or(before)?.incomplete(name)
-        });
-        let has_offsets = originals.iter().any(|it| !it.is_renamed());
-        incomplete.chain(self.before.iter().filter(|_| has_offsets).flat_map(Run::incomplete_coordinators)).collect()
-    }
-
-    /// The topics that existed at `until_ms`. A topic in both runs has the settings of the earlier run and the
-    /// partitions of the later one.
-    async fn originals(&self) -> Result<Vec<Original>> {
-        let mut by_name: BTreeMap<TopicName, Original> = BTreeMap::new();
-        let mut names = BTreeMap::new();
-        for run in self.runs() {
-            for original in Original::all(&run.map(self.store).await?, self.options.until_ms) {
-                let is_younger = self.options.until_ms.is_some_and(|until_ms| original.topic.created_ms > until_ms);
-                if is_younger || !run.partitions.contains_key(&original.origin.group) {
-                    continue;
-                }
-                // A topic that was retired between the runs has two names.
-                let name = names.entry(original.origin.group).or_insert_with(|| original.name.clone());
-                match by_name.get_mut(&*name) {
-                    Some(earlier) if earlier.origin == original.origin => {
-                        Arc::make_mut(&mut earlier.topic).partitions.clone_from(&original.topic.partitions);
-                    }
-                    _ => _ = by_name.insert(original.name.clone(), original),
-                }
-            }
-        }
-        Ok(by_name.into_values().collect())
-    }
-
-    /// A partition's entries in the two runs. Omits the later one if retention has left a gap between them.
-    fn parts(&self, group: GroupId) -> [Option<&Partition>; 2] {
-        let [before, after] = [&self.before, &self.after].map(|run| run.as_ref()?.partitions.get(&group));
-        [before, after.filter(|after| before.is_none_or(|before| after.start <= before.end))]
-    }
-
-    /// Whether messages up to the wanted time may have been removed before the next run could copy them.
-    fn is_incomplete(&self, original: &Original) -> bool {
-        groups(&original.topic).any(|group| match self.parts(group) {
-            [None, Some(after)] => after.start > 0,
-            [_, after] => after.is_none() && self.after.is_some(),
-        })
-    }
 }

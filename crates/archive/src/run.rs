@@ -1,13 +1,16 @@
 //! The format of a backup (docs/internals/data-layout.md). A run lists every file that it needs, and is written after
 //! them.
 
+pub(crate) mod blobs;
 pub(crate) mod groups;
+pub(crate) mod marks;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
 use prost::Message;
+use quorate_model::meta::ExportedOwners;
 use quorate_model::partition::import::Positions;
 use quorate_model::{ClusterId, ClusterMap, GroupId, MapSupplement, PartitionId, RecordBatch, TopicName};
 use quorate_proto::v1::ExportedBatch;
@@ -18,14 +21,17 @@ use crate::backup::Incomplete;
 use crate::cluster::Cursor;
 use crate::{Error, Result, Store};
 
-pub(crate) const FORMAT: u32 = 1;
+/// The format that all releases read.
+const FIRST_FORMAT: u32 = 1;
+/// A run with gaps, blobs or stopped subscriptions, which version 0.2 would restore or prune wrongly.
+const FORMAT: u32 = 2;
 /// The directory of the files that runs list.
 pub(crate) const DATA: &str = "data";
 pub(crate) const RUNS: &str = "runs";
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Run {
-    pub(crate) format: u32,
+    format: u32,
     pub(crate) cluster: ClusterId,
     /// Nothing in the run is newer than this, by the cluster's clock.
     pub(crate) time_ms: u64,
@@ -50,6 +56,12 @@ pub(crate) struct Run {
     /// The committed offsets of consumer groups, by coordinator.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) coordinators: BTreeMap<u32, groups::Coordinator>,
+    /// `None`: an older version wrote the run, or exported the map.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) owners: Option<Arc<ExportedOwners>>,
+    /// Whether the run has the cluster's blobs, if there were any.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) has_blobs: bool,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -64,6 +76,25 @@ pub(crate) struct Partition {
     /// Set if the partition couldn't be read up to the time of the run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) stale: Option<Stale>,
+    /// The end of the pending gap; 0: there is none.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) append_offset: u64,
+    /// Kafka's `DeleteRecords` had removed the messages before this offset.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) removed_before: u64,
+    /// The first record of an open Kafka transaction. Its records are gaps here, so the next run copies from there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) open_from: Option<u64>,
+    /// Whether the messages were searched for blobs.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) is_scanned: bool,
+    /// The file with the list of blobs; `None`: none were found.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) blobs: Option<String>,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -82,12 +113,37 @@ pub(crate) struct Segment {
     pub(crate) bytes: u64,
     /// The `released_ms` of the segment's last batch.
     pub(crate) released_ms: u64,
-    /// The offsets of placeholders.
+    /// The offsets of gaps and placeholders.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) gaps: Vec<Range<u64>>,
 }
 
 impl Run {
+    /// A run without consumer groups, blobs and access control. `file` holds the exported form of `map`.
+    pub(crate) fn new(map: &ClusterMap, file: String, time_ms: u64, partitions: BTreeMap<GroupId, Partition>) -> Self {
+        let MapSupplement { deduplication_windows, delivery_controls, kafka_topics, subscription_settings } =
+            map.supplement();
+        let has_additions = |it: &Partition| {
+            it.blobs.is_some() || it.append_offset > 0 || it.segments.iter().any(|it| !it.gaps.is_empty())
+        };
+        let is_stopped = map.exported_owners.iter().flat_map(|all| all.values()).flatten().any(|it| it.is_revoked);
+        Self {
+            format: if is_stopped || partitions.values().any(has_additions) { FORMAT } else { FIRST_FORMAT },
+            cluster: map.id.unwrap_or_default(),
+            time_ms,
+            map: file,
+            partitions,
+            access: None,
+            deduplication_windows,
+            delivery_controls,
+            subscription_settings,
+            kafka_topics,
+            coordinators: BTreeMap::new(),
+            owners: map.exported_owners.clone(),
+            has_blobs: false,
+        }
+    }
+
     /// Time and file of each run, the oldest first.
     pub(crate) async fn list(store: &Store) -> Result<Vec<(u64, String)>> {
         store.list_by_time(RUNS).await
@@ -106,9 +162,9 @@ impl Run {
         }
         let content = store.get(file).await?;
         let Head { format } = serde_json::from_slice(&content).map_err(|error| Error::damaged(file, &error))?;
-        if format != FORMAT {
+        if !(FIRST_FORMAT..=FORMAT).contains(&format) {
             return Err(Error::Refused(format!(
-                "{file} has format {format}, and this version reads {FORMAT}; use a newer one"
+                "{file} has format {format}, and this version reads up to {FORMAT}; use a newer one"
             )));
         }
         serde_json::from_slice(&content).map_err(|error| Error::damaged(file, &error))
@@ -119,6 +175,7 @@ impl Run {
         store.put(&format!("{RUNS}/{:015}", self.time_ms), content.into()).await.map(drop)
     }
 
+    /// The files that the run names itself. Its lists of blobs name further ones.
     pub(crate) fn files(&self) -> impl Iterator<Item = &String> {
         let offsets = self.coordinators.values().filter_map(|it| it.file.as_ref());
         self.partitions.values().flat_map(Partition::files).chain(offsets).chain([&self.map])
@@ -131,7 +188,8 @@ impl Run {
 
     pub(crate) async fn map(&self, store: &Store) -> Result<Arc<ClusterMap>> {
         let content = store.get(&self.map).await?;
-        let map = ClusterMap::decode(&content).map_err(|error| Error::damaged(&self.map, &error))?;
+        let mut map = ClusterMap::decode(&content).map_err(|error| Error::damaged(&self.map, &error))?;
+        map.exported_owners.clone_from(&self.owners);
         Ok(Arc::new(map.with_supplement(MapSupplement {
             deduplication_windows: self.deduplication_windows.clone(),
             delivery_controls: self.delivery_controls.clone(),
@@ -142,6 +200,32 @@ impl Run {
 }
 
 impl Partition {
+    pub(crate) fn new(id: PartitionId, offsets: Range<u64>, positions: String, segments: Vec<Segment>) -> Self {
+        Self {
+            id,
+            start: offsets.start,
+            end: offsets.end,
+            positions,
+            segments,
+            stale: None,
+            append_offset: 0,
+            removed_before: 0,
+            open_from: None,
+            is_scanned: false,
+            blobs: None,
+        }
+    }
+
+    /// The offset after all that the source had used or skipped.
+    pub(crate) fn used_end(&self) -> u64 {
+        self.end.max(self.append_offset)
+    }
+
+    /// Whether a later run may have other messages at the offsets of a segment.
+    pub(crate) fn is_provisional(&self, segment: &Segment) -> bool {
+        self.open_from.is_some_and(|offset| segment.end > offset)
+    }
+
     /// The entry of a partition of which nothing could be read. Its empty log starts where the subscriptions do, so
     /// that they skip no new messages after a restore.
     pub(crate) async fn missing(
@@ -152,14 +236,14 @@ impl Partition {
     ) -> Result<Self> {
         let start = map.subscriptions_of(id.topic).iter().map(|it| it.start_of(id.index).get()).max().unwrap_or(0);
         let positions = store.put(&format!("{DATA}/{group}/positions"), Positions::default().encode()).await?;
-        Ok(Self { id, start, end: start, positions, segments: Vec::new(), stale: Some(Stale { as_of_ms: None, why }) })
+        Ok(Self { stale: Some(Stale { as_of_ms: None, why }), ..Self::new(id, start..start, positions, Vec::new()) })
     }
 
     pub(crate) fn files(&self) -> impl Iterator<Item = &String> {
-        self.segments.iter().map(|it| &it.file).chain([&self.positions])
+        self.segments.iter().map(|it| &it.file).chain([&self.positions]).chain(&self.blobs)
     }
 
-    /// Counts the messages, without placeholders.
+    /// Counts the messages, without gaps.
     pub(crate) fn messages(&self) -> u64 {
         let gaps = self.segments.iter().flat_map(|it| &it.gaps);
         let skipped: u64 = gaps.map(|gap| gap.end.saturating_sub(gap.start.max(self.start))).sum();
@@ -183,7 +267,10 @@ impl Segment {
         while next < self.end {
             let batch = ExportedBatch::decode_length_delimited(&mut content)
                 .map_err(|error| Error::damaged(&self.file, &error))?;
-            RecordBatch::decode(batch.batch.clone(), partition).map_err(|error| Error::damaged(&self.file, &error))?;
+            if batch.gap_offsets == 0 {
+                let checked = RecordBatch::decode(batch.batch.clone(), partition);
+                checked.map_err(|error| Error::damaged(&self.file, &error))?;
+            }
             if batch.base_offset != next {
                 return Err(Error::damaged(&self.file, &format!("offset {next} is missing")));
             }

@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 use quorate_model::RecordBatch;
 use quorate_model::coordinator::{GROUPS_TOPIC, Groups};
+use quorate_model::inventory::{self, Method};
 use quorate_model::partition::import::{ImportedBatch, Positions};
-use quorate_model::{ClusterMap, GroupId, MapSupplement, PartitionId, TopicName};
+use quorate_model::{ClusterMap, GroupId, PartitionId, TopicName};
 use quorate_proto::v1::ExportedBatch;
 use serde::Serialize;
 
@@ -17,7 +18,7 @@ use crate::cluster::groups;
 use crate::group_offsets::{ByCoordinator, GroupOffsets};
 use crate::original::Original;
 use crate::run::groups::Coordinator;
-use crate::run::{DATA, FORMAT, Partition, Run, Stale};
+use crate::run::{DATA, Partition, Run, Stale, marks};
 use crate::segments::SegmentWriter;
 use crate::{Error, Result, Store};
 
@@ -25,6 +26,9 @@ use crate::{Error, Result, Store};
 pub trait Log {
     /// Reads the next batches; `None` at the end of the log, or at damage.
     fn next_batches(&mut self) -> impl Future<Output = Option<Vec<ImportedBatch>>>;
+
+    /// The oldest offset that retention has kept at that point.
+    fn start(&self) -> u64;
 
     /// The state after the batches that were read.
     fn state(&self) -> LogState;
@@ -35,8 +39,10 @@ pub trait Log {
 
 /// The state of a partition at the end of its surviving log.
 pub struct LogState {
-    /// The oldest offset that retention has kept.
-    pub start: u64,
+    /// The offset that the next record would have got.
+    pub append_offset: u64,
+    /// Kafka's `DeleteRecords` has removed the messages before this offset.
+    pub removed_before: u64,
     /// Messages before this offset are known to be committed.
     pub committed_end: u64,
     /// Subscriptions, deletions, pending transactions, and the end of the log.
@@ -60,6 +66,8 @@ pub struct Salvaged {
     /// Kafka transactions whose outcome a log lacks. Their records are left out, although they may have been committed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub open_transactions: Vec<Uncertain>,
+    /// The kinds of state that the run doesn't have.
+    pub left_out: Vec<&'static str>,
 }
 
 /// Offsets of a log that its replica didn't know to be committed.
@@ -87,15 +95,19 @@ pub async fn create<L: Log>(
     if !Run::list(store).await?.is_empty() {
         return Err(Error::Refused(format!("{} holds a backup already; choose a new location", store.location)));
     }
-    let cluster =
-        map.id.ok_or_else(|| Error::Refused("the cluster has no id: its version has no backups".to_owned()))?;
+    if map.id.is_none() {
+        return Err(Error::Refused("the cluster has no id: its version has no backups".to_owned()));
+    }
     let access =
         AccessSummary { mode: map.access.mode.to_string(), rules: map.access.rules(), is_included: with_access };
-    let (exported, supplement) = (map.encode_for_export(with_access), map.supplement());
-    let map = Arc::new(ClusterMap::decode(&exported)?.with_supplement(supplement.clone()));
+    let (exported, owners) = (map.encode_for_export(with_access), map.owners_for_export());
+    let mut map = ClusterMap::decode(&exported)?.with_supplement(map.supplement());
+    map.exported_owners = Some(Arc::new(owners));
+    let map = Arc::new(map);
+    let originals: Vec<_> = Original::all(&map, None).into_iter().filter(|it| !it.is_partial()).collect();
     let (mut partitions, mut uncertain, mut time_ms) = (BTreeMap::new(), Vec::new(), 0);
     let mut open_transactions = Vec::new();
-    for original in Original::all(&map, None).into_iter().filter(|it| !it.is_partial()) {
+    for original in &originals {
         time_ms = time_ms.max(original.topic.created_ms);
         for ((id, _), group) in original.topic.partition_ids().zip(groups(&original.topic)) {
             let partition = match open(id, group).await {
@@ -114,40 +126,36 @@ pub async fn create<L: Log>(
             partitions.insert(group, partition);
         }
     }
-    let file = store.put(&format!("{DATA}/map"), exported).await?;
-    let MapSupplement { deduplication_windows, delivery_controls, kafka_topics, subscription_settings } = supplement;
-    let run = Run {
-        coordinators: Coordinator::store_all(store, group_offsets(&map, open).await, None, &BTreeSet::new()).await?,
-        format: FORMAT,
-        cluster,
-        time_ms,
-        map: file,
-        partitions,
-        access: Some(access),
-        deduplication_windows,
-        delivery_controls,
-        kafka_topics,
-        subscription_settings,
-    };
+    marks::hold_back(store, &originals, &mut partitions, None).await?;
+    let mut run = Run::new(&map, store.put(&format!("{DATA}/map"), exported).await?, time_ms, partitions);
+    (run.coordinators, run.access) = (coordinators(store, &map, open).await?, Some(access));
     run.save(store).await?;
-    Ok(Salvaged { run: Summary::from(&run), incomplete: run.incomplete(&map), uncertain, open_transactions })
+    let left_out = inventory::left_out(Method::Salvage, if with_access { &["--with-access"] } else { &[] });
+    Ok(Salvaged { run: Summary::from(&run), incomplete: run.incomplete(&map), uncertain, open_transactions, left_out })
 }
 
-/// The committed offsets at the end of each coordinator's log.
-async fn group_offsets<L: Log>(
+/// Stores the committed offsets at the end of each coordinator's log, or at its first damaged entry.
+async fn coordinators<L: Log>(
+    store: &Store,
     map: &ClusterMap,
     open: impl AsyncFn(PartitionId, GroupId) -> Result<L, String>,
-) -> ByCoordinator {
-    let mut all = ByCoordinator::new();
+) -> Result<BTreeMap<u32, Coordinator>> {
+    let (mut all, mut damaged) = (ByCoordinator::new(), BTreeMap::new());
     for (id, partition) in map.topic(GROUPS_TOPIC).into_iter().flat_map(|topic| topic.partition_ids()) {
         let reading = async {
             let mut log = open(id, partition.group).await?;
             while log.next_batches().await.is_some() {}
-            log.state().damage.map_or_else(|| Ok(GroupOffsets::of(log.groups())), Err)
+            damaged.extend(log.state().damage.map(|why| (id.index, why)));
+            Ok(GroupOffsets::of(log.groups()))
         };
         all.insert(id.index, reading.await.map_err(Error::Source));
     }
-    all
+    let mut coordinators = Coordinator::store_all(store, all, None, &BTreeSet::new()).await?;
+    for (index, why) in damaged {
+        let why = format!("the commits from a damaged entry on; the earlier offsets are kept: {why}");
+        coordinators.entry(index).and_modify(|it| it.stale = Some(Stale { as_of_ms: None, why }));
+    }
+    Ok(coordinators)
 }
 
 /// Copies one log, and raises `time_ms` to its last append. Also returns its committed end and open transactions.
@@ -160,20 +168,27 @@ async fn copy(
     let (mut writer, mut newest_ms) = (SegmentWriter::new(store, group, id, Vec::new(), 0), None);
     while let Some(batches) = log.next_batches().await {
         for ImportedBatch { base_offset, appended_ms, released_ms, batch, .. } in batches {
-            if base_offset.get() != writer.cursor.offset {
+            if base_offset.get() != writer.cursor.offset && base_offset.get() <= log.start() {
                 writer.restart_at(base_offset.get());
             }
+            writer.skip_to(base_offset.get());
             newest_ms = newest_ms.max(Some(appended_ms));
             let (base_offset, (batch, publishers)) = (base_offset.get(), RecordBatch::split_stored(batch));
-            writer.push(&ExportedBatch { base_offset, appended_ms, released_ms, batch, publishers }).await?;
+            writer
+                .push(&ExportedBatch { base_offset, appended_ms, released_ms, batch, publishers, gap_offsets: 0 })
+                .await?;
         }
     }
     *time_ms = newest_ms.unwrap_or_default().max(*time_ms);
-    let LogState { start, committed_end, positions, open_transactions, damage } = log.state();
+    let LogState { append_offset, removed_before, committed_end, positions, open_transactions, damage } = log.state();
+    let (start, end) = (log.start(), positions.end.get());
+    writer.skip_to(end);
     let mut segments = writer.finish().await?;
     segments.retain(|it| it.end > start);
-    let end = positions.end.get();
     let positions = store.put(&format!("{DATA}/{group}/positions"), positions.encode()).await?;
     let stale = damage.map(|why| Stale { as_of_ms: newest_ms, why });
-    Ok((Partition { id, start, end, positions, segments, stale }, committed_end, open_transactions))
+    let append_offset = if append_offset > end { append_offset } else { 0 };
+    let partition =
+        Partition { stale, append_offset, removed_before, ..Partition::new(id, start..end, positions, segments) };
+    Ok((partition, committed_end, open_transactions))
 }

@@ -22,7 +22,7 @@ pub(crate) struct SegmentWriter<'a> {
     /// The batches that aren't written yet, and the offset of the first.
     content: Vec<u8>,
     content_start: u64,
-    /// The placeholders in `content`.
+    /// The gaps in `content`.
     gaps: Vec<Range<u64>>,
     /// The position after the last batch.
     pub(crate) cursor: Cursor,
@@ -44,17 +44,28 @@ impl<'a> SegmentWriter<'a> {
         (self.content_start, self.cursor.offset) = (offset, offset);
     }
 
-    /// Adds the next batch. Fails with [`Error::Source`] if its checksum is wrong.
+    /// Adds the next batch or gap. Fails with [`Error::Source`] if its checksum is wrong.
     pub(crate) async fn push(&mut self, batch: &ExportedBatch) -> Result<()> {
+        if let Some(gap) = placeholders::offsets_of(batch) {
+            self.skip_to(gap.end.get());
+            return Ok(());
+        }
         RecordBatch::decode(batch.batch.clone(), self.id)
             .map_err(|error| Error::Source(format!("it is damaged at offset {}: {error}", batch.base_offset)))?;
         batch.encode_length_delimited(&mut self.content).expect("a vector grows");
         self.cursor = Cursor::after(batch);
-        if placeholders::offsets_of(batch).is_some() {
-            let adjacent = self.gaps.pop_if(|last| last.end == batch.base_offset);
-            self.gaps.push(adjacent.map_or(batch.base_offset, |it| it.start)..self.cursor.offset);
-        }
         if self.content.len() >= SEGMENT_BYTES { self.flush().await } else { Ok(()) }
+    }
+
+    /// Adds a gap up to `end`.
+    pub(crate) fn skip_to(&mut self, end: u64) {
+        let Cursor { offset: base_offset, released_ms } = self.cursor;
+        let Some(gap_offsets) = end.checked_sub(base_offset).filter(|count| *count > 0) else { return };
+        let gap = ExportedBatch { base_offset, released_ms, gap_offsets, ..ExportedBatch::default() };
+        gap.encode_length_delimited(&mut self.content).expect("a vector grows");
+        let adjacent = self.gaps.pop_if(|last| last.end == base_offset);
+        self.gaps.push(adjacent.map_or(base_offset, |it| it.start)..end);
+        self.cursor.offset = end;
     }
 
     pub(crate) async fn finish(mut self) -> Result<Vec<Segment>> {

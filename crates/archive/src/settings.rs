@@ -14,14 +14,14 @@ use quorate_model::{
 
 use crate::cluster::Cluster;
 use crate::original::Original;
-use crate::{Error, Result};
+use crate::{Error, Result, owners};
 
 /// The limit of reconciliation rounds. Replacing a subscription takes four: deletion, creation, controls, Pub/Sub
 /// document. The rest allow for lost responses and concurrent mirrors.
 const ROUNDS: usize = 7;
 
 /// Computes the next commands that make a topic's copy match its source.
-type Plan = fn(&Original, &ClusterMap) -> Result<Vec<ImportCommand>>;
+pub(crate) type Plan = fn(&Original, &ClusterMap) -> Result<Vec<ImportCommand>>;
 
 /// Applies `plan` repeatedly until nothing differs. Returns the target's map, and the error of each topic that still
 /// differs.
@@ -153,8 +153,9 @@ fn numbered_settings(original: &Original, target: &ClusterMap) -> Result<Vec<Imp
 /// Plans the pauses, circuit breakers and push destinations of subscriptions that the target has.
 fn controls(original: &Original, target: &ClusterMap) -> Result<Vec<ImportChange>> {
     let differing = original.subscriptions().filter_map(|it| {
-        let (wanted, copy) = (original.map.controls(it.id), target.subscription(it.name.as_str())?);
-        (wanted != target.controls(copy.id)).then(|| ImportChange::Controls(it.name.clone(), wanted.clone()))
+        let (mut wanted, copy) = (original.map.controls(it.id).clone(), target.subscription(it.name.as_str())?);
+        wanted.paused |= owners::needs_pause(it, &original.map, target);
+        (wanted != *target.controls(copy.id)).then(|| ImportChange::Controls(it.name.clone(), wanted))
     });
     let changes: Vec<_> = differing.collect();
     if !changes.is_empty() && target.writable_level() < CONTROLS_LEVEL {
@@ -227,7 +228,7 @@ fn subscription(wanted: &SubscriptionInfo, source: &ClusterMap, target: &Cluster
 }
 
 /// The target's topic with the name that `id` has at the source.
-fn destination(id: TopicId, source: &ClusterMap, target: &ClusterMap) -> Result<TopicId> {
+pub(crate) fn destination(id: TopicId, source: &ClusterMap, target: &ClusterMap) -> Result<TopicId> {
     if source.catalog.is_retired(id) && target.topic_by_id(id).is_some() {
         return Ok(id);
     }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use quorate_client::{Client, PartitionStatus};
+use quorate_client::{Client, PartitionStatus, TopicDetails};
 use serde::Serialize;
 
 use super::checkpoint::Checkpoint;
@@ -35,7 +35,7 @@ pub struct Audit {
     pub changed: Offsets,
     /// Signed offsets after the end of the log.
     pub truncated: Offsets,
-    /// Signed messages that were deleted.
+    /// Signed messages that were deleted, also by Kafka's `DeleteRecords`.
     pub deleted: Offsets,
     /// Offsets whose message was gone before the signer read it.
     pub missed: Offsets,
@@ -104,7 +104,7 @@ impl Audit {
 /// If the ledger is damaged, is of another topic or contradicts `since`; if the cluster or the store fails.
 pub async fn audit(client: &Client, store: &Store, key: &Key, topic: &str, since: &[Checkpoint]) -> Result<Vec<Audit>> {
     let secret = key.salt_secret()?;
-    let topic = client.topics().get(topic).await?;
+    let TopicDetails { topic, removed_before_offsets, .. } = client.topics().describe(topic).await?;
     let is_foreign = |old: &&Checkpoint| old.origin.topic != topic.name || old.origin.partition >= topic.partitions;
     if let Some(old) = since.iter().find(is_foreign) {
         return Err(refused(format!("the checkpoint of {} is of no partition of {}", old.origin, topic.name)));
@@ -123,7 +123,8 @@ pub async fn audit(client: &Client, store: &Store, key: &Key, topic: &str, since
         for old in since {
             log.consistency(old).await?;
         }
-        compare(&Source::new(client, secret, log.checkpoint.origin.clone(), status), &mut log).await
+        let removed_before = removed_before_offsets.get(status.partition as usize).copied().unwrap_or_default();
+        compare(&Source::new(client, secret, log.checkpoint.origin.clone(), status), &mut log, removed_before).await
     };
     let mut audits = each(topic.partition_status.iter().map(&one)).await?;
     if !audits.iter().any(|audit| audit.has_checkpoint) {
@@ -133,8 +134,8 @@ pub async fn audit(client: &Client, store: &Store, key: &Key, topic: &str, since
     Ok(audits)
 }
 
-/// Compares every retained message of a partition with its leaf.
-pub(super) async fn compare(source: &Source<'_>, log: &mut Log<'_>) -> Result<Audit> {
+/// Compares every retained message of a partition with its leaf. A client has removed those before `removed_before`.
+pub(super) async fn compare(source: &Source<'_>, log: &mut Log<'_>, removed_before: u64) -> Result<Audit> {
     let (status, first, end) = (source.status, log.checkpoint.origin.first_offset, log.checkpoint.end_offset());
     let mut start = status.log_start_offset.clamp(first, end);
     let before = first.min(status.end_offset).saturating_sub(status.log_start_offset);
@@ -146,6 +147,10 @@ pub(super) async fn compare(source: &Source<'_>, log: &mut Log<'_>) -> Result<Au
         unsigned,
         ..Audit::default()
     };
+    // Once retention has moved the log start further, those messages would have expired anyway.
+    if removed_before >= status.log_start_offset && std::mem::take(&mut audit.expired) > 0 {
+        audit.deleted.add(first, start - 1);
+    }
     let present_end = if source.reaches(end).await? { end } else { status.end_offset };
     if present_end < end {
         audit.truncated.add(present_end, end - 1);

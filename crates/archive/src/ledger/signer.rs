@@ -155,7 +155,7 @@ impl<'a> Context<'a> {
         let source = Source::new(self.client, self.key.salt_secret()?, log.checkpoint.origin.clone(), status);
         source.connect().await?;
         while self.apply_step(&mut log, progress).await? {}
-        match compare(&source, &mut log).await?.contradiction() {
+        match compare(&source, &mut log, 0).await?.contradiction() {
             Some(contradiction) => Err(diverged(topic, &contradiction)),
             None => Ok(log),
         }

@@ -6,7 +6,7 @@ use quorate_model::PartitionId;
 
 use super::follower::Link;
 use crate::Result;
-use crate::cluster::Cut;
+use crate::cut::Cut;
 use crate::group_offsets::{ByCoordinator, GroupOffsets, is_unsupported};
 use crate::original::Original;
 

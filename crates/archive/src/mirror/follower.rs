@@ -3,15 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_model::{ClusterId, GroupId};
+use quorate_model::level::GAPS_LEVEL;
+use quorate_model::{ClusterId, GroupId, TopicId};
+use quorate_proto::v1::{ExportPartitionRequest, ExportPartitionResponse, ExportedBatch};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Options;
-use crate::Result;
-use crate::cluster::{Cluster, Cursor};
+use crate::blobs::Named;
+use crate::cluster::{Cluster, Cursor, Exported};
+use crate::import::Importer;
 use crate::placeholders::last_gap;
+use crate::{Error, Result};
 
 /// The range of the polling interval at the end of a log. It doubles while the partition is idle.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
@@ -26,32 +30,70 @@ pub(super) struct Link {
     pub(super) target: Cluster,
     pub(super) target_id: Option<ClusterId>,
     pub(super) options: Options,
+    /// What the clusters could do at the last sync.
+    pub(super) abilities: watch::Sender<Abilities>,
     /// Limits the number of exported pages in memory.
     pub(super) page_permits: Semaphore,
     pub(super) report: Box<dyn Fn(String) + Send + Sync>,
 }
 
+/// What the two clusters can do. That changes while they are upgraded.
+#[derive(Clone, Copy)]
+pub(super) struct Abilities {
+    /// The target takes gaps and removals.
+    has_gaps: bool,
+    /// As in [`Exported::has_blob_store`], of the source.
+    source_blobs: Option<bool>,
+    /// Why the target takes no blobs.
+    blob_refusal: Option<&'static str>,
+}
+
+impl Abilities {
+    pub(super) fn of(source: &Exported, target: &Exported) -> Self {
+        Self {
+            has_gaps: target.map.writable_level() >= GAPS_LEVEL,
+            source_blobs: source.has_blob_store,
+            blob_refusal: target.why_no_blobs(),
+        }
+    }
+
+    /// Whether the source's messages may name blobs.
+    pub(super) fn has_blobs(self) -> bool {
+        self.source_blobs != Some(false)
+    }
+}
+
+/// A partition of the source, and its copy.
+pub(super) struct Pair {
+    /// `TOPIC/INDEX`.
+    pub(super) label: String,
+    pub(super) topic: TopicId,
+    pub(super) from: GroupId,
+    pub(super) to: GroupId,
+}
+
 /// The task that copies one partition. Dropping this value aborts it.
 pub(super) struct Follower {
-    /// The copy's end offset. `None`: the follower has stopped at a gap, or the topic is being promoted.
+    /// The copy's end offset. `None`: the follower has stopped at messages that retention removed, or the
+    /// topic is being promoted.
     end: watch::Receiver<Option<u64>>,
     _task: AbortOnDropHandle<()>,
 }
 
 impl Follower {
     /// Spawns the task. `has_begun` means that the copy's start offset is fixed, so a later log start at the source is
-    /// a gap even if the copy is empty.
-    pub(super) fn start(link: &Arc<Link>, label: String, groups: (GroupId, GroupId), mut has_begun: bool) -> Self {
+    /// a loss even if the copy is empty.
+    pub(super) fn start(link: &Arc<Link>, pair: Pair, mut has_begun: bool) -> Self {
         let (link, (progress, end)) = (Arc::clone(link), watch::channel(Some(0)));
         let task = tokio::spawn(async move {
             loop {
-                match link.copy(&label, groups, &mut has_begun, &progress).await {
+                match link.copy(&pair, &mut has_begun, &progress).await {
                     Ok(()) => {
                         progress.send_replace(None);
                         sleep(STOPPED_PAUSE).await;
                     }
                     Err(error) => {
-                        (link.report)(format!("{label}: {error}"));
+                        (link.report)(format!("{}: {error}", pair.label));
                         sleep(PAUSE_MAX).await;
                     }
                 }
@@ -67,14 +109,9 @@ impl Follower {
 }
 
 impl Link {
-    /// Copies the log until a gap or a promotion stops it.
-    async fn copy(
-        &self,
-        label: &str,
-        (from, to): (GroupId, GroupId),
-        has_begun: &mut bool,
-        progress: &watch::Sender<Option<u64>>,
-    ) -> Result<()> {
+    /// Copies the log until a loss or a promotion stops it.
+    async fn copy(&self, pair: &Pair, has_begun: &mut bool, progress: &watch::Sender<Option<u64>>) -> Result<()> {
+        let Pair { ref label, from, to, .. } = *pair;
         // Wait for the leaders before taking a permit, so that leaderless partitions don't block the others.
         self.source.offsets(from).await?;
         let present = self.target.offsets(to).await?;
@@ -88,31 +125,29 @@ impl Link {
             return Ok(());
         }
         let mut cursor = Cursor { offset: present.end_offset, released_ms: present.released_ms };
-        let mut pause = PAUSE_MIN;
+        let mut importer = Importer::new(&self.target, to, cursor.offset, None);
+        let (mut pause, mut bounds) = (PAUSE_MIN, (0, 0));
         loop {
-            let permit = self.page_permits.acquire().await;
-            let page = self.source.page(from, cursor).await?;
+            let (permit, abilities) = (self.page_permits.acquire().await, *self.abilities.borrow());
+            let request = ExportPartitionRequest { reads_gaps: abilities.has_gaps, ..cursor.request(from) };
+            let page = self.source.archive().export_partition(request).await?;
             if page.log_start_offset > cursor.offset {
-                if cursor.offset > 0 || *has_begun {
-                    let gap = format!(
-                        "{label}: retention at the source removed offsets {} to {} before they were copied",
-                        cursor.offset,
-                        page.log_start_offset - 1
-                    );
-                    if !self.options.accept_gap {
-                        (self.report)(format!(
-                            "{gap}; stopped. --accept-gap drops this partition's copy and continues after them"
-                        ));
-                        return Ok(());
-                    }
-                    (self.report)(gap);
+                if (cursor.offset > 0 || *has_begun) && !self.accepts_loss(label, cursor.offset, &page) {
+                    return Ok(());
                 }
                 self.target.start_at(to, page.log_start_offset).await?;
-                cursor.offset = page.log_start_offset;
+                (cursor.offset, importer.end) = (page.log_start_offset, page.log_start_offset);
             }
             if let Some(next) = page.batches.last().map(Cursor::after) {
-                self.target.append(to, page.batches).await?;
+                self.append(pair, &mut importer, page.batches, abilities).await?;
                 (cursor, pause) = (next, PAUSE_MIN);
+            }
+            let append_offset =
+                page.append_offset.filter(|_| cursor.offset >= page.end_offset).unwrap_or(cursor.offset);
+            let pending_end = if append_offset > importer.end { append_offset } else { 0 };
+            let wanted = (page.removed_before_offset.min(importer.end), pending_end);
+            if abilities.has_gaps && std::mem::replace(&mut bounds, wanted) != wanted {
+                importer.set_bounds(wanted.0, wanted.1).await?;
             }
             drop(permit);
             *has_begun = true;
@@ -122,5 +157,68 @@ impl Link {
                 pause = PAUSE_MAX.min(2 * pause);
             }
         }
+    }
+
+    /// Appends batches, each after the blobs that it names. The target's clean-up deletes a blob that has had no message
+    /// for its grace period, so such a batch is appended at once, and its blobs are checked again afterwards.
+    async fn append(
+        &self,
+        pair: &Pair,
+        importer: &mut Importer<'_>,
+        batches: Vec<ExportedBatch>,
+        abilities: Abilities,
+    ) -> Result<()> {
+        let (mut batches, mut step) = (batches.into_iter().peekable(), Vec::new());
+        while let Some(batch) = batches.next() {
+            let (mut named, end) = (Named::default(), Cursor::after(&batch).offset);
+            if abilities.has_blobs() {
+                named.add_batch(&batch);
+            }
+            step.push(batch);
+            if named.0.is_empty() && batches.peek().is_some() {
+                continue;
+            }
+            self.copy_blobs(&pair.label, pair.topic, &named).await?;
+            if abilities.has_gaps {
+                importer.append(std::mem::take(&mut step)).await?;
+            } else {
+                self.target.append(pair.to, std::mem::take(&mut step)).await?;
+                importer.end = end;
+            }
+            self.copy_blobs(&pair.label, pair.topic, &named).await?;
+        }
+        Ok(())
+    }
+
+    /// Decides whether the copy continues at the source's log start, which has passed `offset`.
+    fn accepts_loss(&self, label: &str, offset: u64, page: &ExportPartitionResponse) -> bool {
+        // A client has removed those messages, and all that the copy has.
+        if page.log_start_offset <= page.removed_before_offset {
+            return true;
+        }
+        let last = page.log_start_offset - 1;
+        let loss =
+            format!("{label}: retention at the source removed offsets {offset} to {last} before they were copied");
+        let stopped = "; stopped. --accept-gap drops this partition's copy and continues after them";
+        (self.report)(if self.options.accept_gap { loss } else { loss + stopped });
+        self.options.accept_gap
+    }
+
+    /// Copies the blobs that the target lacks. Reports those that can't be copied.
+    pub(super) async fn copy_blobs(&self, label: &str, topic: TopicId, named: &Named) -> Result<()> {
+        let Abilities { source_blobs, blob_refusal, .. } = *self.abilities.borrow();
+        for blob in named.0.keys() {
+            if let Some(why) = blob_refusal {
+                (self.report)(format!("{label}: the payloads of blobs aren't copied: {why}"));
+                break;
+            }
+            // A source of an older release exports no blobs. The target may use its store.
+            let holder = if source_blobs.is_some() { &self.source } else { &self.target };
+            match self.target.import_blob(topic, blob, holder.read_blob(blob)).await {
+                Err(Error::BlobLost(why)) => (self.report)(format!("{label}: a blob isn't copied: {why}")),
+                imported => imported?,
+            }
+        }
+        Ok(())
     }
 }

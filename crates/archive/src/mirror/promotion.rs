@@ -1,13 +1,19 @@
 //! Promotes mirrors, and records where each one's history leaves that of its source. Needs no source.
 
+use std::collections::BTreeSet;
+use std::ops::Range;
+
 use quorate_client::Client;
+use quorate_model::level::GAPS_LEVEL;
 use quorate_model::meta::catalog::{Kind, Owner};
-use quorate_model::{ClusterMap, GroupId, PartitionId, Reason, TopicName, TopicState};
+use quorate_model::partition::import::Positions;
+use quorate_model::{ClusterMap, GroupId, PartitionId, Reason, SubscriptionName, TopicName, TopicState};
 use serde::{Deserialize, Serialize};
 
 use super::{Status, status};
 use crate::cluster::{Cluster, groups};
 use crate::original::Original;
+use crate::owners::owners_in;
 use crate::placeholders::{Placeholders, last_gap};
 use crate::skipping::{self, Skip, Times};
 use crate::{Error, Result, Selection, catalog, each};
@@ -25,6 +31,8 @@ pub struct Promoted {
     pub needs_upgrade: bool,
     /// Topics that [`promotions`] won't list, because the catalog is full.
     pub unrecorded: Vec<TopicName>,
+    /// The subscriptions that deliver nothing, because they are paused or an owner lacks a permission.
+    pub stopped: Vec<SubscriptionName>,
 }
 
 /// The content of a promotion's catalog document, as JSON.
@@ -56,8 +64,8 @@ pub async fn promotions(target: &Client) -> Result<Vec<Status>> {
 }
 
 /// Permanently opens mirrored topics to publishers and subscribers, along with the destinations of their routes and
-/// dead letters. Leaves `skip_offsets` offsets unused in each partition; `None`: an estimate of those that the
-/// source has used since the last sync.
+/// dead letters, and the check topics of their half messages. Leaves `skip_offsets` offsets unused in each partition;
+/// `None`: an estimate of those that the source has used since the last sync.
 ///
 /// # Errors
 /// Without `force`, if a topic's initial copy is incomplete; then none is promoted. After any other error, call it
@@ -67,8 +75,7 @@ pub async fn promote(target: &Client, topics: &Selection, force: bool, skip_offs
     let (map, _) = cluster.map().await?;
     let all = Original::all(&map, None);
     topics.check("topic", all.iter().map(|it| &it.name))?;
-    let mut mirrored = topics.with_destinations(all, |_| true);
-    mirrored.retain(|it| map.is_importing(it.topic.id));
+    let mirrored = select(&cluster, topics.clone(), &all).await?;
     if mirrored.is_empty() {
         return Err(Error::Refused("none of these topics is a mirror; see `quorate mirror status`".to_owned()));
     }
@@ -78,24 +85,23 @@ pub async fn promote(target: &Client, topics: &Selection, force: bool, skip_offs
             "topic {topic} was never copied whole, and may lack its subscriptions; --force promotes it anyway"
         )));
     }
-    let mut promoted = Promoted::default();
+    let mut promoted = Promoted { stopped: stopped(&mirrored), ..Promoted::default() };
     for mut row in rows {
         let Some(copy) = mirrored.iter().find(|it| it.name == row.topic) else { continue };
         let (topic, synced_ms) = (&copy.topic, row.synced_ms);
         let wanted = if copy.skips(skip_offsets, &map) { skip_offsets } else { Some(0) };
         promoted.needs_upgrade |= wanted != skip_offsets;
-        let gaps = topic.partition_ids().map(|(id, it)| skip_in(&cluster, &map, (id, it.group), wanted, synced_ms));
+        let gaps = topic.partition_ids().map(|(id, it)| finish(&cluster, &map, (id, it.group), wanted, synced_ms));
         let mut gaps = each(gaps).await?;
         gaps.sort_unstable_by_key(|it| it.partition);
-        cluster.fence(topic).await?;
-        let ends = cluster.ends(groups(topic)).await?;
-        row.end_offsets = groups(topic).zip(&gaps).map(|(group, gap)| gap.start.unwrap_or(ends[&group])).collect();
-        let skipped = groups(topic).zip(&row.end_offsets).map(|(group, end)| ends[&group].saturating_sub(*end));
+        row.end_offsets = gaps.iter().map(|gap| gap.offsets.start).collect();
+        let skipped = gaps.iter().map(|gap| gap.offsets.end - gap.offsets.start);
         promoted.skipped_offsets = skipped.fold(promoted.skipped_offsets, u64::max);
-        if gaps.iter().any(|gap| gap.start.is_none() || gap.is_too_short) {
+        if gaps.iter().any(|gap| gap.offsets.is_empty() || gap.is_too_short) {
             promoted.reusing_ids.push(row.topic.clone());
         }
         let (map, promoted_ms) = cluster.map().await?;
+        cluster.raise_leader_epochs(&map, topic.id, promoted_ms).await?;
         catalog::restart_clocks(&cluster, &map, topic, promoted_ms).await?;
         let record = Record { promoted_ms, synced_ms: row.synced_ms, end_offsets: row.end_offsets.clone() };
         let bytes = serde_json::to_vec(&record).expect("it has only numbers");
@@ -112,16 +118,45 @@ pub async fn promote(target: &Client, topics: &Selection, force: bool, skip_offs
     Ok(promoted)
 }
 
+/// The selected mirrors, with those that their routes, dead letters and check-backs go to.
+async fn select(cluster: &Cluster, mut topics: Selection, all: &[Original]) -> Result<Vec<Original>> {
+    loop {
+        let mut mirrored = topics.with_destinations(all.to_vec(), |_| true);
+        mirrored.retain(|it| it.map.is_importing(it.topic.id));
+        let is_unselected = |it: &Original| it.map.is_importing(it.topic.id) && !topics.has(&it.name);
+        if !all.iter().any(is_unselected) {
+            return Ok(mirrored);
+        }
+        let positions = each(mirrored.iter().flat_map(|it| groups(&it.topic)).map(|group| cluster.positions(group)));
+        let mut checks = BTreeSet::new();
+        for positions in positions.await? {
+            checks.extend(Positions::decode(&positions)?.check_topics());
+        }
+        if !topics.add(&checks, all, |_| true) {
+            return Ok(mirrored);
+        }
+    }
+}
+
+fn stopped(mirrored: &[Original]) -> Vec<SubscriptionName> {
+    let stopped = mirrored.iter().flat_map(|Original { map, topic, .. }| {
+        let is_stopped = |id| map.controls(id).paused || owners_in(map, id).iter().any(|it| it.is_revoked);
+        map.subscriptions_of(topic.id).iter().filter(move |it| is_stopped(it.id))
+    });
+    stopped.map(|it| it.name.clone()).collect()
+}
+
 /// The offsets that a partition has skipped.
 struct Gap {
     partition: u32,
-    /// The offset of the first placeholder; `None`: there is none.
-    start: Option<u64>,
+    /// From the end of the copied messages on.
+    offsets: Range<u64>,
     is_too_short: bool,
 }
 
-/// Appends placeholders, or completes those of an interrupted promotion.
-async fn skip_in(
+/// Ends the import of a partition, and skips offsets. Below feature level 4 it appends placeholders for them. It also
+/// completes the placeholders of an interrupted promotion.
+async fn finish(
     cluster: &Cluster,
     map: &ClusterMap,
     (id, group): (PartitionId, GroupId),
@@ -134,7 +169,7 @@ async fn skip_in(
     let copied = log.log_start_offset..gap.as_ref().map_or(log.end_offset, |gap| gap.start);
     let times = Times { copied_ms: synced_ms, known_ms: synced_ms, now_ms: log.time_ms };
     let Skip { count, is_too_low } = skipping::decide(cluster, (group, copied), wanted, times).await?;
-    while gap.is_none() && !log.finished && count > 0 {
+    while gap.is_none() && !log.finished && count > 0 && map.writable_level() < GAPS_LEVEL {
         // A running mirror may append first. The next round finds out, before anything is marked as deleted.
         filler.begin(log.end_offset, count).await?;
         log = cluster.offsets(group).await?;
@@ -143,5 +178,8 @@ async fn skip_in(
     if let Some(gap) = gap.as_ref().filter(|_| !log.finished) {
         filler.extend(gap.clone(), gap.start + count).await?;
     }
-    Ok(Gap { partition: id.index, start: gap.map(|gap| gap.start), is_too_short: is_too_low })
+    cluster.finish(group, if gap.is_some() || log.finished { 0 } else { count }).await?;
+    let log = cluster.offsets(group).await?;
+    let offsets = gap.map_or(log.end_offset, |gap| gap.start)..log.append_offset.unwrap_or(log.end_offset);
+    Ok(Gap { partition: id.index, offsets, is_too_short: is_too_low })
 }

@@ -1,6 +1,9 @@
 //! Restores the committed offsets of consumer groups.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use quorate_model::TopicState;
 
 use super::Restorer;
 use crate::cluster::groups;
@@ -11,11 +14,18 @@ use crate::{Error, Result};
 impl Restorer<'_> {
     /// Imports the groups' offsets in these topics, from the run that the subscriptions' positions come from. Returns
     /// the number of groups, and notes on what wasn't restored.
-    pub(super) async fn consumer_groups(&self, originals: Vec<&Original>) -> Result<(u64, Vec<String>)> {
+    pub(super) async fn consumer_groups(
+        &self,
+        copies: Vec<(&Original, &Arc<TopicState>)>,
+    ) -> Result<(u64, Vec<String>)> {
         let Some(run) = &self.before else { return Ok((0, Vec::new())) };
-        let partitions = originals.into_iter().filter(|it| !it.is_renamed()).flat_map(|it| groups(&it.topic));
-        let ends: BTreeMap<_, _> =
-            partitions.filter_map(|it| run.partitions.get(&it)).map(|it| (it.id, it.end)).collect();
+        let copies = copies.into_iter().filter(|(it, _)| !it.is_renamed() && !run.coordinators.is_empty());
+        let pairs: Vec<_> = copies.flat_map(|(it, copy)| groups(&it.topic).zip(groups(copy))).collect();
+        // The copy's log is shorter than the run's if that ends in a gap.
+        let copied = self.target.ends(pairs.iter().map(|(_, to)| *to)).await?;
+        let ends =
+            pairs.iter().filter_map(|(from, to)| run.partitions.get(from).map(|it| (it.id, it.end.min(copied[to]))));
+        let ends: BTreeMap<_, _> = ends.collect();
         let (mut all, mut notes) = (GroupOffsets::default(), Vec::new());
         for coordinator in run.coordinators.values().filter(|_| !ends.is_empty()) {
             match coordinator.offsets(self.store).await {

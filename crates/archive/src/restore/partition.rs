@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use quorate_model::limits::{IMPORT_BATCHES_MAX, IMPORT_BYTES};
+use quorate_model::level::GAPS_LEVEL;
 use quorate_model::partition::import::Positions;
 use quorate_model::partition::kafka_transactions::placeholder;
 use quorate_model::{ClusterMap, GroupId, Offset, PartitionId, RecordBatch};
@@ -10,9 +10,10 @@ use quorate_proto::v1::ExportedBatch;
 
 use super::{Damage, Restorer};
 use crate::cluster::Cursor;
+use crate::import::Importer;
 use crate::original::Original;
 use crate::placeholders::{self, Placeholders, SKIP_OFFSETS_MAX};
-use crate::run::Segment;
+use crate::run::{Partition, Segment};
 use crate::skipping::{self, Skip, Times};
 use crate::{Error, Result};
 
@@ -32,6 +33,17 @@ fn is_aborted(batch: &ExportedBatch) -> bool {
     RecordBatch::trusted(batch.batch.clone()).is_ok_and(|batch| placeholder::is_placeholder(&batch))
 }
 
+/// The files of both runs, in order. Where both have the offsets of a Kafka transaction that was open in the earlier
+/// run, only the later one counts.
+fn segments<'a>(before: Option<&'a Partition>, after: Option<&'a Partition>) -> impl Iterator<Item = &'a Segment> {
+    let is_replaced = move |part: &Partition, segment: &Segment| {
+        part.is_provisional(segment) && after.is_some_and(|after| after.start <= segment.start.max(part.start))
+    };
+    let earlier =
+        before.into_iter().flat_map(move |part| part.segments.iter().take_while(move |it| !is_replaced(part, it)));
+    earlier.chain(after.into_iter().flat_map(|part| &part.segments))
+}
+
 impl Restorer<'_> {
     pub(super) async fn partition(
         &self,
@@ -48,7 +60,7 @@ impl Restorer<'_> {
         }
         let damage = |error, offsets: Option<Range<u64>>| match error {
             Error::Damaged { file, why } => {
-                Ok(Damage { topic: original.name.clone(), partition: id.index, file, why, offsets })
+                Ok(Damage { topic: original.name.clone(), partition: id.index, file, why, offsets, is_of_blob: false })
             }
             error => Err(error),
         };
@@ -72,7 +84,11 @@ impl Restorer<'_> {
         let filler = Placeholders::new(&self.target, map, id, to);
         let interrupted = placeholders::last_gap(&self.target, map.id, to, &present).await?;
         let refused = |why: &str| Err(Error::Refused(format!("{}/{}: {why}", original.name, id.index)));
-        if !skips_damage && interrupted.as_ref().zip(before).is_some_and(|(gap, part)| gap.start < part.end) {
+        let has_messages_at = |part: &Partition, offset| {
+            offset < part.end && !part.segments.iter().flat_map(|it| &it.gaps).any(|gap| gap.contains(&offset))
+        };
+        if !skips_damage && interrupted.as_ref().zip(before).is_some_and(|(gap, part)| has_messages_at(part, gap.start))
+        {
             return refused(
                 "an earlier attempt skipped offsets that the backup now has; delete the topic and restore again",
             );
@@ -87,11 +103,14 @@ impl Restorer<'_> {
             filler.extend(gap, 0).await?;
         }
         self.target.start_at(to, first.start).await?;
-        let (mut end, mut gaps) = (present.end_offset.max(first.start), Vec::new());
+        let has_real_gaps = map.writable_level() >= GAPS_LEVEL;
+        // The offset up to which the backup was read. The copy's log ends before it if it is the end of a gap.
+        let (mut next, mut gaps) = (present.end_offset.max(first.start), Vec::new());
+        let mut importer = Importer::new(&self.target, to, next, (!has_real_gaps).then_some(&filler));
         // A resumed restore reads imported files again if it must find their damage or their placeholders.
-        let (resumed_at, rereads) = (end, skips_damage || after.is_some());
-        for segment in before.iter().chain(&after).flat_map(|it| &it.segments) {
-            if segment.end <= end && (!rereads || end > resumed_at) {
+        let (resumed_at, rereads) = (next, skips_damage || after.is_some());
+        for segment in segments(before, after) {
+            if segment.end <= next && (!rereads || next > resumed_at) {
                 continue;
             }
             let mut batches = match self.read(segment, first.id, id).await {
@@ -101,33 +120,30 @@ impl Restorer<'_> {
                     if !skips_damage {
                         return Ok(outcome);
                     }
-                    end = filler.extend(end..end, segment.end).await?;
+                    next = next.max(segment.end);
                     continue;
                 }
             };
             gaps.extend(batches.iter().filter_map(placeholders::offsets_of));
-            if segment.end <= end {
+            if segment.end <= next {
                 continue;
             }
-            batches.retain(|batch| batch.base_offset >= end);
-            if interrupted.is_some() {
-                end = filler.extend(end..end, batches.first().map_or(segment.end, |it| it.base_offset)).await?;
-            }
-            let batches: Vec<_> = batches.into_iter().take_while(is_wanted).collect();
-            if let Some(next) = batches.last().map(|last| Cursor::after(last).offset) {
-                let real = batches.iter().filter(|it| placeholders::offsets_of(it).is_none() && !is_aborted(it));
-                outcome.messages += real.map(|batch| Cursor::after(batch).offset - batch.base_offset).sum::<u64>();
-                self.append(to, batches).await?;
-                end = next;
-            }
-            if end < segment.end {
+            batches.retain(|batch| batch.base_offset >= next);
+            let unwanted = batches.iter().position(|batch| !is_wanted(batch));
+            next = unwanted.map_or(segment.end, |position| batches[position].base_offset);
+            batches.truncate(unwanted.unwrap_or(batches.len()));
+            let real = batches.iter().filter(|it| placeholders::offsets_of(it).is_none() && !is_aborted(it));
+            outcome.messages += real.map(|batch| Cursor::after(batch).offset - batch.base_offset).sum::<u64>();
+            importer.append(batches).await?;
+            if unwanted.is_some() {
                 break;
             }
         }
+        let end = importer.end;
         if before.is_none() {
             // Deletions have no time, and those of a later run may include the mistake that is being undone.
             let count = |ranges: &[Range<Offset>]| -> u64 {
-                ranges.iter().map(|it| it.end.get().min(end).saturating_sub(it.start.get())).sum()
+                ranges.iter().map(|it| it.end.get().min(end).saturating_sub(it.start.get().max(first.start))).sum()
             };
             outcome.undeleted = count(&positions.deleted).saturating_sub(count(&gaps));
             positions = Positions::default();
@@ -135,6 +151,8 @@ impl Restorer<'_> {
             positions = Positions { deleted: positions.deleted, ..Positions::default() };
         }
         positions.deleted.extend(gaps);
+        let pending_end = before.filter(|_| !original.is_renamed()).map_or(0, Partition::used_end);
+        let needed = needed.max(next).max(pending_end);
         let mut next_offset = needed;
         let copied_end = interrupted.filter(|gap| gap.end == end).map_or(end, |gap| gap.start);
         if original.skips(self.options.skip_offsets, map) {
@@ -150,7 +168,11 @@ impl Restorer<'_> {
                 (next_offset, outcome.skip.is_too_low) = (limit, true);
             }
         }
-        filler.extend(copied_end..end, next_offset).await?;
+        if has_real_gaps {
+            importer.set_bounds(before.map_or(0, |it| it.removed_before), next_offset).await?;
+        } else {
+            filler.extend(copied_end..end, next_offset).await?;
+        }
         self.target.set_positions(to, original.translate(positions, map)).await?;
         Ok(outcome)
     }
@@ -158,23 +180,10 @@ impl Restorer<'_> {
     /// Reads a segment, and recomputes its checksums for the partition `to`.
     async fn read(&self, segment: &Segment, from: PartitionId, to: PartitionId) -> Result<Vec<ExportedBatch>> {
         let mut batches = segment.batches(self.store, from).await?;
-        for ExportedBatch { batch, .. } in batches.iter_mut().filter(|_| from != to) {
+        for ExportedBatch { batch, .. } in batches.iter_mut().filter(|it| from != to && it.gap_offsets == 0) {
             let moved = RecordBatch::trusted(batch.clone()).and_then(|batch| batch.moved_to(to));
             *batch = moved.map_err(|error| Error::damaged(&segment.file, &error))?.bytes().clone();
         }
         Ok(batches)
-    }
-
-    async fn append(&self, to: GroupId, batches: Vec<ExportedBatch>) -> Result<()> {
-        let (mut request, mut bytes) = (Vec::new(), 0);
-        for batch in batches {
-            if bytes >= IMPORT_BYTES || request.len() == IMPORT_BATCHES_MAX {
-                self.target.append(to, std::mem::take(&mut request)).await?;
-                bytes = 0;
-            }
-            bytes += batch.batch.len() + batch.publishers.len();
-            request.push(batch);
-        }
-        self.target.append(to, request).await
     }
 }

@@ -7,7 +7,7 @@ use crate::access::AccessSummary;
 use crate::original::Original;
 use crate::settings::replication_factor;
 
-/// Topics that a warning names.
+/// Topics or subscriptions that a warning names.
 const NAMES_MAX: usize = 5;
 
 impl Restorer<'_> {
@@ -39,7 +39,7 @@ impl Restorer<'_> {
             risks.push(format!(
                 "this cluster has too few nodes for the replicas of {}; add nodes, then raise the factor with \
                  `quorate topic update`",
-                listed(&lowered)
+                listed(&lowered, "topics")
             ));
         }
         let unskipped = originals.iter().filter(|it| !it.is_renamed() && !it.skips(self.options.skip_offsets, target));
@@ -48,7 +48,7 @@ impl Restorer<'_> {
             risks.push(format!(
                 "this cluster is below feature level 3, so topics with a limit on size skip no offsets: {}; upgrade \
                  all nodes first",
-                listed(&unskipped)
+                listed(&unskipped, "topics")
             ));
         }
         risks
@@ -74,8 +74,8 @@ impl Restorer<'_> {
     }
 }
 
-fn listed(topics: &[String]) -> String {
-    let more = topics.len().checked_sub(NAMES_MAX).filter(|more| *more > 0);
-    topics[..topics.len().min(NAMES_MAX)].join(", ")
-        + &more.map(|more| format!(" and {more} more topics")).unwrap_or_default()
+pub(super) fn listed(names: &[String], kind: &str) -> String {
+    let more = names.len().checked_sub(NAMES_MAX).filter(|more| *more > 0);
+    names[..names.len().min(NAMES_MAX)].join(", ")
+        + &more.map(|more| format!(" and {more} more {kind}")).unwrap_or_default()
 }

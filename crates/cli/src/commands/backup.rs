@@ -10,8 +10,8 @@ use crate::terminal::notice;
 use crate::values::{counted, exact_time};
 use bytesize::ByteSize;
 use clap::{Args, Subcommand};
-use quorate_archive::Store;
-use quorate_archive::backup::{self, Incomplete, Options};
+use quorate_archive::backup::{self, Incomplete, OpenTransaction, Options};
+use quorate_archive::{MissingBlob, Store};
 use serde_json::json;
 use std::path::PathBuf;
 use std::pin::pin;
@@ -20,9 +20,12 @@ use std::time::Duration;
 /// How long a store may stay silent before the command reports that it waits.
 const NOTICE_AFTER: Duration = Duration::from_secs(10);
 
+/// Missing blobs that the text names. The JSON output has all.
+const BLOBS_NAMED_MAX: usize = 10;
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackupCommand {
-    /// Back up all topics and subscriptions while the cluster runs; copies only what is new since the last run
+    /// Back up all topics, subscriptions and blobs while the cluster runs; copies only what is new since the last run
     ///
     /// A partition that can't be read keeps its state of the last run, and the exit code is 3.
     Create {
@@ -152,10 +155,18 @@ impl BackupCommand {
                         ByteSize(created.copied_bytes)
                     )
                 })?;
-                if created.incomplete.is_empty() {
+                for OpenTransaction { topic, partition, offset } in &created.open_transactions {
+                    notice!(
+                        "left out: {topic}/{partition}: the records of open Kafka transactions, from offset {offset}"
+                    );
+                }
+                report_left_out(&created.left_out);
+                let uncopied = report_lost_blobs(&created.missing_blobs);
+                let lines: Vec<_> = created.incomplete.iter().map(describe).chain(uncopied).collect();
+                if lines.is_empty() {
                     return Ok(());
                 }
-                Err(Failure::partial(created.incomplete.iter().map(describe).collect::<Vec<_>>().join("\n"))
+                Err(Failure::partial(lines.join("\n"))
                     .advise("the other partitions are backed up; see `quorate diagnose`, then back up again"))
             }
             Self::Ls(at) => {
@@ -218,4 +229,21 @@ pub(super) fn describe(Incomplete { topic, partition, as_of_ms, why }: &Incomple
         Some(ms) => format!("{topic}/{partition} is only as of {}: {why}", exact_time(*ms)),
         None => format!("{topic}/{partition} is missing: {why}"),
     }
+}
+
+/// Names the kinds of state that a copy doesn't have.
+pub(super) fn report_left_out(kinds: &[&str]) {
+    notice!("not copied: {}", kinds.join("; "));
+}
+
+/// Warns of the blobs that the original cluster didn't have either. Describes the other missing ones.
+pub(super) fn report_lost_blobs(missing: &[MissingBlob]) -> Vec<String> {
+    let described = |was_lost: bool| {
+        let mut blobs = missing.iter().filter(|it| it.was_lost == was_lost);
+        let mut lines: Vec<_> = blobs.by_ref().take(BLOBS_NAMED_MAX).map(ToString::to_string).collect();
+        lines.extend(Some(blobs.count()).filter(|more| *more > 0).map(|more| format!("{more} more blobs are missing")));
+        lines
+    };
+    described(true).iter().for_each(|line| notice!("warning: {line}"));
+    described(false)
 }

@@ -1,5 +1,6 @@
 //! `quorate mirror`: copies of another cluster's topics in this one.
 
+use super::backup::report_left_out;
 use super::restore::report_skipping;
 use crate::connect::Connect;
 use crate::failure::Failure;
@@ -10,6 +11,7 @@ use crate::values::exact_time;
 use clap::{Subcommand, value_parser};
 use quorate_archive::mirror::{self, Options, Status};
 use quorate_archive::{SKIP_OFFSETS_MAX, Selection};
+use quorate_model::inventory::{Method, left_out};
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -19,7 +21,7 @@ const REPEAT_AFTER: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum MirrorCommand {
-    /// Copy topics, subscriptions and positions from another cluster into this one, until stopped
+    /// Copy topics, subscriptions, positions and blobs from another cluster into this one, until stopped
     Run {
         /// The source: the name of a context, or HOST:PORT of an open cluster
         #[arg(long, value_name = "CLUSTER")]
@@ -46,8 +48,8 @@ pub(crate) enum MirrorCommand {
     },
     /// Permanently stop mirroring topics, and open them to publishers and subscribers. Works while the source is down
     Promote {
-        /// Topics, or prefixes such as 'orders*'; '*' is all. The destinations of their routes and dead letters are
-        /// promoted with them
+        /// Topics, or prefixes such as 'orders*'; '*' is all. The destinations of their routes and dead letters, and
+        /// the check topics of their half messages, are promoted with them
         #[arg(required = true)]
         topics: Vec<String>,
         /// Also promote topics whose initial copy is incomplete
@@ -68,6 +70,7 @@ impl MirrorCommand {
                     Options { topics: Selection(topic.clone()), sync_every: *sync_every, accept_gap: *accept_gap };
                 let (source, target) = (connect.other_client(from)?, connect.client_for_copies()?);
                 notice!("mirroring from {from}; `quorate mirror status` shows the progress");
+                report_left_out(&left_out(Method::Mirror, &[]));
                 tokio::select! {
                     ended = mirror::run(&source, &target, options, warner()) => match ended? {},
                     () = stop::requested()? => Ok(()),
@@ -99,6 +102,12 @@ impl MirrorCommand {
                 if done.needs_upgrade {
                     notice!("warning: below feature level 3, topics with a limit on size skip no offsets");
                 }
+                for name in &done.stopped {
+                    notice!(
+                        "note: subscription {name} is paused or stopped; `quorate subscription get {name}` says why"
+                    );
+                }
+                report_left_out(&left_out(Method::Mirror, &[]));
                 report_skipping(done.skipped_offsets, &done.reusing_ids, *skip_offsets);
                 Ok(())
             }

@@ -1,6 +1,6 @@
 //! `quorate restore`.
 
-use super::backup::{Location, describe};
+use super::backup::{Location, describe, report_left_out, report_lost_blobs};
 use crate::connect::Connect;
 use crate::failure::Failure;
 use crate::output::Output;
@@ -44,7 +44,7 @@ pub(crate) struct Restore {
     #[arg(long, requires = "with_access")]
     with_ca: bool,
     /// Change nothing if the restore would open closed data, lower a replication factor or be unable to skip offsets,
-    /// or if the run is incomplete
+    /// or if the run is incomplete or lacks blobs
     #[arg(long, conflicts_with = "skip_damaged")]
     strict: bool,
 }
@@ -87,6 +87,10 @@ impl Restore {
         if done.consumer_groups > 0 {
             notice!("note: restored the offsets of {}", counted(done.consumer_groups, "consumer group"));
         }
+        if done.blobs > 0 {
+            notice!("note: restored {}", counted(done.blobs, "blob"));
+        }
+        done.stopped.iter().for_each(|what| notice!("note: subscription {what}"));
         for topic in &done.incomplete {
             notice!(
                 "warning: topic {topic} may lack messages of that time: it was deleted or trimmed before the next run"
@@ -104,6 +108,7 @@ impl Restore {
             );
         }
         done.not_restored.iter().for_each(|what| notice!("not restored: {what}"));
+        report_left_out(&done.left_out);
         missing(&done).map_or(Ok(()), |(what, advice)| Err(Failure::partial(what).advise(advice)))
     }
 }
@@ -127,15 +132,18 @@ pub(super) fn report_skipping(skipped: u64, reusing_ids: &[TopicName], wanted: O
 
 /// Describes the messages that the restore left out, and what to do about them.
 fn missing(done: &Restored) -> Option<(String, &'static str)> {
-    let damaged = done.damaged.iter().map(|Damage { topic, partition, file, why, offsets }| {
-        let lost = offsets.as_ref().map_or_else(
-            || "its positions, deletions and pending transactions".to_owned(),
-            |offsets| format!("offsets {} to {}", offsets.start, offsets.end - 1),
-        );
+    let damaged = done.damaged.iter().map(|Damage { topic, partition, file, why, offsets, is_of_blob }| {
+        let lost = match (offsets, is_of_blob) {
+            (None, false) => "its positions, deletions and pending transactions".to_owned(),
+            (Some(offsets), false) => format!("offsets {} to {}", offsets.start, offsets.end - 1),
+            (None, true) => "blobs".to_owned(),
+            (Some(offsets), true) => format!("the blob of offset {}", offsets.start),
+        };
         format!("{topic}/{partition} lacks {lost}: {file}: {why}")
     });
     let closed = done.closed.iter().map(|topic| format!("topic {topic} stays closed to clients"));
-    let lines: Vec<_> = damaged.chain(done.incomplete_partitions.iter().map(describe)).chain(closed).collect();
+    let incomplete = done.incomplete_partitions.iter().map(describe).chain(report_lost_blobs(&done.missing_blobs));
+    let lines: Vec<_> = damaged.chain(incomplete).chain(closed).collect();
     let advice = if done.closed.is_empty() {
         "the topics are open; publish the missing messages again if you have them"
     } else {

@@ -1,6 +1,6 @@
 //! `quorate backup salvage`. Needs the feature `server`.
 
-use super::{Salvage, describe};
+use super::{Salvage, describe, report_left_out};
 use crate::failure::Failure;
 use crate::output::Output;
 use crate::terminal::notice;
@@ -24,10 +24,15 @@ impl Log for SurvivingLog {
         self.0.partition().coordinator().groups()
     }
 
+    fn start(&self) -> u64 {
+        self.0.log_start().get()
+    }
+
     fn state(&self) -> LogState {
         let open = self.0.partition().kafka_transactions().open();
         LogState {
-            start: self.0.log_start().get(),
+            append_offset: self.0.partition().append_offset().get(),
+            removed_before: self.0.partition().removed_before().get(),
             committed_end: self.0.committed_end().get(),
             positions: self.0.positions(),
             open_transactions: open
@@ -93,6 +98,7 @@ impl Salvage {
                  which may have been committed"
             );
         }
+        report_left_out(&salvaged.left_out);
         notice!(
             "warning: the lost nodes may have acknowledged messages and changes that never reached these directories"
         );

@@ -1,0 +1,185 @@
+//! [`Writer`]: copies what the last run lacks of a partition: messages, positions and blobs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, OnceLock, PoisonError};
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use futures::TryStreamExt;
+use quorate_model::partition::import::Positions;
+use quorate_model::{GroupId, Offset, PartitionId};
+use quorate_proto::v1::{ExportPartitionRequest, ExportPartitionResponse};
+
+use crate::blobs::{Blob, Named};
+use crate::cluster::{Cluster, Cursor};
+use crate::run::blobs::{Content, ListedBlob};
+use crate::run::{DATA, Partition, Segment};
+use crate::segments::SegmentWriter;
+use crate::{Error, Result, Store};
+
+/// A last segment below this size is rewritten together with the new messages, so that frequent runs don't leave many
+/// small files.
+const SMALL_BYTES: u64 = 256 << 10;
+
+pub(super) struct Writer<'a> {
+    pub(super) source: Cluster,
+    pub(super) store: &'a Store,
+    /// The files in the store before the run.
+    pub(super) present: &'a BTreeMap<String, SystemTime>,
+    /// The files of the last run that are still there.
+    pub(super) reusable: BTreeSet<&'a String>,
+    /// `None`: the source exports no blobs.
+    pub(super) blobs: Option<CopiedBlobs>,
+}
+
+/// The blobs of a run so far.
+#[derive(Default)]
+pub(super) struct CopiedBlobs {
+    /// The blobs that were read from the source, and the sum of their sizes. Several partitions may name one.
+    read: Mutex<(BTreeMap<Blob, Content>, u64)>,
+    /// The first failure of the source's store. No further blob is tried, because each would wait for a timeout.
+    failure: OnceLock<String>,
+}
+
+impl CopiedBlobs {
+    pub(super) fn bytes(&self) -> u64 {
+        self.read.lock().unwrap_or_else(PoisonError::into_inner).1
+    }
+}
+
+impl Writer<'_> {
+    pub(super) async fn put(&self, stem: &str, content: Bytes) -> Result<String> {
+        let name = self.store.name_for(stem, content.clone())?;
+        if self.reusable.contains(&name) { Ok(name) } else { self.store.put(stem, content).await }
+    }
+
+    pub(super) async fn partition(
+        &self,
+        group: GroupId,
+        id: PartitionId,
+        cut: &ExportPartitionResponse,
+        earlier: Option<&Partition>,
+    ) -> Result<Partition> {
+        let retained =
+            earlier.iter().flat_map(|it| it.segments.iter().take_while(|segment| !it.is_provisional(segment)));
+        let retained = retained.filter(|it| it.end > cut.log_start_offset);
+        let mut segments: Vec<Segment> = retained.take_while(|it| self.reusable.contains(&it.file)).cloned().collect();
+        segments.pop_if(|last| last.bytes < SMALL_BYTES && last.end < cut.end_offset);
+        let (known, mut named) = self.known_blobs(earlier, &segments).await?;
+        let open: BTreeMap<_, _> = cut.open_transactions.iter().map(|it| (it.start_offset, it.end_offset)).collect();
+        let mut start = cut.log_start_offset;
+        let mut writer = SegmentWriter::new(self.store, group, id, segments, start);
+        while writer.cursor.offset < cut.end_offset {
+            let request = ExportPartitionRequest { uncommitted: !open.is_empty(), ..writer.cursor.request(group) };
+            let page = self.source.archive().export_partition(request).await?;
+            if page.log_start_offset > writer.cursor.offset {
+                // Retention has removed messages that weren't copied yet, so the run restarts at the new log start.
+                start = page.log_start_offset;
+                writer.restart_at(start);
+            } else if page.batches.is_empty() && page.uncommitted_end_offset.is_some() && !open.is_empty() {
+                return Err(Error::Source(format!("a Kafka transaction is still open at offset {}", page.end_offset)));
+            }
+            for batch in page.batches.iter().take_while(|batch| batch.base_offset < cut.end_offset) {
+                if open.range(..=batch.base_offset).next_back().is_some_and(|(_, end)| batch.base_offset < *end) {
+                    writer.skip_to(Cursor::after(batch).offset);
+                    continue;
+                }
+                writer.push(batch).await?;
+                if self.blobs.is_some() {
+                    named.add_batch(batch);
+                }
+            }
+        }
+        let (end, segments) = (writer.cursor.offset, writer.finish().await?);
+        let positions = self.put(&format!("{DATA}/{group}/positions"), cut.positions.clone()).await?;
+        named.0.retain(|_, offset| *offset >= Some(start));
+        Ok(Partition {
+            append_offset: cut.append_offset.unwrap_or_default(),
+            removed_before: cut.removed_before_offset,
+            open_from: open.keys().next().copied(),
+            is_scanned: self.blobs.is_some(),
+            blobs: self.list_blobs(group, named, known, &cut.positions).await?,
+            ..Partition::new(id, start..end, positions, segments)
+        })
+    }
+
+    /// Returns the blobs that needn't be read again, and those that the reused `segments` name.
+    async fn known_blobs(
+        &self,
+        earlier: Option<&Partition>,
+        segments: &[Segment],
+    ) -> Result<(BTreeMap<Blob, Content>, Named)> {
+        let (mut known, mut named) = (BTreeMap::new(), Named::default());
+        let Some(earlier) = earlier.filter(|_| self.blobs.is_some()) else { return Ok((known, named)) };
+        let listed = match earlier.blobs(self.store).await {
+            Err(Error::Damaged { .. }) => None,
+            listed => Some(listed?).filter(|_| earlier.is_scanned),
+        };
+        let Some(listed) = listed else {
+            for segment in segments.chunks(1) {
+                match earlier.scan(self.store, segment, &mut named).await {
+                    // `verify` names the file. Once it is deleted, its messages are copied and scanned again.
+                    Err(Error::Damaged { .. }) => {}
+                    scanned => scanned?,
+                }
+            }
+            return Ok((known, named));
+        };
+        for it in listed {
+            named.0.insert(it.blob.clone(), it.offset);
+            let is_present = it.files().iter().all(|file| self.present.contains_key(file));
+            if is_present && matches!(it.content, Content::Files(_) | Content::Deleted) {
+                known.insert(it.blob, it.content);
+            }
+        }
+        Ok((known, named))
+    }
+
+    /// Copies the blobs that aren't `known`, and writes the partition's list.
+    async fn list_blobs(
+        &self,
+        group: GroupId,
+        mut named: Named,
+        mut known: BTreeMap<Blob, Content>,
+        positions: &[u8],
+    ) -> Result<Option<String>> {
+        let Some(copied) = &self.blobs else { return Ok(None) };
+        let (positions, mut list) = (Positions::decode(positions)?, Vec::new());
+        named.add_pending(&positions);
+        for (blob, offset) in named.0 {
+            let content = match known.remove(&blob) {
+                Some(content) => content,
+                None => self.copy_blob(&blob, copied).await?,
+            };
+            // The clean-up deletes the blobs of deleted messages.
+            let is_deleted = |offset| positions.deleted.iter().any(|range| range.contains(&Offset::new(offset)));
+            let is_cleaned_up = matches!(content, Content::Lost(_)) && offset.is_some_and(is_deleted);
+            list.push(ListedBlob { blob, offset, content: if is_cleaned_up { Content::Deleted } else { content } });
+        }
+        if list.is_empty() {
+            return Ok(None);
+        }
+        let list = serde_json::to_vec(&list).expect("it has only numbers and text");
+        self.put(&format!("{DATA}/{group}/blobs"), list.into()).await.map(Some)
+    }
+
+    async fn copy_blob(&self, blob: &Blob, copied: &CopiedBlobs) -> Result<Content> {
+        let read = || copied.read.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = read().0.get(blob).cloned();
+        if let Some(content) = known.or_else(|| copied.failure.get().cloned().map(Content::NotCopied)) {
+            return Ok(content);
+        }
+        let files = self.source.read_blob(blob).and_then(async |content| {
+            read().1 += content.len() as u64;
+            self.store.put(&format!("{DATA}/blobs/part"), content).await
+        });
+        let content = match files.try_collect().await {
+            Ok(files) => Content::Files(files),
+            Err(Error::BlobLost(why)) => Content::Lost(why),
+            Err(Error::Cluster(error)) => Content::NotCopied(copied.failure.get_or_init(|| error.to_string()).clone()),
+            Err(error) => return Err(error),
+        };
+        read().0.insert(blob.clone(), content.clone());
+        Ok(content)
+    }
+}

@@ -1,0 +1,149 @@
+//! [`Cut`]: the positions and log ends of many partitions, read in an order that loses no message.
+
+use std::collections::BTreeMap;
+use std::iter::repeat;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_model::partition::import::Positions;
+use quorate_model::partition::subscription::SubscriptionState;
+use quorate_model::{GroupId, SubscriptionId};
+use quorate_proto::v1::{ExportPartitionRequest, ExportPartitionResponse};
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::{Cluster, groups};
+use crate::original::Original;
+use crate::{Error, Result, each, each_up_to};
+
+/// Partitions that [`Cluster::probe`] asks at the same time. Each one without a leader takes a whole timeout.
+const PROBES_AT_ONCE: usize = 128;
+
+/// The interval between checks whether a partition's open Kafka transactions have ended.
+const TRANSACTION_POLL: Duration = Duration::from_millis(250);
+
+/// A consistent cut across partitions: each one's positions, and its log end as read after the positions of all
+/// partitions.
+///
+/// A message that a position counts as routed, committed or dead-lettered is therefore within the log of its
+/// destination. A redrive marks a dead letter after it has unsettled its message, so those marks are read before all
+/// other positions.
+pub(crate) type Cut = BTreeMap<GroupId, ExportPartitionResponse>;
+
+/// The partitions that couldn't be read, each with its error.
+pub(crate) type Failures = BTreeMap<GroupId, Error>;
+
+/// How long a cut waits for open Kafka transactions.
+#[derive(Clone, Copy)]
+pub(crate) struct TransactionWait {
+    /// After this time, a partition's end moves past them, and `open_transactions` has their records. `None`: never.
+    /// A node of an older version can't do that.
+    pub(crate) skip_after: Option<Duration>,
+    /// After this time, the partition fails.
+    pub(crate) fail_after: Duration,
+}
+
+pub(crate) fn replace_state(positions: &mut Positions, id: SubscriptionId, state: Option<SubscriptionState>) {
+    positions.subscriptions.remove(&id);
+    positions.subscriptions.extend(state.map(|state| (id, state)));
+}
+
+impl Cluster {
+    /// Finds the partitions that don't answer.
+    pub(crate) async fn probe(&self, originals: &[Original]) -> Result<Failures> {
+        let probes = originals
+            .iter()
+            .flat_map(|it| groups(&it.topic))
+            .map(async |group| Ok(self.isolate(self.offsets(group).await).await?.err().map(|error| (group, error))));
+        Ok(each_up_to(PROBES_AT_ONCE, probes).await?.into_iter().flatten().collect())
+    }
+
+    /// Like [`Cluster::offsets`], but no open Kafka transaction holds back an acknowledged message.
+    async fn complete_offsets(
+        &self,
+        group: GroupId,
+        began: Instant,
+        wait: TransactionWait,
+    ) -> Result<ExportPartitionResponse> {
+        let mut offsets = self.offsets(group).await?;
+        let end = offsets.uncommitted_end_offset.unwrap_or_default();
+        while offsets.end_offset < end {
+            if wait.skip_after.is_some_and(|after| began.elapsed() >= after) {
+                let request = ExportPartitionRequest { group_id: group.get(), uncommitted: true, ..Default::default() };
+                let open = self.archive().export_partition(request).await?;
+                if let Some(end_offset) = open.uncommitted_end_offset.filter(|_| !open.open_transactions.is_empty()) {
+                    return Ok(ExportPartitionResponse { end_offset, ..open });
+                }
+            }
+            if began.elapsed() >= wait.fail_after {
+                let first = offsets.end_offset;
+                return Err(Error::Source(format!("a Kafka transaction is still open at offset {first}")));
+            }
+            sleep(TRANSACTION_POLL).await;
+            offsets = self.offsets(group).await?;
+        }
+        Ok(offsets)
+    }
+
+    /// Takes a cut of the topics, without the partitions that are in `failures` or are added to it. Returns `None` if
+    /// partitions or destinations were added meanwhile, because the cut may then lack a destination.
+    pub(crate) async fn cut(
+        &self,
+        originals: &[Original],
+        failures: &mut Failures,
+        wait: TransactionWait,
+    ) -> Result<Option<Cut>> {
+        let marks = self.redrive_marks(originals, failures).await?;
+        let wanted = originals.iter().flat_map(|it| groups(&it.topic)).filter(|group| !failures.contains_key(group));
+        let with_marks = |group: GroupId, positions: Bytes| {
+            let Some((id, earlier)) = marks.get(&group) else { return Ok(positions) };
+            let mut positions = Positions::decode(&positions)?;
+            replace_state(&mut positions, *id, earlier.clone());
+            Ok(positions.encode())
+        };
+        let positions = each(wanted.map(async |group| {
+            Ok((group, self.isolate(self.positions(group).await.and_then(|it| with_marks(group, it))).await?))
+        }));
+        let (positions, began) = (positions.await?, Instant::now());
+        let ends = positions.into_iter().map(async |(group, positions)| match positions {
+            Ok(positions) => {
+                let offsets = self.isolate(self.complete_offsets(group, began, wait).await).await?;
+                Ok((group, offsets.map(|offsets| ExportPartitionResponse { positions, ..offsets })))
+            }
+            Err(error) => Ok((group, Err(error))),
+        });
+        let mut cut = Cut::new();
+        for (group, outcome) in each(ends).await? {
+            match outcome {
+                Ok(answer) => _ = cut.insert(group, answer),
+                Err(error) => _ = failures.insert(group, error),
+            }
+        }
+        let (now, _) = self.map().await?;
+        Ok(Some(cut).filter(|_| !originals.iter().any(|it| it.has_grown_in(&now))))
+    }
+
+    /// Reads the marks of redrives in each partition that has any.
+    async fn redrive_marks(
+        &self,
+        originals: &[Original],
+        failures: &mut Failures,
+    ) -> Result<BTreeMap<GroupId, (SubscriptionId, Option<SubscriptionState>)>> {
+        let marked = originals.iter().filter_map(|it| Some(groups(&it.topic).zip(repeat(it.redrive_marks()?.id))));
+        let wanted = marked.flatten().filter(|(group, _)| !failures.contains_key(group));
+        let reads =
+            wanted.map(async |(group, id)| Ok((group, id, self.isolate(self.state_of(group, id).await).await?)));
+        let (read, mut marks) = (each(reads).await?, BTreeMap::new());
+        for (group, id, state) in read {
+            match state {
+                Ok(state) => _ = marks.insert(group, (id, state)),
+                Err(error) => _ = failures.insert(group, error),
+            }
+        }
+        Ok(marks)
+    }
+
+    /// The state of a subscription; `None` if it hasn't begun in the partition.
+    pub(crate) async fn state_of(&self, group: GroupId, id: SubscriptionId) -> Result<Option<SubscriptionState>> {
+        Ok(Positions::decode(&self.positions(group).await?)?.subscriptions.remove(&id))
+    }
+}

@@ -1,0 +1,71 @@
+//! [`Importer`]: appends copied batches to a partition. A gap is written only when a batch follows it, so the copy ends
+//! at its last record.
+
+use quorate_model::GroupId;
+use quorate_model::limits::{IMPORT_BATCHES_MAX, IMPORT_BYTES};
+use quorate_proto::v1::{ExportedBatch, ImportPartitionRequest};
+
+use crate::Result;
+use crate::cluster::{Cluster, Cursor};
+use crate::placeholders::{Placeholders, offsets_of};
+
+pub(crate) struct Importer<'a> {
+    target: &'a Cluster,
+    group: GroupId,
+    /// Set if the cluster is below feature level 4, and has no gaps.
+    placeholders: Option<&'a Placeholders<'a>>,
+    /// The end of the copy's log.
+    pub(crate) end: u64,
+}
+
+impl<'a> Importer<'a> {
+    pub(crate) fn new(
+        target: &'a Cluster,
+        group: GroupId,
+        end: u64,
+        placeholders: Option<&'a Placeholders<'a>>,
+    ) -> Self {
+        Self { target, group, placeholders, end }
+    }
+
+    /// Appends batches from the end of the log on. Ignores the gaps among them: all offsets without a batch become one.
+    pub(crate) async fn append(&mut self, batches: Vec<ExportedBatch>) -> Result<()> {
+        let (mut request, mut bytes) = (Vec::new(), 0);
+        for batch in batches.into_iter().filter(|batch| offsets_of(batch).is_none()) {
+            let gap_offsets = batch.base_offset.saturating_sub(self.end);
+            let placeholders = self.placeholders.filter(|_| gap_offsets > 0);
+            let is_full = bytes >= IMPORT_BYTES || request.len() + usize::from(gap_offsets > 0) >= IMPORT_BATCHES_MAX;
+            if is_full || placeholders.is_some() {
+                self.send(std::mem::take(&mut request)).await?;
+                bytes = 0;
+            }
+            if let Some(placeholders) = placeholders {
+                placeholders.extend(self.end..self.end, batch.base_offset).await?;
+            } else if gap_offsets > 0 {
+                request.push(ExportedBatch { base_offset: self.end, gap_offsets, ..ExportedBatch::default() });
+            }
+            (self.end, bytes) = (Cursor::after(&batch).offset, bytes + batch.batch.len() + batch.publishers.len());
+            request.push(batch);
+        }
+        self.send(request).await
+    }
+
+    /// Gives clients' records no offset before `append_offset`, and removes the messages before `removed_before`.
+    /// Needs feature level 4.
+    pub(crate) async fn set_bounds(&self, removed_before: u64, append_offset: u64) -> Result<()> {
+        let request = ImportPartitionRequest {
+            append_offset: Some(append_offset).filter(|offset| *offset > self.end),
+            removed_before_offset: Some(removed_before).filter(|offset| *offset > 0),
+            ..Default::default()
+        };
+        if request == ImportPartitionRequest::default() {
+            Ok(())
+        } else {
+            self.target.import(self.group, request).await
+        }
+    }
+
+    async fn send(&self, batches: Vec<ExportedBatch>) -> Result<()> {
+        if batches.is_empty() { Ok(()) } else { self.target.append(self.group, batches).await }
+    }
+}

@@ -1,0 +1,105 @@
+//! Copies the owners of subscriptions. What a revoked permission has stopped at the source stays stopped: by its owner
+//! if that lacks the permission in the target too, and otherwise by a pause.
+
+use std::collections::BTreeMap;
+
+use quorate_model::level::GAPS_LEVEL;
+use quorate_model::meta::ExportedOwner;
+use quorate_model::meta::import::{ImportChange, ImportCommand};
+use quorate_model::{ClusterMap, SubscriptionId, SubscriptionInfo, SubscriptionName, TopicUse};
+
+use crate::Result;
+use crate::cluster::Cluster;
+use crate::original::Original;
+use crate::settings::destination;
+
+/// The owners that were last sent for each subscription of the target, which doesn't keep those that it doesn't know.
+#[derive(Default)]
+pub(crate) struct SentOwners(BTreeMap<SubscriptionId, Vec<ExportedOwner>>);
+
+pub(crate) fn owners_in(map: &ClusterMap, subscription: SubscriptionId) -> &[ExportedOwner] {
+    map.exported_owners.as_ref().and_then(|all| all.get(&subscription)).map(Vec::as_slice).unwrap_or_default()
+}
+
+/// The owners of a subscription of the source, with the topic ids of the target.
+fn translated(subscription: &SubscriptionInfo, source: &ClusterMap, target: &ClusterMap) -> Vec<ExportedOwner> {
+    let owners = owners_in(source, subscription.id).iter().filter_map(|it| {
+        let used = match it.used {
+            TopicUse::Read(_) => it.used,
+            TopicUse::Publish(topic) => TopicUse::Publish(destination(topic, source, target).ok()?),
+        };
+        Some(ExportedOwner { used, ..it.clone() })
+    });
+    let mut owners: Vec<_> = owners.collect();
+    owners.sort_by_key(|it| it.used);
+    owners
+}
+
+/// Whether a subscription is stopped at the source, and its copy would run.
+pub(crate) fn needs_pause(subscription: &SubscriptionInfo, source: &ClusterMap, target: &ClusterMap) -> bool {
+    let present = target.subscription(subscription.name.as_str()).map_or(&[][..], |copy| owners_in(target, copy.id));
+    translated(subscription, source, target).iter().any(|it| it.is_revoked && !present.contains(it))
+}
+
+/// Lists each subscription of the importing topics with its copy.
+fn pairs<'a>(
+    originals: &'a [Original],
+    target: &'a ClusterMap,
+) -> impl Iterator<Item = (&'a Original, &'a SubscriptionInfo, &'a SubscriptionInfo)> {
+    originals.iter().filter(|it| it.importing_in(target).is_some()).flat_map(|original| {
+        let copy_of =
+            |it: &SubscriptionInfo| target.subscription(it.name.as_str()).filter(|copy| copy.topic == it.topic);
+        original.subscriptions().filter_map(move |it| Some((original, &**it, &**copy_of(it)?)))
+    })
+}
+
+impl SentOwners {
+    /// Sends the owners that differ. Returns whether there were any.
+    pub(crate) async fn sync(
+        &mut self,
+        cluster: &Cluster,
+        originals: &[Original],
+        target: &ClusterMap,
+    ) -> Result<bool> {
+        self.0.retain(|id, _| target.subscription_by_id(*id).is_some());
+        let mut has_sent = false;
+        for (original, subscription, copy) in pairs(originals, target) {
+            let wanted = translated(subscription, &original.map, target);
+            let present = owners_in(target, copy.id).iter().map(|it| (it.used, &it.owner));
+            if original.map.exported_owners.is_none()
+                || target.writable_level() < GAPS_LEVEL
+                || wanted.iter().map(|it| (it.used, &it.owner)).eq(present)
+                || self.0.get(&copy.id) == Some(&wanted)
+            {
+                continue;
+            }
+            let change = ImportChange::Owners(copy.name.clone(), wanted.clone());
+            cluster.change(ImportCommand::Change(copy.topic, change)).await?;
+            self.0.insert(copy.id, wanted);
+            has_sent = true;
+        }
+        Ok(has_sent)
+    }
+}
+
+/// The subscriptions that have lost an owner in the copy.
+pub(crate) fn without_owner(originals: &[Original], target: &ClusterMap) -> Vec<SubscriptionName> {
+    let lacking = pairs(originals, target)
+        .filter(|(original, it, copy)| owners_in(target, copy.id).len() < owners_in(&original.map, it.id).len());
+    lacking.map(|(_, it, _)| it.name.clone()).collect()
+}
+
+/// Describes the copied subscriptions that a revoked permission stops, here or at the source.
+pub(crate) fn stopped(originals: &[Original], target: &ClusterMap) -> Vec<String> {
+    let described = pairs(originals, target).filter_map(|(original, it, copy)| {
+        let revoked = |map, id| owners_in(map, id).iter().find(|it| it.is_revoked).map(|it| (map, it));
+        let (map, ExportedOwner { used, owner, .. }) = revoked(target, copy.id).or(revoked(&original.map, it.id))?;
+        let (topic, caller, permission) = (&map.topic_by_id(used.topic())?.name, &owner.caller, used.permission());
+        Some(if needs_pause(it, &original.map, target) {
+            format!("{} is paused: its owner {caller} had lost {permission} on {topic}", it.name)
+        } else {
+            format!("{} is stopped: its owner {caller} lacks {permission} on {topic}", it.name)
+        })
+    });
+    described.collect()
+}

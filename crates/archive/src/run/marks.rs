@@ -1,0 +1,41 @@
+//! Keeps the marks of redrives from getting ahead of the subscriptions that the messages were redriven to.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_model::GroupId;
+
+use super::{DATA, Partition, Run};
+use crate::cluster::groups;
+use crate::cut::replace_state;
+use crate::original::Original;
+use crate::{Error, Result, Store};
+
+/// Gives a dead-letter topic the marks of the `last` run, or none, if one of its sources is incomplete. A message that
+/// was redriven since can then be redriven again.
+pub(crate) async fn hold_back(
+    store: &Store,
+    originals: &[Original],
+    partitions: &mut BTreeMap<GroupId, Partition>,
+    last: Option<&Run>,
+) -> Result<()> {
+    let is_stale = |group| partitions.get(&group).is_some_and(|it| it.stale.is_some());
+    let incomplete = originals.iter().filter(|it| groups(&it.topic).any(is_stale)).flat_map(Original::subscriptions);
+    let held: BTreeSet<_> = incomplete.filter_map(|it| Some(it.dead_letter.as_ref()?.topic)).collect();
+    for original in originals.iter().filter(|it| held.contains(&it.topic.id)) {
+        let Some(marks) = original.redrive_marks() else { continue };
+        for group in groups(&original.topic) {
+            let Some(partition) = partitions.get_mut(&group) else { continue };
+            let earlier = match last.and_then(|run| run.partitions.get(&group)) {
+                Some(earlier) => match earlier.positions(store).await {
+                    Err(Error::Damaged { .. }) => None,
+                    positions => positions?.subscriptions.remove(&marks.id),
+                },
+                None => None,
+            };
+            let mut positions = partition.positions(store).await?;
+            replace_state(&mut positions, marks.id, earlier);
+            partition.positions = store.put(&format!("{DATA}/{group}/positions"), positions.encode()).await?;
+        }
+    }
+    Ok(())
+}
