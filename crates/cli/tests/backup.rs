@@ -4,10 +4,15 @@
 
 mod age;
 mod authority;
+mod blobs;
 mod exact;
+mod gaps;
 mod ids;
+mod inventory;
+mod owners;
 mod partial;
 mod redrive;
+mod removals;
 mod s3;
 mod whole;
 
@@ -98,4 +103,18 @@ fn a_backup_of_the_first_format_is_restored() {
     assert_eq!(cluster.line("read orders --exit -o raw").ok().text(), "acknowledged\nwaiting\n");
     assert!(consume(&cluster, "billing", 1).iter().eq(["waiting"]));
     assert_eq!(cluster.line("transaction ls -o json").ok().object()["messages"], 1);
+}
+
+/// Version 0.2.0 has restored this topic twice, so placeholders follow each message. Never regenerate it.
+#[test]
+fn the_placeholders_in_a_backup_of_the_last_release_become_gaps() {
+    let cluster = Cluster::start(1);
+    cluster
+        .run(&["restore", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/backup-of-0.2.0"), "--skip-offsets", "0"])
+        .ok();
+    let group = cluster.line("group get reports -o json").ok().object();
+    assert_eq!([&group["partitions"][0]["committed_offset"], &group["partitions"][0]["lag"]], [11, 0]);
+    cluster.line("pub orders new").ok();
+    assert_eq!(exact::offsets(&cluster, "orders"), [0, 10, 20]);
+    assert!(consume(&cluster, "billing", 2).iter().eq(["new", "waiting"]));
 }

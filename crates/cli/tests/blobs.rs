@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod cleanup;
+mod sharing;
 
 use std::fs;
 use std::io::Write;
@@ -20,7 +21,7 @@ use crate::teams::Teams;
 const LARGE: usize = (17 << 20) + 5;
 
 /// Writes a file of seeded random bytes to the user's home directory, and returns its path.
-fn random_file(cluster: &Cluster, name: &str, bytes: usize) -> String {
+pub(crate) fn random_file(cluster: &Cluster, name: &str, bytes: usize) -> String {
     let mut content = vec![0; bytes];
     fastrand::Rng::with_seed(name.bytes().map(u64::from).sum()).fill(&mut content);
     let path = cluster.user().home().join(name);
@@ -28,12 +29,12 @@ fn random_file(cluster: &Cluster, name: &str, bytes: usize) -> String {
     path.display().to_string()
 }
 
-fn store(cluster: &Cluster) -> PathBuf {
+pub(crate) fn store(cluster: &Cluster) -> PathBuf {
     cluster.data_dir(1).parent().unwrap().with_file_name("blobs")
 }
 
 /// The files under a directory, at any depth.
-fn files(directory: &Path) -> Vec<PathBuf> {
+pub(crate) fn files(directory: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
     entries.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }

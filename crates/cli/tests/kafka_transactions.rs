@@ -2,34 +2,9 @@
 
 #![allow(clippy::unwrap_used)]
 
-use quorate_kafka::wire::ErrorCode;
-use quorate_kafka::wire::messages::produce_request::{PartitionProduceData, TopicProduceData};
-use quorate_kafka::wire::messages::{FindCoordinatorRequest, InitProducerIdRequest, ProduceRequest};
-use quorate_model::batch::kafka::{KafkaBatch, KafkaProducer, KafkaRecord};
+use std::time::Duration;
 
-use crate::kafka_records::call;
-use crate::support::{Cluster, data, eventually, typed};
-
-/// Writes one record in a transaction that times out after five seconds.
-fn abandon_transaction(cluster: &Cluster) {
-    let transactional_id = Some("app".to_owned());
-    let find = FindCoordinatorRequest { key: "app".to_owned(), key_type: 1, ..Default::default() };
-    let init = InitProducerIdRequest {
-        transactional_id: transactional_id.clone(),
-        transaction_timeout_ms: 5_000,
-        ..Default::default()
-    };
-    let started = eventually("the coordinator is ready", || {
-        call(cluster, 3, &find);
-        Some(call(cluster, 5, &init)).filter(|it| it.error_code == ErrorCode::NONE)
-    });
-    let producer = Some(KafkaProducer { id: started.producer_id, epoch: started.producer_epoch, sequence: 0 });
-    let batch = KafkaBatch { producer, is_transactional: true, ..KafkaBatch::of([KafkaRecord::of("aborted")]) };
-    let partition_data = vec![PartitionProduceData { index: 0, records: Some(batch.encode().into()) }];
-    let topic_data = vec![TopicProduceData { name: "t".to_owned(), partition_data }];
-    let request = ProduceRequest { transactional_id, acks: -1, timeout_ms: 30_000, topic_data };
-    assert_eq!(call(cluster, 12, &request).responses[0].partition_responses[0].error_code, ErrorCode::NONE);
-}
+use crate::support::{Cluster, Kafka, data, eventually, typed};
 
 /// The offsets and data of a topic; `None` if it can't be read.
 fn read(cluster: &Cluster, topic: &str) -> Option<Vec<(u64, Vec<u8>)>> {
@@ -46,8 +21,12 @@ fn copies_and_ledgers_get_the_message_that_waits_behind_an_open_transaction() {
     let sign = "quorate ledger run t --store store --key k.key --once || test $? = 3";
     run("quorate ledger keygen example.com/test --file k.key");
     run("quorate topic create t --partitions 1; quorate pub t before");
-    abandon_transaction(&source);
-    run(&format!("quorate pub t behind; {sign}; quorate backup create backup; {sign}"));
+    let kafka = Kafka::new(&source, None);
+    let transaction = kafka.begin("app", Duration::from_secs(600)).unwrap();
+    kafka.produce("t", "aborted", Some(&transaction)).unwrap();
+    run(&format!("quorate pub t behind; {sign}"));
+    kafka.end(transaction, false).unwrap();
+    run(&format!("quorate backup create backup; {sign}"));
 
     let expected = vec![(0, b"before".to_vec()), (2, b"behind".to_vec())];
     run("quorate restore backup --topic t --as restored");
@@ -59,4 +38,29 @@ fn copies_and_ledgers_get_the_message_that_waits_behind_an_open_transaction() {
     copy.line(&format!("context set source {}", source.node(1).client)).ok();
     let _mirror = copy.background("mirror run --from source --topic t", "mirror.log");
     assert_eq!(eventually("the mirror has the messages", || read(&copy, "t").filter(|it| it.len() >= 2)), expected);
+}
+
+#[test]
+fn an_open_transaction_holds_up_no_backup_and_the_next_run_has_its_records() {
+    let cluster = Cluster::start(1);
+    let (run, kafka) = (|commands: &str| typed(&cluster, cluster.user().home(), commands), Kafka::new(&cluster, None));
+    run("quorate topic create t --partitions 1; quorate pub t before").ok();
+    let transaction = kafka.begin("app", Duration::from_secs(900)).unwrap();
+    kafka.produce("t", "committed later", Some(&transaction)).unwrap();
+    // A large file isn't rewritten by the next run.
+    run("seq -f %0300000g 1 | quorate pub t --compression none").ok();
+    let first = run("quorate backup create b -o json").ok();
+    assert_eq!(first.object()["open_transactions"], serde_json::json!([{ "topic": "t", "partition": 0, "offset": 1 }]));
+    assert!(first.err.contains("left out: t/0: the records of open Kafka transactions"), "{}", first.err);
+    let offsets = |topic| Vec::from_iter(read(&cluster, topic).unwrap().into_iter().map(|(offset, _)| offset));
+    run("quorate restore b --topic t --as first --strict").ok();
+    assert_eq!(offsets("first"), [0, 2]);
+
+    kafka.end(transaction, true).unwrap();
+    eventually("the transaction has ended", || (offsets("t") == [0, 1, 2]).then_some(()));
+    let between = jiff::Timestamp::now();
+    run("quorate pub t after; quorate backup create b; quorate restore b --topic t --as second").ok();
+    assert_eq!(read(&cluster, "second"), read(&cluster, "t"));
+    run(&format!("quorate restore b --topic t --as between --until {between:.3}")).ok();
+    assert_eq!(offsets("between"), [0, 1, 2]);
 }

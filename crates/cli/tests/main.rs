@@ -11,6 +11,7 @@ mod cli;
 mod cluster_life;
 mod console;
 mod consumer_groups;
+mod continued;
 mod controls;
 mod deduplication_window;
 mod delivery;

@@ -1,8 +1,10 @@
 //! Test fixtures: real clusters, started and stopped through `quorate dev`.
 
+mod kafka;
 mod ports;
 mod waiting;
 
+pub(crate) use kafka::Kafka;
 pub(crate) use waiting::{at_least, eventually, reaches};
 
 use nix::sys::signal::{Signal, kill};
@@ -224,6 +226,21 @@ impl Cluster {
             (has_exited || std::net::TcpStream::connect(client).is_ok()).then_some(())
         });
         node
+    }
+
+    /// Restarts a node with changes to its configuration file, each a section, a key and a text or nothing.
+    pub(crate) fn reconfigure(&self, id: u64, changes: &[(&str, &str, Option<&str>)]) {
+        let file = &self.node(id).config;
+        let mut config: toml::Table = fs::read_to_string(file).expect("its file").parse().expect("TOML");
+        for (section, key, value) in changes {
+            let section = config.entry(*section).or_insert_with(|| toml::Table::new().into());
+            let section = section.as_table_mut().expect("a section");
+            section.remove(*key);
+            section.extend(value.map(|value| ((*key).to_owned(), value.into())));
+        }
+        fs::write(file, config.to_string()).expect("the file can be written");
+        self.line(&format!("dev kill {id}")).ok();
+        self.line(&format!("dev restart {id}")).ok();
     }
 
     /// The data directory of a node.

@@ -64,7 +64,7 @@ quorate subscription create billing --topic orders; quorate pub orders a b; quor
     drop(running);
     first.line("pub orders lost").ok();
     let promoted = second.line("mirror promote * --skip-offsets 1000 -o json").ok();
-    assert_eq!(promoted.err, "");
+    assert!(promoted.err.lines().all(|line| line.starts_with("not copied: ")), "{}", promoted.err);
     second.line("pub orders new").ok();
     assert_eq!(offsets(&second, "orders"), [0, 1, 1_002]);
     assert!(consume(&second, "billing", 2).iter().eq(["b", "new"]));

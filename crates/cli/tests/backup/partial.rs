@@ -64,7 +64,7 @@ for file in b/data/*/00000000000000000003.*; do echo x >> "$file"; done"#)
 }
 
 #[test]
-fn a_resumed_restore_refuses_to_drop_the_messages_of_a_newer_run() {
+fn a_resumed_restore_adds_the_messages_of_a_newer_run() {
     let cluster = Cluster::start(1);
     let run = |commands: &str| typed(&cluster, cluster.user().home(), commands);
     run(r#"quorate topic create orders --partitions 2; quorate pub orders old --partition 1
@@ -73,8 +73,7 @@ quorate pub orders new --partition 1; quorate backup create b; quorate topic del
 echo x >> $(ls -S older/data/*/* | head -1)"#)
     .ok();
     run("quorate restore older").fails(1, &["orders/0 lacks offsets", "orders stays closed"]);
-    run("rm -r older; mv b older; quorate restore older").fails(1, &["orders/1", "delete the topic and restore again"]);
-    run("quorate topic delete orders; quorate restore older").ok();
+    run("rm -r older; mv b older; quorate restore older").ok();
     assert_eq!(run("quorate read orders -p 1 --exit -o raw").ok().text(), "old\nnew\n");
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::support::{Cluster, eventually, shell};
+use crate::support::{Cluster, eventually, shell, typed};
 
 const BILLS: usize = 600;
 
@@ -37,4 +37,30 @@ quorate read dead --from earliest --count {BILLS}; quorate subscription redrive 
         delivered.extend(other.line("sub biller --exit -o raw").ok().text().lines().map(str::to_owned));
         (delivered.len() == BILLS).then_some(())
     });
+}
+
+#[test]
+fn a_message_can_be_redriven_again_if_the_backup_lacks_the_newest_state_of_its_partition() {
+    let (cluster, other) = (Cluster::start(3), Cluster::start(1));
+    let home = cluster.user().home();
+    shell(
+        &cluster,
+        home,
+        "quorate topic create billing --partitions 1 --replication-factor 1; quorate topic create dead
+quorate subscription create biller --topic billing --dead-letter-topic dead; quorate pub billing bill
+quorate sub biller --count 1 --nack down --dead-letter; quorate read dead --from earliest --count 1
+quorate backup create backup; quorate subscription redrive biller",
+    );
+    cluster.line(&format!("dev kill {}", cluster.leader("billing", 0))).ok();
+    cluster.leader("dead", 0);
+    eventually("only that partition is incomplete", || {
+        let created = typed(&cluster, home, "quorate backup create backup --timeout 4s -o json");
+        let incomplete = created.fails(3, &["billing/0 is only as of"]).object()["incomplete_partitions"].as_u64();
+        incomplete.filter(|count| *count == 1)
+    });
+    typed(&other, home, "quorate restore backup").fails(3, &["billing/0"]);
+    assert_eq!(
+        shell(&other, home, "quorate subscription redrive biller >&2; quorate sub biller --exit -o raw"),
+        "bill\n"
+    );
 }

@@ -67,6 +67,7 @@ fn every_kind_of_copy_keeps_a_blob_and_unused_ones_are_deleted() {
     for topic in kept.iter().chain(&["in"]) {
         cluster.line(&format!("message purge {topic} --before latest")).ok();
     }
-    let is_registration = |file: &std::path::PathBuf| file.parent().unwrap().ends_with("topics");
-    eventually("no blob is left", || files(&store(&cluster)).iter().all(is_registration).then_some(()));
+    let is_no_blob =
+        |file: &std::path::PathBuf| ["topics", "markers"].iter().any(|it| file.parent().unwrap().ends_with(it));
+    eventually("no blob is left", || files(&store(&cluster)).iter().all(is_no_blob).then_some(()));
 }

@@ -180,7 +180,7 @@ pub(crate) const EXTENDED: &[Suite] = &[
         about: "memory, scale, disasters, and the SDK's examples and packages",
         parts: &[
             some(CLI, &["memory::", "scale::", "delivery::"]).needs(&[CURL]).shares(Sharing::HeavyLoad),
-            some(CLI, &["lost_majority::", "blobs::transfers_continue", "disasters::"]).needs(&[CURL]),
+            some(CLI, &["lost_majority::", "blobs::transfers_continue", "continued::", "disasters::"]).needs(&[CURL]),
             some(CLI, &["readme::the_rust_examples_compile"]).shares(Sharing::Background),
             Part { programs: &["--package=quorate-client"], ..some(CLI, &["examples::"]) },
         ],

@@ -1,0 +1,124 @@
+//! Skipped offsets are invisible: to readers of both protocols, and in further copies.
+
+use quorate_kafka::wire::ErrorCode;
+use quorate_model::RecordBatch;
+use quorate_model::partition::gaps::placeholder;
+
+use super::exact::{mirror, offsets};
+use crate::disasters::{consume, wait_for_sync};
+use crate::http::curl;
+use crate::support::{Cluster, Kafka, finish, shell, typed};
+
+fn end_offset(cluster: &Cluster, topic: &str) -> u64 {
+    let topic = cluster.line(&format!("topic get {topic} -o json")).ok().object();
+    topic["partition_status"][0]["end_offset"].as_u64().unwrap()
+}
+
+#[test]
+fn a_restored_log_ends_at_its_last_record_and_running_clients_continue() {
+    let cluster = Cluster::start(1);
+    let (run, kafka) = (|commands: &str| shell(&cluster, cluster.user().home(), commands), Kafka::new(&cluster, None));
+    // The restarts raise the leader epoch.
+    run("quorate topic create orders --partitions 1; quorate subscription create billing --topic orders
+quorate pub orders a b c; quorate dev kill all; quorate dev restart all; quorate cluster health --wait");
+    kafka.commit("reports", "orders", 3).unwrap();
+    let epoch = kafka.leader_epoch("orders").unwrap();
+    run("quorate backup create b; quorate pub orders lost lost; quorate topic delete orders
+quorate restore b --skip-offsets 1000; quorate dev kill all; quorate dev restart all; quorate cluster health --wait");
+
+    assert!(kafka.leader_epoch("orders").unwrap() > epoch + 1_000);
+    assert_eq!((end_offset(&cluster, "orders"), kafka.fetch("orders", 0).unwrap().end), (3, 3));
+    assert_eq!(cluster.line("group get reports -o json").ok().object()["partitions"][0]["lag"], 0);
+    // These consumers had read the lost messages.
+    assert!(kafka.read("orders", 5).is_empty());
+    assert_eq!(kafka.fetch("orders", 1_004).unwrap().error, ErrorCode::OFFSET_OUT_OF_RANGE);
+    let waiting = ["read", "orders", "--from", "5", "--count", "1", "-o", "raw"];
+    let reader = cluster.user().command(&waiting).spawn().unwrap();
+
+    assert_eq!(kafka.produce("orders", "new", None), Some(1_003));
+    assert_eq!(finish(reader, &waiting).ok().text(), "new\n");
+    assert_eq!(kafka.read("orders", 5), [(1_003, "new".to_owned())]);
+    assert!(kafka.read("orders", 0).into_iter().map(|(offset, _)| offset).eq([0, 1, 2, 1_003]));
+    assert!(consume(&cluster, "billing", 4).iter().eq(["a", "b", "c", "new"]));
+}
+
+#[test]
+fn a_reader_of_a_mirror_gets_nothing_from_its_promotion() {
+    let (source, copy) = (Cluster::start(1), Cluster::start(1));
+    shell(&source, source.user().home(), "quorate topic create orders --partitions 1; quorate pub orders a");
+    let _running = copy.background(&mirror(&source), "log");
+    wait_for_sync(&copy, "orders");
+    assert!(Kafka::new(&copy, None).read("orders", 7).is_empty(), "a consumer may be ahead of a mirror");
+    let arguments = ["read", "orders", "--from", "earliest", "--count", "2", "-o", "raw"];
+    let reader = copy.user().command(&arguments).spawn().unwrap();
+    shell(&copy, copy.user().home(), "quorate mirror promote orders; quorate pub orders b");
+    assert_eq!(finish(reader, &arguments).ok().text(), "a\nb\n");
+}
+
+#[test]
+fn backups_mirrors_and_salvage_carry_gaps_also_pending_ones() {
+    let [source, mirrored, other] = [(); 3].map(|()| Cluster::start(1));
+    let home = source.user().home();
+    shell(
+        &source,
+        home,
+        "quorate topic create orders --partitions 1; quorate pub orders a; quorate backup create 1
+quorate topic delete orders; quorate restore 1 --skip-offsets 99999999; quorate pub orders b; quorate backup create 2
+quorate topic delete orders; quorate restore 2 --skip-offsets 9; quorate backup create 3",
+    );
+    let size = source.line(&format!("backup ls {}/3 -o json", home.display())).ok().object();
+    assert!(size["messages"] == 2 && size["bytes"].as_u64().unwrap() < 1_000, "{size}");
+    let running = mirrored.background(&mirror(&source), "log");
+    wait_for_sync(&mirrored, "orders");
+    drop(running);
+    let data = source.data_dir(1);
+    shell(&source, home, &format!("quorate dev kill all; quorate backup salvage 4 --from {}", data.display()));
+
+    for (copy, command) in [(&mirrored, "mirror promote orders"), (&other, "restore 3"), (&other, "restore 4")] {
+        shell(copy, home, &format!("quorate {command} --skip-offsets 0"));
+        assert_eq!(end_offset(copy, "orders"), 100_000_001, "{command}");
+        copy.line("pub orders c").ok();
+        assert_eq!(offsets(copy, "orders"), [0, 100_000_000, 100_000_010], "{command}");
+        copy.line("topic delete orders").ok();
+    }
+}
+
+#[test]
+fn a_released_exporter_gets_consecutive_placeholders_for_a_gap() {
+    use base64::Engine;
+
+    let cluster = Cluster::start(1);
+    shell(
+        &cluster,
+        cluster.user().home(),
+        "quorate topic create orders --partitions 1; quorate pub orders a; quorate backup create b
+quorate topic delete orders; quorate restore b --skip-offsets 25000; quorate pub orders b",
+    );
+    // The restored topic has the second group after that of the metadata.
+    let page = curl(&cluster.node(1).client, "groups/2:export?from_offset=0", &[]);
+    let (mut next, mut placeholders) = (0, 0);
+    for exported in page["batches"].as_array().unwrap() {
+        let number = |field: &str| exported[field].to_string().trim_matches('"').parse::<u64>().unwrap();
+        let bytes =
+            base64::engine::general_purpose::STANDARD.decode(exported["batch_base64"].as_str().unwrap()).unwrap();
+        let batch = RecordBatch::trusted(bytes.into()).unwrap();
+        assert_eq!(number("base_offset"), next);
+        next += u64::from(batch.header().count);
+        placeholders += placeholder::gap_name(&batch, number("appended_ms")).map_or(0, |_| batch.header().count);
+    }
+    assert_eq!((next, placeholders), (25_002, 25_000));
+}
+
+#[test]
+fn a_group_that_joins_during_a_restore_waits_for_its_offsets() {
+    let (source, target) = (Cluster::start(1), Cluster::start(1));
+    let (home, kafka) = (source.user().home(), Kafka::new(&target, None));
+    shell(&source, home, "quorate topic create orders --partitions 1; quorate pub orders a b c");
+    Kafka::new(&source, None).commit("reports", "orders", 2).unwrap();
+    // The damaged file stops the first restore before the offsets.
+    shell(&source, home, "quorate backup create b; cp -r b damaged; rm damaged/data/*/positions.*");
+    typed(&target, home, "quorate restore damaged").fails(1, &["orders stays closed"]);
+    assert_eq!(kafka.committed("reports", "orders"), Some((ErrorCode::UNSTABLE_OFFSET_COMMIT, -1)));
+    shell(&target, home, "quorate restore b");
+    assert_eq!(kafka.committed("reports", "orders"), Some((ErrorCode::NONE, 2)));
+}

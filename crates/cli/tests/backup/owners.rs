@@ -1,0 +1,93 @@
+//! No copy gives back what a revocation has taken, and none stops what was running.
+
+use super::exact::mirror;
+use crate::disasters::messages;
+use crate::http::curl;
+use crate::support::{Cluster, eventually};
+use crate::teams::Teams;
+
+/// Team b has a route from a topic of team a, and has lost the right to read that. Team a's own route runs.
+fn revoked() -> Teams {
+    let teams = Teams::start(1);
+    for (key, line) in [
+        ("a.lead", "topic create a.salaries"),
+        ("a.lead", "topic create a.archive"),
+        ("a.lead", "route create a.route --from a.salaries --to a.archive"),
+        ("a.lead", "access grant key:b.lead reader --on a.salaries"),
+        ("b.lead", "topic create b.copy"),
+        ("b.lead", "route create b.route --from a.salaries --to b.copy"),
+        ("a.lead", "access revoke key:b.lead reader --on a.salaries"),
+        ("a.lead", "pub a.salaries secret"),
+    ] {
+        teams.by(key, line).ok();
+    }
+    teams
+}
+
+/// Checks that team a's route takes a new message, and that team b has got none.
+fn assert_only_a_runs(run: impl Fn(&str) -> String) {
+    run("pub a.salaries new");
+    eventually("team a's route runs", || run("read a.archive --exit -o raw").find("new"));
+    assert_eq!(run("read b.copy --exit -o raw"), "");
+}
+
+#[test]
+fn a_restore_keeps_owners_and_pauses_what_it_cannot_stop() {
+    let (teams, closed, open) = (revoked(), Cluster::start(1), Cluster::start(1));
+    let (backup, key) = (teams.0.user().home().join("b").display().to_string(), teams.file("admin"));
+    teams.by("admin", &format!("backup create {backup} --with-access")).ok();
+
+    let admin = |line: &str| closed.line(&format!("--key-file {key} {line}")).ok();
+    let restored = admin(&format!("restore {backup} --with-access --strict"));
+    assert!(
+        restored.err.contains("b.route is stopped: its owner key:b.lead lacks topics.read on a.salaries"),
+        "{}",
+        restored.err
+    );
+    assert_only_a_runs(|line| admin(line).text());
+    admin("access grant key:b.lead reader --on a.salaries");
+    eventually("the grant resumes the route", || admin("read b.copy --exit -o raw").text().find("secret"));
+    admin("access revoke key:a.lead owner --on a.*");
+    assert!(admin("subscription get a.route").text().contains("key:a.lead lacks"), "the running route has its owner");
+
+    let restored = open.line(&format!("restore {backup}")).ok();
+    assert!(
+        restored.err.contains("b.route is paused") && restored.err.contains("the owners of a.route"),
+        "{}",
+        restored.err
+    );
+    assert_only_a_runs(|line| open.line(line).ok().text());
+    open.line("subscription resume b.route").ok();
+    eventually("the route is resumed", || (messages(&open, "b.copy").len() == 2).then_some(()));
+}
+
+#[test]
+fn a_mirror_with_other_keys_stops_only_the_revoked_route() {
+    let (teams, copy) = (revoked(), Cluster::start(1));
+    let key = copy.user().home().join("root.key").display().to_string();
+    copy.line(&format!("access key create root --role admin --on * --file {key}")).ok();
+    let root = |line: &str| copy.line(&format!("--key-file {key} {line}")).ok();
+    root("access mode closed");
+    copy.line(&format!("context set source {} --key-file {}", teams.0.node(1).client, teams.file("admin"))).ok();
+    let run = mirror(&teams.0).replace(&teams.0.node(1).client, "source");
+    let _running = copy.background(&format!("--key-file {key} {run}"), "log");
+    eventually("a sync", || {
+        let rows = root("mirror status -o json").objects();
+        (rows.len() == 3 && rows.iter().all(|row| row["synced_ms"].is_u64())).then_some(())
+    });
+    assert!(root("mirror promote *").err.contains("subscription b.route is paused or stopped"));
+    assert_only_a_runs(|line| root(line).text());
+}
+
+#[test]
+fn a_released_exporter_gets_a_stopped_subscription_as_paused() {
+    let teams = revoked();
+    let has_controls = |query: &str| {
+        let key = format!("Authorization: Bearer {}", teams.key("admin"));
+        let exported = curl(&teams.0.node(1).client, &format!("cluster:export{query}"), &["-H", &key]);
+        assert!(exported["cluster_map_base64"].is_string(), "{exported}");
+        let controls = ["delivery_controls", "delivery_controls_base64"].map(|field| exported[field].as_str());
+        controls.into_iter().flatten().any(|controls| !controls.is_empty())
+    };
+    assert_eq!([has_controls(""), has_controls("?reads_owners=true")], [true, false]);
+}

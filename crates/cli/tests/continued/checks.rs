@@ -1,0 +1,79 @@
+//! What must hold on a copy.
+
+use std::collections::BTreeSet;
+
+use super::workload::{History, Site, TOPICS, consume, work};
+use crate::support::{eventually, reaches};
+
+impl Site<'_> {
+    fn values(&self, topic: &str) -> BTreeSet<String> {
+        self.read(topic).into_iter().map(|(.., value)| value).collect()
+    }
+
+    /// Before the workload continues, each log ends at its last record, and no group is ahead of it.
+    pub(super) fn check_ends(&self) {
+        let end_of = |topic: &str| self.kafka.fetch(topic, 2).unwrap().end;
+        for topic in ["a.accounts", "a.scans", "a.log"] {
+            assert_eq!(self.read(topic).last().map(|(_, offset, _)| offset + 1), Some(end_of(topic)), "{topic}");
+        }
+        let committed =
+            self.admin("group get a.reports -o json").object()["partitions"][0]["committed_offset"].as_u64();
+        assert!((1..=end_of("a.events")).contains(&committed.unwrap()), "{committed:?}");
+    }
+
+    pub(super) fn check(&self, history: &History) {
+        let held = self.admin("transaction ls -o json").objects();
+        let handle = held.iter().find_map(|it| it["handle"].as_str().filter(|it| !it.is_empty())).unwrap();
+        self.admin(&format!("transaction publish {handle}"));
+        history.lock().acknowledged.insert(("a.receipts", "held".to_owned()));
+        self.check_messages(history);
+        self.check_deliveries(history);
+        self.check_kafka(history);
+        assert!(self.values("a.log").iter().eq(["kept"]), "deleted messages are back");
+        assert_eq!(self.values("b.copy"), BTreeSet::new(), "team b has got its right back");
+        assert_eq!(self.run("admin", "read b.open --exit", "").text(), "", "the transaction was never committed");
+        self.run("b.lead", "read a.orders --exit", "").fails(1, &["topics.read"]);
+        self.admin("cluster verify");
+    }
+
+    /// Nothing is lost or invented, and no id names two messages.
+    fn check_messages(&self, history: &History) {
+        let events = history.lock().clone();
+        for topic in TOPICS {
+            let wanted = events.acknowledged.iter().filter(|(own, _)| *own == topic).map(|(_, value)| value.clone());
+            let (wanted, mut present): (BTreeSet<_>, _) = (wanted.collect(), BTreeSet::new());
+            reaches(&format!("acknowledged messages in {topic}"), wanted.len(), || {
+                present = self.values(topic);
+                wanted.intersection(&present).count()
+            });
+            assert_eq!(present.difference(&events.sent).next(), None, "nobody has sent this to {topic}");
+        }
+        self.note_ids(history);
+        let stream = self.admin("stream read a.accounts ada -o json").objects();
+        assert_eq!(stream.len(), self.read("a.accounts").len());
+    }
+
+    /// Every order is routed, and is delivered or can be redriven.
+    fn check_deliveries(&self, history: &History) {
+        let orders = self.values("a.orders");
+        reaches("routed orders", orders.len(), || orders.intersection(&self.values("a.invoices")).count());
+        reaches("handled orders", orders.len(), || {
+            self.admin("subscription redrive a.billing");
+            work(self, history, "");
+            orders.intersection(&history.lock().handled).count()
+        });
+    }
+
+    /// Both protocols read the same, and the consumer that kept running gets every new record.
+    fn check_kafka(&self, history: &History) {
+        let native: Vec<_> = self.read("a.events").into_iter().map(|(_, offset, value)| (offset, value)).collect();
+        assert_eq!(self.kafka.read("a.events", 0), native);
+        let after_gap = native.iter().skip_while(|(offset, _)| *offset < 100_000).map(|(_, value)| value.clone());
+        let new: BTreeSet<_> = after_gap.collect();
+        assert!(!new.is_empty());
+        eventually("the consumer has all new records", || {
+            consume(self, history, "");
+            history.lock().consumed.is_superset(&new).then_some(())
+        });
+    }
+}

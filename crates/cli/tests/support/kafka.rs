@@ -1,0 +1,186 @@
+//! [`Kafka`]: a small client of Kafka's protocol for partition 0 of topics. It tries each node in turn.
+
+use std::time::{Duration, Instant};
+
+use quorate_kafka::client::Client;
+use quorate_kafka::wire::messages::delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic};
+use quorate_kafka::wire::messages::fetch_request::{FetchPartition, FetchTopic};
+use quorate_kafka::wire::messages::metadata_request::MetadataRequestTopic;
+use quorate_kafka::wire::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
+use quorate_kafka::wire::messages::offset_fetch_request::OffsetFetchRequestTopic;
+use quorate_kafka::wire::messages::produce_request::{PartitionProduceData, TopicProduceData};
+use quorate_kafka::wire::messages::{
+    DeleteRecordsRequest, EndTxnRequest, FetchRequest, FindCoordinatorRequest, InitProducerIdRequest, MetadataRequest,
+    OffsetCommitRequest, OffsetFetchRequest, ProduceRequest, SaslAuthenticateRequest, SaslHandshakeRequest,
+};
+use quorate_kafka::wire::{ErrorCode, Request};
+use quorate_model::batch::kafka::{KafkaBatch, KafkaProducer, KafkaRecord};
+use tokio::net::TcpStream;
+
+use super::Cluster;
+
+/// How long a request is repeated while nodes answer with errors.
+const RETRY_TIME: Duration = Duration::from_secs(60);
+
+/// Every call returns `None` if no node is left, or none succeeds in time.
+pub(crate) struct Kafka {
+    servers: Vec<String>,
+    key: Option<String>,
+}
+
+/// An open transaction.
+pub(crate) struct Transaction {
+    id: String,
+    producer: KafkaProducer,
+}
+
+/// The answer to a fetch.
+#[derive(Debug)]
+pub(crate) struct Fetched {
+    pub(crate) error: ErrorCode,
+    /// The offsets and values, without transaction markers.
+    pub(crate) records: Vec<(u64, String)>,
+    /// The offset of the next fetch.
+    pub(crate) next: u64,
+    /// The end of the log.
+    pub(crate) end: u64,
+}
+
+impl Kafka {
+    pub(crate) fn new(cluster: &Cluster, key: Option<String>) -> Self {
+        Self { servers: cluster.servers(), key }
+    }
+
+    fn call<R: Request>(
+        &self,
+        version: i16,
+        request: &R,
+        is_done: impl Fn(&R::Response) -> bool,
+    ) -> Option<R::Response> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+        let ask = async |server: &String| {
+            let mut client = Client::new(TcpStream::connect(server).await?);
+            if let Some(key) = &self.key {
+                client.call(1, &SaslHandshakeRequest { mechanism: "PLAIN".to_owned() }).await?;
+                client.call(2, &SaslAuthenticateRequest { auth_bytes: format!("\0\0{key}").into() }).await?;
+            }
+            client.call(version, request).await
+        };
+        let began = Instant::now();
+        while began.elapsed() < RETRY_TIME {
+            let mut has_answer = false;
+            for response in self.servers.iter().filter_map(|server| runtime.block_on(ask(server)).ok()) {
+                if is_done(&response) {
+                    return Some(response);
+                }
+                has_answer = true;
+            }
+            has_answer.then(|| std::thread::park_timeout(Duration::from_millis(50)))?;
+        }
+        None
+    }
+
+    /// Creates the coordinators if there are none yet.
+    fn find_coordinator(&self, key: &str, key_type: i8) -> Option<()> {
+        let request = FindCoordinatorRequest { key: key.to_owned(), key_type, ..Default::default() };
+        self.call(3, &request, |it| it.error_code == ErrorCode::NONE).map(drop)
+    }
+
+    /// Writes one record, and returns its offset.
+    pub(crate) fn produce(&self, topic: &str, value: &str, transaction: Option<&Transaction>) -> Option<u64> {
+        let (producer, transactional_id) = (transaction.map(|it| it.producer), transaction.map(|it| it.id.clone()));
+        let batch = KafkaBatch::of([KafkaRecord::of(value.to_owned())]);
+        let batch = KafkaBatch { producer, is_transactional: producer.is_some(), ..batch };
+        let partition_data = vec![PartitionProduceData { index: 0, records: Some(batch.encode().into()) }];
+        let topic_data = vec![TopicProduceData { name: topic.to_owned(), partition_data }];
+        let request = ProduceRequest { transactional_id, acks: -1, timeout_ms: 10_000, topic_data };
+        let response =
+            self.call(12, &request, |it| it.responses[0].partition_responses[0].error_code == ErrorCode::NONE);
+        Some(response?.responses[0].partition_responses[0].base_offset.unsigned_abs())
+    }
+
+    /// Begins a transaction, which can write one record to each topic.
+    pub(crate) fn begin(&self, id: &str, timeout: Duration) -> Option<Transaction> {
+        self.find_coordinator(id, 1)?;
+        let (transactional_id, transaction_timeout_ms) = (Some(id.to_owned()), timeout.as_millis().try_into().ok()?);
+        let request = InitProducerIdRequest { transactional_id, transaction_timeout_ms, ..Default::default() };
+        let begun = self.call(5, &request, |it| it.error_code == ErrorCode::NONE)?;
+        let producer = KafkaProducer { id: begun.producer_id, epoch: begun.producer_epoch, sequence: 0 };
+        Some(Transaction { id: id.to_owned(), producer })
+    }
+
+    pub(crate) fn end(&self, Transaction { id, producer }: Transaction, committed: bool) -> Option<()> {
+        let request =
+            EndTxnRequest { transactional_id: id, producer_id: producer.id, producer_epoch: producer.epoch, committed };
+        self.call(5, &request, |it| it.error_code == ErrorCode::NONE).map(drop)
+    }
+
+    /// Fetches committed records from the leader, without waiting for any.
+    pub(crate) fn fetch(&self, topic: &str, offset: u64) -> Option<Fetched> {
+        let fetch_offset = offset.try_into().ok()?;
+        let partitions = vec![FetchPartition { fetch_offset, partition_max_bytes: 1 << 20, ..Default::default() }];
+        let topics = vec![FetchTopic { topic: topic.to_owned(), partitions, ..Default::default() }];
+        let request = FetchRequest { topics, isolation_level: 1, ..Default::default() };
+        let answered = [ErrorCode::NONE, ErrorCode::OFFSET_OUT_OF_RANGE];
+        let mut response =
+            self.call(12, &request, |it| answered.contains(&it.responses[0].partitions[0].error_code))?;
+        let data = response.responses.pop()?.partitions.pop()?;
+        let end = data.high_watermark.max(0).unsigned_abs();
+        let mut fetched = Fetched { error: data.error_code, records: Vec::new(), next: offset, end };
+        for batch in KafkaBatch::decode_all(&data.records.map(|it| it.0.concat()).unwrap_or_default()).ok()? {
+            for (at, record) in batch.numbered().filter(|(at, _)| *at >= fetch_offset) {
+                let value = String::from_utf8_lossy(record.value.as_deref().unwrap_or_default()).into_owned();
+                fetched.records.extend((!batch.is_control).then_some((at.unsigned_abs(), value)));
+                fetched.next = at.unsigned_abs() + 1;
+            }
+        }
+        Some(fetched)
+    }
+
+    /// Fetches until there are no more committed records.
+    pub(crate) fn read(&self, topic: &str, mut offset: u64) -> Vec<(u64, String)> {
+        let mut records = Vec::new();
+        loop {
+            let fetched = self.fetch(topic, offset).expect("the leader answers");
+            assert_eq!(fetched.error, ErrorCode::NONE, "{topic} at offset {offset}");
+            records.extend(fetched.records);
+            if std::mem::replace(&mut offset, fetched.next) == fetched.next {
+                return records;
+            }
+        }
+    }
+
+    pub(crate) fn commit(&self, group: &str, topic: &str, offset: u64) -> Option<()> {
+        self.find_coordinator(group, 0)?;
+        let partitions =
+            vec![OffsetCommitRequestPartition { committed_offset: offset.try_into().ok()?, ..Default::default() }];
+        let topics = vec![OffsetCommitRequestTopic { name: topic.to_owned(), partitions }];
+        let request = OffsetCommitRequest { group_id: group.to_owned(), topics, ..Default::default() };
+        self.call(8, &request, |it| it.topics[0].partitions[0].error_code == ErrorCode::NONE).map(drop)
+    }
+
+    /// The answer to one request for a group's offset, at a single node.
+    pub(crate) fn committed(&self, group: &str, topic: &str) -> Option<(ErrorCode, i64)> {
+        self.find_coordinator(group, 0)?;
+        let topics = Some(vec![OffsetFetchRequestTopic { name: topic.to_owned(), partition_indexes: vec![0] }]);
+        let request = OffsetFetchRequest { group_id: group.to_owned(), topics, ..Default::default() };
+        let found = self.call(7, &request, |it| it.error_code == ErrorCode::NONE)?.topics.pop()?.partitions.pop()?;
+        Some((found.error_code, found.committed_offset))
+    }
+
+    pub(crate) fn delete_records(&self, topic: &str, before: u64) -> Option<()> {
+        let partitions = vec![DeleteRecordsPartition { partition_index: 0, offset: before.try_into().ok()? }];
+        let topics = vec![DeleteRecordsTopic { name: topic.to_owned(), partitions }];
+        let request = DeleteRecordsRequest { topics, timeout_ms: 10_000 };
+        self.call(2, &request, |it| it.topics[0].partitions[0].error_code == ErrorCode::NONE).map(drop)
+    }
+
+    pub(crate) fn leader_epoch(&self, topic: &str) -> Option<i32> {
+        let topics = Some(vec![MetadataRequestTopic { name: Some(topic.to_owned()), ..Default::default() }]);
+        let request = MetadataRequest { topics, allow_auto_topic_creation: false, ..Default::default() };
+        let is_led = |it: &<MetadataRequest as Request>::Response| {
+            it.topics[0].partitions.first().is_some_and(|partition| partition.error_code == ErrorCode::NONE)
+        };
+        Some(self.call(12, &request, is_led)?.topics[0].partitions[0].leader_epoch)
+    }
+}
