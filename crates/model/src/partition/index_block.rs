@@ -59,9 +59,9 @@ impl IndexBlock {
         self.accepted == 0
     }
 
-    /// Whether the block stands for offsets that have no records.
+    /// Whether the block stands for offsets that have no records. It then covers no log entry.
     pub fn is_gap(&self) -> bool {
-        self.is_empty() && self.base_offset < self.end_offset
+        self.entries == 0 && self.base_offset < self.end_offset
     }
 
     /// The log indices that the block covers.
