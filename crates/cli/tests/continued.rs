@@ -25,7 +25,7 @@ fn encrypted(nodes: usize) -> Cluster {
     cluster
 }
 
-/// What a copy must have, and what it need not deliver again.
+/// The messages that a copy must have, and those that it need not deliver again.
 struct Expected {
     /// The writes that were acknowledged before the copy began.
     acknowledged: BTreeSet<(&'static str, String)>,

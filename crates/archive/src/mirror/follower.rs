@@ -30,14 +30,14 @@ pub(super) struct Link {
     pub(super) target: Cluster,
     pub(super) target_id: Option<ClusterId>,
     pub(super) options: Options,
-    /// What the clusters could do at the last sync.
+    /// The clusters' abilities at the last sync.
     pub(super) abilities: watch::Sender<Abilities>,
     /// Limits the number of exported pages in memory.
     pub(super) page_permits: Semaphore,
     pub(super) report: Box<dyn Fn(String) + Send + Sync>,
 }
 
-/// What the two clusters can do. That changes while they are upgraded.
+/// The features that the two clusters support. They change during an upgrade.
 #[derive(Clone, Copy)]
 pub(super) struct Abilities {
     /// The target takes gaps and removals.

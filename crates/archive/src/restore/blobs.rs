@@ -24,7 +24,7 @@ pub(super) struct FoundBlobs<'a> {
     pub(super) warning: Option<String>,
 }
 
-/// What the restore of the blobs has imported and found.
+/// The imported, missing and damaged blobs of a restore.
 #[derive(Default)]
 pub(super) struct BlobReport {
     pub(super) imported: u64,

@@ -154,7 +154,7 @@ impl BlobFile {
         Ok(parts)
     }
 
-    /// What the encryption of a part authenticates besides its content: the blob's token, and the part's number.
+    /// The associated data of a part's encryption: the blob's token, and the part's number.
     fn context(&self, number: u64) -> String {
         format!("{}/{number}", self.directory.rsplit('/').next().unwrap_or_default())
     }

@@ -1,4 +1,4 @@
-//! What must hold on a copy.
+//! The checks of a copy.
 
 use std::collections::BTreeSet;
 
