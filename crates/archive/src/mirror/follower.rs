@@ -159,8 +159,8 @@ impl Link {
         }
     }
 
-    /// Appends batches, each after the blobs that it names. The target's clean-up deletes a blob that has had no message
-    /// for its grace period, so such a batch is appended at once, and its blobs are checked again afterwards.
+    /// Appends batches, each after the blobs that it names. The target's clean-up deletes a blob that has had no
+    /// message for its grace period, so such a batch is appended at once, and its blobs are checked again afterwards.
     async fn append(
         &self,
         pair: &Pair,

@@ -15,6 +15,9 @@ use super::backlog::{Backlog, length};
 use super::lane_blocks::{Block, LaneBlocks, Rows};
 use crate::limits::DEPTH_ROWS_AT_ONCE;
 
+/// A read counts as at least this many rows, which limits the number of reads.
+const READ_COST_MIN: usize = 100;
+
 /// The unsettled messages of all lanes but the log's own.
 #[derive(Debug, Default)]
 pub(super) struct Depth {
@@ -63,8 +66,8 @@ struct Count<'a> {
     group: &'a RaftGroup,
     blocks: &'a LaneBlocks,
     backlog: &'a Backlog,
-    /// The reads that are left.
-    reads: usize,
+    /// The number of rows that may still be read.
+    rows: usize,
     /// So many of them are kept for rows that have no block.
     reserved: usize,
     depth: Depth,
@@ -97,14 +100,14 @@ impl DepthCounter {
     /// Counts with about `rows` index rows, and one more read for each lane. A later count continues from the blocks
     /// that this one stores.
     pub(super) async fn count(&self, group: &RaftGroup, blocks: &LaneBlocks, backlog: &Backlog, rows: usize) -> Depth {
-        let (reads, term) = (rows / DEPTH_ROWS_AT_ONCE, group.leadership().term);
-        let mut count = Count { counter: self, group, blocks, backlog, reads, reserved: 0, depth: Depth::default() };
+        let term = group.leadership().term;
+        let mut count = Count { counter: self, group, blocks, backlog, rows, reserved: 0, depth: Depth::default() };
         for lane in &self.lanes {
-            count.reads += 1;
+            count.rows += DEPTH_ROWS_AT_ONCE;
             // Rows without a block come first. Otherwise, the last rows still need a read.
             let key = (group.id(), term, lane.lane);
-            count.reserved = if blocks.incomplete().remove(&key) { count.reads } else { 1 };
-            blocks.expire(key, &lane.offsets, (count.reads - count.reserved) * 3 / 4);
+            count.reserved = if blocks.incomplete().remove(&key) { count.rows } else { DEPTH_ROWS_AT_ONCE };
+            blocks.expire(key, &lane.offsets, (count.rows - count.reserved) / DEPTH_ROWS_AT_ONCE * 3 / 4);
             count.scan(lane, lane.unsettled.clone(), Accuracy::AT_LEAST).await;
         }
         for lane in &self.lanes {
@@ -127,7 +130,7 @@ impl Count<'_> {
             let (block, next_block) = self.blocks.at(key, from);
             let to = block.map(|it| it.end).or(next_block).map_or(places.end, |end| end.min(places.end));
             let if_missed = if_missed.with(Accuracy { may_be_more: false, may_be_less: lane.in_log_from < to });
-            let may_estimate = self.reads <= self.reserved;
+            let may_estimate = self.rows <= self.reserved;
             if let Some(block) = block.filter(|it| it.end == to && self.add(lane, &it.rows, may_estimate)) {
                 if block.is_outdated(lane.offsets.end) {
                     self.lower_accuracy(if_missed);
@@ -158,8 +161,10 @@ impl Count<'_> {
 
     /// `None` if no read is left, or it fails. The Raft group logs and handles a failure.
     async fn read(&mut self, lane: Lane, places: Range<LanePosition>) -> Option<Vec<LanePosition>> {
-        self.reads = self.reads.checked_sub(1)?;
+        self.rows = self.rows.checked_sub(DEPTH_ROWS_AT_ONCE)?;
         let rows = self.group.places(lane, places, DEPTH_ROWS_AT_ONCE).await.ok()?;
+        // Late rows split blocks. If each small block cost a full read, a small backlog would remain an estimate.
+        self.rows += DEPTH_ROWS_AT_ONCE - rows.len().clamp(READ_COST_MIN, DEPTH_ROWS_AT_ONCE);
         Some(rows.into_iter().map(|(place, _)| place).collect())
     }
 
