@@ -8,6 +8,7 @@ use quorate_proto::v1::blob_service_server::BlobService;
 use quorate_proto::v1::cluster_service_server::ClusterService;
 use quorate_proto::v1::consumer_group_service_server::ConsumerGroupService;
 use quorate_proto::v1::diagnostics_service_server::DiagnosticsService;
+use quorate_proto::v1::key_value_service_server::KeyValueService;
 use quorate_proto::v1::message_service_server::MessageService;
 use quorate_proto::v1::reader_service_server::ReaderService;
 use quorate_proto::v1::request_service_server::RequestService;
@@ -105,6 +106,8 @@ forward! {
         plan_moves "PlanMoves" (PlanMovesRequest) -> PlanMovesResponse;
         verify_cluster "VerifyCluster" (VerifyClusterRequest) -> VerifyClusterResponse;
         delete_diverged_copies "DeleteDivergedCopies" (DeleteDivergedCopiesRequest) -> DeleteDivergedCopiesResponse;
+        erase_cluster "EraseCluster" (EraseClusterRequest) -> EraseClusterResponse;
+        get_erasure "GetErasure" (GetErasureRequest) -> GetErasureResponse;
         drain_node "DrainNode" (DrainNodeRequest) -> DrainNodeResponse;
         remove_node "RemoveNode" (RemoveNodeRequest) -> RemoveNodeResponse;
     }
@@ -131,6 +134,18 @@ forward! {
             -> ListSubscriptionSummariesResponse;
         get_history "GetHistory" (GetHistoryRequest) -> GetHistoryResponse;
         diagnose "Diagnose" (DiagnoseRequest) -> DiagnoseResponse;
+    }
+}
+
+forward! {
+    KeyValueService {
+        get_value "GetValue" (GetValueRequest) -> GetValueResponse;
+        put_value "PutValue" (PutValueRequest) -> PutValueResponse;
+        delete_value "DeleteValue" (DeleteValueRequest) -> DeleteValueResponse;
+        list_values "ListValues" (ListValuesRequest) -> ListValuesResponse;
+    }
+    streaming {
+        WatchValuesStream watch_values "WatchValues" (WatchValuesRequest) -> WatchValuesResponse;
     }
 }
 
@@ -219,6 +234,7 @@ forward! {
         list_topics "ListTopics" (ListTopicsRequest) -> ListTopicsResponse;
         update_topic "UpdateTopic" (UpdateTopicRequest) -> UpdateTopicResponse;
         delete_topic "DeleteTopic" (DeleteTopicRequest) -> DeleteTopicResponse;
+        compact_topic "CompactTopic" (CompactTopicRequest) -> CompactTopicResponse;
     }
 }
 

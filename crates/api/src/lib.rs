@@ -30,6 +30,7 @@ use quorate_proto::v1::blob_service_server::BlobServiceServer;
 use quorate_proto::v1::cluster_service_server::ClusterServiceServer;
 use quorate_proto::v1::consumer_group_service_server::ConsumerGroupServiceServer;
 use quorate_proto::v1::diagnostics_service_server::DiagnosticsServiceServer;
+use quorate_proto::v1::key_value_service_server::KeyValueServiceServer;
 use quorate_proto::v1::message_service_server::MessageServiceServer;
 use quorate_proto::v1::publisher_service_server::PublisherServiceServer;
 use quorate_proto::v1::reader_service_server::ReaderServiceServer;
@@ -67,6 +68,7 @@ pub fn add_services(broker: &Arc<Broker>, routes: &mut RoutesBuilder) -> Vec<&'s
         ClusterServiceServer: ADMIN_MESSAGE_BYTES,
         ConsumerGroupServiceServer: SUBSCRIPTION_MESSAGE_BYTES,
         DiagnosticsServiceServer: ADMIN_MESSAGE_BYTES,
+        KeyValueServiceServer: TRANSACTION_MESSAGE_BYTES,
         MessageServiceServer: ADMIN_MESSAGE_BYTES,
         PublisherServiceServer: PUBLISH_MESSAGE_BYTES,
         ReaderServiceServer: ADMIN_MESSAGE_BYTES,

@@ -53,6 +53,9 @@ impl std::fmt::Display for MissingBlob {
 
 impl Named {
     pub(crate) fn add_batch(&mut self, batch: &ExportedBatch) {
+        if crate::blocks::is_block(batch) {
+            return crate::blocks::batches(batch).for_each(|batch| self.add_batch(&batch));
+        }
         for (position, blob) in blobs_of(&batch.batch) {
             let newest = self.0.entry(blob).or_default();
             *newest = Some(batch.base_offset + position).max(*newest);

@@ -19,11 +19,11 @@ use quorate_model::{
 };
 use quorate_proto::v1::{
     CertificateAuthority, ExportMetadataRequest, ExportPartitionRequest, ExportPartitionResponse, ExportedBatch,
-    ImportMetadataRequest, ImportPartitionRequest, RecordBackupRequest,
+    ImportMetadataRequest, ImportPartitionRequest, RecordBackupRequest, SourceMarks,
 };
 
 use crate::access::AccessSummary;
-use crate::{Error, Result, each, placeholders};
+use crate::{Error, Result, blocks, each, placeholders};
 
 /// The time from which the leader epochs of copies count, in ms since 1970: the start of 2026.
 const EPOCH_ORIGIN_MS: u64 = 1_767_225_600_000;
@@ -51,7 +51,7 @@ impl Cursor {
     pub(crate) fn after(batch: &ExportedBatch) -> Self {
         let count = RecordBatch::trusted(batch.batch.clone()).map_or(0, |batch| batch.header().count);
         Self {
-            offset: batch.base_offset.saturating_add(batch.gap_offsets.max(count.into())),
+            offset: batch.base_offset.saturating_add(batch.gap_offsets.max(batch.block_offsets).max(count.into())),
             released_ms: batch.released_ms,
         }
     }
@@ -64,6 +64,7 @@ impl Cursor {
             released_ms: self.released_ms,
             reads_kafka_batches: true,
             reads_gaps: true,
+            reads_blocks: true,
             ..Default::default()
         }
     }
@@ -100,6 +101,7 @@ impl Cluster {
             delivery_controls: Details::import(&answer.delivery_controls)?.controls,
             subscription_settings: quorate_model::meta::numbered::import(&answer.subscription_settings)?,
             kafka_topics: KafkaTopics::decode(&answer.kafka_topics)?,
+            cleanup: quorate_model::meta::cleanup::import(&answer.cleanup_settings)?,
         };
         let mut map = ClusterMap::decode(&answer.cluster_map)?.with_supplement(supplement);
         map.exported_owners = decode_owners(&answer.owners)?.map(Arc::new);
@@ -147,7 +149,8 @@ impl Cluster {
     }
 
     pub(crate) async fn positions(&self, group: GroupId) -> Result<Bytes> {
-        let request = ExportPartitionRequest { group_id: group.get(), positions: true, ..Default::default() };
+        let request =
+            ExportPartitionRequest { group_id: group.get(), positions: true, reads_blocks: true, ..Default::default() };
         Ok(self.0.export_partition(request).await?.positions)
     }
 
@@ -166,9 +169,28 @@ impl Cluster {
         .collect())
     }
 
-    /// Reads batches and gaps.
+    /// Reads batches and gaps, also those of blocks, as they are now.
     pub(crate) async fn page(&self, group: GroupId, cursor: Cursor) -> Result<ExportPartitionResponse> {
-        Ok(self.0.export_partition(cursor.request(group)).await?)
+        let request = ExportPartitionRequest { seen_compacted_offset: u64::MAX, ..cursor.request(group) };
+        let mut page = self.0.export_partition(request).await?;
+        let unpack = |it: ExportedBatch| {
+            if !blocks::is_block(&it) {
+                return vec![it];
+            }
+            let mut batches: Vec<_> = blocks::batches(&it).collect();
+            let (after, end) =
+                (batches.last().map_or(it.base_offset, |last| Cursor::after(last).offset), Cursor::after(&it).offset);
+            let gap = ExportedBatch {
+                base_offset: after,
+                gap_offsets: end - after,
+                released_ms: it.released_ms,
+                ..Default::default()
+            };
+            batches.extend((after < end).then_some(gap));
+            batches
+        };
+        page.batches = std::mem::take(&mut page.batches).into_iter().flat_map(unpack).collect();
+        Ok(page)
     }
 
     pub(crate) async fn change(&self, command: ImportCommand) -> Result<()> {
@@ -207,6 +229,10 @@ impl Cluster {
         positions: Bytes,
     ) -> Result<()> {
         self.import(group, ImportPartitionRequest { batches, positions, ..Default::default() }).await
+    }
+
+    pub(crate) async fn set_source_marks(&self, group: GroupId, marks: SourceMarks) -> Result<()> {
+        self.import(group, ImportPartitionRequest { source: Some(marks), ..Default::default() }).await
     }
 
     pub(crate) async fn set_positions(&self, group: GroupId, positions: Bytes) -> Result<()> {

@@ -2,10 +2,11 @@
 //! at its last record.
 
 use quorate_model::GroupId;
-use quorate_model::limits::{IMPORT_BATCHES_MAX, IMPORT_BYTES};
+use quorate_model::limits::{IMPORT_BATCHES_MAX, IMPORT_BLOCKS_MAX, IMPORT_BYTES};
 use quorate_proto::v1::{ExportedBatch, ImportPartitionRequest};
 
 use crate::Result;
+use crate::blocks::{self, is_block};
 use crate::cluster::{Cluster, Cursor};
 use crate::placeholders::{Placeholders, offsets_of};
 
@@ -31,10 +32,16 @@ impl<'a> Importer<'a> {
     /// Appends batches from the end of the log on. Ignores the gaps among them: all offsets without a batch become one.
     pub(crate) async fn append(&mut self, batches: Vec<ExportedBatch>) -> Result<()> {
         let (mut request, mut bytes) = (Vec::new(), 0);
-        for batch in batches.into_iter().filter(|batch| offsets_of(batch).is_none()) {
+        // A cluster without gaps has no blocks either.
+        let unpacks = self.placeholders.is_some();
+        let unpack =
+            |it: ExportedBatch| if unpacks && is_block(&it) { blocks::batches(&it).collect() } else { vec![it] };
+        for batch in batches.into_iter().flat_map(unpack).filter(|batch| offsets_of(batch).is_none()) {
             let gap_offsets = batch.base_offset.saturating_sub(self.end);
             let placeholders = self.placeholders.filter(|_| gap_offsets > 0);
             let is_full = bytes >= IMPORT_BYTES || request.len() + usize::from(gap_offsets > 0) >= IMPORT_BATCHES_MAX;
+            let is_full =
+                is_full || (is_block(&batch) && request.iter().filter(|it| is_block(it)).count() == IMPORT_BLOCKS_MAX);
             if is_full || placeholders.is_some() {
                 self.send(std::mem::take(&mut request)).await?;
                 bytes = 0;
@@ -44,7 +51,8 @@ impl<'a> Importer<'a> {
             } else if gap_offsets > 0 {
                 request.push(ExportedBatch { base_offset: self.end, gap_offsets, ..ExportedBatch::default() });
             }
-            (self.end, bytes) = (Cursor::after(&batch).offset, bytes + batch.batch.len() + batch.publishers.len());
+            (self.end, bytes) =
+                (Cursor::after(&batch).offset, bytes + batch.batch.len() + batch.publishers.len() + batch.block.len());
             request.push(batch);
         }
         self.send(request).await

@@ -10,6 +10,7 @@ mod access;
 mod authority;
 pub mod backup;
 mod blobs;
+mod blocks;
 mod catalog;
 mod cluster;
 mod cut;

@@ -16,9 +16,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_client::Client;
+use quorate_model::level::GAPS_LEVEL;
 use quorate_model::meta::import::ImportCommand;
 use quorate_model::partition::import::Positions;
 use quorate_model::{ClusterMap, GroupId, TopicId, TopicName};
+use quorate_proto::v1::SourceMarks;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -87,6 +89,7 @@ pub async fn run(
         followers: BTreeMap::new(),
         pending: None,
         written: BTreeMap::new(),
+        freeing_rounds: BTreeMap::new(),
         written_offsets: WrittenOffsets::default(),
         sent_owners: SentOwners::default(),
         check_topics: BTreeSet::new(),
@@ -109,6 +112,8 @@ struct Mirror {
     pending: Option<PendingSync>,
     /// The positions last written to each target group. Saves idle partitions a log entry per sync.
     written: BTreeMap<GroupId, Bytes>,
+    /// The [`SourceMarks::freeing_rounds`] of target groups.
+    freeing_rounds: BTreeMap<GroupId, u64>,
     written_offsets: WrittenOffsets,
     sent_owners: SentOwners,
     /// The topics in which half messages of the selected topics have asked for their decisions. They are mirrored too.
@@ -233,7 +238,10 @@ impl Mirror {
                 self.followers.insert((from, to), running.remove(&(from, to)).unwrap_or_else(start));
             }
         }
-        running.keys().for_each(|(_, to)| _ = self.written.remove(to));
+        for (_, to) in running.keys() {
+            self.written.remove(to);
+            self.freeing_rounds.remove(to);
+        }
     }
 
     /// Waits until each follower has passed the cut or has stopped. Returns the source groups that have passed.
@@ -249,6 +257,40 @@ impl Mirror {
         passed
     }
 
+    /// Finds the topics whose source has freed deleted ranges that the copy has never got. For the other partitions,
+    /// returns the marks to store after their positions.
+    async fn check_deletions(
+        &self,
+        originals: &[Original],
+        target: &ClusterMap,
+        cut: &Cut,
+    ) -> Result<(BTreeMap<TopicName, Error>, Vec<(GroupId, SourceMarks)>)> {
+        let (mut problems, mut marks) = (BTreeMap::new(), Vec::new());
+        for original in originals {
+            let mut of_topic = Vec::new();
+            for (from, to) in pairs(original, target) {
+                let freeing_rounds = cut.get(&from).map_or(0, |it| it.freeing_rounds);
+                if freeing_rounds == self.freeing_rounds.get(&to).copied().unwrap_or(0)
+                    || target.writable_level() < GAPS_LEVEL
+                {
+                    continue;
+                }
+                let stored = self.link.target.offsets(to).await?.source.unwrap_or_default();
+                if freeing_rounds > stored.freeing_rounds + 1 {
+                    let why = format!(
+                        "the source has erased messages whose deletion the copy has missed; {}",
+                        follower::COPY_AGAIN
+                    );
+                    problems.insert(original.name.clone(), Error::Source(why));
+                }
+                of_topic
+                    .push((to, SourceMarks { freeing_rounds: freeing_rounds.max(stored.freeing_rounds), ..stored }));
+            }
+            marks.extend(of_topic.into_iter().filter(|_| !problems.contains_key(&original.name)));
+        }
+        Ok((problems, marks))
+    }
+
     async fn write(&mut self, PendingSync { time_ms, mut originals, cut, group_offsets }: PendingSync) -> Result<()> {
         let target = &self.link.target;
         // Another mirror may have written a newer sync.
@@ -256,6 +298,8 @@ impl Mirror {
         originals.retain(|it| {
             map.imports.get(&it.topic.id).is_some_and(|import| import.synced_ms < complete_until(it, time_ms))
         });
+        let (problems, marks) = self.check_deletions(&originals, &map, &cut).await?;
+        self.leave_out(&mut originals, &problems);
         let rewrites = self.cleared_at.elapsed() > REWRITE_AFTER;
         if rewrites {
             (self.written, self.sent_owners, self.cleared_at) =
@@ -307,6 +351,10 @@ impl Mirror {
         for changed in [changed, marked] {
             each(changed.iter().map(|(to, positions)| target.set_positions(*to, positions.clone()))).await?;
             self.written.extend(changed);
+        }
+        for (to, marks) in marks.into_iter().filter(|(to, _)| self.written.contains_key(to)) {
+            target.set_source_marks(to, marks).await?;
+            self.freeing_rounds.insert(to, marks.freeing_rounds);
         }
         let importing: Vec<_> = originals.iter().filter(|it| it.importing_in(&map).is_some()).cloned().collect();
         self.written_offsets.sync(&self.link, group_offsets, (&importing, &cut), rewrites).await;

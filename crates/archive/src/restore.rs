@@ -69,6 +69,9 @@ pub struct Restored {
     pub incomplete_partitions: Vec<Incomplete>,
     /// Number of messages that were deleted at an unknown time, and are readable again.
     pub undeleted_messages: u64,
+    /// Topics with a partition that has the state of the run before that moment: it was compacted before the next run.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub compacted_since: Vec<TopicName>,
     /// The most offsets that a partition has left unused.
     pub skipped_offsets: u64,
     /// Topics whose new messages may get the ids and offsets of messages that weren't restored.
@@ -163,6 +166,7 @@ pub async fn restore(store: &Store, client: &Client, options: &Options, warn: im
     }));
     let outcomes = outcomes.await?;
     let skip_too_few: BTreeSet<_> = outcomes.iter().filter(|(_, it)| it.skip.is_too_low).map(|(id, _)| *id).collect();
+    let compacted: BTreeSet<_> = outcomes.iter().filter(|(_, it)| it.is_compacted_since).map(|(id, _)| *id).collect();
     let outcomes: Vec<_> = outcomes.into_iter().map(|(_, outcome)| outcome).collect();
     let skipped_offsets = outcomes.iter().map(|it| it.skip.count).max().unwrap_or_default();
     let messages = outcomes.iter().map(|it| it.messages).sum();
@@ -200,6 +204,7 @@ pub async fn restore(store: &Store, client: &Client, options: &Options, warn: im
         damaged,
         incomplete_partitions,
         undeleted_messages,
+        compacted_since: names(&|it| compacted.contains(&it.topic.id)),
         skipped_offsets,
         reusing_ids: names(&|it| {
             skip_too_few.contains(&it.topic.id) || !(it.is_renamed() || it.skips(options.skip_offsets, &map))

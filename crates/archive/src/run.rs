@@ -19,11 +19,11 @@ use serde::{Deserialize, Serialize};
 use crate::access::AccessSummary;
 use crate::backup::Incomplete;
 use crate::cluster::Cursor;
-use crate::{Error, Result, Store};
+use crate::{Error, Result, Store, blocks};
 
 /// The format that all releases read.
 const FIRST_FORMAT: u32 = 1;
-/// A run with gaps, blobs or stopped subscriptions, which version 0.2 would restore or prune wrongly.
+/// A run with gaps, blocks, blobs, queues or stopped subscriptions, which version 0.2 would restore or prune wrongly.
 const FORMAT: u32 = 2;
 /// The directory of the files that runs list.
 pub(crate) const DATA: &str = "data";
@@ -53,6 +53,9 @@ pub(crate) struct Run {
     /// Kafka's settings, and the names that the file with the map has aliases for.
     #[serde(default, skip_serializing_if = "quorate_model::meta::kafka_export::KafkaTopics::is_empty")]
     pub(crate) kafka_topics: quorate_model::meta::kafka_export::KafkaTopics,
+    /// The settings of queues and of compaction.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) cleanup: quorate_model::meta::cleanup::CleanupByTopic,
     /// The committed offsets of consumer groups, by coordinator.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) coordinators: BTreeMap<u32, groups::Coordinator>,
@@ -85,6 +88,12 @@ pub(crate) struct Partition {
     /// The first record of an open Kafka transaction. Its records are gaps here, so the next run copies from there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) open_from: Option<u64>,
+    /// The last rewrite of the log when the run began; 0: there was none. The files of another generation aren't reused.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) generation: u64,
+    /// Before this offset, the files may lack records that later ones replace.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) compacted_offset: u64,
     /// Whether the messages were searched for blobs.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) is_scanned: bool,
@@ -116,19 +125,25 @@ pub(crate) struct Segment {
     /// The offsets of gaps and placeholders.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) gaps: Vec<Range<u64>>,
+    /// The offsets without records in its blocks; `None`: it has no block.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) removed: Option<u64>,
 }
 
 impl Run {
     /// A run without consumer groups, blobs and access control. `file` holds the exported form of `map`.
     pub(crate) fn new(map: &ClusterMap, file: String, time_ms: u64, partitions: BTreeMap<GroupId, Partition>) -> Self {
-        let MapSupplement { deduplication_windows, delivery_controls, kafka_topics, subscription_settings } =
+        let MapSupplement { deduplication_windows, delivery_controls, kafka_topics, subscription_settings, cleanup } =
             map.supplement();
-        let has_additions = |it: &Partition| {
-            it.blobs.is_some() || it.append_offset > 0 || it.segments.iter().any(|it| !it.gaps.is_empty())
-        };
+        let has_additions =
+            |it: &Partition| it.blobs.is_some() || it.append_offset > 0 || it.segments.iter().any(Segment::is_sparse);
         let is_stopped = map.exported_owners.iter().flat_map(|all| all.values()).flatten().any(|it| it.is_revoked);
         Self {
-            format: if is_stopped || partitions.values().any(has_additions) { FORMAT } else { FIRST_FORMAT },
+            format: if is_stopped || !cleanup.is_empty() || partitions.values().any(has_additions) {
+                FORMAT
+            } else {
+                FIRST_FORMAT
+            },
             cluster: map.id.unwrap_or_default(),
             time_ms,
             map: file,
@@ -138,6 +153,7 @@ impl Run {
             delivery_controls,
             subscription_settings,
             kafka_topics,
+            cleanup,
             coordinators: BTreeMap::new(),
             owners: map.exported_owners.clone(),
             has_blobs: false,
@@ -195,6 +211,7 @@ impl Run {
             delivery_controls: self.delivery_controls.clone(),
             subscription_settings: self.subscription_settings.clone(),
             kafka_topics: self.kafka_topics.clone(),
+            cleanup: self.cleanup.clone(),
         })))
     }
 }
@@ -211,6 +228,8 @@ impl Partition {
             append_offset: 0,
             removed_before: 0,
             open_from: None,
+            generation: 0,
+            compacted_offset: 0,
             is_scanned: false,
             blobs: None,
         }
@@ -247,7 +266,9 @@ impl Partition {
     pub(crate) fn messages(&self) -> u64 {
         let gaps = self.segments.iter().flat_map(|it| &it.gaps);
         let skipped: u64 = gaps.map(|gap| gap.end.saturating_sub(gap.start.max(self.start))).sum();
-        self.end.saturating_sub(self.start).saturating_sub(skipped)
+        self.end
+            .saturating_sub(self.start)
+            .saturating_sub(skipped + self.segments.iter().filter_map(|it| it.removed).sum::<u64>())
     }
 
     pub(crate) fn incomplete(&self, topic: &TopicName) -> Option<Incomplete> {
@@ -261,13 +282,20 @@ impl Partition {
 }
 
 impl Segment {
+    /// Whether some of its offsets may have no record.
+    pub(crate) fn is_sparse(&self) -> bool {
+        !self.gaps.is_empty() || self.removed.is_some()
+    }
+
     /// Reads the batches, and checks their checksums and offsets.
     pub(crate) async fn batches(&self, store: &Store, partition: PartitionId) -> Result<Vec<ExportedBatch>> {
         let (mut content, mut batches, mut next) = (store.get(&self.file).await?, Vec::new(), self.start);
         while next < self.end {
             let batch = ExportedBatch::decode_length_delimited(&mut content)
                 .map_err(|error| Error::damaged(&self.file, &error))?;
-            if batch.gap_offsets == 0 {
+            if blocks::is_block(&batch) {
+                blocks::decode(&batch, partition).map_err(|why| Error::damaged(&self.file, &why))?;
+            } else if batch.gap_offsets == 0 {
                 let checked = RecordBatch::decode(batch.batch.clone(), partition);
                 checked.map_err(|error| Error::damaged(&self.file, &error))?;
             }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use quorate_model::RecordBatch;
 use quorate_model::coordinator::{GROUPS_TOPIC, Groups};
 use quorate_model::inventory::{self, Method};
-use quorate_model::partition::import::{ImportedBatch, Positions};
+use quorate_model::partition::import::{ImportedBatch, LogPart, Positions};
 use quorate_model::{ClusterMap, GroupId, PartitionId, TopicName};
 use quorate_proto::v1::ExportedBatch;
 use serde::Serialize;
@@ -20,12 +20,12 @@ use crate::original::Original;
 use crate::run::groups::Coordinator;
 use crate::run::{DATA, Partition, Run, Stale, marks};
 use crate::segments::SegmentWriter;
-use crate::{Error, Result, Store};
+use crate::{Error, Result, Store, blocks};
 
 /// The surviving log of a partition.
 pub trait Log {
     /// Reads the next batches; `None` at the end of the log, or at damage.
-    fn next_batches(&mut self) -> impl Future<Output = Option<Vec<ImportedBatch>>>;
+    fn next_batches(&mut self) -> impl Future<Output = Option<Vec<LogPart>>>;
 
     /// The oldest offset that retention has kept at that point.
     fn start(&self) -> u64;
@@ -167,16 +167,21 @@ async fn copy(
 ) -> Result<(Partition, u64, Vec<Range<u64>>)> {
     let (mut writer, mut newest_ms) = (SegmentWriter::new(store, group, id, Vec::new(), 0), None);
     while let Some(batches) = log.next_batches().await {
-        for ImportedBatch { base_offset, appended_ms, released_ms, batch, .. } in batches {
-            if base_offset.get() != writer.cursor.offset && base_offset.get() <= log.start() {
-                writer.restart_at(base_offset.get());
+        for part in batches {
+            let exported = match part {
+                LogPart::Block(block) => blocks::exported(&block, writer.cursor.released_ms),
+                LogPart::Batch(ImportedBatch { base_offset, appended_ms, released_ms, batch, .. }) => {
+                    let (base_offset, (batch, publishers)) = (base_offset.get(), RecordBatch::split_stored(batch));
+                    ExportedBatch { base_offset, appended_ms, released_ms, batch, publishers, ..Default::default() }
+                }
+            };
+            if exported.base_offset != writer.cursor.offset && exported.base_offset <= log.start() {
+                writer.restart_at(exported.base_offset);
             }
-            writer.skip_to(base_offset.get());
-            newest_ms = newest_ms.max(Some(appended_ms));
-            let (base_offset, (batch, publishers)) = (base_offset.get(), RecordBatch::split_stored(batch));
-            writer
-                .push(&ExportedBatch { base_offset, appended_ms, released_ms, batch, publishers, gap_offsets: 0 })
-                .await?;
+            writer.skip_to(exported.base_offset);
+            let times = blocks::batches(&exported).map(|it| it.appended_ms).chain([exported.appended_ms]);
+            newest_ms = newest_ms.max(times.max());
+            writer.push(&exported).await?;
         }
     }
     *time_ms = newest_ms.unwrap_or_default().max(*time_ms);

@@ -8,7 +8,7 @@ use quorate_proto::v1::ExportedBatch;
 
 use crate::cluster::Cursor;
 use crate::run::{DATA, Segment};
-use crate::{Error, Result, Store, placeholders};
+use crate::{Error, Result, Store, blocks, placeholders};
 
 /// A segment ends once it has this size.
 const SEGMENT_BYTES: usize = 16 << 20;
@@ -24,6 +24,8 @@ pub(crate) struct SegmentWriter<'a> {
     content_start: u64,
     /// The gaps in `content`.
     gaps: Vec<Range<u64>>,
+    /// The offsets without records in the blocks of `content`; `None` if it has no block.
+    removed: Option<u64>,
     /// The position after the last batch.
     pub(crate) cursor: Cursor,
 }
@@ -35,12 +37,22 @@ impl<'a> SegmentWriter<'a> {
             offset: last.end,
             released_ms: last.released_ms,
         });
-        Self { store, group, id, segments, content: Vec::new(), content_start: cursor.offset, gaps: Vec::new(), cursor }
+        Self {
+            store,
+            group,
+            id,
+            segments,
+            content: Vec::new(),
+            content_start: cursor.offset,
+            gaps: Vec::new(),
+            removed: None,
+            cursor,
+        }
     }
 
     /// Drops all batches, and continues at `offset`.
     pub(crate) fn restart_at(&mut self, offset: u64) {
-        (self.segments, self.content, self.gaps) = Default::default();
+        (self.segments, self.content, self.gaps, self.removed) = Default::default();
         (self.content_start, self.cursor.offset) = (offset, offset);
     }
 
@@ -50,8 +62,13 @@ impl<'a> SegmentWriter<'a> {
             self.skip_to(gap.end.get());
             return Ok(());
         }
-        RecordBatch::decode(batch.batch.clone(), self.id)
-            .map_err(|error| Error::Source(format!("it is damaged at offset {}: {error}", batch.base_offset)))?;
+        let damaged = |why: String| Error::Source(format!("it is damaged at offset {}: {why}", batch.base_offset));
+        if blocks::is_block(batch) {
+            let (block, _) = blocks::decode(batch, self.id).map_err(damaged)?;
+            *self.removed.get_or_insert(0) += batch.block_offsets.saturating_sub(block.summary.count());
+        } else {
+            RecordBatch::decode(batch.batch.clone(), self.id).map_err(|error| damaged(error.to_string()))?;
+        }
         batch.encode_length_delimited(&mut self.content).expect("a vector grows");
         self.cursor = Cursor::after(batch);
         if self.content.len() >= SEGMENT_BYTES { self.flush().await } else { Ok(()) }
@@ -81,7 +98,15 @@ impl<'a> SegmentWriter<'a> {
             (self.content_start, self.content.len() as u64, self.cursor);
         let stem = format!("{DATA}/{}/{start:020}", self.group);
         let file = self.store.put(&stem, std::mem::take(&mut self.content).into()).await?;
-        self.segments.push(Segment { file, start, end, bytes, released_ms, gaps: std::mem::take(&mut self.gaps) });
+        self.segments.push(Segment {
+            file,
+            start,
+            end,
+            bytes,
+            released_ms,
+            gaps: std::mem::take(&mut self.gaps),
+            removed: self.removed.take(),
+        });
         self.content_start = end;
         Ok(())
     }

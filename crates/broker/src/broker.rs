@@ -97,6 +97,16 @@ impl Broker {
             data_dir,
         }) + &self.sagas.render_metrics()
             + &self.render_forecasts()
+            + &self.render_cleanup(&map)
+    }
+
+    fn render_cleanup(&self, map: &quorate_model::ClusterMap) -> String {
+        let led = self.cluster.router.groups().list().into_iter().filter(|group| group.leadership().is_self);
+        let led: Vec<_> = led.filter_map(|group| self.cluster.cleanup.of(&group, map)).collect();
+        text(crate::metrics::cleanup::render(
+            &led,
+            map.erasure().number.saturating_sub(self.cluster.cleanup.erasure().erased),
+        ))
     }
 
     fn render_forecasts(&self) -> String {

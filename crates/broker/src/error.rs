@@ -314,7 +314,7 @@ impl ApiError {
             ProposeError::NotLeader { .. } | ProposeError::Stopped => Self::no_leader(what),
             // Not expected: a barrier appends nothing, so it can't exceed a limit.
             ProposeError::Overloaded(overload) => overload.into(),
-            ProposeError::NotYetSupported { .. } | ProposeError::DiskFull { .. } => {
+            ProposeError::NotYetSupported { .. } | ProposeError::DiskFull { .. } | ProposeError::QueueFull(_) => {
                 Self::internal(format!("{what}: {error}"))
             }
             ProposeError::Unknown { why } => {
@@ -332,8 +332,16 @@ impl ApiError {
                     .with("field", &"offset")
                     .with("value", &offset)
             }
+            ReadError::Incomplete { .. } => Self::new(Reason::NoLeader, format!("{what}: {error}")),
             ReadError::Records(error) => Self::new(Reason::CorruptLog, format!("{what}: {error}")),
         }
+    }
+
+    /// A reader at `offset` would miss tombstones before `floor`.
+    pub(crate) fn compacted_past(what: &str, offset: Offset, floor: Offset) -> Self {
+        let text =
+            format!("{what}: compaction has removed tombstones before offset {floor}, and the reader is at {offset}");
+        Self::new(Reason::CompactedPast, text).with("offset", &offset).with("limit", &floor)
     }
 
     pub(crate) fn out_of_range(what: &str, offset: Offset, log_start: Offset, end: Offset) -> Self {

@@ -3,6 +3,7 @@
 mod backups;
 mod blobs;
 pub mod calls;
+pub(crate) mod cleanup;
 pub(crate) mod deliveries;
 pub(crate) mod forecasts;
 mod hardware;
@@ -46,6 +47,7 @@ pub struct Metrics {
     published: IntCounterVec,
     topics: Topics,
     pub(crate) transactions: Transactions,
+    pub(crate) cleanup: cleanup::CleanupMetrics,
     refused: IntCounterVec,
     append_seconds: Histogram,
     appended_bytes: IntCounter,
@@ -135,6 +137,7 @@ impl Metrics {
             published: publishing::outcomes(&make)?,
             topics: Topics::default(),
             transactions: Transactions::new(&make)?,
+            cleanup: cleanup::CleanupMetrics::new(&make)?,
             refused,
             append_seconds: make.histogram(
                 "append_seconds",

@@ -2,6 +2,7 @@
 
 pub(crate) mod append;
 pub(crate) mod batch_parts;
+pub(crate) mod cleanup_status;
 pub(crate) mod cluster;
 mod errors;
 pub(crate) mod fetch;

@@ -194,6 +194,8 @@ pub struct LimitsConfig {
     pub partitions_per_node: usize,
     /// Rate at which partitions led here are copied to new replicas, all copies together.
     pub catch_up_bytes_per_second: u64,
+    /// Rate at which this node copies records for compaction and erasure; 0 pauses.
+    pub rewrite_bytes_per_second: u64,
     /// Time that open requests have to finish when the node is stopped.
     pub drain_ms: u64,
     /// Worker threads for clients, and as many for consensus; 0: by the number of processors.

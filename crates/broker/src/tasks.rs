@@ -2,7 +2,9 @@
 
 pub(crate) mod audit;
 pub(crate) mod balance;
+pub(crate) mod cleanup;
 pub(crate) mod disk_space;
+pub(crate) mod erasure;
 pub(crate) mod follow_leaders;
 pub(crate) mod half_messages;
 pub(crate) mod kafka_transactions;

@@ -1,6 +1,7 @@
 //! A replica's index of aborted offsets: in memory for readers, and in storage for the next start.
 //!
-//! A snapshot needs none of it. The replica that installs one reads only the log after it, and rebuilds the index.
+//! A snapshot needs none of it. The replica that installs one reads only the log after it, where copies have no aborted
+//! records.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -43,6 +44,11 @@ impl AbortedIndex {
     /// Follows the log start. Returns whether rows can be deleted.
     pub(crate) fn trim_to(&self, log_start: Offset) -> bool {
         self.get().is_some_and(|mut aborted| aborted.trim_to(log_start))
+    }
+
+    /// Follows a rewrite. Returns whether rows can be deleted.
+    pub(crate) fn forget_before(&self, end: Offset) -> bool {
+        self.get().is_some_and(|mut aborted| aborted.forget_before(end))
     }
 
     fn insert<'a>(&self, ranges: &'a [AbortedRange]) -> Vec<&'a AbortedRange> {

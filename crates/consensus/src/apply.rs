@@ -7,7 +7,10 @@
 //! A partition's snapshot is the checkpoint kept at the log start, not the newest one. A follower behind the log start
 //! receives that checkpoint and then the log (ADR 0011).
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+mod published;
+mod removals;
+
+use std::sync::{Arc, MutexGuard};
 use std::{io, iter};
 
 use bytes::Bytes;
@@ -16,13 +19,15 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use quorate_model::level::command_level;
 use quorate_model::sabotage::{Bug, is_planted};
-use quorate_model::{Applied, Change, ClusterMap, IndexBlock, LogSegments, Machine, MachineKind, Offset, Reply};
+use quorate_model::{
+    Applied, Change, IndexBlock, Machine, MachineKind, Offset, PartitionCommand, PartitionMachine, Reply,
+};
 use quorate_storage::{Checkpoint, RaftLog, StateStore};
 use tokio::sync::watch;
 
-use crate::aborted::AbortedIndex;
+pub(crate) use self::published::Published;
+use self::removals::{Absent, Floor, Generations};
 use crate::codec;
-use crate::group::Progress;
 use crate::log_store::storage_io;
 use crate::snapshot::{PurgeLimit, PurgePoint};
 use crate::types::{Command, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, Types};
@@ -39,35 +44,6 @@ const CHECKPOINT_SHARE: u64 = 8;
 const ENTRY_BYTES: u64 = 64;
 /// Entries applied before their replies are sent and progress is published.
 const APPLY_CHUNK: usize = 256;
-
-/// The state and progress that a state machine shares with the rest of the node. Survives a rebuild of the group, so
-/// watchers stay subscribed.
-pub(crate) struct Published {
-    /// The replicated state. Hold the lock only briefly.
-    machine: Mutex<Machine>,
-    pub(crate) progress: watch::Sender<Progress>,
-    pub(crate) aborted: AbortedIndex,
-    /// The partition's log segments, at whose boundaries the log can be trimmed.
-    pub(crate) log_segments: watch::Sender<Arc<LogSegments>>,
-    /// The cluster map. `None` for a partition.
-    pub(crate) map: Option<watch::Sender<Arc<ClusterMap>>>,
-}
-
-impl Published {
-    pub(crate) fn new(kind: MachineKind) -> Self {
-        Self {
-            machine: Mutex::new(Machine::new(kind)),
-            progress: watch::Sender::new(Progress::default()),
-            aborted: AbortedIndex::default(),
-            log_segments: watch::Sender::new(Arc::default()),
-            map: matches!(kind, MachineKind::Meta).then(|| watch::Sender::new(Arc::new(ClusterMap::default()))),
-        }
-    }
-
-    pub(crate) fn machine(&self) -> MutexGuard<'_, Machine> {
-        self.machine.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
 
 pub(crate) struct StateMachine {
     kind: MachineKind,
@@ -91,8 +67,9 @@ pub(crate) struct StateMachine {
     /// The newest snapshot built or installed, which is sent to followers behind the log start. Its data is in the
     /// store.
     snapshot: Option<SnapshotMeta>,
-    /// Lowest offset that the log may hold. Overrides the log start of a machine restored from an older state.
-    floor: Offset,
+    floor: Floor,
+    generations: Generations,
+    absent: Absent,
 }
 
 impl StateMachine {
@@ -122,7 +99,9 @@ impl StateMachine {
             saved_index: None,
             saved_bytes: 0,
             snapshot: None,
-            floor: Offset::ZERO,
+            floor: Floor::default(),
+            generations: Generations::default(),
+            absent: Absent::default(),
         };
         if let Some(checkpoint) = this.store.load_checkpoint().await.map_err(storage_io)? {
             let meta = meta_of(&checkpoint)?;
@@ -135,8 +114,9 @@ impl StateMachine {
         }
         if this.machine().as_partition().is_some_and(|partition| partition.may_have_aborted()) {
             this.published.aborted.load(&this.store).await.map_err(storage_io)?;
-            this.trim_aborted();
         }
+        Box::pin(this.load_blocks()).await?;
+        this.trim_indexes();
         this.trimmed.send_replace(this.trimmed_index());
         this.publish_log_segments();
         this.publish(true);
@@ -151,14 +131,17 @@ impl StateMachine {
             kept.ok_or_else(|| io::Error::other(format!("the log was purged to {purged} without a checkpoint")))?;
         let meta = meta_of(&kept)?;
         let machine = Machine::restore(self.kind, &kept.machine).map_err(io::Error::other)?;
-        self.floor = machine.as_partition().map_or(Offset::ZERO, |partition| partition.next_offset());
+        let offset = machine.as_partition().map_or(Offset::ZERO, |partition| partition.next_offset());
+        self.floor = Floor { index: index_of(&meta).unwrap_or(0), offset };
         self.adopt_snapshot(meta);
         Ok(())
     }
 
     /// Makes this the snapshot that followers receive, and allows purging the log up to it.
     fn adopt_snapshot(&mut self, meta: SnapshotMeta) {
-        let log_start = self.machine().as_partition().map(|partition| partition.log_start().max(self.floor));
+        // The offset index has no rows for the copies of a rewrite.
+        let log_start = self.machine().as_partition().map(|it| it.log_start().max(it.rewrites().finished.end));
+        let log_start = log_start.map(|log_start| log_start.max(self.floor.offset));
         self.purge_limit.set(index_of(&meta).map(|index| PurgePoint { index, log_start }));
         self.snapshot = Some(meta);
     }
@@ -244,9 +227,9 @@ impl StateMachine {
                 let Applied { reply, changes, .. } = machine.apply(index, &bytes);
                 // Write the rows under the lock, so that a reader who sees a lane's new end also finds all rows before
                 // it.
-                self.write_rows(&changes);
+                self.write_rows(&machine, &changes);
                 drop(machine);
-                (Some(reply), changes)
+                (Some(self.without_absent(reply)), changes)
             }
         };
         for change in changes {
@@ -256,6 +239,8 @@ impl StateMachine {
                 | Change::LanesTrimmed(_)
                 | Change::Ids(_)
                 | Change::Aborted(_)
+                | Change::Block(_)
+                | Change::Rewritten
                 | Change::Streams(_)
                 | Change::StreamsTrimmed(_) => {}
                 Change::Checkpoint => {
@@ -268,7 +253,20 @@ impl StateMachine {
                 }
             }
         }
+        if reply == Some(Reply::CleanedUp(true)) {
+            // The checkpoint that this may save needs the offset index up to here.
+            self.store.put_index_blocks(std::mem::take(segments));
+            self.follow_rewrite();
+            self.count_absent();
+        }
         Ok(reply)
+    }
+
+    /// Whether the entry may finish a rewrite of a keyed topic. Lookups then search the copies' rows in the database.
+    fn needs_written_rows(&self, entry: &Entry) -> bool {
+        let is_copied = |it: &PartitionMachine| it.rewrites().running.as_ref().is_some_and(|it| it.cursor == it.end);
+        matches!(&entry.payload, EntryPayload::Normal(Command(bytes)) if PartitionCommand::is_cleanup(bytes))
+            && self.machine().as_partition().is_some_and(|it| it.partition().topic.is_keyed() && is_copied(it))
     }
 
     /// Fails for a command of a newer version. Skipping it would make this replica diverge permanently.
@@ -283,7 +281,7 @@ impl StateMachine {
         )))
     }
 
-    fn write_rows(&self, changes: &[Change]) {
+    fn write_rows(&self, machine: &Machine, changes: &[Change]) {
         for change in changes {
             match change {
                 Change::Lanes(rows) => self.store.put_lane_rows(rows),
@@ -292,6 +290,12 @@ impl StateMachine {
                 Change::Aborted(ranges) => self.published.aborted.add(&self.store, ranges),
                 Change::Streams(rows) => self.store.put_events(rows),
                 Change::StreamsTrimmed(kept) => self.store.trim_streams(*kept),
+                Change::Block(rows) => self.published.blocks.add(&self.store, rows),
+                Change::Rewritten => {
+                    self.published
+                        .blocks
+                        .finish(machine.as_partition().map(|it| it.rewrites().finished).unwrap_or_default());
+                }
                 Change::IndexBlock(_) | Change::Checkpoint => {}
             }
         }
@@ -309,54 +313,6 @@ impl StateMachine {
         }
         self.publish_log_segments();
         self.trimmed.send_replace(trimmed);
-    }
-
-    /// Drops the aborted ranges before the log start. A checkpoint goes first, or a restart could show their records.
-    fn trim_aborted(&mut self) {
-        let log_start = self.machine().as_partition().map(|partition| partition.log_start().max(self.floor));
-        if let Some(log_start) = log_start.filter(|log_start| self.published.aborted.trim_to(*log_start)) {
-            self.save_checkpoint();
-            self.store.trim_aborted(log_start);
-        }
-    }
-
-    fn publish_log_segments(&self) {
-        if let Machine::Partition(partition) = &*self.machine() {
-            self.published.log_segments.send_replace(Arc::new(partition.retained().log_segments.clone()));
-        }
-    }
-
-    fn publish(&self, map_changed: bool) {
-        let applied_index = self.last_applied.as_ref().map(|id| id.index);
-        match &*self.machine() {
-            Machine::Partition(partition) => {
-                let retained = partition.retained();
-                let aborted = self.published.aborted.get().map_or(0, |aborted| aborted.count());
-                let removed = partition.first_offset().get() - partition.log_start().get();
-                self.published.progress.send_replace(Progress {
-                    applied_index,
-                    log_start: partition.first_offset().max(self.floor),
-                    stored_start: partition.log_start().max(self.floor),
-                    stable: partition.stable_offset().max(partition.first_offset()).max(self.floor),
-                    end: partition.next_offset(),
-                    append_offset: partition.append_offset(),
-                    removed_before: partition.removed_before(),
-                    bytes: partition.bytes(),
-                    seeks: partition.subscriptions().seeks(),
-                    deletions: partition.deleted().deletions(),
-                    deleted: (partition.deleted().count() + aborted).saturating_sub(removed),
-                    open_index_block: Some(*partition.open_index_block()),
-                    appended_bytes: retained.appended_bytes,
-                    open_since_ms: retained.open_since_ms,
-                });
-            }
-            Machine::Meta(meta) => {
-                self.published.progress.send_replace(Progress { applied_index, ..Progress::default() });
-                if let (true, Some(map)) = (map_changed, &self.published.map) {
-                    map.send_replace(Arc::new(meta.cluster_map()));
-                }
-            }
-        }
     }
 }
 
@@ -381,6 +337,9 @@ impl RaftStateMachine<Types> for StateMachine {
             let ready = iter::from_fn(|| entries.next().now_or_never().flatten());
             for item in iter::once(first).chain(ready).take(APPLY_CHUNK) {
                 let (entry, responder) = item?;
+                if self.needs_written_rows(&entry) {
+                    Box::pin(self.store.synced()).await.map_err(storage_io)?;
+                }
                 let reply = self.apply_entry(entry, &mut segments)?;
                 if let (None, Machine::Partition(partition)) = (&responder, &mut *self.machine()) {
                     partition.sabotage_followers();
@@ -391,7 +350,7 @@ impl RaftStateMachine<Types> for StateMachine {
                 self.store.put_index_blocks(segments);
             }
             self.follow_log_start();
-            self.trim_aborted();
+            self.trim_indexes();
             // Publish progress before replying, so that an acknowledged record is already readable here.
             self.publish(true);
             for (responder, reply) in replies {
@@ -448,18 +407,20 @@ impl RaftStateMachine<Types> for StateMachine {
         self.restore(meta, &data)?;
         self.log.admit_level(self.machine().level());
         let end = self.machine().as_partition().map_or(Offset::ZERO, |partition| partition.next_offset());
-        self.floor = end;
+        self.floor = Floor { index: index_of(meta).unwrap_or(0), offset: end };
         // Checkpoint and purge are one atomic write: a checkpoint ahead of its log would look like a log that lost its
         // tail.
         Box::pin(self.store.install_checkpoint(&self.log, &self.checkpoint())).await.map_err(storage_io)?;
         (self.unsaved_entries, self.unsaved_bytes) = (0, 0);
         (self.saved_index, self.saved_bytes) = (index_of(meta), data.len() as u64);
         self.adopt_snapshot(meta.clone());
-        self.trim_aborted();
+        self.publish(true);
+        Box::pin(self.load_blocks()).await?;
+        self.trim_indexes();
         self.trimmed.send_replace(self.trimmed_index());
         self.publish_log_segments();
         self.publish(true);
-        let (replica, index, log_start) = (self.store.replica(), self.saved_index, self.floor);
+        let (replica, index, log_start) = (self.store.replica(), self.saved_index, end);
         tracing::info!(%replica, index, %log_start, "left behind by the log, went on from the leader's snapshot");
         Ok(())
     }

@@ -188,7 +188,9 @@ pub(crate) fn entry_bytes(entry: &Entry) -> usize {
 /// Whether an entry holds messages of a partition.
 pub(crate) fn is_append(entry: &wire::Entry) -> bool {
     let kind = u8::try_from(entry.kind).ok().and_then(EntryKind::from_byte);
-    kind == Some(EntryKind::Command) && PartitionCommand::is_append(&entry.body)
+    // The other steps of a rewrite are small, and may free space.
+    let is_block = PartitionCommand::is_cleanup(&entry.body) && entry.body.len() > 16 << 10;
+    kind == Some(EntryKind::Command) && (PartitionCommand::is_append(&entry.body) || is_block)
 }
 
 pub(crate) fn wire_to_entry(entry: wire::Entry) -> io::Result<Entry> {

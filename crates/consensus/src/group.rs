@@ -5,6 +5,7 @@ mod divergence;
 mod errors;
 mod lag;
 mod leadership;
+mod queue;
 mod reading;
 mod replicas;
 mod status;
@@ -31,6 +32,8 @@ use tokio::time::Instant;
 
 pub use errors::{ProposeError, ReadError};
 pub use leadership::TransferError;
+pub use queue::QueueLimits;
+pub use reading::Piece;
 pub use replicas::{Change, ChangeError};
 pub use status::{Counts, GroupStatus, Leadership, Marks, Progress};
 pub(crate) use voting::Restore;
@@ -196,10 +199,11 @@ impl RaftGroup {
     /// doesn't cancel the command.
     ///
     /// # Errors
-    /// `Stopped`, `NotYetSupported` or `DiskFull` if nothing was enqueued. The returned future reports later errors.
+    /// `Stopped`, `NotYetSupported`, `DiskFull` or `QueueFull` if nothing was enqueued. The future reports later errors.
     pub async fn submit(&self, command: Bytes) -> Result<PendingReply, ProposeError> {
         self.inner.peers.check_level(&command)?;
         self.check_disk_space(&command)?;
+        self.check_queue(&command)?;
         let (responder, answered) = ProgressResponder::complete_only();
         {
             let mut refused_until = self.inner.submit_lock.lock().await;

@@ -180,7 +180,7 @@ impl RaftGroups {
         let log = RaftLog::open_with_source(storage, spec.replica, self.inner.config.tail_cache, Some(source));
         let log = log.await.map_err(failed)?;
         let store = StateStore::new(storage, spec.replica);
-        let records = RecordReader::new(log.clone(), store.clone());
+        let records = RecordReader::new(log.clone(), store.clone()).with_blocks(Arc::clone(&published.blocks));
         let purge_limit = Arc::new(PurgeLimit::default());
         let level = self.inner.peers.known_level();
         let opening = StateMachine::open(

@@ -86,6 +86,13 @@ async fn snapshot_up_to(raft: &Raft, target: Option<u64>) -> Result<(), Fatal<Ty
 }
 
 impl RaftGroup {
+    /// Whether the replica has purged all entries that retention and rewrites have made obsolete.
+    #[must_use]
+    pub fn is_purged(&self) -> bool {
+        let trimmed = self.look(|machine| machine.retained().log_segments.trimmed_index()).flatten();
+        self.running().log.bounds().purged.map(|id| id.index) >= trimmed
+    }
+
     /// The retention command that the leader should propose now, if any. Reads only memory.
     #[must_use]
     pub fn retention_due(&self, retention: &Retention, now_ms: u64) -> Option<PartitionCommand> {

@@ -147,6 +147,7 @@ async fn begin_diverged_copy(
     let successor = Some((codec::vote_to_bytes(&Vote::new(term, NO_REPLICA)), required));
     group.published().progress.send_replace(Progress::default());
     group.published().aborted.clear();
+    group.published().blocks.clear();
     running.log.forget_entries();
     let now_ms = groups.peers().env().wall_clock_ms();
     groups.storage().begin_diverged_copy((group.id(), group.replica()), now_ms, successor).await

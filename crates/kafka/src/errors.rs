@@ -19,7 +19,9 @@ pub(crate) fn code(error: &ApiError) -> ErrorCode {
         R::NotLeader | R::NoLeader | R::NoReplica | R::Unreachable | R::Draining => ErrorCode::NOT_LEADER_OR_FOLLOWER,
         // The request may have been executed, so the code must not mean "not written".
         R::CommitUnknown | R::DeadlineExceeded => ErrorCode::REQUEST_TIMED_OUT,
-        R::Overloaded | R::RateLimited | R::AuditFull | R::TooManyMoves => ErrorCode::NOT_ENOUGH_REPLICAS,
+        R::Overloaded | R::RateLimited | R::AuditFull | R::TooManyMoves | R::QueueFull => {
+            ErrorCode::NOT_ENOUGH_REPLICAS
+        }
         R::DiskFull | R::CorruptLog | R::BlobStoreUnavailable => ErrorCode::KAFKA_STORAGE_ERROR,
         // Clients report DUPLICATE_SEQUENCE_NUMBER as success.
         R::SequenceGap | R::SequenceTooOld | R::SequenceConflict => ErrorCode::OUT_OF_ORDER_SEQUENCE_NUMBER,

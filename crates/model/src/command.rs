@@ -14,8 +14,10 @@ pub use self::meta::MetaCommand;
 use crate::codec::CodecError;
 use crate::ids::{Offset, SubscriptionId};
 use crate::level::Tag;
+use crate::partition::block::Block;
 use crate::partition::commit::GroupCommit;
 use crate::partition::import::{ImportStep, ImportedBatch};
+use crate::partition::rewrite::CleanupStep;
 use crate::partition::subscription::{Accounting, Settlement, Snapshot};
 use crate::partition::trace::Notes;
 use crate::partition::{KafkaAppend, MergedAppend, RouteTransaction, Transaction};
@@ -45,6 +47,7 @@ const TAG_TRANSACT_ROUTE: u8 = Tag::TransactRoute as u8;
 const TAG_IMPORT_BATCH: u8 = Tag::ImportBatch as u8;
 const TAG_IMPORT_STEP: u8 = Tag::ImportStep as u8;
 const TAG_IMPORT_GAP_STEP: u8 = Tag::ImportGapStep as u8;
+const TAG_CLEANUP: u8 = Tag::Cleanup as u8;
 const TAG_APPEND_SCOPED: u8 = Tag::AppendScoped as u8;
 const TAG_WINDOWED_COMMIT: u8 = Tag::WindowedCommit as u8;
 const TAG_COMMIT_WITH_OUTPUTS: u8 = Tag::CommitWithOutputs as u8;
@@ -197,6 +200,8 @@ pub enum PartitionCommand {
     ImportBatch(ImportedBatch),
     /// Any other step of an import.
     ImportStep(ImportStep),
+    /// A step of a rewrite, or a trim of settled messages.
+    Cleanup(CleanupStep),
 }
 
 impl Command {
@@ -239,6 +244,31 @@ impl PartitionCommand {
                     | TAG_IMPORT_BATCH)
             )
         )
+    }
+
+    /// Whether a full queue refuses an encoded command: it adds messages to its own partition, and acknowledges none.
+    pub fn fills_queue(encoded: &Bytes) -> bool {
+        Self::is_append(encoded)
+            && match Self::decode(encoded) {
+                Ok(Self::GroupCommit(commit)) => commit.here.is_some() && commit.acknowledged.is_empty(),
+                Ok(Self::ImportBatch(_)) | Err(_) => false,
+                Ok(command) => command.into_batch().is_some(),
+            }
+    }
+
+    /// Whether an encoded command may be a step of a rewrite.
+    pub fn is_cleanup(encoded: &[u8]) -> bool {
+        encoded.first() == Some(&TAG_CLEANUP)
+    }
+
+    /// The block of copies that the command holds, if it has one.
+    pub fn into_block(self) -> Option<Block> {
+        match self {
+            Self::Cleanup(CleanupStep::Copy { block, .. }) | Self::ImportStep(ImportStep::Block { block, .. }) => {
+                Some(block)
+            }
+            _ => None,
+        }
     }
 
     /// The record batch that the command appends to its own partition, if it has one.

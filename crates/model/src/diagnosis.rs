@@ -19,6 +19,7 @@ mod tests;
 
 use crate::ids::NodeId;
 
+pub use self::compaction::CleanupFacts;
 pub use self::consumers::stopped;
 pub use self::facts::{Facts, GroupFacts, MetricsSample, NodeFacts, NodeMetrics, PendingFacts, SubscriptionFacts};
 pub use self::replicas::TWO_REPLICAS_WARNING;

@@ -77,6 +77,7 @@ states! {
     AuditLog "the audit log" [No; 3];
     Retries "deduplication ids and producer sequences" [No; 3];
     KafkaSessions "Kafka's group members and open transactions" [No; 3];
+    Erasures "the schedule of erasures" [No; 3];
     Statistics "update times and some statistics" [No; 3];
     Nodes "nodes and placement" [No; 3];
 }

@@ -88,6 +88,9 @@ pub const GAPS_LEVEL: u32 = 4;
 /// From this feature level on, blobs can be imported and encrypted, and nodes check that they share their store.
 pub const BLOB_COPIES_LEVEL: u32 = 4;
 
+/// From this feature level on, topics can be queues or key-value stores, and logs are compacted and erased.
+pub const CLEANUP_LEVEL: u32 = 4;
+
 /// The version byte of a checkpoint or cluster map, and the feature level needed to read that format.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Format {
@@ -188,8 +191,10 @@ tags! {
     EndKafkaTransaction = 55 since KAFKA_LEVEL;
     /// Commands for consumer groups and transactional ids, in the first version of their encoding.
     Coordinate = 49 since KAFKA_LEVEL;
-    /// An import step about gaps or removed messages, encoded like [`Tag::ImportStep`].
+    /// An import step about gaps, blocks or removed messages, encoded like [`Tag::ImportStep`].
     ImportGapStep = 56 since GAPS_LEVEL;
+    /// A step of a rewrite, or a trim of settled messages, in the first version of its encoding.
+    Cleanup = 57 since CLEANUP_LEVEL;
     /// A metadata command in the third version of its encoding. Its predecessors, 128 and 129, were never released.
     Meta = 130 since FIRST_LEVEL;
     /// A metadata command that sets the cluster id, encoded like [`Tag::Meta`].
@@ -224,6 +229,8 @@ tags! {
     MetaSkipIds = 160 since SKIP_IDS_LEVEL;
     /// A metadata command with numbered settings or imported owners, encoded like [`Tag::Meta`].
     MetaSettings = 161 since SETTINGS_LEVEL;
+    /// A metadata command about queues, compaction or erasure, encoded like [`Tag::Meta`].
+    MetaCleanup = 162 since CLEANUP_LEVEL;
 }
 
 /// The feature level that an encoded command requires. `u32::MAX` if this build doesn't know the command.

@@ -67,6 +67,10 @@ pub enum Change {
     StreamsTrimmed(Offset),
     /// Offsets of an aborted Kafka transaction, to hide from readers until retention removes them.
     Aborted(Vec<AbortedRange>),
+    /// A block of copies, for the index of copies.
+    Block(crate::partition::rewrite::BlockRows),
+    /// Switch readers to the copies of the rewrite that has just finished.
+    Rewritten,
     /// Store a checkpoint of the state after this entry, and keep it until the log is trimmed past it.
     Checkpoint,
 }

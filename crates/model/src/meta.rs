@@ -6,6 +6,7 @@ mod attributed;
 mod audit;
 pub mod catalog;
 mod certificates;
+pub mod cleanup;
 mod cluster_map;
 mod cluster_rejected;
 pub mod deduplication;
@@ -296,6 +297,7 @@ impl MetaMachine {
             MetaCommand::Controls(command) => self.apply_with_controls(*command),
             MetaCommand::Options(command) => self.apply_with_options(command.topic, command.options),
             MetaCommand::Settings(command) => self.apply_with_settings(*command),
+            MetaCommand::Cleanup(command) => self.apply_cleanup(*command),
             MetaCommand::SkipIds => Ok(self.skip_ids()),
         };
         self.conclude(before, outcome)

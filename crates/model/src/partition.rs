@@ -5,6 +5,7 @@
 
 mod accounting;
 mod append;
+pub mod block;
 mod checkpoint;
 pub mod commit;
 mod coordination;
@@ -23,6 +24,7 @@ mod parts;
 mod payload;
 mod producers;
 mod rejected;
+pub mod rewrite;
 mod route_transaction;
 pub mod streams;
 pub mod subscription;
@@ -188,7 +190,10 @@ impl PartitionMachine {
 
     /// The part of the stream index that covers the current log.
     pub fn index_scope(&self) -> IndexScope {
-        self.streams.scope(self.log_start()..self.next_offset)
+        let rewrites = self.rewrites();
+        let mut scope = self.streams.scope(self.log_start()..self.next_offset);
+        scope.periods.splice(..0, rewrites.older_periods.iter().copied());
+        IndexScope { copies: rewrites.finished, ..scope }
     }
 
     /// Whether a stream is known to have no message at `since` or later.
@@ -289,6 +294,7 @@ impl PartitionMachine {
                 subscription_reply(self.subscriptions.redrive(redrive, self.next_offset), changes)
             }
             PartitionCommand::Coordinate(entry) => self.coordinate(index, entry),
+            PartitionCommand::Cleanup(step) => self.clean_up(index, step),
             PartitionCommand::Account(accounting) => self.account(index, accounting),
             PartitionCommand::OutboxEntriesSent { numbers } => {
                 let changes = self.skip(index);
@@ -304,10 +310,15 @@ impl PartitionMachine {
         self.subscriptions.trim_to(self.log_start());
         self.deleted.trim_to(self.log_start());
         self.parts.gaps.trim_to(self.log_start());
+        let log_start = self.log_start();
+        self.parts.rewrites.freed.retain(|range| range.end > log_start);
         let trimmed = self.lanes.trimmed(self.log_start(), self.log_segments.released_ms());
         changes.extend((!trimmed.is_empty()).then_some(Change::LanesTrimmed(trimmed)));
-        if self.partition.topic.is_keyed() {
-            changes.extend(self.streams.trim_to(self.log_start()..self.next_offset).map(Change::StreamsTrimmed));
+        if self.partition.topic.is_keyed()
+            && let Some(kept) = self.streams.trim_to(self.log_start()..self.next_offset)
+        {
+            self.parts.rewrites.older_periods.clear();
+            changes.push(Change::StreamsTrimmed(kept));
         }
         changes
     }

@@ -39,6 +39,8 @@ pub enum Reply {
     GroupCommitted(Result<Offset, TransactionRejected>),
     /// The results of the commands in an entry of a coordinator, in their order.
     Coordinated(Vec<crate::coordinator::CoordinatorReply>),
+    /// Whether a step of a rewrite, or a trim of settled messages, was accepted.
+    CleanedUp(bool),
 }
 
 impl Reply {

@@ -163,6 +163,7 @@ fn is_success(reply: &Reply) -> bool {
         Reply::Meta(outcome) => outcome.is_ok(),
         Reply::Subscription(outcome) => outcome.is_ok(),
         Reply::Deleted(outcome) => outcome.is_ok(),
+        Reply::CleanedUp(is_accepted) => *is_accepted,
         Reply::Transacted(outcome) => outcome.is_ok(),
         Reply::GroupCommitted(outcome) => outcome.is_ok(),
     }

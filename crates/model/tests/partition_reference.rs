@@ -129,6 +129,8 @@ fn segments(changes: Vec<Change>) -> impl Iterator<Item = IndexBlock> {
     changes.into_iter().filter_map(|change| match change {
         Change::IndexBlock(segment) => Some(segment),
         Change::Checkpoint
+        | Change::Block(_)
+        | Change::Rewritten
         | Change::Lanes(_)
         | Change::LanesTrimmed(_)
         | Change::Ids(_)

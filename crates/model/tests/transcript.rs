@@ -294,6 +294,7 @@ impl World {
                 format!("{}: {rejected}\n", rejected.reason())
             }
             Reply::Coordinated(replies) => format!("{replies:?}\n"),
+            Reply::CleanedUp(outcome) => format!("cleaned up: {outcome:?}\n"),
             Reply::Refused(why) => format!("refused: {why}\n"),
         };
         self.keep(&applied.changes, &mut out);
@@ -315,6 +316,8 @@ impl World {
                 }
                 Change::Checkpoint => out.push_str("checkpoint\n"),
                 Change::Ids(_) | Change::Aborted(_) | Change::Streams(_) | Change::StreamsTrimmed(_) => {}
+                Change::Block(_) => out.push_str("block\n"),
+                Change::Rewritten => out.push_str("rewritten\n"),
                 Change::Lanes(rows) => self.leader.placed(rows),
                 Change::LanesTrimmed(trimmed) => self.leader.trimmed(trimmed),
             }

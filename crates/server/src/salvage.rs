@@ -12,7 +12,8 @@ use futures::stream::{self, BoxStream, StreamExt};
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use quorate_model::level::command_level;
-use quorate_model::partition::import::{ImportedBatch, Positions};
+use quorate_model::partition::import::{ImportedBatch, LogPart, Positions};
+use quorate_model::partition::rewrite::IMPORTED;
 use quorate_model::{
     Change, ClusterMap, FEATURE_LEVEL, GroupId, Machine, MachineKind, Offset, PartitionCommand, PartitionId,
     PartitionMachine, ReplicaId,
@@ -62,8 +63,12 @@ pub struct Replay {
     /// The offset at which the replay began.
     first_offset: Offset,
     committed_end: Offset,
-    /// The offsets of aborted Kafka transactions.
+    /// The offsets of aborted Kafka transactions, and the deleted ones that rewrites have freed during the replay.
     aborted: Vec<Range<Offset>>,
+    /// If the log begins with a rewrite: a second replay that yields its copies, before this one yields the appends.
+    copies: Option<Box<Replay>>,
+    /// The rewrite whose copies this replay yields, or has found incomplete.
+    generation: Option<u64>,
     damage: Option<String>,
 }
 
@@ -181,8 +186,8 @@ impl Survivors {
         let mut best: Option<(Offset, &Storage, ReplicaId)> = None;
         for (mut replay, storage) in candidates {
             while replay.next_batches().await.is_some() {}
-            if best.is_none_or(|(end, ..)| replay.end() > end) {
-                best = Some((replay.end(), storage, replay.log.replica()));
+            if best.is_none_or(|(end, ..)| replay.intact_end() > end) {
+                best = Some((replay.intact_end(), storage, replay.log.replica()));
             }
             if replay.damage.is_none() {
                 break;
@@ -261,12 +266,55 @@ impl Replay {
         };
         let first_offset = machine.as_partition().map_or(Offset::ZERO, PartitionMachine::next_offset);
         let (next_index, committed_index) = (applied.map_or(0, |index| index + 1), log.committed().map(|id| id.index));
-        let (committed_end, aborted) = (first_offset, Vec::new());
-        Ok(Self { log, machine, next_index, committed_index, first_offset, committed_end, aborted, damage: None })
+        let replay = |log, machine, generation| Self {
+            log,
+            machine,
+            next_index,
+            committed_index,
+            first_offset,
+            committed_end: first_offset,
+            aborted: Vec::new(),
+            copies: None,
+            generation,
+            damage: None,
+        };
+        let running = machine.as_partition().and_then(|it| Some(it.rewrites().running.as_ref()?.generation));
+        let copies = running
+            .filter(|it| Some(*it) == applied)
+            .map(|it| Box::new(replay(log.clone(), machine.clone(), Some(it))));
+        Ok(Self { copies, ..replay(log, machine, None) })
+    }
+
+    /// Yields the copies of the rewrite at the start of the log. `None` after the last.
+    async fn next_copies(&mut self) -> Option<Vec<LogPart>> {
+        let copies = self.copies.as_mut()?;
+        let (finished, log_start) = (copies.partition().rewrites().finished.index, copies.partition().log_start());
+        if Some(finished) >= copies.generation {
+            self.first_offset = Offset::ZERO;
+        } else if let Some(parts) = Box::pin(copies.next_batches()).await {
+            // The backup starts where the first block does.
+            self.first_offset = Offset::ZERO;
+            return Some(parts);
+        } else if log_start < copies.first_offset {
+            let why = copies.damage.take().unwrap_or_else(|| "the replica was still receiving them".to_owned());
+            self.damage =
+                Some(format!("the copies of the messages before offset {} are incomplete: {why}", copies.first_offset));
+            self.generation = copies.generation;
+        }
+        self.copies = None;
+        None
+    }
+
+    /// The offset up to which the replay has yielded every message.
+    fn intact_end(&self) -> Offset {
+        if self.generation.is_some() { Offset::ZERO } else { self.end() }
     }
 
     /// Applies the next entries, and returns their batches. `None`: the log has ended, or is damaged from here on.
-    pub async fn next_batches(&mut self) -> Option<Vec<ImportedBatch>> {
+    pub async fn next_batches(&mut self) -> Option<Vec<LogPart>> {
+        if let Some(parts) = self.next_copies().await {
+            return Some(parts);
+        }
         let end = self.log.bounds().last.map_or(0, |last| last.index + 1);
         if self.next_index >= end || self.damage.is_some() {
             return None;
@@ -287,22 +335,31 @@ impl Replay {
         Some(batches)
     }
 
-    fn apply(&mut self, LogEntry { id, kind, body }: &LogEntry) -> Result<Option<ImportedBatch>, String> {
-        let before = self.end();
+    fn apply(&mut self, LogEntry { id, kind, body }: &LogEntry) -> Result<Option<LogPart>, String> {
+        let (before, mut block_of) = (self.end(), None);
         if *kind != EntryKind::Command {
             self.machine.skip(id.index);
         } else if command_level(body) > FEATURE_LEVEL {
             return Err(format!("log entry {} is a command of a newer version; use that version", id.index));
         } else {
             for change in self.machine.apply(id.index, body).changes {
-                if let Change::Aborted(ranges) = change {
-                    self.aborted.extend(ranges.into_iter().map(|range| range.offsets));
+                match change {
+                    Change::Aborted(ranges) => self.aborted.extend(ranges.into_iter().map(|range| range.offsets)),
+                    Change::Block(rows) => block_of = Some(rows.generation),
+                    // The older log, which is yielded, still has those messages.
+                    Change::Rewritten => self.aborted.extend(self.partition().rewrites().freed.clone()),
+                    _ => {}
                 }
             }
         }
         self.next_index = id.index + 1;
         if Some(id.index) <= self.committed_index {
             self.committed_end = self.end();
+        }
+        if block_of.is_some() || self.generation.is_some() {
+            let is_wanted = block_of == self.generation.or(Some(IMPORTED));
+            let command = is_wanted.then(|| PartitionCommand::decode(body)).transpose().map_err(text)?;
+            return Ok(command.and_then(PartitionCommand::into_block).map(LogPart::Block));
         }
         // A rejected or duplicate append leaves the end unchanged.
         let Some(partition) = self.machine.as_partition().filter(|it| it.next_offset() > before) else {
@@ -313,7 +370,7 @@ impl Replay {
         // The batch may follow a gap.
         let base_offset = partition.next_gap(before).map_or(before, |gap| gap.end);
         let imported = |batch| ImportedBatch { time_ms: 0, base_offset, appended_ms, released_ms, batch };
-        Ok(command.into_batch().map(imported))
+        Ok(command.into_batch().map(imported).map(LogPart::Batch))
     }
 
     fn end(&self) -> Offset {

@@ -14,6 +14,7 @@
 //! node   [0x09]                                   id of the keys of an encrypted directory
 //! node   [0x0a][node u64]                         a node that wasn't met since older data was accepted
 //! node   [0x0b][copy u64]                         a diverged copy, whose rows have `copy` as their replica id
+//! node   [0x0c]                                   the last erasure of the node's files
 //! raft   [replica u64][0x01]                      vote
 //! raft   [replica u64][0x02]                      last purged entry
 //! raft   [replica u64][0x03]                      committed
@@ -30,6 +31,8 @@
 //! state  [replica u64][0x04][period u64][id u128]            outcome of a message or transaction with this id
 //! state  [replica u64][0x05][period u64][key u128][offset u64]   where a message of a keyed topic is in the log
 //! state  [replica u64][0x06][end offset u64]      offsets of an aborted Kafka transaction
+//! state  [replica u64][0x07][generation u64][end offset u64]     a block of a rewrite or an import
+//! state  [replica u64][0x08][generation u64][key u128][offset u64]   like 0x05, for the copies of a rewrite
 //! ```
 
 use std::ops::Range;
@@ -61,6 +64,7 @@ const NODE_OLDER_COPY: u8 = 0x08;
 const NODE_KEYS_ID: u8 = 0x09;
 const NODE_UNMET_PEER: u8 = 0x0a;
 const NODE_DIVERGED_COPY: u8 = 0x0b;
+const NODE_ERASURE: u8 = 0x0c;
 const RAFT_VOTE: u8 = 0x01;
 const RAFT_PURGED: u8 = 0x02;
 const RAFT_COMMITTED: u8 = 0x03;
@@ -75,6 +79,8 @@ const STATE_LANE: u8 = 0x03;
 const STATE_ID: u8 = 0x04;
 const STATE_STREAM: u8 = 0x05;
 const STATE_ABORTED: u8 = 0x06;
+const STATE_BLOCK: u8 = 0x07;
+const STATE_COPIED_STREAM: u8 = 0x08;
 
 pub(crate) fn layout() -> Vec<u8> {
     vec![NODE_LAYOUT]
@@ -124,6 +130,10 @@ pub(crate) fn diverged_copy(copy: u64) -> Vec<u8> {
     [&[NODE_DIVERGED_COPY][..], &copy.to_be_bytes()].concat()
 }
 
+pub(crate) fn erasure() -> Vec<u8> {
+    vec![NODE_ERASURE]
+}
+
 /// Whether a row describes the database's own files, so that a copy into another database must leave it out.
 pub(crate) fn is_engine_row(table: Table, key: &[u8]) -> bool {
     table == Table::Node && matches!(key.first(), Some(&(NODE_LAYOUT | NODE_JOURNAL_PROGRESS | NODE_JOURNAL_FILE)))
@@ -144,7 +154,8 @@ pub(crate) fn is_checkpoint(table: Table, key: &[u8]) -> bool {
 
 /// Returns the hash of an id or ordering key within an [`id`] or [`event`] key.
 pub(crate) fn hash_in(table: Table, key: &mut [u8]) -> Option<&mut [u8; 16]> {
-    let has_hash = table == Table::State && matches!(key.get(8), Some(&(STATE_ID | STATE_STREAM)));
+    let has_hash =
+        table == Table::State && matches!(key.get(8), Some(&(STATE_ID | STATE_STREAM | STATE_COPIED_STREAM)));
     key.get_mut(17..).filter(|_| has_hash)?.first_chunk_mut()
 }
 
@@ -244,6 +255,24 @@ pub(crate) fn event(replica: ReplicaId, period: Offset, stream: StreamKey, offse
     let (replica, period, offset) =
         (replica.get().to_be_bytes(), period.get().to_be_bytes(), offset.get().to_be_bytes());
     [&replica[..], &[STATE_STREAM], &period, &stream.0.to_be_bytes(), &offset].concat()
+}
+
+/// Like [`event`], for a copy. The period is the rewrite's generation.
+pub(crate) fn copied_event(replica: ReplicaId, period: Offset, stream: StreamKey, offset: Offset) -> Vec<u8> {
+    let mut key = event(replica, period, stream, offset);
+    key[8] = STATE_COPIED_STREAM;
+    key
+}
+
+/// Key of the block that ends at `end`.
+pub(crate) fn block(replica: ReplicaId, generation: u64, end: Offset) -> Vec<u8> {
+    [tagged(replica, STATE_BLOCK), numbers(&[generation, end.get()])].concat()
+}
+
+/// Key ranges of the blocks and the copied events of some rewrites.
+pub(crate) fn of_generations(replica: ReplicaId, generations: Range<u64>) -> [Range<Vec<u8>>; 2] {
+    let key = |tag, generation| [tagged(replica, tag), numbers(&[generation])].concat();
+    [STATE_BLOCK, STATE_COPIED_STREAM].map(|tag| key(tag, generations.start)..key(tag, generations.end))
 }
 
 /// Extracts the offset from a stream index key.

@@ -53,6 +53,12 @@ impl StateStore {
         self.write_lanes(trimmed.iter().filter_map(delete).collect());
     }
 
+    /// Deletes the rows of single messages.
+    pub fn delete_lane_rows(&self, positions: impl IntoIterator<Item = Position>) {
+        let delete = |position| RowOp::Delete { table: Table::State, key: keys::place(self.replica(), position) };
+        self.write_lanes(positions.into_iter().map(delete).collect());
+    }
+
     /// Finds the first `rows_max` messages of a lane within a range, including all added before the call. The row is
     /// `None` if it has the old format without a value.
     pub async fn places(

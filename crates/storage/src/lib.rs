@@ -21,12 +21,14 @@
 //! after a failed fsync is unknown. The process is expected to stop as well.
 
 mod aborted;
+mod blocks;
 mod checkpoint;
 mod damage;
 mod diverged;
 mod encryption;
 mod engine;
 mod entry;
+mod erasure;
 mod error;
 mod history;
 mod identity;
@@ -44,6 +46,7 @@ mod storage;
 mod streams;
 mod tail_cache;
 
+pub use blocks::{BlockIndex, SharedBlocks};
 pub use checkpoint::Checkpoint;
 pub use damage::{DamageCounts, Damaged};
 pub use diverged::DivergedCopy;

@@ -1,13 +1,15 @@
+mod copies;
 mod history;
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
-use quorate_model::partition::LaneRow;
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{BatchError, CodecError, IndexBlock, Offset, PartitionCommand, RecordBatch};
 
+pub(crate) use self::copies::BlockCache;
+use crate::blocks::{Location, SharedBlocks};
 use crate::entry::{EntryKind, LogEntry};
 use crate::error::StorageError;
 use crate::raft_log::RaftLog;
@@ -24,6 +26,9 @@ pub struct RecordReader {
     /// The positions at which recent reads ended. An index block shows which entries hold records, but not how many.
     /// Without this cache, a sequential reader would count from the start of the block on every read.
     ends: Arc<Mutex<VecDeque<Position>>>,
+    copies: Arc<SharedBlocks>,
+    /// Identifies the reader and its clones in the node's cache of blocks.
+    identity: Arc<()>,
 }
 
 /// A record batch with its offset in the partition.
@@ -98,13 +103,29 @@ impl RecordReader {
     /// Creates a reader for the replica that owns `log` and `state`.
     pub fn new(log: RaftLog, state: StateStore) -> RecordReader {
         assert_eq!(log.replica(), state.replica(), "records and their index are one replica's");
-        RecordReader { log, state, ends: Arc::default() }
+        RecordReader { log, state, ends: Arc::default(), copies: Arc::default(), identity: Arc::default() }
     }
 
     /// Reads batches, starting with the one that contains offset `from`, up to the end of `open`. Stops after the batch
-    /// that reaches `bytes_max`, or before a gap. If `from` is in a gap, starts with the batch after it. The result is
-    /// empty only if no record follows `from`.
+    /// that reaches `bytes_max`, and may stop before a gap. If `from` is in a gap, starts with the batch after it. The
+    /// result is empty only if no record follows `from`.
     pub async fn read(
+        &self,
+        from: Offset,
+        open: &IndexBlock,
+        bytes_max: u64,
+    ) -> Result<Vec<StoredBatch>, ReadRecordsError> {
+        loop {
+            let generation = self.copies.generation();
+            let read = self.read_once(from, open, bytes_max).await;
+            // A rewrite that finishes during the read purges the entries that were located.
+            if read.is_ok() || generation == self.copies.generation() {
+                return read;
+            }
+        }
+    }
+
+    async fn read_once(
         &self,
         from: Offset,
         open: &IndexBlock,
@@ -114,6 +135,20 @@ impl RecordReader {
         let mut bytes_left = bytes_max.max(1);
         let mut next = from;
         while next < open.end_offset && bytes_left > 0 {
+            match self.locate(next) {
+                Location::Appended => {}
+                Location::Absent(end) => {
+                    next = end;
+                    continue;
+                }
+                Location::Block(index, offsets) => {
+                    let found = self.read_copies(index, next, bytes_left).await?;
+                    bytes_left = bytes_left.saturating_sub(found.iter().map(|batch| batch.batch.len() as u64).sum());
+                    next = offsets.end;
+                    batches.extend(found);
+                    continue;
+                }
+            }
             let mut blocks = self.blocks(next, open).await?;
             match blocks.iter().position(IndexBlock::is_gap) {
                 Some(0) if batches.is_empty() => {
@@ -136,18 +171,8 @@ impl RecordReader {
         Ok(batches)
     }
 
-    /// Reads the batches that hold these messages, in the same order; `None` if retention removed the batch. Stops as
-    /// [`RaftLog::read_applied`] does.
-    pub async fn batches_of(
-        &self,
-        rows: &[LaneRow],
-        bytes_max: u64,
-    ) -> Result<Vec<Option<StoredBatch>>, ReadRecordsError> {
-        let places: Vec<_> = rows.iter().map(|row| (row.index, row.base_offset())).collect();
-        self.batches_at(&places, bytes_max).await
-    }
-
-    /// Like [`RecordReader::batches_of`], for batches named by log index and base offset.
+    /// Reads the batches with these log indices and base offsets, in the same order; `None` if the entry is purged.
+    /// Stops as [`RaftLog::read_applied`] does.
     pub async fn batches_at(
         &self,
         places: &[(u64, Offset)],
@@ -173,7 +198,19 @@ impl RecordReader {
         let mut next = from;
         loop {
             let permit = self.log.storage().read_permit().await;
-            let closed = self.state.find_index_block_by_time(time_ms, next).await?;
+            let copied = self.copies.get().map(|index| {
+                (index.index_blocks(next).find(|block| block.max_timestamp_ms >= time_ms), index.copies_end())
+            });
+            let closed = match copied.unwrap_or_default() {
+                (Some(block), _) => Some(block),
+                (None, end) => self.state.find_index_block_by_time(time_ms, next.max(end)).await?,
+            };
+            if copied.is_some_and(|(_, end)| self.copies.get().is_some_and(|index| index.copies_end() != end))
+                || (copied.is_none() && self.copies.get().is_some())
+            {
+                // A rewrite has finished, so the search may have missed rows.
+                continue;
+            }
             drop(permit);
             let block = closed.unwrap_or(*open);
             next = next.max(block.base_offset);

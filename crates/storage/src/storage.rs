@@ -32,6 +32,7 @@ pub struct Storage {
     copies: Arc<Copies>,
     control: Arc<dyn EngineControl>,
     tails: Arc<TailBudget>,
+    blocks: Arc<crate::records::BlockCache>,
     read_permits: Arc<Semaphore>,
     /// Set once rows newer than the first feature level are allowed.
     newer: Arc<OnceLock<()>>,
@@ -86,6 +87,11 @@ pub(crate) trait EngineControl: Send + Sync + 'static {
 
     /// See [`Storage::set_disk_is_low`].
     fn set_disk_is_low(&self, _is_low: bool) {}
+
+    /// See [`Storage::erase`]. An engine without files has nothing to do.
+    fn erase(&self) -> BoxFuture<'static, Result<(), StorageError>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
 
     /// Releases the data directory. Called after the writer has stopped.
     fn close(&self) -> BoxFuture<'static, ()>;
@@ -162,6 +168,7 @@ impl Storage {
             untracked_reader,
             damage,
             copies: Arc::default(),
+            blocks: Arc::default(),
             control,
             tails,
             read_permits,
@@ -199,6 +206,10 @@ impl Storage {
 
     pub(crate) fn control(&self) -> &dyn EngineControl {
         &*self.control
+    }
+
+    pub(crate) fn block_cache(&self) -> &crate::records::BlockCache {
+        &self.blocks
     }
 
     pub(crate) fn tails(&self) -> &Arc<TailBudget> {

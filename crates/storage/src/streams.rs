@@ -7,6 +7,7 @@
 //! ```
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{Buf, Bytes};
@@ -21,6 +22,23 @@ use crate::state_store::StateStore;
 
 const POINTER: u8 = 1;
 const WITH_COPY: u8 = 2;
+
+/// A part of the index.
+#[derive(Clone, Copy)]
+enum Part {
+    /// The copies of the rewrite with this generation.
+    Copies(Offset),
+    Period(Offset),
+}
+
+/// The parts that a lookup searches, the oldest first, each with its offsets.
+fn parts(
+    IndexScope { periods, offsets, copies }: &IndexScope,
+) -> impl DoubleEndedIterator<Item = (Part, Range<Offset>)> {
+    let copied = (Part::Copies(Offset::new(copies.index)), offsets.start..offsets.end.min(copies.end));
+    let appended = periods.iter().map(|period| (Part::Period(*period), offsets.start.max(copies.end)..offsets.end));
+    std::iter::once(copied).chain(appended).filter(|(_, offsets)| !offsets.is_empty())
+}
 
 /// Rows in the writer's queue. Lookups find them here instead of waiting for the fsync that is ahead of them.
 #[derive(Default)]
@@ -44,7 +62,7 @@ impl StateStore {
     pub fn put_events(&self, StreamRows { period, rows }: &StreamRows) {
         let put = |(key, row): &(StreamKey, StreamRow)| RowOp::Put {
             table: Table::State,
-            key: self.event_key(*period, *key, row.offset),
+            key: self.event_key(Part::Period(*period), *key, row.offset),
             value: value_of(row),
         };
         let places: Vec<_> = rows.iter().map(|(key, row)| (*key, row.offset)).collect();
@@ -59,6 +77,16 @@ impl StateStore {
         self.storage().write_deferred(rows.iter().map(put).collect(), Completion::call(written));
     }
 
+    /// The rows for the copies of a rewrite.
+    pub(crate) fn copied_event_rows(&self, StreamRows { period, rows }: &StreamRows) -> Vec<RowOp> {
+        let put = |(key, row): &(StreamKey, StreamRow)| RowOp::Put {
+            table: Table::State,
+            key: self.event_key(Part::Copies(*period), *key, row.offset),
+            value: value_of(row),
+        };
+        rows.iter().map(put).collect()
+    }
+
     /// Deletes the stream index rows of all periods before `kept`.
     pub fn trim_streams(&self, kept: Offset) {
         let [from, to] =
@@ -70,9 +98,9 @@ impl StateStore {
     pub async fn last_event(&self, key: StreamKey, scope: &IndexScope) -> Result<Option<StreamRow>, StorageError> {
         // Check memory first: a row is evicted only after the database has it.
         let mut last = self.unwritten_events().rows(key, scope).pop();
-        for period in scope.periods.iter().rev() {
+        for (part, offsets) in parts(scope).rev() {
             if last.is_none() {
-                last = self.scan_events(key, *period, scope, 1, Direction::Backward).await?.pop();
+                last = self.scan_events(key, part, offsets, 1, Direction::Backward).await?.pop();
             }
         }
         Ok(last)
@@ -86,8 +114,8 @@ impl StateStore {
         rows_max: usize,
     ) -> Result<Vec<StreamRow>, StorageError> {
         let mut rows = self.unwritten_events().rows(key, scope);
-        for period in &scope.periods {
-            rows.extend(self.scan_events(key, *period, scope, rows_max, Direction::Forward).await?);
+        for (part, offsets) in parts(scope) {
+            rows.extend(self.scan_events(key, part, offsets, rows_max, Direction::Forward).await?);
         }
         rows.sort_by_key(|row| row.offset);
         rows.dedup();
@@ -95,22 +123,23 @@ impl StateStore {
         Ok(rows)
     }
 
-    fn event_key(&self, period: Offset, StreamKey(hash): StreamKey, offset: Offset) -> Vec<u8> {
-        keys::event(self.replica(), period, StreamKey(self.storage().keyed_hash(hash)), offset)
+    fn event_key(&self, part: Part, StreamKey(hash): StreamKey, offset: Offset) -> Vec<u8> {
+        let stream = StreamKey(self.storage().keyed_hash(hash));
+        match part {
+            Part::Copies(generation) => keys::copied_event(self.replica(), generation, stream, offset),
+            Part::Period(period) => keys::event(self.replica(), period, stream, offset),
+        }
     }
 
     async fn scan_events(
         &self,
         key: StreamKey,
-        period: Offset,
-        scope: &IndexScope,
+        part: Part,
+        offsets: Range<Offset>,
         rows: usize,
         direction: Direction,
     ) -> Result<Vec<StreamRow>, StorageError> {
-        if scope.offsets.is_empty() {
-            return Ok(Vec::new());
-        }
-        let [from, to] = [scope.offsets.start, scope.offsets.end].map(|at| self.event_key(period, key, at));
+        let [from, to] = [offsets.start, offsets.end].map(|at| self.event_key(part, key, at));
         let found = self.reader().scan(Table::State, from..to, ScanLimit { rows, bytes: u64::MAX }, direction).await?;
         let rows: Option<_> = found.iter().map(|(key, value)| row_of(keys::event_offset(key)?, value)).collect();
         rows.ok_or_else(|| StorageError::malformed(Table::State, "a row of the stream index can't be read".to_owned()))

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use quorate_encryption::MasterKey;
 use quorate_model::partition::commit::{IdRows, Outcome, Remembered};
+use quorate_model::partition::rewrite::Generation;
 use quorate_model::partition::streams::{IndexScope, StreamKey, StreamRow, StreamRows};
 use quorate_model::{Offset, ReplicaId};
 use quorate_storage::{
@@ -127,7 +128,11 @@ async fn assert_filled(storage: Storage) {
     );
     assert_eq!(state.load_checkpoint().await.unwrap(), Some(checkpoint()));
     assert_eq!(state.oldest_kept_checkpoint().await.unwrap(), Some(checkpoint()));
-    let scope = IndexScope { periods: vec![Offset::ZERO], offsets: Offset::ZERO..Offset::new(9) };
+    let scope = IndexScope {
+        periods: vec![Offset::ZERO],
+        offsets: Offset::ZERO..Offset::new(9),
+        copies: Generation::default(),
+    };
     assert_eq!(state.events(STREAM, &scope, 9).await.unwrap(), [event()]);
     assert_eq!(state.find_ids(1..=1, &[ID, 7]).await.unwrap(), BTreeMap::from([(ID, remembered())]));
     for mut scrub in [log.scrub(0), log.verify()] {
@@ -158,7 +163,11 @@ async fn trimming_deletes_rows_with_keyed_hashes() {
     state.trim_streams(Offset::new(1));
     state.put_ids(&IdRows { period: 2, rows: Vec::new(), keep_from: Some(2) });
     state.synced().await.unwrap();
-    let scope = IndexScope { periods: vec![Offset::ZERO], offsets: Offset::ZERO..Offset::new(9) };
+    let scope = IndexScope {
+        periods: vec![Offset::ZERO],
+        offsets: Offset::ZERO..Offset::new(9),
+        copies: Generation::default(),
+    };
     assert_eq!(state.last_event(STREAM, &scope).await.unwrap(), None);
     assert!(state.find_ids(1..=2, &[ID]).await.unwrap().is_empty());
     storage.close().await;

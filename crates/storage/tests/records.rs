@@ -104,6 +104,8 @@ fn blocks(changes: Vec<Change>) -> Vec<IndexBlock> {
     let block = |change| match change {
         Change::IndexBlock(block) => Some(block),
         Change::Checkpoint
+        | Change::Block(_)
+        | Change::Rewritten
         | Change::Lanes(_)
         | Change::LanesTrimmed(_)
         | Change::Ids(_)
@@ -261,13 +263,14 @@ async fn reading_a_backlog_needs_few_disk_reads() {
     let before = partition.disk.reads();
     let found = partition.state.places(urgent, LanePosition::FIRST..LanePosition::LAST, usize::MAX).await.unwrap();
     let rows: Vec<LaneRow> = found.into_iter().filter_map(|(_, row)| row).collect();
-    let batches = reader.batches_of(&rows, u64::MAX).await.unwrap();
+    let entries: Vec<_> = rows.iter().map(|row| (row.index, row.base_offset())).collect();
+    let batches = reader.batches_at(&entries, u64::MAX).await.unwrap();
     let offsets: Vec<u64> = batches.iter().flatten().map(|stored| stored.base_offset.get()).collect();
     assert_eq!(offsets, (0..100).map(|ten| 10 * ten + 3).collect::<Vec<_>>());
     let sent = |stored: &StoredBatch| RecordBatch::decode(stored.batch.clone(), PARTITION).unwrap().records().unwrap();
     assert_eq!(sent(batches[7].as_ref().unwrap())[0].data, "73");
     assert_eq!(partition.disk.reads() - before, 2, "one for the index, one for the log");
-    assert_eq!(reader.batches_of(&rows, 1).await.unwrap().len(), 1, "the bound holds");
+    assert_eq!(reader.batches_at(&entries, 1).await.unwrap().len(), 1, "the bound holds");
 
     let before = partition.disk.reads();
     assert_eq!(partition.read(&reader, 0, 40_000).await, partition.expected(0, 40_000));

@@ -6,14 +6,16 @@ mod compression;
 mod error;
 mod header;
 pub mod kafka;
+mod keys;
 mod payload;
 mod publishers;
 mod slices;
 
 pub use builder::RecordBatchBuilder;
-pub use compression::CodecChoice;
+pub use compression::{CodecChoice, compress_block, decompress_block};
 pub use error::BatchError;
 pub use header::{BatchFlags, BatchHeader, Codec, FORMAT_VERSION, HEADER_BYTES, KAFKA_FORMAT_VERSION, ProducerStamp};
+pub use keys::CompactionKey;
 pub use payload::{decode_alone, encode_alone};
 
 use bytes::Bytes;

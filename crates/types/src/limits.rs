@@ -228,6 +228,8 @@ pub const CATALOG_BYTES_MAX: u64 = 8 << 20;
 pub const POSITIONS_BYTES_MAX: usize = 16 << 20;
 /// Maximum number of batches in one request to import, or in one exported page.
 pub const IMPORT_BATCHES_MAX: usize = 256;
+/// The most blocks of a rewritten log among them.
+pub const IMPORT_BLOCKS_MAX: usize = 8;
 /// Offsets of a consumer group in one request of an import.
 pub const IMPORT_OFFSETS_MAX: usize = 1_000;
 /// Size at which an import request or an exported page takes no further batch.

@@ -131,6 +131,15 @@ reasons! {
     DiskFull "DISK_FULL" RESOURCE_EXHAUSTED No HonourDelay
         "The node's disk is nearly full, so it takes no more messages."
         "Free space, add a disk, or shorten the retention of topics."
+    QueueFull "QUEUE_FULL" RESOURCE_EXHAUSTED No HonourDelay
+        "A partition of a queue has reached its limit on bytes or messages, and its subscriptions still need them."
+        "Try again after the delay that the error names; the SDK does. `quorate topic get` names the subscription that needs the oldest message: add consumers to it, or raise the limit."
+    CompactedPast "COMPACTED_PAST" FAILED_PRECONDITION No Surface
+        "Compaction has removed tombstones or deletions that the reader hasn't seen, so it could keep deleted data."
+        "Drop what was read, and read again from the start. The SDK's watch signals a reset. A backup or mirror command of version 0.2 or older must be upgraded."
+    ValueNotFound "VALUE_NOT_FOUND" NOT_FOUND NotApplicable Surface
+        "The key-value store has no value for this key: it was never put, or was deleted."
+        "Check the key. `quorate kv ls` lists the keys of a store."
     NoReplier "NO_REPLIER" UNAVAILABLE No Surface
         "No program that answers requests of this name is connected to the cluster."
         "Start one: `quorate reply NAME --exec COMMAND`, or `Client::replier` in the SDK."
@@ -261,8 +270,8 @@ reasons! {
         "Event streams need a keyed topic, and this one was created without an index of keys."
         "Create another topic with `quorate topic create --keyed`. A route can copy the messages there."
     VersionMismatch "VERSION_MISMATCH" FAILED_PRECONDITION No Surface
-        "The stream doesn't have the expected version: another writer came first. Nothing was appended."
-        "Load the stream again, and decide on its new state. The fact `version` is the current version."
+        "The stream or key doesn't have the expected version: another writer came first. Nothing was written."
+        "Read it again, and decide on its new state. The fact `version` is the current version."
     VersionNotFound "VERSION_NOT_FOUND" NOT_FOUND No Surface
         "The stream never had this version. It may be that of another stream, or of a deleted topic with the same name."
         "Use a version that reading or appending to this stream returned."

@@ -140,11 +140,33 @@ pub enum Bug {
     CompensationOvertakesAction,
     /// A new leader that is still applying its log answers Kafka's consumers without a read barrier, so they reset.
     OutOfRangeWithoutBarrier,
+    /// A block of copies is accepted wherever it starts.
+    RewriteCursorUnchecked,
+    /// The survivors of a batch are copied to the offsets of its first records.
+    SlicesRenumbered,
+    /// The record of an aborted transaction replaces the older values of its key.
+    AbortedRecordReplaces,
+    /// A rewrite copies the records of a transaction that is still open.
+    RewriteIgnoresOpenTransaction,
+    /// A rewrite also forgets the ranges that were deleted after it began.
+    LateDeletionForgotten,
+    /// A replica that has installed the snapshot of a rewrite serves reads before it has the copies.
+    IncompleteReplicaServes,
+    /// Compaction removes a tombstone together with the older values of its key.
+    TombstoneGoesAtOnce,
+    /// A slow reader isn't told that tombstones were removed ahead of it.
+    FloorUnchecked,
+    /// A read that stops at the end doesn't extend it when compaction has passed it.
+    ReadEndFixed,
+    /// A queue frees delayed messages that aren't delivered yet.
+    QueueIgnoresDelayed,
+    /// A rewrite drops the version of a stream whose last event was deleted.
+    ErasedStreamForgotten,
 }
 
 impl Bug {
     /// Every bug.
-    pub const ALL: [Bug; 64] = [
+    pub const ALL: [Bug; 75] = [
         Bug::AckBeforeFsync,
         Bug::VoteNotSynced,
         Bug::FsyncErrorIgnored,
@@ -209,6 +231,17 @@ impl Bug {
         Bug::CommitFencedOutsideApply,
         Bug::CompensationOvertakesAction,
         Bug::OutOfRangeWithoutBarrier,
+        Bug::RewriteCursorUnchecked,
+        Bug::SlicesRenumbered,
+        Bug::AbortedRecordReplaces,
+        Bug::RewriteIgnoresOpenTransaction,
+        Bug::LateDeletionForgotten,
+        Bug::IncompleteReplicaServes,
+        Bug::TombstoneGoesAtOnce,
+        Bug::FloorUnchecked,
+        Bug::ReadEndFixed,
+        Bug::QueueIgnoresDelayed,
+        Bug::ErasedStreamForgotten,
     ];
 
     /// The bug's name in `QUORATE_SABOTAGE`: the variant name in kebab case.

@@ -15,7 +15,7 @@ use crate::cluster::{Cluster, Cursor};
 use crate::run::blobs::{Content, ListedBlob};
 use crate::run::{DATA, Partition, Segment};
 use crate::segments::SegmentWriter;
-use crate::{Error, Result, Store};
+use crate::{Error, Result, Store, blocks};
 
 /// A last segment below this size is rewritten together with the new messages, so that frequent runs don't leave many
 /// small files.
@@ -60,8 +60,10 @@ impl Writer<'_> {
         cut: &ExportPartitionResponse,
         earlier: Option<&Partition>,
     ) -> Result<Partition> {
+        // The older files have records that a rewrite has removed, and may lack the tombstones and deletions for them.
+        let current = earlier.filter(|it| it.generation == cut.generation);
         let retained =
-            earlier.iter().flat_map(|it| it.segments.iter().take_while(|segment| !it.is_provisional(segment)));
+            current.iter().flat_map(|it| it.segments.iter().take_while(|segment| !it.is_provisional(segment)));
         let retained = retained.filter(|it| it.end > cut.log_start_offset);
         let mut segments: Vec<Segment> = retained.take_while(|it| self.reusable.contains(&it.file)).cloned().collect();
         segments.pop_if(|last| last.bytes < SMALL_BYTES && last.end < cut.end_offset);
@@ -69,9 +71,16 @@ impl Writer<'_> {
         let open: BTreeMap<_, _> = cut.open_transactions.iter().map(|it| (it.start_offset, it.end_offset)).collect();
         let mut start = cut.log_start_offset;
         let mut writer = SegmentWriter::new(self.store, group, id, segments, start);
-        while writer.cursor.offset < cut.end_offset {
-            let request = ExportPartitionRequest { uncommitted: !open.is_empty(), ..writer.cursor.request(group) };
+        let (mut end, mut compacted_offset) = (cut.end_offset, cut.compacted_offset);
+        while writer.cursor.offset < end {
+            let (uncommitted, seen_compacted_offset) = (!open.is_empty(), cut.compacted_offset);
+            let request = ExportPartitionRequest { uncommitted, seen_compacted_offset, ..writer.cursor.request(group) };
             let page = self.source.archive().export_partition(request).await?;
+            // After a compaction during the run, a key's only record may be newer than the cut.
+            if page.batches.iter().any(blocks::is_block) {
+                compacted_offset = compacted_offset.max(page.compacted_offset);
+                end = end.max(compacted_offset);
+            }
             if page.log_start_offset > writer.cursor.offset {
                 // Retention has removed messages that weren't copied yet, so the run restarts at the new log start.
                 start = page.log_start_offset;
@@ -79,8 +88,10 @@ impl Writer<'_> {
             } else if page.batches.is_empty() && page.uncommitted_end_offset.is_some() && !open.is_empty() {
                 return Err(Error::Source(format!("a Kafka transaction is still open at offset {}", page.end_offset)));
             }
-            for batch in page.batches.iter().take_while(|batch| batch.base_offset < cut.end_offset) {
-                if open.range(..=batch.base_offset).next_back().is_some_and(|(_, end)| batch.base_offset < *end) {
+            for batch in page.batches.iter().take_while(|batch| batch.base_offset < end) {
+                let is_open =
+                    open.range(..=batch.base_offset).next_back().is_some_and(|(_, end)| batch.base_offset < *end);
+                if is_open && !blocks::is_block(batch) {
                     writer.skip_to(Cursor::after(batch).offset);
                     continue;
                 }
@@ -97,6 +108,8 @@ impl Writer<'_> {
             append_offset: cut.append_offset.unwrap_or_default(),
             removed_before: cut.removed_before_offset,
             open_from: open.keys().next().copied(),
+            generation: cut.generation,
+            compacted_offset,
             is_scanned: self.blobs.is_some(),
             blobs: self.list_blobs(group, named, known, &cut.positions).await?,
             ..Partition::new(id, start..end, positions, segments)
@@ -126,7 +139,9 @@ impl Writer<'_> {
             return Ok((known, named));
         };
         for it in listed {
-            named.0.insert(it.blob.clone(), it.offset);
+            if !segments.is_empty() {
+                named.0.insert(it.blob.clone(), it.offset);
+            }
             let is_present = it.files().iter().all(|file| self.present.contains_key(file));
             if is_present && matches!(it.content, Content::Files(_) | Content::Deleted) {
                 known.insert(it.blob, it.content);

@@ -83,7 +83,15 @@ impl<'a> Signer<'a> {
     /// If the topic can't be looked up, its history contradicts the ledger, or the ledger is damaged. A
     /// [transient](is_transient) failure of one partition is in [`Progress::error`] instead.
     pub async fn round(&mut self) -> Result<Vec<Progress>> {
-        let (context, topic) = (&self.context, self.context.client.topics().get(&self.topic).await?);
+        let (context, details) = (&self.context, self.context.client.topics().describe(&self.topic).await?);
+        let (is_compacted, topic) = (details.compaction.is_some_and(|it| it.started), details.topic);
+        if is_compacted
+            && self.logs.is_empty()
+            && Directory::new(context.store, &topic.name, 0).get(CHECKPOINT).await?.is_none()
+        {
+            let name = &topic.name;
+            return Err(refused(format!("topic {name} is compacted, so a ledger can't show that it lacks no message")));
+        }
         self.logs.resize_with(self.logs.len().max(topic.partition_status.len()), || None);
         let rounds = self.logs.iter_mut().zip(&topic.partition_status).map(async |(log, status)| {
             let mut progress = Progress { partition: status.partition, ..Progress::default() };

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_model::level::GAPS_LEVEL;
-use quorate_model::{ClusterId, GroupId, TopicId};
-use quorate_proto::v1::{ExportPartitionRequest, ExportPartitionResponse, ExportedBatch};
+use quorate_model::{ClusterId, GroupId, Reason, TopicId};
+use quorate_proto::v1::{ExportPartitionRequest, ExportPartitionResponse, ExportedBatch, SourceMarks};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
@@ -23,6 +23,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Pause before a stopped follower retries: another mirror may have skipped the gap.
 const STOPPED_PAUSE: Duration = Duration::from_secs(10);
+
+/// The remedy for a copy that may keep what its source has removed.
+pub(super) const COPY_AGAIN: &str = "delete the topic in the target, and the mirror copies it again";
 
 /// The state that all followers share.
 pub(super) struct Link {
@@ -113,7 +116,7 @@ impl Link {
     async fn copy(&self, pair: &Pair, has_begun: &mut bool, progress: &watch::Sender<Option<u64>>) -> Result<()> {
         let Pair { ref label, from, to, .. } = *pair;
         // Wait for the leaders before taking a permit, so that leaderless partitions don't block the others.
-        self.source.offsets(from).await?;
+        let source = self.source.offsets(from).await?;
         let present = self.target.offsets(to).await?;
         if present.finished {
             return Ok(());
@@ -127,10 +130,30 @@ impl Link {
         let mut cursor = Cursor { offset: present.end_offset, released_ms: present.released_ms };
         let mut importer = Importer::new(&self.target, to, cursor.offset, None);
         let (mut pause, mut bounds) = (PAUSE_MIN, (0, 0));
+        let mut marks = present.source.unwrap_or_default();
+        // An empty copy can't keep anything that the source has removed so far.
+        let source_marks =
+            SourceMarks { compacted_offset: source.compacted_offset, freeing_rounds: source.freeing_rounds };
+        if present.end_offset == present.log_start_offset && marks != source_marks && self.abilities.borrow().has_gaps {
+            self.target.set_source_marks(to, source_marks).await?;
+            marks = source_marks;
+        }
         loop {
             let (permit, abilities) = (self.page_permits.acquire().await, *self.abilities.borrow());
-            let request = ExportPartitionRequest { reads_gaps: abilities.has_gaps, ..cursor.request(from) };
-            let page = self.source.archive().export_partition(request).await?;
+            let request = ExportPartitionRequest {
+                reads_gaps: abilities.has_gaps,
+                reads_blocks: abilities.has_gaps,
+                seen_compacted_offset: marks.compacted_offset,
+                ..cursor.request(from)
+            };
+            let page = match self.source.archive().export_partition(request).await {
+                Err(error) if error.is(Reason::CompactedPast) => {
+                    let remedy = if abilities.has_gaps { COPY_AGAIN } else { "upgrade the target's nodes" };
+                    (self.report)(format!("{label}: stopped: {error}; {remedy}"));
+                    return Ok(());
+                }
+                page => page?,
+            };
             if page.log_start_offset > cursor.offset {
                 if (cursor.offset > 0 || *has_begun) && !self.accepts_loss(label, cursor.offset, &page) {
                     return Ok(());

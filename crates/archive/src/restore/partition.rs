@@ -15,7 +15,7 @@ use crate::original::Original;
 use crate::placeholders::{self, Placeholders, SKIP_OFFSETS_MAX};
 use crate::run::{Partition, Segment};
 use crate::skipping::{self, Skip, Times};
-use crate::{Error, Result};
+use crate::{Error, Result, blocks};
 
 /// What the restore of a partition imported and found.
 #[derive(Default)]
@@ -26,6 +26,8 @@ pub(super) struct Outcome {
     /// Messages that the backup has as deleted, and that are readable again.
     pub(super) undeleted: u64,
     pub(super) skip: Skip,
+    /// Whether the state at the time asked for can't be restored, because the partition was compacted later.
+    pub(super) is_compacted_since: bool,
 }
 
 /// Whether a batch is a placeholder for the records of an aborted Kafka transaction.
@@ -53,8 +55,12 @@ impl Restorer<'_> {
         map: &ClusterMap,
     ) -> Result<Outcome> {
         let [before, after] = self.parts(from);
+        // The later run lacks the values that were current at the time asked for, if it has newer ones.
+        let is_compacted_since = after.is_some_and(|it| it.compacted_offset > before.map_or(0, |it| it.end));
+        let after = after.filter(|_| !is_compacted_since || before.is_none());
         let first = before.or(after).ok_or_else(|| Error::damaged("runs", &format!("group {from} is missing")))?;
-        let (present, mut outcome) = (self.target.offsets(to).await?, Outcome::default());
+        let (present, mut outcome) =
+            (self.target.offsets(to).await?, Outcome { is_compacted_since, ..Outcome::default() });
         if present.finished {
             return Ok(outcome);
         }
@@ -78,9 +84,8 @@ impl Restorer<'_> {
         // A subscription that started beyond the end of the log would skip new messages.
         let starts = original.subscriptions().map(|it| it.start_of(id.index).get());
         let needed = starts.chain(before.map(|it| it.end)).max().unwrap_or_default();
-        let is_wanted = |batch: &ExportedBatch| {
-            batch.base_offset < needed || batch.appended_ms <= self.options.until_ms.unwrap_or(u64::MAX)
-        };
+        let is_wanted =
+            |offset, appended_ms| offset < needed || appended_ms <= self.options.until_ms.unwrap_or(u64::MAX);
         let filler = Placeholders::new(&self.target, map, id, to);
         let interrupted = placeholders::last_gap(&self.target, map.id, to, &present).await?;
         let refused = |why: &str| Err(Error::Refused(format!("{}/{}: {why}", original.name, id.index)));
@@ -93,7 +98,7 @@ impl Restorer<'_> {
                 "an earlier attempt skipped offsets that the backup now has; delete the topic and restore again",
             );
         }
-        let has_gaps = before.iter().chain(&after).flat_map(|it| &it.segments).any(|it| !it.gaps.is_empty());
+        let has_gaps = before.iter().chain(&after).flat_map(|it| &it.segments).any(Segment::is_sparse);
         if has_gaps && !skipping::is_possible(&original.topic.retention, map) {
             return refused(
                 "older nodes would count its skipped offsets towards its limit on size; upgrade all nodes first",
@@ -113,7 +118,7 @@ impl Restorer<'_> {
             if segment.end <= next && (!rereads || next > resumed_at) {
                 continue;
             }
-            let mut batches = match self.read(segment, first.id, id).await {
+            let mut batches = match self.read(segment, (first.id, id), next, is_wanted).await {
                 Ok(batches) => batches,
                 Err(error) => {
                     outcome.damage.push(damage(error, Some(segment.start.max(first.start)..segment.end))?);
@@ -129,11 +134,13 @@ impl Restorer<'_> {
                 continue;
             }
             batches.retain(|batch| batch.base_offset >= next);
-            let unwanted = batches.iter().position(|batch| !is_wanted(batch));
+            let unwanted = batches.iter().position(|batch| !is_wanted(batch.base_offset, batch.appended_ms));
             next = unwanted.map_or(segment.end, |position| batches[position].base_offset);
             batches.truncate(unwanted.unwrap_or(batches.len()));
             let real = batches.iter().filter(|it| placeholders::offsets_of(it).is_none() && !is_aborted(it));
-            outcome.messages += real.map(|batch| Cursor::after(batch).offset - batch.base_offset).sum::<u64>();
+            let count =
+                |it| if blocks::is_block(it) { blocks::count(it) } else { Cursor::after(it).offset - it.base_offset };
+            outcome.messages += real.map(count).sum::<u64>();
             importer.append(batches).await?;
             if unwanted.is_some() {
                 break;
@@ -177,12 +184,26 @@ impl Restorer<'_> {
         Ok(outcome)
     }
 
-    /// Reads a segment, and recomputes its checksums for the partition `to`.
-    async fn read(&self, segment: &Segment, from: PartitionId, to: PartitionId) -> Result<Vec<ExportedBatch>> {
-        let mut batches = segment.batches(self.store, from).await?;
-        for ExportedBatch { batch, .. } in batches.iter_mut().filter(|it| from != to && it.gap_offsets == 0) {
-            let moved = RecordBatch::trusted(batch.clone()).and_then(|batch| batch.moved_to(to));
-            *batch = moved.map_err(|error| Error::damaged(&segment.file, &error))?.bytes().clone();
+    /// Reads a segment, and recomputes its checksums for the partition `to`. Cuts blocks as [`blocks::for_restore`] does.
+    async fn read(
+        &self,
+        segment: &Segment,
+        (from, to): (PartitionId, PartitionId),
+        next: u64,
+        is_wanted: impl Fn(u64, u64) -> bool + Copy,
+    ) -> Result<Vec<ExportedBatch>> {
+        let mut batches = Vec::new();
+        for mut it in segment.batches(self.store, from).await? {
+            if blocks::is_block(&it) {
+                let parts = blocks::for_restore(&it, (from, to), next, is_wanted);
+                batches.extend(parts.map_err(|why| Error::damaged(&segment.file, &why))?);
+                continue;
+            }
+            if from != to && it.gap_offsets == 0 {
+                let moved = RecordBatch::trusted(it.batch).and_then(|batch| batch.moved_to(to));
+                it.batch = moved.map_err(|error| Error::damaged(&segment.file, &error))?.bytes().clone();
+            }
+            batches.push(it);
         }
         Ok(batches)
     }

@@ -3,12 +3,19 @@
 use std::time::Duration;
 
 use prost_types::FieldMask;
-use quorate_model::limits::{DEDUPLICATION_MS, MESSAGE_BYTES_DEFAULT};
+use quorate_model::limits::{DEDUPLICATION_MS, LOG_SEGMENT_BYTES, MESSAGE_BYTES_DEFAULT};
+use quorate_model::meta::cleanup::{
+    Cleanup, CleanupChange, MAX_LAG_MS, MIN_LAG_MS, QUEUE_ACKNOWLEDGED_MS, SEGMENT_BYTES, TOMBSTONE_MS,
+};
+use quorate_model::meta::kafka_settings::{CLEANUP_POLICY, KafkaSettings};
 use quorate_model::{ClusterMap, Partitioner, Reason, Retention, TopicSettings, TopicSettingsChange, TopicState};
 use quorate_proto::v1;
 
 use super::{duration_ms, mask, timestamp};
 use crate::error::ApiError;
+
+/// The longest time in a setting: a thousand years.
+const LONG_MS: u64 = 1_000 * 365 * 24 * 3_600_000;
 
 /// Converts a topic to protobuf, without the status of its partitions.
 pub(crate) fn to_wire(state: &TopicState, settings: TopicSettings, map: &ClusterMap) -> v1::Topic {
@@ -22,6 +29,7 @@ pub(crate) fn to_wire(state: &TopicState, settings: TopicSettings, map: &Cluster
         labels,
         deduplication_window_ms,
         kafka,
+        cleanup: Cleanup { acknowledged_ms, is_queue, compacts },
     } = settings;
     v1::Topic {
         name: state.name.to_string(),
@@ -38,33 +46,123 @@ pub(crate) fn to_wire(state: &TopicState, settings: TopicSettings, map: &Cluster
         labels,
         deduplication_window: Duration::from_millis(deduplication_window_ms).try_into().ok(),
         kafka_settings: kafka.without_native(),
+        queue: is_queue,
+        acknowledged_retention: acknowledged_ms.and_then(wire_duration),
+        compaction: wire_compaction(&kafka, compacts),
         default_limits: Vec::new(),
         partition_status: Vec::new(),
     }
 }
 
 /// Parses the settings that an update names.
-pub(crate) fn change(topic: &v1::Topic, update_mask: Option<&FieldMask>) -> Result<TopicSettingsChange, ApiError> {
+pub(crate) fn change(
+    topic: &v1::Topic,
+    update_mask: Option<&FieldMask>,
+    present: &TopicSettings,
+) -> Result<TopicSettingsChange, ApiError> {
     let fields = [
-        ("retention", topic.retention.is_some()),
         ("max_message_bytes", topic.max_message_bytes != 0),
         ("labels", !topic.labels.is_empty()),
         ("partitions", topic.partitions.is_some()),
         ("replication_factor", topic.replication_factor.is_some()),
         ("deduplication_window", topic.deduplication_window.is_some()),
     ];
-    let meant = mask::meant(update_mask, &fields)?;
+    let removing = removing_fields(Some(topic));
+    let meant = mask::meant(update_mask, &[&removing[..1], &fields, &removing[1..]].concat())?;
     let is_meant = |field| meant.contains(field);
-    Ok(TopicSettingsChange {
+    let change = TopicSettingsChange {
         deduplication_window_ms: is_meant("deduplication_window").then(|| window_ms(topic)).transpose()?,
         retention: is_meant("retention").then(|| retention(topic.retention.unwrap_or_default())).transpose()?,
         max_message_bytes: is_meant("max_message_bytes").then(|| max_message_bytes(topic)),
         labels: is_meant("labels").then(|| topic.labels.clone()),
         partitions: topic.partitions.filter(|_| is_meant("partitions")),
         replication_factor: topic.replication_factor.filter(|_| is_meant("replication_factor")),
-        // Only Kafka's clients change these.
         kafka: None,
+        cleanup: None,
+    };
+    let is_limited = change.retention.unwrap_or(present.retention) != Retention::UNLIMITED;
+    let kafka =
+        is_meant("compaction").then(|| with_compaction(&present.kafka, topic.compaction, is_limited)).transpose()?;
+    let acknowledged_ms = is_meant("acknowledged_retention").then(|| acknowledged_ms(topic)).transpose()?;
+    let is_queue = Some(topic.queue).filter(|is_queue| is_meant("queue") && *is_queue != present.cleanup.is_queue);
+    // Unchanged values need no command of feature level 4, so a client may send back the topic that it has read.
+    let cleanup = CleanupChange {
+        acknowledged_ms: acknowledged_ms.filter(|ms| *ms != present.cleanup.acknowledged_ms || is_queue.is_some()),
+        is_queue,
+        compacts: kafka.as_ref().filter(|it| it.is_compacted() && !present.kafka.is_compacted()).map(|_| true),
+        compacts_now: false,
+    };
+    let (kafka, cleanup) =
+        (kafka.filter(|it| *it != present.kafka), Some(cleanup).filter(|it| *it != Default::default()));
+    Ok(TopicSettingsChange { kafka, cleanup, ..change })
+}
+
+/// The fields whose change may remove messages, and whether each is set.
+pub(crate) fn removing_fields(topic: Option<&v1::Topic>) -> [(&'static str, bool); 4] {
+    let has = |is_set: fn(&v1::Topic) -> bool| topic.is_some_and(is_set);
+    [
+        ("retention", has(|it| it.retention.is_some())),
+        ("queue", has(|it| it.queue)),
+        ("acknowledged_retention", has(|it| it.acknowledged_retention.is_some())),
+        ("compaction", has(|it| it.compaction.is_some())),
+    ]
+}
+
+/// The queue and compaction settings of a new topic. `None`: it has none.
+pub(crate) fn new_cleanup(topic: &v1::Topic) -> Result<Option<Cleanup>, ApiError> {
+    let (is_queue, compacts) = (topic.queue, topic.compaction.is_some());
+    let acknowledged_ms = acknowledged_ms(topic)?.or(is_queue.then_some(QUEUE_ACKNOWLEDGED_MS));
+    Ok(Some(Cleanup { acknowledged_ms, is_queue, compacts }).filter(|it| *it != Cleanup::default()))
+}
+
+fn acknowledged_ms(topic: &v1::Topic) -> Result<Option<u64>, ApiError> {
+    topic.acknowledged_retention.map(|age| duration_ms(age, "topic.acknowledged_retention", 0..=LONG_MS)).transpose()
+}
+
+/// A topic's Kafka settings with other settings of compaction. `is_limited`: the topic has retention limits.
+pub(crate) fn with_compaction(
+    present: &KafkaSettings,
+    compaction: Option<v1::Compaction>,
+    is_limited: bool,
+) -> Result<KafkaSettings, ApiError> {
+    let mut kafka = present.clone();
+    let Some(v1::Compaction { tombstone_retention, min_lag, max_lag, started: _ }) = compaction else {
+        kafka.0.retain(|name, _| name != CLEANUP_POLICY || !present.is_compacted());
+        return Ok(kafka);
+    };
+    if !present.is_compacted() || (is_limited && present.keeps_everything()) {
+        kafka.0.insert(CLEANUP_POLICY.to_owned(), if is_limited { "compact,delete" } else { "compact" }.to_owned());
+    }
+    if !present.is_compacted() {
+        kafka.0.entry(SEGMENT_BYTES.to_owned()).or_insert_with(|| LOG_SEGMENT_BYTES.to_string());
+    }
+    let shown = wire_compaction(present, false).unwrap_or_default();
+    for (name, field, least, value, before) in [
+        (TOMBSTONE_MS, "topic.compaction.tombstone_retention", 0, tombstone_retention, shown.tombstone_retention),
+        (MIN_LAG_MS, "topic.compaction.min_lag", 0, min_lag, shown.min_lag),
+        (MAX_LAG_MS, "topic.compaction.max_lag", 1, max_lag, shown.max_lag),
+    ] {
+        if value != before {
+            let ms = value.map(|value| duration_ms(value, field, least..=LONG_MS)).transpose()?;
+            kafka.0.remove(name);
+            kafka.0.extend(ms.map(|ms| (name.to_owned(), ms.to_string())));
+        }
+    }
+    Ok(kafka)
+}
+
+fn wire_compaction(kafka: &KafkaSettings, started: bool) -> Option<v1::Compaction> {
+    let duration = |name: &str| kafka.0.get(name)?.parse().ok().filter(|ms| *ms <= LONG_MS).and_then(wire_duration);
+    kafka.is_compacted().then(|| v1::Compaction {
+        tombstone_retention: duration(TOMBSTONE_MS),
+        min_lag: duration(MIN_LAG_MS),
+        max_lag: duration(MAX_LAG_MS),
+        started,
     })
+}
+
+fn wire_duration(ms: u64) -> Option<prost_types::Duration> {
+    Duration::from_millis(ms).try_into().ok()
 }
 
 /// Parses a topic's retention limits. An absent field means no limit.

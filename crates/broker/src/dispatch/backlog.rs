@@ -37,8 +37,8 @@ pub(super) struct Evaluations {
 struct Evaluation {
     text: String,
     filter: Filter,
-    /// The subscription's generation. A seek invalidates the evaluation, because it can unsettle messages.
-    generation: u32,
+    /// The generations of the subscription and of the log. A seek can unsettle messages, and a rewrite removes some.
+    generation: (u32, u64),
     found: Mutex<FilterResults>,
     /// Held by the task that advances the evaluation.
     turn: Arc<tokio::sync::Mutex<()>>,
@@ -105,7 +105,7 @@ impl Evaluations {
     fn of(
         &self,
         key: (GroupId, SubscriptionId),
-        (text, generation): (&str, u32),
+        (text, generation): (&str, (u32, u64)),
         first: Offset,
         is_needed: impl Fn(GroupId, SubscriptionId) -> bool,
     ) -> Option<(Arc<Evaluation>, u64)> {
@@ -129,7 +129,7 @@ impl Evaluations {
 }
 
 impl Evaluation {
-    fn new(text: &str, generation: u32, first: Offset) -> Option<Self> {
+    fn new(text: &str, generation: (u32, u64), first: Offset) -> Option<Self> {
         let filter = Filter::compile(text).ok()?;
         let found = Mutex::new(FilterResults { through: first..first, matching: RoaringTreemap::new() });
         Some(Self { text: text.to_owned(), filter, generation, found, turn: Arc::default() })
@@ -206,7 +206,8 @@ impl EvaluationTask {
         }
         let mut found = evaluation.found();
         found.matching.extend(matching);
-        found.through.end = upto;
+        // The rest of the log may be a gap.
+        found.through.end = self.group.first_present(upto);
         Ok(upto > from)
     }
 }
@@ -217,7 +218,9 @@ pub(super) struct Backlog {
     ranges: Vec<Range<Offset>>,
     /// Messages that were delivered before. They are redelivered even if the filter no longer matches them.
     tried: BTreeSet<Offset>,
-    generation: u32,
+    generation: (u32, u64),
+    /// Set if `ranges` may include offsets whose records a rewrite has removed.
+    rewritten: Option<RaftGroup>,
     /// `None`: every message matches.
     evaluation: Option<Arc<Evaluation>>,
 }
@@ -229,7 +232,8 @@ impl Backlog {
         Self {
             ranges: group.without_aborted(unsettled.collect()),
             tried: state.retries().keys().map(|position| position.offset()).collect(),
-            generation: state.generation(),
+            generation: (state.generation(), group.generation()),
+            rewritten: group.has_blocks().then(|| group.clone()),
             evaluation: None,
         }
     }
@@ -256,16 +260,22 @@ impl Backlog {
 
     /// Counts the matching messages in a range of unsettled offsets.
     pub(super) fn count(&self, range: &Range<Offset>) -> u64 {
-        let all = length(range);
+        let present = |range| self.rewritten.as_ref().map_or_else(|| length(range), |group| group.count_present(range));
+        let all = present(range);
         let Some(evaluation) = &self.evaluation else { return all };
         let FilterResults { through, matching } = &*evaluation.found();
         let known = range.start.max(through.start)..range.end.min(through.end);
-        let Some(known_count) = known.end.checked_since(known.start) else { return all };
+        if known.end < known.start {
+            return all;
+        }
+        let known_count = present(&known).min(all);
         let tried = self.tried.range(known.clone()).filter(|offset| !matching.contains(offset.get())).count() as u64;
         all - known_count + matching.range_cardinality(known.start.get()..known.end.get()) + tried
     }
 
     fn first(&self, range: &Range<Offset>) -> Option<Offset> {
+        let present = |offset| self.rewritten.as_ref().map_or(offset, |group| group.first_present(offset));
+        let range = &Some(present(range.start)..range.end).filter(|range| !range.is_empty())?;
         let Some(evaluation) = &self.evaluation else { return Some(range.start) };
         let FilterResults { through, matching } = &*evaluation.found();
         if range.start < through.start {
@@ -275,7 +285,7 @@ impl Backlog {
         matches.advance_to(range.start.get());
         let matching = matches.next().map(Offset::new);
         let tried = self.tried.range(range.start..).next().copied();
-        let unknown = through.end.max(range.start);
+        let unknown = present(through.end.max(range.start));
         [matching, tried, Some(unknown)].into_iter().flatten().min().filter(|first| *first < range.end)
     }
 }
@@ -308,7 +318,7 @@ mod tests {
 
     #[test]
     fn backlog_includes_unevaluated_and_previously_delivered_messages() {
-        let evaluation = Evaluation::new("priority > 0", 1, Offset::new(10)).expect("the filter can be read");
+        let evaluation = Evaluation::new("priority > 0", (1, 0), Offset::new(10)).expect("the filter can be read");
         *evaluation.found() = FilterResults {
             through: Offset::new(10)..Offset::new(20),
             matching: RoaringTreemap::from_iter([12_u64, 15]),
@@ -317,7 +327,13 @@ mod tests {
         let backlog = |range: Range<u64>| {
             let ranges = vec![Offset::new(range.start)..Offset::new(range.end)];
             let tried = BTreeSet::from([Offset::new(13), Offset::new(15)]);
-            let backlog = Backlog { ranges, tried, generation: 1, evaluation: Some(Arc::clone(&evaluation)) };
+            let backlog = Backlog {
+                ranges,
+                tried,
+                generation: (1, 0),
+                rewritten: None,
+                evaluation: Some(Arc::clone(&evaluation)),
+            };
             (backlog.in_log(&(Offset::ZERO..Offset::new(99))), backlog.first_from(Offset::ZERO).map(Offset::get))
         };
         assert_eq!(backlog(10..20), (3, Some(12)));

@@ -12,7 +12,7 @@ use quorate_model::meta::catalog::Kind;
 use quorate_model::partition::LaneRow;
 use quorate_model::partition::subscription::deliver::Candidate;
 use quorate_model::partition::subscription::{Lane, LanePosition, Position};
-use quorate_model::{ClusterMap, Offset, PartitionId, Record, RecordBatch, SubscriptionInfo};
+use quorate_model::{ClusterMap, Offset, PartitionId, Reason, Record, RecordBatch, SubscriptionInfo};
 use quorate_storage::StoredBatch;
 
 use super::filtering::Filtering;
@@ -125,7 +125,7 @@ impl Records {
             // Use the cache: an ordering key whose queue overflowed rescans the same batches many times.
             let batch = self.batch(&batch)?;
             decoded += batch.bytes;
-            for (offset, record) in batch.numbered().filter(|(offset, _)| *offset >= from).take(remaining) {
+            for (offset, record) in batch.numbered().skip_while(move |(offset, _)| *offset < end).take(remaining) {
                 remaining -= 1;
                 end = offset.next();
                 let is_skipped = filtering.is_some() && self.group.is_deleted(offset);
@@ -174,6 +174,9 @@ impl Records {
         }
         let mut candidates = Vec::new();
         for ((place, _), record) in places.iter().zip(records) {
+            if record.is_err() && self.group.is_deleted(place.offset) {
+                continue;
+            }
             let record = record?;
             if is_wanted(&mut filtering, *place, &record).await {
                 candidates.push(Candidate::of(*place, &record));
@@ -223,7 +226,7 @@ impl Records {
         let mut entries = BTreeSet::new();
         let is_sought =
             |(place, row): &(LanePosition, Option<LaneRow>)| row.filter(|_| self.kept(place.offset).is_none());
-        let sought = wanted.iter().filter_map(is_sought).filter(|row| entries.insert(row.index));
+        let sought = wanted.iter().filter_map(is_sought).filter(|row| entries.insert((row.index, row.base_offset())));
         let sought: Vec<LaneRow> = sought.collect();
         let kept = wanted.iter().filter_map(|(place, _)| self.recent.range(..=place.offset).next_back());
         let mut found: BTreeMap<Offset, Arc<Batch>> = kept.map(|(base, batch)| (*base, Arc::clone(batch))).collect();
@@ -326,7 +329,10 @@ impl Records {
                 break;
             }
         }
-        found.ok_or_else(|| corrupt(offset, "it isn't where the index says"))
+        found.ok_or_else(|| match self.group.is_deleted(offset) {
+            true => ApiError::new(Reason::OffsetOutOfRange, format!("{}: offset {offset} was just removed", self.what)),
+            false => corrupt(offset, "it isn't where the index says"),
+        })
     }
 
     /// Returns a batch from the cache, or decodes and caches it. Evicts the oldest batches, but never the newest.

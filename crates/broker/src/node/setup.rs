@@ -115,6 +115,7 @@ pub(super) async fn start(
         certificate: tls.as_ref().map(|tls| Arc::clone(&tls.certificate)),
         forecasts: Default::default(),
         message_times: Default::default(),
+        cleanup: Default::default(),
         router,
         started_ms: env.wall_clock_ms(),
         env,
@@ -172,6 +173,8 @@ pub(super) async fn start(
     parts.background(SubscriptionCleanup { groups: groups.clone(), map: cluster.map.watch() }.run());
     let env = Arc::clone(&cluster.env);
     parts.background(RetentionTask { groups: groups.clone(), map: cluster.map.watch(), env }.run());
+    parts.background(crate::tasks::cleanup::run(Arc::clone(&cluster), config.limits.rewrite_bytes_per_second));
+    parts.background(crate::tasks::erasure::run(Arc::clone(&cluster)));
     parts.background(replica_moves::run(Arc::clone(&cluster), readiness.clone()));
     parts.background(crate::tasks::kafka_transactions::run(Arc::clone(&cluster)));
     parts.background(preferred_leaders::run(Arc::clone(&cluster)));

@@ -29,7 +29,7 @@ use crate::routing::leaders::known;
 use crate::routing::led_groups::LedGroups;
 use crate::routing::map::{closed, own_maps};
 use crate::routing::router::Routing;
-use crate::routing::status::offsets;
+use crate::routing::status::offsets_and_cleanup;
 use crate::routing::status::status;
 use crate::service;
 use crate::session::archive::export::export;
@@ -111,15 +111,16 @@ impl PeerService {
             reads: self.cluster.reads.clone(),
             stop_at_end: request.stop_at_end,
             uncommitted: request.uncommitted,
+            seen_compacted: request.seen_compacted_offset.map(Offset::new),
             bytes_max: READ_BYTES_MIN,
             map: self.cluster.map.watch(),
             draining: self.cluster.draining.clone(),
         };
         let fetch = fetch::local(group, what, options).await?;
-        let start = stream::iter([Ok(Content::StartOffset(fetch.start.get()))]);
-        let content = fetch.content.map(|fetched| fetched.map(content));
-        let responses = start.chain(content);
-        Ok(responses.map(|content| Ok(wire::FetchResponse { content: Some(content?) })).boxed())
+        let (start, compacted_offset) = (Content::StartOffset(fetch.start.get()), fetch.compacted.get());
+        let first = stream::iter([Ok(wire::FetchResponse { content: Some(start), compacted_offset })]);
+        let response = |fetched| wire::FetchResponse { content: Some(content(fetched)), compacted_offset: 0 };
+        Ok(first.chain(fetch.content.map(move |fetched| fetched.map(response))).boxed())
     }
 
     async fn subscription_status(
@@ -194,7 +195,7 @@ service!(
             request: Request<wire::GetOffsetsRequest>,
         ) -> Result<Response<wire::GetOffsetsResponse>, Status> {
             let group = self.led(request.into_inner().group_id);
-            self.unary("GetOffsets", async { Ok(offsets(&group?)) }).await
+            self.unary("GetOffsets", async { Ok(offsets_and_cleanup(&self.cluster, &group?)) }).await
         }
 
         async fn get_subscription_status(
@@ -333,6 +334,17 @@ service!(
             self.unary("Commit", committed).await
         }
 
+        async fn fetch_values(
+            &self,
+            request: Request<wire::FetchValuesRequest>,
+        ) -> Result<Response<quorate_proto::v1::ListValuesResponse>, Status> {
+            let session = self.session(&request);
+            let request = request.into_inner().request.unwrap_or_default();
+            let page =
+                crate::session::stores::list_in_partition(&session, request, Routing::Direct, session.deadline());
+            self.unary("FetchValues", page).await
+        }
+
         async fn fetch_events(
             &self,
             request: Request<wire::FetchEventsRequest>,
@@ -457,9 +469,9 @@ service!(
 fn content(fetched: Fetched) -> Content {
     match fetched {
         Fetched::End(end) => Content::EndOffset(end.get()),
-        Fetched::Deleted(range) => {
+        Fetched::Deleted(range, compacted) => {
             let (base_offset, end_offset) = (range.start.get(), range.end.get());
-            Content::Deleted(wire::FetchDeleted { base_offset, end_offset })
+            Content::Deleted(wire::FetchDeleted { base_offset, end_offset, compacted_offset: compacted.get() })
         }
         Fetched::Batch(stored) => {
             Content::Batch(wire::FetchBatch { base_offset: stored.base_offset.get(), batch: stored.batch })

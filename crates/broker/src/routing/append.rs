@@ -171,6 +171,7 @@ pub(crate) fn append_reply(reply: Reply) -> Result<Result<Appended, AppendReject
         | Reply::Deleted(_)
         | Reply::Transacted(_)
         | Reply::GroupCommitted(_)
+        | Reply::CleanedUp(_)
         | Reply::Coordinated(_)
         | Reply::Seeked(_) => Err(ApiError::internal("unexpected reply from the partition; this is a bug")),
         Reply::Refused(why) => Err(ApiError::internal(format!("the partition can't read the command: {why}"))),

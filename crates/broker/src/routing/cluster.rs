@@ -47,6 +47,7 @@ pub(crate) struct Cluster {
     pub(crate) certificate: Option<Arc<crate::net::tls::Certificate>>,
     pub(crate) forecasts: crate::forecasts::Forecasts,
     pub(crate) message_times: super::message_times::MessageTimes,
+    pub(crate) cleanup: super::cleanup_status::CleanupStatus,
     pub(crate) admission: Admission,
     pub(crate) reads: Reads,
     pub(crate) blobs: crate::blobs::Blobs,
@@ -237,6 +238,7 @@ impl Cluster {
             | Reply::Deleted(_)
             | Reply::Transacted(_)
             | Reply::GroupCommitted(_)
+            | Reply::CleanedUp(_)
             | Reply::Coordinated(_)
             | Reply::Seeked(_) => Err(ApiError::unexpected_reply()),
             Reply::Refused(why) => Err(ApiError::internal(format!("the metadata group can't read the command: {why}"))),
@@ -372,6 +374,7 @@ fn fetch_request(partition: &Partition, options: &FetchOptions) -> quorate_proto
         start: Some(options.start.to_wire()),
         stop_at_end: options.stop_at_end,
         uncommitted: options.uncommitted,
+        seen_compacted_offset: options.seen_compacted.map(quorate_model::Offset::get),
         local: options.consistency == Consistency::Local,
     }
 }

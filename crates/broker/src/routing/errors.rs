@@ -27,6 +27,13 @@ impl ApiError {
                 let text = format!("{what} takes no messages, because the disk of node {node} is nearly full");
                 Self::new(Reason::DiskFull, text).with("node_id", &node)
             }
+            RouteError::QueueFull(reached) => {
+                let (limit, unit) = (reached.limit, reached.setting);
+                let text = format!("{what} is full: the queue's limit is {limit} {unit} in each partition");
+                Self::new(Reason::QueueFull, text)
+                    .with("limit_name", &format!("retention.{unit}"))
+                    .with("limit", &limit)
+            }
             RouteError::Unknown(why) => Self::new(
                 Reason::CommitUnknown,
                 format!("{what}: it is unknown whether the command was committed: {why}"),

@@ -58,6 +58,8 @@ pub(crate) struct FetchOptions {
     pub(crate) stop_at_end: bool,
     /// Read beyond the stable offset. Only for the broker's own work: the records may yet be aborted.
     pub(crate) uncommitted: bool,
+    /// The compacted offset when the reader began. The fetch fails if it would miss a tombstone that was removed since.
+    pub(crate) seen_compacted: Option<Offset>,
     /// Bytes read from the log at a time.
     pub(crate) bytes_max: u64,
     /// The node's read limits.
@@ -78,6 +80,8 @@ impl FetchOptions {
 /// A partition's batches from `start` on. The first one may begin before it.
 pub(crate) struct Fetch {
     pub(crate) start: Offset,
+    /// The partition's compacted offset.
+    pub(crate) compacted: Offset,
     pub(crate) content: BoxStream<'static, Result<Fetched, ApiError>>,
 }
 
@@ -85,10 +89,14 @@ pub(crate) struct Fetch {
 #[derive(Clone, Debug)]
 pub(crate) enum Fetched {
     Batch(StoredBatch),
-    /// These records were deleted.
-    Deleted(Range<Offset>),
+    /// These records were deleted. If compaction may have removed some, the second field is the compacted offset.
+    Deleted(Range<Offset>, Offset),
     /// With `stop_at_end`: everything before this offset has been delivered. Nothing follows.
     End(Offset),
+}
+
+fn gap(offsets: Range<Offset>) -> Fetched {
+    Fetched::Deleted(offsets, Offset::ZERO)
 }
 
 /// Reads from the local replica. With [`Consistency::Leader`], a read barrier first establishes the end of the log.
@@ -106,6 +114,9 @@ pub(crate) async fn local(group: RaftGroup, what: String, options: FetchOptions)
     let (progress, leadership) = (group.progress(), group.watch_leadership());
     let now = *progress.borrow();
     let start = resolve(&group, &now, &what, &options).await?;
+    group
+        .check_complete(if let Start::Last(_) = options.start { now.log_start } else { start })
+        .map_err(|error| ApiError::from_read(error, &what))?;
     let stop = options.stop_at_end.then_some(options.end(&now).max(start.min(now.end)));
     let tail = LogTail {
         group,
@@ -125,7 +136,7 @@ pub(crate) async fn local(group: RaftGroup, what: String, options: FetchOptions)
         let item = tail.next().await?;
         Some((item, tail))
     });
-    Ok(Fetch { start, content: content.boxed() })
+    Ok(Fetch { start, compacted: now.compacted_offset, content: content.boxed() })
 }
 
 /// Reads through the node that leads.
@@ -138,8 +149,8 @@ pub(crate) async fn remote(
     let permit = reads.enter()?;
     let broken = move |status: tonic::Status| ApiError::from_peer(node, &status);
     let mut responses = client.fetch(request).await.map_err(broken)?.into_inner();
-    let first = responses.message().await.map_err(broken)?.and_then(|response| response.content);
-    let Some(fetch_response::Content::StartOffset(start)) = first else {
+    let first = responses.message().await.map_err(broken)?.unwrap_or_default();
+    let Some(fetch_response::Content::StartOffset(start)) = first.content else {
         return Err(ApiError::internal(format!("node {node} didn't say where its fetch starts")));
     };
     let content = responses.map(move |response| {
@@ -147,13 +158,14 @@ pub(crate) async fn remote(
         match response.map_err(broken)?.content {
             Some(fetch_response::Content::Batch(received)) => stored(received).map(Fetched::Batch),
             Some(fetch_response::Content::Deleted(deleted)) => {
-                Ok(Fetched::Deleted(Offset::new(deleted.base_offset)..Offset::new(deleted.end_offset)))
+                let range = Offset::new(deleted.base_offset)..Offset::new(deleted.end_offset);
+                Ok(Fetched::Deleted(range, Offset::new(deleted.compacted_offset)))
             }
             Some(fetch_response::Content::EndOffset(end)) => Ok(Fetched::End(Offset::new(end))),
             _ => Err(ApiError::internal(format!("node {node} sent a response out of turn"))),
         }
     });
-    Ok(Fetch { start: Offset::new(start), content: content.boxed() })
+    Ok(Fetch { start: Offset::new(start), compacted: Offset::new(first.compacted_offset), content: content.boxed() })
 }
 
 /// Resolves the requested start to an offset, and checks it against the log's range.
@@ -162,7 +174,7 @@ async fn resolve(group: &RaftGroup, now: &Progress, what: &str, options: &FetchO
     match options.start {
         Start::Earliest => Ok(now.log_start),
         Start::Latest => Ok(end),
-        Start::Last(count) => Ok(super::offsets::start_of_last(group, now.log_start..end, count)),
+        Start::Last(count) => Ok(group.start_of_last(now.log_start..end, count)),
         Start::Time(ms) => {
             let found = group.offset_for_time(ms).await.map_err(|error| ApiError::from_read(error, what))?;
             Ok(found.clamp(now.log_start, end))
@@ -203,9 +215,28 @@ impl LogTail {
         if self.ended {
             return None;
         }
-        let item = self.advance().await;
-        self.ended = !matches!(item, Ok(Fetched::Batch(_) | Fetched::Deleted(_)));
+        let item = self.advance().await.and_then(|item| self.check_compaction(item));
+        self.ended = !matches!(item, Ok(Fetched::Batch(_) | Fetched::Deleted(..)));
         Some(item)
+    }
+
+    /// Handles a gap that compaction may have left. The record that replaced it may lie beyond the reader's end, and a
+    /// tombstone in it may be the only sign that a key was deleted.
+    fn check_compaction(&mut self, item: Fetched) -> Result<Fetched, ApiError> {
+        let Fetched::Deleted(gap, _) = &item else { return Ok(item) };
+        if !self.group.has_blocks() {
+            return Ok(item);
+        }
+        // Progress is published after readers have switched to the copies.
+        let looked = self.group.look(|it| (it.rewrites().compacted_offset(), it.rewrites().tombstone_floor()));
+        let (compacted, floor) = looked.unwrap_or_default();
+        let compacted = if gap.start < compacted && !is_planted(Bug::ReadEndFixed) { compacted } else { Offset::ZERO };
+        self.stop = self.stop.map(|stop| stop.max(compacted));
+        let has_missed = self.options.seen_compacted.is_some_and(|seen| seen.max(gap.start) < floor);
+        if has_missed && !is_planted(Bug::FloorUnchecked) {
+            return Err(ApiError::compacted_past(&self.what, gap.start, floor));
+        }
+        Ok(Fetched::Deleted(gap.clone(), compacted))
     }
 
     async fn advance(&mut self) -> Result<Fetched, ApiError> {
@@ -218,6 +249,10 @@ impl LogTail {
             }
             if self.options.draining.is_cancelled() {
                 return Err(ApiError::draining());
+            }
+            if let Some(after_gap) = self.ready.front().map(|it| it.base_offset).filter(|base| *base > self.next) {
+                self.check_retained()?;
+                return Ok(gap(std::mem::replace(&mut self.next, after_gap)..after_gap));
             }
             if let Some(batch) = self.ready.pop_front() {
                 let end = end_of(&batch)?;
@@ -239,7 +274,7 @@ impl LogTail {
             let (next, end) = (self.next, self.options.end(&self.progress.borrow()));
             self.next = self.group.first_kept(next).min(end).max(next);
             if self.next > next {
-                return Ok(Fetched::Deleted(next..self.next));
+                return Ok(gap(next..self.next));
             }
             let mut ahead = self.options.reads.ahead(self.options.bytes_max);
             let read = if self.options.uncommitted {
@@ -276,19 +311,19 @@ impl LogTail {
             .filter(|range| !range.is_empty())
             .collect();
         if kept.is_empty() {
-            return Ok(vec![Fetched::Deleted(whole)]);
+            return Ok(vec![gap(whole)]);
         }
         let partition = self.group.look(PartitionMachine::partition).ok_or_else(ApiError::unexpected_reply)?;
         let (mut parts, mut from) = (Vec::new(), whole.start);
         for part in super::batch_parts::slices(stored, partition, &kept)? {
             if from < part.base_offset {
-                parts.push(Fetched::Deleted(from..part.base_offset));
+                parts.push(gap(from..part.base_offset));
             }
             from = part.end_offset();
             parts.push(Fetched::Batch(part));
         }
         if from < whole.end {
-            parts.push(Fetched::Deleted(from..whole.end));
+            parts.push(gap(from..whole.end));
         }
         Ok(parts)
     }
@@ -317,13 +352,13 @@ impl LogTail {
         }
     }
 
-    /// Fails if retention has removed the next offset.
+    /// Fails if retention has removed the next offset, or a snapshot has replaced the replica's log there.
     fn check_retained(&self) -> Result<(), ApiError> {
         let now = *self.progress.borrow();
         if self.next < now.log_start {
             return Err(ApiError::out_of_range(&self.what, self.next, now.log_start, now.end));
         }
-        Ok(())
+        self.group.check_complete(self.next).map_err(|error| ApiError::from_read(error, &self.what))
     }
 
     /// Fails if this replica no longer leads. It may be cut off from its group, and a reader would wait for ever.

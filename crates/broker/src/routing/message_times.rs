@@ -43,10 +43,11 @@ impl MessageTimes {
 }
 
 impl Cluster {
-    /// The retention of a partition's topic.
+    /// The limits that remove a partition's messages whether or not they are settled.
     pub(crate) fn retention_of(&self, group: GroupId) -> Option<Retention> {
         let map = self.map.current();
-        Some(map.topic_by_id(map.partition(group)?.0.topic)?.retention)
+        let topic = map.topic_by_id(map.partition(group)?.0.topic)?;
+        Some(if map.cleanup(topic.id).is_queue { Retention::UNLIMITED } else { topic.retention })
     }
 
     /// How near retention is to removing a message. From 1 on, it may.

@@ -1,8 +1,5 @@
 //! Resolves positions in a log to offsets.
 
-use std::ops::Range;
-
-use quorate_consensus::RaftGroup;
 use quorate_model::Offset;
 
 use super::cluster::Cluster;
@@ -12,21 +9,6 @@ use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::limits::READ_BYTES_MIN;
 use crate::partition::Partition;
-
-/// The offset from which `log` has `count` messages that aren't deleted, or its start if it has fewer.
-pub(super) fn start_of_last(group: &RaftGroup, log: Range<Offset>, mut count: u64) -> Offset {
-    if count == 0 {
-        return log.end;
-    }
-    for kept in group.kept(log.clone()).iter().rev() {
-        let messages = kept.end.get().saturating_sub(kept.start.get());
-        if messages >= count {
-            return Offset::new(kept.end.get() - count);
-        }
-        count -= messages;
-    }
-    log.start
-}
 
 impl Cluster {
     /// Resolves a position to an offset within the current log, including its end. `field` names the position in
@@ -92,6 +74,7 @@ impl Cluster {
             consistency: Consistency::Leader,
             stop_at_end: true,
             uncommitted: false,
+            seen_compacted: None,
             bytes_max: READ_BYTES_MIN,
             reads: self.reads.clone(),
             map: self.map.watch(),

@@ -58,6 +58,8 @@ pub(crate) enum RouteError {
     NotYetSupported { level: u32 },
     /// Not executed: the disk of this node, which holds a replica, is nearly full.
     DiskFull { node: NodeId },
+    /// Not executed: the partition is a queue, and has reached this limit.
+    QueueFull(Overload),
     /// It may or may not have been executed.
     Unknown(String),
 }
@@ -222,6 +224,7 @@ impl Router {
             ProposeError::Overloaded(overload) => RouteError::Overloaded(overload),
             ProposeError::NotYetSupported { level, .. } => RouteError::NotYetSupported { level },
             ProposeError::DiskFull { node } => RouteError::DiskFull { node },
+            ProposeError::QueueFull(limit) => RouteError::QueueFull(limit),
             ProposeError::Unknown { why } => RouteError::Unknown(why),
         }
     }

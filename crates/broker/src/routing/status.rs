@@ -46,6 +46,7 @@ pub(crate) fn status(cluster: &Cluster) -> wire::GetNodeStatusResponse {
         unsound_group_ids: unsound.map(|local| local.state.group.get()).collect(),
         started_ms: cluster.started_ms,
         map_version: map.version,
+        erasure: Some(cluster.cleanup.erasure()),
     }
 }
 
@@ -84,5 +85,11 @@ pub(crate) fn offsets(group: &RaftGroup) -> wire::GetOffsetsResponse {
         bytes: now.bytes,
         deleted: now.deleted,
         removed_before_offset: Offset::get(now.removed_before),
+        cleanup: None,
     }
+}
+
+/// Like [`offsets`], with the status of the cleanup in a partition that this node leads.
+pub(crate) fn offsets_and_cleanup(cluster: &Cluster, group: &RaftGroup) -> wire::GetOffsetsResponse {
+    wire::GetOffsetsResponse { cleanup: cluster.cleanup.of(group, &cluster.map.current()), ..offsets(group) }
 }

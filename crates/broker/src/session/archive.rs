@@ -36,8 +36,13 @@ impl Session {
         let ca = if request.with_ca { Some(self.export_authority(&map, deadline).await?) } else { None };
         self.audit_export().await;
         let window = |(topic, ms): (&TopicId, &u64)| v1::ExportedWindow { topic_id: topic.get(), window_ms: *ms };
-        let MapSupplement { deduplication_windows, mut delivery_controls, kafka_topics, subscription_settings } =
-            map.supplement();
+        let MapSupplement {
+            deduplication_windows,
+            mut delivery_controls,
+            kafka_topics,
+            subscription_settings,
+            cleanup,
+        } = map.supplement();
         // A copy without owners would resume what a revoked permission has stopped.
         for stopped in map.subscriptions.values().filter(|it| !request.reads_owners && map.any_revoked(it).is_some()) {
             Arc::make_mut(delivery_controls.entry(stopped.id).or_default()).paused = true;
@@ -48,6 +53,7 @@ impl Session {
             delivery_controls: Details::of(delivery_controls).export(),
             kafka_topics: kafka_topics.encode(),
             subscription_settings: quorate_model::meta::numbered::export(&subscription_settings),
+            cleanup_settings: quorate_model::meta::cleanup::export(&cleanup),
             has_access: request.with_access,
             ca,
             owners: encode_owners(&map.owners_for_export()),

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use futures::stream::{self, StreamExt, TryStreamExt};
+use quorate_model::level::CLEANUP_LEVEL;
 use quorate_model::limits::DELETIONS_MAX;
 use quorate_model::{Executed, MessageId, Offset, PartitionCommand, PartitionId, Reason, Record, Reply, TopicName};
 use quorate_proto::v1;
@@ -20,6 +21,9 @@ use crate::limits::PEER_CALLS_AT_ONCE;
 use crate::partition::Partition;
 use crate::routing::fetch::{Fetched, Start, records};
 use crate::routing::router::Routing;
+
+/// How often a deletion asks again whether a rewrite has freed the partition's ranges.
+const RANGES_POLL: std::time::Duration = std::time::Duration::from_millis(250);
 
 impl Session {
     pub(in crate::session) async fn handle_get_message(
@@ -143,15 +147,33 @@ impl Session {
         deadline: Deadline,
     ) -> Result<u64, ApiError> {
         self.cluster.check_open(partition.id.topic).await?;
+        self.check_no_store(partition)?;
         let (command, label) = (PartitionCommand::Delete { ranges }.encode(), partition.label());
-        let executed = self.cluster.router.execute(partition.target(), command, Routing::Forward, deadline).await;
-        match executed.map_err(|error| self.cluster.route_error(error, partition, Routing::Forward))? {
-            Reply::Deleted(Ok(deleted)) => Ok(deleted),
-            Reply::Deleted(Err(rejected)) => {
-                Err(ApiError::from(rejected).with("topic", &partition.topic).with("partition", &partition.id.index))
+        // A rewrite frees the ranges. In a small partition that takes about a second.
+        let is_freed = self.cluster.router.groups().level() >= CLEANUP_LEVEL;
+        let patience = deadline.within(deadline.remaining() / 2);
+        loop {
+            let executed =
+                self.cluster.router.execute(partition.target(), command.clone(), Routing::Forward, deadline).await;
+            match executed.map_err(|error| self.cluster.route_error(error, partition, Routing::Forward))? {
+                Reply::Deleted(Ok(deleted)) => return Ok(deleted),
+                Reply::Deleted(Err(_)) if is_freed && !patience.expired() => tokio::time::sleep(RANGES_POLL).await,
+                Reply::Deleted(Err(rejected)) => {
+                    let error = ApiError::from(rejected).with("topic", &partition.topic);
+                    return Err(error.with("partition", &partition.id.index));
+                }
+                other => return Err(ApiError::internal(format!("{label} answered a deletion with {other:?}"))),
             }
-            other => Err(ApiError::internal(format!("{label} answered a deletion with {other:?}"))),
         }
+    }
+
+    /// Refuses to delete messages of a key-value store: that would uncover an older value.
+    pub(super) fn check_no_store(&self, partition: &Partition) -> Result<(), ApiError> {
+        if !self.cluster.map.current().is_store(partition.id.topic) {
+            return Ok(());
+        }
+        let expected = "no key-value store; delete its keys with `quorate kv delete`";
+        Err(ApiError::invalid(Reason::InvalidArgument, "topic", &partition.topic, expected))
     }
 }
 

@@ -53,6 +53,8 @@ streaming_operations! {
         handle_batch_commit_transactions;
     /// Sends independent requests, and returns each result when it is known.
     batch_send_requests(BatchSendRequestsRequest) -> BatchSendRequestsResponse = handle_batch_send_requests;
+    /// Streams the changes of a key-value store. The stream ends if the caller loses the permission.
+    watch_values(WatchValuesRequest) -> WatchValuesResponse = handle_watch_values;
     /// Like [`Session::get_cluster`], now and after every change.
     watch_cluster(WatchClusterRequest) -> WatchClusterResponse = handle_watch_cluster;
 }
@@ -78,6 +80,20 @@ unary_operations! {
     update_topic(UpdateTopicRequest) -> UpdateTopicResponse = handle_update_topic;
     /// Deletes a topic.
     delete_topic(DeleteTopicRequest) -> DeleteTopicResponse = handle_delete_topic;
+    /// Asks the partitions of a compacted topic to compact now.
+    compact_topic(CompactTopicRequest) -> CompactTopicResponse = handle_compact_topic;
+    /// Starts an erasure of all deleted messages.
+    erase_cluster(EraseClusterRequest) -> EraseClusterResponse = handle_erase_cluster;
+    /// Returns the last erasure, and how far each node is.
+    get_erasure(GetErasureRequest) -> GetErasureResponse = handle_get_erasure;
+    /// Returns the value of a key.
+    get_value(GetValueRequest) -> GetValueResponse = handle_get_value;
+    /// Sets the value of a key.
+    put_value(PutValueRequest) -> PutValueResponse = handle_put_value;
+    /// Deletes the value of a key.
+    delete_value(DeleteValueRequest) -> DeleteValueResponse = handle_delete_value;
+    /// Returns a page of a store's values.
+    list_values(ListValuesRequest) -> ListValuesResponse = handle_list_values;
     /// Creates a subscription or a route.
     create_subscription(CreateSubscriptionRequest) -> CreateSubscriptionResponse = handle_create_subscription;
     /// Returns a subscription with the status of its partitions.

@@ -40,11 +40,19 @@ governed! {
     UpdateTopicRequest |it, needs| {
         needs.on(P::TopicsUpdate, name(&it.topic));
         // A shorter retention deletes messages.
-        let has_retention = it.topic.as_ref().is_some_and(|topic| topic.retention.is_some());
-        if is_meant(it.update_mask.as_ref(), "retention", has_retention) {
+        let mut fields = crate::convert::topic::removing_fields(it.topic.as_ref()).into_iter();
+        if fields.any(|(field, is_set)| is_meant(it.update_mask.as_ref(), field, is_set)) {
             needs.on(P::TopicsErase, name(&it.topic));
         }
     };
+    CompactTopicRequest |it, needs| needs.on(P::TopicsErase, &it.name);
+    EraseClusterRequest |_it, needs| needs.cluster(P::ClusterOperate);
+    GetErasureRequest |_it, needs| needs.cluster(P::ClusterGet);
+    GetValueRequest (READS) |it, needs| needs.on(P::TopicsRead, &it.store);
+    PutValueRequest (PUBLISHES) |it, needs| needs.on(P::TopicsPublish, &it.store);
+    DeleteValueRequest (PUBLISHES) |it, needs| needs.on(P::TopicsPublish, &it.store);
+    ListValuesRequest (READS) |it, needs| needs.on(P::TopicsRead, &it.store);
+    WatchValuesRequest (READS) (LASTS) |it, needs| needs.on(P::TopicsRead, &it.store);
     DeleteTopicRequest |it, needs| needs.on(P::TopicsDelete, &it.name);
     CreateSubscriptionRequest |it, needs| {
         let subscription = it.subscription.clone().unwrap_or_default();

@@ -76,6 +76,7 @@ impl Session {
             reads: self.cluster.reads.clone(),
             stop_at_end: request.stop_at_end,
             uncommitted: false,
+            seen_compacted: None,
             bytes_max,
             map: self.cluster.map.watch(),
             draining: self.cluster.draining.clone(),
@@ -166,10 +167,10 @@ impl Opening {
 
 /// Sends batches of version 1, which every version of the SDK reads.
 fn as_batches(partition: PartitionId, fetch: Fetch, decoder: Decoder) -> Reads {
-    let Fetch { start, content } = fetch;
+    let Fetch { start, content, .. } = fetch;
     let responses = move |fetched| match fetched {
         Fetched::End(end) => Either::Left(once(Ok(end_of(partition.index, end)))),
-        Fetched::Deleted(range) => Either::Left(once(Ok(deleted(partition.index, &range)))),
+        Fetched::Deleted(range, compacted) => Either::Left(once(Ok(deleted(partition.index, &range, compacted)))),
         Fetched::Batch(stored) if !RecordBatch::holds_kafka(&stored.batch) => {
             Either::Left(once(Ok(batch(partition, stored))))
         }
@@ -201,13 +202,13 @@ fn batch(PartitionId { topic, index }: PartitionId, stored: StoredBatch) -> v1::
 }
 
 fn as_messages(partition: Partition, fetch: Fetch, decoder: Decoder) -> Reads {
-    let Fetch { start, content } = fetch;
+    let Fetch { start, content, .. } = fetch;
     let convert = move |fetched| {
         let (partition, decoder) = (partition.clone(), decoder.clone());
         async move {
             let (responses, memory) = match fetched {
                 Fetched::End(end) => (vec![end_of(partition.id.index, end)], None),
-                Fetched::Deleted(range) => (vec![deleted(partition.id.index, &range)], None),
+                Fetched::Deleted(range, compacted) => (vec![deleted(partition.id.index, &range, compacted)], None),
                 Fetched::Batch(stored) => {
                     let (records, memory) = decoder.records(&stored, partition.id).await?;
                     (messages(&partition, records.into_iter().filter(|(offset, _)| *offset >= start)), memory)
@@ -235,9 +236,9 @@ fn end_of(partition: u32, end: Offset) -> v1::ReadResponse {
     response(Content::End(EndOfPartition { partition, end_offset: end.get() }))
 }
 
-fn deleted(partition: u32, range: &Range<Offset>) -> v1::ReadResponse {
+fn deleted(partition: u32, range: &Range<Offset>, compacted: Offset) -> v1::ReadResponse {
     let (base_offset, end_offset) = (range.start.get(), range.end.get());
-    response(Content::Deleted(Deleted { partition, base_offset, end_offset }))
+    response(Content::Deleted(Deleted { partition, base_offset, end_offset, compacted_offset: compacted.get() }))
 }
 
 fn response(content: Content) -> v1::ReadResponse {

@@ -5,7 +5,10 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use quorate_model::access::Permission;
+use quorate_model::level::CLEANUP_LEVEL;
+use quorate_model::meta::cleanup::CleanupChange;
 use quorate_model::meta::deduplication::TopicCommand;
+use quorate_model::meta::kafka_settings::KafkaSettings;
 use quorate_model::meta::topic_options::TopicOptions;
 use quorate_model::{MetaReply, NewTopic, PartitionId, Retention, TopicChange, TopicName, TopicState};
 use quorate_proto::v1;
@@ -85,9 +88,12 @@ impl Session {
     async fn commit_topic(
         &self,
         command: TopicCommand,
-        options: TopicOptions,
+        mut options: TopicOptions,
         validate_only: bool,
     ) -> Result<Arc<TopicState>, ApiError> {
+        if options.kafka.as_ref().is_some_and(KafkaSettings::is_compacted) && self.starts_compaction(&command).await {
+            options.cleanup = Some(CleanupChange { compacts: Some(true), ..CleanupChange::default() });
+        }
         let adds_partitions = !matches!(command, TopicCommand::Update(TopicChange { partitions: None, .. }));
         let reply = if validate_only {
             self.cluster.known_map(self.deadline).await?.dry_run(command, options)?
@@ -104,6 +110,18 @@ impl Session {
             }
         }
         Ok(topic)
+    }
+
+    /// Whether a command that sets `cleanup.policy=compact` also starts compaction. A topic that has had the policy
+    /// before was promised to keep every record, and so was a caller who may not remove messages.
+    async fn starts_compaction(&self, command: &TopicCommand) -> bool {
+        if matches!(command, TopicCommand::Create(_)) {
+            return self.cluster.fresh_map(self.deadline).await.writable_level() >= CLEANUP_LEVEL;
+        }
+        let (TopicCommand::Update(TopicChange { name, .. }), map) = (command, self.metadata()) else { return false };
+        map.writable_level() >= CLEANUP_LEVEL
+            && map.topic(name.as_str()).is_some_and(|topic| !map.kafka_settings(topic.id).is_compacted())
+            && self.may(&map, Permission::TopicsErase, name.as_str())
     }
 
     /// Admits a request that reads the metadata. `is_about_cluster`: it shows more than [`Session::may`] can filter.

@@ -7,7 +7,9 @@ use quorate_model::access::Permission;
 use quorate_model::diagnosis::TWO_REPLICAS_WARNING;
 use quorate_model::level::{CLUSTER_ID_LEVEL, DEDUPLICATION_WINDOW_LEVEL};
 use quorate_model::limits::{DEDUPLICATION_MS, REPLICATION_FACTOR_DEFAULT};
+use quorate_model::meta::cleanup::Cleanup;
 use quorate_model::meta::deduplication::TopicCommand;
+use quorate_model::meta::kafka_settings::KafkaSettings;
 use quorate_model::meta::topic_options::TopicOptions;
 use quorate_model::{
     ClusterMap, Executed, MetaCommand, MetaReply, NewTopic, Reason, Retention, TopicChange, TopicName, TopicSettings,
@@ -20,7 +22,7 @@ use super::Session;
 use super::transactions::pending::check_deletable;
 use crate::convert;
 use crate::convert::paging::Paging;
-use crate::convert::topic::{max_message_bytes, partitioner, to_wire, window_ms};
+use crate::convert::topic::{max_message_bytes, new_cleanup, partitioner, to_wire, window_ms, with_compaction};
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::limits::{CREATE_POLL, CREATE_WAIT_MAX, MAP_CATCH_UP, PEER_CALL_TIMEOUT, PEER_CALLS_AT_ONCE};
@@ -70,7 +72,10 @@ impl Session {
 
     /// The retention of a new topic, with the cluster's defaults.
     fn new_retention(&self, topic: &v1::Topic) -> Result<Retention, ApiError> {
-        let default = self.default_retention(topic.keyed);
+        let mut default = self.default_retention(topic.keyed || topic.compaction.is_some());
+        if topic.queue {
+            default.age_ms = None;
+        }
         let mut retention = topic.retention.map_or(Ok(default), convert::topic::retention)?;
         for limit in &topic.default_limits {
             match limit.as_str() {
@@ -118,10 +123,13 @@ impl Session {
         let topic = topic.ok_or_else(|| ApiError::missing("topic"))?;
         let (create, window_ms) =
             (if topic.keyed { TopicCommand::CreateKeyed } else { TopicCommand::Create }, window_ms(&topic)?);
+        let (cleanup, is_limited) = (new_cleanup(&topic)?, self.new_retention(&topic)? != Retention::UNLIMITED);
+        let kafka = with_compaction(&KafkaSettings::default(), topic.compaction, is_limited)?;
         let options = TopicOptions {
             window_ms: Some(window_ms).filter(|ms| *ms != DEDUPLICATION_MS),
             partitioner: partitioner(&topic)?.unwrap_or_default(),
-            kafka: None,
+            kafka: topic.compaction.map(|_| kafka.clone()),
+            cleanup: cleanup.map(Cleanup::as_change),
         };
         let command = create(self.new_topic(topic, request_id, deadline).await?).with_options(options);
         let MetaReply::TopicCreated { topic: created, .. } = self.change(&command, deadline).await? else {
@@ -144,7 +152,9 @@ impl Session {
         }
         // The reply may be ahead of this node's map.
         let map = self.cluster.map.current();
-        let settings = TopicSettings { deduplication_window_ms: window_ms, ..map.topic_settings(&created) };
+        let cleanup = cleanup.unwrap_or_default();
+        let settings =
+            TopicSettings { deduplication_window_ms: window_ms, kafka, cleanup, ..map.topic_settings(&created) };
         Ok(v1::CreateTopicResponse { topic: Some(to_wire(&created, settings, &map)), warnings })
     }
 
@@ -239,13 +249,14 @@ impl Session {
                 return Err(ApiError::invalid(Reason::InvalidArgument, "topic.partitioner", &asked, &expected));
             }
         }
-        let mut change = convert::topic::change(&topic, update_mask.as_ref())?;
+        // Queue and compaction settings are changed relative to the present ones.
+        let map = self.cluster.fresh_map(deadline).await;
+        let present = map.topic(&topic.name).map(|it| map.topic_settings(it)).unwrap_or_default();
+        let mut change = convert::topic::change(&topic, update_mask.as_ref(), &present)?;
         let (name, etag) = (TopicName::parse(&topic.name)?, convert::etag(&topic.etag, "topic.etag")?);
         let window_ms = change.deduplication_window_ms;
         // A client may send back the topic that it has read, also while the cluster is being upgraded.
-        if window_ms == Some(DEDUPLICATION_MS)
-            && self.cluster.fresh_map(deadline).await.writable_level() < DEDUPLICATION_WINDOW_LEVEL
-        {
+        if window_ms == Some(DEDUPLICATION_MS) && map.writable_level() < DEDUPLICATION_WINDOW_LEVEL {
             change.deduplication_window_ms = None;
         }
         let (change, options) = change.into_stored(name);
@@ -310,7 +321,7 @@ impl Session {
     async fn partition_status(&self, partition: &Partition, deadline: Deadline) -> v1::PartitionStatus {
         let offsets = self.offsets(partition, deadline).await;
         let leader = self.cluster.router.leader(partition.group);
-        let known = offsets.as_ref().ok().copied().unwrap_or_default();
+        let known = offsets.as_ref().ok().cloned().unwrap_or_default();
         v1::PartitionStatus {
             partition: partition.id.index,
             leader_node_id: leader.map_or(0, |leader| leader.node.get()),
@@ -321,6 +332,7 @@ impl Session {
             unavailable: offsets.is_err(),
             deleted_messages: known.deleted,
             removed_before_offset: known.removed_before_offset,
+            cleanup: known.cleanup.map(|status| self.visible_cleanup(status)),
         }
     }
 
@@ -329,7 +341,7 @@ impl Session {
         let deadline = deadline.within(PEER_CALL_TIMEOUT);
         let ask = |leader: Leader| async {
             match leader {
-                Leader::Local(group) => Ok(crate::routing::status::offsets(&group)),
+                Leader::Local(group) => Ok(crate::routing::status::offsets_and_cleanup(&self.cluster, &group)),
                 Leader::Remote(leader, mut client) => {
                     let request = GetOffsetsRequest { group_id: partition.group.get() };
                     let answered = client.get_offsets(request).await;

@@ -1,8 +1,8 @@
 //! Counts the messages that subscriptions lose when retention moves the log start.
 //!
 //! The state machine can count only messages that are delivered in log order. Those with a priority or a delivery time
-//! are in the index in storage, as are the offsets of aborted Kafka transactions.
-//! So the leader counts, and proposes the result with the trim.
+//! are in the index in storage, as are the offsets of aborted and compacted records. So the leader
+//! counts, and proposes the result with the trim.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -34,7 +34,7 @@ struct Count {
 /// The command that trims the log to `to`, and counts the lost messages. `None` if a plain trim counts them correctly.
 pub(crate) async fn counted_trim(group: &RaftGroup, to: Offset) -> Result<Option<PartitionCommand>, Postponed> {
     let is_needed = |machine: &PartitionMachine| {
-        let has_index = machine.lanes().ends().next().is_some() || group.has_aborted();
+        let has_index = machine.lanes().ends().next().is_some() || group.has_aborted() || group.has_blocks();
         has_index && !machine.subscriptions().is_empty() && !machine.is_importing()
     };
     if group.look(is_needed) != Some(true) {
@@ -80,7 +80,7 @@ impl Count {
     fn of(group: &RaftGroup, machine: &PartitionMachine, subscription: SubscriptionId, to: Offset) -> Option<Self> {
         let state = machine.subscriptions().get(subscription)?.clone();
         let unsettled = group.without_aborted(state.unsettled(machine.log_start()..to, machine.deleted()).collect());
-        let messages = unsettled.iter().filter_map(|range| range.end.checked_since(range.start)).sum();
+        let messages = unsettled.iter().map(|range| group.count_present(range)).sum();
         let lost = Lost { subscription, generation: state.generation(), messages };
         Some(Self { state, unsettled, lost })
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures::stream::{self, StreamExt};
 use quorate_consensus::{Env, RaftGroup, RaftGroups};
 use quorate_model::level::EXCLUSIONS_LEVEL;
-use quorate_model::{ClusterMap, PartitionCommand, Reply};
+use quorate_model::{ClusterMap, PartitionCommand, Reply, Retention};
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 use tracing::{debug, info, warn};
@@ -56,6 +56,10 @@ impl RetentionTask {
             let (partition, _) = map.partition(group.id())?;
             let mut retention = map.topic_by_id(partition.topic)?.retention;
             retention.age_ms = retention.age_ms.filter(|_| !is_time_uncertain);
+            if map.cleanup(partition.topic).is_queue {
+                // Its limits refuse publishers. `cleanup` frees what is settled.
+                retention = Retention::UNLIMITED;
+            }
             let command = group.retention_due(&retention, now_ms)?;
             Some((group, command))
         })

@@ -1,5 +1,7 @@
-//! Looks up the offsets that readers skip: deleted messages, and records of aborted Kafka transactions. Takes no lock
-//! if the partition never had any.
+//! Looks up the offsets that readers skip: deleted messages, records of aborted Kafka transactions, and those that a
+//! rewrite has removed. Takes no lock if the partition never had any.
+//!
+//! A rewrite switches the index of blocks before it drops deleted and aborted ranges, so that index is asked last.
 
 use std::ops::Range;
 
@@ -36,19 +38,70 @@ impl RaftGroup {
     #[must_use]
     pub fn after_gap(&self, offset: Offset) -> Offset {
         let gap = if self.has_deleted() { self.look(|machine| machine.next_gap(offset)).flatten() } else { None };
-        gap.filter(|gap| gap.contains(&offset)).map_or(offset, |gap| gap.end)
+        self.first_present(gap.filter(|gap| gap.contains(&offset)).map_or(offset, |gap| gap.end))
+    }
+
+    /// The first offset from `offset` on whose record no rewrite has removed. May be called within [`RaftGroup::look`].
+    #[must_use]
+    pub fn first_present(&self, offset: Offset) -> Offset {
+        self.published().blocks.get().map_or(offset, |blocks| blocks.first_present(offset))
+    }
+
+    /// Counts the offsets of `range` whose records no rewrite has removed. May be called within [`RaftGroup::look`].
+    #[must_use]
+    pub fn count_present(&self, range: &Range<Offset>) -> u64 {
+        let absent = self.published().blocks.get().map_or(0, |blocks| blocks.count_absent(range.clone()));
+        range.end.checked_since(range.start).unwrap_or_default() - absent
+    }
+
+    /// Whether the partition has had blocks since the replica was opened.
+    #[must_use]
+    pub fn has_blocks(&self) -> bool {
+        self.published().blocks.get().is_some()
+    }
+
+    /// The log index of the rewrite whose copies readers get; 0: there was none.
+    #[must_use]
+    pub fn generation(&self) -> u64 {
+        self.published().blocks.generation()
+    }
+
+    /// The offset from which `log` has `count` readable messages, or its start if it has fewer.
+    #[must_use]
+    pub fn start_of_last(&self, log: Range<Offset>, mut count: u64) -> Offset {
+        if count == 0 {
+            return log.end;
+        }
+        for kept in self.readable(self.undeleted(log.clone()), false).into_iter().rev() {
+            let messages = self.count_present(&kept);
+            if messages < count {
+                count -= messages;
+                continue;
+            }
+            let (mut enough, mut too_few) = (kept.start.get(), kept.end.get());
+            while too_few - enough > 1 {
+                let middle = enough.midpoint(too_few);
+                *if self.count_present(&(Offset::new(middle)..kept.end)) >= count {
+                    &mut enough
+                } else {
+                    &mut too_few
+                } = middle;
+            }
+            return Offset::new(enough);
+        }
+        log.start
     }
 
     /// The parts of `range` that were neither deleted nor aborted, in order.
     #[must_use]
     pub fn kept(&self, range: Range<Offset>) -> Vec<Range<Offset>> {
-        self.readable(self.undeleted(range), false)
+        self.present(self.readable(self.undeleted(range), false))
     }
 
     /// Like [`RaftGroup::kept`], for a reader that gets aborted records too.
     #[must_use]
     pub fn kept_uncommitted(&self, range: Range<Offset>) -> Vec<Range<Offset>> {
-        self.readable(self.undeleted(range), true)
+        self.present(self.readable(self.undeleted(range), true))
     }
 
     /// The parts of `ranges` that weren't aborted. May be called within [`RaftGroup::look`].
@@ -63,9 +116,20 @@ impl RaftGroup {
         self.published().aborted.get().is_some()
     }
 
+    /// Number of aborted records in the log.
+    #[must_use]
+    pub fn aborted_count(&self) -> u64 {
+        self.published().aborted.get().map_or(0, |aborted| aborted.count())
+    }
+
     fn readable(&self, ranges: Vec<Range<Offset>>, uncommitted: bool) -> Vec<Range<Offset>> {
         let Some(aborted) = self.published().aborted.get() else { return ranges };
         ranges.into_iter().flat_map(|range| aborted.kept(range, uncommitted)).collect()
+    }
+
+    fn present(&self, ranges: Vec<Range<Offset>>) -> Vec<Range<Offset>> {
+        let Some(blocks) = self.published().blocks.get() else { return ranges };
+        ranges.into_iter().flat_map(|range| blocks.present(range)).collect()
     }
 
     fn first_readable(&self, mut offset: Offset, uncommitted: bool) -> Offset {
@@ -73,8 +137,9 @@ impl RaftGroup {
             if self.has_deleted() {
                 offset = self.look(|machine| machine.deleted().first_kept(offset)).unwrap_or(offset);
             }
-            match self.published().aborted.get().map(|aborted| aborted.first_kept(offset, uncommitted)) {
-                Some(later) if later > offset => offset = later,
+            let unaborted = self.published().aborted.get().map(|aborted| aborted.first_kept(offset, uncommitted));
+            match self.first_present(unaborted.unwrap_or(offset)) {
+                later if later > offset => offset = later,
                 _ => return offset,
             }
         }

@@ -42,6 +42,9 @@ pub enum ProposeError {
         /// The node.
         node: NodeId,
     },
+    /// Not appended: the partition is a queue, and has reached a limit.
+    #[error("the queue has reached its limit of {} {}", .0.limit, .0.setting)]
+    QueueFull(Overload),
     /// Not appended: the group is being closed or rebuilt.
     #[error("the group is stopped")]
     Stopped,
@@ -67,6 +70,12 @@ pub enum ReadError {
         log_start: Offset,
         /// Offset that the next record will get.
         end: Offset,
+    },
+    /// The replica is still receiving the copies of a rewrite.
+    #[error("the replica is still receiving the records before offset {below}")]
+    Incomplete {
+        /// The offset from which it can read.
+        below: Offset,
     },
     /// The disk read failed, or retention removed the records during the read.
     #[error(transparent)]

@@ -3,16 +3,28 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use quorate_model::Offset;
 use quorate_model::partition::LaneRow;
+use quorate_model::partition::block::Block;
 use quorate_model::partition::commit::Remembered;
 use quorate_model::partition::subscription::{Lane, LanePosition, Position};
+use quorate_model::{Offset, RecordBatch};
 use quorate_storage::{ReadRecordsError, RecordReader, StoredBatch};
 
 use super::{Progress, RaftGroup, ReadError};
 
 /// Maximum rows per read when searching a lane.
 const LANE_ROWS_PER_READ: usize = 4_096;
+
+/// A part of the log, as it is stored.
+#[derive(Debug)]
+pub enum Piece {
+    /// Consecutive batches; none at the end of the log.
+    Batches(Vec<StoredBatch>),
+    /// Offsets that a restore or a promotion has skipped.
+    Gap(Range<Offset>),
+    /// Copies. The block may begin before the offset that was asked for.
+    Block(Block),
+}
 
 impl RaftGroup {
     /// The reader of this replica's log. Callers must stay within the applied entries.
@@ -23,8 +35,8 @@ impl RaftGroup {
 
     /// Reads about `bytes_max` bytes of applied batches, starting with the one that holds `from`. Returns at least one
     /// unless `from` has reached [`Progress::stable`], where the read ends. Batches are stored whole, so the first may
-    /// begin before `from`. They include deleted and aborted records, which [`RaftGroup::kept`] excludes. They are
-    /// consecutive: a read that starts in a gap returns those after it, if there are any.
+    /// begin before `from`. They include deleted and aborted records, which [`RaftGroup::kept`] excludes. There may be
+    /// gaps between them. A read that starts in a gap returns the batches after it, if there are any.
     ///
     /// # Errors
     /// [`ReadError::OutOfRange`], or if the storage can't be read.
@@ -51,10 +63,43 @@ impl RaftGroup {
         if from < stored_start || from > end {
             return Err(ReadError::OutOfRange { asked: from, log_start, end });
         }
+        self.check_complete(from)?;
         let Some(open_index_block) = open_index_block.filter(|_| from < until) else { return Ok(Vec::new()) };
         let mut batches = self.running().records.read(from, &open_index_block, bytes_max).await?;
         batches.truncate(batches.partition_point(|batch| batch.end_offset() <= until));
         Ok(batches)
+    }
+
+    /// Reads the block that covers `from`. If none does, reads batches as [`RaftGroup::read_uncommitted`] does, but
+    /// none of a block.
+    ///
+    /// # Errors
+    /// As [`RaftGroup::read`].
+    pub async fn read_piece(&self, from: Offset, bytes_max: u64) -> Result<Piece, ReadError> {
+        loop {
+            self.check_complete(from)?;
+            let generation = self.generation();
+            if let Some(block) = self.records().block_at(from).await? {
+                return Ok(Piece::Block(block));
+            }
+            let next = self.look(|machine| machine.next_gap(from)).flatten().filter(|gap| gap.contains(&from));
+            if let Some(gap) = next {
+                return Ok(Piece::Gap(from..gap.end));
+            }
+            let batches = self.read_uncommitted(from, bytes_max).await?;
+            if generation == self.generation() {
+                return Ok(Piece::Batches(batches));
+            }
+        }
+    }
+
+    /// Checks that the replica has the records from an offset on.
+    ///
+    /// # Errors
+    /// [`ReadError::Incomplete`].
+    pub fn check_complete(&self, from: Offset) -> Result<(), ReadError> {
+        let below = self.inner.published.progress.borrow().incomplete_below;
+        if from < below { Err(ReadError::Incomplete { below }) } else { Ok(()) }
     }
 
     /// Offset of the first record whose publish time isn't before `time_ms`; the end if there is none.
@@ -64,6 +109,7 @@ impl RaftGroup {
     pub async fn offset_for_time(&self, time_ms: u64) -> Result<Offset, ReadError> {
         let Progress { log_start, end, open_index_block, .. } = *self.inner.published.progress.borrow();
         let Some(open_index_block) = open_index_block else { return Ok(end) };
+        self.check_complete(log_start)?;
         let found = self.running().records.offset_for_time(time_ms, log_start, &open_index_block).await?;
         Ok(found.unwrap_or(end))
     }
@@ -74,7 +120,87 @@ impl RaftGroup {
     /// # Errors
     /// If the storage can't be read.
     pub async fn batches_of(&self, rows: &[LaneRow], bytes_max: u64) -> Result<Vec<Option<StoredBatch>>, ReadError> {
-        Ok(self.running().records.batches_of(rows, bytes_max).await?)
+        let places: Vec<_> =
+            rows.iter().map(|row| (row.index, row.base_offset(), row.candidate.place.offset)).collect();
+        self.batches_at(&places, bytes_max).await
+    }
+
+    /// Like [`RaftGroup::batches_of`]. Each message is named by the log index and base offset in its row, and by its
+    /// offset. Also `None` if a rewrite has removed it.
+    ///
+    /// # Errors
+    /// If the storage can't be read.
+    pub async fn batches_at(
+        &self,
+        places: &[(u64, Offset, Offset)],
+        bytes_max: u64,
+    ) -> Result<Vec<Option<StoredBatch>>, ReadError> {
+        let (mut batches, mut bytes) = (Vec::new(), 0);
+        for (.., offset) in places.iter().take_while(|(.., offset)| self.is_moved(*offset)) {
+            let found = match self.read_uncommitted(*offset, 1).await {
+                Err(ReadError::OutOfRange { .. } | ReadError::Records(ReadRecordsError::BeforeLogStart { .. })) => None,
+                read => read?.pop().filter(|stored| stored.base_offset <= *offset),
+            };
+            bytes += found.as_ref().map_or(0, |stored| stored.batch.len() as u64);
+            batches.push(found);
+            if bytes >= bytes_max {
+                break;
+            }
+        }
+        if !batches.is_empty() {
+            return Ok(batches);
+        }
+        // The first was checked above. A rewrite that has begun since leaves its entry readable, or purges it.
+        let unmoved = places.iter().enumerate().take_while(|(at, (.., offset))| *at == 0 || !self.is_moved(*offset));
+        let entries: Vec<_> = unmoved.map(|(_, (index, base, _))| (*index, *base)).collect();
+        Ok(self.running().records.batches_at(&entries, bytes_max).await?)
+    }
+
+    /// Whether the index row of a message may name the wrong log entry or batch.
+    #[must_use]
+    pub fn is_moved(&self, offset: Offset) -> bool {
+        offset < self.inner.published.progress.borrow().moved_below
+    }
+
+    /// Finds a release time that gives a batch's delayed messages their present lane positions in a copy. It is derived
+    /// from the position of the earliest one. `None`: that message has no row after `at_least_ms`.
+    ///
+    /// # Errors
+    /// If the storage can't be read.
+    pub async fn released_before(
+        &self,
+        base: Offset,
+        batch: &RecordBatch,
+        at_least_ms: u64,
+    ) -> Result<Option<u64>, ReadError> {
+        let records = if batch.header().flags.lanes { batch.records() } else { Ok(Vec::new()) };
+        let records = records.map_err(|cause| ReadRecordsError::Batch { offset: base, cause })?;
+        let delayed = (base.get()..).zip(&records).filter_map(|(offset, record)| {
+            Some((record.options.deliver_at_ms, Offset::new(offset), Lane::of(record).filter(|lane| lane.delayed)?))
+        });
+        let Some((asked_ms, offset, lane)) = delayed.min() else { return Ok(Some(at_least_ms)) };
+        let found =
+            self.find_place(lane, LanePosition { due_ms: asked_ms.max(at_least_ms.saturating_add(1)), offset }).await?;
+        Ok(found.map(|place| if place.due_ms > asked_ms { place.due_ms - 1 } else { at_least_ms }))
+    }
+
+    /// Deletes the lane rows of the messages that rewrites have removed.
+    ///
+    /// # Errors
+    /// If the storage can't be read.
+    pub async fn delete_unused_lane_rows(&self) -> Result<(), ReadError> {
+        let lanes = self.look(|machine| machine.lanes().end_offsets().keys().copied().collect::<Vec<_>>());
+        for lane in lanes.unwrap_or_default() {
+            let mut from = LanePosition::FIRST;
+            loop {
+                let places = self.places(lane, from..LanePosition::LAST, LANE_ROWS_PER_READ).await?;
+                let Some((last, _)) = places.last() else { break };
+                from = last.next();
+                let unused = places.iter().filter(|(place, _)| self.first_present(place.offset) != place.offset);
+                self.running().store.delete_lane_rows(unused.map(|(place, _)| Position { lane, place: *place }));
+            }
+        }
+        Ok(())
     }
 
     /// Looks up ids of messages and transactions. Returns the number of group commits that the answer covers, and the
@@ -134,6 +260,7 @@ impl RaftGroup {
         places: Range<LanePosition>,
         most: usize,
     ) -> Result<Vec<(LanePosition, Option<LaneRow>)>, ReadError> {
+        self.check_complete(Offset::ZERO)?;
         let store = &self.running().store;
         Ok(store.places(lane, places, most).await.map_err(ReadRecordsError::from)?)
     }

@@ -37,10 +37,20 @@ pub struct Progress {
     pub bytes: u64,
     /// Number of seeks by the partition's subscriptions.
     pub seeks: u64,
-    /// Number of commands that deleted messages of the partition.
+    /// Number of commands that deleted or removed messages of the partition.
     pub deletions: u64,
-    /// Upper limit on the number of deleted and aborted records between `log_start` and `end`.
+    /// Upper limit on the number of offsets between `log_start` and `end` that have no readable record.
     pub deleted: u64,
+    /// Number of deleted records that no rewrite has removed.
+    pub deleted_and_stored: u64,
+    /// Offset before which the replica can't read yet, because it is still receiving the copies of a rewrite.
+    pub incomplete_below: Offset,
+    /// Offset before which index rows may name the wrong log entry.
+    pub(crate) moved_below: Offset,
+    /// Offset before which no key has two records.
+    pub compacted_offset: Offset,
+    /// Offset after the last tombstone that compaction has removed.
+    pub tombstone_floor: Offset,
     /// The open index block, which covers the newest entries and isn't in storage yet. `None` for the metadata group.
     pub open_index_block: Option<IndexBlock>,
     /// Inputs of retention: total bytes ever appended, and the time of the open log segment's first record.

@@ -1,11 +1,12 @@
 //! Looks up messages of a keyed partition by their ordering key.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::try_join_all;
 use quorate_model::partition::streams::{IndexScope, StreamKey, StreamRow};
 use quorate_model::{Offset, PartitionMachine};
-use quorate_storage::{ReadRecordsError, StoredBatch};
+use quorate_storage::ReadRecordsError;
 
 use super::{RaftGroup, ReadError};
 
@@ -30,33 +31,45 @@ impl RaftGroup {
         Ok(keys.iter().zip(rows).filter_map(|(key, row)| Some((*key, row?.offset))).collect())
     }
 
-    /// Finds the last message of a stream.
+    /// Finds the last message of a stream. If a rewrite has finished since the `scope` was taken, the message may be
+    /// newer than the scope.
     ///
     /// # Errors
     /// If the storage can't be read.
     pub async fn last_event(&self, key: StreamKey, scope: &IndexScope) -> Result<Option<StreamRow>, ReadError> {
-        let store = &self.running().store;
-        Ok(store.last_event(key, scope).await.map_err(ReadRecordsError::from)?)
+        let mut scope = Cow::Borrowed(scope);
+        loop {
+            let last = self.running().store.last_event(key, &scope).await.map_err(ReadRecordsError::from)?;
+            match self.renewed(&scope)? {
+                Some(newer) => scope = Cow::Owned(newer),
+                None => return Ok(last),
+            }
+        }
     }
 
-    /// Finds the first `most` messages of a stream.
+    /// Finds the first `most` messages of a stream. They may be newer than the scope, as in [`RaftGroup::last_event`].
     ///
     /// # Errors
     /// If the storage can't be read.
     pub async fn events(&self, key: StreamKey, scope: &IndexScope, most: usize) -> Result<Vec<StreamRow>, ReadError> {
-        let store = &self.running().store;
-        Ok(store.events(key, scope, most).await.map_err(ReadRecordsError::from)?)
+        let mut scope = Cow::Borrowed(scope);
+        loop {
+            let rows = self.running().store.events(key, &scope, most).await.map_err(ReadRecordsError::from)?;
+            match self.renewed(&scope)? {
+                Some(newer) => scope = Cow::Owned(newer),
+                None => return Ok(rows),
+            }
+        }
     }
 
-    /// Like [`RaftGroup::batches_of`], for batches named by log index and base offset.
-    ///
-    /// # Errors
-    /// If the storage can't be read.
-    pub async fn batches_at(
-        &self,
-        places: &[(u64, Offset)],
-        bytes_max: u64,
-    ) -> Result<Vec<Option<StoredBatch>>, ReadError> {
-        Ok(self.running().records.batches_at(places, bytes_max).await?)
+    /// The scope in which a lookup must be repeated, because a rewrite may have deleted its rows.
+    fn renewed(&self, scope: &IndexScope) -> Result<Option<IndexScope>, ReadError> {
+        self.check_complete(scope.offsets.start)?;
+        if self.generation() <= scope.copies.index {
+            return Ok(None);
+        }
+        let mut newer = self.index_scope();
+        newer.offsets.start = newer.offsets.start.max(scope.offsets.start);
+        Ok(Some(newer))
     }
 }

@@ -54,7 +54,11 @@ impl RaftGroup {
     ) -> Result<Vec<(IndexBlock, Range<Offset>)>, ReadRecordsError> {
         let (mut candidates, mut certain_ms, mut next) = (Vec::new(), None, log.start);
         while next < log.end.min(open.end_offset) {
-            let mut blocks = self.running().store.index_blocks_from(next, BLOCKS_PER_READ).await?;
+            let copied = self.published().blocks.get().map(|it| it.index_blocks(next).take(BLOCKS_PER_READ).collect());
+            let mut blocks: Vec<IndexBlock> = copied.unwrap_or_default();
+            if blocks.is_empty() {
+                blocks = self.running().store.index_blocks_from(next, BLOCKS_PER_READ).await?;
+            }
             blocks.retain(|block| block.base_offset < open.base_offset && block.end_offset > next);
             if blocks.is_empty() {
                 blocks.push(*open);
@@ -88,6 +92,7 @@ impl RaftGroup {
         let (mut newest, mut next) = (None, offsets.start);
         while next < offsets.end
             && let Some(stored) = self.records().read(next, open, 1).await?.pop()
+            && stored.base_offset < offsets.end
         {
             let (base, kept) = (stored.base_offset, self.kept_uncommitted(next..stored.end_offset().min(offsets.end)));
             next = stored.end_offset();

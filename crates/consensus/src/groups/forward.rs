@@ -65,6 +65,9 @@ fn forwarded_reply(answer: Result<Body, LinkError>) -> Result<Reply, ProposeErro
             Err(ProposeError::NotYetSupported { level, cluster })
         }
         Some(Outcome::FullDiskNodeId(node)) => Err(ProposeError::DiskFull { node: NodeId::new(node) }),
+        Some(Outcome::QueueFull(wire::Overloaded { setting, limit })) => {
+            Err(ProposeError::QueueFull(Overload { setting: setting.into(), limit }))
+        }
         Some(Outcome::Unknown(why)) => Err(unknown(why)),
         None => Err(unknown("empty answer to a forwarded command".to_owned())),
     }

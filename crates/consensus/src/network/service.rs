@@ -310,6 +310,9 @@ fn propose_reply(result: Result<quorate_model::Reply, ProposeError>) -> Body {
             Outcome::NotYetSupported(wire::NotYetSupported { level, cluster_level })
         }
         Err(ProposeError::DiskFull { node }) => Outcome::FullDiskNodeId(node.get()),
+        Err(ProposeError::QueueFull(Overload { setting, limit })) => {
+            Outcome::QueueFull(wire::Overloaded { setting: setting.into_owned(), limit })
+        }
         Err(ProposeError::Unknown { why }) => Outcome::Unknown(why),
         Err(ProposeError::Stopped) => return refusal(&"the group stopped"),
     };

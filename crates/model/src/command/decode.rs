@@ -14,6 +14,7 @@ use super::{
 use crate::codec::{self, CodecError};
 use crate::ids::{Offset, SubscriptionId};
 use crate::limits::{DELETION_BYTES_MAX, SETTLEMENT_BYTES_MAX, STORED_BATCH_BYTES_MAX, TRANSACTION_BYTES_MAX};
+use crate::partition::block::BLOCK_BYTES_MAX;
 use crate::partition::commit::GroupCommit;
 use crate::partition::import::{ImportStep, ImportedBatch};
 use crate::partition::{KafkaAppend, MergedAppend};
@@ -41,6 +42,9 @@ impl PartitionCommand {
         let prefix = match bytes.first() {
             Some(&TAG_IMPORT_BATCH) => FOUR_NUMBERS_BYTES,
             Some(&TAG_APPEND_SCOPED) => TWO_NUMBERS_BYTES,
+            Some(&(super::TAG_CLEANUP | super::TAG_IMPORT_GAP_STEP)) => {
+                FOUR_NUMBERS_BYTES + BLOCK_BYTES_MAX - STORED_BATCH_BYTES_MAX
+            }
             _ => APPEND_PREFIX_BYTES,
         };
         let limit = prefix + STORED_BATCH_BYTES_MAX;
@@ -106,6 +110,7 @@ impl PartitionCommand {
             Some(&tag @ super::TAG_COORDINATE) => {
                 return codec::decode("coordinator entry", tag, limit, bytes).map(Self::Coordinate);
             }
+            Some(&tag @ super::TAG_CLEANUP) => return codec::decode("cleanup", tag, limit, bytes).map(Self::Cleanup),
             Some(&TAG_REDRIVE) => return codec::decode("redrive", TAG_REDRIVE, limit, bytes).map(Self::Redrive),
             Some(&TAG_ACCOUNT) => return codec::decode("accounting", TAG_ACCOUNT, limit, bytes).map(Self::Account),
             Some(&TAG_TRANSACT_ROUTE) => {

@@ -98,6 +98,7 @@ impl PartitionCommand {
             PartitionCommand::TransactRoute(route) => return codec::encode(TAG_TRANSACT_ROUTE, route),
             PartitionCommand::EndKafkaTransaction(end) => return codec::encode(super::TAG_END_KAFKA_TRANSACTION, end),
             PartitionCommand::Coordinate(entry) => return codec::encode(super::TAG_COORDINATE, entry),
+            PartitionCommand::Cleanup(step) => return codec::encode(super::TAG_CLEANUP, step),
             PartitionCommand::Redrive(redrive) => return codec::encode(TAG_REDRIVE, redrive),
             PartitionCommand::Account(accounting) => return codec::encode(TAG_ACCOUNT, accounting),
             PartitionCommand::GroupCommit(commit) if !commit.outputs.is_empty() => {

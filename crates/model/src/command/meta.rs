@@ -36,6 +36,7 @@ const TAG_META_CONTROLS: u8 = Tag::MetaControls as u8;
 const TAG_META_OPTIONS: u8 = Tag::MetaOptions as u8;
 const TAG_META_EXTENDED_NAME: u8 = Tag::MetaExtendedName as u8;
 const TAG_META_SETTINGS: u8 = Tag::MetaSettings as u8;
+const TAG_META_CLEANUP: u8 = Tag::MetaCleanup as u8;
 const TAG_META_SKIP_IDS: u8 = Tag::MetaSkipIds as u8;
 /// Extra bytes allowed for the caller and its groups in a [`MetaCommand::Attributed`]. They all fit into one token.
 const IDENTITIES_BYTES_MAX: usize = 128 << 10;
@@ -106,6 +107,8 @@ pub enum MetaCommand {
     SkipIds,
     /// Create or update a subscription, and change its numbered settings.
     Settings(Box<crate::meta::numbered::SettingsCommand>),
+    /// Create or update a queue or a compacted topic, or start an erasure.
+    Cleanup(Box<crate::meta::cleanup::CleanupCommand>),
 }
 
 impl MetaCommand {
@@ -134,6 +137,7 @@ impl MetaCommand {
                 | TAG_META_OPTIONS
                 | TAG_META_SKIP_IDS
                 | TAG_META_SETTINGS
+                | TAG_META_CLEANUP
                 | TAG_META_EXTENDED_NAME),
             ) => tag,
             _ => TAG_META,
@@ -257,6 +261,7 @@ impl MetaCommand {
             MetaCommand::Window(_) => TAG_META_WINDOW,
             MetaCommand::Controls(_) => TAG_META_CONTROLS,
             MetaCommand::Settings(_) => TAG_META_SETTINGS,
+            MetaCommand::Cleanup(_) => TAG_META_CLEANUP,
             MetaCommand::SkipIds => TAG_META_SKIP_IDS,
             MetaCommand::Options(_) => TAG_META_OPTIONS,
             MetaCommand::Import(command) => match **command {
@@ -268,6 +273,7 @@ impl MetaCommand {
                     _,
                     ImportChange::Settings(..) | ImportChange::Owners(..) | ImportChange::LeaderEpochBase(_),
                 ) => TAG_META_SETTINGS,
+                ImportCommand::Change(_, ImportChange::Cleanup(..)) => TAG_META_CLEANUP,
                 _ => TAG_META_IMPORT,
             },
             MetaCommand::Route(command) => match &**command {

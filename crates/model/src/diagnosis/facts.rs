@@ -43,7 +43,9 @@ pub struct Facts {
     pub pending: Vec<PendingFacts>,
     /// Topics that are mirrored or being restored, with the time since their last sync.
     pub copies: BTreeMap<String, Option<Duration>>,
-    /// The size of each topic with `cleanup.policy=compact`.
+    /// The partitions of queues and compacted topics, and those that are being rewritten.
+    pub cleanups: Vec<super::CleanupFacts>,
+    /// The size of each topic with `cleanup.policy=compact` whose compaction isn't started.
     pub uncompacted_bytes: BTreeMap<String, u64>,
     /// The topics with a replication factor of 2.
     pub two_replicas: Vec<String>,

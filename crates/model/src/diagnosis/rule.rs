@@ -119,8 +119,14 @@ rules! {
     GroupWithoutMembers = "group_without_members", Warning, None;
     /// A mirror hasn't been synced lately.
     MirrorBehind = "mirror_behind", Warning, Some("QuorateMirrorBehind");
-    /// A large topic keeps every record, although it asks for compaction.
+    /// A large topic keeps every record, because nobody has started its compaction.
     NotCompacted = "not_compacted", Warning, None;
+    /// A partition of a queue refuses publishers.
+    QueueFull = "queue_full", Critical, Some("QuorateQueueFull");
+    /// A queue, a compaction or an erasure can't free space.
+    CleanupBlocked = "cleanup_blocked", Warning, Some("QuorateRewriteBlocked");
+    /// A partition has stopped compacting and erasing, because its copies were wrong.
+    RewriteFailed = "rewrite_failed", Critical, Some("QuorateRewriteFailed");
     /// Some subscriptions or groups have no series in the metrics.
     SeriesOmitted = "series_omitted", Warning, Some("QuorateSeriesOmitted");
     /// Leases have expired before their ack.

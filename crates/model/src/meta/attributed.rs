@@ -47,6 +47,7 @@ impl MetaMachine {
             | MetaCommand::CreateKeyedTopic(_)
             | MetaCommand::UpdateTopic(_)
             | MetaCommand::Options(_)
+            | MetaCommand::Cleanup(_)
             | MetaCommand::Window(_) => false,
             // Imports are exempt from quotas, and their subscriptions must not depend on the key that restored them.
             _ => return self.apply(command),

@@ -240,6 +240,7 @@ fn described(command: &MetaCommand) -> (&'static str, String, String) {
             described(&command.subscription.clone().with_controls(command.controls.clone()))
         }
         MetaCommand::Controls(command) => command.described(),
+        MetaCommand::Cleanup(command) => command.described(),
         MetaCommand::Options(command) => command.topic.clone().described(command.options.clone()),
         MetaCommand::Catalog(command) => (command.action(), command.name.clone(), "Pub/Sub".to_owned()),
         MetaCommand::Route(command) => {

@@ -56,7 +56,7 @@ crate::inventory::classify!(Details {
     kafka: Topics,
     kafka_addresses: Nodes,
     settings: Subscriptions,
-    topic_numbers: Topics,
+    topic_numbers: Topics | Erasures,
 });
 
 /// Creates or updates a subscription, and changes its controls, atomically.
@@ -300,7 +300,7 @@ impl MetaMachine {
         if self.details.is_empty() {
             return;
         }
-        let topics: BTreeSet<_> = self.topics.values().map(|it| it.id).collect();
+        let topics: BTreeSet<_> = self.topics.values().map(|it| it.id).chain([super::cleanup::ALL_TOPICS]).collect();
         let subscriptions: BTreeSet<_> = self.subscriptions.by_name.values().map(|it| it.id).collect();
         let Details { controls, topics_updated_ms, subscriptions_updated_ms, kafka, settings, topic_numbers, .. } =
             &*self.details;

@@ -82,6 +82,8 @@ pub enum ImportChange {
     Owners(SubscriptionName, Vec<super::ExportedOwner>),
     /// A higher [`LeaderEpochBase`](super::numbered::TopicSetting::LeaderEpochBase).
     LeaderEpochBase(u32),
+    /// New queue and compaction settings, and new Kafka settings with them.
+    Cleanup(super::cleanup::CleanupChange, Option<KafkaSettings>),
 }
 
 impl ClusterMap {
@@ -136,6 +138,9 @@ impl MetaMachine {
             ImportCommand::Change(topic, ImportChange::Owners(name, new)) => self.import_owners(topic, &name, new),
             ImportCommand::Change(topic, ImportChange::LeaderEpochBase(base)) => {
                 Ok(self.import_leader_epoch_base(topic, base))
+            }
+            ImportCommand::Change(topic, ImportChange::Cleanup(change, kafka)) => {
+                self.import_cleanup(topic, change, kafka)
             }
             ImportCommand::Synced(topics, time_ms) => {
                 Ok(self.change_imports(&topics, |it| it.synced_ms = it.synced_ms.max(time_ms)))

@@ -24,7 +24,7 @@ classify!(MetaMachine {
     imports: Statistics,
     owners: Owners,
     deduplication_windows: Topics,
-    details: Topics | Subscriptions | Statistics | Nodes,
+    details: Topics | Subscriptions | Erasures | Statistics | Nodes,
 });
 
 classify!(Access { mode: Access, keys: Access, grants: Access, certificates: Authority | Nodes, quotas: Access });

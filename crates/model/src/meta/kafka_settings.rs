@@ -1,4 +1,4 @@
-//! The topic settings that Kafka clients have set. They are stored as text; the broker acts on only two of them.
+//! The topic settings that Kafka clients have set. They are stored as text; the broker acts on only some of them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -78,7 +78,7 @@ impl KafkaSettings {
     }
 }
 
-fn refused(field: &str, why: String) -> MetaRejected {
+pub(super) fn refused(field: &str, why: String) -> MetaRejected {
     MetaRejected::Setting { field: field.to_owned(), why }
 }
 
@@ -101,7 +101,14 @@ impl MetaMachine {
         is_keyed: bool,
         settings: &KafkaSettings,
     ) -> Result<(), MetaRejected> {
-        if is_keyed && settings.is_compacted() {
+        let is_store = is_keyed && topic.is_some_and(|topic| self.kafka_settings(topic).is_compacted());
+        if is_store && !settings.is_compacted() {
+            return Err(refused(
+                CLEANUP_POLICY,
+                "the topic is a key-value store, so it must include `compact`".to_owned(),
+            ));
+        }
+        if is_keyed && !is_store && settings.is_compacted() {
             let why = "a keyed topic can't be compacted, because its streams need all their events";
             return Err(refused(CLEANUP_POLICY, why.to_owned()));
         }

@@ -40,6 +40,22 @@ pub enum TopicSetting {
     /// Is added to Raft's terms to get the leader epochs of a copied topic. Kafka's clients ignore a leader whose epoch
     /// is below one that they saw in the original.
     LeaderEpochBase,
+    /// [`Cleanup::acknowledged_ms`](super::cleanup::Cleanup::acknowledged_ms).
+    AcknowledgedMs,
+    /// 1: the topic is a queue.
+    Queue,
+    /// 1: compaction has been started.
+    Compacts,
+    /// The map version of the last request to compact now.
+    CompactionRequest,
+    /// Of all topics: the number of the last erasure.
+    Erasure,
+    /// Of all topics: when that erasure was requested.
+    ErasureMs,
+    /// Of all topics: the first group that was created after that request.
+    ErasureGroups,
+    /// Of all topics: the interval of regular erasures.
+    ErasureEveryMs,
 }
 
 /// The numbered settings of each topic that has any.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::cleanup::{Cleanup, CleanupByTopic};
 use super::deduplication::DeduplicationWindows;
 use super::details::{Controls, Details};
 use super::kafka_export::KafkaTopics;
@@ -23,6 +24,8 @@ pub struct MapSupplement {
     pub kafka_topics: KafkaTopics,
     /// The numbered settings of subscriptions.
     pub subscription_settings: super::numbered::SettingsBySubscription,
+    /// The queue and compaction settings.
+    pub cleanup: CleanupByTopic,
 }
 
 /// The version byte of exported owners.
@@ -42,6 +45,7 @@ impl ClusterMap {
     /// Collects the settings that the exported map lacks.
     pub fn supplement(&self) -> MapSupplement {
         let (mut deduplication_windows, mut settings) = (DeduplicationWindows::new(), SettingsByTopic::new());
+        let mut cleanups = CleanupByTopic::new();
         for topic in self.topics.values() {
             // The exported map has the settings that are ignored here.
             let TopicSettings {
@@ -54,7 +58,9 @@ impl ClusterMap {
                 labels: _,
                 deduplication_window_ms,
                 kafka,
+                cleanup,
             } = self.topic_settings(topic);
+            cleanups.extend((cleanup != Cleanup::default()).then_some((topic.id, cleanup)));
             if deduplication_window_ms != DEDUPLICATION_MS {
                 deduplication_windows.insert(topic.id, deduplication_window_ms);
             }
@@ -68,16 +74,18 @@ impl ClusterMap {
             delivery_controls: self.details.controls.clone(),
             kafka_topics,
             subscription_settings: self.details.settings.clone(),
+            cleanup: cleanups,
         }
     }
 
     /// Completes an exported map.
     #[must_use]
     pub fn with_supplement(mut self, supplement: MapSupplement) -> Self {
-        let MapSupplement { deduplication_windows, delivery_controls, kafka_topics, subscription_settings } =
+        let MapSupplement { deduplication_windows, delivery_controls, kafka_topics, subscription_settings, cleanup } =
             supplement;
         let mut details = Details::of(delivery_controls);
         details.settings = subscription_settings;
+        cleanup.into_iter().for_each(|(topic, cleanup)| details.set_cleanup(topic, cleanup));
         details.kafka = kafka_topics.settings;
         (self.details, self.deduplication_windows) = (Arc::new(details), Arc::new(deduplication_windows));
         self.rename_topics(kafka_topics.names);

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::cleanup::{CleanupChange, CleanupCommand};
 use super::deduplication::{TopicCommand, WindowCommand};
 use super::kafka_settings::KafkaSettings;
 use super::{Attribution, ClusterMap, MetaMachine, MetaRejected, MetaReply, TopicChange, TopicSettingsChange};
@@ -20,6 +21,9 @@ pub struct TopicOptions {
     pub partitioner: Partitioner,
     /// Replaces all Kafka settings.
     pub kafka: Option<KafkaSettings>,
+    /// Changes the queue and compaction settings. [`CleanupCommand`] encodes it.
+    #[serde(skip)]
+    pub cleanup: Option<CleanupChange>,
 }
 
 /// Creates or updates a topic, and sets its options, atomically.
@@ -33,7 +37,10 @@ pub struct OptionsCommand {
 
 impl TopicCommand {
     /// Builds the command with the lowest feature level that can hold the options.
-    pub fn with_options(self, options: TopicOptions) -> MetaCommand {
+    pub fn with_options(self, mut options: TopicOptions) -> MetaCommand {
+        if let Some(change) = options.cleanup.take() {
+            return MetaCommand::Cleanup(Box::new(CleanupCommand::Topic(self, options, change)));
+        }
         if options.kafka.is_some() || options.partitioner != Partitioner::default() {
             return MetaCommand::Options(Box::new(OptionsCommand { topic: self, options }));
         }

@@ -6,16 +6,17 @@
 use std::collections::BTreeMap;
 
 use super::catalog::ResourceChange;
+use super::cleanup::{Cleanup, CleanupChange};
 use super::import::ImportChange;
 use super::kafka_settings::KafkaSettings;
 use super::topic_options::TopicOptions;
 use super::{ClusterMap, Retention, TopicChange, TopicState};
-use crate::level::{DEDUPLICATION_WINDOW_LEVEL, TOPIC_OPTIONS_LEVEL};
+use crate::level::{CLEANUP_LEVEL, DEDUPLICATION_WINDOW_LEVEL, TOPIC_OPTIONS_LEVEL};
 use crate::names::TopicName;
 use crate::partitioner::Partitioner;
 
 /// The settings of a topic.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TopicSettings {
     /// Whether messages are indexed by ordering key. Fixed at creation.
     pub is_keyed: bool,
@@ -35,6 +36,8 @@ pub struct TopicSettings {
     pub deduplication_window_ms: u64,
     /// The settings that Kafka clients have set.
     pub kafka: KafkaSettings,
+    /// The queue and compaction settings.
+    pub cleanup: Cleanup,
 }
 
 /// New values for the fields of [`TopicSettings`] with the same names. `None` leaves a setting as it is.
@@ -48,6 +51,7 @@ pub struct TopicSettingsChange {
     pub labels: Option<BTreeMap<String, String>>,
     pub deduplication_window_ms: Option<u64>,
     pub kafka: Option<KafkaSettings>,
+    pub cleanup: Option<CleanupChange>,
 }
 
 impl ClusterMap {
@@ -63,6 +67,7 @@ impl ClusterMap {
             labels: topic.labels.clone(),
             deduplication_window_ms: self.deduplication_window_ms(topic.id),
             kafka: self.kafka_settings(topic.id).clone(),
+            cleanup: self.cleanup(topic.id),
         }
     }
 }
@@ -80,6 +85,7 @@ impl TopicSettings {
             labels,
             deduplication_window_ms,
             kafka,
+            cleanup,
         } = wanted;
         TopicSettingsChange {
             partitions: Some(partitions).filter(|it| *it != self.partitions),
@@ -89,6 +95,7 @@ impl TopicSettings {
             labels: Some(labels).filter(|it| *it != self.labels),
             deduplication_window_ms: Some(deduplication_window_ms).filter(|it| *it != self.deduplication_window_ms),
             kafka: Some(kafka).filter(|it| *it != self.kafka),
+            cleanup: (cleanup != self.cleanup).then(|| cleanup.as_change()),
         }
     }
 }
@@ -97,8 +104,17 @@ impl TopicSettingsChange {
     /// Joins the two parts in which a command stores a change.
     pub(super) fn from_stored(change: TopicChange, options: TopicOptions) -> Self {
         let TopicChange { partitions, replication_factor, retention, max_message_bytes, labels, .. } = change;
-        let TopicOptions { window_ms: deduplication_window_ms, partitioner: _, kafka } = options;
-        Self { partitions, replication_factor, retention, max_message_bytes, labels, deduplication_window_ms, kafka }
+        let TopicOptions { window_ms: deduplication_window_ms, partitioner: _, kafka, cleanup } = options;
+        Self {
+            partitions,
+            replication_factor,
+            retention,
+            max_message_bytes,
+            labels,
+            deduplication_window_ms,
+            kafka,
+            cleanup,
+        }
     }
 
     /// Splits the change into the two parts that a command stores, without a request id or an etag.
@@ -111,6 +127,7 @@ impl TopicSettingsChange {
             labels,
             deduplication_window_ms,
             kafka,
+            cleanup,
         } = self;
         (
             TopicChange {
@@ -121,19 +138,21 @@ impl TopicSettingsChange {
                 labels,
                 ..TopicChange::new(name)
             },
-            TopicOptions { window_ms: deduplication_window_ms, partitioner: Partitioner::default(), kafka },
+            TopicOptions { window_ms: deduplication_window_ms, partitioner: Partitioner::default(), kafka, cleanup },
         )
     }
 
     /// The next step that applies the change to an imported topic. Settings above the cluster's feature `level` are
     /// left out: a target that is being upgraded still gets the messages, and a mirror sets them afterwards.
     pub fn next_import(self, name: &TopicName, level: u32) -> Option<ImportChange> {
-        let (change, TopicOptions { window_ms, partitioner: _, kafka }) = self.into_stored(name.clone());
+        let (change, TopicOptions { window_ms, partitioner: _, kafka, cleanup }) = self.into_stored(name.clone());
         let window = window_ms.filter(|_| level >= DEDUPLICATION_WINDOW_LEVEL).map(ImportChange::DeduplicationWindow);
+        // A key-value store needs both in one command.
+        let cleanup = cleanup.filter(|_| level >= CLEANUP_LEVEL).map(|it| ImportChange::Cleanup(it, kafka.clone()));
         let kafka = kafka.filter(|_| level >= TOPIC_OPTIONS_LEVEL).map(ImportChange::KafkaSettings);
         let others = Some(change).filter(|it| *it != TopicChange::new(name.clone())).map(ResourceChange::UpdateTopic);
         // The cleanup policy comes before the retention, which it may forbid.
-        window.or(kafka).or(others.map(ImportChange::Resource))
+        window.or(cleanup).or(kafka).or(others.map(ImportChange::Resource))
     }
 
     /// Describes the change for the audit log. The text is replicated state, so a released command's must not change.
@@ -146,6 +165,7 @@ impl TopicSettingsChange {
             labels,
             deduplication_window_ms,
             kafka,
+            cleanup,
         } = self;
         let names = [
             partitions.and(Some("partitions")),
@@ -161,6 +181,7 @@ impl TopicSettingsChange {
                 let pairs = Vec::from_iter(settings.0.iter().map(|(name, value)| format!("{name}={value}")));
                 format!("Kafka settings [{}]", pairs.join(" "))
             }),
+            cleanup.map(CleanupChange::described),
         ];
         names.into_iter().flatten().map(str::to_owned).chain(with_values.into_iter().flatten())
     }
@@ -180,6 +201,7 @@ mod tests {
             labels: Some(BTreeMap::new()),
             deduplication_window_ms: Some(5_000),
             kafka: Some(KafkaSettings([("a".to_owned(), "b".to_owned())].into())),
+            cleanup: Some(CleanupChange { is_queue: Some(true), ..CleanupChange::default() }),
         }
     }
 
@@ -190,7 +212,7 @@ mod tests {
         assert_eq!(
             TopicCommand::Update(change).described(options).2,
             "partitions, replication_factor, retention, max_message_bytes, labels, deduplication_window 5000 ms, \
-             Kafka settings [a=b]"
+             Kafka settings [a=b], queue true"
         );
     }
 

@@ -2,9 +2,12 @@
 
 use std::sync::Arc;
 
+use super::cleanup::Cleanup;
 use super::requests::{Request, RequestKind};
 use super::topic_options::TopicOptions;
-use super::{MetaMachine, MetaRejected, MetaReply, NewTopic, TopicChange, TopicState, deduplication, labels};
+use super::{
+    MetaMachine, MetaRejected, MetaReply, NewTopic, Retention, TopicChange, TopicState, deduplication, labels,
+};
 use crate::ids::TopicId;
 use crate::limits::{
     CLUSTER_PARTITIONS_MAX, MESSAGE_BYTES_CAP, PARTITIONS_MAX, REPLICATION_FACTOR_DEFAULT, REPLICATION_FACTOR_MAX,
@@ -44,7 +47,7 @@ impl MetaMachine {
         new: NewTopic,
         id: Option<TopicId>,
         is_keyed: bool,
-        TopicOptions { window_ms, partitioner, kafka }: TopicOptions,
+        TopicOptions { window_ms, partitioner, kafka, cleanup: change }: TopicOptions,
     ) -> Result<MetaReply, MetaRejected> {
         let request = Request::new(RequestKind::Create, &new.name, &new.request_id)?;
         if let Some(made) = self.requests.subject(&request) {
@@ -56,10 +59,14 @@ impl MetaMachine {
         }
         new.check()?;
         window_ms.map_or(Ok(()), deduplication::check)?;
-        if let Some(settings) = &kafka {
-            self.check_kafka_settings(None, is_keyed, settings)?;
-            settings.check_retention(new.retention)?;
+        let (kafka, change) = (kafka.unwrap_or_default(), change.unwrap_or_default());
+        let cleanup = Cleanup::default().changed(change, &kafka);
+        if !kafka.0.is_empty() {
+            // A keyed topic that is compacted from its creation on is a key-value store.
+            self.check_kafka_settings(None, is_keyed && !cleanup.compacts, &kafka)?;
+            kafka.check_retention(new.retention)?;
         }
+        cleanup.check(change, &kafka, new.retention)?;
         let replication_factor = self.replication_factor(new.replication_factor)?;
         if new.name.counts_against_limits() {
             self.check_capacity(new.partitions)?;
@@ -83,7 +90,8 @@ impl MetaMachine {
         if let Some(window_ms) = window_ms {
             self.set_window(id, window_ms);
         }
-        self.set_kafka_settings(id, kafka.unwrap_or_default());
+        self.set_kafka_settings(id, kafka);
+        self.set_cleanup(id, cleanup, false);
         self.requests.remember(request, id);
         self.topics.insert(new.name, Arc::clone(&topic));
         Ok(MetaReply::TopicCreated { topic, existing: false })
@@ -97,7 +105,7 @@ impl MetaMachine {
     pub(super) fn update_topic_with(
         &mut self,
         change: TopicChange,
-        TopicOptions { window_ms, kafka, .. }: TopicOptions,
+        TopicOptions { window_ms, kafka, cleanup: cleanup_change, .. }: TopicOptions,
     ) -> Result<MetaReply, MetaRejected> {
         let name = &change.name;
         let request = Request::new(RequestKind::Update, name, &change.request_id)?;
@@ -125,6 +133,12 @@ impl MetaMachine {
             self.kafka_settings(topic.id).check_retention(retention)?;
         }
         let mut changed = TopicState::clone(topic);
+        let cleanup_change = cleanup_change.unwrap_or_default();
+        let age_ms = changed.retention.age_ms.filter(|_| cleanup_change.is_queue != Some(true));
+        changed.retention = change.retention.unwrap_or(Retention { age_ms, ..changed.retention });
+        let new_kafka = kafka.as_ref().unwrap_or(self.kafka_settings(topic.id));
+        let cleanup = self.details.cleanup(topic.id).changed(cleanup_change, new_kafka);
+        cleanup.check(cleanup_change, new_kafka, changed.retention)?;
         if let Some(factor) = change.replication_factor {
             changed.replication_factor = self.replication_factor(Some(factor))?;
         }
@@ -144,13 +158,14 @@ impl MetaMachine {
             let new = changed.partition_count()..changed.partition_count() + more;
             changed.partitions.extend(self.place(changed.id, new, changed.replication_factor));
         }
-        changed.retention = change.retention.unwrap_or(changed.retention);
         changed.max_message_bytes = change.max_message_bytes.unwrap_or(changed.max_message_bytes);
         changed.labels = change.labels.unwrap_or(changed.labels);
         let is_window_changed = window_ms.is_some_and(|window_ms| self.set_window(changed.id, window_ms));
         let is_kafka_changed = kafka.is_some_and(|settings| self.set_kafka_settings(changed.id, settings));
+        let is_cleanup_changed = self.set_cleanup(changed.id, cleanup, cleanup_change.compacts_now);
+        let is_option_changed = is_window_changed || is_kafka_changed || is_cleanup_changed;
         // An update that changes nothing leaves the etag alone, so that repeating one is harmless.
-        if is_window_changed || is_kafka_changed || self.topics.get(name).is_none_or(|topic| changed != **topic) {
+        if is_option_changed || self.topics.get(name).is_none_or(|topic| changed != **topic) {
             self.version += 1;
             changed.etag = self.version;
         }

@@ -1,7 +1,7 @@
 //! Individually deleted messages.
 //!
-//! The log is never rewritten: a deleted message stays on disk until retention removes its log segment. Until then its
-//! offset is recorded here, and readers skip it.
+//! A deleted message stays on disk until retention removes its log segment, or a [rewrite](super::rewrite) leaves it
+//! out. Its offset is recorded here, and readers skip it.
 
 use std::ops::Range;
 
@@ -29,8 +29,8 @@ pub struct Deleted {
 pub enum DeletionRejected {
     /// The deleted messages of the partition would form too many separate ranges.
     #[error(
-        "the partition's deleted messages form {DELETED_RANGES_MAX} separate ranges, which is the limit: delete messages \
-         next to them, or wait until retention has removed some"
+        "the partition's deleted messages form {DELETED_RANGES_MAX} separate ranges, which is the limit: try again \
+         once a rewrite has freed them; `quorate topic get` shows its progress"
     )]
     TooScattered,
 }
@@ -73,9 +73,24 @@ impl Deleted {
     }
 
     /// The deleted offsets that retention hasn't removed.
-    pub(super) fn ranges(&self) -> impl Iterator<Item = Range<Offset>> {
+    pub fn ranges(&self) -> impl Iterator<Item = Range<Offset>> {
         let kept = self.places.intervals().map(|places| places.start.offset.max(self.log_start)..places.end.offset);
         kept.filter(|range| !range.is_empty())
+    }
+
+    /// Number of separate ranges.
+    pub(super) fn range_count(&self) -> usize {
+        self.places.len()
+    }
+
+    /// Forgets `freed`, whose records a rewrite has removed. The offsets before `first_offset` stay deleted.
+    pub(super) fn forget(&mut self, freed: &[Range<Offset>], first_offset: Offset) {
+        let mut gone = Settled::default();
+        freed.iter().for_each(|range| gone.insert(places_of(&(range.start.max(first_offset)..range.end))));
+        let kept: Vec<_> = self.ranges().flat_map(|range| gone.gaps(places_of(&range))).collect();
+        self.count = kept.iter().map(count).sum();
+        self.places = Settled::default();
+        kept.into_iter().for_each(|places| self.places.insert(places));
     }
 
     /// Drops the state of messages before `log_start`, which retention has removed.

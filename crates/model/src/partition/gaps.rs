@@ -43,6 +43,10 @@ impl Gaps {
         overlapping.filter_map(|gap| gap.end.min(range.end).checked_since(gap.start.max(range.start))).sum()
     }
 
+    pub(super) fn first(&self) -> Option<Range<Offset>> {
+        self.ranges.first().cloned()
+    }
+
     pub(super) fn trim_to(&mut self, log_start: Offset) {
         self.ranges.retain(|gap| gap.end > log_start);
     }

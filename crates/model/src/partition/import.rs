@@ -9,8 +9,10 @@ use std::ops::Range;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::block::Block;
 use super::commit::HalfMessage;
 use super::kafka_transactions::{AbortedRange, placeholder};
+use super::rewrite::SourceMarks;
 use super::subscription::SubscriptionState;
 use super::{
     AppendRejected, Appended, LogSegment, OutboxEntry, PartitionMachine, Payload, TransactionOutbox, to_index,
@@ -54,6 +56,15 @@ pub struct ImportedBatch {
     pub batch: Bytes,
 }
 
+/// A part of a log that is read from a data directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LogPart {
+    /// A batch that was appended.
+    Batch(ImportedBatch),
+    /// Copies.
+    Block(Block),
+}
+
 /// An idempotent step of an import. A new variant needs a new command tag.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ImportStep {
@@ -93,6 +104,15 @@ pub enum ImportStep {
         /// The placeholders.
         batch: Payload,
     },
+    /// Append a block of a rewritten log, if it begins at the end of this one.
+    Block {
+        /// As in [`ImportedBatch`].
+        time_ms: u64,
+        /// The block.
+        block: Block,
+    },
+    /// Note what a mirror has seen of its source.
+    Source(SourceMarks),
 }
 
 impl ImportStep {
@@ -103,7 +123,9 @@ impl ImportStep {
             | Self::SkipTo(_)
             | Self::FinishAndSkip { .. }
             | Self::RemoveBefore(_)
-            | Self::Placeholders { .. } => Tag::ImportGapStep,
+            | Self::Placeholders { .. }
+            | Self::Block { .. }
+            | Self::Source(_) => Tag::ImportGapStep,
         }
     }
 }
@@ -187,7 +209,11 @@ impl PartitionMachine {
             end: self.stable_offset(),
             released_ms: self.lanes.released_ms(),
             subscriptions: self.subscriptions.states().clone(),
-            deleted: freed.into_iter().chain(self.deleted.ranges()).collect(),
+            deleted: freed
+                .into_iter()
+                .chain(self.rewrites().freed.iter().cloned())
+                .chain(self.deleted.ranges())
+                .collect(),
             staged: self.outgoing.staged().map(|(number, batch)| (number, batch.clone())).collect(),
             held: self.commits.held().clone(),
         }
@@ -198,9 +224,12 @@ impl PartitionMachine {
         use PartitionCommand as C;
         match command {
             _ if !self.is_importing() => None,
-            C::ImportBatch(_) | C::ImportStep(_) | C::CloseSegment | C::TrimTo { .. } | C::EndSubscription { .. } => {
-                None
-            }
+            C::ImportBatch(_)
+            | C::ImportStep(_)
+            | C::CloseSegment
+            | C::TrimTo { .. }
+            | C::EndSubscription { .. }
+            | C::Cleanup(_) => None,
             C::Append { .. }
             | C::AppendScoped { .. }
             | C::AppendMerged(_)
@@ -267,6 +296,10 @@ impl PartitionMachine {
                     changes.extend(self.add_gap(index + 1, gap.end));
                 }
             }),
+            ImportStep::Block { time_ms, block } => {
+                self.import_block(index, time_ms, block).map(|more| changes.extend(more))
+            }
+            ImportStep::Source(marks) => self.begin_import(Offset::ZERO).map(|()| self.parts.rewrites.source = marks),
             ImportStep::SkipTo(offset) => self.begin_import(Offset::ZERO).map(|()| self.skip_to(offset)),
             ImportStep::RemoveBefore(offset) => self.begin_import(Offset::ZERO).map(|()| {
                 self.remove_before(&(Offset::ZERO..offset), &[]);
@@ -279,6 +312,19 @@ impl PartitionMachine {
         };
         let end = outcome.map(|()| Appended { base_offset: self.next_offset, count: 0, duplicate: false });
         Applied { reply: Reply::Partition(end), changes, effects: Vec::new() }
+    }
+
+    fn import_block(&mut self, index: u64, time_ms: u64, block: Block) -> Result<Vec<Change>, AppendRejected> {
+        let Range { start, end } = block.summary.offsets;
+        if end > OFFSET_MAX {
+            return Err(AppendRejected::OffsetsExhausted { next_offset: end });
+        }
+        self.begin_import(start)?;
+        if end <= self.next_offset {
+            return Ok(Vec::new());
+        }
+        let appended = if start == self.next_offset { self.append_block(index, time_ms, block) } else { None };
+        appended.ok_or(AppendRejected::ImportGap { next_offset: self.next_offset, offset: start })
     }
 
     fn import_placeholders(&mut self, index: u64, time_ms: u64, base_offset: Offset, batch: Payload) -> Applied {

@@ -20,7 +20,7 @@ classify!(PartitionMachine {
     commits: PendingTransactions | Retries,
     streams: Messages,
     import: Statistics,
-    parts: GroupOffsets | KafkaSessions | Deletions | Gaps,
+    parts: GroupOffsets | KafkaSessions | Deletions | Gaps | Messages | Statistics,
 });
 
 classify!(Parts {
@@ -28,4 +28,5 @@ classify!(Parts {
     kafka_transactions: KafkaSessions,
     first_offset: Deletions,
     gaps: Gaps,
+    rewrites: Messages | Deletions | Statistics,
 });

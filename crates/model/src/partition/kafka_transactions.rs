@@ -122,6 +122,7 @@ impl PartitionMachine {
         require("start <= stable <= end", [self.log_start(), self.stable_offset(), self.next_offset].is_sorted())?;
         self.kafka_transactions().check_invariants(self.next_offset)?;
         self.check_gaps()?;
+        self.check_rewrites()?;
         self.coordinator().check_invariants()
     }
 }

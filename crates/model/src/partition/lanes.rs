@@ -35,6 +35,17 @@ pub struct LaneRow {
 }
 
 impl LaneRow {
+    /// The rows of a batch in the log entry `index`. Its delayed messages are due after `released_ms`. Messages that
+    /// are delivered in log order get none.
+    pub(super) fn of(index: u64, base: Offset, records: &[Record], released_ms: u64) -> Vec<Self> {
+        let row = |((offset, number), record): (_, &Record)| {
+            let lane = Lane::of(record)?;
+            let due_ms = if lane.delayed { record.options.deliver_at_ms.max(released_ms.saturating_add(1)) } else { 0 };
+            Some(Self { lane, candidate: Candidate::of(LanePosition { due_ms, offset }, record), index, number })
+        };
+        (base.get()..).map(Offset::new).zip(0..).zip(records).filter_map(row).collect()
+    }
+
     /// Offset of the first message in the same batch.
     pub fn base_offset(&self) -> Offset {
         Offset::new(self.candidate.place.offset.get().saturating_sub(u64::from(self.number)))
@@ -84,19 +95,8 @@ impl Lanes {
 
     /// Indexes the batch of log entry `index`, and returns its rows. Messages that are delivered in log order get none.
     pub(super) fn append(&mut self, index: u64, base: Offset, records: &[Record]) -> Vec<LaneRow> {
-        let mut rows = Vec::new();
-        for ((offset, number), record) in (base.get()..).map(Offset::new).zip(0..).zip(records) {
-            let Some(lane) = Lane::of(record) else { continue };
-            let due_ms =
-                if lane.delayed { record.options.deliver_at_ms.max(self.released_ms.saturating_add(1)) } else { 0 };
-            self.ends.insert(lane, offset.next());
-            rows.push(LaneRow {
-                lane,
-                candidate: Candidate::of(LanePosition { due_ms, offset }, record),
-                index,
-                number,
-            });
-        }
+        let rows = LaneRow::of(index, base, records, self.released_ms);
+        self.ends.extend(rows.iter().map(|row| (row.lane, row.candidate.place.offset.next())));
         rows
     }
 

@@ -12,6 +12,7 @@
 //! ```
 
 mod copies;
+mod rewritten;
 
 use serde::{Deserialize, Serialize};
 

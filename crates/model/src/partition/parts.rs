@@ -48,6 +48,8 @@ parts! {
     3 => first_offset: crate::ids::Offset;
     /// The offsets that a restore or a promotion has skipped.
     4 => gaps: super::gaps::Gaps;
+    /// Compaction and erasure.
+    5 => rewrites: super::rewrite::Rewrites;
 }
 
 impl Parts {
@@ -57,6 +59,6 @@ impl Parts {
 
     /// Whether a part is used that feature level 3 doesn't know.
     pub(super) fn need_level_4(&self) -> bool {
-        self.gaps != super::gaps::Gaps::default()
+        self.gaps != super::gaps::Gaps::default() || self.rewrites != super::rewrite::Rewrites::default()
     }
 }

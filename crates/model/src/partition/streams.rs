@@ -104,6 +104,8 @@ pub struct IndexScope {
     pub periods: Vec<Offset>,
     /// Rows of other offsets are ignored: retention has removed their messages, or they are newer than the lookup.
     pub offsets: Range<Offset>,
+    /// The last rewrite. The rows of the offsets before its end are apart from the periods.
+    pub copies: super::rewrite::Generation,
 }
 
 /// The replicated state of a partition's streams.
@@ -120,23 +122,38 @@ pub(super) struct Streams {
 
 impl Streams {
     pub(super) fn scope(&self, offsets: Range<Offset>) -> IndexScope {
-        IndexScope { periods: self.previous_period.into_iter().chain([self.period]).collect(), offsets }
+        let periods = self.previous_period.into_iter().chain([self.period]).collect();
+        IndexScope { periods, offsets, ..IndexScope::default() }
     }
 
     /// Indexes the batch of the log entry `index`. Messages without a key belong to no stream.
     pub(super) fn append(&mut self, index: u64, base: Offset, records: &[Record]) -> Option<StreamRows> {
-        let mut rows = Vec::with_capacity(records.len());
-        for ((offset, position), record) in (base.get()..).map(Offset::new).zip(0..).zip(records) {
-            let key = StreamKey::of(&record.ordering_key);
+        for record in records {
             if self.recent.len() >= RECENT_KEYS {
                 self.recent.pop_front();
             }
-            self.recent.push_back(key.fingerprint());
-            if !record.ordering_key.is_empty() {
-                rows.push((key, StreamRow { offset, index, position, copy: encode_alone(record, COPY_BYTES_MAX) }));
-            }
+            self.recent.push_back(StreamKey::of(&record.ordering_key).fingerprint());
         }
+        let rows: Vec<_> = stream_rows(index, base, records).collect();
         (!rows.is_empty()).then_some(StreamRows { period: self.period, rows })
+    }
+
+    /// Indexes messages whose offsets aren't consecutive.
+    pub(super) fn append_sparse(&mut self, rows: Vec<(StreamKey, StreamRow)>) -> StreamRows {
+        self.recent.clear();
+        StreamRows { period: self.period, rows }
+    }
+
+    /// Starts a period at `offset`. Returns the oldest one if there are now three.
+    pub(super) fn begin_period(&mut self, offset: Offset) -> Option<Offset> {
+        let previous = std::mem::replace(&mut self.period, offset);
+        if previous < offset { self.previous_period.replace(previous) } else { None }
+    }
+
+    /// Drops the period before `offset`, at which a period starts. Returns the oldest period to keep.
+    pub(super) fn drop_periods_before(&mut self, offset: Offset) -> Offset {
+        self.previous_period = self.previous_period.filter(|period| *period >= offset);
+        self.previous_period.unwrap_or(self.period)
     }
 
     /// Whether the streams in `keys` are known to have no message from `since` up to the log's `end`.
@@ -156,4 +173,17 @@ impl Streams {
         self.period = log.end;
         Some(self.previous_period.unwrap_or(self.period))
     }
+}
+
+/// The rows of the batch in the log entry `index`.
+pub(super) fn stream_rows(
+    index: u64,
+    base: Offset,
+    records: &[Record],
+) -> impl Iterator<Item = (StreamKey, StreamRow)> {
+    let numbered = (base.get()..).map(Offset::new).zip(0..).zip(records);
+    numbered.filter(|(_, record)| !record.ordering_key.is_empty()).map(move |((offset, position), record)| {
+        let copy = encode_alone(record, COPY_BYTES_MAX);
+        (StreamKey::of(&record.ordering_key), StreamRow { offset, index, position, copy })
+    })
 }

@@ -193,6 +193,8 @@ impl World {
                 }
                 Change::IndexBlock(_)
                 | Change::Checkpoint
+                | Change::Block(_)
+                | Change::Rewritten
                 | Change::Ids(_)
                 | Change::Aborted(_)
                 | Change::Streams(_)

@@ -106,6 +106,7 @@ impl Reference {
             | MetaCommand::Settings(_)
             | MetaCommand::SkipIds
             | MetaCommand::Options(_)
+            | MetaCommand::Cleanup(_)
             | MetaCommand::AuditPublished { .. } => {
                 unreachable!("not among the commands to try")
             }

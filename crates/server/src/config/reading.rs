@@ -115,6 +115,7 @@ impl Reading {
             partitions_per_node: self.size("limits.partitions_per_node"),
             streams_per_connection: u32::try_from(self.integer("limits.streams_per_connection")).unwrap_or(u32::MAX),
             catch_up_bytes_per_second: self.integer("limits.catch_up_bytes_per_second"),
+            rewrite_bytes_per_second: self.integer("limits.rewrite_bytes_per_second"),
             drain_ms: self.integer("limits.drain_ms"),
             threads: self.size("limits.threads"),
         };

@@ -372,6 +372,11 @@ impl EngineControl for RocksControl {
         self.reclaimer.set_disk_is_low(is_low);
     }
 
+    fn erase(&self) -> BoxFuture<'static, Result<(), StorageError>> {
+        let outcome = self.reclaimer.erase();
+        Box::pin(async { outcome.await.unwrap_or(Err(StorageError::Closed)) })
+    }
+
     fn close(&self) -> BoxFuture<'static, ()> {
         let (reader, scrub_reader) = (Arc::clone(&self.reader), Arc::clone(&self.scrub_reader));
         let (reclaimer, db) = (Arc::clone(&self.reclaimer), self.db.upgrade());

@@ -1,3 +1,4 @@
+mod erase;
 mod sweep;
 
 use std::collections::BTreeMap;
@@ -40,6 +41,9 @@ pub(super) struct Reclaimer {
 #[derive(Clone)]
 pub(super) struct Trims(Arc<Shared>);
 
+/// Takes the outcome of an erasure.
+type Erased = oneshot::Sender<Result<(), StorageError>>;
+
 /// The deleted key range of each replica.
 type Trimmed = BTreeMap<ReplicaId, Range<Vec<u8>>>;
 
@@ -79,6 +83,10 @@ struct State {
     /// The target garbage share of a journal collection that was interrupted.
     unfinished: Option<f64>,
     periodic: Option<Periodic>,
+    /// Waits for an erasure, for which the journal isn't sealed yet.
+    asked_erasure: Option<Erased>,
+    /// Waits for an erasure that the next pass runs.
+    erasure: Option<Erased>,
     /// The next pass starts without delay.
     is_urgent: bool,
     disk_is_low: bool,
@@ -129,6 +137,9 @@ impl Trims {
         self.0.schedule().begin(work, Instant::now());
         let mut state = self.0.lock();
         state.periodic = state.periodic.max(Some(work));
+        if work == Periodic::Erase {
+            state.erasure = state.asked_erasure.take();
+        }
         drop(state);
         self.start_pass();
         Ok(())
@@ -204,8 +215,17 @@ impl Shared {
     }
 
     fn periodic_work(&self) -> Option<Periodic> {
-        let disk_is_low = self.lock().disk_is_low;
-        self.schedule().due(Instant::now(), disk_is_low)
+        let (disk_is_low, is_asked) = {
+            let state = self.lock();
+            (state.disk_is_low, state.asked_erasure.is_some())
+        };
+        is_asked.then_some(Periodic::Erase).or_else(|| self.schedule().due(Instant::now(), disk_is_low))
+    }
+
+    /// Leaves the disk to others for a time. Fails at once when the storage closes.
+    fn rest(&self, time: Duration) -> Result<(), StorageError> {
+        let waited = self.changed.wait_timeout_while(self.lock(), time, |state| !state.closing);
+        if waited.unwrap_or_else(PoisonError::into_inner).0.closing { Err(StorageError::Closed) } else { Ok(()) }
     }
 
     fn schedule(&self) -> MutexGuard<'_, Schedule> {
@@ -266,6 +286,13 @@ impl Reclaimer {
         Trims(Arc::clone(&self.shared))
     }
 
+    /// Asks for an erasure. It begins with the writer's next tick.
+    pub(super) fn erase(&self) -> oneshot::Receiver<Result<(), StorageError>> {
+        let (erased, outcome) = oneshot::channel();
+        self.shared.lock().asked_erasure = Some(erased);
+        outcome
+    }
+
     pub(super) fn set_disk_is_low(&self, is_low: bool) {
         let mut state = self.shared.lock();
         if !std::mem::replace(&mut state.disk_is_low, is_low) && is_low {
@@ -314,6 +341,13 @@ fn collect_journal(
 
 /// Runs one pass. Returns false if too little was deleted to justify a compaction.
 fn reclaim(db: &DB, files: &JournalFiles, task: &Task, shared: &Shared) -> Result<bool, StorageError> {
+    if task.periodic == Some(Periodic::Erase) {
+        let erased = shared.lock().erasure.take();
+        if let Some(erased) = erased {
+            // The caller tries again after a failure, and may have stopped waiting.
+            let _ = erased.send(erase::run(db, files, task, shared));
+        }
+    }
     let is_sweep = task.periodic == Some(Periodic::Sweep);
     collect_journal(db, files, task, shared, if is_sweep { shared.sweep_bytes } else { 0 })?;
     if task.periodic.is_some() {

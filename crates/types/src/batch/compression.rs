@@ -67,6 +67,16 @@ pub(super) fn with_scratch<T>(len: usize, work: impl FnOnce(&mut [u8]) -> T) -> 
     })
 }
 
+/// Compresses bytes that hold several batches, with zstd.
+pub fn compress_block(content: &[u8]) -> Bytes {
+    compress_zstd(content).expect("the output has zstd's own upper limit").into()
+}
+
+/// Reverts [`compress_block`]. The caller limits `len`, the size of the result.
+pub fn decompress_block(compressed: Bytes, len: u32) -> Result<Bytes, BatchError> {
+    decompress(Codec::Zstd, compressed, len)
+}
+
 /// Decompresses a payload.
 pub(super) fn decompress(codec: Codec, payload: Bytes, uncompressed_len: u32) -> Result<Bytes, BatchError> {
     if codec == Codec::None {

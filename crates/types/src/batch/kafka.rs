@@ -25,6 +25,8 @@ pub use refused::Refused;
 pub(super) use stored::{Unpacked, check_header};
 pub use view::drop_outdated_forms;
 
+pub(super) use self::view::compaction_key;
+pub use self::view::{TOMBSTONE_ATTRIBUTE, is_tombstone};
 use super::{HEADER_BYTES, RecordBatch};
 
 impl RecordBatch {

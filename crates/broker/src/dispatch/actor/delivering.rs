@@ -131,13 +131,15 @@ impl DispatchLoop {
         reserved
     }
 
-    /// Reads the messages of deliveries. `None` marks one that retention has removed: it needs no delivery or
-    /// settlement.
+    /// Reads the messages of deliveries. `None` marks one that retention or a rewrite has removed: it needs no
+    /// delivery or settlement.
     async fn records_of(&mut self, deliveries: &[Delivery]) -> Result<Vec<Option<Record>>, ApiError> {
         let positions: Vec<Position> = deliveries.iter().map(|delivery| delivery.position).collect();
         let records = self.records.at(&positions).await?;
         let log_start = self.progress.borrow().log_start;
-        let is_removed = |position: &Position| position.offset() < log_start;
+        let is_removed = |position: &Position| {
+            position.offset() < log_start || self.group.first_present(position.offset()) > position.offset()
+        };
         let records = positions.iter().zip(records);
         records.map(|(position, record)| if is_removed(position) { Ok(None) } else { record.map(Some) }).collect()
     }

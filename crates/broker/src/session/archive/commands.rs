@@ -1,8 +1,12 @@
 //! Checks a request of `ImportPartition`, and turns it into log entries.
 
+use std::ops::Range;
+
 use quorate_model::level::{GAPS_LEVEL, KAFKA_LEVEL, PUBLISHERS_LEVEL};
-use quorate_model::limits::{IMPORT_BATCHES_MAX, MESSAGE_BYTES_CAP};
+use quorate_model::limits::{IMPORT_BATCHES_MAX, IMPORT_BLOCKS_MAX, MESSAGE_BYTES_CAP};
+use quorate_model::partition::block::Block;
 use quorate_model::partition::import::{ImportStep, ImportedBatch, Positions};
+use quorate_model::partition::rewrite::SourceMarks;
 use quorate_model::partition::{Payload, gaps, kafka_transactions};
 use quorate_model::{ClusterMap, Offset, PartitionCommand, PartitionId, Reason, RecordBatch};
 use quorate_proto::v1;
@@ -23,6 +27,7 @@ pub(super) fn of(
         append_offset,
         removed_before_offset,
         positions,
+        source,
         finish,
         skipped_offsets,
     } = request;
@@ -32,8 +37,15 @@ pub(super) fn of(
     if batches.len() > IMPORT_BATCHES_MAX {
         return invalid("batches", &batches.len(), &format!("at most {IMPORT_BATCHES_MAX}"));
     }
-    let has_gaps = append_offset.is_some() || skipped_offsets > 0 || batches.iter().any(|it| it.gap_offsets > 0);
-    if has_gaps || removed_before_offset.is_some() {
+    // Each block may decompress to many times its size.
+    let blocks = batches.iter().filter(|it| !it.block.is_empty()).count();
+    if blocks > IMPORT_BLOCKS_MAX {
+        return invalid("batches", &format!("{blocks} blocks"), &format!("at most {IMPORT_BLOCKS_MAX}"));
+    }
+    let has_gaps = append_offset.is_some()
+        || skipped_offsets > 0
+        || batches.iter().any(|it| it.gap_offsets > 0 || !it.block.is_empty());
+    if has_gaps || source.is_some() || removed_before_offset.is_some() {
         require_level(GAPS_LEVEL, map)?;
     }
     let step = PartitionCommand::ImportStep;
@@ -46,6 +58,9 @@ pub(super) fn of(
     if !positions.is_empty() {
         commands.push(step(ImportStep::Positions(checked_positions(&positions, map)?)));
     }
+    commands.extend(source.map(|v1::SourceMarks { compacted_offset, freeing_rounds }| {
+        step(ImportStep::Source(SourceMarks { compacted_offset: Offset::new(compacted_offset), freeing_rounds }))
+    }));
     let series = fastrand::u32(..);
     match (finish, skipped_offsets) {
         (false, 0) => Ok(commands),
@@ -63,7 +78,30 @@ fn of_batch(
     time_ms: u64,
     map: &ClusterMap,
 ) -> Result<PartitionCommand, ApiError> {
-    let v1::ExportedBatch { base_offset, appended_ms, released_ms, batch, publishers, gap_offsets } = exported;
+    let v1::ExportedBatch {
+        base_offset,
+        appended_ms,
+        released_ms,
+        batch,
+        publishers,
+        gap_offsets,
+        block,
+        block_offsets,
+    } = exported;
+    if !block.is_empty() {
+        let block = Block::decode(&block).map_err(|error| malformed("block", &error))?;
+        let Range { start, end } = block.summary.offsets;
+        if (start.get(), end.checked_since(start)) != (base_offset, Some(block_offsets))
+            || !batch.is_empty()
+            || gap_offsets > 0
+        {
+            let expected = format!("the offsets {start} to {end} of `block`, without `batch` and `gap_offsets`");
+            return Err(ApiError::invalid(Reason::InvalidArgument, "block_offsets", &block_offsets, &expected));
+        }
+        let block =
+            block.checked(partition).map_err(|why| ApiError::new(Reason::CorruptBatch, format!("block: {why}")))?;
+        return Ok(PartitionCommand::ImportStep(ImportStep::Block { time_ms, block }));
+    }
     let (base_offset, end) = (Offset::new(base_offset), Offset::new(base_offset.saturating_add(gap_offsets)));
     if gap_offsets > 0 {
         if !batch.is_empty() {

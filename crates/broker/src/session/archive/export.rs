@@ -7,14 +7,14 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_consensus::RaftGroup;
+use quorate_consensus::{Piece, RaftGroup};
 use quorate_model::limits::{BATCH_RECORDS_MAX, IMPORT_BATCHES_MAX, IMPORT_BYTES, POSITIONS_BYTES_MAX};
+use quorate_model::partition::block::Block;
 use quorate_model::partition::gaps;
 use quorate_model::partition::kafka_transactions::placeholder;
-use quorate_model::partition::subscription::{Lane, LanePosition};
 use quorate_model::{Executed, Offset, PartitionMachine, Reason, RecordBatch};
 use quorate_proto::internal::FetchExportRequest;
-use quorate_proto::v1::{ExportPartitionRequest, ExportPartitionResponse, ExportedBatch, ExportedRange};
+use quorate_proto::v1::{ExportPartitionRequest, ExportPartitionResponse, ExportedBatch, ExportedRange, SourceMarks};
 use quorate_storage::StoredBatch;
 
 use super::partition_of;
@@ -24,6 +24,7 @@ use crate::limits::OUTGOING_CONFIRM_PAUSE;
 use crate::pacing::pace_decompression;
 use crate::routing::batch_parts;
 use crate::routing::cluster::Leader;
+use crate::routing::fetch::corrupt;
 use crate::routing::peers::Traffic;
 use crate::routing::router::Routing;
 use crate::session::Session;
@@ -72,12 +73,12 @@ struct Page {
 
 impl Page {
     fn push(&mut self, batch: ExportedBatch) {
-        self.bytes += batch.batch.len() + batch.publishers.len();
+        self.bytes += batch.batch.len() + batch.publishers.len() + batch.block.len();
         self.batches.push(batch);
     }
 
     fn is_full(&self) -> bool {
-        self.bytes >= IMPORT_BYTES || self.batches.len() == IMPORT_BATCHES_MAX
+        self.bytes >= IMPORT_BYTES || self.batches.len() >= IMPORT_BATCHES_MAX
     }
 }
 
@@ -108,11 +109,20 @@ impl Exporter {
             append_offset: Some(machine.append_offset().get()).filter(|offset| *offset > machine.next_offset().get()),
             removed_before_offset: machine.removed_before().get(),
             open_transactions: if lists_open { open_transactions(machine) } else { Vec::new() },
+            generation: machine.rewrites().finished.index,
+            compacted_offset: machine.rewrites().compacted_offset().get(),
+            freeing_rounds: machine.rewrites().freeing_rounds,
+            source: Some(SourceMarks {
+                compacted_offset: machine.rewrites().source.compacted_offset.get(),
+                freeing_rounds: machine.rewrites().source.freeing_rounds,
+            }),
             ..ExportPartitionResponse::default()
         });
         let mut page = page.ok_or_else(ApiError::unexpected_reply)?;
         page.time_ms = session.cluster.env.wall_clock_ms();
         if request.positions {
+            // An incremental copy needs no batches to miss deletions.
+            self.check_rewrites(Offset::new(u64::MAX), request)?;
             page.positions = self.positions(deadline.within(SENDING_TIME.min(deadline.remaining() / 2))).await?;
         }
         if let Some(from) = request.from_offset {
@@ -122,8 +132,27 @@ impl Exporter {
                 Err(error) if error.reason() == Reason::OffsetOutOfRange && from <= end => Vec::new(),
                 other => other?,
             };
+            // A rewrite may have finished during the read.
+            page.compacted_offset = self.check_rewrites(Offset::new(from.max(page.log_start_offset)), request)?.get();
         }
         Ok(page)
+    }
+
+    /// Refuses a caller whose copy would keep deleted data or lack keys. Returns the compacted offset.
+    fn check_rewrites(&self, from: Offset, request: ExportPartitionRequest) -> Result<Offset, ApiError> {
+        let looked = self.group.look(|machine| {
+            let rewrites = machine.rewrites();
+            (rewrites.compacted_offset(), rewrites.tombstone_floor(), rewrites.freeing_rounds)
+        });
+        let (compacted, floor, freeing_rounds) = looked.unwrap_or_default();
+        if !request.reads_blocks && (from < compacted || freeing_rounds > 1) {
+            let text = format!("{} was compacted or erased; copying it needs version 0.3 of this command", self.label);
+            return Err(ApiError::new(Reason::CompactedPast, text));
+        }
+        if from.max(Offset::new(request.seen_compacted_offset)) < floor {
+            return Err(ApiError::compacted_past(&self.label, from, floor));
+        }
+        Ok(compacted)
     }
 
     async fn positions(&self, until: Deadline) -> Result<Bytes, ApiError> {
@@ -144,50 +173,66 @@ impl Exporter {
 
     async fn batches(&self, mut from: Offset, request: ExportPartitionRequest) -> Result<Vec<ExportedBatch>, ApiError> {
         let (mut page, mut released_ms) = (Page::default(), request.released_ms);
-        loop {
-            let step = self.step(from, request.uncommitted).await?;
-            let first = step.first().map_or_else(|| self.group.after_gap(from), |stored| stored.base_offset).max(from);
-            if first > from {
-                self.add_gap(&mut page, from..first, released_ms, request.reads_gaps)?;
-            }
-            let Some(last) = step.last().filter(|_| !page.is_full()) else { return Ok(page.batches) };
-            from = last.end_offset();
-            for stored in self.without_aborted(step, first).await? {
+        while !page.is_full() {
+            let piece = self.group.read_piece(from, STEP_BYTES).await;
+            let (step, end) = match piece.map_err(|error| ApiError::from_read(error, &self.label))? {
+                Piece::Block(block) if request.reads_blocks => {
+                    let end = block.summary.offsets.end;
+                    page.push(ExportedBatch { released_ms, ..self.exported_block(block, from)? });
+                    from = end;
+                    continue;
+                }
+                Piece::Block(block) => {
+                    let batches = block.batches().map_err(|error| corrupt(from, &error.to_string()))?;
+                    let rest = batches.iter().filter(|copy| copy.offsets().end > from);
+                    (rest.map(StoredBatch::from).collect(), block.summary.offsets.end)
+                }
+                Piece::Gap(gap) => (Vec::new(), gap.end),
+                Piece::Batches(mut step) => {
+                    // Readers go further if DeleteRecords has passed the start of an open transaction.
+                    let stable = self.group.look(PartitionMachine::stable_offset).unwrap_or_default();
+                    step.retain(|stored| request.uncommitted || stored.end_offset() <= stable);
+                    let Some(end) = step.last().map(StoredBatch::end_offset) else { break };
+                    (step, end)
+                }
+            };
+            for stored in self.without_aborted(step, from).await? {
+                self.add_gap(&mut page, from..stored.base_offset, released_ms, request.reads_gaps)?;
                 released_ms = self.released_before(&stored, released_ms).await?;
+                let first = std::mem::replace(&mut from, stored.end_offset());
                 for part in self.readable(stored, first, request.reads_kafka_batches).await? {
-                    let StoredBatch { base_offset, batch, appended_ms, .. } = part;
-                    let (base_offset, (batch, publishers)) = (base_offset.get(), RecordBatch::split_stored(batch));
-                    page.push(ExportedBatch {
-                        base_offset,
-                        appended_ms,
-                        released_ms,
-                        batch,
-                        publishers,
-                        gap_offsets: 0,
-                    });
                     if page.is_full() {
                         return Ok(page.batches);
                     }
+                    let StoredBatch { base_offset, batch, appended_ms, .. } = part;
+                    let (base_offset, (batch, publishers)) = (base_offset.get(), RecordBatch::split_stored(batch));
+                    let times = ExportedBatch { appended_ms, released_ms, ..ExportedBatch::default() };
+                    page.push(ExportedBatch { base_offset, batch, publishers, ..times });
                 }
             }
+            self.add_gap(&mut page, from..end, released_ms, request.reads_gaps)?;
+            from = end;
         }
+        Ok(page.batches)
     }
 
-    /// Reads the next batches.
-    async fn step(&self, from: Offset, uncommitted: bool) -> Result<Vec<StoredBatch>, ApiError> {
-        let failed = |error| ApiError::from_read(error, &self.label);
-        if uncommitted {
-            return self.group.read_uncommitted(from, STEP_BYTES).await.map_err(failed);
+    /// The part of a block from an offset on.
+    fn exported_block(&self, mut block: Block, from: Offset) -> Result<ExportedBatch, ApiError> {
+        let Range { start, end } = block.summary.offsets;
+        if start < from {
+            let partition = self.group.look(PartitionMachine::partition).ok_or_else(ApiError::unexpected_reply)?;
+            let batches = block.batches().map_err(|error| corrupt(from, &error.to_string()))?;
+            block = Block::of(partition, from..end, &batches, &block.versions)?;
         }
-        let mut step = self.group.read(from, STEP_BYTES).await.map_err(failed)?;
-        // Readers go further if DeleteRecords has passed the start of an open transaction.
-        let stable = self.group.look(PartitionMachine::stable_offset).unwrap_or_default();
-        step.retain(|stored| stored.end_offset() <= stable);
-        Ok(step)
+        let (base_offset, block_offsets) = (from.get(), end.get() - from.get());
+        Ok(ExportedBatch { base_offset, block_offsets, block: block.encode(), ..ExportedBatch::default() })
     }
 
     /// Adds a gap to a page. A caller that doesn't read gaps gets placeholders, until the page is full.
     fn add_gap(&self, page: &mut Page, gap: Range<Offset>, released_ms: u64, reads_gaps: bool) -> Result<(), ApiError> {
+        if gap.is_empty() || page.is_full() {
+            return Ok(());
+        }
         let (start, end) = (gap.start.get(), gap.end.get());
         let at = |base_offset| ExportedBatch { base_offset, released_ms, ..ExportedBatch::default() };
         if reads_gaps {
@@ -235,7 +280,9 @@ impl Exporter {
         let mut batches = Vec::with_capacity(step.len());
         for stored in step {
             let (end, appended_ms) = (stored.end_offset(), stored.appended_ms);
-            if !self.group.is_aborted(Offset::new(end.get() - 1)) {
+            // A rewrite that has finished since the read has forgotten the aborted ranges.
+            let is_aborted = self.group.is_aborted(Offset::new(end.get() - 1));
+            if !is_aborted && self.group.count_present(&(stored.base_offset..end)) > 0 {
                 batches.push(stored);
                 continue;
             }
@@ -255,26 +302,21 @@ impl Exporter {
         Ok(batches)
     }
 
-    /// Finds a release time that gives the batch's delayed messages the same lane positions after an import. It is
-    /// derived from the position of the earliest one.
+    /// As [`RaftGroup::released_before`].
     async fn released_before(&self, stored: &StoredBatch, at_least_ms: u64) -> Result<u64, ApiError> {
-        let batch = RecordBatch::trusted(stored.batch.clone())?;
-        let records = if batch.header().flags.lanes { batch.records()? } else { Vec::new() };
-        let delayed = (stored.base_offset.get()..).zip(&records).filter_map(|(offset, record)| {
-            Some((record.options.deliver_at_ms, Offset::new(offset), Lane::of(record).filter(|lane| lane.delayed)?))
-        });
-        let Some((asked_ms, offset, lane)) = delayed.min() else { return Ok(at_least_ms) };
-        let from = LanePosition { due_ms: asked_ms.max(at_least_ms.saturating_add(1)), offset };
-        let found = self.group.find_place(lane, from).await.map_err(|error| ApiError::from_read(error, &self.label))?;
-        match (found, self.group.look(PartitionMachine::log_start).unwrap_or_default()) {
-            (Some(place), _) => Ok(if place.due_ms > asked_ms { place.due_ms - 1 } else { at_least_ms }),
-            (None, start) if offset < start => Err(ApiError::out_of_range(&self.label, offset, start, start)),
-            (None, _) => Err(ApiError::invalid(
-                Reason::InvalidArgument,
-                "released_ms",
-                &at_least_ms,
-                "that of the batch before, or less",
-            )),
+        let (base, batch) = (stored.base_offset, RecordBatch::trusted(stored.batch.clone())?);
+        let found = self.group.released_before(base, &batch, at_least_ms).await;
+        let start = self.group.look(PartitionMachine::log_start).unwrap_or_default();
+        match found.map_err(|error| ApiError::from_read(error, &self.label))? {
+            Some(released_ms) => Ok(released_ms),
+            // Retention or a rewrite has just removed the row. The caller asks again.
+            None if base < start || self.group.count_present(&(base..stored.end_offset())) < stored.count.into() => {
+                Err(ApiError::out_of_range(&self.label, base, start, start))
+            }
+            None => {
+                let expected = "that of the batch before, or less";
+                Err(ApiError::invalid(Reason::InvalidArgument, "released_ms", &at_least_ms, expected))
+            }
         }
     }
 }

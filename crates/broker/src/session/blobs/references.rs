@@ -82,7 +82,7 @@ impl References {
                     self.next = stored.end_offset();
                     tokio::task::consume_budget().await;
                 }
-                Some(Fetched::Deleted(_)) => {}
+                Some(Fetched::Deleted(..)) => {}
                 Some(Fetched::End(_)) => return Ok(()),
                 None => return Err(ApiError::no_leader(&partition.label())),
             }

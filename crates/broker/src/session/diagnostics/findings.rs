@@ -64,7 +64,9 @@ impl Session {
         for topic in topics.iter().filter(|topic| topic.partition_count() > 1) {
             facts.growth.extend(reports.growth(topic).map(|growth| (topic.name.to_string(), growth)));
         }
-        for topic in topics.iter().filter(|topic| map.kafka_settings(topic.id).keeps_everything()) {
+        facts.cleanups = topics.iter().flat_map(|topic| self.cleanup_facts(topic, &reports)).collect();
+        for topic in topics.iter().filter(|it| map.kafka_settings(it.id).is_compacted() && !map.cleanup(it.id).compacts)
+        {
             facts.uncompacted_bytes.insert(topic.name.to_string(), reports.topic(topic).bytes);
         }
         for topic in topics.iter().copied().chain(subscriptions.iter().filter_map(|it| map.topic_by_id(it.topic))) {
@@ -102,6 +104,29 @@ impl Session {
         let name = SubscriptionName::parse(subscription)?;
         let found = map.subscription(name.as_str()).ok_or_else(|| ApiError::subscription_not_found(&name))?;
         Ok((Vec::new(), vec![found]))
+    }
+
+    fn cleanup_facts(&self, topic: &TopicState, reports: &Reports) -> Vec<diagnosis::CleanupFacts> {
+        let facts = reports.partitions_of(topic.id).filter_map(|partition| {
+            let it = self.visible_cleanup(partition.cleanup.clone()?);
+            let at = it.settled_offset.map(|offset| format!(" at offset {offset}")).unwrap_or_default();
+            Some(diagnosis::CleanupFacts {
+                topic: topic.name.to_string(),
+                partition: partition.partition,
+                bytes: partition.bytes,
+                is_full: it.full,
+                has_failed: it.activity == "failed",
+                is_requested: it.requested,
+                why: if it.blocker.is_empty() {
+                    it.why
+                } else {
+                    format!("{} {} needs a message{at}", it.blocked_by, it.blocker)
+                },
+                blocked_by: it.blocked_by,
+                blocked_for: it.blocked_for.and_then(convert::non_negative).unwrap_or_default(),
+            })
+        });
+        facts.collect()
     }
 
     /// The groups that are behind, as far as the caller may see them.

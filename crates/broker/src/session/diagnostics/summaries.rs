@@ -104,7 +104,11 @@ impl Reports {
     }
 
     pub(super) fn stuck_sagas(&self, topic: TopicId) -> u64 {
-        self.partitions.range((topic.get(), 0)..=(topic.get(), u32::MAX)).map(|(_, it)| it.stuck_sagas).sum()
+        self.partitions_of(topic).map(|it| it.stuck_sagas).sum()
+    }
+
+    pub(super) fn partitions_of(&self, topic: TopicId) -> impl Iterator<Item = &LedPartition> {
+        self.partitions.range((topic.get(), 0)..=(topic.get(), u32::MAX)).map(|(_, it)| it)
     }
 
     pub(super) fn is_throttled(&self, subscription: &SubscriptionInfo) -> bool {

@@ -123,7 +123,7 @@ impl Page {
     /// Adds a partition's matching messages to the page. If the page fills up, returns where the next one starts.
     async fn fill(
         &mut self,
-        Fetch { start, mut content }: Fetch,
+        Fetch { start, mut content, .. }: Fetch,
         partition: &Partition,
         wanted: &Wanted,
         decoder: &Decoder,

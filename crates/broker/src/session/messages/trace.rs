@@ -12,9 +12,7 @@ use quorate_model::level::TRACE_LEVEL;
 use quorate_model::partition::subscription::{Lane, LanePosition, Position, SubscriptionState};
 use quorate_model::partition::trace::{Event, History};
 use quorate_model::period::duration_text;
-use quorate_model::{
-    Executed, IndexBlock, Offset, PartitionCommand, PartitionMachine, Reason, Record, SubscriptionInfo,
-};
+use quorate_model::{Executed, IndexBlock, Offset, PartitionMachine, Reason, Record, SubscriptionInfo};
 use quorate_proto::internal::FetchTraceRequest;
 use quorate_proto::v1;
 use quorate_storage::LogEntry;
@@ -101,8 +99,18 @@ impl Tracer<'_> {
         let stable = self.group.progress().borrow().stable.min(open.end_offset);
         let missing = || ApiError::out_of_range(&label, self.offset, start, stable);
         (start..stable).contains(&self.offset).then_some(()).ok_or_else(missing)?;
-        let found = self.group.records().entry_of(self.offset, &open).await;
-        let (entry, stored) = found.map_err(|error| unreadable(error.into()))?;
+        // A rewrite has purged the entry that appended a copied message.
+        let (entry, stored) = if self.group.records().block_at(self.offset).await.is_ok_and(|block| block.is_some()) {
+            let stored = self.group.read(self.offset, 1).await.map_err(unreadable)?.pop();
+            let removed = || {
+                let text = format!("{label}: compaction or erasure has removed the message at offset {}", self.offset);
+                ApiError::new(Reason::MessageNotFound, text)
+            };
+            (None, stored.filter(|it| it.base_offset <= self.offset).ok_or_else(removed)?)
+        } else {
+            let found = self.group.records().entry_of(self.offset, &open).await;
+            found.map(|(entry, stored)| (Some(entry), stored)).map_err(|error| unreadable(error.into()))?
+        };
         let (_, record) =
             records(&stored, self.partition.id)?.find(|(at, _)| *at == self.offset).ok_or_else(missing)?;
         let position = self.position(&record).await.map_err(unreadable)?.ok_or_else(missing)?;
@@ -114,9 +122,11 @@ impl Tracer<'_> {
             (all, machine.last_index().map_or(0, |last| last + 1), machine.commits().count() > 0)
         });
         let ((mut histories, states), end, has_commits) = present.ok_or_else(ApiError::unexpected_reply)?;
-        let mut traced = self.head(&entry, &record);
+        let mut traced = self.head(entry.as_ref(), stored.appended_ms, &record);
+        let first = entry.as_ref().map_or_else(|| self.group.generation(), |entry| entry.id.index);
         let mut commits = vec![Commits::default(); histories.len()];
-        let searched = self.search(entry.id.index + 1..end, has_commits, &mut histories, &mut commits, until).await;
+        let searched =
+            self.search(first + 1..end, has_commits || entry.is_none(), &mut histories, &mut commits, until).await;
         traced.unsearched_entries = searched.map_err(unreadable)?;
         for (((info, history), state), commits) in infos.iter().zip(histories).zip(states).zip(commits) {
             let made = self.copies((info, position), &record, &history, &commits, until)?;
@@ -196,10 +206,14 @@ impl Tracer<'_> {
         Ok(0)
     }
 
-    fn head(&self, entry: &LogEntry, record: &Record) -> v1::TraceMessageResponse {
-        let stored_ms = PartitionCommand::decode(&entry.body).ok().and_then(|command| command.appended_ms());
+    fn head(&self, entry: Option<&LogEntry>, appended_ms: u64, record: &Record) -> v1::TraceMessageResponse {
+        let stored_ms = Some(appended_ms).filter(|ms| *ms > 0);
         let nodes: Vec<_> = self.partition.replicas.iter().map(|replica| replica.node.to_string()).collect();
-        let stored = format!("on a quorum in term {}; replicas are on nodes {}", entry.id.term, nodes.join(" "));
+        let stored = match entry {
+            Some(entry) => format!("on a quorum in term {}", entry.id.term),
+            None => "copied by a rewrite, which has removed the history before it".to_owned(),
+        };
+        let stored = format!("{stored}; replicas are on nodes {}", nodes.join(" "));
         let mut traced = v1::TraceMessageResponse {
             topic: self.partition.topic.to_string(),
             partition: self.partition.id.index,

@@ -68,7 +68,7 @@ impl Search {
             match fetched {
                 None => return Ok(None),
                 Some(Fetched::End(end)) => return Ok(Some(end_of(partition, end))),
-                Some(Fetched::Deleted(range)) => self.unreported = Some(range.end),
+                Some(Fetched::Deleted(range, _)) => self.unreported = Some(range.end),
                 Some(Fetched::Batch(stored)) => self.look_through(&stored).await?,
             }
         }

@@ -1,8 +1,9 @@
-//! `DeleteStream`: deletes the messages of a stream. Their index rows stay, and so does the stream's version.
+//! `DeleteStream`: deletes the messages of a stream. The stream keeps its version.
 
 use std::ops::Range;
 
 use quorate_model::Offset;
+use quorate_model::level::CLEANUP_LEVEL;
 use quorate_model::limits::{DELETED_RANGES_MAX, DELETIONS_MAX};
 use quorate_model::partition::TransactionRejected;
 use quorate_model::partition::streams::ANY_VERSION;
@@ -15,6 +16,9 @@ use crate::error::ApiError;
 use crate::routing::router::Routing;
 use crate::session::Session;
 
+/// The most separate ranges of one stream that a call collects. They take 16 MB.
+const RANGES_MAX: usize = 1_000_000;
+
 impl Session {
     pub(in crate::session) async fn handle_delete_stream(
         &self,
@@ -26,6 +30,7 @@ impl Session {
             "" | ANY_VERSION => None,
             text => Some(stream.parse_version("expected_version", text, "a version, `none` or `any`")?),
         };
+        self.check_no_store(&stream.partition)?;
         let (ranges, version) = self.find_events(&request, deadline).await?;
         let current = stream.parse_version("version", &version, "a version")?;
         if let Some(expected) = expected.filter(|expected| *expected != current) {
@@ -68,10 +73,12 @@ impl Session {
                     None => ranges.push(offset..offset.next()),
                 }
             }
-            if ranges.len() > DELETED_RANGES_MAX {
-                let text =
-                    format!("the stream's events form more than {DELETED_RANGES_MAX} ranges, which is the limit");
-                return Err(ApiError::new(Reason::TooManyDeleted, text).with("limit", &DELETED_RANGES_MAX));
+            // Without rewrites, the partition could take only a part of them.
+            let limit =
+                if self.cluster.router.groups().level() >= CLEANUP_LEVEL { RANGES_MAX } else { DELETED_RANGES_MAX };
+            if ranges.len() > limit {
+                let text = format!("the stream's events form more than {limit} ranges, which is the limit");
+                return Err(ApiError::new(Reason::TooManyDeleted, text).with("limit", &limit));
             }
             if !page.more {
                 return Ok((ranges, page.version));

@@ -26,15 +26,35 @@ impl Stream<'_> {
         after: Option<Offset>,
         only_last: bool,
     ) -> Result<v1::ReadStreamResponse, ApiError> {
+        group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, &self.partition.label()))?;
+        loop {
+            let generation = group.generation();
+            let page = self.read_page(session, group, after, only_last).await;
+            // A rewrite that finishes meanwhile may move the events, or replace the last one.
+            if generation == group.generation() {
+                return page;
+            }
+        }
+    }
+
+    async fn read_page(
+        &self,
+        session: &Session,
+        group: &RaftGroup,
+        after: Option<Offset>,
+        only_last: bool,
+    ) -> Result<v1::ReadStreamResponse, ApiError> {
         let (partition, label) = (&self.partition, self.partition.label());
-        group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, &label))?;
         let scope = group.index_scope();
         let end = scope.offsets.end;
         let (mut reached, rows) = self.rows(group, scope, after, only_last).await?;
-        let entries: Vec<_> = rows[..rows.len().min(STREAM_PAGE_EVENTS)].chunk_by(|a, b| a.index == b.index).collect();
-        let needs_log = |rows: &[StreamRow]| rows.iter().any(|row| row.copy.is_none());
-        let places: Vec<_> =
-            entries.iter().filter(|rows| needs_log(rows)).map(|rows| (rows[0].index, rows[0].base_offset())).collect();
+        let is_same_batch = |a: &StreamRow, b: &StreamRow| (a.index, a.base_offset()) == (b.index, b.base_offset());
+        let entries: Vec<_> = rows[..rows.len().min(STREAM_PAGE_EVENTS)].chunk_by(is_same_batch).collect();
+        // The version of an erased stream has no record.
+        let is_present = |row: &StreamRow| group.first_present(row.offset) == row.offset;
+        let needs_log = |rows: &[StreamRow]| rows.iter().any(|row| row.copy.is_none() && is_present(row));
+        let place = |row: &StreamRow| (row.index, row.base_offset(), row.offset);
+        let places: Vec<_> = entries.iter().filter(|rows| needs_log(rows)).map(|rows| place(&rows[0])).collect();
         let batches = group.batches_at(&places, STREAM_PAGE_READ_BYTES).await;
         let mut batches = batches.map_err(|error| ApiError::from_read(error, &label))?.into_iter();
 
@@ -83,10 +103,13 @@ impl Stream<'_> {
         let after = after.filter(|after| *after >= scope.offsets.start);
         scope.offsets.start = after.unwrap_or(scope.offsets.start);
         let mut rows = group.events(self.hash(), &scope, STREAM_PAGE_EVENTS + 2).await.map_err(unreadable)?;
-        if let Some(after) = after
-            && (rows.is_empty() || rows.remove(0).offset != after)
-        {
-            return Err(self.never_had("after", MessageId::new(self.partition.id, after)));
+        match after {
+            Some(after) if rows.first().is_some_and(|first| first.offset == after) => _ = rows.remove(0),
+            // The version of an erased event can't be checked either.
+            Some(after) if group.first_present(after) == after => {
+                return Err(self.never_had("after", MessageId::new(self.partition.id, after)));
+            }
+            _ => {}
         }
         Ok((after, rows))
     }

@@ -203,7 +203,7 @@ impl RedriveCall<'_> {
     async fn find(
         &mut self,
         partition: &Partition,
-        Fetch { start, mut content }: Fetch,
+        Fetch { start, mut content, .. }: Fetch,
         end: Offset,
     ) -> Result<(Vec<Found>, Option<Offset>), ApiError> {
         let marked = self.marks.load(partition, self.deadline).await?;

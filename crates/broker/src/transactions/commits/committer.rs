@@ -154,9 +154,13 @@ impl Committer {
         let streams: BTreeSet<_> = requests.iter().filter_map(|request| request.stream()).collect();
         // Take the scope before the ids: a retry whose first attempt changed the version must count as a repeat.
         let scope = self.group.index_scope();
-        let found =
-            try_join(self.group.find_ids(&ids), self.transactions.commits.versions.find(&self.group, &streams, &scope))
-                .await;
+        let versions = async {
+            if !streams.is_empty() && self.transactions.cluster.map.current().is_store(primary.id.topic) {
+                return Box::pin(super::versions::revisions(&self.group, &streams, &scope)).await;
+            }
+            self.transactions.commits.versions.find(&self.group, &streams, &scope).await
+        };
+        let found = try_join(self.group.find_ids(&ids), versions).await;
         let ((seen, ids), versions) = found.map_err(|error| ApiError::from_read(error, &primary.label()))?;
         let deleted_topics = self.deleted_destinations(requests).await;
         let deduplication = self.transactions.cluster.map.current().deduplication(primary.id.topic);

@@ -4,9 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
 
+use futures::future::try_join_all;
 use quorate_consensus::{RaftGroup, ReadError};
+use quorate_model::batch::kafka::is_tombstone;
 use quorate_model::partition::streams::{IndexScope, StreamKey};
-use quorate_model::{GroupId, Offset};
+use quorate_model::{GroupId, Offset, RecordBatch};
+use quorate_storage::ReadRecordsError;
 
 /// The most streams to cache. The cache is cleared when it is full.
 const STREAMS_MAX: usize = 16_384;
@@ -21,6 +24,38 @@ struct Seen {
     version: Option<Offset>,
     /// The end of the log when the version was read.
     end: Offset,
+}
+
+/// The revisions of keys in a key-value store. A tombstone is none, so that its removal changes no result.
+pub(super) async fn revisions(
+    group: &RaftGroup,
+    keys: &BTreeSet<StreamKey>,
+    scope: &IndexScope,
+) -> Result<BTreeMap<StreamKey, Offset>, ReadError> {
+    let found = try_join_all(keys.iter().map(|key| revision(group, *key, scope)).collect::<Vec<_>>()).await?;
+    Ok(keys.iter().zip(found).filter_map(|(key, offset)| Some((*key, offset?))).collect())
+}
+
+async fn revision(group: &RaftGroup, key: StreamKey, scope: &IndexScope) -> Result<Option<Offset>, ReadError> {
+    loop {
+        let generation = group.generation();
+        let Some(row) = group.last_event(key, scope).await? else { return Ok(None) };
+        let damaged = |cause| ReadRecordsError::Batch { offset: row.offset, cause };
+        let record = match row.record().map_err(damaged)? {
+            Some(record) => Some(record),
+            None => match group.batches_at(&[(row.index, row.base_offset(), row.offset)], 1).await?.pop().flatten() {
+                Some(stored) => {
+                    let records =
+                        RecordBatch::trusted(stored.batch).and_then(|batch| batch.records()).map_err(damaged)?;
+                    (stored.base_offset.get()..).zip(records).find(|(at, _)| *at == row.offset.get()).map(|(_, it)| it)
+                }
+                None => None,
+            },
+        };
+        if record.is_some() || generation == group.generation() {
+            return Ok(record.filter(|it| !is_tombstone(it) && !group.is_deleted(row.offset)).map(|_| row.offset));
+        }
+    }
 }
 
 impl Versions {

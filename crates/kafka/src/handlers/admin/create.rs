@@ -82,7 +82,7 @@ async fn create(
         replication_factor,
         retention: values.retention(),
         max_message_bytes: values.max_message_bytes(),
-        options: TopicOptions { window_ms: None, partitioner: values.partitioner(), kafka },
+        options: TopicOptions { window_ms: None, partitioner: values.partitioner(), kafka, cleanup: None },
     };
     let created = call.session.create_planned_topic(plan, validate_only).await;
     created.map(|topic| (topic, settings)).map_err(|error| Refusal::of(&error, ErrorCode::INVALID_CONFIG))

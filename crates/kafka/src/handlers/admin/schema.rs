@@ -154,7 +154,7 @@ impl Setting {
     /// The setting's description, for `DescribeConfigs`.
     pub(super) fn documentation(&self) -> &'static str {
         match self.name {
-            CLEANUP_POLICY => "`delete` applies retention. `compact` requires keys, but removes no records.",
+            CLEANUP_POLICY => "`delete` applies retention. `compact` requires keys, and keeps the last record of each.",
             MAX_MESSAGE_BYTES => "The limit of each record's key, value and headers, before compression.",
             TIMESTAMP_TYPE => "Whether the records of Kafka producers keep their time, or get the leader's.",
             RETENTION_BYTES => "The size of a partition above which its oldest records are deleted; -1: no limit.",

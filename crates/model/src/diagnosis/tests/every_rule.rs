@@ -91,6 +91,21 @@ fn provoke(rule: Rule) -> Option<Facts> {
         Rule::GroupBehind => group(1, Duration::ZERO),
         Rule::GroupWithoutMembers => group(0, OLD),
         Rule::MirrorBehind => with(|it| it.copies.insert(name(), Some(OLD))),
+        Rule::QueueFull => {
+            with(|it| it.cleanups.push(crate::diagnosis::CleanupFacts { is_full: true, ..Default::default() }))
+        }
+        Rule::RewriteFailed => {
+            with(|it| it.cleanups.push(crate::diagnosis::CleanupFacts { has_failed: true, ..Default::default() }))
+        }
+        Rule::CleanupBlocked => with(|it| {
+            let (blocked_by, blocked_for) = ("disk".to_owned(), it.stuck_after);
+            it.cleanups.push(crate::diagnosis::CleanupFacts {
+                is_requested: true,
+                blocked_by,
+                blocked_for,
+                ..Default::default()
+            });
+        }),
         Rule::NotCompacted => with(|it| it.uncompacted_bytes.insert(name(), 1 << 30)),
         Rule::SeriesOmitted => with(|it| it.omitted_series.insert(NODE, 1)),
         Rule::LeasesExpired => metrics(r#"leases_lost_total{cause="expired",subscription="a"} 1"#),

@@ -123,6 +123,11 @@ impl Ids {
         (self.newest.len() >= TRANSACTIONS_REMEMBERED).then(|| self.period.saturating_sub(1)..=self.period)
     }
 
+    /// The time of the newest id that only storage rows may have; `None` if a checkpoint has them all.
+    pub fn newest_outside_ms(&self) -> Option<u64> {
+        self.periods().and(self.newest.front()).map(|(_, remembered)| remembered.time_ms)
+    }
+
     pub(super) fn remember(
         &mut self,
         time_ms: u64,

@@ -63,6 +63,22 @@ impl Aborted {
         aborted > 0
     }
 
+    /// Forgets the offsets before `end`, because a rewrite has removed their records. Returns whether there were any.
+    pub fn forget_before(&mut self, end: Offset) -> bool {
+        let before = self.count;
+        for set in [&mut self.all, &mut self.placeholders] {
+            for mut places in std::mem::take(set).intervals() {
+                let hidden = places.start..places.end.min(LanePosition::at(self.log_start));
+                places.start = places.start.max(LanePosition::at(end));
+                set.insert(hidden);
+                set.insert(places);
+            }
+        }
+        let ranges = self.all.intervals().map(|places| places.start.offset.max(self.log_start)..places.end.offset);
+        self.count = ranges.map(|range| length(&range)).sum();
+        self.count < before
+    }
+
     /// The first readable offset at or after `offset`. With `uncommitted`, only placeholders are unreadable.
     pub fn first_kept(&self, offset: Offset, uncommitted: bool) -> Offset {
         self.hidden(uncommitted).first_unsettled(LanePosition::at(offset)).offset

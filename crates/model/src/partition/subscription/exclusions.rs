@@ -161,6 +161,18 @@ impl Subscriptions {
         }
     }
 
+    /// The count of a trim that removes only settled messages.
+    pub(in crate::partition) fn nothing_lost(&self, subscription: SubscriptionId) -> Option<Lost> {
+        Some(Lost { subscription, generation: self.states.get(&subscription)?.generation, messages: 0 })
+    }
+
+    /// Counts unsettled messages that compaction has removed.
+    pub(in crate::partition) fn count_lost(&mut self, lost: &Lost) {
+        if let Some(state) = self.states.get_mut(&lost.subscription).filter(|it| it.generation == lost.generation) {
+            count(&mut state.tally.lost, lost.messages);
+        }
+    }
+
     /// Counts a message that a route's transaction has just acknowledged as failed instead. With `dead_letter_ms`, the
     /// message becomes a dead letter of that time.
     pub(in crate::partition) fn fail_acknowledged(

@@ -90,8 +90,13 @@ impl Snapshot {
     }
 
     /// The start offset: earlier messages are not delivered.
-    pub(super) fn start(&self) -> Offset {
+    pub fn start(&self) -> Offset {
         self.start
+    }
+
+    /// The first unsettled position of a lane from `place` on.
+    pub fn first_unsettled(&self, lane: Lane, place: LanePosition) -> LanePosition {
+        self.lanes.get(&lane).map_or(place, |settled| settled.first_unsettled(place))
     }
 
     /// The settled intervals, clipped to the priority lanes' `ends`, so that a snapshot can't settle future messages.

@@ -143,6 +143,13 @@ pub(super) const KEYS: &[Key] = &[
                 together.",
     },
     Key {
+        name: "limits.rewrite_bytes_per_second",
+        kind: Kind::Integer { min: 0, max: 1_048_576 * MIB },
+        default: Some("32MiB/s"),
+        about: "Maximum rate at which this node copies the messages that survive a compaction or an erasure, in the \
+                partitions that it leads. It reads their logs at up to four times that rate. 0 pauses both.",
+    },
+    Key {
         name: "limits.drain_ms",
         kind: Kind::Integer { min: 0, max: 600_000 },
         default: Some("5s"),

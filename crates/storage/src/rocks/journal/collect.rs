@@ -67,6 +67,11 @@ pub(in crate::rocks) fn collect(
     delete(db, files, &emptied).map(|()| true)
 }
 
+/// Whether a file of a [`plan`] still exists.
+pub(in crate::rocks) fn is_stored(files: &JournalFiles, usage: &Usage) -> Result<bool, StorageError> {
+    files.path(usage.file).try_exists().map_err(|error| files.failure(usage.file, &error))
+}
+
 fn estimate_usage(db: &DB) -> Result<Vec<Usage>, StorageError> {
     let mut starts = HashMap::new();
     let mut usage = |(file, summary): (u64, Summary)| {

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, ReadOptions};
+use rocksdb::{BottommostLevelCompaction, ColumnFamily, CompactOptions, DB, ReadOptions};
 use tracing::warn;
 
 use crate::engine::Table;
@@ -19,6 +19,8 @@ pub(super) enum Periodic {
     Flush,
     /// Also rewrite the files that may hold removed entries.
     Sweep,
+    /// Replace all such files, because an operator has asked for it.
+    Erase,
 }
 
 /// Decides when [`Periodic`] work is due.
@@ -59,7 +61,7 @@ impl Schedule {
 
     pub(super) fn begin(&mut self, work: Periodic, now: Instant) {
         self.flushed_at = now;
-        if work == Periodic::Sweep {
+        if work >= Periodic::Sweep {
             (self.swept_at, self.deleted_at) = (Some(now), None);
         }
     }
@@ -73,32 +75,47 @@ pub(super) fn rewrite(db: &DB, table: Table, bytes_max: u64) -> Result<bool, Sto
     if property("rocksdb.live-sst-files-size")? + property("rocksdb.live-blob-file-size")? > bytes_max {
         return Ok(false);
     }
-    // Damage that a compaction meets stops the database. Left alone, it may be repaired from other replicas.
-    let mut options = ReadOptions::default();
-    options.fill_cache(false);
-    let mut cursor = db.raw_iterator_cf_opt(family, options);
-    cursor.seek_to_first();
-    while cursor.valid() {
-        cursor.next();
-    }
-    if let Err(error) = cursor.status() {
+    if let Err(error) = read_all(db, family, (None, None)) {
         warn!(table = table.name(), %error, "a table keeps its deleted rows because it can't be read");
         return Ok(false);
     }
-    // An open cursor would keep the old files from being deleted.
-    drop(cursor);
-    let move_all_blobs = [
+    set_moves_blobs(db, family, true)?;
+    compact(db, family, (None, None));
+    set_moves_blobs(db, family, false)?;
+    Ok(true)
+}
+
+/// The first and the last key of a slice of a table. `None`: the table's own.
+pub(super) type Keys<'a> = (Option<&'a [u8]>, Option<&'a [u8]>);
+
+/// Reads the rows before they are compacted. Damage that a compaction meets stops the database. Left alone, it may be
+/// repaired from other replicas.
+pub(super) fn read_all(db: &DB, family: &ColumnFamily, (first, last): Keys<'_>) -> Result<(), StorageError> {
+    let mut options = ReadOptions::default();
+    options.fill_cache(false);
+    let mut cursor = db.raw_iterator_cf_opt(family, options);
+    cursor.seek(first.unwrap_or_default());
+    while cursor.key().is_some_and(|key| last.is_none_or(|last| key <= last)) {
+        cursor.next();
+    }
+    Ok(cursor.status()?)
+}
+
+/// Sets whether compactions move every payload that they meet into a new blob file.
+pub(super) fn set_moves_blobs(db: &DB, family: &ColumnFamily, moves: bool) -> Result<(), StorageError> {
+    let options = [
         ("blob_garbage_collection_age_cutoff", "1.0"),
         ("blob_garbage_collection_force_threshold", "1.0"),
-        ("enable_blob_garbage_collection", "true"),
+        ("enable_blob_garbage_collection", if moves { "true" } else { "false" }),
     ];
-    db.set_options_cf(family, &move_all_blobs)?;
+    Ok(db.set_options_cf(family, &options)?)
+}
+
+pub(super) fn compact(db: &DB, family: &ColumnFamily, (first, last): Keys<'_>) {
     let mut options = CompactOptions::default();
     options.set_exclusive_manual_compaction(false);
     options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
-    db.compact_range_cf_opt(family, None::<&[u8]>, None::<&[u8]>, &options);
-    db.set_options_cf(family, &[("enable_blob_garbage_collection", "false")])?;
-    Ok(true)
+    db.compact_range_cf_opt(family, first, last, &options);
 }
 
 #[cfg(test)]

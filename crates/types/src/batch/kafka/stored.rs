@@ -8,6 +8,7 @@ use super::accept::summarize;
 use super::header::KAFKA_HEADER_BYTES;
 use super::records::{RawRecord, walk};
 use super::{Compression, KafkaHeader, ProduceRules, Refused, view};
+use crate::batch::CompactionKey;
 use crate::batch::error::RecordField;
 use crate::batch::{BatchError, BatchFlags, BatchHeader, Codec, HEADER_BYTES, RecordBatch};
 use crate::ids::PartitionId;
@@ -59,6 +60,15 @@ impl Unpacked {
             }
         })?;
         Ok(records)
+    }
+
+    pub(in crate::batch) fn compaction_keys(&self) -> Result<Vec<CompactionKey>, BatchError> {
+        let mut keys = Vec::with_capacity(self.header.count.unsigned_abs() as usize);
+        self.each(|_, record| {
+            let key = record.key.map(|key| self.records.slice_ref(key));
+            keys.push(CompactionKey { key, is_tombstone: record.value.is_none() });
+        })?;
+        Ok(keys)
     }
 
     /// The timestamps of the native view.

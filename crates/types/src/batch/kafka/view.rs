@@ -9,6 +9,7 @@ use base64::prelude::BASE64_STANDARD as BASE64;
 use bytes::Bytes;
 
 use super::records::{RawRecord, put_record};
+use crate::batch::CompactionKey;
 use crate::limits::{
     ATTRIBUTE_KEY_BYTES_MAX, ATTRIBUTE_VALUE_BYTES_MAX, ATTRIBUTES_MAX, ORDERING_KEY_BYTES_MAX, TIME_MS_MAX,
 };
@@ -158,6 +159,20 @@ fn attribute<'a>(record: &'a Record, name: &str) -> Option<&'a str> {
     record.attributes.iter().find(|(other, _)| other == name).map(|(_, value)| value.as_str())
 }
 
+/// The attribute that makes a message without data a tombstone.
+pub const TOMBSTONE_ATTRIBUTE: (&str, &str) = (NULL, NULL_VALUE);
+
+/// Whether a native record stands for a null value.
+pub fn is_tombstone(record: &Record) -> bool {
+    record.data.is_empty() && attribute(record, NULL) == Some(NULL_VALUE)
+}
+
+/// The key of a native record, as [`put_native`] writes it.
+pub(in crate::batch) fn compaction_key(record: &Record) -> CompactionKey {
+    let plain = || Some(record.ordering_key.clone()).filter(|key| !key.is_empty());
+    CompactionKey { key: restored_key(record).map(Bytes::from).or_else(plain), is_tombstone: is_tombstone(record) }
+}
+
 /// Appends a native record as a Kafka record. A form attribute that doesn't fit the record stays a header.
 pub(super) fn put_native(out: &mut Vec<u8>, deltas: (i64, usize), record: &Record) {
     let plain_key = Some(&record.ordering_key[..]).filter(|key| !key.is_empty());
@@ -166,7 +181,7 @@ pub(super) fn put_native(out: &mut Vec<u8>, deltas: (i64, usize), record: &Recor
         return put_record(out, deltas, plain_key, Some(&record.data), headers);
     }
     let key = restored_key(record);
-    let is_null = record.data.is_empty() && attribute(record, NULL) == Some(NULL_VALUE);
+    let is_null = is_tombstone(record);
     let binary = attribute(record, BASE64_NAMES).unwrap_or_default();
     let mut has_text_left = false;
     let mut headers: Vec<(&str, Cow<'_, [u8]>)> = Vec::with_capacity(record.attributes.len());

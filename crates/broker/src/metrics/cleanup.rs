@@ -1,0 +1,59 @@
+//! Metrics of queues, compaction and erasure. They have no label for the topic: `quorate diagnose` names it.
+
+use prometheus::{IntCounter, Registry};
+use quorate_proto::v1::CleanupStatus;
+
+use super::{MetricFactory, encode, gauge_value};
+
+/// The values of the label `reason`.
+const REASONS: [&str; 9] =
+    ["subscription", "snapshot", "transaction", "replica", "deduplication", "lag", "disk", "paused", "turn"];
+
+pub(crate) struct CleanupMetrics {
+    pub(crate) copied_bytes: IntCounter,
+    pub(crate) finished: IntCounter,
+    pub(crate) failed: IntCounter,
+}
+
+impl CleanupMetrics {
+    pub(super) fn new(make: &MetricFactory<'_>) -> Result<Self, prometheus::Error> {
+        Ok(Self {
+            copied_bytes: make.counter(
+                "rewrite_copied_bytes_total",
+                "Bytes of messages that this node has copied for compaction and erasure.",
+            )?,
+            finished: make
+                .counter("rewrites_finished_total", "Rewrites of a partition's log that this node has finished.")?,
+            failed: make.counter(
+                "rewrites_failed_total",
+                "Rewrites that this node has aborted because their copies were wrong.",
+            )?,
+        })
+    }
+}
+
+/// `led` are the partitions that this node leads. `erasures` is the number of erasures that it is behind.
+pub(crate) fn render(led: &[CleanupStatus], erasures: u64) -> Result<String, prometheus::Error> {
+    let registry = Registry::new();
+    let make = MetricFactory { registry: &registry };
+    let count = |is: &dyn Fn(&CleanupStatus) -> bool| gauge_value(led.iter().filter(|it| is(it)).count());
+    make.gauge("queue_full_partitions", "Partitions of queues, led by this node, that refuse publishers.")?
+        .set(count(&|it| it.full));
+    let help = "Partitions led by this node that no longer rewrite their log, because the copies were wrong twice.";
+    make.gauge("rewrite_stopped_partitions", help)?.set(count(&|it| it.activity == "failed"));
+    let help = "Partitions led by this node whose rewrite has begun and isn't finished.";
+    make.gauge("rewriting_partitions", help)?.set(count(&|it| !["", "failed"].contains(&it.activity.as_str())));
+    let help = "Bytes that were appended since the last compaction, in the compacted partitions that this node leads.";
+    make.gauge("uncompacted_bytes", help)?.set(gauge_value(led.iter().map(|it| it.uncompacted_bytes).sum::<u64>()));
+    let help = "The longest time for which a rewrite in a partition led by this node has waited, by what it waits for.";
+    let blocked = make.gauges("rewrite_blocked_seconds", help, &["reason"])?;
+    for reason in REASONS {
+        let waiting = led.iter().filter(|it| it.activity == "waiting" && it.blocked_by == reason);
+        blocked
+            .with_label_values(&[reason])
+            .set(waiting.filter_map(|it| Some(it.blocked_for?.seconds)).max().unwrap_or(0));
+    }
+    make.gauge("erasure_pending", "1 while this node's files may hold messages that the last erasure covers.")?
+        .set((erasures > 0).into());
+    encode(&registry)
+}

@@ -1,0 +1,137 @@
+//! [`CleanupStatus`]: what this node's tasks for queues, rewrites and erasure are doing, for status and metrics.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use quorate_consensus::{QueueLimits, RaftGroup};
+use quorate_model::partition::rewrite::FAILURES_MAX;
+use quorate_model::{ClusterMap, GroupId, NodeId, Offset, PartitionMachine, TopicState};
+use quorate_proto::v1;
+use tokio::time::Instant;
+
+/// What a rewrite waits for, or what keeps the oldest message of a queue.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Blocker {
+    Subscription(String),
+    Snapshot(String),
+    NoSubscription,
+    Transaction,
+    Replica,
+    Deduplication,
+    Lag,
+    /// The bytes that the copies need, and a node that lacks them.
+    Disk(u64, NodeId),
+    Paused,
+    Turn,
+}
+
+/// The work of a partition's leader.
+#[derive(Clone, Default)]
+pub(crate) struct Work {
+    /// The step of the rewrite that this node is copying, and its percentage.
+    pub(crate) step: Option<(&'static str, u32)>,
+    blocked: Option<(Blocker, Instant)>,
+    pub(crate) settled: Option<Offset>,
+}
+
+#[derive(Default)]
+pub(crate) struct CleanupStatus {
+    /// Only partitions that this node leads, and that have any.
+    work: Mutex<BTreeMap<GroupId, Work>>,
+    erasure: Mutex<v1::NodeErasure>,
+}
+
+impl Blocker {
+    /// The fields `blocked_by`, `blocker` and `why` of the status.
+    fn described(&self) -> (&'static str, String, String) {
+        let (kind, why) = match self {
+            Self::Subscription(_) => ("subscription", "a subscription still needs a message"),
+            Self::Snapshot(_) => ("snapshot", "a Pub/Sub snapshot still needs a message"),
+            Self::NoSubscription => {
+                ("no_subscription", "the topic has no subscription that could acknowledge messages")
+            }
+            Self::Transaction => ("transaction", "a Kafka transaction is open"),
+            Self::Replica => ("replica", "a replica is being moved"),
+            Self::Deduplication => ("deduplication", "ids of messages or requests are within the deduplication window"),
+            Self::Lag => ("lag", "readers get time to see every message"),
+            Self::Disk(bytes, node) => {
+                return ("disk", String::new(), format!("node {node} lacks the space for {bytes} bytes of copies"));
+            }
+            Self::Paused => ("paused", "limits.rewrite_bytes_per_second is 0"),
+            Self::Turn => ("turn", "the node rewrites another partition first"),
+        };
+        let name =
+            if let Self::Subscription(name) | Self::Snapshot(name) = self { name.clone() } else { String::new() };
+        (kind, name, why.to_owned())
+    }
+}
+
+impl Work {
+    pub(crate) fn block(&mut self, blocker: Option<Blocker>) {
+        if self.blocked.as_ref().map(|(present, _)| present) != blocker.as_ref() {
+            self.blocked = blocker.map(|blocker| (blocker, Instant::now()));
+        }
+    }
+}
+
+/// The limits at which a topic's partitions refuse publishers.
+pub(crate) fn queue_limits(map: &ClusterMap, topic: &TopicState) -> QueueLimits {
+    let limits = QueueLimits { bytes: topic.retention.bytes, messages: topic.retention.messages };
+    if map.cleanup(topic.id).is_queue { limits } else { QueueLimits::default() }
+}
+
+impl CleanupStatus {
+    pub(crate) fn update(&self, group: GroupId, change: impl FnOnce(&mut Work)) {
+        change(self.lock().entry(group).or_default());
+    }
+
+    pub(crate) fn retain(&self, is_needed: impl Fn(GroupId) -> bool) {
+        self.lock().retain(|group, work| work.step.is_some() || is_needed(*group));
+    }
+
+    /// The status of a partition that this node leads; `None` if only retention cleans it up.
+    pub(crate) fn of(&self, group: &RaftGroup, map: &ClusterMap) -> Option<v1::CleanupStatus> {
+        let topic = map.topic_by_id(map.partition(group.id())?.0.topic)?;
+        let (cleanup, requests) = (map.cleanup(topic.id), map.rewrite_requests(topic.id, group.id()));
+        let is_compacted = map.kafka_settings(topic.id).is_compacted();
+        let Work { step, blocked, settled } = self.lock().get(&group.id()).cloned().unwrap_or_default();
+        let (blocked_by, blocker, why) = blocked.as_ref().map(|(it, _)| it.described()).unwrap_or_default();
+        let full = queue_limits(map, topic).reached(&group.progress().borrow(), 1).is_some();
+        let status = group.look(|machine: &PartitionMachine| {
+            let rewrites = machine.rewrites();
+            let (activity, percent) = match rewrites.running {
+                Some(_) => step.unwrap_or(("waiting", 0)),
+                None => (if rewrites.failures >= FAILURES_MAX { "failed" } else { "" }, 0),
+            };
+            v1::CleanupStatus {
+                activity: activity.to_owned(),
+                percent,
+                blocked_by: blocked_by.to_owned(),
+                blocker,
+                why,
+                blocked_for: blocked.and_then(|(_, since)| since.elapsed().try_into().ok()),
+                compacted_offset: rewrites.compacted_offset().get(),
+                uncompacted_bytes: if is_compacted { machine.uncompacted_bytes() } else { 0 },
+                settled_offset: settled.filter(|_| cleanup.acknowledged_ms.is_some()).map(Offset::get),
+                full,
+                requested: requests.is_beyond(rewrites.fulfilled),
+                rewrites: rewrites.count,
+            }
+        })?;
+        (is_compacted || cleanup.acknowledged_ms.is_some() || status.requested || !status.activity.is_empty())
+            .then_some(status)
+    }
+
+    /// How far this node is with the last erasure.
+    pub(crate) fn erasure(&self) -> v1::NodeErasure {
+        self.erasure.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn set_erasure(&self, status: v1::NodeErasure) {
+        *self.erasure.lock().unwrap_or_else(PoisonError::into_inner) = status;
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<GroupId, Work>> {
+        self.work.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

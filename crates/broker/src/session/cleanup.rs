@@ -1,0 +1,73 @@
+//! The operators' requests to compact a topic and to erase deleted messages.
+
+use std::time::Duration;
+
+use futures::stream::{self, StreamExt};
+use quorate_model::access::Permission;
+use quorate_model::meta::cleanup::{CleanupChange, CleanupCommand};
+use quorate_model::meta::deduplication::TopicCommand;
+use quorate_model::meta::topic_options::TopicOptions;
+use quorate_model::{MetaCommand, TopicChange, TopicName};
+use quorate_proto::v1;
+
+use super::Session;
+use crate::convert;
+use crate::deadline::Deadline;
+use crate::error::ApiError;
+use crate::limits::PEER_CALLS_AT_ONCE;
+use crate::routing::status::status_of;
+
+impl Session {
+    pub(in crate::session) async fn handle_compact_topic(
+        &self,
+        request: v1::CompactTopicRequest,
+        deadline: Deadline,
+    ) -> Result<v1::CompactTopicResponse, ApiError> {
+        let cleanup = Some(CleanupChange { compacts: Some(true), compacts_now: true, ..CleanupChange::default() });
+        let update = TopicCommand::Update(TopicChange::new(TopicName::parse(&request.name)?));
+        self.change(&update.with_options(TopicOptions { cleanup, ..TopicOptions::default() }), deadline).await?;
+        // The leaders must report the request to a caller who waits for it.
+        self.cluster.wait_for_all_maps(deadline).await;
+        Ok(v1::CompactTopicResponse {})
+    }
+
+    pub(in crate::session) async fn handle_erase_cluster(
+        &self,
+        request: v1::EraseClusterRequest,
+        deadline: Deadline,
+    ) -> Result<v1::EraseClusterResponse, ApiError> {
+        let every_ms = request.every.map(|every| convert::duration_ms(every, "every", 0..=u64::MAX)).transpose()?;
+        let command = CleanupCommand::Erase { time_ms: self.now_ms(), every_ms, after: None };
+        self.change(&MetaCommand::Cleanup(Box::new(command)), deadline).await?;
+        // An older map would name an erasure that is complete already.
+        let map = self.cluster.newest_map(deadline).await.ok_or_else(|| self.cluster.no_metadata_leader())?;
+        Ok(v1::EraseClusterResponse { number: map.erasure().number })
+    }
+
+    pub(in crate::session) async fn handle_get_erasure(
+        &self,
+        _: v1::GetErasureRequest,
+        deadline: Deadline,
+    ) -> Result<v1::GetErasureResponse, ApiError> {
+        let map = self.cluster.known_map(deadline).await?;
+        let of_node = |node| async move {
+            let reported = status_of(&self.cluster, node).await.map(|status| status.erasure.unwrap_or_default());
+            v1::NodeErasure { node_id: node.get(), answers: reported.is_some(), ..reported.unwrap_or_default() }
+        };
+        let (erasure, nodes) = (map.erasure(), Vec::from_iter(map.nodes.keys().copied()));
+        Ok(v1::GetErasureResponse {
+            number: erasure.number,
+            request_time: (erasure.number > 0).then(|| convert::timestamp(erasure.time_ms)),
+            every: erasure.every_ms.and_then(|ms| Duration::from_millis(ms).try_into().ok()),
+            nodes: stream::iter(nodes).map(of_node).buffered(PEER_CALLS_AT_ONCE).collect().await,
+        })
+    }
+
+    /// A partition's status without the name of a subscription that the caller may not see.
+    pub(super) fn visible_cleanup(&self, mut status: v1::CleanupStatus) -> v1::CleanupStatus {
+        if !self.may(&self.cluster.map.current(), Permission::SubscriptionsGet, &status.blocker) {
+            status.blocker.clear();
+        }
+        status
+    }
+}

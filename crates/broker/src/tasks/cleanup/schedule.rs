@@ -1,0 +1,202 @@
+//! Begins rewrites, and decides when their copying may start.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use quorate_consensus::DiskSpace;
+use quorate_model::limits::DELETED_RANGES_MAX;
+use quorate_model::meta::cleanup::CompactionRules;
+use quorate_model::partition::rewrite::{CleanupStep, Purpose, Requests, Rewrite};
+use quorate_model::sabotage::{Bug, is_planted};
+use quorate_model::{NodeId, Offset, PartitionMachine};
+use tokio::time::Instant;
+use tracing::{debug, info};
+
+use super::{Cleaner, Led, Memory, lock};
+use crate::error::ApiError;
+use crate::routing::cleanup_status::Blocker;
+use crate::routing::status::status_of;
+
+/// The longest time that readers at the end of the log get to see every record before it is compacted.
+const LIVE_READERS_MS: u64 = 60_000;
+/// For how long an erasure, or a deletion that needs ranges, waits for a compaction that a subscription blocks.
+const URGENT_PATIENCE: Duration = Duration::from_secs(5);
+
+impl Cleaner {
+    /// Takes the next step of a partition's rewrite. Returns what it waits for.
+    pub(super) async fn advance_rewrite(
+        &self,
+        led: &Led<'_>,
+        memory: &mut Memory,
+    ) -> Result<Option<Blocker>, ApiError> {
+        let requests = led.map.rewrite_requests(led.id.topic, led.group.id());
+        if led.running().is_none() {
+            led.begin_if_due(requests, memory).await?;
+        }
+        let Some(rewrite) = led.running() else { return Ok(None) };
+        let is_copying = lock(&self.ready).front().is_some_and(|it| it.id() == led.group.id());
+        let abort = CleanupStep::Abort { generation: rewrite.generation, has_failed: false };
+        if rewrite.purpose.compacts && !led.map.cleanup(led.id.topic).compacts {
+            return led.propose(abort).await.map(|()| None);
+        }
+        if is_copying {
+            return Ok(None);
+        }
+        if rewrite.purpose.compacts
+            && let Some(blocker) = led.compaction_blocker(&rewrite, memory).await?
+        {
+            let is_urgent = led.look(|it| requests.erasure > it.rewrites().fulfilled.erasure || led.needs_ranges(it));
+            memory.urgent_since = is_urgent.then(|| memory.urgent_since.unwrap_or_else(Instant::now));
+            if memory.urgent_since.is_some_and(|since| blocker == Blocker::Lag || since.elapsed() >= URGENT_PATIENCE) {
+                // A compaction that began before the erasure gives way to one without the pause for readers.
+                memory.skips_compaction =
+                    blocker != Blocker::Lag || rewrite.purpose.requests.erasure == requests.erasure;
+                memory.urgent_since = None;
+                led.propose(abort).await?;
+            }
+            return Ok(Some(blocker));
+        }
+        let lacks_bytes = lock(&self.memories).get(&led.group.id()).and_then(|it| it.lacks_bytes);
+        let blocker =
+            if led.group.progress().borrow().stable < rewrite.end && !is_planted(Bug::RewriteIgnoresOpenTransaction) {
+                Some(Blocker::Transaction)
+            } else if led.group.is_changing() {
+                // Its log would be purged while it is sent.
+                Some(Blocker::Replica)
+            } else if led.purgeable_until_ms() < rewrite.purpose.time_ms {
+                Some(Blocker::Deduplication)
+            } else if self.bytes_per_second == 0 {
+                Some(Blocker::Paused)
+            } else if let Some(bytes) = lacks_bytes {
+                led.node_without_space(bytes).await.map(|node| Blocker::Disk(bytes, node))
+            } else {
+                None
+            };
+        Ok(blocker.or_else(|| self.enqueue(led.group)))
+    }
+}
+
+impl Led<'_> {
+    pub(super) fn running(&self) -> Option<Rewrite> {
+        self.look(|machine| machine.rewrites().running.clone())
+    }
+
+    pub(super) fn rules(&self) -> CompactionRules {
+        self.map.kafka_settings(self.id.topic).compaction_rules()
+    }
+
+    /// Whether a rewrite should free the deleted ranges. A copy gets the ranges that it has freed again from its source.
+    fn needs_ranges(&self, machine: &PartitionMachine) -> bool {
+        let has_enough = || self.group.progress().borrow().deleted_and_stored >= DELETED_RANGES_MAX as u64 / 4;
+        machine.has_ranges_to_free() && !self.is_partial_copy() && (!machine.is_importing() || has_enough())
+    }
+
+    async fn begin_if_due(&self, requests: Requests, memory: &mut Memory) -> Result<(), ApiError> {
+        let fulfilled = self.look(|machine| machine.rewrites().fulfilled);
+        let (erases, is_asked) = (requests.erasure > fulfilled.erasure, requests.compaction > fulfilled.compaction);
+        if self.topic.name.is_of_system() {
+            return if erases { self.propose(CleanupStep::Skip(requests)).await } else { Ok(()) };
+        }
+        if self.look(|machine| machine.has_given_up(requests)) {
+            return Ok(());
+        }
+        if erases || is_asked {
+            // The request covers every command that was acknowledged before it.
+            self.read_barrier().await?;
+        }
+        let (rules, now_ms) = (self.rules(), self.now_ms());
+        let is_compacted = self.map.cleanup(self.id.topic).compacts && !self.is_partial_copy();
+        let oldest_ms = if is_compacted { self.oldest_uncompacted_ms().await } else { None };
+        let (has_replaced, is_due, has_deleted, needs_ranges) = self.look(|machine| {
+            let has_expired = now_ms.is_some_and(|now| machine.has_expired_tombstones(&rules, now));
+            (
+                is_compacted && (machine.uncompacted_bytes() > 0 || has_expired),
+                is_compacted && machine.is_compaction_due(&rules, oldest_ms, now_ms),
+                machine.may_store_deleted() || self.group.aborted_count() > 0,
+                self.needs_ranges(machine),
+            )
+        });
+        let must_wait = (erases || needs_ranges) && (memory.skips_compaction || rules.min_lag_ms > 0);
+        let compacts = has_replaced && (is_due || is_asked || erases) && !must_wait && !needs_ranges;
+        let keeps_replaced = self.map.kafka_settings(self.id.topic).is_compacted()
+            && !compacts
+            && self.look(PartitionMachine::uncompacted_bytes) > 0;
+        let requests = Requests {
+            erasure: requests.erasure,
+            compaction: if compacts || !has_replaced { requests.compaction } else { 0 },
+            erasure_without_compaction: if erases && keeps_replaced { requests.erasure } else { 0 },
+        };
+        if compacts || needs_ranges || (erases && has_deleted) {
+            let expired = now_ms.map(|now| self.look(|machine| machine.tombstones_expire_before(&rules, now)));
+            let tombstones_before =
+                if is_planted(Bug::TombstoneGoesAtOnce) { Some(Offset::new(u64::MAX)) } else { expired };
+            let time_ms = self.cluster.env.wall_clock_ms();
+            let purpose =
+                Purpose { time_ms, compacts, tombstones_before: tombstones_before.unwrap_or_default(), requests };
+            self.propose(CleanupStep::Begin(purpose)).await?;
+            debug!(partition = self.label(), ?purpose, "a rewrite begins");
+        } else if requests.is_beyond(fulfilled) {
+            self.propose(CleanupStep::Skip(requests)).await?;
+        }
+        if requests.erasure_without_compaction > 0 {
+            info!(partition = self.label(), "the erasure leaves replaced messages, because compaction has to wait");
+        }
+        memory.skips_compaction = false;
+        Ok(())
+    }
+
+    /// When the oldest record after the compacted offset was appended.
+    async fn oldest_uncompacted_ms(&self) -> Option<u64> {
+        let progress = *self.group.progress().borrow();
+        let first = self.group.after_gap(progress.compacted_offset.max(progress.log_start));
+        if first >= progress.stable {
+            return None;
+        }
+        Some(self.cluster.message_times.of(self.group, first).await?.appended_ms)
+    }
+
+    /// Whether `max.compaction.lag.ms` has ended the wait for subscriptions.
+    pub(super) fn is_overdue(&self, rewrite: &Rewrite) -> bool {
+        let waited_ms = self.now_ms().map(|now| now.saturating_sub(rewrite.purpose.time_ms));
+        self.rules().max_lag_ms.is_some_and(|lag| waited_ms >= Some(lag))
+    }
+
+    async fn compaction_blocker(&self, rewrite: &Rewrite, memory: &mut Memory) -> Result<Option<Blocker>, ApiError> {
+        let rules = self.rules();
+        let is_requested = rewrite.purpose.requests.is_beyond(self.look(|machine| machine.rewrites().fulfilled));
+        let is_asked_since =
+            self.map.rewrite_requests(self.id.topic, self.group.id()).compaction > rewrite.purpose.requests.compaction;
+        let for_readers = LIVE_READERS_MS.min(rules.segment_ms).min(rules.max_lag_ms.unwrap_or(u64::MAX));
+        let wait_ms = rules.min_lag_ms.max(if is_requested || is_asked_since { 0 } else { for_readers });
+        // A time in the future comes from a wrong clock, and must not stop compaction until then.
+        let waited_ms = self.now_ms().map_or(0, |now| now.abs_diff(rewrite.purpose.time_ms));
+        if waited_ms < wait_ms {
+            return Ok(Some(Blocker::Lag));
+        }
+        if self.is_overdue(rewrite) {
+            return Ok(None);
+        }
+        let settled = self.settled(memory).await?;
+        Ok((settled.offset < rewrite.end).then(|| settled.blocker.unwrap_or(Blocker::Lag)))
+    }
+
+    /// A node that keeps a majority from storing so many bytes. The leader may use half of its reserve, so that a full
+    /// node can recover. A follower takes no copies below its reserve, and later gets the snapshot.
+    pub(super) async fn node_without_space(&self, bytes: u64) -> Option<NodeId> {
+        let members = self.group.members();
+        let lacks = members.iter().map(async |replica| {
+            let is_leader = replica.node == self.cluster.node;
+            let space = match is_leader {
+                true => self.cluster.env.disk_space(&self.cluster.data_dir)?,
+                false => status_of(self.cluster, replica.node)
+                    .await
+                    .map(|it| DiskSpace { total: it.disk_bytes, free: it.disk_free_bytes })?,
+            };
+            let reserve = if is_leader { space.reserve() / 2 } else { space.reserve() };
+            (space.total > 0 && space.free.saturating_sub(reserve) < bytes).then_some(replica.node)
+        });
+        let lacking: Vec<NodeId> = join_all(lacks.collect::<Vec<_>>()).await.into_iter().flatten().collect();
+        let blocks = lacking.contains(&self.cluster.node) || 2 * lacking.len() >= members.len();
+        lacking.first().copied().filter(|_| blocks)
+    }
+}

@@ -1,0 +1,152 @@
+//! Keeps a replica's indexes in step with retention and rewrites.
+//!
+//! A snapshot usually starts the readable log. That of a rewrite doesn't: the records before it follow as copies. Until
+//! a replica has applied them all, it is *incomplete*, and refuses to read those offsets.
+
+use std::io;
+
+use quorate_model::partition::rewrite::Generation;
+use quorate_model::sabotage::{Bug, is_planted};
+use quorate_model::{Offset, PartitionMachine, Reply};
+
+use super::StateMachine;
+use crate::log_store::storage_io;
+
+/// The oldest snapshot that a replica has started from.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Floor {
+    pub(super) index: u64,
+    /// The end of the log at that entry.
+    pub(super) offset: Offset,
+}
+
+/// The rewrites for which a replica has rows.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Generations {
+    finished: Generation,
+    /// Whether retention has passed the copies of `finished`.
+    is_trimmed: bool,
+    running: Option<u64>,
+}
+
+/// The offsets in the log whose records a rewrite has removed.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Absent {
+    /// Those that the state machine still lists as deleted.
+    pub(super) deleted: u64,
+    pub(super) undeleted: u64,
+    /// The counters and offsets on which the two depend.
+    counted_at: (u64, u64, Offset, Offset),
+}
+
+impl Generations {
+    fn of(machine: &PartitionMachine) -> Self {
+        let (finished, running) = (machine.rewrites().finished, machine.rewrites().running.as_ref());
+        let is_trimmed = finished.index > 0 && finished.end <= machine.log_start();
+        Self { finished, is_trimmed, running: running.map(|it| it.generation) }
+    }
+
+    fn indices(self) -> impl Iterator<Item = u64> {
+        Some(self.finished.index).filter(|index| *index > 0 && !self.is_trimmed).into_iter().chain(self.running)
+    }
+}
+
+impl StateMachine {
+    /// The lowest offset that the log may hold. Overrides the log start of a machine restored from an older state.
+    pub(super) fn floor(&self, machine: &PartitionMachine) -> Offset {
+        let has_copies = machine.rewrites().finished.index >= self.floor.index;
+        if has_copies || self.incomplete_below(machine) > Offset::ZERO { Offset::ZERO } else { self.floor.offset }
+    }
+
+    /// The offset before which an incomplete replica lacks records; 0 if it is complete.
+    pub(super) fn incomplete_below(&self, machine: &PartitionMachine) -> Offset {
+        let running = machine.rewrites().running.as_ref().filter(|_| !is_planted(Bug::IncompleteReplicaServes));
+        let unfinished = running.filter(|it| it.generation == self.floor.index && machine.log_start() < it.end);
+        unfinished.map_or(Offset::ZERO, |it| it.end)
+    }
+
+    /// Reads the index of blocks, after a restart or a snapshot.
+    pub(super) async fn load_blocks(&mut self) -> io::Result<()> {
+        let rewritten = self.machine().as_partition().filter(|it| it.rewrites().moved_below > Offset::ZERO).cloned();
+        let Some(machine) = rewritten else {
+            self.published.blocks.clear();
+            return Ok(());
+        };
+        let is_incomplete = self.incomplete_below(&machine) > Offset::ZERO;
+        self.published.blocks.load(&self.store, &machine, is_incomplete).await.map_err(storage_io)?;
+        self.delete_obsolete_rows(Generations::of(&machine));
+        Ok(())
+    }
+
+    /// Follows one command of a rewrite.
+    pub(super) fn follow_rewrite(&mut self) {
+        let Some(now) = self.machine().as_partition().map(Generations::of).filter(|now| *now != self.generations)
+        else {
+            return;
+        };
+        if now.running.is_none() {
+            self.published.blocks.abort();
+        }
+        if self.generations.indices().any(|index| !now.indices().any(|kept| kept == index))
+            || now.finished != self.generations.finished
+        {
+            // A restart from an earlier checkpoint would need the rows.
+            self.save_checkpoint();
+            self.delete_obsolete_rows(now);
+        }
+        self.generations = now;
+    }
+
+    fn delete_obsolete_rows(&mut self, now: Generations) {
+        let before = std::mem::replace(&mut self.generations, now);
+        for index in before.indices().filter(|index| !now.indices().any(|kept| kept == *index)) {
+            self.store.delete_generations(index..index + 1);
+        }
+        if now.finished != before.finished {
+            self.store.trim_imported_blocks(now.finished.end);
+            if self.published.aborted.forget_before(now.finished.end) {
+                self.store.trim_aborted(now.finished.end);
+            }
+        }
+    }
+
+    /// Drops the aborted ranges and blocks before the log start. A checkpoint goes first, or a restart could show
+    /// aborted records.
+    pub(super) fn trim_indexes(&mut self) {
+        let log_start = self.machine().as_partition().map(|it| it.log_start().max(self.floor(it)));
+        let Some(log_start) = log_start else { return };
+        if self.published.aborted.trim_to(log_start) {
+            self.save_checkpoint();
+            self.store.trim_aborted(log_start);
+        }
+        if self.published.blocks.trim_to(log_start) {
+            self.save_checkpoint();
+            self.store.trim_imported_blocks(log_start);
+        }
+        if self.published.blocks.get().is_some() {
+            self.follow_rewrite();
+            self.count_absent();
+        }
+    }
+
+    pub(super) fn count_absent(&mut self) {
+        let machine = self.published.machine();
+        let (Some(machine), Some(blocks)) = (machine.as_partition(), self.published.blocks.get()) else { return };
+        let (log_start, moved_below) = (machine.log_start(), machine.rewrites().moved_below);
+        let counted_at = (machine.deleted().deletions(), blocks.generation(), log_start, moved_below);
+        if counted_at != self.absent.counted_at {
+            let ranges = machine.deleted().ranges().take_while(|range| range.start < moved_below);
+            let deleted: u64 = ranges.map(|range| blocks.count_absent(range)).sum();
+            let undeleted = blocks.count_absent(log_start..moved_below).saturating_sub(deleted);
+            self.absent = Absent { deleted, undeleted, counted_at };
+        }
+    }
+
+    /// Takes the offsets without records out of a deletion's count. The state machine doesn't know them.
+    pub(super) fn without_absent(&mut self, reply: Reply) -> Reply {
+        let Reply::Deleted(Ok(count)) = reply else { return reply };
+        let before = self.absent.deleted;
+        self.count_absent();
+        Reply::Deleted(Ok(count.saturating_sub(self.absent.deleted.saturating_sub(before))))
+    }
+}

@@ -1,0 +1,341 @@
+//! The settings by which messages are removed before they reach a retention limit: queues, compaction and erasure.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::deduplication::TopicCommand;
+use super::kafka_settings::{CLEANUP_POLICY, KafkaSettings, refused};
+use super::numbered::TopicSetting;
+use super::topic_options::TopicOptions;
+use super::{ClusterMap, Details, MetaMachine, MetaRejected, MetaReply, Retention};
+use crate::codec::{self, CodecError};
+use crate::ids::{GroupId, TopicId};
+use crate::limits::CHECKPOINT_BYTES_MAX;
+use crate::partition::rewrite::Requests;
+use crate::period::Period;
+
+/// Kafka's name for the uncompacted bytes from which a partition is compacted.
+pub const SEGMENT_BYTES: &str = "segment.bytes";
+/// Kafka's name for the age of uncompacted records from which a partition is compacted.
+pub const SEGMENT_MS: &str = "segment.ms";
+/// Kafka's name for [`CompactionRules::min_lag_ms`].
+pub const MIN_LAG_MS: &str = "min.compaction.lag.ms";
+/// Kafka's name for [`CompactionRules::max_lag_ms`].
+pub const MAX_LAG_MS: &str = "max.compaction.lag.ms";
+/// Kafka's name for [`CompactionRules::tombstone_ms`].
+pub const TOMBSTONE_MS: &str = "delete.retention.ms";
+const DIRTY_RATIO: &str = "min.cleanable.dirty.ratio";
+
+const DAY_MS: u64 = 86_400_000;
+
+/// For how long a queue keeps acknowledged messages, unless it sets another time.
+pub const QUEUE_ACKNOWLEDGED_MS: u64 = 3_600_000;
+/// The shortest and the longest interval of regular erasures.
+const ERASURE_INTERVAL_MS: std::ops::RangeInclusive<u64> = 60_000..=3_650 * DAY_MS;
+
+/// The id under which the settings of all topics are stored. No topic has it.
+pub(super) const ALL_TOPICS: TopicId = TopicId::new(0);
+
+const EXPORT_VERSION: u8 = 1;
+
+/// How a topic removes messages besides its retention limits. Backups contain it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cleanup {
+    /// Messages of this age are removed once no subscription needs them or an earlier one.
+    pub acknowledged_ms: Option<u64>,
+    /// Whether the limits on size refuse publishers instead of removing messages.
+    pub is_queue: bool,
+    /// Whether compaction has been started. Earlier releases promised that `cleanup.policy=compact` removes nothing.
+    pub compacts: bool,
+}
+
+/// The [`Cleanup`] of each topic that has another than the default.
+pub type CleanupByTopic = BTreeMap<TopicId, Cleanup>;
+
+/// New values for the fields of [`Cleanup`]. `None` leaves one as it is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "`Cleanup` describes the fields")]
+pub struct CleanupChange {
+    pub acknowledged_ms: Option<Option<u64>>,
+    pub is_queue: Option<bool>,
+    pub compacts: Option<bool>,
+    /// Asks each partition to compact now.
+    pub compacts_now: bool,
+}
+
+/// A command about queues, compaction or erasure. A variant of a later feature level needs a new command tag.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "`MetaCommand` boxes it")]
+pub enum CleanupCommand {
+    /// Create or update a topic, and change its [`Cleanup`], atomically.
+    Topic(TopicCommand, TopicOptions, CleanupChange),
+    /// Start an erasure.
+    Erase {
+        /// The proposer's wall-clock time.
+        time_ms: u64,
+        /// Changes the interval of regular erasures; 0: there are none.
+        every_ms: Option<u64>,
+        /// Does nothing unless the last erasure has this number.
+        after: Option<u64>,
+    },
+}
+
+/// The cluster's last erasure.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Erasure {
+    /// Counts the erasures; 0: there was none.
+    pub number: u64,
+    /// When it was requested.
+    pub time_ms: u64,
+    /// The interval of regular erasures.
+    pub every_ms: Option<u64>,
+    /// The groups from this id on are newer than the erasure.
+    first_newer_group: u64,
+}
+
+/// Kafka's settings of compaction, with their defaults.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct CompactionRules {
+    /// `segment.bytes`.
+    pub segment_bytes: u64,
+    /// `segment.ms`.
+    pub segment_ms: u64,
+    /// The share of uncompacted bytes below which a compaction isn't worth its cost.
+    pub dirty_ratio: f64,
+    /// No younger record is removed.
+    pub min_lag_ms: u64,
+    /// A record of this age is compacted whatever the share, and whatever subscriptions need.
+    pub max_lag_ms: Option<u64>,
+    /// For how long a tombstone stays after the compaction that removed the older values of its key.
+    pub tombstone_ms: u64,
+}
+
+impl KafkaSettings {
+    /// The rules of compaction, whether or not the topic is compacted.
+    pub fn compaction_rules(&self) -> CompactionRules {
+        let number = |name: &str| self.0.get(name).and_then(|text| text.parse::<u64>().ok());
+        CompactionRules {
+            segment_bytes: number(SEGMENT_BYTES).unwrap_or(1 << 30),
+            segment_ms: number(SEGMENT_MS).unwrap_or(7 * DAY_MS),
+            dirty_ratio: self.0.get(DIRTY_RATIO).and_then(|text| text.parse().ok()).unwrap_or(0.5),
+            min_lag_ms: number(MIN_LAG_MS).unwrap_or(0),
+            max_lag_ms: number(MAX_LAG_MS).filter(|ms| *ms < i64::MAX.unsigned_abs()),
+            tombstone_ms: number(TOMBSTONE_MS).unwrap_or(DAY_MS),
+        }
+    }
+}
+
+impl Cleanup {
+    /// The settings after a change. `kafka` are the topic's new Kafka settings.
+    #[must_use]
+    pub fn changed(self, change: CleanupChange, kafka: &KafkaSettings) -> Self {
+        let is_queue = change.is_queue.unwrap_or(self.is_queue);
+        // A topic that stops being a queue keeps its messages again, unless the change says otherwise.
+        let kept = self.acknowledged_ms.filter(|_| is_queue || !self.is_queue);
+        let acknowledged_ms = change.acknowledged_ms.unwrap_or(kept).or(is_queue.then_some(QUEUE_ACKNOWLEDGED_MS));
+        Self { acknowledged_ms, is_queue, compacts: change.compacts.unwrap_or(self.compacts) && kafka.is_compacted() }
+    }
+
+    /// The change that sets all fields to these values.
+    pub fn as_change(self) -> CleanupChange {
+        let Self { acknowledged_ms, is_queue, compacts } = self;
+        CleanupChange {
+            acknowledged_ms: Some(acknowledged_ms),
+            is_queue: Some(is_queue),
+            compacts: Some(compacts),
+            compacts_now: false,
+        }
+    }
+
+    /// Refuses settings that contradict each other.
+    pub(super) fn check(
+        self,
+        change: CleanupChange,
+        kafka: &KafkaSettings,
+        retention: Retention,
+    ) -> Result<(), MetaRejected> {
+        if let Some(age_ms) = retention.age_ms.filter(|_| self.is_queue) {
+            let why = format!(
+                "is {}, but a queue keeps a message until it is acknowledged; remove the limit",
+                Period(age_ms)
+            );
+            return Err(refused("retention.age", why));
+        }
+        if self.acknowledged_ms.is_some() && kafka.is_compacted() {
+            let why = "a compacted topic keeps the last message of each key, so it can't remove acknowledged ones";
+            return Err(refused(if self.is_queue { "queue" } else { "acknowledged_retention" }, why.to_owned()));
+        }
+        if change.compacts_now && !kafka.is_compacted() {
+            let why = "lacks `compact`; add it with `quorate topic update --compact`";
+            return Err(refused(CLEANUP_POLICY, why.to_owned()));
+        }
+        let CompactionRules { min_lag_ms, max_lag_ms, .. } = kafka.compaction_rules();
+        match max_lag_ms.filter(|max| self.compacts && *max < min_lag_ms) {
+            Some(max) => Err(refused(MAX_LAG_MS, format!("is {max}, which is below {MIN_LAG_MS}, {min_lag_ms}"))),
+            None => Ok(()),
+        }
+    }
+}
+
+impl CleanupChange {
+    pub(super) fn described(self) -> String {
+        let Self { acknowledged_ms, is_queue, compacts, compacts_now } = self;
+        let period = |ms: Option<u64>| ms.map_or_else(|| "off".to_owned(), |ms| Period(ms).to_string());
+        let parts = [
+            acknowledged_ms.map(|ms| format!("acknowledged_retention {}", period(ms))),
+            is_queue.map(|is| format!("queue {is}")),
+            compacts.map(|does| format!("compaction {does}")),
+            compacts_now.then(|| "compact now".to_owned()),
+        ];
+        Vec::from_iter(parts.into_iter().flatten()).join(", ")
+    }
+}
+
+impl CleanupCommand {
+    /// Action, name and detail for the audit log.
+    pub(super) fn described(&self) -> (&'static str, String, String) {
+        match self {
+            Self::Topic(topic, options, change) => {
+                topic.clone().described(TopicOptions { cleanup: Some(*change), ..options.clone() })
+            }
+            Self::Erase { every_ms, .. } => {
+                let every = every_ms
+                    .map(|ms| if ms == 0 { "not regularly".to_owned() } else { format!("every {}", Period(ms)) });
+                ("cluster.erase", String::new(), every.unwrap_or_default())
+            }
+        }
+    }
+}
+
+/// Encodes the settings for a backup or a mirror. Empty if there are none.
+pub fn export(settings: &CleanupByTopic) -> Bytes {
+    if settings.is_empty() { Bytes::new() } else { codec::encode(EXPORT_VERSION, settings) }
+}
+
+/// Decodes [`export`].
+pub fn import(bytes: &[u8]) -> Result<CleanupByTopic, CodecError> {
+    if bytes.is_empty() {
+        return Ok(BTreeMap::new());
+    }
+    codec::decode("cleanup settings", EXPORT_VERSION, CHECKPOINT_BYTES_MAX, bytes)
+}
+
+impl Details {
+    fn number(&self, topic: TopicId, setting: TopicSetting) -> Option<u64> {
+        self.topic_numbers.get(&topic)?.get(&setting).copied()
+    }
+
+    /// A topic without settings has no entry, so that the older formats can be written.
+    fn set_number(&mut self, topic: TopicId, setting: TopicSetting, value: Option<u64>) {
+        let numbers = self.topic_numbers.entry(topic).or_default();
+        numbers.remove(&setting);
+        numbers.extend(value.map(|value| (setting, value)));
+        if numbers.is_empty() {
+            self.topic_numbers.remove(&topic);
+        }
+    }
+
+    pub(super) fn cleanup(&self, topic: TopicId) -> Cleanup {
+        Cleanup {
+            acknowledged_ms: self.number(topic, TopicSetting::AcknowledgedMs),
+            is_queue: self.number(topic, TopicSetting::Queue).is_some(),
+            compacts: self.number(topic, TopicSetting::Compacts).is_some(),
+        }
+    }
+
+    pub(super) fn set_cleanup(&mut self, topic: TopicId, Cleanup { acknowledged_ms, is_queue, compacts }: Cleanup) {
+        self.set_number(topic, TopicSetting::AcknowledgedMs, acknowledged_ms);
+        self.set_number(topic, TopicSetting::Queue, is_queue.then_some(1));
+        self.set_number(topic, TopicSetting::Compacts, compacts.then_some(1));
+    }
+}
+
+impl ClusterMap {
+    /// How a topic removes messages besides its retention limits.
+    pub fn cleanup(&self, topic: TopicId) -> Cleanup {
+        self.details.cleanup(topic)
+    }
+
+    /// Whether a topic is a key-value store: keyed and compacted.
+    pub fn is_store(&self, topic: TopicId) -> bool {
+        topic.is_keyed() && self.kafka_settings(topic).is_compacted()
+    }
+
+    /// The last erasure.
+    pub fn erasure(&self) -> Erasure {
+        let number = |setting| self.details.number(ALL_TOPICS, setting);
+        Erasure {
+            number: number(TopicSetting::Erasure).unwrap_or(0),
+            time_ms: number(TopicSetting::ErasureMs).unwrap_or(0),
+            every_ms: number(TopicSetting::ErasureEveryMs),
+            first_newer_group: number(TopicSetting::ErasureGroups).unwrap_or(0),
+        }
+    }
+
+    /// The requests that a partition has to fulfil.
+    pub fn rewrite_requests(&self, topic: TopicId, group: GroupId) -> Requests {
+        let erasure = self.erasure();
+        Requests {
+            erasure: if group.get() < erasure.first_newer_group { erasure.number } else { 0 },
+            compaction: self.details.number(topic, TopicSetting::CompactionRequest).unwrap_or(0),
+            ..Requests::default()
+        }
+    }
+}
+
+impl MetaMachine {
+    pub(super) fn apply_cleanup(&mut self, command: CleanupCommand) -> Result<MetaReply, MetaRejected> {
+        let (time_ms, every_ms, after) = match command {
+            CleanupCommand::Topic(topic, options, change) => {
+                return self.apply_with_options(topic, TopicOptions { cleanup: Some(change), ..options });
+            }
+            CleanupCommand::Erase { time_ms, every_ms, after } => (time_ms, every_ms, after),
+        };
+        if let Some(ms) = every_ms.filter(|ms| *ms > 0 && !ERASURE_INTERVAL_MS.contains(ms)) {
+            let (least, most) = (Period(*ERASURE_INTERVAL_MS.start()), Period(*ERASURE_INTERVAL_MS.end()));
+            return Err(refused("every", format!("is {}; expected 0, or {least} to {most}", Period(ms))));
+        }
+        let last = self.details.number(ALL_TOPICS, TopicSetting::Erasure).unwrap_or(0);
+        if after.is_some_and(|after| after != last) {
+            return Ok(self.reply_with_version(false));
+        }
+        let details = Arc::make_mut(&mut self.details);
+        details.set_number(ALL_TOPICS, TopicSetting::Erasure, Some(last.saturating_add(1)));
+        details.set_number(ALL_TOPICS, TopicSetting::ErasureMs, Some(time_ms));
+        details.set_number(ALL_TOPICS, TopicSetting::ErasureGroups, Some(self.next_group.get()));
+        if let Some(every_ms) = every_ms {
+            details.set_number(ALL_TOPICS, TopicSetting::ErasureEveryMs, Some(every_ms).filter(|ms| *ms > 0));
+        }
+        Ok(self.reply_with_version(true))
+    }
+
+    /// Returns whether anything has changed.
+    pub(super) fn set_cleanup(&mut self, topic: TopicId, cleanup: Cleanup, compacts_now: bool) -> bool {
+        if cleanup == self.details.cleanup(topic) && !compacts_now {
+            return false;
+        }
+        let details = Arc::make_mut(&mut self.details);
+        details.set_cleanup(topic, cleanup);
+        if compacts_now {
+            details.set_number(topic, TopicSetting::CompactionRequest, Some(self.version + 1));
+        }
+        true
+    }
+
+    /// Sets the settings of a topic that is being imported. Its retention limits follow in a later command.
+    pub(super) fn import_cleanup(
+        &mut self,
+        topic: TopicId,
+        change: CleanupChange,
+        kafka: Option<KafkaSettings>,
+    ) -> Result<MetaReply, MetaRejected> {
+        kafka.as_ref().map_or(Ok(()), |settings| self.check_kafka_settings(Some(topic), false, settings))?;
+        let is_kafka_changed = kafka.is_some_and(|settings| self.set_kafka_settings(topic, settings));
+        let cleanup = self.details.cleanup(topic).changed(change, self.kafka_settings(topic));
+        let is_changed = self.set_cleanup(topic, cleanup, false) || is_kafka_changed;
+        Ok(self.reply_with_etag(topic, is_changed))
+    }
+}

@@ -1,0 +1,88 @@
+//! Log segments in a partition that is rewritten, or that frees settled messages.
+//!
+//! The segments before a rewrite stay, so that retention moves the log start through the copies by their original
+//! times. Their boundary becomes the rewrite's first entry, so trimming them purges nothing more.
+
+use std::collections::BTreeMap;
+
+use super::{LogSegment, LogSegments, RetentionInputs};
+use crate::ids::Offset;
+use crate::limits::LOG_SEGMENTS_MAX;
+
+/// The most segments that the copies of a rewrite keep.
+const COPIED_SEGMENTS_MAX: usize = 24;
+
+impl LogSegments {
+    /// Closes a segment, which may be empty. If there are too many, joins two others.
+    pub(in crate::partition) fn force_boundary(&mut self, segment: LogSegment) {
+        if self.kept.len() >= LOG_SEGMENTS_MAX {
+            join_closest(&mut self.kept);
+        }
+        self.kept.push(segment);
+    }
+
+    /// The end of the closed segment that holds an offset.
+    pub(in crate::partition) fn end_of_segment_with(&self, offset: Offset) -> Option<Offset> {
+        self.kept.iter().map(|segment| segment.end).find(|end| *end > offset)
+    }
+
+    /// Replaces the log up to the entry `generation` by copies. `end_bytes` had been appended until that entry.
+    /// `copied` has the sizes of the copies by the end of their segment.
+    pub(in crate::partition) fn replace_by_copies(
+        &mut self,
+        generation: u64,
+        end_bytes: u64,
+        copied: &BTreeMap<Offset, u64>,
+    ) {
+        if self.removed.is_some_and(|removed| removed.last_index >= generation) {
+            return;
+        }
+        let moved = |segment: LogSegment| {
+            let after: u64 = copied.iter().filter(|(end, _)| **end > segment.end).map(|(_, bytes)| bytes).sum();
+            LogSegment { last_index: generation, end_bytes: end_bytes.saturating_sub(after), ..segment }
+        };
+        let start = LogSegment { last_index: 0, end: Offset::ZERO, end_bytes: 0, newest_ms: 0, released_ms: 0 };
+        self.removed = Some(moved(self.removed.unwrap_or(start)));
+        let count = self.kept.partition_point(|segment| segment.last_index <= generation);
+        let mut copies: Vec<_> = self.kept.drain(..count).map(moved).collect();
+        // Empty segments have the end of the one before.
+        copies.dedup_by_key(|segment| segment.end);
+        while copies.len() > COPIED_SEGMENTS_MAX {
+            join_closest(&mut copies);
+        }
+        self.kept.splice(..0, copies);
+    }
+}
+
+/// Joins the two adjacent segments that cover the least time. The first and the last boundary stay.
+fn join_closest(segments: &mut Vec<LogSegment>) {
+    let mut newest_ms = 0;
+    let mut rising = |segment: &LogSegment| {
+        newest_ms = segment.newest_ms.max(newest_ms);
+        newest_ms
+    };
+    let times: Vec<u64> = segments.iter().map(&mut rising).collect();
+    let spans = times.windows(3).map(|three| three[2] - three[0]);
+    if let Some((position, _)) = (1..segments.len().saturating_sub(2)).zip(spans).min_by_key(|(_, span)| *span) {
+        let joined = segments.remove(position);
+        segments[position].newest_ms = segments[position].newest_ms.max(joined.newest_ms);
+    }
+}
+
+impl RetentionInputs<'_> {
+    /// The end of the last closed segment that has only messages before `offset`, appended no later than `time_ms`.
+    pub fn last_end_before(&self, offset: Offset, time_ms: u64) -> Option<Offset> {
+        let is_free = |segment: &&LogSegment| segment.end <= offset && segment.newest_ms <= time_ms;
+        self.log_segments.kept.iter().take_while(is_free).last().map(|segment| segment.end)
+    }
+
+    /// The first offset of the open segment.
+    pub fn open_start(&self) -> Offset {
+        self.log_segments.open_begin().0
+    }
+
+    /// Whether another segment can be closed, while some remain for the limits on size.
+    pub fn has_spare_segments(&self) -> bool {
+        self.log_segments.kept.len() < crate::limits::LOG_SEGMENTS_BY_SIZE_MAX
+    }
+}

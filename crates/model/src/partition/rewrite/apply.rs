@@ -1,0 +1,232 @@
+//! Applies the commands of rewrites, and imports blocks.
+
+use std::collections::BTreeMap;
+
+use super::{BlockRows, CleanupStep, Generation, IMPORTED, Purpose, Rewrite, Tombstones};
+use crate::ids::Offset;
+use crate::limits::DELETED_RANGES_MAX;
+use crate::machine::{Applied, Change};
+use crate::partition::block::{Block, CopiedBatch};
+use crate::partition::log_segments::{LogSegment, Times};
+use crate::partition::streams::{StreamRow, StreamRows, stream_rows};
+use crate::partition::{IndexBlock, LaneRow, PartitionMachine, to_index};
+use crate::record::Record;
+use crate::reply::Reply;
+use crate::sabotage::{Bug, is_planted};
+
+/// A rewrite frees the deleted ranges if there are more than this. Fewer stay, because copies learn of deletions
+/// through them.
+pub(super) const RANGES_KEPT_MAX: usize = DELETED_RANGES_MAX / 2;
+
+/// The most compactions that are remembered for the expiry of tombstones.
+const COMPACTIONS_MAX: usize = 8;
+
+/// The batches of a block, each with its records.
+type Decoded = Vec<(CopiedBatch, Vec<Record>)>;
+
+impl PartitionMachine {
+    /// The reply says whether the step was accepted.
+    pub(in crate::partition) fn clean_up(&mut self, index: u64, step: CleanupStep) -> Applied {
+        let mut changes = self.skip(index);
+        let running = self.parts.rewrites.running.as_ref().map(|it| it.generation);
+        let more = match step {
+            CleanupStep::TrimSettled { offset, seeks } => self.trim_settled(offset, seeks),
+            CleanupStep::Begin(purpose) if running.is_none() => Some(self.begin_rewrite(index, purpose)),
+            CleanupStep::Copy { generation, block } if running == Some(generation) => self.add_copies(index, block),
+            CleanupStep::Finish { generation, time_ms, tombstones, lost } if running == Some(generation) => {
+                let finished = self.finish_rewrite(index, time_ms, tombstones);
+                lost.iter().filter(|_| finished.is_some()).for_each(|lost| self.subscriptions.count_lost(lost));
+                finished
+            }
+            CleanupStep::Abort { generation, has_failed } if running == Some(generation) => {
+                let rewrites = &mut self.parts.rewrites;
+                if let Some(failed) = rewrites.running.take().filter(|_| has_failed) {
+                    rewrites.failures = rewrites.failures.saturating_add(1);
+                    rewrites.failed_at = failed.purpose.requests;
+                }
+                // Retention can then purge the unused copies, also if nothing more is appended.
+                Some(self.force_segment_boundary(index))
+            }
+            CleanupStep::Skip(requests) => {
+                self.parts.rewrites.fulfilled = self.parts.rewrites.fulfilled.with(requests);
+                Some(Vec::new())
+            }
+            CleanupStep::Begin(_)
+            | CleanupStep::Copy { .. }
+            | CleanupStep::Finish { .. }
+            | CleanupStep::Abort { .. } => None,
+        };
+        let reply = Reply::CleanedUp(more.is_some());
+        changes.extend(more.into_iter().flatten());
+        Applied { reply, changes, effects: Vec::new() }
+    }
+
+    fn trim_settled(&mut self, offset: Offset, seeks: u64) -> Option<Vec<Change>> {
+        let mut states = self.subscriptions.states().values();
+        // A dead letter may have been added since the leader looked.
+        let has_letter = states.any(|state| state.outbox().letters().any(|(_, letter)| letter.offset < offset));
+        if has_letter || seeks != self.subscriptions.seeks() {
+            return None;
+        }
+        let lost: Vec<_> = self.subscriptions.ids().filter_map(|id| self.subscriptions.nothing_lost(id)).collect();
+        self.log_segments.trim_to(offset).then(|| {
+            // Aborted records and gaps may still count as unsettled.
+            let log_start = self.log_start();
+            lost.iter().for_each(|lost| self.subscriptions.trim_counted(lost, log_start));
+            self.follow_log_start()
+        })
+    }
+
+    /// Ends a log segment at the entry `index`, even if it is empty or one too many.
+    fn force_segment_boundary(&mut self, index: u64) -> Vec<Change> {
+        self.log_segments.force_boundary(LogSegment {
+            last_index: index,
+            end: self.next_offset,
+            end_bytes: self.appended_bytes,
+            newest_ms: self.open_times.take().map_or(0, |times| times.newest_ms),
+            released_ms: self.lanes.released_ms(),
+        });
+        let mut changes = self.close_index_block(index + 1);
+        changes.push(Change::Checkpoint);
+        changes
+    }
+
+    fn begin_rewrite(&mut self, index: u64, purpose: Purpose) -> Vec<Change> {
+        let (end, cursor) = (self.next_offset, self.log_start());
+        let has_many = self.deleted.range_count() > RANGES_KEPT_MAX;
+        let rewrites = &mut self.parts.rewrites;
+        rewrites.running = Some(Rewrite {
+            generation: index,
+            start: cursor,
+            end,
+            cursor,
+            purpose,
+            deletions: self.deleted.deletions(),
+            appended_bytes: self.appended_bytes,
+            freed: if has_many { self.deleted.ranges().collect() } else { Vec::new() },
+            copied_bytes: BTreeMap::new(),
+        });
+        rewrites.moved_below = end;
+        if self.partition.topic.is_keyed() {
+            rewrites.older_periods.extend(self.streams.begin_period(end));
+        }
+        self.force_segment_boundary(index)
+    }
+
+    fn add_copies(&mut self, index: u64, block: Block) -> Option<Vec<Change>> {
+        let (rewrite, offsets) = (self.parts.rewrites.running.as_ref()?, &block.summary.offsets);
+        let is_decided = offsets.end <= self.stable_offset() || is_planted(Bug::RewriteIgnoresOpenTransaction);
+        let is_next = offsets.start == rewrite.cursor || is_planted(Bug::RewriteCursorUnchecked);
+        if !(is_next && offsets.end <= rewrite.end && is_decided) {
+            return None;
+        }
+        let (generation, decoded) = (rewrite.generation, self.decode_block(&block)?);
+        let lanes =
+            decoded.iter().flat_map(|(copy, records)| LaneRow::of(index, copy.base_offset, records, copy.released_ms));
+        let lanes: Vec<_> = lanes.filter(|row| row.candidate.place.offset >= self.log_start()).collect();
+        let streams = self.partition.topic.is_keyed().then(|| {
+            let events = decoded.iter().flat_map(|(copy, records)| stream_rows(index, copy.base_offset, records));
+            StreamRows { period: Offset::new(generation), rows: events.chain(version_rows(index, &block)).collect() }
+        });
+        let segment_end = self.log_segments.end_of_segment_with(Offset::new(offsets.end.get() - 1));
+        let rewrite = self.parts.rewrites.running.as_mut()?;
+        rewrite.cursor = offsets.end;
+        *rewrite.copied_bytes.entry(segment_end.unwrap_or(rewrite.end)).or_default() += block.bytes();
+        let mut changes = vec![Change::Block(BlockRows { generation, index, summary: block.summary, streams })];
+        changes.extend((!lanes.is_empty()).then_some(Change::Lanes(lanes)));
+        Some(changes)
+    }
+
+    /// Decodes a block if an index needs its records. `None`: it is malformed.
+    fn decode_block(&self, block: &Block) -> Option<Decoded> {
+        let is_keyed = self.partition.topic.is_keyed();
+        if !block.is_well_formed() {
+            return None;
+        }
+        let batches = if is_keyed || block.has_lanes { block.batches().ok()? } else { Vec::new() };
+        batches.into_iter().map(|copy| to_index(&copy.batch, is_keyed).ok().map(|records| (copy, records))).collect()
+    }
+
+    fn finish_rewrite(&mut self, index: u64, time_ms: u64, tombstones: Tombstones) -> Option<Vec<Change>> {
+        let log_start = self.log_start();
+        let rewrites = &mut self.parts.rewrites;
+        let mut rewrite = rewrites.running.take_if(|it| it.cursor.max(log_start) >= it.end)?;
+        let Rewrite { generation, end, purpose, .. } = rewrite;
+        rewrites.finished = Generation { index: generation, end };
+        (rewrites.count, rewrites.failures) = (rewrites.count + 1, 0);
+        rewrites.fulfilled = rewrites.fulfilled.with(purpose.requests);
+        rewrites.erased_deletions = rewrite.deletions;
+        rewrites.copied_from = rewrite.start;
+        if purpose.compacts {
+            if rewrites.compactions.len() == COMPACTIONS_MAX {
+                merge_compactions(&mut rewrites.compactions, tombstones.first_kept);
+            }
+            rewrites.compactions.push((end, time_ms));
+            let removed_end = tombstones.removed_end.max(rewrites.tombstones.removed_end).min(end);
+            (rewrites.tombstones, rewrites.compacted_bytes) =
+                (Tombstones { removed_end, ..tombstones }, rewrite.appended_bytes);
+        }
+        if is_planted(Bug::LateDeletionForgotten) {
+            rewrite.freed = self.deleted.ranges().collect();
+        }
+        if !rewrite.freed.is_empty() {
+            self.deleted.forget(&rewrite.freed, self.parts.first_offset);
+            self.parts.gaps.trim_to(end);
+            if let Some(gap) = self.parts.gaps.first() {
+                // It may have continued a gap that ended where the rewrite began.
+                self.deleted.import(vec![gap], log_start..self.next_offset);
+            }
+            (rewrites.freed, rewrites.freeing_rounds) = (rewrite.freed, rewrites.freeing_rounds + 1);
+        }
+        rewrites.older_periods.clear();
+        self.log_segments.replace_by_copies(generation, rewrite.appended_bytes, &rewrite.copied_bytes);
+        let mut changes = Vec::new();
+        if self.partition.topic.is_keyed() {
+            changes.push(Change::StreamsTrimmed(self.streams.drop_periods_before(end)));
+        }
+        changes.push(Change::Rewritten);
+        // Retention can then purge the copies, also if nothing more is appended.
+        changes.extend(self.force_segment_boundary(index));
+        Some(changes)
+    }
+
+    /// Appends a block of another log, which must start at the end of this one. `None`: it is malformed.
+    pub(in crate::partition) fn append_block(&mut self, index: u64, time_ms: u64, block: Block) -> Option<Vec<Change>> {
+        let decoded = self.decode_block(&block)?;
+        let (offsets, max_timestamp_ms) = (block.summary.offsets.clone(), block.summary.max_timestamp_ms);
+        self.next_offset = offsets.end;
+        self.appended_bytes += block.bytes();
+        self.open_times = Some(Times::with(self.open_times, time_ms));
+        self.parts.gaps.follow_end(offsets.end);
+        self.parts.rewrites.moved_below = offsets.end;
+        let mut changes = self.close_index_block(index + 1);
+        let empty = IndexBlock::empty(index + 1, offsets.start);
+        changes.push(Change::IndexBlock(IndexBlock { end_offset: offsets.end, max_timestamp_ms, ..empty }));
+        let (mut lanes, mut rows) = (Vec::new(), Vec::new());
+        for (copy, records) in &decoded {
+            self.lanes.release(copy.released_ms);
+            lanes.extend(self.lanes.append(index, copy.base_offset, records));
+            rows.extend(stream_rows(index, copy.base_offset, records));
+        }
+        changes.extend((!lanes.is_empty()).then_some(Change::Lanes(lanes)));
+        if self.partition.topic.is_keyed() {
+            rows.extend(version_rows(index, &block));
+            changes.push(Change::Streams(self.streams.append_sparse(rows)));
+        }
+        changes.push(Change::Block(BlockRows { generation: IMPORTED, index, summary: block.summary, streams: None }));
+        Some(changes)
+    }
+}
+
+fn version_rows(index: u64, block: &Block) -> impl Iterator<Item = (crate::partition::streams::StreamKey, StreamRow)> {
+    block.versions.iter().map(move |&(stream, offset)| (stream, StreamRow { offset, index, position: 0, copy: None }))
+}
+
+/// Forgets one compaction. Its tombstones then expire with those of the next, so it takes one that has none left, or
+/// else the one whose neighbours are closest in time.
+fn merge_compactions(compactions: &mut Vec<(Offset, u64)>, first_tombstone: Option<Offset>) {
+    let is_first_unused = compactions.first().is_some_and(|(end, _)| first_tombstone.is_none_or(|first| first >= *end));
+    let spans = compactions.windows(3).map(|three| three[2].1.saturating_sub(three[0].1));
+    let closest = (1..).zip(spans).min_by_key(|(_, span)| *span).map_or(0, |(position, _)| position);
+    compactions.remove(if is_first_unused { 0 } else { closest });
+}

@@ -1,0 +1,255 @@
+//! The index of blocks: which log entry has the copies of an offset, and which offsets have no record (ADR 0089).
+//!
+//! Each replica builds it while it applies the log, keeps it in memory, and stores a row for each block. A record takes
+//! at most two bytes of memory if its neighbours are near.
+
+mod rows;
+
+use std::ops::Range;
+
+use quorate_model::partition::block::BlockSummary;
+use quorate_model::partition::rewrite::{Generation, IMPORTED};
+use quorate_model::{IndexBlock, Offset};
+use roaring::RoaringTreemap;
+
+pub use self::rows::SharedBlocks;
+
+/// The blocks of one replica.
+#[derive(Default)]
+pub struct BlockIndex {
+    /// The rewrite whose copies readers get.
+    generation: Generation,
+    /// Its blocks, and then the imported ones.
+    blocks: Blocks,
+    /// The offsets that have no records but those of `blocks`, in order and not adjacent.
+    covered: Vec<Range<Offset>>,
+    /// The blocks of the rewrite that is running.
+    running: Blocks,
+}
+
+/// Blocks in the order of their offsets.
+#[derive(Default)]
+struct Blocks(Vec<Located>);
+
+struct Located {
+    offsets: Range<Offset>,
+    index: u64,
+    max_timestamp_ms: u64,
+    records: RoaringTreemap,
+    /// The number of records in this block and all earlier ones.
+    total: u64,
+}
+
+/// Where the records from an offset on are.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Location {
+    /// In the entries that appended them.
+    Appended,
+    /// In the block of this log entry, which covers these offsets.
+    Block(u64, Range<Offset>),
+    /// There are none before this offset.
+    Absent(Offset),
+}
+
+impl Blocks {
+    fn push(&mut self, index: u64, summary: &BlockSummary) {
+        let mut records = RoaringTreemap::new();
+        for run in summary.runs() {
+            // A range is stored as a run, which takes twice the memory of one value.
+            match run.end.get() - run.start.get() {
+                1 => _ = records.insert(run.start.get()),
+                _ => _ = records.insert_range(run.start.get()..run.end.get()),
+            }
+        }
+        let total = self.0.last().map_or(0, |last| last.total) + summary.count();
+        let (offsets, max_timestamp_ms) = (summary.offsets.clone(), summary.max_timestamp_ms);
+        // The clone has no spare capacity.
+        self.0.push(Located { offsets, index, max_timestamp_ms, records: records.clone(), total });
+    }
+
+    /// The blocks that end after `offset`.
+    fn from(&self, offset: Offset) -> &[Located] {
+        &self.0[self.0.partition_point(|block| block.offsets.end <= offset)..]
+    }
+
+    /// The number of records before `offset`, apart from a constant.
+    fn rank(&self, offset: Offset) -> u64 {
+        match self.from(offset).first() {
+            Some(block) => block.total - block.records.range_cardinality(offset.get()..),
+            None => self.0.last().map_or(0, |last| last.total),
+        }
+    }
+
+    /// The offsets of the records in `range`.
+    fn records(&self, range: Range<Offset>) -> impl Iterator<Item = u64> {
+        let blocks = self.from(range.start).iter().take_while(move |block| block.offsets.start < range.end);
+        blocks.flat_map(move |block| {
+            let mut records = block.records.iter();
+            records.advance_to(range.start.get());
+            records.take_while(move |offset| *offset < range.end.get())
+        })
+    }
+}
+
+impl BlockIndex {
+    /// The log index of the rewrite whose copies readers get.
+    pub fn generation(&self) -> u64 {
+        self.generation.index
+    }
+
+    fn add(&mut self, generation: u64, index: u64, summary: &BlockSummary) {
+        if generation != IMPORTED {
+            return self.running.push(index, summary);
+        }
+        self.blocks.push(index, summary);
+        self.cover(summary.offsets.clone());
+    }
+
+    fn cover(&mut self, offsets: Range<Offset>) {
+        let adjacent = self.covered.pop_if(|last| last.end == offsets.start);
+        self.covered
+            .extend(Some(adjacent.map_or(offsets.start, |it| it.start)..offsets.end).filter(|it| !it.is_empty()));
+    }
+
+    /// Replaces the blocks before the end of a rewrite by its own.
+    fn finish(&mut self, generation: Generation) {
+        let old = std::mem::replace(&mut self.blocks, std::mem::take(&mut self.running));
+        (self.generation, self.covered) = (generation, Vec::new());
+        self.cover(Offset::ZERO..generation.end);
+        for mut block in old.0.into_iter().filter(|block| block.offsets.start >= generation.end) {
+            block.total = self.blocks.0.last().map_or(0, |last| last.total) + block.records.len();
+            self.cover(block.offsets.clone());
+            self.blocks.0.push(block);
+        }
+    }
+
+    /// Drops the blocks that end at or before `log_start`. Returns whether there were any.
+    fn trim_to(&mut self, log_start: Offset) -> bool {
+        let count = self.blocks.0.len() - self.blocks.from(log_start).len();
+        self.blocks.0.drain(..count);
+        let passed = self.covered.partition_point(|range| range.end <= log_start);
+        self.covered.drain(..passed.saturating_sub(1));
+        count > 0
+    }
+
+    /// The covered ranges that end after `offset`.
+    fn covered_from(&self, offset: Offset) -> &[Range<Offset>] {
+        &self.covered[self.covered.partition_point(|range| range.end <= offset)..]
+    }
+
+    /// The parts of `range` that blocks cover.
+    fn covered_in(&self, range: Range<Offset>) -> impl Iterator<Item = Range<Offset>> {
+        let overlapping = self.covered_from(range.start).iter().take_while(move |it| it.start < range.end);
+        overlapping.map(move |it| it.start.max(range.start)..it.end.min(range.end)).filter(|it| !it.is_empty())
+    }
+
+    pub(crate) fn locate(&self, offset: Offset) -> Location {
+        let Some(covered) = self.covered_from(offset).first().filter(|it| it.start <= offset) else {
+            return Location::Appended;
+        };
+        match self.blocks.from(offset).first().filter(|block| block.offsets.start < covered.end) {
+            Some(block) if block.offsets.start <= offset => Location::Block(block.index, block.offsets.clone()),
+            Some(block) => Location::Absent(block.offsets.start),
+            None => Location::Absent(covered.end),
+        }
+    }
+
+    /// The log entry and the offsets of the running rewrite's first block that ends after `offset`.
+    pub(crate) fn locate_running(&self, offset: Offset) -> Option<(u64, Range<Offset>)> {
+        self.running.from(offset).first().map(|block| (block.index, block.offsets.clone()))
+    }
+
+    /// The first offset from `offset` on that a rewrite hasn't removed.
+    pub fn first_present(&self, offset: Offset) -> Offset {
+        match self.covered_from(offset).first().filter(|it| it.start <= offset) {
+            Some(covered) => self.blocks.records(offset..covered.end).next().map_or(covered.end, Offset::new),
+            None => offset,
+        }
+    }
+
+    /// Counts the offsets in `range` that a rewrite has removed.
+    pub fn count_absent(&self, range: Range<Offset>) -> u64 {
+        let absent = |it: Range<Offset>| {
+            (it.end.get() - it.start.get()) - (self.blocks.rank(it.end) - self.blocks.rank(it.start))
+        };
+        self.covered_in(range).map(absent).sum()
+    }
+
+    /// The parts of `range` that no rewrite has removed, in order.
+    pub fn present(&self, range: Range<Offset>) -> Vec<Range<Offset>> {
+        if self.count_absent(range.clone()) == 0 {
+            return vec![range];
+        }
+        let (mut parts, mut from) = (Vec::<Range<Offset>>::new(), range.start);
+        let mut add = |part: Range<Offset>| match parts.last_mut() {
+            Some(last) if last.end == part.start => last.end = part.end,
+            _ => parts.extend((!part.is_empty()).then_some(part)),
+        };
+        for covered in self.covered_in(range.clone()) {
+            add(from..covered.start);
+            from = covered.end;
+            self.blocks.records(covered).map(Offset::new).for_each(|offset| add(offset..offset.next()));
+        }
+        add(from..range.end);
+        parts
+    }
+
+    /// The copies of the last rewrite from `offset` on, as the offset index would describe them. Imported blocks are in
+    /// that index.
+    pub fn index_blocks(&self, offset: Offset) -> impl Iterator<Item = IndexBlock> {
+        let copies = self.blocks.from(offset).iter().take_while(|block| block.offsets.start < self.generation.end);
+        copies.map(|Located { offsets, index, max_timestamp_ms, .. }| IndexBlock {
+            end_offset: offsets.end,
+            max_timestamp_ms: *max_timestamp_ms,
+            ..IndexBlock::empty(*index, offsets.start)
+        })
+    }
+
+    /// The offset from which the offset index has rows.
+    pub fn copies_end(&self) -> Offset {
+        self.generation.end
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+    use quorate_model::partition::Payload;
+    use quorate_model::partition::block::{BlockBuilder, CopiedBatch};
+    use quorate_model::{PartitionId, Record, TopicId};
+
+    use super::*;
+
+    fn summary(offsets: Range<u64>, records: &BTreeSet<u64>) -> BlockSummary {
+        let batch = Payload::of(PartitionId::new(TopicId::new(1), 0), [Record::default()]).unwrap().batch().unwrap();
+        let mut block = BlockBuilder::new(Offset::new(offsets.start));
+        for offset in records.range(offsets.clone()) {
+            let base_offset = Offset::new(*offset);
+            block.push(&CopiedBatch { base_offset, appended_ms: 0, released_ms: 0, batch: batch.clone() });
+        }
+        block.finish(Offset::new(offsets.end)).summary
+    }
+
+    proptest! {
+        /// A rewrite covers 0 to 40, and imported blocks cover 50 to 70. The other offsets have their records.
+        #[test]
+        fn the_index_answers_like_a_set(records in prop::collection::btree_set(0_u64..70, 0..50), from in 0_u64..80, length in 0_u64..80) {
+            let mut index = BlockIndex::default();
+            index.add(IMPORTED, 1, &summary(0..40, &(0..40).collect()));
+            [0..15, 15..16, 16..40].into_iter().for_each(|offsets| index.add(5, 6, &summary(offsets, &records)));
+            [50..60, 60..70].into_iter().for_each(|offsets| index.add(IMPORTED, 7, &summary(offsets, &records)));
+            prop_assert_eq!(index.count_absent(Offset::ZERO..Offset::new(50)), 0, "copies count once they are complete");
+            index.finish(Generation { index: 5, end: Offset::new(40) });
+
+            let is_present = |offset: &u64| records.contains(offset) || (40..50).contains(offset) || *offset >= 70;
+            let (range, expected) = (Offset::new(from)..Offset::new(from + length), (from..from + length).filter(is_present));
+            let present = index.present(range.clone()).into_iter().flat_map(|it| it.start.get()..it.end.get());
+            prop_assert_eq!(present.collect::<Vec<_>>(), expected.clone().collect::<Vec<_>>());
+            prop_assert_eq!(index.count_absent(range.clone()), length - expected.count() as u64);
+            prop_assert_eq!(Some(index.first_present(range.start).get()), (from..).find(is_present));
+        }
+    }
+}

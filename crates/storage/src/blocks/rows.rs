@@ -1,0 +1,148 @@
+//! [`SharedBlocks`]: keeps a replica's [`BlockIndex`] and its rows in step with the state machine.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+
+use quorate_model::partition::block::BlockSummary;
+use quorate_model::partition::rewrite::{BlockRows, Generation, IMPORTED};
+use quorate_model::{Offset, PartitionMachine};
+
+use super::{BlockIndex, Blocks};
+use crate::engine::{Direction, RowOp, ScanLimit, Table};
+use crate::error::StorageError;
+use crate::keys;
+use crate::log_writer::Completion;
+use crate::state_store::StateStore;
+
+/// Rows per read.
+const SCAN_ROWS: usize = 256;
+
+/// The index for all readers of a replica. It may be locked while the state machine is, and never the other way round.
+#[derive(Default)]
+pub struct SharedBlocks {
+    index: RwLock<BlockIndex>,
+    /// Lets partitions without blocks skip the lock.
+    is_used: AtomicBool,
+}
+
+impl SharedBlocks {
+    /// Locks the index; `None` if the partition never had a block.
+    pub fn get(&self) -> Option<RwLockReadGuard<'_, BlockIndex>> {
+        self.is_used.load(Ordering::Acquire).then(|| self.index.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// As [`BlockIndex::generation`].
+    pub fn generation(&self) -> u64 {
+        self.get().map_or(0, |index| index.generation())
+    }
+
+    fn write(&self) -> RwLockWriteGuard<'_, BlockIndex> {
+        self.is_used.store(true, Ordering::Release);
+        self.index.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Forgets all blocks, for a replica that is emptied.
+    pub fn clear(&self) {
+        *self.index.write().unwrap_or_else(PoisonError::into_inner) = BlockIndex::default();
+    }
+
+    /// Reads the rows of the entries that `machine` has applied, and deletes those that it doesn't need. An incomplete
+    /// replica has lost the log before the running rewrite.
+    pub async fn load(
+        &self,
+        store: &StateStore,
+        machine: &PartitionMachine,
+        is_incomplete: bool,
+    ) -> Result<(), StorageError> {
+        let (rewrites, mut index) = (machine.rewrites(), BlockIndex::default());
+        if rewrites.moved_below == Offset::ZERO {
+            self.clear();
+            return Ok(());
+        }
+        store.written().await?;
+        let (finished, applied) = (rewrites.finished, machine.last_index().unwrap_or(0));
+        store.delete_generations(0..finished.index);
+        if !is_incomplete {
+            store.read_blocks(finished.index, Offset::ZERO, applied, &mut index).await?;
+            index.finish(finished);
+        }
+        let imported_from = rewrites.running.as_ref().filter(|_| is_incomplete).map_or(finished.end, |it| it.end);
+        store.read_blocks(IMPORTED, imported_from.max(machine.log_start()), applied, &mut index).await?;
+        if let Some(running) = &rewrites.running {
+            store.read_blocks(running.generation, Offset::ZERO, applied, &mut index).await?;
+        }
+        *self.write() = index;
+        Ok(())
+    }
+
+    /// Adds a block, and stores its rows.
+    pub fn add(&self, store: &StateStore, BlockRows { generation, index, summary, streams }: &BlockRows) {
+        let key = keys::block(store.replica(), *generation, summary.offsets.end);
+        let mut rows = vec![RowOp::Put { table: Table::State, key, value: summary.encode_row(*index) }];
+        rows.extend(streams.iter().flat_map(|rows| store.copied_event_rows(rows)));
+        store.storage().write_ordered(rows, Completion::None);
+        self.write().add(*generation, *index, summary);
+    }
+
+    /// Switches readers to the copies of a rewrite.
+    pub fn finish(&self, generation: Generation) {
+        self.write().finish(generation);
+    }
+
+    /// Forgets the copies of a rewrite that has ended without them.
+    pub fn abort(&self) {
+        self.write().running = Blocks::default();
+    }
+
+    /// Follows the log start. Returns whether rows can be deleted.
+    pub fn trim_to(&self, log_start: Offset) -> bool {
+        let has_passed = |index: &BlockIndex| index.blocks.0.first().is_some_and(|it| it.offsets.end <= log_start);
+        self.get().is_some_and(|index| has_passed(&index)) && self.write().trim_to(log_start)
+    }
+}
+
+impl StateStore {
+    /// Deletes the rows of these rewrites, in order with the log.
+    pub fn delete_generations(&self, generations: std::ops::Range<u64>) {
+        let delete =
+            |keys: std::ops::Range<Vec<u8>>| RowOp::DeleteRange { table: Table::State, from: keys.start, to: keys.end };
+        if !generations.is_empty() {
+            let rows = keys::of_generations(self.replica(), generations).map(delete);
+            self.storage().write_ordered(rows.into(), Completion::None);
+        }
+    }
+
+    /// Deletes the rows of the imported blocks that end at or before `offset`, in order with the log.
+    pub fn trim_imported_blocks(&self, offset: Offset) {
+        let [from, to] = [Offset::ZERO, offset.next()].map(|end| keys::block(self.replica(), IMPORTED, end));
+        self.storage().write_ordered(self.trim(from..to).into_iter().collect(), Completion::None);
+    }
+
+    /// Adds the blocks of a generation that end after `from`, up to the log entry `applied`. A replay adds the others.
+    async fn read_blocks(
+        &self,
+        generation: u64,
+        mut from: Offset,
+        applied: u64,
+        into: &mut BlockIndex,
+    ) -> Result<(), StorageError> {
+        loop {
+            let [start, end] =
+                [from.next(), Offset::new(u64::MAX)].map(|end| keys::block(self.replica(), generation, end));
+            let limit = ScanLimit { rows: SCAN_ROWS, bytes: u64::MAX };
+            let rows = self.reader().scan(Table::State, start..end, limit, Direction::Forward).await?;
+            if rows.is_empty() {
+                return Ok(());
+            }
+            for (_, row) in rows {
+                let decoded = BlockSummary::decode_row(&row);
+                let (index, summary) =
+                    decoded.map_err(|error| StorageError::malformed(Table::State, error.to_string()))?;
+                if index <= applied {
+                    into.add(generation, index, &summary);
+                }
+                from = summary.offsets.end;
+            }
+        }
+    }
+}

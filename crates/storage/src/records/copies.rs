@@ -1,0 +1,110 @@
+//! Reads the blocks of rewrites and imports.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use quorate_model::partition::block::{Block, CopiedBatch};
+use quorate_model::{Offset, PartitionCommand};
+
+use super::{ReadRecordsError, RecordReader, StoredBatch};
+use crate::blocks::{Location, SharedBlocks};
+
+/// The most decompressed blocks that a node keeps. Each takes about half a megabyte.
+const CACHED_BLOCKS: usize = 16;
+/// A larger block has only one batch, so nobody reads it piece by piece.
+const CACHED_BLOCK_BYTES_MAX: u64 = 256 << 10;
+
+type Batches = Arc<Vec<CopiedBatch>>;
+
+/// The blocks that were read last on this node, the newest last. Each has its reader and its log index.
+#[derive(Default)]
+pub(crate) struct BlockCache(Mutex<VecDeque<(Weak<()>, u64, Batches)>>);
+
+impl BlockCache {
+    fn lock(&self) -> MutexGuard<'_, VecDeque<(Weak<()>, u64, Batches)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl From<&CopiedBatch> for StoredBatch {
+    fn from(CopiedBatch { base_offset, appended_ms, batch, .. }: &CopiedBatch) -> Self {
+        let (base_offset, appended_ms) = (*base_offset, *appended_ms);
+        Self { base_offset, count: batch.header().count, batch: batch.bytes().clone(), appended_ms }
+    }
+}
+
+impl RecordReader {
+    /// Makes the reader find the blocks of this index.
+    #[must_use]
+    pub fn with_blocks(self, blocks: Arc<SharedBlocks>) -> Self {
+        Self { copies: blocks, ..self }
+    }
+
+    pub(super) fn locate(&self, offset: Offset) -> Location {
+        self.copies.get().map_or(Location::Appended, |index| index.locate(offset))
+    }
+
+    /// Reads the block that covers an offset. `None` if none does.
+    pub async fn block_at(&self, offset: Offset) -> Result<Option<Block>, ReadRecordsError> {
+        loop {
+            let Location::Block(index, offsets) = self.locate(offset) else { return Ok(None) };
+            let block = self.block(index, offset).await;
+            if block.is_ok() || self.locate(offset) == Location::Block(index, offsets) {
+                return block.map(Some);
+            }
+        }
+    }
+
+    /// Reads the running rewrite's first block that ends after `offset`.
+    pub async fn running_block(&self, offset: Offset) -> Result<Option<Block>, ReadRecordsError> {
+        let located = self.copies.get().and_then(|index| index.locate_running(offset));
+        let Some((index, _)) = located else { return Ok(None) };
+        self.block(index, offset).await.map(Some)
+    }
+
+    /// Reads the batches of the block in the entry `index` that end after `from`, until they reach `bytes_max`.
+    pub(super) async fn read_copies(
+        &self,
+        index: u64,
+        from: Offset,
+        bytes_max: u64,
+    ) -> Result<Vec<StoredBatch>, ReadRecordsError> {
+        let all = self.batches(index, from).await?;
+        let (rest, mut bytes) = (&all[all.partition_point(|copy| copy.offsets().end <= from)..], 0);
+        let fits = |copy: &&CopiedBatch| {
+            let after = bytes + copy.batch.len_bytes() as u64;
+            std::mem::replace(&mut bytes, after) < bytes_max
+        };
+        Ok(rest.iter().take_while(fits).map(StoredBatch::from).collect())
+    }
+
+    async fn batches(&self, index: u64, offset: Offset) -> Result<Batches, ReadRecordsError> {
+        let (cache, me) = (self.log.storage().block_cache(), Arc::downgrade(&self.identity));
+        let is_it = |(reader, at, _): &&(Weak<()>, u64, Batches)| *at == index && reader.ptr_eq(&me);
+        if let Some((.., batches)) = cache.lock().iter().find(is_it) {
+            return Ok(Arc::clone(batches));
+        }
+        let block = self.block(index, offset).await?;
+        let batches = block.batches().map_err(|error| ReadRecordsError::NotAnAppend {
+            index,
+            offset,
+            cause: error.to_string(),
+        })?;
+        let batches = Arc::new(batches);
+        if block.bytes() <= CACHED_BLOCK_BYTES_MAX {
+            let mut cached = cache.lock();
+            if cached.len() == CACHED_BLOCKS {
+                cached.pop_front();
+            }
+            cached.push_back((me, index, Arc::clone(&batches)));
+        }
+        Ok(batches)
+    }
+
+    async fn block(&self, index: u64, offset: Offset) -> Result<Block, ReadRecordsError> {
+        let entry = self.log.read_applied(&[index], u64::MAX).await?.pop().flatten();
+        let entry = entry.ok_or(ReadRecordsError::BeforeLogStart { offset })?;
+        let block = PartitionCommand::decode(&entry.body).ok().and_then(PartitionCommand::into_block);
+        block.ok_or_else(|| ReadRecordsError::NotAnAppend { index, offset, cause: "it has no block".to_owned() })
+    }
+}

@@ -1,0 +1,116 @@
+//! Erasure: a sweep without a limit on size, which checks that no older file is left (ADR 0091).
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use rocksdb::DB;
+
+use super::{POLL_EVERY, Shared, Task, collect_journal, sweep};
+use crate::engine::Table;
+use crate::error::StorageError;
+use crate::rocks::journal::{self, JournalFiles};
+use crate::rocks::{Families, flush};
+
+/// The tables that hold messages.
+const TABLES: [Table; 2] = [Table::State, Table::Log];
+
+/// How often to look for files that readers still have open.
+const CHECKS_MAX: u32 = 200;
+
+/// Replaces the files that may hold deleted rows. The open journal file has just been sealed.
+pub(super) fn run(db: &DB, files: &JournalFiles, task: &Task, shared: &Shared) -> Result<(), StorageError> {
+    let journal_files = journal::plan(db, files, 0.0, u64::MAX)?;
+    flush(db)?;
+    // The journal must not grow unchecked in the hours that this may take.
+    let between_slices = |began: Instant| {
+        if shared.is_journal_due() {
+            collect_journal(db, files, task, shared, 0)?;
+        }
+        shared.rest(began.elapsed())
+    };
+    let mut old = files_with_messages(db)?;
+    // Tables come first. The entries that then move from the journal into blob files needn't move again.
+    rewrite_tables(db, &old, between_slices)?;
+    for usage in &journal_files {
+        let began = Instant::now();
+        if journal::is_stored(files, usage)? {
+            journal::collect(db, files, vec![*usage], || false, || shared.is_closing())?;
+        }
+        if journal::is_stored(files, usage)? {
+            let detail =
+                "a journal file has an entry that can't be read, and is kept until that is repaired".to_owned();
+            return Err(StorageError::Io { detail });
+        }
+        between_slices(began)?;
+    }
+    // A file that was still being written at the beginning has a table only now.
+    rewrite_tables(db, &old, between_slices)?;
+    for _ in 0..CHECKS_MAX {
+        let present = files_with_messages(db)?;
+        old.retain(|name| present.contains(name));
+        if old.is_empty() {
+            return Ok(());
+        }
+        shared.rest(POLL_EVERY)?;
+    }
+    Err(StorageError::Io { detail: format!("the database still uses the older files {old:?}") })
+}
+
+/// The names of the database's files that may hold messages, including those that it is about to delete.
+fn files_with_messages(db: &DB) -> Result<BTreeSet<String>, StorageError> {
+    let failed = |error: std::io::Error| StorageError::Io { detail: error.to_string() };
+    let mut names = BTreeSet::new();
+    for file in std::fs::read_dir(db.path()).map_err(failed)? {
+        names.extend(file.map_err(failed)?.file_name().into_string());
+    }
+    let is_of = |name: &str, kind: &str| name.rsplit_once('.').is_some_and(|(_, ending)| ending == kind);
+    // The newest write-ahead log began with the flush.
+    let open_log = names.iter().rfind(|name| is_of(name, "log")).cloned();
+    let live = db.live_files()?;
+    let has_messages = |table: &str| TABLES.iter().any(|it| it.name() == table);
+    let harmless = live.iter().filter(|file| !has_messages(&file.column_family_name));
+    let harmless: BTreeSet<_> =
+        harmless.map(|file| file.name.trim_start_matches('/')).chain(open_log.as_deref()).collect();
+    names.retain(|name| {
+        ["sst", "blob", "log"].iter().any(|kind| is_of(name, kind)) && !harmless.contains(name.as_str())
+    });
+    Ok(names)
+}
+
+fn rewrite_tables(
+    db: &DB,
+    old: &BTreeSet<String>,
+    between_slices: impl Fn(Instant) -> Result<(), StorageError> + Copy,
+) -> Result<(), StorageError> {
+    for table in TABLES {
+        let family = Families::of(db)?.get(table);
+        sweep::set_moves_blobs(db, family, true)?;
+        let rewritten = rewrite_table(db, table, old, between_slices);
+        sweep::set_moves_blobs(db, family, false)?;
+        rewritten?;
+    }
+    Ok(())
+}
+
+/// Compacts the keys of one `old` file of a table after the other.
+fn rewrite_table(
+    db: &DB,
+    table: Table,
+    old: &BTreeSet<String>,
+    between_slices: impl Fn(Instant) -> Result<(), StorageError>,
+) -> Result<(), StorageError> {
+    let (family, mut tried) = (Families::of(db)?.get(table), BTreeSet::new());
+    loop {
+        let mut live = db.live_files()?;
+        live.retain(|file| file.column_family_name == table.name() && old.contains(file.name.trim_start_matches('/')));
+        // The deletions are in the newest files. They must meet the rows before those are copied.
+        let Some(file) = live.into_iter().filter(|it| !tried.contains(&it.name)).min_by_key(|it| it.level) else {
+            return Ok(());
+        };
+        let (began, keys) = (Instant::now(), (file.start_key.as_deref(), file.end_key.as_deref()));
+        sweep::read_all(db, family, keys)?;
+        sweep::compact(db, family, keys);
+        tried.insert(file.name);
+        between_slices(began)?;
+    }
+}
