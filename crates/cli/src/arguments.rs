@@ -16,6 +16,7 @@ use crate::commands::gateway::Gateway;
 use crate::commands::generate::GenerateCommand;
 use crate::commands::group::GroupCommand;
 use crate::commands::keyring::KeyringCommand;
+use crate::commands::kv::KvCommand;
 use crate::commands::ledger::LedgerCommand;
 use crate::commands::master_key::MasterKeyCommand;
 use crate::commands::message::MessageCommand;
@@ -100,6 +101,9 @@ pub(crate) enum Command {
     /// Append to, read and delete the event streams of a keyed topic
     #[command(subcommand)]
     Stream(StreamCommand),
+    /// Get, put, delete, list and watch the values of a key-value store
+    #[command(subcommand)]
+    Kv(KvCommand),
     /// List and count the sagas of a bus; retry or skip stuck steps
     #[command(subcommand)]
     Saga(SagaCommand),

@@ -18,6 +18,7 @@ pub(crate) mod gateway;
 pub(crate) mod generate;
 pub(crate) mod group;
 pub(crate) mod keyring;
+pub(crate) mod kv;
 pub(crate) mod ledger;
 pub(crate) mod master_key;
 pub(crate) mod message;

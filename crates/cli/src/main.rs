@@ -35,9 +35,11 @@ mod stop;
 mod terminal;
 mod text;
 mod values;
+mod waiting;
 
 use arguments::{Arguments, Command};
 use clap::{CommandFactory, Parser};
+use commands::kv::KvCommand;
 use failure::Failure;
 use output::{Format, Output};
 use std::process::ExitCode;
@@ -80,10 +82,15 @@ fn print_usage(error: &clap::Error) -> std::io::Result<()> {
 fn run(arguments: &Arguments) -> Result<(), Failure> {
     let output = Output { format: arguments.output };
     if output.format == Format::Raw
-        && !matches!(arguments.command, Command::Read(_) | Command::Subscribe(_) | Command::Request(_))
+        && !matches!(
+            arguments.command,
+            Command::Read(_) | Command::Subscribe(_) | Command::Request(_) | Command::Kv(KvCommand::Get { .. })
+        )
     {
-        return Err(Failure::usage("only `quorate read`, `quorate sub` and `quorate request` print raw messages")
-            .advise("choose -o text or -o json"));
+        return Err(Failure::usage(
+            "only `quorate read`, `quorate sub`, `quorate request` and `quorate kv get` print raw messages",
+        )
+        .advise("choose -o text or -o json"));
     }
     match &arguments.command {
         // A node creates its own runtimes.
@@ -110,6 +117,7 @@ fn run(arguments: &Arguments) -> Result<(), Failure> {
         Command::Transaction(transaction) => block_on(transaction.run(&arguments.connect, output)),
         Command::Route(route) => block_on(route.run(&arguments.connect, output)),
         Command::Blob(blob) => block_on(blob.run(&arguments.connect, output)),
+        Command::Kv(kv) => block_on(kv.run(&arguments.connect, output)),
         Command::Stream(stream) => block_on(stream.run(&arguments.connect, output)),
         Command::Saga(saga) => block_on(saga.run(&arguments.connect, output)),
         Command::Request(request) => block_on(request.run(&arguments.connect, output)),

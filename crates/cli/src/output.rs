@@ -14,8 +14,8 @@ pub(crate) enum Format {
     Text,
     /// One JSON object per line, with stable fields
     Json,
-    /// Only the data of each message and a newline, for `read` and `sub`; the reply, for `request`. Byte for byte,
-    /// except on a terminal
+    /// Only the data of each message and a newline, for `read` and `sub`; the reply, for `request`; the value, for
+    /// `kv get`. Byte for byte, except on a terminal
     Raw,
 }
 

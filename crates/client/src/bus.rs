@@ -294,9 +294,13 @@ impl Parts {
 async fn create_topics(client: &Client, bus: &str, settings: &BusSettings) -> Result<(), ClientError> {
     let spec =
         |topic: &str| TopicSpec { partitions: Some(settings.partitions), ..TopicSpec::named(format!("{bus}.{topic}")) };
-    for topic in ["events", "tasks", "failed"] {
+    for topic in ["events", "failed"] {
         client.topics().create_if_missing(spec(topic)).await?;
     }
+    match client.topics().with_queue(true).create_if_missing(spec("tasks")).await {
+        Err(error) if error.is(Reason::NotYetSupported) => client.topics().create_if_missing(spec("tasks")).await?,
+        outcome => outcome?,
+    };
     client.topics().create_keyed_if_missing(spec("sagas")).await.map(drop)
 }
 

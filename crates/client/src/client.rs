@@ -180,6 +180,12 @@ impl Client {
         Streams::new(self.clone(), topic.into())
     }
 
+    /// A key-value store; [`Topics::create_store`] creates one.
+    #[must_use]
+    pub fn store(&self, name: impl Into<String>) -> crate::Store {
+        crate::Store::new(self.clone(), name.into())
+    }
+
     /// A named, durable position in all streams of a topic, for a read model.
     pub fn projection(&self, name: impl Into<String>, topic: impl Into<String>) -> Projection {
         Projection::new(self.clone(), name.into(), topic.into())

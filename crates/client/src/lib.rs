@@ -74,6 +74,7 @@ mod details;
 mod diagnosis;
 #[cfg(feature = "envelope")]
 mod envelope;
+mod erasure;
 mod error;
 #[cfg(any(test, feature = "json"))]
 mod json;
@@ -91,6 +92,7 @@ mod retry;
 mod routes;
 mod routing;
 mod span;
+mod store;
 mod streams;
 mod subscriber;
 mod subscriptions;
@@ -126,6 +128,7 @@ pub use envelope::{
     KeyEntry, KeyService, KeyServiceError, Keyring, KeyringFile, Opener, OpeningReader, OpeningReaderBuilder,
     OpeningSubscriber, OpeningSubscriberBuilder, Sealer, SealingKey, Signer, SignerEntry, SigningKey, Unopened,
 };
+pub use erasure::{Erasure, NodeErasure};
 pub use error::{Cause, ClientError, EnvelopeFault};
 pub use message::{Message, ReceivedMessage};
 pub use messages::{Deletion, MessagePage, MessageQuery, Messages};
@@ -138,6 +141,7 @@ pub use requests::{Gathered, Replier, Reply, Request, RequestBuilder};
 pub use retry::RetrySettings;
 pub use routes::{Route, RouteDetails, RouteStrategy, RouteTested, Routes, SkipUnhealthy};
 pub use routing::{ClusterView, Leadership, NodeView, PartitionView, TopicView};
+pub use store::{Change, Entry, Store, Watch};
 #[cfg(feature = "json")]
 pub use streams::Aggregate;
 pub use streams::{Expected, Projection, Streams, Version};
@@ -153,7 +157,8 @@ pub use transaction::{Committed, Decided, HalfMessage, Hold, PendingTransaction,
 pub use unary::Unary;
 
 pub use topics::{
-    CreatedTopic, PartitionStatus, Retention, Topic, TopicDetails, TopicOptions, TopicSpec, TopicUpdate, Topics,
+    CleanupStatus, Compaction, CreatedTopic, PartitionStatus, Retention, Topic, TopicDetails, TopicOptions, TopicSpec,
+    TopicUpdate, Topics,
 };
 
 pub use quorate_types::forecast::{Accuracy, BacklogForecast, Forecast};

@@ -230,15 +230,21 @@ impl Streams {
         Ok(Page { events: details, version: version.parse()?, more, trimmed })
     }
 
-    /// Returns the stream's partition according to the client's cluster map.
     fn partition(&self, key: &str) -> Option<(TopicRef, u32)> {
-        let view = self.client.router().view_with(&self.topic);
-        let topic = TopicRef { name: Arc::clone(&self.topic), id: view.topic(&self.topic)?.id };
-        let partition = topic.id.partition_for_key(key.as_bytes(), view.partition_count(&topic)?.max(1));
-        Some((topic, partition))
+        self.client.partition_of(&self.topic, key)
     }
 
     fn deadline(&self) -> Deadline {
         Deadline::after(self.client.router().retry().total)
+    }
+}
+
+impl Client {
+    /// Returns a key's partition according to the client's cluster map.
+    pub(crate) fn partition_of(&self, topic: &Arc<str>, key: &str) -> Option<(TopicRef, u32)> {
+        let view = self.router().view_with(topic);
+        let topic = TopicRef { name: Arc::clone(topic), id: view.topic(topic)?.id };
+        let partition = topic.id.partition_for_key(key.as_bytes(), view.partition_count(&topic)?.max(1));
+        Some((topic, partition))
     }
 }

@@ -1,18 +1,22 @@
 //! [`Topics`]: creates, looks up, changes and deletes topics.
 
+mod cleanup;
+mod wire;
+
+pub use cleanup::{CleanupStatus, Compaction};
+
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::topic_service_client::TopicServiceClient;
-use quorate_types::limits::DEDUPLICATION_MS;
 use quorate_types::{Executed, Partitioner, Reason, TopicId};
 
 use crate::call::{call, found_or_created};
 use crate::client::Client;
 use crate::error::{Cause, ClientError};
 use crate::retry::Deadline;
-use crate::wire::{request_id, wire_duration};
+use crate::wire::request_id;
 
 /// How long [`Topics::create`] waits for the new topic to appear in this client's map.
 const MAP_UPDATE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -23,7 +27,7 @@ const MAP_UPDATE_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone)]
 pub struct Topics {
     client: Client,
-    options: TopicOptions,
+    pub(crate) options: TopicOptions,
 }
 
 /// The settings that [`TopicSpec`] and [`TopicUpdate`] have no field for; see [`Topics::with_options`]. Later versions
@@ -37,6 +41,12 @@ pub struct TopicOptions {
     pub partitioner: Partitioner,
     /// See [`Topics::with_default_limit`]. Only for creations.
     pub default_limits: Vec<String>,
+    /// See [`Topics::with_queue`].
+    pub queue: Option<bool>,
+    /// See [`Topics::with_acknowledged_retention`].
+    pub acknowledged_retention: Option<Option<Duration>>,
+    /// See [`Topics::with_compaction`].
+    pub compaction: Option<Option<Compaction>>,
 }
 
 /// The settings of a new topic. Unset fields take the broker's defaults.
@@ -123,6 +133,14 @@ pub struct TopicDetails {
     pub kafka_settings: BTreeMap<String, String>,
     /// By partition, the offset before which Kafka's `DeleteRecords` has removed all messages.
     pub removed_before_offsets: Vec<u64>,
+    /// See [`Topics::with_queue`].
+    pub queue: bool,
+    /// See [`Topics::with_acknowledged_retention`].
+    pub acknowledged_retention: Option<Duration>,
+    /// See [`Topics::with_compaction`].
+    pub compaction: Option<Compaction>,
+    /// By partition, how it frees messages. Lacks the partitions that only retention cleans up.
+    pub cleanup: BTreeMap<u32, CleanupStatus>,
 }
 
 /// One partition of a topic, as its leader describes it.
@@ -220,26 +238,16 @@ impl Topics {
 
     async fn create_topic(&self, topic: pb::Topic) -> Result<CreatedTopic, ClientError> {
         let name = topic.name.clone();
-        let TopicOptions { deduplication_window, partitioner, default_limits } = self.options.clone();
-        let topic = pb::Topic {
-            deduplication_window: deduplication_window.map(wire_duration),
-            partitioner: partitioner.to_string(),
-            default_limits,
-            ..topic
-        };
+        let (partitioner, default_limits) = (self.options.partitioner.to_string(), self.options.default_limits.clone());
+        let topic = pb::Topic { partitioner, default_limits, ..self.options.applied_to(topic) };
         let request = pb::CreateTopicRequest { topic: Some(topic), request_id: request_id() };
         let response = call(self.client.router(), "CreateTopic", |channel| {
             let request = request.clone();
             Box::pin(async move { TopicServiceClient::new(channel).create_topic(request).await })
         });
         let mut response = response.await.into_result()?;
-        let lacks_window = response.topic.as_ref().is_some_and(|topic| topic.deduplication_window.is_none());
-        if deduplication_window.is_some() && lacks_window {
-            response.warnings.push("the node runs an older version, which ignored the deduplication window".to_owned());
-        }
-        if response.topic.as_ref().is_some_and(|topic| TopicId::new(topic.topic_id).partitioner() != partitioner) {
-            response.warnings.push("the node runs an older version, which ignored the partitioner".to_owned());
-        }
+        let ignored = response.topic.iter().flat_map(|topic| self.options.missing_in(topic));
+        response.warnings.extend(ignored.map(|it| format!("the node runs an older version, which ignored the {it}")));
         // Wait for the topic to reach the client's map. A timeout is harmless: a new publisher waits for it too.
         let _ = self.client.find_by(&name, Deadline::after(MAP_UPDATE_TIMEOUT)).await;
         Ok(CreatedTopic { topic: present(response.topic)?, warnings: response.warnings })
@@ -362,26 +370,6 @@ fn missing_topic() -> ClientError {
     ClientError::new(Cause::Protocol, "an answer without a topic").with_executed(Executed::Maybe)
 }
 
-impl From<pb::Topic> for TopicDetails {
-    fn from(mut topic: pb::Topic) -> Self {
-        // Older nodes report no window, and always use the default.
-        let window = topic.deduplication_window.and_then(|window| Duration::try_from(window).ok());
-        let deduplication_window = window.unwrap_or(Duration::from_millis(DEDUPLICATION_MS));
-        let times = [topic.create_time, topic.update_time];
-        let [create_time, update_time] = times.map(|time| SystemTime::try_from(time?).ok());
-        let kafka_settings = std::mem::take(&mut topic.kafka_settings);
-        let removed_before_offsets = topic.partition_status.iter().map(|it| it.removed_before_offset).collect();
-        Self {
-            topic: topic.into(),
-            deduplication_window,
-            create_time,
-            update_time,
-            kafka_settings,
-            removed_before_offsets,
-        }
-    }
-}
-
 impl Topic {
     /// Returns true if the topic indexes its messages by ordering key.
     #[must_use]
@@ -401,92 +389,5 @@ impl TopicSpec {
     #[must_use]
     pub fn named(name: impl Into<String>) -> Self {
         Self { name: name.into(), ..Self::default() }
-    }
-}
-
-impl From<TopicSpec> for pb::Topic {
-    fn from(spec: TopicSpec) -> Self {
-        Self {
-            name: spec.name,
-            partitions: spec.partitions,
-            replication_factor: spec.replication_factor,
-            retention: spec.retention.map(Into::into),
-            max_message_bytes: spec.max_message_bytes.unwrap_or_default(),
-            labels: spec.labels,
-            ..Self::default()
-        }
-    }
-}
-
-impl TopicUpdate {
-    fn into_request(self, name: String, options: &TopicOptions) -> pb::UpdateTopicRequest {
-        let TopicOptions { deduplication_window, partitioner: _, default_limits: _ } = options;
-        let masked = [
-            ("retention", self.retention.is_some()),
-            ("max_message_bytes", self.max_message_bytes.is_some()),
-            ("labels", self.labels.is_some()),
-            ("partitions", self.partitions.is_some()),
-            ("replication_factor", self.replication_factor.is_some()),
-            ("deduplication_window", deduplication_window.is_some()),
-        ];
-        let paths = masked.iter().filter(|(_, given)| *given).map(|(path, _)| (*path).to_owned()).collect();
-        let topic = pb::Topic {
-            name,
-            retention: self.retention.map(Into::into),
-            max_message_bytes: self.max_message_bytes.unwrap_or_default(),
-            labels: self.labels.unwrap_or_default(),
-            partitions: self.partitions,
-            replication_factor: self.replication_factor,
-            etag: self.etag.unwrap_or_default(),
-            deduplication_window: deduplication_window.map(wire_duration),
-            ..pb::Topic::default()
-        };
-        let update_mask = Some(prost_types::FieldMask { paths });
-        pb::UpdateTopicRequest { topic: Some(topic), update_mask, request_id: request_id() }
-    }
-}
-
-impl From<Retention> for pb::Retention {
-    fn from(retention: Retention) -> Self {
-        Self { age: retention.age.map(wire_duration), bytes: retention.bytes, messages: retention.messages }
-    }
-}
-
-impl From<pb::Retention> for Retention {
-    fn from(retention: pb::Retention) -> Self {
-        // The broker never sends a negative age.
-        let age = retention.age.and_then(|age| Duration::try_from(age).ok());
-        Self { age, bytes: retention.bytes, messages: retention.messages }
-    }
-}
-
-impl From<pb::Topic> for Topic {
-    fn from(topic: pb::Topic) -> Self {
-        Self {
-            name: topic.name,
-            topic_id: topic.topic_id,
-            partitions: topic.partitions.unwrap_or_default(),
-            replication_factor: topic.replication_factor.unwrap_or_default(),
-            retention: topic.retention.map(Retention::from).unwrap_or_default(),
-            max_message_bytes: topic.max_message_bytes,
-            labels: topic.labels,
-            etag: topic.etag,
-            partition_status: topic.partition_status.into_iter().map(PartitionStatus::from).collect(),
-        }
-    }
-}
-
-impl From<pb::PartitionStatus> for PartitionStatus {
-    fn from(status: pb::PartitionStatus) -> Self {
-        Self {
-            partition: status.partition,
-            leader: (status.leader_node_id != 0).then_some(status.leader_node_id),
-            replicas: status.replica_node_ids,
-            log_start_offset: status.log_start_offset,
-            end_offset: status.end_offset,
-            bytes: status.bytes,
-            deleted_messages: status.deleted_messages,
-            unavailable: status.unavailable,
-        }
     }
 }

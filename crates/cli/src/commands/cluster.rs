@@ -1,7 +1,9 @@
 //! `quorate cluster`: nodes, partitions, health.
 
+mod erase;
 mod verify;
 
+use self::erase::Erase;
 use self::verify::Verify;
 use super::node::disk;
 use super::partition::{PartitionRow, label, listed};
@@ -33,6 +35,9 @@ pub(crate) enum ClusterCommand {
     Rebalance(Rebalance),
     Roll(Roll),
     Verify(Verify),
+    Erase(Erase),
+    /// Show how far each node is with the last erasure
+    Erasure,
 }
 
 #[derive(Debug, Args)]
@@ -104,6 +109,8 @@ impl ClusterCommand {
             }
             ClusterCommand::Rebalance(rebalance) => rebalance.run(&client, connect.move_timeout(), output).await,
             ClusterCommand::Verify(verify) => verify.run(&client, output).await,
+            ClusterCommand::Erase(erase) => erase.run(&client, output).await,
+            ClusterCommand::Erasure => erase::show(&client, output).await,
             ClusterCommand::Roll(roll) => roll.run(&client, output).await,
             ClusterCommand::Health(health) if health.watch => watch(&client, output).await,
             ClusterCommand::Health(health) => health.ask(&client, output).await,

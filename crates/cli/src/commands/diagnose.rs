@@ -119,7 +119,10 @@ impl Diagnose {
                 seen.facts.uncompacted_bytes.iter().max_by_key(|it| it.1).filter(|_| is_asked)
             {
                 let topics = counted(seen.facts.uncompacted_bytes.len() as u64, "topic");
-                notice!("note: cleanup.policy=compact keeps every record, in {topics}; {largest} has {bytes} bytes");
+                notice!(
+                    "note: cleanup.policy=compact keeps every record, in {topics}; {largest} has {bytes} bytes. \
+                     `quorate topic compact {largest}` starts its compaction"
+                );
             }
             let stopped = if is_asked { owners::stopped(&client).await } else { Vec::new() };
             let is_shown = |name: &str| self.symptom.is_none() || Symptom::from_str(name, false).ok() == self.symptom;

@@ -96,6 +96,9 @@ impl Restore {
                 "warning: topic {topic} may lack messages of that time: it was deleted or trimmed before the next run"
             );
         }
+        for topic in &done.compacted_since {
+            notice!("warning: topic {topic} may lack messages of that time: it was compacted before the next run");
+        }
         if done.undeleted_messages > 0 {
             let messages = counted(done.undeleted_messages, "deleted message");
             notice!("warning: {messages} came back: the backup doesn't show whether the deletion was before that time");

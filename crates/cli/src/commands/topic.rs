@@ -1,8 +1,10 @@
 //! `quorate topic`: creates, lists, shows, changes and deletes topics.
 
+mod cleanup;
 mod readers;
 pub(super) mod settings;
 
+use self::cleanup::{CleanupRow, Compact, PartitionCleanupRow};
 use self::settings::Settings;
 use super::dlq::missing_is_none;
 use super::subscription::details::time_text;
@@ -15,7 +17,7 @@ use crate::terminal::notice;
 use crate::values::counted;
 use clap::{Args, Subcommand};
 use quorate_client::{
-    Client, PartitionStatus, Partitioner, Reason, Topic, TopicDetails, TopicSpec, TopicUpdate, Topics,
+    Client, PartitionStatus, Partitioner, Reason, Topic, TopicDetails, TopicOptions, TopicSpec, TopicUpdate, Topics,
 };
 use quorate_model::period::duration_text;
 use serde::{Serialize, Serializer};
@@ -37,6 +39,7 @@ pub(crate) enum TopicCommand {
     },
     /// Change the given settings of a topic
     Update(Update),
+    Compact(Compact),
     /// Delete a topic with all its messages and subscriptions
     Delete {
         /// Name of the topic
@@ -47,7 +50,7 @@ pub(crate) enum TopicCommand {
 }
 
 /// Defaults of a new topic.
-const DEFAULTS: [(&str, &str); 7] = [
+const DEFAULTS: [(&str, &str); 11] = [
     ("partitions", "1"),
     ("replication_factor", "3, or 1 in a cluster of fewer than 3 nodes"),
     ("retention", "the cluster's, usually 7d"),
@@ -55,6 +58,10 @@ const DEFAULTS: [(&str, &str); 7] = [
     ("retention_messages", "forever"),
     ("max_message_bytes", "1MiB"),
     ("deduplication_window", "10m"),
+    ("retention_acknowledged", "1h in a queue, otherwise forever"),
+    ("tombstone_retention", "1d"),
+    ("min_compaction_lag", "0s"),
+    ("max_compaction_lag", "forever"),
 ];
 
 #[derive(Debug, Args)]
@@ -96,8 +103,10 @@ impl TopicCommand {
         let topics = client.topics();
         match self {
             TopicCommand::Create(create) => create.run(topics, output).await,
+            TopicCommand::Compact(compact) => compact.run(&topics, output).await,
             TopicCommand::Ls => {
-                let rows: Vec<TopicRow> = topics.list().await?.iter().map(TopicRow::of).collect();
+                let row = |it: &TopicDetails| TopicRow { cleanup: CleanupRow::of(it), ..TopicRow::of(&it.topic) };
+                let rows: Vec<TopicRow> = topics.describe_all().await?.iter().map(row).collect();
                 output.list(&["name", "partitions", "replicas", "retention", "max message"], &rows, TopicRow::cells)
             }
             TopicCommand::Get { name } => {
@@ -116,8 +125,15 @@ impl TopicCommand {
 }
 
 impl Create {
-    async fn run(&self, topics: Topics, output: Output) -> Result<(), Failure> {
-        let (spec, options) = self.settings.creation(&self.name, self.keyed, self.partitioner);
+    /// The creation of a key-value store.
+    pub(super) fn of_store(name: String, if_missing: bool, settings: Settings) -> Self {
+        let settings = Settings { compact: Some(true), ..settings };
+        Self { name, if_missing, keyed: true, partitioner: Partitioner::default(), settings }
+    }
+
+    pub(super) async fn run(&self, topics: Topics, output: Output) -> Result<(), Failure> {
+        let (spec, options) =
+            self.settings.creation(&self.name, self.keyed, self.partitioner).map_err(Failure::usage)?;
         let topics = topics.with_options(options);
         if self.if_missing && missing_is_none(topics.get(&self.name).await, Reason::TopicNotFound)?.is_some() {
             return self.existing(&topics, spec, output).await;
@@ -155,16 +171,25 @@ impl Update {
         if self.settings == Settings::default() {
             return Err(Failure::usage("nothing to change").advise("`quorate topic update --help` lists what can be"));
         }
-        let (update, options) = self.settings.update(old.topic.retention);
+        let (update, options) = self.settings.update(&old).map_err(Failure::usage)?;
         let removal = update.retention.map(|retention| Removal::Beyond(&self.name, retention));
         self.confirmation.ask(client, removal.as_slice()).await?;
         let update = TopicUpdate { etag: self.etag.clone(), ..update };
-        let topic = topics.with_options(options).update(&self.name, update).await?;
+        let changes_cleanup =
+            options.queue.is_some() || options.acknowledged_retention.is_some() || options.compaction.is_some();
+        // An update without any field would mean all fields.
+        let is_empty = update == TopicUpdate { etag: self.etag.clone(), ..TopicUpdate::default() }
+            && options == TopicOptions::default();
+        let topic = if is_empty {
+            old.topic.clone()
+        } else {
+            topics.clone().with_options(options).update(&self.name, update).await?
+        };
         if self.settings.replication_factor == Some(2) {
             notice!("warning: {}", quorate_model::diagnosis::TWO_REPLICAS_WARNING);
         }
         report(&topic, "changed", output)?;
-        let mut new = old.clone();
+        let mut new = if changes_cleanup { topics.describe(&self.name).await? } else { old.clone() };
         new.topic = topic;
         new.deduplication_window = self.settings.deduplication_window.unwrap_or(old.deduplication_window);
         let shown = |value: String| if value.is_empty() { "none".to_owned() } else { value };
@@ -194,6 +219,8 @@ struct TopicRow {
     /// Absent for the default.
     #[serde(skip_serializing_if = "Option::is_none")]
     partitioner: Option<Partitioner>,
+    #[serde(flatten)]
+    cleanup: CleanupRow,
     /// Only in `topic get`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     kafka_settings: BTreeMap<String, String>,
@@ -226,6 +253,8 @@ struct PartitionRow {
     /// Absent if the leader doesn't respond, so that unknown values don't show as 0.
     #[serde(flatten)]
     log: Option<LogRow>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cleanup: Option<PartitionCleanupRow>,
 }
 
 #[derive(Serialize)]
@@ -253,6 +282,7 @@ impl TopicRow {
             etag: topic.etag.clone(),
             keyed: topic.is_keyed(),
             partitioner: Some(topic.partitioner()).filter(|it| *it != Partitioner::default()),
+            cleanup: CleanupRow::default(),
             kafka_settings: BTreeMap::new(),
             deduplication_window: None,
             create_time: None,
@@ -264,7 +294,11 @@ impl TopicRow {
     fn detailed(details: &TopicDetails) -> TopicRow {
         let window = duration_text(details.deduplication_window);
         let [create_time, update_time] = [details.create_time, details.update_time].map(|time| time.map(time_text));
-        let (kafka_settings, row) = (details.kafka_settings.clone(), TopicRow::of(&details.topic));
+        let (kafka_settings, mut row) = (details.kafka_settings.clone(), TopicRow::of(&details.topic));
+        row.cleanup = CleanupRow::of(details);
+        for partition in &mut row.partition_status {
+            partition.cleanup = details.cleanup.get(&partition.partition).map(PartitionCleanupRow::of);
+        }
         TopicRow { kafka_settings, deduplication_window: Some(window), create_time, update_time, ..row }
     }
 
@@ -273,7 +307,7 @@ impl TopicRow {
             self.name.clone(),
             self.partitions.to_string(),
             self.replication_factor.to_string(),
-            self.retention.text(),
+            self.cleanup.summary(self.retention.text()),
             self.max_message_bytes.to_string(),
         ]
     }
@@ -307,6 +341,7 @@ impl PartitionRow {
             leader_node_id: status.leader,
             replica_node_ids: status.replicas.clone(),
             log: (!status.unavailable).then_some(log),
+            cleanup: None,
         }
     }
 
@@ -339,7 +374,7 @@ fn describe(details: &TopicDetails, readers: Vec<String>) -> Vec<String> {
     let labels: Vec<String> = row.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     let facts = [
         format!("topic        {} (id {}){}", row.name, row.topic_id, if row.keyed { ", keyed" } else { "" }),
-        format!("retention    {}", row.retention.text()),
+        format!("retention    {}", row.cleanup.summary(row.retention.text())),
         format!("max message  {} bytes", row.max_message_bytes),
         format!("deduplicate  within {}", row.deduplication_window.as_deref().unwrap_or_default()),
         format!("labels       {}", if labels.is_empty() { "none".to_owned() } else { labels.join(" ") }),
@@ -351,5 +386,14 @@ fn describe(details: &TopicDetails, readers: Vec<String>) -> Vec<String> {
     let options = row.partitioner.map(|it| format!("partitioner  {it}")).into_iter().chain(kafka).collect();
     let header = ["partition", "leader", "replicas", "start", "end", "bytes", "deleted"];
     let partitions = table(&header, row.partition_status.iter().map(PartitionRow::cells));
-    [facts.into(), options, readers, vec![String::new()], split_lines(&partitions)].concat()
+    [
+        facts.into(),
+        row.cleanup.lines(&row.name),
+        options,
+        readers,
+        vec![String::new()],
+        split_lines(&partitions),
+        cleanup::status_lines(details),
+    ]
+    .concat()
 }

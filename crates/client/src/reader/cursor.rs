@@ -161,6 +161,12 @@ impl Cursor {
         self.advance(base_offset..batch_end, records)
     }
 
+    /// Moves the end up to the compacted offset. The only record of a key may now lie beyond the surveyed end.
+    pub(crate) fn extend_to(&mut self, compacted_offset: u64) -> Option<u64> {
+        self.end = self.end.map(|end| end.max(compacted_offset));
+        self.end
+    }
+
     /// Skips a range of deleted records.
     pub(crate) fn skip_deleted(&mut self, deleted: Range<u64>) -> Result<(), Gap> {
         self.advance(deleted, Vec::new()).map(drop)

@@ -233,6 +233,11 @@ impl Worker {
     fn take_deleted(&mut self, id: StreamId, deleted: &pb::read_response::Deleted) -> Result<(), ClientError> {
         let of_stream = (id, deleted.partition);
         let Some((cursor, _)) = served(&mut self.cursors, &mut self.assignment, of_stream) else { return Ok(()) };
+        if deleted.compacted_offset > 0
+            && let Some(end) = cursor.extend_to(deleted.compacted_offset)
+        {
+            self.settings.ends.lock().unwrap_or_else(PoisonError::into_inner).insert(deleted.partition, end);
+        }
         match cursor.skip_deleted(deleted.base_offset..deleted.end_offset) {
             Ok(()) => Ok(()),
             Err(gap) => self.read_again(id, deleted.partition, gap.in_partition(deleted.partition)),

@@ -104,7 +104,7 @@ pub(super) fn plan(declared: &Resources, existing: &Existing, prune: Option<&Pat
     };
     for topic in &declared.topics {
         let old = existing.topics.get(&topic.name);
-        add("topic", &topic.name, old.map_or_else(|| Ok(Some(topic.create())), |old| topic.update(old)));
+        add("topic", &topic.name, old.map_or_else(|| topic.create().map(Some), |old| topic.update(old)));
     }
     // The topics that stay in use, each with one subscription or route that uses it.
     let mut used = BTreeMap::new();

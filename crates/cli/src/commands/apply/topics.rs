@@ -7,7 +7,7 @@ use quorate_client::{Partitioner, TopicDetails, TopicId, TopicUpdate};
 use serde::Deserialize;
 
 use super::plan::{Operation, Step, changed, unchangeable};
-use super::values::{AgeLimit, CountLimit, MessageSize, Period, SizeLimit};
+use super::values::{AcknowledgedLimit, AgeLimit, CountLimit, MessageSize, Period, SizeLimit};
 use crate::commands::topic;
 use crate::commands::topic::settings::texts;
 
@@ -25,20 +25,26 @@ pub(super) struct DeclaredTopic {
     max_message_bytes: Option<MessageSize>,
     deduplication_window: Option<Period>,
     labels: Option<BTreeMap<String, String>>,
+    queue: Option<bool>,
+    retention_acknowledged: Option<AcknowledgedLimit>,
+    compact: Option<bool>,
+    tombstone_retention: Option<Period>,
+    min_compaction_lag: Option<Period>,
+    max_compaction_lag: Option<AgeLimit>,
 }
 
 impl DeclaredTopic {
-    pub(super) fn create(&self) -> Step {
+    pub(super) fn create(&self) -> Result<Step, String> {
         let keyed = self.keyed == Some(true);
-        let (spec, options) = self.given().creation(&self.name, keyed, self.partitioner.unwrap_or_default());
-        Step::create("topic", &self.name, Operation::CreateTopic { spec, keyed, options })
+        let (spec, options) = self.given().creation(&self.name, keyed, self.partitioner.unwrap_or_default())?;
+        Ok(Step::create("topic", &self.name, Operation::CreateTopic { spec, keyed, options }))
     }
 
     pub(super) fn update(&self, old: &TopicDetails) -> Result<Option<Step>, String> {
         let topic = &old.topic;
         unchangeable("keyed", &topic.is_keyed(), &self.keyed.unwrap_or(topic.is_keyed()))?;
         unchangeable("partitioner", &topic.partitioner(), &self.partitioner.unwrap_or(topic.partitioner()))?;
-        let ((given, mut options), mut new) = (self.given().update(topic.retention), old.clone());
+        let ((given, mut options), mut new) = (self.given().update(old)?, old.clone());
         let update = TopicUpdate {
             partitions: changed(&mut new.topic.partitions, given.partitions),
             replication_factor: changed(&mut new.topic.replication_factor, given.replication_factor),
@@ -48,6 +54,9 @@ impl DeclaredTopic {
             etag: Some(topic.etag.clone()),
         };
         options.deduplication_window = changed(&mut new.deduplication_window, options.deduplication_window);
+        options.queue = changed(&mut new.queue, options.queue);
+        options.acknowledged_retention = changed(&mut new.acknowledged_retention, options.acknowledged_retention);
+        options.compaction = changed(&mut new.compaction, options.compaction);
         let (present, asked) = (topic.partitions, new.topic.partitions);
         if TopicId::new(topic.topic_id).has_fixed_placement() {
             unchangeable("partitions", &present, &asked)?;
@@ -68,6 +77,12 @@ impl DeclaredTopic {
             max_message_bytes: self.max_message_bytes.as_ref().map(|size| size.0),
             deduplication_window: self.deduplication_window.as_ref().map(|window| window.0),
             labels: self.labels.clone().map(Vec::from_iter),
+            queue: self.queue,
+            retention_acknowledged: self.retention_acknowledged.as_ref().map(|age| age.0),
+            compact: self.compact,
+            tombstone_retention: self.tombstone_retention.as_ref().map(|time| time.0),
+            min_compaction_lag: self.min_compaction_lag.as_ref().map(|lag| lag.0),
+            max_compaction_lag: self.max_compaction_lag.as_ref().map(|lag| lag.0),
         }
     }
 }

@@ -9,6 +9,7 @@ use serde::de::{Deserialize, Deserializer, Error, Visitor};
 
 use crate::commands::route::{By, destination};
 use crate::commands::subscription::{controls, retry};
+use crate::commands::topic::settings::acknowledged_limit;
 pub(super) use crate::values::pairs;
 use crate::values::{self, Limit};
 
@@ -48,6 +49,7 @@ macro_rules! parsed {
 
 parsed! {
     AgeLimit(Limit<Duration>) = values::age_limit;
+    AcknowledgedLimit(Limit<Duration>) = acknowledged_limit;
     SizeLimit(Limit<u64>) = values::size_limit;
     CountLimit(Limit<u64>) = values::count_limit;
     MessageSize(u64) = values::size_up_to::<u64>(16 << 20);

@@ -7,7 +7,7 @@ use crate::terminal::notice;
 use crate::values::{counted, exact_time};
 use quorate_archive::salvage::{self, Log, LogState, Uncertain};
 use quorate_model::coordinator::Groups;
-use quorate_model::partition::import::ImportedBatch;
+use quorate_model::partition::import::LogPart;
 use quorate_server::salvage::{Replay, Survivors};
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 struct SurvivingLog(Replay);
 
 impl Log for SurvivingLog {
-    async fn next_batches(&mut self) -> Option<Vec<ImportedBatch>> {
+    async fn next_batches(&mut self) -> Option<Vec<LogPart>> {
         self.0.next_batches().await
     }
 

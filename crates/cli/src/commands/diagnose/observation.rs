@@ -54,7 +54,9 @@ impl Observation {
         let metrics = || ids.iter().map(async |id| Ok((*id, cluster.metrics(*id).await?)));
         let listed = ask("topics", [topics.describe_all()], &mut unknown).await.concat();
         let partitioned = || listed.iter().filter(|it| it.topic.partitions > 1).map(|it| topics.get(&it.topic.name));
-        let uncompacted = listed.iter().filter(|it| KafkaSettings(it.kafka_settings.clone()).keeps_everything());
+        let uncompacted = listed.iter().filter(|it| {
+            it.compaction.map_or_else(|| KafkaSettings(it.kafka_settings.clone()).keeps_everything(), |it| !it.started)
+        });
         let uncompacted = ask("a topic", uncompacted.map(|it| topics.get(&it.topic.name)), &mut unknown).await;
         let two_replicas =
             listed.iter().filter(|it| it.topic.replication_factor == 2 && !it.topic.name.starts_with("_quorate."));

@@ -3,10 +3,13 @@
 use std::time::Duration;
 
 use clap::Args;
-use quorate_client::{Partitioner, Retention, TopicDetails, TopicOptions, TopicSpec, TopicUpdate};
+use quorate_client::{Compaction, Partitioner, Retention, TopicDetails, TopicOptions, TopicSpec, TopicUpdate};
 use quorate_model::period::duration_text;
 
 use crate::values::{Limit, age_limit, count_limit, pair, pairs, size_limit, size_up_to};
+
+/// The default of `--tombstone-retention`.
+const TOMBSTONE_RETENTION: Duration = Duration::from_hours(24);
 
 /// Settings that both `create` and `update` accept.
 #[derive(Clone, Debug, Default, PartialEq, Args)]
@@ -36,24 +39,67 @@ pub(crate) struct Settings {
     /// Label of the topic; may be repeated. An update replaces all labels
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = pair)]
     pub(crate) labels: Option<Vec<(String, String)>>,
+    /// Keep each message until all subscriptions have acknowledged it. There is no limit on age then, and a partition
+    /// at --retention-bytes or --retention-messages refuses publishers
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) queue: Option<bool>,
+    /// Delete messages of this age once no subscription needs them or an earlier one, such as 0s or 1h, or `forever`
+    #[arg(long, value_name = "AGE", value_parser = acknowledged_limit)]
+    pub(crate) retention_acknowledged: Option<Limit<Duration>>,
+    /// Keep only the last message of each ordering key. A new topic then has no other limits unless they are given
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) compact: Option<bool>,
+    /// With compaction: for how long a tombstone stays after the older values of its key are removed
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    pub(crate) tombstone_retention: Option<Duration>,
+    /// With compaction: remove no message that is younger
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    pub(crate) min_compaction_lag: Option<Duration>,
+    /// With compaction: compact a message of this age even if a subscription still needs it, or `forever`
+    #[arg(long, value_name = "AGE", value_parser = age_limit)]
+    pub(crate) max_compaction_lag: Option<Limit<Duration>>,
+}
+
+/// Like [`age_limit`], and also accepts zero.
+pub(crate) fn acknowledged_limit(text: &str) -> Result<Limit<Duration>, String> {
+    humantime::parse_duration(text).map(Limit::AtMost).or_else(|_| age_limit(text))
 }
 
 impl Settings {
     /// The arguments that create a topic. Retention limits that weren't given take the cluster's defaults.
-    pub(crate) fn creation(&self, name: &str, keyed: bool, partitioner: Partitioner) -> (TopicSpec, TopicOptions) {
+    pub(crate) fn creation(
+        &self,
+        name: &str,
+        keyed: bool,
+        partitioner: Partitioner,
+    ) -> Result<(TopicSpec, TopicOptions), String> {
         // Older nodes don't fill in single limits, so their default age is repeated here.
-        let default = Retention { age: (!keyed).then_some(Duration::from_hours(7 * 24)), ..Retention::default() };
-        let (given, mut options) = self.update(default);
+        let has_age = !keyed && self.queue != Some(true) && self.compact != Some(true);
+        let default = Retention { age: has_age.then_some(Duration::from_hours(7 * 24)), ..Retention::default() };
+        let (given, mut options) = self.changes(default, None, false)?;
         let TopicUpdate { partitions, replication_factor, retention, max_message_bytes, labels, etag: _ } = given;
         options.partitioner = partitioner;
         options.default_limits.extend(self.retention.is_none().then(|| "age".to_owned()));
         options.default_limits.extend(self.retention_bytes.is_none().then(|| "bytes".to_owned()));
         let (name, labels) = (name.to_owned(), labels.unwrap_or_default());
-        (TopicSpec { name, partitions, replication_factor, retention, max_message_bytes, labels }, options)
+        Ok((TopicSpec { name, partitions, replication_factor, retention, max_message_bytes, labels }, options))
     }
 
     /// The arguments that update a topic. Retention is replaced as a whole, so a change of one limit needs the others.
-    pub(crate) fn update(&self, present: Retention) -> (TopicUpdate, TopicOptions) {
+    pub(crate) fn update(&self, present: &TopicDetails) -> Result<(TopicUpdate, TopicOptions), String> {
+        let mut settings = self.clone();
+        if self.queue == Some(true) && present.topic.retention.age.is_some() {
+            settings.retention.get_or_insert(Limit::Unlimited);
+        }
+        settings.changes(present.topic.retention, present.compaction, present.queue)
+    }
+
+    fn changes(
+        &self,
+        retention: Retention,
+        compaction: Option<Compaction>,
+        is_queue: bool,
+    ) -> Result<(TopicUpdate, TopicOptions), String> {
         let Self {
             partitions,
             replication_factor,
@@ -63,11 +109,40 @@ impl Settings {
             max_message_bytes,
             deduplication_window,
             labels,
+            queue,
+            retention_acknowledged,
+            compact: _,
+            tombstone_retention: _,
+            min_compaction_lag: _,
+            max_compaction_lag: _,
         } = self.clone();
-        let (retention, labels) = (self.retention_over(present), labels.map(FromIterator::from_iter));
+        if queue.unwrap_or(is_queue) && retention_acknowledged == Some(Limit::Unlimited) {
+            return Err("a queue frees acknowledged messages, so their retention can't be `forever`".to_owned());
+        }
+        let (retention, labels) = (self.retention_over(retention), labels.map(FromIterator::from_iter));
         let mut options = TopicOptions::default();
         options.deduplication_window = deduplication_window;
-        (TopicUpdate { partitions, replication_factor, retention, max_message_bytes, labels, etag: None }, options)
+        options.queue = queue;
+        options.acknowledged_retention = retention_acknowledged.map(Limit::limit);
+        let compaction_after = self.compaction_over(compaction)?;
+        options.compaction = (compaction_after != compaction).then_some(compaction_after);
+        let update = TopicUpdate { partitions, replication_factor, retention, max_message_bytes, labels, etag: None };
+        Ok((update, options))
+    }
+
+    /// Merges the options of compaction into the current settings.
+    fn compaction_over(&self, present: Option<Compaction>) -> Result<Option<Compaction>, String> {
+        if !self.compact.unwrap_or(present.is_some()) {
+            let has_option =
+                self.tombstone_retention.or(self.min_compaction_lag).is_some() || self.max_compaction_lag.is_some();
+            let why = "the tombstone retention and the compaction lags need a topic with `compact`";
+            return if has_option { Err(why.to_owned()) } else { Ok(None) };
+        }
+        let mut compaction = present.unwrap_or_default();
+        compaction.tombstone_retention = self.tombstone_retention.or(compaction.tombstone_retention);
+        compaction.min_lag = self.min_compaction_lag.or(compaction.min_lag);
+        compaction.max_lag = self.max_compaction_lag.map_or(compaction.max_lag, Limit::limit);
+        Ok(Some(compaction))
     }
 
     /// Merges the retention options into the current limits; `None` if none was given.
@@ -84,7 +159,9 @@ impl Settings {
 }
 
 /// The changeable settings as text, under their keys in the file of `quorate apply`.
-pub(crate) fn texts(TopicDetails { topic, deduplication_window, .. }: &TopicDetails) -> Vec<(&'static str, String)> {
+pub(crate) fn texts(details: &TopicDetails) -> Vec<(&'static str, String)> {
+    let TopicDetails { topic, deduplication_window, queue, acknowledged_retention, compaction, .. } = details;
+    let of_compaction = |text: &dyn Fn(Compaction) -> String| compaction.map(text).unwrap_or_default();
     let forever = || "forever".to_owned();
     vec![
         ("partitions", topic.partitions.to_string()),
@@ -95,6 +172,15 @@ pub(crate) fn texts(TopicDetails { topic, deduplication_window, .. }: &TopicDeta
         ("max_message_bytes", topic.max_message_bytes.to_string()),
         ("deduplication_window", duration_text(*deduplication_window)),
         ("labels", pairs(&topic.labels)),
+        ("queue", queue.to_string()),
+        ("retention_acknowledged", acknowledged_retention.map_or_else(forever, duration_text)),
+        ("compact", compaction.is_some().to_string()),
+        (
+            "tombstone_retention",
+            of_compaction(&|it| duration_text(it.tombstone_retention.unwrap_or(TOMBSTONE_RETENTION))),
+        ),
+        ("min_compaction_lag", of_compaction(&|it| duration_text(it.min_lag.unwrap_or_default()))),
+        ("max_compaction_lag", of_compaction(&|it| it.max_lag.map_or_else(forever, duration_text))),
     ]
 }
 

@@ -290,6 +290,17 @@ impl ClusterService for Node {
         Ok(self.stream(maps))
     }
 
+    async fn erase_cluster(
+        &self,
+        _: Request<pb::EraseClusterRequest>,
+    ) -> Result<Response<pb::EraseClusterResponse>, Status> {
+        Err(Status::unimplemented("not in the fake"))
+    }
+
+    async fn get_erasure(&self, _: Request<pb::GetErasureRequest>) -> Result<Response<pb::GetErasureResponse>, Status> {
+        Err(Status::unimplemented("not in the fake"))
+    }
+
     async fn transfer_leader(
         &self,
         request: Request<pb::TransferLeaderRequest>,

@@ -21,6 +21,13 @@ impl TopicService for Node {
         Ok(Response::new(pb::GetTopicResponse { topic: Some(topic) }))
     }
 
+    async fn compact_topic(
+        &self,
+        _: Request<pb::CompactTopicRequest>,
+    ) -> Result<Response<pb::CompactTopicResponse>, Status> {
+        Err(Status::unimplemented("not in the fake"))
+    }
+
     async fn create_topic(
         &self,
         request: Request<pb::CreateTopicRequest>,

@@ -1,0 +1,95 @@
+//! `quorate cluster erase` and `quorate cluster erasure`.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use clap::Args;
+use quorate_client::{Client, Erasure, NodeErasure};
+use quorate_model::period::duration_text;
+use serde_json::{Value, json};
+
+use crate::commands::subscription::details::time_text;
+use crate::failure::Failure;
+use crate::output::Output;
+use crate::terminal::notice;
+use crate::values::{Limit, age_limit};
+use crate::waiting::{Progress, Wait};
+
+/// Remove all messages that were deleted so far from the files of every node. Backups and mirrors keep their copies
+#[derive(Debug, Args)]
+pub(crate) struct Erase {
+    #[command(flatten)]
+    wait: Wait,
+    /// Also erase at this interval from now on, such as 7d, or `never`
+    #[arg(long, value_name = "DURATION", value_parser = interval)]
+    every: Option<Duration>,
+}
+
+/// Parses an interval. `never` is zero.
+fn interval(text: &str) -> Result<Duration, String> {
+    match if text == "never" { Ok(Limit::Unlimited) } else { age_limit(text) } {
+        Ok(limit) => Ok(limit.limit().unwrap_or_default()),
+        Err(_) => Err("write a duration such as 7d, or `never`".to_owned()),
+    }
+}
+
+impl Erase {
+    pub(super) async fn run(&self, client: &Client, output: Output) -> Result<(), Failure> {
+        let cluster = client.cluster();
+        let number = cluster.erase(self.every).await?;
+        let progress = async || {
+            let erasure = cluster.erasure().await?;
+            let unfinished = erasure.nodes.iter().filter(|node| !node.answers || node.erased < number);
+            Ok(Progress { pending: unfinished.map(|node| node_text(node, number)).collect(), result: erasure })
+        };
+        let done = self.wait.until_done(&format!("erasure {number}"), progress).await?;
+        let uncompacted: Vec<_> = done.iter().flat_map(uncompacted).collect();
+        if !uncompacted.is_empty() {
+            notice!(
+                "warning: compaction had to wait in {}, so replaced values stay there; `quorate topic get` says why",
+                uncompacted.join(", ")
+            );
+        }
+        let object = json!({ "number": number, "done": done.is_some(), "uncompacted_partitions": uncompacted });
+        output.result(&object, || match done {
+            Some(_) => format!("erasure {number} is done: no node has a message that was deleted before"),
+            None => format!("erasure {number} has begun; `quorate cluster erasure` shows the progress"),
+        })
+    }
+}
+
+pub(super) async fn show(client: &Client, output: Output) -> Result<(), Failure> {
+    let erasure = client.cluster().erasure().await?;
+    let (number, time, every) = (erasure.number, erasure.request_time.map(time_text), erasure.every.map(duration_text));
+    let node = |node: &NodeErasure| -> Value {
+        json!({ "node_id": node.node_id, "answers": node.answers, "erased": node.erased, "activity": node.activity })
+    };
+    let object = json!({
+        "number": number,
+        "done": erasure.has_reached(number),
+        "request_time": time,
+        "every": every,
+        "nodes": erasure.nodes.iter().map(node).collect::<Vec<_>>(),
+        "uncompacted_partitions": uncompacted(&erasure),
+    });
+    output.lines(&object, || {
+        let Some(time) = time.filter(|_| number > 0) else { return vec!["there has been no erasure".to_owned()] };
+        let repeated = every.map(|every| format!(", repeated every {every}")).unwrap_or_default();
+        let nodes = erasure.nodes.iter().map(|node| format!("  {}", node_text(node, number)));
+        [format!("erasure {number} of {time}{repeated}")].into_iter().chain(nodes).collect()
+    })
+}
+
+fn uncompacted(erasure: &Erasure) -> BTreeSet<String> {
+    erasure.nodes.iter().flat_map(|node| node.uncompacted_partitions.iter().cloned()).collect()
+}
+
+fn node_text(node: &NodeErasure, number: u64) -> String {
+    let state = match node {
+        NodeErasure { answers: false, .. } => "doesn't answer",
+        NodeErasure { erased, .. } if *erased >= number => "done",
+        NodeErasure { activity, .. } if activity.is_empty() => "hasn't begun",
+        NodeErasure { activity, .. } => activity,
+    };
+    format!("node {}: {state}", node.node_id)
+}

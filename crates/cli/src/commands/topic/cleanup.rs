@@ -1,0 +1,169 @@
+//! `quorate topic compact`, and how a topic's queue and compaction are shown.
+
+use std::time::Duration;
+
+use clap::Args;
+use quorate_client::{CleanupStatus, TopicDetails, Topics};
+use quorate_model::period::duration_text;
+use serde::Serialize;
+
+use crate::failure::Failure;
+use crate::output::Output;
+use crate::waiting::{Progress, Wait};
+
+/// Compact a topic now. Also starts the compaction of a topic that got cleanup.policy=compact from an earlier version
+#[derive(Debug, Args)]
+pub(crate) struct Compact {
+    /// Name of the topic
+    name: String,
+    #[command(flatten)]
+    wait: Wait,
+}
+
+impl Compact {
+    pub(super) async fn run(&self, topics: &Topics, output: Output) -> Result<(), Failure> {
+        let name = &self.name;
+        topics.compact(name).await?;
+        let progress = async || {
+            let details = topics.describe(name).await?;
+            let unknown = details.topic.partition_status.iter().filter(|it| it.unavailable);
+            let mut pending: Vec<_> = unknown.map(|it| format!("partition {} doesn't answer", it.partition)).collect();
+            for (partition, status) in details.cleanup.iter().filter(|(_, status)| status.requested) {
+                if status.activity == "failed" {
+                    let failure =
+                        Failure::new(format!("the compaction of partition {partition} failed; nothing is lost"));
+                    return Err(failure.advise("see `quorate diagnose` and the leader's log"));
+                }
+                pending.push(format!("partition {partition}: {}", status_text(status)));
+            }
+            Ok(Progress { pending, result: details })
+        };
+        let done = self.wait.until_done(&format!("the compaction of topic {name}"), progress).await?;
+        output.lines(&serde_json::json!({ "name": name, "done": done.is_some() }), || match &done {
+            Some(details) => [vec![format!("topic {name} compacted")], status_lines(details)].concat(),
+            None => vec![format!("topic {name} is being compacted; `quorate topic get {name}` shows the progress")],
+        })
+    }
+}
+
+/// The queue and compaction settings in a topic's JSON. An ordinary topic has none of the fields.
+#[derive(Default, Serialize)]
+pub(super) struct CleanupRow {
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    queue: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    acknowledged_retention: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    compaction: Option<CompactionRow>,
+}
+
+#[derive(Serialize)]
+struct CompactionRow {
+    started: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tombstone_retention: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    min_lag: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    max_lag: Option<String>,
+}
+
+impl CleanupRow {
+    pub(super) fn of(details: &TopicDetails) -> Self {
+        let compaction = details.compaction.map(|it| {
+            let [tombstone_retention, min_lag, max_lag] =
+                [it.tombstone_retention, it.min_lag, it.max_lag].map(|time| time.map(duration_text));
+            CompactionRow { started: it.started, tombstone_retention, min_lag, max_lag }
+        });
+        let acknowledged_retention = details.acknowledged_retention.map(duration_text);
+        Self { queue: details.queue, acknowledged_retention, compaction }
+    }
+
+    /// Describes the retention of a topic that has these limits.
+    pub(super) fn summary(&self, limits: String) -> String {
+        let is_compacted = self.compaction.as_ref().is_some_and(|it| it.started);
+        match (self.queue, is_compacted, limits == "forever") {
+            (true, _, true) => "until acknowledged".to_owned(),
+            (true, _, false) => format!("until acknowledged, full at {limits}"),
+            (false, true, true) => "last of each key".to_owned(),
+            (false, true, false) => format!("last of each key, {limits}"),
+            (false, false, _) => limits,
+        }
+    }
+
+    /// The lines for `topic get`.
+    pub(super) fn lines(&self, name: &str) -> Vec<String> {
+        let acknowledged = self.acknowledged_retention.iter().map(|age| format!("acknowledged kept for {age}"));
+        let waiting = self.compaction.iter().filter(|it| !it.started);
+        let waiting = waiting.map(|_| format!("compaction   not started: run `quorate topic compact {name}`"));
+        acknowledged.chain(waiting).collect()
+    }
+}
+
+/// A partition's [`CleanupStatus`] as JSON.
+#[derive(Serialize)]
+pub(super) struct PartitionCleanupRow {
+    #[serde(skip_serializing_if = "String::is_empty")]
+    activity: String,
+    percent: u32,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    blocked_by: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    blocker: String,
+    blocked_seconds: u64,
+    compacted_offset: u64,
+    uncompacted_bytes: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    settled_offset: Option<u64>,
+    full: bool,
+    requested: bool,
+    rewrites: u64,
+}
+
+impl PartitionCleanupRow {
+    pub(super) fn of(status: &CleanupStatus) -> Self {
+        Self {
+            activity: status.activity.clone(),
+            percent: status.percent,
+            blocked_by: status.blocked_by.clone(),
+            blocker: status.blocker.clone(),
+            blocked_seconds: status.blocked_for.as_secs(),
+            compacted_offset: status.compacted_offset,
+            uncompacted_bytes: status.uncompacted_bytes,
+            settled_offset: status.settled_offset,
+            full: status.full,
+            requested: status.requested,
+            rewrites: status.rewrites,
+        }
+    }
+}
+
+/// One line for each partition that has a status to show.
+pub(super) fn status_lines(details: &TopicDetails) -> Vec<String> {
+    let texts = details.cleanup.iter().map(|(partition, status)| (partition, status_text(status)));
+    texts
+        .filter(|(_, text)| !text.is_empty())
+        .map(|(partition, text)| format!("partition {partition}: {text}"))
+        .collect()
+}
+
+fn status_text(status: &CleanupStatus) -> String {
+    let mut clauses = Vec::new();
+    clauses.extend(status.full.then(|| "full, refuses publishers".to_owned()));
+    clauses.extend(status.settled_offset.map(|offset| format!("acknowledged before offset {offset}")));
+    if status.compacted_offset > 0 || status.uncompacted_bytes > 0 {
+        let (offset, bytes) = (status.compacted_offset, status.uncompacted_bytes);
+        clauses.push(format!("compacted before offset {offset}, {bytes} bytes since"));
+    }
+    match status.activity.as_str() {
+        "" => clauses.extend(status.requested.then(|| "a rewrite is requested".to_owned())),
+        activity @ ("waiting" | "failed") => clauses.push(format!("rewrite {activity}")),
+        activity => clauses.push(format!("rewrite {activity}, {} %", status.percent)),
+    }
+    if !status.why.is_empty() {
+        let name = if status.blocker.is_empty() { String::new() } else { format!("{}, ", status.blocker) };
+        let time = duration_text(Duration::from_secs(status.blocked_for.as_secs()));
+        clauses.push(format!("{} ({name}for {time})", status.why));
+    }
+    clauses.join("; ")
+}

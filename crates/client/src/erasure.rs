@@ -1,0 +1,84 @@
+//! Erasure: removes deleted messages from the files of all nodes.
+
+use std::time::{Duration, SystemTime};
+
+use quorate_proto::v1 as pb;
+use quorate_proto::v1::cluster_service_client::ClusterServiceClient;
+
+use crate::call::call;
+use crate::cluster::Cluster;
+use crate::error::ClientError;
+use crate::wire::wire_duration;
+
+/// The last erasure; from [`Cluster::erasure`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Erasure {
+    /// Counts the erasures. 0: there was none.
+    pub number: u64,
+    /// When it was asked for.
+    pub request_time: Option<SystemTime>,
+    /// The interval of regular erasures.
+    pub every: Option<Duration>,
+    /// The progress of each node.
+    pub nodes: Vec<NodeErasure>,
+}
+
+/// One node's part of an [`Erasure`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NodeErasure {
+    /// As in the cluster map.
+    pub node_id: u64,
+    /// False: the other fields are unknown.
+    pub answers: bool,
+    /// No file of the node holds a message that was deleted before the erasure with this number.
+    pub erased: u64,
+    /// The node's present step or obstacle, as a clause. Empty: it is done.
+    pub activity: String,
+    /// Up to 20 compacted partitions, as `TOPIC/INDEX`, that keep replaced messages because compaction had to wait.
+    pub uncompacted_partitions: Vec<String>,
+}
+
+impl Erasure {
+    /// Whether every node has finished the erasure with this number.
+    #[must_use]
+    pub fn has_reached(&self, number: u64) -> bool {
+        self.number >= number && self.nodes.iter().all(|node| node.answers && node.erased >= number)
+    }
+}
+
+impl Cluster {
+    /// Starts an erasure of all messages that were deleted before the call, and returns its number at once. `every`
+    /// also sets the interval of regular erasures; zero ends them.
+    ///
+    /// # Errors
+    /// `INVALID_ARGUMENT`; `NOT_YET_SUPPORTED` until all nodes are upgraded.
+    pub async fn erase(&self, every: Option<Duration>) -> Result<u64, ClientError> {
+        let request = pb::EraseClusterRequest { every: every.map(wire_duration) };
+        let answered = call(self.client().router(), "EraseCluster", |channel| {
+            Box::pin(async move { ClusterServiceClient::new(channel).erase_cluster(request).await })
+        });
+        Ok(answered.await.into_result()?.number)
+    }
+
+    /// Returns the last erasure, with the progress of each node.
+    ///
+    /// # Errors
+    /// If the cluster can't be reached.
+    pub async fn erasure(&self) -> Result<Erasure, ClientError> {
+        let answered = call(self.client().router(), "GetErasure", |channel| {
+            Box::pin(async move { ClusterServiceClient::new(channel).get_erasure(pb::GetErasureRequest {}).await })
+        });
+        let pb::GetErasureResponse { number, request_time, every, nodes } = answered.await.into_result()?;
+        let node = |pb::NodeErasure { node_id, answers, erased, activity, uncompacted_partitions, prepared: _ }| {
+            NodeErasure { node_id, answers, erased, activity, uncompacted_partitions }
+        };
+        Ok(Erasure {
+            number,
+            request_time: request_time.and_then(|time| time.try_into().ok()),
+            every: every.and_then(|every| every.try_into().ok()),
+            nodes: nodes.into_iter().map(node).collect(),
+        })
+    }
+}

@@ -1,0 +1,223 @@
+//! [`Store`]: values by key, in a topic that is keyed and compacted.
+
+mod watch;
+
+pub use watch::{Change, Watch};
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use futures::stream::{self, Stream, TryStreamExt as _};
+use quorate_proto::v1 as pb;
+use quorate_proto::v1::key_value_service_client::KeyValueServiceClient;
+use quorate_types::{Executed, Reason};
+
+use crate::ANSWER_BYTES_MAX;
+use crate::call::{call, call_leader};
+use crate::client::Client;
+use crate::error::{Cause, ClientError};
+use crate::retry::Deadline;
+use crate::streams::{Expected, Version};
+use crate::topics::{Compaction, CreatedTopic, Topic, TopicSpec, Topics};
+use crate::wire::request_id;
+
+/// A key-value store; from [`Client::store`]. Gets, puts and deletes are linearizable. Cheap to clone.
+///
+/// ```no_run
+/// # use quorate_client::{Client, ClientError, TopicSpec, Version};
+/// # async fn example(client: Client) -> Result<(), ClientError> {
+/// client.topics().create_store_if_missing(TopicSpec::named("settings")).await?;
+/// let settings = client.store("settings");
+/// let revision = settings.put_if("colour", "red", Version::NONE).await?;
+/// settings.put_if("colour", "green", revision).await?;
+/// assert_eq!(settings.get("colour").await?.unwrap().value, "green");
+/// # Ok(()) }
+/// ```
+#[derive(Debug, Clone)]
+pub struct Store {
+    client: Client,
+    name: Arc<str>,
+}
+
+/// A key with its value.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Entry {
+    /// Text of 1 to 1,024 bytes.
+    pub key: String,
+    /// May be empty.
+    pub value: Bytes,
+    /// The id of the message that set the value, for [`Store::put_if`].
+    pub revision: Version,
+    /// When the value was set.
+    pub update_time: SystemTime,
+}
+
+impl Topics {
+    /// Creates a key-value store: a topic that is keyed and compacted. Its partition count can't change.
+    ///
+    /// # Errors
+    /// As [`Topics::create_keyed`].
+    pub async fn create_store(&self, spec: TopicSpec) -> Result<CreatedTopic, ClientError> {
+        self.compacting().create_keyed(spec).await
+    }
+
+    /// Like [`Topics::create_if_missing`], but a new topic is a [store](Topics::create_store).
+    ///
+    /// # Errors
+    /// As [`Topics::create_keyed_if_missing`].
+    pub async fn create_store_if_missing(&self, spec: TopicSpec) -> Result<Topic, ClientError> {
+        self.compacting().create_keyed_if_missing(spec).await
+    }
+
+    fn compacting(&self) -> Self {
+        let compaction: Compaction = self.options.compaction.flatten().unwrap_or_default();
+        self.clone().with_compaction(Some(compaction))
+    }
+}
+
+impl Store {
+    pub(crate) fn new(client: Client, name: String) -> Self {
+        Self { client, name: name.into() }
+    }
+
+    /// Returns a key's entry; `None` if it has no value.
+    ///
+    /// # Errors
+    /// `TOPIC_NOT_FOUND`; `TOPIC_NOT_KEYED` if the topic is no store.
+    pub async fn get(&self, key: &str) -> Result<Option<Entry>, ClientError> {
+        let request = pb::GetValueRequest { store: self.name.to_string(), key: key.to_owned() };
+        let (router, partition) = (self.client.router(), self.client.partition_of(&self.name, key));
+        let answered = call_leader(router, "GetValue", partition, self.deadline(), |channel| {
+            let (request, client) = (request.clone(), KeyValueServiceClient::new(channel));
+            Box::pin(async move { client.max_decoding_message_size(ANSWER_BYTES_MAX).get_value(request).await })
+        });
+        match answered.await.into_result() {
+            Err(error) if error.is(Reason::ValueNotFound) => Ok(None),
+            response => {
+                let missing = || ClientError::new(Cause::Protocol, "an answer without a value");
+                response?.entry.ok_or_else(missing)?.try_into().map(Some)
+            }
+        }
+    }
+
+    /// Sets a key's value, and returns its new revision. Retries never put twice.
+    ///
+    /// # Errors
+    /// As [`get`](Self::get); `MESSAGE_TOO_LARGE`.
+    pub async fn put(&self, key: &str, value: impl Into<Bytes>) -> Result<Version, ClientError> {
+        self.put_if(key, value, Expected::Any).await
+    }
+
+    /// Compare-and-set: like [`put`](Self::put) if the key has the expected revision. A key without a value has
+    /// [`Version::NONE`].
+    ///
+    /// # Errors
+    /// `VERSION_MISMATCH`: [`ClientError::current_version`] returns the key's revision.
+    pub async fn put_if(
+        &self,
+        key: &str,
+        value: impl Into<Bytes>,
+        expected: impl Into<Expected>,
+    ) -> Result<Version, ClientError> {
+        let request = pb::PutValueRequest {
+            store: self.name.to_string(),
+            key: key.to_owned(),
+            value: value.into(),
+            expected_revision: expected.into().to_string(),
+            request_id: request_id(),
+        };
+        let (router, partition) = (self.client.router(), self.client.partition_of(&self.name, key));
+        let answered = call_leader(router, "PutValue", partition, self.deadline(), |channel| {
+            let request = request.clone();
+            Box::pin(async move { KeyValueServiceClient::new(channel).put_value(request).await })
+        });
+        answered.await.into_result().map_err(certain_if_mismatch)?.revision.parse()
+    }
+
+    /// Removes a key's value. Succeeds also if it has none.
+    ///
+    /// # Errors
+    /// As [`get`](Self::get).
+    pub async fn delete(&self, key: &str) -> Result<(), ClientError> {
+        self.delete_if(key, Expected::Any).await
+    }
+
+    /// Like [`delete`](Self::delete) if the key has the expected revision.
+    ///
+    /// # Errors
+    /// As [`put_if`](Self::put_if).
+    pub async fn delete_if(&self, key: &str, expected: impl Into<Expected>) -> Result<(), ClientError> {
+        let request = pb::DeleteValueRequest {
+            store: self.name.to_string(),
+            key: key.to_owned(),
+            expected_revision: expected.into().to_string(),
+            request_id: request_id(),
+        };
+        let (router, partition) = (self.client.router(), self.client.partition_of(&self.name, key));
+        let answered = call_leader(router, "DeleteValue", partition, self.deadline(), |channel| {
+            let request = request.clone();
+            Box::pin(async move { KeyValueServiceClient::new(channel).delete_value(request).await })
+        });
+        answered.await.into_result().map_err(certain_if_mismatch).map(drop)
+    }
+
+    /// Lists the entries whose keys begin with `prefix`, by partition and revision, a page at a time. A key that is put
+    /// meanwhile may be listed again with the newer value. The stream ends after an error.
+    pub fn list(&self, prefix: &str) -> impl Stream<Item = Result<Entry, ClientError>> + Send + use<> {
+        self.pages(prefix, false)
+    }
+
+    /// Like [`list`](Self::list), with empty values.
+    pub fn list_keys(&self, prefix: &str) -> impl Stream<Item = Result<Entry, ClientError>> + Send + use<> {
+        self.pages(prefix, true)
+    }
+
+    fn pages(&self, prefix: &str, keys_only: bool) -> impl Stream<Item = Result<Entry, ClientError>> + Send + use<> {
+        let (store, prefix) = (self.name.to_string(), prefix.to_owned());
+        let first = pb::ListValuesRequest { store, prefix, page_size: 1_000, page_token: String::new(), keys_only };
+        let pages = stream::try_unfold((self.client.clone(), Some(first)), async |(client, request)| {
+            let Some(request) = request else { return Ok::<_, ClientError>(None) };
+            let answered = call(client.router(), "ListValues", |channel| {
+                let (request, client) = (request.clone(), KeyValueServiceClient::new(channel));
+                Box::pin(async move { client.max_decoding_message_size(ANSWER_BYTES_MAX).list_values(request).await })
+            });
+            let pb::ListValuesResponse { entries, next_page_token: page_token } = answered.await.into_result()?;
+            let next = (!page_token.is_empty()).then_some(pb::ListValuesRequest { page_token, ..request });
+            Ok(Some((stream::iter(entries.into_iter().map(Entry::try_from)), (client, next))))
+        });
+        pages.try_flatten()
+    }
+
+    /// Follows the keys that begin with `prefix`: first the changes that compaction has left, then
+    /// [`Change::CaughtUp`], then every new change.
+    pub fn watch(&self, prefix: &str) -> Watch {
+        Watch::new(self, prefix, false)
+    }
+
+    /// Like [`watch`](Self::watch), but begins with [`Change::CaughtUp`].
+    pub fn watch_new(&self, prefix: &str) -> Watch {
+        Watch::new(self, prefix, true)
+    }
+
+    fn deadline(&self) -> Deadline {
+        Deadline::after(self.client.router().retry().total)
+    }
+}
+
+/// An attempt with a lost response didn't succeed, or the broker would have recognised the request id.
+fn certain_if_mismatch(error: ClientError) -> ClientError {
+    if error.is(Reason::VersionMismatch) { error.with_executed(Executed::No) } else { error }
+}
+
+impl TryFrom<pb::KeyValue> for Entry {
+    type Error = ClientError;
+
+    fn try_from(
+        pb::KeyValue { key, value, revision, update_time, deleted: _ }: pb::KeyValue,
+    ) -> Result<Self, ClientError> {
+        let update_time = update_time.and_then(|time| time.try_into().ok()).unwrap_or(SystemTime::UNIX_EPOCH);
+        Ok(Self { key, value, revision: revision.parse()?, update_time })
+    }
+}

@@ -1,0 +1,141 @@
+//! The options of [`Topics`] for queues and compaction, and the status that belongs to them.
+
+use std::time::Duration;
+
+use quorate_proto::v1 as pb;
+use quorate_proto::v1::topic_service_client::TopicServiceClient;
+
+use super::Topics;
+use crate::call::call;
+use crate::error::ClientError;
+use crate::wire::wire_duration;
+
+/// The settings of compaction; see [`Topics::with_compaction`]. Start from the default.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Compaction {
+    /// For how long a tombstone stays after the older values of its key are removed. Default 1 day.
+    pub tombstone_retention: Option<Duration>,
+    /// No younger message is removed.
+    pub min_lag: Option<Duration>,
+    /// A message of this age is compacted, even if a subscription still needs it.
+    pub max_lag: Option<Duration>,
+    /// Output only. False: the topic keeps every message until [`Topics::compact`] is called.
+    pub started: bool,
+}
+
+/// How a partition frees settled, replaced and deleted messages.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CleanupStatus {
+    /// The step of a rewrite: `waiting`, `reading`, `copying`, `verifying` or `failed`. Empty: there is none.
+    pub activity: String,
+    /// The progress of the activity.
+    pub percent: u32,
+    /// The kind of obstacle to a rewrite, or to freeing a queue's oldest message, such as `subscription`. May be empty.
+    pub blocked_by: String,
+    /// The name of the subscription or snapshot, if the caller may see it.
+    pub blocker: String,
+    /// `blocked_by` as a clause.
+    pub why: String,
+    /// For how long the present leader has seen that obstacle.
+    pub blocked_for: Duration,
+    /// No key has two messages before this offset.
+    pub compacted_offset: u64,
+    /// The bytes that were appended to a compacted topic after that offset.
+    pub uncompacted_bytes: u64,
+    /// No subscription needs an earlier message. Only with a retention of acknowledged messages.
+    pub settled_offset: Option<u64>,
+    /// The partition of a queue refuses publishers.
+    pub full: bool,
+    /// A rewrite was asked for, and isn't finished.
+    pub requested: bool,
+    /// The number of finished rewrites.
+    pub rewrites: u64,
+}
+
+impl Topics {
+    /// Makes the following creations and updates choose whether the topic is a queue. A queue never removes a message
+    /// that a subscription needs. It has no limit on age, and at its limit on bytes or messages it refuses publishers
+    /// with `QUEUE_FULL`. Fails with `NOT_YET_SUPPORTED` until all nodes are upgraded.
+    ///
+    /// ```no_run
+    /// # use quorate_client::{Client, ClientError, TopicSpec};
+    /// # async fn example(client: Client) -> Result<(), ClientError> {
+    /// client.topics().with_queue(true).create(TopicSpec::named("jobs")).await?;
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn with_queue(mut self, queue: bool) -> Self {
+        self.options.queue = Some(queue);
+        self
+    }
+
+    /// Makes the following creations and updates set the age at which a message is removed, once no subscription needs
+    /// it or an earlier one. `None` is the default: 1 hour in a queue, and never in another topic.
+    #[must_use]
+    pub fn with_acknowledged_retention(mut self, age: Option<Duration>) -> Self {
+        self.options.acknowledged_retention = Some(age);
+        self
+    }
+
+    /// Makes the following creations and updates set or end compaction, which keeps only the last message of each
+    /// ordering key. Offsets never change. Fails with `NOT_YET_SUPPORTED` until all nodes are upgraded.
+    #[must_use]
+    pub fn with_compaction(mut self, compaction: Option<Compaction>) -> Self {
+        self.options.compaction = Some(compaction);
+        self
+    }
+
+    /// Asks every partition of a compacted topic to compact now, and starts compaction if it hasn't been started.
+    /// Returns at once; [`CleanupStatus::requested`] is false again when a partition is done.
+    ///
+    /// # Errors
+    /// `TOPIC_NOT_FOUND`; `INVALID_ARGUMENT` if the topic has no compaction; `NOT_YET_SUPPORTED`.
+    pub async fn compact(&self, name: impl Into<String>) -> Result<(), ClientError> {
+        let request = pb::CompactTopicRequest { name: name.into() };
+        let answered = call(self.client.router(), "CompactTopic", |channel| {
+            let request = request.clone();
+            Box::pin(async move { TopicServiceClient::new(channel).compact_topic(request).await })
+        });
+        answered.await.into_result().map(drop)
+    }
+}
+
+fn duration(wire: Option<prost_types::Duration>) -> Option<Duration> {
+    Duration::try_from(wire?).ok()
+}
+
+impl From<Compaction> for pb::Compaction {
+    fn from(Compaction { tombstone_retention, min_lag, max_lag, started }: Compaction) -> Self {
+        let [tombstone_retention, min_lag, max_lag] =
+            [tombstone_retention, min_lag, max_lag].map(|time| time.map(wire_duration));
+        Self { tombstone_retention, min_lag, max_lag, started }
+    }
+}
+
+impl From<pb::Compaction> for Compaction {
+    fn from(pb::Compaction { tombstone_retention, min_lag, max_lag, started }: pb::Compaction) -> Self {
+        let [tombstone_retention, min_lag, max_lag] = [tombstone_retention, min_lag, max_lag].map(duration);
+        Self { tombstone_retention, min_lag, max_lag, started }
+    }
+}
+
+impl From<pb::CleanupStatus> for CleanupStatus {
+    fn from(status: pb::CleanupStatus) -> Self {
+        Self {
+            activity: status.activity,
+            percent: status.percent,
+            blocked_by: status.blocked_by,
+            blocker: status.blocker,
+            why: status.why,
+            blocked_for: duration(status.blocked_for).unwrap_or_default(),
+            compacted_offset: status.compacted_offset,
+            uncompacted_bytes: status.uncompacted_bytes,
+            settled_offset: status.settled_offset,
+            full: status.full,
+            requested: status.requested,
+            rewrites: status.rewrites,
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! Converts topics to and from protobuf.
+
+use std::time::{Duration, SystemTime};
+
+use quorate_proto::v1 as pb;
+use quorate_types::TopicId;
+use quorate_types::limits::DEDUPLICATION_MS;
+
+use super::{PartitionStatus, Retention, Topic, TopicDetails, TopicOptions, TopicSpec, TopicUpdate};
+use crate::wire::{request_id, wire_duration};
+
+impl From<pb::Topic> for TopicDetails {
+    fn from(mut topic: pb::Topic) -> Self {
+        // Older nodes report no window, and always use the default.
+        let window = topic.deduplication_window.and_then(|window| Duration::try_from(window).ok());
+        let deduplication_window = window.unwrap_or(Duration::from_millis(DEDUPLICATION_MS));
+        let times = [topic.create_time, topic.update_time];
+        let [create_time, update_time] = times.map(|time| SystemTime::try_from(time?).ok());
+        let kafka_settings = std::mem::take(&mut topic.kafka_settings);
+        let removed_before_offsets = topic.partition_status.iter().map(|it| it.removed_before_offset).collect();
+        let cleanup =
+            topic.partition_status.iter_mut().filter_map(|it| Some((it.partition, it.cleanup.take()?.into())));
+        Self {
+            cleanup: cleanup.collect(),
+            queue: topic.queue,
+            acknowledged_retention: topic.acknowledged_retention.and_then(|age| Duration::try_from(age).ok()),
+            compaction: topic.compaction.map(Into::into),
+            topic: topic.into(),
+            deduplication_window,
+            create_time,
+            update_time,
+            kafka_settings,
+            removed_before_offsets,
+        }
+    }
+}
+
+impl From<TopicSpec> for pb::Topic {
+    fn from(spec: TopicSpec) -> Self {
+        Self {
+            name: spec.name,
+            partitions: spec.partitions,
+            replication_factor: spec.replication_factor,
+            retention: spec.retention.map(Into::into),
+            max_message_bytes: spec.max_message_bytes.unwrap_or_default(),
+            labels: spec.labels,
+            ..Self::default()
+        }
+    }
+}
+
+impl TopicOptions {
+    /// Sets the fields that both creations and updates have.
+    pub(super) fn applied_to(&self, topic: pb::Topic) -> pb::Topic {
+        pb::Topic {
+            deduplication_window: self.deduplication_window.map(wire_duration),
+            queue: self.queue.unwrap_or_default(),
+            acknowledged_retention: self.acknowledged_retention.flatten().map(wire_duration),
+            compaction: self.compaction.flatten().map(Into::into),
+            ..topic
+        }
+    }
+
+    /// The names of the options that an older node has left out of a topic that it created.
+    pub(super) fn missing_in(&self, topic: &pb::Topic) -> impl Iterator<Item = &'static str> + use<> {
+        let missing = [
+            ("deduplication window", self.deduplication_window.is_some() && topic.deduplication_window.is_none()),
+            ("partitioner", TopicId::new(topic.topic_id).partitioner() != self.partitioner),
+            ("queue option: retention deletes unacknowledged messages", self.queue == Some(true) && !topic.queue),
+            (
+                "retention of acknowledged messages",
+                self.acknowledged_retention.flatten().is_some() && topic.acknowledged_retention.is_none(),
+            ),
+            ("compaction", self.compaction.flatten().is_some() && topic.compaction.is_none()),
+        ];
+        missing.into_iter().filter_map(|(name, is_missing)| is_missing.then_some(name))
+    }
+}
+
+impl TopicUpdate {
+    pub(super) fn into_request(self, name: String, options: &TopicOptions) -> pb::UpdateTopicRequest {
+        let TopicOptions {
+            deduplication_window,
+            partitioner: _,
+            default_limits: _,
+            queue,
+            acknowledged_retention,
+            compaction,
+        } = options;
+        let masked = [
+            ("retention", self.retention.is_some()),
+            ("max_message_bytes", self.max_message_bytes.is_some()),
+            ("labels", self.labels.is_some()),
+            ("partitions", self.partitions.is_some()),
+            ("replication_factor", self.replication_factor.is_some()),
+            ("deduplication_window", deduplication_window.is_some()),
+            ("queue", queue.is_some()),
+            ("acknowledged_retention", acknowledged_retention.is_some()),
+            ("compaction", compaction.is_some()),
+        ];
+        let paths = masked.iter().filter(|(_, given)| *given).map(|(path, _)| (*path).to_owned()).collect();
+        let topic = pb::Topic {
+            name,
+            retention: self.retention.map(Into::into),
+            max_message_bytes: self.max_message_bytes.unwrap_or_default(),
+            labels: self.labels.unwrap_or_default(),
+            partitions: self.partitions,
+            replication_factor: self.replication_factor,
+            etag: self.etag.unwrap_or_default(),
+            ..pb::Topic::default()
+        };
+        let topic = options.applied_to(topic);
+        let update_mask = Some(prost_types::FieldMask { paths });
+        pb::UpdateTopicRequest { topic: Some(topic), update_mask, request_id: request_id() }
+    }
+}
+
+impl From<Retention> for pb::Retention {
+    fn from(retention: Retention) -> Self {
+        Self { age: retention.age.map(wire_duration), bytes: retention.bytes, messages: retention.messages }
+    }
+}
+
+impl From<pb::Retention> for Retention {
+    fn from(retention: pb::Retention) -> Self {
+        // The broker never sends a negative age.
+        let age = retention.age.and_then(|age| Duration::try_from(age).ok());
+        Self { age, bytes: retention.bytes, messages: retention.messages }
+    }
+}
+
+impl From<pb::Topic> for Topic {
+    fn from(topic: pb::Topic) -> Self {
+        Self {
+            name: topic.name,
+            topic_id: topic.topic_id,
+            partitions: topic.partitions.unwrap_or_default(),
+            replication_factor: topic.replication_factor.unwrap_or_default(),
+            retention: topic.retention.map(Retention::from).unwrap_or_default(),
+            max_message_bytes: topic.max_message_bytes,
+            labels: topic.labels,
+            etag: topic.etag,
+            partition_status: topic.partition_status.into_iter().map(PartitionStatus::from).collect(),
+        }
+    }
+}
+
+impl From<pb::PartitionStatus> for PartitionStatus {
+    fn from(status: pb::PartitionStatus) -> Self {
+        Self {
+            partition: status.partition,
+            leader: (status.leader_node_id != 0).then_some(status.leader_node_id),
+            replicas: status.replica_node_ids,
+            log_start_offset: status.log_start_offset,
+            end_offset: status.end_offset,
+            bytes: status.bytes,
+            deleted_messages: status.deleted_messages,
+            unavailable: status.unavailable,
+        }
+    }
+}
