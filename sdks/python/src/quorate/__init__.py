@@ -9,6 +9,7 @@ from ._admin import (
     AsyncSubscriptions,
     AsyncTopics,
     CircuitBreaker,
+    Compaction,
     DeadLetter,
     Exponential,
     Push,
@@ -27,11 +28,13 @@ from ._blocking import (
     Publisher,
     Reader,
     Replier,
+    Store,
     Streams,
     Subscriber,
     Subscriptions,
     Topics,
     Transaction,
+    Watch,
 )
 from ._bus import AsyncBus
 from ._bus_handler import BusCall, HandlerOptions
@@ -46,11 +49,13 @@ from ._publisher import AsyncPublisher, Published
 from ._reader import AsyncReader
 from ._requests import AsyncReplier, Gathered, Request
 from ._saga import Saga, SagaCall, SagaFailure, SagaState, SagaStatus, Step
+from ._store import AsyncStore
 from ._streams import Aggregate, AsyncStreams
 from ._subscribe_stream import Settled
 from ._subscriber import AsyncSubscriber
 from ._tracing import configure_tracing
 from ._transaction import AsyncTransaction, Committed
+from ._watch import AsyncWatch, CaughtUp, Change, Deleted, Entry, Reset
 
 __all__ = [
     "Aggregate",
@@ -61,20 +66,27 @@ __all__ = [
     "AsyncPublisher",
     "AsyncReader",
     "AsyncReplier",
+    "AsyncStore",
     "AsyncStreams",
     "AsyncSubscriber",
     "AsyncSubscriptions",
     "AsyncTopics",
     "AsyncTransaction",
+    "AsyncWatch",
     "Blob",
     "Blobs",
     "Bus",
     "BusCall",
+    "CaughtUp",
+    "Change",
     "CircuitBreaker",
     "Client",
     "Committed",
+    "Compaction",
     "DeadLetter",
+    "Deleted",
     "Delivery",
+    "Entry",
     "Envelope",
     "Exponential",
     "Gathered",
@@ -95,6 +107,7 @@ __all__ = [
     "Redriven",
     "Replier",
     "Request",
+    "Reset",
     "Retention",
     "Retry",
     "Saga",
@@ -108,6 +121,7 @@ __all__ = [
     "Signer",
     "Start",
     "Step",
+    "Store",
     "Streams",
     "Subscriber",
     "SubscriptionSettings",
@@ -116,6 +130,7 @@ __all__ = [
     "TopicSettings",
     "Topics",
     "Transaction",
+    "Watch",
     "configure_tracing",
     "v1",
 ]

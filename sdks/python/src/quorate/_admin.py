@@ -11,6 +11,7 @@ from google.protobuf.field_mask_pb2 import FieldMask
 
 from . import v1
 from ._cluster import Cluster
+from ._credentials import log
 from ._errors import QuorateError, error_for
 from ._message import Seconds, Start, duration, position
 from ._waiting import Backoff
@@ -35,6 +36,21 @@ class Retention:
     age: Seconds | None = None
     bytes: int | None = None
     messages: int | None = None
+
+
+@dataclass(frozen=True)
+class Compaction:
+    """Keeps only the last message of each ordering key. Offsets never change. `None` is the broker's default.
+
+    Attributes:
+        tombstone_retention: How long a tombstone stays after the older values of its key are removed. Default one day.
+        min_lag: No younger message is removed.
+        max_lag: A message of this age is compacted, even if a subscription still needs it.
+    """
+
+    tombstone_retention: Seconds | None = None
+    min_lag: Seconds | None = None
+    max_lag: Seconds | None = None
 
 
 @dataclass(frozen=True)
@@ -101,6 +117,11 @@ class TopicSettings(TypedDict, total=False):
         max_message_bytes: At most 16 MiB. Default 1 MiB.
         deduplication_window: How long a repeated deduplication id is recognised, 1 s to 7 days. Default ten minutes.
         labels: At most 64.
+        queue: A queue never removes a message that a subscription needs. It has no limit on age, and at its limit on
+            bytes or messages it refuses publishers with `QUEUE_FULL`.
+        acknowledged_retention: The age at which a message is removed, once no subscription needs it or an earlier one.
+            Default: one hour in a queue, and never in another topic.
+        compaction: By default there is none. A new topic with compaction has no retention limits unless it sets some.
     """
 
     partitions: int
@@ -109,6 +130,9 @@ class TopicSettings(TypedDict, total=False):
     max_message_bytes: int
     deduplication_window: Seconds | None
     labels: Mapping[str, str]
+    queue: bool
+    acknowledged_retention: Seconds | None
+    compaction: Compaction | None
 
 
 class SubscriptionSettings(TypedDict, total=False):
@@ -154,14 +178,18 @@ class AsyncTopics:
     ) -> v1.Topic:
         """Creates a topic. Event streams need a `keyed` one. With `if_missing`, an existing one stays as it is.
 
-        The partitioner `murmur2` places keys as Kafka's Java producer does, and fixes the number of partitions.
+        The partitioner `murmur2` places keys as Kafka's Java producer does, and fixes the number of partitions. A warning
+        is logged for each setting that a node of an older version has ignored.
         """
         wire = _topic(name, settings)
         wire.keyed, wire.partitioner = keyed, partitioner
 
         async def create() -> v1.Topic:
             request = v1.CreateTopicRequest(topic=wire, request_id=request_id())
-            return (await self._cluster.call(request, v1.CreateTopicResponse)).topic
+            created = (await self._cluster.call(request, v1.CreateTopicResponse)).topic
+            for setting in _ignored(wire, created):
+                log.warning("topic %s was created without %s, because the node runs an older version", name, setting)
+            return created
 
         if not if_missing:
             return await create()
@@ -170,8 +198,26 @@ class AsyncTopics:
             raise error_for("TOPIC_NOT_KEYED", f"topic {name!r} exists, and isn't keyed")
         return topic
 
+    async def create_store(
+        self,
+        name: str,
+        *,
+        partitioner: Literal["xxh3", "murmur2"] = "xxh3",
+        if_missing: bool = False,
+        **settings: Unpack[TopicSettings],
+    ) -> v1.Topic:
+        """Creates a key-value store: a topic that is keyed and compacted. Its number of partitions can't change.
+
+        With `if_missing`, an existing store stays as it is, and another topic of this name gives `TOPIC_NOT_KEYED`.
+        """
+        settings["compaction"] = settings.get("compaction") or Compaction()
+        topic = await self.create(name, keyed=True, partitioner=partitioner, if_missing=if_missing, **settings)
+        if if_missing and not topic.HasField("compaction"):
+            raise error_for("TOPIC_NOT_KEYED", f"topic {name!r} exists, and isn't a store: it has no compaction")
+        return topic
+
     async def get(self, name: str) -> v1.Topic:
-        """Returns a topic with the status of its partitions."""
+        """Returns a topic with the status of its partitions. Their `cleanup` describes queues and compaction."""
         return (await self._cluster.call(v1.GetTopicRequest(name=name), v1.GetTopicResponse)).topic
 
     async def list(self) -> Sequence[v1.Topic]:
@@ -192,6 +238,13 @@ class AsyncTopics:
         topic = (await self._cluster.call(request, v1.UpdateTopicResponse)).topic
         await self._cluster.refresh()
         return topic
+
+    async def compact(self, name: str) -> None:
+        """Asks every partition of a compacted topic to compact now, and starts compaction if it hasn't been started.
+
+        It returns at once. `cleanup.requested` in a partition's status is false again when that partition is done.
+        """
+        await self._cluster.call(v1.CompactTopicRequest(name=name), v1.CompactTopicResponse)
 
     async def delete(self, name: str) -> None:
         """Deletes a topic with its messages and subscriptions."""
@@ -336,7 +389,33 @@ def _topic(name: str, settings: TopicSettings) -> v1.Topic:
         max_message_bytes=settings.get("max_message_bytes", 0),
         deduplication_window=duration(settings.get("deduplication_window")),
         labels=settings.get("labels"),
+        queue=settings.get("queue", False),
+        acknowledged_retention=duration(settings.get("acknowledged_retention")),
+        compaction=_compaction(settings.get("compaction")),
     )
+
+
+def _compaction(compaction: Compaction | None) -> v1.Compaction | None:
+    if compaction is None:
+        return None
+    if not isinstance(compaction, Compaction):
+        raise TypeError(f"compaction is {compaction!r}; it must be a quorate.Compaction or None")
+    return v1.Compaction(
+        tombstone_retention=duration(compaction.tombstone_retention),
+        min_lag=duration(compaction.min_lag),
+        max_lag=duration(compaction.max_lag),
+    )
+
+
+def _ignored(wanted: v1.Topic, created: v1.Topic) -> list[str]:
+    """Names the settings that a new topic lacks. An older node drops the fields that it doesn't know."""
+    lacking = {it.name for it, _ in wanted.ListFields()} - {it.name for it, _ in created.ListFields()}
+    ignored = sorted(lacking & {"deduplication_window", "acknowledged_retention", "compaction"})
+    if wanted.partitioner == "murmur2" and created.partitioner != "murmur2":
+        ignored.append("partitioner")
+    if "queue" in lacking:
+        ignored.append("queue (retention deletes its unacknowledged messages)")
+    return ignored
 
 
 def _subscription(name: str, settings: SubscriptionSettings) -> v1.Subscription:

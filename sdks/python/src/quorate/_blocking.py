@@ -6,7 +6,7 @@ Each method takes its signature and its documentation from the asyncio method th
 import asyncio
 import concurrent.futures
 import functools
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack
@@ -26,10 +26,12 @@ from ._publisher import AsyncPublisher, Published
 from ._reader import AsyncReader
 from ._requests import AsyncReplier, Request
 from ._signals import stop_on_signal
+from ._store import PAGE_SIZE_MAX, AsyncStore
 from ._streams import A, AsyncStreams
 from ._subscribe_stream import Settled
 from ._subscriber import AsyncSubscriber
 from ._transaction import AsyncTransaction
+from ._watch import AsyncWatch, Change, Entry
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -125,9 +127,11 @@ class _Context(_Wrapper[C]):
 class Topics(_Wrapper[AsyncTopics]):
     __doc__ = AsyncTopics.__doc__
     create = _blocking(AsyncTopics.create)
+    create_store = _blocking(AsyncTopics.create_store)
     get = _blocking(AsyncTopics.get)
     list = _blocking(AsyncTopics.list)
     update = _blocking(AsyncTopics.update)
+    compact = _blocking(AsyncTopics.compact)
     delete = _blocking(AsyncTopics.delete)
 
 
@@ -294,6 +298,35 @@ class Streams(_Wrapper[AsyncStreams]):
         return _wait(self._inner.load(key, kind))
 
 
+class Watch(_Context[AsyncWatch]):
+    __doc__ = AsyncWatch.__doc__
+    start = _blocking(AsyncWatch.start)
+    close = _closing(AsyncWatch.close)
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Change:
+        if change := _wait(_next(self._inner)):
+            return change
+        raise StopIteration
+
+
+class Store(_Wrapper[AsyncStore]):
+    __doc__ = AsyncStore.__doc__
+    get = _blocking(AsyncStore.get)
+    put = _blocking(AsyncStore.put)
+    delete = _blocking(AsyncStore.delete)
+    watch = _factory(AsyncStore.watch, Watch)
+
+    def list(self, prefix: str = "", *, keys_only: bool = False, page_size: int = PAGE_SIZE_MAX) -> Iterator[Entry]:
+        """Iterates over the entries whose keys begin with `prefix`, a page at a time; see `AsyncStore.list`."""
+        token: str | None = ""
+        while token is not None:
+            entries, token = _wait(self._inner._page(prefix, keys_only, page_size, token))
+            yield from entries
+
+
 class Bus(_Context[AsyncBus]):
     __doc__ = AsyncBus.__doc__
     register_request_handler = _forward(AsyncBus.register_request_handler)
@@ -353,6 +386,7 @@ class Client(_Context[AsyncClient]):
     transaction = _factory(AsyncClient.transaction, Transaction)
     decide = _blocking(AsyncClient.decide)
     streams = _factory(AsyncClient.streams, Streams)
+    store = _factory(AsyncClient.store, Store)
     bus = _factory(AsyncClient.bus, Bus)
     call = _blocking(AsyncClient.call)
     close = _closing(AsyncClient.close)

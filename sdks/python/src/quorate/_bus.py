@@ -383,12 +383,21 @@ class AsyncBus:
         cluster, name = self._cluster, f"{self._name}.{kind}s"
         async with self._setup:
             if name not in cluster.topics or cluster.topics[name].topic_id != self._topic_ids.get(kind):
-                for topic in (f"{self._name}.failed", name):
-                    keyed = topic.endswith(".sagas")
-                    await self._client.topics.create(topic, partitions=self._partitions, keyed=keyed, if_missing=True)
+                await self._create_topic(f"{self._name}.failed")
+                await self._create_topic(name, keyed=kind == "saga", queue=kind == "task")
                 await cluster.refresh()
                 self._topic_ids[kind] = (await cluster.topic(name)).topic_id
             return self._topic_ids[kind]
+
+    async def _create_topic(self, name: str, *, keyed: bool = False, queue: bool = False) -> None:
+        try:
+            topics = self._client.topics
+            await topics.create(name, partitions=self._partitions, keyed=keyed, queue=queue, if_missing=True)
+        except QuorateError as error:
+            if not queue or error.reason != "NOT_YET_SUPPORTED":
+                raise
+            # Queues need all nodes to be upgraded.
+            await self._create_topic(name)
 
     async def _check_task_subscription(self, name: str) -> None:
         """Asks the broker every time: a task that is published while its subscription is missing is never delivered."""

@@ -26,12 +26,14 @@ from ._payload import to_bytes
 from ._publisher import AsyncPublisher, Published
 from ._reader import AsyncReader, Fetcher
 from ._requests import AsyncReplier, Gathered
+from ._store import AsyncStore
 from ._streams import AsyncStreams
 from ._subscriber import AsyncSubscriber
 from ._tracing import call_span, with_trace
 from ._transaction import AsyncTransaction
+from ._watch import AsyncWatch
 
-Child = TypeVar("Child", AsyncBus, AsyncPublisher, AsyncReader, AsyncReplier, AsyncSubscriber)
+Child = TypeVar("Child", AsyncBus, AsyncPublisher, AsyncReader, AsyncReplier, AsyncSubscriber, AsyncWatch)
 
 _DEFAULT_RETRY = Exponential(0.1, 60)
 _READING_RPCS = ("Get", "List", "Test", "Plan", "Snapshot", "ReadStream", "WhoAmI", "Trace", "Decode", "Diagnose")
@@ -87,8 +89,9 @@ class AsyncClient:
         check_range("timeout", timeout, 0.001, 86_400)
         source = key if key_file is None else lambda: read_text(key_file)
         self._cluster = Cluster(seeds, tls, None if source is None else Authorization(source), timeout)
-        self._children: weakref.WeakSet[AsyncBus | AsyncPublisher | AsyncReader | AsyncReplier | AsyncSubscriber]
-        self._children = weakref.WeakSet()
+        self._children: weakref.WeakSet[
+            AsyncBus | AsyncPublisher | AsyncReader | AsyncReplier | AsyncSubscriber | AsyncWatch
+        ] = weakref.WeakSet()
         self._publishers: dict[str, AsyncPublisher] = {}
         self.topics = AsyncTopics(self._cluster)
         self.subscriptions = AsyncSubscriptions(self._cluster)
@@ -173,7 +176,8 @@ class AsyncClient:
                 "latest" reader of all partitions, those added since start at their oldest message.
             partitions: By default all, including those that are added later.
             filter: A CEL expression that selects messages.
-            stop_at_end: Ends after the messages that were stored at the start, instead of waiting for new ones.
+            stop_at_end: Ends after the messages that were stored at the start, instead of waiting for new ones. If
+                compaction replaces some of them meanwhile, it reads on to their replacements.
             reconnect_timeout: How long the reader tries to reconnect before it fails.
             keyring: Opens each message; see `ReceivedMessage.envelope_error`.
         """
@@ -241,6 +245,10 @@ class AsyncClient:
         """Returns the event streams of a keyed topic. With a `keyring`, an event that can't be opened fails a read."""
         sealer, opener = keyring if isinstance(keyring, tuple) else (keyring, keyring)
         return AsyncStreams(self._cluster, topic, as_sealer(sealer), as_opener(opener))
+
+    def store(self, name: str) -> AsyncStore:
+        """Returns a key-value store. `topics.create_store` creates one."""
+        return AsyncStore(self._cluster, name, self._adopt)
 
     async def projection(
         self, name: str, topic: str, *, keyring: KeyService | Opener | None = None, reconnect_timeout: float = 60

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 from google.protobuf.message import Message
 
 from . import v1
+from ._batch import partition_for_key
 from ._connections import Connections, method_path, serialize
 from ._credentials import Authorization, Tls
 from ._errors import QuorateError, error_for
@@ -48,10 +49,12 @@ class Cluster:
         timeout: float | None = None,
         idempotent: bool = True,
         check: Callable[[M], None] | None = None,
+        on_error: Callable[[QuorateError], None] | None = None,
     ) -> M:
         """Makes a call with one request and one response, and retries it where that is safe.
 
         `prefer` is the node for the first attempt. `check` raises the errors that a response itself contains.
+        `on_error` gets the error of each attempt.
         """
         backoff, in_doubt = Backoff(self.timeout if timeout is None else timeout), False
         while True:
@@ -67,6 +70,8 @@ class Cluster:
                         check(response)
                     return response
             except QuorateError as error:
+                if on_error:
+                    on_error(error)
                 in_doubt |= error.maybe_executed
                 error.maybe_executed = in_doubt
                 if in_doubt and not idempotent:
@@ -99,6 +104,12 @@ class Cluster:
         if placement is None or partition >= len(placement.partitions):
             return None
         return self._addresses.get(placement.partitions[partition].leader_node_id)
+
+    def leader_of_key(self, topic: str, key: str) -> str | None:
+        placement = self.topics.get(topic)
+        if placement is None:
+            return None
+        return self.leader(topic, partition_for_key(placement.topic_id, key, len(placement.partitions)))
 
     async def refresh(self) -> None:
         """Fetches a map with all confirmed changes, and from then on follows the changes."""

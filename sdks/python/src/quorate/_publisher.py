@@ -24,6 +24,7 @@ from ._credentials import log
 from ._envelope import Sealer
 from ._errors import QuorateError, check_range, error_for, from_result
 from ._message import Message, MessageOptions, as_message, sealed, to_wire
+from ._queue_full import QueueFullCause, explained_by
 from ._waiting import GRACE_SECONDS, Backoff, Tasks, time_limit
 
 # Up to these limits the broker stores a `Publish` as one batch, so its valid messages succeed or fail together.
@@ -58,6 +59,7 @@ class _Queued:
     deadline: float
     receipt: asyncio.Future[Published]
     reported_by_flush: bool
+    full: QueueFullCause
     # Its `publish` has given up, or its key was paused. It isn't sent any more, and no flush waits for it.
     is_dropped: bool = False
 
@@ -68,6 +70,7 @@ class _PartitionQueue:
     in_flight: list[_Queued] = field(default_factory=list)
     # Looking up the running loop costs a system call.
     loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
+    full: QueueFullCause = field(default_factory=QueueFullCause)
     sending: bool = False
     epoch: int = 0
     sequence: int = 0
@@ -206,15 +209,16 @@ class AsyncPublisher:
         topic, size = self._cluster.topics.get(self._topic), _size(message)
         is_full = self._buffered + size > self._buffer_bytes
         if self._admitting or self._sealer or is_full or topic is None or _check_fit(topic, message):
-            async with time_limit(timeout, f"queueing a message for {self._topic}") if timeout else nullcontext():
-                topic, message = await self._admit(message)
+            with explained_by(lambda: (queue.full for queue in self._queues.values())):
+                async with time_limit(timeout, f"queueing a message for {self._topic}") if timeout else nullcontext():
+                    topic, message = await self._admit(message)
             size = _size(message)
         if self._pauses_keys and (paused := self._check_key(message.ordering_key)):
             raise paused
         partition = self._partition(topic, message)
         queue = self._queues[topic.topic_id, partition]
         receipt: asyncio.Future[Published] = queue.loop.create_future()
-        entry = _Queued(message, size, deadline or time.monotonic() + self._timeout, receipt, timeout is None)
+        entry = _Queued(message, size, deadline or time.monotonic() + self._timeout, receipt, not timeout, queue.full)
         queue.queued.append(entry)
         queue.accepted += 1
         self._buffered += size
@@ -288,6 +292,7 @@ class AsyncPublisher:
             self._buffered -= sum(entry.size for entry in cut)
             self._progress.set()
         queue.sending = False
+        queue.full.clear()
 
     async def _send_batch(self, topic: v1.TopicPlacement, partition: int, queue: _PartitionQueue) -> list[_Queued]:
         """Gives the messages in flight their outcomes. Returns those that must be sent again instead."""
@@ -302,6 +307,7 @@ class AsyncPublisher:
         except Exception as error:  # noqa: BLE001 - every receipt needs an outcome
             self._fail(queue, batch, QuorateError("INTERNAL", repr(error), maybe_executed=True))
         else:
+            queue.full.clear()
             refused = []
             for entry, result in zip(batch, results, strict=True):
                 if not isinstance(result, Published):
@@ -338,6 +344,7 @@ class AsyncPublisher:
         self._pause_keys([entry for entry in batch if not entry.is_dropped])
 
     def _reject(self, entry: _Queued, error: QuorateError) -> None:
+        error = entry.full.explain(error)
         if entry.reported_by_flush:
             self._unreported = self._unreported or error
         if not entry.receipt.done():
@@ -398,7 +405,7 @@ class AsyncPublisher:
             try:
                 if messages[0].deduplication_id is None:
                     return await self._append(topic, partition, queue, messages, backoff.remaining())
-                return await self._publish_deduplicated(topic, partition, messages, backoff.remaining())
+                return await self._publish_deduplicated(topic, partition, queue, messages, backoff.remaining())
             except QuorateError as error:
                 if error.maybe_executed:
                     raise
@@ -424,13 +431,15 @@ class AsyncPublisher:
         # On the wire, a stream with one request and one response is a unary call.
         request = v1.PublishStreamRequest(sequence=1, topic_id=topic.topic_id, partition=partition, batch=batch)
         leader = self._cluster.leader(topic.name, partition)
-        reply = await self._cluster.call(request, v1.PublishStreamResponse, prefer=leader, timeout=timeout, check=check)
+        reply = await self._cluster.call(
+            request, v1.PublishStreamResponse, prefer=leader, timeout=timeout, check=check, on_error=queue.full.observe
+        )
         queue.sequence += len(messages)
         topic_id, first, duplicate = topic.topic_id, reply.appended.base_offset, reply.appended.duplicate
         return [Published(topic_id, partition, offset, duplicate) for offset in range(first, first + len(messages))]
 
     async def _publish_deduplicated(
-        self, topic: v1.TopicPlacement, partition: int, messages: list[Message], timeout: float
+        self, topic: v1.TopicPlacement, partition: int, queue: _PartitionQueue, messages: list[Message], timeout: float
     ) -> list[Published | QuorateError]:
         """Uses `Publish`: the leader may drop duplicates, so these messages can't have sequence numbers."""
         results: list[v1.PublishResult] = []
@@ -449,7 +458,9 @@ class AsyncPublisher:
         leader = self._cluster.leader(topic.name, partition)
         in_doubt = False
         try:
-            await self._cluster.call(request, v1.PublishResponse, prefer=leader, timeout=timeout, check=check)
+            await self._cluster.call(
+                request, v1.PublishResponse, prefer=leader, timeout=timeout, check=check, on_error=queue.full.observe
+            )
         except QuorateError as error:
             if not results or not _latest_ms(error):
                 raise

@@ -229,6 +229,12 @@ class Fetcher:
             if response.HasField("looked_through"):
                 self._fetched[response.looked_through.partition] = response.looked_through.next_offset
             elif response.HasField("deleted"):
-                self._fetched[response.deleted.partition] = response.deleted.end_offset
+                self._skip(response.deleted)
             elif response.HasField("end"):
                 partitions.discard(response.end.partition)
+
+    def _skip(self, deleted: v1.ReadResponse.Deleted) -> None:
+        self._fetched[deleted.partition] = deleted.end_offset
+        if self._stop_at_end and deleted.base_offset < (end := self._ends[deleted.partition]):
+            # Compaction has removed messages before the end, so the only message of a key may now lie beyond it.
+            self._ends[deleted.partition] = max(end, deleted.compacted_offset)

@@ -6,7 +6,6 @@ from typing import ClassVar, Protocol, TypeVar
 
 from . import v1
 from ._admin import AsyncTopics, Retention, request_id
-from ._batch import partition_for_key
 from ._cluster import Cluster
 from ._envelope import Opener, Sealer
 from ._errors import QuorateError, error_for
@@ -172,7 +171,4 @@ class AsyncStreams:
         return await self._cluster.call(request, v1.ReadStreamResponse, prefer=self._leader(key))
 
     def _leader(self, key: str) -> str | None:
-        topic = self._cluster.topics.get(self._topic)
-        if not topic:
-            return None
-        return self._cluster.leader(self._topic, partition_for_key(topic.topic_id, key, len(topic.partitions)))
+        return self._cluster.leader_of_key(self._topic, key)

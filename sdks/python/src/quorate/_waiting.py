@@ -13,6 +13,9 @@ from ._errors import QuorateError
 # An outage is logged once it has outlasted an election, and then at intervals.
 OUTAGE_SECONDS = 3
 _OUTAGE_LOG_INTERVAL_SECONDS = 30
+# A full queue often stays full until the deadline. A last attempt with less time than this could time out, which would
+# turn a certain refusal into an unknown outcome.
+_FULL_QUEUE_ATTEMPT_SECONDS = 0.25
 
 
 class Backoff:
@@ -35,7 +38,8 @@ class Backoff:
         """Sleeps until the next attempt. Raises the error if there is to be none."""
         own = min(0.02 * 2 ** min(self.failures, 5), 0.5)
         pause = max(own, error.retry_after) + own * random.random()
-        if not error.retryable or pause >= self.remaining():
+        reserve = _FULL_QUEUE_ATTEMPT_SECONDS if error.reason == "QUEUE_FULL" else 0
+        if not error.retryable or pause + reserve >= self.remaining():
             raise error
         self.failures += 1
         if self.subject and (now := time.monotonic()) >= self._log_at:

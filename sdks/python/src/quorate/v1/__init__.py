@@ -36,6 +36,7 @@ from .archive_pb2 import ExportedWindow as ExportedWindow
 from .archive_pb2 import CertificateAuthority as CertificateAuthority
 from .archive_pb2 import ExportPartitionRequest as ExportPartitionRequest
 from .archive_pb2 import ExportPartitionResponse as ExportPartitionResponse
+from .archive_pb2 import SourceMarks as SourceMarks
 from .archive_pb2 import ExportedRange as ExportedRange
 from .archive_pb2 import ExportedBatch as ExportedBatch
 from .archive_pb2 import ImportMetadataRequest as ImportMetadataRequest
@@ -102,6 +103,11 @@ from .cluster_pb2 import VerifyClusterResponse as VerifyClusterResponse
 from .cluster_pb2 import VerifiedPartition as VerifiedPartition
 from .cluster_pb2 import DeleteDivergedCopiesRequest as DeleteDivergedCopiesRequest
 from .cluster_pb2 import DeleteDivergedCopiesResponse as DeleteDivergedCopiesResponse
+from .cluster_pb2 import EraseClusterRequest as EraseClusterRequest
+from .cluster_pb2 import EraseClusterResponse as EraseClusterResponse
+from .cluster_pb2 import GetErasureRequest as GetErasureRequest
+from .cluster_pb2 import GetErasureResponse as GetErasureResponse
+from .cluster_pb2 import NodeErasure as NodeErasure
 from .reader_pb2 import ReadRequest as ReadRequest
 from .reader_pb2 import PartitionPosition as PartitionPosition
 from .reader_pb2 import Position as Position
@@ -139,6 +145,18 @@ from .diagnostics_pb2 import HistoryPoint as HistoryPoint
 from .diagnostics_pb2 import DiagnoseRequest as DiagnoseRequest
 from .diagnostics_pb2 import DiagnoseResponse as DiagnoseResponse
 from .diagnostics_pb2 import Finding as Finding
+from .key_value_pb2 import KeyValue as KeyValue
+from .key_value_pb2 import GetValueRequest as GetValueRequest
+from .key_value_pb2 import GetValueResponse as GetValueResponse
+from .key_value_pb2 import PutValueRequest as PutValueRequest
+from .key_value_pb2 import PutValueResponse as PutValueResponse
+from .key_value_pb2 import DeleteValueRequest as DeleteValueRequest
+from .key_value_pb2 import DeleteValueResponse as DeleteValueResponse
+from .key_value_pb2 import ListValuesRequest as ListValuesRequest
+from .key_value_pb2 import ListValuesResponse as ListValuesResponse
+from .key_value_pb2 import WatchValuesRequest as WatchValuesRequest
+from .key_value_pb2 import WatchValuesResponse as WatchValuesResponse
+from .key_value_pb2 import WatchPosition as WatchPosition
 from .messages_pb2 import GetMessageRequest as GetMessageRequest
 from .messages_pb2 import GetMessageResponse as GetMessageResponse
 from .messages_pb2 import TraceMessageRequest as TraceMessageRequest
@@ -263,6 +281,8 @@ from .subscription_pb2 import BreakerState as BreakerState
 from .subscription_pb2 import ConsumerState as ConsumerState
 from .subscription_pb2 import ConsumerKind as ConsumerKind
 from .topic_pb2 import Topic as Topic
+from .topic_pb2 import Compaction as Compaction
+from .topic_pb2 import CleanupStatus as CleanupStatus
 from .topic_pb2 import Retention as Retention
 from .topic_pb2 import PartitionStatus as PartitionStatus
 from .topic_pb2 import CreateTopicRequest as CreateTopicRequest
@@ -275,6 +295,8 @@ from .topic_pb2 import UpdateTopicRequest as UpdateTopicRequest
 from .topic_pb2 import UpdateTopicResponse as UpdateTopicResponse
 from .topic_pb2 import DeleteTopicRequest as DeleteTopicRequest
 from .topic_pb2 import DeleteTopicResponse as DeleteTopicResponse
+from .topic_pb2 import CompactTopicRequest as CompactTopicRequest
+from .topic_pb2 import CompactTopicResponse as CompactTopicResponse
 from .transaction_pb2 import CommitTransactionRequest as CommitTransactionRequest
 from .transaction_pb2 import Hold as Hold
 from .transaction_pb2 import TransactionMessage as TransactionMessage

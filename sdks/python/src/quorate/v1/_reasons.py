@@ -11,6 +11,7 @@ REASONS = {
     "CERTIFICATE_REQUIRED": (False, False),
     "CLUSTER_MISMATCH": (False, False),
     "COMMIT_UNKNOWN": (True, True),
+    "COMPACTED_PAST": (False, False),
     "CORRUPT_BATCH": (False, False),
     "CORRUPT_LOG": (False, False),
     "DEADLINE_EXCEEDED": (True, True),
@@ -58,6 +59,7 @@ REASONS = {
     "PARTITION_NOT_FOUND": (False, False),
     "PERMISSION_DENIED": (False, False),
     "PRODUCER_FENCED": (False, False),
+    "QUEUE_FULL": (False, True),
     "QUOTA_EXCEEDED": (False, False),
     "QUOTA_NOT_FOUND": (False, False),
     "RATE_LIMITED": (False, True),
@@ -104,6 +106,7 @@ REASONS = {
     "UNKNOWN_PRODUCER": (False, False),
     "UNREACHABLE": (False, True),
     "UNSUPPORTED": (False, False),
+    "VALUE_NOT_FOUND": (False, False),
     "VERSION_MISMATCH": (False, False),
     "VERSION_NOT_FOUND": (False, False),
 }

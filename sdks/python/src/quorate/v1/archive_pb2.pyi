@@ -47,6 +47,7 @@ class ExportMetadataResponse(google.protobuf.message.Message):
     SUBSCRIPTION_SETTINGS_FIELD_NUMBER: builtins.int
     OWNERS_FIELD_NUMBER: builtins.int
     HAS_BLOB_STORE_FIELD_NUMBER: builtins.int
+    CLEANUP_SETTINGS_FIELD_NUMBER: builtins.int
     cluster_map: builtins.bytes
     time_ms: builtins.int
     has_access: builtins.bool
@@ -55,6 +56,7 @@ class ExportMetadataResponse(google.protobuf.message.Message):
     subscription_settings: builtins.bytes
     owners: builtins.bytes
     has_blob_store: builtins.bool
+    cleanup_settings: builtins.bytes
     @property
     def ca(self) -> global___CertificateAuthority: ...
     @property
@@ -72,9 +74,10 @@ class ExportMetadataResponse(google.protobuf.message.Message):
         subscription_settings: builtins.bytes = ...,
         owners: builtins.bytes = ...,
         has_blob_store: builtins.bool | None = ...,
+        cleanup_settings: builtins.bytes = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_has_blob_store", b"_has_blob_store", "ca", b"ca", "has_blob_store", b"has_blob_store"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_has_blob_store", b"_has_blob_store", "ca", b"ca", "cluster_map", b"cluster_map", "deduplication_windows", b"deduplication_windows", "delivery_controls", b"delivery_controls", "has_access", b"has_access", "has_blob_store", b"has_blob_store", "kafka_topics", b"kafka_topics", "owners", b"owners", "subscription_settings", b"subscription_settings", "time_ms", b"time_ms"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_has_blob_store", b"_has_blob_store", "ca", b"ca", "cleanup_settings", b"cleanup_settings", "cluster_map", b"cluster_map", "deduplication_windows", b"deduplication_windows", "delivery_controls", b"delivery_controls", "has_access", b"has_access", "has_blob_store", b"has_blob_store", "kafka_topics", b"kafka_topics", "owners", b"owners", "subscription_settings", b"subscription_settings", "time_ms", b"time_ms"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_has_blob_store", b"_has_blob_store"]) -> typing.Literal["has_blob_store"] | None: ...
 
 global___ExportMetadataResponse = ExportMetadataResponse
@@ -126,6 +129,8 @@ class ExportPartitionRequest(google.protobuf.message.Message):
     READS_KAFKA_BATCHES_FIELD_NUMBER: builtins.int
     READS_GAPS_FIELD_NUMBER: builtins.int
     UNCOMMITTED_FIELD_NUMBER: builtins.int
+    READS_BLOCKS_FIELD_NUMBER: builtins.int
+    SEEN_COMPACTED_OFFSET_FIELD_NUMBER: builtins.int
     group_id: builtins.int
     from_offset: builtins.int
     released_ms: builtins.int
@@ -133,6 +138,8 @@ class ExportPartitionRequest(google.protobuf.message.Message):
     reads_kafka_batches: builtins.bool
     reads_gaps: builtins.bool
     uncommitted: builtins.bool
+    reads_blocks: builtins.bool
+    seen_compacted_offset: builtins.int
     def __init__(
         self,
         *,
@@ -143,9 +150,11 @@ class ExportPartitionRequest(google.protobuf.message.Message):
         reads_kafka_batches: builtins.bool = ...,
         reads_gaps: builtins.bool = ...,
         uncommitted: builtins.bool = ...,
+        reads_blocks: builtins.bool = ...,
+        seen_compacted_offset: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_from_offset", b"_from_offset", "from_offset", b"from_offset"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_from_offset", b"_from_offset", "from_offset", b"from_offset", "group_id", b"group_id", "positions", b"positions", "reads_gaps", b"reads_gaps", "reads_kafka_batches", b"reads_kafka_batches", "released_ms", b"released_ms", "uncommitted", b"uncommitted"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_from_offset", b"_from_offset", "from_offset", b"from_offset", "group_id", b"group_id", "positions", b"positions", "reads_blocks", b"reads_blocks", "reads_gaps", b"reads_gaps", "reads_kafka_batches", b"reads_kafka_batches", "released_ms", b"released_ms", "seen_compacted_offset", b"seen_compacted_offset", "uncommitted", b"uncommitted"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_from_offset", b"_from_offset"]) -> typing.Literal["from_offset"] | None: ...
 
 global___ExportPartitionRequest = ExportPartitionRequest
@@ -165,6 +174,10 @@ class ExportPartitionResponse(google.protobuf.message.Message):
     APPEND_OFFSET_FIELD_NUMBER: builtins.int
     REMOVED_BEFORE_OFFSET_FIELD_NUMBER: builtins.int
     OPEN_TRANSACTIONS_FIELD_NUMBER: builtins.int
+    GENERATION_FIELD_NUMBER: builtins.int
+    COMPACTED_OFFSET_FIELD_NUMBER: builtins.int
+    FREEING_ROUNDS_FIELD_NUMBER: builtins.int
+    SOURCE_FIELD_NUMBER: builtins.int
     log_start_offset: builtins.int
     end_offset: builtins.int
     time_ms: builtins.int
@@ -174,10 +187,15 @@ class ExportPartitionResponse(google.protobuf.message.Message):
     uncommitted_end_offset: builtins.int
     append_offset: builtins.int
     removed_before_offset: builtins.int
+    generation: builtins.int
+    compacted_offset: builtins.int
+    freeing_rounds: builtins.int
     @property
     def batches(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ExportedBatch]: ...
     @property
     def open_transactions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ExportedRange]: ...
+    @property
+    def source(self) -> global___SourceMarks: ...
     def __init__(
         self,
         *,
@@ -192,15 +210,37 @@ class ExportPartitionResponse(google.protobuf.message.Message):
         append_offset: builtins.int | None = ...,
         removed_before_offset: builtins.int = ...,
         open_transactions: collections.abc.Iterable[global___ExportedRange] | None = ...,
+        generation: builtins.int = ...,
+        compacted_offset: builtins.int = ...,
+        freeing_rounds: builtins.int = ...,
+        source: global___SourceMarks | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_uncommitted_end_offset", b"_uncommitted_end_offset", "append_offset", b"append_offset", "uncommitted_end_offset", b"uncommitted_end_offset"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_uncommitted_end_offset", b"_uncommitted_end_offset", "append_offset", b"append_offset", "batches", b"batches", "end_offset", b"end_offset", "finished", b"finished", "log_start_offset", b"log_start_offset", "open_transactions", b"open_transactions", "positions", b"positions", "released_ms", b"released_ms", "removed_before_offset", b"removed_before_offset", "time_ms", b"time_ms", "uncommitted_end_offset", b"uncommitted_end_offset"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_uncommitted_end_offset", b"_uncommitted_end_offset", "append_offset", b"append_offset", "source", b"source", "uncommitted_end_offset", b"uncommitted_end_offset"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_uncommitted_end_offset", b"_uncommitted_end_offset", "append_offset", b"append_offset", "batches", b"batches", "compacted_offset", b"compacted_offset", "end_offset", b"end_offset", "finished", b"finished", "freeing_rounds", b"freeing_rounds", "generation", b"generation", "log_start_offset", b"log_start_offset", "open_transactions", b"open_transactions", "positions", b"positions", "released_ms", b"released_ms", "removed_before_offset", b"removed_before_offset", "source", b"source", "time_ms", b"time_ms", "uncommitted_end_offset", b"uncommitted_end_offset"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_append_offset", b"_append_offset"]) -> typing.Literal["append_offset"] | None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_uncommitted_end_offset", b"_uncommitted_end_offset"]) -> typing.Literal["uncommitted_end_offset"] | None: ...
 
 global___ExportPartitionResponse = ExportPartitionResponse
+
+@typing.final
+class SourceMarks(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    COMPACTED_OFFSET_FIELD_NUMBER: builtins.int
+    FREEING_ROUNDS_FIELD_NUMBER: builtins.int
+    compacted_offset: builtins.int
+    freeing_rounds: builtins.int
+    def __init__(
+        self,
+        *,
+        compacted_offset: builtins.int = ...,
+        freeing_rounds: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["compacted_offset", b"compacted_offset", "freeing_rounds", b"freeing_rounds"]) -> None: ...
+
+global___SourceMarks = SourceMarks
 
 @typing.final
 class ExportedRange(google.protobuf.message.Message):
@@ -230,12 +270,16 @@ class ExportedBatch(google.protobuf.message.Message):
     BATCH_FIELD_NUMBER: builtins.int
     PUBLISHERS_FIELD_NUMBER: builtins.int
     GAP_OFFSETS_FIELD_NUMBER: builtins.int
+    BLOCK_FIELD_NUMBER: builtins.int
+    BLOCK_OFFSETS_FIELD_NUMBER: builtins.int
     base_offset: builtins.int
     appended_ms: builtins.int
     released_ms: builtins.int
     batch: builtins.bytes
     publishers: builtins.bytes
     gap_offsets: builtins.int
+    block: builtins.bytes
+    block_offsets: builtins.int
     def __init__(
         self,
         *,
@@ -245,8 +289,10 @@ class ExportedBatch(google.protobuf.message.Message):
         batch: builtins.bytes = ...,
         publishers: builtins.bytes = ...,
         gap_offsets: builtins.int = ...,
+        block: builtins.bytes = ...,
+        block_offsets: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["appended_ms", b"appended_ms", "base_offset", b"base_offset", "batch", b"batch", "gap_offsets", b"gap_offsets", "publishers", b"publishers", "released_ms", b"released_ms"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["appended_ms", b"appended_ms", "base_offset", b"base_offset", "batch", b"batch", "block", b"block", "block_offsets", b"block_offsets", "gap_offsets", b"gap_offsets", "publishers", b"publishers", "released_ms", b"released_ms"]) -> None: ...
 
 global___ExportedBatch = ExportedBatch
 
@@ -290,6 +336,7 @@ class ImportPartitionRequest(google.protobuf.message.Message):
     APPEND_OFFSET_FIELD_NUMBER: builtins.int
     REMOVED_BEFORE_OFFSET_FIELD_NUMBER: builtins.int
     POSITIONS_FIELD_NUMBER: builtins.int
+    SOURCE_FIELD_NUMBER: builtins.int
     FINISH_FIELD_NUMBER: builtins.int
     SKIPPED_OFFSETS_FIELD_NUMBER: builtins.int
     group_id: builtins.int
@@ -301,6 +348,8 @@ class ImportPartitionRequest(google.protobuf.message.Message):
     skipped_offsets: builtins.int
     @property
     def batches(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ExportedBatch]: ...
+    @property
+    def source(self) -> global___SourceMarks: ...
     def __init__(
         self,
         *,
@@ -310,11 +359,12 @@ class ImportPartitionRequest(google.protobuf.message.Message):
         append_offset: builtins.int | None = ...,
         removed_before_offset: builtins.int | None = ...,
         positions: builtins.bytes = ...,
+        source: global___SourceMarks | None = ...,
         finish: builtins.bool = ...,
         skipped_offsets: builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_removed_before_offset", b"_removed_before_offset", "_start_offset", b"_start_offset", "append_offset", b"append_offset", "removed_before_offset", b"removed_before_offset", "start_offset", b"start_offset"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_removed_before_offset", b"_removed_before_offset", "_start_offset", b"_start_offset", "append_offset", b"append_offset", "batches", b"batches", "finish", b"finish", "group_id", b"group_id", "positions", b"positions", "removed_before_offset", b"removed_before_offset", "skipped_offsets", b"skipped_offsets", "start_offset", b"start_offset"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_removed_before_offset", b"_removed_before_offset", "_start_offset", b"_start_offset", "append_offset", b"append_offset", "removed_before_offset", b"removed_before_offset", "source", b"source", "start_offset", b"start_offset"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_removed_before_offset", b"_removed_before_offset", "_start_offset", b"_start_offset", "append_offset", b"append_offset", "batches", b"batches", "finish", b"finish", "group_id", b"group_id", "positions", b"positions", "removed_before_offset", b"removed_before_offset", "skipped_offsets", b"skipped_offsets", "source", b"source", "start_offset", b"start_offset"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_append_offset", b"_append_offset"]) -> typing.Literal["append_offset"] | None: ...
     @typing.overload

@@ -22,76 +22,88 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
+from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb2
+from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 from quorate.v1 import forecast_pb2 as quorate_dot_v1_dot_forecast__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18quorate/v1/cluster.proto\x12\nquorate.v1\x1a\x19quorate/v1/forecast.proto\"\x13\n\x11GetClusterRequest\"F\n\x12GetClusterResponse\x12\x30\n\x07\x63luster\x18\x01 \x01(\x0b\x32\x16.quorate.v1.ClusterMapR\x07\x63luster\"h\n\x13WatchClusterRequest\x12\x18\n\x07\x63hanges\x18\x01 \x01(\x08R\x07\x63hanges\x12\x1f\n\x0bonly_topics\x18\x02 \x01(\x08R\nonlyTopics\x12\x16\n\x06topics\x18\x03 \x03(\tR\x06topics\"\xa1\x01\n\x14WatchClusterResponse\x12\x30\n\x07\x63luster\x18\x01 \x01(\x0b\x32\x16.quorate.v1.ClusterMapR\x07\x63luster\x12\x30\n\x07\x63hanges\x18\x02 \x01(\x0b\x32\x16.quorate.v1.ClusterMapR\x07\x63hanges\x12%\n\x0eremoved_topics\x18\x03 \x03(\tR\rremovedTopics\"\x8b\x02\n\nClusterMap\x12\x18\n\x07\x63luster\x18\x01 \x01(\tR\x07\x63luster\x12\x18\n\x07version\x18\x02 \x01(\x04R\x07version\x12&\n\x05nodes\x18\x03 \x03(\x0b\x32\x10.quorate.v1.NodeR\x05nodes\x12\x32\n\x06topics\x18\x04 \x03(\x0b\x32\x1a.quorate.v1.TopicPlacementR\x06topics\x12\x17\n\x07node_id\x18\x05 \x01(\x04R\x06nodeId\x12\x35\n\x17metadata_leader_node_id\x18\x06 \x01(\x04R\x14metadataLeaderNodeId\x12\x1d\n\ncluster_id\x18\x07 \x01(\tR\tclusterId\"\xae\x01\n\x04Node\x12\x17\n\x07node_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n\x07\x61\x64\x64ress\x18\x02 \x01(\tR\x07\x61\x64\x64ress\x12\x1c\n\treachable\x18\x03 \x01(\x08R\treachable\x12%\n\x0emetadata_voter\x18\x04 \x01(\x08R\rmetadataVoter\x12\x12\n\x04zone\x18\x05 \x01(\tR\x04zone\x12\x1a\n\x08\x64raining\x18\x06 \x01(\x08R\x08\x64raining\"\xab\x01\n\x0eTopicPlacement\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n\x08topic_id\x18\x02 \x01(\x04R\x07topicId\x12>\n\npartitions\x18\x03 \x03(\x0b\x32\x1e.quorate.v1.PartitionPlacementR\npartitions\x12*\n\x11max_message_bytes\x18\x04 \x01(\x04R\x0fmaxMessageBytes\"\xa3\x01\n\x12PartitionPlacement\x12\x1c\n\tpartition\x18\x01 \x01(\rR\tpartition\x12(\n\x10replica_node_ids\x18\x02 \x03(\x04R\x0ereplicaNodeIds\x12$\n\x0eleader_node_id\x18\x03 \x01(\x04R\x0cleaderNodeId\x12\x1f\n\x0bleader_term\x18\x04 \x01(\x04R\nleaderTerm\"q\n\x15TransferLeaderRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n\tpartition\x18\x02 \x01(\rR\tpartition\x12$\n\x0etarget_node_id\x18\x03 \x01(\x04R\x0ctargetNodeId\">\n\x16TransferLeaderResponse\x12$\n\x0eleader_node_id\x18\x01 \x01(\x04R\x0cleaderNodeId\"\x12\n\x10GetStatusRequest\"\x8c\x02\n\x11GetStatusResponse\x12\x18\n\x07\x63luster\x18\x01 \x01(\tR\x07\x63luster\x12\x18\n\x07version\x18\x02 \x01(\x04R\x07version\x12\x35\n\x17metadata_leader_node_id\x18\x03 \x01(\x04R\x14metadataLeaderNodeId\x12,\n\x05nodes\x18\x04 \x03(\x0b\x32\x16.quorate.v1.NodeStatusR\x05nodes\x12\x1e\n\npartitions\x18\x05 \x01(\rR\npartitions\x12>\n\nconditions\x18\x06 \x03(\x0b\x32\x1e.quorate.v1.PartitionConditionR\nconditions\"\xd1\x04\n\nNodeStatus\x12\x17\n\x07node_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n\x07\x61\x64\x64ress\x18\x02 \x01(\tR\x07\x61\x64\x64ress\x12\x12\n\x04zone\x18\x03 \x01(\tR\x04zone\x12\x18\n\x07\x61nswers\x18\x04 \x01(\x08R\x07\x61nswers\x12\x1a\n\x08\x64raining\x18\x05 \x01(\x08R\x08\x64raining\x12*\n\x11successor_node_id\x18\x06 \x01(\x04R\x0fsuccessorNodeId\x12\x1a\n\x08replicas\x18\x07 \x01(\rR\x08replicas\x12\x14\n\x05leads\x18\x08 \x01(\rR\x05leads\x12\x1d\n\ndisk_bytes\x18\t \x01(\x04R\tdiskBytes\x12&\n\x0f\x64isk_free_bytes\x18\n \x01(\x04R\rdiskFreeBytes\x12\x1d\n\nstarted_ms\x18\x0b \x01(\x04R\tstartedMs\x12 \n\x0c\x64isk_is_slow\x18\x0c \x01(\x08R\ndiskIsSlow\x12\x41\n\x0f\x64iverged_copies\x18\r \x03(\x0b\x32\x18.quorate.v1.DivergedCopyR\x0e\x64ivergedCopies\x12\x36\n\x0c\x64isk_full_in\x18\x0e \x01(\x0b\x32\x14.quorate.v1.ForecastR\ndiskFullIn\x12\x34\n\x16\x63\x65rtificate_expires_ms\x18\x0f \x01(\x04R\x14\x63\x65rtificateExpiresMs\x12/\n\x13\x63\x65rtificate_problem\x18\x10 \x01(\tR\x12\x63\x65rtificateProblem\";\n\x0c\x44ivergedCopy\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x17\n\x07time_ms\x18\x02 \x01(\x04R\x06timeMs\"\x9d\x02\n\x12PartitionCondition\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n\tpartition\x18\x02 \x01(\rR\tpartition\x12(\n\x10replica_node_ids\x18\x03 \x03(\x04R\x0ereplicaNodeIds\x12$\n\x0eleader_node_id\x18\x04 \x01(\x04R\x0cleaderNodeId\x12(\n\x10lagging_node_ids\x18\x05 \x03(\x04R\x0elaggingNodeIds\x12+\n\x04move\x18\x06 \x01(\x0b\x32\x17.quorate.v1.ReplicaMoveR\x04move\x12,\n\x12\x64iffering_node_ids\x18\x07 \x03(\x04R\x10\x64ifferingNodeIds\"\xd4\x01\n\x0bReplicaMove\x12\x1c\n\nto_node_id\x18\x01 \x01(\x04R\x08toNodeId\x12 \n\x0c\x66rom_node_id\x18\x02 \x01(\x04R\nfromNodeId\x12%\n\x0e\x65ntries_behind\x18\x03 \x01(\x04R\rentriesBehind\x12\x1f\n\x0bturned_back\x18\x04 \x01(\x08R\nturnedBack\x12*\n\x0epercent_copied\x18\x05 \x01(\rH\x00R\rpercentCopied\x88\x01\x01\x42\x11\n\x0f_percent_copied\"\xa5\x01\n\x12MoveReplicaRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n\tpartition\x18\x02 \x01(\rR\tpartition\x12 \n\x0c\x66rom_node_id\x18\x03 \x01(\x04R\nfromNodeId\x12\x1c\n\nto_node_id\x18\x04 \x01(\x04R\x08toNodeId\x12\x1b\n\tturn_back\x18\x05 \x01(\x08R\x08turnBack\"\x15\n\x13MoveReplicaResponse\"\x12\n\x10PlanMovesRequest\"B\n\x11PlanMovesResponse\x12-\n\x05moves\x18\x01 \x03(\x0b\x32\x17.quorate.v1.PlannedMoveR\x05moves\"\xaa\x01\n\x0bPlannedMove\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n\tpartition\x18\x02 \x01(\rR\tpartition\x12 \n\x0c\x66rom_node_id\x18\x03 \x01(\x04R\nfromNodeId\x12\x1c\n\nto_node_id\x18\x04 \x01(\x04R\x08toNodeId\x12\'\n\x0fleadership_only\x18\x05 \x01(\x08R\x0eleadershipOnly\"o\n\x10\x44rainNodeRequest\x12\x17\n\x07node_id\x18\x01 \x01(\x04R\x06nodeId\x12*\n\x11successor_node_id\x18\x02 \x01(\x04R\x0fsuccessorNodeId\x12\x16\n\x06\x63\x61ncel\x18\x03 \x01(\x08R\x06\x63\x61ncel\"\x13\n\x11\x44rainNodeResponse\",\n\x11RemoveNodeRequest\x12\x17\n\x07node_id\x18\x01 \x01(\x04R\x06nodeId\"\x14\n\x12RemoveNodeResponse\"K\n\x14VerifyClusterRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1d\n\npage_token\x18\x02 \x01(\tR\tpageToken\"~\n\x15VerifyClusterResponse\x12=\n\npartitions\x18\x01 \x03(\x0b\x32\x1d.quorate.v1.VerifiedPartitionR\npartitions\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x90\x02\n\x11VerifiedPartition\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n\tpartition\x18\x02 \x01(\rR\tpartition\x12,\n\x12\x64iffering_node_ids\x18\x03 \x03(\x04R\x10\x64ifferingNodeIds\x12\x33\n\x13\x64iffering_log_index\x18\x04 \x01(\x04H\x00R\x11\x64ifferingLogIndex\x88\x01\x01\x12\x1e\n\nrebuilding\x18\x05 \x01(\x08R\nrebuilding\x12,\n\x12unchecked_node_ids\x18\x06 \x03(\x04R\x10uncheckedNodeIdsB\x16\n\x14_differing_log_index\"6\n\x1b\x44\x65leteDivergedCopiesRequest\x12\x17\n\x07node_id\x18\x01 \x01(\x04R\x06nodeId\"8\n\x1c\x44\x65leteDivergedCopiesResponse\x12\x18\n\x07\x64\x65leted\x18\x01 \x01(\rR\x07\x64\x65leted2\xc7\x06\n\x0e\x43lusterService\x12K\n\nGetCluster\x12\x1d.quorate.v1.GetClusterRequest\x1a\x1e.quorate.v1.GetClusterResponse\x12S\n\x0cWatchCluster\x12\x1f.quorate.v1.WatchClusterRequest\x1a .quorate.v1.WatchClusterResponse0\x01\x12W\n\x0eTransferLeader\x12!.quorate.v1.TransferLeaderRequest\x1a\".quorate.v1.TransferLeaderResponse\x12H\n\tGetStatus\x12\x1c.quorate.v1.GetStatusRequest\x1a\x1d.quorate.v1.GetStatusResponse\x12N\n\x0bMoveReplica\x12\x1e.quorate.v1.MoveReplicaRequest\x1a\x1f.quorate.v1.MoveReplicaResponse\x12H\n\tPlanMoves\x12\x1c.quorate.v1.PlanMovesRequest\x1a\x1d.quorate.v1.PlanMovesResponse\x12H\n\tDrainNode\x12\x1c.quorate.v1.DrainNodeRequest\x1a\x1d.quorate.v1.DrainNodeResponse\x12K\n\nRemoveNode\x12\x1d.quorate.v1.RemoveNodeRequest\x1a\x1e.quorate.v1.RemoveNodeResponse\x12T\n\rVerifyCluster\x12 .quorate.v1.VerifyClusterRequest\x1a!.quorate.v1.VerifyClusterResponse\x12i\n\x14\x44\x65leteDivergedCopies\x12\'.quorate.v1.DeleteDivergedCopiesRequest\x1a(.quorate.v1.DeleteDivergedCopiesResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18quorate/v1/cluster.proto\x12\nquorate.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19quorate/v1/forecast.proto\"\x13\n\x11GetClusterRequest\"F\n\x12GetClusterResponse\x12\x30\n\x07\x63luster\x18\x01 \x01(\x0b\x32\x16.quorate.v1.ClusterMapR\x07\x63luster\"h\n\x13WatchClusterRequest\x12\x18\n\x07\x63hanges\x18\x01 \x01(\x08R\x07\x63hanges\x12\x1f\n\x0bonly_topics\x18\x02 \x01(\x08R\nonlyTopics\x12\x16\n\x06topics\x18\x03 \x03(\tR\x06topics\"\xa1\x01\n\x14WatchClusterResponse\x12\x30\n\x07\x63luster\x18\x01 \x01(\x0b\x32\x16.quorate.v1.ClusterMapR\x07\x63luster\x12\x30\n\x07\x63hanges\x18\x02 \x01(\x0b\x32\x16.quorate.v1.ClusterMapR\x07\x63hanges\x12%\n\x0eremoved_topics\x18\x03 \x03(\tR\rremovedTopics\"\x8b\x02\n\nClusterMap\x12\x18\n\x07\x63luster\x18\x01 \x01(\tR\x07\x63luster\x12\x18\n\x07version\x18\x02 \x01(\x04R\x07version\x12&\n\x05nodes\x18\x03 \x03(\x0b\x32\x10.quorate.v1.NodeR\x05nodes\x12\x32\n\x06topics\x18\x04 \x03(\x0b\x32\x1a.quorate.v1.TopicPlacementR\x06topics\x12\x17\n\x07node_id\x18\x05 \x01(\x04R\x06nodeId\x12\x35\n\x17metadata_leader_node_id\x18\x06 \x01(\x04R\x14metadataLeaderNodeId\x12\x1d\n\ncluster_id\x18\x07 \x01(\tR\tclusterId\"\xae\x01\n\x04Node\x12\x17\n\x07node_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n\x07\x61\x64\x64ress\x18\x02 \x01(\tR\x07\x61\x64\x64ress\x12\x1c\n\treachable\x18\x03 \x01(\x08R\treachable\x12%\n\x0emetadata_voter\x18\x04 \x01(\x08R\rmetadataVoter\x12\x12\n\x04zone\x18\x05 \x01(\tR\x04zone\x12\x1a\n\x08\x64raining\x18\x06 \x01(\x08R\x08\x64raining\"\xab\x01\n\x0eTopicPlacement\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n\x08topic_id\x18\x02 \x01(\x04R\x07topicId\x12>\n\npartitions\x18\x03 \x03(\x0b\x32\x1e.quorate.v1.PartitionPlacementR\npartitions\x12*\n\x11max_message_bytes\x18\x04 \x01(\x04R\x0fmaxMessageBytes\"\xa3\x01\n\x12PartitionPlacement\x12\x1c\n\tpartition\x18\x01 \x01(\rR\tpartition\x12(\n\x10replica_node_ids\x18\x02 \x03(\x04R\x0ereplicaNodeIds\x12$\n\x0eleader_node_id\x18\x03 \x01(\x04R\x0cleaderNodeId\x12\x1f\n\x0bleader_term\x18\x04 \x01(\x04R\nleaderTerm\"q\n\x15TransferLeaderRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n\tpartition\x18\x02 \x01(\rR\tpartition\x12$\n\x0etarget_node_id\x18\x03 \x01(\x04R\x0ctargetNodeId\">\n\x16TransferLeaderResponse\x12$\n\x0eleader_node_id\x18\x01 \x01(\x04R\x0cleaderNodeId\"\x12\n\x10GetStatusRequest\"\x8c\x02\n\x11GetStatusResponse\x12\x18\n\x07\x63luster\x18\x01 \x01(\tR\x07\x63luster\x12\x18\n\x07version\x18\x02 \x01(\x04R\x07version\x12\x35\n\x17metadata_leader_node_id\x18\x03 \x01(\x04R\x14metadataLeaderNodeId\x12,\n\x05nodes\x18\x04 \x03(\x0b\x32\x16.quorate.v1.NodeStatusR\x05nodes\x12\x1e\n\npartitions\x18\x05 \x01(\rR\npartitions\x12>\n\nconditions\x18\x06 \x03(\x0b\x32\x1e.quorate.v1.PartitionConditionR\nconditions\"\xd1\x04\n\nNodeStatus\x12\x17\n\x07node_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n\x07\x61\x64\x64ress\x18\x02 \x01(\tR\x07\x61\x64\x64ress\x12\x12\n\x04zone\x18\x03 \x01(\tR\x04zone\x12\x18\n\x07\x61nswers\x18\x04 \x01(\x08R\x07\x61nswers\x12\x1a\n\x08\x64raining\x18\x05 \x01(\x08R\x08\x64raining\x12*\n\x11successor_node_id\x18\x06 \x01(\x04R\x0fsuccessorNodeId\x12\x1a\n\x08replicas\x18\x07 \x01(\rR\x08replicas\x12\x14\n\x05leads\x18\x08 \x01(\rR\x05leads\x12\x1d\n\ndisk_bytes\x18\t \x01(\x04R\tdiskBytes\x12&\n\x0f\x64isk_free_bytes\x18\n \x01(\x04R\rdiskFreeBytes\x12\x1d\n\nstarted_ms\x18\x0b \x01(\x04R\tstartedMs\x12 \n\x0c\x64isk_is_slow\x18\x0c \x01(\x08R\ndiskIsSlow\x12\x41\n\x0f\x64iverged_copies\x18\r \x03(\x0b\x32\x18.quorate.v1.DivergedCopyR\x0e\x64ivergedCopies\x12\x36\n\x0c\x64isk_full_in\x18\x0e \x01(\x0b\x32\x14.quorate.v1.ForecastR\ndiskFullIn\x12\x34\n\x16\x63\x65rtificate_expires_ms\x18\x0f \x01(\x04R\x14\x63\x65rtificateExpiresMs\x12/\n\x13\x63\x65rtificate_problem\x18\x10 \x01(\tR\x12\x63\x65rtificateProblem\";\n\x0c\x44ivergedCopy\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x17\n\x07time_ms\x18\x02 \x01(\x04R\x06timeMs\"\x9d\x02\n\x12PartitionCondition\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n\tpartition\x18\x02 \x01(\rR\tpartition\x12(\n\x10replica_node_ids\x18\x03 \x03(\x04R\x0ereplicaNodeIds\x12$\n\x0eleader_node_id\x18\x04 \x01(\x04R\x0cleaderNodeId\x12(\n\x10lagging_node_ids\x18\x05 \x03(\x04R\x0elaggingNodeIds\x12+\n\x04move\x18\x06 \x01(\x0b\x32\x17.quorate.v1.ReplicaMoveR\x04move\x12,\n\x12\x64iffering_node_ids\x18\x07 \x03(\x04R\x10\x64ifferingNodeIds\"\xd4\x01\n\x0bReplicaMove\x12\x1c\n\nto_node_id\x18\x01 \x01(\x04R\x08toNodeId\x12 \n\x0c\x66rom_node_id\x18\x02 \x01(\x04R\nfromNodeId\x12%\n\x0e\x65ntries_behind\x18\x03 \x01(\x04R\rentriesBehind\x12\x1f\n\x0bturned_back\x18\x04 \x01(\x08R\nturnedBack\x12*\n\x0epercent_copied\x18\x05 \x01(\rH\x00R\rpercentCopied\x88\x01\x01\x42\x11\n\x0f_percent_copied\"\xa5\x01\n\x12MoveReplicaRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n\tpartition\x18\x02 \x01(\rR\tpartition\x12 \n\x0c\x66rom_node_id\x18\x03 \x01(\x04R\nfromNodeId\x12\x1c\n\nto_node_id\x18\x04 \x01(\x04R\x08toNodeId\x12\x1b\n\tturn_back\x18\x05 \x01(\x08R\x08turnBack\"\x15\n\x13MoveReplicaResponse\"\x12\n\x10PlanMovesRequest\"B\n\x11PlanMovesResponse\x12-\n\x05moves\x18\x01 \x03(\x0b\x32\x17.quorate.v1.PlannedMoveR\x05moves\"\xaa\x01\n\x0bPlannedMove\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n\tpartition\x18\x02 \x01(\rR\tpartition\x12 \n\x0c\x66rom_node_id\x18\x03 \x01(\x04R\nfromNodeId\x12\x1c\n\nto_node_id\x18\x04 \x01(\x04R\x08toNodeId\x12\'\n\x0fleadership_only\x18\x05 \x01(\x08R\x0eleadershipOnly\"o\n\x10\x44rainNodeRequest\x12\x17\n\x07node_id\x18\x01 \x01(\x04R\x06nodeId\x12*\n\x11successor_node_id\x18\x02 \x01(\x04R\x0fsuccessorNodeId\x12\x16\n\x06\x63\x61ncel\x18\x03 \x01(\x08R\x06\x63\x61ncel\"\x13\n\x11\x44rainNodeResponse\",\n\x11RemoveNodeRequest\x12\x17\n\x07node_id\x18\x01 \x01(\x04R\x06nodeId\"\x14\n\x12RemoveNodeResponse\"K\n\x14VerifyClusterRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1d\n\npage_token\x18\x02 \x01(\tR\tpageToken\"~\n\x15VerifyClusterResponse\x12=\n\npartitions\x18\x01 \x03(\x0b\x32\x1d.quorate.v1.VerifiedPartitionR\npartitions\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x90\x02\n\x11VerifiedPartition\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n\tpartition\x18\x02 \x01(\rR\tpartition\x12,\n\x12\x64iffering_node_ids\x18\x03 \x03(\x04R\x10\x64ifferingNodeIds\x12\x33\n\x13\x64iffering_log_index\x18\x04 \x01(\x04H\x00R\x11\x64ifferingLogIndex\x88\x01\x01\x12\x1e\n\nrebuilding\x18\x05 \x01(\x08R\nrebuilding\x12,\n\x12unchecked_node_ids\x18\x06 \x03(\x04R\x10uncheckedNodeIdsB\x16\n\x14_differing_log_index\"6\n\x1b\x44\x65leteDivergedCopiesRequest\x12\x17\n\x07node_id\x18\x01 \x01(\x04R\x06nodeId\"8\n\x1c\x44\x65leteDivergedCopiesResponse\x12\x18\n\x07\x64\x65leted\x18\x01 \x01(\rR\x07\x64\x65leted\"F\n\x13\x45raseClusterRequest\x12/\n\x05\x65very\x18\x01 \x01(\x0b\x32\x19.google.protobuf.DurationR\x05\x65very\".\n\x14\x45raseClusterResponse\x12\x16\n\x06number\x18\x01 \x01(\x04R\x06number\"\x13\n\x11GetErasureRequest\"\xcb\x01\n\x12GetErasureResponse\x12\x16\n\x06number\x18\x01 \x01(\x04R\x06number\x12=\n\x0crequest_time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\x0brequestTime\x12/\n\x05\x65very\x18\x03 \x01(\x0b\x32\x19.google.protobuf.DurationR\x05\x65very\x12-\n\x05nodes\x18\x04 \x03(\x0b\x32\x17.quorate.v1.NodeErasureR\x05nodes\"\xc7\x01\n\x0bNodeErasure\x12\x17\n\x07node_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n\x07\x61nswers\x18\x02 \x01(\x08R\x07\x61nswers\x12\x16\n\x06\x65rased\x18\x03 \x01(\x04R\x06\x65rased\x12\x1a\n\x08prepared\x18\x04 \x01(\x04R\x08prepared\x12\x1a\n\x08\x61\x63tivity\x18\x05 \x01(\tR\x08\x61\x63tivity\x12\x35\n\x16uncompacted_partitions\x18\x06 \x03(\tR\x15uncompactedPartitions2\xe7\x07\n\x0e\x43lusterService\x12K\n\nGetCluster\x12\x1d.quorate.v1.GetClusterRequest\x1a\x1e.quorate.v1.GetClusterResponse\x12S\n\x0cWatchCluster\x12\x1f.quorate.v1.WatchClusterRequest\x1a .quorate.v1.WatchClusterResponse0\x01\x12W\n\x0eTransferLeader\x12!.quorate.v1.TransferLeaderRequest\x1a\".quorate.v1.TransferLeaderResponse\x12H\n\tGetStatus\x12\x1c.quorate.v1.GetStatusRequest\x1a\x1d.quorate.v1.GetStatusResponse\x12N\n\x0bMoveReplica\x12\x1e.quorate.v1.MoveReplicaRequest\x1a\x1f.quorate.v1.MoveReplicaResponse\x12H\n\tPlanMoves\x12\x1c.quorate.v1.PlanMovesRequest\x1a\x1d.quorate.v1.PlanMovesResponse\x12Q\n\x0c\x45raseCluster\x12\x1f.quorate.v1.EraseClusterRequest\x1a .quorate.v1.EraseClusterResponse\x12K\n\nGetErasure\x12\x1d.quorate.v1.GetErasureRequest\x1a\x1e.quorate.v1.GetErasureResponse\x12H\n\tDrainNode\x12\x1c.quorate.v1.DrainNodeRequest\x1a\x1d.quorate.v1.DrainNodeResponse\x12K\n\nRemoveNode\x12\x1d.quorate.v1.RemoveNodeRequest\x1a\x1e.quorate.v1.RemoveNodeResponse\x12T\n\rVerifyCluster\x12 .quorate.v1.VerifyClusterRequest\x1a!.quorate.v1.VerifyClusterResponse\x12i\n\x14\x44\x65leteDivergedCopies\x12\'.quorate.v1.DeleteDivergedCopiesRequest\x1a(.quorate.v1.DeleteDivergedCopiesResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quorate.v1.cluster_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_GETCLUSTERREQUEST']._serialized_start=67
-  _globals['_GETCLUSTERREQUEST']._serialized_end=86
-  _globals['_GETCLUSTERRESPONSE']._serialized_start=88
-  _globals['_GETCLUSTERRESPONSE']._serialized_end=158
-  _globals['_WATCHCLUSTERREQUEST']._serialized_start=160
-  _globals['_WATCHCLUSTERREQUEST']._serialized_end=264
-  _globals['_WATCHCLUSTERRESPONSE']._serialized_start=267
-  _globals['_WATCHCLUSTERRESPONSE']._serialized_end=428
-  _globals['_CLUSTERMAP']._serialized_start=431
-  _globals['_CLUSTERMAP']._serialized_end=698
-  _globals['_NODE']._serialized_start=701
-  _globals['_NODE']._serialized_end=875
-  _globals['_TOPICPLACEMENT']._serialized_start=878
-  _globals['_TOPICPLACEMENT']._serialized_end=1049
-  _globals['_PARTITIONPLACEMENT']._serialized_start=1052
-  _globals['_PARTITIONPLACEMENT']._serialized_end=1215
-  _globals['_TRANSFERLEADERREQUEST']._serialized_start=1217
-  _globals['_TRANSFERLEADERREQUEST']._serialized_end=1330
-  _globals['_TRANSFERLEADERRESPONSE']._serialized_start=1332
-  _globals['_TRANSFERLEADERRESPONSE']._serialized_end=1394
-  _globals['_GETSTATUSREQUEST']._serialized_start=1396
-  _globals['_GETSTATUSREQUEST']._serialized_end=1414
-  _globals['_GETSTATUSRESPONSE']._serialized_start=1417
-  _globals['_GETSTATUSRESPONSE']._serialized_end=1685
-  _globals['_NODESTATUS']._serialized_start=1688
-  _globals['_NODESTATUS']._serialized_end=2281
-  _globals['_DIVERGEDCOPY']._serialized_start=2283
-  _globals['_DIVERGEDCOPY']._serialized_end=2342
-  _globals['_PARTITIONCONDITION']._serialized_start=2345
-  _globals['_PARTITIONCONDITION']._serialized_end=2630
-  _globals['_REPLICAMOVE']._serialized_start=2633
-  _globals['_REPLICAMOVE']._serialized_end=2845
-  _globals['_MOVEREPLICAREQUEST']._serialized_start=2848
-  _globals['_MOVEREPLICAREQUEST']._serialized_end=3013
-  _globals['_MOVEREPLICARESPONSE']._serialized_start=3015
-  _globals['_MOVEREPLICARESPONSE']._serialized_end=3036
-  _globals['_PLANMOVESREQUEST']._serialized_start=3038
-  _globals['_PLANMOVESREQUEST']._serialized_end=3056
-  _globals['_PLANMOVESRESPONSE']._serialized_start=3058
-  _globals['_PLANMOVESRESPONSE']._serialized_end=3124
-  _globals['_PLANNEDMOVE']._serialized_start=3127
-  _globals['_PLANNEDMOVE']._serialized_end=3297
-  _globals['_DRAINNODEREQUEST']._serialized_start=3299
-  _globals['_DRAINNODEREQUEST']._serialized_end=3410
-  _globals['_DRAINNODERESPONSE']._serialized_start=3412
-  _globals['_DRAINNODERESPONSE']._serialized_end=3431
-  _globals['_REMOVENODEREQUEST']._serialized_start=3433
-  _globals['_REMOVENODEREQUEST']._serialized_end=3477
-  _globals['_REMOVENODERESPONSE']._serialized_start=3479
-  _globals['_REMOVENODERESPONSE']._serialized_end=3499
-  _globals['_VERIFYCLUSTERREQUEST']._serialized_start=3501
-  _globals['_VERIFYCLUSTERREQUEST']._serialized_end=3576
-  _globals['_VERIFYCLUSTERRESPONSE']._serialized_start=3578
-  _globals['_VERIFYCLUSTERRESPONSE']._serialized_end=3704
-  _globals['_VERIFIEDPARTITION']._serialized_start=3707
-  _globals['_VERIFIEDPARTITION']._serialized_end=3979
-  _globals['_DELETEDIVERGEDCOPIESREQUEST']._serialized_start=3981
-  _globals['_DELETEDIVERGEDCOPIESREQUEST']._serialized_end=4035
-  _globals['_DELETEDIVERGEDCOPIESRESPONSE']._serialized_start=4037
-  _globals['_DELETEDIVERGEDCOPIESRESPONSE']._serialized_end=4093
-  _globals['_CLUSTERSERVICE']._serialized_start=4096
-  _globals['_CLUSTERSERVICE']._serialized_end=4935
+  _globals['_GETCLUSTERREQUEST']._serialized_start=132
+  _globals['_GETCLUSTERREQUEST']._serialized_end=151
+  _globals['_GETCLUSTERRESPONSE']._serialized_start=153
+  _globals['_GETCLUSTERRESPONSE']._serialized_end=223
+  _globals['_WATCHCLUSTERREQUEST']._serialized_start=225
+  _globals['_WATCHCLUSTERREQUEST']._serialized_end=329
+  _globals['_WATCHCLUSTERRESPONSE']._serialized_start=332
+  _globals['_WATCHCLUSTERRESPONSE']._serialized_end=493
+  _globals['_CLUSTERMAP']._serialized_start=496
+  _globals['_CLUSTERMAP']._serialized_end=763
+  _globals['_NODE']._serialized_start=766
+  _globals['_NODE']._serialized_end=940
+  _globals['_TOPICPLACEMENT']._serialized_start=943
+  _globals['_TOPICPLACEMENT']._serialized_end=1114
+  _globals['_PARTITIONPLACEMENT']._serialized_start=1117
+  _globals['_PARTITIONPLACEMENT']._serialized_end=1280
+  _globals['_TRANSFERLEADERREQUEST']._serialized_start=1282
+  _globals['_TRANSFERLEADERREQUEST']._serialized_end=1395
+  _globals['_TRANSFERLEADERRESPONSE']._serialized_start=1397
+  _globals['_TRANSFERLEADERRESPONSE']._serialized_end=1459
+  _globals['_GETSTATUSREQUEST']._serialized_start=1461
+  _globals['_GETSTATUSREQUEST']._serialized_end=1479
+  _globals['_GETSTATUSRESPONSE']._serialized_start=1482
+  _globals['_GETSTATUSRESPONSE']._serialized_end=1750
+  _globals['_NODESTATUS']._serialized_start=1753
+  _globals['_NODESTATUS']._serialized_end=2346
+  _globals['_DIVERGEDCOPY']._serialized_start=2348
+  _globals['_DIVERGEDCOPY']._serialized_end=2407
+  _globals['_PARTITIONCONDITION']._serialized_start=2410
+  _globals['_PARTITIONCONDITION']._serialized_end=2695
+  _globals['_REPLICAMOVE']._serialized_start=2698
+  _globals['_REPLICAMOVE']._serialized_end=2910
+  _globals['_MOVEREPLICAREQUEST']._serialized_start=2913
+  _globals['_MOVEREPLICAREQUEST']._serialized_end=3078
+  _globals['_MOVEREPLICARESPONSE']._serialized_start=3080
+  _globals['_MOVEREPLICARESPONSE']._serialized_end=3101
+  _globals['_PLANMOVESREQUEST']._serialized_start=3103
+  _globals['_PLANMOVESREQUEST']._serialized_end=3121
+  _globals['_PLANMOVESRESPONSE']._serialized_start=3123
+  _globals['_PLANMOVESRESPONSE']._serialized_end=3189
+  _globals['_PLANNEDMOVE']._serialized_start=3192
+  _globals['_PLANNEDMOVE']._serialized_end=3362
+  _globals['_DRAINNODEREQUEST']._serialized_start=3364
+  _globals['_DRAINNODEREQUEST']._serialized_end=3475
+  _globals['_DRAINNODERESPONSE']._serialized_start=3477
+  _globals['_DRAINNODERESPONSE']._serialized_end=3496
+  _globals['_REMOVENODEREQUEST']._serialized_start=3498
+  _globals['_REMOVENODEREQUEST']._serialized_end=3542
+  _globals['_REMOVENODERESPONSE']._serialized_start=3544
+  _globals['_REMOVENODERESPONSE']._serialized_end=3564
+  _globals['_VERIFYCLUSTERREQUEST']._serialized_start=3566
+  _globals['_VERIFYCLUSTERREQUEST']._serialized_end=3641
+  _globals['_VERIFYCLUSTERRESPONSE']._serialized_start=3643
+  _globals['_VERIFYCLUSTERRESPONSE']._serialized_end=3769
+  _globals['_VERIFIEDPARTITION']._serialized_start=3772
+  _globals['_VERIFIEDPARTITION']._serialized_end=4044
+  _globals['_DELETEDIVERGEDCOPIESREQUEST']._serialized_start=4046
+  _globals['_DELETEDIVERGEDCOPIESREQUEST']._serialized_end=4100
+  _globals['_DELETEDIVERGEDCOPIESRESPONSE']._serialized_start=4102
+  _globals['_DELETEDIVERGEDCOPIESRESPONSE']._serialized_end=4158
+  _globals['_ERASECLUSTERREQUEST']._serialized_start=4160
+  _globals['_ERASECLUSTERREQUEST']._serialized_end=4230
+  _globals['_ERASECLUSTERRESPONSE']._serialized_start=4232
+  _globals['_ERASECLUSTERRESPONSE']._serialized_end=4278
+  _globals['_GETERASUREREQUEST']._serialized_start=4280
+  _globals['_GETERASUREREQUEST']._serialized_end=4299
+  _globals['_GETERASURERESPONSE']._serialized_start=4302
+  _globals['_GETERASURERESPONSE']._serialized_end=4505
+  _globals['_NODEERASURE']._serialized_start=4508
+  _globals['_NODEERASURE']._serialized_end=4707
+  _globals['_CLUSTERSERVICE']._serialized_start=4710
+  _globals['_CLUSTERSERVICE']._serialized_end=5709
 # @@protoc_insertion_point(module_scope)

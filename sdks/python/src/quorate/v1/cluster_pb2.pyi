@@ -6,8 +6,10 @@ isort:skip_file
 import builtins
 import collections.abc
 import google.protobuf.descriptor
+import google.protobuf.duration_pb2
 import google.protobuf.internal.containers
 import google.protobuf.message
+import google.protobuf.timestamp_pb2
 import quorate.v1.forecast_pb2
 import typing
 
@@ -674,3 +676,104 @@ class DeleteDivergedCopiesResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["deleted", b"deleted"]) -> None: ...
 
 global___DeleteDivergedCopiesResponse = DeleteDivergedCopiesResponse
+
+@typing.final
+class EraseClusterRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    EVERY_FIELD_NUMBER: builtins.int
+    @property
+    def every(self) -> google.protobuf.duration_pb2.Duration: ...
+    def __init__(
+        self,
+        *,
+        every: google.protobuf.duration_pb2.Duration | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["every", b"every"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["every", b"every"]) -> None: ...
+
+global___EraseClusterRequest = EraseClusterRequest
+
+@typing.final
+class EraseClusterResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: builtins.int
+    number: builtins.int
+    def __init__(
+        self,
+        *,
+        number: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["number", b"number"]) -> None: ...
+
+global___EraseClusterResponse = EraseClusterResponse
+
+@typing.final
+class GetErasureRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+
+global___GetErasureRequest = GetErasureRequest
+
+@typing.final
+class GetErasureResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: builtins.int
+    REQUEST_TIME_FIELD_NUMBER: builtins.int
+    EVERY_FIELD_NUMBER: builtins.int
+    NODES_FIELD_NUMBER: builtins.int
+    number: builtins.int
+    @property
+    def request_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
+    @property
+    def every(self) -> google.protobuf.duration_pb2.Duration: ...
+    @property
+    def nodes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___NodeErasure]: ...
+    def __init__(
+        self,
+        *,
+        number: builtins.int = ...,
+        request_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        every: google.protobuf.duration_pb2.Duration | None = ...,
+        nodes: collections.abc.Iterable[global___NodeErasure] | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["every", b"every", "request_time", b"request_time"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["every", b"every", "nodes", b"nodes", "number", b"number", "request_time", b"request_time"]) -> None: ...
+
+global___GetErasureResponse = GetErasureResponse
+
+@typing.final
+class NodeErasure(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: builtins.int
+    ANSWERS_FIELD_NUMBER: builtins.int
+    ERASED_FIELD_NUMBER: builtins.int
+    PREPARED_FIELD_NUMBER: builtins.int
+    ACTIVITY_FIELD_NUMBER: builtins.int
+    UNCOMPACTED_PARTITIONS_FIELD_NUMBER: builtins.int
+    node_id: builtins.int
+    answers: builtins.bool
+    erased: builtins.int
+    prepared: builtins.int
+    activity: builtins.str
+    @property
+    def uncompacted_partitions(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        node_id: builtins.int = ...,
+        answers: builtins.bool = ...,
+        erased: builtins.int = ...,
+        prepared: builtins.int = ...,
+        activity: builtins.str = ...,
+        uncompacted_partitions: collections.abc.Iterable[builtins.str] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["activity", b"activity", "answers", b"answers", "erased", b"erased", "node_id", b"node_id", "prepared", b"prepared", "uncompacted_partitions", b"uncompacted_partitions"]) -> None: ...
+
+global___NodeErasure = NodeErasure

@@ -64,6 +64,16 @@ class ClusterServiceStub(object):
                 request_serializer=quorate_dot_v1_dot_cluster__pb2.PlanMovesRequest.SerializeToString,
                 response_deserializer=quorate_dot_v1_dot_cluster__pb2.PlanMovesResponse.FromString,
                 _registered_method=True)
+        self.EraseCluster = channel.unary_unary(
+                '/quorate.v1.ClusterService/EraseCluster',
+                request_serializer=quorate_dot_v1_dot_cluster__pb2.EraseClusterRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_cluster__pb2.EraseClusterResponse.FromString,
+                _registered_method=True)
+        self.GetErasure = channel.unary_unary(
+                '/quorate.v1.ClusterService/GetErasure',
+                request_serializer=quorate_dot_v1_dot_cluster__pb2.GetErasureRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_cluster__pb2.GetErasureResponse.FromString,
+                _registered_method=True)
         self.DrainNode = channel.unary_unary(
                 '/quorate.v1.ClusterService/DrainNode',
                 request_serializer=quorate_dot_v1_dot_cluster__pb2.DrainNodeRequest.SerializeToString,
@@ -125,6 +135,18 @@ class ClusterServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def EraseCluster(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetErasure(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def DrainNode(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -181,6 +203,16 @@ def add_ClusterServiceServicer_to_server(servicer, server):
                     servicer.PlanMoves,
                     request_deserializer=quorate_dot_v1_dot_cluster__pb2.PlanMovesRequest.FromString,
                     response_serializer=quorate_dot_v1_dot_cluster__pb2.PlanMovesResponse.SerializeToString,
+            ),
+            'EraseCluster': grpc.unary_unary_rpc_method_handler(
+                    servicer.EraseCluster,
+                    request_deserializer=quorate_dot_v1_dot_cluster__pb2.EraseClusterRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_cluster__pb2.EraseClusterResponse.SerializeToString,
+            ),
+            'GetErasure': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetErasure,
+                    request_deserializer=quorate_dot_v1_dot_cluster__pb2.GetErasureRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_cluster__pb2.GetErasureResponse.SerializeToString,
             ),
             'DrainNode': grpc.unary_unary_rpc_method_handler(
                     servicer.DrainNode,
@@ -365,6 +397,60 @@ class ClusterService(object):
             '/quorate.v1.ClusterService/PlanMoves',
             quorate_dot_v1_dot_cluster__pb2.PlanMovesRequest.SerializeToString,
             quorate_dot_v1_dot_cluster__pb2.PlanMovesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def EraseCluster(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorate.v1.ClusterService/EraseCluster',
+            quorate_dot_v1_dot_cluster__pb2.EraseClusterRequest.SerializeToString,
+            quorate_dot_v1_dot_cluster__pb2.EraseClusterResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetErasure(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorate.v1.ClusterService/GetErasure',
+            quorate_dot_v1_dot_cluster__pb2.GetErasureRequest.SerializeToString,
+            quorate_dot_v1_dot_cluster__pb2.GetErasureResponse.FromString,
             options,
             channel_credentials,
             insecure,

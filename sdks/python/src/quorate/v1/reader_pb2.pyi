@@ -245,17 +245,20 @@ class ReadResponse(google.protobuf.message.Message):
         PARTITION_FIELD_NUMBER: builtins.int
         BASE_OFFSET_FIELD_NUMBER: builtins.int
         END_OFFSET_FIELD_NUMBER: builtins.int
+        COMPACTED_OFFSET_FIELD_NUMBER: builtins.int
         partition: builtins.int
         base_offset: builtins.int
         end_offset: builtins.int
+        compacted_offset: builtins.int
         def __init__(
             self,
             *,
             partition: builtins.int = ...,
             base_offset: builtins.int = ...,
             end_offset: builtins.int = ...,
+            compacted_offset: builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["base_offset", b"base_offset", "end_offset", b"end_offset", "partition", b"partition"]) -> None: ...
+        def ClearField(self, field_name: typing.Literal["base_offset", b"base_offset", "compacted_offset", b"compacted_offset", "end_offset", b"end_offset", "partition", b"partition"]) -> None: ...
 
     @typing.final
     class LookedThrough(google.protobuf.message.Message):

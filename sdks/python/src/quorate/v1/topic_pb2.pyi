@@ -67,6 +67,9 @@ class Topic(google.protobuf.message.Message):
     PARTITIONER_FIELD_NUMBER: builtins.int
     KAFKA_SETTINGS_FIELD_NUMBER: builtins.int
     DEDUPLICATION_WINDOW_FIELD_NUMBER: builtins.int
+    QUEUE_FIELD_NUMBER: builtins.int
+    ACKNOWLEDGED_RETENTION_FIELD_NUMBER: builtins.int
+    COMPACTION_FIELD_NUMBER: builtins.int
     name: builtins.str
     topic_id: builtins.int
     partitions: builtins.int
@@ -75,6 +78,7 @@ class Topic(google.protobuf.message.Message):
     etag: builtins.str
     keyed: builtins.bool
     partitioner: builtins.str
+    queue: builtins.bool
     @property
     def retention(self) -> global___Retention: ...
     @property
@@ -91,6 +95,10 @@ class Topic(google.protobuf.message.Message):
     def kafka_settings(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]: ...
     @property
     def deduplication_window(self) -> google.protobuf.duration_pb2.Duration: ...
+    @property
+    def acknowledged_retention(self) -> google.protobuf.duration_pb2.Duration: ...
+    @property
+    def compaction(self) -> global___Compaction: ...
     def __init__(
         self,
         *,
@@ -110,15 +118,97 @@ class Topic(google.protobuf.message.Message):
         partitioner: builtins.str = ...,
         kafka_settings: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
         deduplication_window: google.protobuf.duration_pb2.Duration | None = ...,
+        queue: builtins.bool = ...,
+        acknowledged_retention: google.protobuf.duration_pb2.Duration | None = ...,
+        compaction: global___Compaction | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "create_time", b"create_time", "deduplication_window", b"deduplication_window", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "update_time", b"update_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "create_time", b"create_time", "deduplication_window", b"deduplication_window", "default_limits", b"default_limits", "etag", b"etag", "kafka_settings", b"kafka_settings", "keyed", b"keyed", "labels", b"labels", "max_message_bytes", b"max_message_bytes", "name", b"name", "partition_status", b"partition_status", "partitioner", b"partitioner", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "topic_id", b"topic_id", "update_time", b"update_time"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "acknowledged_retention", b"acknowledged_retention", "compaction", b"compaction", "create_time", b"create_time", "deduplication_window", b"deduplication_window", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "update_time", b"update_time"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "acknowledged_retention", b"acknowledged_retention", "compaction", b"compaction", "create_time", b"create_time", "deduplication_window", b"deduplication_window", "default_limits", b"default_limits", "etag", b"etag", "kafka_settings", b"kafka_settings", "keyed", b"keyed", "labels", b"labels", "max_message_bytes", b"max_message_bytes", "name", b"name", "partition_status", b"partition_status", "partitioner", b"partitioner", "partitions", b"partitions", "queue", b"queue", "replication_factor", b"replication_factor", "retention", b"retention", "topic_id", b"topic_id", "update_time", b"update_time"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_partitions", b"_partitions"]) -> typing.Literal["partitions"] | None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_replication_factor", b"_replication_factor"]) -> typing.Literal["replication_factor"] | None: ...
 
 global___Topic = Topic
+
+@typing.final
+class Compaction(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    TOMBSTONE_RETENTION_FIELD_NUMBER: builtins.int
+    MIN_LAG_FIELD_NUMBER: builtins.int
+    MAX_LAG_FIELD_NUMBER: builtins.int
+    STARTED_FIELD_NUMBER: builtins.int
+    started: builtins.bool
+    @property
+    def tombstone_retention(self) -> google.protobuf.duration_pb2.Duration: ...
+    @property
+    def min_lag(self) -> google.protobuf.duration_pb2.Duration: ...
+    @property
+    def max_lag(self) -> google.protobuf.duration_pb2.Duration: ...
+    def __init__(
+        self,
+        *,
+        tombstone_retention: google.protobuf.duration_pb2.Duration | None = ...,
+        min_lag: google.protobuf.duration_pb2.Duration | None = ...,
+        max_lag: google.protobuf.duration_pb2.Duration | None = ...,
+        started: builtins.bool = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["max_lag", b"max_lag", "min_lag", b"min_lag", "tombstone_retention", b"tombstone_retention"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["max_lag", b"max_lag", "min_lag", b"min_lag", "started", b"started", "tombstone_retention", b"tombstone_retention"]) -> None: ...
+
+global___Compaction = Compaction
+
+@typing.final
+class CleanupStatus(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ACTIVITY_FIELD_NUMBER: builtins.int
+    PERCENT_FIELD_NUMBER: builtins.int
+    BLOCKED_BY_FIELD_NUMBER: builtins.int
+    BLOCKER_FIELD_NUMBER: builtins.int
+    WHY_FIELD_NUMBER: builtins.int
+    BLOCKED_FOR_FIELD_NUMBER: builtins.int
+    COMPACTED_OFFSET_FIELD_NUMBER: builtins.int
+    UNCOMPACTED_BYTES_FIELD_NUMBER: builtins.int
+    SETTLED_OFFSET_FIELD_NUMBER: builtins.int
+    FULL_FIELD_NUMBER: builtins.int
+    REQUESTED_FIELD_NUMBER: builtins.int
+    REWRITES_FIELD_NUMBER: builtins.int
+    activity: builtins.str
+    percent: builtins.int
+    blocked_by: builtins.str
+    blocker: builtins.str
+    why: builtins.str
+    compacted_offset: builtins.int
+    uncompacted_bytes: builtins.int
+    settled_offset: builtins.int
+    full: builtins.bool
+    requested: builtins.bool
+    rewrites: builtins.int
+    @property
+    def blocked_for(self) -> google.protobuf.duration_pb2.Duration: ...
+    def __init__(
+        self,
+        *,
+        activity: builtins.str = ...,
+        percent: builtins.int = ...,
+        blocked_by: builtins.str = ...,
+        blocker: builtins.str = ...,
+        why: builtins.str = ...,
+        blocked_for: google.protobuf.duration_pb2.Duration | None = ...,
+        compacted_offset: builtins.int = ...,
+        uncompacted_bytes: builtins.int = ...,
+        settled_offset: builtins.int | None = ...,
+        full: builtins.bool = ...,
+        requested: builtins.bool = ...,
+        rewrites: builtins.int = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_settled_offset", b"_settled_offset", "blocked_for", b"blocked_for", "settled_offset", b"settled_offset"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_settled_offset", b"_settled_offset", "activity", b"activity", "blocked_by", b"blocked_by", "blocked_for", b"blocked_for", "blocker", b"blocker", "compacted_offset", b"compacted_offset", "full", b"full", "percent", b"percent", "requested", b"requested", "rewrites", b"rewrites", "settled_offset", b"settled_offset", "uncompacted_bytes", b"uncompacted_bytes", "why", b"why"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_settled_offset", b"_settled_offset"]) -> typing.Literal["settled_offset"] | None: ...
+
+global___CleanupStatus = CleanupStatus
 
 @typing.final
 class Retention(google.protobuf.message.Message):
@@ -160,6 +250,7 @@ class PartitionStatus(google.protobuf.message.Message):
     UNAVAILABLE_FIELD_NUMBER: builtins.int
     DELETED_MESSAGES_FIELD_NUMBER: builtins.int
     REMOVED_BEFORE_OFFSET_FIELD_NUMBER: builtins.int
+    CLEANUP_FIELD_NUMBER: builtins.int
     partition: builtins.int
     leader_node_id: builtins.int
     log_start_offset: builtins.int
@@ -170,6 +261,8 @@ class PartitionStatus(google.protobuf.message.Message):
     removed_before_offset: builtins.int
     @property
     def replica_node_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    @property
+    def cleanup(self) -> global___CleanupStatus: ...
     def __init__(
         self,
         *,
@@ -182,8 +275,10 @@ class PartitionStatus(google.protobuf.message.Message):
         unavailable: builtins.bool = ...,
         deleted_messages: builtins.int = ...,
         removed_before_offset: builtins.int = ...,
+        cleanup: global___CleanupStatus | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bytes", b"bytes", "deleted_messages", b"deleted_messages", "end_offset", b"end_offset", "leader_node_id", b"leader_node_id", "log_start_offset", b"log_start_offset", "partition", b"partition", "removed_before_offset", b"removed_before_offset", "replica_node_ids", b"replica_node_ids", "unavailable", b"unavailable"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["cleanup", b"cleanup"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["bytes", b"bytes", "cleanup", b"cleanup", "deleted_messages", b"deleted_messages", "end_offset", b"end_offset", "leader_node_id", b"leader_node_id", "log_start_offset", b"log_start_offset", "partition", b"partition", "removed_before_offset", b"removed_before_offset", "replica_node_ids", b"replica_node_ids", "unavailable", b"unavailable"]) -> None: ...
 
 global___PartitionStatus = PartitionStatus
 
@@ -365,3 +460,28 @@ class DeleteTopicResponse(google.protobuf.message.Message):
     ) -> None: ...
 
 global___DeleteTopicResponse = DeleteTopicResponse
+
+@typing.final
+class CompactTopicRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["name", b"name"]) -> None: ...
+
+global___CompactTopicRequest = CompactTopicRequest
+
+@typing.final
+class CompactTopicResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+
+global___CompactTopicResponse = CompactTopicResponse

@@ -59,6 +59,11 @@ class TopicServiceStub(object):
                 request_serializer=quorate_dot_v1_dot_topic__pb2.DeleteTopicRequest.SerializeToString,
                 response_deserializer=quorate_dot_v1_dot_topic__pb2.DeleteTopicResponse.FromString,
                 _registered_method=True)
+        self.CompactTopic = channel.unary_unary(
+                '/quorate.v1.TopicService/CompactTopic',
+                request_serializer=quorate_dot_v1_dot_topic__pb2.CompactTopicRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_topic__pb2.CompactTopicResponse.FromString,
+                _registered_method=True)
 
 
 class TopicServiceServicer(object):
@@ -94,6 +99,12 @@ class TopicServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CompactTopic(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_TopicServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -121,6 +132,11 @@ def add_TopicServiceServicer_to_server(servicer, server):
                     servicer.DeleteTopic,
                     request_deserializer=quorate_dot_v1_dot_topic__pb2.DeleteTopicRequest.FromString,
                     response_serializer=quorate_dot_v1_dot_topic__pb2.DeleteTopicResponse.SerializeToString,
+            ),
+            'CompactTopic': grpc.unary_unary_rpc_method_handler(
+                    servicer.CompactTopic,
+                    request_deserializer=quorate_dot_v1_dot_topic__pb2.CompactTopicRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_topic__pb2.CompactTopicResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -258,6 +274,33 @@ class TopicService(object):
             '/quorate.v1.TopicService/DeleteTopic',
             quorate_dot_v1_dot_topic__pb2.DeleteTopicRequest.SerializeToString,
             quorate_dot_v1_dot_topic__pb2.DeleteTopicResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CompactTopic(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorate.v1.TopicService/CompactTopic',
+            quorate_dot_v1_dot_topic__pb2.CompactTopicRequest.SerializeToString,
+            quorate_dot_v1_dot_topic__pb2.CompactTopicResponse.FromString,
             options,
             channel_credentials,
             insecure,

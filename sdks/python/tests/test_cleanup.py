@@ -1,0 +1,185 @@
+"""Queues and compacted topics."""
+
+import asyncio
+import time
+from contextlib import asynccontextmanager
+from datetime import timedelta
+from typing import Any
+from unittest.mock import AsyncMock
+
+import pytest
+from waiting import TIMEOUT, fails, on_event_loop, texts, until
+
+from quorate import AsyncClient, AsyncTopics, Client, Compaction, QuorateError, Retention, v1
+from quorate._errors import error_for
+from quorate._queue_full import QueueFullCause
+
+
+def cleanup(client: Client, topic: str) -> v1.CleanupStatus:
+    return client.topics.get(topic).partition_status[0].cleanup
+
+
+@pytest.fixture
+def full(client: Client) -> None:
+    """The queue `jobs`, which is full because its subscription `workers` has taken nothing."""
+    client.topics.create("jobs", queue=True, retention=Retention(messages=5))
+    client.subscriptions.create("workers", "jobs")
+    with fails("QUEUE_FULL"):
+        for _ in range(1_000):
+            client.publish("jobs", "old", timeout=2)
+
+
+def test_the_settings_are_set_changed_and_removed(client: Client) -> None:
+    queue = client.topics.create("jobs", queue=True, acknowledged_retention=timedelta(minutes=5))
+    assert (queue.queue, queue.acknowledged_retention.seconds, queue.retention.HasField("age")) == (True, 300, False)
+    assert client.topics.update("jobs", labels={"a": "b"}).queue
+    plain = client.topics.update("jobs", queue=False, acknowledged_retention=None)
+    assert not plain.queue and not plain.HasField("acknowledged_retention")
+
+    assert client.topics.create("prices", compaction=Compaction()).HasField("compaction")
+    set_to = client.topics.update("prices", compaction=Compaction(0, min_lag=2, max_lag=3)).compaction
+    assert set_to.HasField("tombstone_retention")
+    assert (set_to.tombstone_retention.seconds, set_to.min_lag.seconds, set_to.max_lag.seconds) == (0, 2, 3)
+    assert not client.topics.update("prices", compaction=None).HasField("compaction")
+
+
+def test_wrong_settings_are_refused(client: Client) -> None:
+    with pytest.raises(TypeError, match="compaction is True"):
+        client.topics.create("jobs", compaction=True)  # type: ignore[arg-type]
+    with fails("INVALID_ARGUMENT"):
+        client.topics.create("jobs", queue=True, retention=Retention(age=60))
+    with fails("INVALID_ARGUMENT"):
+        client.topics.create("jobs", compaction=Compaction(min_lag=-1))
+    with fails("TOPIC_NOT_FOUND"):
+        client.topics.compact("jobs")
+    client.topics.create("jobs")
+    with fails("INVALID_ARGUMENT"):
+        client.topics.compact("jobs")
+
+
+def test_compaction_keeps_the_last_message_of_each_key(client: Client) -> None:
+    client.topics.create("prices", compaction=Compaction())
+    for number in range(10):
+        client.publish("prices", number, ordering_key=str(number % 2))
+    client.topics.compact("prices")
+    until(lambda: cleanup(client, "prices").rewrites and not cleanup(client, "prices").requested)
+    assert [(it.offset, it.text) for it in client.reader("prices", stop_at_end=True)] == [(8, "8"), (9, "9")]
+
+
+@pytest.mark.parametrize("deduplicated", [False, True])
+@on_event_loop
+async def test_a_publisher_waits_for_a_full_queue_and_keeps_its_order(
+    client: Client, full: None, deduplicated: bool
+) -> None:
+    until(lambda: cleanup(client, "jobs").full)
+    async with AsyncClient() as aio, aio.publisher("jobs", batch_messages=2, timeout=TIMEOUT) as publisher:
+        receipts = [await publisher.send(n, deduplication_id=str(n) if deduplicated else None) for n in range(8)]
+        assert not (await asyncio.wait(receipts, timeout=1.5))[0]
+        received: list[int] = []
+        async with aio.subscriber("workers") as deliveries:
+            while len(received) < 8:
+                job = await anext(deliveries)
+                await job.ack()
+                received += [] if job.text == "old" else [job.json()]
+        offsets = [(await receipt).offset for receipt in receipts]
+    assert sorted(received) == list(range(8))
+    assert offsets == list(range(offsets[0], offsets[0] + 8))
+
+
+@pytest.mark.parametrize("deduplication_id", [None, "1"])
+@on_event_loop
+async def test_every_message_that_a_full_queue_holds_up_names_it(
+    client: Client, full: None, deduplication_id: str | None
+) -> None:
+    async with AsyncClient() as aio:
+        publisher, began = aio.publisher("jobs", batch_messages=1, buffer_bytes=500, timeout=5), time.monotonic()
+        in_flight = await publisher.send("new", deduplication_id=deduplication_id)
+        # One call waits behind the batch, and the other for space in the buffer.
+        for data in ("new", "new" * 200):
+            with fails("QUEUE_FULL") as raised:
+                await publisher.publish(data, timeout=1)
+            assert raised.value.retryable and raised.value.metadata["limit"] == "5"
+        with fails("QUEUE_FULL"):
+            await in_flight
+        assert time.monotonic() - began > 3
+        with fails("QUEUE_FULL"):
+            await publisher.close()
+    assert set(texts(client, "jobs")) == {"old"}
+
+
+def test_a_full_queue_explains_only_timeouts_and_hides_no_doubt() -> None:
+    cause, timeout = QueueFullCause(), QuorateError("DEADLINE_EXCEEDED", "too late", maybe_executed=True)
+    cause.observe(error_for("QUEUE_FULL", "jobs is full"))
+    cause.observe(timeout)
+    explained = cause.explain(timeout)
+    assert (explained.reason, explained.maybe_executed) == ("DEADLINE_EXCEEDED", True)
+    assert "QUEUE_FULL: jobs is full" in explained.message
+    other = error_for("NO_LEADER", "")
+    assert cause.explain(other) is other
+    cause.observe(other)
+    assert cause.explain(timeout) is timeout
+
+
+@on_event_loop
+async def test_settings_that_an_older_node_ignores_are_logged(client: Client, caplog: pytest.LogCaptureFixture) -> None:
+    queue: Any = {"queue": True, "acknowledged_retention": 0, "deduplication_window": 5}
+    compacted: Any = {"compaction": Compaction(), "partitioner": "murmur2"}
+    client.topics.create("jobs", **queue)
+    client.topics.create("prices", **compacted)
+    older = AsyncTopics(AsyncMock(call=AsyncMock(return_value=v1.CreateTopicResponse(topic=v1.Topic(name="jobs")))))
+    await older.create("jobs", queue=False, compaction=None)
+    assert "older version" not in caplog.text
+    await older.create("jobs", **queue, **compacted)
+    assert [name for name in queue | compacted if f"created without {name}" not in caplog.text] == []
+
+
+def test_only_a_new_tasks_topic_is_a_queue(client: Client) -> None:
+    client.topics.create("old.tasks")
+    for name in ("old", "new"):
+        bus = client.bus(name, "till")
+        bus.submit_task("mail", 1)
+        bus.publish_event("placed", 1)
+    assert [topic.name for topic in client.topics.list() if topic.queue] == ["new.tasks"]
+
+
+@on_event_loop
+async def test_the_bus_does_without_a_queue_during_an_upgrade(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with AsyncClient() as aio:
+        call = aio._cluster.call
+
+        async def refuse_queues(request: Any, response_type: Any, **options: Any) -> Any:
+            if isinstance(request, v1.CreateTopicRequest) and request.topic.queue:
+                raise error_for("NOT_YET_SUPPORTED", "queues need feature level 4")
+            return await call(request, response_type, **options)
+
+        monkeypatch.setattr(aio._cluster, "call", refuse_queues)
+        await aio.bus("shop", "till", partitions=2).submit_task("mail", 1)
+    tasks = client.topics.get("shop.tasks")
+    assert (tasks.queue, tasks.partitions) == (False, 2)
+
+
+@pytest.mark.parametrize(
+    ("deleted", "compacted_offset", "offsets"),
+    [(1, 5, [0, 2, 3, 4]), (1, 2, [0, 2]), (1, 0, [0, 2]), (3, 5, [0, 1, 2])],
+)
+@on_event_loop
+async def test_a_reader_reads_on_to_the_messages_that_replace_those_before_its_end(
+    client: Client, monkeypatch: pytest.MonkeyPatch, deleted: int, compacted_offset: int, offsets: list[int]
+) -> None:
+    def response(offset: int) -> v1.ReadResponse:
+        if offset != deleted:
+            return v1.ReadResponse(messages=v1.ReadResponse.Messages(messages=[v1.ReceivedMessage(offset=offset)]))
+        gap = v1.ReadResponse.Deleted(base_offset=offset, end_offset=offset + 1, compacted_offset=compacted_offset)
+        return v1.ReadResponse(deleted=gap)
+
+    # The log ends at 3 when the reader starts, and has grown when its stream opens.
+    calls = [[v1.ReadResponse(end=v1.ReadResponse.EndOfPartition(end_offset=3))], [response(it) for it in range(7)]]
+
+    @asynccontextmanager
+    async def stream(*_: object) -> Any:
+        yield AsyncMock(read=AsyncMock(side_effect=calls.pop(0)))
+
+    client.topics.create("prices", compaction=Compaction())
+    async with AsyncClient() as aio:
+        monkeypatch.setattr(aio._cluster, "stream", stream)
+        assert [it.offset async for it in aio.reader("prices", stop_at_end=True)] == offsets

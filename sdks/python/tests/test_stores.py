@@ -1,0 +1,336 @@
+"""Key-value stores and their watches."""
+
+import asyncio
+import gc
+import itertools
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from waiting import TIMEOUT, fails, on_event_loop, until
+
+from quorate import (
+    AsyncClient,
+    AsyncStore,
+    CaughtUp,
+    Change,
+    Client,
+    Compaction,
+    Deleted,
+    Entry,
+    QuorateError,
+    Reset,
+    Store,
+    _connections,
+    v1,
+)
+from quorate._errors import error_for
+from quorate.testing import DevCluster
+
+
+@dataclass
+class Limit:
+    requests: int
+
+
+@pytest.fixture
+def store(client: Client) -> Store:
+    client.topics.create_store("settings", partitions=3)
+    return client.store("settings")
+
+
+def entry(store: Store, key: str) -> Entry:
+    found = store.get(key)
+    assert found
+    return found
+
+
+def plain(change: Change) -> object:
+    return (change.key, change.text) if isinstance(change, Entry) else change
+
+
+def until_caught_up(watch: Iterator[Change]) -> list[object]:
+    return [plain(change) for change in itertools.takewhile(lambda it: it != CaughtUp(), watch)]
+
+
+def test_a_value_is_put_read_and_deleted(store: Store) -> None:
+    assert store.get("limits/ü") is None
+    revision = store.put("limits/ü", Limit(5))
+    found = entry(store, "limits/ü")
+    assert (found.key, found.json(Limit), found.revision) == ("limits/ü", Limit(5), revision)
+    assert abs(found.update_time - datetime.now(UTC)) < timedelta(seconds=TIMEOUT)
+    store.put("limits/ü", b"")
+    assert entry(store, "limits/ü").data == b""
+    for _ in range(2):
+        store.delete("limits/ü")
+        assert store.get("limits/ü") is None
+
+
+def test_a_store_is_created_only_if_it_is_missing(client: Client) -> None:
+    created = client.topics.create_store("settings", if_missing=True, compaction=Compaction(min_lag=5))
+    assert (created.keyed, created.compaction.min_lag.seconds) == (True, 5)
+    assert client.topics.create_store("settings", if_missing=True).topic_id == created.topic_id
+    with fails("TOPIC_EXISTS"):
+        client.topics.create_store("settings")
+    for name, keyed in (("plain", False), ("keyed", True)):
+        client.topics.create(name, keyed=keyed)
+        with fails("TOPIC_NOT_KEYED"):
+            client.topics.create_store(name, if_missing=True)
+
+
+def test_a_write_needs_the_expected_revision(store: Store) -> None:
+    first = store.put("colour", "red", expected="none")
+    second = store.put("colour", "green", expected=first)
+    for stale in (first, "none"):
+        with fails("VERSION_MISMATCH") as raised:
+            store.put("colour", "blue", expected=stale)
+        assert raised.value.metadata["version"] == second
+        with fails("VERSION_MISMATCH"):
+            store.delete("colour", expected=stale)
+    store.delete("colour", expected=second)
+    with fails("VERSION_MISMATCH") as raised:
+        store.put("colour", "blue", expected=second)
+    assert raised.value.metadata["version"] == "none"
+    store.put("colour", "blue", expected="none")
+
+
+def test_racing_writers_lose_no_increment(store: Store) -> None:
+    def increment(_: int) -> None:
+        while True:
+            seen = store.get("count")
+            try:
+                store.put("count", seen.json() + 1 if seen else 1, expected=seen.revision if seen else "none")
+                return
+            except QuorateError as error:
+                assert (error.reason, error.maybe_executed) == ("VERSION_MISMATCH", False)
+
+    with ThreadPoolExecutor(6) as threads:
+        list(threads.map(increment, range(30)))
+    assert entry(store, "count").json() == 30
+
+
+@on_event_loop
+async def test_a_retry_after_a_lost_response_writes_nothing(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with AsyncClient() as aio:
+        call = aio._cluster.call
+
+        async def lose_first_response(request: Any, response_type: Any, **options: Any) -> Any:
+            lost: list[object] = []
+
+            def check(response: object) -> None:
+                if not lost:
+                    lost.append(response)
+                    store.put("colour", "later")
+                    raise error_for("CONNECTION_LOST", "the response was lost")
+
+            return await call(request, response_type, check=check, **options)
+
+        monkeypatch.setattr(aio._cluster, "call", lose_first_response)
+        revision = await aio.store("settings").put("colour", "red", expected="none")
+        assert entry(store, "colour").revision != revision
+        await aio.store("settings").delete("colour")
+        assert entry(store, "colour").text == "later"
+
+
+@on_event_loop
+async def test_a_list_has_the_current_values_of_all_pages(store: Store) -> None:
+    for number in range(12):
+        store.put(f"a/{number % 10}", number)
+    store.put("b", "other")
+    store.delete("a/5")
+    expected = sorted((f"a/{number % 10}", number) for number in range(2, 12) if number != 5)
+    for size in (1, 2, 1_000):
+        assert sorted((it.key, it.json()) for it in store.list("a/", page_size=size)) == expected
+    assert [it.data for it in store.list(keys_only=True)] == [b""] * 10
+    assert list(store.list("c")) == []
+    async with AsyncClient() as aio:
+        assert sorted([(it.key, it.json()) async for it in aio.store("settings").list("a/", page_size=2)]) == expected
+
+
+def test_wrong_input_is_refused(client: Client, store: Store) -> None:
+    store.put("k" * 1024, "longest")
+    for key, reason in (("", "INVALID_ARGUMENT"), ("k" * 1025, "INVALID_ORDERING_KEY")):
+        with fails(reason):
+            store.put(key, "x")
+        with fails(reason):
+            store.delete(key)
+    with fails("INVALID_ARGUMENT"):
+        store.get("")
+    with fails("MESSAGE_TOO_LARGE"):
+        store.put("large", bytes((1 << 20) + 1))
+    with fails("INVALID_ARGUMENT"):
+        store.put("colour", "red", expected="latest")
+    nothing: Any
+    for nothing in (None, ""):
+        with pytest.raises(ValueError, match="expected is"):
+            store.put("colour", "red", expected=nothing)
+        with pytest.raises(ValueError, match="expected is"):
+            store.delete("colour", expected=nothing)
+    for size in (0, 1_001):
+        with pytest.raises(ValueError, match="page_size is"):
+            list(store.list(page_size=size))
+    with pytest.raises(ValueError, match="reconnect_timeout is"):
+        store.watch(reconnect_timeout=-1)
+    client.topics.create("keyed", keyed=True)
+    for name, reason in (("missing", "TOPIC_NOT_FOUND"), ("keyed", "TOPIC_NOT_KEYED")):
+        other = client.store(name)
+        with fails(reason):
+            other.get("colour")
+        with fails(reason):
+            other.put("colour", "red")
+        with fails(reason):
+            list(other.list())
+        with fails(reason):
+            other.watch().start()
+
+
+def test_a_watch_has_old_changes_and_then_new_ones(store: Store) -> None:
+    store.put("a/1", "old")
+    store.put("b", "other")
+    with store.watch("a/") as watch, store.watch("a/", only_new=True) as new:
+        store.put("b", "other again")
+        assert until_caught_up(watch) == [("a/1", "old")]
+        revision = store.put("a/1", "new")
+        store.delete("a/1")
+        assert next(new) == CaughtUp()
+        for changes in (watch, new):
+            put = next(changes)
+            assert isinstance(put, Entry) and (put.text, put.revision) == ("new", revision)
+            assert next(changes) == Deleted("a/1")
+    assert list(watch) == []
+
+
+def test_a_watch_fails_when_its_store_is_deleted(client: Client, store: Store) -> None:
+    with store.watch() as watch:
+        assert next(watch) == CaughtUp()
+        client.topics.delete("settings")
+        client.topics.create_store("settings", partitions=3)
+        with fails("TOPIC_NOT_FOUND"):
+            next(watch)
+
+
+@on_event_loop
+async def test_a_watch_ends_when_it_is_dropped_or_its_client_closes(store: Store) -> None:
+    async with AsyncClient() as aio:
+        dropped, kept = aio.store("settings").watch(), aio.store("settings").watch()
+        assert await anext(dropped) == await anext(kept) == CaughtUp()
+        tasks = dropped._follower._tasks
+        del dropped
+        gc.collect()
+        await tasks.wait()
+        # A cancelled wait loses nothing.
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(anext(kept), 0.05)
+        store.put("colour", "red")
+        assert plain(await anext(kept)) == ("colour", "red")
+        waiting = asyncio.ensure_future(anext(kept, None))
+    assert await waiting is None
+
+
+def test_a_watch_that_pauses_beyond_compaction_is_reset(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_connections, "_UNREAD_SECONDS_MAX", 0)
+    client.topics.create_store("settings", compaction=Compaction(tombstone_retention=0))
+    store = client.store("settings")
+    store.put("gone", "1")
+    # The first change stays in the buffer, so the watch closes its stream at the next response.
+    with store.watch() as watch:
+        until(lambda: watch._inner._follower._buffer)
+        store.put("kept", "2")
+        store.delete("gone")
+        store.put("last", "3")
+
+        def has_lost_the_tombstone() -> bool:
+            client.topics.compact("settings")
+            until(lambda: not client.topics.get("settings").partition_status[0].cleanup.requested)
+            return "gone" not in [it.ordering_key for it in client.reader("settings", stop_at_end=True)]
+
+        until(has_lost_the_tombstone)
+        assert plain(next(watch)) == ("gone", "1")
+        assert Deleted("gone") not in list(itertools.takewhile(lambda it: it != Reset(), watch))
+        assert until_caught_up(watch) == [("kept", "2"), ("last", "3")]
+
+
+@pytest.mark.parametrize("reason", ["COMPACTED_PAST", "OFFSET_OUT_OF_RANGE"])
+@on_event_loop
+async def test_a_watch_resumes_with_its_positions_and_starts_again_without(reason: str) -> None:
+    def at(*offsets: tuple[int, int], **fields: Any) -> v1.WatchValuesResponse:
+        positions = [v1.WatchPosition(partition=partition, next_offset=offset) for partition, offset in offsets]
+        return v1.WatchValuesResponse(positions=positions, **fields)
+
+    put = [v1.KeyValue(key="a", value=b"1")]
+    calls = [
+        [at((0, 1), (1, 2)), at(caught_up=True), at((1, 3), changes=put), error_for("CONNECTION_LOST", "")],
+        [at((0, 1), (1, 3)), at(caught_up=True), error_for(reason, "")],
+        [error_for(reason, "")],
+        [at((0, 0), (1, 0)), at((1, 3), changes=put), at(caught_up=True), error_for("PERMISSION_DENIED", "")],
+    ]
+    requests = []
+
+    @asynccontextmanager
+    async def stream(request: v1.WatchValuesRequest, *_: object) -> Any:
+        requests.append((request.only_new, [it.next_offset for it in request.positions]))
+        yield AsyncMock(read=AsyncMock(side_effect=calls.pop(0)))
+
+    changes = []
+    with fails("PERMISSION_DENIED"):
+        async for change in AsyncStore(Mock(stream=stream), "settings", lambda it: it).watch(only_new=True):
+            changes.append(plain(change))
+    assert changes == [CaughtUp(), ("a", "1"), Reset(), ("a", "1"), CaughtUp()]
+    assert requests == [(True, []), (True, [1, 3]), (False, []), (False, [])]
+
+
+@on_event_loop
+async def test_a_watch_has_no_gap_and_no_repeat_when_its_node_is_killed() -> None:
+    with DevCluster(3) as cluster:
+        async with AsyncClient(cluster.servers, timeout=TIMEOUT) as admin:
+            await admin.topics.create_store("settings", partitions=3)
+            leader = 0
+            while not leader:
+                leader = (await admin.topics.get("settings")).partition_status[0].leader_node_id
+            nodes = (await admin.call(v1.GetClusterRequest(), v1.GetClusterResponse)).cluster.nodes
+
+        # The client is given only the node that will fail, so the watch begins there.
+        async with AsyncClient(next(it.address for it in nodes if it.node_id == leader), timeout=TIMEOUT) as client:
+            store = client.store("settings")
+            started, killed = asyncio.Event(), asyncio.Event()
+
+            async def write(key: str) -> list[str]:
+                revisions, remaining = ["none"], 10
+                while remaining:
+                    revisions.append(await store.put(key, len(revisions), expected=revisions[-1]))
+                    remaining -= killed.is_set()
+                    if len(revisions) > 5:
+                        started.set()
+                await store.delete(key, expected=revisions[-1])
+                return revisions[1:]
+
+            async def kill() -> None:
+                await started.wait()
+                await asyncio.to_thread(cluster.cli, "dev", "kill", str(leader))
+                killed.set()
+
+            seen: dict[str, list[str]] = {str(number): [] for number in range(9)}
+            async with store.watch(reconnect_timeout=TIMEOUT) as watch, asyncio.TaskGroup() as group:
+                assert await anext(watch) == CaughtUp()
+                writers = {key: group.create_task(write(key)) for key in seen}
+                group.create_task(kill())
+                live = set(seen)
+                while live:
+                    if isinstance(change := await anext(watch), Entry):
+                        seen[change.key].append(change.revision)
+                    else:
+                        assert isinstance(change, Deleted)
+                        live.remove(change.key)
+            assert seen == {key: writer.result() for key, writer in writers.items()}
+
+            watch = store.watch(only_new=True, reconnect_timeout=1)
+            assert await anext(watch) == CaughtUp()
+            await asyncio.to_thread(cluster.cli, "dev", "kill", "all")
+            with pytest.raises(QuorateError) as raised:
+                await anext(watch)
+            assert raised.value.retryable
