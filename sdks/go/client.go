@@ -2,8 +2,8 @@
 //
 // [Connect] returns a [Client], which finds the cluster's nodes and each partition's leader, and follows failovers.
 // Publish with a [Publisher], handle a subscription's messages with [Client.Consume], and read a topic's log with a
-// [Reader]. Errors have the type [*Error]. Package bus adds named handlers with JSON, and package quoratetest starts
-// nodes for tests.
+// [Reader]. A [Store] holds values by key. Errors have the type [*Error]. Package bus adds named handlers with JSON,
+// and package quoratetest starts nodes for tests.
 package quorate
 
 import (
@@ -90,14 +90,14 @@ func WithRequestTimeout(timeout time.Duration) Option {
 	return func(s *clientSettings) { s.requestTimeout = timeout }
 }
 
-// WithLeaderTimeout sets how long a partition may have no reachable leader before its consumers and readers fail. The
-// default is 60 s.
+// WithLeaderTimeout sets how long a partition may have no reachable leader before its consumers, readers and watches
+// fail. The default is 60 s.
 func WithLeaderTimeout(timeout time.Duration) Option {
 	return func(s *clientSettings) { s.leaderTimeout = timeout }
 }
 
 // WithLogger sets the logger for handler panics (level Error); failed attempts, lost leases, outages, abandoned
-// messages and unusable TLS files (Warn); and retries (Debug). The default is [slog.Default].
+// messages, ignored topic options and unusable TLS files (Warn); and retries (Debug). The default is [slog.Default].
 func WithLogger(logger *slog.Logger) Option {
 	return func(s *clientSettings) { s.logger = cmp.Or(logger, slog.Default()) }
 }

@@ -43,8 +43,8 @@ func TestTheGuide(t *testing.T) {
 
 	guide := string(must(os.ReadFile("../../docs/clients/go.md")))
 	blocks := regexp.MustCompile("(?s)```go\n(.*?)```\n(?:```text\n(.*?)```)?").FindAllStringSubmatch(guide, -1)
-	f.equal(len(blocks), 6)
-	programs, test := blocks[:5], blocks[5][1]
+	f.equal(len(blocks), 7)
+	programs, test := blocks[:6], blocks[6][1]
 	_, check, _ := strings.Cut(programs[0][1], "func check")
 	for i, program := range programs {
 		write(fmt.Sprintf("program%d/main.go", i), program[1])

@@ -3,6 +3,7 @@ package quorate
 import (
 	"cmp"
 	"context"
+	"errors"
 	"math"
 	"math/rand/v2"
 	"sync/atomic"
@@ -251,6 +252,9 @@ func (q *partitionQueue) obstacle(deadline time.Time) *Error {
 	err := newError(ErrDeadlineExceeded, "the delivery timeout of %s has passed", q.publisher.deliveryTimeout)
 	if q.lastError != nil {
 		err.Message += "; the last attempt failed with " + q.lastError.Error()
+		if q.lastError.Reason == ErrQueueFull {
+			err.cause = q.lastError
+		}
 	}
 	err.retryable = true
 	return err
@@ -361,6 +365,13 @@ func (q *partitionQueue) publishDeduplicated(messages []*queuedMessage) {
 		if err != nil {
 			if failure = fromRPC(err); failure.Reason == ErrCanceled {
 				failure = publisherClosed()
+			} else if errors.Is(failure, context.DeadlineExceeded) {
+				if failure.Reason == ErrQueueFull {
+					q.lastError = failure
+				}
+				if q.lastError != nil && q.lastError.Reason == ErrQueueFull {
+					failure = cmp.Or(q.obstacle(deadline), failure)
+				}
 			}
 			break
 		}

@@ -73,7 +73,8 @@ func WithBufferBytes(bytes int64) PublisherOption {
 	return func(s *publisherSettings) { s.bufferBytes = bytes }
 }
 
-// WithDeliveryTimeout limits all attempts to publish a message. The default is 60 s.
+// WithDeliveryTimeout limits all attempts to publish a message. The default is 60 s. If a full queue has refused the
+// last attempt, the error also matches [ErrQueueFull].
 func WithDeliveryTimeout(timeout time.Duration) PublisherOption {
 	return func(s *publisherSettings) { s.deliveryTimeout = timeout }
 }

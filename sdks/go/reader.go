@@ -46,6 +46,14 @@ func (c *cursor) advance(offset uint64) {
 	}
 }
 
+// extendFor moves the end up to the compacted offset if compaction has removed messages before the end. The only
+// message of their keys may now lie beyond it.
+func (c *cursor) extendFor(gap *pb.ReadResponse_Deleted) {
+	if gap.BaseOffset < c.end {
+		c.end = max(c.end, gap.CompactedOffset)
+	}
+}
+
 type readerSettings struct {
 	start     Position
 	offsets   map[uint32]uint64
@@ -80,7 +88,8 @@ func FromPartitions(indexes ...uint32) ReaderOption {
 	return func(s *readerSettings) { s.chosen = slices.Compact(slices.Sorted(slices.Values(indexes))) }
 }
 
-// StopAtEnd ends reading after the messages that were stored when the reader was created.
+// StopAtEnd ends reading after the messages that were stored when the reader was created. If compaction removes some of
+// them first, reading continues up to the messages that replace them, except with [Matching].
 func StopAtEnd() ReaderOption { return func(s *readerSettings) { s.stopAtEnd = true } }
 
 // Matching reads only the messages that match a CEL expression, written as in [WithFilter].
@@ -199,7 +208,7 @@ func (r *Reader) Messages(ctx context.Context) iter.Seq2[ReceivedMessage, error]
 	return func(yield func(ReceivedMessage, error) bool) {
 		fetching, cancel := context.WithCancel(ctx)
 		f := &fetcher{reader: r, ctx: fetching, cursors: maps.Clone(r.cursors)}
-		f.chunks = make(chan []*pb.ReceivedMessage, 4)
+		f.chunks = make(chan readChunk, 4)
 		var unfinished []uint32
 		for index, at := range r.cursors {
 			if !at.isFinished() {
@@ -215,7 +224,7 @@ func (r *Reader) Messages(ctx context.Context) iter.Seq2[ReceivedMessage, error]
 		}()
 		defer cancel()
 		for chunk := range f.chunks {
-			for _, wire := range chunk {
+			for _, wire := range chunk.messages {
 				message := received(wire)
 				unopened := r.opener.openMessage(ctx, &message)
 				if ctx.Err() != nil {
@@ -223,6 +232,7 @@ func (r *Reader) Messages(ctx context.Context) iter.Seq2[ReceivedMessage, error]
 					return
 				}
 				at := r.cursorIn(r.cursors, wire.Partition)
+				at.end = chunk.end
 				at.advance(wire.Offset + 1)
 				r.cursors[wire.Partition] = at
 				if !yield(message, unopened) {
@@ -249,11 +259,17 @@ func (r *Reader) cursorIn(cursors map[uint32]cursor, index uint32) cursor {
 	return cursor{end: math.MaxUint64}
 }
 
+// readChunk holds messages of one partition, and the end of its cursor when they were fetched.
+type readChunk struct {
+	messages []*pb.ReceivedMessage
+	end      uint64
+}
+
 // fetcher reads ahead of one iteration.
 type fetcher struct {
 	reader *Reader
 	ctx    context.Context
-	chunks chan []*pb.ReceivedMessage
+	chunks chan readChunk
 
 	mu      sync.Mutex
 	cursors map[uint32]cursor // The positions after the messages that were fetched.
@@ -309,9 +325,12 @@ func (f *fetcher) accept(s *assignedStream, response *pb.ReadResponse) *Error {
 		index, next = last.Partition, last.Offset+1
 		at := f.update(index, func(*cursor) {})
 		isUnwanted := func(m *pb.ReceivedMessage) bool { return m.Offset < at.floor || m.Offset >= at.end }
-		if !f.emit(s, slices.DeleteFunc(messages, isUnwanted)) {
+		if !f.emit(s, readChunk{slices.DeleteFunc(messages, isUnwanted), at.end}) {
 			return contextError(f.ctx, nil)
 		}
+	case *pb.ReadResponse_Deleted_:
+		f.update(content.Deleted.Partition, func(at *cursor) { at.extendFor(content.Deleted) })
+		return nil
 	case *pb.ReadResponse_LookedThrough_:
 		index, next = content.LookedThrough.Partition, content.LookedThrough.NextOffset
 	case *pb.ReadResponse_End:
@@ -326,11 +345,11 @@ func (f *fetcher) accept(s *assignedStream, response *pb.ReadResponse) *Error {
 }
 
 // emit waits until the program wants the messages. It returns false if the iteration has ended.
-func (f *fetcher) emit(s *assignedStream, messages []*pb.ReceivedMessage) bool {
+func (f *fetcher) emit(s *assignedStream, chunk readChunk) bool {
 	idle := time.AfterFunc(f.reader.client.idleTimeout, s.cancel)
 	defer idle.Stop()
 	select {
-	case f.chunks <- messages:
+	case f.chunks <- chunk:
 		return true
 	case <-f.ctx.Done():
 		return false

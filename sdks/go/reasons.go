@@ -14,6 +14,7 @@ const (
 	ErrCertificateRequired      Reason = "CERTIFICATE_REQUIRED"
 	ErrClusterMismatch          Reason = "CLUSTER_MISMATCH"
 	ErrCommitUnknown            Reason = "COMMIT_UNKNOWN"
+	ErrCompactedPast            Reason = "COMPACTED_PAST"
 	ErrCorruptBatch             Reason = "CORRUPT_BATCH"
 	ErrCorruptLog               Reason = "CORRUPT_LOG"
 	ErrDeadlineExceeded         Reason = "DEADLINE_EXCEEDED"
@@ -61,6 +62,7 @@ const (
 	ErrPartitionNotFound        Reason = "PARTITION_NOT_FOUND"
 	ErrPermissionDenied         Reason = "PERMISSION_DENIED"
 	ErrProducerFenced           Reason = "PRODUCER_FENCED"
+	ErrQueueFull                Reason = "QUEUE_FULL"
 	ErrQuotaExceeded            Reason = "QUOTA_EXCEEDED"
 	ErrQuotaNotFound            Reason = "QUOTA_NOT_FOUND"
 	ErrRateLimited              Reason = "RATE_LIMITED"
@@ -107,6 +109,7 @@ const (
 	ErrUnknownProducer          Reason = "UNKNOWN_PRODUCER"
 	ErrUnreachable              Reason = "UNREACHABLE"
 	ErrUnsupported              Reason = "UNSUPPORTED"
+	ErrValueNotFound            Reason = "VALUE_NOT_FOUND"
 	ErrVersionMismatch          Reason = "VERSION_MISMATCH"
 	ErrVersionNotFound          Reason = "VERSION_NOT_FOUND"
 )
@@ -122,6 +125,7 @@ var executedByReason = map[Reason]Executed{
 	ErrCertificateRequired:      NotExecuted,
 	ErrClusterMismatch:          NotExecuted,
 	ErrCommitUnknown:            MaybeExecuted,
+	ErrCompactedPast:            NotExecuted,
 	ErrCorruptBatch:             NotExecuted,
 	ErrCorruptLog:               NotExecuted,
 	ErrDeadlineExceeded:         MaybeExecuted,
@@ -169,6 +173,7 @@ var executedByReason = map[Reason]Executed{
 	ErrPartitionNotFound:        NotExecuted,
 	ErrPermissionDenied:         NotExecuted,
 	ErrProducerFenced:           NotExecuted,
+	ErrQueueFull:                NotExecuted,
 	ErrQuotaExceeded:            NotExecuted,
 	ErrQuotaNotFound:            NotExecuted,
 	ErrRateLimited:              NotExecuted,
@@ -215,6 +220,7 @@ var executedByReason = map[Reason]Executed{
 	ErrUnknownProducer:          NotExecuted,
 	ErrUnreachable:              NotExecuted,
 	ErrUnsupported:              NotExecuted,
+	ErrValueNotFound:            NotExecuted,
 	ErrVersionMismatch:          NotExecuted,
 	ErrVersionNotFound:          NotExecuted,
 }

@@ -11,11 +11,12 @@ import (
 	pb "example.com/quorate/sdks/go/quoratev1"
 )
 
-// Version is the state of a [Stream]: the message id of its last event, or [NoVersion].
+// Version is the state of a [Stream]: the message id of its last event, or [NoVersion]. It is also the revision of a
+// key in a [Store].
 type Version string
 
 const (
-	// NoVersion is the version of a stream without events.
+	// NoVersion is the version of a stream without events, and the revision of a key without a value.
 	NoVersion Version = "none"
 	// AnyVersion makes [Stream.Append] skip the check of the version.
 	AnyVersion Version = "any"
@@ -39,12 +40,26 @@ func (s *Stream) Sealed(sealer Sealer, opener Opener) *Stream {
 }
 
 func (s *Stream) service() pb.StreamServiceClient {
-	conn := retryingConn{client: s.client}
-	topic, _ := s.client.router.lookUp(s.topic)
-	if count, _ := s.client.router.describe(topic); count > 0 {
-		conn.leaderOf = &partitionRef{topic, batch.PartitionForKey(topic.id, s.key, count)}
+	return pb.NewStreamServiceClient(s.client.connForKey(s.topic, s.key))
+}
+
+// connForKey returns a connection whose first attempt goes to the leader of a key's partition, if that is known.
+func (c *Client) connForKey(name, key string) retryingConn {
+	conn := retryingConn{client: c}
+	topic, _ := c.router.lookUp(name)
+	if count, _ := c.router.describe(topic); count > 0 {
+		conn.leaderOf = &partitionRef{topic, batch.PartitionForKey(topic.id, key, count)}
 	}
-	return pb.NewStreamServiceClient(conn)
+	return conn
+}
+
+// certainIfMismatch marks a version mismatch as not executed. The broker would have recognised the request id of a lost
+// attempt that succeeded.
+func certainIfMismatch(err error) error {
+	if errors.Is(err, ErrVersionMismatch) {
+		return fromRPC(err).withExecuted(false)
+	}
+	return err
 }
 
 // Append appends events, all or none, and returns the new version. If the stream doesn't have the expected version, it
@@ -66,11 +81,7 @@ func (s *Stream) Append(ctx context.Context, expected Version, events ...Message
 		request.Events = append(request.Events, event.toWire())
 	}
 	response, err := s.service().AppendToStream(ctx, request)
-	if errors.Is(err, ErrVersionMismatch) {
-		// The broker would have recognised the request id of a lost attempt that succeeded.
-		return "", fromRPC(err).withExecuted(false)
-	}
-	return Version(response.GetVersion()), err
+	return Version(response.GetVersion()), certainIfMismatch(err)
 }
 
 // Read calls each for every event after a version, oldest first, and returns the stream's version. It stops at the

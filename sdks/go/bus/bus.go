@@ -86,7 +86,8 @@ func WithShutdownTimeout(timeout time.Duration) Option {
 func WaitOutOutages() Option { return func(s *settings) { s.waitsOutOutages = true } }
 
 // Open opens a bus, and creates its topics if they are missing. The services of one system use the same bus name. The
-// instances of one service use the same service name, and share its events.
+// instances of one service use the same service name, and share its events. A new topic of tasks is a queue, if the
+// cluster has queues.
 func Open(ctx context.Context, client *quorate.Client, name, service string, options ...Option) (*Bus, error) {
 	b := &Bus{
 		settings:   settings{8, 5, 1, 100 * time.Millisecond, time.Minute, 30 * time.Second, nil, false},
@@ -141,12 +142,18 @@ func checkName(name string) error {
 func closed() error { return failure(quorate.ErrClientClosed, "the bus is closed") }
 
 func (b *Bus) ensureTopics(ctx context.Context) error {
-	for _, topic := range []string{"events", "tasks", "failed"} {
-		if err := b.client.EnsureTopic(ctx, b.name+"."+topic, quorate.WithPartitions(b.partitions)); err != nil {
+	partitions := quorate.WithPartitions(b.partitions)
+	for _, topic := range []string{"events", "failed"} {
+		if err := b.client.EnsureTopic(ctx, b.name+"."+topic, partitions); err != nil {
 			return err
 		}
 	}
-	return nil
+	// In a queue, retention removes no task before it has run. A cluster with older nodes has no queues.
+	err := b.client.EnsureTopic(ctx, b.topic(task), partitions, quorate.WithQueue(true))
+	if errors.Is(err, quorate.ErrNotYetSupported) {
+		return b.client.EnsureTopic(ctx, b.topic(task), partitions)
+	}
+	return err
 }
 
 // kind is the kind of a handler. For an event or task, it is also the attribute that names a message's handler.

@@ -105,9 +105,11 @@ type ExportMetadataResponse struct {
 	// The owners of subscriptions, and which of them have lost their permission. Empty: the node has an older version.
 	Owners []byte `protobuf:"bytes,22,opt,name=owners,proto3" json:"owners,omitempty"`
 	// Whether the node has a store for blobs. Absent: it has an older version.
-	HasBlobStore  *bool `protobuf:"varint,23,opt,name=has_blob_store,json=hasBlobStore,proto3,oneof" json:"has_blob_store,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	HasBlobStore *bool `protobuf:"varint,23,opt,name=has_blob_store,json=hasBlobStore,proto3,oneof" json:"has_blob_store,omitempty"`
+	// The queue and compaction settings of topics. Empty: there are none.
+	CleanupSettings []byte `protobuf:"bytes,24,opt,name=cleanup_settings,json=cleanupSettings,proto3" json:"cleanup_settings,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *ExportMetadataResponse) Reset() {
@@ -208,6 +210,13 @@ func (x *ExportMetadataResponse) GetHasBlobStore() bool {
 		return *x.HasBlobStore
 	}
 	return false
+}
+
+func (x *ExportMetadataResponse) GetCleanupSettings() []byte {
+	if x != nil {
+		return x.CleanupSettings
+	}
+	return nil
 }
 
 type ExportedWindow struct {
@@ -334,9 +343,14 @@ type ExportPartitionRequest struct {
 	ReadsGaps bool `protobuf:"varint,6,opt,name=reads_gaps,json=readsGaps,proto3" json:"reads_gaps,omitempty"`
 	// Returns batches up to `uncommitted_end_offset`, also those of open Kafka transactions. Without `from_offset`,
 	// returns `open_transactions`.
-	Uncommitted   bool `protobuf:"varint,7,opt,name=uncommitted,proto3" json:"uncommitted,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Uncommitted bool `protobuf:"varint,7,opt,name=uncommitted,proto3" json:"uncommitted,omitempty"`
+	// The caller reads `block`. Any other caller gets COMPACTED_PAST where its copy could be wrong.
+	ReadsBlocks bool `protobuf:"varint,8,opt,name=reads_blocks,json=readsBlocks,proto3" json:"reads_blocks,omitempty"`
+	// The partition's `compacted_offset` when the copy began. COMPACTED_PAST: compaction has since removed a tombstone
+	// that the copy lacks.
+	SeenCompactedOffset uint64 `protobuf:"varint,9,opt,name=seen_compacted_offset,json=seenCompactedOffset,proto3" json:"seen_compacted_offset,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *ExportPartitionRequest) Reset() {
@@ -418,6 +432,20 @@ func (x *ExportPartitionRequest) GetUncommitted() bool {
 	return false
 }
 
+func (x *ExportPartitionRequest) GetReadsBlocks() bool {
+	if x != nil {
+		return x.ReadsBlocks
+	}
+	return false
+}
+
+func (x *ExportPartitionRequest) GetSeenCompactedOffset() uint64 {
+	if x != nil {
+		return x.SeenCompactedOffset
+	}
+	return 0
+}
+
 type ExportPartitionResponse struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	LogStartOffset uint64                 `protobuf:"varint,1,opt,name=log_start_offset,json=logStartOffset,proto3" json:"log_start_offset,omitempty"`
@@ -440,8 +468,16 @@ type ExportPartitionResponse struct {
 	RemovedBeforeOffset uint64 `protobuf:"varint,10,opt,name=removed_before_offset,json=removedBeforeOffset,proto3" json:"removed_before_offset,omitempty"`
 	// The records of open Kafka transactions.
 	OpenTransactions []*ExportedRange `protobuf:"bytes,11,rep,name=open_transactions,json=openTransactions,proto3" json:"open_transactions,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// Changes with every rewrite of the log. 0: there was none.
+	Generation uint64 `protobuf:"varint,12,opt,name=generation,proto3" json:"generation,omitempty"`
+	// A copy that ends before this offset may lack keys.
+	CompactedOffset uint64 `protobuf:"varint,13,opt,name=compacted_offset,json=compactedOffset,proto3" json:"compacted_offset,omitempty"`
+	// Counts the rewrites that have freed deleted ranges. `positions` has the ranges of only the last of them.
+	FreeingRounds uint64 `protobuf:"varint,14,opt,name=freeing_rounds,json=freeingRounds,proto3" json:"freeing_rounds,omitempty"`
+	// The last `ImportPartitionRequest.source`.
+	Source        *SourceMarks `protobuf:"bytes,15,opt,name=source,proto3" json:"source,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ExportPartitionResponse) Reset() {
@@ -551,6 +587,89 @@ func (x *ExportPartitionResponse) GetOpenTransactions() []*ExportedRange {
 	return nil
 }
 
+func (x *ExportPartitionResponse) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
+func (x *ExportPartitionResponse) GetCompactedOffset() uint64 {
+	if x != nil {
+		return x.CompactedOffset
+	}
+	return 0
+}
+
+func (x *ExportPartitionResponse) GetFreeingRounds() uint64 {
+	if x != nil {
+		return x.FreeingRounds
+	}
+	return 0
+}
+
+func (x *ExportPartitionResponse) GetSource() *SourceMarks {
+	if x != nil {
+		return x.Source
+	}
+	return nil
+}
+
+// What a mirror has seen of its source.
+type SourceMarks struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The source's `compacted_offset` when the copy began.
+	CompactedOffset uint64 `protobuf:"varint,1,opt,name=compacted_offset,json=compactedOffset,proto3" json:"compacted_offset,omitempty"`
+	// The source's `freeing_rounds` when its positions were last copied.
+	FreeingRounds uint64 `protobuf:"varint,2,opt,name=freeing_rounds,json=freeingRounds,proto3" json:"freeing_rounds,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SourceMarks) Reset() {
+	*x = SourceMarks{}
+	mi := &file_quorate_v1_archive_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SourceMarks) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SourceMarks) ProtoMessage() {}
+
+func (x *SourceMarks) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_archive_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SourceMarks.ProtoReflect.Descriptor instead.
+func (*SourceMarks) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *SourceMarks) GetCompactedOffset() uint64 {
+	if x != nil {
+		return x.CompactedOffset
+	}
+	return 0
+}
+
+func (x *SourceMarks) GetFreeingRounds() uint64 {
+	if x != nil {
+		return x.FreeingRounds
+	}
+	return 0
+}
+
 type ExportedRange struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	StartOffset uint64                 `protobuf:"varint,1,opt,name=start_offset,json=startOffset,proto3" json:"start_offset,omitempty"`
@@ -562,7 +681,7 @@ type ExportedRange struct {
 
 func (x *ExportedRange) Reset() {
 	*x = ExportedRange{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[6]
+	mi := &file_quorate_v1_archive_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -574,7 +693,7 @@ func (x *ExportedRange) String() string {
 func (*ExportedRange) ProtoMessage() {}
 
 func (x *ExportedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[6]
+	mi := &file_quorate_v1_archive_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -587,7 +706,7 @@ func (x *ExportedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportedRange.ProtoReflect.Descriptor instead.
 func (*ExportedRange) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{6}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ExportedRange) GetStartOffset() uint64 {
@@ -616,14 +735,19 @@ type ExportedBatch struct {
 	// As in `ReadResponse.Batch`.
 	Publishers []byte `protobuf:"bytes,5,opt,name=publishers,proto3" json:"publishers,omitempty"`
 	// Above 0: this is no batch, but a gap of that many offsets without records. An import needs feature level 4.
-	GapOffsets    uint64 `protobuf:"varint,6,opt,name=gap_offsets,json=gapOffsets,proto3" json:"gap_offsets,omitempty"`
+	GapOffsets uint64 `protobuf:"varint,6,opt,name=gap_offsets,json=gapOffsets,proto3" json:"gap_offsets,omitempty"`
+	// Instead of `batch`: batches of a rewritten log with their offsets and times (docs/internals/data-layout.md). An
+	// import needs feature level 4.
+	Block []byte `protobuf:"bytes,7,opt,name=block,proto3" json:"block,omitempty"`
+	// The number of offsets that `block` covers.
+	BlockOffsets  uint64 `protobuf:"varint,8,opt,name=block_offsets,json=blockOffsets,proto3" json:"block_offsets,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ExportedBatch) Reset() {
 	*x = ExportedBatch{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[7]
+	mi := &file_quorate_v1_archive_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -635,7 +759,7 @@ func (x *ExportedBatch) String() string {
 func (*ExportedBatch) ProtoMessage() {}
 
 func (x *ExportedBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[7]
+	mi := &file_quorate_v1_archive_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -648,7 +772,7 @@ func (x *ExportedBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportedBatch.ProtoReflect.Descriptor instead.
 func (*ExportedBatch) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{7}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ExportedBatch) GetBaseOffset() uint64 {
@@ -693,6 +817,20 @@ func (x *ExportedBatch) GetGapOffsets() uint64 {
 	return 0
 }
 
+func (x *ExportedBatch) GetBlock() []byte {
+	if x != nil {
+		return x.Block
+	}
+	return nil
+}
+
+func (x *ExportedBatch) GetBlockOffsets() uint64 {
+	if x != nil {
+		return x.BlockOffsets
+	}
+	return 0
+}
+
 type ImportMetadataRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Command       []byte                 `protobuf:"bytes,1,opt,name=command,proto3" json:"command,omitempty"`
@@ -702,7 +840,7 @@ type ImportMetadataRequest struct {
 
 func (x *ImportMetadataRequest) Reset() {
 	*x = ImportMetadataRequest{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[8]
+	mi := &file_quorate_v1_archive_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -714,7 +852,7 @@ func (x *ImportMetadataRequest) String() string {
 func (*ImportMetadataRequest) ProtoMessage() {}
 
 func (x *ImportMetadataRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[8]
+	mi := &file_quorate_v1_archive_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -727,7 +865,7 @@ func (x *ImportMetadataRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportMetadataRequest.ProtoReflect.Descriptor instead.
 func (*ImportMetadataRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{8}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ImportMetadataRequest) GetCommand() []byte {
@@ -748,7 +886,7 @@ type ImportMetadataResponse struct {
 
 func (x *ImportMetadataResponse) Reset() {
 	*x = ImportMetadataResponse{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[9]
+	mi := &file_quorate_v1_archive_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -760,7 +898,7 @@ func (x *ImportMetadataResponse) String() string {
 func (*ImportMetadataResponse) ProtoMessage() {}
 
 func (x *ImportMetadataResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[9]
+	mi := &file_quorate_v1_archive_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -773,7 +911,7 @@ func (x *ImportMetadataResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportMetadataResponse.ProtoReflect.Descriptor instead.
 func (*ImportMetadataResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{9}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ImportMetadataResponse) GetCaAwaitsRotation() bool {
@@ -797,6 +935,8 @@ type ImportPartitionRequest struct {
 	RemovedBeforeOffset *uint64 `protobuf:"varint,7,opt,name=removed_before_offset,json=removedBeforeOffset,proto3,oneof" json:"removed_before_offset,omitempty"`
 	// Exported positions, translated to this cluster's subscription ids. Empty: unchanged.
 	Positions []byte `protobuf:"bytes,4,opt,name=positions,proto3" json:"positions,omitempty"`
+	// Is stored for a mirror. Needs feature level 4.
+	Source *SourceMarks `protobuf:"bytes,9,opt,name=source,proto3" json:"source,omitempty"`
 	// Ends the import permanently. Can't be combined with the fields above.
 	Finish bool `protobuf:"varint,5,opt,name=finish,proto3" json:"finish,omitempty"`
 	// With `finish`: raises `append_offset` by this count, in the same step. Needs feature level 4.
@@ -807,7 +947,7 @@ type ImportPartitionRequest struct {
 
 func (x *ImportPartitionRequest) Reset() {
 	*x = ImportPartitionRequest{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[10]
+	mi := &file_quorate_v1_archive_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -819,7 +959,7 @@ func (x *ImportPartitionRequest) String() string {
 func (*ImportPartitionRequest) ProtoMessage() {}
 
 func (x *ImportPartitionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[10]
+	mi := &file_quorate_v1_archive_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -832,7 +972,7 @@ func (x *ImportPartitionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportPartitionRequest.ProtoReflect.Descriptor instead.
 func (*ImportPartitionRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{10}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ImportPartitionRequest) GetGroupId() uint64 {
@@ -877,6 +1017,13 @@ func (x *ImportPartitionRequest) GetPositions() []byte {
 	return nil
 }
 
+func (x *ImportPartitionRequest) GetSource() *SourceMarks {
+	if x != nil {
+		return x.Source
+	}
+	return nil
+}
+
 func (x *ImportPartitionRequest) GetFinish() bool {
 	if x != nil {
 		return x.Finish
@@ -899,7 +1046,7 @@ type ImportPartitionResponse struct {
 
 func (x *ImportPartitionResponse) Reset() {
 	*x = ImportPartitionResponse{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[11]
+	mi := &file_quorate_v1_archive_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -911,7 +1058,7 @@ func (x *ImportPartitionResponse) String() string {
 func (*ImportPartitionResponse) ProtoMessage() {}
 
 func (x *ImportPartitionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[11]
+	mi := &file_quorate_v1_archive_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -924,7 +1071,7 @@ func (x *ImportPartitionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportPartitionResponse.ProtoReflect.Descriptor instead.
 func (*ImportPartitionResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{11}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{12}
 }
 
 type ExportBlobRequest struct {
@@ -940,7 +1087,7 @@ type ExportBlobRequest struct {
 
 func (x *ExportBlobRequest) Reset() {
 	*x = ExportBlobRequest{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[12]
+	mi := &file_quorate_v1_archive_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -952,7 +1099,7 @@ func (x *ExportBlobRequest) String() string {
 func (*ExportBlobRequest) ProtoMessage() {}
 
 func (x *ExportBlobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[12]
+	mi := &file_quorate_v1_archive_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -965,7 +1112,7 @@ func (x *ExportBlobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportBlobRequest.ProtoReflect.Descriptor instead.
 func (*ExportBlobRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{12}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ExportBlobRequest) GetBlobId() string {
@@ -1001,7 +1148,7 @@ type ExportBlobResponse struct {
 
 func (x *ExportBlobResponse) Reset() {
 	*x = ExportBlobResponse{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[13]
+	mi := &file_quorate_v1_archive_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1013,7 +1160,7 @@ func (x *ExportBlobResponse) String() string {
 func (*ExportBlobResponse) ProtoMessage() {}
 
 func (x *ExportBlobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[13]
+	mi := &file_quorate_v1_archive_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1026,7 +1173,7 @@ func (x *ExportBlobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportBlobResponse.ProtoReflect.Descriptor instead.
 func (*ExportBlobResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{13}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ExportBlobResponse) GetParts() []string {
@@ -1060,7 +1207,7 @@ type ImportBlobRequest struct {
 
 func (x *ImportBlobRequest) Reset() {
 	*x = ImportBlobRequest{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[14]
+	mi := &file_quorate_v1_archive_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1072,7 +1219,7 @@ func (x *ImportBlobRequest) String() string {
 func (*ImportBlobRequest) ProtoMessage() {}
 
 func (x *ImportBlobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[14]
+	mi := &file_quorate_v1_archive_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1085,7 +1232,7 @@ func (x *ImportBlobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportBlobRequest.ProtoReflect.Descriptor instead.
 func (*ImportBlobRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{14}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ImportBlobRequest) GetTopicId() uint64 {
@@ -1133,7 +1280,7 @@ type ImportBlobResponse struct {
 
 func (x *ImportBlobResponse) Reset() {
 	*x = ImportBlobResponse{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[15]
+	mi := &file_quorate_v1_archive_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1145,7 +1292,7 @@ func (x *ImportBlobResponse) String() string {
 func (*ImportBlobResponse) ProtoMessage() {}
 
 func (x *ImportBlobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[15]
+	mi := &file_quorate_v1_archive_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1158,7 +1305,7 @@ func (x *ImportBlobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportBlobResponse.ProtoReflect.Descriptor instead.
 func (*ImportBlobResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{15}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ImportBlobResponse) GetComplete() bool {
@@ -1182,7 +1329,7 @@ type RecordBackupRequest struct {
 
 func (x *RecordBackupRequest) Reset() {
 	*x = RecordBackupRequest{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[16]
+	mi := &file_quorate_v1_archive_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1194,7 +1341,7 @@ func (x *RecordBackupRequest) String() string {
 func (*RecordBackupRequest) ProtoMessage() {}
 
 func (x *RecordBackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[16]
+	mi := &file_quorate_v1_archive_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1207,7 +1354,7 @@ func (x *RecordBackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordBackupRequest.ProtoReflect.Descriptor instead.
 func (*RecordBackupRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{16}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *RecordBackupRequest) GetTimeMs() uint64 {
@@ -1239,7 +1386,7 @@ type RecordBackupResponse struct {
 
 func (x *RecordBackupResponse) Reset() {
 	*x = RecordBackupResponse{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[17]
+	mi := &file_quorate_v1_archive_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1251,7 +1398,7 @@ func (x *RecordBackupResponse) String() string {
 func (*RecordBackupResponse) ProtoMessage() {}
 
 func (x *RecordBackupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[17]
+	mi := &file_quorate_v1_archive_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1264,7 +1411,7 @@ func (x *RecordBackupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordBackupResponse.ProtoReflect.Descriptor instead.
 func (*RecordBackupResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{17}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{18}
 }
 
 type ExportGroupOffsetsRequest struct {
@@ -1281,7 +1428,7 @@ type ExportGroupOffsetsRequest struct {
 
 func (x *ExportGroupOffsetsRequest) Reset() {
 	*x = ExportGroupOffsetsRequest{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[18]
+	mi := &file_quorate_v1_archive_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1293,7 +1440,7 @@ func (x *ExportGroupOffsetsRequest) String() string {
 func (*ExportGroupOffsetsRequest) ProtoMessage() {}
 
 func (x *ExportGroupOffsetsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[18]
+	mi := &file_quorate_v1_archive_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1306,7 +1453,7 @@ func (x *ExportGroupOffsetsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportGroupOffsetsRequest.ProtoReflect.Descriptor instead.
 func (*ExportGroupOffsetsRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{18}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ExportGroupOffsetsRequest) GetCoordinator() uint32 {
@@ -1350,7 +1497,7 @@ type ExportGroupOffsetsResponse struct {
 
 func (x *ExportGroupOffsetsResponse) Reset() {
 	*x = ExportGroupOffsetsResponse{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[19]
+	mi := &file_quorate_v1_archive_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1362,7 +1509,7 @@ func (x *ExportGroupOffsetsResponse) String() string {
 func (*ExportGroupOffsetsResponse) ProtoMessage() {}
 
 func (x *ExportGroupOffsetsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[19]
+	mi := &file_quorate_v1_archive_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1375,7 +1522,7 @@ func (x *ExportGroupOffsetsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportGroupOffsetsResponse.ProtoReflect.Descriptor instead.
 func (*ExportGroupOffsetsResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{19}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ExportGroupOffsetsResponse) GetCoordinators() uint32 {
@@ -1410,7 +1557,7 @@ type ExportedGroupOffsets struct {
 
 func (x *ExportedGroupOffsets) Reset() {
 	*x = ExportedGroupOffsets{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[20]
+	mi := &file_quorate_v1_archive_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1422,7 +1569,7 @@ func (x *ExportedGroupOffsets) String() string {
 func (*ExportedGroupOffsets) ProtoMessage() {}
 
 func (x *ExportedGroupOffsets) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[20]
+	mi := &file_quorate_v1_archive_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1435,7 +1582,7 @@ func (x *ExportedGroupOffsets) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportedGroupOffsets.ProtoReflect.Descriptor instead.
 func (*ExportedGroupOffsets) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{20}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ExportedGroupOffsets) GetGroup() string {
@@ -1465,7 +1612,7 @@ type ExportedOffset struct {
 
 func (x *ExportedOffset) Reset() {
 	*x = ExportedOffset{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[21]
+	mi := &file_quorate_v1_archive_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1477,7 +1624,7 @@ func (x *ExportedOffset) String() string {
 func (*ExportedOffset) ProtoMessage() {}
 
 func (x *ExportedOffset) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[21]
+	mi := &file_quorate_v1_archive_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1490,7 +1637,7 @@ func (x *ExportedOffset) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportedOffset.ProtoReflect.Descriptor instead.
 func (*ExportedOffset) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{21}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ExportedOffset) GetTopicId() uint64 {
@@ -1534,7 +1681,7 @@ type ImportGroupOffsetsRequest struct {
 
 func (x *ImportGroupOffsetsRequest) Reset() {
 	*x = ImportGroupOffsetsRequest{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[22]
+	mi := &file_quorate_v1_archive_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1546,7 +1693,7 @@ func (x *ImportGroupOffsetsRequest) String() string {
 func (*ImportGroupOffsetsRequest) ProtoMessage() {}
 
 func (x *ImportGroupOffsetsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[22]
+	mi := &file_quorate_v1_archive_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1559,7 +1706,7 @@ func (x *ImportGroupOffsetsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportGroupOffsetsRequest.ProtoReflect.Descriptor instead.
 func (*ImportGroupOffsetsRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{22}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ImportGroupOffsetsRequest) GetGroup() string {
@@ -1591,7 +1738,7 @@ type ImportGroupOffsetsResponse struct {
 
 func (x *ImportGroupOffsetsResponse) Reset() {
 	*x = ImportGroupOffsetsResponse{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[23]
+	mi := &file_quorate_v1_archive_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1603,7 +1750,7 @@ func (x *ImportGroupOffsetsResponse) String() string {
 func (*ImportGroupOffsetsResponse) ProtoMessage() {}
 
 func (x *ImportGroupOffsetsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[23]
+	mi := &file_quorate_v1_archive_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1616,7 +1763,7 @@ func (x *ImportGroupOffsetsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportGroupOffsetsResponse.ProtoReflect.Descriptor instead.
 func (*ImportGroupOffsetsResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{23}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{24}
 }
 
 var File_quorate_v1_archive_proto protoreflect.FileDescriptor
@@ -1629,7 +1776,7 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"\vwith_access\x18\x01 \x01(\bR\n" +
 	"withAccess\x12\x17\n" +
 	"\awith_ca\x18\x02 \x01(\bR\x06withCa\x12!\n" +
-	"\freads_owners\x18\x03 \x01(\bR\vreadsOwners\"\xcf\x03\n" +
+	"\freads_owners\x18\x03 \x01(\bR\vreadsOwners\"\xfa\x03\n" +
 	"\x16ExportMetadataResponse\x12\x1f\n" +
 	"\vcluster_map\x18\x01 \x01(\fR\n" +
 	"clusterMap\x12\x17\n" +
@@ -1642,14 +1789,15 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"\fkafka_topics\x18\x14 \x01(\fR\vkafkaTopics\x123\n" +
 	"\x15subscription_settings\x18\x15 \x01(\fR\x14subscriptionSettings\x12\x16\n" +
 	"\x06owners\x18\x16 \x01(\fR\x06owners\x12)\n" +
-	"\x0ehas_blob_store\x18\x17 \x01(\bH\x00R\fhasBlobStore\x88\x01\x01B\x11\n" +
+	"\x0ehas_blob_store\x18\x17 \x01(\bH\x00R\fhasBlobStore\x88\x01\x01\x12)\n" +
+	"\x10cleanup_settings\x18\x18 \x01(\fR\x0fcleanupSettingsB\x11\n" +
 	"\x0f_has_blob_store\"H\n" +
 	"\x0eExportedWindow\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\x04R\atopicId\x12\x1b\n" +
 	"\twindow_ms\x18\x02 \x01(\x04R\bwindowMs\"J\n" +
 	"\x14CertificateAuthority\x12 \n" +
 	"\vcertificate\x18\x01 \x01(\fR\vcertificate\x12\x10\n" +
-	"\x03key\x18\x02 \x01(\fR\x03key\"\x99\x02\n" +
+	"\x03key\x18\x02 \x01(\fR\x03key\"\xf0\x02\n" +
 	"\x16ExportPartitionRequest\x12\x19\n" +
 	"\bgroup_id\x18\x01 \x01(\x04R\agroupId\x12$\n" +
 	"\vfrom_offset\x18\x02 \x01(\x04H\x00R\n" +
@@ -1660,8 +1808,10 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"\x13reads_kafka_batches\x18\x05 \x01(\bR\x11readsKafkaBatches\x12\x1d\n" +
 	"\n" +
 	"reads_gaps\x18\x06 \x01(\bR\treadsGaps\x12 \n" +
-	"\vuncommitted\x18\a \x01(\bR\vuncommittedB\x0e\n" +
-	"\f_from_offset\"\x99\x04\n" +
+	"\vuncommitted\x18\a \x01(\bR\vuncommitted\x12!\n" +
+	"\freads_blocks\x18\b \x01(\bR\vreadsBlocks\x122\n" +
+	"\x15seen_compacted_offset\x18\t \x01(\x04R\x13seenCompactedOffsetB\x0e\n" +
+	"\f_from_offset\"\xbc\x05\n" +
 	"\x17ExportPartitionResponse\x12(\n" +
 	"\x10log_start_offset\x18\x01 \x01(\x04R\x0elogStartOffset\x12\x1d\n" +
 	"\n" +
@@ -1676,13 +1826,22 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"\rappend_offset\x18\t \x01(\x04H\x01R\fappendOffset\x88\x01\x01\x122\n" +
 	"\x15removed_before_offset\x18\n" +
 	" \x01(\x04R\x13removedBeforeOffset\x12F\n" +
-	"\x11open_transactions\x18\v \x03(\v2\x19.quorate.v1.ExportedRangeR\x10openTransactionsB\x19\n" +
+	"\x11open_transactions\x18\v \x03(\v2\x19.quorate.v1.ExportedRangeR\x10openTransactions\x12\x1e\n" +
+	"\n" +
+	"generation\x18\f \x01(\x04R\n" +
+	"generation\x12)\n" +
+	"\x10compacted_offset\x18\r \x01(\x04R\x0fcompactedOffset\x12%\n" +
+	"\x0efreeing_rounds\x18\x0e \x01(\x04R\rfreeingRounds\x12/\n" +
+	"\x06source\x18\x0f \x01(\v2\x17.quorate.v1.SourceMarksR\x06sourceB\x19\n" +
 	"\x17_uncommitted_end_offsetB\x10\n" +
-	"\x0e_append_offset\"Q\n" +
+	"\x0e_append_offset\"_\n" +
+	"\vSourceMarks\x12)\n" +
+	"\x10compacted_offset\x18\x01 \x01(\x04R\x0fcompactedOffset\x12%\n" +
+	"\x0efreeing_rounds\x18\x02 \x01(\x04R\rfreeingRounds\"Q\n" +
 	"\rExportedRange\x12!\n" +
 	"\fstart_offset\x18\x01 \x01(\x04R\vstartOffset\x12\x1d\n" +
 	"\n" +
-	"end_offset\x18\x02 \x01(\x04R\tendOffset\"\xc9\x01\n" +
+	"end_offset\x18\x02 \x01(\x04R\tendOffset\"\x84\x02\n" +
 	"\rExportedBatch\x12\x1f\n" +
 	"\vbase_offset\x18\x01 \x01(\x04R\n" +
 	"baseOffset\x12\x1f\n" +
@@ -1695,18 +1854,21 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"publishers\x18\x05 \x01(\fR\n" +
 	"publishers\x12\x1f\n" +
 	"\vgap_offsets\x18\x06 \x01(\x04R\n" +
-	"gapOffsets\"1\n" +
+	"gapOffsets\x12\x14\n" +
+	"\x05block\x18\a \x01(\fR\x05block\x12#\n" +
+	"\rblock_offsets\x18\b \x01(\x04R\fblockOffsets\"1\n" +
 	"\x15ImportMetadataRequest\x12\x18\n" +
 	"\acommand\x18\x01 \x01(\fR\acommand\"F\n" +
 	"\x16ImportMetadataResponse\x12,\n" +
-	"\x12ca_awaits_rotation\x18\x01 \x01(\bR\x10caAwaitsRotation\"\x8f\x03\n" +
+	"\x12ca_awaits_rotation\x18\x01 \x01(\bR\x10caAwaitsRotation\"\xc0\x03\n" +
 	"\x16ImportPartitionRequest\x12\x19\n" +
 	"\bgroup_id\x18\x01 \x01(\x04R\agroupId\x12&\n" +
 	"\fstart_offset\x18\x02 \x01(\x04H\x00R\vstartOffset\x88\x01\x01\x123\n" +
 	"\abatches\x18\x03 \x03(\v2\x19.quorate.v1.ExportedBatchR\abatches\x12(\n" +
 	"\rappend_offset\x18\x06 \x01(\x04H\x01R\fappendOffset\x88\x01\x01\x127\n" +
 	"\x15removed_before_offset\x18\a \x01(\x04H\x02R\x13removedBeforeOffset\x88\x01\x01\x12\x1c\n" +
-	"\tpositions\x18\x04 \x01(\fR\tpositions\x12\x16\n" +
+	"\tpositions\x18\x04 \x01(\fR\tpositions\x12/\n" +
+	"\x06source\x18\t \x01(\v2\x17.quorate.v1.SourceMarksR\x06source\x12\x16\n" +
 	"\x06finish\x18\x05 \x01(\bR\x06finish\x12'\n" +
 	"\x0fskipped_offsets\x18\b \x01(\x04R\x0eskippedOffsetsB\x0f\n" +
 	"\r_start_offsetB\x10\n" +
@@ -1785,7 +1947,7 @@ func file_quorate_v1_archive_proto_rawDescGZIP() []byte {
 	return file_quorate_v1_archive_proto_rawDescData
 }
 
-var file_quorate_v1_archive_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
+var file_quorate_v1_archive_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
 var file_quorate_v1_archive_proto_goTypes = []any{
 	(*ExportMetadataRequest)(nil),      // 0: quorate.v1.ExportMetadataRequest
 	(*ExportMetadataResponse)(nil),     // 1: quorate.v1.ExportMetadataResponse
@@ -1793,58 +1955,61 @@ var file_quorate_v1_archive_proto_goTypes = []any{
 	(*CertificateAuthority)(nil),       // 3: quorate.v1.CertificateAuthority
 	(*ExportPartitionRequest)(nil),     // 4: quorate.v1.ExportPartitionRequest
 	(*ExportPartitionResponse)(nil),    // 5: quorate.v1.ExportPartitionResponse
-	(*ExportedRange)(nil),              // 6: quorate.v1.ExportedRange
-	(*ExportedBatch)(nil),              // 7: quorate.v1.ExportedBatch
-	(*ImportMetadataRequest)(nil),      // 8: quorate.v1.ImportMetadataRequest
-	(*ImportMetadataResponse)(nil),     // 9: quorate.v1.ImportMetadataResponse
-	(*ImportPartitionRequest)(nil),     // 10: quorate.v1.ImportPartitionRequest
-	(*ImportPartitionResponse)(nil),    // 11: quorate.v1.ImportPartitionResponse
-	(*ExportBlobRequest)(nil),          // 12: quorate.v1.ExportBlobRequest
-	(*ExportBlobResponse)(nil),         // 13: quorate.v1.ExportBlobResponse
-	(*ImportBlobRequest)(nil),          // 14: quorate.v1.ImportBlobRequest
-	(*ImportBlobResponse)(nil),         // 15: quorate.v1.ImportBlobResponse
-	(*RecordBackupRequest)(nil),        // 16: quorate.v1.RecordBackupRequest
-	(*RecordBackupResponse)(nil),       // 17: quorate.v1.RecordBackupResponse
-	(*ExportGroupOffsetsRequest)(nil),  // 18: quorate.v1.ExportGroupOffsetsRequest
-	(*ExportGroupOffsetsResponse)(nil), // 19: quorate.v1.ExportGroupOffsetsResponse
-	(*ExportedGroupOffsets)(nil),       // 20: quorate.v1.ExportedGroupOffsets
-	(*ExportedOffset)(nil),             // 21: quorate.v1.ExportedOffset
-	(*ImportGroupOffsetsRequest)(nil),  // 22: quorate.v1.ImportGroupOffsetsRequest
-	(*ImportGroupOffsetsResponse)(nil), // 23: quorate.v1.ImportGroupOffsetsResponse
+	(*SourceMarks)(nil),                // 6: quorate.v1.SourceMarks
+	(*ExportedRange)(nil),              // 7: quorate.v1.ExportedRange
+	(*ExportedBatch)(nil),              // 8: quorate.v1.ExportedBatch
+	(*ImportMetadataRequest)(nil),      // 9: quorate.v1.ImportMetadataRequest
+	(*ImportMetadataResponse)(nil),     // 10: quorate.v1.ImportMetadataResponse
+	(*ImportPartitionRequest)(nil),     // 11: quorate.v1.ImportPartitionRequest
+	(*ImportPartitionResponse)(nil),    // 12: quorate.v1.ImportPartitionResponse
+	(*ExportBlobRequest)(nil),          // 13: quorate.v1.ExportBlobRequest
+	(*ExportBlobResponse)(nil),         // 14: quorate.v1.ExportBlobResponse
+	(*ImportBlobRequest)(nil),          // 15: quorate.v1.ImportBlobRequest
+	(*ImportBlobResponse)(nil),         // 16: quorate.v1.ImportBlobResponse
+	(*RecordBackupRequest)(nil),        // 17: quorate.v1.RecordBackupRequest
+	(*RecordBackupResponse)(nil),       // 18: quorate.v1.RecordBackupResponse
+	(*ExportGroupOffsetsRequest)(nil),  // 19: quorate.v1.ExportGroupOffsetsRequest
+	(*ExportGroupOffsetsResponse)(nil), // 20: quorate.v1.ExportGroupOffsetsResponse
+	(*ExportedGroupOffsets)(nil),       // 21: quorate.v1.ExportedGroupOffsets
+	(*ExportedOffset)(nil),             // 22: quorate.v1.ExportedOffset
+	(*ImportGroupOffsetsRequest)(nil),  // 23: quorate.v1.ImportGroupOffsetsRequest
+	(*ImportGroupOffsetsResponse)(nil), // 24: quorate.v1.ImportGroupOffsetsResponse
 }
 var file_quorate_v1_archive_proto_depIdxs = []int32{
 	3,  // 0: quorate.v1.ExportMetadataResponse.ca:type_name -> quorate.v1.CertificateAuthority
 	2,  // 1: quorate.v1.ExportMetadataResponse.deduplication_windows:type_name -> quorate.v1.ExportedWindow
-	7,  // 2: quorate.v1.ExportPartitionResponse.batches:type_name -> quorate.v1.ExportedBatch
-	6,  // 3: quorate.v1.ExportPartitionResponse.open_transactions:type_name -> quorate.v1.ExportedRange
-	7,  // 4: quorate.v1.ImportPartitionRequest.batches:type_name -> quorate.v1.ExportedBatch
-	20, // 5: quorate.v1.ExportGroupOffsetsResponse.groups:type_name -> quorate.v1.ExportedGroupOffsets
-	21, // 6: quorate.v1.ExportedGroupOffsets.offsets:type_name -> quorate.v1.ExportedOffset
-	21, // 7: quorate.v1.ImportGroupOffsetsRequest.offsets:type_name -> quorate.v1.ExportedOffset
-	21, // 8: quorate.v1.ImportGroupOffsetsRequest.removed:type_name -> quorate.v1.ExportedOffset
-	0,  // 9: quorate.v1.ArchiveService.ExportMetadata:input_type -> quorate.v1.ExportMetadataRequest
-	4,  // 10: quorate.v1.ArchiveService.ExportPartition:input_type -> quorate.v1.ExportPartitionRequest
-	8,  // 11: quorate.v1.ArchiveService.ImportMetadata:input_type -> quorate.v1.ImportMetadataRequest
-	10, // 12: quorate.v1.ArchiveService.ImportPartition:input_type -> quorate.v1.ImportPartitionRequest
-	18, // 13: quorate.v1.ArchiveService.ExportGroupOffsets:input_type -> quorate.v1.ExportGroupOffsetsRequest
-	22, // 14: quorate.v1.ArchiveService.ImportGroupOffsets:input_type -> quorate.v1.ImportGroupOffsetsRequest
-	12, // 15: quorate.v1.ArchiveService.ExportBlob:input_type -> quorate.v1.ExportBlobRequest
-	14, // 16: quorate.v1.ArchiveService.ImportBlob:input_type -> quorate.v1.ImportBlobRequest
-	16, // 17: quorate.v1.ArchiveService.RecordBackup:input_type -> quorate.v1.RecordBackupRequest
-	1,  // 18: quorate.v1.ArchiveService.ExportMetadata:output_type -> quorate.v1.ExportMetadataResponse
-	5,  // 19: quorate.v1.ArchiveService.ExportPartition:output_type -> quorate.v1.ExportPartitionResponse
-	9,  // 20: quorate.v1.ArchiveService.ImportMetadata:output_type -> quorate.v1.ImportMetadataResponse
-	11, // 21: quorate.v1.ArchiveService.ImportPartition:output_type -> quorate.v1.ImportPartitionResponse
-	19, // 22: quorate.v1.ArchiveService.ExportGroupOffsets:output_type -> quorate.v1.ExportGroupOffsetsResponse
-	23, // 23: quorate.v1.ArchiveService.ImportGroupOffsets:output_type -> quorate.v1.ImportGroupOffsetsResponse
-	13, // 24: quorate.v1.ArchiveService.ExportBlob:output_type -> quorate.v1.ExportBlobResponse
-	15, // 25: quorate.v1.ArchiveService.ImportBlob:output_type -> quorate.v1.ImportBlobResponse
-	17, // 26: quorate.v1.ArchiveService.RecordBackup:output_type -> quorate.v1.RecordBackupResponse
-	18, // [18:27] is the sub-list for method output_type
-	9,  // [9:18] is the sub-list for method input_type
-	9,  // [9:9] is the sub-list for extension type_name
-	9,  // [9:9] is the sub-list for extension extendee
-	0,  // [0:9] is the sub-list for field type_name
+	8,  // 2: quorate.v1.ExportPartitionResponse.batches:type_name -> quorate.v1.ExportedBatch
+	7,  // 3: quorate.v1.ExportPartitionResponse.open_transactions:type_name -> quorate.v1.ExportedRange
+	6,  // 4: quorate.v1.ExportPartitionResponse.source:type_name -> quorate.v1.SourceMarks
+	8,  // 5: quorate.v1.ImportPartitionRequest.batches:type_name -> quorate.v1.ExportedBatch
+	6,  // 6: quorate.v1.ImportPartitionRequest.source:type_name -> quorate.v1.SourceMarks
+	21, // 7: quorate.v1.ExportGroupOffsetsResponse.groups:type_name -> quorate.v1.ExportedGroupOffsets
+	22, // 8: quorate.v1.ExportedGroupOffsets.offsets:type_name -> quorate.v1.ExportedOffset
+	22, // 9: quorate.v1.ImportGroupOffsetsRequest.offsets:type_name -> quorate.v1.ExportedOffset
+	22, // 10: quorate.v1.ImportGroupOffsetsRequest.removed:type_name -> quorate.v1.ExportedOffset
+	0,  // 11: quorate.v1.ArchiveService.ExportMetadata:input_type -> quorate.v1.ExportMetadataRequest
+	4,  // 12: quorate.v1.ArchiveService.ExportPartition:input_type -> quorate.v1.ExportPartitionRequest
+	9,  // 13: quorate.v1.ArchiveService.ImportMetadata:input_type -> quorate.v1.ImportMetadataRequest
+	11, // 14: quorate.v1.ArchiveService.ImportPartition:input_type -> quorate.v1.ImportPartitionRequest
+	19, // 15: quorate.v1.ArchiveService.ExportGroupOffsets:input_type -> quorate.v1.ExportGroupOffsetsRequest
+	23, // 16: quorate.v1.ArchiveService.ImportGroupOffsets:input_type -> quorate.v1.ImportGroupOffsetsRequest
+	13, // 17: quorate.v1.ArchiveService.ExportBlob:input_type -> quorate.v1.ExportBlobRequest
+	15, // 18: quorate.v1.ArchiveService.ImportBlob:input_type -> quorate.v1.ImportBlobRequest
+	17, // 19: quorate.v1.ArchiveService.RecordBackup:input_type -> quorate.v1.RecordBackupRequest
+	1,  // 20: quorate.v1.ArchiveService.ExportMetadata:output_type -> quorate.v1.ExportMetadataResponse
+	5,  // 21: quorate.v1.ArchiveService.ExportPartition:output_type -> quorate.v1.ExportPartitionResponse
+	10, // 22: quorate.v1.ArchiveService.ImportMetadata:output_type -> quorate.v1.ImportMetadataResponse
+	12, // 23: quorate.v1.ArchiveService.ImportPartition:output_type -> quorate.v1.ImportPartitionResponse
+	20, // 24: quorate.v1.ArchiveService.ExportGroupOffsets:output_type -> quorate.v1.ExportGroupOffsetsResponse
+	24, // 25: quorate.v1.ArchiveService.ImportGroupOffsets:output_type -> quorate.v1.ImportGroupOffsetsResponse
+	14, // 26: quorate.v1.ArchiveService.ExportBlob:output_type -> quorate.v1.ExportBlobResponse
+	16, // 27: quorate.v1.ArchiveService.ImportBlob:output_type -> quorate.v1.ImportBlobResponse
+	18, // 28: quorate.v1.ArchiveService.RecordBackup:output_type -> quorate.v1.RecordBackupResponse
+	20, // [20:29] is the sub-list for method output_type
+	11, // [11:20] is the sub-list for method input_type
+	11, // [11:11] is the sub-list for extension type_name
+	11, // [11:11] is the sub-list for extension extendee
+	0,  // [0:11] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_archive_proto_init() }
@@ -1855,17 +2020,17 @@ func file_quorate_v1_archive_proto_init() {
 	file_quorate_v1_archive_proto_msgTypes[1].OneofWrappers = []any{}
 	file_quorate_v1_archive_proto_msgTypes[4].OneofWrappers = []any{}
 	file_quorate_v1_archive_proto_msgTypes[5].OneofWrappers = []any{}
-	file_quorate_v1_archive_proto_msgTypes[10].OneofWrappers = []any{}
-	file_quorate_v1_archive_proto_msgTypes[14].OneofWrappers = []any{}
-	file_quorate_v1_archive_proto_msgTypes[16].OneofWrappers = []any{}
-	file_quorate_v1_archive_proto_msgTypes[18].OneofWrappers = []any{}
+	file_quorate_v1_archive_proto_msgTypes[11].OneofWrappers = []any{}
+	file_quorate_v1_archive_proto_msgTypes[15].OneofWrappers = []any{}
+	file_quorate_v1_archive_proto_msgTypes[17].OneofWrappers = []any{}
+	file_quorate_v1_archive_proto_msgTypes[19].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorate_v1_archive_proto_rawDesc), len(file_quorate_v1_archive_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   24,
+			NumMessages:   25,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

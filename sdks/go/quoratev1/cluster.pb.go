@@ -10,6 +10,8 @@ import (
 	_ "google.golang.org/genproto/googleapis/api/annotations"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
+	durationpb "google.golang.org/protobuf/types/known/durationpb"
+	timestamppb "google.golang.org/protobuf/types/known/timestamppb"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
@@ -1926,12 +1928,297 @@ func (x *DeleteDivergedCopiesResponse) GetDeleted() uint32 {
 	return 0
 }
 
+type EraseClusterRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Also erases at this interval from now on: 1 minute to 10 years. 0: no longer. Absent: unchanged.
+	Every         *durationpb.Duration `protobuf:"bytes,1,opt,name=every,proto3" json:"every,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EraseClusterRequest) Reset() {
+	*x = EraseClusterRequest{}
+	mi := &file_quorate_v1_cluster_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EraseClusterRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EraseClusterRequest) ProtoMessage() {}
+
+func (x *EraseClusterRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_cluster_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EraseClusterRequest.ProtoReflect.Descriptor instead.
+func (*EraseClusterRequest) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{30}
+}
+
+func (x *EraseClusterRequest) GetEvery() *durationpb.Duration {
+	if x != nil {
+		return x.Every
+	}
+	return nil
+}
+
+type EraseClusterResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The erasure is complete at a node once `NodeErasure.erased` has reached this number.
+	Number        uint64 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EraseClusterResponse) Reset() {
+	*x = EraseClusterResponse{}
+	mi := &file_quorate_v1_cluster_proto_msgTypes[31]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EraseClusterResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EraseClusterResponse) ProtoMessage() {}
+
+func (x *EraseClusterResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_cluster_proto_msgTypes[31]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EraseClusterResponse.ProtoReflect.Descriptor instead.
+func (*EraseClusterResponse) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{31}
+}
+
+func (x *EraseClusterResponse) GetNumber() uint64 {
+	if x != nil {
+		return x.Number
+	}
+	return 0
+}
+
+type GetErasureRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetErasureRequest) Reset() {
+	*x = GetErasureRequest{}
+	mi := &file_quorate_v1_cluster_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetErasureRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetErasureRequest) ProtoMessage() {}
+
+func (x *GetErasureRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_cluster_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetErasureRequest.ProtoReflect.Descriptor instead.
+func (*GetErasureRequest) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{32}
+}
+
+type GetErasureResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Counts the erasures. 0: there was none.
+	Number      uint64                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
+	RequestTime *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=request_time,json=requestTime,proto3" json:"request_time,omitempty"`
+	// Absent: there are no regular erasures.
+	Every         *durationpb.Duration `protobuf:"bytes,3,opt,name=every,proto3" json:"every,omitempty"`
+	Nodes         []*NodeErasure       `protobuf:"bytes,4,rep,name=nodes,proto3" json:"nodes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetErasureResponse) Reset() {
+	*x = GetErasureResponse{}
+	mi := &file_quorate_v1_cluster_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetErasureResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetErasureResponse) ProtoMessage() {}
+
+func (x *GetErasureResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_cluster_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetErasureResponse.ProtoReflect.Descriptor instead.
+func (*GetErasureResponse) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{33}
+}
+
+func (x *GetErasureResponse) GetNumber() uint64 {
+	if x != nil {
+		return x.Number
+	}
+	return 0
+}
+
+func (x *GetErasureResponse) GetRequestTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.RequestTime
+	}
+	return nil
+}
+
+func (x *GetErasureResponse) GetEvery() *durationpb.Duration {
+	if x != nil {
+		return x.Every
+	}
+	return nil
+}
+
+func (x *GetErasureResponse) GetNodes() []*NodeErasure {
+	if x != nil {
+		return x.Nodes
+	}
+	return nil
+}
+
+type NodeErasure struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	NodeId uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// False: the other fields are unknown.
+	Answers bool `protobuf:"varint,2,opt,name=answers,proto3" json:"answers,omitempty"`
+	// No file of the node holds a message that was deleted before the erasure with this number.
+	Erased uint64 `protobuf:"varint,3,opt,name=erased,proto3" json:"erased,omitempty"`
+	// The node's replicas are rewritten for the erasure with this number.
+	Prepared uint64 `protobuf:"varint,4,opt,name=prepared,proto3" json:"prepared,omitempty"`
+	// What the node does or waits for, as a clause. Empty: it is done.
+	Activity string `protobuf:"bytes,5,opt,name=activity,proto3" json:"activity,omitempty"`
+	// Up to 20 compacted partitions, as `TOPIC/INDEX`, that keep replaced messages because compaction had to wait.
+	UncompactedPartitions []string `protobuf:"bytes,6,rep,name=uncompacted_partitions,json=uncompactedPartitions,proto3" json:"uncompacted_partitions,omitempty"`
+	unknownFields         protoimpl.UnknownFields
+	sizeCache             protoimpl.SizeCache
+}
+
+func (x *NodeErasure) Reset() {
+	*x = NodeErasure{}
+	mi := &file_quorate_v1_cluster_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *NodeErasure) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*NodeErasure) ProtoMessage() {}
+
+func (x *NodeErasure) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_cluster_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use NodeErasure.ProtoReflect.Descriptor instead.
+func (*NodeErasure) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *NodeErasure) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+func (x *NodeErasure) GetAnswers() bool {
+	if x != nil {
+		return x.Answers
+	}
+	return false
+}
+
+func (x *NodeErasure) GetErased() uint64 {
+	if x != nil {
+		return x.Erased
+	}
+	return 0
+}
+
+func (x *NodeErasure) GetPrepared() uint64 {
+	if x != nil {
+		return x.Prepared
+	}
+	return 0
+}
+
+func (x *NodeErasure) GetActivity() string {
+	if x != nil {
+		return x.Activity
+	}
+	return ""
+}
+
+func (x *NodeErasure) GetUncompactedPartitions() []string {
+	if x != nil {
+		return x.UncompactedPartitions
+	}
+	return nil
+}
+
 var File_quorate_v1_cluster_proto protoreflect.FileDescriptor
 
 const file_quorate_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"\x18quorate/v1/cluster.proto\x12\n" +
-	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x19quorate/v1/forecast.proto\"\x13\n" +
+	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19quorate/v1/forecast.proto\"\x13\n" +
 	"\x11GetClusterRequest\"F\n" +
 	"\x12GetClusterResponse\x120\n" +
 	"\acluster\x18\x01 \x01(\v2\x16.quorate.v1.ClusterMapR\acluster\"h\n" +
@@ -2086,7 +2373,24 @@ const file_quorate_v1_cluster_proto_rawDesc = "" +
 	"\x1bDeleteDivergedCopiesRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"8\n" +
 	"\x1cDeleteDivergedCopiesResponse\x12\x18\n" +
-	"\adeleted\x18\x01 \x01(\rR\adeleted2\xab\t\n" +
+	"\adeleted\x18\x01 \x01(\rR\adeleted\"F\n" +
+	"\x13EraseClusterRequest\x12/\n" +
+	"\x05every\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x05every\".\n" +
+	"\x14EraseClusterResponse\x12\x16\n" +
+	"\x06number\x18\x01 \x01(\x04R\x06number\"\x13\n" +
+	"\x11GetErasureRequest\"\xcb\x01\n" +
+	"\x12GetErasureResponse\x12\x16\n" +
+	"\x06number\x18\x01 \x01(\x04R\x06number\x12=\n" +
+	"\frequest_time\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\vrequestTime\x12/\n" +
+	"\x05every\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x05every\x12-\n" +
+	"\x05nodes\x18\x04 \x03(\v2\x17.quorate.v1.NodeErasureR\x05nodes\"\xc7\x01\n" +
+	"\vNodeErasure\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
+	"\aanswers\x18\x02 \x01(\bR\aanswers\x12\x16\n" +
+	"\x06erased\x18\x03 \x01(\x04R\x06erased\x12\x1a\n" +
+	"\bprepared\x18\x04 \x01(\x04R\bprepared\x12\x1a\n" +
+	"\bactivity\x18\x05 \x01(\tR\bactivity\x125\n" +
+	"\x16uncompacted_partitions\x18\x06 \x03(\tR\x15uncompactedPartitions2\x86\v\n" +
 	"\x0eClusterService\x12`\n" +
 	"\n" +
 	"GetCluster\x12\x1d.quorate.v1.GetClusterRequest\x1a\x1e.quorate.v1.GetClusterResponse\"\x13\x82\xd3\xe4\x93\x02\r\x12\v/v1/cluster\x12n\n" +
@@ -2094,7 +2398,10 @@ const file_quorate_v1_cluster_proto_rawDesc = "" +
 	"\x0eTransferLeader\x12!.quorate.v1.TransferLeaderRequest\x1a\".quorate.v1.TransferLeaderResponse\"C\x82\xd3\xe4\x93\x02=:\x01*\"8/v1/topics/{topic}/partitions/{partition}:transferLeader\x12d\n" +
 	"\tGetStatus\x12\x1c.quorate.v1.GetStatusRequest\x1a\x1d.quorate.v1.GetStatusResponse\"\x1a\x82\xd3\xe4\x93\x02\x14\x12\x12/v1/cluster:status\x12r\n" +
 	"\vMoveReplica\x12\x1e.quorate.v1.MoveReplicaRequest\x1a\x1f.quorate.v1.MoveReplicaResponse\"\"\x82\xd3\xe4\x93\x02\x1c:\x01*\"\x17/v1/cluster:moveReplica\x12g\n" +
-	"\tPlanMoves\x12\x1c.quorate.v1.PlanMovesRequest\x1a\x1d.quorate.v1.PlanMovesResponse\"\x1d\x82\xd3\xe4\x93\x02\x17\x12\x15/v1/cluster:planMoves\x12n\n" +
+	"\tPlanMoves\x12\x1c.quorate.v1.PlanMovesRequest\x1a\x1d.quorate.v1.PlanMovesResponse\"\x1d\x82\xd3\xe4\x93\x02\x17\x12\x15/v1/cluster:planMoves\x12o\n" +
+	"\fEraseCluster\x12\x1f.quorate.v1.EraseClusterRequest\x1a .quorate.v1.EraseClusterResponse\"\x1c\x82\xd3\xe4\x93\x02\x16:\x01*\"\x11/v1/cluster:erase\x12h\n" +
+	"\n" +
+	"GetErasure\x12\x1d.quorate.v1.GetErasureRequest\x1a\x1e.quorate.v1.GetErasureResponse\"\x1b\x82\xd3\xe4\x93\x02\x15\x12\x13/v1/cluster:erasure\x12n\n" +
 	"\tDrainNode\x12\x1c.quorate.v1.DrainNodeRequest\x1a\x1d.quorate.v1.DrainNodeResponse\"$\x82\xd3\xe4\x93\x02\x1e:\x01*\"\x19/v1/nodes/{node_id}:drain\x12h\n" +
 	"\n" +
 	"RemoveNode\x12\x1d.quorate.v1.RemoveNodeRequest\x1a\x1e.quorate.v1.RemoveNodeResponse\"\x1b\x82\xd3\xe4\x93\x02\x15*\x13/v1/nodes/{node_id}\x12s\n" +
@@ -2114,7 +2421,7 @@ func file_quorate_v1_cluster_proto_rawDescGZIP() []byte {
 	return file_quorate_v1_cluster_proto_rawDescData
 }
 
-var file_quorate_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
+var file_quorate_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
 var file_quorate_v1_cluster_proto_goTypes = []any{
 	(*GetClusterRequest)(nil),            // 0: quorate.v1.GetClusterRequest
 	(*GetClusterResponse)(nil),           // 1: quorate.v1.GetClusterResponse
@@ -2146,7 +2453,14 @@ var file_quorate_v1_cluster_proto_goTypes = []any{
 	(*VerifiedPartition)(nil),            // 27: quorate.v1.VerifiedPartition
 	(*DeleteDivergedCopiesRequest)(nil),  // 28: quorate.v1.DeleteDivergedCopiesRequest
 	(*DeleteDivergedCopiesResponse)(nil), // 29: quorate.v1.DeleteDivergedCopiesResponse
-	(*Forecast)(nil),                     // 30: quorate.v1.Forecast
+	(*EraseClusterRequest)(nil),          // 30: quorate.v1.EraseClusterRequest
+	(*EraseClusterResponse)(nil),         // 31: quorate.v1.EraseClusterResponse
+	(*GetErasureRequest)(nil),            // 32: quorate.v1.GetErasureRequest
+	(*GetErasureResponse)(nil),           // 33: quorate.v1.GetErasureResponse
+	(*NodeErasure)(nil),                  // 34: quorate.v1.NodeErasure
+	(*Forecast)(nil),                     // 35: quorate.v1.Forecast
+	(*durationpb.Duration)(nil),          // 36: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil),        // 37: google.protobuf.Timestamp
 }
 var file_quorate_v1_cluster_proto_depIdxs = []int32{
 	4,  // 0: quorate.v1.GetClusterResponse.cluster:type_name -> quorate.v1.ClusterMap
@@ -2158,35 +2472,43 @@ var file_quorate_v1_cluster_proto_depIdxs = []int32{
 	12, // 6: quorate.v1.GetStatusResponse.nodes:type_name -> quorate.v1.NodeStatus
 	14, // 7: quorate.v1.GetStatusResponse.conditions:type_name -> quorate.v1.PartitionCondition
 	13, // 8: quorate.v1.NodeStatus.diverged_copies:type_name -> quorate.v1.DivergedCopy
-	30, // 9: quorate.v1.NodeStatus.disk_full_in:type_name -> quorate.v1.Forecast
+	35, // 9: quorate.v1.NodeStatus.disk_full_in:type_name -> quorate.v1.Forecast
 	15, // 10: quorate.v1.PartitionCondition.move:type_name -> quorate.v1.ReplicaMove
 	20, // 11: quorate.v1.PlanMovesResponse.moves:type_name -> quorate.v1.PlannedMove
 	27, // 12: quorate.v1.VerifyClusterResponse.partitions:type_name -> quorate.v1.VerifiedPartition
-	0,  // 13: quorate.v1.ClusterService.GetCluster:input_type -> quorate.v1.GetClusterRequest
-	2,  // 14: quorate.v1.ClusterService.WatchCluster:input_type -> quorate.v1.WatchClusterRequest
-	8,  // 15: quorate.v1.ClusterService.TransferLeader:input_type -> quorate.v1.TransferLeaderRequest
-	10, // 16: quorate.v1.ClusterService.GetStatus:input_type -> quorate.v1.GetStatusRequest
-	16, // 17: quorate.v1.ClusterService.MoveReplica:input_type -> quorate.v1.MoveReplicaRequest
-	18, // 18: quorate.v1.ClusterService.PlanMoves:input_type -> quorate.v1.PlanMovesRequest
-	21, // 19: quorate.v1.ClusterService.DrainNode:input_type -> quorate.v1.DrainNodeRequest
-	23, // 20: quorate.v1.ClusterService.RemoveNode:input_type -> quorate.v1.RemoveNodeRequest
-	25, // 21: quorate.v1.ClusterService.VerifyCluster:input_type -> quorate.v1.VerifyClusterRequest
-	28, // 22: quorate.v1.ClusterService.DeleteDivergedCopies:input_type -> quorate.v1.DeleteDivergedCopiesRequest
-	1,  // 23: quorate.v1.ClusterService.GetCluster:output_type -> quorate.v1.GetClusterResponse
-	3,  // 24: quorate.v1.ClusterService.WatchCluster:output_type -> quorate.v1.WatchClusterResponse
-	9,  // 25: quorate.v1.ClusterService.TransferLeader:output_type -> quorate.v1.TransferLeaderResponse
-	11, // 26: quorate.v1.ClusterService.GetStatus:output_type -> quorate.v1.GetStatusResponse
-	17, // 27: quorate.v1.ClusterService.MoveReplica:output_type -> quorate.v1.MoveReplicaResponse
-	19, // 28: quorate.v1.ClusterService.PlanMoves:output_type -> quorate.v1.PlanMovesResponse
-	22, // 29: quorate.v1.ClusterService.DrainNode:output_type -> quorate.v1.DrainNodeResponse
-	24, // 30: quorate.v1.ClusterService.RemoveNode:output_type -> quorate.v1.RemoveNodeResponse
-	26, // 31: quorate.v1.ClusterService.VerifyCluster:output_type -> quorate.v1.VerifyClusterResponse
-	29, // 32: quorate.v1.ClusterService.DeleteDivergedCopies:output_type -> quorate.v1.DeleteDivergedCopiesResponse
-	23, // [23:33] is the sub-list for method output_type
-	13, // [13:23] is the sub-list for method input_type
-	13, // [13:13] is the sub-list for extension type_name
-	13, // [13:13] is the sub-list for extension extendee
-	0,  // [0:13] is the sub-list for field type_name
+	36, // 13: quorate.v1.EraseClusterRequest.every:type_name -> google.protobuf.Duration
+	37, // 14: quorate.v1.GetErasureResponse.request_time:type_name -> google.protobuf.Timestamp
+	36, // 15: quorate.v1.GetErasureResponse.every:type_name -> google.protobuf.Duration
+	34, // 16: quorate.v1.GetErasureResponse.nodes:type_name -> quorate.v1.NodeErasure
+	0,  // 17: quorate.v1.ClusterService.GetCluster:input_type -> quorate.v1.GetClusterRequest
+	2,  // 18: quorate.v1.ClusterService.WatchCluster:input_type -> quorate.v1.WatchClusterRequest
+	8,  // 19: quorate.v1.ClusterService.TransferLeader:input_type -> quorate.v1.TransferLeaderRequest
+	10, // 20: quorate.v1.ClusterService.GetStatus:input_type -> quorate.v1.GetStatusRequest
+	16, // 21: quorate.v1.ClusterService.MoveReplica:input_type -> quorate.v1.MoveReplicaRequest
+	18, // 22: quorate.v1.ClusterService.PlanMoves:input_type -> quorate.v1.PlanMovesRequest
+	30, // 23: quorate.v1.ClusterService.EraseCluster:input_type -> quorate.v1.EraseClusterRequest
+	32, // 24: quorate.v1.ClusterService.GetErasure:input_type -> quorate.v1.GetErasureRequest
+	21, // 25: quorate.v1.ClusterService.DrainNode:input_type -> quorate.v1.DrainNodeRequest
+	23, // 26: quorate.v1.ClusterService.RemoveNode:input_type -> quorate.v1.RemoveNodeRequest
+	25, // 27: quorate.v1.ClusterService.VerifyCluster:input_type -> quorate.v1.VerifyClusterRequest
+	28, // 28: quorate.v1.ClusterService.DeleteDivergedCopies:input_type -> quorate.v1.DeleteDivergedCopiesRequest
+	1,  // 29: quorate.v1.ClusterService.GetCluster:output_type -> quorate.v1.GetClusterResponse
+	3,  // 30: quorate.v1.ClusterService.WatchCluster:output_type -> quorate.v1.WatchClusterResponse
+	9,  // 31: quorate.v1.ClusterService.TransferLeader:output_type -> quorate.v1.TransferLeaderResponse
+	11, // 32: quorate.v1.ClusterService.GetStatus:output_type -> quorate.v1.GetStatusResponse
+	17, // 33: quorate.v1.ClusterService.MoveReplica:output_type -> quorate.v1.MoveReplicaResponse
+	19, // 34: quorate.v1.ClusterService.PlanMoves:output_type -> quorate.v1.PlanMovesResponse
+	31, // 35: quorate.v1.ClusterService.EraseCluster:output_type -> quorate.v1.EraseClusterResponse
+	33, // 36: quorate.v1.ClusterService.GetErasure:output_type -> quorate.v1.GetErasureResponse
+	22, // 37: quorate.v1.ClusterService.DrainNode:output_type -> quorate.v1.DrainNodeResponse
+	24, // 38: quorate.v1.ClusterService.RemoveNode:output_type -> quorate.v1.RemoveNodeResponse
+	26, // 39: quorate.v1.ClusterService.VerifyCluster:output_type -> quorate.v1.VerifyClusterResponse
+	29, // 40: quorate.v1.ClusterService.DeleteDivergedCopies:output_type -> quorate.v1.DeleteDivergedCopiesResponse
+	29, // [29:41] is the sub-list for method output_type
+	17, // [17:29] is the sub-list for method input_type
+	17, // [17:17] is the sub-list for extension type_name
+	17, // [17:17] is the sub-list for extension extendee
+	0,  // [0:17] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_cluster_proto_init() }
@@ -2203,7 +2525,7 @@ func file_quorate_v1_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorate_v1_cluster_proto_rawDesc), len(file_quorate_v1_cluster_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   30,
+			NumMessages:   35,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -25,6 +25,8 @@ const (
 	ClusterService_GetStatus_FullMethodName            = "/quorate.v1.ClusterService/GetStatus"
 	ClusterService_MoveReplica_FullMethodName          = "/quorate.v1.ClusterService/MoveReplica"
 	ClusterService_PlanMoves_FullMethodName            = "/quorate.v1.ClusterService/PlanMoves"
+	ClusterService_EraseCluster_FullMethodName         = "/quorate.v1.ClusterService/EraseCluster"
+	ClusterService_GetErasure_FullMethodName           = "/quorate.v1.ClusterService/GetErasure"
 	ClusterService_DrainNode_FullMethodName            = "/quorate.v1.ClusterService/DrainNode"
 	ClusterService_RemoveNode_FullMethodName           = "/quorate.v1.ClusterService/RemoveNode"
 	ClusterService_VerifyCluster_FullMethodName        = "/quorate.v1.ClusterService/VerifyCluster"
@@ -50,6 +52,11 @@ type ClusterServiceClient interface {
 	MoveReplica(ctx context.Context, in *MoveReplicaRequest, opts ...grpc.CallOption) (*MoveReplicaResponse, error)
 	// Plans the moves that would balance the cluster, in the order in which to request them. Changes nothing.
 	PlanMoves(ctx context.Context, in *PlanMovesRequest, opts ...grpc.CallOption) (*PlanMovesResponse, error)
+	// Starts an erasure: each partition rewrites its log without the messages that were deleted before the call, and then
+	// each node rewrites its files. Returns at once. Needs feature level 4.
+	EraseCluster(ctx context.Context, in *EraseClusterRequest, opts ...grpc.CallOption) (*EraseClusterResponse, error)
+	// Returns the last erasure, and how far each node is.
+	GetErasure(ctx context.Context, in *GetErasureRequest, opts ...grpc.CallOption) (*GetErasureResponse, error)
 	// Moves all replicas off a node, and places no new ones on it. TOO_FEW_NODES: a topic's replication factor can't be
 	// met without the node.
 	DrainNode(ctx context.Context, in *DrainNodeRequest, opts ...grpc.CallOption) (*DrainNodeResponse, error)
@@ -140,6 +147,26 @@ func (c *clusterServiceClient) PlanMoves(ctx context.Context, in *PlanMovesReque
 	return out, nil
 }
 
+func (c *clusterServiceClient) EraseCluster(ctx context.Context, in *EraseClusterRequest, opts ...grpc.CallOption) (*EraseClusterResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(EraseClusterResponse)
+	err := c.cc.Invoke(ctx, ClusterService_EraseCluster_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *clusterServiceClient) GetErasure(ctx context.Context, in *GetErasureRequest, opts ...grpc.CallOption) (*GetErasureResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetErasureResponse)
+	err := c.cc.Invoke(ctx, ClusterService_GetErasure_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *clusterServiceClient) DrainNode(ctx context.Context, in *DrainNodeRequest, opts ...grpc.CallOption) (*DrainNodeResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(DrainNodeResponse)
@@ -199,6 +226,11 @@ type ClusterServiceServer interface {
 	MoveReplica(context.Context, *MoveReplicaRequest) (*MoveReplicaResponse, error)
 	// Plans the moves that would balance the cluster, in the order in which to request them. Changes nothing.
 	PlanMoves(context.Context, *PlanMovesRequest) (*PlanMovesResponse, error)
+	// Starts an erasure: each partition rewrites its log without the messages that were deleted before the call, and then
+	// each node rewrites its files. Returns at once. Needs feature level 4.
+	EraseCluster(context.Context, *EraseClusterRequest) (*EraseClusterResponse, error)
+	// Returns the last erasure, and how far each node is.
+	GetErasure(context.Context, *GetErasureRequest) (*GetErasureResponse, error)
 	// Moves all replicas off a node, and places no new ones on it. TOO_FEW_NODES: a topic's replication factor can't be
 	// met without the node.
 	DrainNode(context.Context, *DrainNodeRequest) (*DrainNodeResponse, error)
@@ -237,6 +269,12 @@ func (UnimplementedClusterServiceServer) MoveReplica(context.Context, *MoveRepli
 }
 func (UnimplementedClusterServiceServer) PlanMoves(context.Context, *PlanMovesRequest) (*PlanMovesResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method PlanMoves not implemented")
+}
+func (UnimplementedClusterServiceServer) EraseCluster(context.Context, *EraseClusterRequest) (*EraseClusterResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method EraseCluster not implemented")
+}
+func (UnimplementedClusterServiceServer) GetErasure(context.Context, *GetErasureRequest) (*GetErasureResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method GetErasure not implemented")
 }
 func (UnimplementedClusterServiceServer) DrainNode(context.Context, *DrainNodeRequest) (*DrainNodeResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method DrainNode not implemented")
@@ -372,6 +410,42 @@ func _ClusterService_PlanMoves_Handler(srv interface{}, ctx context.Context, dec
 	return interceptor(ctx, in, info, handler)
 }
 
+func _ClusterService_EraseCluster_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(EraseClusterRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServiceServer).EraseCluster(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: ClusterService_EraseCluster_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServiceServer).EraseCluster(ctx, req.(*EraseClusterRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _ClusterService_GetErasure_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetErasureRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServiceServer).GetErasure(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: ClusterService_GetErasure_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServiceServer).GetErasure(ctx, req.(*GetErasureRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _ClusterService_DrainNode_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(DrainNodeRequest)
 	if err := dec(in); err != nil {
@@ -470,6 +544,14 @@ var ClusterService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "PlanMoves",
 			Handler:    _ClusterService_PlanMoves_Handler,
+		},
+		{
+			MethodName: "EraseCluster",
+			Handler:    _ClusterService_EraseCluster_Handler,
+		},
+		{
+			MethodName: "GetErasure",
+			Handler:    _ClusterService_GetErasure_Handler,
 		},
 		{
 			MethodName: "DrainNode",

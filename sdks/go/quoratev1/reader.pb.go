@@ -777,9 +777,12 @@ type ReadResponse_Deleted struct {
 	Partition  uint32                 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
 	BaseOffset uint64                 `protobuf:"varint,2,opt,name=base_offset,json=baseOffset,proto3" json:"base_offset,omitempty"`
 	// The offset after the last deleted record.
-	EndOffset     uint64 `protobuf:"varint,3,opt,name=end_offset,json=endOffset,proto3" json:"end_offset,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	EndOffset uint64 `protobuf:"varint,3,opt,name=end_offset,json=endOffset,proto3" json:"end_offset,omitempty"`
+	// Not 0: compaction has removed records here, and those that replace them lie before this offset. `stop_at_end`
+	// then ends no earlier, and so must a client that keeps an end of its own.
+	CompactedOffset uint64 `protobuf:"varint,4,opt,name=compacted_offset,json=compactedOffset,proto3" json:"compacted_offset,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *ReadResponse_Deleted) Reset() {
@@ -829,6 +832,13 @@ func (x *ReadResponse_Deleted) GetBaseOffset() uint64 {
 func (x *ReadResponse_Deleted) GetEndOffset() uint64 {
 	if x != nil {
 		return x.EndOffset
+	}
+	return 0
+}
+
+func (x *ReadResponse_Deleted) GetCompactedOffset() uint64 {
+	if x != nil {
+		return x.CompactedOffset
 	}
 	return 0
 }
@@ -974,7 +984,7 @@ const file_quorate_v1_reader_proto_rawDesc = "" +
 	"\bEarliest\x1a\b\n" +
 	"\x06LatestB\n" +
 	"\n" +
-	"\bposition\"\xa5\b\n" +
+	"\bposition\"\xd1\b\n" +
 	"\fReadResponse\x12?\n" +
 	"\bmessages\x18\x01 \x01(\v2!.quorate.v1.ReadResponse.MessagesH\x00R\bmessages\x126\n" +
 	"\x05batch\x18\x02 \x01(\v2\x1e.quorate.v1.ReadResponse.BatchH\x00R\x05batch\x12;\n" +
@@ -997,13 +1007,14 @@ const file_quorate_v1_reader_proto_rawDesc = "" +
 	"\x05batch\x18\x04 \x01(\fR\x05batch\x12\x1e\n" +
 	"\n" +
 	"publishers\x18\x05 \x01(\fR\n" +
-	"publishers\x1ag\n" +
+	"publishers\x1a\x92\x01\n" +
 	"\aDeleted\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x1f\n" +
 	"\vbase_offset\x18\x02 \x01(\x04R\n" +
 	"baseOffset\x12\x1d\n" +
 	"\n" +
-	"end_offset\x18\x03 \x01(\x04R\tendOffset\x1aN\n" +
+	"end_offset\x18\x03 \x01(\x04R\tendOffset\x12)\n" +
+	"\x10compacted_offset\x18\x04 \x01(\x04R\x0fcompactedOffset\x1aN\n" +
 	"\rLookedThrough\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x1f\n" +
 	"\vnext_offset\x18\x02 \x01(\x04R\n" +

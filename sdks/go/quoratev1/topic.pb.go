@@ -64,8 +64,17 @@ type Topic struct {
 	// For how long a repeated `Message.deduplication_id` is recognised: 1 s to 7 days. Absent: 10 minutes. Any other
 	// value needs feature level 3.
 	DeduplicationWindow *durationpb.Duration `protobuf:"bytes,55,opt,name=deduplication_window,json=deduplicationWindow,proto3" json:"deduplication_window,omitempty"`
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// A queue never removes a message that a subscription needs. It has no limit on age, and at a limit on bytes or
+	// messages a partition refuses publishers with QUEUE_FULL. Needs feature level 4.
+	Queue bool `protobuf:"varint,16,opt,name=queue,proto3" json:"queue,omitempty"`
+	// Removes messages of this age once no subscription needs them or an earlier one. Without a subscription, removes
+	// nothing. Absent: 1 hour in a queue, and never in another topic. Needs feature level 4.
+	AcknowledgedRetention *durationpb.Duration `protobuf:"bytes,17,opt,name=acknowledged_retention,json=acknowledgedRetention,proto3" json:"acknowledged_retention,omitempty"`
+	// Present: only the last message of each key is kept. A new topic then has no retention limits unless it sets some.
+	// A topic that is keyed and compacted from its creation on is a key-value store. Needs feature level 4.
+	Compaction    *Compaction `protobuf:"bytes,18,opt,name=compaction,proto3" json:"compaction,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Topic) Reset() {
@@ -210,6 +219,247 @@ func (x *Topic) GetDeduplicationWindow() *durationpb.Duration {
 	return nil
 }
 
+func (x *Topic) GetQueue() bool {
+	if x != nil {
+		return x.Queue
+	}
+	return false
+}
+
+func (x *Topic) GetAcknowledgedRetention() *durationpb.Duration {
+	if x != nil {
+		return x.AcknowledgedRetention
+	}
+	return nil
+}
+
+func (x *Topic) GetCompaction() *Compaction {
+	if x != nil {
+		return x.Compaction
+	}
+	return nil
+}
+
+// The settings of compaction. They are stored as the Kafka settings named here, and an absent one has Kafka's default.
+type Compaction struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// `delete.retention.ms`: for how long a tombstone stays after the older values of its key are removed. Absent: 1 day.
+	TombstoneRetention *durationpb.Duration `protobuf:"bytes,1,opt,name=tombstone_retention,json=tombstoneRetention,proto3" json:"tombstone_retention,omitempty"`
+	// `min.compaction.lag.ms`: no younger message is removed.
+	MinLag *durationpb.Duration `protobuf:"bytes,2,opt,name=min_lag,json=minLag,proto3" json:"min_lag,omitempty"`
+	// `max.compaction.lag.ms`: a message of this age is compacted, even if a subscription still needs it.
+	MaxLag *durationpb.Duration `protobuf:"bytes,3,opt,name=max_lag,json=maxLag,proto3" json:"max_lag,omitempty"`
+	// Output only. False: the topic keeps every message until CompactTopic is called.
+	Started       bool `protobuf:"varint,4,opt,name=started,proto3" json:"started,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Compaction) Reset() {
+	*x = Compaction{}
+	mi := &file_quorate_v1_topic_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Compaction) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Compaction) ProtoMessage() {}
+
+func (x *Compaction) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_topic_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Compaction.ProtoReflect.Descriptor instead.
+func (*Compaction) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *Compaction) GetTombstoneRetention() *durationpb.Duration {
+	if x != nil {
+		return x.TombstoneRetention
+	}
+	return nil
+}
+
+func (x *Compaction) GetMinLag() *durationpb.Duration {
+	if x != nil {
+		return x.MinLag
+	}
+	return nil
+}
+
+func (x *Compaction) GetMaxLag() *durationpb.Duration {
+	if x != nil {
+		return x.MaxLag
+	}
+	return nil
+}
+
+func (x *Compaction) GetStarted() bool {
+	if x != nil {
+		return x.Started
+	}
+	return false
+}
+
+// How a partition frees settled, replaced and deleted messages.
+type CleanupStatus struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// What a rewrite of the log does: `waiting`, `reading`, `copying` or `verifying`. `failed`: the copies were wrong
+	// twice, and only CompactTopic or EraseCluster starts another attempt. Empty: there is none.
+	Activity string `protobuf:"bytes,1,opt,name=activity,proto3" json:"activity,omitempty"`
+	// The progress of the activity.
+	Percent uint32 `protobuf:"varint,2,opt,name=percent,proto3" json:"percent,omitempty"`
+	// What a rewrite waits for, or what keeps a queue's oldest message: `subscription`, `snapshot`, `no_subscription`,
+	// `transaction`, `replica`, `deduplication`, `lag`, `disk`, `paused` or `turn`. Empty: nothing.
+	BlockedBy string `protobuf:"bytes,3,opt,name=blocked_by,json=blockedBy,proto3" json:"blocked_by,omitempty"`
+	// The subscription or snapshot, if the caller may see it.
+	Blocker string `protobuf:"bytes,4,opt,name=blocker,proto3" json:"blocker,omitempty"`
+	// `blocked_by` as a clause, without that name.
+	Why string `protobuf:"bytes,5,opt,name=why,proto3" json:"why,omitempty"`
+	// For how long this leader has seen it blocked so.
+	BlockedFor *durationpb.Duration `protobuf:"bytes,6,opt,name=blocked_for,json=blockedFor,proto3" json:"blocked_for,omitempty"`
+	// No key has two messages before this offset.
+	CompactedOffset uint64 `protobuf:"varint,7,opt,name=compacted_offset,json=compactedOffset,proto3" json:"compacted_offset,omitempty"`
+	// The bytes that were appended since then, in a compacted topic.
+	UncompactedBytes uint64 `protobuf:"varint,8,opt,name=uncompacted_bytes,json=uncompactedBytes,proto3" json:"uncompacted_bytes,omitempty"`
+	// With `acknowledged_retention`: no subscription needs an earlier message.
+	SettledOffset *uint64 `protobuf:"varint,9,opt,name=settled_offset,json=settledOffset,proto3,oneof" json:"settled_offset,omitempty"`
+	// The partition of a queue refuses publishers.
+	Full bool `protobuf:"varint,10,opt,name=full,proto3" json:"full,omitempty"`
+	// CompactTopic or EraseCluster has asked for a rewrite that isn't finished.
+	Requested bool `protobuf:"varint,11,opt,name=requested,proto3" json:"requested,omitempty"`
+	// The number of finished rewrites.
+	Rewrites      uint64 `protobuf:"varint,12,opt,name=rewrites,proto3" json:"rewrites,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CleanupStatus) Reset() {
+	*x = CleanupStatus{}
+	mi := &file_quorate_v1_topic_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CleanupStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CleanupStatus) ProtoMessage() {}
+
+func (x *CleanupStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_topic_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CleanupStatus.ProtoReflect.Descriptor instead.
+func (*CleanupStatus) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *CleanupStatus) GetActivity() string {
+	if x != nil {
+		return x.Activity
+	}
+	return ""
+}
+
+func (x *CleanupStatus) GetPercent() uint32 {
+	if x != nil {
+		return x.Percent
+	}
+	return 0
+}
+
+func (x *CleanupStatus) GetBlockedBy() string {
+	if x != nil {
+		return x.BlockedBy
+	}
+	return ""
+}
+
+func (x *CleanupStatus) GetBlocker() string {
+	if x != nil {
+		return x.Blocker
+	}
+	return ""
+}
+
+func (x *CleanupStatus) GetWhy() string {
+	if x != nil {
+		return x.Why
+	}
+	return ""
+}
+
+func (x *CleanupStatus) GetBlockedFor() *durationpb.Duration {
+	if x != nil {
+		return x.BlockedFor
+	}
+	return nil
+}
+
+func (x *CleanupStatus) GetCompactedOffset() uint64 {
+	if x != nil {
+		return x.CompactedOffset
+	}
+	return 0
+}
+
+func (x *CleanupStatus) GetUncompactedBytes() uint64 {
+	if x != nil {
+		return x.UncompactedBytes
+	}
+	return 0
+}
+
+func (x *CleanupStatus) GetSettledOffset() uint64 {
+	if x != nil && x.SettledOffset != nil {
+		return *x.SettledOffset
+	}
+	return 0
+}
+
+func (x *CleanupStatus) GetFull() bool {
+	if x != nil {
+		return x.Full
+	}
+	return false
+}
+
+func (x *CleanupStatus) GetRequested() bool {
+	if x != nil {
+		return x.Requested
+	}
+	return false
+}
+
+func (x *CleanupStatus) GetRewrites() uint64 {
+	if x != nil {
+		return x.Rewrites
+	}
+	return 0
+}
+
 // Limits beyond which the oldest messages may be removed. An absent field sets no limit.
 type Retention struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -222,7 +472,7 @@ type Retention struct {
 
 func (x *Retention) Reset() {
 	*x = Retention{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[1]
+	mi := &file_quorate_v1_topic_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -234,7 +484,7 @@ func (x *Retention) String() string {
 func (*Retention) ProtoMessage() {}
 
 func (x *Retention) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[1]
+	mi := &file_quorate_v1_topic_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -247,7 +497,7 @@ func (x *Retention) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Retention.ProtoReflect.Descriptor instead.
 func (*Retention) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{1}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Retention) GetAge() *durationpb.Duration {
@@ -283,17 +533,19 @@ type PartitionStatus struct {
 	Bytes     uint64 `protobuf:"varint,6,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// The leader didn't answer in time: offsets are unknown.
 	Unavailable bool `protobuf:"varint,7,opt,name=unavailable,proto3" json:"unavailable,omitempty"`
-	// Records between the offsets that were deleted, and offsets that a restore or a promotion has skipped.
+	// Records between the offsets that were deleted or compacted, and offsets that a restore or a promotion has skipped.
 	DeletedMessages uint64 `protobuf:"varint,8,opt,name=deleted_messages,json=deletedMessages,proto3" json:"deleted_messages,omitempty"`
 	// Kafka's DeleteRecords has removed the messages before this offset.
 	RemovedBeforeOffset uint64 `protobuf:"varint,9,opt,name=removed_before_offset,json=removedBeforeOffset,proto3" json:"removed_before_offset,omitempty"`
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// Absent in a topic that only retention cleans up, unless a rewrite is due.
+	Cleanup       *CleanupStatus `protobuf:"bytes,10,opt,name=cleanup,proto3" json:"cleanup,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PartitionStatus) Reset() {
 	*x = PartitionStatus{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[2]
+	mi := &file_quorate_v1_topic_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -305,7 +557,7 @@ func (x *PartitionStatus) String() string {
 func (*PartitionStatus) ProtoMessage() {}
 
 func (x *PartitionStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[2]
+	mi := &file_quorate_v1_topic_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -318,7 +570,7 @@ func (x *PartitionStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionStatus.ProtoReflect.Descriptor instead.
 func (*PartitionStatus) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{2}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *PartitionStatus) GetPartition() uint32 {
@@ -384,6 +636,13 @@ func (x *PartitionStatus) GetRemovedBeforeOffset() uint64 {
 	return 0
 }
 
+func (x *PartitionStatus) GetCleanup() *CleanupStatus {
+	if x != nil {
+		return x.Cleanup
+	}
+	return nil
+}
+
 type CreateTopicRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Topic *Topic                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
@@ -397,7 +656,7 @@ type CreateTopicRequest struct {
 
 func (x *CreateTopicRequest) Reset() {
 	*x = CreateTopicRequest{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[3]
+	mi := &file_quorate_v1_topic_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -409,7 +668,7 @@ func (x *CreateTopicRequest) String() string {
 func (*CreateTopicRequest) ProtoMessage() {}
 
 func (x *CreateTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[3]
+	mi := &file_quorate_v1_topic_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -422,7 +681,7 @@ func (x *CreateTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTopicRequest.ProtoReflect.Descriptor instead.
 func (*CreateTopicRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{3}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *CreateTopicRequest) GetTopic() *Topic {
@@ -450,7 +709,7 @@ type CreateTopicResponse struct {
 
 func (x *CreateTopicResponse) Reset() {
 	*x = CreateTopicResponse{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[4]
+	mi := &file_quorate_v1_topic_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -462,7 +721,7 @@ func (x *CreateTopicResponse) String() string {
 func (*CreateTopicResponse) ProtoMessage() {}
 
 func (x *CreateTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[4]
+	mi := &file_quorate_v1_topic_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -475,7 +734,7 @@ func (x *CreateTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTopicResponse.ProtoReflect.Descriptor instead.
 func (*CreateTopicResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{4}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *CreateTopicResponse) GetTopic() *Topic {
@@ -501,7 +760,7 @@ type GetTopicRequest struct {
 
 func (x *GetTopicRequest) Reset() {
 	*x = GetTopicRequest{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[5]
+	mi := &file_quorate_v1_topic_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -513,7 +772,7 @@ func (x *GetTopicRequest) String() string {
 func (*GetTopicRequest) ProtoMessage() {}
 
 func (x *GetTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[5]
+	mi := &file_quorate_v1_topic_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -526,7 +785,7 @@ func (x *GetTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTopicRequest.ProtoReflect.Descriptor instead.
 func (*GetTopicRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{5}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *GetTopicRequest) GetName() string {
@@ -545,7 +804,7 @@ type GetTopicResponse struct {
 
 func (x *GetTopicResponse) Reset() {
 	*x = GetTopicResponse{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[6]
+	mi := &file_quorate_v1_topic_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -557,7 +816,7 @@ func (x *GetTopicResponse) String() string {
 func (*GetTopicResponse) ProtoMessage() {}
 
 func (x *GetTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[6]
+	mi := &file_quorate_v1_topic_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -570,7 +829,7 @@ func (x *GetTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTopicResponse.ProtoReflect.Descriptor instead.
 func (*GetTopicResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{6}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *GetTopicResponse) GetTopic() *Topic {
@@ -591,7 +850,7 @@ type ListTopicsRequest struct {
 
 func (x *ListTopicsRequest) Reset() {
 	*x = ListTopicsRequest{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[7]
+	mi := &file_quorate_v1_topic_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -603,7 +862,7 @@ func (x *ListTopicsRequest) String() string {
 func (*ListTopicsRequest) ProtoMessage() {}
 
 func (x *ListTopicsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[7]
+	mi := &file_quorate_v1_topic_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -616,7 +875,7 @@ func (x *ListTopicsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopicsRequest.ProtoReflect.Descriptor instead.
 func (*ListTopicsRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{7}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ListTopicsRequest) GetPageSize() uint32 {
@@ -644,7 +903,7 @@ type ListTopicsResponse struct {
 
 func (x *ListTopicsResponse) Reset() {
 	*x = ListTopicsResponse{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[8]
+	mi := &file_quorate_v1_topic_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -656,7 +915,7 @@ func (x *ListTopicsResponse) String() string {
 func (*ListTopicsResponse) ProtoMessage() {}
 
 func (x *ListTopicsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[8]
+	mi := &file_quorate_v1_topic_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -669,7 +928,7 @@ func (x *ListTopicsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopicsResponse.ProtoReflect.Descriptor instead.
 func (*ListTopicsResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{8}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ListTopicsResponse) GetTopics() []*Topic {
@@ -689,7 +948,8 @@ func (x *ListTopicsResponse) GetNextPageToken() string {
 type UpdateTopicRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Topic *Topic                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// Any of: retention, max_message_bytes, labels, partitions, replication_factor, deduplication_window.
+	// Any of: retention, max_message_bytes, labels, partitions, replication_factor, deduplication_window, queue,
+	// acknowledged_retention, compaction.
 	UpdateMask *fieldmaskpb.FieldMask `protobuf:"bytes,2,opt,name=update_mask,json=updateMask,proto3" json:"update_mask,omitempty"`
 	// As in CreateTopicRequest.
 	RequestId     string `protobuf:"bytes,3,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
@@ -699,7 +959,7 @@ type UpdateTopicRequest struct {
 
 func (x *UpdateTopicRequest) Reset() {
 	*x = UpdateTopicRequest{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[9]
+	mi := &file_quorate_v1_topic_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -711,7 +971,7 @@ func (x *UpdateTopicRequest) String() string {
 func (*UpdateTopicRequest) ProtoMessage() {}
 
 func (x *UpdateTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[9]
+	mi := &file_quorate_v1_topic_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -724,7 +984,7 @@ func (x *UpdateTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTopicRequest.ProtoReflect.Descriptor instead.
 func (*UpdateTopicRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{9}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *UpdateTopicRequest) GetTopic() *Topic {
@@ -757,7 +1017,7 @@ type UpdateTopicResponse struct {
 
 func (x *UpdateTopicResponse) Reset() {
 	*x = UpdateTopicResponse{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[10]
+	mi := &file_quorate_v1_topic_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -769,7 +1029,7 @@ func (x *UpdateTopicResponse) String() string {
 func (*UpdateTopicResponse) ProtoMessage() {}
 
 func (x *UpdateTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[10]
+	mi := &file_quorate_v1_topic_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -782,7 +1042,7 @@ func (x *UpdateTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTopicResponse.ProtoReflect.Descriptor instead.
 func (*UpdateTopicResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{10}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *UpdateTopicResponse) GetTopic() *Topic {
@@ -805,7 +1065,7 @@ type DeleteTopicRequest struct {
 
 func (x *DeleteTopicRequest) Reset() {
 	*x = DeleteTopicRequest{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[11]
+	mi := &file_quorate_v1_topic_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -817,7 +1077,7 @@ func (x *DeleteTopicRequest) String() string {
 func (*DeleteTopicRequest) ProtoMessage() {}
 
 func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[11]
+	mi := &file_quorate_v1_topic_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -830,7 +1090,7 @@ func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicRequest.ProtoReflect.Descriptor instead.
 func (*DeleteTopicRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{11}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *DeleteTopicRequest) GetName() string {
@@ -855,7 +1115,7 @@ type DeleteTopicResponse struct {
 
 func (x *DeleteTopicResponse) Reset() {
 	*x = DeleteTopicResponse{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[12]
+	mi := &file_quorate_v1_topic_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -867,7 +1127,7 @@ func (x *DeleteTopicResponse) String() string {
 func (*DeleteTopicResponse) ProtoMessage() {}
 
 func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[12]
+	mi := &file_quorate_v1_topic_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -880,7 +1140,87 @@ func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicResponse.ProtoReflect.Descriptor instead.
 func (*DeleteTopicResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{12}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{14}
+}
+
+type CompactTopicRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CompactTopicRequest) Reset() {
+	*x = CompactTopicRequest{}
+	mi := &file_quorate_v1_topic_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CompactTopicRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CompactTopicRequest) ProtoMessage() {}
+
+func (x *CompactTopicRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_topic_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CompactTopicRequest.ProtoReflect.Descriptor instead.
+func (*CompactTopicRequest) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *CompactTopicRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+type CompactTopicResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CompactTopicResponse) Reset() {
+	*x = CompactTopicResponse{}
+	mi := &file_quorate_v1_topic_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CompactTopicResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CompactTopicResponse) ProtoMessage() {}
+
+func (x *CompactTopicResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_topic_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CompactTopicResponse.ProtoReflect.Descriptor instead.
+func (*CompactTopicResponse) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{16}
 }
 
 var File_quorate_v1_topic_proto protoreflect.FileDescriptor
@@ -888,7 +1228,7 @@ var File_quorate_v1_topic_proto protoreflect.FileDescriptor
 const file_quorate_v1_topic_proto_rawDesc = "" +
 	"\n" +
 	"\x16quorate/v1/topic.proto\x12\n" +
-	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a google/protobuf/field_mask.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x9a\a\n" +
+	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a google/protobuf/field_mask.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xba\b\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\x04R\atopicId\x12#\n" +
@@ -910,7 +1250,12 @@ const file_quorate_v1_topic_proto_rawDesc = "" +
 	"\x0edefault_limits\x18\r \x03(\tR\rdefaultLimits\x12 \n" +
 	"\vpartitioner\x18\x0e \x01(\tR\vpartitioner\x12K\n" +
 	"\x0ekafka_settings\x18\x0f \x03(\v2$.quorate.v1.Topic.KafkaSettingsEntryR\rkafkaSettings\x12L\n" +
-	"\x14deduplication_window\x187 \x01(\v2\x19.google.protobuf.DurationR\x13deduplicationWindow\x1a9\n" +
+	"\x14deduplication_window\x187 \x01(\v2\x19.google.protobuf.DurationR\x13deduplicationWindow\x12\x14\n" +
+	"\x05queue\x18\x10 \x01(\bR\x05queue\x12P\n" +
+	"\x16acknowledged_retention\x18\x11 \x01(\v2\x19.google.protobuf.DurationR\x15acknowledgedRetention\x126\n" +
+	"\n" +
+	"compaction\x18\x12 \x01(\v2\x16.quorate.v1.CompactionR\n" +
+	"compaction\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a@\n" +
@@ -918,13 +1263,36 @@ const file_quorate_v1_topic_proto_rawDesc = "" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\r\n" +
 	"\v_partitionsB\x15\n" +
-	"\x13_replication_factor\"\x8b\x01\n" +
+	"\x13_replication_factor\"\xda\x01\n" +
+	"\n" +
+	"Compaction\x12J\n" +
+	"\x13tombstone_retention\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x12tombstoneRetention\x122\n" +
+	"\amin_lag\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x06minLag\x122\n" +
+	"\amax_lag\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x06maxLag\x12\x18\n" +
+	"\astarted\x18\x04 \x01(\bR\astarted\"\xb1\x03\n" +
+	"\rCleanupStatus\x12\x1a\n" +
+	"\bactivity\x18\x01 \x01(\tR\bactivity\x12\x18\n" +
+	"\apercent\x18\x02 \x01(\rR\apercent\x12\x1d\n" +
+	"\n" +
+	"blocked_by\x18\x03 \x01(\tR\tblockedBy\x12\x18\n" +
+	"\ablocker\x18\x04 \x01(\tR\ablocker\x12\x10\n" +
+	"\x03why\x18\x05 \x01(\tR\x03why\x12:\n" +
+	"\vblocked_for\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\n" +
+	"blockedFor\x12)\n" +
+	"\x10compacted_offset\x18\a \x01(\x04R\x0fcompactedOffset\x12+\n" +
+	"\x11uncompacted_bytes\x18\b \x01(\x04R\x10uncompactedBytes\x12*\n" +
+	"\x0esettled_offset\x18\t \x01(\x04H\x00R\rsettledOffset\x88\x01\x01\x12\x12\n" +
+	"\x04full\x18\n" +
+	" \x01(\bR\x04full\x12\x1c\n" +
+	"\trequested\x18\v \x01(\bR\trequested\x12\x1a\n" +
+	"\brewrites\x18\f \x01(\x04R\brewritesB\x11\n" +
+	"\x0f_settled_offset\"\x8b\x01\n" +
 	"\tRetention\x12+\n" +
 	"\x03age\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x03age\x12\x19\n" +
 	"\x05bytes\x18\x02 \x01(\x04H\x00R\x05bytes\x88\x01\x01\x12\x1f\n" +
 	"\bmessages\x18\x03 \x01(\x04H\x01R\bmessages\x88\x01\x01B\b\n" +
 	"\x06_bytesB\v\n" +
-	"\t_messages\"\xdf\x02\n" +
+	"\t_messages\"\x94\x03\n" +
 	"\x0fPartitionStatus\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12$\n" +
 	"\x0eleader_node_id\x18\x02 \x01(\x04R\fleaderNodeId\x12(\n" +
@@ -935,7 +1303,9 @@ const file_quorate_v1_topic_proto_rawDesc = "" +
 	"\x05bytes\x18\x06 \x01(\x04R\x05bytes\x12 \n" +
 	"\vunavailable\x18\a \x01(\bR\vunavailable\x12)\n" +
 	"\x10deleted_messages\x18\b \x01(\x04R\x0fdeletedMessages\x122\n" +
-	"\x15removed_before_offset\x18\t \x01(\x04R\x13removedBeforeOffset\"\\\n" +
+	"\x15removed_before_offset\x18\t \x01(\x04R\x13removedBeforeOffset\x123\n" +
+	"\acleanup\x18\n" +
+	" \x01(\v2\x19.quorate.v1.CleanupStatusR\acleanup\"\\\n" +
 	"\x12CreateTopicRequest\x12'\n" +
 	"\x05topic\x18\x01 \x01(\v2\x11.quorate.v1.TopicR\x05topic\x12\x1d\n" +
 	"\n" +
@@ -966,7 +1336,10 @@ const file_quorate_v1_topic_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x02 \x01(\tR\trequestId\"\x15\n" +
-	"\x13DeleteTopicResponse2\x9f\x04\n" +
+	"\x13DeleteTopicResponse\")\n" +
+	"\x13CompactTopicRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\"\x16\n" +
+	"\x14CompactTopicResponse2\x98\x05\n" +
 	"\fTopicService\x12i\n" +
 	"\vCreateTopic\x12\x1e.quorate.v1.CreateTopicRequest\x1a\x1f.quorate.v1.CreateTopicResponse\"\x19\x82\xd3\xe4\x93\x02\x13:\x05topic\"\n" +
 	"/v1/topics\x12`\n" +
@@ -975,7 +1348,8 @@ const file_quorate_v1_topic_proto_rawDesc = "" +
 	"ListTopics\x12\x1d.quorate.v1.ListTopicsRequest\x1a\x1e.quorate.v1.ListTopicsResponse\"\x12\x82\xd3\xe4\x93\x02\f\x12\n" +
 	"/v1/topics\x12v\n" +
 	"\vUpdateTopic\x12\x1e.quorate.v1.UpdateTopicRequest\x1a\x1f.quorate.v1.UpdateTopicResponse\"&\x82\xd3\xe4\x93\x02 :\x05topic2\x17/v1/topics/{topic.name}\x12i\n" +
-	"\vDeleteTopic\x12\x1e.quorate.v1.DeleteTopicRequest\x1a\x1f.quorate.v1.DeleteTopicResponse\"\x19\x82\xd3\xe4\x93\x02\x13*\x11/v1/topics/{name}BK\n" +
+	"\vDeleteTopic\x12\x1e.quorate.v1.DeleteTopicRequest\x1a\x1f.quorate.v1.DeleteTopicResponse\"\x19\x82\xd3\xe4\x93\x02\x13*\x11/v1/topics/{name}\x12w\n" +
+	"\fCompactTopic\x12\x1f.quorate.v1.CompactTopicRequest\x1a .quorate.v1.CompactTopicResponse\"$\x82\xd3\xe4\x93\x02\x1e:\x01*\"\x19/v1/topics/{name}:compactBK\n" +
 	"\x16com.example.quorate.v1P\x01Z/example.com/quorate/sdks/go/quoratev1;quoratev1b\x06proto3"
 
 var (
@@ -990,58 +1364,71 @@ func file_quorate_v1_topic_proto_rawDescGZIP() []byte {
 	return file_quorate_v1_topic_proto_rawDescData
 }
 
-var file_quorate_v1_topic_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
+var file_quorate_v1_topic_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_quorate_v1_topic_proto_goTypes = []any{
 	(*Topic)(nil),                 // 0: quorate.v1.Topic
-	(*Retention)(nil),             // 1: quorate.v1.Retention
-	(*PartitionStatus)(nil),       // 2: quorate.v1.PartitionStatus
-	(*CreateTopicRequest)(nil),    // 3: quorate.v1.CreateTopicRequest
-	(*CreateTopicResponse)(nil),   // 4: quorate.v1.CreateTopicResponse
-	(*GetTopicRequest)(nil),       // 5: quorate.v1.GetTopicRequest
-	(*GetTopicResponse)(nil),      // 6: quorate.v1.GetTopicResponse
-	(*ListTopicsRequest)(nil),     // 7: quorate.v1.ListTopicsRequest
-	(*ListTopicsResponse)(nil),    // 8: quorate.v1.ListTopicsResponse
-	(*UpdateTopicRequest)(nil),    // 9: quorate.v1.UpdateTopicRequest
-	(*UpdateTopicResponse)(nil),   // 10: quorate.v1.UpdateTopicResponse
-	(*DeleteTopicRequest)(nil),    // 11: quorate.v1.DeleteTopicRequest
-	(*DeleteTopicResponse)(nil),   // 12: quorate.v1.DeleteTopicResponse
-	nil,                           // 13: quorate.v1.Topic.LabelsEntry
-	nil,                           // 14: quorate.v1.Topic.KafkaSettingsEntry
-	(*timestamppb.Timestamp)(nil), // 15: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),   // 16: google.protobuf.Duration
-	(*fieldmaskpb.FieldMask)(nil), // 17: google.protobuf.FieldMask
+	(*Compaction)(nil),            // 1: quorate.v1.Compaction
+	(*CleanupStatus)(nil),         // 2: quorate.v1.CleanupStatus
+	(*Retention)(nil),             // 3: quorate.v1.Retention
+	(*PartitionStatus)(nil),       // 4: quorate.v1.PartitionStatus
+	(*CreateTopicRequest)(nil),    // 5: quorate.v1.CreateTopicRequest
+	(*CreateTopicResponse)(nil),   // 6: quorate.v1.CreateTopicResponse
+	(*GetTopicRequest)(nil),       // 7: quorate.v1.GetTopicRequest
+	(*GetTopicResponse)(nil),      // 8: quorate.v1.GetTopicResponse
+	(*ListTopicsRequest)(nil),     // 9: quorate.v1.ListTopicsRequest
+	(*ListTopicsResponse)(nil),    // 10: quorate.v1.ListTopicsResponse
+	(*UpdateTopicRequest)(nil),    // 11: quorate.v1.UpdateTopicRequest
+	(*UpdateTopicResponse)(nil),   // 12: quorate.v1.UpdateTopicResponse
+	(*DeleteTopicRequest)(nil),    // 13: quorate.v1.DeleteTopicRequest
+	(*DeleteTopicResponse)(nil),   // 14: quorate.v1.DeleteTopicResponse
+	(*CompactTopicRequest)(nil),   // 15: quorate.v1.CompactTopicRequest
+	(*CompactTopicResponse)(nil),  // 16: quorate.v1.CompactTopicResponse
+	nil,                           // 17: quorate.v1.Topic.LabelsEntry
+	nil,                           // 18: quorate.v1.Topic.KafkaSettingsEntry
+	(*timestamppb.Timestamp)(nil), // 19: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),   // 20: google.protobuf.Duration
+	(*fieldmaskpb.FieldMask)(nil), // 21: google.protobuf.FieldMask
 }
 var file_quorate_v1_topic_proto_depIdxs = []int32{
-	1,  // 0: quorate.v1.Topic.retention:type_name -> quorate.v1.Retention
-	13, // 1: quorate.v1.Topic.labels:type_name -> quorate.v1.Topic.LabelsEntry
-	2,  // 2: quorate.v1.Topic.partition_status:type_name -> quorate.v1.PartitionStatus
-	15, // 3: quorate.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
-	15, // 4: quorate.v1.Topic.update_time:type_name -> google.protobuf.Timestamp
-	14, // 5: quorate.v1.Topic.kafka_settings:type_name -> quorate.v1.Topic.KafkaSettingsEntry
-	16, // 6: quorate.v1.Topic.deduplication_window:type_name -> google.protobuf.Duration
-	16, // 7: quorate.v1.Retention.age:type_name -> google.protobuf.Duration
-	0,  // 8: quorate.v1.CreateTopicRequest.topic:type_name -> quorate.v1.Topic
-	0,  // 9: quorate.v1.CreateTopicResponse.topic:type_name -> quorate.v1.Topic
-	0,  // 10: quorate.v1.GetTopicResponse.topic:type_name -> quorate.v1.Topic
-	0,  // 11: quorate.v1.ListTopicsResponse.topics:type_name -> quorate.v1.Topic
-	0,  // 12: quorate.v1.UpdateTopicRequest.topic:type_name -> quorate.v1.Topic
-	17, // 13: quorate.v1.UpdateTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
-	0,  // 14: quorate.v1.UpdateTopicResponse.topic:type_name -> quorate.v1.Topic
-	3,  // 15: quorate.v1.TopicService.CreateTopic:input_type -> quorate.v1.CreateTopicRequest
-	5,  // 16: quorate.v1.TopicService.GetTopic:input_type -> quorate.v1.GetTopicRequest
-	7,  // 17: quorate.v1.TopicService.ListTopics:input_type -> quorate.v1.ListTopicsRequest
-	9,  // 18: quorate.v1.TopicService.UpdateTopic:input_type -> quorate.v1.UpdateTopicRequest
-	11, // 19: quorate.v1.TopicService.DeleteTopic:input_type -> quorate.v1.DeleteTopicRequest
-	4,  // 20: quorate.v1.TopicService.CreateTopic:output_type -> quorate.v1.CreateTopicResponse
-	6,  // 21: quorate.v1.TopicService.GetTopic:output_type -> quorate.v1.GetTopicResponse
-	8,  // 22: quorate.v1.TopicService.ListTopics:output_type -> quorate.v1.ListTopicsResponse
-	10, // 23: quorate.v1.TopicService.UpdateTopic:output_type -> quorate.v1.UpdateTopicResponse
-	12, // 24: quorate.v1.TopicService.DeleteTopic:output_type -> quorate.v1.DeleteTopicResponse
-	20, // [20:25] is the sub-list for method output_type
-	15, // [15:20] is the sub-list for method input_type
-	15, // [15:15] is the sub-list for extension type_name
-	15, // [15:15] is the sub-list for extension extendee
-	0,  // [0:15] is the sub-list for field type_name
+	3,  // 0: quorate.v1.Topic.retention:type_name -> quorate.v1.Retention
+	17, // 1: quorate.v1.Topic.labels:type_name -> quorate.v1.Topic.LabelsEntry
+	4,  // 2: quorate.v1.Topic.partition_status:type_name -> quorate.v1.PartitionStatus
+	19, // 3: quorate.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
+	19, // 4: quorate.v1.Topic.update_time:type_name -> google.protobuf.Timestamp
+	18, // 5: quorate.v1.Topic.kafka_settings:type_name -> quorate.v1.Topic.KafkaSettingsEntry
+	20, // 6: quorate.v1.Topic.deduplication_window:type_name -> google.protobuf.Duration
+	20, // 7: quorate.v1.Topic.acknowledged_retention:type_name -> google.protobuf.Duration
+	1,  // 8: quorate.v1.Topic.compaction:type_name -> quorate.v1.Compaction
+	20, // 9: quorate.v1.Compaction.tombstone_retention:type_name -> google.protobuf.Duration
+	20, // 10: quorate.v1.Compaction.min_lag:type_name -> google.protobuf.Duration
+	20, // 11: quorate.v1.Compaction.max_lag:type_name -> google.protobuf.Duration
+	20, // 12: quorate.v1.CleanupStatus.blocked_for:type_name -> google.protobuf.Duration
+	20, // 13: quorate.v1.Retention.age:type_name -> google.protobuf.Duration
+	2,  // 14: quorate.v1.PartitionStatus.cleanup:type_name -> quorate.v1.CleanupStatus
+	0,  // 15: quorate.v1.CreateTopicRequest.topic:type_name -> quorate.v1.Topic
+	0,  // 16: quorate.v1.CreateTopicResponse.topic:type_name -> quorate.v1.Topic
+	0,  // 17: quorate.v1.GetTopicResponse.topic:type_name -> quorate.v1.Topic
+	0,  // 18: quorate.v1.ListTopicsResponse.topics:type_name -> quorate.v1.Topic
+	0,  // 19: quorate.v1.UpdateTopicRequest.topic:type_name -> quorate.v1.Topic
+	21, // 20: quorate.v1.UpdateTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
+	0,  // 21: quorate.v1.UpdateTopicResponse.topic:type_name -> quorate.v1.Topic
+	5,  // 22: quorate.v1.TopicService.CreateTopic:input_type -> quorate.v1.CreateTopicRequest
+	7,  // 23: quorate.v1.TopicService.GetTopic:input_type -> quorate.v1.GetTopicRequest
+	9,  // 24: quorate.v1.TopicService.ListTopics:input_type -> quorate.v1.ListTopicsRequest
+	11, // 25: quorate.v1.TopicService.UpdateTopic:input_type -> quorate.v1.UpdateTopicRequest
+	13, // 26: quorate.v1.TopicService.DeleteTopic:input_type -> quorate.v1.DeleteTopicRequest
+	15, // 27: quorate.v1.TopicService.CompactTopic:input_type -> quorate.v1.CompactTopicRequest
+	6,  // 28: quorate.v1.TopicService.CreateTopic:output_type -> quorate.v1.CreateTopicResponse
+	8,  // 29: quorate.v1.TopicService.GetTopic:output_type -> quorate.v1.GetTopicResponse
+	10, // 30: quorate.v1.TopicService.ListTopics:output_type -> quorate.v1.ListTopicsResponse
+	12, // 31: quorate.v1.TopicService.UpdateTopic:output_type -> quorate.v1.UpdateTopicResponse
+	14, // 32: quorate.v1.TopicService.DeleteTopic:output_type -> quorate.v1.DeleteTopicResponse
+	16, // 33: quorate.v1.TopicService.CompactTopic:output_type -> quorate.v1.CompactTopicResponse
+	28, // [28:34] is the sub-list for method output_type
+	22, // [22:28] is the sub-list for method input_type
+	22, // [22:22] is the sub-list for extension type_name
+	22, // [22:22] is the sub-list for extension extendee
+	0,  // [0:22] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_topic_proto_init() }
@@ -1050,14 +1437,15 @@ func file_quorate_v1_topic_proto_init() {
 		return
 	}
 	file_quorate_v1_topic_proto_msgTypes[0].OneofWrappers = []any{}
-	file_quorate_v1_topic_proto_msgTypes[1].OneofWrappers = []any{}
+	file_quorate_v1_topic_proto_msgTypes[2].OneofWrappers = []any{}
+	file_quorate_v1_topic_proto_msgTypes[3].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorate_v1_topic_proto_rawDesc), len(file_quorate_v1_topic_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   15,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -19,11 +19,12 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	TopicService_CreateTopic_FullMethodName = "/quorate.v1.TopicService/CreateTopic"
-	TopicService_GetTopic_FullMethodName    = "/quorate.v1.TopicService/GetTopic"
-	TopicService_ListTopics_FullMethodName  = "/quorate.v1.TopicService/ListTopics"
-	TopicService_UpdateTopic_FullMethodName = "/quorate.v1.TopicService/UpdateTopic"
-	TopicService_DeleteTopic_FullMethodName = "/quorate.v1.TopicService/DeleteTopic"
+	TopicService_CreateTopic_FullMethodName  = "/quorate.v1.TopicService/CreateTopic"
+	TopicService_GetTopic_FullMethodName     = "/quorate.v1.TopicService/GetTopic"
+	TopicService_ListTopics_FullMethodName   = "/quorate.v1.TopicService/ListTopics"
+	TopicService_UpdateTopic_FullMethodName  = "/quorate.v1.TopicService/UpdateTopic"
+	TopicService_DeleteTopic_FullMethodName  = "/quorate.v1.TopicService/DeleteTopic"
+	TopicService_CompactTopic_FullMethodName = "/quorate.v1.TopicService/CompactTopic"
 )
 
 // TopicServiceClient is the client API for TopicService service.
@@ -38,6 +39,9 @@ type TopicServiceClient interface {
 	ListTopics(ctx context.Context, in *ListTopicsRequest, opts ...grpc.CallOption) (*ListTopicsResponse, error)
 	UpdateTopic(ctx context.Context, in *UpdateTopicRequest, opts ...grpc.CallOption) (*UpdateTopicResponse, error)
 	DeleteTopic(ctx context.Context, in *DeleteTopicRequest, opts ...grpc.CallOption) (*DeleteTopicResponse, error)
+	// Asks every partition of a compacted topic to compact now, and starts compaction if it hasn't been started. Returns
+	// at once; `CleanupStatus.requested` is false again when a partition is done. Needs feature level 4.
+	CompactTopic(ctx context.Context, in *CompactTopicRequest, opts ...grpc.CallOption) (*CompactTopicResponse, error)
 }
 
 type topicServiceClient struct {
@@ -98,6 +102,16 @@ func (c *topicServiceClient) DeleteTopic(ctx context.Context, in *DeleteTopicReq
 	return out, nil
 }
 
+func (c *topicServiceClient) CompactTopic(ctx context.Context, in *CompactTopicRequest, opts ...grpc.CallOption) (*CompactTopicResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CompactTopicResponse)
+	err := c.cc.Invoke(ctx, TopicService_CompactTopic_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // TopicServiceServer is the server API for TopicService service.
 // All implementations must embed UnimplementedTopicServiceServer
 // for forward compatibility.
@@ -110,6 +124,9 @@ type TopicServiceServer interface {
 	ListTopics(context.Context, *ListTopicsRequest) (*ListTopicsResponse, error)
 	UpdateTopic(context.Context, *UpdateTopicRequest) (*UpdateTopicResponse, error)
 	DeleteTopic(context.Context, *DeleteTopicRequest) (*DeleteTopicResponse, error)
+	// Asks every partition of a compacted topic to compact now, and starts compaction if it hasn't been started. Returns
+	// at once; `CleanupStatus.requested` is false again when a partition is done. Needs feature level 4.
+	CompactTopic(context.Context, *CompactTopicRequest) (*CompactTopicResponse, error)
 	mustEmbedUnimplementedTopicServiceServer()
 }
 
@@ -134,6 +151,9 @@ func (UnimplementedTopicServiceServer) UpdateTopic(context.Context, *UpdateTopic
 }
 func (UnimplementedTopicServiceServer) DeleteTopic(context.Context, *DeleteTopicRequest) (*DeleteTopicResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method DeleteTopic not implemented")
+}
+func (UnimplementedTopicServiceServer) CompactTopic(context.Context, *CompactTopicRequest) (*CompactTopicResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method CompactTopic not implemented")
 }
 func (UnimplementedTopicServiceServer) mustEmbedUnimplementedTopicServiceServer() {}
 func (UnimplementedTopicServiceServer) testEmbeddedByValue()                      {}
@@ -246,6 +266,24 @@ func _TopicService_DeleteTopic_Handler(srv interface{}, ctx context.Context, dec
 	return interceptor(ctx, in, info, handler)
 }
 
+func _TopicService_CompactTopic_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CompactTopicRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(TopicServiceServer).CompactTopic(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: TopicService_CompactTopic_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(TopicServiceServer).CompactTopic(ctx, req.(*CompactTopicRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // TopicService_ServiceDesc is the grpc.ServiceDesc for TopicService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -272,6 +310,10 @@ var TopicService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "DeleteTopic",
 			Handler:    _TopicService_DeleteTopic_Handler,
+		},
+		{
+			MethodName: "CompactTopic",
+			Handler:    _TopicService_CompactTopic_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

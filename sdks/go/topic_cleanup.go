@@ -1,0 +1,86 @@
+package quorate
+
+import (
+	"context"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	pb "example.com/quorate/sdks/go/quoratev1"
+)
+
+// WithQueue sets whether a topic is a queue. A queue never removes a message that a subscription needs. It has no limit
+// on age, and at the size of [WithRetention] a partition refuses publishers with [ErrQueueFull]. The option fails with
+// [ErrNotYetSupported] until all nodes are upgraded.
+func WithQueue(isQueue bool) TopicOption {
+	return TopicOption{"queue", func(t *pb.Topic) { t.Queue = isQueue }}
+}
+
+// WithAcknowledgedRetention removes messages of this age once no subscription needs them or an earlier one. With 0 they
+// may be removed at once. A topic without a subscription removes nothing for this reason.
+func WithAcknowledgedRetention(age time.Duration) TopicOption {
+	return TopicOption{"acknowledged_retention", func(t *pb.Topic) { t.AcknowledgedRetention = durationpb.New(age) }}
+}
+
+// WithDefaultAcknowledgedRetention undoes [WithAcknowledgedRetention]. The default is 1 h in a queue. Another topic
+// keeps acknowledged messages as long as all others.
+func WithDefaultAcknowledgedRetention() TopicOption {
+	return TopicOption{"acknowledged_retention", func(t *pb.Topic) { t.AcknowledgedRetention = nil }}
+}
+
+// Compaction holds the settings of [WithCompaction]. A zero field has its default.
+type Compaction struct {
+	// TombstoneRetention is how long a tombstone stays after the older values of its key are removed. The default is
+	// 1 day, and the unit 1 ms.
+	TombstoneRetention time.Duration
+	// MinLag is the age below which no message is removed.
+	MinLag time.Duration
+	// MaxLag is the age at which a message is compacted even if a subscription needs it. The default is never.
+	MaxLag time.Duration
+}
+
+// WithCompaction keeps only the last message of each ordering key. Offsets never change. A new topic then has no
+// retention limits unless it sets some. The option fails with [ErrNotYetSupported] until all nodes are upgraded.
+func WithCompaction(settings Compaction) TopicOption {
+	unlessZero := func(d time.Duration) *durationpb.Duration {
+		if d == 0 {
+			return nil
+		}
+		return durationpb.New(d)
+	}
+	return TopicOption{"compaction", func(t *pb.Topic) {
+		t.Compaction = &pb.Compaction{
+			TombstoneRetention: unlessZero(settings.TombstoneRetention),
+			MinLag:             unlessZero(settings.MinLag),
+			MaxLag:             unlessZero(settings.MaxLag),
+		}
+	}}
+}
+
+// WithoutCompaction ends a topic's compaction.
+func WithoutCompaction() TopicOption {
+	return TopicOption{"compaction", func(t *pb.Topic) { t.Compaction = nil }}
+}
+
+// CompactTopic asks every partition of a compacted topic to compact now, and starts compaction if it hasn't been
+// started. It returns at once. In [Client.Topic], a partition's Cleanup.Requested is false again when it is done.
+func (c *Client) CompactTopic(ctx context.Context, name string) error {
+	service := pb.NewTopicServiceClient(retryingConn{client: c, isIdempotent: true})
+	_, err := service.CompactTopic(ctx, &pb.CompactTopicRequest{Name: name})
+	return err
+}
+
+// warnOfIgnoredOptions logs the settings that a new topic lacks. An older node drops the fields that it doesn't know.
+func (c *Client) warnOfIgnoredOptions(wanted, created *pb.Topic) {
+	warn := func(isIgnored bool, option, effect string) {
+		if isIgnored {
+			c.logger.Warn("quorate: the node runs an older version, which ignored an option",
+				"topic", wanted.Name, "option", option, "effect", effect)
+		}
+	}
+	warn(wanted.Queue && !created.GetQueue(), "WithQueue", "retention deletes unacknowledged messages")
+	warn(wanted.AcknowledgedRetention != nil && created.GetAcknowledgedRetention() == nil,
+		"WithAcknowledgedRetention", "acknowledged messages stay as long as all others")
+	warn(wanted.Compaction != nil && created.GetCompaction() == nil,
+		"WithCompaction", "retention deletes the last message of a key too")
+}
