@@ -280,6 +280,44 @@ groups:
           runbook_url: >-
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratemessagesremovedunread{{ end }}
 
+      # The range covers a queue that accepts a few messages between two scrapes.
+      - alert: QuorateQueueFull
+        expr: max(max_over_time(quorate_queue_full_partitions{job="quorate"}[1m])) > 0
+        for: 5m
+        labels: { severity: page }
+        annotations:
+          summary: A queue is full, and refuses publishers
+          action: Run `quorate diagnose backlog`. Add consumers to the subscription that it names, or raise the limit.
+          runbook: docs/operating/alerts.md#quoratequeuefull
+          runbook_url: >-
+            {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratequeuefull{{ end }}
+
+      # The other reasons end by themselves.
+      - alert: QuorateRewriteBlocked
+        expr: |
+          max by (reason) (
+            quorate_rewrite_blocked_seconds{job="quorate", reason=~"subscription|snapshot|transaction|disk|paused"}
+          ) > 3600
+        labels: { severity: ticket }
+        annotations:
+          summary: "A compaction or an erasure has waited for {{ $value | humanizeDuration }}; the reason is {{ $labels.reason }}"
+          action: Run `quorate diagnose backlog`, or `quorate topic get` for each compacted topic.
+          runbook: docs/operating/alerts.md#quoraterewriteblocked
+          runbook_url: >-
+            {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoraterewriteblocked{{ end }}
+
+      - alert: QuorateRewriteFailed
+        expr: |
+          max by (instance) (quorate_rewrite_stopped_partitions{job="quorate"}) > 0
+            or max by (instance) (increase(quorate_rewrites_failed_total{job="quorate"}[1h])) > 0
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.instance }} has discarded the wrong copies of a compaction or an erasure"
+          action: Keep the node's log, and report the error. Nothing is lost.
+          runbook: docs/operating/alerts.md#quoraterewritefailed
+          runbook_url: >-
+            {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoraterewritefailed{{ end }}
+
       - alert: QuorateMessagesStalled
         expr: max by (instance) (quorate_outgoing_oldest_seconds{job="quorate"}) > 10
         for: 1m

@@ -1060,3 +1060,97 @@ tests:
     alert_rule_test:
       - alertname: QuorateCertificateProblem
         eval_time: 3m
+
+  - name: QuorateQueueFull fires, also across a short relief and a new leader
+    external_labels: { quorate_docs_url: "https://git.example.com/quorate" }
+    interval: 15s
+    input_series:
+      - series: 'quorate_queue_full_partitions{job="quorate", instance="b1"}'
+        values: '1x5 0 1x5 0x20'
+      - series: 'quorate_queue_full_partitions{job="quorate", instance="b2"}'
+        values: '0x12 1x20'
+    alert_rule_test:
+      - alertname: QuorateQueueFull
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { severity: page }
+            exp_annotations:
+              summary: A queue is full, and refuses publishers
+              action: Run `quorate diagnose backlog`. Add consumers to the subscription that it names, or raise the limit.
+              runbook: docs/operating/alerts.md#quoratequeuefull
+              runbook_url: https://git.example.com/quorate/docs/operating/alerts.md#quoratequeuefull
+
+  - name: QuorateQueueFull is silent after a burst
+    interval: 15s
+    input_series:
+      - series: 'quorate_queue_full_partitions{job="quorate", instance="b1"}'
+        values: '1x8 0x20'
+    alert_rule_test:
+      - alertname: QuorateQueueFull
+        eval_time: 6m
+
+  - name: QuorateRewriteBlocked fires
+    external_labels: { quorate_docs_url: "https://git.example.com/quorate" }
+    interval: 15s
+    input_series:
+      - series: 'quorate_rewrite_blocked_seconds{job="quorate", instance="b1", reason="subscription"}'
+        values: '3600+15x8'
+    alert_rule_test:
+      - alertname: QuorateRewriteBlocked
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: { severity: ticket, reason: subscription }
+            exp_annotations:
+              summary: A compaction or an erasure has waited for 1h 1m 0s; the reason is subscription
+              action: Run `quorate diagnose backlog`, or `quorate topic get` for each compacted topic.
+              runbook: docs/operating/alerts.md#quoraterewriteblocked
+              runbook_url: https://git.example.com/quorate/docs/operating/alerts.md#quoraterewriteblocked
+
+  - name: QuorateRewriteBlocked is silent for a short wait, and for one that ends by itself
+    interval: 15s
+    input_series:
+      - series: 'quorate_rewrite_blocked_seconds{job="quorate", instance="b1", reason="subscription"}'
+        values: '600+15x8'
+      - series: 'quorate_rewrite_blocked_seconds{job="quorate", instance="b1", reason="lag"}'
+        values: '7200+15x8'
+      - series: 'quorate_rewrite_blocked_seconds{job="quorate", instance="b1", reason="turn"}'
+        values: '7200+15x8'
+    alert_rule_test:
+      - alertname: QuorateRewriteBlocked
+        eval_time: 1m
+
+  - name: QuorateRewriteFailed fires for a stopped partition, and for a single failure
+    external_labels: { quorate_docs_url: "https://git.example.com/quorate" }
+    interval: 15s
+    input_series:
+      - series: 'quorate_rewrite_stopped_partitions{job="quorate", instance="b1"}'
+        values: '1x20'
+      - series: 'quorate_rewrites_failed_total{job="quorate", instance="b2"}'
+        values: '0x10 1x10'
+    alert_rule_test:
+      - alertname: QuorateRewriteFailed
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: { severity: ticket, instance: b1 }
+            exp_annotations:
+              summary: b1 has discarded the wrong copies of a compaction or an erasure
+              action: Keep the node's log, and report the error. Nothing is lost.
+              runbook: docs/operating/alerts.md#quoraterewritefailed
+              runbook_url: https://git.example.com/quorate/docs/operating/alerts.md#quoraterewritefailed
+          - exp_labels: { severity: ticket, instance: b2 }
+            exp_annotations:
+              summary: b2 has discarded the wrong copies of a compaction or an erasure
+              action: Keep the node's log, and report the error. Nothing is lost.
+              runbook: docs/operating/alerts.md#quoraterewritefailed
+              runbook_url: https://git.example.com/quorate/docs/operating/alerts.md#quoraterewritefailed
+
+  - name: QuorateRewriteFailed is silent an hour after a single failure
+    interval: 15s
+    input_series:
+      - series: 'quorate_rewrite_stopped_partitions{job="quorate", instance="b1"}'
+        values: '0x280'
+      - series: 'quorate_rewrites_failed_total{job="quorate", instance="b1"}'
+        values: '0x4 1x280'
+    alert_rule_test:
+      - alertname: QuorateRewriteFailed
+        eval_time: 65m
