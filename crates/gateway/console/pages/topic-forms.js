@@ -83,14 +83,18 @@ export const createTopic = () => ({
  */
 export function editTopic({ name, settings }) {
   const fields = settingFields(settings);
-  const { retention, etag } = settings;
+  const { retention, etag, queue } = settings;
   const before = settingsOf(initialValues(fields), retention);
   return {
     title: `Edit ${name}`,
-    text: "A shorter retention deletes messages, also those that a subscription hasn't processed.",
+    text: queue
+      ? "A queue has no retention by age. At its limit on size or count, it refuses publishers."
+      : "A shorter retention deletes messages, also those that a subscription hasn't processed.",
     fields,
     warning: (values) =>
-      shortensRetention(values, retention) && unreadWarning(name, "The shorter retention may remove unread messages"),
+      !queue &&
+      shortensRetention(values, retention) &&
+      unreadWarning(name, "The shorter retention may remove unread messages"),
     confirm: name,
     confirmsOnlyWarning: true,
     submit: "Save",

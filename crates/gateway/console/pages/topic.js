@@ -1,7 +1,9 @@
 // A topic: its messages, traffic, subscriptions, consumer groups, partitions and settings.
 
 import { path, request } from "../api/client.js";
-import { count, counted, exactDuration, exactSize, pairLines, rate, size, time } from "../format.js";
+import {
+  NONE, count, counted, duration, exactDuration, exactSize, pairLines, rate, secondsOf, size, time,
+} from "../format.js";
 import { html } from "../preact.js";
 import { href } from "../router.js";
 import { can, canAny } from "../state/caller.js";
@@ -19,7 +21,7 @@ import { createSubscription } from "./subscription-forms.js";
 import { SubscriptionListing } from "./subscriptions.js";
 import { deleteTopic, editTopic, publishMessage, purgeTopic, transferLeader } from "./topic-forms.js";
 import { TopicMessages } from "./topic-messages.js";
-import { backlogOf, topicBadges } from "./topics.js";
+import { backlogOf, isStore, topicBadges } from "./topics.js";
 
 /** @typedef {import("../state/resources.js").Topic} Topic */
 
@@ -69,6 +71,34 @@ function Traffic({ topic }) {
 /** @param {{topic: Topic}} props */
 const Subscriptions = ({ topic }) => html`<${SubscriptionListing} subscriptions=${consumersOf(topic)} />`;
 
+/**
+ * A partition's state as a queue, the progress of its rewrite, and what blocks either.
+ * @param {Json} partition
+ */
+function cleanupCell({ cleanup }) {
+  if (!cleanup) return NONE;
+  const { activity, percent, blocked_by, blocker, why, settled_offset, compacted_offset, uncompacted_bytes } = cleanup;
+  const rewrite = () => {
+    if (activity === "failed") return badge("rewrite failed", "bad");
+    if (activity === "waiting") return badge("rewrite waiting", "warn");
+    if (activity) return badge(`${activity} ${percent} %`, "info");
+    return cleanup.requested && badge("rewrite requested", "info");
+  };
+  const name = blocker && [": ", blocked_by === "subscription" ? link("subscriptions", blocker) : blocker];
+  const offsets = [
+    settled_offset !== undefined && `acknowledged before offset ${count(settled_offset)}`,
+    compacted_offset > 0 && `compacted before offset ${count(compacted_offset)}`,
+    uncompacted_bytes > 0 && `${size(uncompacted_bytes)} not compacted`,
+  ].filter(Boolean);
+  const parts = [
+    cleanup.full && badge("full", "bad"),
+    rewrite(),
+    why && html`<div>${why}${name} (for ${duration(secondsOf(cleanup.blocked_for) ?? 0)})</div>`,
+    offsets.length > 0 && html`<div class="quiet">${offsets.join(", ")}</div>`,
+  ];
+  return parts.some(Boolean) ? parts : NONE;
+}
+
 /** @param {{topic: Topic}} props */
 function Partitions({ topic }) {
   const { data, error } = usePolled(() => request(path`topics/${topic.name}`));
@@ -93,6 +123,8 @@ function Partitions({ topic }) {
     !it.unavailable &&
     it.replica_node_ids.length > 1 &&
     html`<${Action} style="small" form=${() => transferLeader(topic, it)}>Transfer leader<//>`;
+  /** @type {Json[]} */
+  const partitions = data?.topic.partition_status ?? [];
   /** @type {import("../ui/table.js").Column<Json>[]} */
   const columns = [
     { title: "Partition", value: (it) => String(it.partition) },
@@ -119,13 +151,32 @@ function Partitions({ topic }) {
       "Next offset",
       known((it) => it.end_offset),
     ),
+    ...(partitions.some((it) => it.cleanup) ? [{ title: "Cleanup", cell: cleanupCell, style: "wrapped" }] : []),
     { title: "", cell: transfer, style: "number" },
   ];
-  const selection = select(columns, data?.topic.partition_status ?? []);
+  const selection = select(columns, partitions);
   return html`
     <${ErrorBox} error=${error} />
     <${Card}><${Listing} selection=${selection} rowKey=${(/** @type {Json} */ it) => it.partition}
       noun="partition" empty="Loading…" /><//>`;
+}
+
+/**
+ * The settings of a queue or of compaction. An ordinary topic has none.
+ * @param {Topic} topic
+ */
+function cleanupRows(topic) {
+  const { queue, acknowledged_retention: acknowledged, compaction } = topic.settings;
+  const notStarted = html`not started: run <code>quorate topic compact ${topic.name}</code>`;
+  return [
+    queue && ["Queue", "keeps each message until it is acknowledged; refuses publishers at a limit"],
+    acknowledged !== undefined && ["Retention if acknowledged", exactDuration(acknowledged)],
+    isStore(topic) && ["Key-value store", "yes"],
+    compaction && ["Compaction", compaction.started ? "keeps the last message of each key" : notStarted],
+    compaction && ["Tombstone retention", exactDuration(compaction.tombstone_retention) || "1d"],
+    compaction && ["Minimum compaction lag", exactDuration(compaction.min_lag) || "none"],
+    compaction && ["Maximum compaction lag", exactDuration(compaction.max_lag) || "no limit"],
+  ].filter(Boolean);
 }
 
 /** @param {{topic: Topic}} props */
@@ -138,6 +189,7 @@ function Settings({ topic }) {
     ["Retention by age", exactDuration(age) || "no limit"],
     ["Retention by size", bytes === undefined ? "no limit" : `${exactSize(bytes)} per partition`],
     ["Retention by count", messages === undefined ? "no limit" : `${count(messages)} per partition`],
+    ...cleanupRows(topic),
     ["Largest message", exactSize(settings.max_message_bytes)],
     ["Deduplication window", exactDuration(settings.deduplication_window)],
     ["Keyed", settings.keyed ? "yes" : "no"],
@@ -150,7 +202,8 @@ function Settings({ topic }) {
   ];
   const actions = html`
     ${can("topics.update", name) && html`<${Action} form=${() => editTopic(topic)}>Edit<//>`}
-    ${can("topics.erase", name) && html`<${Action} style="danger" form=${() => purgeTopic(topic)}>Purge<//>`}
+    ${can("topics.erase", name) && !isStore(topic) &&
+      html`<${Action} style="danger" form=${() => purgeTopic(topic)}>Purge<//>`}
     ${can("topics.delete", name) && html`<${Action} style="danger" form=${() => deleteTopic(topic)}>Delete<//>`}`;
   return html`<${Card} title="Settings" actions=${actions}><${Facts} rows=${rows} /><//>`;
 }

@@ -26,10 +26,16 @@ function oldestOf(topic) {
 }
 
 /** @param {Topic} topic */
+export const isStore = ({ settings }) => Boolean(settings.keyed && settings.compaction);
+
+/** @param {Topic} topic */
 export const topicBadges = (topic) => [
   topic.unavailablePartitions > 0 && badge("unavailable", "bad"),
   topic.deadLetterSources.length > 0 && badge("dead letters"),
-  topic.settings.keyed && badge("keyed"),
+  topic.settings.queue && badge("queue"),
+  isStore(topic) ? badge("store") : topic.settings.keyed && badge("keyed"),
+  !isStore(topic) && topic.settings.compaction?.started && badge("compacted"),
+  topic.settings.compaction && !topic.settings.compaction.started && badge("compaction not started", "warn"),
 ];
 
 /** @type {import("../ui/table.js").Column<Topic>[]} */
