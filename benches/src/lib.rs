@@ -7,6 +7,7 @@
 //! - `engine`: rows of the database below it
 //!
 //! Clusters of processes; run `cargo xtask bench`:
+//! - [`compaction`]: the time and memory of a rewrite, and the latency beside it
 //! - [`compare`]: an older version against this one, or an open cluster against a closed one
 //! - [`failover`]: how long publishing stops when nodes die, freeze, or are restarted
 //! - [`idle`]: CPU and memory of an idle cluster
@@ -21,6 +22,7 @@
 //! The same load on other brokers is in `peers/`, a workspace of its own.
 
 pub mod cluster;
+pub mod compaction;
 pub mod compare;
 pub mod failover;
 pub mod failure;

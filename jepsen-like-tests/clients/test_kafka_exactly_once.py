@@ -4,6 +4,7 @@ import collections
 import contextlib
 import json
 import random
+import shutil
 import signal
 import subprocess
 import threading
@@ -135,6 +136,23 @@ def writing_lines(kafka):
     assert producer.flush(TIMEOUT) == 0 and not any(errors), errors
 
 
+def restore_from_a_compacted_changelog(cluster, kafka, streams, state):
+    """Restarts the application without its state, while each node in turn is killed during a compaction."""
+    (changelog,) = [it["name"] for it in cluster.json("topic", "ls") if it["name"].endswith("-changelog")]
+    streams.__exit__()
+    shutil.rmtree(state)
+    # The transaction that the application has left open ends at its timeout.
+    cluster.run("topic", "compact", changelog, "--wait")
+    keys = [it.key() for it in kafka.read(changelog)]
+    assert len(keys) == len(set(keys)) < offsets(kafka, changelog, OffsetSpec.latest())
+    streams.process = subprocess.Popen(streams.command)
+    for node in "123":
+        cluster.run("topic", "compact", changelog)
+        cluster.run("dev", "kill", node)
+        streams.wait_for_progress()
+        cluster.run("dev", "restart", node)
+
+
 def test_streams_counts_each_word_once(cluster, kafka, tmp_path):
     settings = {
         "bootstrap.servers": kafka.servers,
@@ -155,6 +173,7 @@ def test_streams_counts_each_word_once(cluster, kafka, tmp_path):
     with subscriber(cluster, "counts", tmp_path) as received, Application(kafka, command, "counts") as streams:
         with writing_lines(kafka) as expected:
             streams.survive_faults(cluster)
+            restore_from_a_compacted_changelog(cluster, kafka, streams, settings["state.dir"])
         streams.wait_until(lambda: len(received()) >= expected.total(), lambda: (len(received()), expected.total()))
 
         # Streams deletes what it has processed from its repartition topic.

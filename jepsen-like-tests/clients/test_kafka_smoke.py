@@ -62,3 +62,32 @@ def test_a_client_produces_consumes_and_commits(commands, access, client):
     printed = output([*commands[LANGUAGES[client]], client, kafka.servers, topic], env=env)
     assert sorted(map(int, printed.split())) == sorted(map(int, values(kafka.read(topic)))) == list(range(100))
     assert sum(kafka.committed(topic, topic)) == 100
+
+
+@pytest.fixture(scope="module")
+def open_cluster(tmp_path_factory):
+    cluster = Cluster(tmp_path_factory.mktemp("home"))
+    yield cluster
+    cluster.run("dev", "stop")
+
+
+@pytest.mark.parametrize("client", LANGUAGES, ids=lambda it: f"java-{it}" if LANGUAGES[it] == "java" else it)
+def test_a_client_reads_a_compacted_topic_to_its_end(commands, open_cluster, client):
+    kafka, topic = Kafka(open_cluster.servers[:1]), f"compacted-{client}"
+    kafka.create(topic, 1, {"cleanup.policy": "compact"})
+    # The log begins with a gap, has 98 survivors between replaced records, and ends with an aborted transaction.
+    records = [{"key": "hot" if it % 7 < 6 else f"cold{it}", "value": f"old{it}"} for it in range(98 * 7)]
+    kafka.produce(topic, [*records, {"key": "hot", "value": "last"}], {"compression.type": "gzip", "batch.num.messages": 50})
+    producer = kafka.producer({"transactional.id": topic})
+    producer.init_transactions()
+    producer.begin_transaction()
+    producer.produce(topic, key="hot", value="aborted")
+    producer.flush()
+    producer.abort_transaction()
+    open_cluster.run("topic", "compact", topic, "--wait")
+    open_cluster.run("topic", "update", topic, "--compact=false")
+    survivors = [f"old{it}" for it in range(6, 98 * 7, 7)] + ["last"]
+    assert values(kafka.read(topic, "read_uncommitted")) == survivors
+    # The hundredth record is one of the program's own.
+    printed = output([*commands[LANGUAGES[client]], client, kafka.servers, topic]).split()
+    assert printed[:99] == survivors and printed[99].isdigit()

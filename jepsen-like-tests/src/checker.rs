@@ -23,6 +23,7 @@ mod expired;
 mod invariants;
 mod kafka;
 mod key_order;
+mod linearizable;
 mod lost;
 mod operations;
 mod order;
@@ -42,6 +43,7 @@ mod sagas;
 pub(crate) mod script;
 mod settled;
 mod stale;
+mod store;
 mod streams;
 mod timeline;
 mod torn;
@@ -136,6 +138,8 @@ pub fn judge(history: &History) -> Verdict {
         ),
         ("torn: a transaction is in all of its topics once, or in none", torn::check(history)),
         ("streams: versions are linearizable", streams::check(history)),
+        ("values: the keys of a store are linearizable", store::check_values(history)),
+        ("tables: readers and watchers of a compacted topic get its last values", store::check_tables(history)),
         ("sagas: each ends completed or compensated, and no action follows a compensation", sagas::check(history)),
         ("kafka errors: a client gets only errors that it recovers from", kafka::errors(history)),
         ("kafka transactions: readers see all of a committed one, and nothing of others", kafka::transactions(history)),

@@ -7,6 +7,7 @@ mod action;
 mod counters;
 mod kafka;
 mod recorder;
+mod store;
 
 use serde::{Deserialize, Serialize};
 
@@ -14,6 +15,7 @@ pub use self::action::{Action, DeadLetter, DeliveryOptions, Purpose, Seen, Settl
 pub use self::counters::Counters;
 pub use self::kafka::KafkaAction;
 pub use self::recorder::{History, Op, Recorder};
+pub use self::store::{StoreAction, ValueOperation};
 
 /// One line of a history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -48,6 +48,7 @@ impl Report {
                 Action::Topic { .. } => "topic",
                 Action::Found { .. } => "found",
                 Action::StreamAppend { .. } => "append",
+                Action::Store { store } => store.name(),
                 Action::StreamRead { .. } | Action::StreamLog { .. } => "read of a stream",
                 Action::SagaStart { .. } => "start of a saga",
                 Action::SagaAttempt { .. } => "attempt of a step",

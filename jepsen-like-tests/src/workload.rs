@@ -11,6 +11,7 @@ pub mod operator;
 pub mod queue;
 pub mod routes;
 pub mod sagas;
+pub mod store;
 pub mod streams;
 pub mod transactions;
 
@@ -49,6 +50,8 @@ pub enum Job {
     Sagas,
     /// Produce, consume in a group and run transactions, in Kafka's protocol.
     Kafka,
+    /// Get, put, delete and compare-and-set in a key-value store that is compacted all the time, and watch it.
+    Store,
 }
 
 impl Job {
@@ -65,6 +68,7 @@ impl Job {
             Self::Streams => "streams",
             Self::Sagas => "sagas",
             Self::Kafka => "kafka",
+            Self::Store => "store",
         }
     }
 
@@ -79,6 +83,7 @@ impl Job {
             Self::Streams => streams::start(world, course, load),
             Self::Sagas => sagas::start(world, course),
             Self::Kafka => kafka::start(world, course, load),
+            Self::Store => store::start(world, course, load),
         }
     }
 
@@ -98,6 +103,7 @@ impl Job {
             Self::Transactions => Expected { transactions: true, groups: transactions::GROUPS, ..Expected::default() },
             Self::Routes => Expected { routes: true, groups: routes::GROUPS, ..Expected::default() },
             Self::Streams => Expected { streams: true, groups: streams::GROUPS, ..Expected::default() },
+            Self::Store => Expected { store: true, groups: store::GROUPS, ..Expected::default() },
             Self::Sagas => Expected { sagas: true, groups: sagas::GROUPS, ..Expected::default() },
             Self::Kafka => Expected {
                 kafka: true,

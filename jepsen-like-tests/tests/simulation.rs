@@ -5,12 +5,18 @@
 
 #[path = "simulation/backlogs.rs"]
 mod backlogs;
+#[path = "simulation/compaction.rs"]
+mod compaction;
+#[path = "simulation/erasure.rs"]
+mod erasure;
 #[path = "simulation/findings.rs"]
 mod findings;
 #[path = "simulation/forecasts.rs"]
 mod forecasts;
 #[path = "simulation/outage.rs"]
 mod outage;
+#[path = "simulation/queues.rs"]
+mod queues;
 #[path = "simulation/scenario.rs"]
 mod scenario;
 #[path = "simulation/workers.rs"]
@@ -130,6 +136,21 @@ fn streams_are_linearizable_and_sagas_finish() {
     for job in ["streams", "sagas"] {
         let options = ["--workload", job, "--faults", "crash,partition", "--seconds", "15", "--tick", "5"];
         simulate_all(&[1, 2], &options).iter().for_each(Run::assert_passed);
+    }
+}
+
+#[test]
+fn a_store_stays_linearizable_while_it_is_compacted() {
+    let options = ["--workload", "store", "--faults", "crash,partition", "--seconds", "20", "--tick", "5"];
+    simulate_all(&[1, 6_000_000_002], &options).iter().for_each(Run::assert_passed);
+}
+
+/// These seeds have rewrites at random.
+#[test]
+fn rewrites_change_no_result_of_other_workloads() {
+    for job in ["queue", "kafka", "streams"] {
+        let options = ["--workload", job, "--faults", "crash", "--seconds", "15", "--tick", "5"];
+        simulate_all(&[6_000_000_004, 6_000_000_006], &options).iter().for_each(Run::assert_passed);
     }
 }
 

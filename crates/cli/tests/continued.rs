@@ -98,6 +98,7 @@ fn the_workload_continues_on_a_backup_a_mirror_and_a_salvaged_cluster() {
         restore.inspect(|from| drop(site.admin(&format!("restore {from} --with-access"))));
         site.check_ends();
         let history = history.continued(expected.acknowledged, expected.handled);
+        site.check_store(&history);
         site.while_running(&history, seed + number, || history.wait_for_steps());
         site.check(&history);
     }

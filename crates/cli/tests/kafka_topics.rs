@@ -42,8 +42,6 @@ fn names_settings_and_the_partitioner_survive_a_restore_and_a_mirror() {
     first.line("pub _schemas two").fails(1, &["needs an ordering key"]);
     first.line("pub _schemas two --key k").ok();
     assert!(first.line("topic get _schemas").ok().text().contains("kafka        cleanup.policy=compact"));
-    let diagnosis = shell(&first, directory, "quorate diagnose backlog --watch 0s 2>&1");
-    assert!(diagnosis.contains("cleanup.policy=compact keeps every record, in 1 topic; _schemas has"), "{diagnosis}");
 
     let (murmur2, compact) =
         (json!(["murmur2", null, {"age": "7days"}]), json!([null, {"cleanup.policy": "compact"}, {}]));

@@ -54,6 +54,30 @@ fn the_guide_to_publishing_works_as_printed() {
 }
 
 #[test]
+fn the_guide_to_queues_works_as_printed() {
+    let path = "docs/guides/queues.md";
+    assert_printed(path, &follow(path));
+}
+
+#[test]
+fn the_guide_to_compaction_works_as_printed() {
+    let path = "docs/guides/compaction.md";
+    assert_printed(path, &follow(path));
+}
+
+#[test]
+fn the_guide_to_erasure_works_as_printed() {
+    let path = "docs/guides/erasure.md";
+    assert_printed(path, &follow(path));
+}
+
+#[test]
+fn the_guide_to_stores_works_as_printed() {
+    let path = "docs/guides/key-value.md";
+    assert_printed(path, &follow(path));
+}
+
+#[test]
 fn the_guide_to_consuming_works_as_printed() {
     let path = "docs/guides/consuming.md";
     assert_printed(path, &follow(path));

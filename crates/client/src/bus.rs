@@ -291,13 +291,22 @@ impl Parts {
     }
 }
 
+/// For this long after its submission, a failed task can be redriven.
+const FINISHED_TASKS_KEPT: Duration = Duration::from_secs(7 * 24 * 3_600);
+
 async fn create_topics(client: &Client, bus: &str, settings: &BusSettings) -> Result<(), ClientError> {
     let spec =
         |topic: &str| TopicSpec { partitions: Some(settings.partitions), ..TopicSpec::named(format!("{bus}.{topic}")) };
     for topic in ["events", "failed"] {
         client.topics().create_if_missing(spec(topic)).await?;
     }
-    match client.topics().with_queue(true).create_if_missing(spec("tasks")).await {
+    match client
+        .topics()
+        .with_queue(true)
+        .with_acknowledged_retention(Some(FINISHED_TASKS_KEPT))
+        .create_if_missing(spec("tasks"))
+        .await
+    {
         Err(error) if error.is(Reason::NotYetSupported) => client.topics().create_if_missing(spec("tasks")).await?,
         outcome => outcome?,
     };

@@ -72,7 +72,7 @@ pub use cluster_time::ClusterTime;
 pub use detection::DetectionSettings;
 pub use env::{Accepted, BoxIo, DiskSpace, Env, Io, Listener};
 pub use group::{
-    Change, ChangeError, Counts, GroupStatus, Leadership, Marks, PendingReply, Piece, Progress, ProposeError,
+    Change, ChangeError, Counts, Exempt, GroupStatus, Leadership, Marks, PendingReply, Piece, Progress, ProposeError,
     QueueLimits, RaftGroup, ReadError, TransferError,
 };
 pub use groups::{GroupSpec, GroupsConfig, OpenGroupError, Peer, RaftGroups};

@@ -27,6 +27,7 @@ mod partition_reference;
 mod placement;
 mod producer_scopes;
 mod publishers;
+mod rewrites;
 mod routes;
 mod scenarios;
 mod subscription_size;

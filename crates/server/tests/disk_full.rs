@@ -112,3 +112,34 @@ async fn a_replica_on_a_nearly_full_disk_is_reported_as_incomplete_and_trims_its
     nodes::eventually("all is complete again", async || incomplete().await.is_empty().then_some(())).await;
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_compaction_names_a_full_disk_and_goes_on_when_there_is_space() {
+    let cluster = Cluster::start(3).await;
+    let address = cluster.place(1).client;
+    let compaction = Some(v1::Compaction::default());
+    let topic = Some(v1::Topic { name: "books".to_owned(), compaction, ..Default::default() });
+    let topics = nodes::topics(&address).await;
+    topics.clone().create_topic(v1::CreateTopicRequest { topic, ..Default::default() }).await.unwrap();
+    let messages = ["old", "new"].map(|data| v1::Message { ordering_key: "a".to_owned(), ..message(data) }).into();
+    let request = v1::PublishRequest { topic: "books".to_owned(), partition: None, messages };
+    nodes::publisher(&address).await.publish(request).await.unwrap();
+    let status_until = async |what: &str, wanted: fn(&v1::CleanupStatus) -> bool| {
+        let look = async || {
+            let found = topics.clone().get_topic(v1::GetTopicRequest { name: "books".to_owned() }).await.ok()?;
+            found.into_inner().topic?.partition_status.pop()?.cleanup.filter(wanted)
+        };
+        nodes::eventually(what, look).await
+    };
+    let read = async || nodes::texts(&nodes::read_from(&address, "books", None).await.unwrap());
+
+    cluster.fill_disks(&[1, 2, 3], FULL);
+    topics.clone().compact_topic(v1::CompactTopicRequest { name: "books".to_owned() }).await.unwrap();
+    let blocked = status_until("the disk blocks it", |it| it.blocked_by == "disk").await;
+    assert!(blocked.why.contains("node") && blocked.requested, "{blocked:?}");
+    assert_eq!(read().await, ["old", "new"]);
+    cluster.fill_disks(&[], FULL);
+    status_until("it is done", |it| it.rewrites == 1).await;
+    assert_eq!(read().await, ["new"]);
+    cluster.stop().await;
+}

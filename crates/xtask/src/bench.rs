@@ -45,6 +45,8 @@ enum Measurement {
     Neighbours(Rest),
     /// Loading a stream among millions of events, and the cost of an expected version
     Streams(Rest),
+    /// Time and memory of a compaction, and the latency of publishes beside it
+    Compaction(Rest),
     /// Google's Go client against Quorate and against Google's emulator and fake, and HTTP; needs go
     Pubsub(Rest),
     /// Kafka's own load tools against Quorate and against Kafka; needs mvn
@@ -133,6 +135,7 @@ impl Bench {
             Measurement::Failover(rest) => ("measure", Some("failover"), &rest.arguments),
             Measurement::Neighbours(rest) => ("measure", Some("neighbours"), &rest.arguments),
             Measurement::Steady(rest) => ("measure", Some("steady"), &rest.arguments),
+            Measurement::Compaction(rest) => ("measure", Some("compaction"), &rest.arguments),
             Measurement::Streams(rest) => ("measure", Some("streams"), &rest.arguments),
             Measurement::Idle(rest) => ("measure", Some("idle"), &rest.arguments),
             Measurement::Memory(rest) => ("measure", Some("memory"), &rest.arguments),

@@ -19,7 +19,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
-use table::{Detector, ROWS, Row};
+use table::{Detector, Row};
 
 pub(crate) mod bugs;
 pub(crate) mod process;
@@ -78,14 +78,14 @@ impl Sabotage {
     }
 
     fn rows(&self) -> Result<Vec<&'static Row>, Failure> {
-        if let Some(unknown) = self.only.iter().find(|name| ROWS.iter().all(|row| row.bug != **name)) {
-            let known: Vec<&str> = ROWS.iter().map(|row| row.bug).collect();
+        if let Some(unknown) = self.only.iter().find(|name| table::rows().all(|row| row.bug != **name)) {
+            let known: Vec<&str> = table::rows().map(|row| row.bug).collect();
             return Err(Failure::new(
                 format!("There is no bug {unknown}."),
                 format!("Known are {}.", known.join(", ")),
             ));
         }
-        Ok(ROWS.iter().filter(|row| self.only.is_empty() || self.only.iter().any(|name| name == row.bug)).collect())
+        Ok(table::rows().filter(|row| self.only.is_empty() || self.only.iter().any(|name| name == row.bug)).collect())
     }
 }
 
@@ -123,7 +123,7 @@ impl SabotageBuild {
     fn build(&mut self, workspace: &Workspace) -> Result<Done, Failure> {
         let mut arguments = vec!["--lib"];
         arguments.extend(FEATURE);
-        let mut targets: Vec<&str> = ROWS.iter().filter_map(|row| row.detector.integration_test()).collect();
+        let mut targets: Vec<&str> = table::rows().filter_map(|row| row.detector.integration_test()).collect();
         targets.sort_unstable();
         targets.dedup();
         arguments.extend(targets.iter().flat_map(|target| ["--test", target]));
@@ -264,7 +264,7 @@ fn print_table(lines: &[String]) {
 
 /// Checks that every bug is planted somewhere and has a row in the table, and that every row names a bug.
 pub(crate) fn check(root: &Path) -> Result<Done, Failure> {
-    let rows: Vec<&str> = ROWS.iter().map(|row| row.bug).collect();
+    let rows: Vec<&str> = table::rows().map(|row| row.bug).collect();
     tidy::conclude(
         &bugs::complaints(&bugs::read(root)?, &rows),
         "Plant the bug where it belongs, and name what catches it in crates/xtask/src/sabotage/table.rs.",
@@ -287,7 +287,7 @@ mod tests {
 
     #[test]
     fn a_bug_is_caught_only_with_the_expected_output() {
-        let row = &ROWS[0];
+        let row = table::rows().next().expect("a row");
         let named = format!("panicked: {}", row.caught_by);
         assert_eq!(judge(&ended(false, false, &named), row), Outcome::Caught);
         assert_eq!(judge(&ended(true, false, &named), row), Outcome::Passed);

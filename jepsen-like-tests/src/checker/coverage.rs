@@ -40,6 +40,9 @@ pub struct Expected {
     /// Writers must have raced for versions of streams.
     #[serde(default)]
     pub streams: bool,
+    /// A store must have been compacted, and its writers must have raced.
+    #[serde(default)]
+    pub store: bool,
     /// Sagas must have been both completed and compensated.
     #[serde(default)]
     pub sagas: bool,
@@ -148,6 +151,9 @@ pub(super) fn missing(history: &History, operations: &Operations<'_>) -> Vec<Str
         if (expected.transactions || expected.routes) && !happened(wanted) {
             missing.push(format!("no {what}"));
         }
+    }
+    if expected.store {
+        missing.extend(super::store::missing(history));
     }
     if expected.misbehaving && !happened(|action| matches!(action, Action::Misbehave { .. })) {
         missing.push("no response to the misbehaving client".to_owned());

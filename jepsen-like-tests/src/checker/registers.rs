@@ -1,38 +1,16 @@
 //! Topic operations are linearizable, with each topic name as a register: every operation appears to take effect at one
 //! moment between its start and its end.
-//!
-//! The search is that of Wing and Gong (Testing and Verifying Concurrent Objects, 1993), with Lowe's memoisation
-//! (Testing for linearizability, 2017): each pair of a set of applied operations and a state is tried once.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 
+use super::linearizable::{State, Step, Transition, linearizable};
 use crate::history::{Action, History, Phase, TopicOperation};
-
-/// The topic's value, if it is there.
-type State = Option<u64>;
-
-/// An operation or observation that takes effect within an interval.
-#[derive(Clone, Copy, Debug)]
-struct Step {
-    began: usize,
-    /// `usize::MAX` if the outcome is unknown, because it may then take effect at any later time.
-    ended: usize,
-    /// It may never have happened.
-    optional: bool,
-    what: What,
-}
 
 #[derive(Clone, Copy, Debug)]
 enum What {
     Operation(TopicOperation),
     Refused { exists: bool },
 }
-
-/// Maximum steps per register. The checker fails on a longer history.
-const STEPS_MAX: usize = 2_000;
-
-/// Maximum states to try. Beyond this, the checker fails.
-const TRIED_MAX: usize = 5_000_000;
 
 pub(super) fn check(history: &History) -> Vec<String> {
     let mut complaints = Vec::new();
@@ -48,9 +26,9 @@ pub(super) fn check(history: &History) -> Vec<String> {
     complaints
 }
 
-fn registers(history: &History) -> BTreeMap<&str, Vec<Step>> {
+fn registers(history: &History) -> BTreeMap<&str, Vec<Step<What>>> {
     let mut open: BTreeMap<u64, (usize, &str, TopicOperation)> = BTreeMap::new();
-    let mut registers: BTreeMap<&str, Vec<Step>> = BTreeMap::new();
+    let mut registers: BTreeMap<&str, Vec<Step<What>>> = BTreeMap::new();
     for (at, event) in history.events.iter().enumerate() {
         let Action::Topic { name, operation, exists, .. } = &event.action else { continue };
         if event.phase == Phase::Invoke {
@@ -76,8 +54,7 @@ fn registers(history: &History) -> BTreeMap<&str, Vec<Step>> {
     registers
 }
 
-impl What {
-    /// Returns the next state, or `None` if the step is impossible in `state`.
+impl Transition for What {
     fn after(self, state: State) -> Option<State> {
         match self {
             Self::Operation(TopicOperation::Create { value }) => state.is_none().then_some(Some(value)),
@@ -88,54 +65,6 @@ impl What {
             Self::Operation(TopicOperation::Look { value }) => (state == value).then_some(state),
             Self::Refused { exists } => (state.is_some() == exists).then_some(state),
         }
-    }
-}
-
-/// Whether the steps have a valid linear order.
-fn linearizable(steps: &[Step]) -> Result<bool, String> {
-    if steps.len() > STEPS_MAX {
-        return Err(format!("{} operations, at most {STEPS_MAX} can be searched", steps.len()));
-    }
-    let mut steps = steps.to_vec();
-    steps.sort_unstable_by_key(|step| step.began);
-    let mut search = Search { tried: HashSet::new(), steps };
-    search.run()
-}
-
-struct Search {
-    steps: Vec<Step>,
-    tried: HashSet<(Vec<u64>, State)>,
-}
-
-impl Search {
-    /// Depth first, without recursion: a history may be longer than the stack.
-    fn run(&mut self) -> Result<bool, String> {
-        let words = self.steps.len().div_ceil(64);
-        let mut stack = vec![(vec![0_u64; words], None)];
-        while let Some((happened, state)) = stack.pop() {
-            let is_done = |step: usize| happened[step / 64] & (1 << (step % 64)) != 0;
-            let left = || (0..self.steps.len()).filter(|step| !is_done(*step));
-            if left().all(|step| self.steps[step].optional) {
-                return Ok(true);
-            }
-            // A step can be next only if it began before every remaining step ended.
-            let first_end = left().map(|step| self.steps[step].ended).min().unwrap_or(usize::MAX);
-            let next: Vec<_> = left()
-                .take_while(|step| self.steps[*step].began <= first_end)
-                .filter_map(|step| Some((step, self.steps[step].what.after(state)?)))
-                .collect();
-            for (step, state) in next.into_iter().rev() {
-                let mut happened = happened.clone();
-                happened[step / 64] |= 1 << (step % 64);
-                if self.tried.insert((happened.clone(), state)) {
-                    stack.push((happened, state));
-                }
-            }
-            if self.tried.len() > TRIED_MAX {
-                return Err(format!("{TRIED_MAX} states were tried"));
-            }
-        }
-        Ok(false)
     }
 }
 

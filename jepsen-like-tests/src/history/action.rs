@@ -153,6 +153,11 @@ pub enum Action {
         /// The operation.
         kafka: KafkaAction,
     },
+    /// An operation on a key-value store.
+    Store {
+        /// The operation.
+        store: super::StoreAction,
+    },
     /// In the end: the content of a result topic.
     Results {
         /// Its name.

@@ -64,6 +64,9 @@ const KAFKA_FROM: u64 = 4_000_000_000;
 /// From this seed on, disks hang, nodes starve, and odd seeds end with a restore from snapshots.
 const SICK_FROM: u64 = 5_000_000_000;
 
+/// From this seed on, an eighth of the runs use `store`.
+const STORES_FROM: u64 = 6_000_000_000;
+
 /// Selects faults by name. For `some` and `all`, the seed decides.
 ///
 /// # Errors
@@ -86,6 +89,9 @@ pub fn faults_of(seed: u64, names: &str) -> Result<Vec<Kind<SimWorld>>, String> 
 /// Returns a seed's workload. `log` is the most frequent, because it checks durability.
 #[must_use]
 pub fn job_of(seed: u64) -> Job {
+    if seed >= STORES_FROM && fastrand::Rng::with_seed(seed ^ 0x11).u8(..8) == 0 {
+        return Job::Store;
+    }
     if seed >= KAFKA_FROM && fastrand::Rng::with_seed(seed ^ 0x10).u8(..6) == 0 {
         return Job::Kafka;
     }
@@ -124,7 +130,7 @@ pub fn run(options: &Options, trace: &Trace) -> Result<Outcome, String> {
     let clients_per_host = if options.seed >= LULLS_FROM { 4 } else { 1 };
     let scale = Scale::of(options.seed);
     // These workloads need a higher feature level, which a cluster of mixed versions may never reach.
-    let needs_level = matches!(options.job, Job::Transactions | Job::Routes | Job::Streams | Job::Sagas | Job::Kafka);
+    let needs_level = !matches!(options.job, Job::Log | Job::Retries | Job::Metadata | Job::Queue);
     let is_upgraded = scale.is_upgraded && !needs_level;
     let rereads_disks = options.faults.iter().any(|kind| kind.name == DAMAGED_ENTRIES);
     let scale = Scale { tick_ms: options.tick_ms, clients_per_host, is_upgraded, rereads_disks, ..scale };

@@ -7,6 +7,7 @@ mod env;
 mod invariants;
 mod machine;
 mod orders;
+mod rewrites;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -57,6 +58,10 @@ pub struct Scale {
     pub has_misbehaving_client: bool,
     /// Nodes scrub every few seconds, and odd ones have no tail cache, so that they find damage during a run.
     pub rereads_disks: bool,
+    /// Leaders begin rewrites at random.
+    pub rewrites: bool,
+    /// The nodes' setting of this name, unless it has its default.
+    pub rewrite_bytes_per_second: Option<u64>,
     /// Clients per host. Every host costs CPU time at every step, even when idle, and no fault distinguishes clients.
     pub clients_per_host: usize,
 }
@@ -82,6 +87,8 @@ impl Scale {
             is_closed,
             has_misbehaving_client: seed >= MISBEHAVING_FROM && seed.is_multiple_of(2),
             rereads_disks: false,
+            rewrites: seed >= REWRITES_FROM && !seed.is_multiple_of(5),
+            rewrite_bytes_per_second: None,
             clients_per_host: 1,
         }
     }
@@ -98,6 +105,9 @@ const CLOSED_FROM: u64 = 5_000_000;
 
 /// From this seed on, even seeds have a misbehaving client.
 const MISBEHAVING_FROM: u64 = 2_000_000_000;
+
+/// From this seed on, four fifths of the runs have rewrites at random.
+const REWRITES_FROM: u64 = 6_000_000_000;
 
 /// The listen backlog. It is large, because clients keep reconnecting to a node that is joining and does not accept
 /// yet.
@@ -153,8 +163,9 @@ impl SimWorld {
             let stop = Stop::new(StopState::Run);
             let level = if scale.is_upgraded { FIRST_LEVEL } else { FEATURE_LEVEL };
             let (disk_of_node, config) = (disk.disk.clone(), config(node, &nodes, scale)?);
-            let clock_off_s = Arc::default();
-            let inside = MachineState { disk: disk_of_node, config, number: node, level, clock_off_s, outdated: None };
+            let (clock_off_s, rewrites) = (Arc::default(), scale.rewrites);
+            let inside =
+                MachineState { disk: disk_of_node, config, number: node, level, clock_off_s, rewrites, outdated: None };
             let state = Machine(Arc::new(Mutex::new(inside)));
             lock(&kept).insert(node, disk.disk.clone());
             disks.push(disk);

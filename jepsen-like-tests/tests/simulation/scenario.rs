@@ -3,12 +3,14 @@
 use std::sync::mpsc;
 use std::time::Duration;
 
-use futures::FutureExt;
-use quorate_client::{Client, Delivery, Finding, Message, Retention, SubscriptionSpec, TopicSpec};
+use futures::{FutureExt, TryStreamExt};
+use quorate_client::{
+    CleanupStatus, Client, Delivery, Finding, Message, NodeId, ReceivedMessage, Retention, SubscriptionSpec, TopicSpec,
+};
 use quorate_jepsen::trace::Trace;
 use quorate_jepsen::world::World;
 use quorate_jepsen::world::sim::{Scale, SimWorld};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 
@@ -24,8 +26,16 @@ pub(crate) fn simulate<F: Future<Output = ()> + Send>(
     tick_ms: u64,
     steps: impl FnOnce(Scenario) -> F + Send + 'static,
 ) {
+    simulate_with_rewrite_rate(tick_ms, None, steps);
+}
+
+pub(crate) fn simulate_with_rewrite_rate<F: Future<Output = ()> + Send>(
+    tick_ms: u64,
+    rewrite_bytes_per_second: Option<u64>,
+    steps: impl FnOnce(Scenario) -> F + Send + 'static,
+) {
     const SEED: u64 = 54;
-    let scale = Scale { nodes: 3, initial_voters: 3, tick_ms, ..Scale::of(SEED) };
+    let scale = Scale { nodes: 3, initial_voters: 3, tick_ms, rewrite_bytes_per_second, ..Scale::of(SEED) };
     let mut world = SimWorld::new(SEED, &scale, false, Trace::default()).unwrap();
     let (access, (faults, ordered)) = (world.access(), mpsc::channel());
     let work = async move {
@@ -78,6 +88,55 @@ impl Scenario {
         offsets
     }
 
+    /// Waits until the first partition's cleanup has a status.
+    pub(crate) async fn cleanup_until(&self, topic: &str, wanted: impl Fn(&CleanupStatus) -> bool) -> CleanupStatus {
+        let began = Instant::now();
+        loop {
+            let mut details = self.client.topics().describe(topic).await.unwrap();
+            let status = details.cleanup.remove(&0).unwrap_or_default();
+            if wanted(&status) && !details.topic.partition_status[0].unavailable {
+                return status;
+            }
+            assert!(status.activity != "failed", "the copies were wrong");
+            assert!(began.elapsed() < 120 * SECOND, "the cleanup stays at {status:?}");
+            sleep(SECOND / 20).await;
+        }
+    }
+
+    pub(crate) async fn compact(&self, topic: &str) {
+        self.client.topics().compact(topic).await.unwrap();
+        self.cleanup_until(topic, |it| !it.requested).await;
+    }
+
+    pub(crate) async fn erase(&self) {
+        let (cluster, began) = (self.client.cluster(), Instant::now());
+        let number = cluster.erase(None).await.unwrap();
+        while let Some(erasure) = Some(cluster.erasure().await.unwrap()).filter(|it| !it.has_reached(number)) {
+            assert!(began.elapsed() < 120 * SECOND, "the erasure stays at {erasure:?}");
+            sleep(SECOND / 4).await;
+        }
+    }
+
+    pub(crate) async fn read(&self, topic: &str) -> Vec<ReceivedMessage> {
+        self.client.reader(topic).stop_at_end().build().await.unwrap().try_collect().await.unwrap()
+    }
+
+    pub(crate) async fn offsets(&self, topic: &str) -> Vec<u64> {
+        self.read(topic).await.iter().map(|it| it.offset).collect()
+    }
+
+    /// Makes a node the leader of the first partition, as soon as it has caught up.
+    pub(crate) async fn lead_by(&self, topic: &str, node: u64) {
+        while self.client.cluster().transfer_leader(topic, 0, Some(NodeId::new(node))).await.is_err() {
+            sleep(SECOND).await;
+        }
+    }
+
+    pub(crate) async fn restart_all(&self) {
+        self.world(|world| (1..=3).for_each(|node| world.kill(node))).await;
+        self.world(|world| (1..=3).for_each(|node| world.start(node))).await;
+    }
+
     /// The findings and notices whose cause contains a text.
     pub(crate) async fn findings(&self, about: &str) -> Vec<Finding> {
         let found = self.client.cluster().diagnose(3 * SECOND).await.unwrap();
@@ -87,4 +146,9 @@ impl Scenario {
 
 pub(crate) fn jobs(count: usize) -> Vec<Message> {
     vec![Message::new("job"); count]
+}
+
+/// Data that doesn't compress.
+pub(crate) fn noise(bytes: usize) -> Vec<u8> {
+    std::iter::repeat_with(|| fastrand::u8(..)).take(bytes).collect()
 }

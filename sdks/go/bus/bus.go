@@ -149,7 +149,9 @@ func (b *Bus) ensureTopics(ctx context.Context) error {
 		}
 	}
 	// In a queue, retention removes no task before it has run. A cluster with older nodes has no queues.
-	err := b.client.EnsureTopic(ctx, b.topic(task), partitions, quorate.WithQueue(true))
+	// A failed task can be redriven for seven days.
+	kept := quorate.WithAcknowledgedRetention(7 * 24 * time.Hour)
+	err := b.client.EnsureTopic(ctx, b.topic(task), partitions, quorate.WithQueue(true), kept)
 	if errors.Is(err, quorate.ErrNotYetSupported) {
 		return b.client.EnsureTopic(ctx, b.topic(task), partitions)
 	}

@@ -507,7 +507,8 @@ type ReadResponse_End struct {
 }
 
 type ReadResponse_Deleted_ struct {
-	// A range of deleted records, which explains a gap in the offsets. Not sent with `filter`.
+	// A range of deleted records, which explains a gap in the offsets. With `filter`, it is sent only to
+	// report a new `compacted_offset`.
 	Deleted *ReadResponse_Deleted `protobuf:"bytes,4,opt,name=deleted,proto3,oneof"`
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use quorate_consensus::{QueueLimits, RaftGroup};
+use quorate_consensus::{Exempt, QueueLimits, RaftGroup};
 use quorate_model::partition::rewrite::FAILURES_MAX;
 use quorate_model::{ClusterMap, GroupId, NodeId, Offset, PartitionMachine, TopicState};
 use quorate_proto::v1;
@@ -32,6 +32,7 @@ pub(crate) struct Work {
     pub(crate) step: Option<(&'static str, u32)>,
     blocked: Option<(Blocker, Instant)>,
     pub(crate) settled: Option<Offset>,
+    pub(crate) exempt: Exempt,
 }
 
 #[derive(Default)]
@@ -76,13 +77,24 @@ impl Work {
 
 /// The limits at which a topic's partitions refuse publishers.
 pub(crate) fn queue_limits(map: &ClusterMap, topic: &TopicState) -> QueueLimits {
-    let limits = QueueLimits { bytes: topic.retention.bytes, messages: topic.retention.messages };
+    let limits =
+        QueueLimits { bytes: topic.retention.bytes, messages: topic.retention.messages, exempt: Exempt::default() };
     if map.cleanup(topic.id).is_queue { limits } else { QueueLimits::default() }
 }
 
 impl CleanupStatus {
     pub(crate) fn update(&self, group: GroupId, change: impl FnOnce(&mut Work)) {
         change(self.lock().entry(group).or_default());
+    }
+
+    /// Gives a replica the limits of its queue.
+    pub(crate) fn set_queue_limits(&self, group: &RaftGroup, map: &ClusterMap) {
+        let topic = map.partition(group.id()).and_then(|(id, _)| map.topic_by_id(id.topic));
+        let mut limits = topic.map(|topic| queue_limits(map, topic)).unwrap_or_default();
+        if limits != QueueLimits::default() {
+            limits.exempt = self.lock().get(&group.id()).map(|work| work.exempt).unwrap_or_default();
+        }
+        group.set_queue_limits(limits);
     }
 
     pub(crate) fn retain(&self, is_needed: impl Fn(GroupId) -> bool) {
@@ -94,9 +106,9 @@ impl CleanupStatus {
         let topic = map.topic_by_id(map.partition(group.id())?.0.topic)?;
         let (cleanup, requests) = (map.cleanup(topic.id), map.rewrite_requests(topic.id, group.id()));
         let is_compacted = map.kafka_settings(topic.id).is_compacted();
-        let Work { step, blocked, settled } = self.lock().get(&group.id()).cloned().unwrap_or_default();
+        let Work { step, blocked, settled, exempt } = self.lock().get(&group.id()).cloned().unwrap_or_default();
         let (blocked_by, blocker, why) = blocked.as_ref().map(|(it, _)| it.described()).unwrap_or_default();
-        let full = queue_limits(map, topic).reached(&group.progress().borrow(), 1).is_some();
+        let full = QueueLimits { exempt, ..queue_limits(map, topic) }.reached(&group.progress().borrow(), 1).is_some();
         let status = group.look(|machine: &PartitionMachine| {
             let rewrites = machine.rewrites();
             let (activity, percent) = match rewrites.running {

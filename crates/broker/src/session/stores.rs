@@ -6,6 +6,7 @@ mod watch;
 use std::sync::Arc;
 
 use quorate_model::batch::kafka::{TOMBSTONE_ATTRIBUTE, is_tombstone};
+use quorate_model::limits::ORDERING_KEY_BYTES_MAX;
 use quorate_model::partition::streams::{ANY_VERSION, NO_VERSION};
 use quorate_model::{MessageId, Offset, PartitionId, Reason, Record, TopicName, TopicState};
 use quorate_proto::v1;
@@ -15,6 +16,7 @@ use super::{Session, streams};
 use crate::convert;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
+use crate::limits::TRANSACTION_DATA_BYTES;
 use crate::routing::router::Routing;
 
 impl Session {
@@ -24,6 +26,7 @@ impl Session {
         deadline: Deadline,
     ) -> Result<v1::GetValueResponse, ApiError> {
         self.store(&store).await?;
+        check_key(&key)?;
         let request =
             v1::ReadStreamRequest { topic: store.clone(), key: key.clone(), after: String::new(), last: true };
         let last = streams::read(self, request, Routing::Forward, deadline).await?.events.pop().unwrap_or_default();
@@ -70,6 +73,11 @@ impl Session {
         deadline: Deadline,
     ) -> Result<String, ApiError> {
         self.store(&topic).await?;
+        check_key(&key)?;
+        if key.len() + change.data.len() > TRANSACTION_DATA_BYTES {
+            let expected = format!("at most {TRANSACTION_DATA_BYTES} bytes together with the key");
+            return Err(ApiError::invalid(Reason::MessageTooLarge, "value", &change.data.len(), &expected));
+        }
         if !["", ANY_VERSION, NO_VERSION].contains(&expected.as_str()) && MessageId::parse(&expected).is_err() {
             let valid = "a revision, `none` or `any`";
             return Err(ApiError::invalid(Reason::InvalidArgument, "expected_revision", &expected, valid));
@@ -98,6 +106,14 @@ impl Session {
         let text = format!("topic {name} isn't a key-value store; `quorate kv create` makes one");
         Err(ApiError::new(Reason::TopicNotKeyed, text).with("topic", &name))
     }
+}
+
+fn check_key(key: &str) -> Result<(), ApiError> {
+    if (1..=ORDERING_KEY_BYTES_MAX).contains(&key.len()) {
+        return Ok(());
+    }
+    let text = format!("key: has {} bytes; expected 1 to {ORDERING_KEY_BYTES_MAX}", key.len());
+    Err(ApiError::new(Reason::InvalidOrderingKey, text).with("field", &"key"))
 }
 
 /// A record as a value or a deletion. Kafka's producers may have written a key that isn't text.

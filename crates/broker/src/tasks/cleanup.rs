@@ -5,6 +5,7 @@
 //! partitions whose rewrite waits for nothing else.
 
 mod copying;
+mod filtered;
 mod needed;
 mod queues;
 mod scan;
@@ -21,15 +22,18 @@ use quorate_consensus::RaftGroup;
 use quorate_model::level::CLEANUP_LEVEL;
 use quorate_model::limits::DEDUPLICATION_MS;
 use quorate_model::partition::rewrite::CleanupStep;
-use quorate_model::{ClusterMap, GroupId, PartitionCommand, PartitionId, PartitionMachine, Reply, TopicState};
+use quorate_model::{
+    ClusterMap, GroupId, PartitionCommand, PartitionId, PartitionMachine, Reply, SubscriptionId, TopicState,
+};
 use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior, timeout};
 use tracing::debug;
 
+use self::filtered::Unwanted;
 use self::needed::Needed;
 use crate::error::ApiError;
 use crate::limits::{GROUPS_AT_ONCE, RETENTION_PERIOD};
-use crate::routing::cleanup_status::{Blocker, queue_limits};
+use crate::routing::cleanup_status::Blocker;
 use crate::routing::cluster::Cluster;
 
 /// Timeout of one command. A block may have 17 MiB.
@@ -53,6 +57,7 @@ struct Cleaner {
 struct Memory {
     term: u64,
     needed: Option<Needed>,
+    unwanted: BTreeMap<SubscriptionId, Unwanted>,
     /// When it last closed a log segment of a queue.
     closed: Option<Instant>,
     /// Since when an erasure or a deletion has waited for a compaction.
@@ -95,7 +100,7 @@ impl Cleaner {
             let mut groups = self.cluster.router.groups().list();
             groups.retain(|group| {
                 let Some(partition) = Led::of(&self.cluster, group) else { return false };
-                group.set_queue_limits(queue_limits(&partition.map, &partition.topic));
+                self.cluster.cleanup.set_queue_limits(group, &partition.map);
                 group.leadership().is_self && partition.has_work()
             });
             groups.sort_by_key(RaftGroup::id);

@@ -139,6 +139,7 @@ impl Reconciler {
             .collect();
         all_done(failures, specs, |spec| async {
             let group = self.groups.open(spec).await?;
+            self.cluster.cleanup.set_queue_limits(&group, map);
             let following = self.cluster.router.leaders().clone().follow(group.id(), group.watch_leadership());
             self.background(following);
             if let Some(maps) = group.cluster_map() {

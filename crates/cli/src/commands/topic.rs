@@ -188,6 +188,11 @@ impl Update {
         if self.settings.replication_factor == Some(2) {
             notice!("warning: {}", quorate_model::diagnosis::TWO_REPLICAS_WARNING);
         }
+        let gets_compaction = self.settings.compact == Some(true) && self.settings.retention.is_none();
+        if let Some(age) = topic.retention.age.filter(|_| gets_compaction) {
+            let age = duration_text(age);
+            notice!("warning: a key's last message is still deleted after {age}; `--retention forever` keeps it");
+        }
         report(&topic, "changed", output)?;
         let mut new = if changes_cleanup { topics.describe(&self.name).await? } else { old.clone() };
         new.topic = topic;

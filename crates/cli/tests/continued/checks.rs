@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::workload::{History, Site, TOPICS, consume, work};
+use super::workload::{History, KEYS, Site, TOPICS, consume, work};
 use crate::support::{eventually, reaches};
 
 impl Site<'_> {
@@ -29,6 +29,7 @@ impl Site<'_> {
         self.check_messages(history);
         self.check_deliveries(history);
         self.check_kafka(history);
+        self.check_store(history);
         assert!(self.values("a.log").iter().eq(["kept"]), "deleted messages are back");
         assert_eq!(self.values("b.copy"), BTreeSet::new(), "team b has got its right back");
         assert_eq!(self.run("admin", "read b.open --exit", "").text(), "", "the transaction was never committed");
@@ -62,6 +63,20 @@ impl Site<'_> {
             work(self, history, "");
             orders.intersection(&history.lock().handled).count()
         });
+    }
+
+    /// No key has a value that is older than an acknowledged one, or that nobody has put.
+    pub(super) fn check_store(&self, history: &History) {
+        let events = history.lock().clone();
+        for key in 0..KEYS {
+            let value = self.admin(&format!("kv get a.settings {key}")).text();
+            let newest_first = events.puts.iter().skip(key).step_by(KEYS).rev();
+            let mut newer = newest_first.take_while(|put| *put != value.trim());
+            let lost = newer.find(|put| events.acknowledged.contains(&("a.settings", (*put).clone())));
+            assert!(lost.is_none() && events.sent.contains(value.trim()), "key {key} has {value}, not {lost:?}");
+        }
+        self.run("admin", "kv get a.settings deleted", "").fails(1, &["has no value"]);
+        assert_eq!(self.admin("topic get a.jobs -o json").object()["queue"], true);
     }
 
     /// Both protocols read the same, and the consumer that kept running gets every new record.

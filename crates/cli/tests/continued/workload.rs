@@ -9,14 +9,19 @@ use crate::support::{Cluster, CommandOutput, Kafka, data, reaches};
 use crate::teams::Teams;
 
 /// The topics whose messages are compared with the history.
-pub(super) const TOPICS: [&str; 6] = ["a.orders", "a.invoices", "a.receipts", "a.accounts", "a.scans", "a.events"];
+pub(super) const TOPICS: [&str; 7] =
+    ["a.jobs", "a.orders", "a.invoices", "a.receipts", "a.accounts", "a.scans", "a.events"];
 
 /// Each worker has a thread, and takes its steps in a random order.
-const WORKERS: [&[Step]; 3] = [
+const WORKERS: [&[Step]; 4] = [
     &[publish, publish, commit, append, upload],
     &[work, fail_and_redrive],
     &[produce, produce_in_transaction, consume],
+    &[put, put, enqueue, rewrite],
 ];
+
+/// The keys of the store.
+pub(super) const KEYS: usize = 3;
 
 /// The successful steps of each kind between two copies.
 const STEPS: usize = 3;
@@ -42,6 +47,8 @@ pub(super) struct Events {
     /// The position of the Kafka consumer, which keeps running, and the values that it has got on this cluster.
     pub(super) position: u64,
     pub(super) consumed: BTreeSet<String>,
+    /// The values that were put into the store, in order. The key of each is its position modulo [`KEYS`].
+    pub(super) puts: Vec<String>,
     /// The successful steps, by worker and kind.
     steps: BTreeMap<(usize, usize), usize>,
 }
@@ -132,6 +139,11 @@ impl<'a> Site<'a> {
             "a.lead",
             "topic create a.orders --partitions 2
             topic create a.accounts --keyed --partitions 1
+            topic create a.jobs --queue --retention-acknowledged 0s
+            subscription create a.waiting --topic a.jobs
+            kv create a.settings
+            kv put a.settings deleted 1
+            kv delete a.settings deleted
             subscription create a.billing --topic a.orders --dead-letter-topic a.dead --ack-deadline 2s --max-attempts 100
             route create a.invoicing --from a.orders --to a.invoices
             pub a.log removed removed deleted kept
@@ -194,6 +206,24 @@ fn append(site: &Site, history: &History, value: &str) -> Option<()> {
         let version = site.run("a.lead", "--timeout 5s stream version a.accounts ada", "").text();
         site.attempt(&format!("stream append a.accounts ada {value} --expect {}", version.trim()), "")
     })
+}
+
+fn put(site: &Site, history: &History, value: &str) -> Option<()> {
+    let mut events = history.lock();
+    let key = events.puts.len() % KEYS;
+    events.puts.push(value.to_owned());
+    drop(events);
+    history.write(&["a.settings"], value, || site.attempt(&format!("kv put a.settings {key} {value}"), ""))
+}
+
+fn enqueue(site: &Site, history: &History, value: &str) -> Option<()> {
+    history.write(&["a.jobs"], value, || site.attempt(&format!("pub a.jobs {value}"), ""))
+}
+
+/// Compacts the store, and rewrites the logs with deleted and aborted records.
+fn rewrite(site: &Site, _: &History, _: &str) -> Option<()> {
+    site.attempt("topic compact a.settings --wait --wait-timeout 20s", "")?;
+    (site.run("admin", "--timeout 5s cluster erase", "").code == Some(0)).then_some(())
 }
 
 fn upload(site: &Site, history: &History, value: &str) -> Option<()> {

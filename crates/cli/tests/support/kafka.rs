@@ -88,9 +88,18 @@ impl Kafka {
 
     /// Writes one record, and returns its offset.
     pub(crate) fn produce(&self, topic: &str, value: &str, transaction: Option<&Transaction>) -> Option<u64> {
+        self.produce_all(topic, vec![KafkaRecord::of(value.to_owned())], transaction)
+    }
+
+    /// Writes one batch, and returns its first offset.
+    pub(crate) fn produce_all(
+        &self,
+        topic: &str,
+        records: Vec<KafkaRecord>,
+        transaction: Option<&Transaction>,
+    ) -> Option<u64> {
         let (producer, transactional_id) = (transaction.map(|it| it.producer), transaction.map(|it| it.id.clone()));
-        let batch = KafkaBatch::of([KafkaRecord::of(value.to_owned())]);
-        let batch = KafkaBatch { producer, is_transactional: producer.is_some(), ..batch };
+        let batch = KafkaBatch { producer, is_transactional: producer.is_some(), ..KafkaBatch::of(records) };
         let partition_data = vec![PartitionProduceData { index: 0, records: Some(batch.encode().into()) }];
         let topic_data = vec![TopicProduceData { name: topic.to_owned(), partition_data }];
         let request = ProduceRequest { transactional_id, acks: -1, timeout_ms: 10_000, topic_data };

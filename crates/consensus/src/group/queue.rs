@@ -4,7 +4,7 @@ use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use quorate_model::PartitionCommand;
+use quorate_model::{Offset, PartitionCommand};
 
 use super::{Progress, ProposeError, RaftGroup};
 use crate::admission::Overload;
@@ -16,14 +16,30 @@ pub struct QueueLimits {
     pub bytes: Option<u64>,
     /// The most messages.
     pub messages: Option<u64>,
+    /// The settled start of the log that is kept only for its deduplication ids, and doesn't count.
+    pub exempt: Exempt,
+}
+
+/// A part of the log that begins at its start.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Exempt {
+    /// The offset after it.
+    pub end: Offset,
+    /// Its size, for as long as the log starts before `end`.
+    pub bytes: u64,
 }
 
 impl QueueLimits {
     /// The first limit of which the partition has used at least one part in `parts`.
     #[must_use]
     pub fn reached(self, progress: &Progress, parts: u64) -> Option<Overload> {
-        let messages = progress.end.get().saturating_sub(progress.log_start.get()).saturating_sub(progress.deleted);
-        let uses = [("bytes", self.bytes, progress.bytes), ("messages", self.messages, messages)];
+        let Exempt { end: first, bytes } = if progress.log_start < self.exempt.end {
+            self.exempt
+        } else {
+            Exempt { end: progress.log_start, bytes: 0 }
+        };
+        let messages = progress.end.get().saturating_sub(first.get()).saturating_sub(progress.deleted);
+        let uses = [("bytes", self.bytes, progress.bytes.saturating_sub(bytes)), ("messages", self.messages, messages)];
         uses.into_iter().find_map(|(unit, limit, used)| {
             let limit = limit.filter(|limit| used > 0 && used >= limit / parts)?;
             Some(Overload { setting: unit.into(), limit })

@@ -71,7 +71,7 @@ impl KafkaSettings {
     pub(super) fn check_retention(&self, retention: Retention) -> Result<(), MetaRejected> {
         if self.keeps_everything() && retention != Retention::UNLIMITED {
             let why = "the topic keeps everything, because its Kafka setting cleanup.policy lacks `delete`; \
-                       set that to `compact,delete` first";
+                       set that to `compact,delete` first, or give `--compact` together with the limit";
             return Err(refused("retention", why.to_owned()));
         }
         Ok(())

@@ -1,7 +1,9 @@
 //! Arbitrary commands for a partition.
 
+use quorate_model::partition::block::{Block, CopiedBatch};
 use quorate_model::partition::commit::GroupCommit;
 use quorate_model::partition::import::{ImportStep, ImportedBatch};
+use quorate_model::partition::rewrite::CleanupStep;
 use quorate_model::partition::subscription::deliver::{
     Credits, DeliverySettings, DispatchLimits, Dispatcher, LeaseId, SessionId,
 };
@@ -9,6 +11,8 @@ use quorate_model::{
     Command, MachineKind, PartitionCommand, PartitionId, PartitionMachine, Retention, RetryPolicy, SubscriptionId,
     TopicId,
 };
+use quorate_model::{Offset, RecordBatch};
+use std::ops::Range;
 
 use super::generator::Generator;
 use super::{Group, Run};
@@ -60,6 +64,10 @@ const COMMANDS: &[Make] = &[
     |g| PartitionCommand::AppendOutboxBatch { time_ms: g.value("time_ms"), first_epoch: g.value(""), batch: g.batch() },
     import_batch,
     |g| PartitionCommand::ImportStep(g.value("")),
+    |g| PartitionCommand::Cleanup(g.value("")),
+    |g| PartitionCommand::Cleanup(CleanupStep::Begin(g.value(""))),
+    copy,
+    finish_rewrite,
 ];
 
 /// The commands of an import that isn't finished yet.
@@ -71,6 +79,8 @@ const IMPORT_COMMANDS: &[Make] = &[
     |g| PartitionCommand::ImportStep(ImportStep::SkipTo(g.value("offset"))),
     |g| PartitionCommand::ImportStep(ImportStep::RemoveBefore(g.value("offset"))),
 ];
+
+const PARTITION: PartitionId = PartitionId::new(TopicId::new(1), 0);
 
 fn append(g: &mut Generator) -> PartitionCommand {
     PartitionCommand::Append { time_ms: g.value("time_ms"), batch: g.batch() }
@@ -91,6 +101,26 @@ fn merged_append(g: &mut Generator) -> PartitionCommand {
     let parts = (0..g.pick(&[0, 1, 2])).map(|_| part(g)).collect();
     let (time_ms, batch) = (g.value("time_ms"), g.batch());
     PartitionCommand::AppendMerged(quorate_model::partition::MergedAppend { time_ms, parts, batch })
+}
+
+/// Mostly the rest of the running rewrite.
+fn copy(g: &mut Generator) -> PartitionCommand {
+    let offsets: Range<Offset> = g.value("cursor")..g.value("rewrite_end");
+    let batch = RecordBatch::decode(g.batch(), PARTITION).ok();
+    let copies = batch.map(|batch| CopiedBatch {
+        base_offset: offsets.start,
+        appended_ms: g.value("time_ms"),
+        released_ms: 0,
+        batch,
+    });
+    let copies = copies.filter(|it| it.base_offset.get() < 1 << 62 && !offsets.is_empty());
+    let block = Block::of(PARTITION, offsets, copies.as_slice(), &[]).unwrap_or_else(|_| g.value(""));
+    PartitionCommand::Cleanup(CleanupStep::Copy { generation: g.value("rewrite"), block })
+}
+
+fn finish_rewrite(g: &mut Generator) -> PartitionCommand {
+    let (generation, time_ms) = (g.value("rewrite"), g.value("time_ms"));
+    PartitionCommand::Cleanup(CleanupStep::Finish { generation, time_ms, tombstones: g.value(""), lost: g.value("") })
 }
 
 fn import_batch(g: &mut Generator) -> PartitionCommand {
@@ -130,6 +160,10 @@ fn step(run: &mut Run, group: &mut Group, commands: &[Make]) {
     g.hint(&["offset", "start", "end", "since", "first", "StartAt"], offsets);
     g.hint(&["subscription", "subscriptions"], [1, 2]);
     g.hint(&["generation"], subscriptions.ids().map(|id| subscriptions.get(id).unwrap().generation().into()));
+    let rewrite = machine.rewrites().running.as_ref();
+    g.hint(&["rewrite"], rewrite.map(|it| it.generation));
+    g.hint(&["cursor"], rewrite.map(|it| it.cursor.get()));
+    g.hint(&["rewrite_end"], rewrite.map(|it| it.end.get()));
     g.hint(&["seen"], [machine.commits().count()]);
     g.hint(&["numbers"], machine.outgoing().staged().map(|(number, _)| number));
     g.hint(&["priority", "due_ms", "base_sequence", "expire_at_ms"], [0, 0, 0, 1, 2]);

@@ -1,5 +1,6 @@
 //! Kafka's transactions on whole nodes. This file has the producer and the readers that its modules share.
 
+mod compaction;
 mod failover;
 mod protocol;
 mod readers;
@@ -77,13 +78,14 @@ impl Writer {
         added.iter().map(|topic| topic.results_by_partition[0].partition_error_code).collect()
     }
 
-    /// The next request with one record.
+    /// The next request with one record. A value `KEY=…` gives it a key.
     fn request(&mut self, topic: &str, value: &str) -> ProduceRequest {
         let sequence = self.sequences.entry(topic.to_owned()).or_default();
         let producer = Some(KafkaProducer { id: self.id, epoch: self.epoch, sequence: *sequence });
         *sequence += 1;
-        let batch =
-            KafkaBatch { producer, is_transactional: true, ..KafkaBatch::of([KafkaRecord::of(value.to_owned())]) };
+        let key = value.split_once('=').map(|(key, _)| key.to_owned().into());
+        let record = KafkaRecord { key, ..KafkaRecord::of(value.to_owned()) };
+        let batch = KafkaBatch { producer, is_transactional: true, ..KafkaBatch::of([record]) };
         let partition_data = vec![PartitionProduceData { index: 0, records: Some(batch.encode().into()) }];
         let topic_data = vec![TopicProduceData { name: topic.to_owned(), partition_data }];
         ProduceRequest { transactional_id: Some(self.name.clone()), acks: -1, timeout_ms: 30_000, topic_data }

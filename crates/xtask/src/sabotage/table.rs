@@ -1,5 +1,7 @@
 //! The test that catches each planted bug, with its expected output and its time limit.
 
+mod rewrites;
+
 use std::fmt;
 use std::time::Duration;
 
@@ -96,7 +98,12 @@ const REPAIR_PROOFS: (u8, &str, &str) =
     (2, "quorate_storage", "raft_log::repair::tests::repair_accepts_a_peers_entry_only_if_it_is_provably_identical");
 const PREFIX: &str = "the recovered state is after none of the writes";
 
-pub(crate) const ROWS: &[Row] = &[
+/// Every row.
+pub(crate) fn rows() -> impl Iterator<Item = &'static Row> {
+    ROWS.iter().chain(rewrites::ROWS)
+}
+
+const ROWS: &[Row] = &[
     test("ack-before-fsync", CRASH, PREFIX, 60),
     test(
         "ack-before-fsync",

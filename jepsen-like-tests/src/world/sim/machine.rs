@@ -48,6 +48,8 @@ pub(super) struct MachineState {
     pub(super) level: u32,
     /// By how many seconds the machine's clock is wrong.
     pub(super) clock_off_s: Arc<AtomicI64>,
+    /// The node begins rewrites at random.
+    pub(super) rewrites: bool,
     /// An empty disk and the old configuration. A machine that lost its disk is first started with these.
     pub(super) outdated: Option<(SimDisk, Config)>,
 }
@@ -80,9 +82,9 @@ pub(super) async fn run_node(state: Machine, stop: Stop, kept: Disks, running: R
     if let Some((disk, config)) = outdated {
         run_outdated(disk, config).await?;
     }
-    let (disk, config, level, clock_off_s) = {
+    let (disk, config, level, clock_off_s, rewrites) = {
         let state = state.lock();
-        (state.disk.clone(), state.config.clone(), state.level, Arc::clone(&state.clock_off_s))
+        (state.disk.clone(), state.config.clone(), state.level, Arc::clone(&state.clock_off_s), state.rewrites)
     };
     let data_dir = config.node.data_dir.display().to_string();
     let runtimes = Runtimes { consensus: Handle::current(), requests: Handle::current() };
@@ -99,8 +101,17 @@ pub(super) async fn run_node(state: Machine, stop: Stop, kept: Disks, running: R
     lock(&kept).insert(id.get(), disk);
     let registration = running.show(id.get(), node.groups());
     let mut told = stop.subscribe();
+    let failure = async {
+        if !rewrites {
+            return node.failed().await.to_string();
+        }
+        tokio::select! {
+            failure = node.failed() => failure.to_string(),
+            failure = super::rewrites::run(node.groups(), &running) => failure,
+        }
+    };
     tokio::select! {
-        failure = node.failed() => return Err(format!("node {id} gave up: {failure}")),
+        failure = failure => return Err(format!("node {id} gave up: {failure}")),
         _ = told.wait_for(|order| *order == StopState::Stop) => {}
     }
     drop(registration);
@@ -180,5 +191,6 @@ fn configured(node: u64, scale: &Scale, membership: impl IntoIterator<Item = Str
         flags.push("storage.scrub_interval_ms=3s".to_owned());
         flags.extend((node % 2 == 1).then(|| "limits.tail_cache_bytes=0".to_owned()));
     }
+    flags.extend(scale.rewrite_bytes_per_second.map(|rate| format!("limits.rewrite_bytes_per_second={rate}")));
     Config::load(None, [], &flags).map_err(|error| error.to_string())
 }

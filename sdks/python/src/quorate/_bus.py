@@ -392,7 +392,11 @@ class AsyncBus:
     async def _create_topic(self, name: str, *, keyed: bool = False, queue: bool = False) -> None:
         try:
             topics = self._client.topics
-            await topics.create(name, partitions=self._partitions, keyed=keyed, queue=queue, if_missing=True)
+            # A failed task can be redriven for seven days.
+            kept = 7 * 24 * 3600 if queue else None
+            await topics.create(
+                name, partitions=self._partitions, keyed=keyed, queue=queue, acknowledged_retention=kept, if_missing=True
+            )
         except QuorateError as error:
             if not queue or error.reason != "NOT_YET_SUPPORTED":
                 raise

@@ -11,7 +11,7 @@ use quorate_storage::StoredBatch;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
-use super::{Reads, end_of, messages, response};
+use super::{Reads, deleted, end_of, messages, response};
 use crate::error::ApiError;
 use crate::filter::Filter;
 use crate::limits::READ_PROGRESS_PAUSE;
@@ -33,13 +33,16 @@ pub(super) struct Search {
     /// The resume offset, if it hasn't been reported to the reader yet.
     unreported: Option<Offset>,
     progress: Interval,
+    /// The last compacted offset that was reported.
+    compacted: Offset,
 }
 
 impl Search {
     pub(super) fn new(partition: Partition, fetch: Fetch, filter: Arc<Filter>, decoder: Decoder) -> Self {
         let mut progress = interval(READ_PROGRESS_PAUSE);
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Self { partition, fetch, filter, decoder, memory: None, found: VecDeque::new(), unreported: None, progress }
+        let (found, compacted) = (VecDeque::new(), Offset::ZERO);
+        Self { partition, fetch, filter, decoder, memory: None, found, unreported: None, progress, compacted }
     }
 
     pub(super) fn responses(self) -> Reads {
@@ -68,7 +71,16 @@ impl Search {
             match fetched {
                 None => return Ok(None),
                 Some(Fetched::End(end)) => return Ok(Some(end_of(partition, end))),
-                Some(Fetched::Deleted(range, _)) => self.unreported = Some(range.end),
+                Some(Fetched::Deleted(range, compacted)) => {
+                    // A reader that keeps an end of its own must extend it, once for each compaction.
+                    if compacted > self.compacted {
+                        let before = LookedThrough { partition, next_offset: range.start.get() };
+                        self.found
+                            .extend([response(Content::LookedThrough(before)), deleted(partition, &range, compacted)]);
+                        self.compacted = compacted;
+                    }
+                    self.unreported = Some(range.end);
+                }
                 Some(Fetched::Batch(stored)) => self.look_through(&stored).await?,
             }
         }

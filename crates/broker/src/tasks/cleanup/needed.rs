@@ -1,12 +1,14 @@
 //! Finds the settled offset: the oldest message that a subscription, a route or a Pub/Sub snapshot still needs.
 
+use std::ops::Range;
+
 use prost::Message;
 use quorate_model::meta::catalog::{Kind, Owner};
 use quorate_model::partition::subscription::{
     Lane, LanePosition, Position, Snapshot, SubscriptionSnapshot, SubscriptionState,
 };
 use quorate_model::sabotage::{Bug, is_planted};
-use quorate_model::{Offset, PartitionMachine};
+use quorate_model::{Offset, PartitionMachine, SubscriptionId};
 use tokio::time::Instant;
 
 use super::{Led, Memory};
@@ -40,6 +42,10 @@ struct Holder {
     name: Blocker,
     settled: Snapshot,
     first_dead_letter: Option<Offset>,
+    /// Set for a subscription that has a filter, and no message to redeliver whatever the filter says.
+    filtered: Option<SubscriptionId>,
+    /// Unsettled offsets whose messages the filter doesn't match.
+    unwanted: Range<Offset>,
 }
 
 /// A search of the delayed lanes. They are ordered by time, so their oldest message may be anywhere.
@@ -69,7 +75,11 @@ pub(super) struct Settled {
 
 impl Holder {
     fn needs(&self, position: Position) -> bool {
-        !self.settled.is_settled(position)
+        !self.settled.is_settled(position) && !self.unwanted.contains(&position.offset())
+    }
+
+    fn after_unwanted(&self, offset: Offset) -> Offset {
+        if self.unwanted.contains(&offset) { self.unwanted.end } else { offset }
     }
 }
 
@@ -87,7 +97,10 @@ impl Led<'_> {
             let (name, state) = (Blocker::Subscription(info.name.to_string()), machine.subscriptions().get(info.id));
             let unbegun = || SubscriptionState::new(info.start_of(self.id.index)).snapshot();
             let first_dead_letter = state.and_then(|it| it.outbox().letters().map(|(_, letter)| letter.offset).min());
-            Holder { name, settled: state.map_or_else(unbegun, SubscriptionState::snapshot), first_dead_letter }
+            let is_filtered = !info.filter.is_empty() && state.is_some_and(|it| it.retries().is_empty());
+            let (settled, filtered) =
+                (state.map_or_else(unbegun, SubscriptionState::snapshot), is_filtered.then_some(info.id));
+            Holder { name, settled, first_dead_letter, filtered, unwanted: Range::default() }
         });
         let snapshots =
             self.map.catalog.all(Kind::Snapshot).filter(|(_, it)| it.owner == Some(Owner::Topic(self.id.topic)));
@@ -96,18 +109,33 @@ impl Led<'_> {
             let all = stored.and_then(|it| SubscriptionSnapshot::decode(&it.position).ok());
             // A partition that the snapshot doesn't know is needed from its start.
             let settled = all.and_then(|mut all| all.partitions.remove(&self.id.index)).unwrap_or_default();
-            Holder { name: Blocker::Snapshot(name.to_owned()), settled, first_dead_letter: None }
+            Holder {
+                name: Blocker::Snapshot(name.to_owned()),
+                settled,
+                first_dead_letter: None,
+                filtered: None,
+                unwanted: Range::default(),
+            }
         });
         subscriptions.chain(snapshots).collect()
     }
 
     /// Finds the settled offset. It may be too low while a search of many delayed messages is unfinished.
     pub(super) async fn settled(&self, memory: &mut Memory) -> Result<Settled, ApiError> {
-        let (holders, seeks, lanes, (start, stable, end)) = self.look(|machine| {
+        self.begin_filtered_subscriptions().await;
+        let (mut holders, seeks, lanes, (start, stable, end)) = self.look(|machine| {
             let lanes: Vec<Lane> = machine.lanes().end_offsets().keys().copied().collect();
             let log = (machine.first_offset(), machine.stable_offset(), machine.next_offset());
             (self.holders(machine), machine.subscriptions().seeks(), lanes, log)
         });
+        let filtered = self.map.subscriptions_of(self.id.topic).iter().zip(&holders).filter_map(|(info, holder)| {
+            Some((holder.filtered?, info.filter.as_str(), self.first_needed_in_log(holder, start)))
+        });
+        self.search_unwanted(&mut memory.unwanted, filtered.collect(), stable).await?;
+        for holder in &mut holders {
+            let search = holder.filtered.and_then(|id| memory.unwanted.get(&id));
+            holder.unwanted = search.map(|it| it.offsets.clone()).unwrap_or_default();
+        }
         let mut lowest = (stable, (stable < end).then_some(Blocker::Transaction));
         let mut note = |offset: Offset, holder: Option<&Holder>| {
             if offset < lowest.0 {
@@ -134,7 +162,7 @@ impl Led<'_> {
         let mut offset = start.max(holder.settled.start());
         loop {
             let unsettled = holder.settled.first_unsettled(Lane::LOG, LanePosition::at(offset)).offset;
-            offset = self.group.first_kept(unsettled);
+            offset = self.group.first_kept(holder.after_unwanted(unsettled));
             if offset == unsettled {
                 return offset;
             }
@@ -150,7 +178,9 @@ impl Led<'_> {
                 holder.needs(Position { lane, place: **place }) && !self.group.is_deleted(place.offset)
             };
             match (places.iter().find(is_needed), places.last()) {
-                (None, Some(last)) => from = LanePosition::at(self.group.first_kept(last.offset.next())),
+                (None, Some(last)) => {
+                    from = LanePosition::at(self.group.first_kept(holder.after_unwanted(last.offset.next())))
+                }
                 (found, _) => return Ok(found.map(|place| place.offset)),
             }
         }
@@ -163,7 +193,7 @@ impl Led<'_> {
         holders: &[Holder],
         seeks: u64,
         lanes: &[Lane],
-        log: std::ops::Range<Offset>,
+        log: Range<Offset>,
     ) -> Result<(Offset, Option<usize>), ApiError> {
         let (began, valid_for) = (Instant::now(), (seeks, holders.iter().map(|it| it.name.clone()).collect()));
         let is_kept = |offset: Offset| offset >= log.start && !self.group.is_deleted(offset);

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_consensus::Exempt;
 use quorate_model::limits::LOG_SEGMENTS_PER_LIMIT;
 use quorate_model::partition::rewrite::CleanupStep;
 use quorate_model::{Offset, PartitionCommand};
@@ -39,6 +40,10 @@ impl Led<'_> {
         });
         self.close_segment_if_due(memory, settled.offset, kept_ms, is_short).await?;
         let free_end = |settled: Offset, ms| self.look(|machine| machine.retained().last_end_before(settled, ms));
+        let held_end = free_end(settled.offset, old_ms).filter(|_| free_end(settled.offset, until_ms).is_none());
+        let exempt =
+            held_end.map(|end| Exempt { end, bytes: self.look(|machine| machine.retained().bytes_before(end)) });
+        self.cluster.cleanup.update(self.group.id(), |work| work.exempt = exempt.unwrap_or_default());
         if free_end(settled.offset, until_ms).is_some() {
             // A subscription that this map lacks is created later, and is promised only messages from then on.
             let newest = self.cluster.newest_map(Deadline::after(PEER_CALL_TIMEOUT)).await;
@@ -53,7 +58,7 @@ impl Led<'_> {
                 self.propose(CleanupStep::TrimSettled { offset, seeks }).await?;
                 debug!(partition = self.label(), log_start = %offset, "settled messages are freed");
             }
-        } else if free_end(settled.offset, old_ms).is_some() {
+        } else if held_end.is_some() {
             return Ok(Some(Blocker::Deduplication));
         }
         Ok(settled.blocker)

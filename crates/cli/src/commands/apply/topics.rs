@@ -56,7 +56,8 @@ impl DeclaredTopic {
         options.deduplication_window = changed(&mut new.deduplication_window, options.deduplication_window);
         options.queue = changed(&mut new.queue, options.queue);
         options.acknowledged_retention = changed(&mut new.acknowledged_retention, options.acknowledged_retention);
-        options.compaction = changed(&mut new.compaction, options.compaction);
+        options.compaction = changed(&mut new.compaction, options.compaction)
+            .or(options.compaction.filter(|_| update.retention.is_some()));
         let (present, asked) = (topic.partitions, new.topic.partitions);
         if TopicId::new(topic.topic_id).has_fixed_placement() {
             unchangeable("partitions", &present, &asked)?;

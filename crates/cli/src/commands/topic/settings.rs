@@ -125,7 +125,9 @@ impl Settings {
         options.queue = queue;
         options.acknowledged_retention = retention_acknowledged.map(Limit::limit);
         let compaction_after = self.compaction_over(compaction)?;
-        options.compaction = (compaction_after != compaction).then_some(compaction_after);
+        // A compacted topic gets its first limit only together with its compaction.
+        let is_meant = compaction_after != compaction || (self.compact == Some(true) && retention.is_some());
+        options.compaction = is_meant.then_some(compaction_after);
         let update = TopicUpdate { partitions, replication_factor, retention, max_message_bytes, labels, etag: None };
         Ok((update, options))
     }

@@ -76,6 +76,12 @@ impl RetentionInputs<'_> {
         self.log_segments.kept.iter().take_while(is_free).last().map(|segment| segment.end)
     }
 
+    /// The stored bytes of the closed segments that end at or before `offset`.
+    pub fn bytes_before(&self, offset: Offset) -> u64 {
+        let last = self.log_segments.kept.iter().take_while(|segment| segment.end <= offset).last();
+        last.map_or(0, |segment| segment.end_bytes.saturating_sub(self.log_segments.removed_bytes()))
+    }
+
     /// The first offset of the open segment.
     pub fn open_start(&self) -> Offset {
         self.log_segments.open_begin().0

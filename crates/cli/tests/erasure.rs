@@ -1,0 +1,108 @@
+//! After `quorate cluster erase --wait`, no file of any node holds a deleted message.
+
+#![allow(clippy::unwrap_used)]
+
+use std::collections::{BTreeSet, HashSet};
+use std::path::Path;
+
+use quorate_client::{Expected, Message, Start, Version};
+
+use crate::support::Cluster;
+
+/// Random bytes, which no compression changes.
+type Mark = [u8; 16];
+
+fn noise(bytes: usize) -> Vec<u8> {
+    std::iter::repeat_with(|| fastrand::u8(..)).take(bytes).collect()
+}
+
+/// Returns the data of a message, and notes the mark in its middle.
+fn marked(marks: &mut HashSet<Mark>, bytes: usize) -> Vec<u8> {
+    let data = noise(bytes);
+    marks.insert(data[bytes / 2..][..16].try_into().unwrap());
+    data
+}
+
+/// The marks that occur in the files below a directory, each with the name of a file.
+fn found(directory: &Path, marks: &HashSet<Mark>) -> BTreeSet<(Mark, String)> {
+    let mut starts = vec![false; 1 << 16];
+    let start_of = |bytes: &[u8]| usize::from(u16::from_le_bytes([bytes[0], bytes[1]]));
+    marks.iter().for_each(|mark| starts[start_of(mark)] = true);
+    let mut all = BTreeSet::new();
+    for path in std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()) {
+        if path.is_dir() {
+            all.extend(found(&path, marks));
+        } else if let Ok(content) = std::fs::read(&path) {
+            let windows = content.windows(16).filter(|it| starts[start_of(it)]).filter_map(|it| marks.get(it));
+            all.extend(windows.map(|mark| (*mark, path.display().to_string())));
+        }
+    }
+    all
+}
+
+#[test]
+fn no_file_holds_a_message_that_was_deleted_in_any_way() {
+    fastrand::seed(72);
+    let (cluster, runtime) = (Cluster::start(3), tokio::runtime::Runtime::new().unwrap());
+    let _entered = runtime.enter();
+    for line in [
+        "topic create log",
+        "topic create purged",
+        "topic create dropped",
+        "topic create accounts --keyed",
+        "kv create s",
+    ] {
+        cluster.line(line).ok();
+    }
+    let (client, mut deleted, mut kept) = (cluster.client(), HashSet::new(), HashSet::new());
+    let mut ids = Vec::new();
+    // The first round's entries are in tables and blob files, and the second round's only in the journal and the WAL.
+    for round in 0..2 {
+        runtime.block_on(async {
+            let (log, streams, store) =
+                (client.publisher("log").build().await.unwrap(), client.streams("accounts"), client.store("s"));
+            for bytes in [64, 2_000, 300_000] {
+                let pair = [Message::new(marked(&mut deleted, bytes)), Message::new(marked(&mut kept, bytes))];
+                ids.push(log.publish_all(pair).await.remove(0).unwrap().message_id.to_string());
+                for topic in ["purged", "dropped"] {
+                    let publisher = client.publisher(topic).build().await.unwrap();
+                    publisher.publish(Message::new(marked(&mut deleted, bytes))).await.unwrap();
+                }
+                streams.append("ada", Expected::Any, [Message::new(marked(&mut deleted, bytes))]).await.unwrap();
+                streams.append("bob", Expected::Any, [Message::new(marked(&mut kept, bytes))]).await.unwrap();
+                store.put("ada", marked(&mut deleted, bytes)).await.unwrap();
+            }
+        });
+        if round == 0 {
+            cluster.line("cluster erase --wait").ok();
+        }
+    }
+    // That erasure has already compacted the first values of the store away.
+    let before = found(&cluster.data_dir(1), &deleted).into_iter().map(|(mark, _)| mark).collect::<BTreeSet<_>>();
+    assert!(before.len() >= deleted.len() - 3, "the scan finds only {} of {}", before.len(), deleted.len());
+
+    cluster.line("dev kill 3").ok();
+    runtime.block_on(async {
+        client.messages().delete(&ids).await.unwrap();
+        client.messages().purge("purged", Start::Latest, &[]).await.unwrap();
+        client.topics().delete("dropped").await.unwrap();
+        client.streams("accounts").delete("ada", Expected::Any).await.unwrap();
+        client.store("s").delete("ada").await.unwrap();
+    });
+    cluster.line("cluster erase --wait --wait-timeout 2s").fails(3, &["node 3: doesn't answer"]);
+    cluster.line("dev restart 3").ok();
+    // A node that is killed during its erasure begins again.
+    cluster.line("cluster erase").ok();
+    cluster.line("dev kill 1").ok();
+    cluster.line("dev restart 1").ok();
+    cluster.line("cluster erase --wait").ok();
+    assert_eq!(cluster.line("cluster erasure -o json").ok().object()["done"], true);
+    for node in 1..=3 {
+        let files: BTreeSet<_> = found(&cluster.data_dir(node), &deleted).into_iter().map(|(_, file)| file).collect();
+        assert!(files.is_empty(), "deleted messages are in {files:?}");
+        assert!(found(&cluster.data_dir(node), &kept).len() >= kept.len() / 2, "the scan sees the survivors");
+    }
+    assert_eq!(cluster.line("read log --exit -o json").ok().objects().len(), 6);
+    assert_eq!(runtime.block_on(client.streams("accounts").read("bob", Version::NONE)).unwrap().0.len(), 6);
+    cluster.line("cluster verify").ok();
+}

@@ -1,0 +1,113 @@
+//! Key-value stores on the command line and over HTTP.
+
+#![allow(clippy::unwrap_used)]
+
+use futures::TryStreamExt;
+use quorate_client::Version;
+use serde_json::json;
+
+use crate::http::curl;
+use crate::support::{Cluster, Running, eventually};
+
+#[test]
+fn values_are_put_compared_listed_and_deleted_at_any_node() {
+    let cluster = Cluster::start(3);
+    cluster.line("kv create s --partitions 3").ok();
+    let first = cluster.line("kv put s app/colour red --expect none").ok().text().trim().to_owned();
+    for node in cluster.servers() {
+        let line = format!("--server {node} kv put s app/colour green --expect none");
+        cluster.line(&line).fails(1, &[&format!("key \"app/colour\" of store s has the revision {first}, not none")]);
+    }
+    cluster.line(&format!("kv put s app/colour green --expect {first}")).ok();
+    cluster.line(&format!("kv delete s app/colour --expect {first}")).fails(1, &["VERSION_MISMATCH"]);
+    cluster.user().run_with_input(&["kv", "put", "s", "app/binary"], &[0xff, 0, b'\n']).ok();
+    cluster.run(&["kv", "put", "s", "empty", ""]).ok();
+    cluster.run(&["kv", "put", "s", "escape", "\u{1b}[2J"]).ok();
+    assert!(!cluster.line("kv ls s").ok().text().contains('\u{1b}'));
+    cluster.line("kv delete s escape").ok();
+    cluster.line("kv delete s never").ok();
+
+    cluster.line("topic compact s --wait").ok();
+    cluster.line("dev kill 1").ok();
+    assert_eq!(cluster.line("kv get s app/binary -o raw").ok().out, [0xff, 0, b'\n']);
+    assert_eq!(cluster.line("kv get s empty -o json").ok().object()["value"], "");
+    cluster.line("kv get s escape").fails(1, &["has no value"]);
+    cluster.line("kv put s escape again --expect none").ok();
+    let listed = cluster.line("kv ls s --prefix app/ --keys-only").ok().text();
+    assert_eq!(std::collections::BTreeSet::from_iter(listed.lines()), ["app/binary", "app/colour"].into());
+
+    let http = |path: &str, options: &[&str]| curl(&cluster.node(2).client, &format!("stores/s/values{path}"), options);
+    assert_eq!(http("/app%2Fcolour", &[])["entry"]["value"], "green");
+    let revision = http("/web", &["-d", r#"{"value":"hi","expectedRevision":"none"}"#])["revision"].clone();
+    assert_eq!(http("?prefix=we", &[])["entries"][0]["revision"], revision);
+    assert_eq!(http("/web", &["-X", "DELETE"]), json!({}));
+    cluster.line("kv get s web").fails(1, &["has no value"]);
+}
+
+#[test]
+fn wrong_input_is_refused_and_no_other_command_uncovers_an_older_value() {
+    let cluster = Cluster::start(1);
+    cluster.line("topic create plain").ok();
+    cluster.line("topic create accounts --keyed").ok();
+    for topic in ["plain", "accounts"] {
+        cluster.line(&format!("kv put {topic} a 1")).fails(1, &["isn't a key-value store"]);
+    }
+    cluster.line("kv create accounts --if-missing").fails(1, &["isn't a key-value store"]);
+    cluster.line("kv create s --max-value-bytes 1KiB").ok();
+    cluster.run(&["kv", "put", "s", "", "1"]).fails(1, &["key"]);
+    cluster.run(&["kv", "put", "s", &"k".repeat(1_025), "1"]).fails(1, &["key: has 1025 bytes; expected 1 to 1024"]);
+    cluster.run(&["kv", "get", "s", &"k".repeat(1_025)]).fails(1, &["1024"]);
+    cluster.run(&["kv", "put", "s", "a", &"v".repeat(2_000)]).fails(1, &["MESSAGE_TOO_LARGE"]);
+    cluster.line("kv put s a 1 --expect 7").fails(2, &["is no version"]);
+    cluster.line("kv put s a 1").ok();
+    let revision = cluster.line("kv put s a 2").ok().text();
+    cluster.line(&format!("message delete {}", revision.trim())).fails(1, &["store"]);
+    cluster.line("stream delete s a").fails(1, &["store"]);
+    cluster.line("topic update s --compact=false").fails(1, &["store"]);
+    assert_eq!(cluster.line("kv get s a").ok().text(), "2\n");
+}
+
+#[test]
+fn a_watch_follows_a_failover_without_a_loss_or_a_repetition() {
+    let cluster = Cluster::start(3);
+    cluster.line("kv create s").ok();
+    cluster.line("kv put s stored 1").ok();
+    let log = std::fs::File::create(cluster.user().home().join("watch.log")).unwrap();
+    let _watch = Running(cluster.user().command(&["kv", "watch", "s", "-o", "json"]).stdout(log).spawn().unwrap());
+    let printed = |count: usize| {
+        let log = std::fs::read_to_string(cluster.user().home().join("watch.log")).unwrap();
+        let changes = log.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
+        let changes: Vec<_> =
+            changes.map(|it| json!([it["key"], it["value"], it["deleted"], it["caught_up"]])).collect();
+        (changes.len() >= count).then_some(changes)
+    };
+    eventually("the watch has caught up", || printed(2));
+    for node in ["1", "2", "3"] {
+        cluster.run(&["dev", "kill", node]).ok();
+        cluster.run(&["kv", "put", "s", "new", node]).ok();
+        cluster.run(&["dev", "restart", node]).ok();
+    }
+    cluster.line("kv delete s stored").ok();
+    let put = |key: &str, value: &str| json!([key, value, null, null]);
+    let (caught_up, deleted) = (json!([null, null, null, true]), json!(["stored", null, true, null]));
+    let expected = [put("stored", "1"), caught_up, put("new", "1"), put("new", "2"), put("new", "3"), deleted];
+    assert_eq!(eventually("all changes are printed", || printed(6)), expected);
+}
+
+#[test]
+fn a_listing_of_many_pages_has_each_key_once() {
+    let (cluster, runtime) = (Cluster::start(1), tokio::runtime::Runtime::new().unwrap());
+    cluster.line("kv create s --partitions 2").ok();
+    let lines: String = (0..15_000).map(|number| format!("k{}:{number}\n", number % 5_000)).collect();
+    cluster.user().run_with_input(&["pub", "s", "--key-separator", ":"], lines.as_bytes()).ok();
+    for _ in 0..2 {
+        let entries: Vec<_> =
+            runtime.block_on(async { cluster.client().store("s").list("").try_collect().await.unwrap() });
+        assert!(entries.iter().all(|it| it.revision != Version::NONE));
+        let mut values: Vec<u32> =
+            entries.iter().map(|it| str::from_utf8(&it.value).unwrap().parse().unwrap()).collect();
+        values.sort_unstable();
+        assert!(values.into_iter().eq(10_000..15_000));
+        cluster.line("topic compact s --wait").ok();
+    }
+}

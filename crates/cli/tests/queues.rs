@@ -1,0 +1,86 @@
+//! Queues on the command line, in declared resources, and with routes and dead letters.
+
+#![allow(clippy::unwrap_used)]
+
+use serde_json::{Value, json};
+
+use crate::support::{Cluster, Kafka, eventually};
+
+fn partition(cluster: &Cluster, topic: &str) -> Value {
+    cluster.line(&format!("topic get {topic} -o json")).ok().object()["partition_status"][0].clone()
+}
+
+#[test]
+fn wrong_settings_are_refused_with_their_cause() {
+    let cluster = Cluster::start(1);
+    for (options, code, cause) in [
+        ("--queue --compact", 1, "a compacted topic keeps the last message of each key"),
+        ("--queue --retention 1d", 1, "a queue keeps a message until it is acknowledged"),
+        ("--queue --retention-acknowledged forever", 2, "can't be `forever`"),
+        ("--tombstone-retention 1h", 2, "need a topic with `compact`"),
+        ("--compact --min-compaction-lag 2h --max-compaction-lag 1h", 1, "max.compaction.lag.ms"),
+    ] {
+        cluster.line(&format!("topic create wrong {options}")).fails(code, &[cause]);
+    }
+    cluster.line("topic get wrong").fails(1, &["TOPIC_NOT_FOUND"]);
+    cluster.line("topic create accounts --keyed").ok();
+    cluster.line("topic update accounts --compact").fails(1, &["keyed"]);
+    cluster.line("topic compact accounts").fails(1, &["topic update --compact"]);
+    cluster.line("cluster erase --every 1s").fails(1, &["every"]);
+}
+
+#[test]
+fn an_ordinary_topic_becomes_a_queue_by_update_and_by_apply() {
+    let cluster = Cluster::start(1);
+    let settings = |topic: &str| {
+        let topic = cluster.line(&format!("topic get {topic} -o json")).ok().object();
+        json!([topic["queue"], topic["acknowledged_retention"], topic["retention"]])
+    };
+    cluster.line("topic create typed --retention-bytes 1000000").ok();
+    cluster.line("topic update typed --queue").ok();
+    assert_eq!(settings("typed"), json!([true, "1h", { "bytes": 1_000_000 }]));
+
+    let apply = |keys: &str| {
+        let file = format!("[[topic]]\nname = \"declared\"\n{keys}");
+        cluster.user().run_with_input(&["apply", "-f", "-"], file.as_bytes()).ok().text()
+    };
+    apply("");
+    let keys = "queue = true\nretention_acknowledged = \"0s\"";
+    assert!(apply(keys).contains("queue"));
+    assert_eq!(settings("declared"), json!([true, "0s", {}]));
+    assert!(!apply(keys).contains("queue"), "the second run changes nothing");
+}
+
+#[test]
+fn a_route_and_dead_letters_wait_for_a_full_queue_and_lose_nothing() {
+    let cluster = Cluster::start(1);
+    for line in [
+        "topic create source --queue --retention-acknowledged 0s",
+        "topic create full --queue --retention-messages 2",
+        "subscription create workers --topic full",
+        "route create forward --from source --to full",
+        "topic create failing --queue --retention-acknowledged 0s",
+        "subscription create failing --topic failing --dead-letter-topic full",
+    ] {
+        cluster.line(line).ok();
+    }
+    cluster.line("pub full 1 2").ok();
+    eventually("the queue is full", || (partition(&cluster, "full")["cleanup"]["full"] == true).then_some(()));
+    cluster.line("--timeout 1s pub full refused").fails(1, &["QUEUE_FULL", "2 messages"]);
+    cluster.line("pub source routed").ok();
+    cluster.line("pub failing dead").ok();
+    cluster.line("sub failing --count 1 --nack wrong --dead-letter").ok();
+    assert_eq!(partition(&cluster, "full")["end_offset"], 2);
+
+    std::thread::scope(|scope| {
+        // Kafka's producers get an error that they retry.
+        scope.spawn(|| Kafka::new(&cluster, None).produce("full", "kafka", None).unwrap());
+        let handled = cluster.line("sub workers --count 5 -o raw").ok().text();
+        let mut handled = Vec::from_iter(handled.lines());
+        handled.sort_unstable();
+        assert_eq!(handled, ["1", "2", "dead", "kafka", "routed"]);
+    });
+    for topic in ["source", "failing"] {
+        eventually("the message is freed", || (partition(&cluster, topic)["log_start_offset"] == 1).then_some(()));
+    }
+}

@@ -1,0 +1,62 @@
+//! Rewrites of a log with transactions, as released backup and mirror commands see them.
+
+use quorate_proto::v1;
+use quorate_proto::v1::archive_service_client::ArchiveServiceClient;
+
+use super::{Writer, await_read, one_node, read};
+use crate::nodes::{self, channel, eventually};
+
+/// The first offset of each batch that a released command gets, or the reason of its refusal.
+async fn exported(address: &str) -> Result<Vec<u64>, String> {
+    let mut archive = ArchiveServiceClient::new(channel(address).await);
+    let map = archive.export_metadata(v1::ExportMetadataRequest::default()).await.unwrap().into_inner().cluster_map;
+    let group_id = quorate_model::ClusterMap::decode(&map).unwrap().topic("orders").unwrap().partitions[0].group.get();
+    let mut offsets: Vec<u64> = Vec::new();
+    loop {
+        let from_offset = Some(offsets.last().map_or(0, |last| last + 1));
+        let request = v1::ExportPartitionRequest { group_id, from_offset, ..Default::default() };
+        let page = archive.export_partition(request).await.map_err(|status| nodes::refusal(&status).1)?.into_inner();
+        if page.batches.is_empty() {
+            return Ok(offsets);
+        }
+        assert!(page.batches.iter().all(|it| it.block.is_empty() && it.gap_offsets == 0));
+        offsets.extend(page.batches.iter().map(|it| it.base_offset));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_aborted_record_replaces_nothing_and_a_released_exporter_is_refused() {
+    let (cluster, address, mut client) = one_node(&["orders"]).await;
+    let mut writer = Writer::start(&mut client, "app", 60_000, true).await;
+    for (value, commits) in [("a=1", true), ("b=1", true), ("a=2", false), ("b=2", true)] {
+        writer.write(&mut client, "orders", value).await.unwrap();
+        writer.end(&mut client, commits).await.unwrap();
+    }
+    await_read(&address, "orders", &["0:a=1", "1:b=1", "3:b=2"]).await;
+    let (mut topics, name) = (nodes::topics(&address).await, || "orders".to_owned());
+    let rewritten = async |count: u64| {
+        eventually("the rewrite ends", async || {
+            let found = nodes::topics(&address).await.get_topic(v1::GetTopicRequest { name: name() }).await.ok()?;
+            let status = found.into_inner().topic?.partition_status.pop()?.cleanup.unwrap_or_default();
+            assert_ne!(status.activity, "failed", "the compaction is wrong");
+            (!status.requested && status.rewrites >= count).then_some(())
+        })
+        .await;
+    };
+
+    // An erasure only drops the aborted record. A released command gets a placeholder for it.
+    nodes::clusters(&address).await.erase_cluster(v1::EraseClusterRequest::default()).await.unwrap();
+    let group = cluster.nodes[&1].groups().get(quorate_model::GroupId::new(1)).unwrap();
+    eventually("the log is rewritten", async || (group.generation() > 0).then_some(())).await;
+    assert_eq!(exported(&address).await, Ok(vec![0, 1, 2, 3]));
+
+    writer.write(&mut client, "orders", "a=3").await.unwrap();
+    writer.end(&mut client, false).await.unwrap();
+    let topic = v1::Topic { name: name(), compaction: Some(v1::Compaction::default()), ..Default::default() };
+    topics.update_topic(v1::UpdateTopicRequest { topic: Some(topic), ..Default::default() }).await.unwrap();
+    topics.compact_topic(v1::CompactTopicRequest { name: name() }).await.unwrap();
+    rewritten(2).await;
+    assert_eq!(read(&address, "orders").await, ["0:a=1", "3:b=2"], "the compaction is wrong");
+    assert_eq!(exported(&address).await, Err("COMPACTED_PAST".to_owned()));
+    cluster.stop().await;
+}
