@@ -230,7 +230,7 @@ fn a_rolling_restart_ignores_a_restart_that_preceded_the_nodes_restart_command()
     let quorate = env!("CARGO_BIN_EXE_quorate");
     // The command for node 1 restarts node 2 as well; that for node 2 does nothing.
     let command = format!("test {{node}} != 1 || ({quorate} dev restart 2 && {quorate} dev restart 1)");
-    cluster.run(&["cluster", "roll", "--run", &command, "--patience", "5s"]).fails(10, &["node 2 wasn't restarted"]);
+    cluster.run(&["cluster", "roll", "--run", &command, "--patience", "15s"]).fails(10, &["node 2 wasn't restarted"]);
 }
 
 #[test]

@@ -108,3 +108,19 @@ fn only_those_who_may_erase_can_compact_and_a_store_follows_its_topics_grants() 
     teams.by("a.lead", "topic compact a.settings --wait").ok();
     teams.by("a.lead", "cluster erase").fails(1, &["PERMISSION_DENIED"]);
 }
+
+#[test]
+fn a_route_passes_a_message_that_a_compacted_topic_refuses() {
+    let cluster = Cluster::start(1);
+    for line in [
+        "topic create in",
+        "topic create table --compact",
+        "route create copy --from in --to table",
+        "pub in keyless",
+        "pub in urgent --key a --priority 3",
+        "pub in kept --key b",
+    ] {
+        cluster.line(line).ok();
+    }
+    assert_eq!(cluster.line("read table --count 1 -o raw").ok().text(), "kept\n");
+}

@@ -17,7 +17,8 @@ fn pages(names: &[&str]) -> String {
 }
 
 /// Lines that the test can't run as printed, and what it runs instead.
-const INSTEAD: [(&str, &str); 4] = [
+const INSTEAD: [(&str, &str); 5] = [
+    ("quorate topic compact", "quorate topic create table --compact && quorate topic compact table"),
     // An earlier line has skipped the original of a dead letter, which then can't be delivered again.
     (
         "quorate subscription redrive",

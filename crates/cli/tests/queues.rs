@@ -4,6 +4,7 @@
 
 use serde_json::{Value, json};
 
+use crate::disasters::wait_for_sync;
 use crate::support::{Cluster, Kafka, eventually};
 
 fn partition(cluster: &Cluster, topic: &str) -> Value {
@@ -83,4 +84,41 @@ fn a_route_and_dead_letters_wait_for_a_full_queue_and_lose_nothing() {
     for topic in ["source", "failing"] {
         eventually("the message is freed", || (partition(&cluster, topic)["log_start_offset"] == 1).then_some(()));
     }
+}
+
+#[test]
+fn a_first_subscription_gets_the_waiting_jobs_and_one_slow_job_blocks_no_publisher() {
+    let cluster = Cluster::start(1);
+    for (topic, limit) in [("counted", "--retention-messages 100"), ("sized", "--retention-bytes 1000")] {
+        cluster.line(&format!("topic create {topic} --queue {limit}")).ok();
+        let jobs = Vec::from_iter((0..100).map(|number| format!("job-number-{number}")));
+        cluster.line(&format!("pub {topic} --compression none {}", jobs.join(" "))).ok();
+        cluster.line(&format!("subscription create {topic} --topic {topic}")).ok();
+        assert_eq!(partition(&cluster, topic)["cleanup"]["full"], true);
+        assert_eq!(
+            Vec::from_iter(cluster.line(&format!("sub {topic} --count 99 -o raw")).ok().text().lines()),
+            jobs[..99]
+        );
+        cluster.line(&format!("pub {topic} next")).ok();
+    }
+}
+
+#[test]
+fn a_mirror_skips_the_messages_that_a_queue_has_freed() {
+    let (source, target) = (Cluster::start(1), Cluster::start(1));
+    source.line("topic create jobs --queue --retention-acknowledged 0s").ok();
+    source.line("subscription create workers --topic jobs").ok();
+    source.line("pub jobs first").ok();
+    let run = format!("mirror run --sync-every 1s --topic jobs --from {}", source.servers().join(","));
+    let mirror = target.background(&run, "first.log");
+    wait_for_sync(&target, "jobs");
+    drop(mirror);
+    source.line("pub jobs second").ok();
+    source.line("sub workers --count 2").ok();
+    eventually("both are freed", || (partition(&source, "jobs")["log_start_offset"] == 2).then_some(()));
+    source.line("pub jobs third").ok();
+    let _mirror = target.background(&run, "second.log");
+    wait_for_sync(&target, "jobs");
+    target.line("mirror promote jobs").ok();
+    assert_eq!(target.line("sub workers --count 1 -o raw").ok().text(), "third\n");
 }

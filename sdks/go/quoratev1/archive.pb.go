@@ -475,7 +475,9 @@ type ExportPartitionResponse struct {
 	// Counts the rewrites that have freed deleted ranges. `positions` has the ranges of only the last of them.
 	FreeingRounds uint64 `protobuf:"varint,14,opt,name=freeing_rounds,json=freeingRounds,proto3" json:"freeing_rounds,omitempty"`
 	// The last `ImportPartitionRequest.source`.
-	Source        *SourceMarks `protobuf:"bytes,15,opt,name=source,proto3" json:"source,omitempty"`
+	Source *SourceMarks `protobuf:"bytes,15,opt,name=source,proto3" json:"source,omitempty"`
+	// No subscription needs a message before `log_start_offset`.
+	IsQueue       bool `protobuf:"varint,16,opt,name=is_queue,json=isQueue,proto3" json:"is_queue,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -613,6 +615,13 @@ func (x *ExportPartitionResponse) GetSource() *SourceMarks {
 		return x.Source
 	}
 	return nil
+}
+
+func (x *ExportPartitionResponse) GetIsQueue() bool {
+	if x != nil {
+		return x.IsQueue
+	}
+	return false
 }
 
 // What a mirror has seen of its source.
@@ -1811,7 +1820,7 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"\vuncommitted\x18\a \x01(\bR\vuncommitted\x12!\n" +
 	"\freads_blocks\x18\b \x01(\bR\vreadsBlocks\x122\n" +
 	"\x15seen_compacted_offset\x18\t \x01(\x04R\x13seenCompactedOffsetB\x0e\n" +
-	"\f_from_offset\"\xbc\x05\n" +
+	"\f_from_offset\"\xd7\x05\n" +
 	"\x17ExportPartitionResponse\x12(\n" +
 	"\x10log_start_offset\x18\x01 \x01(\x04R\x0elogStartOffset\x12\x1d\n" +
 	"\n" +
@@ -1832,7 +1841,8 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"generation\x12)\n" +
 	"\x10compacted_offset\x18\r \x01(\x04R\x0fcompactedOffset\x12%\n" +
 	"\x0efreeing_rounds\x18\x0e \x01(\x04R\rfreeingRounds\x12/\n" +
-	"\x06source\x18\x0f \x01(\v2\x17.quorate.v1.SourceMarksR\x06sourceB\x19\n" +
+	"\x06source\x18\x0f \x01(\v2\x17.quorate.v1.SourceMarksR\x06source\x12\x19\n" +
+	"\bis_queue\x18\x10 \x01(\bR\aisQueueB\x19\n" +
 	"\x17_uncommitted_end_offsetB\x10\n" +
 	"\x0e_append_offset\"_\n" +
 	"\vSourceMarks\x12)\n" +

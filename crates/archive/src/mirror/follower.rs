@@ -215,8 +215,8 @@ impl Link {
 
     /// Decides whether the copy continues at the source's log start, which has passed `offset`.
     fn accepts_loss(&self, label: &str, offset: u64, page: &ExportPartitionResponse) -> bool {
-        // A client has removed those messages, and all that the copy has.
-        if page.log_start_offset <= page.removed_before_offset {
+        // A client has removed those messages and all that the copy has, or every subscription has settled them.
+        if page.log_start_offset <= page.removed_before_offset || page.is_queue {
             return true;
         }
         let last = page.log_start_offset - 1;

@@ -6,14 +6,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use quorate_model::level::EXCLUSIONS_LEVEL;
 use quorate_model::{
-    DeliveryOptions, Destination, Offset, PartitionId, Record, Route, Strategy, TopicId, TopicName, TopicState,
+    ClusterMap, DeliveryOptions, Destination, Offset, PartitionId, Record, Route, Strategy, TopicId, TopicName,
+    TopicState,
 };
 
 use crate::dispatch::content_bytes;
 use crate::error::ApiError;
 use crate::filter::{FilterError, FilterFailure, Message, Template};
 use crate::limits::TRANSACTION_DATA_BYTES;
-use crate::partition::Partition;
+use crate::partition::{Partition, check_compactable};
 use crate::routing::cluster::Cluster;
 
 /// The most bytes of all copies of one message together. The largest message of a topic with default settings can go
@@ -166,6 +167,7 @@ impl Rule {
             Strategy::All => {
                 let has_copies = cluster.router.groups().level() >= EXCLUSIONS_LEVEL;
                 return all_that_accept(
+                    &map,
                     known,
                     record,
                     if has_copies { COPIES_BYTES_MAX } else { TRANSACTION_DATA_BYTES },
@@ -188,16 +190,21 @@ impl Rule {
         };
         // If no destination is usable, the message waits in the outbox for the first one.
         let (partition, _) = known.swap_remove(chosen.unwrap_or(0));
-        Ok(Chosen { to: vec![accepted(partition, record)?], left_out: Vec::new() })
+        Ok(Chosen { to: vec![accepted(&map, partition, record)?], left_out: Vec::new() })
     }
 }
 
 /// Chooses all topics that accept the message. One that rejects it as too large doesn't block the others.
-fn all_that_accept(known: Vec<(Partition, u32)>, record: &Record, limit: usize) -> Result<Chosen, Unroutable> {
+fn all_that_accept(
+    map: &ClusterMap,
+    known: Vec<(Partition, u32)>,
+    record: &Record,
+    limit: usize,
+) -> Result<Chosen, Unroutable> {
     let mut chosen = Chosen::default();
     for (partition, _) in known {
         let topic = partition.id.topic;
-        match accepted(partition, record) {
+        match accepted(map, partition, record) {
             Ok(partition) => chosen.to.push(partition),
             Err(why) => chosen.left_out.push((topic, why)),
         }
@@ -222,10 +229,11 @@ fn by_weight(weights: &[u32]) -> Option<usize> {
     })
 }
 
-fn accepted(partition: Partition, record: &Record) -> Result<Partition, Unroutable> {
-    match record.validate(partition.max_message_bytes) {
+fn accepted(map: &ClusterMap, partition: Partition, record: &Record) -> Result<Partition, Unroutable> {
+    let valid = record.validate(partition.max_message_bytes).map_err(ApiError::from);
+    match valid.and_then(|()| check_compactable(map, partition.id.topic, record)) {
         Ok(()) => Ok(partition),
-        Err(error) => Err(Unroutable::Refused { topic: partition.topic, error: error.into() }),
+        Err(error) => Err(Unroutable::Refused { topic: partition.topic, error }),
     }
 }
 

@@ -105,9 +105,9 @@ pub(crate) struct Create {
     #[arg(short, long)]
     topic: String,
     /// Position to start from in every partition: `earliest`, `latest`, an offset, or a time such as
-    /// 2026-01-31T12:00:00Z or `2h ago`
-    #[arg(long, value_name = "POSITION", default_value = "latest", value_parser = position, allow_hyphen_values = true)]
-    from: Start,
+    /// 2026-01-31T12:00:00Z or `2h ago` [default: latest, or earliest in a queue]
+    #[arg(long, value_name = "POSITION", value_parser = position, allow_hyphen_values = true)]
+    from: Option<Start>,
     /// Deliver messages with the same ordering key in order
     #[arg(long)]
     ordered: bool,
@@ -248,7 +248,7 @@ impl Create {
     fn spec(&self) -> Result<SubscriptionSpec, Failure> {
         let chosen = &self.settings;
         Ok(SubscriptionSpec {
-            start: Some(self.from),
+            start: self.from,
             ack_deadline: chosen.ack_deadline,
             retry_policy: chosen.retry.clone(),
             dead_letter_policy: chosen.dead_letters_over(None)?,

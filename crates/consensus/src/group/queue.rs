@@ -16,7 +16,7 @@ pub struct QueueLimits {
     pub bytes: Option<u64>,
     /// The most messages.
     pub messages: Option<u64>,
-    /// The settled start of the log that is kept only for its deduplication ids, and doesn't count.
+    /// The settled messages that aren't freed yet. They don't count.
     pub exempt: Exempt,
 }
 

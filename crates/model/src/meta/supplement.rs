@@ -86,9 +86,30 @@ impl ClusterMap {
         let mut details = Details::of(delivery_controls);
         details.settings = subscription_settings;
         cleanup.into_iter().for_each(|(topic, cleanup)| details.set_cleanup(topic, cleanup));
+        // A released command records no cleanup settings. Only a store is both keyed and compacted.
+        for (topic, _) in kafka_topics.settings.iter().filter(|(topic, it)| topic.is_keyed() && it.is_compacted()) {
+            details.set_cleanup(*topic, Cleanup { compacts: true, ..Cleanup::default() });
+        }
         details.kafka = kafka_topics.settings;
         (self.details, self.deduplication_windows) = (Arc::new(details), Arc::new(deduplication_windows));
         self.rename_topics(kafka_topics.names);
         self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::TopicId;
+    use crate::meta::kafka_settings::KafkaSettings;
+
+    #[test]
+    fn a_store_in_a_copy_of_a_released_command_is_still_a_store() {
+        let (store, plain) = (TopicId::new(1).keyed(), TopicId::new(2));
+        let compact = Arc::new(KafkaSettings([("cleanup.policy".to_owned(), "compact".to_owned())].into()));
+        let mut supplement = ClusterMap::default().supplement();
+        supplement.kafka_topics.settings.extend([store, plain].map(|topic| (topic, Arc::clone(&compact))));
+        let map = ClusterMap::default().with_supplement(supplement);
+        assert_eq!([store, plain].map(|topic| map.cleanup(topic).compacts), [true, false]);
     }
 }

@@ -119,10 +119,13 @@ impl Exporter {
             ..ExportPartitionResponse::default()
         });
         let mut page = page.ok_or_else(ApiError::unexpected_reply)?;
+        let map = session.cluster.map.current();
+        page.is_queue = map.partition(self.group.id()).is_some_and(|(id, _)| map.cleanup(id.topic).is_queue);
         page.time_ms = session.cluster.env.wall_clock_ms();
         if request.positions {
-            // An incremental copy needs no batches to miss deletions.
-            self.check_rewrites(Offset::new(u64::MAX), request)?;
+            // An incremental copy needs no batches to miss deletions. A released mirror leaves out a topic whose
+            // positions it can't get, but would wait with all topics for one whose batches are refused.
+            self.check_rewrites(if request.reads_blocks { Offset::new(u64::MAX) } else { Offset::ZERO }, request)?;
             page.positions = self.positions(deadline.within(SENDING_TIME.min(deadline.remaining() / 2))).await?;
         }
         if let Some(from) = request.from_offset {

@@ -41,8 +41,10 @@ impl Led<'_> {
         self.close_segment_if_due(memory, settled.offset, kept_ms, is_short).await?;
         let free_end = |settled: Offset, ms| self.look(|machine| machine.retained().last_end_before(settled, ms));
         let held_end = free_end(settled.offset, old_ms).filter(|_| free_end(settled.offset, until_ms).is_none());
-        let exempt =
-            held_end.map(|end| Exempt { end, bytes: self.look(|machine| machine.retained().bytes_before(end)) });
+        // Messages that a Pub/Sub subscription retains must count, or nothing would limit them.
+        let is_retained = self.acknowledged_retention_of_subscriptions_ms() > 0;
+        let exempt = if is_retained { held_end } else { Some(settled.offset) };
+        let exempt = exempt.map(|end| Exempt { end, bytes: self.look(|machine| machine.retained().bytes_before(end)) });
         self.cluster.cleanup.update(self.group.id(), |work| work.exempt = exempt.unwrap_or_default());
         if free_end(settled.offset, until_ms).is_some() {
             // A subscription that this map lacks is created later, and is promised only messages from then on.

@@ -76,10 +76,20 @@ impl RetentionInputs<'_> {
         self.log_segments.kept.iter().take_while(is_free).last().map(|segment| segment.end)
     }
 
-    /// The stored bytes of the closed segments that end at or before `offset`.
+    /// The stored bytes before an offset. The batches of its own segment are taken to be of equal size.
     pub fn bytes_before(&self, offset: Offset) -> u64 {
-        let last = self.log_segments.kept.iter().take_while(|segment| segment.end <= offset).last();
-        last.map_or(0, |segment| segment.end_bytes.saturating_sub(self.log_segments.removed_bytes()))
+        let segments = self.log_segments.kept.iter().map(|segment| (segment.end, segment.end_bytes));
+        let mut begin = (self.log_segments.log_start(), self.log_segments.removed_bytes());
+        for (end, end_bytes) in segments.chain([(self.end, self.appended_bytes)]) {
+            if end > offset {
+                let [part, whole] = [offset, end].map(|it| u128::from(it.get().saturating_sub(begin.0.get())));
+                let bytes = u128::from(end_bytes.saturating_sub(begin.1)) * part / whole.max(1);
+                begin.1 = begin.1.saturating_add(u64::try_from(bytes).unwrap_or(0));
+                break;
+            }
+            begin = (end, end_bytes);
+        }
+        begin.1.saturating_sub(self.log_segments.removed_bytes())
     }
 
     /// The first offset of the open segment.

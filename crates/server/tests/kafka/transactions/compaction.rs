@@ -11,6 +11,8 @@ async fn exported(address: &str) -> Result<Vec<u64>, String> {
     let mut archive = ArchiveServiceClient::new(channel(address).await);
     let map = archive.export_metadata(v1::ExportMetadataRequest::default()).await.unwrap().into_inner().cluster_map;
     let group_id = quorate_model::ClusterMap::decode(&map).unwrap().topic("orders").unwrap().partitions[0].group.get();
+    let cut = v1::ExportPartitionRequest { group_id, positions: true, ..Default::default() };
+    archive.export_partition(cut).await.map_err(|status| format!("positions: {}", nodes::refusal(&status).1))?;
     let mut offsets: Vec<u64> = Vec::new();
     loop {
         let from_offset = Some(offsets.last().map_or(0, |last| last + 1));
@@ -57,6 +59,6 @@ async fn an_aborted_record_replaces_nothing_and_a_released_exporter_is_refused()
     topics.compact_topic(v1::CompactTopicRequest { name: name() }).await.unwrap();
     rewritten(2).await;
     assert_eq!(read(&address, "orders").await, ["0:a=1", "3:b=2"], "the compaction is wrong");
-    assert_eq!(exported(&address).await, Err("COMPACTED_PAST".to_owned()));
+    assert_eq!(exported(&address).await, Err("positions: COMPACTED_PAST".to_owned()));
     cluster.stop().await;
 }

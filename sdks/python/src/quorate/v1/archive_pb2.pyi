@@ -178,6 +178,7 @@ class ExportPartitionResponse(google.protobuf.message.Message):
     COMPACTED_OFFSET_FIELD_NUMBER: builtins.int
     FREEING_ROUNDS_FIELD_NUMBER: builtins.int
     SOURCE_FIELD_NUMBER: builtins.int
+    IS_QUEUE_FIELD_NUMBER: builtins.int
     log_start_offset: builtins.int
     end_offset: builtins.int
     time_ms: builtins.int
@@ -190,6 +191,7 @@ class ExportPartitionResponse(google.protobuf.message.Message):
     generation: builtins.int
     compacted_offset: builtins.int
     freeing_rounds: builtins.int
+    is_queue: builtins.bool
     @property
     def batches(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ExportedBatch]: ...
     @property
@@ -214,9 +216,10 @@ class ExportPartitionResponse(google.protobuf.message.Message):
         compacted_offset: builtins.int = ...,
         freeing_rounds: builtins.int = ...,
         source: global___SourceMarks | None = ...,
+        is_queue: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_uncommitted_end_offset", b"_uncommitted_end_offset", "append_offset", b"append_offset", "source", b"source", "uncommitted_end_offset", b"uncommitted_end_offset"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_uncommitted_end_offset", b"_uncommitted_end_offset", "append_offset", b"append_offset", "batches", b"batches", "compacted_offset", b"compacted_offset", "end_offset", b"end_offset", "finished", b"finished", "freeing_rounds", b"freeing_rounds", "generation", b"generation", "log_start_offset", b"log_start_offset", "open_transactions", b"open_transactions", "positions", b"positions", "released_ms", b"released_ms", "removed_before_offset", b"removed_before_offset", "source", b"source", "time_ms", b"time_ms", "uncommitted_end_offset", b"uncommitted_end_offset"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_uncommitted_end_offset", b"_uncommitted_end_offset", "append_offset", b"append_offset", "batches", b"batches", "compacted_offset", b"compacted_offset", "end_offset", b"end_offset", "finished", b"finished", "freeing_rounds", b"freeing_rounds", "generation", b"generation", "is_queue", b"is_queue", "log_start_offset", b"log_start_offset", "open_transactions", b"open_transactions", "positions", b"positions", "released_ms", b"released_ms", "removed_before_offset", b"removed_before_offset", "source", b"source", "time_ms", b"time_ms", "uncommitted_end_offset", b"uncommitted_end_offset"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_append_offset", b"_append_offset"]) -> typing.Literal["append_offset"] | None: ...
     @typing.overload
