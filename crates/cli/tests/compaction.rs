@@ -122,5 +122,5 @@ fn a_route_passes_a_message_that_a_compacted_topic_refuses() {
     ] {
         cluster.line(line).ok();
     }
-    assert_eq!(cluster.line("read table --count 1 -o raw").ok().text(), "kept\n");
+    assert_eq!(cluster.line("read table --from earliest --count 1 -o raw").ok().text(), "kept\n");
 }

@@ -20,7 +20,7 @@ pub(super) const ROWS: &[Row] = &[
     scenario(
         "slices-renumbered",
         "compaction::compaction_keeps_the_last_value_of_each_key_at_its_offset",
-        "copies were wrong",
+        "survivors differ",
     ),
     scenario(
         "tombstone-goes-at-once",
@@ -39,7 +39,7 @@ pub(super) const ROWS: &[Row] = &[
         "erasure::a_message_that_is_deleted_during_a_rewrite_stays_deleted",
         "has returned",
     ),
-    scenario("erased-stream-forgotten", "erasure::an_erased_stream_keeps_its_version", "copies were wrong"),
+    scenario("erased-stream-forgotten", "erasure::an_erased_stream_keeps_its_version", "version is forgotten"),
     scenario(
         "queue-ignores-delayed",
         "queues::a_queue_frees_only_what_precedes_the_oldest_needed_message",
@@ -55,5 +55,5 @@ pub(super) const ROWS: &[Row] = &[
         "the compaction is wrong",
         60,
     ),
-    simulation("rewrite-ignores-open-transaction", (WITH_REWRITES, KAFKA), "were wrong", 120),
+    simulation("rewrite-ignores-open-transaction", (WITH_REWRITES, KAFKA), "kafka transactions:", 120),
 ];
