@@ -94,7 +94,7 @@ func Ordered() SubscriptionOption {
 	return subscriptionField("ordered", func(s *pb.Subscription) { s.Ordered = true })
 }
 
-// StartingAt sets where a new subscription starts. The default is [Latest], or [Earliest] in a queue.
+// StartingAt sets where a new subscription starts. The default is [Latest].
 func StartingAt(start Position) SubscriptionOption {
 	return SubscriptionOption{"start", func(r *pb.CreateSubscriptionRequest) { r.Start = start.toWire() }}
 }

@@ -88,7 +88,7 @@ pub(crate) struct Partition {
     /// The first record of an open Kafka transaction. Its records are gaps here, so the next run copies from there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) open_from: Option<u64>,
-    /// The last rewrite of the log when the run began; 0: there was none. The files of another generation aren't reused.
+    /// The last rewrite of the log when the run began; 0: none. The files of another generation aren't reused.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) generation: u64,
     /// Before this offset, the files may lack records that later ones replace.

@@ -46,8 +46,7 @@ pub struct SubscriptionSpec {
     pub name: String,
     /// The topic to subscribe to.
     pub topic: String,
-    /// The start position in every partition. Default [`Start::Latest`]: messages published after the creation. In a
-    /// queue, the default is [`Start::Earliest`].
+    /// The start position in every partition. Default [`Start::Latest`]: messages published after the creation.
     pub start: Option<Start>,
     /// How long a subscriber has to acknowledge a message before it is redelivered: 1 s to 12 h. Default 30 s.
     pub ack_deadline: Option<Duration>,

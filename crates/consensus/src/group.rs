@@ -199,7 +199,7 @@ impl RaftGroup {
     /// doesn't cancel the command.
     ///
     /// # Errors
-    /// `Stopped`, `NotYetSupported`, `DiskFull` or `QueueFull` if nothing was enqueued. The future reports later errors.
+    /// `Stopped`, `NotYetSupported`, `DiskFull` or `QueueFull` if nothing was enqueued. The future has later errors.
     pub async fn submit(&self, command: Bytes) -> Result<PendingReply, ProposeError> {
         self.inner.peers.check_level(&command)?;
         self.check_disk_space(&command)?;

@@ -1667,9 +1667,9 @@ func (x *AttemptsBucket) GetMessages() uint64 {
 type CreateSubscriptionRequest struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
 	Subscription *Subscription          `protobuf:"bytes,1,opt,name=subscription,proto3" json:"subscription,omitempty"`
-	// The start position in every partition. Absent: the end of the log, or the start of a queue's. It is resolved to
-	// offsets before the subscription is created, so messages published after the response are included. NO_LEADER: a
-	// partition has no leader to resolve it.
+	// The start position in every partition. Absent: the end of the log. It is resolved to offsets before the
+	// subscription is created, so messages published after the response are included. NO_LEADER: a partition has no
+	// leader to resolve it.
 	Start *Position `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"`
 	// An idempotency key chosen by the client, at most 128 bytes. A retry with the same id succeeds without being applied
 	// again, as long as the id is among the last 10,000 that changed a subscription. SUBSCRIPTION_NOT_FOUND: the request

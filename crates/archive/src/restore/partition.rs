@@ -184,7 +184,7 @@ impl Restorer<'_> {
         Ok(outcome)
     }
 
-    /// Reads a segment, and recomputes its checksums for the partition `to`. Cuts blocks as [`blocks::for_restore`] does.
+    /// Reads a segment, with checksums for the partition `to`. Cuts blocks as [`blocks::for_restore`] does.
     async fn read(
         &self,
         segment: &Segment,

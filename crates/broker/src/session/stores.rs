@@ -109,7 +109,10 @@ impl Session {
 }
 
 fn check_key(key: &str) -> Result<(), ApiError> {
-    if (1..=ORDERING_KEY_BYTES_MAX).contains(&key.len()) {
+    if key.is_empty() {
+        return Err(ApiError::missing("key"));
+    }
+    if key.len() <= ORDERING_KEY_BYTES_MAX {
         return Ok(());
     }
     let text = format!("key: has {} bytes; expected 1 to {ORDERING_KEY_BYTES_MAX}", key.len());

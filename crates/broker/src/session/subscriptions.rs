@@ -42,11 +42,8 @@ impl Session {
         let v1::CreateSubscriptionRequest { subscription, start, request_id } = request;
         let subscription = subscription.ok_or_else(|| ApiError::missing("subscription"))?;
         let name = SubscriptionName::parse(&subscription.name)?;
-        let (has_start, start) = (start.is_some(), convert::subscription::start(start)?);
+        let start = convert::subscription::start(start)?;
         let topic = self.named_topic(&subscription.topic, "topic").await?;
-        // A queue frees the messages that its subscriptions skip, although nobody has handled them.
-        let start =
-            if !has_start && self.cluster.map.current().cleanup(topic.id).is_queue { Start::Earliest } else { start };
         convert::subscription::check_level(&subscription, &self.cluster.map.current())?;
         let mut controls = controls::change_of(&subscription, |_| true)?;
         controls.paused = subscription.paused.then_some(true);

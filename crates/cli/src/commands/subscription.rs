@@ -22,8 +22,8 @@ use crate::values::{pair, position};
 use clap::{Args, Subcommand};
 use controls::ControlOptions;
 use quorate_client::{
-    DeadLetterPolicy, DeliveryControls, Reason, RetryPolicy, Start, Subscription, SubscriptionSpec, SubscriptionUpdate,
-    Subscriptions,
+    Client, DeadLetterPolicy, DeliveryControls, Reason, RetryPolicy, Start, Subscription, SubscriptionSpec,
+    SubscriptionUpdate, Subscriptions,
 };
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -177,7 +177,7 @@ impl SubscriptionCommand {
         let client = connect.client()?;
         let subscriptions = client.subscriptions();
         match self {
-            SubscriptionCommand::Create(create) => create.run(&subscriptions, output).await,
+            SubscriptionCommand::Create(create) => create.run(&client, output).await,
             SubscriptionCommand::Ls { topic, status } => {
                 let listed = match topic {
                     Some(topic) => subscriptions.list_of(topic).await?,
@@ -232,10 +232,19 @@ impl SubscriptionCommand {
 }
 
 impl Create {
-    async fn run(&self, subscriptions: &Subscriptions, output: Output) -> Result<(), Failure> {
-        let (spec, none) = (self.spec()?, DeliveryControls::default());
+    async fn run(&self, client: &Client, output: Output) -> Result<(), Failure> {
+        let (mut spec, none) = (self.spec()?, DeliveryControls::default());
         let wanted = self.controls.over(&none).map_err(Failure::usage)?;
-        let subscriptions = controls::changing(subscriptions.clone(), &none, &wanted).starting_paused(self.paused);
+        // A queue frees the messages that its subscriptions skip, although nobody has handled them.
+        if self.from.is_none() {
+            match client.topics().describe(&self.topic).await {
+                Ok(topic) => spec.start = topic.queue.then_some(Start::Earliest),
+                Err(error) if error.retryable() => return Err(error.into()),
+                // The creation reports a wrong topic, and needs no permission to look it up.
+                Err(_) => {}
+            }
+        }
+        let subscriptions = controls::changing(client.subscriptions(), &none, &wanted).starting_paused(self.paused);
         if !self.if_missing {
             return report(&subscriptions.create(spec).await?, "created", output);
         }

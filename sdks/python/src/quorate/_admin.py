@@ -263,15 +263,13 @@ class AsyncSubscriptions:
         name: str,
         topic: str,
         *,
-        start: Start | None = None,
+        start: Start = "latest",
         ordered: bool = False,
         paused: bool = False,
         if_missing: bool = False,
         **settings: Unpack[SubscriptionSettings],
     ) -> v1.Subscription:
         """Creates a subscription that gets the topic's messages from `start` on.
-
-        The default start is `"latest"`, or `"earliest"` in a queue.
 
         An `ordered` one delivers the messages of each ordering key in order. With `if_missing`, an existing
         subscription of this topic stays as it is.
@@ -280,8 +278,7 @@ class AsyncSubscriptions:
         wire.topic, wire.ordered, wire.paused = topic, ordered, paused
 
         async def create() -> v1.Subscription:
-            at = None if start is None else position(start)
-            request = v1.CreateSubscriptionRequest(subscription=wire, start=at, request_id=request_id())
+            request = v1.CreateSubscriptionRequest(subscription=wire, start=position(start), request_id=request_id())
             return (await self._cluster.call(request, v1.CreateSubscriptionResponse)).subscription
 
         if not if_missing:

@@ -395,7 +395,12 @@ class AsyncBus:
             # A failed task can be redriven for seven days.
             kept = 7 * 24 * 3600 if queue else None
             await topics.create(
-                name, partitions=self._partitions, keyed=keyed, queue=queue, acknowledged_retention=kept, if_missing=True
+                name,
+                partitions=self._partitions,
+                keyed=keyed,
+                queue=queue,
+                acknowledged_retention=kept,
+                if_missing=True,
             )
         except QuorateError as error:
             if not queue or error.reason != "NOT_YET_SUPPORTED":

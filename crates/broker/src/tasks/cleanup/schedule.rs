@@ -85,7 +85,7 @@ impl Led<'_> {
         self.map.kafka_settings(self.id.topic).compaction_rules()
     }
 
-    /// Whether a rewrite should free the deleted ranges. A copy gets the ranges that it has freed again from its source.
+    /// Whether a rewrite should free the deleted ranges. A copy gets its freed ranges again from its source.
     fn needs_ranges(&self, machine: &PartitionMachine) -> bool {
         let has_enough = || self.group.progress().borrow().deleted_and_stored >= DELETED_RANGES_MAX as u64 / 4;
         machine.has_ranges_to_free() && !self.is_partial_copy() && (!machine.is_importing() || has_enough())
