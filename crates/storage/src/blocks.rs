@@ -40,7 +40,7 @@ struct Located {
     total: u64,
 }
 
-/// Where the records from an offset on are.
+/// The location of the records from an offset on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Location {
     /// In the entries that appended them.

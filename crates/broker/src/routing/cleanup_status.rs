@@ -9,7 +9,7 @@ use quorate_model::{ClusterMap, GroupId, NodeId, Offset, PartitionMachine, Topic
 use quorate_proto::v1;
 use tokio::time::Instant;
 
-/// What a rewrite waits for, or what keeps the oldest message of a queue.
+/// The reason why a rewrite waits, or why a queue keeps its oldest message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Blocker {
     Subscription(String),

@@ -151,13 +151,13 @@ impl Session {
         let (command, label) = (PartitionCommand::Delete { ranges }.encode(), partition.label());
         // A rewrite frees the ranges. In a small partition that takes about a second.
         let is_freed = self.cluster.router.groups().level() >= CLEANUP_LEVEL;
-        let patience = deadline.within(deadline.remaining() / 2);
+        let wait_end = deadline.within(deadline.remaining() / 2);
         loop {
             let executed =
                 self.cluster.router.execute(partition.target(), command.clone(), Routing::Forward, deadline).await;
             match executed.map_err(|error| self.cluster.route_error(error, partition, Routing::Forward))? {
                 Reply::Deleted(Ok(deleted)) => return Ok(deleted),
-                Reply::Deleted(Err(_)) if is_freed && !patience.expired() => tokio::time::sleep(RANGES_POLL).await,
+                Reply::Deleted(Err(_)) if is_freed && !wait_end.expired() => tokio::time::sleep(RANGES_POLL).await,
                 Reply::Deleted(Err(rejected)) => {
                     let error = ApiError::from(rejected).with("topic", &partition.topic);
                     return Err(error.with("partition", &partition.id.index));

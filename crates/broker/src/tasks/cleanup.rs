@@ -52,7 +52,7 @@ struct Cleaner {
     memories: Mutex<BTreeMap<GroupId, Memory>>,
 }
 
-/// What a leader remembers about a partition during its term.
+/// The leader's cleanup state for one partition. It is dropped when the term ends.
 #[derive(Clone, Default)]
 struct Memory {
     term: u64,

@@ -1,4 +1,4 @@
-//! What a state machine shares with the rest of the node, and when.
+//! The state that a state machine publishes to the rest of the node.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -27,7 +27,7 @@ pub struct CleanupFacts {
     pub is_requested: bool,
     /// The kind of what the cleanup waits for, as in `CleanupStatus.blocked_by`; empty: nothing.
     pub blocked_by: String,
-    /// The same as a clause, with its name and offset if they are known.
+    /// The blocker as a clause, with its name and offset if they are known.
     pub why: String,
     /// For how long it has waited for that.
     pub blocked_for: Duration,

@@ -121,7 +121,7 @@ pub struct Generation {
     pub end: Offset,
 }
 
-/// What a mirror has seen of its source's rewrites.
+/// The state of the source's rewrites that a mirror has last seen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourceMarks {
     /// The source's compacted offset when the copy began.

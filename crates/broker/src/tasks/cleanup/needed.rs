@@ -68,7 +68,7 @@ pub(super) struct Needed {
 pub(super) struct Settled {
     /// Nothing before this offset is needed.
     pub(super) offset: Offset,
-    /// Who needs the message there; `None` at the end of the log.
+    /// The subscription, snapshot or transaction that needs the message there; `None` at the end of the log.
     pub(super) blocker: Option<Blocker>,
     pub(super) seeks: u64,
 }

@@ -49,7 +49,7 @@ pub(super) struct Throttle {
     until: Instant,
 }
 
-/// One pass over the old log.
+/// A sequential read of the log that is being rewritten.
 pub(super) struct Scan<'a> {
     attempt: &'a Attempt<'a>,
     step: &'static str,

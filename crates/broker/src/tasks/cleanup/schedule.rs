@@ -20,7 +20,7 @@ use crate::routing::status::status_of;
 /// The longest time that readers at the end of the log get to see every record before it is compacted.
 const LIVE_READERS_MS: u64 = 60_000;
 /// For how long an erasure, or a deletion that needs ranges, waits for a compaction that a subscription blocks.
-const URGENT_PATIENCE: Duration = Duration::from_secs(5);
+const URGENT_WAIT_MAX: Duration = Duration::from_secs(5);
 
 impl Cleaner {
     /// Takes the next step of a partition's rewrite. Returns what it waits for.
@@ -47,7 +47,7 @@ impl Cleaner {
         {
             let is_urgent = led.look(|it| requests.erasure > it.rewrites().fulfilled.erasure || led.needs_ranges(it));
             memory.urgent_since = is_urgent.then(|| memory.urgent_since.unwrap_or_else(Instant::now));
-            if memory.urgent_since.is_some_and(|since| blocker == Blocker::Lag || since.elapsed() >= URGENT_PATIENCE) {
+            if memory.urgent_since.is_some_and(|since| blocker == Blocker::Lag || since.elapsed() >= URGENT_WAIT_MAX) {
                 // A compaction that began before the erasure gives way to one without the pause for readers.
                 memory.skips_compaction =
                     blocker != Blocker::Lag || rewrite.purpose.requests.erasure == requests.erasure;

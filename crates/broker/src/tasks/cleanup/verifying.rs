@@ -33,7 +33,7 @@ struct Copies {
     versions: BTreeSet<(Offset, StreamKey)>,
 }
 
-/// One pass over both logs.
+/// A comparison of the old log with its copies.
 struct Pass<'a> {
     attempt: &'a Attempt<'a>,
     copies: Copies,
