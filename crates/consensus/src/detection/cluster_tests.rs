@@ -156,6 +156,10 @@ async fn a_replica_votes_for_one_candidate_per_term() {
     let cluster = Cluster::start().await;
     let leader = cluster.leader().await;
     let [voter, other] = Cluster::others(leader);
+    // The candidates must not learn of these votes: openraft asserts that a leader knows each term of its own.
+    for candidate in [leader, other] {
+        cluster.network.cut(voter, candidate);
+    }
     let voter = cluster.group(voter);
     let term = voter.leadership().term + 10;
     let longer_log = codec::entry_id_to_log_id(EntryId { term, index: 100 });
