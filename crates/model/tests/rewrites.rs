@@ -12,8 +12,9 @@ use quorate_model::partition::import::ImportStep;
 use quorate_model::partition::rewrite::{CleanupStep, Purpose, Requests, SourceMarks, Tombstones};
 use quorate_model::partition::streams::StreamKey;
 use quorate_model::{
-    Command, Machine, MetaCommand, Offset, PartitionCommand, PartitionId, PartitionMachine, Record, RecordBatch, Reply,
-    TopicChange, TopicId, TopicName,
+    ClusterMap, Command, Machine, MetaCommand, MetaMachine, NewTopic, NodeCommand, NodeId, NodeInfo, Offset,
+    PartitionCommand, PartitionId, PartitionMachine, Record, RecordBatch, Reply, Retention, TopicChange, TopicId,
+    TopicName,
 };
 
 const PARTITION: PartitionId = PartitionId::new(TopicId::new(1), 0);
@@ -106,6 +107,24 @@ fn an_aborted_rewrite_changes_no_offset_and_two_failures_wait_for_a_request() {
 }
 
 #[test]
+fn a_rewrite_that_does_not_compact_leaves_the_compacted_offset() {
+    let (mut log, requests) = (Log::new(), Requests::default());
+    let begin = CleanupStep::Begin(Purpose { time_ms: 5, compacts: false, tombstones_before: Offset::ZERO, requests });
+    assert!(log.accepts(begin) && log.accepts(copy(GENERATION, 0..3)) && log.accepts(finish(GENERATION)));
+    assert_eq!(log.0.rewrites().compacted_offset(), Offset::ZERO, "a plain copy counts as compacted");
+}
+
+#[test]
+fn a_trim_is_accepted_only_with_the_present_number_of_seeks() {
+    let mut log = Log::new();
+    log.apply(&PartitionCommand::CloseSegment);
+    let trim = |seeks| CleanupStep::TrimSettled { offset: Offset::new(3), seeks };
+    assert!(!log.accepts(trim(1)), "a trim ignores a seek");
+    assert!(log.accepts(trim(0)));
+    assert_eq!(log.0.log_start(), Offset::new(3));
+}
+
+#[test]
 fn a_partition_without_a_rewrite_keeps_its_level() {
     let mut log = Log::new();
     assert!(Machine::Partition(log.0.clone()).level() < CLEANUP_LEVEL);
@@ -154,4 +173,42 @@ fn the_formats_of_cleanup_settings_never_change() {
     let exported = cleanup::export(&settings);
     assert_eq!(cleanup::import(&exported), Ok(settings));
     insta::assert_snapshot!(format!("{:x}\n{:x}\n{exported:x}", encoded[0], encoded[1]));
+}
+
+#[test]
+fn the_format_of_an_imported_block_never_changes() {
+    let command = PartitionCommand::ImportStep(ImportStep::Block { time_ms: 4, block: block(3..6) });
+    assert_eq!(command_level(&command.encode()), CLEANUP_LEVEL);
+    assert_eq!(PartitionCommand::decode(&command.encode()).as_ref(), Ok(&command));
+    insta::assert_snapshot!(format!("{:x}", command.encode()));
+}
+
+#[test]
+fn the_map_and_the_checkpoint_with_cleanup_settings_never_change() {
+    let (client_address, peer_address, zone) = ("a:1".to_owned(), "a:2".to_owned(), String::new());
+    let info = NodeInfo { client_address, peer_address, store_id: 1, zone, level: CLEANUP_LEVEL };
+    let queue = TopicCommand::Create(NewTopic {
+        time_ms: 0,
+        request_id: String::new(),
+        name: TopicName::parse("jobs").unwrap(),
+        partitions: 1,
+        replication_factor: None,
+        retention: Retention::UNLIMITED,
+        max_message_bytes: 1,
+        labels: [].into(),
+    });
+    let cleanup = Some(CleanupChange { is_queue: Some(true), ..CleanupChange::default() });
+    let mut machine = MetaMachine::new();
+    for command in [
+        MetaCommand::Node(NodeCommand::Register { node: NodeId::new(1), info }),
+        queue.with_options(TopicOptions { cleanup, ..TopicOptions::default() }),
+        MetaCommand::Cleanup(Box::new(CleanupCommand::Erase { time_ms: 1, every_ms: Some(60_000), after: None })),
+    ] {
+        machine.apply(command);
+    }
+    let map = machine.cluster_map();
+    assert!(map.cleanup(TopicId::new(1)).is_queue && map.erasure().number == 1);
+    assert_eq!(ClusterMap::decode(&map.encode()).as_ref(), Ok(&map));
+    assert_eq!(MetaMachine::restore(&machine.checkpoint()).as_ref(), Ok(&machine));
+    insta::assert_snapshot!(format!("{:x}\n{:x}", map.encode(), machine.checkpoint()));
 }

@@ -377,6 +377,10 @@ mod tests {
         let fields = [&prefix[..], &[5], &[0; 7], &[3], &[0; 15], &[4], &[0; 7], &[6]].concat();
         assert_eq!(event(replica, Offset::new(3), StreamKey(4), Offset::new(6)), fields);
         assert_eq!(event_offset(&fields), Some(Offset::new(6)));
+        let fields = [&prefix[..], &[8], &fields[9..]].concat();
+        assert_eq!(copied_event(replica, Offset::new(3), StreamKey(4), Offset::new(6)), fields);
+        assert_eq!(block(replica, 3, Offset::new(6)), [&prefix[..], &[7], &[0; 7], &[3], &[0; 7], &[6]].concat());
+        assert_eq!(erasure(), [12]);
         let lane = Lane { priority: 4, delayed: true };
         let at = LanePosition { due_ms: 5, offset: Offset::new(6) };
         let fields = [&prefix[..], &[3, 9], &[0, 0, 0, 0, 0, 0, 0, 5], &[0, 0, 0, 0, 0, 0, 0, 6]].concat();
