@@ -162,11 +162,23 @@ pub enum Bug {
     QueueIgnoresDelayed,
     /// A rewrite drops the version of a stream whose last event was deleted.
     ErasedStreamForgotten,
+    /// Copies get the time of the rewrite as their append time.
+    AppendTimeReplaced,
+    /// A rewrite that only removes deleted records advances the compacted offset.
+    PlainCopyCountsAsCompacted,
+    /// A queue frees messages although a subscription has been moved back to them meanwhile.
+    TrimIgnoresSeek,
+    /// A queue frees messages whose deduplication ids a new replica could not know.
+    PurgeWithinDeduplicationWindow,
+    /// An erasure leaves the older journal files.
+    ErasureSkipsJournal,
+    /// An erasure leaves the files of the table `state`.
+    ErasureSkipsState,
 }
 
 impl Bug {
     /// Every bug.
-    pub const ALL: [Bug; 75] = [
+    pub const ALL: [Bug; 81] = [
         Bug::AckBeforeFsync,
         Bug::VoteNotSynced,
         Bug::FsyncErrorIgnored,
@@ -242,6 +254,12 @@ impl Bug {
         Bug::ReadEndFixed,
         Bug::QueueIgnoresDelayed,
         Bug::ErasedStreamForgotten,
+        Bug::AppendTimeReplaced,
+        Bug::PlainCopyCountsAsCompacted,
+        Bug::TrimIgnoresSeek,
+        Bug::PurgeWithinDeduplicationWindow,
+        Bug::ErasureSkipsJournal,
+        Bug::ErasureSkipsState,
     ];
 
     /// The bug's name in `QUORATE_SABOTAGE`: the variant name in kebab case.

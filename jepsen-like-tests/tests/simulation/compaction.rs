@@ -59,7 +59,7 @@ fn compaction_keeps_the_last_value_of_each_key_at_its_offset() {
         // The tombstone goes without another request, although the topic is idle.
         sleep(TOMBSTONE_RETENTION + 70 * SECOND).await;
         expected.remove(&6);
-        assert_eq!(by_offset(&scenario.read("table").await), expected);
+        assert_eq!(by_offset(&scenario.read("table").await), expected, "the survivors differ");
         scenario.restart_all().await;
         assert_eq!(by_offset(&scenario.read("table").await), expected);
         scenario.publish("table", vec![value("a", "3")]).await;
@@ -117,11 +117,12 @@ fn a_replica_that_receives_copies_serves_all_of_them_or_none() {
         scenario.compact("table").await;
         scenario.world(move |world| (world.slow_syncs(absent, 400), world.start(absent)).1).await;
         let read_from = async |follower| {
-            let reader = scenario.client.reader("table").from_nth_follower(follower).stop_at_end().build().await?;
-            reader.try_collect::<Vec<_>>().await
+            // A read from the earliest offset would be empty, like that of a follower that is only behind.
+            let reader = scenario.client.reader("table").from(Start::Offset(0)).from_nth_follower(follower);
+            reader.stop_at_end().build().await?.try_collect::<Vec<_>>().await
         };
         for round in 0..40 {
-            let read = by_offset(&read_from(round % 2).await.unwrap());
+            let read = by_offset(&read_from(round % 2).await.expect("a follower lacks copies"));
             // A follower may be behind, but it must have no hole.
             assert!(read.iter().zip(&survivors).all(|(one, other)| one == other), "a follower lacks copies");
             assert!(read.is_empty() || read.len() == survivors.len(), "a follower lacks copies");

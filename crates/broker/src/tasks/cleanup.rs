@@ -22,6 +22,7 @@ use quorate_consensus::RaftGroup;
 use quorate_model::level::CLEANUP_LEVEL;
 use quorate_model::limits::DEDUPLICATION_MS;
 use quorate_model::partition::rewrite::CleanupStep;
+use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{
     ClusterMap, GroupId, PartitionCommand, PartitionId, PartitionMachine, Reply, SubscriptionId, TopicState,
 };
@@ -223,7 +224,8 @@ impl<'a> Led<'a> {
         let window_ms = self.map.deduplication_window_ms(self.id.topic).max(DEDUPLICATION_MS);
         let expired_ms = self.now_ms().map_or(0, |now_ms| now_ms.saturating_sub(window_ms));
         let newest_ms = self.look(|machine| machine.commits().ids().newest_outside_ms());
-        if newest_ms.is_some_and(|ms| ms > expired_ms) { expired_ms } else { u64::MAX }
+        let is_needed = newest_ms.is_some_and(|ms| ms > expired_ms) && !is_planted(Bug::PurgeWithinDeduplicationWindow);
+        if is_needed { expired_ms } else { u64::MAX }
     }
 
     async fn read_barrier(&self) -> Result<(), ApiError> {

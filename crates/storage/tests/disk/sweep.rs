@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use quorate_model::ReplicaId;
-use quorate_storage::{Completion, EntryKind, LogEntry, RaftLog, RocksOptions, Storage, TailCacheLimits};
+use quorate_storage::{Completion, EntryKind, LogEntry, RaftLog, RocksOptions, RowOp, Storage, Table, TailCacheLimits};
 
 use super::logs::{JOURNAL, WAL, dir_in_memory, id};
 
@@ -65,4 +65,50 @@ async fn purged_entries_leave_every_file_although_they_are_a_small_share_of_it()
         assert!(kept.read(0..60, u64::MAX).await.unwrap().into_iter().eq((0..60).map(|index| entry(index, "kept"))));
         storage.close().await;
     }
+}
+
+/// An erasure begins with a tick, which a node's timer gives.
+async fn erase(storage: &Storage, number: u64) {
+    let mut erasing = std::pin::pin!(storage.erase(number));
+    loop {
+        storage.flush_deferred();
+        if let Ok(outcome) = tokio::time::timeout(Duration::from_millis(20), &mut erasing).await {
+            return outcome.unwrap();
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_erasure_leaves_no_file_with_a_purged_entry_or_a_deleted_row() {
+    let (dir, key) = (dir_in_memory(), [&[0; 7][..], &[9, 5, 1]].concat());
+    // With the default options, nothing else removes the bytes within the test's time.
+    let open = async || {
+        let storage = Storage::open_rocks(dir.path(), &RocksOptions::default()).unwrap();
+        storage.admit_level(JOURNAL);
+        let log = RaftLog::open(&storage, ReplicaId::new(1), TailCacheLimits { bytes: 0 }).await.unwrap();
+        (storage, log)
+    };
+    let (storage, log) = open().await;
+    append(&storage, &log, 0..3, "purged-entry").await;
+    append(&storage, &log, 3..60, "kept").await;
+    let value = "deleted-row".into();
+    storage.commit(vec![RowOp::Put { table: Table::State, key: key.clone(), value }]).await.unwrap();
+    erase(&storage, 1).await;
+    append(&storage, &log, 60..63, "kept").await;
+    storage.close().await;
+
+    let (storage, log) = open().await;
+    let texts = ["purged-entry", "deleted-row"];
+    assert!(texts.iter().all(|text| !files_with(dir.path(), text).is_empty()));
+    append(&storage, &log, 63..66, "purged-entry").await;
+    append(&storage, &log, 66..120, "kept").await;
+    log.purge(id(65));
+    storage.commit(vec![RowOp::Delete { table: Table::State, key }]).await.unwrap();
+    erase(&storage, 2).await;
+    for text in texts {
+        assert_eq!(files_with(dir.path(), text), [""; 0].map(PathBuf::from), "a file still has the {text}");
+    }
+    assert_eq!(storage.load_erasure().await.unwrap(), 2);
+    assert!(log.read(66..120, u64::MAX).await.unwrap().into_iter().eq((66..120).map(|index| entry(index, "kept"))));
+    storage.close().await;
 }

@@ -122,6 +122,9 @@ impl Attempt<'_> {
                 if is_planted(Bug::SlicesRenumbered) && kept.len() == 1 {
                     part.base_offset = offsets.start;
                 }
+                if is_planted(Bug::AppendTimeReplaced) {
+                    part.appended_ms = self.rewrite.purpose.time_ms;
+                }
                 parts.push(Old::Batch(part, true));
             }
             parts.sort_by_key(Old::offset);

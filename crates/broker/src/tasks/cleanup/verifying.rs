@@ -68,8 +68,9 @@ impl Attempt<'_> {
             let mut pass = self.pass(verdict.is_none());
             match pass.run(&mut share).await {
                 Ok(()) => {}
-                // A planted bug must get past this check, to show that the simulation finds it too.
-                Err(Stop::Wrong(_)) if Bug::ALL.into_iter().any(is_planted) => {}
+                // A planted bug that clients can see must get past this check, to show that the tests find it too.
+                Err(Stop::Wrong(_)) if Bug::ALL.into_iter().any(is_planted) && !is_planted(Bug::AppendTimeReplaced) => {
+                }
                 Err(Stop::Wrong(why)) => return Ok(Verdict::Wrong(why)),
                 Err(Stop::Failed(error)) => return Err(error),
                 Err(Stop::Full(offset)) => {

@@ -65,7 +65,7 @@ impl PartitionMachine {
         let mut states = self.subscriptions.states().values();
         // A dead letter may have been added since the leader looked.
         let has_letter = states.any(|state| state.outbox().letters().any(|(_, letter)| letter.offset < offset));
-        if has_letter || seeks != self.subscriptions.seeks() {
+        if has_letter || (seeks != self.subscriptions.seeks() && !is_planted(Bug::TrimIgnoresSeek)) {
             return None;
         }
         let lost: Vec<_> = self.subscriptions.ids().filter_map(|id| self.subscriptions.nothing_lost(id)).collect();
@@ -157,7 +157,7 @@ impl PartitionMachine {
         rewrites.fulfilled = rewrites.fulfilled.with(purpose.requests);
         rewrites.erased_deletions = rewrite.deletions;
         rewrites.copied_from = rewrite.start;
-        if purpose.compacts {
+        if purpose.compacts || is_planted(Bug::PlainCopyCountsAsCompacted) {
             if rewrites.compactions.len() == COMPACTIONS_MAX {
                 merge_compactions(&mut rewrites.compactions, tombstones.first_kept);
             }

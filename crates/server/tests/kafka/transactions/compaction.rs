@@ -62,3 +62,30 @@ async fn an_aborted_record_replaces_nothing_and_a_released_exporter_is_refused()
     assert_eq!(exported(&address).await, Err("positions: COMPACTED_PAST".to_owned()));
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_compaction_waits_for_an_open_transaction() {
+    let (cluster, address, mut client) = one_node(&["orders"]).await;
+    let mut writer = Writer::start(&mut client, "app", 60_000, true).await;
+    writer.write(&mut client, "orders", "a=1").await.unwrap();
+    writer.end(&mut client, true).await.unwrap();
+    await_read(&address, "orders", &["0:a=1"]).await;
+    writer.write(&mut client, "orders", "a=2").await.unwrap();
+    let (mut topics, name) = (nodes::topics(&address).await, || "orders".to_owned());
+    // The maximum lag ends the wait for subscriptions, which would include the transaction.
+    let compaction =
+        v1::Compaction { max_lag: std::time::Duration::from_millis(1).try_into().ok(), ..Default::default() };
+    let topic = v1::Topic { name: name(), compaction: Some(compaction), ..Default::default() };
+    topics.update_topic(v1::UpdateTopicRequest { topic: Some(topic), ..Default::default() }).await.unwrap();
+    topics.compact_topic(v1::CompactTopicRequest { name: name() }).await.unwrap();
+    let status = async || {
+        let found = nodes::topics(&address).await.get_topic(v1::GetTopicRequest { name: name() }).await.ok()?;
+        found.into_inner().topic?.partition_status.pop()?.cleanup
+    };
+    let waits = async || status().await.filter(|it| it.blocked_by == "transaction" || it.rewrites > 0);
+    eventually("the compaction waits or ends", waits).await;
+    writer.end(&mut client, false).await.unwrap();
+    eventually("the compaction ends", async || status().await.filter(|it| it.rewrites > 0)).await;
+    assert_eq!(read(&address, "orders").await, ["0:a=1"], "an open transaction has replaced a value");
+    cluster.stop().await;
+}

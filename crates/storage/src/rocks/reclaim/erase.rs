@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
+use quorate_model::sabotage::{Bug, is_planted};
 use rocksdb::DB;
 
 use super::{POLL_EVERY, Shared, Task, collect_journal, sweep};
@@ -10,9 +11,6 @@ use crate::engine::Table;
 use crate::error::StorageError;
 use crate::rocks::journal::{self, JournalFiles};
 use crate::rocks::{Families, flush};
-
-/// The tables that hold messages.
-const TABLES: [Table; 2] = [Table::State, Table::Log];
 
 /// How often to look for files that readers still have open.
 const CHECKS_MAX: u32 = 200;
@@ -31,7 +29,7 @@ pub(super) fn run(db: &DB, files: &JournalFiles, task: &Task, shared: &Shared) -
     let mut old = files_with_messages(db)?;
     // Tables come first. The entries that then move from the journal into blob files needn't move again.
     rewrite_tables(db, &old, between_slices)?;
-    for usage in &journal_files {
+    for usage in journal_files.iter().filter(|_| !is_planted(Bug::ErasureSkipsJournal)) {
         let began = Instant::now();
         if journal::is_stored(files, usage)? {
             journal::collect(db, files, vec![*usage], || false, || shared.is_closing())?;
@@ -56,6 +54,11 @@ pub(super) fn run(db: &DB, files: &JournalFiles, task: &Task, shared: &Shared) -
     Err(StorageError::Io { detail: format!("the database still uses the older files {old:?}") })
 }
 
+/// The tables that hold messages.
+fn tables() -> impl Iterator<Item = Table> {
+    [Table::State, Table::Log].into_iter().skip(usize::from(is_planted(Bug::ErasureSkipsState)))
+}
+
 /// The names of the database's files that may hold messages, including those that it is about to delete.
 fn files_with_messages(db: &DB) -> Result<BTreeSet<String>, StorageError> {
     let failed = |error: std::io::Error| StorageError::Io { detail: error.to_string() };
@@ -67,7 +70,7 @@ fn files_with_messages(db: &DB) -> Result<BTreeSet<String>, StorageError> {
     // The newest write-ahead log began with the flush.
     let open_log = names.iter().rfind(|name| is_of(name, "log")).cloned();
     let live = db.live_files()?;
-    let has_messages = |table: &str| TABLES.iter().any(|it| it.name() == table);
+    let has_messages = |table: &str| tables().any(|it| it.name() == table);
     let harmless = live.iter().filter(|file| !has_messages(&file.column_family_name));
     let harmless: BTreeSet<_> =
         harmless.map(|file| file.name.trim_start_matches('/')).chain(open_log.as_deref()).collect();
@@ -82,7 +85,7 @@ fn rewrite_tables(
     old: &BTreeSet<String>,
     between_slices: impl Fn(Instant) -> Result<(), StorageError> + Copy,
 ) -> Result<(), StorageError> {
-    for table in TABLES {
+    for table in tables() {
         let family = Families::of(db)?.get(table);
         sweep::set_moves_blobs(db, family, true)?;
         let rewritten = rewrite_table(db, table, old, between_slices);

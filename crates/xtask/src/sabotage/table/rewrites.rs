@@ -1,14 +1,14 @@
 //! The rows for the planted bugs of rewrites and queues.
 
-use super::{KAFKA, Row, simulation, test};
+use super::{Row, test};
 
 /// A test with three simulated nodes.
 const fn scenario(bug: &'static str, name: &'static str, caught_by: &'static str) -> Row {
     test(bug, (4, "simulation", name), caught_by, 120)
 }
 
-/// In these seeds leaders begin rewrites at random.
-const WITH_REWRITES: &[u64] = &[6_000_000_001, 6_000_000_002, 6_000_000_003, 6_000_000_004];
+const ERASURE: (u8, &str, &str) =
+    (2, "storage", "disk::sweep::an_erasure_leaves_no_file_with_a_purged_entry_or_a_deleted_row");
 
 pub(super) const ROWS: &[Row] = &[
     test(
@@ -55,5 +55,34 @@ pub(super) const ROWS: &[Row] = &[
         "the compaction is wrong",
         60,
     ),
-    simulation("rewrite-ignores-open-transaction", (WITH_REWRITES, KAFKA), "kafka transactions:", 120),
+    scenario(
+        "append-time-replaced",
+        "compaction::compaction_keeps_the_last_value_of_each_key_at_its_offset",
+        "the copies were wrong",
+    ),
+    test(
+        "plain-copy-counts-as-compacted",
+        (1, "model", "rewrites::a_rewrite_that_does_not_compact_leaves_the_compacted_offset"),
+        "counts as compacted",
+        20,
+    ),
+    test(
+        "trim-ignores-seek",
+        (1, "model", "rewrites::a_trim_is_accepted_only_with_the_present_number_of_seeks"),
+        "ignores a seek",
+        20,
+    ),
+    scenario(
+        "purge-within-deduplication-window",
+        "queues::messages_that_stay_for_their_deduplication_ids_do_not_fill_a_queue",
+        "the cleanup stays at",
+    ),
+    test("erasure-skips-journal", ERASURE, "still has the purged-entry", 60),
+    test("erasure-skips-state", ERASURE, "still has the deleted-row", 60),
+    test(
+        "rewrite-ignores-open-transaction",
+        (5, "server", "kafka::transactions::compaction::a_compaction_waits_for_an_open_transaction"),
+        "has replaced a value",
+        60,
+    ),
 ];
