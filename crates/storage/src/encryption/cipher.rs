@@ -76,10 +76,9 @@ impl Cipher {
     pub(super) fn encrypt_with_header(&self, header: &Header, table: Table, key: &[u8], value: &[u8]) -> Option<Bytes> {
         let mut row = Vec::with_capacity(HEADER_BYTES + value.len() + TAG_BYTES);
         row.extend_from_slice(header);
-        row.extend_from_slice(value);
-        let (aad, ciphertext) = (associated_data(header, table, key), &mut row[HEADER_BYTES..]);
-        let tag = self.key(header)?.seal_in_place_separate_tag(nonce(header), aad, ciphertext);
-        row.extend_from_slice(tag.expect("a row is shorter than the limit of AES-GCM").as_ref());
+        let aad = associated_data(header, table, key);
+        let sealed = self.key(header)?.seal_out_of_place_append(nonce(header), aad, value, &[], &mut row);
+        sealed.expect("a row is shorter than the limit of AES-GCM");
         Some(row.into())
     }
 
