@@ -125,6 +125,8 @@ fn an_interrupted_signer_signs_the_same_tree_and_another_history_is_refused() {
     run("quorate topic delete t; quorate restore backup --skip-offsets 0; sign").fails(1, &["end of the log: 600-604"]);
     run("quorate pub t no; audit").fails(1, &["changed: 600;"]);
     run("sign").fails(1, &["history of topic t differs", "changed: 600"]);
+    run("sign --compare-last 5").fails(1, &["changed: 600"]);
+    assert!(!run("sign --compare-last 4").fails(1, &["end of the log: 601-604"]).err.contains("changed"));
     run("prove 600").fails(1, &["differs from the message that was signed"]);
     run("mv store kept; mv before store; sign; quorate pub t a b c d; sign; audit --since kept/t/0/checkpoint")
         .fails(1, &["its history differs"]);

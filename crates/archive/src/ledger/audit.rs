@@ -124,7 +124,8 @@ pub async fn audit(client: &Client, store: &Store, key: &Key, topic: &str, since
             log.consistency(old).await?;
         }
         let removed_before = removed_before_offsets.get(status.partition as usize).copied().unwrap_or_default();
-        compare(&Source::new(client, secret, log.checkpoint.origin.clone(), status), &mut log, removed_before).await
+        compare(&Source::new(client, secret, log.checkpoint.origin.clone(), status), &mut log, removed_before, u64::MAX)
+            .await
     };
     let mut audits = each(topic.partition_status.iter().map(&one)).await?;
     if !audits.iter().any(|audit| audit.has_checkpoint) {
@@ -134,8 +135,9 @@ pub async fn audit(client: &Client, store: &Store, key: &Key, topic: &str, since
     Ok(audits)
 }
 
-/// Compares every retained message of a partition with its leaf. A client has removed those before `removed_before`.
-pub(super) async fn compare(source: &Source<'_>, log: &mut Log<'_>, removed_before: u64) -> Result<Audit> {
+/// Compares the retained messages among the `last` signed ones with their leaves. A client has removed those before
+/// `removed_before`.
+pub(super) async fn compare(source: &Source<'_>, log: &mut Log<'_>, removed_before: u64, last: u64) -> Result<Audit> {
     let (status, first, end) = (source.status, log.checkpoint.origin.first_offset, log.checkpoint.end_offset());
     let mut start = status.log_start_offset.clamp(first, end);
     let before = first.min(status.end_offset).saturating_sub(status.log_start_offset);
@@ -155,6 +157,7 @@ pub(super) async fn compare(source: &Source<'_>, log: &mut Log<'_>, removed_befo
     if present_end < end {
         audit.truncated.add(present_end, end - 1);
     }
+    start = start.max(end.saturating_sub(last));
     while start < present_end {
         let offsets = start..present_end.min(start.saturating_add(ENTRIES_MAX));
         start = offsets.end;

@@ -34,6 +34,8 @@ struct Context<'a> {
     client: &'a Client,
     store: &'a Store,
     key: &'a Key,
+    /// How many signed offsets of each partition are compared when its tree is opened.
+    compared: u64,
 }
 
 /// The result of a round for one partition.
@@ -74,7 +76,18 @@ impl<'a> Signer<'a> {
     /// If the key is not the private one.
     pub fn new(client: &'a Client, store: &'a Store, key: &'a Key, topic: &str) -> Result<Self> {
         key.private()?;
-        Ok(Self { context: Context { client, store, key }, topic: topic.to_owned(), logs: Vec::new() })
+        Ok(Self {
+            context: Context { client, store, key, compared: u64::MAX },
+            topic: topic.to_owned(),
+            logs: Vec::new(),
+        })
+    }
+
+    /// Lets the first round compare only the last `count` signed offsets of each partition.
+    #[must_use]
+    pub fn comparing_last(mut self, count: u64) -> Self {
+        self.context.compared = count;
+        self
     }
 
     /// Signs everything that the topic holds now. The first round compares all retained messages with their leaves.
@@ -163,7 +176,7 @@ impl<'a> Context<'a> {
         let source = Source::new(self.client, self.key.salt_secret()?, log.checkpoint.origin.clone(), status);
         source.connect().await?;
         while self.apply_step(&mut log, progress).await? {}
-        match compare(&source, &mut log, 0).await?.contradiction() {
+        match compare(&source, &mut log, 0, self.compared).await?.contradiction() {
             Some(contradiction) => Err(diverged(topic, &contradiction)),
             None => Ok(log),
         }

@@ -31,6 +31,9 @@ pub(crate) struct Run {
     /// Sign what the topic holds now, and exit; the exit code is 3 if messages were gone before they were signed
     #[arg(long, conflicts_with = "every")]
     once: bool,
+    /// At the start, compare only this many of each partition's last signed messages; `ledger audit` compares all
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
+    compare_last: Option<u64>,
     /// File to rewrite after each round with the signer's lag, for the textfile collector of Prometheus
     #[arg(long, value_name = "FILE")]
     metrics_file: Option<PathBuf>,
@@ -51,7 +54,8 @@ impl Run {
             fs::create_dir_all(location).map_err(|error| Failure::from(error).during(location))?;
         }
         let (client, store) = (connect.client()?, Store::open(location)?);
-        let mut signer = Signer::new(&client, &store, &key, &self.topic)?;
+        let mut signer =
+            Signer::new(&client, &store, &key, &self.topic)?.comparing_last(self.compare_last.unwrap_or(u64::MAX));
         tokio::select! {
             ended = self.sign(&mut signer, output) => ended,
             () = stop::requested()? => match self.once {
