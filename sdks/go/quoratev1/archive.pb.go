@@ -624,7 +624,7 @@ func (x *ExportPartitionResponse) GetIsQueue() bool {
 	return false
 }
 
-// What a mirror has seen of its source.
+// The state of its source that a mirror has seen.
 type SourceMarks struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The source's `compacted_offset` when the copy began.

@@ -2133,7 +2133,7 @@ type NodeErasure struct {
 	Erased uint64 `protobuf:"varint,3,opt,name=erased,proto3" json:"erased,omitempty"`
 	// The node's replicas are rewritten for the erasure with this number.
 	Prepared uint64 `protobuf:"varint,4,opt,name=prepared,proto3" json:"prepared,omitempty"`
-	// What the node does or waits for, as a clause. Empty: it is done.
+	// The node's work or its reason to wait, as a clause. Empty: it is done.
 	Activity string `protobuf:"bytes,5,opt,name=activity,proto3" json:"activity,omitempty"`
 	// Up to 20 compacted partitions, as `TOPIC/INDEX`, that keep replaced messages because compaction had to wait.
 	UncompactedPartitions []string `protobuf:"bytes,6,rep,name=uncompacted_partitions,json=uncompactedPartitions,proto3" json:"uncompacted_partitions,omitempty"`

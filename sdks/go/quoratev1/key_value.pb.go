@@ -631,7 +631,7 @@ type WatchValuesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Changes of one partition, in order. May be empty.
 	Changes []*KeyValue `protobuf:"bytes,1,rep,name=changes,proto3" json:"changes,omitempty"`
-	// Where to resume after these changes. The first response has all partitions and no changes.
+	// The positions after these changes. The first response has all partitions and no changes.
 	Positions []*WatchPosition `protobuf:"bytes,2,rep,name=positions,proto3" json:"positions,omitempty"`
 	// Sent once per call: all changes that were acknowledged before the call have been sent.
 	CaughtUp      bool `protobuf:"varint,3,opt,name=caught_up,json=caughtUp,proto3" json:"caught_up,omitempty"`

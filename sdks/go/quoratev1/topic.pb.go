@@ -316,12 +316,12 @@ func (x *Compaction) GetStarted() bool {
 // How a partition frees settled, replaced and deleted messages.
 type CleanupStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What a rewrite of the log does: `waiting`, `reading`, `copying` or `verifying`. `failed`: the copies were wrong
+	// The step of the log's rewrite: `waiting`, `reading`, `copying` or `verifying`. `failed`: the copies were wrong
 	// twice, and only CompactTopic or EraseCluster starts another attempt. Empty: there is none.
 	Activity string `protobuf:"bytes,1,opt,name=activity,proto3" json:"activity,omitempty"`
 	// The progress of the activity.
 	Percent uint32 `protobuf:"varint,2,opt,name=percent,proto3" json:"percent,omitempty"`
-	// What a rewrite waits for, or what keeps a queue's oldest message: `subscription`, `snapshot`, `no_subscription`,
+	// The reason why a rewrite waits, or a queue's oldest message stays: `subscription`, `snapshot`, `no_subscription`,
 	// `transaction`, `replica`, `deduplication`, `lag`, `disk`, `paused` or `turn`. Empty: nothing.
 	BlockedBy string `protobuf:"bytes,3,opt,name=blocked_by,json=blockedBy,proto3" json:"blocked_by,omitempty"`
 	// The subscription or snapshot, if the caller may see it.
