@@ -3,6 +3,8 @@
 
 #![allow(clippy::unwrap_used, clippy::cast_possible_truncation)]
 
+#[path = "simulation/ageing.rs"]
+mod ageing;
 #[path = "simulation/backlogs.rs"]
 mod backlogs;
 #[path = "simulation/compaction.rs"]
@@ -19,6 +21,8 @@ mod outage;
 mod queues;
 #[path = "simulation/scenario.rs"]
 mod scenario;
+#[path = "simulation/siblings.rs"]
+mod siblings;
 #[path = "simulation/workers.rs"]
 mod workers;
 

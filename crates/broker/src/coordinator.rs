@@ -4,6 +4,7 @@
 //! | module | what it does |
 //! |---|---|
 //! | `led` | one partition for one term: reads its state, and proposes commands |
+//! | `shares` | keeps one caller from filling a partition |
 //! | `classic` | groups that use JoinGroup |
 //! | `consumer` | groups that use the protocol of KIP-848 |
 //! | `transactions` | transactional ids |
@@ -17,6 +18,7 @@ pub(crate) mod consumer_groups;
 mod expiry;
 pub mod groups;
 mod led;
+mod shares;
 pub(crate) mod transactions;
 
 use std::collections::BTreeMap;

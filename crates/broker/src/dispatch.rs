@@ -13,6 +13,7 @@
 mod activity;
 mod actor;
 mod backlog;
+mod decoded;
 mod delivery;
 mod depth;
 mod filtering;
@@ -23,11 +24,13 @@ mod oldest;
 mod rate;
 mod records;
 pub(crate) mod redrive;
+mod scanner;
 mod session;
+mod siblings;
 mod status;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use quorate_consensus::RaftGroup;
 use quorate_model::partition::subscription::Position;
@@ -38,6 +41,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use self::activity::Activity;
 use self::actor::{Actor, ActorLock};
 use self::backlog::Evaluations;
+use self::siblings::Siblings;
 use crate::error::ApiError;
 use crate::limits::DISPATCH_COMMANDS;
 use crate::memory::MemoryPool;
@@ -66,6 +70,9 @@ pub(crate) struct Dispatch {
     pub(crate) lane_blocks: lane_blocks::LaneBlocks,
     /// Filter results for messages that no actor has read yet, used to count backlogs.
     evaluations: Evaluations,
+    decoded: decoded::DecodedBatches,
+    /// The state that the actors of a partition share, by term.
+    siblings: Mutex<BTreeMap<(GroupId, u64), Weak<Siblings>>>,
     /// The deliveries that wait for their consumers' connections.
     memory: MemoryPool,
     /// Acks on their way to a leader on another node.
@@ -175,6 +182,8 @@ impl Dispatch {
             searched,
             lane_blocks,
             evaluations,
+            decoded: decoded::DecodedBatches::new(cluster.reads.bytes_limit),
+            siblings: Mutex::default(),
             memory,
             forwarded_acks: Merger::new(crate::limits::ACK_IDS_MAX),
             schedules: rate::Schedules::default(),
@@ -250,6 +259,7 @@ impl Dispatch {
         actors.insert(key, handle.clone());
         let actor = Actor {
             actor_lock,
+            siblings: self.siblings_in(group, partition),
             group: group.clone(),
             partition: partition.clone(),
             subscription: subscription.id,
@@ -263,6 +273,20 @@ impl Dispatch {
         let draining = self.cluster.draining.clone();
         self.runtime.spawn(async move { draining.run_until_cancelled(actor.run()).await });
         handle
+    }
+
+    fn siblings_in(&self, group: &RaftGroup, partition: &Partition) -> Arc<Siblings> {
+        let (mut all, term) = (self.siblings.lock().unwrap_or_else(PoisonError::into_inner), group.leadership().term);
+        // A replica that was rebuilt may have led in the same term.
+        let known = all.get(&(group.id(), term)).and_then(Weak::upgrade).filter(|it| it.is_of(group));
+        known.unwrap_or_else(|| {
+            if all.len().is_power_of_two() {
+                all.retain(|_, siblings| siblings.strong_count() > 0);
+            }
+            let siblings = Siblings::new(&self.cluster, (group, term), partition, &self.decoded);
+            all.insert((group.id(), term), Arc::downgrade(&siblings));
+            siblings
+        })
     }
 
     /// Creates a consumer session whose id is unique on this node.

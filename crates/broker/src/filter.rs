@@ -84,12 +84,22 @@ impl Filter {
         offset: Offset,
         record: &Record,
     ) -> Result<bool, FilterFailure> {
+        self.evaluate_with_cost(partition, offset, record).await.0
+    }
+
+    /// Like [`Filter::evaluate`], and returns the cost too.
+    pub(crate) async fn evaluate_with_cost(
+        &self,
+        partition: &Partition,
+        offset: Offset,
+        record: &Record,
+    ) -> (Result<bool, FilterFailure>, usize) {
         let (result, cost) = {
             let message = Message::new(partition.topic.as_str(), partition.id, offset, record);
             (self.matches(&message), message.cost())
         };
         pace(cost).await;
-        result
+        (result, cost)
     }
 
     /// Whether a message matches. The caller decides what becomes of a message for which the evaluation fails.

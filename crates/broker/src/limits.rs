@@ -305,7 +305,7 @@ pub(crate) const DISPATCH_PIECE_BYTES: u64 = 64 << 10;
 /// Prioritized or delayed messages that a dispatcher reads at a time.
 pub(crate) const DISPATCH_READ_ROWS: usize = 128;
 
-/// Bytes of recently read messages that a dispatcher caches.
+/// Bytes of recently read messages that the node caches for a dispatcher.
 pub(crate) const DISPATCH_RECENT_BYTES: usize = 2 << 20;
 
 /// Messages that a dispatcher filters before it turns to its other work.
@@ -459,8 +459,9 @@ pub(crate) const PULLERS_MAX: usize = 1_000;
 pub(crate) const CONSUMER_NAME_BYTES_MAX: usize = 128;
 /// Most consumers that the status of a partition lists.
 pub(crate) const CONSUMERS_LISTED_MAX: usize = 100;
-/// Concurrent push requests that the subscriptions of a node share. Each subscription has one more of its own.
-pub(crate) const PUSH_REQUESTS_MAX: usize = 1_024;
+/// Concurrent push requests that the subscriptions of a node share. One owner may have two thirds of them, and each
+/// subscription has one more of its own.
+pub(crate) const PUSH_REQUESTS_MAX: usize = 1_536;
 /// Most subscriptions with their own latency histograms at one node.
 pub(crate) const LATENCY_SUBSCRIPTIONS_MAX: usize = 1_000;
 /// Concurrent `Diagnose` calls for the whole cluster, of callers without `cluster.get`. Each asks all nodes.

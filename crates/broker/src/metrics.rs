@@ -239,6 +239,7 @@ impl Metrics {
 
     /// The counters of messages that a subscription's filter skips or fails on.
     pub(crate) fn filtered(&self, subscription: &str) -> Filtered {
+        self.deliveries.note(subscription);
         let [skipped, failed] = FILTERED.map(|outcome| self.filtered.with_label_values(&[subscription, outcome]));
         Filtered { skipped, failed }
     }
@@ -246,7 +247,15 @@ impl Metrics {
     /// Counts deliveries that ended without an ack or nack.
     pub(crate) fn leases_lost(&self, subscription: &str, cause: &str, count: u64) {
         if count > 0 {
+            self.deliveries.note(subscription);
             self.leases_lost.with_label_values(&[subscription, cause]).inc_by(count);
+        }
+    }
+
+    /// Removes the series of all subscriptions that don't exist. An actor may end before it learns of the deletion.
+    pub(crate) fn forget_deleted_subscriptions(&self, exists: impl Fn(&str) -> bool) {
+        for subscription in self.deliveries.noted().iter().filter(|name| !exists(name)) {
+            self.forget_subscription(subscription);
         }
     }
 

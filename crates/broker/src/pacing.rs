@@ -6,7 +6,7 @@ use quorate_model::BatchHeader;
 use tokio::task::{consume_budget, yield_now};
 
 /// The cost from which a step of work takes turns with other costly steps: about 0.3 ms.
-const COSTLY: usize = 100_000;
+pub(crate) const COSTLY: usize = 100_000;
 
 /// The cost that one unit of tokio's budget stands for. A task yields after 128 units.
 const COST_PER_UNIT: usize = 1_000;

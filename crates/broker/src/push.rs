@@ -3,6 +3,7 @@
 //! The broker builds the requests and settles the messages. The server supplies the HTTP client, as a [`Transport`].
 
 mod request;
+mod slots;
 mod worker;
 
 use std::collections::BTreeMap;
@@ -15,13 +16,13 @@ use http::{HeaderMap, HeaderValue, StatusCode};
 use quorate_consensus::Repeats;
 use quorate_model::controls::Push;
 use quorate_model::{ClusterMap, SubscriptionId, SubscriptionInfo};
-use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use url::Url;
 
+use self::slots::{Holder, Slots};
 use self::worker::Worker;
 use crate::broker::Broker;
 use crate::limits::PUSH_REQUESTS_MAX;
@@ -68,7 +69,7 @@ struct RunningWorker {
 pub async fn run(broker: Arc<Broker>, transport: Arc<dyn Transport>) {
     let mut maps = broker.cluster.map.watch();
     let mut workers: BTreeMap<SubscriptionId, RunningWorker> = BTreeMap::new();
-    let (requests, refusals) = (Arc::new(Semaphore::new(PUSH_REQUESTS_MAX)), Repeats::default());
+    let (requests, refusals) = (Slots::new(PUSH_REQUESTS_MAX), Repeats::default());
     loop {
         let map = Arc::clone(&maps.borrow_and_update());
         let mut wanted = pushing(&map);
@@ -84,7 +85,8 @@ pub async fn run(broker: Arc<Broker>, transport: Arc<dyn Transport>) {
         for (id, (subscription, push)) in wanted {
             match broker.push_policy.check_url(&push.url) {
                 Ok(url) => {
-                    let worker = Worker::new(&broker, &transport, &requests, subscription, (url, push.clone()));
+                    let share = requests.share(Holder::of(&map, subscription));
+                    let worker = Worker::new(&broker, &transport, share, subscription, (url, push.clone()));
                     let (stopping, draining) = (CancellationToken::new(), broker.cluster.draining.clone());
                     let running = draining.run_until_cancelled_owned(worker.run(stopping.clone()));
                     let task = tokio::spawn(async move { _ = running.await });

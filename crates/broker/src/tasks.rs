@@ -7,6 +7,7 @@ pub(crate) mod disk_space;
 pub(crate) mod erasure;
 pub(crate) mod follow_leaders;
 pub(crate) mod half_messages;
+pub(crate) mod idle_producers;
 pub(crate) mod kafka_transactions;
 pub(crate) mod lost_leaders;
 pub(crate) mod lost_messages;

@@ -18,7 +18,7 @@ use crate::partition::block::Block;
 use crate::partition::commit::GroupCommit;
 use crate::partition::import::{ImportStep, ImportedBatch};
 use crate::partition::rewrite::CleanupStep;
-use crate::partition::subscription::{Accounting, Settlement, Snapshot};
+use crate::partition::subscription::{Accounting, Settlement, Snapshot, Unmatched};
 use crate::partition::trace::Notes;
 use crate::partition::{KafkaAppend, MergedAppend, RouteTransaction, Transaction};
 
@@ -48,6 +48,8 @@ const TAG_IMPORT_BATCH: u8 = Tag::ImportBatch as u8;
 const TAG_IMPORT_STEP: u8 = Tag::ImportStep as u8;
 const TAG_IMPORT_GAP_STEP: u8 = Tag::ImportGapStep as u8;
 const TAG_CLEANUP: u8 = Tag::Cleanup as u8;
+const TAG_SKIP_UNMATCHED: u8 = Tag::SkipUnmatched as u8;
+const TAG_EXPIRE_PRODUCERS: u8 = Tag::ExpireProducers as u8;
 const TAG_APPEND_SCOPED: u8 = Tag::AppendScoped as u8;
 const TAG_WINDOWED_COMMIT: u8 = Tag::WindowedCommit as u8;
 const TAG_COMMIT_WITH_OUTPUTS: u8 = Tag::CommitWithOutputs as u8;
@@ -202,6 +204,15 @@ pub enum PartitionCommand {
     ImportStep(ImportStep),
     /// A step of a rewrite, or a trim of settled messages.
     Cleanup(CleanupStep),
+    /// Settle messages that the filters of several subscriptions don't match.
+    SkipUnmatched(Unmatched),
+    /// Forget the clients' producers that haven't appended since an earlier such command, if that is `idle_ms` old.
+    ExpireProducers {
+        /// The leader's wall-clock time.
+        time_ms: u64,
+        /// The least time for which a forgotten producer has been idle.
+        idle_ms: u64,
+    },
 }
 
 impl Command {

@@ -91,6 +91,12 @@ pub const BLOB_COPIES_LEVEL: u32 = 4;
 /// From this feature level on, topics can be queues or key-value stores, and logs are compacted and erased.
 pub const CLEANUP_LEVEL: u32 = 4;
 
+/// From this feature level on, subscriptions share the entries that skip messages, and idle producers expire.
+pub const UPKEEP_LEVEL: u32 = 4;
+
+/// From this feature level on, the map records an operator's moves, and the steps that a bus's sagas have used.
+pub const HINTS_LEVEL: u32 = 4;
+
 /// The version byte of a checkpoint or cluster map, and the feature level needed to read that format.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Format {
@@ -195,6 +201,10 @@ tags! {
     ImportGapStep = 56 since GAPS_LEVEL;
     /// A step of a rewrite, or a trim of settled messages, in the first version of its encoding.
     Cleanup = 57 since CLEANUP_LEVEL;
+    /// Messages that the filters of several subscriptions don't match, in the first version of their encoding.
+    SkipUnmatched = 58 since UPKEEP_LEVEL;
+    /// Time and idle period in ms, in the first version of their encoding.
+    ExpireProducers = 59 since UPKEEP_LEVEL;
     /// A metadata command in the third version of its encoding. Its predecessors, 128 and 129, were never released.
     Meta = 130 since FIRST_LEVEL;
     /// A metadata command that sets the cluster id, encoded like [`Tag::Meta`].
@@ -231,6 +241,8 @@ tags! {
     MetaSettings = 161 since SETTINGS_LEVEL;
     /// A metadata command about queues, compaction or erasure, encoded like [`Tag::Meta`].
     MetaCleanup = 162 since CLEANUP_LEVEL;
+    /// A metadata command with an operator's move or the steps of a bus, encoded like [`Tag::Meta`].
+    MetaHint = 163 since HINTS_LEVEL;
 }
 
 /// The feature level that an encoded command requires. `u32::MAX` if this build doesn't know the command.

@@ -11,6 +11,8 @@ mod cluster_map;
 mod cluster_rejected;
 pub mod deduplication;
 pub mod details;
+pub mod difference;
+pub mod hints;
 pub mod import;
 mod inventory;
 pub mod kafka_export;
@@ -57,7 +59,7 @@ pub use cluster_rejected::ClusterRejected;
 pub use labels::check as check_labels;
 pub use node::{NodeCommand, NodeInfo};
 pub use owners::{ExportedOwner, ExportedOwners, Owner, Owners, Revoked, TopicUse};
-pub use plan::{BalanceTolerance, UnreachableNodes};
+pub use plan::{BalanceTolerance, Disk, Sizes, UnreachableNodes};
 pub use rejected::MetaRejected;
 pub use replicas::{Move, PartitionState, Replica, ReplicaCommand};
 pub use ring::HashRing;
@@ -298,6 +300,7 @@ impl MetaMachine {
             MetaCommand::Options(command) => self.apply_with_options(command.topic, command.options),
             MetaCommand::Settings(command) => self.apply_with_settings(*command),
             MetaCommand::Cleanup(command) => self.apply_cleanup(*command),
+            MetaCommand::Hint(command) => self.apply_hint(command),
             MetaCommand::SkipIds => Ok(self.skip_ids()),
         };
         self.conclude(before, outcome)

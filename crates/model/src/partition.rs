@@ -22,6 +22,7 @@ mod merged;
 mod outbox;
 mod parts;
 mod payload;
+mod producer_expiry;
 mod producers;
 mod rejected;
 pub mod rewrite;
@@ -296,6 +297,16 @@ impl PartitionMachine {
             PartitionCommand::Coordinate(entry) => self.coordinate(index, entry),
             PartitionCommand::Cleanup(step) => self.clean_up(index, step),
             PartitionCommand::Account(accounting) => self.account(index, accounting),
+            PartitionCommand::SkipUnmatched(unmatched) => {
+                let changes = self.skip(index);
+                self.subscriptions.skip_unmatched(&unmatched, self.next_offset);
+                self.log_start_reply(changes)
+            }
+            PartitionCommand::ExpireProducers { time_ms, idle_ms } => {
+                let changes = self.skip(index);
+                self.expire_producers(time_ms, idle_ms);
+                self.log_start_reply(changes)
+            }
             PartitionCommand::OutboxEntriesSent { numbers } => {
                 let changes = self.skip(index);
                 self.outgoing.sent(&numbers);

@@ -9,6 +9,7 @@ use quorate_model::partition::subscription::deliver::{
 use quorate_model::partition::subscription::{
     Accounting, ExclusionCounters, Lane, LanePosition, Lost, Position, SubscriptionState,
 };
+use quorate_model::partition::subscription::{Retry, Settlement, Unmatched, UnmatchedRange};
 use quorate_model::partition::trace::{Event, History};
 use quorate_model::partition::{Acknowledged, Payload, RouteTransaction, Transaction, TransactionRejected};
 use quorate_model::{
@@ -69,6 +70,42 @@ impl Partition {
         self.log.iter().for_each(|command| history.follow(command));
         history.events.into_iter().map(|(_, event)| event).collect()
     }
+}
+
+fn unmatched(offsets: std::ops::Range<u64>, generation: u32) -> PartitionCommand {
+    let offsets = Offset::new(offsets.start)..Offset::new(offsets.end);
+    let range = UnmatchedRange { offsets, subscriptions: vec![(SUBSCRIPTION, generation)] };
+    PartitionCommand::SkipUnmatched(Unmatched { time_ms: 5, ranges: vec![range] })
+}
+
+#[test]
+fn a_shared_skip_counts_each_message_once_and_spares_one_with_a_failed_attempt() {
+    let mut partition = Partition::new();
+    partition.exclude(&[Exclusion::Filtered]);
+    let (position, error) = (Position::at(Offset::new(3)), String::new());
+    let retry = Retry { attempts: 1, due_ms: 0, first_delivered_ms: 0, bytes: 0, expires_ms: 0, key: None, error };
+    let (settled, dead, retries) = (Default::default(), Vec::new(), vec![(position, retry)]);
+    let subscription = SUBSCRIPTION;
+    partition.apply(&PartitionCommand::Settle(Settlement {
+        subscription,
+        generation: 1,
+        settled,
+        retries,
+        dead,
+        acknowledged: 0,
+        expired: 0,
+    }));
+    for (command, filtered) in
+        [(unmatched(0..5, 0), 1), (unmatched(0..5, 1), 4), (unmatched(0..5, 1), 4), (unmatched(9..99, 1), 5)]
+    {
+        partition.apply(&command);
+        assert_eq!(partition.excluded().filtered, filtered);
+    }
+    let settled = (0..11).filter(|offset| partition.state().is_settled(Position::at(Offset::new(*offset))));
+    assert_eq!(Vec::from_iter(settled), [0, 1, 2, 4, 9]);
+    assert_eq!([partition.trace(4), partition.trace(5)], [vec![Event::Skipped], vec![]]);
+    assert!(!partition.trace(3).contains(&Event::Skipped));
+    assert_eq!(unmatched(2..3, 1).encode()[..], [58, 5, 1, 2, 3, 1, 7, 1], "the format never changes");
 }
 
 fn destination(topic: u64) -> PartitionId {

@@ -1,8 +1,11 @@
 //! Tests replica placement in clusters that grow, shrink and lose nodes, by executing each rebalancing plan.
 
+mod sizes;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::{Strategy, any, prop_assert, prop_assert_eq, proptest};
+use quorate_model::meta::Sizes;
 use quorate_model::{
     BalanceTolerance, ClusterMap, FEATURE_LEVEL, GroupId, Machine, MachineKind, MetaCommand, MetaReply, NewTopic,
     NodeCommand, NodeId, NodeInfo, Replica, ReplicaCommand, ReplicaId, Reply, Retention, TopicName, UnreachableNodes,
@@ -14,6 +17,7 @@ const PATIENCE: usize = 2_000;
 struct Cluster {
     machine: Machine,
     absent: UnreachableNodes,
+    sizes: Sizes,
     /// The group and node of every replica that ever existed.
     ever: BTreeMap<ReplicaId, (GroupId, NodeId)>,
 }
@@ -23,6 +27,7 @@ impl Cluster {
         let mut cluster = Self {
             machine: Machine::new(MachineKind::Meta),
             absent: UnreachableNodes::default(),
+            sizes: Sizes::default(),
             ever: BTreeMap::new(),
         };
         let nodes: Vec<NodeId> = zones.iter().map(|zone| cluster.join(*zone)).collect();
@@ -33,7 +38,10 @@ impl Cluster {
     }
 
     fn apply(&mut self, command: &MetaCommand) -> Result<MetaReply, String> {
-        match self.machine.apply(0, &command.encode()).reply {
+        let before = ClusterMap::decode(&self.map().encode()).unwrap();
+        let reply = self.machine.apply(0, &command.encode()).reply;
+        assert_eq!(before.with_difference(&self.map().encode_difference(&before)), Ok(self.map()));
+        match reply {
             Reply::Meta(outcome) => outcome.map_err(|rejected| rejected.to_string()),
             other => panic!("{other:?}"),
         }
@@ -78,7 +86,10 @@ impl Cluster {
     fn settle(&mut self, tolerance: BalanceTolerance) -> usize {
         let mut moved = 0;
         for _ in 0..PATIENCE {
-            let Some(step) = self.map().plan(&self.absent, tolerance, 1).first().cloned() else { return moved };
+            let Some(step) = self.map().plan_with_sizes(&self.absent, &self.sizes, tolerance, 1).first().cloned()
+            else {
+                return moved;
+            };
             if let ReplicaCommand::Move { join: Some(node), .. } = &step {
                 assert!(!self.absent.down.contains(node), "{step:?}, and it is down");
             }

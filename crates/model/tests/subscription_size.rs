@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use quorate_model::limits::{
     CHECKPOINT_BYTES_MAX, DELIVERY_ATTEMPTS_MAX, INTERVALS_SHARED, RETURN_ERROR_BYTES_MAX, SUBSCRIPTIONS_PER_TOPIC_MAX,
 };
-use quorate_model::partition::subscription::deliver::DispatchLimits;
+use quorate_model::partition::subscription::deliver::{DispatchLimits, Loans, Use};
 use quorate_model::partition::subscription::{
     DeadLetter, KeyHash, Lane, LanePosition, Position, Retry, Settled, Settlement, SubscriptionState,
 };
@@ -147,4 +147,20 @@ fn the_largest_state_of_all_subscriptions_fits_a_partition_checkpoint() {
     println!("{} bytes", checkpoint.len());
     assert!(checkpoint.len() + OTHER_BYTES <= CHECKPOINT_BYTES_MAX, "{}", checkpoint.len());
     assert_eq!(Machine::restore(kind, &checkpoint).as_ref(), Ok(&machine));
+}
+
+#[test]
+fn loans_halve_what_is_left_and_end_below_the_share() {
+    let mut machine = quorate_model::PartitionMachine::new(PartitionId::new(TopicId::new(1), 0));
+    for id in 1..=100 {
+        let (subscription, start) = (SubscriptionId::new(id), Offset::ZERO);
+        machine.apply(id, PartitionCommand::BeginSubscription { subscription, start, counts_removed: false });
+    }
+    let mut loans = Loans::default();
+    let mut limit = |id, unsettled| {
+        loans.limits(machine.subscriptions(), SubscriptionId::new(id), Use { unsettled, intervals: 0 }).unsettled
+    };
+    let limits = Vec::from_iter((1..=9).map(|id| limit(id, 400)));
+    assert_eq!(limits, [10_000, 10_000, 10_000, 5_000, 2_500, 1_250, 625, 400, 400]);
+    assert_eq!([limit(1, 399), limit(9, 400)], [400, 5_112]);
 }

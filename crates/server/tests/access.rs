@@ -194,7 +194,7 @@ async fn non_members_lose_peer_access_when_access_control_is_enforced() {
     let cluster = Cluster::start(1).await;
     let place = cluster.place(1);
     let mut stranger = NodeServiceClient::new(nodes::channel(&place.peer).await);
-    let mut maps = stranger.watch_map(WatchMapRequest {}).await.unwrap().into_inner();
+    let mut maps = stranger.watch_map(WatchMapRequest::default()).await.unwrap().into_inner();
     maps.message().await.unwrap().unwrap();
 
     close(&place.client).await;

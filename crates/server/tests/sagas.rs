@@ -337,3 +337,27 @@ async fn the_search_for_the_last_state_is_limited() {
     assert_eq!(shop.client().list_sagas(first_page).await.unwrap().into_inner().sagas[0].id, "long");
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_step_starts_after_the_history_and_misses_no_saga_that_waits() {
+    let cluster = Cluster::start(1).await;
+    let address = cluster.place(1).client;
+    let shop = Shop::at(&address, "").await;
+    shop.start(saga("waits", &[step("pack", "", 1, 30_000)])).await;
+    let name = "shop.do.pack".to_owned();
+    let deletion = v1::DeleteSubscriptionRequest { name, ..Default::default() };
+    nodes::subscriptions(&address).await.delete_subscription(deletion).await.unwrap();
+    nodes::publish(&address, "shop.sagas", None, &["history"; 1_000]).await;
+    let maps = cluster.nodes[&1].groups().get(quorate_model::GroupId::METADATA).unwrap().cluster_map().unwrap();
+    let topic = maps.borrow().topic("shop.sagas").unwrap().id;
+    eventually("the steps are recorded", async || (maps.borrow().saga_steps_end(topic).get() > 0).then_some(())).await;
+
+    shop.start(saga("new", &[step("wrap", "", 1, 30_000)])).await;
+    for step in ["do:wrap", "do:pack"] {
+        shop.run(step, result("1")).await;
+    }
+    let start = |name| maps.borrow().subscription(name).unwrap().start_of(0).get();
+    assert_eq!([start("shop.do.wrap"), start("shop.do.pack")], [1_001, 0]);
+    assert_eq!(shop.get("waits").await.unwrap().status(), Completed);
+    cluster.stop().await;
+}

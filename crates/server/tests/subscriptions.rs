@@ -69,7 +69,7 @@ async fn starts(cluster: &Cluster, node: u64, name: &str) -> Vec<u64> {
     let peer = format!("http://{}", cluster.place(node).peer);
     let watch = async {
         let mut client = NodeServiceClient::connect(peer).await.unwrap();
-        let mut maps = client.watch_map(WatchMapRequest {}).await.unwrap().into_inner();
+        let mut maps = client.watch_map(WatchMapRequest::default()).await.unwrap().into_inner();
         while let Some(response) = maps.message().await.unwrap() {
             let map = ClusterMap::decode(&response.cluster_map).unwrap();
             if let Some(found) = map.subscription(name) {

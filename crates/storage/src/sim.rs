@@ -139,6 +139,11 @@ impl SimDisk {
         self.lock().is_hung = is_hung;
     }
 
+    /// The size of all keys and values.
+    pub fn bytes(&self) -> usize {
+        self.lock().visible.iter().map(|((_, key), value)| key.len() + value.len()).sum()
+    }
+
     /// Number of reads so far. On a real machine, each one waits for the disk and for a processor.
     pub fn reads(&self) -> u64 {
         self.reads.load(Ordering::Relaxed)

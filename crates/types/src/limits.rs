@@ -77,6 +77,10 @@ pub const RETENTION_AGE_MS_DEFAULT: u64 = 7 * 24 * 60 * 60 * 1_000;
 /// Maximum number of producers that one partition remembers. Beyond it, the producer that appended least recently is
 /// evicted.
 pub const PRODUCERS_PER_PARTITION_MAX: usize = 10_000;
+/// A partition forgets a client's producer that has been idle for between this time and twice as long.
+pub const PRODUCER_IDLE_MS: u64 = 7 * 86_400_000;
+/// No producer expires in a partition that has at most this many producers of clients.
+pub const PRODUCERS_WITHOUT_EXPIRY: usize = 100;
 /// Number of recent batches that a partition remembers per producer. This many can be in flight and retried safely.
 pub const PRODUCER_WINDOW_BATCHES: usize = 8;
 

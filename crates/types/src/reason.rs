@@ -163,7 +163,7 @@ reasons! {
         "Give each instance its own producer id or a higher epoch, and send a batch again only with the very same bytes."
     UnknownProducer "UNKNOWN_PRODUCER" FAILED_PRECONDITION No Surface
         "The partition doesn't know the producer, and the batch isn't its first."
-        "Read back which of the unanswered batches were appended, then start again with a new producer id. A partition forgets a producer once 10,000 others have appended since."
+        "Read back which of the unanswered batches were appended, then start again with a new producer id. A partition forgets a producer once 10,000 others have appended since, and may forget it after seven idle days."
     InvalidArgument "INVALID_ARGUMENT" INVALID_ARGUMENT No Surface
         "A field has an invalid value."
         "Correct the field that the error names."

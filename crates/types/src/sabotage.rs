@@ -174,11 +174,13 @@ pub enum Bug {
     ErasureSkipsJournal,
     /// An erasure leaves the files of the table `state`.
     ErasureSkipsState,
+    /// The scan for idle subscriptions skips a message that a filter matches.
+    ScannerSkipsMatch,
 }
 
 impl Bug {
     /// Every bug.
-    pub const ALL: [Bug; 81] = [
+    pub const ALL: [Bug; 82] = [
         Bug::AckBeforeFsync,
         Bug::VoteNotSynced,
         Bug::FsyncErrorIgnored,
@@ -260,6 +262,7 @@ impl Bug {
         Bug::PurgeWithinDeduplicationWindow,
         Bug::ErasureSkipsJournal,
         Bug::ErasureSkipsState,
+        Bug::ScannerSkipsMatch,
     ];
 
     /// The bug's name in `QUORATE_SABOTAGE`: the variant name in kebab case.

@@ -4,10 +4,13 @@
 
 mod damage;
 mod env;
+mod footprint;
 mod invariants;
 mod machine;
 mod orders;
 mod rewrites;
+
+pub use self::footprint::Footprint;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;

@@ -1,5 +1,6 @@
 //! Runs a client against three simulated nodes, in the test's own process.
 
+use std::cell::Cell;
 use std::sync::mpsc;
 use std::time::Duration;
 
@@ -9,12 +10,17 @@ use quorate_client::{
 };
 use quorate_jepsen::trace::Trace;
 use quorate_jepsen::world::World;
-use quorate_jepsen::world::sim::{Scale, SimWorld};
+use quorate_jepsen::world::sim::{Footprint, Scale, SimWorld};
 use tokio::time::{Instant, sleep};
 
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 
 type Fault = Box<dyn FnOnce(&mut SimWorld) + Send>;
+
+thread_local! {
+    /// The memory that the nodes and the client have allocated since the first step, and not freed.
+    pub(crate) static HEAP_BYTES: Cell<i64> = const { Cell::new(0) };
+}
 
 #[derive(Clone)]
 pub(crate) struct Scenario {
@@ -43,9 +49,14 @@ pub(crate) fn simulate_with_rewrite_rate<F: Future<Output = ()> + Send>(
         steps(Scenario { client: access.client().unwrap(), faults }).await;
     };
     world.client("workers", work.boxed());
-    while !world.step().unwrap() {
-        assert!(world.now_ms() < 1_000_000, "the test doesn't end");
-        ordered.try_iter().for_each(|fault| fault(&mut world));
+    let mut is_over = false;
+    while !is_over {
+        assert!(world.now_ms() < 2_000_000, "the test doesn't end");
+        let step = allocation_counter::measure(|| {
+            ordered.try_iter().for_each(|fault| fault(&mut world));
+            is_over = world.step().unwrap();
+        });
+        HEAP_BYTES.set(HEAP_BYTES.get() + step.bytes_current);
     }
     assert_eq!(world.broken_invariants(), [""; 0]);
 }
@@ -54,6 +65,12 @@ impl Scenario {
     pub(crate) async fn world(&self, fault: impl FnOnce(&mut SimWorld) + Send + 'static) {
         self.faults.send(Box::new(fault)).unwrap();
         sleep(SECOND).await;
+    }
+
+    pub(crate) async fn footprint(&self, node: u64) -> Footprint {
+        let (sender, measured) = tokio::sync::oneshot::channel();
+        self.world(move |world| _ = sender.send(world.footprint(node))).await;
+        measured.await.unwrap()
     }
 
     /// Creates a topic and a subscription of the same name.

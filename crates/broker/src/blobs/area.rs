@@ -5,6 +5,7 @@
 //! CLUSTER/sha256/TOPIC/SHA256/TOKEN.SIZE   empty; finds a blob by its content
 //! CLUSTER/topics/TOPIC                     empty; the topic's messages may name blobs
 //! CLUSTER/markers/NODE.KEY                 empty; see `markers`
+//! CLUSTER/references/TOPIC.PARTITION       the blobs that a large log names up to an offset; only saves reading it
 //! ```
 //!
 //! The files include the cluster's copies of imported blobs. With a master key, SHA256 is a keyed hash of it.
@@ -13,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_model::blob::{BlobId, BlobReference};
-use quorate_model::{ClusterId, TopicId};
+use quorate_model::{ClusterId, PartitionId, TopicId};
 
 use super::cipher;
 use super::file::BlobFile;
@@ -97,6 +98,31 @@ impl Area {
     pub(crate) async fn registered(&self) -> Result<BTreeSet<TopicId>, ApiError> {
         let objects = self.store.list(&format!("{}/topics", self.cluster)).await?;
         Ok(objects.iter().filter_map(|object| object.name.rsplit('/').next()?.parse().ok()).map(TopicId::new).collect())
+    }
+
+    pub(crate) async fn references(&self, partition: PartitionId) -> Result<Option<Bytes>, ApiError> {
+        self.store.get(&self.references_name(partition)).await
+    }
+
+    pub(crate) async fn save_references(&self, partition: PartitionId, content: Bytes) -> Result<(), ApiError> {
+        self.store.put(&self.references_name(partition), content).await
+    }
+
+    pub(crate) async fn delete_references_unless(&self, exists: impl Fn(PartitionId) -> bool) -> Result<(), ApiError> {
+        let partition_of = |name: &str| {
+            let (topic, index) = name.rsplit('/').next()?.split_once('.')?;
+            Some(PartitionId::new(TopicId::new(topic.parse().ok()?), index.parse().ok()?))
+        };
+        for object in self.store.list(&format!("{}/references", self.cluster)).await? {
+            if partition_of(&object.name).is_some_and(|partition| !exists(partition)) {
+                self.store.delete(&object.name).await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn references_name(&self, partition: PartitionId) -> String {
+        format!("{}/references/{}.{}", self.cluster, partition.topic, partition.index)
     }
 
     fn index_directory(&self, topic: TopicId, sha256: &str) -> String {

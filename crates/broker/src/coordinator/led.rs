@@ -46,9 +46,10 @@ pub(crate) struct Led {
     pub(crate) consumer: consumer::SoftState,
     /// Cancelled when the coordinator has stopped.
     pub(crate) ended: CancellationToken,
+    pub(super) shares: super::shares::Shares,
     term: u64,
     queue: mpsc::UnboundedSender<Proposal>,
-    /// The size of the commands in `queue`.
+    /// The size of the commands in `queue`, and in the entry that is being committed.
     waiting_bytes: AtomicUsize,
 }
 
@@ -72,6 +73,7 @@ impl Led {
             classic: classic::SoftState::default(),
             consumer: consumer::SoftState::default(),
             ended: CancellationToken::new(),
+            shares: super::shares::Shares::default(),
             queue,
             waiting_bytes: AtomicUsize::new(0),
         };
@@ -146,6 +148,10 @@ impl Led {
         Ok(replied)
     }
 
+    pub(super) fn waiting_bytes(&self) -> usize {
+        self.waiting_bytes.load(Ordering::Relaxed)
+    }
+
     /// The error for a request that the coordinator can't serve any more.
     pub(crate) fn gone(&self) -> ApiError {
         ApiError::no_leader(&self.partition.label())
@@ -183,7 +189,6 @@ impl Proposals {
                 bytes += proposal.bytes;
                 next = if bytes < ENTRY_BYTES { self.0.try_recv().ok() } else { None };
             }
-            led.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
             let cut = led.is_cut_due(proposed_bytes);
             if commands.is_empty() && !cut {
                 continue;
@@ -191,7 +196,9 @@ impl Proposals {
             let entry = CoordinatorEntry { time_ms: led.cluster.env.wall_clock_ms(), cut, commands };
             let encoded = PartitionCommand::Coordinate(entry).encode();
             let grown = if cut { 0 } else { proposed_bytes + encoded.len() };
-            match led.commit(encoded).await {
+            let committed = led.commit(encoded).await;
+            led.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
+            match committed {
                 Ok(replies) => {
                     proposed_bytes = grown;
                     senders.into_iter().zip(replies).for_each(|(sender, reply)| _ = sender.send(Ok(reply)));

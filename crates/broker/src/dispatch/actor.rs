@@ -12,6 +12,7 @@ mod proposing;
 mod reading;
 mod seeks;
 mod sessions;
+mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,10 +21,11 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use quorate_consensus::{Env, Leadership, Progress, ProposeError, RaftGroup};
+use quorate_model::meta::catalog::Kind;
 use quorate_model::meta::numbered::Setting;
 use quorate_model::partition::subscription::SubscriptionRejected;
 use quorate_model::partition::subscription::deliver::{
-    BreakerState, DeliveryLimit, DeliverySettings, DispatchLimits, Dispatcher, Gauges, SessionId, WaiterId,
+    BreakerState, DeliveryLimit, DeliverySettings, Dispatcher, Gauges, SessionId, WaiterId,
 };
 use quorate_model::{ClusterMap, Offset, Reply, SubscriptionId, SubscriptionInfo};
 use tokio::sync::{mpsc, watch};
@@ -37,6 +39,8 @@ use super::activity::Activity;
 use super::filtering::Filtering;
 use super::rate::Permits;
 use super::records::Records;
+use super::scanner::Waiting;
+use super::siblings::{Loan, Siblings};
 use super::{DispatchCommand, PendingAck};
 use crate::error::ApiError;
 use crate::limits::{
@@ -62,6 +66,7 @@ pub(super) struct Actor {
     pub(super) cluster: Arc<Cluster>,
     pub(super) actor_lock: ActorLock,
     pub(super) permits: Permits,
+    pub(super) siblings: Arc<Siblings>,
 }
 
 /// Why an actor ended. Its sessions then attach to the next actor, if there is one.
@@ -100,6 +105,9 @@ impl Actor {
 
 /// The state of a running dispatch actor.
 struct DispatchLoop {
+    /// Set while the actor waits at the scanner. It and the loan end before the guard lets the next actor begin.
+    waiting: Option<Waiting>,
+    loan: Loan,
     settlement_guard: SettlementGuard,
     group: RaftGroup,
     partition: Partition,
@@ -156,6 +164,11 @@ struct DispatchLoop {
     permits: Permits,
     /// When to publish the figures of the consumers.
     figures_at: Option<Instant>,
+    siblings: Arc<Siblings>,
+    /// The subscriptions of the partition at the last check.
+    subscriptions: usize,
+    /// The version of the map whose settings the actor has.
+    map_version: u64,
 }
 
 /// A monotonic clock for leases and retries, unaffected by changes of the wall clock.
@@ -184,11 +197,11 @@ impl Clock {
 impl DispatchLoop {
     async fn open(actor: Actor) -> Result<Self, End> {
         let Actor { group, partition, subscription, start, orders, gauges, activity, cluster, actor_lock, .. } = actor;
-        let mut permits = actor.permits;
+        let (mut permits, siblings) = (actor.permits, actor.siblings);
         let (env, map, metrics) = (Arc::clone(&cluster.env), cluster.map.watch(), Arc::clone(&cluster.metrics));
         let settlement_guard = actor_lock.enter().await;
         let (leadership, progress) = (group.watch_leadership(), group.progress());
-        let term = leadership.borrow().term;
+        let term = siblings.term;
         // Apply all earlier settlements before delivering: those of earlier leaders, and those that an earlier actor
         // left uncommitted. Only a later log entry proves that; a read barrier doesn't.
         propose(group.clone(), cluster.router.begin_subscription(subscription, start)).await?;
@@ -203,19 +216,24 @@ impl DispatchLoop {
         if !leadership.borrow().is_self || leadership.borrow().term != term {
             return Err(End::NotLeading);
         }
+        let map_version = map.borrow().version;
         let info = map.borrow().subscription_by_id(subscription).cloned().ok_or(End::Deleted)?;
         // Read before the state, so that a concurrent seek is seen twice rather than missed.
         let seeks = progress.borrow().seeks;
         let (state, redrives) = seeks::state(&group, subscription)?;
         let log_start = progress.borrow().log_start;
         let is_stopped = map.borrow().delivery_revoked(&info).is_some();
-        let records = Records::new(group.clone(), partition.id, partition.label(), &cluster.reads.retained);
-        let records = records.for_subscription(&map.borrow(), &info);
+        let records = siblings.records(map.borrow().catalog.get(Kind::Subscription, info.name.as_str()).is_some());
         let filtering = Filtering::of(&info, partition.clone(), Arc::clone(&metrics));
         let clock = Clock { begun: Instant::now(), begun_ms: env.wall_clock_ms(), env };
         let dispatcher = seeks::dispatcher(&info, &map.borrow(), &state, clock.now_ms());
         permits.set_limit(map.borrow().setting(subscription, Setting::MaxDeliveriesPerSecond));
         Ok(Self {
+            waiting: None,
+            loan: siblings.loan(subscription),
+            siblings,
+            subscriptions: 0,
+            map_version,
             permits,
             figures_at: None,
             settlement_guard,
@@ -270,6 +288,7 @@ impl DispatchLoop {
 
     /// Runs one iteration: does all pending work, then waits for the next event.
     async fn run_once(&mut self) -> Result<(), End> {
+        self.stop_waiting();
         self.follow_seeks()?;
         let now_ms = self.clock.now_ms();
         self.follow_state();
@@ -306,7 +325,9 @@ impl DispatchLoop {
             .chain(self.memory_retry_at)
             .chain(self.figures_at)
             .min();
-        self.records.release_large(more || self.dispatcher.gauges().ready > 0);
+        if !more {
+            self.wait_at_scanner();
+        }
         tokio::select! {
             biased;
             changed = self.leadership.changed() => {
@@ -338,7 +359,7 @@ impl DispatchLoop {
                 orders.into_iter().for_each(|command| self.handle_command(command));
             }
             () = std::future::ready(()), if more => {}
-            changed = self.progress.changed() => changed.map_err(|_| End::NotLeading)?,
+            changed = waiting::log_change(self.waiting.as_ref(), &mut self.progress) => changed?,
             () = sleep_until(wake_at.unwrap_or_else(Instant::now)), if wake_at.is_some() => {}
         }
         Ok(())
@@ -364,6 +385,7 @@ impl DispatchLoop {
 
     fn follow_map(&mut self) -> Result<(), End> {
         let map = Arc::clone(&self.map.borrow_and_update());
+        self.map_version = map.version;
         let Some(info) = map.subscription_by_id(self.subscription) else {
             self.filtering.deleted();
             return Err(End::Deleted);
@@ -378,16 +400,16 @@ impl DispatchLoop {
         Ok(())
     }
 
-    /// Updates the dispatcher from the replicated state: the number of subscriptions that share the partition's limits,
-    /// and of pending dead letters. Only that state can count these, as retention may remove one before it commits.
+    /// Updates the dispatcher from the replicated state: its part of the partition's limits, and the number of pending
+    /// dead letters. Only that state can count these, as retention may remove one before it commits.
     fn follow_state(&mut self) {
-        let subscription = self.subscription;
-        let counts = self.group.look(|machine| {
+        let state = self.group.look(|machine| {
             let all = machine.subscriptions();
-            Some((all.len(), all.get(subscription)?.outbox().len()))
+            Some((all.len(), self.loan.limits(all, self.dispatcher.used()), all.get(self.subscription)?.outbox().len()))
         });
-        let (subscriptions, dead_letters) = counts.flatten().unwrap_or_default();
-        self.dispatcher.set_limits(DispatchLimits::among(subscriptions));
+        let Some((subscriptions, limits, dead_letters)) = state.flatten() else { return };
+        self.subscriptions = subscriptions;
+        self.dispatcher.set_limits(limits);
         self.dispatcher.set_dead_letters(dead_letters);
     }
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use prometheus::IntCounter;
 use quorate_model::partition::subscription::LanePosition;
 use quorate_model::partition::subscription::deliver::Exclusion;
 use quorate_model::{Offset, Record, SubscriptionInfo};
@@ -11,6 +12,7 @@ use tracing::{error, warn};
 use crate::filter::{Filter, FilterError, FilterFailure};
 use crate::limits::{DISPATCH_FILTERED, FILTER_LOG_PAUSE};
 use crate::metrics::{Filtered, Metrics};
+use crate::pacing::COSTLY;
 use crate::partition::Partition;
 
 /// A subscription's compiled filter, with its failure counts.
@@ -22,6 +24,25 @@ pub(super) struct Filtering {
     rule: Rule,
     failures: Failures,
     read: Read,
+    /// Whether an evaluation of this filter has been costly.
+    is_costly: bool,
+}
+
+/// A filter that one task may evaluate together with many others.
+pub(super) struct CheapFilter {
+    filter: Arc<Filter>,
+    skipped: IntCounter,
+}
+
+impl CheapFilter {
+    /// Whether the filter is false for a message. After a costly evaluation it says no, so that its actor takes over.
+    pub(super) async fn rejects(&self, partition: &Partition, offset: Offset, record: &Record) -> bool {
+        matches!(self.filter.evaluate_with_cost(partition, offset, record).await, (Ok(false), ..COSTLY))
+    }
+
+    pub(super) fn count_skipped(&self, messages: u64) {
+        self.skipped.inc_by(messages);
+    }
 }
 
 /// The state of the current read.
@@ -37,7 +58,7 @@ struct Read {
 enum Rule {
     /// There is no filter.
     All,
-    Some(Filter, Filtered),
+    Some(Arc<Filter>, Filtered),
     /// A node of another version accepted the filter, and this one can't compile it.
     Unknown,
 }
@@ -53,7 +74,8 @@ impl Filtering {
     pub(super) fn of(info: &SubscriptionInfo, partition: Partition, metrics: Arc<Metrics>) -> Self {
         let (subscription, text) = (info.name.to_string(), String::new());
         let (failures, read) = (Failures::default(), Read::default());
-        let mut filtering = Self { subscription, partition, metrics, text, rule: Rule::All, failures, read };
+        let mut filtering =
+            Self { subscription, partition, metrics, text, rule: Rule::All, failures, read, is_costly: false };
         filtering.follow(info);
         filtering
     }
@@ -69,6 +91,7 @@ impl Filtering {
             return;
         }
         self.text.clone_from(&info.filter);
+        self.is_costly = false;
         self.rule = match self.compile() {
             Ok(rule) => rule,
             Err(problem) => {
@@ -83,7 +106,7 @@ impl Filtering {
         if self.text.is_empty() {
             return Ok(Rule::All);
         }
-        Ok(Rule::Some(Filter::compile(&self.text)?, self.metrics.filtered(&self.subscription)))
+        Ok(Rule::Some(Arc::new(Filter::compile(&self.text)?), self.metrics.filtered(&self.subscription)))
     }
 
     /// Whether the filter compiled. If not, nothing may be read, because skipped messages are settled permanently.
@@ -94,6 +117,12 @@ impl Filtering {
     /// Whether the subscription has no filter.
     pub(super) fn wants_all(&self) -> bool {
         matches!(self.rule, Rule::All)
+    }
+
+    /// The filter, unless it has been costly.
+    pub(super) fn cheap(&self) -> Option<CheapFilter> {
+        let Rule::Some(filter, counters) = &self.rule else { return None };
+        (!self.is_costly).then(|| CheapFilter { filter: Arc::clone(filter), skipped: counters.skipped.clone() })
     }
 
     /// The most messages to filter before the actor handles other work.
@@ -123,7 +152,9 @@ impl Filtering {
         if self.read.stopped_at.is_some() {
             return false;
         }
-        let exclusion = match filter.evaluate(&self.partition, place.offset, record).await {
+        let (result, cost) = filter.evaluate_with_cost(&self.partition, place.offset, record).await;
+        self.is_costly |= cost >= COSTLY;
+        let exclusion = match result {
             Ok(true) => return true,
             Ok(false) => {
                 counters.skipped.inc();

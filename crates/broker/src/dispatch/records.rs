@@ -1,26 +1,25 @@
-//! Reads a partition's messages for an actor. Decoded batches stay in a size-limited cache, because messages that were
-//! read ahead are usually delivered soon.
+//! Reads a partition's messages for an actor. Decoded batches stay in the node's cache, because messages that were
+//! read ahead are usually delivered soon, and other subscriptions read them too.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use quorate_consensus::RaftGroup;
-use quorate_model::meta::catalog::Kind;
 use quorate_model::partition::LaneRow;
 use quorate_model::partition::subscription::deliver::Candidate;
 use quorate_model::partition::subscription::{Lane, LanePosition, Position};
-use quorate_model::{ClusterMap, Offset, PartitionId, Reason, Record, RecordBatch, SubscriptionInfo};
+use quorate_model::{Offset, PartitionId, Reason, Record, RecordBatch};
 use quorate_storage::StoredBatch;
 
+use super::decoded::{Batch, Cache, DecodedBatches};
 use super::filtering::Filtering;
 use crate::error::ApiError;
 use crate::limits::{
     DISPATCH_PIECE_BYTES, DISPATCH_READ_BYTES, DISPATCH_READ_ROWS, DISPATCH_RECENT_BYTES, ORDINARY_BATCH_BYTES,
 };
-use crate::memory::{MemoryPool, Reservation};
 use crate::routing::fetch::corrupt;
 
 /// A caching reader of one partition's messages.
@@ -28,21 +27,11 @@ pub(super) struct Records {
     group: RaftGroup,
     partition: PartitionId,
     what: String,
-    /// Cached batches, by base offset.
-    recent: BTreeMap<Offset, Arc<Batch>>,
-    /// Base offsets of the cached batches, in the order of insertion.
-    arrived: VecDeque<Offset>,
-    recent_bytes: usize,
+    cache: Cache,
     /// The end offset of the last read for individual messages.
     piece_end: Offset,
-    /// Counts the cache against the node's memory while it holds a large batch.
-    retained: Reservation,
-    /// Whether that reservation exceeds the node's limit.
-    is_over_limit: bool,
     /// The largest memory that a message has taken besides its data.
     overhead: usize,
-    /// Whether Kafka's records get the time of their append as their publish time.
-    uses_append_time: bool,
 }
 
 /// Messages fewer than this many offsets apart are read together.
@@ -56,34 +45,27 @@ const OVERHEAD_MIN: usize = 8 << 10;
 /// The same if messages are known only from the index, and nothing says how large their attributes are.
 const OVERHEAD_UNREAD: usize = 32 << 10;
 
-struct Batch {
-    base: Offset,
-    records: Vec<Record>,
-    /// The decoded size.
-    bytes: usize,
+/// A batch of a sequential read.
+pub(super) enum Read {
+    Cached(Arc<Batch>),
+    Stored(StoredBatch),
 }
 
 impl Records {
-    pub(super) fn new(group: RaftGroup, partition: PartitionId, what: String, retained: &MemoryPool) -> Self {
-        Self {
-            group,
-            partition,
-            what,
-            recent: BTreeMap::new(),
-            arrived: VecDeque::new(),
-            recent_bytes: 0,
-            piece_end: Offset::ZERO,
-            retained: retained.reserve(),
-            is_over_limit: false,
-            overhead: OVERHEAD_MIN,
-            uses_append_time: false,
-        }
+    /// With `uses_append_time`, Kafka's records get the time of their append as their publish time. A subscription of
+    /// the Pub/Sub API drops messages by that time, and a Kafka record's own may be that of an old event, or missing.
+    pub(super) fn new(
+        group: RaftGroup,
+        partition: PartitionId,
+        what: String,
+        (batches, uses_append_time): (&DecodedBatches, bool),
+    ) -> Self {
+        let cache = batches.of(group.id(), uses_append_time);
+        Self { group, partition, what, cache, piece_end: Offset::ZERO, overhead: OVERHEAD_MIN }
     }
 
-    /// Adapts the reader to a subscription. One that was created through the Pub/Sub API drops messages by their
-    /// publish time, and the time of a Kafka record may be that of an old event, or missing.
-    pub(super) fn for_subscription(self, map: &ClusterMap, subscription: &SubscriptionInfo) -> Self {
-        Self { uses_append_time: map.catalog.get(Kind::Subscription, subscription.name.as_str()).is_some(), ..self }
+    pub(super) fn uses_append_time(&self) -> bool {
+        self.cache.uses_append_time()
     }
 
     /// The memory that the next message is expected to take besides its data.
@@ -91,21 +73,29 @@ impl Records {
         self.overhead
     }
 
-    /// Drops a large batch from the cache, unless it `is_needed` soon and the node has the memory for it.
-    pub(super) fn release_large(&mut self, is_needed: bool) {
-        if self.retained.bytes() > 0 && (self.is_over_limit || !is_needed) {
-            self.recent.clear();
-            self.arrived.clear();
-            self.recent_bytes = 0;
-            self.retained.resize(0);
+    /// Reads the first batches of `offsets`, which must be below the stable offset.
+    pub(super) async fn read(&self, offsets: Range<Offset>) -> Result<Vec<Read>, ApiError> {
+        let cached = self.cache.adjacent(offsets.clone(), DISPATCH_RECENT_BYTES / 8);
+        if !cached.is_empty() {
+            return Ok(cached.into_iter().map(Read::Cached).collect());
+        }
+        let stored = self.group.read(offsets.start, DISPATCH_READ_BYTES).await;
+        Ok(stored.map_err(|error| ApiError::from_read(error, &self.what))?.into_iter().map(Read::Stored).collect())
+    }
+
+    /// The records of a batch that was read.
+    pub(super) fn decoded(&mut self, read: Read) -> Result<Arc<Batch>, ApiError> {
+        match read {
+            Read::Cached(batch) => Ok(self.noted(batch)),
+            Read::Stored(stored) => self.batch(&stored),
         }
     }
 
-    /// Reads up to `most` messages of the log's own lane, starting at `from`. Returns the offset after the last one
-    /// read, and the candidates for delivery. With `filtering`, omits deleted messages and those that don't match.
+    /// Reads up to `most` messages of the log's own lane, from the start of a range. Returns the offset after the last
+    /// one read, and the candidates for delivery. With `filtering`, omits deleted messages and those that don't match.
     pub(super) async fn candidates(
         &mut self,
-        from: Offset,
+        Range { start: from, end: stable }: Range<Offset>,
         most: usize,
         mut filtering: Option<&mut Filtering>,
     ) -> Result<(Offset, Vec<Candidate>), ApiError> {
@@ -114,16 +104,17 @@ impl Records {
         if first_kept > from {
             return Ok((first_kept, Vec::new()));
         }
-        let stored = self.group.read(from, DISPATCH_READ_BYTES).await;
-        let stored = stored.map_err(|error| ApiError::from_read(error, &self.what))?;
         let (mut end, mut candidates, mut remaining) = (from, Vec::new(), most);
         let mut decoded = 0;
-        for batch in stored {
-            if filtering.is_some() && end > from && self.group.first_kept(end) >= batch.end_offset() {
+        for read in self.read(from..stable).await? {
+            if let Read::Stored(stored) = &read
+                && filtering.is_some()
+                && end > from
+                && self.group.first_kept(end) >= stored.end_offset()
+            {
                 break;
             }
-            // Use the cache: an ordering key whose queue overflowed rescans the same batches many times.
-            let batch = self.batch(&batch)?;
+            let batch = self.decoded(read)?;
             decoded += batch.bytes;
             for (offset, record) in batch.numbered().skip_while(move |(offset, _)| *offset < end).take(remaining) {
                 remaining -= 1;
@@ -195,11 +186,12 @@ impl Records {
 
     /// Reads the messages at these positions, in the same order. Each has a result of its own.
     pub(super) async fn at(&mut self, positions: &[Position]) -> Result<Vec<Result<Record, ApiError>>, ApiError> {
-        let cached = positions.iter().map(|position| Some((self.cached_batch(position.offset())?, position.offset())));
-        if let Some(found) = cached.collect::<Option<Vec<_>>>() {
+        let cached = self.cached(positions.iter().map(|position| position.offset()));
+        let found = positions.iter().map(|position| Some((batch_with(&cached, position.offset())?, position.offset())));
+        if let Some(found) = found.collect::<Option<Vec<_>>>() {
             return Ok(take_records(&found).map(Ok).collect());
         }
-        let is_sought = |position: &&Position| position.lane != Lane::LOG && self.kept(position.offset()).is_none();
+        let is_sought = |it: &&Position| it.lane != Lane::LOG && batch_with(&cached, it.offset()).is_none();
         let sought: Vec<Position> = positions.iter().filter(is_sought).copied().collect();
         let mut rows = BTreeMap::new();
         if !sought.is_empty() {
@@ -223,14 +215,11 @@ impl Records {
         &mut self,
         wanted: &[(LanePosition, Option<LaneRow>)],
     ) -> Result<Vec<Result<Record, ApiError>>, ApiError> {
-        let mut entries = BTreeSet::new();
+        let (mut found, mut entries) = (self.cached(wanted.iter().map(|(place, _)| place.offset)), BTreeSet::new());
         let is_sought =
-            |(place, row): &(LanePosition, Option<LaneRow>)| row.filter(|_| self.kept(place.offset).is_none());
+            |(place, row): &(LanePosition, Option<LaneRow>)| row.filter(|_| batch_with(&found, place.offset).is_none());
         let sought = wanted.iter().filter_map(is_sought).filter(|row| entries.insert((row.index, row.base_offset())));
         let sought: Vec<LaneRow> = sought.collect();
-        let kept = wanted.iter().filter_map(|(place, _)| self.recent.range(..=place.offset).next_back());
-        let mut found: BTreeMap<Offset, Arc<Batch>> = kept.map(|(base, batch)| (*base, Arc::clone(batch))).collect();
-
         if !sought.is_empty() {
             let stored = self.group.batches_of(&sought, DISPATCH_READ_BYTES).await;
             let stored = stored.map_err(|error| ApiError::from_read(error, &self.what))?;
@@ -249,7 +238,7 @@ impl Records {
             }
         }
         let is_missing = |(place, row): &(LanePosition, Option<LaneRow>)| {
-            let is_missing = row.is_none() && self.kept(place.offset).is_none();
+            let is_missing = row.is_none() && batch_with(&found, place.offset).is_none();
             is_missing.then_some(place.offset)
         };
         let missing: BTreeSet<Offset> = wanted.iter().filter_map(is_missing).take(MISSING_AT_ONCE).collect();
@@ -261,14 +250,8 @@ impl Records {
                 found.insert(stored.base_offset, batch);
             }
         }
-        let batch_of = |offset| {
-            let nearest = found.range(..=offset).next_back().map(|(_, batch)| &**batch);
-            Some((
-                nearest.filter(|batch| batch.record(offset).is_some()).or_else(|| self.cached_batch(offset))?,
-                offset,
-            ))
-        };
-        let first: Vec<_> = wanted.iter().map_while(|(place, _)| batch_of(place.offset)).collect();
+        let first = wanted.iter().map_while(|(place, _)| Some((batch_with(&found, place.offset)?, place.offset)));
+        let first: Vec<_> = first.collect();
         if !first.is_empty() {
             // The next call reads the rest.
             return Ok(take_records(&first).map(Ok).collect());
@@ -303,19 +286,23 @@ impl Records {
         if goes_on { DISPATCH_PIECE_BYTES } else { 1 }
     }
 
-    fn kept(&self, offset: Offset) -> Option<&Record> {
-        self.cached_batch(offset)?.record(offset)
-    }
-
-    fn cached_batch(&self, offset: Offset) -> Option<&Batch> {
-        let (_, nearest) = self.recent.range(..=offset).next_back()?;
-        nearest.record(offset).map(|_| &**nearest)
+    /// The cached batches that have any of these offsets.
+    fn cached(&mut self, offsets: impl Iterator<Item = Offset>) -> BTreeMap<Offset, Arc<Batch>> {
+        let mut found = BTreeMap::new();
+        for offset in offsets {
+            if batch_with(&found, offset).is_none()
+                && let Some(batch) = self.cache.get(offset)
+            {
+                found.insert(batch.base, self.noted(batch));
+            }
+        }
+        found
     }
 
     /// Reads one message.
     pub(super) async fn record(&mut self, offset: Offset) -> Result<Record, ApiError> {
-        if let Some(record) = self.kept(offset) {
-            return Ok(copied(record));
+        if let Some(record) = self.cache.get(offset).and_then(|batch| batch.record(offset).map(copied)) {
+            return Ok(record);
         }
         let stored = self.group.read(offset, self.piece_bytes(offset)).await;
         let stored = stored.map_err(|error| ApiError::from_read(error, &self.what))?;
@@ -335,51 +322,42 @@ impl Records {
         })
     }
 
-    /// Returns a batch from the cache, or decodes and caches it. Evicts the oldest batches, but never the newest.
+    /// Returns a batch from the cache, or decodes and caches it.
     fn batch(&mut self, stored: &StoredBatch) -> Result<Arc<Batch>, ApiError> {
-        if let Some(batch) = self.recent.get(&stored.base_offset) {
-            return Ok(Arc::clone(batch));
+        // A rewrite may have cut the cached batch since.
+        let is_equal = |it: &Arc<Batch>| (it.base, it.end()) == (stored.base_offset, stored.end_offset());
+        if let Some(batch) = self.cache.get(stored.base_offset).filter(is_equal) {
+            return Ok(self.noted(batch));
         }
         let batch = Arc::new(self.decode(stored)?);
-        self.recent_bytes += batch.bytes;
-        self.recent.insert(batch.base, Arc::clone(&batch));
-        self.arrived.push_back(batch.base);
-        while self.recent_bytes > DISPATCH_RECENT_BYTES && self.arrived.len() > 1 {
-            let oldest = self.arrived.pop_front().and_then(|base| self.recent.remove(&base));
-            self.recent_bytes -= oldest.map_or(0, |oldest| oldest.bytes);
-        }
-        let is_large = self.recent_bytes > ORDINARY_BATCH_BYTES;
-        self.retained.resize(0);
-        self.is_over_limit = is_large && !self.retained.resize(self.recent_bytes);
-        Ok(batch)
+        self.cache.insert(&batch);
+        Ok(self.noted(batch))
     }
 
-    fn decode(&mut self, stored: &StoredBatch) -> Result<Batch, ApiError> {
+    fn noted(&mut self, batch: Arc<Batch>) -> Arc<Batch> {
+        self.overhead = self.overhead.max(batch.overhead);
+        batch
+    }
+
+    fn decode(&self, stored: &StoredBatch) -> Result<Batch, ApiError> {
         let damaged = |error: quorate_model::BatchError| corrupt(stored.base_offset, &error.to_string());
         let batch = RecordBatch::decode(stored.batch.clone(), self.partition).map_err(damaged)?;
-        let mut records = batch.records().map_err(damaged)?;
-        if self.uses_append_time && batch.header().is_kafka {
+        let (mut records, is_kafka) = (batch.records().map_err(damaged)?, batch.header().is_kafka);
+        if self.uses_append_time() && is_kafka {
             records.iter_mut().for_each(|record| record.timestamp_ms = stored.appended_ms);
         }
-        let mut bytes = 0;
+        let (mut bytes, mut overhead) = (0, 0);
         for record in &records {
-            let overhead = record.overhead_bytes();
-            bytes += record.data.len() + overhead;
-            self.overhead = self.overhead.max(overhead);
+            let own = record.overhead_bytes();
+            (bytes, overhead) = (bytes + record.data.len() + own, own.max(overhead));
         }
-        Ok(Batch { base: stored.base_offset, records, bytes })
+        Ok(Batch { base: stored.base_offset, records, bytes, overhead, is_kafka })
     }
 }
 
-impl Batch {
-    fn numbered(&self) -> impl Iterator<Item = (Offset, &Record)> {
-        (self.base.get()..).map(Offset::new).zip(&self.records)
-    }
-
-    fn record(&self, offset: Offset) -> Option<&Record> {
-        let position = usize::try_from(offset.checked_since(self.base)?).ok()?;
-        self.records.get(position)
-    }
+/// The one of `batches` that has an offset.
+fn batch_with(batches: &BTreeMap<Offset, Arc<Batch>>, offset: Offset) -> Option<&Batch> {
+    batches.range(..=offset).next_back().map(|(_, batch)| &**batch).filter(|batch| offset < batch.end())
 }
 
 /// Takes messages out of their batches. A record's data is a slice that keeps its whole batch in memory, so it is

@@ -59,7 +59,7 @@ impl Dispatch {
             (start.max(machine.log_start())..machine.next_offset(), all.len())
         });
         let (kept, subscriptions) = state.ok_or_else(|| ApiError::no_leader(&label))?;
-        let mut records = Records::new(group.clone(), partition.id, label.clone(), &self.cluster.reads.retained);
+        let mut records = Records::new(group.clone(), partition.id, label.clone(), (&self.decoded, false));
         let (mut outcome, mut messages) = (Redriven::default(), Vec::new());
         for letter in letters {
             let found = if kept.contains(&letter.offset) && !group.is_deleted(letter.offset) {

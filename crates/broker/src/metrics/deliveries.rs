@@ -26,6 +26,8 @@ pub(crate) struct Deliveries {
     delivery_to_ack: HistogramVec,
     /// The subscriptions that have their own histograms.
     measured: Mutex<BTreeSet<String>>,
+    /// The subscriptions that have any series.
+    noted: Mutex<BTreeSet<String>>,
     push_requests: IntCounterVec,
 }
 
@@ -59,6 +61,7 @@ impl Deliveries {
                 "Time from a message's last delivery to the arrival of its acknowledgement.",
             )?,
             measured: Mutex::default(),
+            noted: Mutex::default(),
             push_requests: make.counters(
                 "push_requests_total",
                 "Requests of push subscriptions: acknowledged by 2xx, refused by another status, or unanswered.",
@@ -67,7 +70,17 @@ impl Deliveries {
         })
     }
 
+    /// Remembers that a subscription has a series.
+    pub(super) fn note(&self, subscription: &str) {
+        self.noted.lock().unwrap_or_else(PoisonError::into_inner).insert(subscription.to_owned());
+    }
+
+    pub(super) fn noted(&self) -> BTreeSet<String> {
+        self.noted.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
     pub(crate) fn latencies(&self, subscription: &str) -> Latencies {
+        self.note(subscription);
         let mut measured = self.measured.lock().unwrap_or_else(PoisonError::into_inner);
         if measured.len() < LATENCY_SUBSCRIPTIONS_MAX {
             measured.insert(subscription.to_owned());
@@ -80,6 +93,7 @@ impl Deliveries {
     }
 
     pub(crate) fn push_requests(&self, subscription: &str) -> PushRequests {
+        self.note(subscription);
         let [acknowledged, refused, unanswered] =
             PUSH_OUTCOMES.map(|outcome| self.push_requests.with_label_values(&[subscription, outcome]));
         PushRequests { acknowledged, refused, unanswered }
@@ -87,6 +101,7 @@ impl Deliveries {
 
     /// Removes the series of a deleted subscription. Some may not exist.
     pub(super) fn forget(&self, subscription: &str) {
+        self.noted.lock().unwrap_or_else(PoisonError::into_inner).remove(subscription);
         self.measured.lock().unwrap_or_else(PoisonError::into_inner).remove(subscription);
         let _ = self.publish_to_ack.remove_label_values(&[subscription]);
         let _ = self.delivery_to_ack.remove_label_values(&[subscription]);

@@ -170,7 +170,9 @@ pub(super) async fn start(
         }
         .run(),
     );
-    parts.background(SubscriptionCleanup { groups: groups.clone(), map: cluster.map.watch() }.run());
+    let metrics = Arc::clone(&cluster.metrics);
+    parts.background(SubscriptionCleanup { groups: groups.clone(), map: cluster.map.watch(), metrics }.run());
+    parts.background(crate::tasks::idle_producers::run(Arc::clone(&cluster)));
     let env = Arc::clone(&cluster.env);
     parts.background(RetentionTask { groups: groups.clone(), map: cluster.map.watch(), env }.run());
     parts.background(crate::tasks::cleanup::run(Arc::clone(&cluster), config.limits.rewrite_bytes_per_second));

@@ -295,9 +295,9 @@ service!(
 
         async fn get_node_status(
             &self,
-            _: Request<wire::GetNodeStatusRequest>,
+            request: Request<wire::GetNodeStatusRequest>,
         ) -> Result<Response<wire::GetNodeStatusResponse>, Status> {
-            self.unary("GetNodeStatus", async { Ok(status(&self.cluster)) }).await
+            self.unary("GetNodeStatus", async { Ok(status(&self.cluster, request.into_inner())) }).await
         }
 
         async fn delete_diverged_copies(
@@ -382,8 +382,8 @@ service!(
             &self,
             request: Request<wire::ListPendingRequest>,
         ) -> Result<Response<wire::ListPendingResponse>, Status> {
-            let listed = transactions::pending::of_node(&self.cluster, request.into_inner());
-            self.unary("ListPending", async { Ok(listed) }).await
+            let listed = transactions::pending::answer(&self.cluster, request.into_inner());
+            self.unary("ListPending", async { Ok(listed.await) }).await
         }
 
         async fn pass_request(
@@ -449,11 +449,11 @@ service!(
 
         async fn watch_map(
             &self,
-            _: Request<wire::WatchMapRequest>,
+            request: Request<wire::WatchMapRequest>,
         ) -> Result<Response<Responses<wire::WatchMapResponse>>, Status> {
             // Version 0 is the empty map of a node that hasn't received one yet.
             let maps = WatchStream::new(self.cluster.map.watch()).filter(|map| std::future::ready(map.version > 0));
-            let responses = maps.map(|map| Ok(wire::WatchMapResponse { cluster_map: map.encode() }));
+            let responses = maps.map(crate::routing::map::encoder(request.into_inner())).map(Ok);
             let draining = self.cluster.draining.clone().cancelled_owned();
             let responses = match own_maps(&self.cluster) {
                 Some(own) => responses.take_until(draining).take_until(closed(own)).boxed(),

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use futures::future::Either;
 use http::StatusCode;
 use quorate_model::controls::Push;
 use quorate_model::limits::ACK_DEADLINE_MS_MAX;
@@ -17,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use url::Url;
 
 use super::request::Outgoing;
+use super::slots::{Share, Slot};
 use super::{EVERY, PushResponse, Transport, led_partitions};
 use crate::broker::Broker;
 use crate::consumers::attach::Attachments;
@@ -41,8 +43,8 @@ const RETRY_AFTER_MS_MAX: u64 = 600_000;
 pub(super) struct Worker {
     broker: Arc<Broker>,
     transport: Arc<dyn Transport>,
-    /// The request slots that all subscriptions of the node share.
-    requests: Arc<Semaphore>,
+    /// The owner's share of the node's request slots.
+    requests: Arc<Share>,
     /// One more slot, so that the hanging endpoints of other subscriptions can't stop this one.
     own_request: Semaphore,
     /// The subscription as it was at the start. Each request uses its current settings.
@@ -58,7 +60,7 @@ impl Worker {
     pub(super) fn new(
         broker: &Arc<Broker>,
         transport: &Arc<dyn Transport>,
-        requests: &Arc<Semaphore>,
+        requests: Arc<Share>,
         subscription: &Arc<SubscriptionInfo>,
         (url, push): (Url, Push),
     ) -> Arc<Self> {
@@ -66,7 +68,7 @@ impl Worker {
             counters: broker.cluster.metrics.deliveries.push_requests(subscription.name.as_str()),
             broker: Arc::clone(broker),
             transport: Arc::clone(transport),
-            requests: Arc::clone(requests),
+            requests,
             own_request: Semaphore::new(1),
             subscription: Arc::clone(subscription),
             resume_at: watch::Sender::new(Instant::now()),
@@ -193,11 +195,11 @@ fn retry_after(response: &PushResponse, now_ms: u64) -> Option<Duration> {
 }
 
 /// Waits for a request slot. Prefers the worker's own to a shared one.
-async fn slot<'a>(own: &'a Semaphore, shared: &'a Semaphore) -> Option<SemaphorePermit<'a>> {
+async fn slot<'a>(own: &'a Semaphore, shared: &'a Share) -> Option<Either<SemaphorePermit<'a>, Slot<'a>>> {
     tokio::select! {
         biased;
-        permit = own.acquire() => permit.ok(),
-        permit = shared.acquire() => permit.ok(),
+        permit = own.acquire() => permit.ok().map(Either::Left),
+        slot = shared.take() => Some(Either::Right(slot)),
     }
 }
 
@@ -206,6 +208,7 @@ mod tests {
     use futures::FutureExt as _;
 
     use super::*;
+    use crate::push::slots::{Holder, Slots};
 
     #[test]
     fn retry_after_is_read_as_seconds_or_as_a_date_and_is_limited() {
@@ -222,7 +225,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_worker_has_a_slot_while_another_holds_all_shared_ones() {
-        let (shared, hanging, healthy) = (Semaphore::new(2), Semaphore::new(1), Semaphore::new(1));
+        let shared = Slots::new(3).share(Holder::Subscription(quorate_model::SubscriptionId::new(1)));
+        let (hanging, healthy) = (Semaphore::new(1), Semaphore::new(1));
         let held: Vec<_> = std::iter::from_fn(|| slot(&hanging, &shared).now_or_never().flatten()).collect();
         assert_eq!(held.len(), 3);
         let first = slot(&healthy, &shared).now_or_never().flatten();

@@ -4,8 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_model::{ClusterMap, GroupId, NodeId, Replica};
-use quorate_proto::internal::WatchMapRequest;
+use quorate_model::meta::difference::DIFFERENCE_FORMAT;
+use quorate_model::{ClusterMap, CodecError, GroupId, NodeId, Replica};
+use quorate_proto::internal::{WatchMapRequest, WatchMapResponse};
 use tokio::sync::watch;
 use tonic::Status;
 use tracing::{debug, warn};
@@ -177,7 +178,7 @@ pub(crate) async fn closed(mut maps: watch::Receiver<Arc<ClusterMap>>) {
 /// Fetches another node's current map; `None` if it can't be decoded or the node's address is unknown.
 pub(crate) async fn ask(node: NodeId, peers: &Peers) -> Result<Option<ClusterMap>, Status> {
     let Some(mut client) = peers.client(node, Traffic::Control) else { return Ok(None) };
-    let mut maps = client.watch_map(WatchMapRequest {}).await?.into_inner();
+    let mut maps = client.watch_map(WatchMapRequest::default()).await?.into_inner();
     let response = maps.message().await?;
     Ok(response.and_then(|response| ClusterMap::decode(&response.cluster_map).ok()))
 }
@@ -185,26 +186,44 @@ pub(crate) async fn ask(node: NodeId, peers: &Peers) -> Result<Option<ClusterMap
 /// Follows one node's maps. Returns `Ok` if at least one arrived before the stream ended.
 async fn watch_node(node: NodeId, peers: &Peers, view: &MapView) -> Result<(), String> {
     let mut client = peers.client(node, Traffic::Control).ok_or("no usable address")?;
-    let response = client.watch_map(WatchMapRequest {}).await.map_err(|status| status.to_string())?;
-    let mut maps = response.into_inner();
-    let mut got_one = false;
+    let response = client.watch_map(WatchMapRequest { difference_format: DIFFERENCE_FORMAT.into() }).await;
+    let mut maps = response.map_err(|status| status.to_string())?.into_inner();
+    let mut last: Option<Arc<ClusterMap>> = None;
     loop {
         match maps.message().await {
-            Ok(Some(response)) => match ClusterMap::decode(&response.cluster_map) {
-                Ok(map) => {
-                    got_one = true;
-                    view.offer(Arc::new(map));
-                }
+            Ok(Some(response)) => match decode(&response, last.as_deref()) {
+                Ok(map) => view.offer(Arc::clone(last.insert(Arc::new(map)))),
                 Err(error) => {
                     warn!(%node, %error, "cluster map can't be decoded");
                     return Err(error.to_string());
                 }
             },
-            Ok(None) if got_one => return Ok(()),
+            Ok(None) if last.is_some() => return Ok(()),
             Ok(None) => return Err("stream ended before a map came".to_owned()),
-            Err(_) if got_one => return Ok(()),
+            Err(_) if last.is_some() => return Ok(()),
             Err(status) => return Err(status.to_string()),
         }
+    }
+}
+
+/// Converts the maps of one `WatchMap` call to its responses. All but the first are differences, if the caller can read
+/// them.
+pub(crate) fn encoder(request: WatchMapRequest) -> impl FnMut(Arc<ClusterMap>) -> WatchMapResponse {
+    let mut last: Option<Arc<ClusterMap>> = None;
+    move |map| match last
+        .replace(Arc::clone(&map))
+        .filter(|_| request.difference_format == u32::from(DIFFERENCE_FORMAT))
+    {
+        Some(base) => WatchMapResponse { difference: map.encode_difference(&base), ..WatchMapResponse::default() },
+        None => WatchMapResponse { cluster_map: map.encode(), ..WatchMapResponse::default() },
+    }
+}
+
+/// Reads a response. `last` is the map of the previous one.
+fn decode(response: &WatchMapResponse, last: Option<&ClusterMap>) -> Result<ClusterMap, CodecError> {
+    match last.filter(|_| !response.difference.is_empty()) {
+        Some(base) => base.with_difference(&response.difference),
+        None => ClusterMap::decode(&response.cluster_map),
     }
 }
 
@@ -223,6 +242,17 @@ mod tests {
         let mut map = ClusterMap::default();
         (map.id, map.version) = (id.map(ClusterId::new), version);
         map
+    }
+
+    #[test]
+    fn only_a_caller_that_asks_gets_differences() {
+        for difference_format in [0, DIFFERENCE_FORMAT.into(), 200] {
+            let mut encode = encoder(WatchMapRequest { difference_format });
+            let [first, second] = [1, 2].map(|version| encode(Arc::new(map(Some(7), version))));
+            assert_eq!(second.cluster_map.is_empty(), difference_format == 1);
+            let first = decode(&first, None).expect("a whole map");
+            assert_eq!(decode(&second, Some(&first)), Ok(map(Some(7), 2)));
+        }
     }
 
     #[test]

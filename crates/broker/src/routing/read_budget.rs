@@ -20,11 +20,11 @@ pub(crate) struct Reads {
     reader_slots: Arc<Semaphore>,
     ahead: Arc<Semaphore>,
     limit: usize,
-    /// The value of `limits.read_ahead_bytes`. The decoded batches of readers, the queued deliveries, and `retained`
-    /// may each take as much again.
+    /// The value of `limits.read_ahead_bytes`. The decoded batches of readers, those of subscriptions, the queued
+    /// deliveries, and `retained` may each take as much again.
     pub(crate) bytes_limit: usize,
     decoded: Arc<Semaphore>,
-    /// Large batches that dispatch actors keep, and the tracking of prefetched deliveries.
+    /// The tracking of prefetched deliveries.
     pub(crate) retained: MemoryPool,
 }
 

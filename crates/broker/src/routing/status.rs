@@ -1,6 +1,8 @@
 //! What a node reports about itself and its replicas.
 
+use futures::future::join_all;
 use quorate_consensus::RaftGroup;
+use quorate_model::meta::{Disk, Sizes};
 use quorate_model::{ClusterMap, GroupId, NodeId, Offset};
 use quorate_proto::{internal as wire, v1};
 
@@ -11,8 +13,10 @@ use crate::limits::{IN_SYNC_ENTRIES, PEER_CALL_TIMEOUT};
 use crate::net::tls::Certificate;
 
 /// This node's status: disk space, lagging followers and unhealthy replicas.
-pub(crate) fn status(cluster: &Cluster) -> wire::GetNodeStatusResponse {
+pub(crate) fn status(cluster: &Cluster, request: wire::GetNodeStatusRequest) -> wire::GetNodeStatusResponse {
     let led = cluster.router.groups().list().into_iter().filter(|group| group.leadership().is_self);
+    let sized = led.clone().filter(|_| request.with_sizes);
+    let group_bytes = sized.map(|group| (group.id().get(), group.progress().borrow().bytes)).collect();
     let lagging = led.filter_map(|group| {
         let behind = group.followers_behind(IN_SYNC_ENTRIES).into_iter();
         let replicas: Vec<wire::LaggingReplica> = behind
@@ -47,6 +51,7 @@ pub(crate) fn status(cluster: &Cluster) -> wire::GetNodeStatusResponse {
         started_ms: cluster.started_ms,
         map_version: map.version,
         erasure: Some(cluster.cleanup.erasure()),
+        group_bytes,
     }
 }
 
@@ -67,11 +72,32 @@ pub(crate) async fn delete_diverged_copies(cluster: &Cluster) -> Result<v1::Dele
 
 /// The status of any node; `None` if it doesn't answer.
 pub(crate) async fn status_of(cluster: &Cluster, node: NodeId) -> Option<wire::GetNodeStatusResponse> {
+    ask(cluster, node, wire::GetNodeStatusRequest::default()).await
+}
+
+/// Adds the sizes of partitions and disks that the nodes report, and drops those that are gone.
+pub(crate) async fn update_sizes(cluster: &Cluster, sizes: &mut Sizes) {
+    let (map, request) = (cluster.map.current(), wire::GetNodeStatusRequest { with_sizes: true });
+    let up = map.nodes.keys().copied().filter(|node| cluster.is_up(*node));
+    let answers = join_all(up.map(|node| async move { Some((node, ask(cluster, node, request).await?)) })).await;
+    for (node, answer) in answers.into_iter().flatten() {
+        sizes.disks.insert(node, Disk { bytes: answer.disk_bytes, free_bytes: answer.disk_free_bytes });
+        sizes.groups.extend(answer.group_bytes.into_iter().map(|(group, bytes)| (GroupId::new(group), bytes)));
+    }
+    sizes.disks.retain(|node, _| map.nodes.contains_key(node));
+    sizes.groups.retain(|group, _| map.group(*group).is_some());
+}
+
+async fn ask(
+    cluster: &Cluster,
+    node: NodeId,
+    request: wire::GetNodeStatusRequest,
+) -> Option<wire::GetNodeStatusResponse> {
     if node == cluster.node {
-        return Some(status(cluster));
+        return Some(status(cluster, request));
     }
     let mut client = cluster.peers.client(node, Traffic::Control)?;
-    let asked = client.get_node_status(wire::GetNodeStatusRequest {});
+    let asked = client.get_node_status(request);
     Some(tokio::time::timeout(PEER_CALL_TIMEOUT, asked).await.ok()?.ok()?.into_inner())
 }
 

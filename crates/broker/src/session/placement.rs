@@ -3,6 +3,9 @@
 use std::collections::BTreeMap;
 
 use futures::future::join_all;
+use quorate_model::level::HINTS_LEVEL;
+use quorate_model::meta::Sizes;
+use quorate_model::meta::hints::HintCommand;
 use quorate_model::{
     BalanceTolerance, ClusterMap, GroupId, MetaCommand, NodeCommand, NodeId, PartitionState, ReplicaCommand, ReplicaId,
     TopicName, UnreachableNodes,
@@ -12,7 +15,7 @@ use quorate_proto::{internal, v1};
 use super::Session;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
-use crate::routing::status::status_of;
+use crate::routing::status::{status_of, update_sizes};
 use crate::tasks::replica_repair;
 
 /// Maximum number of steps shown of a plan.
@@ -35,7 +38,7 @@ impl Session {
         let named = |node: u64| Some(node).filter(|node| *node != 0).map(NodeId::new);
         let (join, leave) = (named(to_node_id), named(from_node_id));
         let command = if turn_back {
-            ReplicaCommand::CancelMove { group }
+            MetaCommand::Replicas(ReplicaCommand::CancelMove { group })
         } else if join.is_none() && leave.is_none() {
             return Err(ApiError::missing("to_node_id"));
         } else {
@@ -43,9 +46,12 @@ impl Session {
             {
                 replica_repair::check(&self.cluster, state, node).await?;
             }
-            ReplicaCommand::Move { group, join, leave }
+            match self.cluster.map.current().writable_level() >= HINTS_LEVEL {
+                true => MetaCommand::Hint(HintCommand::PinnedMove { group, join, leave }),
+                false => MetaCommand::Replicas(ReplicaCommand::Move { group, join, leave }),
+            }
         };
-        self.change(&MetaCommand::Replicas(command), deadline).await?;
+        self.change(&command, deadline).await?;
         Ok(v1::MoveReplicaResponse {})
     }
 
@@ -84,8 +90,9 @@ impl Session {
             return Err(self.cluster.no_metadata_leader());
         }
         let down = map.nodes.keys().copied().filter(|node| !self.cluster.is_up(*node)).collect();
-        let steps =
-            map.plan(&UnreachableNodes { down, ..UnreachableNodes::default() }, BalanceTolerance::Exact, PLANNED_MAX);
+        let (absent, mut sizes) = (UnreachableNodes { down, ..UnreachableNodes::default() }, Sizes::default());
+        update_sizes(&self.cluster, &mut sizes).await;
+        let steps = map.plan_with_sizes(&absent, &sizes, BalanceTolerance::Exact, PLANNED_MAX);
         let moves = steps.into_iter().filter_map(|step| {
             let (group, join, leave, leadership_only) = match step {
                 ReplicaCommand::Move { group, join, leave } => (group, join, leave, false),

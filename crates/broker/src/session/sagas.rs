@@ -17,6 +17,7 @@ mod poll;
 mod query;
 mod report;
 mod start;
+mod steps;
 mod store;
 mod take;
 mod token;

@@ -337,7 +337,11 @@ impl Session {
     }
 
     /// Asks the partition's leader for its offsets. Doesn't wait for an election, because they are only informational.
-    async fn offsets(&self, partition: &Partition, deadline: Deadline) -> Result<GetOffsetsResponse, ApiError> {
+    pub(super) async fn offsets(
+        &self,
+        partition: &Partition,
+        deadline: Deadline,
+    ) -> Result<GetOffsetsResponse, ApiError> {
         let deadline = deadline.within(PEER_CALL_TIMEOUT);
         let ask = |leader: Leader| async {
             match leader {

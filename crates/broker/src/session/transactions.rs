@@ -2,6 +2,7 @@
 
 mod batch;
 mod half_messages;
+pub(super) mod named_blobs;
 mod named_topics;
 pub(crate) mod pending;
 

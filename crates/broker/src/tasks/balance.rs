@@ -1,5 +1,5 @@
 //! Balances and heals replica placement. The leader of the metadata group plans a few moves at a time, and the
-//! partitions' leaders execute them. Its only state is how long nodes have been down, which a new leader counts from 0.
+//! partitions' leaders execute them. Its state isn't replicated: a new leader counts from 0 how long nodes are down.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quorate_consensus::{RaftGroup, Repeats};
 use quorate_model::level::CLUSTER_ID_LEVEL;
+use quorate_model::meta::Sizes;
 use quorate_model::{
     BalanceTolerance, ClusterId, ClusterMap, GroupId, MetaCommand, NodeId, ReplicaCommand, UnreachableNodes,
 };
@@ -16,9 +17,24 @@ use tracing::{debug, info, warn};
 use crate::deadline::Deadline;
 use crate::limits::{BALANCE_PERIOD, MOVES_AT_ONCE, REQUEST_TIME_MAX};
 use crate::routing::cluster::Cluster;
+use crate::routing::status::update_sizes;
 
 /// Steps planned per period: more than are executed, because some have to wait.
 const STEPS_PLANNED: usize = 64;
+
+/// How old the sizes of partitions and disks may be while nothing moves, and while there are steps to take.
+const SIZES_AGE_MAX: Duration = Duration::from_secs(60);
+const SIZES_AGE_FOR_STEPS_MAX: Duration = Duration::from_secs(10);
+
+/// The state of the balancer while its node leads.
+#[derive(Default)]
+struct State {
+    down_since: BTreeMap<NodeId, Instant>,
+    sizes: Sizes,
+    sized_at: Option<Instant>,
+    /// The map version and the absent nodes for which the last plan was empty. Planning visits every partition.
+    balanced_for: Option<(u64, UnreachableNodes)>,
+}
 
 pub(crate) struct Balancer {
     pub(crate) cluster: Arc<Cluster>,
@@ -31,7 +47,7 @@ impl Balancer {
     pub(crate) async fn run(self) {
         let mut period = tokio::time::interval(BALANCE_PERIOD);
         period.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut down_since = BTreeMap::new();
+        let mut state = State::default();
         let failures = Repeats::default();
         let mut maps = self.cluster.map.watch();
         loop {
@@ -43,14 +59,14 @@ impl Balancer {
             }
             match self.cluster.router.groups().get(GroupId::METADATA) {
                 Some(metadata) if metadata.leadership().is_self => {
-                    self.balance(&metadata, &mut down_since, &failures).await;
+                    self.balance(&metadata, &mut state, &failures).await;
                 }
-                _ => down_since.clear(),
+                _ => state = State::default(),
             }
         }
     }
 
-    async fn balance(&self, metadata: &RaftGroup, down_since: &mut BTreeMap<NodeId, Instant>, failures: &Repeats) {
+    async fn balance(&self, metadata: &RaftGroup, state: &mut State, failures: &Repeats) {
         let map = self.cluster.map.current();
         if map.metadata.replicas.is_empty() {
             // Record the metadata group's placement only after all initial voters have registered.
@@ -63,10 +79,13 @@ impl Balancer {
         if map.id.is_none() && map.writable_level() >= CLUSTER_ID_LEVEL {
             self.propose(MetaCommand::SetClusterId(ClusterId::new(fastrand::u64(1..))), failures).await;
         }
-        let absent = self.absent(&map, down_since);
+        let steps = self.plan(&map, state).await;
+        if steps.is_empty() {
+            return;
+        }
         let mut joining = joining(&map);
         let mut changed = BTreeSet::new();
-        for step in map.plan(&absent, BalanceTolerance::Rough, STEPS_PLANNED) {
+        for step in steps {
             let (group, join) = match &step {
                 ReplicaCommand::Move { group, join, .. } => (*group, *join),
                 ReplicaCommand::Prefer { group, .. } | ReplicaCommand::CancelMove { group } => (*group, None),
@@ -85,6 +104,26 @@ impl Balancer {
             }
             self.propose(MetaCommand::Replicas(step), failures).await;
         }
+    }
+
+    async fn plan(&self, map: &ClusterMap, state: &mut State) -> Vec<ReplicaCommand> {
+        let absent = self.absent(map, &mut state.down_since);
+        let is_older = |state: &State, age| state.sized_at.is_none_or(|at| at.elapsed() >= age);
+        let plan = |state: &State| map.plan_with_sizes(&absent, &state.sizes, BalanceTolerance::Rough, STEPS_PLANNED);
+        let is_balanced = state.balanced_for.as_ref().is_some_and(|it| it.0 == map.version && it.1 == absent);
+        let mut steps = if is_balanced { Vec::new() } else { plan(state) };
+        if is_older(state, if steps.is_empty() { SIZES_AGE_MAX } else { SIZES_AGE_FOR_STEPS_MAX }) {
+            update_sizes(&self.cluster, &mut state.sizes).await;
+            state.sized_at = Some(Instant::now());
+            // A plan for an older map could undo what has happened meanwhile.
+            if self.cluster.map.current().version != map.version {
+                state.balanced_for = None;
+                return Vec::new();
+            }
+            steps = plan(state);
+        }
+        state.balanced_for = steps.is_empty().then_some((map.version, absent));
+        steps
     }
 
     /// The nodes that are down, and those that have been down for `heal_after` or longer.

@@ -1,5 +1,5 @@
 //! Removes the state of deleted subscriptions from partitions, once the map of the partition's leader shows the
-//! deletion.
+//! deletion. Also removes their metrics.
 
 use std::sync::Arc;
 
@@ -11,10 +11,12 @@ use tokio::time::MissedTickBehavior;
 use tracing::{debug, info};
 
 use crate::limits::{GROUPS_AT_ONCE, RETENTION_PROPOSAL_TIME, SUBSCRIPTION_CLEANUP_PERIOD};
+use crate::metrics::Metrics;
 
 pub(crate) struct SubscriptionCleanup {
     pub(crate) groups: RaftGroups,
     pub(crate) map: watch::Receiver<Arc<ClusterMap>>,
+    pub(crate) metrics: Arc<Metrics>,
 }
 
 impl SubscriptionCleanup {
@@ -24,6 +26,7 @@ impl SubscriptionCleanup {
         period.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             period.tick().await;
+            self.metrics.forget_deleted_subscriptions(|name| self.map.borrow().subscription(name).is_some());
             stream::iter(self.due())
                 .for_each_concurrent(
                     GROUPS_AT_ONCE,

@@ -53,10 +53,12 @@ fn every_kind_of_copy_keeps_a_blob_and_unused_ones_are_deleted() {
          quorate dev kill 1");
     let _node = cluster.start_server(1, &["blobs.grace_ms=2s"]);
     drop(upload);
-    let failures = || cluster.metric("quorate_blob_cleanups_failed_total");
-    eventually("the half message has stopped the clean-up for a grace period", || (failures() > 6).then_some(()));
-    cluster.line(&format!("transaction publish {handle}")).ok();
+    // The half message keeps its own blob, and no other.
     eventually("the unused blob and the broken upload are deleted", || (stored_bytes(&cluster) <= 7_000).then_some(()));
+    publish(&cluster, "in", &random_file(&cluster, "later", 1_000));
+    cluster.line("message purge in --before latest").ok();
+    eventually("another grace period has passed", || (stored_bytes(&cluster) <= 7_000).then_some(()));
+    cluster.line(&format!("transaction publish {handle}")).ok();
     let kept = ["routed", "dead", "redriven", "copied", "sent", "held", "restored"];
     for topic in kept {
         assert_has_content(cluster.line(&format!("blob get {}", first(topic))), home.join(topic).to_str().unwrap());
@@ -70,4 +72,29 @@ fn every_kind_of_copy_keeps_a_blob_and_unused_ones_are_deleted() {
     let is_no_blob =
         |file: &std::path::PathBuf| ["topics", "markers"].iter().any(|it| file.parent().unwrap().ends_with(it));
     eventually("no blob is left", || files(&store(&cluster)).iter().all(is_no_blob).then_some(()));
+}
+
+#[test]
+fn the_references_of_a_large_log_are_saved_and_keep_their_blobs_after_a_restart() {
+    let cluster = Cluster::start(1);
+    let saved = || files(&store(&cluster)).into_iter().find(|file| file.parent().unwrap().ends_with("references"));
+    let restart = || (cluster.line("dev kill 1").ok(), cluster.start_server(1, &["blobs.grace_ms=2s"])).1;
+    cluster.line("topic create large").ok();
+    let (early, late) = (random_file(&cluster, "early", 1_000), random_file(&cluster, "late", 1_000));
+    let early_id = id_of(&publish(&cluster, "large", &early));
+    cluster.line("bench pub --topic large --payload random --messages 20000 --warm-up 0s").ok();
+    let node = restart();
+    eventually("the references are saved", saved);
+    let late_id = id_of(&publish(&cluster, "large", &late));
+    drop(node);
+
+    let _node = cluster.start_server(1, &["blobs.grace_ms=2s"]);
+    cluster.line("topic create other").ok();
+    publish(&cluster, "other", &random_file(&cluster, "unused", 1_000));
+    cluster.line("topic delete other").ok();
+    eventually("the unused blob is deleted", || (stored_bytes(&cluster) < 3_000).then_some(()));
+    assert_has_content(cluster.line(&format!("blob get {early_id}")), &early);
+    assert_has_content(cluster.line(&format!("blob get {late_id}")), &late);
+    cluster.line("topic delete large").ok();
+    eventually("the saved references go with their topic", || saved().is_none().then_some(()));
 }

@@ -111,6 +111,13 @@ impl PartitionCommand {
                 return codec::decode("coordinator entry", tag, limit, bytes).map(Self::Coordinate);
             }
             Some(&tag @ super::TAG_CLEANUP) => return codec::decode("cleanup", tag, limit, bytes).map(Self::Cleanup),
+            Some(&tag @ super::TAG_SKIP_UNMATCHED) => {
+                return codec::decode("unmatched messages", tag, limit, bytes).map(Self::SkipUnmatched);
+            }
+            Some(&tag @ super::TAG_EXPIRE_PRODUCERS) => {
+                let (time_ms, idle_ms) = codec::decode("expiry of producers", tag, limit, bytes)?;
+                return Ok(Self::ExpireProducers { time_ms, idle_ms });
+            }
             Some(&TAG_REDRIVE) => return codec::decode("redrive", TAG_REDRIVE, limit, bytes).map(Self::Redrive),
             Some(&TAG_ACCOUNT) => return codec::decode("accounting", TAG_ACCOUNT, limit, bytes).map(Self::Account),
             Some(&TAG_TRANSACT_ROUTE) => {

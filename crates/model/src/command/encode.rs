@@ -99,6 +99,10 @@ impl PartitionCommand {
             PartitionCommand::EndKafkaTransaction(end) => return codec::encode(super::TAG_END_KAFKA_TRANSACTION, end),
             PartitionCommand::Coordinate(entry) => return codec::encode(super::TAG_COORDINATE, entry),
             PartitionCommand::Cleanup(step) => return codec::encode(super::TAG_CLEANUP, step),
+            PartitionCommand::SkipUnmatched(unmatched) => return codec::encode(super::TAG_SKIP_UNMATCHED, unmatched),
+            PartitionCommand::ExpireProducers { time_ms, idle_ms } => {
+                return codec::encode(super::TAG_EXPIRE_PRODUCERS, &(time_ms, idle_ms));
+            }
             PartitionCommand::Redrive(redrive) => return codec::encode(TAG_REDRIVE, redrive),
             PartitionCommand::Account(accounting) => return codec::encode(TAG_ACCOUNT, accounting),
             PartitionCommand::GroupCommit(commit) if !commit.outputs.is_empty() => {

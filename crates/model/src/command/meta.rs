@@ -37,6 +37,7 @@ const TAG_META_OPTIONS: u8 = Tag::MetaOptions as u8;
 const TAG_META_EXTENDED_NAME: u8 = Tag::MetaExtendedName as u8;
 const TAG_META_SETTINGS: u8 = Tag::MetaSettings as u8;
 const TAG_META_CLEANUP: u8 = Tag::MetaCleanup as u8;
+const TAG_META_HINT: u8 = Tag::MetaHint as u8;
 const TAG_META_SKIP_IDS: u8 = Tag::MetaSkipIds as u8;
 /// Extra bytes allowed for the caller and its groups in a [`MetaCommand::Attributed`]. They all fit into one token.
 const IDENTITIES_BYTES_MAX: usize = 128 << 10;
@@ -109,6 +110,8 @@ pub enum MetaCommand {
     Settings(Box<crate::meta::numbered::SettingsCommand>),
     /// Create or update a queue or a compacted topic, or start an erasure.
     Cleanup(Box<crate::meta::cleanup::CleanupCommand>),
+    /// Start an operator's move, or record the steps that a bus has used.
+    Hint(crate::meta::hints::HintCommand),
 }
 
 impl MetaCommand {
@@ -138,6 +141,7 @@ impl MetaCommand {
                 | TAG_META_SKIP_IDS
                 | TAG_META_SETTINGS
                 | TAG_META_CLEANUP
+                | TAG_META_HINT
                 | TAG_META_EXTENDED_NAME),
             ) => tag,
             _ => TAG_META,
@@ -262,6 +266,7 @@ impl MetaCommand {
             MetaCommand::Controls(_) => TAG_META_CONTROLS,
             MetaCommand::Settings(_) => TAG_META_SETTINGS,
             MetaCommand::Cleanup(_) => TAG_META_CLEANUP,
+            MetaCommand::Hint(_) => TAG_META_HINT,
             MetaCommand::SkipIds => TAG_META_SKIP_IDS,
             MetaCommand::Options(_) => TAG_META_OPTIONS,
             MetaCommand::Import(command) => match **command {

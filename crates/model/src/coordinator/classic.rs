@@ -94,7 +94,8 @@ impl ClassicMember {
     }
 
     /// The size of the member with this id.
-    pub(super) fn bytes(&self, id: &str) -> usize {
+    /// The size of the member with this id.
+    pub fn bytes(&self, id: &str) -> usize {
         let names = id.len() + self.instance_id.as_ref().map_or(0, String::len) + self.client_id.len();
         let protocols: usize = self.protocols.iter().map(|it| ROW_BYTES + it.name.len() + it.metadata.0.len()).sum();
         ROW_BYTES + names + self.client_host.len() + protocols + self.assignment.0.len()

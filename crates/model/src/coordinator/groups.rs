@@ -178,6 +178,11 @@ impl Groups {
         self.bytes
     }
 
+    /// The size of the groups whose ids are selected.
+    pub fn bytes_of(&self, is_selected: impl Fn(&str) -> bool) -> usize {
+        self.iter().filter(|(id, _)| is_selected(id)).map(|(id, group)| ROW_BYTES + id.len() + group.bytes()).sum()
+    }
+
     /// The size that creating the group would add; 0 if it exists.
     pub(super) fn creation_bytes(&self, id: &str) -> usize {
         if self.rows.contains_key(id) { 0 } else { ROW_BYTES + id.len() }

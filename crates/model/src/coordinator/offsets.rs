@@ -99,6 +99,13 @@ impl CommittedOffset {
 }
 
 impl Groups {
+    /// The size that committing these offsets would add.
+    pub fn growth(&self, id: &str, offsets: &[NewOffset]) -> usize {
+        let stored = |new: &NewOffset| self.get(id)?.offsets.get(&new.partition).map(CommittedOffset::bytes);
+        let added = offsets.iter().map(|new| new.bytes().saturating_sub(stored(new).unwrap_or(0)));
+        self.creation_bytes(id) + added.sum::<usize>()
+    }
+
     /// Checks that a client may commit offsets for a group.
     pub fn check_commit(&self, id: &str, by: &Committer, transactional: bool) -> Result<(), GroupRejected> {
         match self.get(id) {

@@ -14,6 +14,7 @@ use crate::codec::CodecError;
 use crate::command::MetaCommand;
 use crate::machine::{Applied, Effect};
 use crate::meta::deduplication::TopicCommand;
+use crate::meta::hints::HintCommand;
 use crate::meta::import::ImportCommand;
 use crate::meta::topic_options::TopicOptions;
 use crate::meta::{
@@ -211,7 +212,9 @@ fn is_urgent(command: &MetaCommand) -> bool {
         matches!(change, SetMode(AccessMode::Open) | Invite { .. } | RevokeKey { .. } | Revoke { .. })
     };
     match command {
-        MetaCommand::Node(_) | MetaCommand::Replicas(_) | MetaCommand::DeleteTopic { .. } => true,
+        MetaCommand::Node(_) | MetaCommand::Replicas(_) | MetaCommand::Hint(_) | MetaCommand::DeleteTopic { .. } => {
+            true
+        }
         MetaCommand::Access(command) => is_urgent(&command.change),
         MetaCommand::Certificates(command) => matches!(command, CertificateCommand::Enroll { .. }),
         _ => false,
@@ -241,6 +244,9 @@ fn described(command: &MetaCommand) -> (&'static str, String, String) {
         }
         MetaCommand::Controls(command) => command.described(),
         MetaCommand::Cleanup(command) => command.described(),
+        &MetaCommand::Hint(HintCommand::PinnedMove { group, join, leave }) => {
+            described(&MetaCommand::Replicas(ReplicaCommand::Move { group, join, leave }))
+        }
         MetaCommand::Options(command) => command.topic.clone().described(command.options.clone()),
         MetaCommand::Catalog(command) => (command.action(), command.name.clone(), "Pub/Sub".to_owned()),
         MetaCommand::Route(command) => {
@@ -298,6 +304,7 @@ fn described(command: &MetaCommand) -> (&'static str, String, String) {
         // Only nodes propose these commands, never clients.
         MetaCommand::SetClusterId(_)
         | MetaCommand::SkipIds
+        | MetaCommand::Hint(HintCommand::SagaSteps { .. })
         | MetaCommand::Certificates(_)
         | MetaCommand::AuditedCommand(_)
         | MetaCommand::Attributed(..)

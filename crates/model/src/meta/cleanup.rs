@@ -224,12 +224,12 @@ pub fn import(bytes: &[u8]) -> Result<CleanupByTopic, CodecError> {
 }
 
 impl Details {
-    fn number(&self, topic: TopicId, setting: TopicSetting) -> Option<u64> {
+    pub(super) fn number(&self, topic: TopicId, setting: TopicSetting) -> Option<u64> {
         self.topic_numbers.get(&topic)?.get(&setting).copied()
     }
 
     /// A topic without settings has no entry, so that the older formats can be written.
-    fn set_number(&mut self, topic: TopicId, setting: TopicSetting, value: Option<u64>) {
+    pub(super) fn set_number(&mut self, topic: TopicId, setting: TopicSetting, value: Option<u64>) {
         let numbers = self.topic_numbers.entry(topic).or_default();
         numbers.remove(&setting);
         numbers.extend(value.map(|value| (setting, value)));

@@ -1,4 +1,4 @@
-//! The cluster map: the metadata that nodes and clients work from. It is replaced whole, never patched.
+//! The cluster map: the metadata that nodes and clients work from. Each version is immutable.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -142,7 +142,9 @@ impl MetaMachine {
     fn register_node(&mut self, node: NodeId, info: NodeInfo) -> Result<MetaReply, MetaRejected> {
         self.nodes.check(node, &info)?;
         if self.nodes.known.get(&node) != Some(&info) {
-            self.nodes.known.insert(node, info);
+            if self.nodes.known.insert(node, info).is_none() {
+                self.unpin_all();
+            }
             self.nodes.raise_level();
             self.version += 1;
         }
@@ -197,6 +199,7 @@ impl MetaMachine {
         self.nodes.draining.remove(&node);
         self.nodes.removed.insert(node);
         self.set_kafka_address(node, None);
+        self.unpin_all();
         self.nodes.raise_level();
         Ok(self.reply_with_version(true))
     }

@@ -56,6 +56,12 @@ pub enum TopicSetting {
     ErasureGroups,
     /// Of all topics: the interval of regular erasures.
     ErasureEveryMs,
+    /// 1: an operator has moved a replica of the partition with this index.
+    Pinned(u32),
+    /// The offset before which a bus's states use only its [`TopicSetting::SagaSteps`].
+    SagaStepsEnd,
+    /// One word of a [`StepSet`](super::hints::StepSet).
+    SagaSteps(u8),
 }
 
 /// The numbered settings of each topic that has any.

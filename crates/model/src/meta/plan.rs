@@ -5,7 +5,12 @@
 //! groups for which the hash ring ranks it first. The metadata leader computes the plan from the cluster map, executes
 //! a few steps, and then plans again.
 
+mod sizes;
+
 use std::collections::{BTreeMap, BTreeSet};
+
+use self::sizes::Bytes;
+pub use self::sizes::{Disk, Sizes};
 
 use crate::ids::{GroupId, NodeId, PartitionId, TopicId};
 use crate::limits::{METADATA_REPLICAS, PLACEMENT_SLACK_PERCENT};
@@ -13,12 +18,15 @@ use crate::meta::placement::spread;
 use crate::meta::ring::partition_position;
 use crate::meta::{ClusterMap, HashRing, Move, PartitionState, Replica, ReplicaCommand};
 
+/// The groups for which the ring ranks a node lower than this count as equally suitable for it.
+const RANKS_COMPARED: usize = 8;
+
 /// How evenly a plan balances replicas across nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BalanceTolerance {
     /// Balance to within the placement slack, so that small imbalances cause no moves.
     Rough,
-    /// Balance to within one replica.
+    /// Balance to within one replica, also by undoing an operator's moves.
     Exact,
 }
 
@@ -42,6 +50,10 @@ struct PlannedGroup {
     wanted: usize,
     /// A move is in progress or the group has lost its majority, so further steps must wait.
     busy: bool,
+    /// An operator has moved the group, so it isn't moved for balance.
+    is_pinned: bool,
+    /// The size of one replica.
+    bytes: u64,
 }
 
 struct Plan<'a> {
@@ -52,6 +64,7 @@ struct Plan<'a> {
     ring: HashRing,
     groups: Vec<PlannedGroup>,
     replicas: BTreeMap<NodeId, u64>,
+    bytes: Bytes<'a>,
     steps: Vec<ReplicaCommand>,
     steps_max: usize,
 }
@@ -65,15 +78,29 @@ impl ClusterMap {
         tolerance: BalanceTolerance,
         steps_max: usize,
     ) -> Vec<ReplicaCommand> {
+        self.plan_with_sizes(absent, &Sizes::default(), tolerance, steps_max)
+    }
+
+    /// Like [`ClusterMap::plan`], and also balances bytes.
+    pub fn plan_with_sizes(
+        &self,
+        absent: &UnreachableNodes,
+        sizes: &Sizes,
+        tolerance: BalanceTolerance,
+        steps_max: usize,
+    ) -> Vec<ReplicaCommand> {
         let open = |node: &NodeId| !self.draining.contains_key(node) && !absent.lost.contains(node);
         let open: BTreeSet<NodeId> = self.nodes.keys().copied().filter(open).collect();
         let ring = HashRing::new(open.iter().copied());
         let (groups, replicas, steps) = Default::default();
-        let mut plan = Plan { map: self, absent, open, ring, groups, replicas, steps, steps_max };
-        plan.load_groups();
+        let bytes = Bytes::new(sizes);
+        let mut plan = Plan { map: self, absent, open, ring, groups, replicas, bytes, steps, steps_max };
+        plan.load_groups(sizes, tolerance);
+        plan.bytes.divide(&plan.open);
         plan.cancel_stuck_moves();
         plan.evacuate_nodes();
         plan.complete();
+        plan.even_out_bytes();
         plan.even_out(tolerance);
         plan.even_out_leaders();
         plan.steps
@@ -81,7 +108,7 @@ impl ClusterMap {
 }
 
 impl Plan<'_> {
-    fn load_groups(&mut self) {
+    fn load_groups(&mut self, sizes: &Sizes, tolerance: BalanceTolerance) {
         let metadata = PartitionId::new(TopicId::new(0), 0);
         let bootstrapped = Some((&self.map.metadata, metadata, self.metadata_replicas()));
         let bootstrapped = bootstrapped.filter(|(state, ..)| !state.replicas.is_empty());
@@ -91,8 +118,14 @@ impl Plan<'_> {
             });
         for (state, id, wanted) in bootstrapped.into_iter().chain(partitions) {
             let nodes: Vec<NodeId> = state.target().iter().map(|replica| replica.node).collect();
+            let bytes = sizes.groups.get(&state.group).copied().unwrap_or(0);
             for node in &nodes {
                 *self.replicas.entry(*node).or_default() += 1;
+                self.bytes.add(
+                    *node,
+                    bytes,
+                    state.moving.is_some_and(|it| it.joining.is_some_and(|it| it.node == *node)),
+                );
             }
             // A group without a majority can't change its membership. Its moves would only use up the limit on moves.
             let busy = state.moving.is_some() || self.has_lost_its_majority(&state.replicas);
@@ -102,6 +135,8 @@ impl Plan<'_> {
                 nodes,
                 wanted,
                 busy,
+                is_pinned: tolerance == BalanceTolerance::Rough && self.map.is_pinned(id),
+                bytes,
             });
         }
     }
@@ -184,10 +219,12 @@ impl Plan<'_> {
         let least_allowed = total * (100 - slack) / (100 * count);
         // Per node, the groups sorted by how early the ring ranks that node for them.
         let mut claims: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
-        loop {
-            let mut by_load: Vec<NodeId> = self.open.iter().copied().collect();
+        // The nodes that have few replicas, and no space for more.
+        let mut full = BTreeSet::new();
+        while self.steps.len() < self.steps_max {
+            let mut by_load: Vec<NodeId> = self.open.difference(&full).copied().collect();
             by_load.sort_by_key(|node| (self.load(*node), *node));
-            let (least, most) = (by_load[0], by_load[by_load.len() - 1]);
+            let (Some(&least), Some(&most)) = (by_load.first(), by_load.last()) else { return };
             if self.load(most) <= most_allowed && self.load(least) >= least_allowed {
                 return;
             }
@@ -195,27 +232,35 @@ impl Plan<'_> {
             // Moves from the most loaded node first, unless that would put two replicas into one zone.
             let sources = by_load.iter().rev().copied().take_while(|source| self.load(*source) > self.load(least) + 1);
             let find = |source| Some((source, self.movable_group(wanted, source, least)?));
-            let Some((source, index)) = sources.filter_map(find).next() else { return };
-            if !self.step(index, Some(least), Some(source)) {
-                return;
+            match sources.filter_map(find).next() {
+                Some((source, index)) => _ = self.step(index, Some(least), Some(source)),
+                None if self.bytes.is_crowded(least) => _ = full.insert(least),
+                None => return,
             }
         }
     }
 
     /// Finds the first of `groups` whose replica can move from `source` to `destination`.
     fn movable_group(&self, groups: &[usize], source: NodeId, destination: NodeId) -> Option<usize> {
-        let may_move = |index: &usize| {
-            let PlannedGroup { nodes, busy, .. } = &self.groups[*index];
-            !busy
-                && nodes.contains(&source)
-                && !nodes.contains(&destination)
-                && self.keeps_zones(nodes, source, destination)
-        };
-        groups.iter().copied().find(may_move)
+        let fits = |index: &usize| self.bytes.fits(self.groups[*index].bytes, source, destination);
+        groups.iter().copied().find(|index| self.may_move(*index, source, destination) && fits(index))
+    }
+
+    /// Whether a group's replica may move for the sake of balance.
+    fn may_move(&self, index: usize, source: NodeId, destination: NodeId) -> bool {
+        let PlannedGroup { nodes, busy, is_pinned, .. } = &self.groups[index];
+        !busy
+            && !is_pinned
+            && nodes.contains(&source)
+            && !nodes.contains(&destination)
+            && self.keeps_zones(nodes, source, destination)
     }
 
     fn claims_of(&self, node: NodeId) -> Vec<usize> {
-        let rank = |group: &PlannedGroup| self.ring.walk(group.position).position(|met| met == node);
+        // Walking the whole ring for each group would take seconds in a large cluster.
+        let rank = |group: &PlannedGroup| {
+            self.ring.walk(group.position).take(RANKS_COMPARED).position(|met| met == node).unwrap_or(RANKS_COMPARED)
+        };
         let mut claims: Vec<usize> = (0..self.groups.len()).collect();
         claims.sort_by_cached_key(|index| (rank(&self.groups[*index]), *index));
         claims
@@ -259,7 +304,8 @@ impl Plan<'_> {
         let proposed = self.ring.walk(self.groups[index].position).filter(can_take);
         let mut ranked: Vec<NodeId> = proposed.collect();
         // Nodes below their share keep the ring's order, as in initial placement.
-        ranked.sort_by_key(|node| if self.load(*node) < share { 0 } else { 1 + self.load(*node) });
+        let load = |node: NodeId| if self.load(node) < share { 0 } else { 1 + self.load(node) };
+        ranked.sort_by_key(|node| (self.bytes.crowding(*node, self.groups[index].bytes), load(*node)));
         spread(ranked, holders, 1, |node| self.zone(node)).first().copied()
     }
 
@@ -276,9 +322,11 @@ impl Plan<'_> {
         }
         if let Some(join) = join {
             *self.replicas.entry(join).or_default() += 1;
+            self.bytes.add(join, group.bytes, true);
         }
         if let Some(leave) = leave {
             *self.replicas.entry(leave).or_default() -= 1;
+            self.bytes.remove(leave, group.bytes);
         }
         if !group.busy {
             self.steps.push(ReplicaCommand::Move { group: group.group, join, leave });

@@ -20,7 +20,7 @@ classify!(PartitionMachine {
     commits: PendingTransactions | Retries,
     streams: Messages,
     import: Statistics,
-    parts: GroupOffsets | KafkaSessions | Deletions | Gaps | Messages | Statistics,
+    parts: GroupOffsets | KafkaSessions | Deletions | Gaps | Messages | Retries | Statistics,
 });
 
 classify!(Parts {
@@ -29,4 +29,5 @@ classify!(Parts {
     first_offset: Deletions,
     gaps: Gaps,
     rewrites: Messages | Deletions | Statistics,
+    producer_mark: Retries,
 });

@@ -50,6 +50,8 @@ parts! {
     4 => gaps: super::gaps::Gaps;
     /// Compaction and erasure.
     5 => rewrites: super::rewrite::Rewrites;
+    /// The last expiry of producers.
+    6 => producer_mark: Option<super::producer_expiry::Mark>;
 }
 
 impl Parts {
@@ -59,6 +61,8 @@ impl Parts {
 
     /// Whether a part is used that feature level 3 doesn't know.
     pub(super) fn need_level_4(&self) -> bool {
-        self.gaps != super::gaps::Gaps::default() || self.rewrites != super::rewrite::Rewrites::default()
+        self.gaps != super::gaps::Gaps::default()
+            || self.rewrites != super::rewrite::Rewrites::default()
+            || self.producer_mark.is_some()
     }
 }

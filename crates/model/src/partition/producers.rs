@@ -9,12 +9,12 @@
 //! ```
 //!
 //! Beyond [`PRODUCERS_PER_PARTITION_MAX`] producers, the one that appended least recently is evicted. Its next batch is
-//! then rejected, unless it starts at sequence 0.
+//! then rejected, unless it starts at sequence 0. Idle producers [expire](super::producer_expiry) too.
 //!
 //! Kafka's producers follow Kafka's rules: sequences wrap at 2³¹, a retry is recognised without its checksum, and an
 //! unknown producer may start at any sequence.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -26,6 +26,9 @@ use crate::sabotage::{Bug, is_planted};
 
 /// The number of Kafka's sequence numbers.
 const KAFKA_SEQUENCES: u64 = 1 << 31;
+
+/// The ids that the broker's own producers never have; see [`Source::key`].
+const CLIENT_IDS: std::ops::Range<ProducerId> = ProducerId::new(2)..ProducerId::new(1 << 62);
 
 /// All producers that the partition remembers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,8 +44,9 @@ struct Producer {
     epoch: u32,
     next_sequence: u64,
     last_append_index: u64,
-    /// The producer's most recent batches, oldest first.
-    window: VecDeque<RememberedBatch>,
+    /// The producer's most recent batches, oldest first. It has no spare capacity, because many producers send only
+    /// one.
+    window: Box<[RememberedBatch]>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -151,7 +155,7 @@ impl Producers {
         if is_new_epoch || behind(actual) > KAFKA_SEQUENCES / 2 {
             return Err(AppendRejected::SequenceGap { producer: id, expected, actual });
         }
-        let oldest = producer.window.front().map_or(expected, |batch| batch.base_sequence);
+        let oldest = producer.window.first().map_or(expected, |batch| batch.base_sequence);
         match producer.window.iter().find(|batch| (batch.base_sequence, batch.count) == (actual, count)) {
             Some(batch) => Ok(SequenceCheck::Duplicate { base_offset: batch.base_offset }),
             None if behind(actual) > behind(oldest) => {
@@ -205,21 +209,41 @@ impl Producers {
             epoch: stamp.epoch,
             next_sequence: 0,
             last_append_index: index,
-            window: VecDeque::new(),
+            window: Box::default(),
         });
         if stamp.epoch > producer.epoch {
             producer.epoch = stamp.epoch;
-            producer.window.clear();
+            producer.window = Box::default();
         }
         producer.next_sequence = stamp.base_sequence + u64::from(count);
-        producer.window.push_back(RememberedBatch { base_sequence: stamp.base_sequence, count, crc, base_offset });
-        if producer.window.len() > PRODUCER_WINDOW_BATCHES {
-            producer.window.pop_front();
+        let batch = RememberedBatch { base_sequence: stamp.base_sequence, count, crc, base_offset };
+        if producer.window.len() < PRODUCER_WINDOW_BATCHES {
+            producer.window = [&producer.window[..], &[batch]].concat().into();
+        } else {
+            producer.window[0] = batch;
+            producer.window.rotate_left(1);
         }
         self.by_last_append.remove(&producer.last_append_index);
         producer.last_append_index = index;
         self.by_last_append.insert(index, stamp.id);
         debug_assert_eq!(self.by_id.len(), self.by_last_append.len());
+    }
+
+    /// The producers that aren't the broker's own.
+    pub(super) fn of_clients(&self) -> impl Iterator<Item = &ProducerId> {
+        self.by_id.range(CLIENT_IDS).map(|(id, _)| id)
+    }
+
+    /// The position of the newest append in the order of producers.
+    pub(super) fn last_append(&self) -> u64 {
+        self.by_last_append.last_key_value().map_or(0, |(last, _)| *last)
+    }
+
+    /// Forgets the clients' producers whose last append is at or before a position, apart from those in `kept`.
+    pub(super) fn forget_clients_through(&mut self, last_append: u64, kept: &BTreeSet<ProducerId>) {
+        let stays = |id: &ProducerId, at: u64| at > last_append || !CLIENT_IDS.contains(id) || kept.contains(id);
+        self.by_id.retain(|id, producer| stays(id, producer.last_append_index));
+        self.by_last_append.retain(|at, id| stays(id, *at));
     }
 
     pub(super) fn is_over_limit(&self) -> bool {
@@ -244,7 +268,7 @@ impl Producer {
         count: u32,
         crc: u32,
     ) -> Result<SequenceCheck, AppendRejected> {
-        let oldest = self.window.front().map_or(self.next_sequence, |batch| batch.base_sequence);
+        let oldest = self.window.first().map_or(self.next_sequence, |batch| batch.base_sequence);
         if base_sequence < oldest {
             return Err(AppendRejected::SequenceTooOld { producer: id, oldest, actual: base_sequence });
         }

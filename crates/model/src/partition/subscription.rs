@@ -11,6 +11,7 @@ mod exclusions;
 mod redrive;
 mod settled;
 mod snapshot;
+mod unmatched;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -25,6 +26,7 @@ pub use quorate_types::position::{Lane, LanePosition, Position};
 pub use redrive::{Redrive, RedriveLog, RedriveMessage};
 pub use settled::Settled;
 pub use snapshot::{Snapshot, SubscriptionSnapshot};
+pub use unmatched::{Unmatched, UnmatchedRange};
 
 use super::{Acknowledged, TransactionRejected};
 use crate::ids::{Offset, SubscriptionId};

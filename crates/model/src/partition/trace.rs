@@ -156,6 +156,15 @@ impl History {
             PartitionCommand::GroupCommit(it) => {
                 it.acknowledged.iter().for_each(|acked| self.commit(acked, it.time_ms))
             }
+            PartitionCommand::SkipUnmatched(unmatched) => {
+                let offset = self.position.offset();
+                let ranges = unmatched.ranges.iter().filter(|range| range.offsets.contains(&offset));
+                for (subscription, generation) in ranges.flat_map(|range| &range.subscriptions) {
+                    if self.accepts(*subscription, *generation) && self.attempts == 0 {
+                        self.end(Some(unmatched.time_ms), Event::Skipped);
+                    }
+                }
+            }
             PartitionCommand::Redrive(it) if it.subscription == self.subscription => self.redrive(&it.messages),
             PartitionCommand::Seek { subscription, request, to } if *subscription == self.subscription => {
                 self.seek(*request, self.position.offset() < *to);

@@ -35,6 +35,8 @@ pub(super) fn history(run: &mut Run) {
                 break;
             }
         }
+        let next = group.machine.as_meta().unwrap().cluster_map();
+        assert_eq!(map.with_difference(&next.encode_difference(&map)).map(|it| it.encode()), Ok(next.encode()));
     }
 }
 

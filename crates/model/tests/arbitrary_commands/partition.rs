@@ -68,6 +68,8 @@ const COMMANDS: &[Make] = &[
     |g| PartitionCommand::Cleanup(CleanupStep::Begin(g.value(""))),
     copy,
     finish_rewrite,
+    |g| PartitionCommand::SkipUnmatched(g.value("")),
+    |g| PartitionCommand::ExpireProducers { time_ms: g.value("time_ms"), idle_ms: g.pick(&[0, 1, u64::MAX]) },
 ];
 
 /// The commands of an import that isn't finished yet.

@@ -105,6 +105,7 @@ impl Reference {
             | MetaCommand::Controls(_)
             | MetaCommand::Settings(_)
             | MetaCommand::SkipIds
+            | MetaCommand::Hint(_)
             | MetaCommand::Options(_)
             | MetaCommand::Cleanup(_)
             | MetaCommand::AuditPublished { .. } => {

@@ -196,6 +196,23 @@ fn transactions_cannot_exceed_a_subscriptions_limit_on_ack_intervals() {
         leader.primary.apply(&PartitionCommand::BeginSubscription { subscription, start, counts_removed: true });
     }
     leader.one(publish(&(0..3_000).collect::<Vec<_>>()));
+    // Forty of them use all intervals, so that there are none to borrow.
+    for subscription in (100..140).map(SubscriptionId::new) {
+        let mut settled = subscription::Settled::default();
+        let at = |offset| subscription::LanePosition::at(Offset::new(offset));
+        (0..1_500).for_each(|nth| settled.insert(at(2 * nth + 1)..at(2 * nth + 2)));
+        let (settled, retries, dead) = ([(Lane::LOG, settled)].into(), vec![], vec![]);
+        let settlement = subscription::Settlement {
+            subscription,
+            generation: 1,
+            settled,
+            retries,
+            dead,
+            acknowledged: 0,
+            expired: 0,
+        };
+        leader.primary.apply(&PartitionCommand::Settle(settlement));
+    }
     let at = |offset| Position::at(Offset::new(offset));
     let limit = 2 * INTERVALS_SHARED as u64 / 1_000;
     let accepted = Verdict::Accepted(Vec::new());

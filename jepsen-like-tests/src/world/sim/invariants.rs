@@ -27,6 +27,10 @@ impl Running {
         Registration { running: self.clone(), node }
     }
 
+    pub(super) fn groups_of(&self, node: u64) -> Vec<quorate_consensus::RaftGroup> {
+        self.lock().get(&node).map(RaftGroups::list).unwrap_or_default()
+    }
+
     /// The newest cluster map that any replica of the metadata has.
     pub(super) fn cluster_map(&self) -> Option<Arc<ClusterMap>> {
         let maps =

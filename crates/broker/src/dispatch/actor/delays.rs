@@ -7,12 +7,11 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::try_join_all;
+use quorate_model::Offset;
 use quorate_model::partition::Lanes;
 use quorate_model::partition::subscription::Position;
-use quorate_model::{Offset, PartitionCommand, Reply};
 use tokio::time::Instant;
 
-use super::proposing::propose;
 use super::{DispatchLoop, End};
 
 /// Longest sleep before the next due time is checked again, because the wall clock may be adjusted.
@@ -28,7 +27,7 @@ pub(super) struct Delays {
     /// The stable offset at which a lane was suspended.
     suspended_at: Option<Offset>,
     /// The release command in flight.
-    releasing: Option<futures::future::BoxFuture<'static, Result<Reply, End>>>,
+    releasing: Option<futures::future::BoxFuture<'static, bool>>,
 }
 
 impl DispatchLoop {
@@ -60,9 +59,8 @@ impl DispatchLoop {
             self.delays.lanes = lanes;
         }
         let now_ms = self.clock.time_of_day_ms();
-        if self.delays.releasing.is_none() && self.delays.due_ms.is_some_and(|due_ms| due_ms <= now_ms) {
-            let release = PartitionCommand::Release { time_ms: now_ms };
-            self.delays.releasing = Some(propose(self.group.clone(), release).boxed());
+        if let Some(due_ms) = self.delays.due_ms.filter(|due_ms| *due_ms <= now_ms && self.delays.releasing.is_none()) {
+            self.delays.releasing = Some(self.siblings.release(due_ms, now_ms).boxed());
         }
         Ok(())
     }
@@ -76,13 +74,18 @@ impl DispatchLoop {
 }
 
 impl Delays {
+    pub(super) fn lanes(&self) -> &Lanes {
+        &self.lanes
+    }
+
+    pub(super) fn is_suspended(&self) -> bool {
+        self.suspended_at.is_some()
+    }
+
     /// Waits until the release in flight is committed.
     pub(super) async fn released(&mut self) -> Result<(), End> {
-        let reply = super::finished(&mut self.releasing).await;
+        let is_committed = super::finished(&mut self.releasing).await;
         self.releasing = None;
-        match reply? {
-            Reply::Released(_) => Ok(()),
-            other => Err(End::Refused(format!("{other:?}"))),
-        }
+        if is_committed { Ok(()) } else { Err(End::NoQuorum) }
     }
 }

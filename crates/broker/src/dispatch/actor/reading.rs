@@ -72,7 +72,7 @@ impl DispatchLoop {
             return self.records.candidates_of(lane, place..upto, kept, filtering).await.map_err(End::Read);
         }
         let from = place.offset.max(kept.start);
-        let (read, candidates) = self.records.candidates(from, most, filtering).await.map_err(End::Read)?;
+        let (read, candidates) = self.records.candidates(from..kept.end, most, filtering).await.map_err(End::Read)?;
         Ok((LanePosition::at(read), candidates))
     }
 }

@@ -35,6 +35,7 @@ impl DispatchLoop {
 
     /// Rebuilds the dispatcher from the replicated state. Earlier deliveries become invalid, and pending acks fail.
     pub(super) fn reset(&mut self) -> Result<(), End> {
+        self.waiting = None;
         let subscription = self.subscription;
         let (state, redrives) = state(&self.group, subscription)?;
         let map = self.map.borrow().clone();

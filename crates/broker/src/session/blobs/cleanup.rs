@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use quorate_consensus::Repeats;
 use quorate_model::blob::BlobId;
+use quorate_model::level::UPKEEP_LEVEL;
 use quorate_model::{ClusterMap, GroupId, PartitionId, Reason, TopicId};
 use quorate_proto::v1;
 use tokio::time::{Instant, sleep};
@@ -22,7 +23,7 @@ use crate::error::ApiError;
 use crate::limits::{PENDING_DESTINATIONS_LISTED, REQUEST_TIME_MAX};
 use crate::partition::Partition;
 use crate::session::Session;
-use crate::session::transactions::pending;
+use crate::session::transactions::{named_blobs, pending};
 
 /// How often a node checks whether it leads the metadata group.
 const LEADERSHIP_POLL: Duration = Duration::from_millis(500);
@@ -127,22 +128,29 @@ impl Cleanup<'_> {
         // An import appends batches without reading their messages, so it registers no topic.
         topics.extend(map.imports.keys());
         topics.extend(inventory.keys().map(|id| id.topic));
-        self.check_transactions(&map, &topics).await?;
+        let knows_pending = map.writable_level() >= UPKEEP_LEVEL;
+        if !knows_pending {
+            self.check_transactions(&map, &topics).await?;
+        }
+        // Before the logs are read, because a message moves from its transaction into a log.
+        let tokens = self.unused.keys().filter(|_| knows_pending).map(|id| id.token);
+        let pending = named_blobs::find(cluster, &map, &tokens.collect::<Vec<_>>()).await?;
 
         self.references.retain(|partition, _| map.topic_by_id(partition.topic).is_some());
-        let mut used = BTreeSet::new();
+        area.delete_references_unless(|partition| map.partition_state(partition).is_some()).await?;
+        let mut used: BTreeSet<BlobId> = self.unused.keys().filter(|id| pending.contains(&id.token)).copied().collect();
         for topic in topics.iter().filter_map(|topic| map.topic_by_id(*topic)) {
             for partition in Partition::all(topic)? {
                 let references = self.references.entry(partition.id).or_default();
-                references.update(self.session, &partition, (area.cluster, inventory)).await?;
+                references.update(self.session, &partition, (area, inventory)).await?;
                 used.extend(references.ids());
             }
         }
         Ok(used)
     }
 
-    /// Fails if a half message or an outbox entry for one of the topics could outlast the grace period. Their messages
-    /// are in no topic yet, and may name blobs.
+    /// Fails if a half message or an outbox entry for one of the topics could outlast the grace period. Below feature
+    /// level 4, nodes can't be asked which blobs those name.
     async fn check_transactions(&self, map: &ClusterMap, topics: &BTreeSet<TopicId>) -> Result<(), ApiError> {
         let request = v1::ListTransactionsRequest::default();
         let listed = pending::list(&self.session.cluster, request, Deadline::after(REQUEST_TIME_MAX)).await?;

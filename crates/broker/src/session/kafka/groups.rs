@@ -21,6 +21,9 @@ use crate::session::{Admission, Session};
 /// A member's client id is cut to this many characters.
 const CLIENT_ID_CHARS_MAX: usize = 255;
 
+/// A group whose caller has used up its share of the coordinator can still rebalance with assignments of this size.
+const ASSIGNMENTS_UNCOUNTED_BYTES: usize = 64 << 10;
+
 impl Session {
     /// The node that coordinates a group or a transactional id. Waits briefly for an election.
     ///
@@ -85,6 +88,11 @@ impl Session {
         check_at_most("length of an instance id, protocol type or protocol name", longest, NAME_BYTES_MAX)?;
         check_at_most("number of protocols", member.protocols.len(), PROTOCOLS_MAX)?;
         member.client_id = member.client_id.chars().take(CLIENT_ID_CHARS_MAX).collect();
+        led.check_share(&self.caller, |state| {
+            let stored =
+                state.groups().get(group).and_then(Group::classic).and_then(|it| it.members.get(&join.member_id));
+            member.bytes(&join.member_id).saturating_sub(stored.map_or(0, |it| it.bytes(&join.member_id)))
+        })?;
         match led.join_classic(group, join).await? {
             Answer::Joined(joined) => Ok(JoinOutcome::Joined(joined)),
             Answer::IdRequired(id) => Ok(JoinOutcome::IdRequired(id)),
@@ -101,6 +109,8 @@ impl Session {
         if !led.classic.has_members(group) {
             return Err(GroupRejected::UnknownMember.into());
         }
+        let assigned: usize = request.assignments.iter().map(|(_, assignment)| assignment.len()).sum();
+        led.check_share(&self.caller, |_| assigned.saturating_sub(ASSIGNMENTS_UNCOUNTED_BYTES))?;
         match led.ask_classic(group, |group, now_ms, ticket| group.sync(now_ms, ticket, request)).await? {
             Answer::Synced(synced) => Ok(synced),
             other => Err(unexpected(&other)),

@@ -78,6 +78,7 @@ impl Session {
         let led = self.transaction_coordinator(id, Permission::TopicsPublish, false).await?;
         let valid = u32::try_from(timeout_ms).ok().filter(|ms| (1..=TIMEOUT_MS_MAX).contains(ms));
         let timeout_ms = valid.ok_or(TransactionError::InvalidTimeout(timeout_ms))?;
+        led.check_id_share(&self.caller, id)?;
         let init = TransactionCommand::Init { id: id.to_owned(), timeout_ms, expected, fresh: fresh_producer_id() };
         producer_of(&self.after_ending(&led, id, init).await?)
     }
@@ -175,6 +176,7 @@ impl Session {
             return Ok((checks, Ok(())));
         }
         let stored = async {
+            led.check_share(&self.caller, |state| state.groups().growth(&group, &offsets)).map_err(Refusal::Group)?;
             let transaction = match led.look(|it| it.transactions().with_offsets().joined(id, producer).cloned()) {
                 Some(transaction) => transaction,
                 None => self.join_at_coordinator(id, producer, &[led.partition.id], adds).await?,

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{join, join_all};
+use futures::FutureExt;
+use futures::future::{join_all, join3};
 use quorate_model::level::SAGAS_LEVEL;
 use quorate_model::saga::{DEADLINE, SagaEvent, SagaStatus, bus_of, deadlines_subscription, filter};
 use quorate_model::{ClusterMap, GroupId, SubscriptionInfo};
@@ -81,7 +82,8 @@ fn start(broker: &Arc<Broker>, watch: Arc<Watch>) -> DropGuard {
     let stopping: CancellationToken = broker.cluster.draining.child_token();
     let (broker, guard) = (Arc::clone(broker), stopping.clone().drop_guard());
     tokio::spawn(async move {
-        let work = join(broker.sagas.follow(&broker.cluster, &watch), enforce_deadlines(&broker, &watch));
+        let steps = super::steps::record(&broker.cluster, &watch.partition).boxed();
+        let work = join3(broker.sagas.follow(&broker.cluster, &watch), enforce_deadlines(&broker, &watch), steps);
         stopping.run_until_cancelled(work).await;
     });
     guard

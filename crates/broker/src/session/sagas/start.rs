@@ -7,8 +7,9 @@ use std::time::Duration;
 use quorate_model::limits::{ATTRIBUTE_VALUE_BYTES_MAX, TIME_MS_MAX};
 use quorate_model::partition::streams::NO_VERSION;
 use quorate_model::saga::{self, DEADLINE, NEXT, STEPS_MAX, SagaError, SagaState};
-use quorate_model::{Reason, SubscriptionInfo, SubscriptionName, TopicState};
+use quorate_model::{Offset, Reason, SubscriptionInfo, SubscriptionName, TopicState};
 use quorate_proto::v1;
+use quorate_proto::v1::position::Position;
 use quorate_proto::v1::retry_policy::{Backoff, Exponential};
 
 use super::store::{TRACE, append_request, message};
@@ -70,7 +71,8 @@ impl Session {
     }
 
     /// Returns the subscription for the messages with this attribute `next`, and creates it if it is missing. It starts
-    /// at the earliest message, so that sagas continue after it was deleted. Superseded states are only acknowledged.
+    /// before all messages with that attribute, so that sagas continue after it was deleted. Superseded states are only
+    /// acknowledged.
     pub(super) async fn ensure_saga_subscription(
         &self,
         topic: &TopicState,
@@ -88,12 +90,29 @@ impl Session {
                 retry_policy: Some(v1::RetryPolicy { backoff: Some(Backoff::Exponential(redelivery)) }),
                 ..v1::Subscription::default()
             };
-            let request = v1::CreateSubscriptionRequest {
-                subscription: Some(subscription),
-                start: Some(v1::Position { position: Some(v1::position::Position::Earliest(Default::default())) }),
-                request_id: String::new(),
+            let create = |position| {
+                let (subscription, start) =
+                    (Some(subscription.clone()), Some(v1::Position { position: Some(position) }));
+                self.create_subscription(v1::CreateSubscriptionRequest {
+                    subscription,
+                    start,
+                    request_id: String::new(),
+                })
             };
-            match self.create_subscription(request).await {
+            let (first, earliest) = (self.cluster.map.current().first_possible_use(topic.id, next), Default::default());
+            let is_later = first > Offset::ZERO && topic.partition_count() == 1;
+            let mut start = if is_later { Position::Offset(first.get()) } else { Position::Earliest(earliest) };
+            let created = loop {
+                match create(start).await {
+                    Err(error)
+                        if error.reason() == Reason::OffsetOutOfRange && matches!(start, Position::Offset(_)) =>
+                    {
+                        start = Position::Earliest(earliest);
+                    }
+                    created => break created,
+                }
+            };
+            match created {
                 Err(error) if error.reason() != Reason::SubscriptionExists => return Err(error),
                 _ => {}
             }

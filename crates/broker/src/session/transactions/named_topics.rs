@@ -23,7 +23,7 @@ pub(super) async fn check_unnamed(cluster: &Cluster, topic: &TopicState, deadlin
             return find_on_node(cluster, id);
         }
         let mut client = cluster.peers.client(node, Traffic::Control)?;
-        let request = ListPendingRequest { topic_id: Some(id.get()), finds_naming: true };
+        let request = ListPendingRequest { topic_id: Some(id.get()), finds_naming: true, ..Default::default() };
         let answer = deadline.limit(client.list_pending(request)).await.ok()?.ok()?.into_inner();
         Some(answer.naming_handle).filter(|handle| !handle.is_empty())
     };

@@ -12,7 +12,7 @@ use quorate_model::{ClusterMap, NodeId, PartitionId, Reason, TopicId, TopicName}
 use quorate_proto::internal::{ListPendingRequest, ListPendingResponse};
 use quorate_proto::v1;
 
-use super::named_topics;
+use super::{named_blobs, named_topics};
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::limits::{PEER_CALL_TIMEOUT, PENDING_DESTINATIONS_LISTED, PENDING_LISTED};
@@ -56,14 +56,15 @@ async fn of_cluster(
     topic: Option<TopicId>,
     deadline: Deadline,
 ) -> v1::ListTransactionsResponse {
-    let request = ListPendingRequest { topic_id: topic.map(TopicId::get), finds_naming: false };
+    let request = ListPendingRequest { topic_id: topic.map(TopicId::get), ..Default::default() };
     let deadline = deadline.within(PEER_CALL_TIMEOUT.min(deadline.remaining() / 2));
+    let request = &request;
     let ask = |node: NodeId| async move {
         if node == cluster.node {
             return Some(of_node(cluster, request));
         }
         let mut client = cluster.peers.client(node, Traffic::Control)?;
-        Some(deadline.limit(client.list_pending(request)).await.ok()?.ok()?.into_inner())
+        Some(deadline.limit(client.list_pending(request.clone())).await.ok()?.ok()?.into_inner())
     };
     let topics = map.topics.values().filter(|it| topic.is_none_or(|topic| topic == it.id));
     let partitions: Vec<Partition> = topics.flat_map(|topic| Partition::all(topic).unwrap_or_default()).collect();
@@ -81,8 +82,17 @@ async fn of_cluster(
     v1::ListTransactionsResponse { unavailable_partitions: u32::try_from(unavailable).unwrap_or(u32::MAX), ..listed }
 }
 
+/// Answers another node's request.
+pub(crate) async fn answer(cluster: &Cluster, request: ListPendingRequest) -> ListPendingResponse {
+    if request.blobs.is_empty() {
+        of_node(cluster, &request)
+    } else {
+        named_blobs::find_on_node(cluster, &request.blobs).await
+    }
+}
+
 /// Lists what is pending in the partitions that this node leads.
-pub(crate) fn of_node(cluster: &Cluster, request: ListPendingRequest) -> ListPendingResponse {
+fn of_node(cluster: &Cluster, request: &ListPendingRequest) -> ListPendingResponse {
     if let Some(topic) = request.topic_id.filter(|_| request.finds_naming) {
         let naming_handle = named_topics::find_on_node(cluster, TopicId::new(topic)).unwrap_or_default();
         return ListPendingResponse { naming_handle, ..ListPendingResponse::default() };

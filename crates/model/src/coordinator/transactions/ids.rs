@@ -55,6 +55,16 @@ impl TransactionalIds {
         &self.with_offsets
     }
 
+    /// The number of ids.
+    pub fn count(&self) -> usize {
+        self.by_id.len()
+    }
+
+    /// The ids that a new one can't replace, because they haven't been idle for [`IDLE_EVICTION_MS`].
+    pub fn recent(&self, time_ms: u64) -> impl Iterator<Item = &str> {
+        self.iter().filter(move |(_, it)| !it.is_idle_for(IDLE_EVICTION_MS, time_ms)).map(|(id, _)| id)
+    }
+
     /// About the size of the ids in a checkpoint.
     pub fn bytes(&self) -> usize {
         self.id_bytes + self.by_id.len() * STATE_BYTES + self.partitions * PARTITION_BYTES

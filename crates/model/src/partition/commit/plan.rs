@@ -10,7 +10,7 @@ use crate::names::TopicName;
 use crate::partition::outbox::bytes_of;
 use crate::partition::streams::{Expected, StreamKey, Unchanged};
 use crate::partition::subscription::Position;
-use crate::partition::subscription::deliver::DispatchLimits;
+use crate::partition::subscription::deliver::{Loans, Use};
 use crate::partition::{Acknowledged, PartitionMachine, Payload, TransactionRejected};
 
 /// The leader's answer to one request. [`Verdict::Accepted`] holds only once the entry is applied.
@@ -315,7 +315,8 @@ impl Plan {
         let state = subscriptions.get(*subscription).expect("`check_unsettled` found the subscription");
         let added = state.new_intervals(positions);
         let intervals = state.intervals() + self.new_intervals.get(subscription).unwrap_or(&0) + added;
-        let limit = 2 * DispatchLimits::among(subscriptions.len()).intervals;
+        let used = Use { intervals, ..Use::default() };
+        let limit = 2 * Loans::default().limits(subscriptions, *subscription, used).intervals;
         if added > 0 && intervals > limit {
             return Err(TransactionRejected::TooScattered { intervals: intervals as u64, limit: limit as u64 });
         }

@@ -25,6 +25,7 @@ mod excluding;
 mod key_queues;
 mod latency;
 mod leases;
+mod loans;
 mod pace;
 mod pending;
 mod proposing;
@@ -40,6 +41,7 @@ pub use consumers::{ConsumerFigures, ConsumerId, ConsumerState};
 pub use dispatch_limits::{DeliveryLimit, DispatchLimits, KeyLimits};
 pub use excluding::Exclusion;
 pub use latency::AckLatency;
+pub use loans::{Loans, Use};
 pub use pending::{Answer, Outcome};
 pub use sessions::Credits;
 

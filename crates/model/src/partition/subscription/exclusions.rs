@@ -85,8 +85,8 @@ impl Exclusions {
         found.map(|(error, _)| error.as_str())
     }
 
-    pub(super) fn add_filtered(&mut self) {
-        self.counters.filtered += 1;
+    pub(super) fn add_filtered(&mut self, messages: u64) {
+        self.counters.filtered += messages;
     }
 
     pub(super) fn add_failed(&mut self, offset: Offset, error: String) {

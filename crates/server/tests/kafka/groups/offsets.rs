@@ -111,3 +111,38 @@ async fn offsets_are_committed_fetched_and_deleted_per_partition() {
     assert_eq!(listed.iter().map(|it| (&*it.group_id, &*it.protocol_type)).collect::<Vec<_>>(), [("app-2", "")]);
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_team_cannot_fill_a_coordinator() {
+    let (cluster, _) = single_node().await;
+    let address = cluster.place(1).client;
+    create(&address, "b.orders", 100).await;
+    create(&address, "a.orders", 1).await;
+    let (admin, mut clients) = (close(&address).await, Vec::new());
+    for team in ["a", "b"] {
+        let secret = key(&address, &admin, team).await;
+        grant(&address, &admin, &format!("key:{team}"), "owner", &format!("{team}.*")).await.unwrap();
+        clients.push(connect_with_key(&address, &secret).await);
+    }
+    let coordinator = quorate_model::coordinator::partition_of;
+    let mut names =
+        (0..).map(|number| format!("b.{number}")).filter(|name| coordinator(name) == coordinator("a.billing"));
+    // Each group takes 400 KiB.
+    let large = |group: &str| {
+        let mut commit = Member::outsider(group).commit(&Vec::from_iter((0..100).map(|index| ("b.orders", index, 1))));
+        commit.topics.iter_mut().for_each(|it| it.partitions[0].committed_metadata = Some("m".repeat(4_030)));
+        commit
+    };
+    let (first, mut groups) = (names.clone().next().unwrap(), 0);
+    let refusal = loop {
+        match codes(&mut clients[1], 8, &large(&names.next().unwrap())).await[0] {
+            ErrorCode::NONE => groups += 1,
+            refusal => break refusal,
+        }
+    };
+    assert_eq!((groups, refusal), (61, ErrorCode::INVALID_COMMIT_OFFSET_SIZE));
+    assert_eq!(codes(&mut clients[1], 8, &large(&first)).await[0], ErrorCode::NONE, "its groups can go on");
+    let commit = Member::outsider("a.billing").commit(&[("a.orders", 0, 1)]);
+    assert_eq!(codes(&mut clients[0], 8, &commit).await, [ErrorCode::NONE]);
+    cluster.stop().await;
+}

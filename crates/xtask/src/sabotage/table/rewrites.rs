@@ -1,4 +1,4 @@
-//! The rows for the planted bugs of rewrites and queues.
+//! The rows for the planted bugs of rewrites, queues and idle subscriptions.
 
 use super::{Row, test};
 
@@ -76,6 +76,11 @@ pub(super) const ROWS: &[Row] = &[
         "purge-within-deduplication-window",
         "queues::messages_that_stay_for_their_deduplication_ids_do_not_fill_a_queue",
         "the cleanup stays at",
+    ),
+    scenario(
+        "scanner-skips-match",
+        "siblings::subscriptions_that_skip_a_message_share_their_log_entries",
+        "a message was skipped",
     ),
     test("erasure-skips-journal", ERASURE, "still has the purged-entry", 60),
     test("erasure-skips-state", ERASURE, "still has the deleted-row", 60),

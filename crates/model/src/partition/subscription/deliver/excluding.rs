@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use super::{Candidate, Dispatcher, Lane, LanePosition, Position};
+use crate::ids::Offset;
 use crate::partition::subscription::{DeadLetter, Exclusions, limited_error};
 
 /// Why a filter excludes a message.
@@ -39,7 +40,7 @@ impl Dispatcher {
                 continue;
             }
             match exclusion {
-                Exclusion::Filtered => self.exclusions.add_filtered(),
+                Exclusion::Filtered => self.exclusions.add_filtered(1),
                 Exclusion::Failed(error) => self.exclusions.add_failed(offset, limited_error(error)),
                 Exclusion::DeadLetter(error) => {
                     let error = limited_error(error);
@@ -52,6 +53,29 @@ impl Dispatcher {
         }
         self.pending.urgent |= self.exclusions.is_half_full();
         self.offer(lane, read, candidates);
+    }
+
+    /// The offset at which the next read of the log's own lane begins.
+    pub fn unread(&self) -> Offset {
+        self.first_unsettled(Lane::LOG, self.read_upto(Lane::LOG)).offset
+    }
+
+    /// Whether no lane has unread messages, and the log's own lane is read exactly to its end.
+    pub fn has_read_all(&self) -> bool {
+        let is_read = |(lane, end): (&Lane, &LanePosition)| self.first_unsettled(*lane, self.read_upto(*lane)) >= *end;
+        self.ends.get(&Lane::LOG).is_some_and(|end| end.offset == self.unread()) && self.ends.iter().all(is_read)
+    }
+
+    /// Skips messages from [`Dispatcher::unread`] on that the filter doesn't match. Those before `shared_end` are in an
+    /// [`Unmatched`](crate::partition::subscription::Unmatched) command, and the others join the next settlement.
+    pub fn offer_unmatched(&mut self, offsets: Range<Offset>, shared_end: Offset) {
+        if offsets.start != self.unread() || offsets.is_empty() {
+            return;
+        }
+        let [start, shared, end] = [offsets.start, shared_end, offsets.end].map(LanePosition::at);
+        self.settled.entry(Lane::LOG).or_default().insert(start..shared);
+        self.exclusions.add_filtered(offsets.end.checked_since(shared_end).unwrap_or(0));
+        self.offer(Lane::LOG, start..end, &[]);
     }
 
     /// How many more dead letters fit into the outbox; `None` if the subscription makes none.

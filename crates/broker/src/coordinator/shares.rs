@@ -1,0 +1,100 @@
+//! Keeps one caller from filling a coordinator of a closed cluster (ADR 0094).
+//!
+//! A caller's use is that of the groups and transactional ids on which it has permission. It may be three times what is
+//! still free. So a caller can have three quarters of an empty coordinator, and the next one three quarters of the
+//! rest.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use quorate_consensus::Repeats;
+use quorate_model::access::Permission;
+use quorate_model::coordinator::transactions::{IDS_MAX, Refusal};
+use quorate_model::coordinator::{Coordinator, GroupRejected, STATE_BYTES_MAX};
+use tokio::time::Instant;
+use tracing::warn;
+
+use super::Led;
+use crate::access::caller::{Caller, FairnessKey};
+
+const USED_PER_FREE: usize = 3;
+
+/// For how long a caller's size is remembered. Measuring it visits all groups.
+const MEASURED_FOR: Duration = Duration::from_secs(1);
+
+/// The sizes of the callers that have added to a nearly full coordinator lately.
+#[derive(Default)]
+pub(super) struct Shares {
+    measured: Mutex<BTreeMap<FairnessKey, Measured>>,
+    refusals: Repeats,
+}
+
+struct Measured {
+    at: Instant,
+    /// The size of all other callers' state.
+    others: usize,
+}
+
+fn exceeds_share(own: usize, all: usize, limit: usize) -> bool {
+    own > USED_PER_FREE * limit.saturating_sub(all)
+}
+
+impl Led {
+    /// Refuses a change of a group that would take the caller beyond its share. `growth` estimates the bytes it adds.
+    pub(crate) fn check_share(
+        &self,
+        caller: &Caller,
+        growth: impl FnOnce(&Coordinator) -> usize,
+    ) -> Result<(), GroupRejected> {
+        let map = self.cluster.map.current();
+        let is_own = |id: &str| caller.may(&map, Permission::SubscriptionsConsume, id);
+        // Only a grant for all names matches the empty one. Such a caller has no others.
+        if is_own("") {
+            return Ok(());
+        }
+        let (stored, growth) = self.look(|state| (state.bytes(), growth(state)));
+        let all = stored + self.waiting_bytes() + growth;
+        if growth == 0 || !exceeds_share(all, all, STATE_BYTES_MAX) {
+            return Ok(());
+        }
+        let mut measured = self.shares.measured.lock().unwrap_or_else(PoisonError::into_inner);
+        measured.retain(|_, it| it.at.elapsed() < MEASURED_FOR);
+        let others = || self.look(|state| state.bytes() - state.groups().bytes_of(is_own));
+        let known = measured
+            .entry(caller.fairness_key(&map))
+            .or_insert_with(|| Measured { at: Instant::now(), others: others() });
+        let own = all.saturating_sub(known.others);
+        if !exceeds_share(own, all, STATE_BYTES_MAX) {
+            return Ok(());
+        }
+        self.log_refusal(caller, "bytes of groups", own);
+        Err(GroupRejected::Full)
+    }
+
+    /// Refuses a new transactional id that would take the caller beyond its share. Ids that a new one may replace don't
+    /// count.
+    pub(crate) fn check_id_share(&self, caller: &Caller, id: &str) -> Result<(), Refusal> {
+        let (map, now_ms) = (self.cluster.map.current(), self.cluster.env.wall_clock_ms());
+        let is_own = |id: &str| caller.may(&map, Permission::TopicsPublish, id);
+        let refused = self.look(|state| {
+            let ids = state.transactions();
+            if is_own("") || ids.get(id).is_some() || !exceeds_share(ids.count() + 1, ids.count() + 1, IDS_MAX) {
+                return None;
+            }
+            let (all, own) = (ids.recent(now_ms).count() + 1, ids.recent(now_ms).filter(|id| is_own(id)).count() + 1);
+            exceeds_share(own, all, IDS_MAX).then_some(own)
+        });
+        let Some(own) = refused else { return Ok(()) };
+        self.log_refusal(caller, "transactional ids", own);
+        Err(Refusal::Full)
+    }
+
+    fn log_refusal(&self, caller: &Caller, of: &str, wanted: usize) {
+        if let Some(times) = self.shares.refusals.note(0, of) {
+            let caller = caller.identity(&self.cluster.map.current()).map(|it| it.to_string());
+            let partition = self.partition.label();
+            warn!(caller, partition, of, wanted, times, "a caller has used up its share of a coordinator");
+        }
+    }
+}

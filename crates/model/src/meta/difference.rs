@@ -1,0 +1,170 @@
+//! The difference between two cluster maps, which a node sends instead of the whole map (ADR 0095). It is never stored.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::catalog::Catalog;
+use super::cluster_map::MapParts;
+use super::deduplication::DeduplicationWindows;
+use super::details::Details;
+use super::import::Imports;
+use super::numbered::{NumbersByTopic, SettingsBySubscription};
+use super::{ClusterMap, NodeInfo, Owners, PartitionState, Routes, SubscriptionInfo, Tombstones, TopicState};
+use crate::access::Access;
+use crate::codec::{self, CodecError};
+use crate::ids::{ClusterId, NodeId, ReplicaId, SubscriptionId};
+use crate::limits::CHECKPOINT_BYTES_MAX;
+use crate::names::{SubscriptionName, TopicName};
+
+/// The version of the encoding. A node sends differences only to one that names the same version. Any change of the
+/// map's encoding needs a new one.
+pub const DIFFERENCE_FORMAT: u8 = 1;
+
+const WHAT: &str = "difference of cluster maps";
+
+/// The entries that have changed. `None`: the entry is removed.
+type Changes<K, V> = Vec<(K, Option<V>)>;
+
+/// An `Option` is `None` if that part is unchanged.
+#[derive(Serialize, Deserialize)]
+struct Difference {
+    base: u64,
+    version: u64,
+    level: u32,
+    id: Option<ClusterId>,
+    next_subscription: SubscriptionId,
+    next_replica: ReplicaId,
+    metadata: Option<PartitionState>,
+    nodes: Changes<NodeId, NodeInfo>,
+    draining: Changes<NodeId, Option<NodeId>>,
+    topics: Changes<TopicName, Arc<TopicState>>,
+    /// Of the topics in which nothing else has changed.
+    partitions: Vec<(TopicName, Vec<(u32, PartitionState)>)>,
+    subscriptions: Changes<SubscriptionName, Arc<SubscriptionInfo>>,
+    tombstones: Option<Tombstones>,
+    access: Option<Arc<Access>>,
+    routes: Option<Arc<Routes>>,
+    catalog: Option<Arc<Catalog>>,
+    imports: Option<Arc<Imports>>,
+    owners: Option<Arc<Owners>>,
+    deduplication_windows: Option<Arc<DeduplicationWindows>>,
+    details: Option<(Arc<Details>, SettingsBySubscription, NumbersByTopic)>,
+}
+
+impl ClusterMap {
+    /// Encodes how this map differs from `base`.
+    pub fn encode_difference(&self, base: &Self) -> Bytes {
+        let (mut topics, mut partitions) = (changes(&base.topics, &self.topics), Vec::new());
+        topics.retain(|(name, new)| {
+            let moved = base.topics.get(name).zip(new.as_ref()).and_then(|(old, new)| changed_partitions(old, new));
+            moved.map(|moved| partitions.push((name.clone(), moved))).is_none()
+        });
+        let details = changed(&base.details, &self.details);
+        let difference = Difference {
+            base: base.version,
+            version: self.version,
+            level: self.level,
+            id: self.id,
+            next_subscription: self.next_subscription,
+            next_replica: self.next_replica,
+            metadata: changed(&base.metadata, &self.metadata),
+            nodes: changes(&base.nodes, &self.nodes),
+            draining: changes(&base.draining, &self.draining),
+            topics,
+            partitions,
+            subscriptions: changes(&base.subscriptions, &self.subscriptions),
+            tombstones: changed(&base.tombstones, &self.tombstones),
+            access: changed(&base.access, &self.access),
+            routes: changed(&base.routes, &self.routes),
+            catalog: changed(&base.catalog, &self.catalog),
+            imports: changed(&base.imports, &self.imports),
+            owners: changed(&base.owners, &self.owners),
+            deduplication_windows: changed(&base.deduplication_windows, &self.deduplication_windows),
+            details: details.map(|it| (Arc::clone(&it), it.settings.clone(), it.topic_numbers.clone())),
+        };
+        codec::encode(DIFFERENCE_FORMAT, &difference)
+    }
+
+    /// The map that differs from this one as [`ClusterMap::encode_difference`] has said.
+    pub fn with_difference(&self, bytes: &[u8]) -> Result<Self, CodecError> {
+        let it: Difference = codec::decode(WHAT, DIFFERENCE_FORMAT, CHECKPOINT_BYTES_MAX, bytes)?;
+        let malformed = |detail| CodecError::Malformed { what: WHAT, detail };
+        if it.base != self.version {
+            return Err(malformed(format!("it follows version {}, not {}", it.base, self.version)));
+        }
+        let mut topics = with_changes(&self.topics, it.topics);
+        for (name, partitions) in it.partitions {
+            for (index, state) in partitions {
+                let old =
+                    topics.get_mut(&name).and_then(|topic| Arc::make_mut(topic).partitions.get_mut(index as usize));
+                *old.ok_or_else(|| malformed(format!("partition {name}/{index} is unknown")))? = state;
+            }
+        }
+        let details = it
+            .details
+            .map(|(details, settings, numbers)| Arc::unwrap_or_clone(details).with_numbered(settings, numbers));
+        Ok(Self::new(MapParts {
+            version: it.version,
+            level: it.level,
+            id: it.id,
+            next_subscription: it.next_subscription,
+            next_replica: it.next_replica,
+            metadata: it.metadata.unwrap_or_else(|| self.metadata.clone()),
+            nodes: with_changes(&self.nodes, it.nodes),
+            draining: with_changes(&self.draining, it.draining),
+            topics,
+            subscriptions: with_changes(&self.subscriptions, it.subscriptions),
+            tombstones: it.tombstones.unwrap_or_else(|| self.tombstones.clone()),
+            access: it.access.unwrap_or_else(|| Arc::clone(&self.access)),
+            routes: it.routes.unwrap_or_else(|| Arc::clone(&self.routes)),
+            catalog: it.catalog.unwrap_or_else(|| Arc::clone(&self.catalog)),
+            imports: it.imports.unwrap_or_else(|| Arc::clone(&self.imports)),
+            owners: it.owners.unwrap_or_else(|| Arc::clone(&self.owners)),
+            deduplication_windows: it.deduplication_windows.unwrap_or_else(|| Arc::clone(&self.deduplication_windows)),
+            details: details.unwrap_or_else(|| Arc::clone(&self.details)),
+            authority_keys: Vec::new(),
+            audit: Arc::default(),
+        }))
+    }
+}
+
+/// Two `Arc`s of one allocation are equal without a comparison of their content, because that is `Eq`.
+fn changed<T: Clone + Eq>(old: &T, new: &T) -> Option<T> {
+    (old != new).then(|| new.clone())
+}
+
+fn changes<K: Clone + Ord, V: Clone + Eq>(old: &BTreeMap<K, V>, new: &BTreeMap<K, V>) -> Changes<K, V> {
+    let (mut changes, mut old) = (Vec::new(), old.iter().peekable());
+    for (key, value) in new {
+        while let Some((removed, _)) = old.next_if(|(other, _)| *other < key) {
+            changes.push((removed.clone(), None));
+        }
+        if old.next_if(|(other, _)| *other == key).is_none_or(|(_, before)| before != value) {
+            changes.push((key.clone(), Some(value.clone())));
+        }
+    }
+    changes.extend(old.map(|(removed, _)| (removed.clone(), None)));
+    changes
+}
+
+fn with_changes<K: Clone + Ord, V: Clone>(old: &BTreeMap<K, V>, changes: Changes<K, V>) -> BTreeMap<K, V> {
+    let mut new = old.clone();
+    for (key, value) in changes {
+        match value {
+            Some(value) => new.insert(key, value),
+            None => new.remove(&key),
+        };
+    }
+    new
+}
+
+/// The partitions of a topic that have changed; `None` if anything else has.
+fn changed_partitions(old: &TopicState, new: &TopicState) -> Option<Vec<(u32, PartitionState)>> {
+    let is_rest_equal = old.partitions.len() == new.partitions.len()
+        && *new == TopicState { partitions: new.partitions.clone(), ..old.clone() };
+    let pairs = (0..).zip(old.partitions.iter().zip(&new.partitions));
+    is_rest_equal.then(|| pairs.filter_map(|(index, (old, new))| Some((index, changed(old, new)?))).collect())
+}

@@ -1,0 +1,64 @@
+//! Lends a subscription the parts of a partition's limits that the others don't use (ADR 0094).
+
+use std::collections::BTreeMap;
+
+use super::{DispatchLimits, Dispatcher};
+use crate::ids::SubscriptionId;
+use crate::limits::{INTERVALS_SHARED, UNSETTLED_MAX, UNSETTLED_SHARED};
+use crate::partition::subscription::Subscriptions;
+
+/// With fewer subscriptions, the shares are large, and loans could make the largest checkpoint larger.
+const LENDERS_MIN: usize = 12;
+
+/// Amounts of the limits that can be lent.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Use {
+    /// See [`DispatchLimits::unsettled`].
+    pub unsettled: usize,
+    /// See [`DispatchLimits::intervals`].
+    pub intervals: usize,
+}
+
+/// The limits of the subscriptions that exceed their shares in one partition. Only its leader has them.
+#[derive(Debug, Default)]
+pub struct Loans(BTreeMap<SubscriptionId, Use>);
+
+impl Loans {
+    /// The limits of a subscription that has `used` so much. At its limit, it may take half of what the others have
+    /// left. Below its share, its loan ends.
+    pub fn limits(&mut self, all: &Subscriptions, subscription: SubscriptionId, used: Use) -> DispatchLimits {
+        let share = DispatchLimits::among(all.len());
+        if all.len() < LENDERS_MIN || (used.unsettled < share.unsettled && used.intervals < share.intervals) {
+            self.end(subscription);
+            return share;
+        }
+        let has_room = |loan: &Use| used.unsettled < loan.unsettled && used.intervals < loan.intervals;
+        let loan = self.0.get(&subscription).copied().filter(has_room).unwrap_or_else(|| {
+            let mut free = Use { unsettled: UNSETTLED_SHARED, intervals: INTERVALS_SHARED };
+            for (id, state) in all.states().iter().filter(|(id, _)| **id != subscription) {
+                let lent = self.0.get(id).copied().unwrap_or_default();
+                free.unsettled = free.unsettled.saturating_sub(lent.unsettled.max(state.retries().len()));
+                free.intervals = free.intervals.saturating_sub(lent.intervals.max(state.intervals()));
+            }
+            Use {
+                unsettled: (free.unsettled / 2).clamp(share.unsettled, UNSETTLED_MAX),
+                intervals: (free.intervals / 2).max(share.intervals),
+            }
+        });
+        self.0.insert(subscription, loan);
+        DispatchLimits { unsettled: loan.unsettled, intervals: loan.intervals, ..share }
+    }
+
+    /// Ends a subscription's loan. Its replicated state still counts.
+    pub fn end(&mut self, subscription: SubscriptionId) {
+        self.0.remove(&subscription);
+    }
+}
+
+impl Dispatcher {
+    /// The amounts that count against the limits which can be lent.
+    pub fn used(&self) -> Use {
+        let in_flight = self.leases.len();
+        Use { unsettled: in_flight + self.retries.len(), intervals: self.intervals() + in_flight + self.ready.len() }
+    }
+}

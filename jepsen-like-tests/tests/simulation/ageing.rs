@@ -1,0 +1,64 @@
+//! A year of steady use, by clock jumps. A cluster must not grow with its age.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use quorate_client::{Bus, Message, Retention, SagaStatus, TopicUpdate, step};
+use quorate_jepsen::world::sim::SimWorld;
+use tokio::time::sleep;
+
+use crate::scenario::{HEAP_BYTES, SECOND, Scenario, jobs, simulate};
+
+const DAY_S: i64 = 86_400;
+
+fn week() -> Retention {
+    Retention { age: Some(Duration::from_hours(7 * 24)), ..Retention::default() }
+}
+
+/// Half a month: short jobs with a producer each, consumers, a temporary topic, and sagas.
+async fn work(scenario: &Scenario, bus: &Bus, round: i64) {
+    join_all((0..150).map(|_| scenario.publish("log", vec![Message::new("result")]))).await;
+    for _ in 0..3 {
+        scenario.consume("log", 50).await;
+    }
+    let name = format!("temporary-{round:02}");
+    scenario.queue(&name, week()).await;
+    scenario.publish(&name, jobs(20)).await;
+    scenario.consume(&name, 20).await;
+    scenario.client.topics().delete(&name).await.unwrap();
+    let saga = bus.create_saga("order", [step("ship")]).unwrap();
+    for number in 0..5 {
+        let ended = bus.execute_saga(&saga, &format!("order-{round:02}-{number}"), &number).await.unwrap();
+        assert_eq!(ended.status, SagaStatus::Completed);
+    }
+}
+
+#[test]
+fn state_memory_and_work_after_twelve_months_are_those_after_two() {
+    simulate(20, async |scenario| {
+        scenario.queue("log", week()).await;
+        let bus = Bus::open(scenario.client.clone(), "shop", "orders").await.unwrap();
+        bus.register_action_handler("ship", |order: u64, _| async move { Ok::<_, String>(order) }).unwrap();
+        bus.start().await.unwrap();
+        let limited = TopicUpdate { retention: Some(week()), ..TopicUpdate::default() };
+        scenario.client.topics().update("shop.sagas", limited).await.unwrap();
+
+        let (mut months, mut operations) = (Vec::new(), 0);
+        for round in 1..=24 {
+            work(&scenario, &bus, round).await;
+            scenario.world(move |world| (1..=3).for_each(|node| world.set_clock(node, round * 15 * DAY_S))).await;
+            sleep(40 * SECOND).await;
+            if round % 2 == 0 {
+                scenario.world(SimWorld::forget_checked_entries).await;
+                let now = scenario.footprint(1).await;
+                let work = now.disk_operations - std::mem::replace(&mut operations, now.disk_operations);
+                months.push([now.state_bytes, now.disk_bytes, HEAP_BYTES.get().unsigned_abs(), work]);
+            }
+        }
+        bus.stop().await;
+        println!("state, disk, heap and disk operations by month: {months:?}");
+        for (what, (early, late)) in ["state", "disk", "heap", "work"].iter().zip(months[1].iter().zip(months[11])) {
+            assert!(late * 5 <= early * 6, "the {what} has grown from {early} to {late}");
+        }
+    });
+}
