@@ -14,8 +14,10 @@
 //! - [`kafka`]: Kafka's own load tools against Quorate and against Kafka, which [`processes`] runs
 //! - [`memory`]: peak memory of a node under load and overload, and a restart after a crash
 //! - [`neighbours`]: latency of a small caller beside a greedy one
+//! - [`scale`]: a model of replacing one node of a large cluster
 //! - [`steady`]: latency, processor time and memory at a fixed rate
 //! - [`streams`]: loading a stream among millions of events, and the cost of an expected version
+//! - [`subscriptions`]: the cost of many filtered subscriptions, and the memory of idle ones and of past producers
 //! - [`sweep`]: throughput and latency as one parameter grows, with plots
 //! - [`cluster`], [`usage`], [`machine`], [`figures`]: starting clusters, resource usage, and result tables
 //!
@@ -34,8 +36,10 @@ pub mod memory;
 pub mod neighbours;
 mod plot;
 pub mod processes;
+pub mod scale;
 pub mod steady;
 pub mod streams;
+pub mod subscriptions;
 pub mod sweep;
 pub mod usage;
 

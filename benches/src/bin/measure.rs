@@ -9,8 +9,10 @@ use quorate_benches::idle::Idle;
 use quorate_benches::kafka::Kafka;
 use quorate_benches::memory::Memory;
 use quorate_benches::neighbours::Neighbours;
+use quorate_benches::scale::Scale;
 use quorate_benches::steady::Steady;
 use quorate_benches::streams::Streams;
+use quorate_benches::subscriptions::Subscriptions;
 use quorate_benches::sweep::Sweep;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -42,10 +44,14 @@ enum Measurement {
     Memory(Memory),
     /// Latency of a small caller beside a greedy one
     Neighbours(Neighbours),
+    /// A model of replacing one node of a large cluster: planning, and sending the map
+    Scale(Scale),
     /// Latency, processor time and memory at a fixed rate
     Steady(Steady),
     /// Loading a stream among millions of events, and the cost of an expected version
     Streams(Streams),
+    /// The cost of many filtered subscriptions, and the memory of idle ones and of past producers
+    Subscriptions(Subscriptions),
     /// Throughput and latency against partitions, message size, messages in flight, and backlog
     Sweep(Sweep),
 }
@@ -81,6 +87,8 @@ async fn run(arguments: &Arguments) -> Result<(), Failure> {
         Measurement::Kafka(kafka) => kafka.run(&arguments.quorate).await,
         Measurement::Memory(memory) => memory.run(&arguments.quorate).await,
         Measurement::Neighbours(neighbours) => neighbours.run(&arguments.quorate).await,
+        Measurement::Scale(scale) => scale.run(),
+        Measurement::Subscriptions(subscriptions) => subscriptions.run(&arguments.quorate).await,
         Measurement::Steady(steady) => steady.run(&arguments.quorate).await,
         Measurement::Streams(streams) => streams.run(&arguments.quorate).await,
         Measurement::Sweep(sweep) => sweep.run(&arguments.quorate).await,

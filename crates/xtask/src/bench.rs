@@ -47,6 +47,10 @@ enum Measurement {
     Streams(Rest),
     /// Time and memory of a compaction, and the latency of publishes beside it
     Compaction(Rest),
+    /// The cost of many filtered subscriptions, and the memory of idle ones and of past producers
+    Subscriptions(Rest),
+    /// A model of replacing one node of a large cluster: planning, and sending the map
+    Scale(Rest),
     /// Google's Go client against Quorate and against Google's emulator and fake, and HTTP; needs go
     Pubsub(Rest),
     /// Kafka's own load tools against Quorate and against Kafka; needs mvn
@@ -136,6 +140,8 @@ impl Bench {
             Measurement::Neighbours(rest) => ("measure", Some("neighbours"), &rest.arguments),
             Measurement::Steady(rest) => ("measure", Some("steady"), &rest.arguments),
             Measurement::Compaction(rest) => ("measure", Some("compaction"), &rest.arguments),
+            Measurement::Subscriptions(rest) => ("measure", Some("subscriptions"), &rest.arguments),
+            Measurement::Scale(rest) => ("measure", Some("scale"), &rest.arguments),
             Measurement::Streams(rest) => ("measure", Some("streams"), &rest.arguments),
             Measurement::Idle(rest) => ("measure", Some("idle"), &rest.arguments),
             Measurement::Memory(rest) => ("measure", Some("memory"), &rest.arguments),
