@@ -1,5 +1,7 @@
 //! A blob lasts exactly as long as a message names it, in whichever topic.
 
+use std::fs;
+
 use super::{assert_has_content, begin_upload, files, id_of, publish, random_file, store, stored_bytes};
 use crate::http::post;
 use crate::support::{Cluster, eventually, shell};
@@ -83,16 +85,25 @@ fn the_references_of_a_large_log_are_saved_and_keep_their_blobs_after_a_restart(
     let (early, late) = (random_file(&cluster, "early", 1_000), random_file(&cluster, "late", 1_000));
     let early_id = id_of(&publish(&cluster, "large", &early));
     cluster.line("bench pub --topic large --payload random --messages 20000 --warm-up 0s").ok();
+    // A link to nowhere refuses writes, as a full store does.
+    let link = fs::read_dir(store(&cluster)).unwrap().flatten().map(|it| it.path()).find(|it| it.is_dir()).unwrap();
+    let link = link.join("references");
+    std::os::unix::fs::symlink("missing", &link).unwrap();
     let node = restart();
+    let delete_unused = || {
+        cluster.line("topic create other").ok();
+        publish(&cluster, "other", &random_file(&cluster, "unused", 5_000));
+        cluster.line("topic delete other").ok();
+        eventually("the unused blob is deleted", || (stored_bytes(&cluster) < 3_000).then_some(()));
+    };
+    delete_unused();
+    fs::remove_file(link).unwrap();
     eventually("the references are saved", saved);
     let late_id = id_of(&publish(&cluster, "large", &late));
     drop(node);
 
     let _node = cluster.start_server(1, &["blobs.grace_ms=2s"]);
-    cluster.line("topic create other").ok();
-    publish(&cluster, "other", &random_file(&cluster, "unused", 1_000));
-    cluster.line("topic delete other").ok();
-    eventually("the unused blob is deleted", || (stored_bytes(&cluster) < 3_000).then_some(()));
+    delete_unused();
     assert_has_content(cluster.line(&format!("blob get {early_id}")), &early);
     assert_has_content(cluster.line(&format!("blob get {late_id}")), &late);
     cluster.line("topic delete large").ok();

@@ -9,6 +9,7 @@ use quorate_model::blob::BlobId;
 use quorate_model::level::UPKEEP_LEVEL;
 use quorate_model::{ClusterId, Offset, Reason, TopicId};
 use quorate_storage::StoredBatch;
+use tracing::debug;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::blobs::area::{Area, Inventory};
@@ -84,8 +85,7 @@ impl References {
         let fetch_from = |start| session.cluster.fetch_uncommitted(partition, start, deadline());
         let mut fetch = fetch_from(Start::Earliest).await?;
         let deleted = session.offsets(partition, deadline()).await?.deleted;
-        let is_outdated = self.passes >= PASSES_UNTIL_REREAD && deleted != self.deleted;
-        if self.bytes <= SMALL_LOG_BYTES || is_outdated || self.is_partial {
+        if self.bytes <= SMALL_LOG_BYTES || self.is_outdated(deleted, fetch.start) || self.is_partial {
             *self = Self { deleted, is_loaded: true, ..Self::default() };
         }
         self.passes += 1;
@@ -121,10 +121,18 @@ impl References {
         }
         let may_save = session.cluster.map.current().writable_level() >= UPKEEP_LEVEL && !self.is_partial;
         if may_save && self.bytes - self.saved_bytes > SMALL_LOG_BYTES {
-            area.save_references(partition.id, self.encode()).await?;
-            self.saved_bytes = self.bytes;
+            // A full store refuses this, and only a pass that succeeds frees space.
+            match area.save_references(partition.id, self.encode()).await {
+                Ok(()) => self.saved_bytes = self.bytes,
+                Err(error) => debug!(partition = partition.label(), why = error.message(), "references aren't saved"),
+            }
         }
         Ok(())
+    }
+
+    /// Whether it is time to look for deletions. Retention lowers their number, so it can hide new ones.
+    fn is_outdated(&self, deleted: u64, log_start: Offset) -> bool {
+        self.passes >= PASSES_UNTIL_REREAD && (deleted != self.deleted || (deleted > 0 && log_start > Offset::ZERO))
     }
 
     /// The saved result, if the log still has its last batch. A cluster that was restored from older data may have
@@ -177,6 +185,13 @@ impl References {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_large_log_is_read_again_only_if_it_may_have_new_deletions() {
+        let read_with = |deleted| References { passes: PASSES_UNTIL_REREAD, deleted, ..References::default() };
+        assert!(read_with(0).is_outdated(1, Offset::ZERO) && read_with(1).is_outdated(1, Offset::new(5)));
+        assert!(!read_with(1).is_outdated(1, Offset::ZERO) && !read_with(0).is_outdated(0, Offset::new(5)));
+    }
 
     #[test]
     fn the_saved_form_never_changes_and_damage_is_noticed() {
