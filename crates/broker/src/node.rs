@@ -36,13 +36,23 @@ pub use crate::membership::join::JoinError;
 pub use crate::net::tls::CertificateError;
 
 /// Where a node's work runs. Clients and consensus are kept apart, so that a burst of requests can't delay a
-/// heartbeat; in simulation both are the same.
+/// heartbeat; in simulation all are the same.
 #[derive(Clone, Debug)]
 pub struct Runtimes {
     /// For consensus and other nodes.
     pub consensus: Handle,
     /// For clients.
     pub requests: Handle,
+    /// For rewrites of logs, which decode whole batches without a pause.
+    pub cleanup: Handle,
+}
+
+impl Runtimes {
+    /// Runs everything on the caller's runtime.
+    #[must_use]
+    pub fn current() -> Self {
+        Self { consensus: Handle::current(), requests: Handle::current(), cleanup: Handle::current() }
+    }
 }
 
 /// Why a node didn't start. Nothing is left running.

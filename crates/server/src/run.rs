@@ -52,13 +52,19 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     }
     let consensus = runtime("quorate-consensus", config.limits.threads)?;
     let requests = runtime("quorate-front", config.limits.threads)?;
-    let runtimes = Runtimes { consensus: consensus.handle().clone(), requests: requests.handle().clone() };
+    let cleanup = runtime("quorate-cleanup", 1)?;
+    let runtimes = Runtimes {
+        cleanup: cleanup.handle().clone(),
+        consensus: consensus.handle().clone(),
+        requests: requests.handle().clone(),
+    };
     let ended = requests.block_on(run_until_told(config, runtimes, files));
     if let Some(error) = ended.as_ref().err().filter(|_| logs_to_file) {
         error!("{error}");
     }
     // Open client connections must not keep the process from exiting.
     requests.shutdown_background();
+    cleanup.shutdown_background();
     consensus.shutdown_background();
     ended
 }

@@ -27,7 +27,6 @@ use quorate_server::{Config, Node, Runtimes, StartError, SystemEnv};
 use quorate_storage::{OpenError, Storage};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::runtime::Handle;
 use tonic::transport::Channel;
 use tonic::{Code, IntoRequest, Request, Status};
 use tonic_health::pb::HealthCheckRequest;
@@ -232,7 +231,7 @@ impl Cluster {
     }
 
     async fn start_node_in(&mut self, id: u64, env: TestEnv) {
-        let runtimes = Runtimes { consensus: Handle::current(), requests: Handle::current() };
+        let runtimes = Runtimes::current();
         let node = Node::start(Arc::new(env), self.config(id, &[]), runtimes).await.unwrap();
         self.nodes.insert(id, node);
     }
@@ -243,7 +242,7 @@ impl Cluster {
     }
 
     pub async fn try_start(&self, id: u64, settings: &[&str]) -> Result<Node, StartError> {
-        let runtimes = Runtimes { consensus: Handle::current(), requests: Handle::current() };
+        let runtimes = Runtimes::current();
         let env: Arc<dyn Env> = Arc::clone(&self.env) as Arc<dyn Env>;
         Node::start(env, self.config(id, settings), runtimes).await
     }

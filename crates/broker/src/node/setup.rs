@@ -175,7 +175,8 @@ pub(super) async fn start(
     parts.background(crate::tasks::idle_producers::run(Arc::clone(&cluster)));
     let env = Arc::clone(&cluster.env);
     parts.background(RetentionTask { groups: groups.clone(), map: cluster.map.watch(), env }.run());
-    parts.background(crate::tasks::cleanup::run(Arc::clone(&cluster), config.limits.rewrite_bytes_per_second));
+    let cleanup = crate::tasks::cleanup::run(Arc::clone(&cluster), config.limits.rewrite_bytes_per_second);
+    parts.background_on(&runtimes.cleanup, cleanup);
     parts.background(crate::tasks::erasure::run(Arc::clone(&cluster)));
     parts.background(replica_moves::run(Arc::clone(&cluster), readiness.clone()));
     parts.background(crate::tasks::kafka_transactions::run(Arc::clone(&cluster)));

@@ -9,7 +9,6 @@ use std::time::Duration;
 use quorate_model::{FEATURE_LEVEL, GroupId};
 use quorate_server::{Config, Node, Runtimes, StartError};
 use quorate_storage::SimDisk;
-use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -87,7 +86,7 @@ pub(super) async fn run_node(state: Machine, stop: Stop, kept: Disks, running: R
         (state.disk.clone(), state.config.clone(), state.level, Arc::clone(&state.clock_off_s), state.rewrites)
     };
     let data_dir = config.node.data_dir.display().to_string();
-    let runtimes = Runtimes { consensus: Handle::current(), requests: Handle::current() };
+    let runtimes = Runtimes::current();
     let node = loop {
         let env = SimEnv::new(disk.clone(), level, Arc::clone(&clock_off_s));
         match Node::start(Arc::new(env), config.clone(), runtimes.clone()).await {
@@ -124,7 +123,7 @@ pub(super) async fn run_node(state: Machine, stop: Stop, kept: Disks, running: R
 /// Starts a node with its old configuration and an empty disk. It must neither join its cluster, whose members know
 /// another disk, nor bootstrap a new one of the same name.
 async fn run_outdated(disk: SimDisk, config: Config) -> Result<(), String> {
-    let runtimes = Runtimes { consensus: Handle::current(), requests: Handle::current() };
+    let runtimes = Runtimes::current();
     let env = SimEnv::new(disk, FEATURE_LEVEL, Arc::default());
     let Ok(node) = Node::start(Arc::new(env), config, runtimes).await else {
         return Ok(());
