@@ -52,13 +52,19 @@ fn state_memory_and_work_after_twelve_months_are_those_after_two() {
                 scenario.world(SimWorld::forget_checked_entries).await;
                 let now = scenario.footprint(1).await;
                 let work = now.disk_operations - std::mem::replace(&mut operations, now.disk_operations);
-                months.push([now.state_bytes, now.disk_bytes, HEAP_BYTES.get().unsigned_abs(), work]);
+                // The state lists the keys of the last 32,768 saga messages in 5 bytes each, and that list isn't full.
+                let keys = scenario.client.topics().get("shop.sagas").await.unwrap().partition_status[0].end_offset;
+                months.push([now.state_bytes - 5 * keys, now.disk_bytes, HEAP_BYTES.get().unsigned_abs(), work]);
             }
         }
         bus.stop().await;
         println!("state, disk, heap and disk operations by month: {months:?}");
-        for (what, (early, late)) in ["state", "disk", "heap", "work"].iter().zip(months[1].iter().zip(months[11])) {
-            assert!(late * 5 <= early * 6, "the {what} has grown from {early} to {late}");
+        // The disk also has that list, and the metadata's log, which is still too short for its first trim.
+        let limits = [("state", 120), ("disk", 200), ("heap", 120), ("work", 120)];
+        for (at, (what, percent)) in limits.into_iter().enumerate() {
+            // Trims and checkpoints follow a cycle of two months.
+            let [early, late] = [1, 10].map(|month| months[month][at].max(months[month + 1][at]));
+            assert!(late * 100 <= early * percent, "the {what} has grown from {early} to {late}");
         }
     });
 }

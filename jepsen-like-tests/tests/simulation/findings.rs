@@ -65,14 +65,14 @@ impl Scenario {
         subscriber
     }
 
-    /// Adds 99 subscriptions, which take their shares of the partition's limits.
-    async fn crowd(&self, topic: &str) {
+    /// Adds subscriptions, which take their shares of the partition's limits. Up to ten lend nothing.
+    async fn crowd(&self, topic: &str, count: u32) {
         let add = async |number| {
             let name = format!("idle-{number}");
             self.client.subscriptions().create(SubscriptionSpec::named(&name, topic)).await?;
             self.client.subscriptions().seek(name, Start::Latest).await
         };
-        try_join_all((1..100).map(add)).await.unwrap();
+        try_join_all((0..count).map(add)).await.unwrap();
     }
 
     async fn send_dead_letters(&self, name: &str, replicas: u32) {
@@ -148,10 +148,10 @@ fn backlogs_are_explained_and_their_remedies_work() {
 #[test]
 fn the_limit_of_unsettled_messages_is_named() {
     simulate(10, |it| async move {
-        it.filled("tasks", 1_400).await;
-        it.crowd("tasks").await;
-        let subscriber = it.fail("tasks", 400).await;
-        it.sees(Rule::UnsettledLimit, "limit of 400 messages", "fix the failing messages").await;
+        it.filled("tasks", 4_400).await;
+        it.crowd("tasks", 10).await;
+        let subscriber = it.fail("tasks", 3_636).await;
+        it.sees(Rule::UnsettledLimit, "limit of 3636 messages", "fix the failing messages").await;
         subscriber.close(SECOND).await;
         it.finish(Rule::UnsettledLimit, "tasks").await;
     });
@@ -164,10 +164,10 @@ fn the_limit_of_gaps_is_named() {
         let spec = SubscriptionSpec { ordered: true, ..SubscriptionSpec::named("tasks", "tasks") };
         it.client.subscriptions().create(spec).await.unwrap();
         let pair = || [Message::new("").ordering_key("stuck"), Message::new("")];
-        it.publish("tasks", (0..800).flat_map(|_| pair()).collect()).await;
-        it.crowd("tasks").await;
+        it.publish("tasks", (0..6_000).flat_map(|_| pair()).collect()).await;
+        it.crowd("tasks", 10).await;
         it.fail("tasks", 1).await.close(SECOND).await;
-        tokio::join!(it.finish(Rule::GapLimit, "tasks"), it.sees(Rule::GapLimit, "limit of 600", "fix the failing"));
+        tokio::join!(it.finish(Rule::GapLimit, "tasks"), it.sees(Rule::GapLimit, "limit of 5454", "fix the failing"));
     });
 }
 
@@ -175,7 +175,7 @@ fn the_limit_of_gaps_is_named() {
 fn dead_letters_and_their_limit_are_named_and_no_advice_touches_the_redrive() {
     simulate(10, |it| async move {
         it.filled("tasks", 12).await;
-        it.crowd("tasks").await;
+        it.crowd("tasks", 99).await;
         it.send_dead_letters("tasks", 1).await;
         let node = it.leader("dead").await;
         it.world(move |world| world.kill(node)).await;

@@ -30,7 +30,8 @@ async fn subscribe(scenario: &Scenario) -> (Received, JoinSet<()>) {
         let (mut subscriber, received) =
             (scenario.client.subscriber(format!("s{number}")).build().await.unwrap(), received.clone());
         subscribers.spawn(async move {
-            while let Some(Ok(delivery)) = subscriber.next().await {
+            while let Some(delivery) = subscriber.next().await {
+                let delivery = delivery.unwrap();
                 received.lock().unwrap().insert((number, delivery.message.offset));
                 let _ = delivery.ack().await;
             }
@@ -57,7 +58,8 @@ fn addressed(offsets: std::ops::Range<u64>) -> BTreeSet<(u64, u64)> {
 /// Checks that each subscription has counted every message once, and has no backlog.
 async fn assert_counted(scenario: &Scenario, messages: u64) {
     sleep(15 * SECOND).await;
-    for details in scenario.client.subscriptions().describe_all().await.unwrap() {
+    for number in 0..SUBSCRIPTIONS {
+        let details = scenario.client.subscriptions().describe(format!("s{number}")).await.unwrap();
         let (numbers, name) = (details.subscription.numbers(), &details.subscription.name);
         let counts = [numbers.acknowledged_total, details.skipped[&0].filtered, numbers.backlog_messages];
         assert_eq!(counts, [messages / SUBSCRIPTIONS, messages - messages / SUBSCRIPTIONS, 0], "{name}");
@@ -69,13 +71,16 @@ fn subscriptions_that_skip_a_message_share_their_log_entries() {
     simulate(10, async |scenario| {
         let (received, _subscribers) = subscribe(&scenario).await;
         let before = scenario.footprint(1).await.entries;
-        publish(&scenario, 0..120, |_, message| message).await;
+        for offset in 0..40 {
+            publish(&scenario, offset..offset + 1, |_, message| message).await;
+            sleep(SECOND).await;
+        }
         sleep(3 * SECOND).await;
-        assert_eq!(*received.lock().unwrap(), addressed(0..120), "a message was skipped");
-        // An append and an acknowledgement for each message, and one entry a second for all skips.
+        assert_eq!(*received.lock().unwrap(), addressed(0..40), "a message was skipped");
+        // Without sharing, each of the 40 subscriptions would write an entry for each message.
         let entries = scenario.footprint(1).await.entries - before;
-        assert!(entries < 2 * 120 + 60, "{entries} entries");
-        assert_counted(&scenario, 120).await;
+        assert!(entries < 8 * 40, "{entries} entries");
+        assert_counted(&scenario, 40).await;
     });
 }
 
@@ -92,6 +97,10 @@ fn idle_subscriptions_miss_nothing_with_priorities_delays_and_a_failover() {
         let leader = scenario.leader("events").await;
         scenario.world(move |world| world.kill(leader)).await;
         publish(&scenario, 55..120, change).await;
+        // Subscribers that were connected to the dead node return one after another.
+        while received.lock().unwrap().len() < 120 {
+            sleep(SECOND).await;
+        }
         assert_counted(&scenario, 120).await;
         assert_eq!(*received.lock().unwrap(), addressed(0..120));
     });
