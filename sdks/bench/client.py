@@ -1,12 +1,13 @@
-"""One round with the Python SDK or with nats-py: `client.py BROKER SERVERS NAME COUNT`. See compare.py."""
+"""One round with the Python SDK or with nats-py: `client.py BROKER SERVERS NAME COUNT LOAD`. See compare.py."""
 
 import asyncio
 import json
 import os
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 
 import nats
 import nats.errors
@@ -14,6 +15,7 @@ import quorate
 
 MESSAGE_BYTES = 1024
 IN_FLIGHT = 1_000
+TASKS = 256
 PAYLOADS = [os.urandom(MESSAGE_BYTES) for _ in range(IN_FLIGHT)]
 START_SECONDS = 60
 
@@ -27,9 +29,25 @@ def measure(step: str) -> Iterator[None]:
     results[step] = {"seconds": time.perf_counter() - began, "cpu_seconds": time.process_time() - cpu}
 
 
-async def with_quorate(servers: str, name: str, count: int) -> None:
+async def measure_tasks(count: int, publish: Callable[[bytes], Awaitable[object]]) -> None:
+    numbers = iter(range(count))
+
+    async def task() -> None:
+        for number in numbers:
+            await publish(PAYLOADS[number % IN_FLIGHT])
+
+    await publish(b"")
+    with measure("256 tasks"):
+        await asyncio.gather(*(task() for _ in range(TASKS)))
+
+
+async def with_quorate(servers: str, name: str, count: int, load: str) -> None:
     async with quorate.AsyncClient(servers) as client:
         await client.topics.create(name, replication_factor=3)
+        if load == "tasks":
+            await measure_tasks(count, client.publisher(name).publish)
+            await client.topics.delete(name)
+            return
         # The buffer counts 32 bytes more for each message.
         publisher = client.publisher(name, buffer_bytes=IN_FLIGHT * (MESSAGE_BYTES + 32))
         await publisher.publish(b"")
@@ -53,7 +71,7 @@ async def with_quorate(servers: str, name: str, count: int) -> None:
         await client.topics.delete(name)
 
 
-async def with_nats(servers: str, name: str, count: int) -> None:
+async def with_nats(servers: str, name: str, count: int, load: str) -> None:
     connection = await nats.connect(servers.split(",")[0])
     stream = connection.jetstream(timeout=2)
     deadline = time.monotonic() + START_SECONDS
@@ -72,6 +90,11 @@ async def with_nats(servers: str, name: str, count: int) -> None:
     assert info.cluster and info.cluster.leader
     connection = await nats.connect(servers.split(",")[int(info.cluster.leader.removeprefix("n"))])
     stream = connection.jetstream(publish_async_max_pending=IN_FLIGHT)
+    if load == "tasks":
+        await measure_tasks(count, partial(stream.publish, name))
+        await stream.delete_stream(name)
+        await connection.close()
+        return
     subscription = await stream.pull_subscribe(name, durable=name)
     with measure("publish"):
         for number in range(count):
@@ -93,5 +116,5 @@ async def with_nats(servers: str, name: str, count: int) -> None:
 
 if __name__ == "__main__":
     run = {"quorate": with_quorate, "nats": with_nats}[sys.argv[1]]
-    asyncio.run(run(sys.argv[2], sys.argv[3], int(sys.argv[4])))
+    asyncio.run(run(sys.argv[2], sys.argv[3], int(sys.argv[4]), sys.argv[5]))
     print(json.dumps(results))

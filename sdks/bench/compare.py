@@ -1,7 +1,8 @@
 """Starts three nodes of each broker, runs the clients in interleaved rounds, and prints a table of medians.
 
-In a round, a client publishes random messages of 1 KiB to a new partition or stream with three replicas, with 1,000 in
-flight. Then it consumes and acknowledges them. It prints the seconds and the processor seconds of both steps.
+In a round, a client publishes random messages of 1 KiB to a new partition or stream with three replicas. In the load
+`pipelined` it has 1,000 in flight, and then consumes and acknowledges them. In the load `tasks`, 256 tasks each await
+one publish at a time. The client prints the seconds and the processor seconds of each step.
 """
 
 import argparse
@@ -22,7 +23,10 @@ from statistics import median
 from quorate.testing import DevCluster
 
 BROKERS = ("quorate", "nats")
-STEPS = ("publish", "consume")
+STEPS = {"pipelined": ("publish", "consume"), "tasks": ("256 tasks",)}
+
+# By step, its `seconds` and `cpu_seconds`.
+Round = dict[str, dict[str, float]]
 
 
 def free_addresses(count: int) -> list[str]:
@@ -48,6 +52,21 @@ def nats_cluster(binary: str) -> Iterator[list[str]]:
         yield addresses[:3]
 
 
+def client_round(command: list[str], broker: str, servers: list[str], name: str, count: int, load: str) -> Round:
+    arguments = [broker, ",".join(servers), name, str(count), load]
+    result: Round = json.loads(subprocess.check_output([*command, *arguments], timeout=300))
+    return result
+
+
+def rust_round(cluster: DevCluster, count: int) -> Round:
+    """Runs the load `tasks` with `quorate bench pub`, which uses the Rust SDK."""
+    load = "--partitions 1 --replication-factor 3 --in-flight 256 --size 1024 --payload random --warm-up 0s"
+    result = json.loads(cluster.cli("bench", "pub", *load.split(), "--messages", str(count), "--output", "json"))
+    if result["published"] != count:
+        sys.exit(f"`quorate bench pub` published {result['published']} of {count} messages: {result['errors']}")
+    return {"256 tasks": {"seconds": result["seconds"], "cpu_seconds": result["client_cpu_seconds"]}}
+
+
 def row(title: str, count: int, results: list[list[dict[str, float]]]) -> str:
     """Formats the rounds of one step. `results` has those of Quorate, and then those of NATS."""
     rates = [[count / it["seconds"] for it in rounds] for rounds in results]
@@ -63,6 +82,8 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5, help="default: 5")
     parser.add_argument("--python-messages", type=int, default=20_000, help="per round; 0 skips Python")
     parser.add_argument("--go-messages", type=int, default=60_000, help="per round; 0 skips Go")
+    parser.add_argument("--rust-messages", type=int, default=60_000, help="per round of `tasks`; 0 skips Rust")
+    parser.add_argument("--load", choices=list(STEPS), help="default: both")
     options = parser.parse_args()
     if not (nats := shutil.which(os.environ.get("NATS_SERVER") or "nats-server")):
         sys.exit("put nats-server in PATH, or set NATS_SERVER")
@@ -70,24 +91,36 @@ def main() -> None:
     clients = {
         "Python": ([sys.executable, str(Path(__file__).with_name("client.py"))], options.python_messages),
         "Go": ([options.go_client], options.go_messages),
+        # Only NATS gets this command.
+        "Rust": ([options.go_client], options.rust_messages),
     }
-    clients = {language: client for language, client in clients.items() if client[1]}
+    loads = [options.load] if options.load else list(STEPS)
+    cases = [
+        (load, language, command, count)
+        for load in loads
+        for language, (command, count) in clients.items()
+        if count and (language != "Rust" or load == "tasks")
+    ]
     results = defaultdict(list)
     with nats_cluster(nats) as nats_servers, DevCluster(nodes=3) as cluster:
         servers = {"quorate": cluster.servers, "nats": nats_servers}
         for number in range(options.rounds):
-            for language, (command, count) in clients.items():
+            for load, language, command, count in cases:
+                name = f"{language.lower()}-{load}-{number}"
                 for broker in BROKERS[:: -1 if number % 2 else 1]:
-                    arguments = [broker, ",".join(servers[broker]), f"{language.lower()}-{number}", str(count)]
-                    output = subprocess.run([*command, *arguments], stdout=subprocess.PIPE, check=True, timeout=300)
-                    results[language, broker].append(json.loads(output.stdout))
+                    if (language, broker) == ("Rust", "quorate"):
+                        result = rust_round(cluster, count)
+                    else:
+                        result = client_round(command, broker, servers[broker], name, count, load)
+                    results[load, language, broker].append(result)
     print(subprocess.check_output([nats, "--version"], text=True))
     print("| client | Quorate, messages/s | NATS, messages/s | Quorate / NATS | Quorate, µs | NATS, µs |")
     print("|---|---|---|---|---|---|")
-    for language, (_, count) in clients.items():
-        for step in STEPS:
-            rounds = [[result[step] for result in results[language, broker]] for broker in BROKERS]
-            print(row(f"{language}, {step}", count, rounds))
+    for load, language, _, count in cases:
+        title = "Rust (beside nats.go)" if language == "Rust" else language
+        for step in STEPS[load]:
+            rounds = [[result[step] for result in results[load, language, broker]] for broker in BROKERS]
+            print(row(f"{title}, {step}", count, rounds))
 
 
 if __name__ == "__main__":

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Measures the Python and Go SDKs beside nats-py and nats.go. `run.sh --help` lists the options.
+# Measures the Python, Go and Rust SDKs beside nats-py and nats.go. `run.sh --help` lists the options.
 #
 #   QUORATE_BIN=path/to/quorate [NATS_SERVER=path/to/nats-server] run.sh
 set -eu

@@ -1,4 +1,4 @@
-// This program runs one round with the Go SDK or with nats.go. Its arguments are BROKER SERVERS NAME COUNT. See
+// This program runs one round with the Go SDK or with nats.go. Its arguments are BROKER SERVERS NAME COUNT LOAD. See
 // ../compare.py.
 package main
 
@@ -10,6 +10,7 @@ import (
 	"os"
 	"strconv"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -23,6 +24,7 @@ import (
 const (
 	messageBytes = 1024
 	inFlight     = 1000
+	tasks        = 256
 	startTimeout = time.Minute
 )
 
@@ -34,8 +36,8 @@ var (
 
 func main() {
 	rand.Read(random)
-	run := map[string]func(string, string, int){"quorate": withQuorate, "nats": withNATS}[os.Args[1]]
-	run(os.Args[2], os.Args[3], must(strconv.Atoi(os.Args[4])))
+	run := map[string]func(string, string, int, string){"quorate": withQuorate, "nats": withNATS}[os.Args[1]]
+	run(os.Args[2], os.Args[3], must(strconv.Atoi(os.Args[4])), os.Args[5])
 	check(json.NewEncoder(os.Stdout).Encode(results))
 }
 
@@ -66,10 +68,32 @@ func measure(step string, work func()) {
 	}
 }
 
-func withQuorate(servers, name string, count int) {
+func measureTasks(count int, publish func(data []byte)) {
+	publish(nil)
+	measure("256 tasks", func() {
+		var started atomic.Int64
+		var running sync.WaitGroup
+		for range tasks {
+			running.Go(func() {
+				for number := int(started.Add(1)); number <= count; number = int(started.Add(1)) {
+					publish(payload(number))
+				}
+			})
+		}
+		running.Wait()
+	})
+}
+
+func withQuorate(servers, name string, count int, load string) {
 	client := must(quorate.Connect(ctx, servers))
 	defer client.Close()
 	must(client.CreateTopic(ctx, name, quorate.WithReplicas(3)))
+	if load == "tasks" {
+		publisher := must(client.NewPublisher(ctx, name))
+		measureTasks(count, func(data []byte) { must(publisher.Publish(ctx, quorate.Message{Data: data})) })
+		check(client.DeleteTopic(ctx, name))
+		return
+	}
 	// The buffer counts 128 bytes more for each message.
 	publisher := must(client.NewPublisher(ctx, name, quorate.WithBufferBytes(inFlight*(messageBytes+128))))
 	must(publisher.Publish(ctx, quorate.Message{}))
@@ -110,13 +134,18 @@ func createStream(addresses []string, name string) string {
 	}
 }
 
-func withNATS(servers, name string, count int) {
+func withNATS(servers, name string, count int, load string) {
 	// Connects to the stream's leader, as Quorate's SDK does.
 	connection := must(nats.Connect(createStream(strings.Split(servers, ","), name)))
 	defer connection.Close()
 	failed := func(_ jetstream.JetStream, _ *nats.Msg, err error) { log.Fatal(err) }
 	js := must(jetstream.New(connection,
 		jetstream.WithPublishAsyncMaxPending(inFlight), jetstream.WithPublishAsyncErrHandler(failed)))
+	if load == "tasks" {
+		measureTasks(count, func(data []byte) { must(js.Publish(ctx, name, data)) })
+		check(js.DeleteStream(ctx, name))
+		return
+	}
 	consumer := must(js.CreateConsumer(ctx, name, jetstream.ConsumerConfig{Durable: name, MaxAckPending: inFlight}))
 	measure("publish", func() {
 		for number := range count {
