@@ -4,7 +4,8 @@ package quorate
 const pausedKeysMax = 10_000
 
 // PauseKeysOnFailure keeps an ordering key free of gaps. Once one of its messages has failed, its queued and later
-// ones fail with [ErrKeyPaused], until [Publisher.ResumeKeys]. Beyond 10,000 paused keys, all keys are paused.
+// ones fail with [ErrKeyPaused], until [Publisher.ResumeKeys]. Beyond 10,000 paused keys, all keys are paused. A key
+// has only one message with a DeduplicationID in flight.
 func PauseKeysOnFailure() PublisherOption { return func(s *publisherSettings) { s.pausesKeys = true } }
 
 // ResumeKeys accepts messages with these ordering keys again. Without arguments it resumes all keys, which is the only

@@ -144,7 +144,7 @@ func (q *partitionQueue) cut() (messages []*queuedMessage, lingerUntil time.Time
 	}
 	count, bytes := 1, first.bytes
 	if isUnary && p.pausesKeys {
-		countMax = countWithRisingDelays(q.waiting[:min(len(q.waiting), countMax)])
+		countMax = countWithDistinctKeys(q.waiting[:min(len(q.waiting), countMax)])
 	}
 	for _, m := range q.waiting[1:min(len(q.waiting), countMax)] {
 		isLate := m.acceptedAt.Sub(first.acceptedAt) > batchSpan
@@ -272,7 +272,7 @@ func (q *partitionQueue) answered(first *pendingBatch) {
 	q.lastError = err
 	q.isFailing.Store(true)
 	router.learn(q.route.node, q.partition, err)
-	if q.refuseDelayed(err) {
+	if q.removeRefused(err) {
 		return
 	}
 	isOutOfSequence := err.Reason == ErrSequenceGap || err.Reason == ErrUnknownProducer

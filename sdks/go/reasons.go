@@ -77,6 +77,7 @@ const (
 	ErrSagaBusy                 Reason = "SAGA_BUSY"
 	ErrSagaConflict             Reason = "SAGA_CONFLICT"
 	ErrSagaNotFound             Reason = "SAGA_NOT_FOUND"
+	ErrSchemaIncompatible       Reason = "SCHEMA_INCOMPATIBLE"
 	ErrSchemaViolation          Reason = "SCHEMA_VIOLATION"
 	ErrSequenceConflict         Reason = "SEQUENCE_CONFLICT"
 	ErrSequenceGap              Reason = "SEQUENCE_GAP"
@@ -188,6 +189,7 @@ var executedByReason = map[Reason]Executed{
 	ErrSagaBusy:                 NotExecuted,
 	ErrSagaConflict:             NotExecuted,
 	ErrSagaNotFound:             NotExecuted,
+	ErrSchemaIncompatible:       NotExecuted,
 	ErrSchemaViolation:          NotExecuted,
 	ErrSequenceConflict:         NotExecuted,
 	ErrSequenceGap:              NotExecuted,

@@ -146,7 +146,9 @@ type Key struct {
 	// A prefix of the secret's hash. Distinguishes the secrets of one key.
 	Fingerprint string `protobuf:"bytes,2,opt,name=fingerprint,proto3" json:"fingerprint,omitempty"`
 	// Milliseconds since 1970.
-	CreatedMs     uint64 `protobuf:"varint,3,opt,name=created_ms,json=createdMs,proto3" json:"created_ms,omitempty"`
+	CreatedMs uint64 `protobuf:"varint,3,opt,name=created_ms,json=createdMs,proto3" json:"created_ms,omitempty"`
+	// Not empty: the secret is the password of this SCRAM user.
+	ScramUser     string `protobuf:"bytes,4,opt,name=scram_user,json=scramUser,proto3" json:"scram_user,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -200,6 +202,13 @@ func (x *Key) GetCreatedMs() uint64 {
 		return x.CreatedMs
 	}
 	return 0
+}
+
+func (x *Key) GetScramUser() string {
+	if x != nil {
+		return x.ScramUser
+	}
+	return ""
 }
 
 type GetAccessRequest struct {
@@ -728,6 +737,113 @@ func (x *CreateKeyResponse) GetSecret() string {
 	return ""
 }
 
+type SetPasswordRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key, which is created if it doesn't exist. The user has the grants and quotas of the caller `key:NAME`.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// At most 255 bytes. Empty: `name`. Needs `access.grant` on this name too.
+	User string `protobuf:"bytes,2,opt,name=user,proto3" json:"user,omitempty"`
+	// 1 to 1,024 bytes. Only salted hashes are stored.
+	Password      string `protobuf:"bytes,3,opt,name=password,proto3" json:"password,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetPasswordRequest) Reset() {
+	*x = SetPasswordRequest{}
+	mi := &file_quorate_v1_access_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetPasswordRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetPasswordRequest) ProtoMessage() {}
+
+func (x *SetPasswordRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_access_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetPasswordRequest.ProtoReflect.Descriptor instead.
+func (*SetPasswordRequest) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_access_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *SetPasswordRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *SetPasswordRequest) GetUser() string {
+	if x != nil {
+		return x.User
+	}
+	return ""
+}
+
+func (x *SetPasswordRequest) GetPassword() string {
+	if x != nil {
+		return x.Password
+	}
+	return ""
+}
+
+type SetPasswordResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Key           *Key                   `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetPasswordResponse) Reset() {
+	*x = SetPasswordResponse{}
+	mi := &file_quorate_v1_access_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetPasswordResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetPasswordResponse) ProtoMessage() {}
+
+func (x *SetPasswordResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_access_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetPasswordResponse.ProtoReflect.Descriptor instead.
+func (*SetPasswordResponse) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_access_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *SetPasswordResponse) GetKey() *Key {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
 type RevokeKeyRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -739,7 +855,7 @@ type RevokeKeyRequest struct {
 
 func (x *RevokeKeyRequest) Reset() {
 	*x = RevokeKeyRequest{}
-	mi := &file_quorate_v1_access_proto_msgTypes[11]
+	mi := &file_quorate_v1_access_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -751,7 +867,7 @@ func (x *RevokeKeyRequest) String() string {
 func (*RevokeKeyRequest) ProtoMessage() {}
 
 func (x *RevokeKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_access_proto_msgTypes[11]
+	mi := &file_quorate_v1_access_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -764,7 +880,7 @@ func (x *RevokeKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeKeyRequest.ProtoReflect.Descriptor instead.
 func (*RevokeKeyRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_access_proto_rawDescGZIP(), []int{11}
+	return file_quorate_v1_access_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *RevokeKeyRequest) GetName() string {
@@ -789,7 +905,7 @@ type RevokeKeyResponse struct {
 
 func (x *RevokeKeyResponse) Reset() {
 	*x = RevokeKeyResponse{}
-	mi := &file_quorate_v1_access_proto_msgTypes[12]
+	mi := &file_quorate_v1_access_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -801,7 +917,7 @@ func (x *RevokeKeyResponse) String() string {
 func (*RevokeKeyResponse) ProtoMessage() {}
 
 func (x *RevokeKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_access_proto_msgTypes[12]
+	mi := &file_quorate_v1_access_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -814,7 +930,7 @@ func (x *RevokeKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeKeyResponse.ProtoReflect.Descriptor instead.
 func (*RevokeKeyResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_access_proto_rawDescGZIP(), []int{12}
+	return file_quorate_v1_access_proto_rawDescGZIP(), []int{14}
 }
 
 type GrantRoleRequest struct {
@@ -826,7 +942,7 @@ type GrantRoleRequest struct {
 
 func (x *GrantRoleRequest) Reset() {
 	*x = GrantRoleRequest{}
-	mi := &file_quorate_v1_access_proto_msgTypes[13]
+	mi := &file_quorate_v1_access_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -838,7 +954,7 @@ func (x *GrantRoleRequest) String() string {
 func (*GrantRoleRequest) ProtoMessage() {}
 
 func (x *GrantRoleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_access_proto_msgTypes[13]
+	mi := &file_quorate_v1_access_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -851,7 +967,7 @@ func (x *GrantRoleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantRoleRequest.ProtoReflect.Descriptor instead.
 func (*GrantRoleRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_access_proto_rawDescGZIP(), []int{13}
+	return file_quorate_v1_access_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *GrantRoleRequest) GetGrant() *Grant {
@@ -869,7 +985,7 @@ type GrantRoleResponse struct {
 
 func (x *GrantRoleResponse) Reset() {
 	*x = GrantRoleResponse{}
-	mi := &file_quorate_v1_access_proto_msgTypes[14]
+	mi := &file_quorate_v1_access_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -881,7 +997,7 @@ func (x *GrantRoleResponse) String() string {
 func (*GrantRoleResponse) ProtoMessage() {}
 
 func (x *GrantRoleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_access_proto_msgTypes[14]
+	mi := &file_quorate_v1_access_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -894,7 +1010,7 @@ func (x *GrantRoleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantRoleResponse.ProtoReflect.Descriptor instead.
 func (*GrantRoleResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_access_proto_rawDescGZIP(), []int{14}
+	return file_quorate_v1_access_proto_rawDescGZIP(), []int{16}
 }
 
 type RevokeRoleRequest struct {
@@ -910,7 +1026,7 @@ type RevokeRoleRequest struct {
 
 func (x *RevokeRoleRequest) Reset() {
 	*x = RevokeRoleRequest{}
-	mi := &file_quorate_v1_access_proto_msgTypes[15]
+	mi := &file_quorate_v1_access_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -922,7 +1038,7 @@ func (x *RevokeRoleRequest) String() string {
 func (*RevokeRoleRequest) ProtoMessage() {}
 
 func (x *RevokeRoleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_access_proto_msgTypes[15]
+	mi := &file_quorate_v1_access_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -935,7 +1051,7 @@ func (x *RevokeRoleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeRoleRequest.ProtoReflect.Descriptor instead.
 func (*RevokeRoleRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_access_proto_rawDescGZIP(), []int{15}
+	return file_quorate_v1_access_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *RevokeRoleRequest) GetCaller() string {
@@ -967,7 +1083,7 @@ type RevokeRoleResponse struct {
 
 func (x *RevokeRoleResponse) Reset() {
 	*x = RevokeRoleResponse{}
-	mi := &file_quorate_v1_access_proto_msgTypes[16]
+	mi := &file_quorate_v1_access_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -979,7 +1095,7 @@ func (x *RevokeRoleResponse) String() string {
 func (*RevokeRoleResponse) ProtoMessage() {}
 
 func (x *RevokeRoleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_access_proto_msgTypes[16]
+	mi := &file_quorate_v1_access_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -992,7 +1108,7 @@ func (x *RevokeRoleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeRoleResponse.ProtoReflect.Descriptor instead.
 func (*RevokeRoleResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_access_proto_rawDescGZIP(), []int{16}
+	return file_quorate_v1_access_proto_rawDescGZIP(), []int{18}
 }
 
 type CreateInvitationRequest struct {
@@ -1005,7 +1121,7 @@ type CreateInvitationRequest struct {
 
 func (x *CreateInvitationRequest) Reset() {
 	*x = CreateInvitationRequest{}
-	mi := &file_quorate_v1_access_proto_msgTypes[17]
+	mi := &file_quorate_v1_access_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1017,7 +1133,7 @@ func (x *CreateInvitationRequest) String() string {
 func (*CreateInvitationRequest) ProtoMessage() {}
 
 func (x *CreateInvitationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_access_proto_msgTypes[17]
+	mi := &file_quorate_v1_access_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1030,7 +1146,7 @@ func (x *CreateInvitationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateInvitationRequest.ProtoReflect.Descriptor instead.
 func (*CreateInvitationRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_access_proto_rawDescGZIP(), []int{17}
+	return file_quorate_v1_access_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *CreateInvitationRequest) GetValidMs() uint64 {
@@ -1050,7 +1166,7 @@ type CreateInvitationResponse struct {
 
 func (x *CreateInvitationResponse) Reset() {
 	*x = CreateInvitationResponse{}
-	mi := &file_quorate_v1_access_proto_msgTypes[18]
+	mi := &file_quorate_v1_access_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1062,7 +1178,7 @@ func (x *CreateInvitationResponse) String() string {
 func (*CreateInvitationResponse) ProtoMessage() {}
 
 func (x *CreateInvitationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_access_proto_msgTypes[18]
+	mi := &file_quorate_v1_access_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1075,7 +1191,7 @@ func (x *CreateInvitationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateInvitationResponse.ProtoReflect.Descriptor instead.
 func (*CreateInvitationResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_access_proto_rawDescGZIP(), []int{18}
+	return file_quorate_v1_access_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *CreateInvitationResponse) GetInvitation() string {
@@ -1096,7 +1212,7 @@ type RotateAuthorityRequest struct {
 
 func (x *RotateAuthorityRequest) Reset() {
 	*x = RotateAuthorityRequest{}
-	mi := &file_quorate_v1_access_proto_msgTypes[19]
+	mi := &file_quorate_v1_access_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1108,7 +1224,7 @@ func (x *RotateAuthorityRequest) String() string {
 func (*RotateAuthorityRequest) ProtoMessage() {}
 
 func (x *RotateAuthorityRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_access_proto_msgTypes[19]
+	mi := &file_quorate_v1_access_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1121,7 +1237,7 @@ func (x *RotateAuthorityRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateAuthorityRequest.ProtoReflect.Descriptor instead.
 func (*RotateAuthorityRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_access_proto_rawDescGZIP(), []int{19}
+	return file_quorate_v1_access_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *RotateAuthorityRequest) GetFinish() bool {
@@ -1141,7 +1257,7 @@ type RotateAuthorityResponse struct {
 
 func (x *RotateAuthorityResponse) Reset() {
 	*x = RotateAuthorityResponse{}
-	mi := &file_quorate_v1_access_proto_msgTypes[20]
+	mi := &file_quorate_v1_access_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1153,7 +1269,7 @@ func (x *RotateAuthorityResponse) String() string {
 func (*RotateAuthorityResponse) ProtoMessage() {}
 
 func (x *RotateAuthorityResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_access_proto_msgTypes[20]
+	mi := &file_quorate_v1_access_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1166,7 +1282,7 @@ func (x *RotateAuthorityResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateAuthorityResponse.ProtoReflect.Descriptor instead.
 func (*RotateAuthorityResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_access_proto_rawDescGZIP(), []int{20}
+	return file_quorate_v1_access_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *RotateAuthorityResponse) GetAuthority() string {
@@ -1184,7 +1300,7 @@ type WhoAmIRequest struct {
 
 func (x *WhoAmIRequest) Reset() {
 	*x = WhoAmIRequest{}
-	mi := &file_quorate_v1_access_proto_msgTypes[21]
+	mi := &file_quorate_v1_access_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1196,7 +1312,7 @@ func (x *WhoAmIRequest) String() string {
 func (*WhoAmIRequest) ProtoMessage() {}
 
 func (x *WhoAmIRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_access_proto_msgTypes[21]
+	mi := &file_quorate_v1_access_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1209,7 +1325,7 @@ func (x *WhoAmIRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WhoAmIRequest.ProtoReflect.Descriptor instead.
 func (*WhoAmIRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_access_proto_rawDescGZIP(), []int{21}
+	return file_quorate_v1_access_proto_rawDescGZIP(), []int{23}
 }
 
 type WhoAmIResponse struct {
@@ -1224,7 +1340,7 @@ type WhoAmIResponse struct {
 
 func (x *WhoAmIResponse) Reset() {
 	*x = WhoAmIResponse{}
-	mi := &file_quorate_v1_access_proto_msgTypes[22]
+	mi := &file_quorate_v1_access_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1236,7 +1352,7 @@ func (x *WhoAmIResponse) String() string {
 func (*WhoAmIResponse) ProtoMessage() {}
 
 func (x *WhoAmIResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_access_proto_msgTypes[22]
+	mi := &file_quorate_v1_access_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1249,7 +1365,7 @@ func (x *WhoAmIResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WhoAmIResponse.ProtoReflect.Descriptor instead.
 func (*WhoAmIResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_access_proto_rawDescGZIP(), []int{22}
+	return file_quorate_v1_access_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *WhoAmIResponse) GetCaller() string {
@@ -1287,7 +1403,7 @@ type TestPermissionRequest struct {
 
 func (x *TestPermissionRequest) Reset() {
 	*x = TestPermissionRequest{}
-	mi := &file_quorate_v1_access_proto_msgTypes[23]
+	mi := &file_quorate_v1_access_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1299,7 +1415,7 @@ func (x *TestPermissionRequest) String() string {
 func (*TestPermissionRequest) ProtoMessage() {}
 
 func (x *TestPermissionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_access_proto_msgTypes[23]
+	mi := &file_quorate_v1_access_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1312,7 +1428,7 @@ func (x *TestPermissionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TestPermissionRequest.ProtoReflect.Descriptor instead.
 func (*TestPermissionRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_access_proto_rawDescGZIP(), []int{23}
+	return file_quorate_v1_access_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *TestPermissionRequest) GetCaller() string {
@@ -1346,7 +1462,7 @@ type TestPermissionResponse struct {
 
 func (x *TestPermissionResponse) Reset() {
 	*x = TestPermissionResponse{}
-	mi := &file_quorate_v1_access_proto_msgTypes[24]
+	mi := &file_quorate_v1_access_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1358,7 +1474,7 @@ func (x *TestPermissionResponse) String() string {
 func (*TestPermissionResponse) ProtoMessage() {}
 
 func (x *TestPermissionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_access_proto_msgTypes[24]
+	mi := &file_quorate_v1_access_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1371,7 +1487,7 @@ func (x *TestPermissionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TestPermissionResponse.ProtoReflect.Descriptor instead.
 func (*TestPermissionResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_access_proto_rawDescGZIP(), []int{24}
+	return file_quorate_v1_access_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *TestPermissionResponse) GetAllowedBy() *Grant {
@@ -1389,7 +1505,7 @@ type ListRefusalsRequest struct {
 
 func (x *ListRefusalsRequest) Reset() {
 	*x = ListRefusalsRequest{}
-	mi := &file_quorate_v1_access_proto_msgTypes[25]
+	mi := &file_quorate_v1_access_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1401,7 +1517,7 @@ func (x *ListRefusalsRequest) String() string {
 func (*ListRefusalsRequest) ProtoMessage() {}
 
 func (x *ListRefusalsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_access_proto_msgTypes[25]
+	mi := &file_quorate_v1_access_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1414,7 +1530,7 @@ func (x *ListRefusalsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRefusalsRequest.ProtoReflect.Descriptor instead.
 func (*ListRefusalsRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_access_proto_rawDescGZIP(), []int{25}
+	return file_quorate_v1_access_proto_rawDescGZIP(), []int{27}
 }
 
 type ListRefusalsResponse struct {
@@ -1429,7 +1545,7 @@ type ListRefusalsResponse struct {
 
 func (x *ListRefusalsResponse) Reset() {
 	*x = ListRefusalsResponse{}
-	mi := &file_quorate_v1_access_proto_msgTypes[26]
+	mi := &file_quorate_v1_access_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1441,7 +1557,7 @@ func (x *ListRefusalsResponse) String() string {
 func (*ListRefusalsResponse) ProtoMessage() {}
 
 func (x *ListRefusalsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_access_proto_msgTypes[26]
+	mi := &file_quorate_v1_access_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1454,7 +1570,7 @@ func (x *ListRefusalsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRefusalsResponse.ProtoReflect.Descriptor instead.
 func (*ListRefusalsResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_access_proto_rawDescGZIP(), []int{26}
+	return file_quorate_v1_access_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ListRefusalsResponse) GetRefusals() []*Refusal {
@@ -1489,7 +1605,7 @@ type Refusal struct {
 
 func (x *Refusal) Reset() {
 	*x = Refusal{}
-	mi := &file_quorate_v1_access_proto_msgTypes[27]
+	mi := &file_quorate_v1_access_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1501,7 +1617,7 @@ func (x *Refusal) String() string {
 func (*Refusal) ProtoMessage() {}
 
 func (x *Refusal) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_access_proto_msgTypes[27]
+	mi := &file_quorate_v1_access_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1514,7 +1630,7 @@ func (x *Refusal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Refusal.ProtoReflect.Descriptor instead.
 func (*Refusal) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_access_proto_rawDescGZIP(), []int{27}
+	return file_quorate_v1_access_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Refusal) GetCaller() string {
@@ -1568,12 +1684,14 @@ const file_quorate_v1_access_proto_rawDesc = "" +
 	"\x05Grant\x12\x16\n" +
 	"\x06caller\x18\x01 \x01(\tR\x06caller\x12\x12\n" +
 	"\x04role\x18\x02 \x01(\tR\x04role\x12\x18\n" +
-	"\apattern\x18\x03 \x01(\tR\apattern\"Z\n" +
+	"\apattern\x18\x03 \x01(\tR\apattern\"y\n" +
 	"\x03Key\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12 \n" +
 	"\vfingerprint\x18\x02 \x01(\tR\vfingerprint\x12\x1d\n" +
 	"\n" +
-	"created_ms\x18\x03 \x01(\x04R\tcreatedMs\"\x12\n" +
+	"created_ms\x18\x03 \x01(\x04R\tcreatedMs\x12\x1d\n" +
+	"\n" +
+	"scram_user\x18\x04 \x01(\tR\tscramUser\"\x12\n" +
 	"\x10GetAccessRequest\"\xba\x02\n" +
 	"\x11GetAccessResponse\x12*\n" +
 	"\x04mode\x18\x01 \x01(\x0e2\x16.quorate.v1.AccessModeR\x04mode\x12#\n" +
@@ -1619,7 +1737,13 @@ const file_quorate_v1_access_proto_rawDesc = "" +
 	"request_id\x18\x02 \x01(\tR\trequestId\"N\n" +
 	"\x11CreateKeyResponse\x12!\n" +
 	"\x03key\x18\x01 \x01(\v2\x0f.quorate.v1.KeyR\x03key\x12\x16\n" +
-	"\x06secret\x18\x02 \x01(\tR\x06secret\"H\n" +
+	"\x06secret\x18\x02 \x01(\tR\x06secret\"X\n" +
+	"\x12SetPasswordRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
+	"\x04user\x18\x02 \x01(\tR\x04user\x12\x1a\n" +
+	"\bpassword\x18\x03 \x01(\tR\bpassword\"8\n" +
+	"\x13SetPasswordResponse\x12!\n" +
+	"\x03key\x18\x01 \x01(\v2\x0f.quorate.v1.KeyR\x03key\"H\n" +
 	"\x10RevokeKeyRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12 \n" +
 	"\vfingerprint\x18\x02 \x01(\tR\vfingerprint\"\x13\n" +
@@ -1674,13 +1798,13 @@ const file_quorate_v1_access_proto_rawDesc = "" +
 	"\x17ACCESS_MODE_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10ACCESS_MODE_OPEN\x10\x01\x12\x18\n" +
 	"\x14ACCESS_MODE_OBSERVED\x10\x02\x12\x16\n" +
-	"\x12ACCESS_MODE_CLOSED\x10\x032\xb4\n" +
-	"\n" +
+	"\x12ACCESS_MODE_CLOSED\x10\x032\xa5\v\n" +
 	"\rAccessService\x12\\\n" +
 	"\tGetAccess\x12\x1c.quorate.v1.GetAccessRequest\x1a\x1d.quorate.v1.GetAccessResponse\"\x12\x82\xd3\xe4\x93\x02\f\x12\n" +
 	"/v1/access\x12s\n" +
 	"\rSetAccessMode\x12 .quorate.v1.SetAccessModeRequest\x1a!.quorate.v1.SetAccessModeResponse\"\x1d\x82\xd3\xe4\x93\x02\x17:\x01*\"\x12/v1/access:setMode\x12d\n" +
-	"\tCreateKey\x12\x1c.quorate.v1.CreateKeyRequest\x1a\x1d.quorate.v1.CreateKeyResponse\"\x1a\x82\xd3\xe4\x93\x02\x14:\x01*\"\x0f/v1/access/keys\x12h\n" +
+	"\tCreateKey\x12\x1c.quorate.v1.CreateKeyRequest\x1a\x1d.quorate.v1.CreateKeyResponse\"\x1a\x82\xd3\xe4\x93\x02\x14:\x01*\"\x0f/v1/access/keys\x12o\n" +
+	"\vSetPassword\x12\x1e.quorate.v1.SetPasswordRequest\x1a\x1f.quorate.v1.SetPasswordResponse\"\x1f\x82\xd3\xe4\x93\x02\x19:\x01*\"\x14/v1/access/passwords\x12h\n" +
 	"\tRevokeKey\x12\x1c.quorate.v1.RevokeKeyRequest\x1a\x1d.quorate.v1.RevokeKeyResponse\"\x1e\x82\xd3\xe4\x93\x02\x18*\x16/v1/access/keys/{name}\x12j\n" +
 	"\tGrantRole\x12\x1c.quorate.v1.GrantRoleRequest\x1a\x1d.quorate.v1.GrantRoleResponse\" \x82\xd3\xe4\x93\x02\x1a:\x05grant\"\x11/v1/access/grants\x12f\n" +
 	"\n" +
@@ -1706,7 +1830,7 @@ func file_quorate_v1_access_proto_rawDescGZIP() []byte {
 }
 
 var file_quorate_v1_access_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_quorate_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
+var file_quorate_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
 var file_quorate_v1_access_proto_goTypes = []any{
 	(AccessMode)(0),                  // 0: quorate.v1.AccessMode
 	(*Grant)(nil),                    // 1: quorate.v1.Grant
@@ -1720,23 +1844,25 @@ var file_quorate_v1_access_proto_goTypes = []any{
 	(*SetAccessModeResponse)(nil),    // 9: quorate.v1.SetAccessModeResponse
 	(*CreateKeyRequest)(nil),         // 10: quorate.v1.CreateKeyRequest
 	(*CreateKeyResponse)(nil),        // 11: quorate.v1.CreateKeyResponse
-	(*RevokeKeyRequest)(nil),         // 12: quorate.v1.RevokeKeyRequest
-	(*RevokeKeyResponse)(nil),        // 13: quorate.v1.RevokeKeyResponse
-	(*GrantRoleRequest)(nil),         // 14: quorate.v1.GrantRoleRequest
-	(*GrantRoleResponse)(nil),        // 15: quorate.v1.GrantRoleResponse
-	(*RevokeRoleRequest)(nil),        // 16: quorate.v1.RevokeRoleRequest
-	(*RevokeRoleResponse)(nil),       // 17: quorate.v1.RevokeRoleResponse
-	(*CreateInvitationRequest)(nil),  // 18: quorate.v1.CreateInvitationRequest
-	(*CreateInvitationResponse)(nil), // 19: quorate.v1.CreateInvitationResponse
-	(*RotateAuthorityRequest)(nil),   // 20: quorate.v1.RotateAuthorityRequest
-	(*RotateAuthorityResponse)(nil),  // 21: quorate.v1.RotateAuthorityResponse
-	(*WhoAmIRequest)(nil),            // 22: quorate.v1.WhoAmIRequest
-	(*WhoAmIResponse)(nil),           // 23: quorate.v1.WhoAmIResponse
-	(*TestPermissionRequest)(nil),    // 24: quorate.v1.TestPermissionRequest
-	(*TestPermissionResponse)(nil),   // 25: quorate.v1.TestPermissionResponse
-	(*ListRefusalsRequest)(nil),      // 26: quorate.v1.ListRefusalsRequest
-	(*ListRefusalsResponse)(nil),     // 27: quorate.v1.ListRefusalsResponse
-	(*Refusal)(nil),                  // 28: quorate.v1.Refusal
+	(*SetPasswordRequest)(nil),       // 12: quorate.v1.SetPasswordRequest
+	(*SetPasswordResponse)(nil),      // 13: quorate.v1.SetPasswordResponse
+	(*RevokeKeyRequest)(nil),         // 14: quorate.v1.RevokeKeyRequest
+	(*RevokeKeyResponse)(nil),        // 15: quorate.v1.RevokeKeyResponse
+	(*GrantRoleRequest)(nil),         // 16: quorate.v1.GrantRoleRequest
+	(*GrantRoleResponse)(nil),        // 17: quorate.v1.GrantRoleResponse
+	(*RevokeRoleRequest)(nil),        // 18: quorate.v1.RevokeRoleRequest
+	(*RevokeRoleResponse)(nil),       // 19: quorate.v1.RevokeRoleResponse
+	(*CreateInvitationRequest)(nil),  // 20: quorate.v1.CreateInvitationRequest
+	(*CreateInvitationResponse)(nil), // 21: quorate.v1.CreateInvitationResponse
+	(*RotateAuthorityRequest)(nil),   // 22: quorate.v1.RotateAuthorityRequest
+	(*RotateAuthorityResponse)(nil),  // 23: quorate.v1.RotateAuthorityResponse
+	(*WhoAmIRequest)(nil),            // 24: quorate.v1.WhoAmIRequest
+	(*WhoAmIResponse)(nil),           // 25: quorate.v1.WhoAmIResponse
+	(*TestPermissionRequest)(nil),    // 26: quorate.v1.TestPermissionRequest
+	(*TestPermissionResponse)(nil),   // 27: quorate.v1.TestPermissionResponse
+	(*ListRefusalsRequest)(nil),      // 28: quorate.v1.ListRefusalsRequest
+	(*ListRefusalsResponse)(nil),     // 29: quorate.v1.ListRefusalsResponse
+	(*Refusal)(nil),                  // 30: quorate.v1.Refusal
 }
 var file_quorate_v1_access_proto_depIdxs = []int32{
 	0,  // 0: quorate.v1.GetAccessResponse.mode:type_name -> quorate.v1.AccessMode
@@ -1747,40 +1873,43 @@ var file_quorate_v1_access_proto_depIdxs = []int32{
 	5,  // 5: quorate.v1.SetQuotaRequest.quota:type_name -> quorate.v1.Quota
 	0,  // 6: quorate.v1.SetAccessModeRequest.mode:type_name -> quorate.v1.AccessMode
 	2,  // 7: quorate.v1.CreateKeyResponse.key:type_name -> quorate.v1.Key
-	1,  // 8: quorate.v1.GrantRoleRequest.grant:type_name -> quorate.v1.Grant
-	0,  // 9: quorate.v1.WhoAmIResponse.mode:type_name -> quorate.v1.AccessMode
-	1,  // 10: quorate.v1.WhoAmIResponse.grants:type_name -> quorate.v1.Grant
-	1,  // 11: quorate.v1.TestPermissionResponse.allowed_by:type_name -> quorate.v1.Grant
-	28, // 12: quorate.v1.ListRefusalsResponse.refusals:type_name -> quorate.v1.Refusal
-	3,  // 13: quorate.v1.AccessService.GetAccess:input_type -> quorate.v1.GetAccessRequest
-	8,  // 14: quorate.v1.AccessService.SetAccessMode:input_type -> quorate.v1.SetAccessModeRequest
-	10, // 15: quorate.v1.AccessService.CreateKey:input_type -> quorate.v1.CreateKeyRequest
-	12, // 16: quorate.v1.AccessService.RevokeKey:input_type -> quorate.v1.RevokeKeyRequest
-	14, // 17: quorate.v1.AccessService.GrantRole:input_type -> quorate.v1.GrantRoleRequest
-	16, // 18: quorate.v1.AccessService.RevokeRole:input_type -> quorate.v1.RevokeRoleRequest
-	6,  // 19: quorate.v1.AccessService.SetQuota:input_type -> quorate.v1.SetQuotaRequest
-	18, // 20: quorate.v1.AccessService.CreateInvitation:input_type -> quorate.v1.CreateInvitationRequest
-	20, // 21: quorate.v1.AccessService.RotateAuthority:input_type -> quorate.v1.RotateAuthorityRequest
-	22, // 22: quorate.v1.AccessService.WhoAmI:input_type -> quorate.v1.WhoAmIRequest
-	24, // 23: quorate.v1.AccessService.TestPermission:input_type -> quorate.v1.TestPermissionRequest
-	26, // 24: quorate.v1.AccessService.ListRefusals:input_type -> quorate.v1.ListRefusalsRequest
-	4,  // 25: quorate.v1.AccessService.GetAccess:output_type -> quorate.v1.GetAccessResponse
-	9,  // 26: quorate.v1.AccessService.SetAccessMode:output_type -> quorate.v1.SetAccessModeResponse
-	11, // 27: quorate.v1.AccessService.CreateKey:output_type -> quorate.v1.CreateKeyResponse
-	13, // 28: quorate.v1.AccessService.RevokeKey:output_type -> quorate.v1.RevokeKeyResponse
-	15, // 29: quorate.v1.AccessService.GrantRole:output_type -> quorate.v1.GrantRoleResponse
-	17, // 30: quorate.v1.AccessService.RevokeRole:output_type -> quorate.v1.RevokeRoleResponse
-	7,  // 31: quorate.v1.AccessService.SetQuota:output_type -> quorate.v1.SetQuotaResponse
-	19, // 32: quorate.v1.AccessService.CreateInvitation:output_type -> quorate.v1.CreateInvitationResponse
-	21, // 33: quorate.v1.AccessService.RotateAuthority:output_type -> quorate.v1.RotateAuthorityResponse
-	23, // 34: quorate.v1.AccessService.WhoAmI:output_type -> quorate.v1.WhoAmIResponse
-	25, // 35: quorate.v1.AccessService.TestPermission:output_type -> quorate.v1.TestPermissionResponse
-	27, // 36: quorate.v1.AccessService.ListRefusals:output_type -> quorate.v1.ListRefusalsResponse
-	25, // [25:37] is the sub-list for method output_type
-	13, // [13:25] is the sub-list for method input_type
-	13, // [13:13] is the sub-list for extension type_name
-	13, // [13:13] is the sub-list for extension extendee
-	0,  // [0:13] is the sub-list for field type_name
+	2,  // 8: quorate.v1.SetPasswordResponse.key:type_name -> quorate.v1.Key
+	1,  // 9: quorate.v1.GrantRoleRequest.grant:type_name -> quorate.v1.Grant
+	0,  // 10: quorate.v1.WhoAmIResponse.mode:type_name -> quorate.v1.AccessMode
+	1,  // 11: quorate.v1.WhoAmIResponse.grants:type_name -> quorate.v1.Grant
+	1,  // 12: quorate.v1.TestPermissionResponse.allowed_by:type_name -> quorate.v1.Grant
+	30, // 13: quorate.v1.ListRefusalsResponse.refusals:type_name -> quorate.v1.Refusal
+	3,  // 14: quorate.v1.AccessService.GetAccess:input_type -> quorate.v1.GetAccessRequest
+	8,  // 15: quorate.v1.AccessService.SetAccessMode:input_type -> quorate.v1.SetAccessModeRequest
+	10, // 16: quorate.v1.AccessService.CreateKey:input_type -> quorate.v1.CreateKeyRequest
+	12, // 17: quorate.v1.AccessService.SetPassword:input_type -> quorate.v1.SetPasswordRequest
+	14, // 18: quorate.v1.AccessService.RevokeKey:input_type -> quorate.v1.RevokeKeyRequest
+	16, // 19: quorate.v1.AccessService.GrantRole:input_type -> quorate.v1.GrantRoleRequest
+	18, // 20: quorate.v1.AccessService.RevokeRole:input_type -> quorate.v1.RevokeRoleRequest
+	6,  // 21: quorate.v1.AccessService.SetQuota:input_type -> quorate.v1.SetQuotaRequest
+	20, // 22: quorate.v1.AccessService.CreateInvitation:input_type -> quorate.v1.CreateInvitationRequest
+	22, // 23: quorate.v1.AccessService.RotateAuthority:input_type -> quorate.v1.RotateAuthorityRequest
+	24, // 24: quorate.v1.AccessService.WhoAmI:input_type -> quorate.v1.WhoAmIRequest
+	26, // 25: quorate.v1.AccessService.TestPermission:input_type -> quorate.v1.TestPermissionRequest
+	28, // 26: quorate.v1.AccessService.ListRefusals:input_type -> quorate.v1.ListRefusalsRequest
+	4,  // 27: quorate.v1.AccessService.GetAccess:output_type -> quorate.v1.GetAccessResponse
+	9,  // 28: quorate.v1.AccessService.SetAccessMode:output_type -> quorate.v1.SetAccessModeResponse
+	11, // 29: quorate.v1.AccessService.CreateKey:output_type -> quorate.v1.CreateKeyResponse
+	13, // 30: quorate.v1.AccessService.SetPassword:output_type -> quorate.v1.SetPasswordResponse
+	15, // 31: quorate.v1.AccessService.RevokeKey:output_type -> quorate.v1.RevokeKeyResponse
+	17, // 32: quorate.v1.AccessService.GrantRole:output_type -> quorate.v1.GrantRoleResponse
+	19, // 33: quorate.v1.AccessService.RevokeRole:output_type -> quorate.v1.RevokeRoleResponse
+	7,  // 34: quorate.v1.AccessService.SetQuota:output_type -> quorate.v1.SetQuotaResponse
+	21, // 35: quorate.v1.AccessService.CreateInvitation:output_type -> quorate.v1.CreateInvitationResponse
+	23, // 36: quorate.v1.AccessService.RotateAuthority:output_type -> quorate.v1.RotateAuthorityResponse
+	25, // 37: quorate.v1.AccessService.WhoAmI:output_type -> quorate.v1.WhoAmIResponse
+	27, // 38: quorate.v1.AccessService.TestPermission:output_type -> quorate.v1.TestPermissionResponse
+	29, // 39: quorate.v1.AccessService.ListRefusals:output_type -> quorate.v1.ListRefusalsResponse
+	27, // [27:40] is the sub-list for method output_type
+	14, // [14:27] is the sub-list for method input_type
+	14, // [14:14] is the sub-list for extension type_name
+	14, // [14:14] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_access_proto_init() }
@@ -1795,7 +1924,7 @@ func file_quorate_v1_access_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorate_v1_access_proto_rawDesc), len(file_quorate_v1_access_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   28,
+			NumMessages:   30,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -22,6 +22,7 @@ const (
 	AccessService_GetAccess_FullMethodName        = "/quorate.v1.AccessService/GetAccess"
 	AccessService_SetAccessMode_FullMethodName    = "/quorate.v1.AccessService/SetAccessMode"
 	AccessService_CreateKey_FullMethodName        = "/quorate.v1.AccessService/CreateKey"
+	AccessService_SetPassword_FullMethodName      = "/quorate.v1.AccessService/SetPassword"
 	AccessService_RevokeKey_FullMethodName        = "/quorate.v1.AccessService/RevokeKey"
 	AccessService_GrantRole_FullMethodName        = "/quorate.v1.AccessService/GrantRole"
 	AccessService_RevokeRole_FullMethodName       = "/quorate.v1.AccessService/RevokeRole"
@@ -51,6 +52,9 @@ type AccessServiceClient interface {
 	// Creates an API key, or adds a second secret to an existing key for rotation. Only this response contains the
 	// secret.
 	CreateKey(ctx context.Context, in *CreateKeyRequest, opts ...grpc.CallOption) (*CreateKeyResponse, error)
+	// Gives a key a user name and password for Kafka's SCRAM, or replaces them. The password counts as one of the key's
+	// secrets, and RevokeKey removes it. Needs feature level 4.
+	SetPassword(ctx context.Context, in *SetPasswordRequest, opts ...grpc.CallOption) (*SetPasswordResponse, error)
 	// Revokes secrets of an API key. Streams that were opened with them end within seconds.
 	RevokeKey(ctx context.Context, in *RevokeKeyRequest, opts ...grpc.CallOption) (*RevokeKeyResponse, error)
 	// Grants a role to a caller. Does nothing if the grant exists.
@@ -107,6 +111,16 @@ func (c *accessServiceClient) CreateKey(ctx context.Context, in *CreateKeyReques
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(CreateKeyResponse)
 	err := c.cc.Invoke(ctx, AccessService_CreateKey_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *accessServiceClient) SetPassword(ctx context.Context, in *SetPasswordRequest, opts ...grpc.CallOption) (*SetPasswordResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SetPasswordResponse)
+	err := c.cc.Invoke(ctx, AccessService_SetPassword_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -221,6 +235,9 @@ type AccessServiceServer interface {
 	// Creates an API key, or adds a second secret to an existing key for rotation. Only this response contains the
 	// secret.
 	CreateKey(context.Context, *CreateKeyRequest) (*CreateKeyResponse, error)
+	// Gives a key a user name and password for Kafka's SCRAM, or replaces them. The password counts as one of the key's
+	// secrets, and RevokeKey removes it. Needs feature level 4.
+	SetPassword(context.Context, *SetPasswordRequest) (*SetPasswordResponse, error)
 	// Revokes secrets of an API key. Streams that were opened with them end within seconds.
 	RevokeKey(context.Context, *RevokeKeyRequest) (*RevokeKeyResponse, error)
 	// Grants a role to a caller. Does nothing if the grant exists.
@@ -261,6 +278,9 @@ func (UnimplementedAccessServiceServer) SetAccessMode(context.Context, *SetAcces
 }
 func (UnimplementedAccessServiceServer) CreateKey(context.Context, *CreateKeyRequest) (*CreateKeyResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method CreateKey not implemented")
+}
+func (UnimplementedAccessServiceServer) SetPassword(context.Context, *SetPasswordRequest) (*SetPasswordResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method SetPassword not implemented")
 }
 func (UnimplementedAccessServiceServer) RevokeKey(context.Context, *RevokeKeyRequest) (*RevokeKeyResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method RevokeKey not implemented")
@@ -360,6 +380,24 @@ func _AccessService_CreateKey_Handler(srv interface{}, ctx context.Context, dec 
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AccessServiceServer).CreateKey(ctx, req.(*CreateKeyRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AccessService_SetPassword_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SetPasswordRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AccessServiceServer).SetPassword(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AccessService_SetPassword_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AccessServiceServer).SetPassword(ctx, req.(*SetPasswordRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -544,6 +582,10 @@ var AccessService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "CreateKey",
 			Handler:    _AccessService_CreateKey_Handler,
+		},
+		{
+			MethodName: "SetPassword",
+			Handler:    _AccessService_SetPassword_Handler,
 		},
 		{
 			MethodName: "RevokeKey",

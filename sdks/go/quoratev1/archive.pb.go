@@ -30,9 +30,11 @@ type ExportMetadataRequest struct {
 	// the error of another node names them.
 	WithCa bool `protobuf:"varint,2,opt,name=with_ca,json=withCa,proto3" json:"with_ca,omitempty"`
 	// The caller reads `owners`. Otherwise a subscription that a revoked permission has stopped is exported as paused.
-	ReadsOwners   bool `protobuf:"varint,3,opt,name=reads_owners,json=readsOwners,proto3" json:"reads_owners,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	ReadsOwners bool `protobuf:"varint,3,opt,name=reads_owners,json=readsOwners,proto3" json:"reads_owners,omitempty"`
+	// The caller can decode a map with SCRAM passwords. Otherwise `with_access` leaves them out.
+	ReadsPasswords bool `protobuf:"varint,4,opt,name=reads_passwords,json=readsPasswords,proto3" json:"reads_passwords,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ExportMetadataRequest) Reset() {
@@ -86,6 +88,13 @@ func (x *ExportMetadataRequest) GetReadsOwners() bool {
 	return false
 }
 
+func (x *ExportMetadataRequest) GetReadsPasswords() bool {
+	if x != nil {
+		return x.ReadsPasswords
+	}
+	return false
+}
+
 type ExportMetadataResponse struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
 	ClusterMap []byte                 `protobuf:"bytes,1,opt,name=cluster_map,json=clusterMap,proto3" json:"cluster_map,omitempty"`
@@ -108,8 +117,11 @@ type ExportMetadataResponse struct {
 	HasBlobStore *bool `protobuf:"varint,23,opt,name=has_blob_store,json=hasBlobStore,proto3,oneof" json:"has_blob_store,omitempty"`
 	// The queue and compaction settings of topics. Empty: there are none.
 	CleanupSettings []byte `protobuf:"bytes,24,opt,name=cleanup_settings,json=cleanupSettings,proto3" json:"cleanup_settings,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The push subscriptions that the caller may not update, and that have a secret or a URL with a query. They are
+	// exported as paused, and without those.
+	HiddenPushSecrets []string `protobuf:"bytes,25,rep,name=hidden_push_secrets,json=hiddenPushSecrets,proto3" json:"hidden_push_secrets,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *ExportMetadataResponse) Reset() {
@@ -215,6 +227,13 @@ func (x *ExportMetadataResponse) GetHasBlobStore() bool {
 func (x *ExportMetadataResponse) GetCleanupSettings() []byte {
 	if x != nil {
 		return x.CleanupSettings
+	}
+	return nil
+}
+
+func (x *ExportMetadataResponse) GetHiddenPushSecrets() []string {
+	if x != nil {
+		return x.HiddenPushSecrets
 	}
 	return nil
 }
@@ -1780,12 +1799,13 @@ var File_quorate_v1_archive_proto protoreflect.FileDescriptor
 const file_quorate_v1_archive_proto_rawDesc = "" +
 	"\n" +
 	"\x18quorate/v1/archive.proto\x12\n" +
-	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\"t\n" +
+	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\"\x9d\x01\n" +
 	"\x15ExportMetadataRequest\x12\x1f\n" +
 	"\vwith_access\x18\x01 \x01(\bR\n" +
 	"withAccess\x12\x17\n" +
 	"\awith_ca\x18\x02 \x01(\bR\x06withCa\x12!\n" +
-	"\freads_owners\x18\x03 \x01(\bR\vreadsOwners\"\xfa\x03\n" +
+	"\freads_owners\x18\x03 \x01(\bR\vreadsOwners\x12'\n" +
+	"\x0freads_passwords\x18\x04 \x01(\bR\x0ereadsPasswords\"\xaa\x04\n" +
 	"\x16ExportMetadataResponse\x12\x1f\n" +
 	"\vcluster_map\x18\x01 \x01(\fR\n" +
 	"clusterMap\x12\x17\n" +
@@ -1799,7 +1819,8 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"\x15subscription_settings\x18\x15 \x01(\fR\x14subscriptionSettings\x12\x16\n" +
 	"\x06owners\x18\x16 \x01(\fR\x06owners\x12)\n" +
 	"\x0ehas_blob_store\x18\x17 \x01(\bH\x00R\fhasBlobStore\x88\x01\x01\x12)\n" +
-	"\x10cleanup_settings\x18\x18 \x01(\fR\x0fcleanupSettingsB\x11\n" +
+	"\x10cleanup_settings\x18\x18 \x01(\fR\x0fcleanupSettings\x12.\n" +
+	"\x13hidden_push_secrets\x18\x19 \x03(\tR\x11hiddenPushSecretsB\x11\n" +
 	"\x0f_has_blob_store\"H\n" +
 	"\x0eExportedWindow\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\x04R\atopicId\x12\x1b\n" +

@@ -782,8 +782,10 @@ type ReadResponse_Deleted struct {
 	// Not 0: compaction has removed records here, and those that replace them lie before this offset. `stop_at_end`
 	// then ends no earlier, and so must a client that keeps an end of its own.
 	CompactedOffset uint64 `protobuf:"varint,4,opt,name=compacted_offset,json=compactedOffset,proto3" json:"compacted_offset,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// All these records belong to aborted Kafka transactions.
+	Aborted       bool `protobuf:"varint,5,opt,name=aborted,proto3" json:"aborted,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReadResponse_Deleted) Reset() {
@@ -842,6 +844,13 @@ func (x *ReadResponse_Deleted) GetCompactedOffset() uint64 {
 		return x.CompactedOffset
 	}
 	return 0
+}
+
+func (x *ReadResponse_Deleted) GetAborted() bool {
+	if x != nil {
+		return x.Aborted
+	}
+	return false
 }
 
 // Every matching message before `next_offset` has been sent. A client that reconnects resumes there.
@@ -985,7 +994,7 @@ const file_quorate_v1_reader_proto_rawDesc = "" +
 	"\bEarliest\x1a\b\n" +
 	"\x06LatestB\n" +
 	"\n" +
-	"\bposition\"\xd1\b\n" +
+	"\bposition\"\xeb\b\n" +
 	"\fReadResponse\x12?\n" +
 	"\bmessages\x18\x01 \x01(\v2!.quorate.v1.ReadResponse.MessagesH\x00R\bmessages\x126\n" +
 	"\x05batch\x18\x02 \x01(\v2\x1e.quorate.v1.ReadResponse.BatchH\x00R\x05batch\x12;\n" +
@@ -1008,14 +1017,15 @@ const file_quorate_v1_reader_proto_rawDesc = "" +
 	"\x05batch\x18\x04 \x01(\fR\x05batch\x12\x1e\n" +
 	"\n" +
 	"publishers\x18\x05 \x01(\fR\n" +
-	"publishers\x1a\x92\x01\n" +
+	"publishers\x1a\xac\x01\n" +
 	"\aDeleted\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x1f\n" +
 	"\vbase_offset\x18\x02 \x01(\x04R\n" +
 	"baseOffset\x12\x1d\n" +
 	"\n" +
 	"end_offset\x18\x03 \x01(\x04R\tendOffset\x12)\n" +
-	"\x10compacted_offset\x18\x04 \x01(\x04R\x0fcompactedOffset\x1aN\n" +
+	"\x10compacted_offset\x18\x04 \x01(\x04R\x0fcompactedOffset\x12\x18\n" +
+	"\aaborted\x18\x05 \x01(\bR\aaborted\x1aN\n" +
 	"\rLookedThrough\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x1f\n" +
 	"\vnext_offset\x18\x02 \x01(\x04R\n" +

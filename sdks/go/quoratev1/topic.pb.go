@@ -72,9 +72,16 @@ type Topic struct {
 	AcknowledgedRetention *durationpb.Duration `protobuf:"bytes,17,opt,name=acknowledged_retention,json=acknowledgedRetention,proto3" json:"acknowledged_retention,omitempty"`
 	// Present: only the last message of each key is kept. A new topic then has no retention limits unless it sets some.
 	// A topic that is keyed and compacted from its creation on is a key-value store. Needs feature level 4.
-	Compaction    *Compaction `protobuf:"bytes,18,opt,name=compaction,proto3" json:"compaction,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Compaction *Compaction `protobuf:"bytes,18,opt,name=compaction,proto3" json:"compaction,omitempty"`
+	// Output only. SchemaService.SetTopicSchema changes it.
+	Schema *TopicSchema `protobuf:"bytes,19,opt,name=schema,proto3" json:"schema,omitempty"`
+	// Input only. Adds to `kafka_settings`, or replaces their values; an empty value removes a setting. Retention, the
+	// message size, the cleanup policy and the partitioner have fields of their own. Older nodes ignore it.
+	SetKafkaSettings map[string]string `protobuf:"bytes,20,rep,name=set_kafka_settings,json=setKafkaSettings,proto3" json:"set_kafka_settings,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// Output only. The Kafka settings that don't have Kafka's meaning in this topic, each with the reason.
+	IneffectiveKafkaSettings map[string]string `protobuf:"bytes,21,rep,name=ineffective_kafka_settings,json=ineffectiveKafkaSettings,proto3" json:"ineffective_kafka_settings,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields            protoimpl.UnknownFields
+	sizeCache                protoimpl.SizeCache
 }
 
 func (x *Topic) Reset() {
@@ -236,6 +243,27 @@ func (x *Topic) GetAcknowledgedRetention() *durationpb.Duration {
 func (x *Topic) GetCompaction() *Compaction {
 	if x != nil {
 		return x.Compaction
+	}
+	return nil
+}
+
+func (x *Topic) GetSchema() *TopicSchema {
+	if x != nil {
+		return x.Schema
+	}
+	return nil
+}
+
+func (x *Topic) GetSetKafkaSettings() map[string]string {
+	if x != nil {
+		return x.SetKafkaSettings
+	}
+	return nil
+}
+
+func (x *Topic) GetIneffectiveKafkaSettings() map[string]string {
+	if x != nil {
+		return x.IneffectiveKafkaSettings
 	}
 	return nil
 }
@@ -1228,7 +1256,7 @@ var File_quorate_v1_topic_proto protoreflect.FileDescriptor
 const file_quorate_v1_topic_proto_rawDesc = "" +
 	"\n" +
 	"\x16quorate/v1/topic.proto\x12\n" +
-	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a google/protobuf/field_mask.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xba\b\n" +
+	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a google/protobuf/field_mask.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17quorate/v1/schema.proto\"\xc3\v\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\x04R\atopicId\x12#\n" +
@@ -1255,11 +1283,20 @@ const file_quorate_v1_topic_proto_rawDesc = "" +
 	"\x16acknowledged_retention\x18\x11 \x01(\v2\x19.google.protobuf.DurationR\x15acknowledgedRetention\x126\n" +
 	"\n" +
 	"compaction\x18\x12 \x01(\v2\x16.quorate.v1.CompactionR\n" +
-	"compaction\x1a9\n" +
+	"compaction\x12/\n" +
+	"\x06schema\x18\x13 \x01(\v2\x17.quorate.v1.TopicSchemaR\x06schema\x12U\n" +
+	"\x12set_kafka_settings\x18\x14 \x03(\v2'.quorate.v1.Topic.SetKafkaSettingsEntryR\x10setKafkaSettings\x12m\n" +
+	"\x1aineffective_kafka_settings\x18\x15 \x03(\v2/.quorate.v1.Topic.IneffectiveKafkaSettingsEntryR\x18ineffectiveKafkaSettings\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a@\n" +
 	"\x12KafkaSettingsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1aC\n" +
+	"\x15SetKafkaSettingsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1aK\n" +
+	"\x1dIneffectiveKafkaSettingsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\r\n" +
 	"\v_partitionsB\x15\n" +
@@ -1364,7 +1401,7 @@ func file_quorate_v1_topic_proto_rawDescGZIP() []byte {
 	return file_quorate_v1_topic_proto_rawDescData
 }
 
-var file_quorate_v1_topic_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
+var file_quorate_v1_topic_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
 var file_quorate_v1_topic_proto_goTypes = []any{
 	(*Topic)(nil),                 // 0: quorate.v1.Topic
 	(*Compaction)(nil),            // 1: quorate.v1.Compaction
@@ -1385,50 +1422,56 @@ var file_quorate_v1_topic_proto_goTypes = []any{
 	(*CompactTopicResponse)(nil),  // 16: quorate.v1.CompactTopicResponse
 	nil,                           // 17: quorate.v1.Topic.LabelsEntry
 	nil,                           // 18: quorate.v1.Topic.KafkaSettingsEntry
-	(*timestamppb.Timestamp)(nil), // 19: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),   // 20: google.protobuf.Duration
-	(*fieldmaskpb.FieldMask)(nil), // 21: google.protobuf.FieldMask
+	nil,                           // 19: quorate.v1.Topic.SetKafkaSettingsEntry
+	nil,                           // 20: quorate.v1.Topic.IneffectiveKafkaSettingsEntry
+	(*timestamppb.Timestamp)(nil), // 21: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),   // 22: google.protobuf.Duration
+	(*TopicSchema)(nil),           // 23: quorate.v1.TopicSchema
+	(*fieldmaskpb.FieldMask)(nil), // 24: google.protobuf.FieldMask
 }
 var file_quorate_v1_topic_proto_depIdxs = []int32{
 	3,  // 0: quorate.v1.Topic.retention:type_name -> quorate.v1.Retention
 	17, // 1: quorate.v1.Topic.labels:type_name -> quorate.v1.Topic.LabelsEntry
 	4,  // 2: quorate.v1.Topic.partition_status:type_name -> quorate.v1.PartitionStatus
-	19, // 3: quorate.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
-	19, // 4: quorate.v1.Topic.update_time:type_name -> google.protobuf.Timestamp
+	21, // 3: quorate.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
+	21, // 4: quorate.v1.Topic.update_time:type_name -> google.protobuf.Timestamp
 	18, // 5: quorate.v1.Topic.kafka_settings:type_name -> quorate.v1.Topic.KafkaSettingsEntry
-	20, // 6: quorate.v1.Topic.deduplication_window:type_name -> google.protobuf.Duration
-	20, // 7: quorate.v1.Topic.acknowledged_retention:type_name -> google.protobuf.Duration
+	22, // 6: quorate.v1.Topic.deduplication_window:type_name -> google.protobuf.Duration
+	22, // 7: quorate.v1.Topic.acknowledged_retention:type_name -> google.protobuf.Duration
 	1,  // 8: quorate.v1.Topic.compaction:type_name -> quorate.v1.Compaction
-	20, // 9: quorate.v1.Compaction.tombstone_retention:type_name -> google.protobuf.Duration
-	20, // 10: quorate.v1.Compaction.min_lag:type_name -> google.protobuf.Duration
-	20, // 11: quorate.v1.Compaction.max_lag:type_name -> google.protobuf.Duration
-	20, // 12: quorate.v1.CleanupStatus.blocked_for:type_name -> google.protobuf.Duration
-	20, // 13: quorate.v1.Retention.age:type_name -> google.protobuf.Duration
-	2,  // 14: quorate.v1.PartitionStatus.cleanup:type_name -> quorate.v1.CleanupStatus
-	0,  // 15: quorate.v1.CreateTopicRequest.topic:type_name -> quorate.v1.Topic
-	0,  // 16: quorate.v1.CreateTopicResponse.topic:type_name -> quorate.v1.Topic
-	0,  // 17: quorate.v1.GetTopicResponse.topic:type_name -> quorate.v1.Topic
-	0,  // 18: quorate.v1.ListTopicsResponse.topics:type_name -> quorate.v1.Topic
-	0,  // 19: quorate.v1.UpdateTopicRequest.topic:type_name -> quorate.v1.Topic
-	21, // 20: quorate.v1.UpdateTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
-	0,  // 21: quorate.v1.UpdateTopicResponse.topic:type_name -> quorate.v1.Topic
-	5,  // 22: quorate.v1.TopicService.CreateTopic:input_type -> quorate.v1.CreateTopicRequest
-	7,  // 23: quorate.v1.TopicService.GetTopic:input_type -> quorate.v1.GetTopicRequest
-	9,  // 24: quorate.v1.TopicService.ListTopics:input_type -> quorate.v1.ListTopicsRequest
-	11, // 25: quorate.v1.TopicService.UpdateTopic:input_type -> quorate.v1.UpdateTopicRequest
-	13, // 26: quorate.v1.TopicService.DeleteTopic:input_type -> quorate.v1.DeleteTopicRequest
-	15, // 27: quorate.v1.TopicService.CompactTopic:input_type -> quorate.v1.CompactTopicRequest
-	6,  // 28: quorate.v1.TopicService.CreateTopic:output_type -> quorate.v1.CreateTopicResponse
-	8,  // 29: quorate.v1.TopicService.GetTopic:output_type -> quorate.v1.GetTopicResponse
-	10, // 30: quorate.v1.TopicService.ListTopics:output_type -> quorate.v1.ListTopicsResponse
-	12, // 31: quorate.v1.TopicService.UpdateTopic:output_type -> quorate.v1.UpdateTopicResponse
-	14, // 32: quorate.v1.TopicService.DeleteTopic:output_type -> quorate.v1.DeleteTopicResponse
-	16, // 33: quorate.v1.TopicService.CompactTopic:output_type -> quorate.v1.CompactTopicResponse
-	28, // [28:34] is the sub-list for method output_type
-	22, // [22:28] is the sub-list for method input_type
-	22, // [22:22] is the sub-list for extension type_name
-	22, // [22:22] is the sub-list for extension extendee
-	0,  // [0:22] is the sub-list for field type_name
+	23, // 9: quorate.v1.Topic.schema:type_name -> quorate.v1.TopicSchema
+	19, // 10: quorate.v1.Topic.set_kafka_settings:type_name -> quorate.v1.Topic.SetKafkaSettingsEntry
+	20, // 11: quorate.v1.Topic.ineffective_kafka_settings:type_name -> quorate.v1.Topic.IneffectiveKafkaSettingsEntry
+	22, // 12: quorate.v1.Compaction.tombstone_retention:type_name -> google.protobuf.Duration
+	22, // 13: quorate.v1.Compaction.min_lag:type_name -> google.protobuf.Duration
+	22, // 14: quorate.v1.Compaction.max_lag:type_name -> google.protobuf.Duration
+	22, // 15: quorate.v1.CleanupStatus.blocked_for:type_name -> google.protobuf.Duration
+	22, // 16: quorate.v1.Retention.age:type_name -> google.protobuf.Duration
+	2,  // 17: quorate.v1.PartitionStatus.cleanup:type_name -> quorate.v1.CleanupStatus
+	0,  // 18: quorate.v1.CreateTopicRequest.topic:type_name -> quorate.v1.Topic
+	0,  // 19: quorate.v1.CreateTopicResponse.topic:type_name -> quorate.v1.Topic
+	0,  // 20: quorate.v1.GetTopicResponse.topic:type_name -> quorate.v1.Topic
+	0,  // 21: quorate.v1.ListTopicsResponse.topics:type_name -> quorate.v1.Topic
+	0,  // 22: quorate.v1.UpdateTopicRequest.topic:type_name -> quorate.v1.Topic
+	24, // 23: quorate.v1.UpdateTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
+	0,  // 24: quorate.v1.UpdateTopicResponse.topic:type_name -> quorate.v1.Topic
+	5,  // 25: quorate.v1.TopicService.CreateTopic:input_type -> quorate.v1.CreateTopicRequest
+	7,  // 26: quorate.v1.TopicService.GetTopic:input_type -> quorate.v1.GetTopicRequest
+	9,  // 27: quorate.v1.TopicService.ListTopics:input_type -> quorate.v1.ListTopicsRequest
+	11, // 28: quorate.v1.TopicService.UpdateTopic:input_type -> quorate.v1.UpdateTopicRequest
+	13, // 29: quorate.v1.TopicService.DeleteTopic:input_type -> quorate.v1.DeleteTopicRequest
+	15, // 30: quorate.v1.TopicService.CompactTopic:input_type -> quorate.v1.CompactTopicRequest
+	6,  // 31: quorate.v1.TopicService.CreateTopic:output_type -> quorate.v1.CreateTopicResponse
+	8,  // 32: quorate.v1.TopicService.GetTopic:output_type -> quorate.v1.GetTopicResponse
+	10, // 33: quorate.v1.TopicService.ListTopics:output_type -> quorate.v1.ListTopicsResponse
+	12, // 34: quorate.v1.TopicService.UpdateTopic:output_type -> quorate.v1.UpdateTopicResponse
+	14, // 35: quorate.v1.TopicService.DeleteTopic:output_type -> quorate.v1.DeleteTopicResponse
+	16, // 36: quorate.v1.TopicService.CompactTopic:output_type -> quorate.v1.CompactTopicResponse
+	31, // [31:37] is the sub-list for method output_type
+	25, // [25:31] is the sub-list for method input_type
+	25, // [25:25] is the sub-list for extension type_name
+	25, // [25:25] is the sub-list for extension extendee
+	0,  // [0:25] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_topic_proto_init() }
@@ -1436,6 +1479,7 @@ func file_quorate_v1_topic_proto_init() {
 	if File_quorate_v1_topic_proto != nil {
 		return
 	}
+	file_quorate_v1_schema_proto_init()
 	file_quorate_v1_topic_proto_msgTypes[0].OneofWrappers = []any{}
 	file_quorate_v1_topic_proto_msgTypes[2].OneofWrappers = []any{}
 	file_quorate_v1_topic_proto_msgTypes[3].OneofWrappers = []any{}
@@ -1445,7 +1489,7 @@ func file_quorate_v1_topic_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorate_v1_topic_proto_rawDesc), len(file_quorate_v1_topic_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   19,
+			NumMessages:   21,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -28,6 +28,7 @@ from ._blocking import (
     Publisher,
     Reader,
     Replier,
+    Schemas,
     Store,
     Streams,
     Subscriber,
@@ -49,6 +50,7 @@ from ._publisher import AsyncPublisher, Published
 from ._reader import AsyncReader
 from ._requests import AsyncReplier, Gathered, Request
 from ._saga import Saga, SagaCall, SagaFailure, SagaState, SagaStatus, Step
+from ._schemas import AsyncSchemas, SchemaType
 from ._store import AsyncStore
 from ._streams import Aggregate, AsyncStreams
 from ._subscribe_stream import Settled
@@ -66,6 +68,7 @@ __all__ = [
     "AsyncPublisher",
     "AsyncReader",
     "AsyncReplier",
+    "AsyncSchemas",
     "AsyncStore",
     "AsyncStreams",
     "AsyncSubscriber",
@@ -115,6 +118,8 @@ __all__ = [
     "SagaFailure",
     "SagaState",
     "SagaStatus",
+    "SchemaType",
+    "Schemas",
     "Sealer",
     "SealingKey",
     "Settled",

@@ -25,6 +25,7 @@ from ._message import MessageOptions, ReceivedMessage
 from ._publisher import AsyncPublisher, Published
 from ._reader import AsyncReader
 from ._requests import AsyncReplier, Request
+from ._schemas import AsyncSchemas
 from ._signals import stop_on_signal
 from ._store import PAGE_SIZE_MAX, AsyncStore
 from ._streams import A, AsyncStreams
@@ -133,6 +134,16 @@ class Topics(_Wrapper[AsyncTopics]):
     update = _blocking(AsyncTopics.update)
     compact = _blocking(AsyncTopics.compact)
     delete = _blocking(AsyncTopics.delete)
+
+
+class Schemas(_Wrapper[AsyncSchemas]):
+    __doc__ = AsyncSchemas.__doc__
+    put = _blocking(AsyncSchemas.put)
+    check = _blocking(AsyncSchemas.check)
+    get = _blocking(AsyncSchemas.get)
+    list = _blocking(AsyncSchemas.list)
+    delete = _blocking(AsyncSchemas.delete)
+    set_for_topic = _blocking(AsyncSchemas.set_for_topic)
 
 
 class Subscriptions(_Wrapper[AsyncSubscriptions]):
@@ -374,6 +385,7 @@ class Client(_Context[AsyncClient]):
         )
         self.topics = Topics(self._inner.topics)
         self.subscriptions = Subscriptions(self._inner.subscriptions)
+        self.schemas = Schemas(self._inner.schemas)
         self.blobs = Blobs(self._inner.blobs)
 
     publish = _blocking(AsyncClient.publish)

@@ -26,6 +26,7 @@ from ._payload import to_bytes
 from ._publisher import AsyncPublisher, Published
 from ._reader import AsyncReader, Fetcher
 from ._requests import AsyncReplier, Gathered
+from ._schemas import AsyncSchemas
 from ._store import AsyncStore
 from ._streams import AsyncStreams
 from ._subscriber import AsyncSubscriber
@@ -95,6 +96,7 @@ class AsyncClient:
         self._publishers: dict[str, AsyncPublisher] = {}
         self.topics = AsyncTopics(self._cluster)
         self.subscriptions = AsyncSubscriptions(self._cluster)
+        self.schemas = AsyncSchemas(self._cluster)
         self.blobs = AsyncBlobs(self._cluster)
 
     async def publish(
@@ -125,7 +127,8 @@ class AsyncClient:
             timeout: The time for all attempts to publish a message.
             keyring: Seals each message. The topic's size limit applies to the envelope.
             pause_keys_on_failure: Once a queued message has failed, the other queued and later ones of its ordering key
-                fail with `KEY_PAUSED`, until `resume_keys`. Beyond 10,000 paused keys, all keys are paused.
+                fail with `KEY_PAUSED`, until `resume_keys`. Beyond 10,000 paused keys, all keys are paused. A key has
+                only one message with a deduplication id in flight.
         """
         settings = (batch_messages, batch_bytes, buffer_bytes, timeout, as_sealer(keyring), pause_keys_on_failure)
         return self._adopt(AsyncPublisher(self._cluster, topic, *settings))

@@ -25,6 +25,7 @@ from ._envelope import Sealer
 from ._errors import QuorateError, check_range, error_for, from_result
 from ._message import Message, MessageOptions, as_message, sealed, to_wire
 from ._queue_full import QueueFullCause, explained_by
+from ._refusal import is_message_refusal, refused_positions
 from ._waiting import GRACE_SECONDS, Backoff, Tasks, time_limit
 
 # Up to these limits the broker stores a `Publish` as one batch, so its valid messages succeed or fail together.
@@ -300,9 +301,8 @@ class AsyncPublisher:
         try:
             results = await self._store(topic, partition, queue, batch)
         except QuorateError as error:
-            latest_ms = _latest_ms(error)
-            if latest_ms and not error.maybe_executed and any(it.message.deliver_at_ms > latest_ms for it in batch):
-                return self._fail_delayed(queue, error, latest_ms)
+            if positions := refused_positions(error, [entry.message for entry in batch]):
+                return self._fail_refused(queue, error, positions)
             self._fail(queue, batch, error)
         except Exception as error:  # noqa: BLE001 - every receipt needs an outcome
             self._fail(queue, batch, QuorateError("INTERNAL", repr(error), maybe_executed=True))
@@ -319,13 +319,13 @@ class AsyncPublisher:
                 self._pause_keys([entry for entry in refused if not entry.is_dropped])
         return []
 
-    def _fail_delayed(self, queue: _PartitionQueue, error: QuorateError, latest_ms: int) -> list[_Queued]:
-        """Fails the messages in flight that are due after `latest_ms`, and returns those that can be sent again."""
-        self._fail(queue, [entry for entry in queue.in_flight if entry.message.deliver_at_ms > latest_ms], error)
+    def _fail_refused(self, queue: _PartitionQueue, error: QuorateError, positions: set[int]) -> list[_Queued]:
+        """Fails the messages in flight at these positions, and returns those that can be sent again."""
+        self._fail(queue, [queue.in_flight[position] for position in sorted(positions)], error)
         remaining, failed_keys = [], set[str]()
-        for entry in queue.in_flight:
+        for position, entry in enumerate(queue.in_flight):
             key = entry.message.ordering_key
-            if entry.is_dropped or entry.message.deliver_at_ms > latest_ms:
+            if entry.is_dropped or position in positions:
                 failed_keys.add(key)
             elif key in failed_keys and (paused := self._check_key(key)):
                 self._reject(entry, paused)
@@ -381,16 +381,16 @@ class AsyncPublisher:
         size, plain = first.size, first.message.deduplication_id is None
         messages_max = self._batch_messages if plain else min(self._batch_messages, _DEDUPLICATED_MESSAGES_MAX)
         bytes_max = self._batch_bytes if plain else min(self._batch_bytes, _DEDUPLICATED_BYTES_MAX)
-        due_ms = {first.message.ordering_key: first.message.deliver_at_ms} if self._pauses_keys and not plain else None
+        keys = {first.message.ordering_key} if self._pauses_keys and not plain else None
         while queued and len(batch) < messages_max and (queued[0].message.deduplication_id is None) == plain:
             size += queued[0].size
             if size > bytes_max or abs(queued[0].deadline - first.deadline) > _DEADLINE_SPREAD_SECONDS:
                 break
-            if due_ms and (key := queued[0].message.ordering_key):
-                # `Publish` could refuse the key's previous message for its longer delay, and still store this one.
-                if queued[0].message.deliver_at_ms < due_ms.get(key, 0):
+            if keys and (key := queued[0].message.ordering_key):
+                # `Publish` could refuse the key's previous message, and still store this one.
+                if key in keys:
                     break
-                due_ms[key] = queued[0].message.deliver_at_ms
+                keys.add(key)
             batch.append(queued.popleft())
         return batch
 
@@ -446,12 +446,12 @@ class AsyncPublisher:
 
         def check(response: v1.PublishResponse) -> None:
             errors = [from_result(result.error) for result in response.results if result.HasField("error")]
-            if error := next((it for it in errors if not _latest_ms(it)), None):
+            if error := next((it for it in errors if not is_message_refusal(it)), None):
                 error.maybe_executed |= len(errors) < len(messages)
                 raise error
             results[:] = response.results
             if errors:
-                # Only delays were refused. `call` adds to the error whether an earlier attempt may have been stored.
+                # Only single messages were refused. `call` adds whether an earlier attempt may have been stored.
                 raise errors[0]
 
         request = v1.PublishRequest(topic=topic.name, partition=partition, messages=map(to_wire, messages))
@@ -462,7 +462,7 @@ class AsyncPublisher:
                 request, v1.PublishResponse, prefer=leader, timeout=timeout, check=check, on_error=queue.full.observe
             )
         except QuorateError as error:
-            if not results or not _latest_ms(error):
+            if not results or not is_message_refusal(error):
                 raise
             in_doubt = error.maybe_executed
         return [
@@ -471,13 +471,6 @@ class AsyncPublisher:
             else Published(topic.topic_id, it.published.partition, it.published.offset, it.published.duplicate)
             for it in results
         ]
-
-
-def _latest_ms(error: QuorateError) -> int | None:
-    """Returns the latest accepted delivery time, if the error refuses a delay beyond the topic's retention."""
-    text = error.metadata.get("latest_ms", "")
-    is_refusal = error.reason == "INVALID_ARGUMENT" and error.metadata.get("field") == "deliver_at"
-    return int(text) if is_refusal and text.isdecimal() else None
 
 
 def _size(message: Message) -> int:

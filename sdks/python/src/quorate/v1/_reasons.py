@@ -74,6 +74,7 @@ REASONS = {
     "SAGA_BUSY": (False, False),
     "SAGA_CONFLICT": (False, False),
     "SAGA_NOT_FOUND": (False, False),
+    "SCHEMA_INCOMPATIBLE": (False, False),
     "SCHEMA_VIOLATION": (False, False),
     "SEQUENCE_CONFLICT": (False, False),
     "SEQUENCE_GAP": (False, False),

@@ -66,17 +66,20 @@ class Key(google.protobuf.message.Message):
     NAME_FIELD_NUMBER: builtins.int
     FINGERPRINT_FIELD_NUMBER: builtins.int
     CREATED_MS_FIELD_NUMBER: builtins.int
+    SCRAM_USER_FIELD_NUMBER: builtins.int
     name: builtins.str
     fingerprint: builtins.str
     created_ms: builtins.int
+    scram_user: builtins.str
     def __init__(
         self,
         *,
         name: builtins.str = ...,
         fingerprint: builtins.str = ...,
         created_ms: builtins.int = ...,
+        scram_user: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["created_ms", b"created_ms", "fingerprint", b"fingerprint", "name", b"name"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["created_ms", b"created_ms", "fingerprint", b"fingerprint", "name", b"name", "scram_user", b"scram_user"]) -> None: ...
 
 global___Key = Key
 
@@ -278,6 +281,44 @@ class CreateKeyResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["key", b"key", "secret", b"secret"]) -> None: ...
 
 global___CreateKeyResponse = CreateKeyResponse
+
+@typing.final
+class SetPasswordRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    USER_FIELD_NUMBER: builtins.int
+    PASSWORD_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    user: builtins.str
+    password: builtins.str
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        user: builtins.str = ...,
+        password: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["name", b"name", "password", b"password", "user", b"user"]) -> None: ...
+
+global___SetPasswordRequest = SetPasswordRequest
+
+@typing.final
+class SetPasswordResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: builtins.int
+    @property
+    def key(self) -> global___Key: ...
+    def __init__(
+        self,
+        *,
+        key: global___Key | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["key", b"key"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["key", b"key"]) -> None: ...
+
+global___SetPasswordResponse = SetPasswordResponse
 
 @typing.final
 class RevokeKeyRequest(google.protobuf.message.Message):

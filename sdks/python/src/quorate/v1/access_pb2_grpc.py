@@ -49,6 +49,11 @@ class AccessServiceStub(object):
                 request_serializer=quorate_dot_v1_dot_access__pb2.CreateKeyRequest.SerializeToString,
                 response_deserializer=quorate_dot_v1_dot_access__pb2.CreateKeyResponse.FromString,
                 _registered_method=True)
+        self.SetPassword = channel.unary_unary(
+                '/quorate.v1.AccessService/SetPassword',
+                request_serializer=quorate_dot_v1_dot_access__pb2.SetPasswordRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_access__pb2.SetPasswordResponse.FromString,
+                _registered_method=True)
         self.RevokeKey = channel.unary_unary(
                 '/quorate.v1.AccessService/RevokeKey',
                 request_serializer=quorate_dot_v1_dot_access__pb2.RevokeKeyRequest.SerializeToString,
@@ -112,6 +117,12 @@ class AccessServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def CreateKey(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SetPassword(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -188,6 +199,11 @@ def add_AccessServiceServicer_to_server(servicer, server):
                     servicer.CreateKey,
                     request_deserializer=quorate_dot_v1_dot_access__pb2.CreateKeyRequest.FromString,
                     response_serializer=quorate_dot_v1_dot_access__pb2.CreateKeyResponse.SerializeToString,
+            ),
+            'SetPassword': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetPassword,
+                    request_deserializer=quorate_dot_v1_dot_access__pb2.SetPasswordRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_access__pb2.SetPasswordResponse.SerializeToString,
             ),
             'RevokeKey': grpc.unary_unary_rpc_method_handler(
                     servicer.RevokeKey,
@@ -316,6 +332,33 @@ class AccessService(object):
             '/quorate.v1.AccessService/CreateKey',
             quorate_dot_v1_dot_access__pb2.CreateKeyRequest.SerializeToString,
             quorate_dot_v1_dot_access__pb2.CreateKeyResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetPassword(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorate.v1.AccessService/SetPassword',
+            quorate_dot_v1_dot_access__pb2.SetPasswordRequest.SerializeToString,
+            quorate_dot_v1_dot_access__pb2.SetPasswordResponse.FromString,
             options,
             channel_credentials,
             insecure,

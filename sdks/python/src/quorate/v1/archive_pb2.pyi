@@ -19,17 +19,20 @@ class ExportMetadataRequest(google.protobuf.message.Message):
     WITH_ACCESS_FIELD_NUMBER: builtins.int
     WITH_CA_FIELD_NUMBER: builtins.int
     READS_OWNERS_FIELD_NUMBER: builtins.int
+    READS_PASSWORDS_FIELD_NUMBER: builtins.int
     with_access: builtins.bool
     with_ca: builtins.bool
     reads_owners: builtins.bool
+    reads_passwords: builtins.bool
     def __init__(
         self,
         *,
         with_access: builtins.bool = ...,
         with_ca: builtins.bool = ...,
         reads_owners: builtins.bool = ...,
+        reads_passwords: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["reads_owners", b"reads_owners", "with_access", b"with_access", "with_ca", b"with_ca"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["reads_owners", b"reads_owners", "reads_passwords", b"reads_passwords", "with_access", b"with_access", "with_ca", b"with_ca"]) -> None: ...
 
 global___ExportMetadataRequest = ExportMetadataRequest
 
@@ -48,6 +51,7 @@ class ExportMetadataResponse(google.protobuf.message.Message):
     OWNERS_FIELD_NUMBER: builtins.int
     HAS_BLOB_STORE_FIELD_NUMBER: builtins.int
     CLEANUP_SETTINGS_FIELD_NUMBER: builtins.int
+    HIDDEN_PUSH_SECRETS_FIELD_NUMBER: builtins.int
     cluster_map: builtins.bytes
     time_ms: builtins.int
     has_access: builtins.bool
@@ -61,6 +65,8 @@ class ExportMetadataResponse(google.protobuf.message.Message):
     def ca(self) -> global___CertificateAuthority: ...
     @property
     def deduplication_windows(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ExportedWindow]: ...
+    @property
+    def hidden_push_secrets(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
     def __init__(
         self,
         *,
@@ -75,9 +81,10 @@ class ExportMetadataResponse(google.protobuf.message.Message):
         owners: builtins.bytes = ...,
         has_blob_store: builtins.bool | None = ...,
         cleanup_settings: builtins.bytes = ...,
+        hidden_push_secrets: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_has_blob_store", b"_has_blob_store", "ca", b"ca", "has_blob_store", b"has_blob_store"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_has_blob_store", b"_has_blob_store", "ca", b"ca", "cleanup_settings", b"cleanup_settings", "cluster_map", b"cluster_map", "deduplication_windows", b"deduplication_windows", "delivery_controls", b"delivery_controls", "has_access", b"has_access", "has_blob_store", b"has_blob_store", "kafka_topics", b"kafka_topics", "owners", b"owners", "subscription_settings", b"subscription_settings", "time_ms", b"time_ms"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_has_blob_store", b"_has_blob_store", "ca", b"ca", "cleanup_settings", b"cleanup_settings", "cluster_map", b"cluster_map", "deduplication_windows", b"deduplication_windows", "delivery_controls", b"delivery_controls", "has_access", b"has_access", "has_blob_store", b"has_blob_store", "hidden_push_secrets", b"hidden_push_secrets", "kafka_topics", b"kafka_topics", "owners", b"owners", "subscription_settings", b"subscription_settings", "time_ms", b"time_ms"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_has_blob_store", b"_has_blob_store"]) -> typing.Literal["has_blob_store"] | None: ...
 
 global___ExportMetadataResponse = ExportMetadataResponse

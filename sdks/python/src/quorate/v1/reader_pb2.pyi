@@ -246,10 +246,12 @@ class ReadResponse(google.protobuf.message.Message):
         BASE_OFFSET_FIELD_NUMBER: builtins.int
         END_OFFSET_FIELD_NUMBER: builtins.int
         COMPACTED_OFFSET_FIELD_NUMBER: builtins.int
+        ABORTED_FIELD_NUMBER: builtins.int
         partition: builtins.int
         base_offset: builtins.int
         end_offset: builtins.int
         compacted_offset: builtins.int
+        aborted: builtins.bool
         def __init__(
             self,
             *,
@@ -257,8 +259,9 @@ class ReadResponse(google.protobuf.message.Message):
             base_offset: builtins.int = ...,
             end_offset: builtins.int = ...,
             compacted_offset: builtins.int = ...,
+            aborted: builtins.bool = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["base_offset", b"base_offset", "compacted_offset", b"compacted_offset", "end_offset", b"end_offset", "partition", b"partition"]) -> None: ...
+        def ClearField(self, field_name: typing.Literal["aborted", b"aborted", "base_offset", b"base_offset", "compacted_offset", b"compacted_offset", "end_offset", b"end_offset", "partition", b"partition"]) -> None: ...
 
     @typing.final
     class LookedThrough(google.protobuf.message.Message):

@@ -25,9 +25,10 @@ _sym_db = _symbol_database.Default()
 from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb2
 from google.protobuf import field_mask_pb2 as google_dot_protobuf_dot_field__mask__pb2
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
+from quorate.v1 import schema_pb2 as quorate_dot_v1_dot_schema__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16quorate/v1/topic.proto\x12\nquorate.v1\x1a\x1egoogle/protobuf/duration.proto\x1a google/protobuf/field_mask.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xba\x08\n\x05Topic\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n\x08topic_id\x18\x02 \x01(\x04R\x07topicId\x12#\n\npartitions\x18\x03 \x01(\rH\x00R\npartitions\x88\x01\x01\x12\x32\n\x12replication_factor\x18\x04 \x01(\rH\x01R\x11replicationFactor\x88\x01\x01\x12\x33\n\tretention\x18\x05 \x01(\x0b\x32\x15.quorate.v1.RetentionR\tretention\x12*\n\x11max_message_bytes\x18\x06 \x01(\x04R\x0fmaxMessageBytes\x12\x35\n\x06labels\x18\x07 \x03(\x0b\x32\x1d.quorate.v1.Topic.LabelsEntryR\x06labels\x12\x12\n\x04\x65tag\x18\x08 \x01(\tR\x04\x65tag\x12\x46\n\x10partition_status\x18\t \x03(\x0b\x32\x1b.quorate.v1.PartitionStatusR\x0fpartitionStatus\x12\x14\n\x05keyed\x18\n \x01(\x08R\x05keyed\x12;\n\x0b\x63reate_time\x18\x0b \x01(\x0b\x32\x1a.google.protobuf.TimestampR\ncreateTime\x12;\n\x0bupdate_time\x18\x0c \x01(\x0b\x32\x1a.google.protobuf.TimestampR\nupdateTime\x12%\n\x0e\x64\x65\x66\x61ult_limits\x18\r \x03(\tR\rdefaultLimits\x12 \n\x0bpartitioner\x18\x0e \x01(\tR\x0bpartitioner\x12K\n\x0ekafka_settings\x18\x0f \x03(\x0b\x32$.quorate.v1.Topic.KafkaSettingsEntryR\rkafkaSettings\x12L\n\x14\x64\x65\x64uplication_window\x18\x37 \x01(\x0b\x32\x19.google.protobuf.DurationR\x13\x64\x65\x64uplicationWindow\x12\x14\n\x05queue\x18\x10 \x01(\x08R\x05queue\x12P\n\x16\x61\x63knowledged_retention\x18\x11 \x01(\x0b\x32\x19.google.protobuf.DurationR\x15\x61\x63knowledgedRetention\x12\x36\n\ncompaction\x18\x12 \x01(\x0b\x32\x16.quorate.v1.CompactionR\ncompaction\x1a\x39\n\x0bLabelsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x02\x38\x01\x1a@\n\x12KafkaSettingsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x02\x38\x01\x42\r\n\x0b_partitionsB\x15\n\x13_replication_factor\"\xda\x01\n\nCompaction\x12J\n\x13tombstone_retention\x18\x01 \x01(\x0b\x32\x19.google.protobuf.DurationR\x12tombstoneRetention\x12\x32\n\x07min_lag\x18\x02 \x01(\x0b\x32\x19.google.protobuf.DurationR\x06minLag\x12\x32\n\x07max_lag\x18\x03 \x01(\x0b\x32\x19.google.protobuf.DurationR\x06maxLag\x12\x18\n\x07started\x18\x04 \x01(\x08R\x07started\"\xb1\x03\n\rCleanupStatus\x12\x1a\n\x08\x61\x63tivity\x18\x01 \x01(\tR\x08\x61\x63tivity\x12\x18\n\x07percent\x18\x02 \x01(\rR\x07percent\x12\x1d\n\nblocked_by\x18\x03 \x01(\tR\tblockedBy\x12\x18\n\x07\x62locker\x18\x04 \x01(\tR\x07\x62locker\x12\x10\n\x03why\x18\x05 \x01(\tR\x03why\x12:\n\x0b\x62locked_for\x18\x06 \x01(\x0b\x32\x19.google.protobuf.DurationR\nblockedFor\x12)\n\x10\x63ompacted_offset\x18\x07 \x01(\x04R\x0f\x63ompactedOffset\x12+\n\x11uncompacted_bytes\x18\x08 \x01(\x04R\x10uncompactedBytes\x12*\n\x0esettled_offset\x18\t \x01(\x04H\x00R\rsettledOffset\x88\x01\x01\x12\x12\n\x04\x66ull\x18\n \x01(\x08R\x04\x66ull\x12\x1c\n\trequested\x18\x0b \x01(\x08R\trequested\x12\x1a\n\x08rewrites\x18\x0c \x01(\x04R\x08rewritesB\x11\n\x0f_settled_offset\"\x8b\x01\n\tRetention\x12+\n\x03\x61ge\x18\x01 \x01(\x0b\x32\x19.google.protobuf.DurationR\x03\x61ge\x12\x19\n\x05\x62ytes\x18\x02 \x01(\x04H\x00R\x05\x62ytes\x88\x01\x01\x12\x1f\n\x08messages\x18\x03 \x01(\x04H\x01R\x08messages\x88\x01\x01\x42\x08\n\x06_bytesB\x0b\n\t_messages\"\x94\x03\n\x0fPartitionStatus\x12\x1c\n\tpartition\x18\x01 \x01(\rR\tpartition\x12$\n\x0eleader_node_id\x18\x02 \x01(\x04R\x0cleaderNodeId\x12(\n\x10replica_node_ids\x18\x03 \x03(\x04R\x0ereplicaNodeIds\x12(\n\x10log_start_offset\x18\x04 \x01(\x04R\x0elogStartOffset\x12\x1d\n\nend_offset\x18\x05 \x01(\x04R\tendOffset\x12\x14\n\x05\x62ytes\x18\x06 \x01(\x04R\x05\x62ytes\x12 \n\x0bunavailable\x18\x07 \x01(\x08R\x0bunavailable\x12)\n\x10\x64\x65leted_messages\x18\x08 \x01(\x04R\x0f\x64\x65letedMessages\x12\x32\n\x15removed_before_offset\x18\t \x01(\x04R\x13removedBeforeOffset\x12\x33\n\x07\x63leanup\x18\n \x01(\x0b\x32\x19.quorate.v1.CleanupStatusR\x07\x63leanup\"\\\n\x12\x43reateTopicRequest\x12\'\n\x05topic\x18\x01 \x01(\x0b\x32\x11.quorate.v1.TopicR\x05topic\x12\x1d\n\nrequest_id\x18\x02 \x01(\tR\trequestId\"Z\n\x13\x43reateTopicResponse\x12\'\n\x05topic\x18\x01 \x01(\x0b\x32\x11.quorate.v1.TopicR\x05topic\x12\x1a\n\x08warnings\x18\x02 \x03(\tR\x08warnings\"%\n\x0fGetTopicRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\";\n\x10GetTopicResponse\x12\'\n\x05topic\x18\x01 \x01(\x0b\x32\x11.quorate.v1.TopicR\x05topic\"O\n\x11ListTopicsRequest\x12\x1b\n\tpage_size\x18\x01 \x01(\rR\x08pageSize\x12\x1d\n\npage_token\x18\x02 \x01(\tR\tpageToken\"g\n\x12ListTopicsResponse\x12)\n\x06topics\x18\x01 \x03(\x0b\x32\x11.quorate.v1.TopicR\x06topics\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x99\x01\n\x12UpdateTopicRequest\x12\'\n\x05topic\x18\x01 \x01(\x0b\x32\x11.quorate.v1.TopicR\x05topic\x12;\n\x0bupdate_mask\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.FieldMaskR\nupdateMask\x12\x1d\n\nrequest_id\x18\x03 \x01(\tR\trequestId\">\n\x13UpdateTopicResponse\x12\'\n\x05topic\x18\x01 \x01(\x0b\x32\x11.quorate.v1.TopicR\x05topic\"G\n\x12\x44\x65leteTopicRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n\nrequest_id\x18\x02 \x01(\tR\trequestId\"\x15\n\x13\x44\x65leteTopicResponse\")\n\x13\x43ompactTopicRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"\x16\n\x14\x43ompactTopicResponse2\xe5\x03\n\x0cTopicService\x12N\n\x0b\x43reateTopic\x12\x1e.quorate.v1.CreateTopicRequest\x1a\x1f.quorate.v1.CreateTopicResponse\x12\x45\n\x08GetTopic\x12\x1b.quorate.v1.GetTopicRequest\x1a\x1c.quorate.v1.GetTopicResponse\x12K\n\nListTopics\x12\x1d.quorate.v1.ListTopicsRequest\x1a\x1e.quorate.v1.ListTopicsResponse\x12N\n\x0bUpdateTopic\x12\x1e.quorate.v1.UpdateTopicRequest\x1a\x1f.quorate.v1.UpdateTopicResponse\x12N\n\x0b\x44\x65leteTopic\x12\x1e.quorate.v1.DeleteTopicRequest\x1a\x1f.quorate.v1.DeleteTopicResponse\x12Q\n\x0c\x43ompactTopic\x12\x1f.quorate.v1.CompactTopicRequest\x1a .quorate.v1.CompactTopicResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16quorate/v1/topic.proto\x12\nquorate.v1\x1a\x1egoogle/protobuf/duration.proto\x1a google/protobuf/field_mask.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17quorate/v1/schema.proto\"\xc3\x0b\n\x05Topic\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n\x08topic_id\x18\x02 \x01(\x04R\x07topicId\x12#\n\npartitions\x18\x03 \x01(\rH\x00R\npartitions\x88\x01\x01\x12\x32\n\x12replication_factor\x18\x04 \x01(\rH\x01R\x11replicationFactor\x88\x01\x01\x12\x33\n\tretention\x18\x05 \x01(\x0b\x32\x15.quorate.v1.RetentionR\tretention\x12*\n\x11max_message_bytes\x18\x06 \x01(\x04R\x0fmaxMessageBytes\x12\x35\n\x06labels\x18\x07 \x03(\x0b\x32\x1d.quorate.v1.Topic.LabelsEntryR\x06labels\x12\x12\n\x04\x65tag\x18\x08 \x01(\tR\x04\x65tag\x12\x46\n\x10partition_status\x18\t \x03(\x0b\x32\x1b.quorate.v1.PartitionStatusR\x0fpartitionStatus\x12\x14\n\x05keyed\x18\n \x01(\x08R\x05keyed\x12;\n\x0b\x63reate_time\x18\x0b \x01(\x0b\x32\x1a.google.protobuf.TimestampR\ncreateTime\x12;\n\x0bupdate_time\x18\x0c \x01(\x0b\x32\x1a.google.protobuf.TimestampR\nupdateTime\x12%\n\x0e\x64\x65\x66\x61ult_limits\x18\r \x03(\tR\rdefaultLimits\x12 \n\x0bpartitioner\x18\x0e \x01(\tR\x0bpartitioner\x12K\n\x0ekafka_settings\x18\x0f \x03(\x0b\x32$.quorate.v1.Topic.KafkaSettingsEntryR\rkafkaSettings\x12L\n\x14\x64\x65\x64uplication_window\x18\x37 \x01(\x0b\x32\x19.google.protobuf.DurationR\x13\x64\x65\x64uplicationWindow\x12\x14\n\x05queue\x18\x10 \x01(\x08R\x05queue\x12P\n\x16\x61\x63knowledged_retention\x18\x11 \x01(\x0b\x32\x19.google.protobuf.DurationR\x15\x61\x63knowledgedRetention\x12\x36\n\ncompaction\x18\x12 \x01(\x0b\x32\x16.quorate.v1.CompactionR\ncompaction\x12/\n\x06schema\x18\x13 \x01(\x0b\x32\x17.quorate.v1.TopicSchemaR\x06schema\x12U\n\x12set_kafka_settings\x18\x14 \x03(\x0b\x32\'.quorate.v1.Topic.SetKafkaSettingsEntryR\x10setKafkaSettings\x12m\n\x1aineffective_kafka_settings\x18\x15 \x03(\x0b\x32/.quorate.v1.Topic.IneffectiveKafkaSettingsEntryR\x18ineffectiveKafkaSettings\x1a\x39\n\x0bLabelsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x02\x38\x01\x1a@\n\x12KafkaSettingsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x02\x38\x01\x1a\x43\n\x15SetKafkaSettingsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x02\x38\x01\x1aK\n\x1dIneffectiveKafkaSettingsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x02\x38\x01\x42\r\n\x0b_partitionsB\x15\n\x13_replication_factor\"\xda\x01\n\nCompaction\x12J\n\x13tombstone_retention\x18\x01 \x01(\x0b\x32\x19.google.protobuf.DurationR\x12tombstoneRetention\x12\x32\n\x07min_lag\x18\x02 \x01(\x0b\x32\x19.google.protobuf.DurationR\x06minLag\x12\x32\n\x07max_lag\x18\x03 \x01(\x0b\x32\x19.google.protobuf.DurationR\x06maxLag\x12\x18\n\x07started\x18\x04 \x01(\x08R\x07started\"\xb1\x03\n\rCleanupStatus\x12\x1a\n\x08\x61\x63tivity\x18\x01 \x01(\tR\x08\x61\x63tivity\x12\x18\n\x07percent\x18\x02 \x01(\rR\x07percent\x12\x1d\n\nblocked_by\x18\x03 \x01(\tR\tblockedBy\x12\x18\n\x07\x62locker\x18\x04 \x01(\tR\x07\x62locker\x12\x10\n\x03why\x18\x05 \x01(\tR\x03why\x12:\n\x0b\x62locked_for\x18\x06 \x01(\x0b\x32\x19.google.protobuf.DurationR\nblockedFor\x12)\n\x10\x63ompacted_offset\x18\x07 \x01(\x04R\x0f\x63ompactedOffset\x12+\n\x11uncompacted_bytes\x18\x08 \x01(\x04R\x10uncompactedBytes\x12*\n\x0esettled_offset\x18\t \x01(\x04H\x00R\rsettledOffset\x88\x01\x01\x12\x12\n\x04\x66ull\x18\n \x01(\x08R\x04\x66ull\x12\x1c\n\trequested\x18\x0b \x01(\x08R\trequested\x12\x1a\n\x08rewrites\x18\x0c \x01(\x04R\x08rewritesB\x11\n\x0f_settled_offset\"\x8b\x01\n\tRetention\x12+\n\x03\x61ge\x18\x01 \x01(\x0b\x32\x19.google.protobuf.DurationR\x03\x61ge\x12\x19\n\x05\x62ytes\x18\x02 \x01(\x04H\x00R\x05\x62ytes\x88\x01\x01\x12\x1f\n\x08messages\x18\x03 \x01(\x04H\x01R\x08messages\x88\x01\x01\x42\x08\n\x06_bytesB\x0b\n\t_messages\"\x94\x03\n\x0fPartitionStatus\x12\x1c\n\tpartition\x18\x01 \x01(\rR\tpartition\x12$\n\x0eleader_node_id\x18\x02 \x01(\x04R\x0cleaderNodeId\x12(\n\x10replica_node_ids\x18\x03 \x03(\x04R\x0ereplicaNodeIds\x12(\n\x10log_start_offset\x18\x04 \x01(\x04R\x0elogStartOffset\x12\x1d\n\nend_offset\x18\x05 \x01(\x04R\tendOffset\x12\x14\n\x05\x62ytes\x18\x06 \x01(\x04R\x05\x62ytes\x12 \n\x0bunavailable\x18\x07 \x01(\x08R\x0bunavailable\x12)\n\x10\x64\x65leted_messages\x18\x08 \x01(\x04R\x0f\x64\x65letedMessages\x12\x32\n\x15removed_before_offset\x18\t \x01(\x04R\x13removedBeforeOffset\x12\x33\n\x07\x63leanup\x18\n \x01(\x0b\x32\x19.quorate.v1.CleanupStatusR\x07\x63leanup\"\\\n\x12\x43reateTopicRequest\x12\'\n\x05topic\x18\x01 \x01(\x0b\x32\x11.quorate.v1.TopicR\x05topic\x12\x1d\n\nrequest_id\x18\x02 \x01(\tR\trequestId\"Z\n\x13\x43reateTopicResponse\x12\'\n\x05topic\x18\x01 \x01(\x0b\x32\x11.quorate.v1.TopicR\x05topic\x12\x1a\n\x08warnings\x18\x02 \x03(\tR\x08warnings\"%\n\x0fGetTopicRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\";\n\x10GetTopicResponse\x12\'\n\x05topic\x18\x01 \x01(\x0b\x32\x11.quorate.v1.TopicR\x05topic\"O\n\x11ListTopicsRequest\x12\x1b\n\tpage_size\x18\x01 \x01(\rR\x08pageSize\x12\x1d\n\npage_token\x18\x02 \x01(\tR\tpageToken\"g\n\x12ListTopicsResponse\x12)\n\x06topics\x18\x01 \x03(\x0b\x32\x11.quorate.v1.TopicR\x06topics\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x99\x01\n\x12UpdateTopicRequest\x12\'\n\x05topic\x18\x01 \x01(\x0b\x32\x11.quorate.v1.TopicR\x05topic\x12;\n\x0bupdate_mask\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.FieldMaskR\nupdateMask\x12\x1d\n\nrequest_id\x18\x03 \x01(\tR\trequestId\">\n\x13UpdateTopicResponse\x12\'\n\x05topic\x18\x01 \x01(\x0b\x32\x11.quorate.v1.TopicR\x05topic\"G\n\x12\x44\x65leteTopicRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n\nrequest_id\x18\x02 \x01(\tR\trequestId\"\x15\n\x13\x44\x65leteTopicResponse\")\n\x13\x43ompactTopicRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"\x16\n\x14\x43ompactTopicResponse2\xe5\x03\n\x0cTopicService\x12N\n\x0b\x43reateTopic\x12\x1e.quorate.v1.CreateTopicRequest\x1a\x1f.quorate.v1.CreateTopicResponse\x12\x45\n\x08GetTopic\x12\x1b.quorate.v1.GetTopicRequest\x1a\x1c.quorate.v1.GetTopicResponse\x12K\n\nListTopics\x12\x1d.quorate.v1.ListTopicsRequest\x1a\x1e.quorate.v1.ListTopicsResponse\x12N\n\x0bUpdateTopic\x12\x1e.quorate.v1.UpdateTopicRequest\x1a\x1f.quorate.v1.UpdateTopicResponse\x12N\n\x0b\x44\x65leteTopic\x12\x1e.quorate.v1.DeleteTopicRequest\x1a\x1f.quorate.v1.DeleteTopicResponse\x12Q\n\x0c\x43ompactTopic\x12\x1f.quorate.v1.CompactTopicRequest\x1a .quorate.v1.CompactTopicResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -38,44 +39,52 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_TOPIC_LABELSENTRY']._serialized_options = b'8\001'
   _globals['_TOPIC_KAFKASETTINGSENTRY']._loaded_options = None
   _globals['_TOPIC_KAFKASETTINGSENTRY']._serialized_options = b'8\001'
-  _globals['_TOPIC']._serialized_start=138
-  _globals['_TOPIC']._serialized_end=1220
-  _globals['_TOPIC_LABELSENTRY']._serialized_start=1059
-  _globals['_TOPIC_LABELSENTRY']._serialized_end=1116
-  _globals['_TOPIC_KAFKASETTINGSENTRY']._serialized_start=1118
-  _globals['_TOPIC_KAFKASETTINGSENTRY']._serialized_end=1182
-  _globals['_COMPACTION']._serialized_start=1223
-  _globals['_COMPACTION']._serialized_end=1441
-  _globals['_CLEANUPSTATUS']._serialized_start=1444
-  _globals['_CLEANUPSTATUS']._serialized_end=1877
-  _globals['_RETENTION']._serialized_start=1880
-  _globals['_RETENTION']._serialized_end=2019
-  _globals['_PARTITIONSTATUS']._serialized_start=2022
-  _globals['_PARTITIONSTATUS']._serialized_end=2426
-  _globals['_CREATETOPICREQUEST']._serialized_start=2428
-  _globals['_CREATETOPICREQUEST']._serialized_end=2520
-  _globals['_CREATETOPICRESPONSE']._serialized_start=2522
-  _globals['_CREATETOPICRESPONSE']._serialized_end=2612
-  _globals['_GETTOPICREQUEST']._serialized_start=2614
-  _globals['_GETTOPICREQUEST']._serialized_end=2651
-  _globals['_GETTOPICRESPONSE']._serialized_start=2653
-  _globals['_GETTOPICRESPONSE']._serialized_end=2712
-  _globals['_LISTTOPICSREQUEST']._serialized_start=2714
-  _globals['_LISTTOPICSREQUEST']._serialized_end=2793
-  _globals['_LISTTOPICSRESPONSE']._serialized_start=2795
-  _globals['_LISTTOPICSRESPONSE']._serialized_end=2898
-  _globals['_UPDATETOPICREQUEST']._serialized_start=2901
-  _globals['_UPDATETOPICREQUEST']._serialized_end=3054
-  _globals['_UPDATETOPICRESPONSE']._serialized_start=3056
-  _globals['_UPDATETOPICRESPONSE']._serialized_end=3118
-  _globals['_DELETETOPICREQUEST']._serialized_start=3120
-  _globals['_DELETETOPICREQUEST']._serialized_end=3191
-  _globals['_DELETETOPICRESPONSE']._serialized_start=3193
-  _globals['_DELETETOPICRESPONSE']._serialized_end=3214
-  _globals['_COMPACTTOPICREQUEST']._serialized_start=3216
-  _globals['_COMPACTTOPICREQUEST']._serialized_end=3257
-  _globals['_COMPACTTOPICRESPONSE']._serialized_start=3259
-  _globals['_COMPACTTOPICRESPONSE']._serialized_end=3281
-  _globals['_TOPICSERVICE']._serialized_start=3284
-  _globals['_TOPICSERVICE']._serialized_end=3769
+  _globals['_TOPIC_SETKAFKASETTINGSENTRY']._loaded_options = None
+  _globals['_TOPIC_SETKAFKASETTINGSENTRY']._serialized_options = b'8\001'
+  _globals['_TOPIC_INEFFECTIVEKAFKASETTINGSENTRY']._loaded_options = None
+  _globals['_TOPIC_INEFFECTIVEKAFKASETTINGSENTRY']._serialized_options = b'8\001'
+  _globals['_TOPIC']._serialized_start=163
+  _globals['_TOPIC']._serialized_end=1638
+  _globals['_TOPIC_LABELSENTRY']._serialized_start=1331
+  _globals['_TOPIC_LABELSENTRY']._serialized_end=1388
+  _globals['_TOPIC_KAFKASETTINGSENTRY']._serialized_start=1390
+  _globals['_TOPIC_KAFKASETTINGSENTRY']._serialized_end=1454
+  _globals['_TOPIC_SETKAFKASETTINGSENTRY']._serialized_start=1456
+  _globals['_TOPIC_SETKAFKASETTINGSENTRY']._serialized_end=1523
+  _globals['_TOPIC_INEFFECTIVEKAFKASETTINGSENTRY']._serialized_start=1525
+  _globals['_TOPIC_INEFFECTIVEKAFKASETTINGSENTRY']._serialized_end=1600
+  _globals['_COMPACTION']._serialized_start=1641
+  _globals['_COMPACTION']._serialized_end=1859
+  _globals['_CLEANUPSTATUS']._serialized_start=1862
+  _globals['_CLEANUPSTATUS']._serialized_end=2295
+  _globals['_RETENTION']._serialized_start=2298
+  _globals['_RETENTION']._serialized_end=2437
+  _globals['_PARTITIONSTATUS']._serialized_start=2440
+  _globals['_PARTITIONSTATUS']._serialized_end=2844
+  _globals['_CREATETOPICREQUEST']._serialized_start=2846
+  _globals['_CREATETOPICREQUEST']._serialized_end=2938
+  _globals['_CREATETOPICRESPONSE']._serialized_start=2940
+  _globals['_CREATETOPICRESPONSE']._serialized_end=3030
+  _globals['_GETTOPICREQUEST']._serialized_start=3032
+  _globals['_GETTOPICREQUEST']._serialized_end=3069
+  _globals['_GETTOPICRESPONSE']._serialized_start=3071
+  _globals['_GETTOPICRESPONSE']._serialized_end=3130
+  _globals['_LISTTOPICSREQUEST']._serialized_start=3132
+  _globals['_LISTTOPICSREQUEST']._serialized_end=3211
+  _globals['_LISTTOPICSRESPONSE']._serialized_start=3213
+  _globals['_LISTTOPICSRESPONSE']._serialized_end=3316
+  _globals['_UPDATETOPICREQUEST']._serialized_start=3319
+  _globals['_UPDATETOPICREQUEST']._serialized_end=3472
+  _globals['_UPDATETOPICRESPONSE']._serialized_start=3474
+  _globals['_UPDATETOPICRESPONSE']._serialized_end=3536
+  _globals['_DELETETOPICREQUEST']._serialized_start=3538
+  _globals['_DELETETOPICREQUEST']._serialized_end=3609
+  _globals['_DELETETOPICRESPONSE']._serialized_start=3611
+  _globals['_DELETETOPICRESPONSE']._serialized_end=3632
+  _globals['_COMPACTTOPICREQUEST']._serialized_start=3634
+  _globals['_COMPACTTOPICREQUEST']._serialized_end=3675
+  _globals['_COMPACTTOPICRESPONSE']._serialized_start=3677
+  _globals['_COMPACTTOPICRESPONSE']._serialized_end=3699
+  _globals['_TOPICSERVICE']._serialized_start=3702
+  _globals['_TOPICSERVICE']._serialized_end=4187
 # @@protoc_insertion_point(module_scope)

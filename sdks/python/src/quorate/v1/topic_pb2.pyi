@@ -11,6 +11,7 @@ import google.protobuf.field_mask_pb2
 import google.protobuf.internal.containers
 import google.protobuf.message
 import google.protobuf.timestamp_pb2
+import quorate.v1.schema_pb2
 import typing
 
 DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
@@ -51,6 +52,38 @@ class Topic(google.protobuf.message.Message):
         ) -> None: ...
         def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
 
+    @typing.final
+    class SetKafkaSettingsEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.str
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.str = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
+    @typing.final
+    class IneffectiveKafkaSettingsEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.str
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.str = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
     NAME_FIELD_NUMBER: builtins.int
     TOPIC_ID_FIELD_NUMBER: builtins.int
     PARTITIONS_FIELD_NUMBER: builtins.int
@@ -70,6 +103,9 @@ class Topic(google.protobuf.message.Message):
     QUEUE_FIELD_NUMBER: builtins.int
     ACKNOWLEDGED_RETENTION_FIELD_NUMBER: builtins.int
     COMPACTION_FIELD_NUMBER: builtins.int
+    SCHEMA_FIELD_NUMBER: builtins.int
+    SET_KAFKA_SETTINGS_FIELD_NUMBER: builtins.int
+    INEFFECTIVE_KAFKA_SETTINGS_FIELD_NUMBER: builtins.int
     name: builtins.str
     topic_id: builtins.int
     partitions: builtins.int
@@ -99,6 +135,12 @@ class Topic(google.protobuf.message.Message):
     def acknowledged_retention(self) -> google.protobuf.duration_pb2.Duration: ...
     @property
     def compaction(self) -> global___Compaction: ...
+    @property
+    def schema(self) -> quorate.v1.schema_pb2.TopicSchema: ...
+    @property
+    def set_kafka_settings(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]: ...
+    @property
+    def ineffective_kafka_settings(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]: ...
     def __init__(
         self,
         *,
@@ -121,9 +163,12 @@ class Topic(google.protobuf.message.Message):
         queue: builtins.bool = ...,
         acknowledged_retention: google.protobuf.duration_pb2.Duration | None = ...,
         compaction: global___Compaction | None = ...,
+        schema: quorate.v1.schema_pb2.TopicSchema | None = ...,
+        set_kafka_settings: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
+        ineffective_kafka_settings: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "acknowledged_retention", b"acknowledged_retention", "compaction", b"compaction", "create_time", b"create_time", "deduplication_window", b"deduplication_window", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "update_time", b"update_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "acknowledged_retention", b"acknowledged_retention", "compaction", b"compaction", "create_time", b"create_time", "deduplication_window", b"deduplication_window", "default_limits", b"default_limits", "etag", b"etag", "kafka_settings", b"kafka_settings", "keyed", b"keyed", "labels", b"labels", "max_message_bytes", b"max_message_bytes", "name", b"name", "partition_status", b"partition_status", "partitioner", b"partitioner", "partitions", b"partitions", "queue", b"queue", "replication_factor", b"replication_factor", "retention", b"retention", "topic_id", b"topic_id", "update_time", b"update_time"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "acknowledged_retention", b"acknowledged_retention", "compaction", b"compaction", "create_time", b"create_time", "deduplication_window", b"deduplication_window", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "schema", b"schema", "update_time", b"update_time"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "acknowledged_retention", b"acknowledged_retention", "compaction", b"compaction", "create_time", b"create_time", "deduplication_window", b"deduplication_window", "default_limits", b"default_limits", "etag", b"etag", "ineffective_kafka_settings", b"ineffective_kafka_settings", "kafka_settings", b"kafka_settings", "keyed", b"keyed", "labels", b"labels", "max_message_bytes", b"max_message_bytes", "name", b"name", "partition_status", b"partition_status", "partitioner", b"partitioner", "partitions", b"partitions", "queue", b"queue", "replication_factor", b"replication_factor", "retention", b"retention", "schema", b"schema", "set_kafka_settings", b"set_kafka_settings", "topic_id", b"topic_id", "update_time", b"update_time"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_partitions", b"_partitions"]) -> typing.Literal["partitions"] | None: ...
     @typing.overload

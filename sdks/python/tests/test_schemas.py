@@ -1,0 +1,151 @@
+import json
+from collections.abc import Iterator
+
+import pytest
+from test_publishing import lose_responses, lost
+from waiting import fails, on_event_loop, texts
+
+from quorate import AsyncClient, Client, Message, QuorateError, v1
+from quorate._refusal import refused_positions
+
+BOOK = json.dumps({"type": "object", "properties": {"pages": {"type": "integer"}, "title": {"type": "string"}}})
+
+
+@pytest.fixture
+def books(client: Client) -> Iterator[None]:
+    """The topic `books`, which enforces the schema `book`."""
+    client.topics.create("books")
+    client.schemas.put("book", "json", BOOK)
+    client.schemas.set_for_topic("books", "book")
+    yield
+    client.schemas.delete("book", force=True)
+
+
+def pages(client: Client) -> list[int]:
+    return [json.loads(text)["pages"] for text in texts(client, "books")]
+
+
+def avro(type: str) -> str:
+    return json.dumps({"type": "record", "name": "Book", "fields": [{"name": "pages", "type": type}]})
+
+
+def violation(positions: str) -> QuorateError:
+    return QuorateError("SCHEMA_VIOLATION", "refused", metadata={"positions": positions})
+
+
+def test_a_schema_is_revised_enforced_and_deleted(client: Client) -> None:
+    schemas = client.schemas
+    assert schemas.check("novel", "avro", avro("int"))
+    with fails("RESOURCE_NOT_FOUND"):
+        schemas.get("novel")
+    first = schemas.put("novel", "avro", avro("int"))
+    assert first.changed and not schemas.put("novel", "avro", avro("int")).changed
+    with fails("SCHEMA_INCOMPATIBLE") as raised:
+        schemas.put("novel", "avro", avro("string"))
+    assert "pages" in raised.value.message
+    schemas.put("novel", "avro", avro("string"), force=True)
+    with pytest.raises(ValueError, match="revision_id is empty"):
+        schemas.delete("novel", revision_id="")
+    schemas.delete("novel", revision_id=first.revision_id)
+    assert [it.definition for it in schemas.get("novel").revisions] == [avro("string")]
+    assert "novel" in [it.name for it in schemas.list()]
+
+    client.topics.create("books")
+    bound = schemas.set_for_topic("books", "novel", encoding="json")
+    assert bound == v1.TopicSchema(name="novel", encoding=v1.SchemaEncoding.SCHEMA_ENCODING_JSON, enforced=True)
+    assert client.topics.get("books").schema == bound
+    client.publish("books", {"pages": "many"})
+    with fails("SCHEMA_VIOLATION"):
+        client.publish("books", {"pages": 1})
+    with fails("RESOURCE_UNUSABLE"):
+        schemas.delete("novel")
+    assert schemas.set_for_topic("books", None) is None
+    client.publish("books", "anything")
+    schemas.delete("novel")
+
+
+@pytest.mark.parametrize("batch_messages", [1, 7, 1_000])
+@pytest.mark.parametrize("has_ids", [False, True])
+@pytest.mark.parametrize("pauses", [False, True])
+@on_event_loop
+async def test_a_violation_fails_alone(
+    client: Client, books: None, batch_messages: int, has_ids: bool, pauses: bool
+) -> None:
+    # A refusal lists the messages with one fault, so the second fault is found in a batch that is already shorter.
+    wrong_fields = {8: "pages", 9: "pages", 14: "title", 27: "pages"}
+    async with AsyncClient() as aio:
+        publisher = aio.publisher("books", batch_messages=batch_messages, pause_keys_on_failure=pauses)
+        receipts = [
+            await publisher.send(
+                {wrong_fields[n]: True} if n in wrong_fields else {"pages": n},
+                ordering_key=f"k{n % 4}",
+                deduplication_id=str(n) if has_ids else None,
+            )
+            for n in range(28)
+        ]
+        with fails("SCHEMA_VIOLATION"):
+            await publisher.flush()
+        stored: list[int] = []
+        for n, receipt in enumerate(receipts):
+            if n in wrong_fields:
+                with fails("SCHEMA_VIOLATION") as raised:
+                    receipt.result()
+                assert wrong_fields[n] in raised.value.message
+            elif pauses and any(wrong < n and wrong % 4 == n % 4 for wrong in wrong_fields):
+                with fails("KEY_PAUSED"):
+                    receipt.result()
+            else:
+                assert (receipt.result().offset, receipt.result().duplicate) == (len(stored), False)
+                stored.append(n)
+        # A refused message hasn't used up its id.
+        await publisher.publish({"pages": 8}, deduplication_id="8" if has_ids else None)
+    assert pages(client) == [*stored, 8]
+
+
+@on_event_loop
+async def test_more_violations_than_one_refusal_lists(client: Client, books: None) -> None:
+    async with AsyncClient() as aio:
+        publisher = aio.publisher("books", batch_messages=10_000)
+        for n in range(2_000):
+            await publisher.send({"pages": "odd" if n % 2 else n})
+        with fails("SCHEMA_VIOLATION"):
+            await publisher.flush()
+    assert pages(client) == list(range(0, 2_000, 2))
+
+
+@on_event_loop
+async def test_a_lost_response_stores_nothing_twice(
+    client: Client, books: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lose_responses(monkeypatch, errors := [lost()])
+    async with AsyncClient() as aio:
+        publisher = aio.publisher("books")
+        receipts = [await publisher.send({"pages": it}) for it in (1, "wrong", 2)]
+        with fails("SCHEMA_VIOLATION"):
+            await publisher.flush()
+        assert receipts[2].result().duplicate
+
+        # As if the schema had been changed between the attempts.
+        errors += [lost(), violation("0")]
+        receipts = [await publisher.send({"pages": it}) for it in (3, 4)]
+        for outcome in (publisher.flush(), *receipts):
+            with fails("SCHEMA_VIOLATION", maybe_executed=True):
+                await outcome
+    assert pages(client) == [1, 2, 3, 4]
+
+
+def test_a_violation_fails_its_whole_transaction(client: Client, books: None) -> None:
+    with fails("SCHEMA_VIOLATION") as raised, client.transaction() as transaction:
+        transaction.publish("books", {"pages": 1})
+        transaction.publish("books", {"pages": "wrong"})
+    assert "pages" in raised.value.message
+    with client.transaction() as transaction:
+        transaction.publish("books", {"pages": 2})
+    assert pages(client) == [2]
+
+
+def test_malformed_positions_fail_the_whole_batch() -> None:
+    batch = [Message("data")] * 8
+    assert refused_positions(violation("0-2,7"), batch) == {0, 1, 2, 7}
+    for text in ("", "1,", "-1", "1-", "0,2-1", "1-2-3", "0,8", "0-999999999", "+1", " 1", "²", "1,x", "9" * 5_000):
+        assert not refused_positions(violation(text), batch), text
