@@ -4,6 +4,7 @@ KAFKA_HOME names a directory with Kafka's jars in `libs`, and the programs of `k
 """
 
 import os
+import shutil
 import socket
 import subprocess
 import time
@@ -81,11 +82,24 @@ class Kafka:
 
 
 def java(main, *arguments, home=None):
-    """Returns the command that runs a class, or one of the jars in `libs` of `home`. The options shorten the JVM's start."""
+    """Returns the command that runs a class, with the jars in `libs` of `home` if given. The options shorten the JVM's start."""
     own = Path(os.environ["KAFKA_HOME"])
-    path = f"{home}/libs/*" if home else f"{own}/classes:{PROGRAMS}/java:{own}/libs/*"
+    path = f"{own}/classes:{home}/libs/*" if home else f"{own}/classes:{PROGRAMS}/java:{own}/libs/*"
     options = ["-Xmx512m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn"]
     return ["java", *options, "-cp", path, main, *map(str, arguments)]
+
+
+def jars(name, home):
+    """Downloads the jars that a directory of `kafka-programs` lists into `libs` of `home`. Returns `home`."""
+    shutil.copy(PROGRAMS / name / "pom.xml", home)
+    output(["mvn", "-q", "dependency:copy-dependencies", "-DoutputDirectory=libs"], cwd=home)
+    return home
+
+
+def go_program(name, directory):
+    """Builds a package of `kafka-programs` into a directory, and returns the program's path."""
+    output(["go", "build", "-buildvcs=false", "-o", directory / "program", "."], cwd=PROGRAMS / name)
+    return directory / "program"
 
 
 def output(command, **options):

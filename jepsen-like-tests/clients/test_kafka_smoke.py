@@ -2,6 +2,7 @@
 
 Each program takes a client's name, a server and a topic. It produces the values 0 to 99 with gzip, consumes them in the
 group with the topic's name, prints them and commits. With KAFKA_PASSWORD and KAFKA_CA_FILE it uses TLS and SASL PLAIN.
+For Java and franz-go, KAFKA_MECHANISM may name one of SCRAM instead.
 """
 
 import os
@@ -10,7 +11,7 @@ import sys
 
 import pytest
 from conftest import Cluster
-from kafka_clients import PROGRAMS, Kafka, java, output, values
+from kafka_clients import PROGRAMS, Kafka, go_program, java, output, values
 
 pytestmark = [pytest.mark.all_clients, pytest.mark.timeout(1800)]
 
@@ -30,11 +31,10 @@ LANGUAGES = {
 @pytest.fixture(scope="module")
 def commands(tmp_path_factory):
     built = tmp_path_factory.mktemp("programs")
-    output(["go", "build", "-buildvcs=false", "-o", built / "smoke", "."], cwd=PROGRAMS / "go")
     output(["npm", "install"], cwd=shutil.copytree(PROGRAMS / "node", built / "node"))
     return {
         "python": [sys.executable, PROGRAMS / "python/smoke.py"],
-        "go": [built / "smoke"],
+        "go": [go_program("go", built)],
         "node": ["node", built / "node/smoke.mjs"],
         "java": java("Smoke"),
     }

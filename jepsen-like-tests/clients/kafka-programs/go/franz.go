@@ -3,9 +3,12 @@ package main
 import (
 	"context"
 	"fmt"
+	"os"
 
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/sasl"
 	"github.com/twmb/franz-go/pkg/sasl/plain"
+	"github.com/twmb/franz-go/pkg/sasl/scram"
 )
 
 func withFranz(to target) {
@@ -16,10 +19,12 @@ func withFranz(to target) {
 		kgo.ConsumeTopics(to.topic),
 	}
 	if to.tls != nil {
-		options = append(options, kgo.DialTLSConfig(to.tls), kgo.SASL(plain.Auth{User: "smoke", Pass: to.password}.AsMechanism()))
+		options = append(options, kgo.DialTLSConfig(to.tls), kgo.SASL(franzMechanism(to.password)))
 	}
 	ctx, client := context.Background(), must(kgo.NewClient(options...))
 	defer client.Close()
+	// Unlike ProduceSync, this doesn't retry a failed authentication.
+	check(client.Ping(ctx))
 	var batch []*kgo.Record
 	for number := range records {
 		batch = append(batch, &kgo.Record{Topic: to.topic, Key: value(number), Value: value(number)})
@@ -32,4 +37,15 @@ func withFranz(to target) {
 		received += fetches.NumRecords()
 	}
 	check(client.CommitUncommittedOffsets(ctx))
+}
+
+func franzMechanism(password string) sasl.Mechanism {
+	switch os.Getenv("KAFKA_MECHANISM") {
+	case "SCRAM-SHA-256":
+		return scram.Auth{User: "smoke", Pass: password}.AsSha256Mechanism()
+	case "SCRAM-SHA-512":
+		return scram.Auth{User: "smoke", Pass: password}.AsSha512Mechanism()
+	default:
+		return plain.Auth{User: "smoke", Pass: password}.AsMechanism()
+	}
 }

@@ -22,14 +22,18 @@ public final class Smoke {
     settings.put("auto.offset.reset", "earliest");
     String password = System.getenv("KAFKA_PASSWORD");
     if (password != null) {
-      String module = "org.apache.kafka.common.security.plain.PlainLoginModule";
+      String mechanism = System.getenv().getOrDefault("KAFKA_MECHANISM", "PLAIN");
+      String login = mechanism.equals("PLAIN") ? "plain.PlainLoginModule" : "scram.ScramLoginModule";
+      String module = "org.apache.kafka.common.security." + login;
       settings.put("security.protocol", "SASL_SSL");
       settings.put("ssl.truststore.type", "PEM");
       settings.put("ssl.truststore.location", System.getenv("KAFKA_CA_FILE"));
-      settings.put("sasl.mechanism", "PLAIN");
+      settings.put("sasl.mechanism", mechanism);
       settings.put("sasl.jaas.config", module + " required username=\"smoke\" password=\"" + password + "\";");
     }
     try (var producer = new KafkaProducer<>(settings, new StringSerializer(), new StringSerializer())) {
+      // Unlike send, this throws if the authentication fails.
+      producer.partitionsFor(topic);
       for (int number = 0; number < RECORDS; number++) {
         producer.send(new ProducerRecord<>(topic, "" + number, "" + number));
       }
