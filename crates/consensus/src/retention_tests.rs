@@ -357,3 +357,25 @@ async fn a_purged_log_is_opened_only_with_its_checkpoint() {
     let error = open().await.err().unwrap();
     assert_eq!(error.to_string(), "the log was purged to 3 without a checkpoint");
 }
+
+/// A leader postpones a purge while those entries are in flight to a follower.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_steps_down_completes_a_postponed_purge() {
+    let cluster = Cluster::start().await;
+    let leader = cluster.leader().await;
+    let followers: Vec<_> = NODES.into_iter().filter(|node| *node != leader).collect();
+    let (slow, next) = (followers[0], followers[1]);
+    cluster.publish_many(leader, 0..5).await;
+    wait_until_end(&cluster.group(slow), 5).await;
+    cluster.disks[&slow].set_hung(true);
+    cluster.publish_many(leader, 5..10).await;
+    cluster.mark(leader).await;
+    assert_eq!(cluster.trim(leader, 10).await, 10);
+    let purged = cluster.wait_until_purged_beyond(next, None).await;
+    let group = cluster.group(leader);
+    group.raft().wait(Some(TEST_TIMEOUT)).metrics(|now| now.snapshot.is_some(), "a snapshot").await.unwrap();
+
+    group.transfer_leader(Some(replica_of(next).id)).await.unwrap();
+    assert_eq!(cluster.wait_until_purged_beyond(leader, None).await, purged);
+    cluster.disks[&slow].set_hung(false);
+}

@@ -5,7 +5,9 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use openraft::errors::Fatal;
+use openraft::metrics::WaitError;
 use openraft::{Config, SnapshotPolicy};
+use openraft_rt::WatchReceiver as _;
 use quorate_model::limits::CHECKPOINT_BYTES_MAX;
 use quorate_model::{Offset, PartitionCommand, Retention, RetentionInputs};
 use tokio::sync::watch;
@@ -14,8 +16,8 @@ use crate::group::RaftGroup;
 use crate::network::FRAME_BYTES_MAX;
 use crate::types::{Raft, Types};
 
-/// Timeout for a requested snapshot. A late one is requested again after the next trim or restart.
-const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
+/// After this time, a snapshot and purge that were requested are requested again.
+const PURGE_RETRY: Duration = Duration::from_secs(1);
 
 /// Entries between two snapshots of the metadata group.
 const META_SNAPSHOT_ENTRIES: u64 = 4096;
@@ -66,23 +68,29 @@ pub(crate) async fn purge_when_trimmed(raft: Raft, mut trimmed: watch::Receiver<
     loop {
         let target = *trimmed.borrow_and_update();
         // Boxed, so that an idle replica doesn't hold the memory of that future.
-        if target.is_some() && Box::pin(snapshot_up_to(&raft, target)).await.is_err() {
-            return;
-        }
-        if trimmed.changed().await.is_err() {
-            return;
+        let is_purged = if target.is_some() { Box::pin(purge_up_to(&raft, target)).await } else { Ok(true) };
+        match is_purged {
+            Ok(true) if trimmed.changed().await.is_ok() => {}
+            Ok(false) if trimmed.has_changed().is_ok() => {}
+            _ => return,
         }
     }
 }
 
-/// Triggers a snapshot, and waits for it. Fails if Raft has stopped.
-async fn snapshot_up_to(raft: &Raft, target: Option<u64>) -> Result<(), Fatal<Types>> {
-    raft.trigger().snapshot().await?;
-    let reached = move |metrics: &openraft::RaftMetrics<Types>| metrics.snapshot.as_ref().map(|id| id.index) >= target;
-    if let Err(error) = raft.wait(Some(SNAPSHOT_TIMEOUT)).metrics(reached, "snapshot at the log start").await {
-        tracing::debug!(%error, target, "the log was not cut in time");
+/// Triggers a snapshot, and returns whether the log was purged soon. Fails if Raft has stopped.
+async fn purge_up_to(raft: &Raft, target: Option<u64>) -> Result<bool, Fatal<Types>> {
+    if raft.metrics().borrow_watched().snapshot.map(|id| id.index) < target {
+        raft.trigger().snapshot().await?;
+    } else {
+        // A leader postpones the purge while it sends those entries, and doesn't resume it after it has stepped down.
+        // openraft ignores an index that it has scheduled already, and lowers a higher one to the snapshot's.
+        raft.trigger().purge_log(u64::MAX).await?;
     }
-    Ok(())
+    let reached = move |metrics: &openraft::RaftMetrics<Types>| metrics.purged.map(|id| id.index) >= target;
+    match raft.wait(Some(PURGE_RETRY)).metrics(reached, "purge to the log start").await {
+        Err(WaitError::ShuttingDown) => Err(Fatal::Stopped),
+        waited => Ok(waited.is_ok()),
+    }
 }
 
 impl RaftGroup {
