@@ -18,6 +18,7 @@ const PUBLIC: &[&str] = &[
     "quorate/v1/transaction.proto",
     "quorate/v1/stream.proto",
     "quorate/v1/key_value.proto",
+    "quorate/v1/schema.proto",
     "quorate/v1/blob.proto",
     "quorate/v1/saga.proto",
     "quorate/v1/consumer_group.proto",
@@ -27,8 +28,9 @@ const PUBLIC: &[&str] = &[
     "quorate/v1/forecast.proto",
 ];
 
-/// Files of the node-to-node API.
-const INTERNAL: [&str; 2] = ["quorate/internal/v1/raft.proto", "quorate/internal/v1/node.proto"];
+/// Files of the node-to-node API, and of stored documents.
+const INTERNAL: [&str; 3] =
+    ["quorate/catalog/v1/catalog.proto", "quorate/internal/v1/raft.proto", "quorate/internal/v1/node.proto"];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("proto");
@@ -42,7 +44,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut descriptors = protox::compile(PUBLIC.iter().chain(&INTERNAL), [&root])?;
     descriptors.file.retain(|file| file.package() != "google.api");
     tonic_prost_build::configure()
-        .skip_debug([".quorate.v1.CreateKeyResponse"])
+        .skip_debug([".quorate.v1.CreateKeyResponse", ".quorate.v1.SetPasswordRequest"])
         .extern_path(".quorate.v1.WatchClusterResponse", "crate::watch::WatchClusterResponse")
         .codec_path("crate::codec::Reserving")
         .bytes(".")

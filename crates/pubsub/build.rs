@@ -1,11 +1,7 @@
-//! Compiles Google's services and the documents of the catalog.
+//! Compiles Google's services.
 
-const FILES: [&str; 4] = [
-    "google/pubsub/v1/pubsub.proto",
-    "google/pubsub/v1/schema.proto",
-    "google/iam/v1/iam_policy.proto",
-    "quorate/catalog/v1/catalog.proto",
-];
+const FILES: [&str; 3] =
+    ["google/pubsub/v1/pubsub.proto", "google/pubsub/v1/schema.proto", "google/iam/v1/iam_policy.proto"];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     const ROOT: &str = "../../proto";

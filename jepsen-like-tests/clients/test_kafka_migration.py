@@ -126,7 +126,7 @@ def policy(kafka, topic):
     """Returns a topic's number of partitions, and the settings that decide what it keeps."""
     resource = ConfigResource("topic", topic)
     settings = kafka.admin.describe_configs([resource])[resource].result(TIMEOUT)
-    retention = ["retention.ms", "retention.bytes"] if "delete" in settings["cleanup.policy"].value else []
+    retention = ["retention.ms", "retention.bytes"]
     return len(kafka.partitions(topic)), {it: settings[it].value for it in ["cleanup.policy", "message.timestamp.type", *retention]}
 
 

@@ -13,6 +13,7 @@ use quorate_proto::v1::message_service_server::MessageService;
 use quorate_proto::v1::reader_service_server::ReaderService;
 use quorate_proto::v1::request_service_server::RequestService;
 use quorate_proto::v1::saga_service_server::SagaService;
+use quorate_proto::v1::schema_service_server::SchemaService;
 use quorate_proto::v1::stream_service_server::StreamService;
 use quorate_proto::v1::subscription_service_server::SubscriptionService;
 use quorate_proto::v1::topic_service_server::TopicService;
@@ -52,6 +53,7 @@ forward! {
         get_access "GetAccess" (GetAccessRequest) -> GetAccessResponse;
         set_access_mode "SetAccessMode" (SetAccessModeRequest) -> SetAccessModeResponse;
         create_key "CreateKey" (CreateKeyRequest) -> CreateKeyResponse;
+        set_password "SetPassword" (SetPasswordRequest) -> SetPasswordResponse;
         revoke_key "RevokeKey" (RevokeKeyRequest) -> RevokeKeyResponse;
         grant_role "GrantRole" (GrantRoleRequest) -> GrantRoleResponse;
         revoke_role "RevokeRole" (RevokeRoleRequest) -> RevokeRoleResponse;
@@ -134,6 +136,16 @@ forward! {
             -> ListSubscriptionSummariesResponse;
         get_history "GetHistory" (GetHistoryRequest) -> GetHistoryResponse;
         diagnose "Diagnose" (DiagnoseRequest) -> DiagnoseResponse;
+    }
+}
+
+forward! {
+    SchemaService {
+        put_schema "PutSchema" (PutSchemaRequest) -> PutSchemaResponse;
+        get_schema "GetSchema" (GetSchemaRequest) -> GetSchemaResponse;
+        list_schemas "ListSchemas" (ListSchemasRequest) -> ListSchemasResponse;
+        delete_schema "DeleteSchema" (DeleteSchemaRequest) -> DeleteSchemaResponse;
+        set_topic_schema "SetTopicSchema" (SetTopicSchemaRequest) -> SetTopicSchemaResponse;
     }
 }
 

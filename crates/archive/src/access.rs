@@ -67,6 +67,7 @@ fn plan(wanted: &Access, present: &Access) -> (Vec<AccessChange>, Vec<String>) {
         (ours.iter().any(|key| !contains(theirs, key)) && grants_more(wanted, present))
             || (theirs.iter().any(|key| !contains(ours, key)) && grants_more(present, wanted))
     };
+    let (users, present_users) = (wanted.users(), present.users());
     for (name, secrets) in &wanted.keys {
         let known = present.keys.get(name).map(Vec::as_slice).unwrap_or_default();
         let new: Vec<_> = secrets.iter().filter(|key| !contains(known, key)).collect();
@@ -75,11 +76,24 @@ fn plan(wanted: &Access, present: &Access) -> (Vec<AccessChange>, Vec<String>) {
         } else if known.len() + new.len() > SECRETS_PER_KEY_MAX {
             left_out.push(format!("the secrets of key {name}: a key has at most {SECRETS_PER_KEY_MAX}"));
         } else {
-            changes.extend(new.into_iter().map(|key| {
-                // The request id keeps a retry from adding the secret twice.
-                let key = ApiKey { request_id: format!("restore-{}", key.hash.fingerprint()), ..key.clone() };
-                AccessChange::AddKey { name: name.clone(), key }
-            }));
+            for key in new {
+                let Some(&user) = users.get(&key.hash) else {
+                    // The request id keeps a retry from adding the secret twice.
+                    let key = ApiKey { request_id: format!("restore-{}", key.hash.fingerprint()), ..key.clone() };
+                    changes.push(AccessChange::AddKey { name: name.clone(), key });
+                    continue;
+                };
+                if present.passwords.contains_key(user) || known.iter().any(|it| present_users.contains_key(&it.hash)) {
+                    left_out.push(format!("the password of key {name}: this cluster has another"));
+                } else {
+                    let password = Box::new(wanted.passwords[user].clone());
+                    changes.push(AccessChange::SetPassword {
+                        user: user.clone(),
+                        password,
+                        created_ms: key.created_ms,
+                    });
+                }
+            }
         }
     }
     for (caller, grants) in &wanted.grants {

@@ -83,6 +83,9 @@ pub struct Created {
     pub missed_messages: u64,
     /// Topics that were skipped because they are still being imported and have no complete copy yet.
     pub skipped: Vec<TopicName>,
+    /// A warning for each subscription that is copied without its push secrets.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub hidden_secrets: Vec<String>,
     /// The partitions that couldn't be read.
     pub incomplete: Vec<Incomplete>,
     /// Damaged files of newer runs than the one that this run builds on.
@@ -135,7 +138,7 @@ pub async fn create(client: &Client, store: &Store, options: Options) -> Result<
     let present = store.list(DATA).await?;
     let group_offsets = source.group_offsets().await?;
     let mut attempts = 1..CUT_ATTEMPTS;
-    let (Exported { map, time_ms, has_blob_store }, cut, mut failures, originals, partial) = loop {
+    let (Exported { map, time_ms, has_blob_store, hidden_secrets }, cut, mut failures, originals, partial) = loop {
         let exported = source.export(with_access).await?;
         // After a disaster, the empty new cluster must not become the newest run.
         if last.as_ref().is_some_and(|last| Some(last.cluster) != exported.map.id) {
@@ -232,6 +235,7 @@ pub async fn create(client: &Client, store: &Store, options: Options) -> Result<
         run: summary,
         copied_bytes: added.map(|it| it.bytes).chain(writer.blobs.iter().map(CopiedBlobs::bytes)).sum(),
         missed_messages: missed.sum(),
+        hidden_secrets,
         skipped: partial.into_iter().map(|it| it.name).collect(),
         incomplete: run.incomplete(&map),
         damaged_runs,

@@ -38,6 +38,8 @@ pub(crate) struct Exported {
     pub(crate) time_ms: u64,
     /// `None`: the node has an older version, which neither exports nor imports blobs.
     pub(crate) has_blob_store: Option<bool>,
+    /// A warning for each subscription whose push secrets the caller may not see.
+    pub(crate) hidden_secrets: Vec<String>,
 }
 
 /// The position at which an export continues.
@@ -90,7 +92,7 @@ impl Cluster {
 
     /// Reads the newest metadata. With `with_access`, the map has keys, grants, quotas and the access mode.
     pub(crate) async fn export(&self, with_access: bool) -> Result<Exported> {
-        let request = ExportMetadataRequest { with_access, with_ca: false, reads_owners: true };
+        let request = ExportMetadataRequest { with_access, with_ca: false, reads_owners: true, reads_passwords: true };
         let answer = self.0.export_metadata(request).await?;
         if with_access && !answer.has_access {
             return Err(Error::Refused("--with-access needs a newer version on the cluster's nodes".to_owned()));
@@ -105,7 +107,16 @@ impl Cluster {
         };
         let mut map = ClusterMap::decode(&answer.cluster_map)?.with_supplement(supplement);
         map.exported_owners = decode_owners(&answer.owners)?.map(Arc::new);
-        Ok(Exported { map: Arc::new(map), time_ms: answer.time_ms, has_blob_store: answer.has_blob_store })
+        let warning = |name| {
+            format!("subscription {name} is copied as paused, without its push secrets: they need subscriptions.update")
+        };
+        let hidden_secrets = answer.hidden_push_secrets.iter().map(warning).collect();
+        Ok(Exported {
+            map: Arc::new(map),
+            time_ms: answer.time_ms,
+            has_blob_store: answer.has_blob_store,
+            hidden_secrets,
+        })
     }
 
     /// Returns the certificate authority that signs the nodes' certificates.

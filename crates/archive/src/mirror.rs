@@ -146,6 +146,7 @@ impl Mirror {
         let (there, here) = (link.source.export(false).await?, link.target.export(false).await?);
         link.abilities.send_replace(Abilities::of(&there, &here));
         let (map, time_ms, target) = (there.map, there.time_ms, here.map);
+        there.hidden_secrets.into_iter().for_each(&link.report);
         let mut all = Original::all(&map, None);
         // With mirrors in both directions, the source has copies of the target's own topics.
         all.retain(|it| {

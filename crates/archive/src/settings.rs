@@ -11,6 +11,7 @@ use quorate_model::{
     ClusterMap, NewSubscription, NewTopic, Partitioner, RouteCommand, SubscriptionChange, SubscriptionInfo, TopicId,
     TopicName, TopicSettingsChange, TopicState,
 };
+use quorate_proto::catalog::{SchemaBinding, TopicSettings};
 
 use crate::cluster::Cluster;
 use crate::original::Original;
@@ -155,6 +156,15 @@ fn controls(original: &Original, target: &ClusterMap) -> Result<Vec<ImportChange
     let differing = original.subscriptions().filter_map(|it| {
         let (mut wanted, copy) = (original.map.controls(it.id).clone(), target.subscription(it.name.as_str())?);
         wanted.paused |= owners::needs_pause(it, &original.map, target);
+        // An export without push secrets has the subscription paused. The copy keeps the secrets that it has.
+        if let Some((push, present)) = wanted.push.as_mut().zip(target.controls(copy.id).push.as_ref())
+            && wanted.paused
+            && push.key.is_none()
+            && push.url == present.url_without_query()
+        {
+            push.url.clone_from(&present.url);
+            push.key.clone_from(&present.key);
+        }
         (wanted != *target.controls(copy.id)).then(|| ImportChange::Controls(it.name.clone(), wanted))
     });
     let changes: Vec<_> = differing.collect();
@@ -238,24 +248,22 @@ pub(crate) fn destination(id: TopicId, source: &ClusterMap, target: &ClusterMap)
     target.topic(name).map(|topic| topic.id).ok_or_else(missing)
 }
 
-/// The fields of `quorate.catalog.v1.TopicSettings` that name its schema.
-#[derive(Message)]
-struct TopicDocument {
-    #[prost(message, tag = 2)]
-    schema: Option<SchemaBinding>,
-}
-
-#[derive(Message)]
-struct SchemaBinding {
-    #[prost(string, tag = 1)]
-    name: String,
-}
-
 /// The field of `quorate.catalog.v1.Schema` that distinguishes schemas with the same name.
 #[derive(PartialEq, Message)]
 pub(crate) struct Schema {
     #[prost(uint64, tag = 1)]
     id: u64,
+}
+
+fn binding(map: &ClusterMap, topic: &str) -> Option<SchemaBinding> {
+    TopicSettings::decode(&*map.catalog.get(Kind::Topic, topic)?.bytes).ok()?.schema
+}
+
+/// Whether importing a schema would remove revisions from a topic that takes publishes. Revisions are encoded last.
+pub(crate) fn removes_used_revisions(target: &ClusterMap, name: &str, wanted: &[u8]) -> bool {
+    let mut open = target.topics.values().filter(|topic| !target.is_importing(topic.id));
+    target.catalog.get(Kind::Schema, name).is_some_and(|present| !wanted.starts_with(&present.bytes))
+        && open.any(|topic| binding(target, topic.name.as_str()).is_some_and(|it| it.name == name))
 }
 
 /// Plans the Pub/Sub settings of a topic and its subscriptions, its snapshots, and its schema.
@@ -269,7 +277,10 @@ fn documents(original: &Original, target: &ClusterMap) -> Result<Vec<CatalogComm
     for it in target.subscriptions_of(original.topic.id) {
         owners.insert((Kind::Subscription, it.name.as_str()), Some(Owner::Subscription(it.id)));
     }
-    let schema = source.get(Kind::Topic, name).and_then(|it| TopicDocument::decode(&*it.bytes).ok()?.schema);
+    let schema = binding(&original.map, name);
+    if schema.as_ref().is_some_and(|it| it.enforced) && target.writable_level() < quorate_model::level::SCHEMAS_LEVEL {
+        return Err(Error::Refused(format!("topic {name} enforces a schema; upgrade all nodes of the target")));
+    }
     owners.extend(
         schema
             .iter()
@@ -288,9 +299,11 @@ fn documents(original: &Original, target: &ClusterMap) -> Result<Vec<CatalogComm
             .zip(wanted.as_ref())
             .is_some_and(|(it, wanted)| it.owner != owner || is_other_schema(&it.bytes, wanted))
         {
-            return Err(Error::Refused(format!("another Pub/Sub schema or snapshot has the name {name}; delete it")));
+            return Err(Error::Refused(format!("another schema or snapshot has the name {name}; delete it")));
         }
-        if present.map(|it| &it.bytes) != wanted.as_ref() {
+        let is_kept =
+            kind == Kind::Schema && wanted.as_ref().is_some_and(|it| removes_used_revisions(target, name, it));
+        if present.map(|it| &it.bytes) != wanted.as_ref() && !is_kept {
             let expected = present.map(|it| it.version);
             commands.push(CatalogCommand { kind, name: name.to_owned(), expected, bytes: wanted, owner, change: None });
         }

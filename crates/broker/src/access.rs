@@ -7,4 +7,5 @@ pub(crate) mod fairness;
 pub(crate) mod needs;
 pub(crate) mod quotas;
 pub(crate) mod refusals;
+pub mod scram;
 pub mod tokens;

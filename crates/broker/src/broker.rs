@@ -6,6 +6,7 @@ use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use quorate_consensus::Scrubber;
+use quorate_model::ClusterMap;
 use quorate_proto::v1;
 use quorate_storage::Storage;
 
@@ -37,6 +38,8 @@ pub struct Broker {
     pub(crate) push_policy: Arc<crate::push_policy::PushPolicy>,
     /// The retention of a new topic that sets none.
     pub(crate) default_retention: quorate_model::Retention,
+    /// A cluster map, and its copy for front ends.
+    pub(crate) map_without_secrets: std::sync::Mutex<(std::sync::Weak<ClusterMap>, Arc<ClusterMap>)>,
     pub(crate) storage: Storage,
     pub(crate) scrubber: Scrubber,
     /// The settings that operators may see.
@@ -65,6 +68,7 @@ impl Broker {
             repliers: Arc::default(),
             push_policy: Arc::clone(&settings.push),
             default_retention: settings.retention,
+            map_without_secrets: Default::default(),
             topologies: Topologies::new(Arc::clone(cluster)),
             activity: Activity::new(cluster.env.wall_clock_ms()),
             diagnoses: tokio::sync::Semaphore::new(crate::limits::DIAGNOSES_MAX),
@@ -100,7 +104,7 @@ impl Broker {
             + &self.render_cleanup(&map)
     }
 
-    fn render_cleanup(&self, map: &quorate_model::ClusterMap) -> String {
+    fn render_cleanup(&self, map: &ClusterMap) -> String {
         let led = self.cluster.router.groups().list().into_iter().filter(|group| group.leadership().is_self);
         let led: Vec<_> = led.filter_map(|group| self.cluster.cleanup.of(&group, map)).collect();
         text(crate::metrics::cleanup::render(

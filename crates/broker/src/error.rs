@@ -56,7 +56,7 @@ impl ApiError {
     }
 
     /// Looks up a metadata entry.
-    pub(crate) fn fact(&self, key: &str) -> Option<&str> {
+    pub fn fact(&self, key: &str) -> Option<&str> {
         self.facts.get(key).map(String::as_str)
     }
 

@@ -27,6 +27,7 @@
 //! | `dispatch` | delivers a subscription's messages at a partition's leader |
 //! | `access` | callers, permissions and quotas |
 //! | `routing` | the cluster map, and appends and reads at leaders |
+//! | `schemas` | compiles schemas, and checks messages against them |
 //! | `forecasts` | the trends of backlogs and of the disk, and recent losses |
 //! | `blobs` | keeps large payloads in a shared store |
 //! | `net` | connections and TLS |
@@ -71,6 +72,7 @@ mod repliers;
 mod routes;
 mod routing;
 mod sagas;
+pub mod schemas;
 mod session;
 pub mod settings;
 mod tasks;
@@ -92,8 +94,9 @@ pub use session::{
 };
 
 pub use access::caller::hide_keys;
+pub use access::scram;
 pub use coordinator::consumer::HeartbeatError;
 pub use coordinator::groups;
-pub use session::Principal;
 pub use session::kafka::{log as kafka_log, transactions as kafka_transactions};
 pub use session::{LocalLogs, TopicPlan};
+pub use session::{MetadataChanges, Principal};

@@ -1,5 +1,6 @@
 //! [`Partition`]: one partition, copied out of the cluster map.
 
+use quorate_model::batch::kafka::partition_for_record;
 use quorate_model::{
     ClusterMap, DeliveryOptions, GroupId, PartitionId, Partitioner, Reason, Record, Replica, TopicId, TopicName,
     TopicState,
@@ -49,11 +50,14 @@ impl Partition {
 
     /// Refuses a message whose key belongs to another partition, if the topic is keyed or has another partitioner than
     /// the default. Readers of a stream look only in the key's partition, and older SDKs know only the default.
-    pub(crate) fn check_key(&self, ordering_key: &[u8]) -> Result<(), ApiError> {
-        let topic = self.id.topic;
+    pub(crate) fn check_key(&self, record: &Record) -> Result<(), ApiError> {
+        let (topic, ordering_key) = (self.id.topic, &record.ordering_key);
         let is_placed = topic.has_fixed_placement() && !ordering_key.is_empty();
-        match is_placed.then(|| topic.partition_for_key(ordering_key, self.count)) {
-            Some(index) if index != self.id.index => {
+        match is_placed.then(|| partition_for_record(topic, record, self.count)).flatten() {
+            // An SDK hashes the Base64 of a binary key.
+            Some(index)
+                if index != self.id.index && topic.partition_for_key(ordering_key, self.count) != self.id.index =>
+            {
                 let why = match topic.partitioner() {
                     Partitioner::Xxh3 => "is keyed, so the ordering key decides".to_owned(),
                     other => format!("places ordering keys with {other}; name no partition, and use a current SDK"),

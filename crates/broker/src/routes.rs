@@ -223,10 +223,11 @@ impl RouteWorker {
             }
             pace(self.rule.take_cost()).await;
             let ack = delivery.ack_id;
-            let (messages, error) = match self.route(delivery) {
+            let (messages, error) = match self.route(delivery).await {
                 Ok(routed) => routed,
                 // The message isn't at fault. The next worker has the current rule.
                 Err(why @ Unroutable::Outdated) => return Err(ApiError::new(Reason::TopicNotFound, why.to_string())),
+                Err(Unroutable::Unchecked(error)) => return Err(error),
                 Err(why) if self.subscription.dead_letter.is_some() => {
                     self.dead_letter(ack, &why).await;
                     continue;
@@ -269,7 +270,7 @@ impl RouteWorker {
     }
 
     /// Applies the rule to a message. Returns the results with their topics, and why a topic refuses its copy.
-    fn route(&mut self, delivery: Delivery) -> Result<(Vec<New>, Option<Unroutable>), Unroutable> {
+    async fn route(&mut self, delivery: Delivery) -> Result<(Vec<New>, Option<Unroutable>), Unroutable> {
         let (offset, record) = (delivery.ack_id.position.offset(), delivery.record);
         let now_ms = self.broker.cluster.env.wall_clock_ms();
         let source = self.partition.id;
@@ -283,6 +284,7 @@ impl RouteWorker {
             record.distrust_source_topic();
         }
         let chosen = self.rule.partitions(&self.broker.cluster, source, &record)?;
+        let chosen = chosen.validated(&self.broker.cluster, &record).await?;
         for (topic, why) in &chosen.left_out {
             let (route, partition) = (&self.subscription.name, self.partition.label());
             warn!(%route, partition, %offset, why = why.without_data(), "a topic of a route is left out");

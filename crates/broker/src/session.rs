@@ -8,7 +8,7 @@
 //! | `catalog` | reads the metadata, and stores what only one protocol knows about a resource |
 //! | `kafka`, `topic_options` | Kafka's logs, groups and transactions; its administration of topics |
 //! | `operations` | admits the operations below, in the messages of `quorate.v1`; `permissions` lists what each needs |
-//! | `topics`, `subscriptions`, `consumer_groups` | creates, describes, changes and deletes these resources |
+//! | `topics`, `subscriptions`, `schemas`, `consumer_groups` | creates, describes, changes and deletes these |
 //! | `reader`, `messages` | reads topics; looks up, traces and deletes single messages |
 //! | `transactions`, `streams`, `sagas`, `requests` | commits; event streams; sagas; request and reply |
 //! | `test_filter`, `test_route` | tries a filter or a route without side effects |
@@ -48,6 +48,7 @@ mod publishing;
 mod reader;
 pub(crate) mod requests;
 pub(crate) mod sagas;
+mod schemas;
 pub(crate) mod stores;
 pub(crate) mod streams;
 mod subscriptions;
@@ -64,9 +65,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use futures::stream::BoxStream;
 use prost::Message;
 use quorate_consensus::Permit;
+use quorate_model::TopicName;
 use quorate_model::access::{AccessMode, Permission, Resource};
 use quorate_model::partition::commit;
-use quorate_model::{ClusterMap, TopicName};
 use quorate_proto::internal::CommitResponse;
 
 use crate::access::caller::{Caller, FairnessKey};
@@ -84,6 +85,7 @@ use crate::routing::cluster::Cluster;
 use crate::routing::router::Routing;
 
 pub use self::appender::Appender;
+pub use self::catalog::MetadataChanges;
 pub use self::consumer::{Consumer, ConsumerEvent, SubscribeOptions};
 pub use self::consuming::{PullOptions, Pulled};
 pub use self::principal::Principal;
@@ -185,8 +187,8 @@ impl Session {
 
     /// Whether the caller has a permission, for lists that show only what it may see.
     #[must_use]
-    pub fn may(&self, map: &ClusterMap, permission: Permission, name: &str) -> bool {
-        self.caller.may(map, permission, name)
+    pub fn may(&self, permission: Permission, name: &str) -> bool {
+        self.caller.may(&self.cluster.map.current(), permission, name)
     }
 
     /// Checks a request of the front end's own protocol, before the front end looks anything up for it.

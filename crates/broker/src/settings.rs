@@ -30,6 +30,8 @@ pub struct Settings {
     pub push: std::sync::Arc<crate::push_policy::PushPolicy>,
     /// Section `retention`: the limits of a new topic that sets none.
     pub retention: quorate_model::Retention,
+    /// The limits in section `kafka`.
+    pub kafka: KafkaLimits,
     /// Section `detection`.
     pub detection: DetectionSettings,
     /// Section `limits`.
@@ -40,6 +42,17 @@ pub struct Settings {
     pub names_cluster: bool,
     /// The settings that operators may see, by name, without secrets.
     pub shown: BTreeMap<String, String>,
+}
+
+/// The limits that this node applies as a coordinator of Kafka's groups and transactions.
+#[derive(Clone, Copy, Debug)]
+pub struct KafkaLimits {
+    /// The longest timeout that a producer may give its transactions.
+    pub transaction_timeout_ms: u32,
+    /// The most transactional ids of all coordinators together.
+    pub transactional_ids: u32,
+    /// How long an offset is kept after its commit, and after its group lost the last member.
+    pub offsets_retention_ms: u64,
 }
 
 impl Settings {

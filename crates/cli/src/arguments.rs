@@ -15,6 +15,7 @@ use crate::commands::explain::Explain;
 use crate::commands::gateway::Gateway;
 use crate::commands::generate::GenerateCommand;
 use crate::commands::group::GroupCommand;
+use crate::commands::kafka::KafkaCommand;
 use crate::commands::keyring::KeyringCommand;
 use crate::commands::kv::KvCommand;
 use crate::commands::ledger::LedgerCommand;
@@ -29,6 +30,7 @@ use crate::commands::request::{AnswerRequests, SendRequest};
 use crate::commands::restore::Restore;
 use crate::commands::route::RouteCommand;
 use crate::commands::saga::SagaCommand;
+use crate::commands::schema::SchemaCommand;
 use crate::commands::server::Server;
 use crate::commands::stream::StreamCommand;
 use crate::commands::subscribe::Subscribe;
@@ -104,6 +106,12 @@ pub(crate) enum Command {
     /// Get, put, delete, list and watch the values of a key-value store
     #[command(subcommand)]
     Kv(KvCommand),
+    /// Manage Avro, Protobuf and JSON schemas, and make topics enforce them
+    #[command(subcommand)]
+    Schema(SchemaCommand),
+    /// Create the topics of a Kafka cluster, and compare their settings
+    #[command(subcommand)]
+    Kafka(KafkaCommand),
     /// List and count the sagas of a bus; retry or skip stuck steps
     #[command(subcommand)]
     Saga(SagaCommand),

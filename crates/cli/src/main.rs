@@ -34,6 +34,7 @@ mod secret_file;
 mod stop;
 mod terminal;
 mod text;
+mod text_file;
 mod values;
 mod waiting;
 
@@ -118,6 +119,8 @@ fn run(arguments: &Arguments) -> Result<(), Failure> {
         Command::Route(route) => block_on(route.run(&arguments.connect, output)),
         Command::Blob(blob) => block_on(blob.run(&arguments.connect, output)),
         Command::Kv(kv) => block_on(kv.run(&arguments.connect, output)),
+        Command::Schema(schema) => block_on(schema.run(&arguments.connect, output)),
+        Command::Kafka(kafka) => block_on(kafka.run(&arguments.connect, output)),
         Command::Stream(stream) => block_on(stream.run(&arguments.connect, output)),
         Command::Saga(saga) => block_on(saga.run(&arguments.connect, output)),
         Command::Request(request) => block_on(request.run(&arguments.connect, output)),

@@ -29,7 +29,7 @@ fn the_page_works_as_printed_and_wrong_input_changes_nothing() {
 
     let seek = |input: &str| cluster.user().run_with_input(&["group", "seek", "--file", "-"], input.as_bytes());
     seek("billing,orders,0,0\nreports,orders,0,9002\n").fails(1, &["group reports", "OFFSET_OUT_OF_RANGE", "--by-lag"]);
-    seek("billing,orders,0,0\nbilling,orders,0,1\n").fails(1, &["each partition once"]);
+    seek("billing,orders,0,0\nbilling,orders,0,1\n").fails(1, &["an earlier row has another value"]);
     seek("billing,orders,7,0\n").fails(1, &["PARTITION_NOT_FOUND"]);
     seek("orders,0,0\n").fails(1, &["names no group"]);
     seek("").fails(1, &["no offsets"]);

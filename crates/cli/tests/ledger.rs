@@ -8,7 +8,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use crate::manual::assert_printed;
-use crate::support::{Cluster, CommandOutput, User, blocks, eventually, page, typed};
+use crate::support::{Cluster, CommandOutput, Kafka, User, blocks, eventually, page, typed};
 
 const GUIDE: &str = "docs/guides/tamper-evidence.md";
 
@@ -186,4 +186,16 @@ echo damaged > store/t/0/steps/00000000000000000002; kill -CONT {pid}"
         .ok();
     eventually("it has stopped", || behind.0.try_wait().unwrap());
     assert_eq!(size().unwrap(), "3");
+}
+
+#[test]
+fn the_records_of_an_aborted_transaction_are_not_missed_messages() {
+    let setup = Setup::new(Cluster::start(1));
+    let kafka = Kafka::new(&setup.cluster, None);
+    let transaction = kafka.begin("app", std::time::Duration::from_secs(60)).unwrap();
+    kafka.produce("t", "aborted", Some(&transaction)).unwrap();
+    kafka.end(transaction, false).unwrap();
+    setup.run("quorate pub t kept; quorate read t --from earliest --count 1; sign").ok();
+    let audit = setup.run("audit -o json").ok().object();
+    assert_eq!([&audit["intact"], &audit["aborted"]["count"], &audit["missed"]["count"]], [1, 1, 0], "{audit}");
 }

@@ -72,6 +72,12 @@ fn the_guide_to_erasure_works_as_printed() {
 }
 
 #[test]
+fn the_guide_to_schemas_works_as_printed() {
+    let path = "docs/guides/schemas.md";
+    assert_printed(path, &follow(path));
+}
+
+#[test]
 fn the_guide_to_stores_works_as_printed() {
     let path = "docs/guides/key-value.md";
     assert_printed(path, &follow(path));

@@ -321,6 +321,9 @@ async fn an_operator_retries_and_skips_a_stuck_compensation() {
         assert!(metrics.contains(line), "{metrics}");
     }
 
+    let key = cluster.user().home().join("admin.key").display().to_string();
+    cluster.line(&format!("access key create admin --role admin --on * --file {key}")).ok();
+    cluster.line("access mode observed").ok();
     order("retry", "o", " ").fails(1, &["needs a reason"]);
     order("retry", "other", "again").fails(1, &["doesn't exist"]);
     assert!(order("retry", "o", "again").ok().text().contains("undo:refund retried"));
@@ -330,6 +333,10 @@ async fn an_operator_retries_and_skips_a_stuck_compensation() {
     let reasons: Vec<_> = ended.interventions.iter().map(|it| (it.skipped, it.reason.as_str())).collect();
     assert_eq!(reasons, [(false, "again"), (true, "refunded by hand")]);
     order("retry", "o", "again").fails(1, &["has ended"]);
+    eventually("both interventions are audited", || {
+        let events = cluster.line(&format!("--key-file {key} read _audit --from earliest --exit -o raw")).text();
+        ["sagas.retry", "sagas.skip", "refunded by hand"].iter().all(|text| events.contains(text)).then_some(())
+    });
     bus.stop().await;
 }
 

@@ -152,10 +152,7 @@ impl Access {
     /// # Errors
     /// `PERMISSION_DENIED`.
     pub async fn get(&self) -> Result<AccessSettings, ClientError> {
-        let answered = call(self.client.router(), "GetAccess", |channel| {
-            Box::pin(async move { client(channel).get_access(pb::GetAccessRequest {}).await })
-        });
-        let answer = answered.await.into_result()?;
+        let answer = self.settings().await?;
         Ok(AccessSettings {
             mode: mode(answer.mode()),
             keys: answer.keys.into_iter().map(KeyInfo::from).collect(),
@@ -197,6 +194,35 @@ impl Access {
         let answer = answered.await.into_result()?;
         let key = answer.key.ok_or_else(|| ClientError::new(Cause::Protocol, "the answer lacks the key"))?;
         Ok(NewKey { info: key.into(), secret: answer.secret })
+    }
+
+    /// Gives the key `name` a user name and password for Kafka's SCRAM, or replaces them. The password is one of the
+    /// key's two secrets, and [`Access::revoke_key`] removes it.
+    ///
+    /// # Errors
+    /// `INVALID_NAME`, `INVALID_ARGUMENT`, `TOO_MANY_KEYS`, `PERMISSION_DENIED`.
+    pub async fn set_password(&self, name: &str, user: &str, password: &str) -> Result<KeyInfo, ClientError> {
+        let answered = call(self.client.router(), "SetPassword", |channel| {
+            let request = pb::SetPasswordRequest { name: name.into(), user: user.into(), password: password.into() };
+            Box::pin(async move { client(channel).set_password(request).await })
+        });
+        Ok(answered.await.into_result()?.key.unwrap_or_default().into())
+    }
+
+    /// Lists the secrets of all keys that the caller may see. Each that is a password comes with its user name.
+    ///
+    /// # Errors
+    /// `PERMISSION_DENIED`.
+    pub async fn keys(&self) -> Result<Vec<(KeyInfo, Option<String>)>, ClientError> {
+        let with_user = |key: pb::Key| (key.clone().into(), Some(key.scram_user).filter(|it| !it.is_empty()));
+        Ok(self.settings().await?.keys.into_iter().map(with_user).collect())
+    }
+
+    async fn settings(&self) -> Result<pb::GetAccessResponse, ClientError> {
+        let answered = call(self.client.router(), "GetAccess", |channel| {
+            Box::pin(async move { client(channel).get_access(pb::GetAccessRequest {}).await })
+        });
+        answered.await.into_result()
     }
 
     /// Revokes the keys of a name whose fingerprint begins with this text; all if it is empty.

@@ -38,6 +38,7 @@
 //! | `messages` | [`Messages`]: single messages, looked up, listed, deleted |
 //! | `message` | [`Message`] and [`ReceivedMessage`] |
 //! | `transaction`, `requests` | [`Transaction`]; [`RequestBuilder`] and [`Replier`] |
+//! | `schemas` | [`Schemas`]: the formats that topics enforce |
 //! | `streams` | [`Streams`]: event sourcing on keyed topics; [`Projection`] |
 //! | `bus` | with the feature `bus`: requests, events, tasks and sagas between services |
 //! | `details` | [`MessageDetails`]: a message with its publisher and its envelope |
@@ -91,6 +92,7 @@ mod requests;
 mod retry;
 mod routes;
 mod routing;
+mod schemas;
 mod span;
 mod store;
 mod streams;
@@ -141,6 +143,7 @@ pub use requests::{Gathered, Replier, Reply, Request, RequestBuilder};
 pub use retry::RetrySettings;
 pub use routes::{Route, RouteDetails, RouteStrategy, RouteTested, Routes, SkipUnhealthy};
 pub use routing::{ClusterView, Leadership, NodeView, PartitionView, TopicView};
+pub use schemas::{PutSchema, Schema, SchemaEncoding, SchemaRevision, SchemaType, Schemas, TopicSchema};
 pub use store::{Change, Entry, Store, Watch};
 #[cfg(feature = "json")]
 pub use streams::Aggregate;

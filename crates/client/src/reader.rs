@@ -11,6 +11,7 @@ mod worker;
 pub use cursor::Start;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
@@ -39,6 +40,7 @@ pub struct ReaderBuilder {
     stop_at_end: bool,
     /// The follower to try first; `None`: read from the leader.
     follower: Option<u32>,
+    aborted: Option<mpsc::UnboundedSender<(u32, Range<u64>)>>,
     filter: String,
     prefetch_bytes: u32,
     leader_timeout: Duration,
@@ -54,6 +56,7 @@ impl ReaderBuilder {
             resumed: BTreeMap::new(),
             stop_at_end: false,
             follower: None,
+            aborted: None,
             filter: String::new(),
             prefetch_bytes: 16 << 20,
             leader_timeout: Duration::from_secs(60),
@@ -107,6 +110,13 @@ impl ReaderBuilder {
         self
     }
 
+    /// Sends the partition and the offsets of each gap that only aborted Kafka transactions have left, before the
+    /// reader returns a later message. A gap may be sent twice. Reports none with a filter, or from an older node.
+    pub fn report_aborted(mut self, gaps: mpsc::UnboundedSender<(u32, Range<u64>)>) -> Self {
+        self.aborted = Some(gaps);
+        self
+    }
+
     /// Messages fetched ahead of the caller, in bytes. Default 16 MiB. A larger batch is fetched all the same, alone.
     pub fn prefetch_bytes(mut self, bytes: u32) -> Self {
         self.prefetch_bytes = bytes.max(1);
@@ -151,6 +161,7 @@ impl ReaderBuilder {
             later,
             stop_at_end: self.stop_at_end,
             follower: self.follower,
+            aborted: self.aborted,
             filter: self.filter,
             prefetch_bytes: self.prefetch_bytes,
             leader_timeout: self.leader_timeout,

@@ -47,6 +47,8 @@ pub struct TopicOptions {
     pub acknowledged_retention: Option<Option<Duration>>,
     /// See [`Topics::with_compaction`].
     pub compaction: Option<Option<Compaction>>,
+    /// Kafka's topic settings to add or replace. An empty value removes one.
+    pub kafka_settings: BTreeMap<String, String>,
 }
 
 /// The settings of a new topic. Unset fields take the broker's defaults.
@@ -141,6 +143,10 @@ pub struct TopicDetails {
     pub compaction: Option<Compaction>,
     /// By partition, how it frees messages. Lacks the partitions that only retention cleans up.
     pub cleanup: BTreeMap<u32, CleanupStatus>,
+    /// The Kafka settings that don't have Kafka's meaning in this topic, each with the reason.
+    pub ineffective_kafka_settings: BTreeMap<String, String>,
+    /// The schema of its messages.
+    pub schema: Option<crate::TopicSchema>,
 }
 
 /// One partition of a topic, as its leader describes it.

@@ -7,6 +7,12 @@ use std::num::ParseIntError;
 use serde::Deserialize;
 use serde_json::Value;
 
+/// The fields of offered versions that Kafka 4.0 has removed: the message, the field before, and the definition.
+const REMOVED_FIELDS: [(&str, &str, &str); 2] = [
+    ("OffsetCommitRequest", "CommittedOffset", r#"{"name":"CommitTimestamp","type":"int64","versions":"1"}"#),
+    ("DescribeConfigsResponse", "ReadOnly", r#"{"name":"IsDefault","type":"bool","versions":"0"}"#),
+];
+
 /// A request or a response.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -53,7 +59,20 @@ impl Message {
     pub(crate) fn load(path: &str) -> Result<Self, Box<dyn Error>> {
         let text = fs::read_to_string(path).map_err(|error| format!("{path}: {error}"))?;
         let json: String = text.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
-        Ok(serde_json::from_str(&json).map_err(|error| format!("{path}: {error}"))?)
+        let mut message: Self = serde_json::from_str(&json).map_err(|error| format!("{path}: {error}"))?;
+        for (_, before, field) in REMOVED_FIELDS.iter().filter(|(name, ..)| *name == message.name) {
+            let (fields, at) = find(&mut message.fields, before).ok_or_else(|| format!("{path} lacks {before}"))?;
+            fields.insert(at + 1, serde_json::from_str(field)?);
+        }
+        Ok(message)
+    }
+}
+
+/// The list that has the field with this name, at any depth, and the field's position.
+fn find<'a>(fields: &'a mut Vec<Field>, name: &str) -> Option<(&'a mut Vec<Field>, usize)> {
+    match fields.iter().position(|field| field.name == name) {
+        Some(at) => Some((fields, at)),
+        None => fields.iter_mut().find_map(|field| find(field.fields.as_mut()?, name)),
     }
 }
 

@@ -33,7 +33,7 @@ use crate::call::Listener;
 /// The most Produce requests of one connection that wait for a response.
 const PIPELINE: u32 = 16;
 
-/// How long a client has to send its first byte, and in a closed cluster to authenticate.
+/// How long a client of a closed cluster has to authenticate, from its first byte on.
 const LOGIN_TIME: Duration = Duration::from_secs(30);
 
 /// How long a new connection waits for the cluster to be ready for Kafka clients.
@@ -153,7 +153,11 @@ impl Shared {
             let has_address = listener == Listener::Client || map.kafka_address(node) == address;
             map.writable_level() >= KAFKA_LEVEL && map.id.is_some() && map.nodes.contains_key(&node) && has_address
         };
-        let is_ready = matches!(timeout(READY_WAIT, maps.wait_for(is_ready)).await, Ok(Ok(_)));
-        if is_ready { Ok(()) } else { Err(Closing::NotReady) }
+        let waiting = async {
+            while !is_ready(&session.metadata()) {
+                maps.next().await;
+            }
+        };
+        timeout(READY_WAIT, waiting).await.map_err(|_| Closing::NotReady)
     }
 }

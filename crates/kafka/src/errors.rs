@@ -32,9 +32,12 @@ pub(crate) fn code(error: &ApiError) -> ErrorCode {
             ErrorCode::INVALID_RECORD
         }
         R::MessageTooLarge | R::BatchTooLarge | R::TooManyMessages => ErrorCode::MESSAGE_TOO_LARGE,
-        R::TopicImporting | R::TopicInUse | R::QuotaExceeded | R::TooManyTopics | R::CatalogFull => {
-            ErrorCode::POLICY_VIOLATION
-        }
+        R::TopicImporting
+        | R::TopicInUse
+        | R::QuotaExceeded
+        | R::TooManyTopics
+        | R::CatalogFull
+        | R::ResourceUnusable => ErrorCode::POLICY_VIOLATION,
         R::TopicNotFound | R::PartitionNotFound => ErrorCode::UNKNOWN_TOPIC_OR_PARTITION,
         R::InvalidName | R::ReservedName => ErrorCode::INVALID_TOPIC_EXCEPTION,
         R::TopicExists => ErrorCode::TOPIC_ALREADY_EXISTS,

@@ -21,11 +21,6 @@ impl<'a> Topics<'a> {
         Self { session: &call.session, map: call.session.metadata(), is_newest: None }
     }
 
-    /// A cluster map that has all topics found so far, unless one was deleted since.
-    pub(crate) fn map(&self) -> &Arc<ClusterMap> {
-        &self.map
-    }
-
     /// Finds a topic by its name.
     ///
     /// # Errors
@@ -34,8 +29,8 @@ impl<'a> Topics<'a> {
     pub(crate) async fn by_name(&mut self, name: &str) -> Result<Arc<TopicState>, ErrorCode> {
         let session = self.session;
         self.find(|map| match map.topic(name).filter(|topic| !is_hidden(topic)) {
-            Some(topic) if session.sees(map, topic) => Ok(Arc::clone(topic)),
-            None if session.sees_name(map, name) => Err(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION),
+            Some(topic) if session.sees(topic) => Ok(Arc::clone(topic)),
+            None if session.sees_name(name) => Err(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION),
             _ => Err(ErrorCode::TOPIC_AUTHORIZATION_FAILED),
         })
         .await
@@ -48,7 +43,7 @@ impl<'a> Topics<'a> {
     pub(crate) async fn by_id(&mut self, id: Uuid) -> Result<Arc<TopicState>, ErrorCode> {
         let session = self.session;
         self.find(|map| match topic_id(map, id).and_then(|id| map.topic_by_id(id)).filter(|it| !is_hidden(it)) {
-            Some(topic) if session.sees(map, topic) => Ok(Arc::clone(topic)),
+            Some(topic) if session.sees(topic) => Ok(Arc::clone(topic)),
             Some(_) => Err(ErrorCode::TOPIC_AUTHORIZATION_FAILED),
             None => Err(ErrorCode::UNKNOWN_TOPIC_ID),
         })

@@ -5,6 +5,7 @@
 
 mod certificates;
 mod grant;
+pub(crate) mod password;
 mod permission;
 mod quota;
 
@@ -15,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 pub use certificates::{Certificates, Invitation, NodeCertificate, NodeCredentials, PrivateKey};
 pub use grant::{Caller, CallerError, CallerName, Grant, Pattern, PatternError};
+pub use password::{Password, Passwords, USER_BYTES_MAX};
 pub use permission::{Permission, Role};
 pub use quorate_types::AccessMode;
 pub use quota::{Quota, QuotaScope, Resource, divide};
@@ -51,6 +53,9 @@ pub struct Access {
     pub certificates: Certificates,
     /// Usage limits, by caller or name pattern.
     pub quotas: BTreeMap<QuotaScope, Quota>,
+    /// The secrets that are passwords. They are encoded after the map or the checkpoint.
+    #[serde(skip)]
+    pub passwords: Passwords,
 }
 
 impl Access {
@@ -107,7 +112,9 @@ impl Access {
     /// Whether some API key could administer access once access control is enforced. Tokens don't count, because they
     /// depend on configuration and on an identity provider.
     pub fn has_administrator(&self) -> bool {
-        self.grants.keys().any(|caller| matches!(caller, Caller::Key(_)) && self.is_administrator(caller))
+        self.grants.keys().any(
+            |caller| matches!(caller, Caller::Key(name) if self.is_administrator(caller) && self.has_api_key(name)),
+        )
     }
 
     /// Whether a caller can authenticate, and may change access control for the whole cluster.

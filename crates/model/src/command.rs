@@ -41,6 +41,7 @@ const TAG_APPEND_OUTBOX_BATCH: u8 = Tag::AppendOutboxBatch as u8;
 const TAG_CONDITIONAL_COMMIT: u8 = Tag::ConditionalCommit as u8;
 const TAG_SETTLE_NOTED: u8 = Tag::SettleNoted as u8;
 const TAG_COORDINATE: u8 = Tag::Coordinate as u8;
+const TAG_COORDINATE_WITH_LIMIT: u8 = Tag::CoordinateWithLimit as u8;
 const TAG_REDRIVE: u8 = Tag::Redrive as u8;
 const TAG_ACCOUNT: u8 = Tag::Account as u8;
 const TAG_TRANSACT_ROUTE: u8 = Tag::TransactRoute as u8;

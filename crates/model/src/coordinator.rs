@@ -28,12 +28,13 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 pub use self::classic::{ClassicChange, ClassicGroup, ClassicMember, Protocol};
-pub use self::expiry::{EMPTY_GROUP_KEPT_MS, OFFSETS_KEPT_MS};
+pub use self::expiry::EMPTY_GROUP_KEPT_MS;
 pub use self::groups::{Group, GroupCommand, Groups, Membership};
 pub use self::member_metadata::{CONSUMER_PROTOCOL_TYPE, assigned_partitions, subscribed_topics};
 pub use self::offsets::{CommittedOffset, Committer, NewOffset, OFFSET_METADATA_BYTES_MAX, OffsetCommit};
 pub use self::rejected::GroupRejected;
 use crate::invariant::{Violation, require};
+use crate::level::Tag;
 pub use crate::names::GROUPS_TOPIC;
 
 /// Number of partitions of [`GROUPS_TOPIC`].
@@ -65,6 +66,16 @@ pub struct CoordinatorEntry {
     pub cut: bool,
     /// Applied in order. Each succeeds or is rejected by itself.
     pub commands: Vec<CoordinatorCommand>,
+}
+
+impl CoordinatorEntry {
+    /// The tag with the lowest feature level that can hold the commands.
+    pub(crate) fn tag(&self) -> Tag {
+        use transactions::TransactionCommand::InitWithLimit;
+        let has_limit =
+            self.commands.iter().any(|it| matches!(it, CoordinatorCommand::Transaction(InitWithLimit { .. })));
+        if has_limit { Tag::CoordinateWithLimit } else { Tag::Coordinate }
+    }
 }
 
 /// A change of the coordinator's state. After the release of its feature level, a new variant needs a new command tag.

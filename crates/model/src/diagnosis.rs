@@ -14,6 +14,7 @@ mod nodes;
 mod open_transactions;
 mod replicas;
 mod rule;
+mod settings;
 #[cfg(test)]
 mod tests;
 
@@ -121,6 +122,7 @@ impl Symptom {
                 consumers::backlog(facts),
                 groups::lag(facts),
                 compaction::growing(facts),
+                settings::unusable(facts),
                 nodes::omitted_series(facts),
                 consumers::dead_letters(facts),
             ]

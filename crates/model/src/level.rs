@@ -97,6 +97,16 @@ pub const UPKEEP_LEVEL: u32 = 4;
 /// From this feature level on, the map records an operator's moves, and the steps that a bus's sagas have used.
 pub const HINTS_LEVEL: u32 = 4;
 
+/// From this feature level on, topics can enforce a schema on all publishers, and schemas can be JSON Schemas.
+pub const SCHEMAS_LEVEL: u32 = 4;
+
+/// From this feature level on, keys can have passwords for SCRAM.
+pub const PASSWORDS_LEVEL: u32 = 4;
+
+/// From this feature level on, the number of transactional ids is a setting, topics can limit records as Kafka does,
+/// and routes and dead letters keep Kafka's keys in their partitions.
+pub const KAFKA_LIMITS_LEVEL: u32 = 4;
+
 /// The version byte of a checkpoint or cluster map, and the feature level needed to read that format.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Format {
@@ -205,6 +215,8 @@ tags! {
     SkipUnmatched = 58 since UPKEEP_LEVEL;
     /// Time and idle period in ms, in the first version of their encoding.
     ExpireProducers = 59 since UPKEEP_LEVEL;
+    /// As [`Tag::Coordinate`], with a command that names the limit of transactional ids.
+    CoordinateWithLimit = 60 since KAFKA_LIMITS_LEVEL;
     /// A metadata command in the third version of its encoding. Its predecessors, 128 and 129, were never released.
     Meta = 130 since FIRST_LEVEL;
     /// A metadata command that sets the cluster id, encoded like [`Tag::Meta`].
@@ -243,6 +255,8 @@ tags! {
     MetaCleanup = 162 since CLEANUP_LEVEL;
     /// A metadata command with an operator's move or the steps of a bus, encoded like [`Tag::Meta`].
     MetaHint = 163 since HINTS_LEVEL;
+    /// A metadata command that sets a password, encoded like [`Tag::Meta`].
+    MetaPassword = 164 since PASSWORDS_LEVEL;
 }
 
 /// The feature level that an encoded command requires. `u32::MAX` if this build doesn't know the command.

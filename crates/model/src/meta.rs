@@ -79,6 +79,7 @@ use self::import::Imports;
 use self::nodes::Nodes;
 use self::requests::Requests;
 use self::subscriptions::Subscriptions;
+use crate::access::password::{WITH_PASSWORDS, split_passwords};
 use crate::access::{Access, PrivateKey, QuotaScope};
 use crate::codec::{self, CodecError};
 use crate::command::MetaCommand;
@@ -324,7 +325,7 @@ impl MetaMachine {
 
     /// The feature level needed to read this state machine's checkpoint.
     pub(crate) fn level(&self) -> u32 {
-        self.format().since
+        if self.access.passwords.is_empty() { self.format().since } else { WITH_PASSWORDS.since }
     }
 
     fn format(&self) -> Format {
@@ -359,7 +360,7 @@ impl MetaMachine {
         let format = self.format();
         let parts = (self, self.id, &*self.access, &self.authority_keys, &*self.audit, &*self.routes);
         let all = (parts, &self.catalog, &self.imports, &self.owners, &self.deduplication_windows, &self.details);
-        match format {
+        self.access.append_passwords(match format {
             CHECKPOINT => codec::encode(format.version, self),
             CHECKPOINT_WITH_ID => codec::encode(format.version, &parts),
             CHECKPOINT_WITH_CATALOG => codec::encode(format.version, &(parts, &self.catalog)),
@@ -367,12 +368,14 @@ impl MetaMachine {
             CHECKPOINT_WITH_OWNERS => codec::encode(format.version, &all),
             CHECKPOINT_WITH_SETTINGS => codec::encode(format.version, &(all, &self.details.settings)),
             _ => codec::encode(format.version, &(all, &self.details.settings, &self.details.topic_numbers)),
-        }
+        })
     }
 
     /// Restores the state machine from a checkpoint.
     pub fn restore(checkpoint: &Bytes) -> Result<Self, CodecError> {
         const WHAT: &str = "metadata checkpoint";
+        let (checkpoint, passwords) = split_passwords(WHAT, checkpoint)?;
+        let checkpoint = &checkpoint;
         if checkpoint.first() == Some(&CHECKPOINT.version) {
             return codec::decode(WHAT, CHECKPOINT.version, CHECKPOINT_BYTES_MAX, checkpoint);
         }
@@ -403,7 +406,7 @@ impl MetaMachine {
                 (codec::decode(WHAT, CHECKPOINT_WITH_ID.version, CHECKPOINT_BYTES_MAX, checkpoint)?, Arc::default())
             };
         let (machine, id, access, authority_keys, audit, routes) = parts;
-        let (access, audit, routes) = (Arc::new(access), Arc::new(audit), Arc::new(routes));
+        let (access, audit, routes) = (Arc::new(Access { passwords, ..access }), Arc::new(audit), Arc::new(routes));
         Ok(Self {
             id,
             access,

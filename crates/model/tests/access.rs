@@ -15,6 +15,7 @@ use quorate_model::{
 mod certificates;
 mod formats;
 mod owners;
+mod passwords;
 
 struct Cluster(Machine);
 

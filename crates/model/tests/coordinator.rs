@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use quorate_model::coordinator::transactions::TransactionCommand;
 use quorate_model::coordinator::{
     ClassicChange, ClassicMember, Committer, CoordinatorCommand, CoordinatorEntry, CoordinatorReply, GroupCommand,
     GroupRejected, NewOffset, OffsetCommit, Protocol, partition_of,
@@ -117,4 +118,20 @@ fn a_partition_with_records_is_never_cut() {
     machine.apply(1, &PartitionCommand::Append { time_ms: 1, batch: batch.build().unwrap().bytes().clone() }.encode());
     let applied = machine.apply(2, &entry(true, commands()));
     assert!(matches!(applied.reply, Reply::Refused(_)) && applied.changes.is_empty(), "{applied:?}");
+}
+
+#[test]
+fn a_limit_of_transactional_ids_keeps_its_bytes_and_needs_level_4() {
+    let init = TransactionCommand::InitWithLimit {
+        id: "t".to_owned(),
+        timeout_ms: 9,
+        expected: None,
+        fresh: 7,
+        ids_max: 20_000,
+    };
+    let commands = vec![CoordinatorCommand::Transaction(init)];
+    let command = PartitionCommand::Coordinate(CoordinatorEntry { time_ms: 1, cut: false, commands });
+    let encoded = command.encode();
+    assert_eq!((command_level(&encoded), PartitionCommand::decode(&encoded)), (4, Ok(command)));
+    insta::assert_snapshot!(hex(&encoded), @"3c01000102090174090007fb204e");
 }

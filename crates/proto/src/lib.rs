@@ -14,6 +14,11 @@ mod quorate {
         tonic::include_proto!("quorate.v1");
         pub use crate::watch::WatchClusterResponse;
     }
+    pub mod catalog {
+        pub mod v1 {
+            tonic::include_proto!("quorate.catalog.v1");
+        }
+    }
     pub mod internal {
         pub mod v1 {
             tonic::include_proto!("quorate.internal.v1");
@@ -21,6 +26,8 @@ mod quorate {
     }
 }
 
+/// Stored documents, package `quorate.catalog.v1`.
+pub use quorate::catalog::v1 as catalog;
 /// Node-to-node traffic, package `quorate.internal.v1`.
 pub use quorate::internal::v1 as internal;
 /// The public API, package `quorate.v1`.
@@ -33,5 +40,11 @@ pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "
 impl std::fmt::Debug for v1::CreateKeyResponse {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("CreateKeyResponse").field("key", &self.key).finish_non_exhaustive()
+    }
+}
+
+impl std::fmt::Debug for v1::SetPasswordRequest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("SetPasswordRequest").field("name", &self.name).field("user", &self.user).finish_non_exhaustive()
     }
 }

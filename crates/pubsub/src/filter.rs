@@ -113,7 +113,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::to_cel;
-    use crate::schema::mutation;
+    use crate::mutation;
 
     #[test]
     fn the_broker_accepts_the_longest_filters() {

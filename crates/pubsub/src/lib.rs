@@ -1,11 +1,13 @@
 //! Google's Pub/Sub API as a front end of the broker.
 //!
-//! `service` implements the RPCs with a [`Session`](quorate_broker::Session). [`names`], [`filter`] and [`schema`] need
+//! `service` implements the RPCs with a [`Session`](quorate_broker::Session). [`names`] and [`filter`] need
 //! no cluster.
 
 pub mod filter;
+#[cfg(test)]
+#[path = "../../schema/src/mutation.rs"]
+mod mutation;
 pub mod names;
-pub mod schema;
 mod service;
 
 pub use service::{add_services, expire, retryable};
@@ -22,13 +24,6 @@ mod generated {
             tonic::include_proto!("google.iam.v1");
         }
     }
-    pub mod quorate {
-        pub mod catalog {
-            pub mod v1 {
-                tonic::include_proto!("quorate.catalog.v1");
-            }
-        }
-    }
 }
 
 /// Package `google.iam.v1`.
@@ -36,7 +31,7 @@ pub use generated::google::iam;
 /// Package `google.pubsub.v1`.
 pub use generated::google::pubsub::v1 as google;
 /// Documents of the catalog, package `quorate.catalog.v1`.
-pub use generated::quorate::catalog::v1 as stored;
+pub use quorate_proto::catalog as stored;
 
 /// The descriptors of the services and their messages, encoded as a `FileDescriptorSet`.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));

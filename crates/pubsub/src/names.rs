@@ -116,7 +116,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::schema::mutation;
+    use crate::mutation;
 
     #[test]
     fn mutated_names_never_panic_and_accepted_ones_round_trip() {

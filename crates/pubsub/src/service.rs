@@ -43,27 +43,16 @@ type Result<T> = std::result::Result<T, ApiError>;
 /// Implements the services.
 struct Services {
     broker: Arc<Broker>,
-    validators: Arc<Validators>,
-}
-
-/// Caches of compiled schemas, each with its own concurrency limit.
-#[derive(Default)]
-struct Validators {
-    /// For publishers.
-    publishing: validation::Validation,
-    /// For `SchemaService` and `DecoderService`, whose callers must not delay publishers.
-    trials: validation::Validation,
 }
 
 /// Serves one call.
 struct PubSub {
     session: Session,
-    validators: Arc<Validators>,
 }
 
 /// Adds the services to a listener's routes, and returns their names.
 pub fn add_services(broker: &Arc<Broker>, routes: &mut RoutesBuilder) -> Vec<&'static str> {
-    let shared = Arc::new(Services { broker: Arc::clone(broker), validators: Arc::default() });
+    let shared = Arc::new(Services { broker: Arc::clone(broker) });
     let publisher = PublisherServer::from_arc(shared.clone());
     let subscriber = SubscriberServer::from_arc(shared.clone());
     routes

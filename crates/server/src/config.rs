@@ -90,6 +90,8 @@ pub struct KafkaConfig {
     pub initial_rebalance_delay_ms: u32,
     /// The session timeout of consumers with `group.protocol=consumer`.
     pub consumer_session_timeout_ms: u32,
+    /// The limits of transactions and offsets.
+    pub limits: quorate_broker::settings::KafkaLimits,
 }
 
 /// Section `storage`.
@@ -166,6 +168,7 @@ impl Config {
             blobs: None,
             push: self.push.clone(),
             retention: self.retention,
+            kafka: self.kafka.limits,
             detection: self.detection,
             limits: self.limits,
             scrub_interval_ms: self.storage.scrub_interval_ms,

@@ -220,3 +220,12 @@ fn length_of(stored: &[u8]) -> usize {
     let length = stored.first_chunk().map(|length| u32::from_le_bytes(*length) as usize);
     length.filter(|length| (HEADER_BYTES..stored.len()).contains(length)).unwrap_or(stored.len())
 }
+
+/// Parses the metadata `positions` of a refused batch, such as `0-2,7`. Empty if it is malformed.
+pub fn listed_positions(text: &str) -> Vec<std::ops::RangeInclusive<usize>> {
+    let range = |text: &str| {
+        let (first, last) = text.split_once('-').unwrap_or((text, text));
+        Some(first.parse().ok()?..=last.parse().ok()?)
+    };
+    text.split(',').map(range).collect::<Option<_>>().unwrap_or_default()
+}

@@ -291,17 +291,20 @@ reasons! {
         "The consumer group has members, so its offsets can't be set or deleted."
         "Stop the consumers that `quorate group get` lists. One that was killed stays until its session expires."
     ResourceNotFound "RESOURCE_NOT_FOUND" NOT_FOUND No Surface
-        "There is no Pub/Sub schema, schema revision or snapshot with this name. Snapshots expire."
-        "Check the project and the name."
+        "There is no schema, schema revision or Pub/Sub snapshot with this name. Snapshots expire."
+        "Check the name, and in Pub/Sub the project."
     ResourceExists "RESOURCE_EXISTS" ALREADY_EXISTS No Surface
         "A Pub/Sub schema or snapshot with this name exists."
         "Use it, or choose another name."
     ResourceUnusable "RESOURCE_UNUSABLE" FAILED_PRECONDITION No Surface
-        "The state of a Pub/Sub resource forbids the request: a detached subscription, a deleted schema, or a backlog too old for a snapshot."
+        "The state of a resource forbids the request: a detached subscription, a schema that is deleted or in use, or a backlog too old for a snapshot."
         "Update or recreate the resource that the message names."
     SchemaViolation "SCHEMA_VIOLATION" INVALID_ARGUMENT No Surface
-        "A message doesn't match the topic's schema. No message of the request was published."
+        "A message doesn't match the topic's schema. It wasn't published, nor was any other message that got this error. A transaction fails as a whole."
         "Correct the field that the error names, or commit a revision of the schema that allows it."
+    SchemaIncompatible "SCHEMA_INCOMPATIBLE" FAILED_PRECONDITION No Surface
+        "The readers or the messages of an earlier revision wouldn't fit the new revision of a schema."
+        "Change the field that the error names. If nobody depends on the earlier revision, use `quorate schema put --force`."
     CatalogFull "CATALOG_FULL" FAILED_PRECONDITION No Surface
         "Pub/Sub settings, schemas and snapshots, or the consumer groups of a coordinator, are at their size limit."
         "Delete the snapshots, schema revisions or consumer groups that are no longer needed."
@@ -464,37 +467,4 @@ impl fmt::Display for RetryAdvice {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use super::{Executed, Reason, RetryAdvice};
-
-    #[test]
-    fn reason_names_are_unique_and_parse_back() {
-        let names: BTreeSet<_> = Reason::ALL.iter().map(|reason| reason.as_str()).collect();
-        assert_eq!(names.len(), Reason::ALL.len());
-        for &reason in Reason::ALL {
-            assert_eq!(Reason::parse(reason.as_str()), Some(reason));
-            assert_eq!(Reason::parse(&reason.as_str().to_lowercase()), Some(reason));
-        }
-        assert_eq!(Reason::parse("NO_SUCH_REASON"), None);
-    }
-
-    #[test]
-    fn unknown_outcomes_are_never_retried_without_a_producer_id() {
-        for &reason in Reason::ALL {
-            if reason.executed() == Executed::Maybe {
-                assert!(matches!(reason.retry(), RetryAdvice::OnlyWithProducer | RetryAdvice::Surface), "{reason}");
-            }
-        }
-    }
-
-    #[test]
-    fn summaries_and_advice_are_one_line_and_end_with_a_period() {
-        for &reason in Reason::ALL {
-            for text in [reason.summary(), reason.advice()] {
-                assert!(text.ends_with('.') && !text.contains('\n'), "{reason}: {text}");
-            }
-        }
-    }
-}
+mod tests;

@@ -39,6 +39,8 @@ pub struct Audit {
     pub deleted: Offsets,
     /// Offsets whose message was gone before the signer read it.
     pub missed: Offsets,
+    /// Offsets that were signed as missed, and that the cluster reports as records of aborted Kafka transactions.
+    pub aborted: Offsets,
     /// Missed offsets that have a message now, as after a restore. Nothing proves their content.
     pub reappeared: Offsets,
 }
@@ -161,15 +163,21 @@ pub(super) async fn compare(source: &Source<'_>, log: &mut Log<'_>, removed_befo
     while start < present_end {
         let offsets = start..present_end.min(start.saturating_add(ENTRIES_MAX));
         start = offsets.end;
+        let mut absent = Vec::new();
         for (offset, entry) in offsets.clone().zip(source.entries(offsets).await?) {
             let signed = log.leaf(offset).await?;
             match (signed == leaf_hash(&entry), is_missed(&entry)) {
                 (true, false) => audit.intact += 1,
-                (true, true) => audit.missed.add(offset, offset),
+                (true, true) => absent.push(offset),
                 (false, true) => audit.deleted.add(offset, offset),
                 (false, false) if signed == leaf_hash(&missed(offset)) => audit.reappeared.add(offset, offset),
                 (false, false) => audit.changed.add(offset, offset),
             }
+        }
+        let aborted = source.aborted_among(&absent).await?;
+        for offset in absent {
+            let found = if aborted.contains(&offset) { &mut audit.aborted } else { &mut audit.missed };
+            found.add(offset, offset);
         }
     }
     Ok(audit)

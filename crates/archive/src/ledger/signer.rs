@@ -148,7 +148,7 @@ impl<'a> Context<'a> {
             let (name, entries) = (step_name(log.tree.size), entries.as_flattened());
             let tag = self.key.private()?.step_tag(&log.checkpoint.text(), entries);
             log.directory.put_if_missing(&name, [&tag[..], entries].concat()).await?;
-            if !self.apply_step(log, progress).await? {
+            if !self.apply_step(&source, log, progress).await? {
                 return Err(log.directory.fault(&name, "the file is missing right after it was written"));
             }
         }
@@ -175,7 +175,7 @@ impl<'a> Context<'a> {
         log.check_topic(topic.topic_id)?;
         let source = Source::new(self.client, self.key.salt_secret()?, log.checkpoint.origin.clone(), status);
         source.connect().await?;
-        while self.apply_step(&mut log, progress).await? {}
+        while self.apply_step(&source, &mut log, progress).await? {}
         match compare(&source, &mut log, 0, self.compared).await?.contradiction() {
             Some(contradiction) => Err(diverged(topic, &contradiction)),
             None => Ok(log),
@@ -183,7 +183,7 @@ impl<'a> Context<'a> {
     }
 
     /// Signs the stored step that follows the tree. Returns false if there is none.
-    async fn apply_step(&self, log: &mut Log<'_>, progress: &mut Progress) -> Result<bool> {
+    async fn apply_step(&self, source: &Source<'_>, log: &mut Log<'_>, progress: &mut Progress) -> Result<bool> {
         let (directory, name) = (&log.directory, step_name(log.tree.size));
         let Some(step) = directory.get(&name).await? else { return Ok(false) };
         let (tag, entries) = step.split_at(step.len().min(32));
@@ -192,6 +192,9 @@ impl<'a> Context<'a> {
             return Err(directory.fault(&name, "the step is damaged, or wasn't written with this key for this tree"));
         }
         let entries: &[Entry] = entries.as_chunks().0;
+        let absent = (log.checkpoint.end_offset()..).zip(entries).filter(|(_, entry)| is_missed(entry));
+        let absent = Vec::from_iter(absent.map(|(offset, _)| offset));
+        let aborted = source.aborted_among(&absent).await?.len();
         // A signature is permanent, so a flipped bit in memory must not reach it.
         let extended = log.tree.extended(entries);
         let root = extended.0.root();
@@ -211,9 +214,8 @@ impl<'a> Context<'a> {
                 _ = directory.delete_partial(before).await;
             }
         }
-        let gone = entries.iter().filter(|entry| is_missed(entry)).count() as u64;
-        progress.missed += gone;
-        progress.signed += entries.len() as u64 - gone;
+        progress.missed += (absent.len() - aborted) as u64;
+        progress.signed += (entries.len() - absent.len()) as u64;
         (log.tree, log.checkpoint, log.note) = (tree, checkpoint, note);
         Ok(true)
     }

@@ -1,5 +1,6 @@
 //! [`Source`]: computes the entries of the messages that a partition holds now.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -72,6 +73,22 @@ impl<'a> Source<'a> {
     /// The leader's entries. Offsets without a message are missed.
     pub(super) async fn entries(&self, offsets: Range<u64>) -> Result<Vec<Entry>> {
         self.read(offsets, None).await
+    }
+
+    /// Those of these missed offsets, in ascending order, that the leader reports as aborted Kafka records. They never
+    /// were messages.
+    pub(super) async fn aborted_among(&self, missed: &[u64]) -> Result<BTreeSet<u64>> {
+        let (missed, mut aborted) =
+            (&missed[missed.partition_point(|it| *it < self.status.log_start_offset)..], BTreeSet::new());
+        let Some((first, last)) = missed.first().zip(missed.last()) else { return Ok(aborted) };
+        let (sender, mut gaps) = tokio::sync::mpsc::unbounded_channel();
+        let mut reader = self.reader(Start::Offset(*first)).report_aborted(sender).build().await?;
+        while reader.try_next().await?.is_some_and(|message| message.offset < *last) {}
+        while let Ok((_, gap)) = gaps.try_recv() {
+            aborted
+                .extend(missed[missed.partition_point(|it| *it < gap.start)..].iter().take_while(|it| **it < gap.end));
+        }
+        Ok(aborted)
     }
 
     /// The first entries on which the leader and a follower agree; more than `known`.

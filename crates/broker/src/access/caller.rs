@@ -48,6 +48,8 @@ pub(crate) enum Credential {
     Refused(Arc<str>),
     /// A token that can't be verified until the node has the provider's keys, with the reason.
     Unverified(Arc<str>),
+    /// A failed SCRAM exchange, with the user if that exists.
+    WrongPassword(Option<Arc<str>>),
     /// The `authorization` header is present but malformed.
     Unreadable,
 }
@@ -166,6 +168,7 @@ impl Caller {
             | Credential::Refused(_)
             | Credential::Unverified(_)
             | Credential::None
+            | Credential::WrongPassword(_)
             | Credential::Unreadable => Cow::default(),
         }
     }

@@ -184,6 +184,10 @@ impl Refusal {
             Refusal::Unknown(Credential::Refused(why) | Credential::Unverified(why), need) => {
                 (format!("token refused: {why}"), need.as_ref())
             }
+            Refusal::Unknown(Credential::WrongPassword(user), need) => (
+                user.as_ref().map_or_else(|| "unknown user".to_owned(), |it| format!("wrong password of {it}")),
+                need.as_ref(),
+            ),
             Refusal::Unknown(_, need) => (String::new(), need.as_ref()),
             Refusal::Denied(caller, need) => (caller.to_string(), Some(need)),
         };
@@ -232,6 +236,7 @@ impl From<Refusal> for ApiError {
                     Credential::Key(_) => "the cluster doesn't know this API key; it may have been revoked",
                     Credential::Unreadable => "authorization: expected `Bearer` and an API key",
                     Credential::Certificate(_) => "the certificate isn't accepted",
+                    Credential::WrongPassword(_) => "the user name or the password is wrong",
                     Credential::Token(_) => "the token has expired",
                     Credential::Refused(why) => {
                         return ApiError::new(Reason::Unauthenticated, format!("the token isn't accepted: {why}"));

@@ -1,5 +1,6 @@
 //! Converts the settings of topics.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use prost_types::FieldMask;
@@ -7,7 +8,8 @@ use quorate_model::limits::{DEDUPLICATION_MS, LOG_SEGMENT_BYTES, MESSAGE_BYTES_D
 use quorate_model::meta::cleanup::{
     Cleanup, CleanupChange, MAX_LAG_MS, MIN_LAG_MS, QUEUE_ACKNOWLEDGED_MS, SEGMENT_BYTES, TOMBSTONE_MS,
 };
-use quorate_model::meta::kafka_settings::{CLEANUP_POLICY, KafkaSettings};
+use quorate_model::meta::kafka_settings::table::Setting;
+use quorate_model::meta::kafka_settings::{CLEANUP_POLICY, KafkaSettings, OWN_FIELDS, RETENTION_BYTES, RETENTION_MS};
 use quorate_model::{ClusterMap, Partitioner, Reason, Retention, TopicSettings, TopicSettingsChange, TopicState};
 use quorate_proto::v1;
 
@@ -46,6 +48,9 @@ pub(crate) fn to_wire(state: &TopicState, settings: TopicSettings, map: &Cluster
         labels,
         deduplication_window: Duration::from_millis(deduplication_window_ms).try_into().ok(),
         kafka_settings: kafka.without_native(),
+        set_kafka_settings: BTreeMap::new(),
+        ineffective_kafka_settings: kafka.ineffective(state),
+        schema: crate::schemas::topic_schema(map, state.name.as_str()),
         queue: is_queue,
         acknowledged_retention: acknowledged_ms.and_then(wire_duration),
         compaction: wire_compaction(&kafka, compacts),
@@ -68,7 +73,8 @@ pub(crate) fn change(
         ("deduplication_window", topic.deduplication_window.is_some()),
     ];
     let removing = removing_fields(Some(topic));
-    let meant = mask::meant(update_mask, &[&removing[..1], &fields, &removing[1..]].concat())?;
+    let settings = [("set_kafka_settings", !topic.set_kafka_settings.is_empty())];
+    let meant = mask::meant(update_mask, &[&removing[..1], &fields, &removing[1..], &settings].concat())?;
     let is_meant = |field| meant.contains(field);
     let change = TopicSettingsChange {
         deduplication_window_ms: is_meant("deduplication_window").then(|| window_ms(topic)).transpose()?,
@@ -83,6 +89,10 @@ pub(crate) fn change(
     let is_limited = change.retention.unwrap_or(present.retention) != Retention::UNLIMITED;
     let kafka =
         is_meant("compaction").then(|| with_compaction(&present.kafka, topic.compaction, is_limited)).transpose()?;
+    let kafka = match is_meant("set_kafka_settings") {
+        true => Some(with_given_settings(kafka.unwrap_or_else(|| present.kafka.clone()), topic)?),
+        false => kafka,
+    };
     let acknowledged_ms = is_meant("acknowledged_retention").then(|| acknowledged_ms(topic)).transpose()?;
     let is_queue = Some(topic.queue).filter(|is_queue| is_meant("queue") && *is_queue != present.cleanup.is_queue);
     // Unchanged values need no command of feature level 4, so a client may send back the topic that it has read.
@@ -147,6 +157,24 @@ pub(crate) fn with_compaction(
             kafka.0.remove(name);
             kafka.0.extend(ms.map(|ms| (name.to_owned(), ms.to_string())));
         }
+    }
+    Ok(kafka)
+}
+
+/// Applies a request's `set_kafka_settings`.
+pub(crate) fn with_given_settings(mut kafka: KafkaSettings, topic: &v1::Topic) -> Result<KafkaSettings, ApiError> {
+    let invalid = |text| ApiError::new(Reason::InvalidArgument, text).with("field", &"topic.set_kafka_settings");
+    for (name, value) in &topic.set_kafka_settings {
+        let setting = Setting::named(name).map_err(invalid)?;
+        // As in Kafka, a topic that is only compacted remembers the limits for a later policy with `delete`.
+        let is_remembered = kafka.keeps_everything() && [RETENTION_MS, RETENTION_BYTES].contains(&setting.name);
+        if OWN_FIELDS.contains(&setting.name) && !is_remembered {
+            return Err(invalid(format!("{name} is set through the topic's own options, not as a Kafka setting")));
+        }
+        match value.as_str() {
+            "" => kafka.0.remove(name),
+            value => kafka.0.insert(name.clone(), setting.parse(value).map_err(invalid)?),
+        };
     }
     Ok(kafka)
 }

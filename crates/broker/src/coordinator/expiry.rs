@@ -30,7 +30,7 @@ async fn expire(led: &Led) {
     // The index is read before the map, so a topic that the map lacks was deleted after its offsets were committed.
     let through_index = led.group.progress().borrow().applied_index.unwrap_or(0);
     let Some(map) = led.cluster.newest_map(Deadline::after(PEER_CALL_TIMEOUT)).await else { return };
-    let env = &led.cluster.env;
+    let (env, kept_ms) = (&led.cluster.env, led.cluster.kafka_limits.offsets_retention_ms);
     let now_ms = (!env.is_time_uncertain()).then(|| env.wall_clock_ms());
     let mut after = Some(String::new());
     while let Some(start) = after.take() {
@@ -38,7 +38,7 @@ async fn expire(led: &Led) {
         led.look(|coordinator| {
             for (id, group) in coordinator.groups().after(&start).take(GROUPS_AT_ONCE) {
                 let is_starting = group.is_empty() && led.classic.look(id, |_| ()).is_some();
-                commands.extend(group.expiry(id, &map, through_index, now_ms).filter(|_| !is_starting));
+                commands.extend(group.expiry(id, &map, through_index, now_ms, kept_ms).filter(|_| !is_starting));
                 after = Some(id.to_owned());
             }
         });

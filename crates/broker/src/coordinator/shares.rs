@@ -11,7 +11,8 @@ use std::time::Duration;
 use quorate_consensus::Repeats;
 use quorate_model::access::Permission;
 use quorate_model::coordinator::transactions::{IDS_MAX, Refusal};
-use quorate_model::coordinator::{Coordinator, GroupRejected, STATE_BYTES_MAX};
+use quorate_model::coordinator::{Coordinator, GroupRejected, PARTITIONS, STATE_BYTES_MAX};
+use quorate_model::level::KAFKA_LIMITS_LEVEL;
 use tokio::time::Instant;
 use tracing::warn;
 
@@ -72,18 +73,25 @@ impl Led {
         Err(GroupRejected::Full)
     }
 
+    /// This coordinator's part of `kafka.max_transactional_ids`; `None`: the default applies.
+    pub(crate) fn configured_ids_max(&self) -> Option<u32> {
+        let ids_max = self.cluster.kafka_limits.transactional_ids.div_ceil(PARTITIONS);
+        (ids_max as usize != IDS_MAX && self.cluster.router.groups().level() >= KAFKA_LIMITS_LEVEL).then_some(ids_max)
+    }
+
     /// Refuses a new transactional id that would take the caller beyond its share. Ids that a new one may replace don't
     /// count.
     pub(crate) fn check_id_share(&self, caller: &Caller, id: &str) -> Result<(), Refusal> {
         let (map, now_ms) = (self.cluster.map.current(), self.cluster.env.wall_clock_ms());
         let is_own = |id: &str| caller.may(&map, Permission::TopicsPublish, id);
+        let ids_max = self.configured_ids_max().map_or(IDS_MAX, |it| it as usize);
         let refused = self.look(|state| {
             let ids = state.transactions();
-            if is_own("") || ids.get(id).is_some() || !exceeds_share(ids.count() + 1, ids.count() + 1, IDS_MAX) {
+            if is_own("") || ids.get(id).is_some() || !exceeds_share(ids.count() + 1, ids.count() + 1, ids_max) {
                 return None;
             }
             let (all, own) = (ids.recent(now_ms).count() + 1, ids.recent(now_ms).filter(|id| is_own(id)).count() + 1);
-            exceeds_share(own, all, IDS_MAX).then_some(own)
+            exceeds_share(own, all, ids_max).then_some(own)
         });
         let Some(own) = refused else { return Ok(()) };
         self.log_refusal(caller, "transactional ids", own);

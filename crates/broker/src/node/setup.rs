@@ -124,6 +124,8 @@ pub(super) async fn start(
         blobs: crate::blobs::Blobs::new(config.blobs.clone(), Arc::clone(&metrics)),
         reads: Reads::new(config.limits.readers, config.limits.read_ahead_bytes),
         metrics,
+        schemas: Default::default(),
+        kafka_limits: config.kafka,
         appends: Merger::new(MERGED_APPEND_BYTES),
         metadata_lacks_quorum: AtomicBool::new(false),
         draining: draining.clone(),

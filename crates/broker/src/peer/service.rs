@@ -469,9 +469,9 @@ service!(
 fn content(fetched: Fetched) -> Content {
     match fetched {
         Fetched::End(end) => Content::EndOffset(end.get()),
-        Fetched::Deleted(range, compacted) => {
+        Fetched::Deleted(range, compacted, aborted) => {
             let (base_offset, end_offset) = (range.start.get(), range.end.get());
-            Content::Deleted(wire::FetchDeleted { base_offset, end_offset, compacted_offset: compacted.get() })
+            Content::Deleted(wire::FetchDeleted { base_offset, end_offset, compacted_offset: compacted.get(), aborted })
         }
         Fetched::Batch(stored) => {
             Content::Batch(wire::FetchBatch { base_offset: stored.base_offset.get(), batch: stored.batch })

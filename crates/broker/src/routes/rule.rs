@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::hash::Hasher;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use quorate_model::level::EXCLUSIONS_LEVEL;
+use quorate_model::batch::kafka::partition_for_record;
+use quorate_model::level::{EXCLUSIONS_LEVEL, KAFKA_LIMITS_LEVEL};
 use quorate_model::{
-    ClusterMap, DeliveryOptions, Destination, Offset, PartitionId, Record, Route, Strategy, TopicId, TopicName,
+    ClusterMap, DeliveryOptions, Destination, Offset, PartitionId, Reason, Record, Route, Strategy, TopicId, TopicName,
     TopicState,
 };
 
@@ -50,6 +51,9 @@ pub(crate) enum Unroutable {
     /// The route has changed, and a destination of its earlier rule was deleted.
     #[error("a destination doesn't exist any more")]
     Outdated,
+    /// A destination's schema was deleted.
+    #[error("{}", .0.message())]
+    Unchecked(ApiError),
     #[error("topic {topic} doesn't take it: {}", .error.message())]
     Refused { topic: TopicName, error: ApiError },
 }
@@ -62,12 +66,36 @@ pub(crate) struct Chosen {
     pub(crate) left_out: Vec<(TopicId, Unroutable)>,
 }
 
+impl Chosen {
+    /// Leaves out the topics whose schema refuses the message.
+    pub(crate) async fn validated(mut self, cluster: &Cluster, record: &Record) -> Result<Self, Unroutable> {
+        let (map, mut next) = (cluster.map.current(), 0);
+        while let Some(partition) = self.to.get(next) {
+            match cluster.schemas.check_record(&map, partition.topic.as_str(), record).await {
+                Ok(()) => next += 1,
+                Err(error) if error.reason() == Reason::SchemaViolation => {
+                    let Partition { id, topic, .. } = self.to.remove(next);
+                    self.left_out.push((id.topic, Unroutable::Refused { topic, error }));
+                }
+                Err(error) => return Err(Unroutable::Unchecked(error)),
+            }
+        }
+        self.unless_empty()
+    }
+
+    fn unless_empty(mut self) -> Result<Self, Unroutable> {
+        self.left_out.pop_if(|_| self.to.is_empty()).map_or(Ok(self), |(_, why)| Err(why))
+    }
+}
+
 impl Unroutable {
     /// The text for the node's log, which must not quote a message.
     pub(crate) fn without_data(&self) -> String {
         match self {
             Self::Expression { expression, failure } => format!("{expression}: {}", failure.without_data()),
-            Self::TooLarge { .. } | Self::CopiesTooLarge { .. } | Self::Outdated => self.to_string(),
+            Self::TooLarge { .. } | Self::CopiesTooLarge { .. } | Self::Outdated | Self::Unchecked(_) => {
+                self.to_string()
+            }
             Self::Refused { topic, error } => format!("topic {topic} doesn't take it: {}", error.reason()),
         }
     }
@@ -146,6 +174,25 @@ impl Rule {
         Ok(changed)
     }
 
+    fn place(
+        &self,
+        map: &ClusterMap,
+        topic: &TopicState,
+        source: PartitionId,
+        record: &Record,
+    ) -> Result<Partition, ApiError> {
+        let (count, key) = (topic.partition_count().max(1), &record.ordering_key);
+        let by_key = if map.writable_level() < KAFKA_LIMITS_LEVEL {
+            // All leaders must agree, or a key would change its partition with each failover.
+            (!key.is_empty()).then(|| topic.id.partition_for_key(key, count))
+        } else if self.ordering_key.is_none() && map.keeps_source_partition(topic.id) {
+            None
+        } else {
+            partition_for_record(topic.id, record, count)
+        };
+        Partition::of(topic, by_key.unwrap_or(source.index % count))
+    }
+
     /// Chooses a message's destination partitions. Within a topic, messages with the same key go to the same partition,
     /// as do keyless messages from the same source partition.
     pub(crate) fn partitions(
@@ -155,7 +202,10 @@ impl Rule {
         record: &Record,
     ) -> Result<Chosen, Unroutable> {
         let map = cluster.map.current();
-        let known = self.to.iter().map(|to| Some((place(map.topic_by_id(to.topic)?, source, record).ok()?, to.weight)));
+        let known = self
+            .to
+            .iter()
+            .map(|to| Some((self.place(&map, map.topic_by_id(to.topic)?, source, record).ok()?, to.weight)));
         let known: Option<Vec<(Partition, u32)>> = known.collect();
         let mut known = known.filter(|known| !known.is_empty()).ok_or(Unroutable::Outdated)?;
         let usable = || {
@@ -213,10 +263,7 @@ fn all_that_accept(
     if bytes > limit {
         return Err(Unroutable::CopiesTooLarge { bytes, limit });
     }
-    match chosen.left_out.pop_if(|_| chosen.to.is_empty()) {
-        Some((_, why)) => Err(why),
-        None => Ok(chosen),
-    }
+    chosen.unless_empty()
 }
 
 fn by_weight(weights: &[u32]) -> Option<usize> {
@@ -235,13 +282,6 @@ fn accepted(map: &ClusterMap, partition: Partition, record: &Record) -> Result<P
         Ok(()) => Ok(partition),
         Err(error) => Err(Unroutable::Refused { topic: partition.topic, error }),
     }
-}
-
-fn place(topic: &TopicState, source: PartitionId, record: &Record) -> Result<Partition, ApiError> {
-    let count = topic.partition_count().max(1);
-    let has_key = !record.ordering_key.is_empty();
-    let index = if has_key { topic.id.partition_for_key(&record.ordering_key, count) } else { source.index % count };
-    Partition::of(topic, index)
 }
 
 /// Chooses by rendezvous hashing: adding or removing a topic moves no keys between the others.

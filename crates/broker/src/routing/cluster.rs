@@ -52,6 +52,8 @@ pub(crate) struct Cluster {
     pub(crate) reads: Reads,
     pub(crate) blobs: crate::blobs::Blobs,
     pub(crate) appends: AppendMerger,
+    pub(crate) schemas: crate::schemas::Validators,
+    pub(crate) kafka_limits: crate::settings::KafkaLimits,
     pub(crate) metrics: Arc<Metrics>,
     /// Whether the metadata group has had no leader for a while, and can't elect one.
     pub(crate) metadata_lacks_quorum: AtomicBool,

@@ -90,13 +90,14 @@ pub(crate) struct Fetch {
 pub(crate) enum Fetched {
     Batch(StoredBatch),
     /// These records were deleted. If compaction may have removed some, the second field is the compacted offset.
-    Deleted(Range<Offset>, Offset),
+    /// The flag is set if all records of the range belong to aborted transactions.
+    Deleted(Range<Offset>, Offset, bool),
     /// With `stop_at_end`: everything before this offset has been delivered. Nothing follows.
     End(Offset),
 }
 
 fn gap(offsets: Range<Offset>) -> Fetched {
-    Fetched::Deleted(offsets, Offset::ZERO)
+    Fetched::Deleted(offsets, Offset::ZERO, false)
 }
 
 /// Reads from the local replica. With [`Consistency::Leader`], a read barrier first establishes the end of the log.
@@ -159,7 +160,7 @@ pub(crate) async fn remote(
             Some(fetch_response::Content::Batch(received)) => stored(received).map(Fetched::Batch),
             Some(fetch_response::Content::Deleted(deleted)) => {
                 let range = Offset::new(deleted.base_offset)..Offset::new(deleted.end_offset);
-                Ok(Fetched::Deleted(range, Offset::new(deleted.compacted_offset)))
+                Ok(Fetched::Deleted(range, Offset::new(deleted.compacted_offset), deleted.aborted))
             }
             Some(fetch_response::Content::EndOffset(end)) => Ok(Fetched::End(Offset::new(end))),
             _ => Err(ApiError::internal(format!("node {node} sent a response out of turn"))),
@@ -223,9 +224,10 @@ impl LogTail {
     /// Handles a gap that compaction may have left. The record that replaced it may lie beyond the reader's end, and a
     /// tombstone in it may be the only sign that a key was deleted.
     fn check_compaction(&mut self, item: Fetched) -> Result<Fetched, ApiError> {
-        let Fetched::Deleted(gap, _) = &item else { return Ok(item) };
+        let Fetched::Deleted(gap, ..) = &item else { return Ok(item) };
+        let is_aborted = self.group.without_aborted(vec![gap.clone()]).is_empty();
         if !self.group.has_blocks() {
-            return Ok(item);
+            return Ok(Fetched::Deleted(gap.clone(), Offset::ZERO, is_aborted));
         }
         // Progress is published after readers have switched to the copies.
         let looked = self.group.look(|it| (it.rewrites().compacted_offset(), it.rewrites().tombstone_floor()));
@@ -236,7 +238,7 @@ impl LogTail {
         if has_missed && !is_planted(Bug::FloorUnchecked) {
             return Err(ApiError::compacted_past(&self.what, gap.start, floor));
         }
-        Ok(Fetched::Deleted(gap.clone(), compacted))
+        Ok(Fetched::Deleted(gap.clone(), compacted, is_aborted))
     }
 
     async fn advance(&mut self) -> Result<Fetched, ApiError> {

@@ -249,7 +249,7 @@ mod tests {
         for difference_format in [0, DIFFERENCE_FORMAT.into(), 200] {
             let mut encode = encoder(WatchMapRequest { difference_format });
             let [first, second] = [1, 2].map(|version| encode(Arc::new(map(Some(7), version))));
-            assert_eq!(second.cluster_map.is_empty(), difference_format == 1);
+            assert_eq!(second.cluster_map.is_empty(), difference_format == u32::from(DIFFERENCE_FORMAT));
             let first = decode(&first, None).expect("a whole map");
             assert_eq!(decode(&second, Some(&first)), Ok(map(Some(7), 2)));
         }

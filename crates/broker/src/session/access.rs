@@ -34,6 +34,8 @@ const PROPAGATION_POLL: Duration = Duration::from_millis(20);
 const INVITATION_MS: u64 = 3_600_000;
 const INVITATION_MS_MAX: u64 = 30 * 24 * 3_600_000;
 
+const PASSWORD_BYTES_MAX: usize = 1_024;
+
 /// Length of the fingerprint of a key.
 const FINGERPRINT_BYTES: usize = 8;
 
@@ -83,9 +85,27 @@ impl Session {
         let name = KeyName::parse(&name)?;
         let secret = new_secret(KEY_PREFIX)?;
         let key = ApiKey { hash: hash(&secret), created_ms: self.cluster.env.wall_clock_ms(), request_id };
-        let shown = shown(&name, &key);
+        let shown = shown(&name, &key, None);
         self.change_access(AccessChange::AddKey { name, key }, deadline).await?;
         Ok(v1::CreateKeyResponse { key: Some(shown), secret })
+    }
+
+    pub(in crate::session) async fn handle_set_password(
+        &self,
+        request: v1::SetPasswordRequest,
+        deadline: Deadline,
+    ) -> Result<v1::SetPasswordResponse, ApiError> {
+        let v1::SetPasswordRequest { name, user, password } = request;
+        if !(1..=PASSWORD_BYTES_MAX).contains(&password.len()) {
+            let (value, expected) = (format!("{} bytes", password.len()), format!("1 to {PASSWORD_BYTES_MAX} bytes"));
+            return Err(ApiError::invalid(Reason::InvalidArgument, "password", &value, &expected));
+        }
+        crate::pacing::pace_costly().await;
+        let password = Box::new(crate::access::scram::hashed(KeyName::parse(&name)?, &password)?);
+        let (user, created_ms) = (if user.is_empty() { name.clone() } else { user }, self.now_ms());
+        let key = v1::Key { name, fingerprint: password.secret.fingerprint(), created_ms, scram_user: user.clone() };
+        self.change_access(AccessChange::SetPassword { user, password, created_ms }, deadline).await?;
+        Ok(v1::SetPasswordResponse { key: Some(key) })
     }
 
     pub(in crate::session) async fn handle_create_invitation(
@@ -195,8 +215,9 @@ impl Session {
         let map = self.cluster.map.current();
         let sees_all = caller.may(&map, Permission::AccessGet, "");
         let sees = |name: &str| sees_all || caller.may(&map, Permission::AccessGrant, name);
+        let users = map.access.users();
         let keys = map.access.keys.iter().filter(|(name, _)| sees(name.as_str()));
-        let keys = keys.flat_map(|(name, keys)| keys.iter().map(|key| shown(name, key)));
+        let keys = keys.flat_map(|(name, keys)| keys.iter().map(|key| shown(name, key, users.get(&key.hash).copied())));
         let grants = map.access.grants.iter().flat_map(|(caller, grants)| grants.iter().map(move |one| (caller, one)));
         let grants = grants.filter(|(_, one)| sees(one.pattern.as_str())).map(|(caller, one)| granted(caller, one));
         let certificates = &map.access.certificates;
@@ -214,8 +235,9 @@ impl Session {
     }
 }
 
-fn shown(name: &KeyName, key: &ApiKey) -> v1::Key {
-    v1::Key { name: name.to_string(), fingerprint: key.hash.fingerprint(), created_ms: key.created_ms }
+fn shown(name: &KeyName, key: &ApiKey, user: Option<&String>) -> v1::Key {
+    let scram_user = user.cloned().unwrap_or_default();
+    v1::Key { name: name.to_string(), fingerprint: key.hash.fingerprint(), created_ms: key.created_ms, scram_user }
 }
 
 fn granted(caller: &Identity, grant: &Grant) -> v1::Grant {

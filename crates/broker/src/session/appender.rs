@@ -152,9 +152,10 @@ impl Appender {
         if topic.has_fixed_placement() || map.kafka_settings(topic).is_compacted() {
             for record in batch.records()? {
                 crate::partition::check_compactable(&map, topic, &record)?;
-                partition.check_key(&record.ordering_key)?;
+                partition.check_key(&record)?;
             }
         }
+        cluster.schemas.check_batch(&map, partition.topic.as_str(), &batch).await?;
         if has_source_topic { self.session.check_provenance_of_batch(batch, partition.id) } else { Ok(batch) }
     }
 

@@ -7,6 +7,7 @@ mod record_backup;
 
 use std::sync::Arc;
 
+use quorate_model::access::Permission;
 use quorate_model::level::IMPORT_LEVEL;
 use quorate_model::meta::details::Details;
 use quorate_model::meta::encode_owners;
@@ -47,8 +48,36 @@ impl Session {
         for stopped in map.subscriptions.values().filter(|it| !request.reads_owners && map.any_revoked(it).is_some()) {
             Arc::make_mut(delivery_controls.entry(stopped.id).or_default()).paused = true;
         }
+        let mut hidden_push_secrets = Vec::new();
+        for info in map.subscriptions.values().filter(|it| !self.may(Permission::SubscriptionsUpdate, it.name.as_str()))
+        {
+            let Some(controls) = delivery_controls.get_mut(&info.id).map(Arc::make_mut) else { continue };
+            let Some(push) = &mut controls.push else { continue };
+            let url = self.push_url(info.name.as_str(), push);
+            if push.key.take().is_some() || url != push.url {
+                // The endpoint would refuse the copy's requests, which would become dead letters.
+                (push.url, controls.paused) = (push.url_without_query().to_owned(), true);
+                hidden_push_secrets.push(info.name.to_string());
+            }
+        }
+        // Released commands don't report this themselves.
+        if let Some(subscription) = hidden_push_secrets.first().filter(|_| !request.reads_passwords) {
+            static WARNED: std::sync::Once = std::sync::Once::new();
+            WARNED.call_once(|| {
+                tracing::warn!(
+                    subscription,
+                    "a backup or mirror lacks push secrets: its key needs subscriptions.update"
+                )
+            });
+        }
+        let cluster_map = if request.with_access && !request.reads_passwords {
+            map.without_passwords().encode_for_export(true)
+        } else {
+            map.encode_for_export(request.with_access)
+        };
         Ok(v1::ExportMetadataResponse {
-            cluster_map: map.encode_for_export(request.with_access),
+            cluster_map,
+            hidden_push_secrets,
             time_ms,
             delivery_controls: Details::of(delivery_controls).export(),
             kafka_topics: kafka_topics.encode(),
@@ -148,8 +177,8 @@ impl Session {
 
 /// Whether a restore makes this kind of change.
 fn is_restorable(change: &AccessChange) -> bool {
-    use AccessChange::{AddKey, Grant, SetMode, SetQuota};
-    matches!(change, AddKey { .. } | Grant { .. } | SetQuota { .. } | SetMode(_))
+    use AccessChange::{AddKey, Grant, SetMode, SetPassword, SetQuota};
+    matches!(change, AddKey { .. } | SetPassword { .. } | Grant { .. } | SetQuota { .. } | SetMode(_))
 }
 
 fn malformed(field: &str, error: &CodecError) -> ApiError {

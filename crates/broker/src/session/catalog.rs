@@ -1,15 +1,15 @@
 //! Operations for front ends whose protocol has a resource model of its own. They read the cluster map, and keep what
 //! only their protocol knows about a resource as a document of the catalog.
 
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 
 use futures::future::BoxFuture;
-use quorate_model::access::Permission as P;
-use quorate_model::controls::ControlsChange;
+use quorate_model::access::{Caller as Identity, Permission as P, Role};
+use quorate_model::controls::{ControlsChange, Push};
 use quorate_model::meta::catalog::{CatalogCommand, Kind, ResourceChange};
 use quorate_model::meta::details::SubscriptionCommand;
 use quorate_model::{
-    ClusterMap, GroupId, MetaCommand, MetaReply, NewTopic, Offset, Retention, SubscriptionId, SubscriptionInfo,
+    ClusterMap, GroupId, MetaCommand, MetaReply, NewTopic, Offset, Reason, Retention, SubscriptionId, SubscriptionInfo,
     TopicChange, TopicId, TopicState,
 };
 use quorate_proto::v1;
@@ -22,25 +22,68 @@ use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::routing::fetch::Start;
 use crate::routing::router::LEADER_WAIT;
+use crate::schemas::DOCUMENT_BYTES_MAX;
+
+/// Tells a front end when [`Session::metadata`] has changed.
+pub struct MetadataChanges(watch::Receiver<Arc<ClusterMap>>);
+
+impl MetadataChanges {
+    /// Resolves at once the first time, and then after each change. Cancel-safe.
+    pub async fn next(&mut self) {
+        if self.0.changed().await.is_err() {
+            std::future::pending().await
+        }
+    }
+}
 
 impl Session {
-    /// This node's cluster map. A front end shows only those parts that [`Session::may`] allows.
+    /// This node's cluster map, without grants, keys and secrets. A front end shows only those parts that
+    /// [`Session::may`] allows.
     #[must_use]
     pub fn metadata(&self) -> Arc<ClusterMap> {
-        self.cluster.map.current()
+        let mut last = self.broker.map_without_secrets.lock().unwrap_or_else(PoisonError::into_inner);
+        let map = self.cluster.map.current();
+        if last.0.as_ptr() != Arc::as_ptr(&map) {
+            *last = (Arc::downgrade(&map), Arc::new(map.without_secrets()));
+        }
+        Arc::clone(&last.1)
     }
 
     /// Follows the cluster map.
     #[must_use]
-    pub fn watch_metadata(&self) -> watch::Receiver<Arc<ClusterMap>> {
-        self.cluster.map.watch()
+    pub fn watch_metadata(&self) -> MetadataChanges {
+        let mut maps = self.cluster.map.watch();
+        maps.mark_changed();
+        MetadataChanges(maps)
+    }
+
+    /// The roles that are granted on exactly this name, if the caller may change or see them.
+    #[must_use]
+    pub fn roles_on(&self, name: &str) -> Vec<(Role, Identity)> {
+        let (map, mut roles) = (self.cluster.map.current(), Vec::new());
+        if self.may(P::AccessGrant, name) || self.may(P::AccessGet, "") {
+            for (caller, grants) in &map.access.grants {
+                roles
+                    .extend(grants.iter().filter(|it| it.pattern.as_str() == name).map(|it| (it.role, caller.clone())));
+            }
+        }
+        roles
+    }
+
+    /// A subscription's push URL. Only a caller who may change it sees its query, which often holds a token.
+    #[must_use]
+    pub fn push_url(&self, subscription: &str, push: &Push) -> String {
+        if push.url == push.url_without_query() || self.may(P::SubscriptionsUpdate, subscription) {
+            return push.url.clone();
+        }
+        format!("{}?hidden", push.url_without_query())
     }
 
     /// A cluster map that includes every change acknowledged so far.
     pub fn newest_metadata(&self, deadline: Deadline) -> BoxFuture<'_, Result<Arc<ClusterMap>, ApiError>> {
         Box::pin(async move {
             let map = self.cluster.newest_map(deadline.within(LEADER_WAIT)).await;
-            map.ok_or_else(|| self.cluster.no_metadata_leader())
+            map.map(|_| self.metadata()).ok_or_else(|| self.cluster.no_metadata_leader())
         })
     }
 
@@ -49,7 +92,7 @@ impl Session {
     /// # Errors
     /// If this node's map doesn't satisfy `has`, and the metadata group has no leader.
     pub async fn metadata_with(&self, has: impl Fn(&ClusterMap) -> bool) -> Result<Arc<ClusterMap>, ApiError> {
-        self.cluster.find(|map| has(map).then_some(())).await?;
+        self.cluster.find(|_| has(&self.metadata()).then_some(())).await?;
         Ok(self.metadata())
     }
 
@@ -64,6 +107,16 @@ impl Session {
         Box::pin(async move {
             let map = self.metadata();
             self.require(&|needs| catalog_needs(needs, &map, &command)).await?;
+            if let Some(bytes) = command.bytes.as_ref().map(Vec::len).filter(|bytes| *bytes > DOCUMENT_BYTES_MAX) {
+                let expected =
+                    format!("at most {DOCUMENT_BYTES_MAX} bytes for a snapshot, or a schema with all its revisions");
+                return Err(ApiError::invalid(
+                    Reason::InvalidArgument,
+                    &command.name,
+                    &format!("{bytes} bytes"),
+                    &expected,
+                ));
+            }
             let topic = match &command.change {
                 Some(ResourceChange::CreateSubscription(new)) => Some(new.topic),
                 _ => None,
@@ -84,7 +137,7 @@ impl Session {
             if let Some(topic) = created.and_then(|name| map.topic(name.as_str())) {
                 self.wait_for_leaders(topic, deadline).await?;
             }
-            Ok(map)
+            Ok(self.metadata())
         })
     }
 

@@ -65,7 +65,7 @@ impl Session {
 
     /// A partition's status without the name of a subscription that the caller may not see.
     pub(super) fn visible_cleanup(&self, mut status: v1::CleanupStatus) -> v1::CleanupStatus {
-        if !self.may(&self.cluster.map.current(), Permission::SubscriptionsGet, &status.blocker) {
+        if !self.may(Permission::SubscriptionsGet, &status.blocker) {
             status.blocker.clear();
         }
         status

@@ -104,12 +104,11 @@ impl Session {
     /// Removes the partitions of topics that the caller may not see, and sums up the others. The members of a classic
     /// group can assign themselves any topic.
     pub(super) fn as_seen(&self, mut group: v1::ConsumerGroup) -> v1::ConsumerGroup {
-        let map = self.cluster.map.current();
         group.topics = group.partitions.iter().map(|it| it.topic.clone()).collect();
         group.topics.dedup();
         group.topics.retain(|topic| match topic.as_str() {
             AUDIT_TOPIC => self.check_audit(&TopicName::audit()).is_ok(),
-            topic => self.may(&map, Permission::TopicsGet, topic),
+            topic => self.may(Permission::TopicsGet, topic),
         });
         group.partitions.retain(|it| group.topics.binary_search(&it.topic).is_ok());
         let mut sum = v1::ConsumerGroupPartition::default();
@@ -152,9 +151,8 @@ impl Session {
         let (mut visible, mut after) = (Vec::new(), after.to_owned());
         loop {
             let page = self.query_groups(partition, Query::NamesAfter(after), deadline).await?;
-            let map = self.cluster.map.current();
             after = page.names.last().cloned().unwrap_or_default();
-            visible.extend(page.names.into_iter().filter(|name| self.may(&map, Permission::SubscriptionsGet, name)));
+            visible.extend(page.names.into_iter().filter(|name| self.may(Permission::SubscriptionsGet, name)));
             if !page.more || visible.len() >= count {
                 visible.truncate(count);
                 return Ok(visible);

@@ -86,6 +86,16 @@ unary_operations! {
     erase_cluster(EraseClusterRequest) -> EraseClusterResponse = handle_erase_cluster;
     /// Returns the last erasure, and how far each node is.
     get_erasure(GetErasureRequest) -> GetErasureResponse = handle_get_erasure;
+    /// Creates a schema, or adds a revision.
+    put_schema(PutSchemaRequest) -> PutSchemaResponse = handle_put_schema;
+    /// Returns a schema with its revisions.
+    get_schema(GetSchemaRequest) -> GetSchemaResponse = handle_get_schema;
+    /// Returns a page of the schemas that the caller may see.
+    list_schemas(ListSchemasRequest) -> ListSchemasResponse = handle_list_schemas;
+    /// Deletes a schema or a revision.
+    delete_schema(DeleteSchemaRequest) -> DeleteSchemaResponse = handle_delete_schema;
+    /// Sets or removes a topic's schema.
+    set_topic_schema(SetTopicSchemaRequest) -> SetTopicSchemaResponse = handle_set_topic_schema;
     /// Returns the value of a key.
     get_value(GetValueRequest) -> GetValueResponse = handle_get_value;
     /// Sets the value of a key.
@@ -212,6 +222,8 @@ unary_operations! {
     set_access_mode(SetAccessModeRequest) -> SetAccessModeResponse = handle_set_access_mode;
     /// Creates an API key, and returns its secret.
     create_key(CreateKeyRequest) -> CreateKeyResponse = handle_create_key;
+    /// Sets a key's user name and password for SCRAM.
+    set_password(SetPasswordRequest) -> SetPasswordResponse = handle_set_password;
     /// Revokes an API key.
     revoke_key(RevokeKeyRequest) -> RevokeKeyResponse = handle_revoke_key;
     /// Grants a role.

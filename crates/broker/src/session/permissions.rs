@@ -48,6 +48,14 @@ governed! {
     CompactTopicRequest |it, needs| needs.on(P::TopicsErase, &it.name);
     EraseClusterRequest |_it, needs| needs.cluster(P::ClusterOperate);
     GetErasureRequest |_it, needs| needs.cluster(P::ClusterGet);
+    PutSchemaRequest |it, needs| needs.on(if it.validate_only { P::TopicsGet } else { P::TopicsUpdate }, &it.name);
+    GetSchemaRequest |it, needs| needs.on(P::TopicsGet, &it.name);
+    ListSchemasRequest |_it, _needs| ();
+    DeleteSchemaRequest |it, needs| needs.on(P::TopicsDelete, &it.name);
+    SetTopicSchemaRequest |it, needs| {
+        needs.on(P::TopicsUpdate, &it.topic);
+        it.schema.iter().for_each(|schema| needs.on(P::TopicsGet, &schema.name));
+    };
     GetValueRequest (READS) |it, needs| needs.on(P::TopicsRead, &it.store);
     PutValueRequest (PUBLISHES) |it, needs| needs.on(P::TopicsPublish, &it.store);
     DeleteValueRequest (PUBLISHES) |it, needs| needs.on(P::TopicsPublish, &it.store);
@@ -189,6 +197,12 @@ governed! {
     GetAccessRequest |_it, _needs| ();
     SetAccessModeRequest (EXEMPT) |_it, needs| needs.cluster(P::AccessChange);
     CreateKeyRequest |it, needs| needs.on(P::AccessGrant, &it.name);
+    SetPasswordRequest |it, needs| {
+        needs.on(P::AccessGrant, &it.name);
+        if !it.user.is_empty() {
+            needs.on(P::AccessGrant, &it.user);
+        }
+    };
     CreateInvitationRequest |_it, needs| needs.cluster(P::AccessChange);
     RotateAuthorityRequest |_it, needs| needs.cluster(P::AccessChange);
     RevokeKeyRequest (EXEMPT) |it, needs| needs.on(P::AccessGrant, &it.name);

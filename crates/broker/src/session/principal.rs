@@ -10,6 +10,7 @@ use quorate_model::{ClusterMap, GroupId, NodeId, Reason, TopicState};
 use super::{Admission, Session};
 use crate::access::caller::{Caller, Credential, hash};
 use crate::access::quotas::Throttle;
+use crate::access::scram;
 use crate::access::tokens::{self, TokenError, Tokens};
 use crate::broker::Broker;
 use crate::deadline::Deadline;
@@ -18,6 +19,9 @@ use crate::limits::REQUEST_TIME_MAX;
 use crate::metrics::calls::ACCESS_LOG;
 use crate::net::connections::Connection;
 use crate::routing::router::Routing;
+
+/// Slows down guessing, as Kafka does.
+const WRONG_PASSWORD_DELAY: Duration = Duration::from_millis(100);
 
 /// The caller of one connection. It is anonymous, or named by its certificate, until it authenticates.
 ///
@@ -60,6 +64,36 @@ impl Principal {
         } else {
             Credential::Key(hash(secret))
         };
+        self.identify(credential).await
+    }
+
+    /// Begins a SCRAM exchange with the client's first message.
+    ///
+    /// # Errors
+    /// If the message is malformed.
+    pub async fn begin_scram(&self, hash: scram::Hash, message: &str) -> Result<scram::Exchange, ApiError> {
+        self.broker.access.await_first_refresh().await;
+        scram::Exchange::begin(hash, message, &self.broker.cluster.map.current())
+    }
+
+    /// Identifies the caller by the last message of a SCRAM exchange, and returns the server's.
+    ///
+    /// # Errors
+    /// `UNAUTHENTICATED` in every access mode if the proof is wrong: clients check that the server knows the password.
+    pub async fn finish_scram(&mut self, exchange: &scram::Exchange, message: &str) -> Result<String, ApiError> {
+        if let Some((secret, response)) = exchange.finish(message) {
+            return self.identify(Credential::Key(secret)).await.map(|_| response);
+        }
+        // An unknown name isn't recorded, because it may be a password in the wrong field.
+        let is_known = self.broker.cluster.map.current().access.passwords.contains_key(&exchange.user);
+        let credential = Credential::WrongPassword(is_known.then(|| exchange.user.as_str().into()));
+        // The check records the refusal.
+        let _ = self.broker.access.check(&Caller::on(Some(&self.connection), credential), &|_| {}, true).await;
+        tokio::time::sleep(WRONG_PASSWORD_DELAY).await;
+        Err(ApiError::new(Reason::Unauthenticated, "the user name or the password is wrong"))
+    }
+
+    async fn identify(&mut self, credential: Credential) -> Result<Option<Duration>, ApiError> {
         let caller = Caller::on(Some(&self.connection), credential);
         let caller = Caller { throttle: Some(Arc::clone(&self.throttle)), ..caller };
         self.broker.access.check(&caller, &|_| {}, false).await?;
@@ -142,7 +176,8 @@ impl Session {
     /// If a closed cluster doesn't know the caller.
     pub async fn discover(&self) -> Result<Arc<ClusterMap>, ApiError> {
         self.fork().enter(Admission { while_draining: true, exempt: true, ..Admission::default() }, &|_| {}).await?;
-        Ok(self.cluster.fresh_map(self.deadline).await)
+        self.cluster.fresh_map(self.deadline).await;
+        Ok(self.metadata())
     }
 
     /// The id of this node.
@@ -166,13 +201,13 @@ impl Session {
 
     /// Whether the caller has any permission on a topic or on one of its subscriptions.
     #[must_use]
-    pub fn sees(&self, map: &ClusterMap, topic: &TopicState) -> bool {
-        self.caller.sees(map, topic)
+    pub fn sees(&self, topic: &TopicState) -> bool {
+        self.caller.sees(&self.cluster.map.current(), topic)
     }
 
     /// Whether the caller has any permission on a name.
     #[must_use]
-    pub fn sees_name(&self, map: &ClusterMap, name: &str) -> bool {
-        self.caller.sees_name(map, name)
+    pub fn sees_name(&self, name: &str) -> bool {
+        self.caller.sees_name(&self.cluster.map.current(), name)
     }
 }

@@ -7,6 +7,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
 use quorate_model::access::{Permission, Resource};
 use quorate_model::batch::HEADER_BYTES;
+use quorate_model::batch::kafka::partition_for_record;
 use quorate_model::partition::Payload;
 use quorate_model::partition::commit::{self, deduplication_key};
 use quorate_model::{
@@ -26,6 +27,7 @@ use crate::partition::Partition;
 use crate::routing::append::{Append, OnElection};
 use crate::routing::merged_appends::{MergeKey, Merged, SmallPublish};
 use crate::routing::router::Routing;
+use crate::schemas::{enforced_binding, violation};
 
 /// Messages to publish to one topic.
 pub struct Publish {
@@ -97,7 +99,7 @@ impl Session {
         let Publish { topic, partition: named, messages, is_atomic } = publish;
         let meters = self.publish_meters(&topic).await?;
         check_count(messages.len())?;
-        let messages: Vec<Result<NewMessage, ApiError>> = messages.collect();
+        let mut messages: Vec<Result<NewMessage, ApiError>> = messages.collect();
         let sizes = messages.iter().flatten().map(|message| QUOTA_OVERHEAD_BYTES + content_bytes(&message.record));
         meters.charge(Resource::In, sizes.sum());
         TopicName::parse(&topic)?;
@@ -110,6 +112,13 @@ impl Session {
         let latest_ms = messages.iter().flatten().map(|it| it.record.options.deliver_at_ms).max().unwrap_or(0);
         let delay_limit = self.delay_limit(topic.id, latest_ms).await;
         let (map, count) = (self.cluster.map.current(), topic.partition_count());
+        if let Some(binding) = enforced_binding(&map, topic.name.as_str())? {
+            let records = messages.iter().enumerate().filter_map(|(nth, it)| Some((nth, &it.as_ref().ok()?.record)));
+            let records = records.filter(|(_, it)| it.data.len() as u64 <= topic.max_message_bytes).collect();
+            for (nth, why) in Box::pin(self.cluster.schemas.violations(&map, &binding, records, usize::MAX)).await? {
+                messages[nth] = Err(violation("data", &why));
+            }
+        }
         let place = |key: &[u8]| topic.id.partition_for_key(key, count);
 
         // Groups valid messages by partition. An invalid message gets its error at once.
@@ -126,7 +135,7 @@ impl Session {
                 message.record.validate(topic.max_message_bytes)?;
                 delay_limit.check(message.record.options.deliver_at_ms)?;
                 crate::partition::check_compactable(&map, topic.id, &message.record)?;
-                chosen.as_ref().map_or(Ok(()), |named| named.check_key(&message.record.ordering_key)).map(|()| message)
+                chosen.as_ref().map_or(Ok(()), |named| named.check_key(&message.record)).map(|()| message)
             });
             let NewMessage { record, deduplication_id: id } = match valid {
                 Ok(message) => message,
@@ -141,7 +150,7 @@ impl Session {
             let partition = match named {
                 Some(named) => named,
                 None if record.ordering_key.is_empty() => id.map_or(next, |id| place(id.as_bytes())),
-                None => place(&record.ordering_key),
+                None => partition_for_record(topic.id, &record, count).unwrap_or_else(|| place(&record.ordering_key)),
             };
             shares.entry(partition).or_default().push((position, record));
         }

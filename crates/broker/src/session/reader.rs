@@ -170,7 +170,9 @@ fn as_batches(partition: PartitionId, fetch: Fetch, decoder: Decoder) -> Reads {
     let Fetch { start, content, .. } = fetch;
     let responses = move |fetched| match fetched {
         Fetched::End(end) => Either::Left(once(Ok(end_of(partition.index, end)))),
-        Fetched::Deleted(range, compacted) => Either::Left(once(Ok(deleted(partition.index, &range, compacted)))),
+        Fetched::Deleted(range, compacted, aborted) => {
+            Either::Left(once(Ok(deleted(partition.index, &range, compacted, aborted))))
+        }
         Fetched::Batch(stored) if !RecordBatch::holds_kafka(&stored.batch) => {
             Either::Left(once(Ok(batch(partition, stored))))
         }
@@ -208,7 +210,9 @@ fn as_messages(partition: Partition, fetch: Fetch, decoder: Decoder) -> Reads {
         async move {
             let (responses, memory) = match fetched {
                 Fetched::End(end) => (vec![end_of(partition.id.index, end)], None),
-                Fetched::Deleted(range, compacted) => (vec![deleted(partition.id.index, &range, compacted)], None),
+                Fetched::Deleted(range, compacted, aborted) => {
+                    (vec![deleted(partition.id.index, &range, compacted, aborted)], None)
+                }
                 Fetched::Batch(stored) => {
                     let (records, memory) = decoder.records(&stored, partition.id).await?;
                     (messages(&partition, records.into_iter().filter(|(offset, _)| *offset >= start)), memory)
@@ -236,9 +240,15 @@ fn end_of(partition: u32, end: Offset) -> v1::ReadResponse {
     response(Content::End(EndOfPartition { partition, end_offset: end.get() }))
 }
 
-fn deleted(partition: u32, range: &Range<Offset>, compacted: Offset) -> v1::ReadResponse {
+fn deleted(partition: u32, range: &Range<Offset>, compacted: Offset, aborted: bool) -> v1::ReadResponse {
     let (base_offset, end_offset) = (range.start.get(), range.end.get());
-    response(Content::Deleted(Deleted { partition, base_offset, end_offset, compacted_offset: compacted.get() }))
+    response(Content::Deleted(Deleted {
+        partition,
+        base_offset,
+        end_offset,
+        compacted_offset: compacted.get(),
+        aborted,
+    }))
 }
 
 fn response(content: Content) -> v1::ReadResponse {

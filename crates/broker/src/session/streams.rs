@@ -18,7 +18,7 @@ use crate::limits::{REQUEST_ID_BYTES, TRANSACTION_MESSAGES_MAX};
 use crate::partition::Partition;
 use crate::routing::cluster::Leader;
 use crate::routing::router::Routing;
-use crate::transactions::batches::{New, shares};
+use crate::transactions::batches::{New, validated_shares};
 
 /// The stream that a request names.
 struct Stream<'a> {
@@ -49,7 +49,7 @@ impl Session {
         let now_ms = self.cluster.env.wall_clock_ms();
         let mut events: Vec<_> = events.into_iter().map(|event| stream.event(event, now_ms)).collect();
         events.iter_mut().flatten().for_each(|event| self.check_provenance(&mut event.record));
-        let batches = shares(&self.cluster, 0, events).await?.batches;
+        let batches = validated_shares(&self.cluster, 0, events).await?.batches;
         // A different partition means that the topic has just been recreated.
         let batch = batches.into_iter().find(|(partition, _)| *partition == stream.partition.id);
         let (_, batch) = batch.ok_or_else(|| ApiError::topic_not_found(&topic))?;

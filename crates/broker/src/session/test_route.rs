@@ -13,19 +13,33 @@ use crate::error::ApiError;
 use crate::filter::{Filter, Message};
 use crate::limits::{TEST_FILTER_SHOWN, TEST_ROUTE_DATA_BYTES};
 use crate::partition::Partition;
-use crate::routes::rule::Rule;
+use crate::routes::rule::{Chosen, Rule};
 use crate::routing::cluster::Cluster;
+use crate::schemas::topic_schema;
+
+/// With this many bytes waiting for schemas, a trial takes no more messages.
+const UNCHECKED_BYTES_MAX: usize = 16 << 20;
 
 pub(crate) struct Trial<'a> {
     cluster: &'a Cluster,
     filter: Option<Filter>,
     rule: Rule,
     result: v1::TestRouteResponse,
+    /// The messages that wait for the schemas of their destinations, and their size.
+    unchecked: Vec<(Partition, Offset, Record, Chosen)>,
+    unchecked_bytes: usize,
 }
 
 impl<'a> Trial<'a> {
     pub(crate) fn new(cluster: &'a Cluster, filter: &str, route: &Route) -> Result<Self, ApiError> {
-        Ok(Self { cluster, filter: Filter::optional(filter)?, rule: Rule::of(route)?, result: Default::default() })
+        Ok(Self {
+            cluster,
+            filter: Filter::optional(filter)?,
+            rule: Rule::of(route)?,
+            result: Default::default(),
+            unchecked: Vec::new(),
+            unchecked_bytes: 0,
+        })
     }
 
     pub(crate) async fn run(
@@ -39,16 +53,27 @@ impl<'a> Trial<'a> {
             trial.lock().unwrap_or_else(PoisonError::into_inner).add(partition, offset, record);
         };
         sample(cluster, source, sample_size(last)?, deadline, &visit).await?;
-        Ok(trial.into_inner().unwrap_or_else(PoisonError::into_inner).result)
+        let mut trial = trial.into_inner().unwrap_or_else(PoisonError::into_inner);
+        for (source, offset, record, chosen) in std::mem::take(&mut trial.unchecked) {
+            let chosen = deadline.limit(chosen.validated(cluster, &record)).await.map_err(|_| ApiError::expired())?;
+            let counted =
+                chosen.map_err(|why| why.to_string()).and_then(|it| trial.count(&source, offset, record, &it));
+            counted.unwrap_or_else(|error| trial.fail(&source, offset, error));
+        }
+        Ok(trial.result)
     }
 
     fn add(&mut self, source: &Partition, offset: Offset, record: Record) {
-        self.result.tested += 1;
-        if let Err(error) = self.route(source, offset, record) {
-            self.result.failed += 1;
-            let message_id = convert::message_id(source.id, offset);
-            self.result.failure.get_or_insert(v1::FilterFailure { message_id, error });
+        if self.unchecked_bytes < UNCHECKED_BYTES_MAX {
+            self.result.tested += 1;
+            self.route(source, offset, record).unwrap_or_else(|error| self.fail(source, offset, error));
         }
+    }
+
+    fn fail(&mut self, source: &Partition, offset: Offset, error: String) {
+        self.result.failed += 1;
+        let message_id = convert::message_id(source.id, offset);
+        self.result.failure.get_or_insert(v1::FilterFailure { message_id, error });
     }
 
     fn route(&mut self, source: &Partition, offset: Offset, record: Record) -> Result<(), String> {
@@ -62,6 +87,19 @@ impl<'a> Trial<'a> {
         }
         let record = self.rule.transform(topic, source.id, offset, record).map_err(|why| why.to_string())?;
         let chosen = self.rule.partitions(self.cluster, source.id, &record).map_err(|why| why.to_string())?;
+        let map = self.cluster.map.current();
+        if chosen.to.iter().all(|to| topic_schema(&map, to.topic.as_str()).is_none()) {
+            return self.count(source, offset, record, &chosen);
+        }
+        // Slices would keep their whole batch in memory.
+        let [data, ordering_key] = [&record.data, &record.ordering_key].map(|bytes| Bytes::copy_from_slice(bytes));
+        self.unchecked_bytes += crate::dispatch::content_bytes(&record);
+        self.unchecked.push((source.clone(), offset, Record { data, ordering_key, ..record }, chosen));
+        Ok(())
+    }
+
+    fn count(&mut self, source: &Partition, offset: Offset, record: Record, chosen: &Chosen) -> Result<(), String> {
+        let topic = source.topic.as_str();
         let to: Vec<String> = chosen.to.iter().map(|partition| partition.topic.to_string()).collect();
         to.iter().for_each(|topic| *self.result.destinations.entry(topic.clone()).or_default() += 1);
         if let Some((_, why)) = chosen.left_out.first() {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use quorate_model::access::Permission;
-use quorate_model::level::CLEANUP_LEVEL;
+use quorate_model::level::{CLEANUP_LEVEL, KAFKA_LIMITS_LEVEL};
 use quorate_model::meta::cleanup::CleanupChange;
 use quorate_model::meta::deduplication::TopicCommand;
 use quorate_model::meta::kafka_settings::KafkaSettings;
@@ -91,6 +91,7 @@ impl Session {
         mut options: TopicOptions,
         validate_only: bool,
     ) -> Result<Arc<TopicState>, ApiError> {
+        self.check_settings_level(options.kafka.as_ref()).await?;
         if options.kafka.as_ref().is_some_and(KafkaSettings::is_compacted) && self.starts_compaction(&command).await {
             options.cleanup = Some(CleanupChange { compacts: Some(true), ..CleanupChange::default() });
         }
@@ -112,6 +113,17 @@ impl Session {
         Ok(topic)
     }
 
+    /// Refuses settings that a node of an older version would ignore.
+    pub(super) async fn check_settings_level(&self, settings: Option<&KafkaSettings>) -> Result<(), ApiError> {
+        if settings.is_some_and(KafkaSettings::needs_limits_level) {
+            let map = self.cluster.fresh_map(self.deadline).await;
+            if map.writable_level() < KAFKA_LIMITS_LEVEL {
+                return Err(ApiError::not_yet_supported(KAFKA_LIMITS_LEVEL, &map));
+            }
+        }
+        Ok(())
+    }
+
     /// Whether a command that sets `cleanup.policy=compact` also starts compaction. A topic that has had the policy
     /// before was promised to keep every record, and so was a caller who may not remove messages.
     async fn starts_compaction(&self, command: &TopicCommand) -> bool {
@@ -121,7 +133,7 @@ impl Session {
         let (TopicCommand::Update(TopicChange { name, .. }), map) = (command, self.metadata()) else { return false };
         map.writable_level() >= CLEANUP_LEVEL
             && map.topic(name.as_str()).is_some_and(|topic| !map.kafka_settings(topic.id).is_compacted())
-            && self.may(&map, Permission::TopicsErase, name.as_str())
+            && self.may(Permission::TopicsErase, name.as_str())
     }
 
     /// Admits a request that reads the metadata. `is_about_cluster`: it shows more than [`Session::may`] can filter.

@@ -125,10 +125,12 @@ impl Session {
             (if topic.keyed { TopicCommand::CreateKeyed } else { TopicCommand::Create }, window_ms(&topic)?);
         let (cleanup, is_limited) = (new_cleanup(&topic)?, self.new_retention(&topic)? != Retention::UNLIMITED);
         let kafka = with_compaction(&KafkaSettings::default(), topic.compaction, is_limited)?;
+        let kafka = convert::topic::with_given_settings(kafka, &topic)?;
+        self.check_settings_level(Some(&kafka)).await?;
         let options = TopicOptions {
             window_ms: Some(window_ms).filter(|ms| *ms != DEDUPLICATION_MS),
             partitioner: partitioner(&topic)?.unwrap_or_default(),
-            kafka: topic.compaction.map(|_| kafka.clone()),
+            kafka: Some(kafka.clone()).filter(|it| !it.0.is_empty()),
             cleanup: cleanup.map(Cleanup::as_change),
         };
         let command = create(self.new_topic(topic, request_id, deadline).await?).with_options(options);
@@ -259,6 +261,7 @@ impl Session {
         if window_ms == Some(DEDUPLICATION_MS) && map.writable_level() < DEDUPLICATION_WINDOW_LEVEL {
             change.deduplication_window_ms = None;
         }
+        self.check_settings_level(change.kafka.as_ref()).await?;
         let (change, options) = change.into_stored(name);
         let command = TopicCommand::Update(TopicChange { request_id, etag, ..change }).with_options(options);
         let MetaReply::TopicUpdated { topic } = self.change(&command, deadline).await? else {

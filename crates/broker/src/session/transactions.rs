@@ -21,7 +21,7 @@ use crate::limits::{ACK_IDS_MAX, REQUEST_ID_BYTES, TRANSACTION_MESSAGES_MAX};
 use crate::partition::Partition;
 use crate::routing::router::Routing;
 use crate::transactions::batches::TopicBatches;
-use crate::transactions::batches::{New, shares};
+use crate::transactions::batches::{New, validated_shares};
 
 impl Session {
     pub(in crate::session) async fn handle_commit_transaction(
@@ -70,7 +70,7 @@ impl Session {
             self.check_provenance(&mut new.record);
             Ok(new)
         });
-        let TopicBatches { batches, positions } = shares(&self.cluster, placement, messages).await?;
+        let TopicBatches { batches, positions } = validated_shares(&self.cluster, placement, messages).await?;
         // A retry gets the same primary partition, which deduplicates it.
         let home = match (home, batches.first()) {
             (Some(home), _) => home,

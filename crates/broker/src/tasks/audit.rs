@@ -61,7 +61,7 @@ pub(crate) async fn report_attempts(cluster: Arc<Cluster>, access: Arc<AccessCon
         let mut missing = 0;
         for (Attempt { address, caller, permission, name }, count) in access.refusals.take_attempts() {
             let (action, refused) = if permission.is_empty() {
-                ("access.login", "unknown or expired key, token or certificate".to_owned())
+                ("access.login", "unknown or expired key, token or certificate, or wrong password".to_owned())
             } else {
                 ("access.change", format!("{permission} is missing"))
             };

@@ -10,6 +10,7 @@ use crate::error::ApiError;
 use crate::limits::TRANSACTION_DATA_BYTES;
 use crate::partition::{Partition, check_compactable};
 use crate::routing::cluster::Cluster;
+use crate::schemas::{enforced_binding, violation};
 
 /// A message for a topic.
 #[derive(Clone)]
@@ -25,6 +26,25 @@ pub(crate) struct TopicBatches {
     pub(crate) batches: Vec<(PartitionId, Payload)>,
     /// For each batch: its partition, and the positions of its messages in the request.
     pub(crate) positions: Vec<(PartitionId, Vec<usize>)>,
+}
+
+/// Like [`shares`], and also checks the messages against the schemas of their topics.
+pub(crate) async fn validated_shares(
+    cluster: &Cluster,
+    id: u128,
+    messages: impl IntoIterator<Item = Result<New, ApiError>>,
+) -> Result<TopicBatches, ApiError> {
+    let (shares, map) = (shares(cluster, id, messages).await?, cluster.map.current());
+    for ((to, payload), (_, positions)) in shares.batches.iter().zip(&shares.positions) {
+        let Some(topic) = map.topic_by_id(to.topic) else { continue };
+        let Some(binding) = enforced_binding(&map, topic.name.as_str())? else { continue };
+        let records = payload.batch()?.records()?;
+        let records = positions.iter().copied().zip(&records).collect();
+        if let Some((position, why)) = cluster.schemas.violations(&map, &binding, records, 1).await?.first() {
+            return Err(violation(&format!("messages[{position}]"), why).with("position", position));
+        }
+    }
+    Ok(shares)
 }
 
 /// Assigns each message to a partition and builds the batches. A repeated request gets the same partitions.
@@ -52,7 +72,7 @@ pub(crate) async fn shares(
         let (partitioner, count) = (topic.id.partitioner(), topic.partition_count());
         let index = partition.unwrap_or_else(|| partition_in_transaction(id, &record.ordering_key, partitioner, count));
         if topic.id.has_fixed_placement() && partition.is_some() {
-            Partition::of(&topic, index).and_then(|named| named.check_key(&record.ordering_key)).map_err(place)?;
+            Partition::of(&topic, index).and_then(|named| named.check_key(&record)).map_err(place)?;
         }
         let partition = PartitionId::new(topic.id, index);
         let share = *by_partition.entry(partition).or_insert(positions.len());

@@ -1,5 +1,7 @@
 //! `quorate access`: API keys, grants, quotas and the access mode.
 
+mod password;
+
 use crate::arguments::one_of;
 use crate::commands::quota::QuotaCommand;
 use crate::connect::Connect;
@@ -28,6 +30,7 @@ pub(crate) enum AccessCommand {
     /// Create, list and revoke API keys
     #[command(subcommand)]
     Key(KeyCommand),
+    Password(password::SetPassword),
     /// List the grants
     #[command(visible_alias = "list")]
     Ls,
@@ -131,6 +134,8 @@ struct KeyRow {
     created: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     secret: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    scram_user: Option<String>,
 }
 
 #[derive(Serialize)]
@@ -189,6 +194,7 @@ impl AccessCommand {
                 output.result(&ModeRow { mode: mode.to_string() }, || format!("the cluster is {mode}"))
             }
             AccessCommand::Key(command) => command.run(&access, output).await,
+            AccessCommand::Password(command) => command.run(&access, output).await,
             AccessCommand::Quota(command) => command.run(&access, output).await,
             AccessCommand::Ls => {
                 let rows: Vec<GrantRow> = access.get().await?.grants.into_iter().map(GrantRow::from).collect();
@@ -269,9 +275,13 @@ impl KeyCommand {
         match self {
             KeyCommand::Create(create) => create.run(access, output).await,
             KeyCommand::Ls => {
-                let rows: Vec<KeyRow> = access.get().await?.keys.into_iter().map(KeyRow::from).collect();
-                let cells = |row: &KeyRow| vec![row.name.clone(), row.fingerprint.clone(), row.created.clone()];
-                output.list(&["name", "fingerprint", "created"], &rows, cells)
+                let rows =
+                    access.keys().await?.into_iter().map(|(key, scram_user)| KeyRow { scram_user, ..key.into() });
+                let rows = Vec::from_iter(rows);
+                let columns = 3 + usize::from(rows.iter().any(|row| row.scram_user.is_some()));
+                output.list(&["name", "fingerprint", "created", "scram user"][..columns], &rows, |row| {
+                    [&row.name, &row.fingerprint, &row.created].into_iter().chain(&row.scram_user).cloned().collect()
+                })
             }
             KeyCommand::Revoke { name, fingerprint } => {
                 // Only used in messages: a caller without the right to list keys gets shorter ones.
@@ -321,8 +331,8 @@ impl Create {
             let granted = access.grant(Grant { caller, role: role.clone(), pattern: pattern.clone() }).await;
             granted.map_err(|error| Failure::from(error).during("the key exists, but wasn't granted the role"))?;
         }
-        let keys = access.get().await?.keys;
-        let mut others = keys.iter().filter(|other| other.name == self.name && other.fingerprint != fingerprint);
+        let keys = access.keys().await?.into_iter().filter(|(_, user)| user.is_none()).map(|(key, _)| key);
+        let mut others = keys.filter(|other| other.name == self.name && other.fingerprint != fingerprint);
         if let Some(other) = others.next() {
             let (name, created) = (&self.name, second(other.created));
             notice!(
@@ -388,7 +398,13 @@ fn second(time: SystemTime) -> String {
 
 impl From<KeyInfo> for KeyRow {
     fn from(key: KeyInfo) -> KeyRow {
-        KeyRow { name: key.name, fingerprint: key.fingerprint, created: second(key.created), secret: None }
+        KeyRow {
+            name: key.name,
+            fingerprint: key.fingerprint,
+            created: second(key.created),
+            secret: None,
+            scram_user: None,
+        }
     }
 }
 

@@ -1,8 +1,9 @@
-//! `quorate apply`: makes the cluster's topics, subscriptions and routes match a file.
+//! `quorate apply`: makes the cluster's schemas, topics, subscriptions and routes match a file.
 
 mod file;
 mod plan;
 mod routes;
+mod schemas;
 mod subscriptions;
 mod topics;
 mod values;
@@ -24,11 +25,11 @@ use crate::values::counted;
 /// How often the changes are planned when another program changes the same resources.
 const ATTEMPTS: u32 = 10;
 
-/// Create and update the topics, subscriptions and routes of a TOML file
+/// Create and update the schemas, topics, subscriptions and routes of a TOML file
 ///
-/// The file has a [[topic]], [[subscription]] or [[route]] table for each, with a `name`. The other keys are the
-/// options of `create`, such as max_attempts = 5. A key that is left out keeps its value. Nothing is deleted without
-/// --prune.
+/// The file has a [[schema]], [[topic]], [[subscription]] or [[route]] table for each, with a `name`. The other keys
+/// are the options of `create`, such as max_attempts = 5. A key that is left out keeps its value. Nothing is deleted
+/// without --prune, and schemas never are.
 #[derive(Debug, Args)]
 pub(crate) struct Apply {
     /// File with the resources; `-` is standard input
@@ -55,10 +56,12 @@ impl Apply {
             output.lines(step, || step.describe(self.dry_run))
         };
         if self.dry_run {
-            plan::plan(&resources, &Existing::load(&client).await?, prune)?.iter().try_for_each(&mut report)?;
+            plan::plan(&resources, &Existing::load(&client, &resources).await?, prune)?
+                .iter()
+                .try_for_each(&mut report)?;
         } else {
             if self.confirmation.is_needed() {
-                let steps = plan::plan(&resources, &Existing::load(&client).await?, prune)?;
+                let steps = plan::plan(&resources, &Existing::load(&client, &resources).await?, prune)?;
                 self.confirmation.ask(&client, &Vec::from_iter(steps.iter().filter_map(Step::removal))).await?;
             }
             resources.apply(&client, prune, &mut report).await?;
@@ -87,7 +90,7 @@ impl Resources {
         let conflicts = [Reason::TopicExists, Reason::SubscriptionExists, Reason::EtagMismatch];
         let mut attempt = 1;
         'planning: loop {
-            for step in plan::plan(self, &Existing::load(client).await?, prune)? {
+            for step in plan::plan(self, &Existing::load(client, self).await?, prune)? {
                 match step.execute(client).await {
                     Ok(()) => report(&step)?,
                     Err(error) if attempt < ATTEMPTS && conflicts.iter().any(|reason| error.is(*reason)) => {

@@ -140,6 +140,7 @@ impl BackupCommand {
                     .skipped
                     .iter()
                     .for_each(|topic| notice!("warning: topic {topic} is left out: it is still being imported"));
+                created.hidden_secrets.iter().for_each(|warning| notice!("warning: {warning}"));
                 if created.missed_messages > 0 {
                     notice!(
                         "warning: retention removed {} between two runs; back up more often",

@@ -57,7 +57,7 @@ struct Start {
     /// Encrypt the data directories, with a key in the file master.key beside them. The cluster stays encrypted
     #[arg(long)]
     encrypted: bool,
-    /// Create the topics, subscriptions and routes of this file, as `quorate apply` does
+    /// Create the schemas, topics, subscriptions and routes of this file, as `quorate apply` does
     #[arg(long, value_name = "FILE")]
     resources: Option<PathBuf>,
     /// Return when the cluster is ready, and leave it running in the background

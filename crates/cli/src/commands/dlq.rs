@@ -1,6 +1,7 @@
 //! `quorate dlq`: dead letters. They are messages of ordinary topics, with attributes that name their origin.
 
 mod letters;
+mod placement;
 mod redrive;
 
 use crate::commands::message::purge_all;

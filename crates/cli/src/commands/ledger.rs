@@ -138,13 +138,33 @@ fn verify(path: &Path, key: &Key, since: Option<&Path>, output: Output) -> Resul
 }
 
 fn report(audits: &[Audit], output: Output) -> Result<(), Failure> {
-    let header =
-        ["partition", "intact", "changed", "truncated", "deleted", "missed", "reappeared", "expired", "unsigned"];
+    let header = [
+        "partition",
+        "intact",
+        "changed",
+        "truncated",
+        "deleted",
+        "missed",
+        "reappeared",
+        "expired",
+        "unsigned",
+        "aborted",
+    ];
     output.list(&header, audits, |it| {
         let [changed, truncated, deleted, missed, reappeared] =
             [&it.changed, &it.truncated, &it.deleted, &it.missed, &it.reappeared].map(|offsets| offsets.count);
-        let row =
-            [it.partition.into(), it.intact, changed, truncated, deleted, missed, reappeared, it.expired, it.unsigned];
+        let row = [
+            it.partition.into(),
+            it.intact,
+            changed,
+            truncated,
+            deleted,
+            missed,
+            reappeared,
+            it.expired,
+            it.unsigned,
+            it.aborted.count,
+        ];
         row.iter().map(u64::to_string).collect()
     })?;
     let contradictions: Vec<_> = audits.iter().filter_map(Audit::contradiction).collect();

@@ -9,6 +9,7 @@ use self::settings::Settings;
 use super::dlq::missing_is_none;
 use super::subscription::details::time_text;
 use crate::arguments::with_default;
+use crate::commands::schema::TopicSchemaRow;
 use crate::connect::Connect;
 use crate::failure::Failure;
 use crate::output::{Output, print_line, split_lines, table};
@@ -175,8 +176,10 @@ impl Update {
         let removal = update.retention.map(|retention| Removal::Beyond(&self.name, retention));
         self.confirmation.ask(client, removal.as_slice()).await?;
         let update = TopicUpdate { etag: self.etag.clone(), ..update };
-        let changes_cleanup =
-            options.queue.is_some() || options.acknowledged_retention.is_some() || options.compaction.is_some();
+        let changes_details = options.queue.is_some()
+            || options.acknowledged_retention.is_some()
+            || options.compaction.is_some()
+            || !options.kafka_settings.is_empty();
         // An update without any field would mean all fields.
         let is_empty = update == TopicUpdate { etag: self.etag.clone(), ..TopicUpdate::default() }
             && options == TopicOptions::default();
@@ -194,7 +197,7 @@ impl Update {
             notice!("warning: a key's last message is still deleted after {age}; `--retention forever` keeps it");
         }
         report(&topic, "changed", output)?;
-        let mut new = if changes_cleanup { topics.describe(&self.name).await? } else { old.clone() };
+        let mut new = if changes_details { topics.describe(&self.name).await? } else { old.clone() };
         new.topic = topic;
         new.deduplication_window = self.settings.deduplication_window.unwrap_or(old.deduplication_window);
         let shown = |value: String| if value.is_empty() { "none".to_owned() } else { value };
@@ -229,6 +232,10 @@ struct TopicRow {
     /// Only in `topic get`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     kafka_settings: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    ineffective_kafka_settings: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    schema: Option<TopicSchemaRow>,
     #[serde(skip_serializing_if = "Option::is_none")]
     deduplication_window: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -289,6 +296,8 @@ impl TopicRow {
             partitioner: Some(topic.partitioner()).filter(|it| *it != Partitioner::default()),
             cleanup: CleanupRow::default(),
             kafka_settings: BTreeMap::new(),
+            ineffective_kafka_settings: BTreeMap::new(),
+            schema: None,
             deduplication_window: None,
             create_time: None,
             update_time: None,
@@ -301,6 +310,8 @@ impl TopicRow {
         let [create_time, update_time] = [details.create_time, details.update_time].map(|time| time.map(time_text));
         let (kafka_settings, mut row) = (details.kafka_settings.clone(), TopicRow::of(&details.topic));
         row.cleanup = CleanupRow::of(details);
+        row.schema = details.schema.as_ref().map(TopicSchemaRow::of);
+        row.ineffective_kafka_settings.clone_from(&details.ineffective_kafka_settings);
         for partition in &mut row.partition_status {
             partition.cleanup = details.cleanup.get(&partition.partition).map(PartitionCleanupRow::of);
         }
@@ -388,7 +399,16 @@ fn describe(details: &TopicDetails, readers: Vec<String>) -> Vec<String> {
         format!("updated      {}", row.update_time.as_deref().unwrap_or("unknown")),
     ];
     let kafka = row.kafka_settings.iter().map(|(name, value)| format!("kafka        {name}={value}"));
-    let options = row.partitioner.map(|it| format!("partitioner  {it}")).into_iter().chain(kafka).collect();
+    let notes = row.ineffective_kafka_settings.iter().map(|(name, why)| format!("note         {name} {why}"));
+    let schema = row.schema.as_ref().map(|it| format!("schema       {}", it.text()));
+    let options = row
+        .partitioner
+        .map(|it| format!("partitioner  {it}"))
+        .into_iter()
+        .chain(schema)
+        .chain(kafka)
+        .chain(notes)
+        .collect();
     let header = ["partition", "leader", "replicas", "start", "end", "bytes", "deleted"];
     let partitions = table(&header, row.partition_status.iter().map(PartitionRow::cells));
     [

@@ -34,6 +34,8 @@ impl Site<'_> {
         assert_eq!(self.values("b.copy"), BTreeSet::new(), "team b has got its right back");
         assert_eq!(self.run("admin", "read b.open --exit", "").text(), "", "the transaction was never committed");
         self.run("b.lead", "read a.orders --exit", "").fails(1, &["topics.read"]);
+        self.run("a.lead", "pub a.totals 1", "").ok();
+        self.run("a.lead", "pub a.totals one", "").fails(1, &["SCHEMA_VIOLATION"]);
         self.admin("cluster verify");
     }
 

@@ -154,6 +154,8 @@ impl<'a> Site<'a> {
             "topic create b.copy\ntopic create b.open --partitions 1\nroute create b.tap --from a.orders --to b.copy",
         );
         by("a.lead", "access revoke key:b.lead reader --on a.orders");
+        self.run("a.lead", "schema put a.total - --type json", r#"{"type":"integer"}"#).ok();
+        by("a.lead", "topic create a.totals --partitions 1\nschema attach a.total a.totals");
         self.kafka.delete_records("a.log", 2).unwrap();
         by("a.lead", &format!("message delete {}", self.read("a.log")[0].0));
         history.lock().sent.insert("held".to_owned());

@@ -9,6 +9,7 @@ use quorate_kafka::wire::messages::metadata_request::MetadataRequestTopic;
 use quorate_kafka::wire::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
 use quorate_kafka::wire::messages::offset_fetch_request::OffsetFetchRequestTopic;
 use quorate_kafka::wire::messages::produce_request::{PartitionProduceData, TopicProduceData};
+use quorate_kafka::wire::messages::produce_response::PartitionProduceResponse;
 use quorate_kafka::wire::messages::{
     DeleteRecordsRequest, EndTxnRequest, FetchRequest, FindCoordinatorRequest, InitProducerIdRequest, MetadataRequest,
     OffsetCommitRequest, OffsetFetchRequest, ProduceRequest, SaslAuthenticateRequest, SaslHandshakeRequest,
@@ -98,14 +99,28 @@ impl Kafka {
         records: Vec<KafkaRecord>,
         transaction: Option<&Transaction>,
     ) -> Option<u64> {
+        Some(self.produce_until(topic, records, transaction, ErrorCode::NONE)?.base_offset.unsigned_abs())
+    }
+
+    /// Sends one batch until a node refuses it with this error.
+    pub(crate) fn refusal(&self, topic: &str, records: Vec<KafkaRecord>, error: ErrorCode) -> PartitionProduceResponse {
+        self.produce_until(topic, records, None, error).expect("the batch is refused")
+    }
+
+    fn produce_until(
+        &self,
+        topic: &str,
+        records: Vec<KafkaRecord>,
+        transaction: Option<&Transaction>,
+        code: ErrorCode,
+    ) -> Option<PartitionProduceResponse> {
         let (producer, transactional_id) = (transaction.map(|it| it.producer), transaction.map(|it| it.id.clone()));
         let batch = KafkaBatch { producer, is_transactional: producer.is_some(), ..KafkaBatch::of(records) };
         let partition_data = vec![PartitionProduceData { index: 0, records: Some(batch.encode().into()) }];
         let topic_data = vec![TopicProduceData { name: topic.to_owned(), partition_data }];
         let request = ProduceRequest { transactional_id, acks: -1, timeout_ms: 10_000, topic_data };
-        let response =
-            self.call(12, &request, |it| it.responses[0].partition_responses[0].error_code == ErrorCode::NONE);
-        Some(response?.responses[0].partition_responses[0].base_offset.unsigned_abs())
+        let response = self.call(12, &request, |it| it.responses[0].partition_responses[0].error_code == code);
+        response?.responses.pop()?.partition_responses.pop()
     }
 
     /// Begins a transaction, which can write one record to each topic.

@@ -1,6 +1,7 @@
 //! [`Batch`]: records that are sent together, and the state of the attempts to append them.
 
 use bytes::Bytes;
+use quorate_types::batch::listed_positions;
 use quorate_types::{
     CodecChoice, Executed, PartitionId, ProducerId, ProducerStamp, Reason, Record, RecordBatchBuilder, RetryAdvice,
 };
@@ -86,17 +87,21 @@ impl<T> Batch<T> {
         self.tickets.push(queued.ticket);
     }
 
-    /// Removes the records whose delay has caused this refusal, and returns their tickets. `None` unless the other
-    /// records can be sent again.
-    pub(crate) fn remove_too_late(&mut self, error: &ClientError) -> Option<Vec<T>> {
-        let latest_ms: u64 = error.metadata().get("latest_ms")?.parse().ok()?;
-        let is_late = |record: &Record| record.options.deliver_at_ms > latest_ms;
-        if self.may_be_appended() || !self.records.iter().any(is_late) || self.records.iter().all(is_late) {
+    /// Removes the records that have caused this refusal, and returns their tickets. `None` unless the other records
+    /// can be sent again.
+    pub(crate) fn remove_refused(&mut self, error: &ClientError) -> Option<Vec<T>> {
+        let latest_ms = error.metadata().get("latest_ms").and_then(|ms| ms.parse().ok()).unwrap_or(u64::MAX);
+        let listed = error.metadata().get("positions").map(|text| listed_positions(text)).unwrap_or_default();
+        let is_refused = |(position, record): (usize, &Record)| {
+            record.options.deliver_at_ms > latest_ms || listed.iter().any(|range| range.contains(&position))
+        };
+        let refused = Vec::from_iter(self.records.iter().enumerate().map(is_refused));
+        if self.may_be_appended() || !refused.contains(&true) || !refused.contains(&false) {
             return None;
         }
-        let mut records = self.records.iter();
-        let tickets: Vec<T> = self.tickets.extract_if(.., |_| records.next().is_some_and(is_late)).collect();
-        self.records.retain(|record| !is_late(record));
+        let (mut of_tickets, mut of_records) = (refused.iter(), refused.iter());
+        let tickets: Vec<T> = self.tickets.extract_if(.., |_| of_tickets.next() == Some(&true)).collect();
+        self.records.retain(|_| of_records.next() == Some(&false));
         self.removed += tickets.len();
         self.restamp(self.stamp);
         Some(tickets)

@@ -286,7 +286,11 @@ impl<T> Lane<T> {
                 batch.state = State::Refused(error);
             }
             // The batch is split once it is the head. Until then it keeps its place among the sequence numbers.
-            ErrorClass::Never if !is_head && self.settings.idempotent && error.metadata().contains_key("latest_ms") => {
+            ErrorClass::Never
+                if !is_head
+                    && self.settings.idempotent
+                    && ["latest_ms", "positions"].iter().any(|it| error.metadata().contains_key(*it)) =>
+            {
                 self.rewind(now, index, Duration::ZERO);
             }
             ErrorClass::Never => batch.state = State::Refused(error),
@@ -337,7 +341,7 @@ impl<T> Lane<T> {
     fn give_up_head(&mut self, error: &ClientError, effects: &mut Vec<Effect<T>>) {
         // Only sequence numbers keep later batches from overtaking the rest of this one.
         let may_split = self.settings.splits_refused && self.settings.idempotent && self.fenced.is_none();
-        if let Some(tickets) = self.window.front_mut().filter(|_| may_split).and_then(|it| it.remove_too_late(error)) {
+        if let Some(tickets) = self.window.front_mut().filter(|_| may_split).and_then(|it| it.remove_refused(error)) {
             effects.push(Effect::Resolve { tickets, outcome: Outcome::Failed(error.clone()) });
             return self.next_epoch(0, None);
         }

@@ -36,6 +36,7 @@ pub(super) struct WorkerSettings {
     pub(super) topic: TopicRef,
     /// Receives the end offset of each partition.
     pub(super) ends: Arc<Mutex<BTreeMap<u32, u64>>>,
+    pub(super) aborted: Option<mpsc::UnboundedSender<(u32, std::ops::Range<u64>)>>,
     /// The start position in partitions that are added later; `None` if those aren't read.
     pub(super) later: Option<Start>,
     pub(super) stop_at_end: bool,
@@ -237,6 +238,10 @@ impl Worker {
             && let Some(end) = cursor.extend_to(deleted.compacted_offset)
         {
             self.settings.ends.lock().unwrap_or_else(PoisonError::into_inner).insert(deleted.partition, end);
+        }
+        if let Some(gaps) = self.settings.aborted.as_ref().filter(|_| deleted.aborted) {
+            // The caller may have stopped listening.
+            let _ = gaps.send((deleted.partition, deleted.base_offset..deleted.end_offset));
         }
         match cursor.skip_deleted(deleted.base_offset..deleted.end_offset) {
             Ok(()) => Ok(()),

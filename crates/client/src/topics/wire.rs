@@ -22,6 +22,8 @@ impl From<pb::Topic> for TopicDetails {
             topic.partition_status.iter_mut().filter_map(|it| Some((it.partition, it.cleanup.take()?.into())));
         Self {
             cleanup: cleanup.collect(),
+            ineffective_kafka_settings: std::mem::take(&mut topic.ineffective_kafka_settings),
+            schema: topic.schema.take().map(Into::into),
             queue: topic.queue,
             acknowledged_retention: topic.acknowledged_retention.and_then(|age| Duration::try_from(age).ok()),
             compaction: topic.compaction.map(Into::into),
@@ -57,6 +59,7 @@ impl TopicOptions {
             queue: self.queue.unwrap_or_default(),
             acknowledged_retention: self.acknowledged_retention.flatten().map(wire_duration),
             compaction: self.compaction.flatten().map(Into::into),
+            set_kafka_settings: self.kafka_settings.clone(),
             ..topic
         }
     }
@@ -72,6 +75,12 @@ impl TopicOptions {
                 self.acknowledged_retention.flatten().is_some() && topic.acknowledged_retention.is_none(),
             ),
             ("compaction", self.compaction.flatten().is_some() && topic.compaction.is_none()),
+            (
+                "Kafka settings",
+                self.kafka_settings
+                    .iter()
+                    .any(|(name, value)| !value.is_empty() && !topic.kafka_settings.contains_key(name)),
+            ),
         ];
         missing.into_iter().filter_map(|(name, is_missing)| is_missing.then_some(name))
     }
@@ -86,6 +95,7 @@ impl TopicUpdate {
             queue,
             acknowledged_retention,
             compaction,
+            kafka_settings,
         } = options;
         let masked = [
             ("retention", self.retention.is_some()),
@@ -97,6 +107,7 @@ impl TopicUpdate {
             ("queue", queue.is_some()),
             ("acknowledged_retention", acknowledged_retention.is_some()),
             ("compaction", compaction.is_some()),
+            ("set_kafka_settings", !kafka_settings.is_empty()),
         ];
         let paths = masked.iter().filter(|(_, given)| *given).map(|(path, _)| (*path).to_owned()).collect();
         let topic = pb::Topic {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bytes::Buf;
+use bytes::{Buf, Bytes};
 use futures::future::BoxFuture;
 use futures::stream::FuturesOrdered;
 use futures::{FutureExt, StreamExt};
@@ -28,8 +28,8 @@ pub(super) struct Reply {
 /// The content of the reply to a request.
 pub(super) enum Content {
     Response(Frame),
-    /// The success of a SASL exchange outside of Kafka's requests.
-    EmptyToken,
+    /// The server's message in a SASL exchange outside of Kafka's requests.
+    Token(Bytes),
     /// For `acks=0`.
     Nothing,
     Close(Closing),
@@ -69,7 +69,10 @@ pub(super) async fn write<W: AsyncWrite + Unpin>(
             send(io, frames).await?;
         }
         match last {
-            Content::EmptyToken => send(io, &[0_u8; 4][..]).await?,
+            Content::Token(token) => {
+                let length = u32::try_from(token.len()).unwrap_or(u32::MAX).to_be_bytes();
+                send(io, length.chain(token)).await?;
+            }
             Content::Close(closing) => return Err(closing),
             Content::Response(_) | Content::Nothing => {}
         }

@@ -102,8 +102,9 @@ impl<'a, R: AsyncRead + Unpin> Requests<'a, R> {
         let received = shared.context.draining.run_until_cancelled(self.receive()).await;
         let (mut permit, frame, reservation) = received.unwrap_or(Err(Closing::Shutdown))?;
         if self.sasl.expects_raw {
-            self.sasl.authenticate(&mut self.principal, &frame).await.1.map_err(Closing::Unauthenticated)?;
-            self.reply(Content::EmptyToken, vec![Box::new(permit)]);
+            let (response, outcome) = self.sasl.authenticate(&mut self.principal, &frame).await;
+            outcome.map_err(Closing::Unauthenticated)?;
+            self.reply(Content::Token(response.unwrap_or_default().auth_bytes), vec![Box::new(permit)]);
             return Ok(());
         }
         let (header, body) = RequestHeader::decode(frame)?;

@@ -1,19 +1,27 @@
-//! SASL with the mechanisms PLAIN (RFC 4616) and OAUTHBEARER (RFC 7628). Each is one message, which holds an API key or
-//! a token. A client may authenticate again on the same connection (KIP-368).
+//! SASL. PLAIN (RFC 4616) and OAUTHBEARER (RFC 7628) are one message, which holds an API key or a token. SCRAM is two.
+//! A client may authenticate again on the same connection (KIP-368).
 
-use quorate_broker::{ApiError, Principal};
+use std::time::Duration;
+
+use quorate_broker::{ApiError, Principal, scram};
 use quorate_model::Reason;
 
 use crate::errors;
 use crate::wire::ErrorCode;
 use crate::wire::messages::{SaslAuthenticateResponse, SaslHandshakeResponse};
 
-const MECHANISMS: [(&str, Mechanism); 2] = [("PLAIN", Mechanism::Plain), ("OAUTHBEARER", Mechanism::OAuthBearer)];
+const MECHANISMS: [(&str, Mechanism); 4] = [
+    ("PLAIN", Mechanism::Plain),
+    ("OAUTHBEARER", Mechanism::OAuthBearer),
+    ("SCRAM-SHA-256", Mechanism::Scram(scram::Hash::Sha256)),
+    ("SCRAM-SHA-512", Mechanism::Scram(scram::Hash::Sha512)),
+];
 
 #[derive(Clone, Copy, Debug)]
 enum Mechanism {
     Plain,
     OAuthBearer,
+    Scram(scram::Hash),
 }
 
 /// The state of a connection's SASL exchange.
@@ -21,6 +29,8 @@ enum Mechanism {
 pub(super) struct Sasl {
     /// Chosen by a handshake, until the client's message.
     mechanism: Option<Mechanism>,
+    /// Set between the two messages of SCRAM.
+    exchange: Option<Box<scram::Exchange>>,
     /// Whether the next frame is the client's message without a header, as after version 0 of the handshake.
     pub(super) expects_raw: bool,
 }
@@ -29,11 +39,11 @@ impl Sasl {
     /// Chooses a mechanism. The connection must close after the response if there is an error.
     pub(super) fn handshake(&mut self, version: i16, name: &str) -> (SaslHandshakeResponse, Result<(), ApiError>) {
         self.mechanism = MECHANISMS.iter().find(|(known, _)| *known == name).map(|(_, mechanism)| *mechanism);
-        self.expects_raw = version == 0;
+        (self.expects_raw, self.exchange) = (version == 0, None);
         let mechanisms = MECHANISMS.map(|(name, _)| name.to_owned()).into();
         let (error_code, outcome) = match self.mechanism {
             Some(_) => (ErrorCode::NONE, Ok(())),
-            None => (ErrorCode::UNSUPPORTED_SASL_MECHANISM, Err(refused("the mechanism isn't PLAIN or OAUTHBEARER"))),
+            None => (ErrorCode::UNSUPPORTED_SASL_MECHANISM, Err(refused("the mechanism isn't offered"))),
         };
         (SaslHandshakeResponse { error_code, mechanisms }, outcome)
     }
@@ -45,44 +55,59 @@ impl Sasl {
         principal: &mut Principal,
         message: &[u8],
     ) -> (Option<SaslAuthenticateResponse>, Result<(), ApiError>) {
-        self.expects_raw = false;
-        let (code, outcome) = match self.mechanism.take().map(|mechanism| mechanism.secret(message)) {
-            None => (ErrorCode::ILLEGAL_SASL_STATE, Err(refused("SaslHandshake must come first"))),
-            Some(Err(error)) => (ErrorCode::SASL_AUTHENTICATION_FAILED, Err(error)),
-            Some(Ok(secret)) => (ErrorCode::SASL_AUTHENTICATION_FAILED, principal.authenticate(secret).await),
-        };
+        let has_begun = self.mechanism.is_some() || self.exchange.is_some();
+        let code = if has_begun { ErrorCode::SASL_AUTHENTICATION_FAILED } else { ErrorCode::ILLEGAL_SASL_STATE };
+        let outcome = self.step(principal, message).await;
+        self.expects_raw &= self.exchange.is_some();
         let mut response = SaslAuthenticateResponse { error_message: None, ..Default::default() };
         match &outcome {
-            // 0 means that the session doesn't expire.
-            Ok(None) => {}
-            // Some clients overflow on more than 32 bits.
-            Ok(Some(time)) => {
-                response.session_lifetime_ms = i32::try_from(time.as_millis()).unwrap_or(i32::MAX).max(1).into();
+            Ok((token, lifetime)) => {
+                response.auth_bytes = token.clone().into();
+                // 0 means that the session doesn't expire. Some clients overflow on more than 32 bits.
+                let ms = |time: Duration| i32::try_from(time.as_millis()).unwrap_or(i32::MAX).max(1);
+                response.session_lifetime_ms = lifetime.map_or(0, ms).into();
             }
             Err(error) if error.reason() != Reason::Unauthenticated => return (None, outcome.map(drop)),
             Err(error) => (response.error_code, response.error_message) = (code, Some(errors::message(error))),
         }
         (Some(response), outcome.map(drop))
     }
+
+    /// Returns the server's message, and the time until the caller's token expires.
+    async fn step(
+        &mut self,
+        principal: &mut Principal,
+        message: &[u8],
+    ) -> Result<(String, Option<Duration>), ApiError> {
+        let message = std::str::from_utf8(message).map_err(|_| refused("the SASL message isn't UTF-8"))?;
+        if let Some(exchange) = self.exchange.take() {
+            return Ok((principal.finish_scram(&exchange, message).await?, None));
+        }
+        let secret = match self.mechanism.take().ok_or_else(|| refused("SaslHandshake must come first"))? {
+            Mechanism::Plain => plain_secret(message)?,
+            Mechanism::OAuthBearer => bearer_token(message)?,
+            Mechanism::Scram(hash) => {
+                let exchange = self.exchange.insert(Box::new(principal.begin_scram(hash, message).await?));
+                return Ok((exchange.challenge().to_owned(), None));
+            }
+        };
+        Ok((String::new(), principal.authenticate(secret).await?))
+    }
 }
 
-impl Mechanism {
-    /// The API key or token in a client's message. The user name doesn't count: the secret names its caller.
-    fn secret(self, message: &[u8]) -> Result<&str, ApiError> {
-        let message = std::str::from_utf8(message).map_err(|_| refused("the SASL message isn't UTF-8"))?;
-        match self {
-            Self::Plain => match message.splitn(4, '\0').collect::<Vec<_>>()[..] {
-                [_, _, password] => Ok(password),
-                _ => Err(refused("SASL PLAIN: expected a user name, and an API key or a token as the password")),
-            },
-            Self::OAuthBearer => {
-                let mut values = message.split('\x01').skip(1).filter_map(|pair| pair.strip_prefix("auth="));
-                match values.next().and_then(|value| value.split_once(' ')) {
-                    Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => Ok(token),
-                    _ => Err(refused("SASL OAUTHBEARER: expected `auth=Bearer` and a token")),
-                }
-            }
-        }
+/// The API key or token in a message of PLAIN. The user name doesn't count: the secret names its caller.
+fn plain_secret(message: &str) -> Result<&str, ApiError> {
+    match message.splitn(4, '\0').collect::<Vec<_>>()[..] {
+        [_, _, password] => Ok(password),
+        _ => Err(refused("SASL PLAIN: expected a user name, and an API key or a token as the password")),
+    }
+}
+
+fn bearer_token(message: &str) -> Result<&str, ApiError> {
+    let mut values = message.split('\x01').skip(1).filter_map(|pair| pair.strip_prefix("auth="));
+    match values.next().and_then(|value| value.split_once(' ')) {
+        Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => Ok(token),
+        _ => Err(refused("SASL OAUTHBEARER: expected `auth=Bearer` and a token")),
     }
 }
 
@@ -107,7 +132,9 @@ mod tests {
             (Mechanism::OAuthBearer, "", None),
         ];
         for (mechanism, message, secret) in cases {
-            assert_eq!(mechanism.secret(message.as_bytes()).ok(), secret, "{mechanism:?} {message:?}");
+            let found =
+                if matches!(mechanism, Mechanism::Plain) { plain_secret(message) } else { bearer_token(message) };
+            assert_eq!(found.ok(), secret, "{mechanism:?} {message:?}");
         }
     }
 }

@@ -7,7 +7,6 @@ mod describe;
 mod partitions;
 mod refusal;
 mod replicas;
-mod schema;
 mod values;
 
 use std::collections::BTreeMap;
@@ -90,8 +89,8 @@ fn find(call: &Call, name: &str, is_newest: bool) -> Result<Arc<TopicState>, Ref
     let (session, name) = (&call.session, TopicName::parse_existing(name)?);
     let map = session.metadata();
     match map.topic(name.as_str()).filter(|topic| !is_hidden(topic)) {
-        Some(topic) if session.sees(&map, topic) => Ok(Arc::clone(topic)),
-        None if session.sees_name(&map, name.as_str()) => {
+        Some(topic) if session.sees(topic) => Ok(Arc::clone(topic)),
+        None if session.sees_name(name.as_str()) => {
             Err(Refusal::missing(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, &format!("topic {name}"), is_newest))
         }
         _ => Err(Refusal::new(ErrorCode::TOPIC_AUTHORIZATION_FAILED, format!("the caller has no role on {name}"))),

@@ -50,7 +50,7 @@ pub(crate) async fn describe_cluster(call: &Call, request: DescribeClusterReques
         ..Default::default()
     };
     if request.include_cluster_authorized_operations {
-        response.cluster_authorized_operations = cluster_operations(call, &map);
+        response.cluster_authorized_operations = cluster_operations(call);
     }
     response
 }
@@ -68,19 +68,19 @@ pub(super) fn controller(call: &Call) -> i32 {
 }
 
 /// The caller's authorized operations on the cluster.
-pub(super) fn cluster_operations(call: &Call, map: &ClusterMap) -> i32 {
+pub(super) fn cluster_operations(call: &Call) -> i32 {
     let needs = [
         (Operation::Create, Permission::TopicsCreate),
         (Operation::Alter, Permission::ClusterOperate),
         (Operation::DescribeConfigs, Permission::ClusterGet),
     ];
     // Only the pattern `*` matches the empty name.
-    operations(call, map, "", &needs) | Operation::Describe.bit() | Operation::IdempotentWrite.bit()
+    operations(call, "", &needs) | Operation::Describe.bit() | Operation::IdempotentWrite.bit()
 }
 
 /// The set of those operations whose permission the caller has on a name.
-pub(super) fn operations(call: &Call, map: &ClusterMap, name: &str, needs: &[(Operation, Permission)]) -> i32 {
-    let allowed = needs.iter().filter(|(_, permission)| call.session.may(map, *permission, name));
+pub(super) fn operations(call: &Call, name: &str, needs: &[(Operation, Permission)]) -> i32 {
+    let allowed = needs.iter().filter(|(_, permission)| call.session.may(*permission, name));
     allowed.fold(0, |set, (operation, _)| set | operation.bit())
 }
 

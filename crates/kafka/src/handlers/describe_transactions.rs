@@ -42,8 +42,7 @@ pub(crate) async fn describe_transactions(
 fn described(call: &Call, map: &ClusterMap, state: &TransactionalId) -> TransactionState {
     let mut topics = BTreeMap::<&str, Vec<i32>>::new();
     for partition in &state.partitions {
-        if let Some(topic) = map.topic_by_id(partition.topic).filter(|it| !is_hidden(it) && call.session.sees(map, it))
-        {
+        if let Some(topic) = map.topic_by_id(partition.topic).filter(|it| !is_hidden(it) && call.session.sees(it)) {
             topics.entry(topic.name.as_str()).or_default().push(partition.index.cast_signed());
         }
     }

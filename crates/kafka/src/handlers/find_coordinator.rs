@@ -40,16 +40,20 @@ async fn find(call: &Call, session: &Session, key_type: i8, key: String) -> Coor
         error_code,
         error_message: Some(message),
     };
-    let (kind, denied) = match key_type {
-        0 => (CoordinatorKind::Group, ErrorCode::GROUP_AUTHORIZATION_FAILED),
-        1 => (CoordinatorKind::Transaction, ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED),
+    let (kind, id, denied) = match key_type {
+        0 => (
+            CoordinatorKind::Group,
+            super::group_offsets::group_or_default(&key),
+            ErrorCode::GROUP_AUTHORIZATION_FAILED,
+        ),
+        1 => (CoordinatorKind::Transaction, key.as_str(), ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED),
         _ => {
             let message = format!("key type {key_type} is not supported; 0 is a group, 1 a transactional id");
             return failed(key, ErrorCode::INVALID_REQUEST, message);
         }
     };
     // Each refusal waits for a refresh of the grants, so the deadline also limits a request with many keys.
-    let Ok(found) = session.deadline().limit(session.find_coordinator(kind, &key)).await else {
+    let Ok(found) = session.deadline().limit(session.find_coordinator(kind, id)).await else {
         return failed(key, ErrorCode::COORDINATOR_NOT_AVAILABLE, "no coordinator was found in time".to_owned());
     };
     match found.map(|(node, _)| topics::endpoint(call, &session.metadata(), node)) {

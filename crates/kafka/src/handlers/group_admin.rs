@@ -69,8 +69,7 @@ fn fill(answer: &mut DescribedGroup, groups::DescribedGroup { state, group }: gr
 
 /// The caller's permissions on a group, as a set of Kafka's ACL operations.
 pub(super) fn authorized_operations(call: &Call, group: &str) -> i32 {
-    let map = call.session.metadata();
-    OPERATIONS.iter().filter(|(_, permission)| call.session.may(&map, *permission, group)).map(|(bit, _)| bit).sum()
+    OPERATIONS.iter().filter(|(_, permission)| call.session.may(*permission, group)).map(|(bit, _)| bit).sum()
 }
 
 pub(crate) async fn list_groups(call: &Call, request: ListGroupsRequest) -> ListGroupsResponse {

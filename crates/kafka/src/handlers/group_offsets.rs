@@ -36,6 +36,12 @@ const PARTITION_BYTES: usize = 64;
 /// A topic's name is cut to this length before it is copied for each partition. No topic has such a name.
 const NAME_BYTES_MAX: usize = 256;
 
+/// The group that holds the offsets for an id. Java's consumers before 2.2 send an empty id if they have no group.
+/// Grants, backups and `quorate group` need a name.
+pub(super) fn group_or_default(id: &str) -> &str {
+    if id.is_empty() { "kafka-no-group" } else { id }
+}
+
 pub(crate) async fn offset_commit(call: &Call, mut request: OffsetCommitRequest) -> OffsetCommitResponse {
     let mut offsets = Vec::new();
     for topic in &mut request.topics {
@@ -51,7 +57,7 @@ pub(crate) async fn offset_commit(call: &Call, mut request: OffsetCommitRequest)
     let (member_id, instance_id) = (request.member_id, request.group_instance_id);
     let by = Committer { member_id, instance_id, generation: request.generation_id_or_member_epoch };
     let code = |error: &GroupError| commit_code(error, call.version >= COMMIT_WITH_MISSING_GROUP);
-    let (outcomes, of_all) = match call.session.commit_offsets(&request.group_id, by, offsets).await {
+    let (outcomes, of_all) = match call.session.commit_offsets(group_or_default(&request.group_id), by, offsets).await {
         Ok(outcomes) => (outcomes, ErrorCode::NONE),
         Err(error) => (Vec::new(), code(&error)),
     };
@@ -76,11 +82,12 @@ pub(crate) async fn offset_fetch(call: &Call, request: OffsetFetchRequest) -> Of
     let named =
         request.topics.map(|all| all.into_iter().map(|it| (shortened(&it.name), it.partition_indexes)).collect());
     let query = OffsetQuery { topics: named, member: None, requires_stable };
-    let (fetched, error_code) = match call.session.fetch_offsets(&request.group_id, query.clone()).await {
-        Ok(fetched) => (fetched, ErrorCode::NONE),
-        Err(error) if call.version >= FETCH_WITH_GROUP_ERROR => (Vec::new(), group_code(&error)),
-        Err(error) => (all_failed(query, &error), ErrorCode::NONE),
-    };
+    let (fetched, error_code) =
+        match call.session.fetch_offsets(group_or_default(&request.group_id), query.clone()).await {
+            Ok(fetched) => (fetched, ErrorCode::NONE),
+            Err(error) if call.version >= FETCH_WITH_GROUP_ERROR => (Vec::new(), group_code(&error)),
+            Err(error) => (all_failed(query, &error), ErrorCode::NONE),
+        };
     let partition = |it: OffsetFetchResponsePartitions| OffsetFetchResponsePartition {
         partition_index: it.partition_index,
         committed_offset: it.committed_offset,
@@ -114,7 +121,7 @@ async fn fetch_groups(
             let member =
                 (member_id.is_some() || member_epoch >= 0).then(|| (member_id.unwrap_or_default(), member_epoch));
             let query = OffsetQuery { topics, member, requires_stable };
-            let fetched = call.session.fetch_offsets(&answer.group_id, query).await;
+            let fetched = call.session.fetch_offsets(group_or_default(&answer.group_id), query).await;
             answer.error_code = outcome_code(&fetched);
             let fetched = fetched.unwrap_or_default();
             bytes += fetched.iter().map(|it| PARTITION_BYTES + it.offset.metadata.len()).sum::<usize>();

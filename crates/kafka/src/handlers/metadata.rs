@@ -61,7 +61,7 @@ pub(crate) async fn metadata(call: &Call, request: MetadataRequest) -> MetadataR
             lookups
         }
         None => {
-            let seen = map.topics.values().filter(|it| !topics::is_hidden(it) && call.session.sees(&map, it));
+            let seen = map.topics.values().filter(|it| !topics::is_hidden(it) && call.session.sees(it));
             seen.map(|topic| Lookup { name: None, id: Uuid::ZERO, found: Ok(Arc::clone(topic)) }).collect()
         }
     };
@@ -78,7 +78,7 @@ pub(crate) async fn metadata(call: &Call, request: MetadataRequest) -> MetadataR
         ..Default::default()
     };
     if request.include_cluster_authorized_operations {
-        response.cluster_authorized_operations = cluster_operations(call, &map);
+        response.cluster_authorized_operations = cluster_operations(call);
     }
     response
 }
@@ -150,7 +150,7 @@ fn describe(
         ..Default::default()
     };
     if with_operations {
-        described.topic_authorized_operations = operations(call, map, topic.name.as_str(), &TOPIC_OPERATIONS);
+        described.topic_authorized_operations = operations(call, topic.name.as_str(), &TOPIC_OPERATIONS);
     }
     described
 }

@@ -12,6 +12,7 @@ use quorate_broker::kafka_log::{CheckedBatch, NamedLog, Produced};
 use quorate_broker::{ApiError, Deadline};
 use quorate_model::Reason;
 use quorate_model::batch::kafka::{KafkaHeader, KafkaProducer};
+use quorate_model::batch::listed_positions;
 use quorate_model::partition::kafka_transactions::Producer;
 
 use self::first_batches::FirstBatches;
@@ -22,7 +23,7 @@ use crate::call::Call;
 use crate::errors;
 use crate::topics::{Endpoint, Topics};
 use crate::wire::messages::produce_response::{
-    LeaderIdAndEpoch, NodeEndpoint, PartitionProduceResponse, TopicProduceResponse,
+    BatchIndexAndErrorMessage, LeaderIdAndEpoch, NodeEndpoint, PartitionProduceResponse, TopicProduceResponse,
 };
 use crate::wire::messages::{ProduceRequest, ProduceResponse};
 use crate::wire::{ErrorCode, Records};
@@ -49,6 +50,8 @@ struct Failure {
     /// The outcome in the metrics.
     reason: Reason,
     message: String,
+    /// The records that have caused it, if they are known.
+    records: Vec<BatchIndexAndErrorMessage>,
 }
 
 /// The result of one batch.
@@ -78,7 +81,7 @@ struct Submission<'a> {
 
 impl Failure {
     fn new(code: ErrorCode, reason: Reason, message: &str) -> Self {
-        Self { code, reason, message: message.to_owned() }
+        Self { code, reason, message: message.to_owned(), records: Vec::new() }
     }
 
     fn invalid(code: ErrorCode, message: &str) -> Self {
@@ -87,10 +90,14 @@ impl Failure {
 
     fn of(error: &ApiError) -> Self {
         let code = match error.reason() {
+            Reason::InvalidArgument if error.fact("field") == Some("timestamp") => ErrorCode::INVALID_TIMESTAMP,
             Reason::InvalidArgument => ErrorCode::INVALID_RECORD,
             _ => errors::code(error),
         };
-        Self { code, reason: error.reason(), message: errors::message(error) }
+        let positions = listed_positions(error.fact("positions").unwrap_or_default()).into_iter().flatten();
+        let record = |batch_index| BatchIndexAndErrorMessage { batch_index, batch_index_error_message: None };
+        let records = positions.filter_map(|it| i32::try_from(it).ok()).map(record).collect();
+        Self { code, reason: error.reason(), message: errors::message(error), records }
     }
 
     /// The topic or the partition wasn't found.
@@ -193,6 +200,10 @@ impl Submission<'_> {
                 self.state.first_batches.admits(log.topic.name.as_str(), entry.index, producer, is_known).await;
         }
         let checked = session.check_produced(&log, records).await.map_err(|error| Failure::of(&error))?;
+        if !entry.is_transactional() && entry.producer().is_some_and(|it| session.has_open_transaction(&log, it)) {
+            let message = "the batch isn't transactional, but its producer has a transaction open in the partition";
+            return Err(Failure::invalid(ErrorCode::INVALID_TXN_STATE, message));
+        }
         if !may_follow {
             let message = "the producer's first batch for this partition wasn't appended; it must be sent again first";
             return Err(Failure::new(ErrorCode::NOT_ENOUGH_REPLICAS, Reason::SequenceGap, message));
@@ -274,7 +285,9 @@ impl Submission<'_> {
                         part.log_append_time_ms = append_time_ms.map_or(-1, signed);
                         part.log_start_offset = signed(log_start.get());
                     }
-                    Err(Failure { code, message, .. }) => (part.error_code, part.error_message) = (code, Some(message)),
+                    Err(Failure { code, message, records, .. }) => {
+                        (part.error_code, part.error_message, part.record_errors) = (code, Some(message), records);
+                    }
                 }
             }
             response

@@ -21,7 +21,7 @@ pub(super) fn coordinator_code(error: &TransactionError, knows_fenced: bool) -> 
         TransactionError::Topic(error) => errors::code(error),
         TransactionError::Group(error) => group_code(error),
         TransactionError::InvalidId(_) => ErrorCode::INVALID_REQUEST,
-        TransactionError::InvalidTimeout(_) => ErrorCode::INVALID_TRANSACTION_TIMEOUT,
+        TransactionError::InvalidTimeout(..) => ErrorCode::INVALID_TRANSACTION_TIMEOUT,
         TransactionError::Refused(refusal) => match refusal {
             Refusal::UnknownProducer => ErrorCode::INVALID_PRODUCER_ID_MAPPING,
             Refusal::Fenced if knows_fenced => ErrorCode::PRODUCER_FENCED,

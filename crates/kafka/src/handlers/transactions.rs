@@ -56,7 +56,7 @@ pub(crate) async fn add_partitions_to_txn(
     let (mut topics, mut checked) = (Topics::new(call), Vec::new());
     for topic in &request.v3_and_below_topics {
         let found = topics.by_name(&topic.name).await.and_then(|found| {
-            let is_allowed = call.session.may(topics.map(), Permission::TopicsPublish, found.name.as_str());
+            let is_allowed = call.session.may(Permission::TopicsPublish, found.name.as_str());
             if is_allowed { Ok(found) } else { Err(ErrorCode::TOPIC_AUTHORIZATION_FAILED) }
         });
         checked

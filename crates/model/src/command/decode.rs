@@ -107,8 +107,14 @@ impl PartitionCommand {
             Some(&tag @ super::TAG_END_KAFKA_TRANSACTION) => {
                 return codec::decode("end of a transaction", tag, limit, bytes).map(Self::EndKafkaTransaction);
             }
-            Some(&tag @ super::TAG_COORDINATE) => {
-                return codec::decode("coordinator entry", tag, limit, bytes).map(Self::Coordinate);
+            Some(&tag @ (super::TAG_COORDINATE | super::TAG_COORDINATE_WITH_LIMIT)) => {
+                const WHAT: &str = "coordinator entry";
+                let entry: crate::coordinator::CoordinatorEntry = codec::decode(WHAT, tag, limit, bytes)?;
+                if entry.tag() as u8 != tag {
+                    let detail = format!("its tag is {tag}, which belongs to other commands");
+                    return Err(CodecError::Malformed { what: WHAT, detail });
+                }
+                return Ok(Self::Coordinate(entry));
             }
             Some(&tag @ super::TAG_CLEANUP) => return codec::decode("cleanup", tag, limit, bytes).map(Self::Cleanup),
             Some(&tag @ super::TAG_SKIP_UNMATCHED) => {

@@ -97,7 +97,7 @@ impl PartitionCommand {
             PartitionCommand::Transact(transaction) => return codec::encode(TAG_TRANSACT, transaction),
             PartitionCommand::TransactRoute(route) => return codec::encode(TAG_TRANSACT_ROUTE, route),
             PartitionCommand::EndKafkaTransaction(end) => return codec::encode(super::TAG_END_KAFKA_TRANSACTION, end),
-            PartitionCommand::Coordinate(entry) => return codec::encode(super::TAG_COORDINATE, entry),
+            PartitionCommand::Coordinate(entry) => return codec::encode(entry.tag() as u8, entry),
             PartitionCommand::Cleanup(step) => return codec::encode(super::TAG_CLEANUP, step),
             PartitionCommand::SkipUnmatched(unmatched) => return codec::encode(super::TAG_SKIP_UNMATCHED, unmatched),
             PartitionCommand::ExpireProducers { time_ms, idle_ms } => {

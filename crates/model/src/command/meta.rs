@@ -38,6 +38,7 @@ const TAG_META_EXTENDED_NAME: u8 = Tag::MetaExtendedName as u8;
 const TAG_META_SETTINGS: u8 = Tag::MetaSettings as u8;
 const TAG_META_CLEANUP: u8 = Tag::MetaCleanup as u8;
 const TAG_META_HINT: u8 = Tag::MetaHint as u8;
+const TAG_META_PASSWORD: u8 = Tag::MetaPassword as u8;
 const TAG_META_SKIP_IDS: u8 = Tag::MetaSkipIds as u8;
 /// Extra bytes allowed for the caller and its groups in a [`MetaCommand::Attributed`]. They all fit into one token.
 const IDENTITIES_BYTES_MAX: usize = 128 << 10;
@@ -142,6 +143,7 @@ impl MetaCommand {
                 | TAG_META_SETTINGS
                 | TAG_META_CLEANUP
                 | TAG_META_HINT
+                | TAG_META_PASSWORD
                 | TAG_META_EXTENDED_NAME),
             ) => tag,
             _ => TAG_META,
@@ -267,6 +269,7 @@ impl MetaCommand {
             MetaCommand::Settings(_) => TAG_META_SETTINGS,
             MetaCommand::Cleanup(_) => TAG_META_CLEANUP,
             MetaCommand::Hint(_) => TAG_META_HINT,
+            MetaCommand::Access(AccessCommand { change: AccessChange::SetPassword { .. }, .. }) => TAG_META_PASSWORD,
             MetaCommand::SkipIds => TAG_META_SKIP_IDS,
             MetaCommand::Options(_) => TAG_META_OPTIONS,
             MetaCommand::Import(command) => match **command {

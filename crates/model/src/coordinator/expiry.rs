@@ -6,9 +6,6 @@ use super::{Group, GroupCommand, Membership};
 use crate::ids::{PartitionId, TopicId};
 use crate::meta::ClusterMap;
 
-/// How long an offset is kept after its commit, and after its group lost the last member.
-pub const OFFSETS_KEPT_MS: u64 = 7 * 24 * 3_600_000;
-
 /// How long a group without members and offsets is kept.
 pub const EMPTY_GROUP_KEPT_MS: u64 = 10 * 60_000;
 
@@ -30,8 +27,16 @@ impl Group {
     /// The command that removes what has expired in the group with this id, if anything has.
     ///
     /// `map` must know all topics that existed at log index `through_index`. `now_ms` is `None` while the time is
-    /// uncertain: then only the offsets of deleted topics are removed.
-    pub fn expiry(&self, id: &str, map: &ClusterMap, through_index: u64, now_ms: Option<u64>) -> Option<GroupCommand> {
+    /// uncertain: then only the offsets of deleted topics are removed. An offset is kept for `kept_ms` after its
+    /// commit, and after its group lost the last member.
+    pub fn expiry(
+        &self,
+        id: &str,
+        map: &ClusterMap,
+        through_index: u64,
+        now_ms: Option<u64>,
+        kept_ms: u64,
+    ) -> Option<GroupCommand> {
         let is_older = |time_ms: u64, age_ms| now_ms.is_some_and(|now_ms| now_ms.saturating_sub(time_ms) >= age_ms);
         if self.offsets.is_empty() {
             let is_unused = self.pending.is_empty() && is_older(self.empty_since_ms?, EMPTY_GROUP_KEPT_MS);
@@ -43,7 +48,7 @@ impl Group {
             match map.topic_by_id(partition.topic) {
                 None => partitions.push(*partition),
                 Some(topic) if map.is_importing(topic.id) || self.is_pending(*partition) => {}
-                Some(topic) if is_older(used_ms, OFFSETS_KEPT_MS) => old.push((*partition, topic.name.as_str())),
+                Some(topic) if is_older(used_ms, kept_ms) => old.push((*partition, topic.name.as_str())),
                 Some(_) => {}
             }
         }

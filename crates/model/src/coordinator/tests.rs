@@ -10,6 +10,8 @@ use crate::meta::{ClusterMap, MetaMachine, NewTopic, NodeCommand, NodeInfo, Rete
 use crate::partition::Payload;
 use crate::{MetaCommand, TopicName};
 
+const OFFSETS_KEPT_MS: u64 = 7 * 86_400_000;
+
 /// A map with the topics `t` and `u`, whose ids are 1 and 2.
 fn map() -> ClusterMap {
     let mut meta = MetaMachine::new();
@@ -157,7 +159,7 @@ fn an_import_is_not_fenced_and_deletes_a_group_that_it_leaves_unused() {
 /// Applies what has expired at `now_ms`, and returns the offsets that are left.
 fn expire(state: &mut Coordinator, through_index: u64, now_ms: Option<u64>) -> Vec<(u64, i64)> {
     let group = state.groups().get("g").expect("the group exists");
-    if let Some(command) = group.expiry("g", &map(), through_index, now_ms) {
+    if let Some(command) = group.expiry("g", &map(), through_index, now_ms, OFFSETS_KEPT_MS) {
         assert_eq!(state.apply_group(at(1_000), command), Ok(()));
     }
     offsets(state)
@@ -188,7 +190,8 @@ fn offsets_expire_a_week_after_their_topic_was_last_consumed() {
 fn a_commit_that_overtakes_the_expiry_is_kept() {
     let mut state = Coordinator::default();
     assert_eq!(state.commit(at(1), commit(&[(1, 1), (2, 2)])), Ok(()));
-    let expiry = state.groups().get("g").and_then(|group| group.expiry("g", &map(), 1, Some(u64::MAX)));
+    let expiry =
+        state.groups().get("g").and_then(|group| group.expiry("g", &map(), 1, Some(u64::MAX), OFFSETS_KEPT_MS));
     assert_eq!(state.commit(at(2), commit(&[(2, 3)])), Ok(()));
     assert_eq!(state.apply_group(at(3), expiry.expect("both have expired")), Ok(()));
     assert_eq!(state.apply_group(at(4), delete(false)), Err(GroupRejected::Outdated));

@@ -26,8 +26,6 @@ use crate::partition::kafka_transactions::{InTransaction, Producer, TransactionE
 
 /// Maximum length of a transactional id, in bytes.
 pub const ID_BYTES_MAX: usize = 512;
-/// Maximum timeout of a transaction.
-pub const TIMEOUT_MS_MAX: u32 = 15 * 60_000;
 /// A transactional id is forgotten after this time without a transaction.
 pub const EXPIRY_MS: u64 = 7 * 24 * 3_600_000;
 
@@ -111,6 +109,9 @@ pub enum TransactionCommand {
     },
     /// At a group's coordinator: commit or drop the pending offsets of a transaction.
     EndOffsets(TransactionEnd),
+    /// As [`TransactionCommand::Init`], with another limit than [`IDS_MAX`]. Needs feature level 4.
+    #[allow(missing_docs, reason = "`Init` describes the fields")]
+    InitWithLimit { id: String, timeout_ms: u32, expected: Option<Producer>, fresh: u64, ids_max: u32 },
 }
 
 /// The result of a [`TransactionCommand`].
@@ -145,7 +146,7 @@ pub enum Refusal {
     #[error("there is no such transaction, or the partition was not added to it")]
     InvalidState,
     /// The coordinator has reached a limit.
-    #[error("the coordinator has {IDS_MAX} transactional ids, or its transactions have {PARTITIONS_MAX} partitions")]
+    #[error("the coordinator is at kafka.max_transactional_ids, or its transactions have {PARTITIONS_MAX} partitions")]
     Full,
     /// The group's coordinator refuses the transaction.
     #[error(transparent)]
@@ -163,6 +164,7 @@ impl TransactionCommand {
             + match self {
                 Self::Join { id, partitions, .. } => id.len() + partitions.len() * PARTITION_BYTES,
                 Self::Init { id, .. }
+                | Self::InitWithLimit { id, .. }
                 | Self::End { id, .. }
                 | Self::TimeOut { id, .. }
                 | Self::Finished { id, .. }
@@ -179,7 +181,10 @@ impl Coordinator {
         let (ids, time_ms) = (&mut self.transactions, at.time_ms);
         match command {
             C::Init { id, timeout_ms, expected, fresh } => {
-                return ids.init(&id, timeout_ms, expected, fresh, time_ms).map(Outcome::Producer);
+                return ids.init(&id, timeout_ms, expected, fresh, time_ms, IDS_MAX).map(Outcome::Producer);
+            }
+            C::InitWithLimit { id, timeout_ms, expected, fresh, ids_max } => {
+                return ids.init(&id, timeout_ms, expected, fresh, time_ms, ids_max as usize).map(Outcome::Producer);
             }
             C::Join { id, producer, partitions, adds } => {
                 return ids.join(id, producer, &partitions, adds, time_ms).map(Outcome::Joined);

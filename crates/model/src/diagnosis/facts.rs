@@ -47,6 +47,10 @@ pub struct Facts {
     pub cleanups: Vec<super::CleanupFacts>,
     /// The size of each topic with `cleanup.policy=compact` whose compaction isn't started.
     pub uncompacted_bytes: BTreeMap<String, u64>,
+    /// For each topic, the Kafka settings that don't have Kafka's meaning, with the reason.
+    pub ineffective_settings: BTreeMap<String, BTreeMap<String, String>>,
+    /// The topics that enforce a schema which was deleted.
+    pub deleted_schemas: Vec<String>,
     /// The topics with a replication factor of 2.
     pub two_replicas: Vec<String>,
     /// The age from which a waiting message or transaction counts as stuck.

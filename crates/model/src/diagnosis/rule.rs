@@ -121,6 +121,10 @@ rules! {
     MirrorBehind = "mirror_behind", Warning, Some("QuorateMirrorBehind");
     /// A large topic keeps every record, because nobody has started its compaction.
     NotCompacted = "not_compacted", Warning, None;
+    /// A topic has Kafka settings that don't have Kafka's meaning.
+    SettingIneffective = "setting_ineffective", Notice, None;
+    /// A topic refuses all messages, because its schema was deleted.
+    SchemaDeleted = "schema_deleted", Warning, None;
     /// A partition of a queue refuses publishers.
     QueueFull = "queue_full", Critical, Some("QuorateQueueFull");
     /// A queue, a compaction or an erasure can't free space.

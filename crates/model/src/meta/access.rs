@@ -8,7 +8,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::access::{
-    AccessMode, ApiKey, Caller, Grant, KeyHash, Pattern, Permission, PrivateKey, QuotaScope, Resource, Role,
+    AccessMode, ApiKey, Caller, Grant, KeyHash, Password, Pattern, Permission, PrivateKey, QuotaScope, Resource, Role,
+    USER_BYTES_MAX,
 };
 use crate::limits::{GRANTS_MAX, KEYS_MAX, QUOTAS_MAX, REQUEST_ID_BYTES_MAX, SECRETS_PER_KEY_MAX};
 use crate::meta::{AccessRejected, MetaMachine, MetaRejected, MetaReply};
@@ -85,6 +86,15 @@ pub enum AccessChange {
     },
     /// Have the next authority sign the certificates of all nodes.
     ChangeAuthority,
+    /// Give a key a password, which replaces its earlier one. The key is created if it doesn't exist.
+    SetPassword {
+        /// The user name.
+        user: String,
+        /// The password's hashes, and its key.
+        password: Box<Password>,
+        /// When it was set, in ms since 1970.
+        created_ms: u64,
+    },
 }
 
 impl MetaMachine {
@@ -106,6 +116,9 @@ impl MetaMachine {
 
     pub(super) fn change_access_authorized(&mut self, command: AccessCommand) -> Result<MetaReply, MetaRejected> {
         let AccessCommand { by, change } = command;
+        if let AccessChange::SetPassword { user, password, .. } = &change {
+            self.check_user(user, &password.key)?;
+        }
         let before = Arc::clone(&self.access);
         if let Err(rejected) = self.apply_access(&by, change) {
             self.access = before;
@@ -117,6 +130,17 @@ impl MetaMachine {
         }
         let changed = self.access != before;
         Ok(self.reply_with_version(changed))
+    }
+
+    fn check_user(&self, user: &str, key: &KeyName) -> Result<(), MetaRejected> {
+        let why = if !(1..=USER_BYTES_MAX).contains(&user.len()) || user.contains(char::is_control) {
+            format!("has {} bytes; expected 1 to {USER_BYTES_MAX}, without control characters", user.len())
+        } else if self.access.passwords.get(user).is_some_and(|it| it.key != *key) {
+            format!("{user:?} belongs to another key; revoke that password first")
+        } else {
+            return Ok(());
+        };
+        Err(MetaRejected::Setting { field: "user".to_owned(), why })
     }
 
     fn apply_access(&mut self, by: &[Caller], change: AccessChange) -> Result<(), AccessRejected> {
@@ -146,6 +170,13 @@ impl MetaMachine {
                 }
                 secrets.push(key);
             }
+            AccessChange::SetPassword { user, password, created_ms } => {
+                access.remove_passwords(|it| it.key == password.key);
+                let (name, key) =
+                    (password.key.clone(), ApiKey { hash: password.secret, created_ms, request_id: String::new() });
+                access.passwords.insert(user, *password);
+                return self.apply_access(by, AccessChange::AddKey { name, key });
+            }
             AccessChange::RevokeKey { name, fingerprint } => {
                 let missing = || AccessRejected::KeyNotFound { name: name.clone() };
                 let secrets = access.keys.get_mut(&name).ok_or_else(missing)?;
@@ -157,6 +188,9 @@ impl MetaMachine {
                 if secrets.len() == count {
                     return Err(missing());
                 }
+                access
+                    .passwords
+                    .retain(|_, it| it.key != name || secrets.iter().any(|secret| secret.hash == it.secret));
                 if secrets.is_empty() {
                     access.keys.remove(&name);
                 }
@@ -233,6 +267,7 @@ impl MetaMachine {
                 return Err(refused(Permission::AccessChange));
             }
             AccessChange::AddKey { name, .. } | AccessChange::RevokeKey { name, .. } => may_manage(name),
+            AccessChange::SetPassword { password, .. } => may_manage(&password.key),
             AccessChange::Grant { grant, .. } => may_delegate(grant),
             AccessChange::Revoke { caller, role, pattern } => {
                 let mut meant = access.grants_of(caller).filter(|grant| is_revoked(grant, *role, pattern.as_ref()));

@@ -278,6 +278,14 @@ fn described(command: &MetaCommand) -> (&'static str, String, String) {
         MetaCommand::Access(command) => match &command.change {
             AccessChange::SetMode(mode) => ("access.mode", mode.to_string(), none()),
             AccessChange::AddKey { name, key } => ("access.key.create", name.to_string(), key.hash.fingerprint()),
+            AccessChange::SetPassword { user, password, .. } => {
+                let user: String = user.chars().take(crate::access::USER_BYTES_MAX).collect();
+                (
+                    "access.password.set",
+                    password.key.to_string(),
+                    format!("{}, user {user}", password.secret.fingerprint()),
+                )
+            }
             AccessChange::RevokeKey { name, fingerprint } => {
                 // Truncated to the length of a fingerprint, in case the user pasted the whole key.
                 ("access.key.revoke", name.to_string(), fingerprint.chars().take(FINGERPRINT_CHARACTERS).collect())

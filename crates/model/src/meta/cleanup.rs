@@ -27,7 +27,7 @@ pub const MIN_LAG_MS: &str = "min.compaction.lag.ms";
 pub const MAX_LAG_MS: &str = "max.compaction.lag.ms";
 /// Kafka's name for [`CompactionRules::tombstone_ms`].
 pub const TOMBSTONE_MS: &str = "delete.retention.ms";
-const DIRTY_RATIO: &str = "min.cleanable.dirty.ratio";
+pub(super) const DIRTY_RATIO: &str = "min.cleanable.dirty.ratio";
 
 const DAY_MS: u64 = 86_400_000;
 

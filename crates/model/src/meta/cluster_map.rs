@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::access::password::split_passwords;
 use crate::access::{Access, Caller, KeyHash, PrivateKey};
 use crate::codec::{self, CodecError};
 use crate::ids::{ClusterId, GroupId, NodeId, PartitionId, ReplicaId, SubscriptionId, TopicId};
@@ -24,6 +25,8 @@ use crate::meta::{
 };
 use crate::names::{KeyName, SubscriptionName, TopicName};
 use crate::sabotage::{Bug, is_planted};
+
+const WHAT: &str = "cluster map";
 
 /// The level 1 map format.
 const MAP: Format = Format { version: 4, since: FIRST_LEVEL };
@@ -311,6 +314,10 @@ impl ClusterMap {
 
     /// Encodes the map for another node.
     pub fn encode(&self) -> Bytes {
+        self.access.append_passwords(self.encode_without_passwords())
+    }
+
+    fn encode_without_passwords(&self) -> Bytes {
         let parts = MapParts {
             version: self.version,
             level: self.level,
@@ -375,6 +382,28 @@ impl ClusterMap {
         map.encode()
     }
 
+    /// The map without passwords, which released commands can't decode.
+    #[must_use]
+    pub fn without_passwords(&self) -> Self {
+        let mut map = self.clone();
+        Arc::make_mut(&mut map.access).remove_passwords(|_| true);
+        map
+    }
+
+    /// The map without keys, grants, quotas, audit events and signing keys. It keeps the access mode, so a permission
+    /// that is looked up in it by mistake is refused.
+    #[must_use]
+    pub fn without_secrets(&self) -> Self {
+        let access = Arc::new(Access { mode: self.access.mode, ..Access::default() });
+        let (authority_keys, audit, owners, keys_by_hash) = Default::default();
+        let mut map = Self { access, authority_keys, audit, owners, keys_by_hash, ..self.clone() };
+        if map.details.controls.values().any(|it| it.push.as_ref().is_some_and(|push| push.key.is_some())) {
+            let all = Arc::make_mut(&mut map.details).controls.values_mut();
+            all.filter_map(|it| Arc::make_mut(it).push.as_mut()).for_each(|push| push.key = None);
+        }
+        map
+    }
+
     /// Gives topics other names, which must be free.
     pub(super) fn rename_topics(&mut self, names: BTreeMap<TopicId, TopicName>) {
         for (id, name) in names {
@@ -387,7 +416,13 @@ impl ClusterMap {
 
     /// Reads a map.
     pub fn decode(bytes: &Bytes) -> Result<ClusterMap, CodecError> {
-        const WHAT: &str = "cluster map";
+        let (bytes, passwords) = split_passwords(WHAT, bytes)?;
+        let mut map = Self::decode_without_passwords(&bytes)?;
+        Arc::make_mut(&mut map.access).passwords = passwords;
+        Ok(map)
+    }
+
+    fn decode_without_passwords(bytes: &Bytes) -> Result<ClusterMap, CodecError> {
         if bytes.first() == Some(&MAP.version) {
             return codec::decode(WHAT, MAP.version, CHECKPOINT_BYTES_MAX, bytes).map(ClusterMap::new);
         }

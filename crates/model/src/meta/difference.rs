@@ -13,7 +13,7 @@ use super::details::Details;
 use super::import::Imports;
 use super::numbered::{NumbersByTopic, SettingsBySubscription};
 use super::{ClusterMap, NodeInfo, Owners, PartitionState, Routes, SubscriptionInfo, Tombstones, TopicState};
-use crate::access::Access;
+use crate::access::{Access, Passwords};
 use crate::codec::{self, CodecError};
 use crate::ids::{ClusterId, NodeId, ReplicaId, SubscriptionId};
 use crate::limits::CHECKPOINT_BYTES_MAX;
@@ -21,7 +21,7 @@ use crate::names::{SubscriptionName, TopicName};
 
 /// The version of the encoding. A node sends differences only to one that names the same version. Any change of the
 /// map's encoding needs a new one.
-pub const DIFFERENCE_FORMAT: u8 = 1;
+pub const DIFFERENCE_FORMAT: u8 = 2;
 
 const WHAT: &str = "difference of cluster maps";
 
@@ -45,7 +45,7 @@ struct Difference {
     partitions: Vec<(TopicName, Vec<(u32, PartitionState)>)>,
     subscriptions: Changes<SubscriptionName, Arc<SubscriptionInfo>>,
     tombstones: Option<Tombstones>,
-    access: Option<Arc<Access>>,
+    access: Option<(Arc<Access>, Passwords)>,
     routes: Option<Arc<Routes>>,
     catalog: Option<Arc<Catalog>>,
     imports: Option<Arc<Imports>>,
@@ -77,7 +77,7 @@ impl ClusterMap {
             partitions,
             subscriptions: changes(&base.subscriptions, &self.subscriptions),
             tombstones: changed(&base.tombstones, &self.tombstones),
-            access: changed(&base.access, &self.access),
+            access: changed(&base.access, &self.access).map(|it| (it, self.access.passwords.clone())),
             routes: changed(&base.routes, &self.routes),
             catalog: changed(&base.catalog, &self.catalog),
             imports: changed(&base.imports, &self.imports),
@@ -106,6 +106,8 @@ impl ClusterMap {
         let details = it
             .details
             .map(|(details, settings, numbers)| Arc::unwrap_or_clone(details).with_numbered(settings, numbers));
+        let access =
+            it.access.map(|(access, passwords)| Arc::new(Access { passwords, ..Arc::unwrap_or_clone(access) }));
         Ok(Self::new(MapParts {
             version: it.version,
             level: it.level,
@@ -118,7 +120,7 @@ impl ClusterMap {
             topics,
             subscriptions: with_changes(&self.subscriptions, it.subscriptions),
             tombstones: it.tombstones.unwrap_or_else(|| self.tombstones.clone()),
-            access: it.access.unwrap_or_else(|| Arc::clone(&self.access)),
+            access: access.unwrap_or_else(|| Arc::clone(&self.access)),
             routes: it.routes.unwrap_or_else(|| Arc::clone(&self.routes)),
             catalog: it.catalog.unwrap_or_else(|| Arc::clone(&self.catalog)),
             imports: it.imports.unwrap_or_else(|| Arc::clone(&self.imports)),

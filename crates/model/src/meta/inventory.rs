@@ -27,4 +27,11 @@ classify!(MetaMachine {
     details: Topics | Subscriptions | Erasures | Statistics | Nodes,
 });
 
-classify!(Access { mode: Access, keys: Access, grants: Access, certificates: Authority | Nodes, quotas: Access });
+classify!(Access {
+    mode: Access,
+    keys: Access,
+    grants: Access,
+    certificates: Authority | Nodes,
+    quotas: Access,
+    passwords: Access
+});

@@ -1,10 +1,14 @@
 //! The topic settings that Kafka clients have set. They are stored as text; the broker acts on only some of them.
 
+mod effects;
+pub mod table;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::effects::OF_COMPACTION;
 use super::{ClusterMap, MetaMachine, MetaRejected, MetaReply, Retention};
 use crate::ids::TopicId;
 
@@ -18,6 +22,20 @@ pub const RETENTION_MS: &str = "retention.ms";
 pub const RETENTION_BYTES: &str = "retention.bytes";
 /// The name of the setting for a topic's `max_message_bytes`.
 pub const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
+
+/// The name of the setting that gives the limits on size and timestamps Kafka's meaning. Kafka has no such setting.
+pub const RECORD_LIMITS: &str = "record.limits";
+/// The name of the setting for [`ClusterMap::keeps_source_partition`]. Kafka has no such setting.
+pub const KEEP_SOURCE_PARTITION: &str = "keep.source.partition";
+/// The names of the limits on how far a timestamp may be before the leader's clock, after it, and either.
+pub const TIMESTAMP_LIMITS: [&str; 3] =
+    ["message.timestamp.before.max.ms", "message.timestamp.after.max.ms", "message.timestamp.difference.max.ms"];
+/// The settings for which a topic has fields of its own.
+pub const OWN_FIELDS: [&str; 5] =
+    [CLEANUP_POLICY, MAX_MESSAGE_BYTES, table::PARTITIONER, RETENTION_BYTES, RETENTION_MS];
+
+/// An age from a thousand years on means forever. Clients write `Long.MAX_VALUE`, which no protobuf duration holds.
+pub const FOREVER_MS: u64 = 1_000 * 365 * 24 * 3_600_000;
 
 /// Maximum bytes of the names and values of one topic's settings.
 const TOPIC_BYTES_MAX: u64 = 4 << 10;

@@ -2,7 +2,6 @@
 //! Schemas need the permissions of a topic with their name, snapshots those of a subscription.
 
 use std::any::Any;
-use std::sync::Arc;
 
 use futures::stream::{StreamExt, TryStreamExt};
 use quorate_broker::grpc::{self, Responses};
@@ -41,11 +40,10 @@ macro_rules! calls {
 
             $(async fn $method(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
                 let (trailers, request) = (Trailers::of(request.metadata()), request.map(named));
-                let validators = Arc::clone(&self.validators);
                 let work = |session: Session, request| async move {
                     session.admit(&request).await?;
                     let deadline = session.deadline();
-                    PubSub { session, validators }.$method(request, deadline).await
+                    PubSub { session }.$method(request, deadline).await
                 };
                 let response = grpc::unary(&self.broker, concat!("google.", $rpc), request, work).await;
                 response.map_err(|status| trailers.fit(retryable(status)))

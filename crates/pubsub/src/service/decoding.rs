@@ -1,6 +1,7 @@
-//! `quorate.v1.DecoderService`. It is served here, because only this crate knows schemas.
+//! `quorate.v1.DecoderService`: shows a topic's binary messages as JSON.
 
 use quorate_broker::limits::ADMIN_MESSAGE_BYTES;
+use quorate_broker::schemas::{Compiled, Encoding, without_registry_header};
 use quorate_broker::{ApiError, Session, grpc, service};
 use quorate_model::{Reason, TopicName};
 use quorate_proto::v1;
@@ -8,9 +9,7 @@ use quorate_proto::v1::decoder_service_server::DecoderService;
 use tonic::{Request, Response, Status};
 
 use super::documents::Stored;
-use super::validation::{Compiled, Validation};
 use super::{Result, Services};
-use crate::google::Encoding;
 use crate::stored::TopicSettings;
 
 const MESSAGES_MAX: usize = 100;
@@ -27,19 +26,14 @@ service!(
             &self,
             request: Request<v1::DecodeMessagesRequest>,
         ) -> std::result::Result<Response<v1::DecodeMessagesResponse>, Status> {
-            let work = |session, request| decode(session, &self.validators.trials, request);
-            grpc::unary(&self.broker, "DecodeMessages", request, work).await
+            grpc::unary(&self.broker, "DecodeMessages", request, decode).await
         }
     }
 );
 
-async fn decode(
-    session: Session,
-    validation: &Validation,
-    request: v1::DecodeMessagesRequest,
-) -> Result<v1::DecodeMessagesResponse> {
+async fn decode(session: Session, request: v1::DecodeMessagesRequest) -> Result<v1::DecodeMessagesResponse> {
     session.admit(&request).await?;
-    let v1::DecodeMessagesRequest { topic, messages } = request;
+    let v1::DecodeMessagesRequest { topic, mut messages } = request;
     let bytes: usize = messages.iter().map(|message| message.data.len()).sum();
     if messages.len() > MESSAGES_MAX || bytes > DATA_BYTES_MAX {
         let value = format!("{} messages with {bytes} bytes", messages.len());
@@ -53,13 +47,19 @@ async fn decode(
     let Some(binding) = binding.filter(|binding| binding.encoding() == Encoding::Binary) else {
         return Ok(v1::DecodeMessagesResponse::default());
     };
+    let validation = &session.validators().trials;
     let Some(schema) = validation.compiled(&map, &binding.name).await?.filter(|it| it.id == binding.id) else {
         return Ok(v1::DecodeMessagesResponse::default());
     };
+    for message in messages.iter_mut().filter(|_| binding.registry_header) {
+        if let Ok(value) = without_registry_header(schema.kind, &message.data) {
+            message.data = message.data.slice_ref(value);
+        }
+    }
     let work = validation.run(move || {
         let mut bytes_left = JSON_BYTES_MAX;
         let messages = messages.iter().map(|message| decode_one(&schema, message, &mut bytes_left)).collect();
-        let schema_type = schema.kind.as_str_name().to_owned();
+        let schema_type = super::schemas::type_name(schema.kind).to_owned();
         Ok(v1::DecodeMessagesResponse { schema: binding.name, schema_type, messages })
     });
     session.deadline().limit(work).await.map_err(|_| ApiError::expired())?

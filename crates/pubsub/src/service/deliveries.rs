@@ -108,11 +108,22 @@ impl Subscriber {
         if self.is_exactly_once || self.info.ordered { AckAction::AckInOrder } else { AckAction::Ack }
     }
 
-    /// Refuses a request with a malformed ack id. With exactly-once delivery, each id gets its own verdict instead.
+    /// Refuses a request with a malformed ack id, or with another subscription's. With exactly-once delivery, each id
+    /// gets its own verdict instead.
     pub(super) fn check_ack_ids(&self, field: &str, ack_ids: &[String]) -> Result<()> {
-        let malformed = ack_ids.iter().position(|id| !self.is_exactly_once && AckId::parse(id).is_err());
+        // The id of a deleted subscription has only expired: its client may still run after a recreation or a restore.
+        let is_foreign = |id: AckId| {
+            !self.info.owns(&id)
+                && self.session.metadata().subscription_by_id(id.subscription).is_some_and(|it| it.owns(&id))
+        };
+        let malformed =
+            ack_ids.iter().position(|id| !self.is_exactly_once && AckId::parse(id).map_or(true, is_foreign));
         malformed.map_or(Ok(()), |nth| {
-            Err(fields::invalid(&format!("{field}[{nth}]"), &ack_ids[nth], "the ack id of a received message"))
+            Err(fields::invalid(
+                &format!("{field}[{nth}]"),
+                &ack_ids[nth],
+                "the ack id of a received message of this subscription",
+            ))
         })
     }
 

@@ -73,7 +73,6 @@ pub(super) fn refuse_unless_empty(fields: &[(&str, bool)]) -> Result<()> {
 /// Returns one page of the sorted local names that the caller may see, and the token of the next page.
 pub(super) fn page<'a>(
     session: &Session,
-    map: &ClusterMap,
     permission: Permission,
     names: impl Iterator<Item = &'a str>,
     (size, token): (i32, &str),
@@ -81,6 +80,6 @@ pub(super) fn page<'a>(
     let size = number("page_size", size, 0..=u32::MAX)?.min(u32::try_from(PAGE_SIZE_MAX).unwrap_or(u32::MAX));
     let paging = Paging::<String>::of(size, token)?;
     let rest = (paging.from().map(String::as_str), Unbounded);
-    let is_shown = |name: &&str| RangeBounds::<str>::contains(&rest, *name) && session.may(map, permission, name);
+    let is_shown = |name: &&str| RangeBounds::<str>::contains(&rest, *name) && session.may(permission, name);
     Ok(paging.cut(names.filter(is_shown), str::to_owned))
 }

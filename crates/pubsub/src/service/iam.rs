@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use quorate_broker::{ApiError, Deadline};
-use quorate_model::access::{Caller as Identity, Grant, Permission as P, Role};
+use quorate_broker::{ApiError, Deadline, Session};
+use quorate_model::access::{Caller as Identity, Permission as P, Role};
 use quorate_model::meta::catalog::Kind;
 use quorate_model::{ClusterMap, Reason};
 use quorate_proto::v1;
@@ -34,7 +34,7 @@ impl PubSub {
         deadline: Deadline,
     ) -> Result<iam::Policy> {
         let resource = Resource::parse(&request.resource)?;
-        Ok(resource.policy(&resource.bindings(&*self.session.newest_metadata(deadline).await?)?))
+        Ok(resource.policy(&resource.bindings(&self.session, &*self.session.newest_metadata(deadline).await?)?))
     }
 
     /// Applies bindings one at a time, not atomically. After a failure, a retry applies the rest.
@@ -45,8 +45,10 @@ impl PubSub {
     ) -> Result<iam::Policy> {
         let (resource, policy) =
             (Resource::parse(&request.resource)?, request.policy.ok_or_else(|| ApiError::missing("policy"))?);
-        let (wanted, present) =
-            (resource.wanted(&policy)?, resource.bindings(&*self.session.newest_metadata(deadline).await?)?);
+        let (wanted, present) = (
+            resource.wanted(&policy)?,
+            resource.bindings(&self.session, &*self.session.newest_metadata(deadline).await?)?,
+        );
         if !policy.etag.is_empty() && policy.etag != resource.policy(&present).etag {
             return Err(ApiError::new(
                 Reason::ResourceUnusable,
@@ -70,11 +72,11 @@ impl PubSub {
         request: iam::TestIamPermissionsRequest,
         deadline: Deadline,
     ) -> Result<iam::TestIamPermissionsResponse> {
-        let (resource, map) = (Resource::parse(&request.resource)?, self.session.newest_metadata(deadline).await?);
+        let resource = Resource::parse(&request.resource)?;
+        self.session.newest_metadata(deadline).await?;
         let mut permissions = request.permissions;
-        permissions.retain(|text| {
-            resource.permission(text).is_some_and(|it| self.session.may(&map, it, &resource.name.local))
-        });
+        permissions
+            .retain(|text| resource.permission(text).is_some_and(|it| self.session.may(it, &resource.name.local)));
         Ok(iam::TestIamPermissionsResponse { permissions })
     }
 }
@@ -109,19 +111,14 @@ impl Resource {
         format!("{}.{verb}", if self.is_like_topic() { "topics" } else { "subscriptions" }).parse().ok()
     }
 
-    fn bindings(&self, map: &ClusterMap) -> Result<Bindings> {
+    fn bindings(&self, session: &Session, map: &ClusterMap) -> Result<Bindings> {
         let name = self.name.local.as_str();
         let is_native = (self.kind == Kind::Topic && map.topic(name).is_some())
             || (self.kind == Kind::Subscription && map.subscription(name).is_some());
         if !is_native && map.catalog.get(self.kind, name).is_none() {
             return Err(not_found(&self.name.full(self.kind)));
         }
-        let is_shown =
-            |grant: &&Grant| grant.pattern.as_str() == name && self.roles().iter().any(|(_, role)| *role == grant.role);
-        let grants = map.access.grants.iter();
-        Ok(grants
-            .flat_map(|(caller, grants)| grants.iter().filter(is_shown).map(|it| (it.role, caller.clone())))
-            .collect())
+        Ok(session.roles_on(name).into_iter().filter(|(role, _)| self.roles().iter().any(|it| it.1 == *role)).collect())
     }
 
     fn wanted(&self, policy: &iam::Policy) -> Result<Bindings> {

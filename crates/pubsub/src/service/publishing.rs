@@ -6,7 +6,7 @@ use quorate_model::Record;
 use quorate_model::meta::catalog::Kind;
 
 use super::documents::Stored;
-use super::{PubSub, Result, fields, topics};
+use super::{PubSub, Result, fields, topics, validation};
 use crate::google as g;
 use crate::stored::TopicSettings;
 
@@ -41,7 +41,7 @@ impl PubSub {
             return Err(fields::invalid("ordering_key", &other.ordering_key, "the same in all messages of a request"));
         }
         if let Some(binding) = TopicSettings::load(&map, &name.local)?.and_then(|settings| settings.schema) {
-            messages = self.validators.publishing.stamp(&map, &name.project, &binding, messages).await?;
+            validation::stamp(&self.session, &name.project, &binding, &mut messages).await?;
         }
         let now_ms = self.session.now_ms();
         let own = move |g::PubsubMessage { data, attributes, ordering_key, .. }| {

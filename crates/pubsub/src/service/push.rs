@@ -1,5 +1,6 @@
 //! Converts Google's push configuration from and to a subscription's push destination.
 
+use quorate_broker::Session;
 use quorate_model::controls::{ControlsChange, PUSH_CONCURRENCY_DEFAULT, Push, PushFormat};
 
 use super::errors::unsupported;
@@ -39,7 +40,7 @@ pub(super) fn change(given: Option<&g::PushConfig>, present: Option<&Push>) -> R
     Ok(ControlsChange { push: Some(Some(push)), keeps_key: true, ..ControlsChange::default() })
 }
 
-pub(super) fn shown(push: Option<&Push>) -> g::PushConfig {
+pub(super) fn shown(session: &Session, subscription: &str, push: Option<&Push>) -> g::PushConfig {
     let Some(push) = push else { return g::PushConfig::default() };
     let wrapper = match push.format {
         PushFormat::Wrapped | PushFormat::CloudEvent => None,
@@ -47,7 +48,7 @@ pub(super) fn shown(push: Option<&Push>) -> g::PushConfig {
         PushFormat::RawWithHeaders => Some(Wrapper::NoWrapper(NoWrapper { write_metadata: true })),
     };
     let attributes = [(VERSION_ATTRIBUTE.to_owned(), "v1".to_owned())].into();
-    g::PushConfig { push_endpoint: push.url.clone(), attributes, oidc_token: None, wrapper }
+    g::PushConfig { push_endpoint: session.push_url(subscription, push), attributes, oidc_token: None, wrapper }
 }
 
 /// Applies one path of an update mask below `push_config`. Returns false for an unknown field.

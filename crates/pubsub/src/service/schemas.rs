@@ -3,23 +3,22 @@
 use std::sync::Arc;
 
 use quorate_broker::convert::paging::invalid_token;
+use quorate_broker::schemas::{
+    Encoding, REVISIONS_MAX, SchemaType, add_revision, check_unenforced, compile, compile_new, is_enforced, violation,
+};
 use quorate_broker::{ApiError, Deadline, convert};
 use quorate_model::ClusterMap;
 use quorate_model::access::Permission;
 use quorate_model::level::SCHEMA_IMPORTS_LEVEL;
 use quorate_model::meta::catalog::Kind;
 
-use super::documents::{Stored, commit, not_found};
-use super::validation::{compile, compile_new, violation};
+use super::documents::{Named, Stored, commit, not_found};
 use super::{PubSub, Result, fields};
 use crate::google as g;
 use crate::google::SchemaView;
 use crate::google::validate_message_request::SchemaSpec;
 use crate::names::Name;
 use crate::stored::{Revision, Schema};
-
-/// Google's limit.
-const REVISIONS_MAX: usize = 20;
 
 /// Page size when definitions are included. A page of the largest schemas fits gRPC's default limit of 4 MiB.
 const FULL_PAGE: i32 = 12;
@@ -57,7 +56,7 @@ impl PubSub {
         let size = if is_full && !(1..FULL_PAGE).contains(&request.page_size) { FULL_PAGE } else { request.page_size };
         let names = map.catalog.all(Kind::Schema).map(|(name, _)| name).filter(|name| project.contains(name));
         let (names, next_page_token) =
-            fields::page(&self.session, &map, Permission::TopicsGet, names, (size, &request.page_token))?;
+            fields::page(&self.session, Permission::TopicsGet, names, (size, &request.page_token))?;
         let one = |name| {
             let schema = Schema::load(&map, name)?.unwrap_or_default();
             Ok(shown(project.full(Kind::Schema, name), &schema, revision(&schema, None)?, is_full))
@@ -90,7 +89,7 @@ impl PubSub {
             return Err(fields::invalid(
                 "schema.type",
                 given.r#type().as_str_name(),
-                loaded.schema.r#type().as_str_name(),
+                type_name(loaded.schema.r#type()),
             ));
         }
         self.revise(loaded, given.definition, deadline).await
@@ -122,7 +121,8 @@ impl PubSub {
     }
 
     pub(super) async fn delete_schema(&self, request: g::DeleteSchemaRequest, deadline: Deadline) -> Result<()> {
-        let Loaded { map, name, .. } = self.load_schema(&request.name, deadline).await?;
+        let Loaded { map, name, schema } = self.load_schema(&request.name, deadline).await?;
+        check_unenforced(&map, &name.local, &schema)?;
         commit(&self.session, Schema::delete(&map, &name.local, None), deadline).await.map(drop)
     }
 
@@ -139,7 +139,7 @@ impl PubSub {
         request: g::ValidateMessageRequest,
         deadline: Deadline,
     ) -> Result<g::ValidateMessageResponse> {
-        let encoding = request.encoding();
+        let encoding = Encoding::try_from(request.encoding).unwrap_or_default();
         let schema = match request.schema_spec.ok_or_else(|| ApiError::missing("name or schema"))? {
             SchemaSpec::Schema(schema) => schema,
             SchemaSpec::Name(name) => {
@@ -147,16 +147,19 @@ impl PubSub {
             }
         };
         let check = move || {
-            let validator = compile(schema.r#type(), &schema.definition)?;
+            let validator = compile(SchemaType::try_from(schema.r#type).unwrap_or_default(), &schema.definition)?;
             validator.check(encoding, &request.message).map_err(|why| violation("message", &why))
         };
-        self.validators.trials.run(check).await.map(|()| g::ValidateMessageResponse {})
+        self.session.validators().trials.run(check).await.map(|()| g::ValidateMessageResponse {})
     }
 
     async fn valid(&self, schema: Option<g::Schema>) -> Result<g::Schema> {
         let schema = schema.ok_or_else(|| ApiError::missing("schema"))?;
-        let check = move || compile_new(schema.r#type(), &schema.definition).map(|it| (it.has_imports(), schema));
-        let ((has_imports, schema), map) = (self.validators.trials.run(check).await?, self.session.metadata());
+        // Google's API stores only its own types.
+        let kind = SchemaType::try_from(i32::from(schema.r#type())).unwrap_or_default();
+        let check = move || compile_new(kind, &schema.definition).map(|it| (it.has_imports(), schema));
+        let ((has_imports, schema), map) =
+            (self.session.validators().trials.run(check).await?, self.session.metadata());
         if has_imports && map.writable_level() < SCHEMA_IMPORTS_LEVEL {
             return Err(ApiError::not_yet_supported(SCHEMA_IMPORTS_LEVEL, &map));
         }
@@ -175,15 +178,11 @@ impl PubSub {
         definition: String,
         deadline: Deadline,
     ) -> Result<g::Schema> {
-        if schema.revisions.len() >= REVISIONS_MAX {
-            return Err(fields::invalid(
-                "revisions",
-                &(REVISIONS_MAX + 1),
-                &format!("at most {REVISIONS_MAX}: delete one"),
-            ));
+        if is_enforced(&map, &schema) {
+            let trials = &self.session.validators().trials;
+            trials.check_revision(schema.r#type(), definition.clone(), schema.revisions.clone()).await?;
         }
-        let created_ms = self.session.now_ms().max(schema.revisions.last().map_or(0, |last| last.created_ms + 1));
-        schema.revisions.push(Revision { id: format!("{:08x}", fastrand::u32(..)), created_ms, definition });
+        add_revision(&mut schema, definition, self.session.now_ms())?;
         commit(&self.session, schema.write(&map, &name.local, None), deadline).await?;
         Ok(shown(name.full(Kind::Schema), &schema, revision(&schema, None)?, true))
     }
@@ -212,4 +211,9 @@ fn shown(name: String, schema: &Schema, revision: &Revision, is_full: bool) -> g
         revision_id: revision.id.clone(),
         revision_create_time: Some(convert::timestamp(revision.created_ms)),
     }
+}
+
+/// A type's name without the prefix that `quorate.v1` gives it.
+pub(super) fn type_name(kind: SchemaType) -> &'static str {
+    kind.as_str_name().trim_start_matches("SCHEMA_TYPE_")
 }

@@ -84,7 +84,12 @@ pub(super) fn of(map: &ClusterMap, name: &str) -> Result<SubscriptionSettings> {
     SubscriptionSettings::load(map, name)?.or_else(native).ok_or_else(|| ApiError::subscription_not_found(name))
 }
 
-pub(super) fn shown(map: &ClusterMap, project: &Project, name: &str) -> Result<g::Subscription> {
+pub(super) fn shown(
+    session: &quorate_broker::Session,
+    map: &ClusterMap,
+    project: &Project,
+    name: &str,
+) -> Result<g::Subscription> {
     let settings = of(map, name)?;
     let unless_zero = |ms| duration(ms).filter(|_| ms > 0);
     let common = g::Subscription {
@@ -119,7 +124,7 @@ pub(super) fn shown(map: &ClusterMap, project: &Project, name: &str) -> Result<g
             settings.retention_ms.min(topic.and_then(|it| it.retention.age_ms).unwrap_or(u64::MAX)),
         ),
         labels: info.labels.clone(),
-        push_config: Some(push::shown(map.controls(info.id).push.as_ref())),
+        push_config: Some(push::shown(session, name, map.controls(info.id).push.as_ref())),
         enable_message_ordering: info.ordered,
         filter: if is_translated { settings.filter } else { info.filter.clone() },
         dead_letter_policy: info.dead_letter.as_ref().map(|policy| g::DeadLetterPolicy {

@@ -9,7 +9,7 @@ use quorate_model::partition::subscription::SubscriptionSnapshot;
 use quorate_model::{ClusterMap, Reason, SubscriptionInfo};
 use quorate_proto::v1;
 
-use super::documents::{Stored, commit, not_found};
+use super::documents::{Named, Stored, commit, not_found};
 use super::fields::{self, DAY_MS, HOUR_MS};
 use super::subscriptions::attached;
 use super::{PubSub, Result, topics};
@@ -93,13 +93,8 @@ impl PubSub {
     ) -> Result<g::ListSnapshotsResponse> {
         let (project, map) = (fields::project(&request.project)?, self.session.newest_metadata(deadline).await?);
         let names = map.catalog.all(Kind::Snapshot).map(|(name, _)| name).filter(|name| project.contains(name));
-        let (names, next_page_token) = fields::page(
-            &self.session,
-            &map,
-            Permission::SubscriptionsGet,
-            names,
-            (request.page_size, &request.page_token),
-        )?;
+        let (names, next_page_token) =
+            fields::page(&self.session, Permission::SubscriptionsGet, names, (request.page_size, &request.page_token))?;
         let snapshots = names.into_iter().map(|name| shown(&map, &project, name)).collect::<Result<_>>()?;
         Ok(g::ListSnapshotsResponse { snapshots, next_page_token })
     }
@@ -113,13 +108,8 @@ impl PubSub {
             (fields::name(Kind::Topic, "topic", &request.topic)?, self.session.newest_metadata(deadline).await?);
         let owner = Some(Owner::Topic(topics::find(&map, &topic.local)?.id));
         let names = map.catalog.all(Kind::Snapshot).filter(|(_, it)| it.owner == owner).map(|(name, _)| name);
-        let (names, next_page_token) = fields::page(
-            &self.session,
-            &map,
-            Permission::SubscriptionsGet,
-            names,
-            (request.page_size, &request.page_token),
-        )?;
+        let (names, next_page_token) =
+            fields::page(&self.session, Permission::SubscriptionsGet, names, (request.page_size, &request.page_token))?;
         let snapshots = names.into_iter().map(|name| topic.project.full(Kind::Snapshot, name)).collect();
         Ok(g::ListTopicSnapshotsResponse { snapshots, next_page_token })
     }

@@ -89,7 +89,6 @@ impl Stream {
 
     async fn run(&mut self, first: g::StreamingPullRequest, mut requests: Requests) -> Result<()> {
         let mut maps = self.consumer.session.watch_metadata();
-        maps.mark_changed();
         let answers_pings = first.protocol_version > 0;
         self.hear(first, false).await?;
         loop {
@@ -104,7 +103,7 @@ impl Stream {
                     self.hear(request, answers_pings).await?;
                 }
 
-                Ok(()) = maps.changed() => self.follow_map()?,
+                () = maps.next() => self.follow_map()?,
 
             }
         }

@@ -59,7 +59,12 @@ impl PubSub {
             self.retain(&map, topic.id, stored.retention_ms).await?;
         }
         let command = stored.write(&map, &name.local, Some(ResourceChange::CreateSubscription(new)));
-        settings::shown(&*self.session.change_catalog(command, Some(push), deadline).await?, &name.project, &name.local)
+        settings::shown(
+            &self.session,
+            &*self.session.change_catalog(command, Some(push), deadline).await?,
+            &name.project,
+            &name.local,
+        )
     }
 
     pub(super) async fn get_subscription(
@@ -68,7 +73,7 @@ impl PubSub {
         deadline: Deadline,
     ) -> Result<g::Subscription> {
         let name = fields::name(Kind::Subscription, "subscription", &request.subscription)?;
-        settings::shown(&*self.session.newest_metadata(deadline).await?, &name.project, &name.local)
+        settings::shown(&self.session, &*self.session.newest_metadata(deadline).await?, &name.project, &name.local)
     }
 
     pub(super) async fn update_subscription(
@@ -83,7 +88,7 @@ impl PubSub {
         let (info, before) = attached(&map, &name.local)?;
         let mut stored = SubscriptionSettings { active_ms: self.session.now_ms(), ..before };
         let (paths, mut merged) =
-            (fields::paths(request.update_mask)?, settings::shown(&map, &name.project, &name.local)?);
+            (fields::paths(request.update_mask)?, settings::shown(&self.session, &map, &name.project, &name.local)?);
         paths.iter().try_for_each(|path| merge(path, &given, &mut merged, &mut stored))?;
         settings::check_ttl(&stored)?;
         // Other settings may be outside Google's ranges, and stay as they are.
@@ -106,7 +111,12 @@ impl PubSub {
             self.retain(&map, info.topic, stored.retention_ms).await?;
         }
         let command = stored.write(&map, &name.local, Some(ResourceChange::UpdateSubscription(change)));
-        settings::shown(&*self.session.change_catalog(command, push, deadline).await?, &name.project, &name.local)
+        settings::shown(
+            &self.session,
+            &*self.session.change_catalog(command, push, deadline).await?,
+            &name.project,
+            &name.local,
+        )
     }
 
     /// Lengthens a topic's retention to that of a subscription, if it is shorter. That needs the right to update the
@@ -166,15 +176,12 @@ impl PubSub {
         let documented = map.catalog.all(Kind::Subscription).map(|(name, _)| name);
         let all = map.subscriptions.keys().map(SubscriptionName::as_str).chain(documented);
         let names = BTreeSet::from_iter(all.filter(|name| project.contains(name))).into_iter();
-        let (names, next_page_token) = fields::page(
-            &self.session,
-            &map,
-            Permission::SubscriptionsGet,
-            names,
-            (request.page_size, &request.page_token),
-        )?;
-        let subscriptions =
-            names.into_iter().map(|name| settings::shown(&map, &project, name)).collect::<Result<_>>()?;
+        let (names, next_page_token) =
+            fields::page(&self.session, Permission::SubscriptionsGet, names, (request.page_size, &request.page_token))?;
+        let subscriptions = names
+            .into_iter()
+            .map(|name| settings::shown(&self.session, &map, &project, name))
+            .collect::<Result<_>>()?;
         Ok(g::ListSubscriptionsResponse { subscriptions, next_page_token })
     }
 
@@ -186,13 +193,8 @@ impl PubSub {
         let (topic, map) =
             (fields::name(Kind::Topic, "topic", &request.topic)?, self.session.newest_metadata(deadline).await?);
         let names = map.subscriptions_of(topics::find(&map, &topic.local)?.id).iter().map(|info| info.name.as_str());
-        let (names, next_page_token) = fields::page(
-            &self.session,
-            &map,
-            Permission::SubscriptionsGet,
-            names,
-            (request.page_size, &request.page_token),
-        )?;
+        let (names, next_page_token) =
+            fields::page(&self.session, Permission::SubscriptionsGet, names, (request.page_size, &request.page_token))?;
         let subscriptions = names.into_iter().map(|name| topic.project.full(Kind::Subscription, name)).collect();
         Ok(g::ListTopicSubscriptionsResponse { subscriptions, next_page_token })
     }

@@ -14,7 +14,7 @@ use super::publishing::PUBLISH_BYTES_MAX;
 use super::{PubSub, Result, validation};
 use crate::google as g;
 use crate::names::Project;
-use crate::stored::TopicSettings;
+use crate::stored::{SchemaBinding, TopicSettings};
 
 /// The label that chooses the number of partitions of a new topic.
 const PARTITIONS_LABEL: &str = "quorate-partitions";
@@ -82,7 +82,9 @@ impl PubSub {
         }
         if is_schema_named {
             let schema = schema.filter(|schema| *schema != g::SchemaSettings::default());
-            settings.schema = schema.map(|schema| validation::bind(&map, &schema)).transpose()?;
+            let SchemaBinding { enforced, registry_header, .. } = settings.schema.unwrap_or_default();
+            let binding = schema.map(|schema| validation::bind(&map, &schema)).transpose()?;
+            settings.schema = binding.map(|binding| SchemaBinding { enforced, registry_header, ..binding });
         }
         let change = TopicChange { labels, ..retaining(find(&map, &name.local)?, raised_ms) };
         let command = settings.write(&map, &name.local, Some(ResourceChange::UpdateTopic(change)));
@@ -107,7 +109,7 @@ impl PubSub {
         let live = map.topics.values().filter(|topic| !map.catalog.is_retired(topic.id));
         let names = live.map(|topic| topic.name.as_str()).filter(|name| project.contains(name));
         let (names, next_page_token) =
-            fields::page(&self.session, &map, Permission::TopicsGet, names, (request.page_size, &request.page_token))?;
+            fields::page(&self.session, Permission::TopicsGet, names, (request.page_size, &request.page_token))?;
         let topics = names.into_iter().map(|name| shown(&map, &project, name)).collect::<Result<_>>()?;
         Ok(g::ListTopicsResponse { topics, next_page_token })
     }

@@ -3,6 +3,7 @@
 
 use std::future::Future;
 use std::io;
+use std::sync::Arc;
 
 use futures::channel::mpsc::{UnboundedSender, unbounded};
 use futures::stream::{self, Stream, StreamExt};
@@ -10,6 +11,7 @@ use quorate_broker::connections::{Acceptor, Guarded};
 use quorate_broker::node::ListenerContext;
 use quorate_consensus::Listener;
 use quorate_kafka::{FrontEnd, Listener as Origin};
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -28,13 +30,19 @@ pub(super) fn accept(
         let listeners = [(Origin::Client, client)].into_iter().chain(dedicated.map(|it| (Origin::Kafka, it)));
         let listeners = listeners.map(|(origin, listener)| listener.incoming.map(move |it| (origin, it)).boxed());
         let (mut accepted, tasks) = (stream::select_all(listeners), TaskTracker::new());
+        let silent = Arc::new(acceptor.silent_permits());
         while let Some(Some((origin, connection))) = draining.run_until_cancelled(accepted.next()).await {
             let Some(connection) = connection.ok().and_then(|connection| acceptor.admit(connection)) else { continue };
             let connection = connection.counted_in(&metrics.open_connections);
             match &kafka {
-                Some(kafka) => {
-                    drop(tasks.spawn(route(connection, origin, kafka.clone(), http.clone(), draining.clone())))
-                }
+                Some(kafka) => drop(tasks.spawn(route(
+                    connection,
+                    origin,
+                    kafka.clone(),
+                    http.clone(),
+                    Arc::clone(&silent),
+                    draining.clone(),
+                ))),
                 None => drop(http.unbounded_send(Ok(connection))),
             }
         }
@@ -50,15 +58,14 @@ async fn route(
     origin: Origin,
     kafka: FrontEnd,
     http: UnboundedSender<io::Result<Guarded>>,
+    silent: Arc<Semaphore>,
     draining: CancellationToken,
 ) {
-    if origin == Origin::Client {
-        let Some(Ok(first)) = draining.run_until_cancelled(connection.peek()).await else { return };
-        if !quorate_kafka::begins_frame(first) {
-            // The connection closes if the HTTP server has ended.
-            let _ = http.unbounded_send(Ok(connection));
-            return;
-        }
+    let Some(Ok(first)) = draining.run_until_cancelled(connection.peek(&silent)).await else { return };
+    if origin == Origin::Client && !quorate_kafka::begins_frame(first) {
+        // The connection closes if the HTTP server has ended.
+        let _ = http.unbounded_send(Ok(connection));
+        return;
     }
     kafka.serve(connection.unguarded(), origin).await;
 }

@@ -45,6 +45,10 @@ async fn messages_are_published_and_consumed_in_the_json_of_google() {
     let received = &pulled["receivedMessages"][0];
     assert_eq!(received["message"]["data"], "/wA=");
     assert_eq!(received["message"]["messageId"], published["messageIds"][0]);
+    ok("PUT", "subscriptions/other", json!({"topic": topic})).await;
+    let foreign =
+        call(&address, "POST", "subscriptions/other:acknowledge", json!({"ackIds": [received["ackId"]]})).await;
+    assert!(foreign.status == 400 && foreign.body.contains("of this subscription"), "{}", foreign.body);
     assert_eq!(
         ok("POST", "subscriptions/billing:acknowledge", json!({"ackIds": [received["ackId"]]})).await,
         json!({})

@@ -3,6 +3,7 @@
 mod failover;
 mod members;
 mod offsets;
+mod old_clients;
 
 use bytes::Bytes;
 use quorate_kafka::wire::messages::join_group_request::JoinGroupRequestProtocol;
@@ -77,6 +78,7 @@ impl Member {
             name: name.to_owned(),
             partitions: vec![OffsetCommitRequestPartition {
                 partition_index,
+                commit_timestamp: -1,
                 committed_offset,
                 committed_leader_epoch: -1,
                 committed_metadata: Some(format!("at {committed_offset}")),

@@ -2,6 +2,7 @@
 
 mod failover;
 mod fetch;
+mod limits;
 mod offsets;
 mod produce;
 

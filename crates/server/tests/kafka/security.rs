@@ -86,10 +86,10 @@ async fn a_closed_cluster_serves_only_callers_with_a_valid_key() {
         assert!(refused.error_message.is_some_and(|it| it.starts_with("UNAUTHENTICATED: ") && !it.contains("qk_")));
         assert_closed(client.stream(), "after a failed authentication").await;
     }
-    let scram = SaslHandshakeRequest { mechanism: "SCRAM-SHA-256".to_owned() };
-    let refused = connect(&address).await.call(1, &scram).await.unwrap();
+    let kerberos = SaslHandshakeRequest { mechanism: "GSSAPI".to_owned() };
+    let refused = connect(&address).await.call(1, &kerberos).await.unwrap();
     assert_eq!(refused.error_code, ErrorCode::UNSUPPORTED_SASL_MECHANISM);
-    assert_eq!(refused.mechanisms, ["PLAIN", "OAUTHBEARER"]);
+    assert_eq!(refused.mechanisms, ["PLAIN", "OAUTHBEARER", "SCRAM-SHA-256", "SCRAM-SHA-512"]);
     let early = SaslAuthenticateRequest { auth_bytes: Bytes::from(plain(&admin)) };
     assert_eq!(connect(&address).await.call(2, &early).await.unwrap().error_code, ErrorCode::ILLEGAL_SASL_STATE);
 

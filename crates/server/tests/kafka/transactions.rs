@@ -2,6 +2,7 @@
 
 mod compaction;
 mod failover;
+mod limits;
 mod protocol;
 mod readers;
 

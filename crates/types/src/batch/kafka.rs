@@ -23,7 +23,7 @@ pub use fetched::{commit_marker, put_fetched, put_fetched_parts};
 pub use header::{KafkaHeader, KafkaProducer};
 pub use refused::Refused;
 pub(super) use stored::{Unpacked, check_header};
-pub use view::drop_outdated_forms;
+pub use view::{drop_outdated_forms, omit_headers, partition_for_record};
 
 pub(super) use self::view::compaction_key;
 pub use self::view::{TOMBSTONE_ATTRIBUTE, is_tombstone};

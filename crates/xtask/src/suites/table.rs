@@ -125,6 +125,7 @@ pub(crate) const BASIC: &[Suite] = &[
             all(Lib("quorate-gateway")),
             all(Lib("quorate-kafka")),
             all(Lib("quorate-pubsub")),
+            all(Lib("quorate-schema")),
             all(Lib("quorate-server")),
         ],
     },

@@ -5,12 +5,13 @@ use toml::{Table, Value};
 
 /// A crate and the crates of this workspace that it may depend on. What is not listed is forbidden;
 /// a new crate needs a row.
-const ARROWS: [(&str, &[&str]); 23] = [
+const ARROWS: [(&str, &[&str]); 24] = [
     ("quorate-types", &[]),
     ("quorate-model", &["quorate-types"]),
     ("quorate-proto", &[]),
     ("quorate-encryption", &[]),
     ("quorate-objects", &[]),
+    ("quorate-schema", &["quorate-proto"]),
     ("quorate-storage", &["quorate-encryption", "quorate-model"]),
     ("quorate-consensus", &["quorate-storage", "quorate-model", "quorate-proto"]),
     ("quorate-client", &["quorate-proto", "quorate-types"]),
@@ -18,7 +19,14 @@ const ARROWS: [(&str, &[&str]); 23] = [
     ("quorate-gateway", &["quorate-proto", "quorate-model"]),
     (
         "quorate-broker",
-        &["quorate-consensus", "quorate-encryption", "quorate-storage", "quorate-model", "quorate-proto"],
+        &[
+            "quorate-consensus",
+            "quorate-encryption",
+            "quorate-schema",
+            "quorate-storage",
+            "quorate-model",
+            "quorate-proto",
+        ],
     ),
     // No front end depends on another, or on anything below the broker that holds state.
     ("quorate-api", &["quorate-broker", "quorate-model", "quorate-proto"]),

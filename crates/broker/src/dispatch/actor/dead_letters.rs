@@ -4,13 +4,15 @@ use std::sync::{Arc, LazyLock};
 
 use futures::FutureExt;
 use quorate_consensus::{RaftGroup, Repeats};
+use quorate_model::batch::kafka::{omit_headers, partition_for_record};
+use quorate_model::level::KAFKA_LIMITS_LEVEL;
 use quorate_model::limits::ATTRIBUTES_MAX;
 use quorate_model::partition::subscription::{DeadLetter, DeadLetterOutbox};
 use quorate_model::provenance::is_provenance;
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{
-    AppendRejected, Codec, DeliveryOptions, PartitionCommand, PartitionId, ProducerStamp, Record, RecordBatchBuilder,
-    SubscriptionInfo, TopicState, TopicUse,
+    AppendRejected, ClusterMap, Codec, DeliveryOptions, PartitionCommand, PartitionId, ProducerStamp, Record,
+    RecordBatchBuilder, SubscriptionInfo, TopicState, TopicUse,
 };
 use tokio::time::Instant;
 use tracing::warn;
@@ -59,7 +61,7 @@ impl DispatchLoop {
         } else {
             let record = self.records.record(letter.offset).await.map_err(End::Read)?;
             registers = self.cluster.blobs.needs_registration(topic.id, &record);
-            Some(append(topic, &self.partition, info, (number, &letter), record)?)
+            Some(append(&map, topic, &self.partition, info, (number, &letter), record)?)
         };
         let (group, cluster) = (self.group.clone(), Arc::clone(&self.cluster));
         let done = self.dead_letter_command(number, is_lost);
@@ -115,8 +117,10 @@ impl Letter {
     }
 }
 
-/// Builds the append for a dead letter. All dead letters of one subscription and source partition go to one partition.
+/// Builds the append for a dead letter. Unless the topic places it, it goes to one partition with all dead letters of
+/// its subscription and source partition.
 fn append(
+    map: &ClusterMap,
     topic: &TopicState,
     source: &Partition,
     subscription: &SubscriptionInfo,
@@ -125,8 +129,15 @@ fn append(
 ) -> Result<(Partition, Append), End> {
     let broken = |error: &dyn std::fmt::Display| End::Letter(error.to_string());
     let producer = DeadLetterOutbox::producer(subscription.id, source.id);
-    let index = producer.get() % u64::from(topic.partition_count().max(1));
-    let index = u32::try_from(index).map_err(|error| broken(&error))?;
+    let count = topic.partition_count().max(1);
+    // All leaders must agree on the partition, which recognises a repeated dead letter.
+    let index = if topic.id.has_fixed_placement() && map.writable_level() >= KAFKA_LIMITS_LEVEL {
+        partition_for_record(topic.id, &record, count).unwrap_or(source.id.index % count)
+    } else if map.keeps_source_partition(topic.id) {
+        source.id.index % count
+    } else {
+        u32::try_from(producer.get() % u64::from(count)).map_err(|error| broken(&error))?
+    };
     let partition = Partition::of(topic, index).map_err(|error| End::Letter(error.message().to_owned()))?;
     let stamp = ProducerStamp { id: producer, epoch: number, base_sequence: 0 };
     let id = PartitionId::new(topic.id, index);
@@ -161,6 +172,8 @@ fn with_provenance(
         ("first_delivered_ms", first_delivered_ms.to_string()),
         ("last_returned_ms", returned_ms.to_string()),
     ];
+    // A redrive needs the first four.
+    omit_headers(&mut record.attributes, ATTRIBUTES_MAX - 4);
     let room = ATTRIBUTES_MAX - record.attributes.len();
     record.attributes.extend(provenance.into_iter().take(room).map(|(name, value)| (format!("{PREFIX}{name}"), value)));
     record.attributes.sort();

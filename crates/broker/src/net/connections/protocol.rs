@@ -1,18 +1,22 @@
 //! Lets several protocols share a listener and its limits.
 
-use std::future::poll_fn;
 use std::io;
-use std::pin::Pin;
-use std::task::{Poll, ready};
+use std::pin::pin;
+use std::time::Duration;
 
 use quorate_consensus::{Accepted, BoxIo};
-use tokio::io::{AsyncRead, ReadBuf};
-use tokio::time::Instant;
+use tokio::io::AsyncReadExt;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::debug;
 
 use super::slots::{Place, Slots};
 use super::{Connection, ConnectionLimits, Guarded};
+use crate::limits::PREFACE_TIME;
+
+/// How long a connection may wait for its first byte. Kafka closes an idle connection after this time.
+const SILENT_TIME: Duration = Duration::from_secs(600);
 
 /// Admits the connections of one or more listeners, within common limits.
 pub struct Acceptor {
@@ -43,6 +47,12 @@ impl Acceptor {
         Self { slots: Slots::new(limits), limits, cut, refused: Box::new(refused) }
     }
 
+    /// The permits for [`Guarded::peek`]: silent connections may take a quarter of the slots.
+    #[must_use]
+    pub fn silent_permits(&self) -> Semaphore {
+        Semaphore::new(self.limits.total / 4)
+    }
+
     /// Gives a connection its slot, or closes it.
     #[must_use]
     pub fn admit(&self, accepted: Accepted) -> Option<Guarded> {
@@ -61,17 +71,27 @@ impl Guarded {
     /// Waits for the client's first byte, after the TLS handshake if there is one. The first read returns it again.
     ///
     /// # Errors
-    /// If the connection ends, or stays silent for as long as a preface may take.
-    pub async fn peek(&mut self) -> io::Result<u8> {
-        poll_fn(|cx| -> Poll<io::Result<u8>> {
-            self.check(cx)?;
-            let mut first = [0];
-            let mut buffer = ReadBuf::new(&mut first);
-            ready!(Pin::new(&mut self.io).poll_read(cx, &mut buffer))?;
-            self.peeked = buffer.filled().first().copied();
-            Poll::Ready(self.peeked.ok_or_else(|| io::ErrorKind::UnexpectedEof.into()))
-        })
-        .await
+    /// If the connection ends, or stays silent too long. Kafka's clients may connect minutes before they send.
+    /// A connection that is silent for longer than a preface may take needs one of the permits in `silent`.
+    pub async fn peek(&mut self, silent: &Semaphore) -> io::Result<u8> {
+        let first = {
+            let mut reading = pin!(async {
+                tokio::select! {
+                    biased;
+                    () = &mut self.cut => Err(io::ErrorKind::ConnectionAborted.into()),
+                    first = self.io.read_u8() => first,
+                }
+            });
+            if let Ok(first) = timeout(PREFACE_TIME, &mut reading).await {
+                first?
+            } else {
+                let _permit = silent.try_acquire().map_err(|_| io::ErrorKind::TimedOut)?;
+                let first = timeout(SILENT_TIME, reading).await??;
+                self.opened_at = Instant::now();
+                first
+            }
+        };
+        Ok(*self.peeked.insert(first))
     }
 
     /// Removes the timers and limits of HTTP.

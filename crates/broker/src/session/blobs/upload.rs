@@ -94,8 +94,9 @@ async fn begin(
     record.validate(topic.max_message_bytes)?;
     session.delay_limit(topic.id, record.options.deliver_at_ms).await.check(record.options.deliver_at_ms)?;
     crate::partition::check_compactable(&map, topic.id, &record)?;
+    cluster.schemas.check_record(&map, &name, &record).await?;
     if let Some(index) = first.partition {
-        cluster.partition(topic.id, index).await?.check_key(&record.ordering_key)?;
+        cluster.partition(topic.id, index).await?.check_key(&record)?;
     }
 
     let transfer = cluster.blobs.begin_transfer(session.fairness_key().producer_scope())?;

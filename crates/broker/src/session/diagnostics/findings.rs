@@ -39,7 +39,7 @@ impl Session {
         let map = self.cluster.known_map(deadline).await?;
         let (topics, subscriptions) = self.examined(&map, &request.subscription)?;
         let is_whole = request.subscription.is_empty();
-        let with_metrics = is_whole && self.may(&map, Permission::ClusterGet, "");
+        let with_metrics = is_whole && self.may(Permission::ClusterGet, "");
         // Operators don't wait behind other callers. They can collect the same status with `GetStatus`.
         let _permit = if is_whole && !with_metrics {
             let waited = deadline.limit(self.broker.diagnoses.acquire()).await;
@@ -74,10 +74,13 @@ impl Session {
             let behind = Duration::from_millis(self.now_ms().saturating_sub(import.synced_ms));
             facts.copies.insert(topic.name.to_string(), (import.synced_ms > 0).then_some(behind));
         }
+        facts.ineffective_settings =
+            topics.iter().map(|it| (it.name.to_string(), map.kafka_settings(it.id).ineffective(it))).collect();
+        facts.deleted_schemas = crate::schemas::with_deleted_schema(&map, topics.iter().map(|it| it.name.as_str()));
         let two_replicas = topics.iter().filter(|it| it.replication_factor == 2 && !it.name.is_of_system());
         facts.two_replicas = two_replicas.map(|it| it.name.to_string()).collect();
         facts.subscriptions = subscriptions.iter().map(|it| subscription_facts(&map, it, &reports)).collect();
-        facts.groups = self.group_facts(&map, &reports);
+        facts.groups = self.group_facts(&reports);
         facts.dead_letters = dead_letters(&map, &topics, &reports);
         facts.stuck_sagas = topics.iter().map(|it| (it.name.to_string(), reports.stuck_sagas(it.id))).collect();
         let nodes = reports.answers.by_node.iter().filter(|_| with_metrics);
@@ -97,7 +100,7 @@ impl Session {
     /// The topics and subscriptions that the caller may see, or only the named subscription.
     fn examined<'a>(&self, map: &'a ClusterMap, subscription: &str) -> Result<Examined<'a>, ApiError> {
         if subscription.is_empty() {
-            let topics = map.topics.values().filter(|it| self.may(map, Permission::TopicsGet, it.name.as_str()));
+            let topics = map.topics.values().filter(|it| self.may(Permission::TopicsGet, it.name.as_str()));
             let subscriptions = map.subscriptions.values().filter(|it| self.caller.sees_subscription(map, it));
             return Ok((topics.collect(), subscriptions.collect()));
         }
@@ -130,9 +133,9 @@ impl Session {
     }
 
     /// The groups that are behind, as far as the caller may see them.
-    fn group_facts(&self, map: &ClusterMap, reports: &Reports) -> Vec<GroupFacts> {
+    fn group_facts(&self, reports: &Reports) -> Vec<GroupFacts> {
         let groups = reports.answers.by_node.values().flat_map(|answer| &answer.groups);
-        let visible = groups.filter(|group| self.may(map, Permission::SubscriptionsGet, &group.name));
+        let visible = groups.filter(|group| self.may(Permission::SubscriptionsGet, &group.name));
         let facts = visible.filter_map(|group| {
             let sum = self.as_seen(group.clone()).partitions.pop()?;
             Some(GroupFacts {

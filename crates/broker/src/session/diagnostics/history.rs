@@ -52,11 +52,11 @@ impl Session {
     /// The topics and subscriptions of a scope that the caller may see.
     fn selection(&self, map: &ClusterMap, scope: Option<&Scope>) -> Result<FetchHistoryRequest, ApiError> {
         let (topics, subscriptions) = match scope {
-            None if self.may(map, Permission::ClusterGet, "") => {
+            None if self.may(Permission::ClusterGet, "") => {
                 return Ok(FetchHistoryRequest { everything: true, ..Default::default() });
             }
             None => {
-                let may_see = |name: &TopicName| self.may(map, Permission::TopicsGet, name.as_str());
+                let may_see = |name: &TopicName| self.may(Permission::TopicsGet, name.as_str());
                 let topics = map.topics.values().filter(|it| !it.name.is_of_system() && may_see(&it.name));
                 (topics.collect(), map.subscriptions.values().collect())
             }

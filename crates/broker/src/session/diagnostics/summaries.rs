@@ -36,7 +36,7 @@ impl Session {
         let asked = Paging::<TopicName>::of(request.page_size, &request.page_token)?;
         let map = self.cluster.known_map(deadline).await?;
         let rest = map.topics.range::<TopicName, _>((asked.from(), Bound::Unbounded)).map(|(_, topic)| topic);
-        let rest = rest.filter(|topic| self.may(&map, Permission::TopicsGet, topic.name.as_str()));
+        let rest = rest.filter(|topic| self.may(Permission::TopicsGet, topic.name.as_str()));
         let (page, next_page_token) = asked.cut(rest, |topic| topic.name.clone());
         let topic_ids = page.iter().map(|topic| topic.id.get()).collect();
         let reports = self.reports(&map, FetchSummariesRequest { topic_ids, ..Default::default() }, deadline).await;

@@ -1,6 +1,8 @@
 //! Checks the batches of Kafka producers.
 
 use quorate_model::batch::kafka::{self, Accepted, ProduceRules};
+use quorate_model::limits::MESSAGE_BYTES_CAP;
+use quorate_model::meta::kafka_settings::KafkaSettings;
 use quorate_model::{Reason, RecordBatch};
 
 use crate::error::ApiError;
@@ -15,15 +17,21 @@ impl Session {
         &self,
         records: &[u8],
         partition: &Partition,
-        requires_keys: bool,
+        settings: &KafkaSettings,
         append_time_ms: Option<u64>,
     ) -> Result<RecordBatch, ApiError> {
         partition.check_writable()?;
         let publisher = self.publisher();
-        let message_bytes_max = partition.max_message_bytes;
+        let (limit, requires_keys) = (partition.max_message_bytes, settings.is_compacted());
+        let message_bytes_max = if settings.has_kafka_limits() { MESSAGE_BYTES_CAP } else { limit };
+        if settings.has_kafka_limits() && records.len() as u64 > limit {
+            let text =
+                format!("{}: the batch has {} bytes, max.message.bytes is {limit}", partition.label(), records.len());
+            return Err(ApiError::new(Reason::MessageTooLarge, text));
+        }
         let rules = ProduceRules { message_bytes_max, requires_keys, append_time_ms, publisher: publisher.as_deref() };
         // The decompressed size is known only afterwards, so other tasks run then. A refused batch may have been large.
-        let Accepted { batch, names_blob } = match kafka::accept(records, partition.id, &rules) {
+        let Accepted { batch, names_blob, timestamps_ms } = match kafka::accept(records, partition.id, &rules) {
             Ok(accepted) => accepted,
             Err(refused) => {
                 pace_costly().await;
@@ -31,14 +39,23 @@ impl Session {
             }
         };
         pace_decompression(batch.header()).await;
+        if let Some((allowed, (least, most))) =
+            settings.allowed_timestamps(self.now_ms().cast_signed()).zip(timestamps_ms)
+            && let Some(ms) = [least, most].into_iter().find(|ms| !allowed.contains(ms))
+        {
+            let expected =
+                format!("{} to {}, by the topic's message.timestamp settings", allowed.start(), allowed.end());
+            return Err(ApiError::invalid(Reason::InvalidArgument, "timestamp", &ms, &expected));
+        }
         let (cluster, topic) = (&self.cluster, partition.id.topic);
         if topic.is_keyed() {
             if batch.kafka_header().is_some_and(|header| header.is_transactional) {
                 let text = format!("topic {} is keyed, and takes no batches of Kafka transactions", partition.topic);
                 return Err(ApiError::new(Reason::InvalidArgument, text));
             }
-            batch.records()?.iter().try_for_each(|record| partition.check_key(&record.ordering_key))?;
+            batch.records()?.iter().try_for_each(|record| partition.check_key(record))?;
         }
+        cluster.schemas.check_batch(&cluster.map.current(), partition.topic.as_str(), &batch).await?;
         if names_blob && batch.records()?.iter().any(|record| cluster.blobs.needs_registration(topic, record)) {
             cluster.blobs.register(cluster.map.current(), topic).await?;
         }

@@ -65,9 +65,7 @@ impl Session {
             led.check_share(&self.caller, |_| id.len() + beat.member_id.len() + names)?;
         }
         let map = self.map_for(&group, beat).await?;
-        if let Some(name) =
-            beat.names.iter().flatten().find(|name| beat.epoch >= JOIN_EPOCH && !self.sees_name(&map, name))
-        {
+        if let Some(name) = beat.names.iter().flatten().find(|name| beat.epoch >= JOIN_EPOCH && !self.sees_name(name)) {
             return Err(HeartbeatError::TopicDenied(name.clone()));
         }
         let stored = group.member(&beat.member_id).filter(|_| beat.epoch > JOIN_EPOCH).map(|it| &it.subscription.regex);
@@ -98,7 +96,7 @@ impl Session {
         let regex = compile(regex).map_err(HeartbeatError::InvalidRegex)?;
         for topic in map.topics.values().filter(|it| !it.name.is_of_system() && !map.catalog.is_retired(it.id)) {
             let name = topic.name.as_str();
-            if regex.is_match(name.as_bytes()) && self.may(map, Permission::TopicsRead, name) {
+            if regex.is_match(name.as_bytes()) && self.may(Permission::TopicsRead, name) {
                 matched.insert(name.to_owned());
             }
             tokio::task::consume_budget().await;

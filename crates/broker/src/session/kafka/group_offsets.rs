@@ -162,7 +162,7 @@ impl Session {
             let name = |partition: &PartitionId| {
                 let name = map.topic_by_id(partition.topic)?.name.as_str();
                 let index = i32::try_from(partition.index).ok()?;
-                self.may(map, Permission::TopicsGet, name).then_some((name, index, Ok(*partition)))
+                self.may(Permission::TopicsGet, name).then_some((name, index, Ok(*partition)))
             };
             named = stored.keys().filter_map(name).collect();
         }

@@ -191,8 +191,7 @@ impl Session {
             .await?;
             led.classic.each(|id, group| add(id, true, group.protocol_type(), group.state_name()));
         }
-        let map = self.cluster.map.current();
-        Ok(groups.into_values().filter(|group| self.may(&map, Permission::SubscriptionsGet, &group.id)).collect())
+        Ok(groups.into_values().filter(|group| self.may(Permission::SubscriptionsGet, &group.id)).collect())
     }
 
     /// Deletes a group that this node coordinates, with its offsets.

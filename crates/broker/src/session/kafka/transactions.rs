@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use quorate_model::PartitionId;
 use quorate_model::access::Permission;
-use quorate_model::coordinator::transactions::{ID_BYTES_MAX, Outcome, Refusal, TIMEOUT_MS_MAX, TransactionCommand};
+use quorate_model::coordinator::transactions::{ID_BYTES_MAX, Outcome, Refusal, TransactionCommand};
 use quorate_model::coordinator::{Committer, CoordinatorCommand, OffsetCommit};
 use quorate_model::partition::kafka_transactions::{InTransaction, Producer};
 
@@ -47,8 +47,8 @@ pub enum TransactionError {
     #[error("the transactional id has {0} bytes; expected 1 to {ID_BYTES_MAX}")]
     InvalidId(usize),
     /// The timeout is out of range.
-    #[error("the transaction timeout is {0} ms; expected 1 to {TIMEOUT_MS_MAX}")]
-    InvalidTimeout(i32),
+    #[error("the transaction timeout is {0} ms; expected 1 to {1}, which is kafka.transaction_max_timeout_ms")]
+    InvalidTimeout(i32, u32),
 }
 
 /// Offsets that a producer commits in its transaction.
@@ -76,10 +76,17 @@ impl Session {
         expected: Option<Producer>,
     ) -> Result<Producer, TransactionError> {
         let led = self.transaction_coordinator(id, Permission::TopicsPublish, false).await?;
-        let valid = u32::try_from(timeout_ms).ok().filter(|ms| (1..=TIMEOUT_MS_MAX).contains(ms));
-        let timeout_ms = valid.ok_or(TransactionError::InvalidTimeout(timeout_ms))?;
+        let limit_ms = self.cluster.kafka_limits.transaction_timeout_ms;
+        let valid = u32::try_from(timeout_ms).ok().filter(|ms| (1..=limit_ms).contains(ms));
+        let timeout_ms = valid.ok_or(TransactionError::InvalidTimeout(timeout_ms, limit_ms))?;
         led.check_id_share(&self.caller, id)?;
-        let init = TransactionCommand::Init { id: id.to_owned(), timeout_ms, expected, fresh: fresh_producer_id() };
+        let fresh = fresh_producer_id();
+        let init = match led.configured_ids_max() {
+            Some(ids_max) => {
+                TransactionCommand::InitWithLimit { id: id.to_owned(), timeout_ms, expected, fresh, ids_max }
+            }
+            None => TransactionCommand::Init { id: id.to_owned(), timeout_ms, expected, fresh },
+        };
         producer_of(&self.after_ending(&led, id, init).await?)
     }
 

@@ -72,9 +72,9 @@ pub(crate) async fn trace(
         }
     };
     let mut traced = session.cluster.ask_leader(partition, routing, deadline, Executed::No, ask).await.map_err(gone)?;
-    traced.subscriptions.retain(|it| session.may(&map, Permission::SubscriptionsGet, &it.subscription));
+    traced.subscriptions.retain(|it| session.may(Permission::SubscriptionsGet, &it.subscription));
     for subscription in &mut traced.subscriptions {
-        subscription.copies.retain(|copy| session.may(&map, Permission::TopicsRead, &copy.topic));
+        subscription.copies.retain(|copy| session.may(Permission::TopicsRead, &copy.topic));
     }
     Ok(traced)
 }

@@ -71,12 +71,14 @@ impl Search {
             match fetched {
                 None => return Ok(None),
                 Some(Fetched::End(end)) => return Ok(Some(end_of(partition, end))),
-                Some(Fetched::Deleted(range, compacted)) => {
+                Some(Fetched::Deleted(range, compacted, aborted)) => {
                     // A reader that keeps an end of its own must extend it, once for each compaction.
                     if compacted > self.compacted {
                         let before = LookedThrough { partition, next_offset: range.start.get() };
-                        self.found
-                            .extend([response(Content::LookedThrough(before)), deleted(partition, &range, compacted)]);
+                        self.found.extend([
+                            response(Content::LookedThrough(before)),
+                            deleted(partition, &range, compacted, aborted),
+                        ]);
                         self.compacted = compacted;
                     }
                     self.unreported = Some(range.end);

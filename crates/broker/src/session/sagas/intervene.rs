@@ -56,6 +56,9 @@ impl Session {
         let topic = topic_of(bus)?;
         check_reason(&asked.reason)?;
         self.check_sagas_level().await?;
+        let action = if asked.skipped { "sagas.skip" } else { "sagas.retry" };
+        let step = self.current_saga(&topic, id, deadline).await?.state.next();
+        self.audit(action, &topic, format!("saga {id:?}, step {step}: {}", asked.reason), deadline).await?;
         let until = deadline.within(ATTEMPT_WAIT.min(deadline.remaining() / 2));
         loop {
             let stored = self.current_saga(&topic, id, deadline).await?;

@@ -145,7 +145,7 @@ impl Watch {
         let (mut changes, mut memory) = (Vec::new(), None);
         let ended = || ApiError::no_leader(&self.partition.label());
         let next = match self.fetch.content.try_next().await?.ok_or_else(ended)? {
-            Fetched::Deleted(range, _) => range.end,
+            Fetched::Deleted(range, ..) => range.end,
             Fetched::End(_) => {
                 let deadline = Deadline::after(REQUEST_TIME_MAX);
                 self.fetch = open(&self.cluster, &self.partition, self.position, false, deadline).await?;

@@ -147,6 +147,9 @@ impl Session {
         map: &ClusterMap,
     ) -> Option<v1::Subscription> {
         let mut subscription = convert::subscription::subscription(info, map)?;
+        if let Some((shown, push)) = subscription.push.as_mut().zip(map.controls(info.id).push.as_ref()) {
+            shown.url = self.push_url(info.name.as_str(), push);
+        }
         if let Some(push) = &map.controls(info.id).push
             && let Err(refusal) = self.broker.push_policy.check_url(&push.url)
         {

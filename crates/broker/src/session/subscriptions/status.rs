@@ -26,7 +26,7 @@ impl Session {
             .buffered(PEER_CALLS_AT_ONCE);
         let mut status: Vec<_> = status.collect().await;
         // An error text may quote its message.
-        if !self.may(&self.cluster.map.current(), Permission::SubscriptionsConsume, subscription.name.as_str()) {
+        if !self.may(Permission::SubscriptionsConsume, subscription.name.as_str()) {
             status.iter_mut().for_each(|status| status.last_error.clear());
         }
         Ok(status)

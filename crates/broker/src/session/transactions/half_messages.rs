@@ -52,6 +52,10 @@ impl Session {
             let expected = "a topic that gets none of the messages: its readers would see one before the decision";
             return Err(ApiError::invalid(Reason::InvalidArgument, CHECK_TOPIC, &check_topic, expected));
         }
+        if crate::schemas::enforced_binding(&self.cluster.map.current(), &check_topic)?.is_some() {
+            let expected = "a topic that enforces no schema: it gets copies of other topics' messages";
+            return Err(ApiError::invalid(Reason::InvalidArgument, CHECK_TOPIC, &check_topic, expected));
+        }
         Ok(HalfMessage { check: Some(CheckBack { topic, after_ms }), ..held })
     }
 

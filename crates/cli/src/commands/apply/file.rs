@@ -1,14 +1,13 @@
 //! Reads a file of resources, and checks what can be checked without a cluster.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::{self, Read};
 use std::path::Path;
 
 use quorate_model::{SubscriptionName, TopicName};
 use serde::Deserialize;
 
 use super::routes::DeclaredRoute;
+use super::schemas::DeclaredSchema;
 use super::subscriptions::DeclaredSubscription;
 use super::topics::DeclaredTopic;
 use crate::failure::Failure;
@@ -20,6 +19,8 @@ const FILE_BYTES_MAX: u64 = 16 << 20;
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Resources {
+    #[serde(default, rename = "schema")]
+    pub(super) schemas: Vec<DeclaredSchema>,
     #[serde(default, rename = "topic")]
     pub(super) topics: Vec<DeclaredTopic>,
     #[serde(default, rename = "subscription")]
@@ -33,8 +34,12 @@ impl Resources {
     pub(crate) fn read(path: &Path) -> Result<Self, Failure> {
         let source = if path == Path::new("-") { "standard input".into() } else { path.to_string_lossy() };
         let failed = |why: String| Failure::new(format!("{source}: {why}"));
-        let bytes = read_bytes(path).map_err(|error| failed(error.to_string()))?;
-        Self::parse(&bytes).map_err(|why| failed(why).advise("nothing was changed; see `quorate apply --help`"))
+        let bytes = crate::text_file::read_bytes(path, FILE_BYTES_MAX).map_err(|error| failed(error.to_string()))?;
+        let resources = Self::parse(&bytes).and_then(|mut resources| {
+            let directory = path.parent().unwrap_or(path);
+            resources.schemas.iter_mut().try_for_each(|schema| schema.read(directory)).map(|()| resources)
+        });
+        resources.map_err(|why| failed(why).advise("nothing was changed; see `quorate apply --help`"))
     }
 
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
@@ -50,7 +55,7 @@ impl Resources {
             let line = line_at(error.span().map_or(0, |span| span.start));
             let quoted: String = text.lines().nth(line - 1).unwrap_or_default().trim().chars().take(100).collect();
             let hint = match quoted.as_str() {
-                "[topic]" | "[subscription]" | "[route]" => format!("; write [{quoted}]"),
+                "[schema]" | "[topic]" | "[subscription]" | "[route]" => format!("; write [{quoted}]"),
                 _ if quoted.contains(['“', '”', '‘', '’']) => "; write straight quotes".to_owned(),
                 _ => String::new(),
             };
@@ -74,6 +79,10 @@ impl Resources {
             }
         }
         seen.clear();
+        if let Some(schema) = self.schemas.iter().find(|schema| !seen.insert(&schema.name)) {
+            return Err(format!("schema {} is declared twice", schema.name));
+        }
+        seen.clear();
         for name in self.subscription_names() {
             SubscriptionName::parse(name).map_err(|error| error.to_string())?;
             if !seen.insert(name) {
@@ -82,15 +91,6 @@ impl Resources {
         }
         Ok(())
     }
-}
-
-/// Reads at most one byte more than the limit.
-fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
-    let source: Box<dyn Read + Send> =
-        if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
-    let mut bytes = Vec::new();
-    crate::text::decode(source)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
-    Ok(bytes)
 }
 
 #[cfg(test)]

@@ -4,14 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
 use quorate_client::{
-    Client, ClientError, DeliveryControls, Reason, Route, RouteDetails, SkipUnhealthy, Start, Subscription,
-    SubscriptionSpec, SubscriptionUpdate, TopicDetails, TopicOptions, TopicSpec, TopicUpdate,
+    Client, ClientError, DeliveryControls, Reason, Route, RouteDetails, Schema, SkipUnhealthy, Start, Subscription,
+    SubscriptionSpec, SubscriptionUpdate, TopicDetails, TopicOptions, TopicSchema, TopicSpec, TopicUpdate,
 };
 use quorate_model::access::Pattern;
 use quorate_model::names::{SAGAS_SUFFIX, is_managed_subscription, is_managed_topic};
 use serde::Serialize;
 
 use super::Resources;
+use super::schemas::DeclaredSchema;
 use crate::commands::subscription::controls::changing;
 use crate::failure::Failure;
 use crate::removal::Removal;
@@ -27,6 +28,10 @@ pub(super) struct Existing {
     subscriptions: BTreeMap<String, Subscription>,
     controls: BTreeMap<String, DeliveryControls>,
     routes: BTreeMap<String, RouteDetails>,
+    /// Empty unless the file uses schemas, which older nodes lack.
+    schemas: BTreeMap<String, Schema>,
+    /// For each declared schema: whether its definition is new, or why it is refused.
+    definitions: Vec<Result<bool, String>>,
 }
 
 /// One change to one resource.
@@ -56,6 +61,8 @@ pub(super) enum Operation {
     },
     UpdateTopic(TopicUpdate, TopicOptions),
     DeleteTopic,
+    PutSchema(DeclaredSchema),
+    SetTopicSchema(Option<TopicSchema>),
     CreateSubscription(SubscriptionSpec, DeliveryControls),
     UpdateSubscription {
         update: SubscriptionUpdate,
@@ -69,11 +76,20 @@ pub(super) enum Operation {
 }
 
 impl Existing {
-    pub(super) async fn load(client: &Client) -> Result<Self, Failure> {
+    pub(super) async fn load(client: &Client, declared: &Resources) -> Result<Self, Failure> {
         let (topics, subscriptions, routes) = (client.topics(), client.subscriptions(), client.routes());
         let topics = topics.describe_all().await?.into_iter().map(|it| (it.topic.name.clone(), it)).collect();
         let subscriptions = subscriptions.describe_all().await?;
+        let uses_schemas = !declared.schemas.is_empty() || declared.topics.iter().any(|it| it.schema.is_some());
+        let schemas = if uses_schemas { client.schemas().list().await? } else { Vec::new() };
+        let mut definitions = Vec::new();
+        for schema in &declared.schemas {
+            let checked = schema.check(client).await;
+            definitions.push(checked.map_err(|error| Failure::from(error).during(format!("schema {}", schema.name)))?);
+        }
         Ok(Self {
+            schemas: schemas.into_iter().map(|it| (it.name.clone(), it)).collect(),
+            definitions,
             controls: subscriptions.iter().map(|it| (it.subscription.name.clone(), it.controls.clone())).collect(),
             topics,
             subscriptions: subscriptions
@@ -102,9 +118,16 @@ pub(super) fn plan(declared: &Resources, existing: &Existing, prune: Option<&Pat
         Ok(step) => steps.extend(step),
         Err(why) => problems.push(format!("{kind} {name}: {why}")),
     };
+    let mut schemas = BTreeMap::from_iter(existing.schemas.iter().map(|(name, it)| (name, it.kind)));
+    for (schema, checked) in declared.schemas.iter().zip(&existing.definitions) {
+        let step = |is_new| schema.step(existing.schemas.get(&schema.name)).filter(|_| is_new);
+        add("schema", &schema.name, checked.clone().map(step));
+        schemas.insert(&schema.name, schema.kind());
+    }
     for topic in &declared.topics {
         let old = existing.topics.get(&topic.name);
         add("topic", &topic.name, old.map_or_else(|| topic.create().map(Some), |old| topic.update(old)));
+        add("topic", &topic.name, topic.set_schema(old.and_then(|it| it.schema.as_ref()), &schemas));
     }
     // The topics that stay in use, each with one subscription or route that uses it.
     let mut used = BTreeMap::new();
@@ -251,6 +274,8 @@ impl Step {
             Operation::UpdateTopic(update, options) => {
                 topics.with_options(options.clone()).update(name, update.clone()).await.map(drop)
             }
+            Operation::PutSchema(schema) => schema.put(client).await,
+            Operation::SetTopicSchema(schema) => client.schemas().set_for_topic(name, schema.clone()).await.map(drop),
             Operation::DeleteTopic => topics.delete(name).await.or_else(|error| is_gone(error, Reason::TopicNotFound)),
             Operation::CreateSubscription(spec, controls) => {
                 let subscriptions = changing(subscriptions, &DeliveryControls::default(), controls);

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 
-use quorate_client::{Partitioner, TopicDetails, TopicId, TopicUpdate};
+use quorate_client::{Partitioner, SchemaEncoding, SchemaType, TopicDetails, TopicId, TopicSchema, TopicUpdate};
 use serde::Deserialize;
 
 use super::plan::{Operation, Step, changed, unchangeable};
 use super::values::{AcknowledgedLimit, AgeLimit, CountLimit, MessageSize, Period, SizeLimit};
+use crate::commands::schema::{Encoding, TopicSchemaRow};
 use crate::commands::topic;
 use crate::commands::topic::settings::texts;
 
@@ -31,6 +32,12 @@ pub(super) struct DeclaredTopic {
     tombstone_retention: Option<Period>,
     min_compaction_lag: Option<Period>,
     max_compaction_lag: Option<AgeLimit>,
+    #[serde(default)]
+    kafka_settings: BTreeMap<String, String>,
+    /// Empty: none.
+    pub(super) schema: Option<String>,
+    schema_encoding: Option<Encoding>,
+    schema_registry_header: Option<bool>,
 }
 
 impl DeclaredTopic {
@@ -58,6 +65,8 @@ impl DeclaredTopic {
         options.acknowledged_retention = changed(&mut new.acknowledged_retention, options.acknowledged_retention);
         options.compaction = changed(&mut new.compaction, options.compaction)
             .or(options.compaction.filter(|_| update.retention.is_some()));
+        options.kafka_settings.retain(|name, value| old.kafka_settings.get(name).map_or("", String::as_str) != value);
+        new.kafka_settings.extend(options.kafka_settings.clone());
         let (present, asked) = (topic.partitions, new.topic.partitions);
         if TopicId::new(topic.topic_id).has_fixed_placement() {
             unchangeable("partitions", &present, &asked)?;
@@ -65,6 +74,36 @@ impl DeclaredTopic {
             return Err(format!("partitions is {asked}, but it has {present} and can only grow"));
         }
         Ok(Step::update("topic", &self.name, texts(old), texts(&new), Operation::UpdateTopic(update, options)))
+    }
+
+    /// The step that changes the topic's schema from `old`. `schemas` are those that will exist.
+    pub(super) fn set_schema(
+        &self,
+        old: Option<&TopicSchema>,
+        schemas: &BTreeMap<&String, SchemaType>,
+    ) -> Result<Option<Step>, String> {
+        let new = match &self.schema {
+            Some(name) if !name.is_empty() => {
+                let missing = || format!("schema {name} isn't in the file, and isn't listed by the cluster");
+                let is_json = *schemas.get(name).ok_or_else(missing)? == SchemaType::JsonSchema;
+                let (mut new, kept) = (TopicSchema::named(name), old.filter(|old| old.name == *name));
+                let default = if is_json { SchemaEncoding::Json } else { SchemaEncoding::Binary };
+                new.encoding = self.schema_encoding.map(Into::into).or(kept.map(|it| it.encoding)).unwrap_or(default);
+                new.registry_header = self.schema_registry_header.unwrap_or(kept.is_some_and(|it| it.registry_header));
+                if is_json && new.encoding != default {
+                    return Err(format!("schema_encoding is binary, but {name} is a JSON Schema"));
+                }
+                Some(new)
+            }
+            _ if self.schema_encoding.is_some() || self.schema_registry_header.is_some() => {
+                return Err("schema_encoding and schema_registry_header need a `schema`".to_owned());
+            }
+            Some(_) => None,
+            None => return Ok(None),
+        };
+        let text =
+            |it: Option<&TopicSchema>| vec![("schema", it.map(|it| TopicSchemaRow::of(it).text()).unwrap_or_default())];
+        Ok(Step::update("topic", &self.name, text(old), text(new.as_ref()), Operation::SetTopicSchema(new)))
     }
 
     /// The declared settings, as the options of `quorate topic`.
@@ -81,6 +120,7 @@ impl DeclaredTopic {
             queue: self.queue,
             retention_acknowledged: self.retention_acknowledged.as_ref().map(|age| age.0),
             compact: self.compact,
+            kafka_settings: Vec::from_iter(self.kafka_settings.clone()),
             tombstone_retention: self.tombstone_retention.as_ref().map(|time| time.0),
             min_compaction_lag: self.min_compaction_lag.as_ref().map(|lag| lag.0),
             max_compaction_lag: self.max_compaction_lag.as_ref().map(|lag| lag.0),

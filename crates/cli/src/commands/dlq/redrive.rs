@@ -11,7 +11,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use quorate_client::{
     Client, Delivery, PublishError, Publisher, Reason, Receipt, RetryPolicy, Settled, Start, Subscriber, Subscription,
-    SubscriptionNumbers, SubscriptionSpec, Topic,
+    SubscriptionNumbers, SubscriptionSpec, Topic, TopicDetails,
 };
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -194,7 +194,7 @@ struct Run<'a> {
     /// Timeout of each publish.
     time_limit: Duration,
     limiter: RateLimiter,
-    publishers: BTreeMap<String, Publisher>,
+    publishers: BTreeMap<String, (Publisher, TopicDetails)>,
     /// Redriven messages by destination topic.
     done: BTreeMap<String, u64>,
     /// Dead letters that arrived after the start, left for the next run. They may be redriven messages that failed
@@ -292,10 +292,14 @@ impl Run<'_> {
     async fn send(&mut self, topic: &str, delivery: &Delivery) -> Result<Receipt, Failure> {
         if !self.publishers.contains_key(topic) {
             let publisher = self.client.publisher(topic).delivery_timeout(self.time_limit).build().await?;
-            self.publishers.insert(topic.to_owned(), publisher);
+            self.publishers.insert(topic.to_owned(), (publisher, self.client.topics().describe(topic).await?));
         }
-        let publisher = self.publishers.get(topic).ok_or_else(|| Failure::new("no publisher"))?;
-        publisher.send(original(&delivery.message).to_message()).await.map_err(|error| not_published(&error))
+        let (publisher, details) = self.publishers.get(topic).ok_or_else(|| Failure::new("no publisher"))?;
+        let mut message = original(&delivery.message).to_message();
+        if let Some(partition) = super::placement::partition(&delivery.message, details) {
+            message = message.partition(partition);
+        }
+        publisher.send(message).await.map_err(|error| not_published(&error))
     }
 }
 

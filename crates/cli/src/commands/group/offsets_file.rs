@@ -1,13 +1,10 @@
 //! Reads the offsets of consumer groups as Kafka's `kafka-consumer-groups` writes them: the table of `--describe`, or
 //! the CSV of `--reset-offsets --export`.
 
-use crate::lines;
-use std::fs::File;
-use std::io::{self, Read};
+use std::collections::BTreeMap;
 use std::path::Path;
 
-/// The beginnings of lines that Kafka's tool prints besides the table.
-const REMARKS: [&str; 5] = ["Consumer group '", "Warning:", "WARN", "Note:", "SLF4J"];
+use crate::commands::kafka::tool_output;
 
 /// The column that is read.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -26,41 +23,43 @@ pub(super) struct Row {
 }
 
 pub(super) fn read(file: &Path, column: Column) -> Result<Vec<Row>, String> {
-    if file == Path::new("-") {
-        return parse(io::stdin(), column);
-    }
-    parse(File::open(file).map_err(|error| error.to_string())?, column)
+    parse(&tool_output::read(file)?, column)
 }
 
-fn parse(source: impl Read + Send + 'static, column: Column) -> Result<Vec<Row>, String> {
-    let (mut rows, mut header) = (Vec::new(), None);
-    for line in lines::of(source).map_err(|error| error.to_string())? {
-        let lines::Line { number, bytes } = line.map_err(|error| error.to_string())?;
-        let text = String::from_utf8(bytes).map_err(|_| format!("line {number} isn't UTF-8"))?;
-        let text = text.trim();
-        if text.is_empty() || REMARKS.iter().any(|remark| text.starts_with(remark)) {
-            continue;
-        }
+fn parse(text: &str, column: Column) -> Result<Vec<Row>, String> {
+    let (mut rows, mut header, mut seen) = (Vec::new(), None, BTreeMap::new());
+    tool_output::each_line(text, |text| {
         let cells: Vec<&str> = text.split_whitespace().collect();
         let row = if cells.contains(&"TOPIC") && cells.contains(&"PARTITION") {
-            Header::of(text, &cells, column).map(|found| header = Some(found)).map(|()| None)
+            header = Some(Header::of(text, &cells, column)?);
+            None
         } else if let Some(header) = &header {
-            header.row(text, &cells)
+            header.row(text, &cells, column)?
         } else if column == Column::Lag {
-            Err("--by-lag needs the table of `kafka-consumer-groups --describe`, with its header".to_owned())
+            return Err("--by-lag needs the table of `kafka-consumer-groups --describe`, with its header".to_owned());
         } else {
-            csv_row(text).map(Some)
+            Some(csv_row(text)?)
         };
-        rows.extend(row.map_err(|why| format!("line {number}: {why}"))?);
-    }
+        let Some(row) = row else { return Ok(()) };
+        match seen.insert((row.group.clone(), row.topic.clone(), row.partition), row.value) {
+            None => rows.push(row),
+            Some(value) if value == row.value => {}
+            Some(_) => return Err(format!("an earlier row has another value for {}/{}", row.topic, row.partition)),
+        }
+        Ok(())
+    })?;
     Ok(rows)
 }
+
+const SEPARATORS: [char; 3] = [',', ';', '\t'];
 
 /// The layout of a table. Releases of Kafka differ in the columns around these.
 struct Header {
     has_group: bool,
-    /// The number of characters before TOPIC.
-    indent: usize,
+    /// The number of characters before TOPIC, and before PARTITION.
+    indents: [usize; 2],
+    /// The number of columns from TOPIC on.
+    columns: usize,
     /// The number of columns from TOPIC to the one that is read.
     distance: usize,
 }
@@ -73,34 +72,61 @@ impl Header {
         let distance =
             rest.iter().position(|it| wanted.contains(it)).filter(|_| rest.starts_with(&["TOPIC", "PARTITION"]));
         let distance = distance.ok_or_else(|| format!("expected the columns TOPIC, PARTITION and {}", wanted[0]))?;
-        Ok(Self { has_group, indent: text.find("TOPIC").unwrap_or(0), distance })
+        let indents = ["TOPIC", "PARTITION"].map(|name| text[..text.find(name).unwrap_or(0)].chars().count());
+        Ok(Self { has_group, indents, columns: rest.len(), distance })
     }
 
     /// `None`: the row of a member without partitions.
-    fn row(&self, text: &str, cells: &[&str]) -> Result<Option<Row>, String> {
-        // A group's name may have blanks. The topic is the cell below TOPIC or, if the table isn't aligned, the first
-        // that numbers follow.
-        let below = text.chars().take(self.indent).collect::<String>().split_whitespace().count();
-        let is_number = |cell: &&str| *cell == "-" || cell.parse::<i64>().is_ok();
-        let is_topic = |at: &usize| cells.get(at + 1..=at + self.distance).is_some_and(|it| it.iter().all(is_number));
-        let places = if self.has_group { 1..cells.len() } else { 0..1 };
-        let at = [below]
-            .into_iter()
-            .chain(places)
-            .find(is_topic)
-            .ok_or_else(|| format!("{text:?} isn't a row of the table"))?;
+    fn row(&self, text: &str, cells: &[&str], column: Column) -> Result<Option<Row>, String> {
+        let at = self.topic_position(text, cells)?;
         if cells[at + 1] == "-" {
             return Ok(None);
         }
-        let value = cells[at + self.distance];
-        Ok(Some(Row {
-            group: self.has_group.then(|| cells[..at].join(" ")),
-            topic: cells[at].to_owned(),
-            partition: number("partition", cells[at + 1])?,
+        let value = match cells[at + self.distance] {
+            "-" if column == Column::Lag && cells[at + 2] != "-" => {
+                return Err(format!(
+                    "{}/{} has an offset, but no lag; describe the group again",
+                    cells[at],
+                    cells[at + 1]
+                ));
+            }
+            "-" => None,
             // Kafka shows a negative lag if the group has committed since it read the end of the log.
-            value: (value != "-").then(|| value.parse().unwrap_or(0)),
-        }))
+            lag if column == Column::Lag => Some(lag.parse().unwrap_or(0)),
+            offset => Some(number("offset", offset)?),
+        };
+        let before_topic = &text[..cells[at].as_ptr().addr() - text.as_ptr().addr()];
+        let (group, topic) = (self.has_group.then(|| before_topic.trim().to_owned()), cells[at].to_owned());
+        Ok(Some(Row { group, topic, partition: number("partition", cells[at + 1])?, value }))
     }
+
+    /// Finds the topic among a row's cells. The names of the group and of the client may have blanks.
+    fn topic_position(&self, text: &str, cells: &[&str]) -> Result<usize, String> {
+        let is_number = |cell: &&str| *cell == "-" || cell.parse::<i64>().is_ok();
+        // Only the client's name may be empty, so a shorter row was cut.
+        let cells_min = self.columns - usize::from(self.columns > self.distance + 2);
+        let fits = |at: &usize| {
+            let row = &cells[*at..];
+            row.len() >= cells_min && row[1..=self.distance].iter().all(is_number) && (row[0] == "-") == (row[1] == "-")
+        };
+        let possible = Vec::from_iter(if self.has_group { 1..cells.len() } else { 0..1 }.filter(fits));
+        let [topic, partition] = self.indents.map(|indent| cell_at(text, indent));
+        let aligned = topic.filter(|at| partition == Some(at + 1) && text.contains("  "));
+        let after_tab = text.split_once('\t').map(|(group, _)| group.split_whitespace().count());
+        let without_blanks = (cells.len() == 1 + self.columns).then_some(1);
+        let certain = [aligned, after_tab, without_blanks].into_iter().flatten().find(|at| possible.contains(at));
+        match (certain, &possible[..]) {
+            (Some(at), _) | (None, &[at]) => Ok(at),
+            (None, []) => Err(format!("{text:?} isn't a row of the table")),
+            (None, _) => Err(format!("the columns of {text:?} are ambiguous; keep the table's alignment, or use tabs")),
+        }
+    }
+}
+
+/// The position of the cell that begins after exactly `indent` characters.
+fn cell_at(text: &str, indent: usize) -> Option<usize> {
+    let (at, _) = text.char_indices().nth(indent).filter(|(_, first)| !first.is_whitespace())?;
+    text[..at].ends_with(char::is_whitespace).then(|| text[..at].split_whitespace().count())
 }
 
 /// Parses `TOPIC,PARTITION,OFFSET` or `GROUP,TOPIC,PARTITION,OFFSET`. Only the group may contain a comma.
@@ -109,12 +135,19 @@ fn csv_row(text: &str) -> Result<Row, String> {
         let quoted = cell.trim().strip_prefix('"').and_then(|it| it.strip_suffix('"'));
         quoted.map_or_else(|| cell.trim().to_owned(), |it| it.replace("\"\"", "\""))
     };
-    let mut cells = text.rsplitn(4, ',').map(unquoted);
+    // Spreadsheets also separate by semicolons or tabs, and may add empty columns.
+    let text = text.trim_end().trim_end_matches(SEPARATORS);
+    let separator = text.chars().rfind(|it| SEPARATORS.contains(it)).unwrap_or(',');
+    let mut cells = text.rsplitn(4, separator).map(unquoted);
     let (Some(offset), Some(partition), Some(topic)) = (cells.next(), cells.next(), cells.next()) else {
         return Err("expected TOPIC,PARTITION,OFFSET, or the table of `kafka-consumer-groups --describe`".to_owned());
     };
     let (partition, offset) = (number("partition", &partition)?, number("offset", &offset)?);
-    Ok(Row { group: cells.next(), topic, partition, value: Some(offset) })
+    let group = cells.next();
+    if group.as_ref().is_some_and(|group| group.contains(separator)) && !text.starts_with('"') {
+        return Err("it has more than four columns; a group with a comma needs quotes".to_owned());
+    }
+    Ok(Row { group, topic, partition, value: Some(offset) })
 }
 
 fn number<T: std::str::FromStr>(what: &str, text: &str) -> Result<T, String> {
@@ -137,9 +170,9 @@ night job  2026   5          1             12              11              -1   
 night job  -      -          -             -               -               -    c-2          /10.0.0.2   c\r
 ";
 
-    fn shown(text: &'static str, column: Column) -> Result<Vec<String>, String> {
+    fn shown(text: &str, column: Column) -> Result<Vec<String>, String> {
         let show = |it: Row| format!("{} {}/{} {:?}", it.group.unwrap_or_default(), it.topic, it.partition, it.value);
-        Ok(parse(text.as_bytes(), column)?.into_iter().map(show).collect())
+        Ok(parse(text, column)?.into_iter().map(show).collect())
     }
 
     #[test]
@@ -148,6 +181,25 @@ night job  -      -          -             -               -               -    
         assert_eq!(shown(TABLE, Column::Offset).expect("valid"), offsets);
         let lags = ["billing orders/0 Some(3)", "billing orders/1 None", "night job 2026/5 Some(0)"];
         assert_eq!(shown(TABLE, Column::Lag).expect("valid"), lags);
+    }
+
+    #[test]
+    fn no_row_is_dropped_or_shifted_whatever_separates_its_cells() {
+        let header = "GROUP TOPIC PARTITION CURRENT-OFFSET LOG-END-OFFSET LAG CONSUMER-ID HOST CLIENT-ID";
+        for separator in [" ", "\t", "  ", "\u{a0}"] {
+            for group in ["a", "etl", "2026", "WARN", "WARNINGS", "Note:"] {
+                let text = format!("{header}\n{group} t 0 6 10 4 - - -").replace(' ', separator);
+                assert_eq!(shown(&text, Column::Lag), Ok(vec![format!("{group} t/0 Some(4)")]), "{text}");
+            }
+        }
+        for (rows, expected) in
+            [("g t 0 6 100 9", "isn't a row"), ("g t 0 6 9 3 - - -\ng t 0 7 9 2 - - -", "another value")]
+        {
+            assert!(
+                shown(&format!("{header}\n{rows}"), Column::Lag).is_err_and(|why| why.contains(expected)),
+                "{rows}"
+            );
+        }
     }
 
     #[test]

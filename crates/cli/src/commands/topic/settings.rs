@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_client::{Compaction, Partitioner, Retention, TopicDetails, TopicOptions, TopicSpec, TopicUpdate};
+use quorate_model::meta::kafka_settings::table::Setting;
 use quorate_model::period::duration_text;
 
 use crate::values::{Limit, age_limit, count_limit, pair, pairs, size_limit, size_up_to};
@@ -58,6 +59,10 @@ pub(crate) struct Settings {
     /// With compaction: compact a message of this age even if a subscription still needs it, or `forever`
     #[arg(long, value_name = "AGE", value_parser = age_limit)]
     pub(crate) max_compaction_lag: Option<Limit<Duration>>,
+    /// A topic setting of Kafka's that has no option here, or record.limits or keep.source.partition; may be repeated.
+    /// An empty value removes it
+    #[arg(long = "kafka-setting", value_name = "NAME=VALUE", value_parser = pair)]
+    pub(crate) kafka_settings: Vec<(String, String)>,
 }
 
 /// Like [`age_limit`], and also accepts zero.
@@ -115,6 +120,7 @@ impl Settings {
             tombstone_retention: _,
             min_compaction_lag: _,
             max_compaction_lag: _,
+            kafka_settings,
         } = self.clone();
         if queue.unwrap_or(is_queue) && retention_acknowledged == Some(Limit::Unlimited) {
             return Err("a queue frees acknowledged messages, so their retention can't be `forever`".to_owned());
@@ -123,6 +129,10 @@ impl Settings {
         let mut options = TopicOptions::default();
         options.deduplication_window = deduplication_window;
         options.queue = queue;
+        for (name, value) in kafka_settings {
+            let value = if value.is_empty() { value } else { Setting::named(&name)?.parse(&value)? };
+            options.kafka_settings.insert(name, value);
+        }
         options.acknowledged_retention = retention_acknowledged.map(Limit::limit);
         let compaction_after = self.compaction_over(compaction)?;
         // A compacted topic gets its first limit only together with its compaction.
@@ -174,6 +184,7 @@ pub(crate) fn texts(details: &TopicDetails) -> Vec<(&'static str, String)> {
         ("max_message_bytes", topic.max_message_bytes.to_string()),
         ("deduplication_window", duration_text(*deduplication_window)),
         ("labels", pairs(&topic.labels)),
+        ("kafka_settings", pairs(&details.kafka_settings)),
         ("queue", queue.to_string()),
         ("retention_acknowledged", acknowledged_retention.map_or_else(forever, duration_text)),
         ("compact", compaction.is_some().to_string()),

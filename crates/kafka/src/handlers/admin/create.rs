@@ -6,11 +6,11 @@ use quorate_broker::TopicPlan;
 use quorate_model::access::Permission;
 use quorate_model::limits::{MESSAGE_BYTES_DEFAULT, PARTITIONS_MAX, REPLICATION_FACTOR_MAX};
 use quorate_model::meta::kafka_settings::KafkaSettings;
+use quorate_model::meta::kafka_settings::table::PARTITIONER;
 use quorate_model::meta::topic_options::TopicOptions;
 use quorate_model::{TopicName, TopicState};
 
 use super::refusal::Refusal;
-use super::schema::PARTITIONER;
 use super::values::{SET, Values};
 use super::{check_assignment, for_each_distinct};
 use crate::call::Call;
@@ -124,7 +124,7 @@ fn created(call: &Call, topic: &TopicState, settings: &KafkaSettings, validate_o
     let map = call.session.metadata();
     let topic_id = if validate_only { Uuid::ZERO } else { uuid(&map, topic.id) };
     let result = CreatableTopicResult { topic_id, error_message: None, ..Default::default() };
-    if !call.session.may(&map, Permission::TopicsGet, topic.name.as_str()) {
+    if !call.session.may(Permission::TopicsGet, topic.name.as_str()) {
         return CreatableTopicResult { topic_config_error_code: ErrorCode::TOPIC_AUTHORIZATION_FAILED, ..result };
     }
     let values = Values::of(&call.session, topic, settings);

@@ -47,7 +47,7 @@ fn find_by_id(call: &Call, id: Uuid, is_newest: bool) -> Result<Arc<TopicState>,
     // The deletion goes by name. In an outdated map, that name may belong to a topic that has since been replaced.
     let topic = topic_id(&map, id).and_then(|id| map.topic_by_id(id)).filter(|topic| is_newest && !is_hidden(topic));
     match topic {
-        Some(topic) if call.session.sees(&map, topic) => Ok(Arc::clone(topic)),
+        Some(topic) if call.session.sees(topic) => Ok(Arc::clone(topic)),
         Some(_) => Err(Refusal::new(ErrorCode::TOPIC_AUTHORIZATION_FAILED, "the caller has no role on this topic")),
         None => Err(Refusal::missing(ErrorCode::UNKNOWN_TOPIC_ID, "a topic with this id", is_newest)),
     }

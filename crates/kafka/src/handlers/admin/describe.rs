@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use quorate_model::NodeId;
 use quorate_model::access::Permission;
 use quorate_model::limits::REPLICATION_FACTOR_DEFAULT;
+use quorate_model::meta::kafka_settings::table::{Kind, PARTITIONER, Setting};
 
 use super::refusal::{Refusal, fields, quoted};
-use super::schema::{Kind, PARTITIONER, Setting};
 use super::values::{SOURCE_DEFAULT, SOURCE_NODE, SOURCE_TOPIC, Values};
 use super::{BROKER, TOPIC, find, refresh};
 use crate::call::Call;
@@ -80,7 +80,7 @@ fn select(
 
 fn topic(call: &Call, name: &str, is_newest: bool) -> Result<Vec<Entry>, Refusal> {
     let (topic, map) = (find(call, name, is_newest)?, call.session.metadata());
-    if !call.session.may(&map, Permission::TopicsGet, name) {
+    if !call.session.may(Permission::TopicsGet, name) {
         return Err(Refusal::new(ErrorCode::TOPIC_AUTHORIZATION_FAILED, format!("topics.get on {name} is missing")));
     }
     let values = Values::of(&call.session, &topic, map.kafka_settings(topic.id));
@@ -137,6 +137,7 @@ fn entry(name: &str, kind: Kind, value: String, source: i8) -> Entry {
         value: Some(value),
         read_only: true,
         config_source: source,
+        is_default: source == SOURCE_DEFAULT,
         is_sensitive: false,
         config_type: kind.code(),
         documentation: None,

@@ -1,13 +1,11 @@
 //! [`Refusal`]: the error of one resource in a request.
 
 use quorate_broker::ApiError;
+pub(super) use quorate_model::meta::kafka_settings::table::quoted;
 use quorate_model::{NameError, Reason};
 
 use crate::errors;
 use crate::wire::ErrorCode;
-
-/// Most characters of a client's text that a message repeats.
-const QUOTED_CHARACTERS_MAX: usize = 64;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Refusal {
@@ -57,10 +55,4 @@ impl From<NameError> for Refusal {
 /// The `error_code` and `error_message` of an outcome.
 pub(super) fn fields<T>(outcome: Result<T, Refusal>) -> (ErrorCode, Option<String>) {
     outcome.map_or_else(|refusal| (refusal.code, Some(refusal.message)), |_| (ErrorCode::NONE, None))
-}
-
-/// Quotes the beginning of a client's text.
-pub(super) fn quoted(text: &str) -> String {
-    let beginning: String = text.chars().take(QUOTED_CHARACTERS_MAX).collect();
-    format!("{beginning:?}{}", if beginning.len() < text.len() { "..." } else { "" })
 }

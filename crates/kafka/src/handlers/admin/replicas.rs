@@ -83,7 +83,7 @@ pub(crate) async fn list_partition_reassignments(
         let moving =
             (0..).zip(&topic.partitions).filter(|(index, it)| it.moving.is_some() && selection.has(topic, *index));
         let partitions = Vec::from_iter(moving.map(|(index, state)| reassignment(index, state)));
-        let is_shown = !partitions.is_empty() && call.session.sees(&map, topic);
+        let is_shown = !partitions.is_empty() && call.session.sees(topic);
         is_shown.then(|| OngoingTopicReassignment { name: topic.name.to_string(), partitions })
     });
     ListPartitionReassignmentsResponse { topics: topics.collect(), error_message: None, ..Default::default() }

@@ -3,12 +3,14 @@
 use std::collections::BTreeSet;
 
 use quorate_broker::Session;
-use quorate_model::limits::MESSAGE_BYTES_DEFAULT;
-use quorate_model::meta::kafka_settings::{KafkaSettings, MAX_MESSAGE_BYTES, RETENTION_BYTES, RETENTION_MS};
+use quorate_model::limits::{MESSAGE_BYTES_CAP, MESSAGE_BYTES_DEFAULT};
+use quorate_model::meta::kafka_settings::table::{Kind, MIN_INSYNC_REPLICAS, PARTITIONER, SETTINGS, Setting, items};
+use quorate_model::meta::kafka_settings::{
+    FOREVER_MS, KafkaSettings, MAX_MESSAGE_BYTES, RETENTION_BYTES, RETENTION_MS,
+};
 use quorate_model::{Partitioner, Retention, TopicState};
 
 use super::refusal::Refusal;
-use super::schema::{Kind, MIN_INSYNC_REPLICAS, PARTITIONER, SETTINGS, Setting, items};
 use crate::wire::ErrorCode;
 
 /// The `config_source` of a value that was set on the topic.
@@ -23,9 +25,6 @@ pub(super) const SET: i8 = 0;
 const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
-
-/// An age from a thousand years on means forever. Clients write `Long.MAX_VALUE`, which no protobuf duration holds.
-const FOREVER_MS: u64 = 1_000 * 365 * 24 * 3_600_000;
 
 /// A setting's name, an operation, and its operand.
 pub(super) type Change<'a> = (&'a str, i8, Option<&'a str>);
@@ -74,32 +73,34 @@ impl Values {
     /// Applies the changes of a request.
     pub(super) fn change(&mut self, changes: &[Change<'_>]) -> Result<(), Refusal> {
         let mut seen = BTreeSet::new();
+        let invalid_config = |text| Refusal::new(ErrorCode::INVALID_CONFIG, text);
         for &(name, operation, operand) in changes {
             let setting = match Setting::named(name) {
                 // MirrorMaker deletes every setting that has its default, also those of a newer Kafka.
                 Err(_) if operation == DELETE => continue,
-                found => found?,
+                found => found.map_err(invalid_config)?,
             };
             let invalid = |code, text: &str| Err(Refusal::new(code, format!("{name} {text}")));
             if !seen.insert(name) {
                 return invalid(ErrorCode::INVALID_REQUEST, "occurs more than once");
             }
+            let parse = |text: &str| setting.parse(text).map_err(invalid_config);
             let value = match (operation, operand) {
                 (DELETE, _) => {
                     self.set.0.remove(name);
                     continue;
                 }
                 (SET | APPEND | SUBTRACT, None) => return invalid(ErrorCode::INVALID_CONFIG, "has a null value"),
-                (SET, Some(operand)) => setting.parse(operand)?,
+                (SET, Some(operand)) => parse(operand)?,
                 (APPEND | SUBTRACT, Some(operand)) if matches!(setting.kind, Kind::List(_)) => {
-                    let (present, operand) = (self.value(setting).unwrap_or_default().0, setting.parse(operand)?);
+                    let (present, operand) = (self.value(setting).unwrap_or_default().0, parse(operand)?);
                     let (mut list, operand) = (items(&present), items(&operand));
                     if operation == APPEND {
                         list.extend(operand);
                     } else {
                         list.retain(|item| !operand.contains(item));
                     }
-                    setting.parse(&list.join(","))?
+                    parse(&list.join(","))?
                 }
                 (APPEND | SUBTRACT, _) => {
                     return invalid(ErrorCode::INVALID_CONFIG, "isn't a list, so it can only be set or deleted");
@@ -126,8 +127,14 @@ impl Values {
         }
     }
 
+    /// A larger value is capped. After a refusal, MirrorMaker's producer would create the topic with the defaults.
     pub(super) fn max_message_bytes(&self) -> u64 {
-        self.set.0.get(MAX_MESSAGE_BYTES).and_then(|text| text.parse().ok()).unwrap_or(MESSAGE_BYTES_DEFAULT)
+        self.set
+            .0
+            .get(MAX_MESSAGE_BYTES)
+            .and_then(|text| text.parse().ok())
+            .unwrap_or(MESSAGE_BYTES_DEFAULT)
+            .min(MESSAGE_BYTES_CAP)
     }
 
     pub(super) fn partitioner(&self) -> Partitioner {

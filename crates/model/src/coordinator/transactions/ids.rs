@@ -9,11 +9,13 @@ use crate::ids::{Offset, PartitionId};
 use crate::invariant::{Violation, require};
 use crate::partition::kafka_transactions::{InTransaction, KafkaTransactions, Producer};
 
-/// Maximum number of transactional ids of one coordinator.
+/// Maximum number of transactional ids of one coordinator, unless a command names another.
 pub const IDS_MAX: usize = 10_000;
+/// Ids of this size are at their limit, whatever their number. [`IDS_MAX`] ids of any length are smaller.
+const IDS_BYTES_MAX: usize = 16 << 20;
 /// Maximum number of partitions in all transactions of one coordinator.
 pub const PARTITIONS_MAX: usize = 250_000;
-/// At [`IDS_MAX`], a new id replaces the one that has been idle longest, if that is at least this long.
+/// At the limit, a new id replaces the one that has been idle longest, if that is at least this long.
 pub const IDLE_EVICTION_MS: u64 = 3_600_000;
 
 /// An upper estimate of an encoded [`TransactionalId`] without its partitions.
@@ -67,7 +69,11 @@ impl TransactionalIds {
 
     /// About the size of the ids in a checkpoint.
     pub fn bytes(&self) -> usize {
-        self.id_bytes + self.by_id.len() * STATE_BYTES + self.partitions * PARTITION_BYTES
+        self.ids_bytes() + self.partitions * PARTITION_BYTES
+    }
+
+    fn ids_bytes(&self) -> usize {
+        self.id_bytes + self.by_id.len() * STATE_BYTES
     }
 
     pub(super) fn init(
@@ -77,11 +83,16 @@ impl TransactionalIds {
         expected: Option<Producer>,
         fresh: u64,
         time_ms: u64,
+        ids_max: usize,
     ) -> Result<Producer, Refusal> {
         if self.by_id.contains_key(id) {
             return self.change(id, |it| it.init(timeout_ms, expected, fresh, time_ms))?;
         }
-        if self.by_id.len() >= IDS_MAX {
+        // A long id may need the space of several short ones. After the limit was lowered, the number stays.
+        let (count_max, new_bytes) = (ids_max.max(self.by_id.len()), id.len() + STATE_BYTES);
+        while self.by_id.len() >= count_max
+            || (self.by_id.len() >= IDS_MAX && self.ids_bytes() + new_bytes > IDS_BYTES_MAX)
+        {
             let idle = self.iter().filter(|(_, it)| it.is_idle_for(IDLE_EVICTION_MS, time_ms));
             let oldest = idle.min_by_key(|(_, it)| it.updated_ms).ok_or(Refusal::Full)?.0.to_owned();
             self.by_id.remove(&oldest);
@@ -152,7 +163,7 @@ impl TransactionalIds {
         require("transactional ids count with their size", (id_bytes, partitions) == (self.id_bytes, self.partitions))?;
         require(
             "transactional ids stay within their limits",
-            self.by_id.len() <= IDS_MAX && partitions <= PARTITIONS_MAX,
+            (self.by_id.len() <= IDS_MAX || self.ids_bytes() <= IDS_BYTES_MAX) && partitions <= PARTITIONS_MAX,
         )?;
         self.with_offsets.check_invariants(Offset::ZERO)
     }

@@ -176,6 +176,15 @@ fn only_idle_ids_expire_or_make_way_for_new_ones() {
 }
 
 #[test]
+fn a_raised_limit_admits_more_ids_and_a_lowered_one_removes_none() {
+    let mut it = Driver::new();
+    let init =
+        |id: u32| C::InitWithLimit { id: id.to_string(), timeout_ms: 1, expected: None, fresh: 1, ids_max: 12_000 };
+    assert_eq!((1..13_000).find(|id| it.apply(init(*id)).is_err()), Some(12_000));
+    assert_eq!((it.create("new"), it.state.transactions.iter().count()), (Err(Refusal::Full), 12_000));
+}
+
+#[test]
 fn offsets_count_only_if_their_own_transaction_commits() {
     let mut it = Driver::new();
     let pending = |serial, offset| {

@@ -107,6 +107,8 @@ fn provoke(rule: Rule) -> Option<Facts> {
             });
         }),
         Rule::NotCompacted => with(|it| it.uncompacted_bytes.insert(name(), 1 << 30)),
+        Rule::SettingIneffective => with(|it| it.ineffective_settings.insert(name(), [(name(), name())].into())),
+        Rule::SchemaDeleted => with(|it| it.deleted_schemas.push(name())),
         Rule::SeriesOmitted => with(|it| it.omitted_series.insert(NODE, 1)),
         Rule::LeasesExpired => metrics(r#"leases_lost_total{cause="expired",subscription="a"} 1"#),
         Rule::SubscribersDisconnected => metrics(r#"leases_lost_total{cause="disconnected",subscription="a"} 1"#),

@@ -79,6 +79,11 @@ impl KafkaTransactions {
         idle.map(|(id, ended)| Producer { id: *id, epoch: ended.epoch_min })
     }
 
+    /// Whether this producer has a transaction open.
+    pub fn is_open(&self, producer: Producer) -> bool {
+        self.open.get(&producer.id).is_some_and(|open| open.epoch == producer.epoch)
+    }
+
     /// The transaction that this producer has open under this transactional id.
     pub fn joined(&self, id: &str, producer: Producer) -> Option<&InTransaction> {
         let open = self.open.get(&producer.id)?;

@@ -140,6 +140,27 @@ pub(super) const KEYS: &[Key] = &[
                 consumers set their own.",
     },
     Key {
+        name: "kafka.transaction_max_timeout_ms",
+        kind: Kind::Integer { min: 1_000, max: 7 * 86_400_000 },
+        default: Some("15m"),
+        about: "Longest transaction.timeout.ms that a producer may ask for. Flink asks for 1h. Readers wait behind an \
+                open transaction. Give all nodes the same value.",
+    },
+    Key {
+        name: "kafka.max_transactional_ids",
+        kind: Kind::Integer { min: 16, max: 1_600_000 },
+        default: Some("160000"),
+        about: "Most transactional ids; each of the 16 coordinators keeps a sixteenth. Beyond that, a new id replaces \
+                one that has been idle for an hour. Applies from feature level 4 on. Give all nodes the same value.",
+    },
+    Key {
+        name: "kafka.offsets_retention_ms",
+        kind: Kind::Integer { min: 60_000, max: 3_650 * 86_400_000 },
+        default: Some("7d"),
+        about: "Time for which a group's offsets are kept after their commit, and after the group has lost its last \
+                member. Give all nodes the same value.",
+    },
+    Key {
         name: "push.allowed_urls",
         kind: Kind::Text,
         default: Some(""),

@@ -46,7 +46,7 @@ async fn offsets_are_committed_fetched_and_deleted_per_partition() {
         assert_eq!(found, [(7, Some("at 7")), (-1, Some("")), (-1, Some(""))], "version {version}");
         assert_eq!(response.first_error(), ErrorCode::NONE);
     }
-    let invalid = client.call(1, &fetch_offsets("", &[("orders", 0)])).await.unwrap();
+    let invalid = client.call(1, &fetch_offsets(&"g".repeat(2_000), &[("orders", 0)])).await.unwrap();
     assert_eq!(invalid.topics[0].partitions[0].error_code, ErrorCode::INVALID_GROUP_ID);
 
     // An offset may go back. An epoch that the partition never had comes from another cluster.

@@ -38,6 +38,8 @@ pub struct Accepted {
     pub batch: RecordBatch,
     /// Whether a record has the header that names a blob.
     pub names_blob: bool,
+    /// The lowest and the highest timestamp, apart from -1, which stands for none. `None`: no record has one.
+    pub timestamps_ms: Option<(i64, i64)>,
 }
 
 /// A summary of a batch's records.
@@ -47,6 +49,7 @@ pub(super) struct Summary {
     /// Size of the uncompressed records.
     pub(super) bytes: usize,
     pub(super) names_blob: bool,
+    timestamps_ms: Option<(i64, i64)>,
 }
 
 /// Checks a producer's batch and every record in it, and copies it into a batch of version 2.
@@ -70,7 +73,7 @@ pub fn accept(produced: &[u8], partition: PartitionId, rules: &ProduceRules<'_>)
     let times = summary.min_timestamp_ms..=summary.max_timestamp_ms;
     let batch = sealed(bytes, partition, &header, times, summary.bytes, &list);
     let batch = batch.map_err(|_| Refused::TooLarge { limit: RECORDS_BYTES_MAX })?;
-    Ok(Accepted { batch, names_blob: summary.names_blob })
+    Ok(Accepted { batch, names_blob: summary.names_blob, timestamps_ms: summary.timestamps_ms })
 }
 
 /// Checks that `batch` is exactly one batch that a producer may send.
@@ -119,7 +122,7 @@ fn check_fields(header: &KafkaHeader) -> Result<(), Refused> {
 fn check_records(header: &KafkaHeader, records: &[u8], rules: &ProduceRules<'_>) -> Result<Summary, Refused> {
     let limit = rules.message_bytes_max.min(MESSAGE_BYTES_CAP);
     let (mut min_timestamp_ms, mut max_timestamp_ms) = (i64::MAX, i64::MIN);
-    let (mut headers, mut names_blob) = (0, false);
+    let (mut headers, mut names_blob, mut timestamps_ms) = (0, false, None::<(i64, i64)>);
     walk(header, records, |index, record| {
         let bytes = record.content_bytes as u64;
         if bytes > limit {
@@ -130,6 +133,9 @@ fn check_records(header: &KafkaHeader, records: &[u8], rules: &ProduceRules<'_>)
         }
         min_timestamp_ms = min_timestamp_ms.min(record.timestamp_ms);
         max_timestamp_ms = max_timestamp_ms.max(record.timestamp_ms);
+        if let Some(ms) = Some(record.timestamp_ms).filter(|&ms| ms != -1) {
+            timestamps_ms = Some(timestamps_ms.map_or((ms, ms), |(least, most)| (least.min(ms), most.max(ms))));
+        }
         if record.header_count > 0 {
             headers += record.header_count;
             names_blob |= record.headers().any(|(name, _)| name == crate::blob::ID_ATTRIBUTE.as_bytes());
@@ -139,5 +145,5 @@ fn check_records(header: &KafkaHeader, records: &[u8], rules: &ProduceRules<'_>)
     if headers > KAFKA_BATCH_HEADERS_MAX {
         return Err(Refused::TooManyHeaders);
     }
-    Ok(Summary { min_timestamp_ms, max_timestamp_ms, bytes: records.len(), names_blob })
+    Ok(Summary { min_timestamp_ms, max_timestamp_ms, bytes: records.len(), names_blob, timestamps_ms })
 }

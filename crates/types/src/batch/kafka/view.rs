@@ -10,9 +10,11 @@ use bytes::Bytes;
 
 use super::records::{RawRecord, put_record};
 use crate::batch::CompactionKey;
+use crate::ids::TopicId;
 use crate::limits::{
     ATTRIBUTE_KEY_BYTES_MAX, ATTRIBUTE_VALUE_BYTES_MAX, ATTRIBUTES_MAX, ORDERING_KEY_BYTES_MAX, TIME_MS_MAX,
 };
+use crate::partitioner::Partitioner;
 use crate::record::{CLAIMED_SOURCE_TOPIC, Record, is_source_topic};
 
 /// How the ordering key stands for a key that isn't text of 1 to 1,024 bytes.
@@ -153,6 +155,37 @@ fn restored_key(record: &Record) -> Option<Vec<u8>> {
         KEY_BASE64 => BASE64.decode(&record.ordering_key).ok(),
         _ => None,
     }
+}
+
+/// The partition of a record's key. A topic with Kafka's partitioner hashes the bytes that a Kafka producer would,
+/// unless it is keyed. `None`: there is no key, or only its hash is left.
+pub fn partition_for_record(topic: TopicId, record: &Record, partitions: u32) -> Option<u32> {
+    if topic.partitioner() == Partitioner::Murmur2 && !topic.is_keyed() {
+        if attribute(record, KEY_FORM) == Some(KEY_HASH) {
+            return None;
+        }
+        if let Some(key) = restored_key(record) {
+            return Some(topic.partition_for_key(&key, partitions));
+        }
+    }
+    (!record.ordering_key.is_empty()).then(|| topic.partition_for_key(&record.ordering_key, partitions))
+}
+
+/// Shortens the view of a Kafka record to `attributes_max`, and counts the headers that this omits. The attributes of
+/// other records stay.
+pub fn omit_headers(attributes: &mut Vec<(String, String)>, attributes_max: usize) {
+    if attributes.len() <= attributes_max || !attributes.iter().any(|(name, _)| is_form_attribute(name)) {
+        return;
+    }
+    let counted = attributes.extract_if(.., |(name, _)| name == OMITTED).next();
+    let mut omitted: usize = counted.and_then(|(_, count)| count.parse().ok()).unwrap_or(0);
+    while attributes.len() >= attributes_max
+        && let Some(last) = attributes.iter().rposition(|(name, _)| !name.starts_with("quorate."))
+    {
+        attributes.remove(last);
+        omitted = omitted.saturating_add(1);
+    }
+    attributes.extend((omitted > 0).then(|| (OMITTED.to_owned(), omitted.to_string())));
 }
 
 fn attribute<'a>(record: &'a Record, name: &str) -> Option<&'a str> {

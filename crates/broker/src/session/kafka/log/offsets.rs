@@ -48,10 +48,10 @@ impl Session {
         queries: &[(NamedLog, OffsetQuery)],
         isolation: Isolation,
     ) -> Vec<Result<Option<FoundOffset>, ApiError>> {
-        let (mut admission, map) = (LogAdmission::new(self, None), self.cluster.map.current());
+        let mut admission = LogAdmission::new(self, None);
         let (searches, mut lookups) = (Semaphore::new(SEARCHES_AT_ONCE), Vec::with_capacity(queries.len()));
         for (log, query) in queries {
-            let may_read = self.may(&map, Permission::TopicsRead, log.topic.name.as_str());
+            let may_read = self.may(Permission::TopicsRead, log.topic.name.as_str());
             let admitted = admission.admit(log, if may_read { Permission::TopicsRead } else { Permission::TopicsGet });
             let (group, searches) = (admitted.await.map(|(group, _)| group), &searches);
             lookups.push(async move { Box::pin(self.find_offset(log, group?, *query, isolation, searches)).await });

@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use quorate_consensus::Permit;
 use quorate_model::access::{Permission, Resource};
 use quorate_model::batch::kafka::KafkaHeader;
-use quorate_model::partition::kafka_transactions::InTransaction;
+use quorate_model::partition::kafka_transactions::{InTransaction, Producer};
 use quorate_model::{Offset, PartitionId, RecordBatch};
 use tokio::time::Instant;
 
@@ -79,7 +79,7 @@ impl Session {
         meters.charge(Resource::In, records.len());
         let settings = map.kafka_settings(topic.id);
         let append_time_ms = settings.has_log_append_time().then(|| self.now_ms());
-        let batch = self.check_kafka_batch(records, &partition, settings.is_compacted(), append_time_ms).await?;
+        let batch = self.check_kafka_batch(records, &partition, settings, append_time_ms).await?;
         let scope = fairness_key.producer_scope();
         Ok(CheckedBatch { partition, batch, scope, append_time_ms, log_start, arrived, permit })
     }
@@ -112,6 +112,13 @@ impl Session {
         let (Some(producer), Ok(group)) = (header.producer, self.led_group(log)) else { return false };
         let scope = self.fairness_key().producer_scope();
         group.look(|machine| machine.kafka_producer(scope, producer.id).is_some()) == Some(true)
+    }
+
+    /// Whether this node leads the partition, and a producer has a transaction open in it.
+    #[must_use]
+    pub fn has_open_transaction(&self, log: &NamedLog, producer: Producer) -> bool {
+        self.led_group(log)
+            .is_ok_and(|group| group.look(|machine| machine.kafka_transactions().is_open(producer)) == Some(true))
     }
 
     fn count_limit(&self, error: &ApiError) {

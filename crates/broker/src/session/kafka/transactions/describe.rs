@@ -61,8 +61,7 @@ impl Session {
                 }));
             });
         }
-        let map = self.cluster.map.current();
-        listed.retain(|it| self.may(&map, Permission::TopicsGet, &it.id));
+        listed.retain(|it| self.may(Permission::TopicsGet, &it.id));
         Ok(listed)
     }
 

@@ -1,18 +1,32 @@
-//! Validates messages against Avro and Protocol Buffers schemas.
+//! Validates messages against Avro, Protocol Buffers and JSON Schema, and compares revisions of a schema. Definitions
+//! and messages come from clients, so all work is limited. Nothing here knows topics, or does any I/O.
+//!
+//! | module | what it does |
+//! |---|---|
+//! | `avro`, `protobuf`, `json` | compile, check and compare one language each |
+//! | `compile_cost`, `wire` | limit the compilation of Protocol Buffers, and check their binary encoding |
+//! | `decode` | turns binary messages into JSON |
+//! | `registry` | skips the header of Kafka's schema registries |
 
 mod avro;
+#[cfg(test)]
+mod compatibility_tests;
 mod compile_cost;
 mod decode;
+mod json;
 #[cfg(test)]
 mod limit_tests;
 #[cfg(test)]
-pub(crate) mod mutation;
+mod mutation;
 mod protobuf;
+mod registry;
 #[cfg(test)]
 mod specification_tests;
 mod wire;
 
-use crate::google::{Encoding, SchemaType};
+pub use quorate_proto::v1::{SchemaEncoding as Encoding, SchemaType};
+
+pub use self::registry::without_registry_header;
 
 /// Google's limit for a definition.
 const DEFINITION_BYTES_MAX: usize = 300_000;
@@ -34,6 +48,9 @@ const JSON_BRACKET_BYTES: usize = 576;
 /// Errors longer than this are shortened.
 const ERROR_BYTES_MAX: usize = 1_000;
 
+/// The most pairs of types or fields in the comparison of two revisions.
+const COMPARISONS_MAX: usize = 1_000_000;
+
 const PARSER_PANICKED: &str = "it can't be parsed";
 
 /// A compiled schema.
@@ -42,6 +59,7 @@ pub struct Validator(Compiled);
 enum Compiled {
     Avro(avro::Types),
     Protobuf(protobuf::Types),
+    Json(Box<json::Schema>),
 }
 
 impl Validator {
@@ -58,7 +76,8 @@ impl Validator {
         let compile = || match kind {
             SchemaType::Avro => avro::Types::compile(definition).map(Compiled::Avro),
             SchemaType::ProtocolBuffer => protobuf::Types::compile(definition).map(Compiled::Protobuf),
-            SchemaType::TypeUnspecified => Err("its type must be AVRO or PROTOCOL_BUFFER".to_owned()),
+            SchemaType::JsonSchema => json::Schema::compile(definition).map(Box::new).map(Compiled::Json),
+            SchemaType::Unspecified => Err("its type must be AVRO or PROTOCOL_BUFFER".to_owned()),
         };
         std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().stack_size(PARSER_STACK_BYTES).spawn_scoped(scope, compile);
@@ -72,6 +91,7 @@ impl Validator {
     pub fn violation(&self) -> Option<String> {
         match &self.0 {
             Compiled::Avro(types) => types.violation.as_deref().map(shortened),
+            Compiled::Json(schema) => schema.violation().as_deref().map(shortened),
             Compiled::Protobuf(_) => None,
         }
     }
@@ -84,6 +104,7 @@ impl Validator {
     /// Checks a message's data. The error describes the mismatch, or names the limit that the message exceeds.
     pub fn check(&self, encoding: Encoding, data: &[u8]) -> Result<(), String> {
         let result = match (&self.0, encoding) {
+            (Compiled::Json(schema), _) => JsonSize::of(data).check().and_then(|_| schema.check(data)),
             (Compiled::Avro(types), Encoding::Binary) => types.check_binary(data),
             (Compiled::Protobuf(types), Encoding::Binary) => types.check_binary(data),
             (Compiled::Avro(types), _) => JsonSize::of(data).check().and_then(|_| types.check_json(data)),
@@ -92,6 +113,28 @@ impl Validator {
             }
         };
         result.map_err(|error| shortened(&error))
+    }
+
+    /// Checks that the readers of each revision can read the messages of the other. The error names the field.
+    pub fn check_compatible(&self, old: &Self) -> Result<(), String> {
+        let result = match (&self.0, &old.0) {
+            (Compiled::Avro(new), Compiled::Avro(old)) => {
+                new.check_reads(old).map_err(|why| format!("new readers can't read old messages: {why}")).and_then(
+                    |()| old.check_reads(new).map_err(|why| format!("old readers can't read new messages: {why}")),
+                )
+            }
+            (Compiled::Protobuf(new), Compiled::Protobuf(old)) => protobuf::compare(&old.top, &new.top),
+            (Compiled::Json(new), Compiled::Json(old)) => json::compare(old, new),
+            _ => Err("the revisions have different types".to_owned()),
+        };
+        result.map_err(|error| shortened(&error))
+    }
+
+    /// An estimate of the memory of this validator, which was compiled from `definition`.
+    pub fn compiled_bytes(&self, definition: &str) -> usize {
+        const BYTES_PER_BYTE: usize = 32;
+        let patterns = if let Compiled::Json(schema) = &self.0 { schema.pattern_bytes() } else { 0 };
+        definition.len() * BYTES_PER_BYTE + patterns
     }
 
     /// An estimate of the most memory that [`check`](Self::check) takes for this data, for a caller's memory budget.
@@ -142,6 +185,26 @@ impl JsonSize {
             "with {values} values and {brackets} opening brackets, its decoded size is {decoded} bytes, the limit is \
              {JSON_DECODED_BYTES_MAX}"
         ))
+    }
+}
+
+/// Counts the steps of some work, up to a limit.
+struct Steps {
+    taken: usize,
+    limit: usize,
+}
+
+impl Steps {
+    fn up_to(limit: usize) -> Self {
+        Self { taken: 0, limit }
+    }
+
+    fn take(&mut self, steps: usize) -> Result<(), String> {
+        self.taken = self.taken.saturating_add(steps);
+        if self.taken > self.limit {
+            return Err(format!("checking it takes more than {} steps, the limit", self.limit));
+        }
+        Ok(())
     }
 }
 

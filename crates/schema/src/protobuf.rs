@@ -1,11 +1,14 @@
 //! Protocol Buffers schemas. A definition has one top-level message, and imports only the well-known types.
 
+mod comparison;
+
 use std::collections::BTreeMap;
 
 use prost_reflect::{
     Cardinality, DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, ReflectMessage, Value,
 };
 
+pub(super) use self::comparison::compare;
 use super::compile_cost::CompileCost;
 use super::wire::Layout;
 
@@ -86,8 +89,13 @@ impl Types {
         }
         self.check_costly_values(data, values)?;
         let mut json = serde_json::Deserializer::from_slice(data);
-        let message = DynamicMessage::deserialize(self.top.clone(), &mut json);
-        let message = message.and_then(|message| json.end().map(|()| message)).map_err(|error| error.to_string())?;
+        let mut track = serde_path_to_error::Track::new();
+        let tracked = serde_path_to_error::Deserializer::new(&mut json, &mut track);
+        let message = DynamicMessage::deserialize(self.top.clone(), tracked);
+        let message = message.and_then(|message| json.end().map(|()| message)).map_err(|error| match track.path() {
+            path if path.iter().next().is_some() => crate::in_field(&path.to_string(), &error.to_string()),
+            _ => error.to_string(),
+        })?;
         if self.required.is_empty() { Ok(()) } else { self.check_required(&Value::Message(message)) }
     }
 

@@ -1,35 +1,38 @@
 //! The names, types and defaults of Kafka's topic settings.
 
-use quorate_model::limits::MESSAGE_BYTES_CAP;
-use quorate_model::meta::kafka_settings::{
-    CLEANUP_POLICY, MAX_MESSAGE_BYTES, RETENTION_BYTES, RETENTION_MS, TIMESTAMP_TYPE,
+use self::Kind::{Boolean, Int, List, Long, Ratio, Text, Word};
+use super::{
+    CLEANUP_POLICY, KEEP_SOURCE_PARTITION, MAX_MESSAGE_BYTES, RECORD_LIMITS, RETENTION_BYTES, RETENTION_MS,
+    TIMESTAMP_TYPE,
 };
 
-use self::Kind::{Boolean, Int, List, Long, Ratio, Text, Word};
-use super::refusal::{Refusal, quoted};
-use crate::wire::ErrorCode;
-
 /// The setting that chooses a new topic's partitioner. Kafka has no such setting.
-pub(super) const PARTITIONER: &str = "partitioner";
-pub(super) const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
+pub const PARTITIONER: &str = "partitioner";
+/// The setting for the replicas that must have a write.
+pub const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
 
+/// Most characters of a client's text that a message repeats.
+const QUOTED_CHARACTERS_MAX: usize = 64;
 /// The longest value, in bytes.
 const VALUE_BYTES_MAX: usize = 1_024;
 const LONG_MAX: &str = "9223372036854775807";
 
 /// A topic setting.
-pub(super) struct Setting {
-    pub(super) name: &'static str,
+pub struct Setting {
+    /// Kafka's name.
+    pub name: &'static str,
     /// The broker setting that gives the default; empty if there is none.
-    pub(super) synonym: &'static str,
-    pub(super) kind: Kind,
+    pub synonym: &'static str,
+    /// The allowed values.
+    pub kind: Kind,
     /// `None`: the default depends on the cluster, or the setting is described only once it is set.
-    pub(super) default: Option<&'static str>,
+    pub default: Option<&'static str>,
 }
 
 /// The values that a setting allows.
 #[derive(Clone, Copy)]
-pub(super) enum Kind {
+pub enum Kind {
+    /// `true` or `false`.
     Boolean,
     /// A 32-bit number from this minimum on.
     Int(i64),
@@ -41,6 +44,7 @@ pub(super) enum Kind {
     Word(&'static [&'static str]),
     /// Words between commas: some of these, or any if there are none.
     List(&'static [&'static str]),
+    /// Any text.
     Text,
 }
 
@@ -55,7 +59,7 @@ const fn without_default(name: &'static str, synonym: &'static str, kind: Kind) 
 const CODECS: &[&str] = &["producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"];
 
 /// All settings, by name. The defaults are Kafka's, except where the broker always behaves otherwise.
-pub(super) const SETTINGS: &[Setting] = &[
+pub const SETTINGS: &[Setting] = &[
     setting(CLEANUP_POLICY, "log.cleanup.policy", List(&["compact", "delete"]), "delete"),
     setting("compression.gzip.level", "compression.gzip.level", Int(-1), "-1"),
     setting("compression.lz4.level", "compression.lz4.level", Int(1), "9"),
@@ -68,6 +72,7 @@ pub(super) const SETTINGS: &[Setting] = &[
     setting("flush.ms", "log.flush.interval.ms", Long(0), "0"),
     setting("follower.replication.throttled.replicas", "", List(&[]), ""),
     setting("index.interval.bytes", "log.index.interval.bytes", Int(0), "4096"),
+    without_default(KEEP_SOURCE_PARTITION, "", Boolean),
     setting("leader.replication.throttled.replicas", "", List(&[]), ""),
     setting("local.retention.bytes", "log.local.retention.bytes", Long(-2), "-2"),
     setting("local.retention.ms", "log.local.retention.ms", Long(-2), "-2"),
@@ -85,6 +90,7 @@ pub(super) const SETTINGS: &[Setting] = &[
     without_default(MIN_INSYNC_REPLICAS, MIN_INSYNC_REPLICAS, Int(1)),
     without_default(PARTITIONER, "", Word(&["xxh3", "murmur2"])),
     setting("preallocate", "log.preallocate", Boolean, "false"),
+    without_default(RECORD_LIMITS, "", Word(&["kafka", "native"])),
     setting("remote.copy.lag.bytes", "", Long(-1), "-1"),
     setting("remote.copy.lag.ms", "", Long(-1), "0"),
     setting("remote.log.copy.disable", "", Boolean, "false"),
@@ -101,7 +107,7 @@ pub(super) const SETTINGS: &[Setting] = &[
 
 impl Kind {
     /// The `config_type` in `DescribeConfigs`.
-    pub(super) fn code(self) -> i8 {
+    pub fn code(self) -> i8 {
         match self {
             Boolean => 1,
             Word(_) | Text => 2,
@@ -114,16 +120,15 @@ impl Kind {
 }
 
 impl Setting {
-    pub(super) fn named(name: &str) -> Result<&'static Self, Refusal> {
-        let unknown = || Refusal::new(ErrorCode::INVALID_CONFIG, format!("{} is not a topic setting", quoted(name)));
+    /// Looks a setting up.
+    pub fn named(name: &str) -> Result<&'static Self, String> {
+        let unknown = || format!("{} is not a topic setting", quoted(name));
         SETTINGS.iter().find(|setting| setting.name == name).ok_or_else(unknown)
     }
 
     /// Checks a value, and returns it in its canonical form.
-    pub(super) fn parse(&self, value: &str) -> Result<String, Refusal> {
-        let invalid = |expected: &str| {
-            Refusal::new(ErrorCode::INVALID_CONFIG, format!("{} is {}; expected {expected}", self.name, quoted(value)))
-        };
+    pub fn parse(&self, value: &str) -> Result<String, String> {
+        let invalid = |expected: &str| format!("{} is {}; expected {expected}", self.name, quoted(value));
         if value.len() > VALUE_BYTES_MAX || value.trim().contains(char::is_control) {
             return Err(invalid(&format!("at most {VALUE_BYTES_MAX} bytes without control characters")));
         }
@@ -133,7 +138,6 @@ impl Setting {
             _ => Err(invalid(&format!("a whole number from {min} to {max}"))),
         };
         match self.kind {
-            Int(min) if self.name == MAX_MESSAGE_BYTES => number(min, MESSAGE_BYTES_CAP.cast_signed()),
             Int(min) => number(min, i32::MAX.into()),
             Long(min) => number(min, i64::MAX),
             Boolean => {
@@ -152,10 +156,14 @@ impl Setting {
     }
 
     /// The setting's description, for `DescribeConfigs`.
-    pub(super) fn documentation(&self) -> &'static str {
+    pub fn documentation(&self) -> &'static str {
         match self.name {
             CLEANUP_POLICY => "`delete` applies retention. `compact` requires keys, and keeps the last record of each.",
-            MAX_MESSAGE_BYTES => "The limit of each record's key, value and headers, before compression.",
+            MAX_MESSAGE_BYTES => "The limit of each uncompressed record, or with record.limits=kafka of the batch.",
+            RECORD_LIMITS => "`kafka` gives the limits on size and timestamps Kafka's meaning.",
+            KEEP_SOURCE_PARTITION => "Whether routed messages and dead letters keep the number of their partition.",
+            name if super::TIMESTAMP_LIMITS.contains(&name) => "Has an effect with record.limits=kafka.",
+            name if super::effects::OF_COMPACTION.contains(&name) => "Decides when a compacted topic is compacted.",
             TIMESTAMP_TYPE => "Whether the records of Kafka producers keep their time, or get the leader's.",
             RETENTION_BYTES => "The size of a partition above which its oldest records are deleted; -1: no limit.",
             RETENTION_MS => "How long records are kept after their append; -1: forever.",
@@ -165,8 +173,14 @@ impl Setting {
     }
 }
 
+/// Quotes the beginning of a client's text.
+pub fn quoted(text: &str) -> String {
+    let beginning: String = text.chars().take(QUOTED_CHARACTERS_MAX).collect();
+    format!("{beginning:?}{}", if beginning.len() < text.len() { "..." } else { "" })
+}
+
 /// The distinct items of a list, in order.
-pub(super) fn items(list: &str) -> Vec<&str> {
+pub fn items(list: &str) -> Vec<&str> {
     let mut items = Vec::new();
     for item in list.split(',').map(str::trim).filter(|item| !item.is_empty()) {
         if !items.contains(&item) {
@@ -181,7 +195,7 @@ mod tests {
     use super::*;
 
     fn parse(name: &str, value: &str) -> Result<String, String> {
-        Setting::named(name).and_then(|setting| setting.parse(value)).map_err(|refusal| refusal.message)
+        Setting::named(name).and_then(|setting| setting.parse(value))
     }
 
     #[test]
@@ -203,7 +217,7 @@ mod tests {
     fn an_error_names_the_setting_its_value_and_the_limit() {
         for (name, value, message) in [
             ("retention.hours", "1", r#""retention.hours" is not a topic setting"#),
-            (MAX_MESSAGE_BYTES, "16777217", r#"is "16777217"; expected a whole number from 1 to 16777216"#),
+            (MAX_MESSAGE_BYTES, "0", r#"is "0"; expected a whole number from 1 to 2147483647"#),
             (CLEANUP_POLICY, "Compact", r#"cleanup.policy is "Compact"; expected a list of compact, delete"#),
             ("min.cleanable.dirty.ratio", "NaN", "expected a number from 0 to 1"),
             (

@@ -2,6 +2,7 @@
 //! (ADR 0029).
 
 mod json;
+mod resolution;
 mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,6 +28,8 @@ pub(super) struct Types {
     named: BTreeMap<String, usize>,
     /// The symbols of each enum, in the order of the schema.
     symbols: BTreeMap<usize, Vec<String>>,
+    /// The aliases, defaults and logical type of each type in `all`.
+    attributes: Vec<resolution::Attributes>,
     /// The first violation of [`rules`].
     pub(super) violation: Option<String>,
 }
@@ -82,6 +85,7 @@ impl Types {
             }
         }
         self.all.push((name.clone(), Type::Null));
+        self.attributes.push(resolution::Attributes::of(schema));
         let missing = |key: &str| format!("{name} needs {key:?}");
         let list = |key| schema[key].as_array().ok_or_else(|| missing(key));
         self.all[index].1 = match (kind, schema) {
@@ -166,9 +170,12 @@ impl Types {
                     let value = given.get(field).ok_or_else(|| format!("{field} is missing"))?;
                     self.json(*kind, value).map_err(|error| in_field(field, &error))?;
                 }
-                return (given.len() == fields.len())
-                    .then_some(())
-                    .ok_or_else(|| format!("a field isn't part of {name}"));
+                if given.len() == fields.len() {
+                    return Ok(());
+                }
+                let known = BTreeSet::from_iter(fields.iter().map(|(field, _)| field));
+                let extra = given.keys().find(|field| !known.contains(field)).map_or("", String::as_str);
+                return Err(format!("the field {extra:?} isn't part of {name}"));
             }
             _ => false,
         };

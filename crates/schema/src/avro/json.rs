@@ -6,7 +6,7 @@ use super::{Input, Type, Types};
 
 impl Types {
     /// Writes data as JSON. It must have passed [`Types::check_binary`], which limits its depth and its values.
-    pub(in crate::schema) fn write_json(&self, data: &[u8], out: &mut impl Write) -> io::Result<()> {
+    pub(crate) fn write_json(&self, data: &[u8], out: &mut impl Write) -> io::Result<()> {
         self.write_value(0, &mut Input { rest: data, values_left: 0, values_max: 0 }, out)
     }
 

@@ -6,7 +6,7 @@ use prost_reflect::{DynamicMessage, MessageDescriptor, SerializeOptions};
 use serde_json::ser::Formatter;
 
 use super::{Compiled, Validator, shortened};
-use crate::google::Encoding;
+use crate::Encoding;
 
 /// Largest message that is decoded. A message of Protocol Buffers is built in memory, which takes hundreds of bytes
 /// for an empty submessage.
@@ -26,6 +26,7 @@ impl Validator {
         let written = match &self.0 {
             Compiled::Avro(types) => types.write_json(data, &mut out),
             Compiled::Protobuf(types) => write_protobuf(&types.top, data, &mut out),
+            Compiled::Json(_) => out.write_all(data),
         };
         written.map_err(|error| shortened(&error.to_string()))?;
         String::from_utf8(out.json).map_err(|error| error.to_string())
@@ -81,7 +82,7 @@ mod tests {
     use prost::Message as _;
 
     use super::*;
-    use crate::google::SchemaType;
+    use crate::SchemaType;
 
     fn json(kind: SchemaType, definition: &str, data: &[u8]) -> Result<String, String> {
         Validator::compile(kind, definition).unwrap().to_json(data, &mut 100_000)

@@ -1,0 +1,166 @@
+//! The server's side of SCRAM (RFC 5802 and 7677) as Kafka speaks it: without channel binding or SASLprep (ADR 0097).
+
+use std::num::NonZeroU32;
+
+use aws_lc_rs::constant_time::verify_slices_are_equal;
+use aws_lc_rs::digest::digest;
+use aws_lc_rs::{hmac, pbkdf2};
+use base64::prelude::{BASE64_STANDARD as BASE64, Engine as _};
+use quorate_model::access::{KeyHash, Password, USER_BYTES_MAX};
+use quorate_model::{ClusterMap, KeyName, Reason};
+
+use super::caller::{hash, new_secret};
+use crate::error::ApiError;
+
+/// Kafka's default. A client computes them for each connection.
+const ITERATIONS: NonZeroU32 = NonZeroU32::new(4_096).expect("not zero");
+/// The longest message of a client.
+const MESSAGE_BYTES_MAX: usize = 4 << 10;
+
+/// The hash function of a SCRAM mechanism.
+#[derive(Clone, Copy, Debug)]
+pub enum Hash {
+    /// SCRAM-SHA-256.
+    Sha256,
+    /// SCRAM-SHA-512.
+    Sha512,
+}
+
+/// An exchange between the server's first message and the client's last.
+pub struct Exchange {
+    hash: Hash,
+    pub(crate) user: String,
+    /// `None`: the user is unknown. The client learns that no sooner than of a wrong password.
+    password: Option<Password>,
+    header: String,
+    client_first: String,
+    nonce: String,
+    server_first: String,
+}
+
+impl Hash {
+    fn algorithms(self) -> (hmac::Algorithm, pbkdf2::Algorithm) {
+        match self {
+            Self::Sha256 => (hmac::HMAC_SHA256, pbkdf2::PBKDF2_HMAC_SHA256),
+            Self::Sha512 => (hmac::HMAC_SHA512, pbkdf2::PBKDF2_HMAC_SHA512),
+        }
+    }
+
+    fn sign(self, key: &[u8], text: &str) -> Vec<u8> {
+        hmac::sign(&hmac::Key::new(self.algorithms().0, key), text.as_bytes()).as_ref().to_vec()
+    }
+
+    fn digest(self, bytes: &[u8]) -> Vec<u8> {
+        digest(self.algorithms().0.digest_algorithm(), bytes).as_ref().to_vec()
+    }
+
+    /// `StoredKey` followed by `ServerKey`.
+    fn keys<const N: usize>(self, password: &str, salt: &[u8]) -> [[u8; 32]; N] {
+        let (mut salted, mut keys) = (vec![0; N * 16], [[0; 32]; N]);
+        pbkdf2::derive(self.algorithms().1, ITERATIONS, salt, password.as_bytes(), &mut salted);
+        let both = [self.digest(&self.sign(&salted, "Client Key")), self.sign(&salted, "Server Key")];
+        keys.as_flattened_mut().copy_from_slice(&both.concat());
+        keys
+    }
+}
+
+/// Hashes a password with a new salt, which takes some milliseconds.
+pub(crate) fn hashed(key: KeyName, password: &str) -> Result<Password, ApiError> {
+    let mut salt = [0; 32];
+    salt.copy_from_slice(&Hash::Sha256.digest(new_secret("")?.as_bytes()));
+    let (sha256, sha512) = (Hash::Sha256.keys(password, &salt), Hash::Sha512.keys(password, &salt));
+    Ok(Password { key, secret: hash(&new_secret("")?), salt, iterations: ITERATIONS.get(), sha256, sha512 })
+}
+
+impl Exchange {
+    /// Reads the client's first message.
+    pub(crate) fn begin(hash: Hash, message: &str, map: &ClusterMap) -> Result<Self, ApiError> {
+        let parts = Vec::from_iter(message.splitn(5, ','));
+        let (&[binding @ ("n" | "y"), acts_as, name, nonce, ..], ..=MESSAGE_BYTES_MAX) = (&parts[..], message.len())
+        else {
+            return Err(malformed("`n,,n=USER,r=NONCE` in at most 4 KiB, without channel binding"));
+        };
+        let (name, nonce) =
+            name.strip_prefix("n=").zip(nonce.strip_prefix("r=")).ok_or_else(|| malformed("`n=USER,r=NONCE`"))?;
+        let user = name.replace("=2C", ",").replace("=3D", "=");
+        if user.len() > USER_BYTES_MAX || (!acts_as.is_empty() && acts_as.strip_prefix("a=") != Some(name)) {
+            return Err(malformed(&format!("a user of at most {USER_BYTES_MAX} bytes, who acts as nobody else")));
+        }
+        let (passwords, header) = (&map.access.passwords, format!("{binding},{acts_as},"));
+        let password = passwords.get(&user).cloned();
+        // An unknown user gets the same salt from every node, and only the nodes can compute it.
+        let secret = passwords.values().next().map_or([0; 32], |it| it.sha256[1]);
+        let invented = (Hash::Sha256.sign(&secret, &format!("salt of {user}")), ITERATIONS.get());
+        let (salt, iterations) = password.as_ref().map_or(invented, |it| (it.salt.to_vec(), it.iterations));
+        let nonce = new_secret(nonce)?;
+        let server_first = format!("r={nonce},s={},i={iterations}", BASE64.encode(salt));
+        Ok(Self { hash, user, password, client_first: message[header.len()..].to_owned(), header, nonce, server_first })
+    }
+
+    /// The server's first message.
+    #[must_use]
+    pub fn challenge(&self) -> &str {
+        &self.server_first
+    }
+
+    /// Checks the client's last message. Returns the secret that it proves, and the server's last message.
+    pub(crate) fn finish(&self, message: &str) -> Option<(KeyHash, String)> {
+        let (password, (unsigned, proof)) = (self.password.as_ref()?, message.rsplit_once(",p=")?);
+        let mut parts = unsigned.split(',');
+        let (binding, nonce) = (parts.next()?.strip_prefix("c=")?, parts.next()?.strip_prefix("r=")?);
+        let keys = match self.hash {
+            Hash::Sha256 => password.sha256.as_flattened(),
+            Hash::Sha512 => password.sha512.as_flattened(),
+        };
+        let ((stored_key, server_key), proof) = (keys.split_at(keys.len() / 2), BASE64.decode(proof).ok()?);
+        // Older versions of librdkafka repeat their own nonce before the whole one.
+        if binding != BASE64.encode(&self.header) || !nonce.ends_with(&self.nonce) || proof.len() != stored_key.len() {
+            return None;
+        }
+        let signed = format!("{},{},{unsigned}", self.client_first, self.server_first);
+        let client_key = Vec::from_iter(proof.iter().zip(self.hash.sign(stored_key, &signed)).map(|(a, b)| a ^ b));
+        verify_slices_are_equal(&self.hash.digest(&client_key), stored_key).ok()?;
+        Some((password.secret, format!("v={}", BASE64.encode(self.hash.sign(server_key, &signed)))))
+    }
+}
+
+fn malformed(expected: &str) -> ApiError {
+    ApiError::new(Reason::Unauthenticated, format!("SASL SCRAM: expected {expected}"))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    fn begin(message: &str) -> Result<Exchange, ApiError> {
+        Exchange::begin(Hash::Sha256, message, &ClusterMap::default())
+    }
+
+    #[test]
+    fn the_example_of_rfc_7677_succeeds_and_no_changed_or_replayed_proof_does() {
+        let (salt, nonce) = ("W22ZaJ0SNY7soEsUEjb6gQ==", "rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0");
+        let sha256 = Hash::Sha256.keys("pencil", &BASE64.decode(salt).unwrap());
+        let password = Some(Password { sha256, ..hashed(KeyName::parse("user").unwrap(), "other").unwrap() });
+        let fresh = Exchange { password, ..begin("n,,n=user,r=rOprNGfwEbeRWgbNEkqO").unwrap() };
+        let last = format!("c=biws,r={nonce},p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=");
+        assert_eq!(fresh.finish(&last), None);
+        let example = Exchange { nonce: nonce.to_owned(), server_first: format!("r={nonce},s={salt},i=4096"), ..fresh };
+        assert_eq!(example.finish(&last).unwrap().1, "v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=");
+        for at in 0..last.len() {
+            assert_eq!(example.finish(&last[..at]), None);
+            assert_eq!(example.finish(&format!("{}5{}", &last[..at], &last[at + 1..])), None);
+        }
+    }
+
+    #[test]
+    fn a_first_message_is_checked_and_an_unknown_user_gets_a_stable_salt() {
+        assert_eq!(begin("y,a=a=2Cb=3D2C,n=a=2Cb=3D2C,r=x,tokenauth=false").unwrap().user, "a,b=2C");
+        for wrong in ["", "n,,n=a", "p=tls-unique,,n=a,r=x", "n,a=admin,n=a,r=x", "n,,m=x,n=a,r=x"] {
+            assert!(begin(wrong).is_err(), "{wrong}");
+        }
+        let salt = |message| begin(message).unwrap().challenge().split_once(',').unwrap().1.to_owned();
+        assert_eq!(salt("n,,n=a,r=x"), salt("n,,n=a,r=y"));
+        assert_ne!(salt("n,,n=a,r=x"), salt("n,,n=b,r=x"));
+    }
+}

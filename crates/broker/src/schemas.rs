@@ -1,0 +1,201 @@
+//! Compiles the catalog's schemas, and checks messages against them off the async runtime (ADR 0096).
+
+mod bound;
+mod documents;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use quorate_model::meta::catalog::Kind;
+use quorate_model::{ClusterMap, Reason};
+use quorate_proto::catalog::{Revision, Schema};
+pub use quorate_schema::{Encoding, SchemaType, Validator, without_registry_header};
+use tokio::sync::{OnceCell, Semaphore};
+use tokio::time::Instant;
+
+pub use self::bound::violation;
+pub(crate) use self::documents::{DOCUMENT_BYTES_MAX, enforced_binding, topic_schema, with_deleted_schema};
+pub use self::documents::{REVISIONS_MAX, Stored, add_revision, check_unenforced, is_enforced, not_found};
+use crate::error::ApiError;
+
+/// The memory of all checks that run at once, and the least and the most that one of them counts for.
+const WORK_BYTES: u32 = 256 << 20;
+const CHECK_BYTES_MIN: u32 = WORK_BYTES / 16;
+const CHECK_BYTES_MAX: u32 = WORK_BYTES / 2;
+
+/// The most bytes of batches that are decoded for a check.
+const DECODED_BYTES: u32 = 64 << 20;
+
+/// Beyond this size of compiled schemas, those that were used least recently are dropped.
+const CACHE_BYTES: usize = 64 << 20;
+
+/// A node's validators.
+pub struct Validators {
+    /// For publishers.
+    pub publishing: Validation,
+    /// For new definitions and for decoding, which must not delay publishers.
+    pub trials: Validation,
+    decoded: Semaphore,
+}
+
+impl Default for Validators {
+    fn default() -> Self {
+        let decoded = Semaphore::new(DECODED_BYTES as usize);
+        Self { publishing: Validation::default(), trials: Validation::default(), decoded }
+    }
+}
+
+/// A cache of compiled schemas, and a limit on the work that uses them.
+pub struct Validation {
+    /// By the version of the document, which is unique across documents.
+    cache: Mutex<BTreeMap<u64, Cached>>,
+    memory: Arc<Semaphore>,
+}
+
+struct Cached {
+    name: String,
+    used: Instant,
+    compiled: Arc<OnceCell<Arc<Compiled>>>,
+}
+
+/// A schema whose revisions are compiled.
+pub struct Compiled {
+    /// Distinguishes it from a later schema with the same name.
+    pub id: u64,
+    /// Its language.
+    pub kind: SchemaType,
+    /// The newest first.
+    pub revisions: Vec<(Revision, Validator)>,
+    bytes: usize,
+}
+
+impl Default for Validation {
+    fn default() -> Self {
+        Self { cache: Mutex::default(), memory: Arc::new(Semaphore::new(WORK_BYTES as usize)) }
+    }
+}
+
+impl Validation {
+    /// Runs costly work off the async runtime.
+    ///
+    /// # Errors
+    /// Those of `work`.
+    pub async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        self.run_with(usize::MAX, work).await?
+    }
+
+    async fn run_with<T: Send + 'static>(
+        &self,
+        memory_bytes: usize,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let bytes = u32::try_from(memory_bytes).unwrap_or(u32::MAX).clamp(CHECK_BYTES_MIN, CHECK_BYTES_MAX);
+        let memory = Arc::clone(&self.memory).acquire_many_owned(bytes).await;
+        let done = tokio::task::spawn_blocking(move || {
+            let _memory = memory;
+            work()
+        });
+        done.await.map_err(|error| ApiError::internal(error.to_string()))
+    }
+
+    /// The schema with this name, if there is one. Concurrent callers share one compilation.
+    ///
+    /// # Errors
+    /// If a stored definition is invalid.
+    pub async fn compiled(&self, map: &ClusterMap, name: &str) -> Result<Option<Arc<Compiled>>, ApiError> {
+        let Some(document) = map.catalog.get(Kind::Schema, name) else { return Ok(None) };
+        let cell = {
+            let (mut cache, used) = (self.cache(), Instant::now());
+            let new = || Cached { name: name.to_owned(), used, compiled: Arc::default() };
+            Arc::clone(&cache.entry(document.version).and_modify(|it| it.used = used).or_insert_with(new).compiled)
+        };
+        let compiling = cell.get_or_try_init(|| async {
+            self.evict(map);
+            let schema = Schema::load(map, name)?.unwrap_or_default();
+            self.run(move || Compiled::of(schema).map(Arc::new)).await
+        });
+        Ok(Some(Arc::clone(compiling.await?)))
+    }
+
+    /// Drops the schemas that were changed or deleted, and those beyond [`CACHE_BYTES`].
+    fn evict(&self, map: &ClusterMap) {
+        let mut cache = self.cache();
+        cache.retain(|version, it| {
+            *version > map.version || map.catalog.get(Kind::Schema, &it.name).is_some_and(|it| it.version == *version)
+        });
+        let sizes = cache.iter().filter_map(|(version, it)| Some((it.used, *version, it.compiled.get()?.bytes)));
+        let (mut sizes, mut total) = (Vec::from_iter(sizes), 0);
+        sizes.sort_unstable();
+        for (_, version, bytes) in sizes.into_iter().rev() {
+            if total + bytes > CACHE_BYTES {
+                cache.remove(&version);
+            } else {
+                total += bytes;
+            }
+        }
+    }
+
+    fn cache(&self) -> MutexGuard<'_, BTreeMap<u64, Cached>> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Checks a definition that is about to be stored, and compares it with each of the `earlier` revisions.
+    ///
+    /// # Errors
+    /// `INVALID_ARGUMENT` or `SCHEMA_INCOMPATIBLE`.
+    pub async fn check_revision(
+        &self,
+        kind: SchemaType,
+        definition: String,
+        earlier: Vec<Revision>,
+    ) -> Result<(), ApiError> {
+        self.run(move || {
+            let new = compile_new(kind, &definition)?;
+            earlier.iter().rev().try_for_each(|Revision { id, definition, .. }| {
+                new.check_compatible(&compile(kind, definition)?).map_err(|why| {
+                    let text = format!("the definition doesn't fit revision {id}: {why}");
+                    ApiError::new(Reason::SchemaIncompatible, text).with("revision_id", id)
+                })
+            })
+        })
+        .await
+    }
+}
+
+impl Compiled {
+    fn of(schema: Schema) -> Result<Self, ApiError> {
+        let kind = schema.r#type();
+        // An older JSON Schema would accept anything in the properties that it doesn't declare.
+        let used = if kind == SchemaType::JsonSchema { 1 } else { usize::MAX };
+        let with_validator = |it: Revision| compile(kind, &it.definition).map(|validator| (it, validator));
+        let revisions: Vec<_> =
+            schema.revisions.into_iter().rev().take(used).map(with_validator).collect::<Result<_, _>>()?;
+        let bytes = revisions.iter().map(|(it, validator)| validator.compiled_bytes(&it.definition)).sum();
+        Ok(Self { id: schema.id, kind, revisions, bytes })
+    }
+}
+
+/// Compiles a definition. Blocks the calling thread.
+///
+/// # Errors
+/// If it is invalid.
+pub fn compile(kind: SchemaType, definition: &str) -> Result<Validator, ApiError> {
+    Validator::compile(kind, definition).map_err(|why| invalid_definition(&why))
+}
+
+/// Like [`compile`], with the stricter rules for a definition that is about to be stored.
+///
+/// # Errors
+/// If it is invalid.
+pub fn compile_new(kind: SchemaType, definition: &str) -> Result<Validator, ApiError> {
+    let validator = compile(kind, definition)?;
+    validator.violation().map_or(Ok(validator), |why| Err(invalid_definition(&why)))
+}
+
+fn invalid_definition(why: &str) -> ApiError {
+    let text = format!("schema.definition isn't valid: {why}");
+    ApiError::new(Reason::InvalidArgument, text).with("field", &"schema.definition")
+}

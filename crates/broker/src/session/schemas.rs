@@ -1,0 +1,203 @@
+//! `SchemaService`: schemas, their revisions, and the topics that enforce them.
+
+use std::ops::{Bound, RangeBounds};
+
+use quorate_model::access::Permission;
+use quorate_model::level::SCHEMAS_LEVEL;
+use quorate_model::meta::catalog::{CatalogCommand, Kind, ResourceChange};
+use quorate_model::{ClusterMap, Reason, TopicChange, TopicName};
+use quorate_proto::catalog::{Revision, Schema, SchemaBinding, TopicSettings};
+use quorate_proto::v1;
+
+use super::Session;
+use crate::convert::paging::Paging;
+use crate::convert::timestamp;
+use crate::deadline::Deadline;
+use crate::error::ApiError;
+use crate::schemas::{Encoding, SchemaType, Stored, Validators, add_revision, check_unenforced, not_found};
+
+impl Session {
+    /// This node's compiled schemas.
+    #[must_use]
+    pub fn validators(&self) -> &Validators {
+        &self.cluster.schemas
+    }
+
+    pub(super) async fn handle_put_schema(
+        &self,
+        request: v1::PutSchemaRequest,
+        deadline: Deadline,
+    ) -> Result<v1::PutSchemaResponse, ApiError> {
+        let v1::PutSchemaRequest { name, r#type, definition, force, validate_only } = request;
+        TopicName::parse(&name).map_err(|error| ApiError::from(error).with_note("a schema is named like a topic"))?;
+        loop {
+            let map = self.map_with_schemas(deadline).await?;
+            let new = || Schema { id: fastrand::u64(..), r#type, revisions: Vec::new() };
+            let mut schema = Schema::load(&map, &name)?.unwrap_or_else(new);
+            let kind = checked_type(&schema, r#type)?;
+            if let Some(newest) = schema.revisions.last().filter(|it| it.definition == definition) {
+                return Ok(v1::PutSchemaResponse { revision_id: newest.id.clone(), changed: false });
+            }
+            let earlier = if force { Vec::new() } else { schema.revisions.clone() };
+            let checking = self.validators().trials.check_revision(kind, definition.clone(), earlier);
+            deadline.limit(checking).await.map_err(|_| ApiError::expired())??;
+            let revision_id = add_revision(&mut schema, definition.clone(), self.now_ms())?;
+            if validate_only {
+                return Ok(v1::PutSchemaResponse { revision_id: String::new(), changed: true });
+            }
+            if self.commit_document(schema.write(&map, &name, None), deadline).await? {
+                return Ok(v1::PutSchemaResponse { revision_id, changed: true });
+            }
+        }
+    }
+
+    pub(super) async fn handle_get_schema(
+        &self,
+        request: v1::GetSchemaRequest,
+        deadline: Deadline,
+    ) -> Result<v1::GetSchemaResponse, ApiError> {
+        let schema = existing(&*self.cluster.known_map(deadline).await?, &request.name)?;
+        Ok(v1::GetSchemaResponse { schema: Some(to_wire(request.name, schema)) })
+    }
+
+    pub(super) async fn handle_list_schemas(
+        &self,
+        request: v1::ListSchemasRequest,
+        deadline: Deadline,
+    ) -> Result<v1::ListSchemasResponse, ApiError> {
+        let asked = Paging::<String>::of(request.page_size, &request.page_token)?;
+        let map = self.cluster.known_map(deadline).await?;
+        let rest = (asked.from().map(String::as_str), Bound::Unbounded);
+        let names = map.catalog.all(Kind::Schema).map(|(name, _)| name);
+        let names =
+            names.filter(|name| RangeBounds::<str>::contains(&rest, *name) && self.may(Permission::TopicsGet, name));
+        let (names, next_page_token) = asked.cut(names, str::to_owned);
+        let summary = |name: &str| {
+            let mut schema = existing(&map, name)?;
+            schema.revisions.iter_mut().for_each(|it| it.definition = String::new());
+            Ok(to_wire(name.to_owned(), schema))
+        };
+        let schemas = names.into_iter().map(summary).collect::<Result<_, ApiError>>()?;
+        Ok(v1::ListSchemasResponse { schemas, next_page_token })
+    }
+
+    pub(super) async fn handle_delete_schema(
+        &self,
+        request: v1::DeleteSchemaRequest,
+        deadline: Deadline,
+    ) -> Result<v1::DeleteSchemaResponse, ApiError> {
+        let v1::DeleteSchemaRequest { name, revision_id, force } = request;
+        loop {
+            let map = self.map_with_schemas(deadline).await?;
+            let mut schema = existing(&map, &name)?;
+            let command = if revision_id.is_empty() {
+                if !force {
+                    check_unenforced(&map, &name, &schema)?;
+                }
+                Schema::delete(&map, &name, None)
+            } else {
+                let found = schema.revisions.iter().position(|it| it.id == revision_id);
+                schema.revisions.remove(found.ok_or_else(|| not_found(&format!("revision {revision_id:?}")))?);
+                if schema.revisions.is_empty() {
+                    let expected = "one that isn't the schema's only revision";
+                    return Err(ApiError::invalid(Reason::InvalidArgument, "revision_id", &revision_id, expected));
+                }
+                schema.write(&map, &name, None)
+            };
+            if self.commit_document(command, deadline).await? {
+                return Ok(v1::DeleteSchemaResponse {});
+            }
+        }
+    }
+
+    pub(super) async fn handle_set_topic_schema(
+        &self,
+        request: v1::SetTopicSchemaRequest,
+        deadline: Deadline,
+    ) -> Result<v1::SetTopicSchemaResponse, ApiError> {
+        let (name, topic) = (TopicName::parse(&request.topic)?, request.topic.as_str());
+        loop {
+            let map = self.map_with_schemas(deadline).await?;
+            let id = map.topic(topic).ok_or_else(|| ApiError::topic_not_found(topic))?.id;
+            self.cluster.check_open(id).await?;
+            if request.schema.is_some() && id.is_keyed() && topic.ends_with(quorate_model::names::SAGAS_SUFFIX) {
+                return Err(ApiError::invalid(Reason::InvalidArgument, "topic", &topic, "a topic that holds no sagas"));
+            }
+            // The largest retention leaves it to the topic's own.
+            let present =
+                TopicSettings::load(&map, topic)?.unwrap_or(TopicSettings { retention_ms: u64::MAX, schema: None });
+            let schema = request.schema.as_ref().map(|it| bind(&map, it, present.schema.as_ref())).transpose()?;
+            let is_unchanged = schema == present.schema;
+            let change = Some(ResourceChange::UpdateTopic(TopicChange::new(name.clone())));
+            let command = TopicSettings { schema, ..present }.write(&map, topic, change);
+            if is_unchanged || self.commit_document(command, deadline).await? {
+                let schema = crate::schemas::topic_schema(&self.cluster.map.current(), topic);
+                return Ok(v1::SetTopicSchemaResponse { schema });
+            }
+        }
+    }
+
+    async fn map_with_schemas(&self, deadline: Deadline) -> Result<std::sync::Arc<ClusterMap>, ApiError> {
+        let map = self.newest_metadata(deadline).await?;
+        if map.writable_level() < SCHEMAS_LEVEL {
+            return Err(ApiError::not_yet_supported(SCHEMAS_LEVEL, &map));
+        }
+        Ok(map)
+    }
+
+    /// Commits a change, and waits until every reachable node applies it to publishers. False: the document has changed
+    /// since it was read, and there is time to try again.
+    async fn commit_document(&self, command: CatalogCommand, deadline: Deadline) -> Result<bool, ApiError> {
+        match self.change_catalog(command, None, deadline).await {
+            Err(error) if error.reason() == Reason::EtagMismatch && !deadline.expired() => return Ok(false),
+            changed => changed?,
+        };
+        self.cluster.wait_for_all_maps(deadline).await;
+        Ok(true)
+    }
+}
+
+fn existing(map: &ClusterMap, name: &str) -> Result<Schema, ApiError> {
+    Schema::load(map, name)?.ok_or_else(|| not_found(&format!("schema {name:?}")))
+}
+
+fn checked_type(schema: &Schema, asked: i32) -> Result<SchemaType, ApiError> {
+    let expected = match schema.r#type() {
+        SchemaType::Unspecified => "Avro, Protocol Buffers or JSON Schema for a new schema".to_owned(),
+        kind if asked == 0 || asked == schema.r#type => return Ok(kind),
+        kind => format!("{}: a schema's type can't change", kind.as_str_name()),
+    };
+    let asked = SchemaType::try_from(asked).map_or_else(|_| asked.to_string(), |it| it.as_str_name().to_owned());
+    Err(ApiError::invalid(Reason::InvalidArgument, "type", &asked, &expected))
+}
+
+/// A topic that has the schema already keeps its range of revisions, and its encoding unless another is named.
+fn bind(map: &ClusterMap, asked: &v1::TopicSchema, present: Option<&SchemaBinding>) -> Result<SchemaBinding, ApiError> {
+    let schema = existing(map, &asked.name)?;
+    let is_json = schema.r#type() == SchemaType::JsonSchema;
+    let present = present.filter(|it| it.id == schema.id).cloned().unwrap_or_else(|| SchemaBinding {
+        name: asked.name.clone(),
+        id: schema.id,
+        encoding: if is_json { Encoding::Json } else { Encoding::Binary }.into(),
+        last_ms: u64::MAX,
+        ..SchemaBinding::default()
+    });
+    let invalid =
+        |value: &str, expected| Err(ApiError::invalid(Reason::InvalidArgument, "schema.encoding", value, expected));
+    let encoding = match Encoding::try_from(asked.encoding) {
+        Err(_) => return invalid(&asked.encoding.to_string(), "JSON or binary"),
+        Ok(Encoding::Binary) if is_json => return invalid("binary", "JSON for a JSON Schema"),
+        Ok(Encoding::Unspecified) => present.encoding,
+        Ok(_) => asked.encoding,
+    };
+    Ok(SchemaBinding { encoding, enforced: true, registry_header: asked.registry_header, ..present })
+}
+
+fn to_wire(name: String, schema: Schema) -> v1::Schema {
+    let revision = |Revision { id, created_ms, definition }| v1::SchemaRevision {
+        id,
+        create_time: Some(timestamp(created_ms)),
+        definition,
+    };
+    v1::Schema { name, r#type: schema.r#type, revisions: schema.revisions.into_iter().map(revision).collect() }
+}

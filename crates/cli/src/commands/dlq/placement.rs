@@ -1,0 +1,32 @@
+//! Chooses the partition of a redriven message, so that its key stays in one partition.
+
+use quorate_client::{Partitioner, ReceivedMessage, TopicDetails, TopicId};
+use quorate_model::Record;
+use quorate_model::batch::kafka::partition_for_record;
+use quorate_model::meta::kafka_settings::{KEEP_SOURCE_PARTITION, RECORD_LIMITS};
+
+use super::letters::provenance;
+
+/// `None`: the publisher chooses.
+pub(super) fn partition(letter: &ReceivedMessage, to: &TopicDetails) -> Option<u32> {
+    let (id, count, key) = (TopicId::new(to.topic.topic_id), to.topic.partitions, letter.ordering_key().as_bytes());
+    let source = provenance(&letter.attributes, "source_partition").and_then(|text| text.parse::<u32>().ok());
+    let source =
+        source.filter(|it| *it < count && provenance(&letter.attributes, "source_topic") == Some(&to.topic.name));
+    if id.has_fixed_placement() {
+        return partition_for_record(id, &Record::new(0, key.to_vec(), letter.attributes.clone(), ""), count)
+            .or(source);
+    }
+    // A Kafka producer has its own hash, so only the source partition says where its key belongs. A native publisher's
+    // key has moved if the topic has got more partitions since.
+    let is_set = |name: &str, value: &str| to.kafka_settings.get(name).is_some_and(|it| it == value);
+    let has_kafka_key = letter.attribute("quorate.key_form").is_some();
+    let has_moved = |source: u32| {
+        to.update_time.is_some_and(|time| Some(time) != to.create_time && time > letter.publish_time())
+            && !is_set(RECORD_LIMITS, "kafka")
+            && !is_set(KEEP_SOURCE_PARTITION, "true")
+            && Partitioner::Murmur2.partition(key, count) != source
+            && (source + 1..count).any(|earlier| id.partition_for_key(key, earlier) == source)
+    };
+    source.filter(|source| has_kafka_key || (!key.is_empty() && !has_moved(*source)))
+}

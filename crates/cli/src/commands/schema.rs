@@ -1,0 +1,267 @@
+//! `quorate schema`: schemas, and the topics that enforce them.
+
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand, ValueEnum};
+use quorate_client::{Client, Schema, SchemaEncoding, SchemaType, TopicSchema};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::subscription::details::time_text;
+use crate::connect::Connect;
+use crate::failure::Failure;
+use crate::output::{Output, split_lines};
+use crate::terminal::notice;
+
+/// The cluster refuses smaller definitions too, and names its limit.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum SchemaCommand {
+    /// Create a schema, or add a revision. It must fit the readers and messages of all earlier revisions
+    #[command(visible_aliases = ["create", "update"])]
+    Put(Put),
+    /// Print a schema's definition
+    Get {
+        /// Name of the schema
+        name: String,
+        /// The revision to print [default: the newest]
+        #[arg(long, value_name = "ID")]
+        revision: Option<String>,
+    },
+    /// List the schemas with their topics, or the revisions of one
+    #[command(visible_alias = "list")]
+    Ls {
+        /// Name of the schema whose revisions are listed
+        name: Option<String>,
+    },
+    /// Delete a schema, or one revision
+    Delete {
+        /// Name of the schema
+        name: String,
+        /// Delete only this revision
+        #[arg(long, value_name = "ID")]
+        revision: Option<String>,
+        /// Delete it although topics enforce it. They then refuse all messages until `attach` or `detach`
+        #[arg(long, conflicts_with = "revision")]
+        force: bool,
+    },
+    /// Make a topic refuse the messages that don't match a schema. Stored messages aren't checked
+    Attach {
+        /// Name of the schema
+        name: String,
+        /// Name of the topic
+        topic: String,
+        /// Encoding of the messages [default: json for a JSON Schema, else binary]
+        #[arg(long)]
+        encoding: Option<Encoding>,
+        /// Each message begins with the header that the serializers of Kafka's schema registries write
+        #[arg(long)]
+        registry_header: bool,
+    },
+    /// Remove a topic's schema
+    Detach {
+        /// Name of the topic
+        topic: String,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Put {
+    /// Name of the schema
+    name: String,
+    /// File with the definition; `-` is standard input
+    file: PathBuf,
+    /// Language of the definition [default: by the file's ending: .avsc, .proto or .json]
+    #[arg(long = "type", value_name = "TYPE")]
+    language: Option<Language>,
+    /// Add the revision although it doesn't fit an earlier one
+    #[arg(long)]
+    force: bool,
+    /// Check the definition, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+}
+
+#[derive(Clone, Copy, Debug, Deserialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Language {
+    Avro,
+    Protobuf,
+    Json,
+}
+
+#[derive(Clone, Copy, Debug, Deserialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Encoding {
+    Binary,
+    Json,
+}
+
+#[derive(Serialize)]
+pub(crate) struct TopicSchemaRow {
+    name: String,
+    encoding: &'static str,
+    registry_header: bool,
+    enforced: bool,
+}
+
+#[derive(Serialize)]
+struct SchemaRow<'a> {
+    name: &'a str,
+    r#type: &'static str,
+    revisions: usize,
+    topics: Vec<&'a str>,
+}
+
+#[derive(Serialize)]
+struct RevisionRow {
+    revision: String,
+    create_time: String,
+}
+
+impl SchemaCommand {
+    pub(crate) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
+        let client = connect.client()?;
+        let schemas = client.schemas();
+        match self {
+            Self::Put(put) => put.run(&client, output).await,
+            Self::Get { name, revision } => {
+                let schema = schemas.get(name).await?;
+                let found = schema.revisions.iter().rfind(|it| revision.as_ref().is_none_or(|id| it.id == *id));
+                let missing =
+                    Failure::new(format!("schema {name} has no revision {}", revision.as_deref().unwrap_or("")));
+                let found = found.ok_or_else(|| missing.advise(format!("`quorate schema ls {name}` lists them")))?;
+                let (kind, definition) = (type_text(&schema), &found.definition);
+                let row = json!({"name": name, "type": kind, "revision": found.id, "definition": definition});
+                output.lines(&row, || split_lines(definition))
+            }
+            Self::Ls { name: None } => list(&client, output).await,
+            Self::Ls { name: Some(name) } => {
+                let rows = schemas.get(name).await?.revisions.into_iter().map(|it| RevisionRow {
+                    revision: it.id,
+                    create_time: it.create_time.map(time_text).unwrap_or_default(),
+                });
+                output.list(&["revision", "created"], &Vec::from_iter(rows), |it| {
+                    vec![it.revision.clone(), it.create_time.clone()]
+                })
+            }
+            Self::Delete { name, revision, force } => {
+                schemas.with_force(*force).delete(name, revision.as_deref()).await?;
+                let part = revision.as_ref().map(|id| format!("revision {id} of ")).unwrap_or_default();
+                output.result(&json!({"name": name, "revision": revision}), || format!("{part}schema {name} deleted"))
+            }
+            Self::Attach { name, topic, encoding, registry_header } => {
+                let mut schema = TopicSchema::named(name);
+                (schema.encoding, schema.registry_header) =
+                    (encoding.map(Into::into).unwrap_or_default(), *registry_header);
+                let row =
+                    TopicSchemaRow::of(&schemas.set_for_topic(topic, Some(schema.clone())).await?.unwrap_or(schema));
+                output.result(&json!({"topic": topic, "schema": row}), || {
+                    format!("topic {topic} enforces schema {}", row.text())
+                })
+            }
+            Self::Detach { topic } => {
+                schemas.set_for_topic(topic, None).await?;
+                output.result(&json!({"topic": topic, "schema": null}), || format!("topic {topic} has no schema"))
+            }
+        }
+    }
+}
+
+impl Put {
+    async fn run(&self, client: &Client, output: Output) -> Result<(), Failure> {
+        let (language, definition) = read_definition(&self.file, self.language).map_err(Failure::new)?;
+        let (schemas, name) = (client.schemas().with_force(self.force), &self.name);
+        if self.dry_run {
+            let changed = schemas.check(name, language.into(), &definition).await?;
+            let text = if changed { "would get a new revision" } else { "is unchanged" };
+            return output.result(&json!({"name": name, "changed": changed}), || format!("schema {name} {text}"));
+        }
+        let put = schemas.put(name, language.into(), &definition).await?;
+        if self.force && put.changed {
+            notice!("note: earlier revisions count until `quorate schema delete {name} --revision ID` removes them");
+        }
+        let text = if put.changed { "has the new revision" } else { "is unchanged at revision" };
+        let row = json!({"name": name, "revision": put.revision_id, "changed": put.changed});
+        output.result(&row, || format!("schema {name} {text} {}", put.revision_id))
+    }
+}
+
+async fn list(client: &Client, output: Output) -> Result<(), Failure> {
+    let (schemas, topics) = (client.schemas().list().await?, client.topics().describe_all().await?);
+    let mut users = std::collections::BTreeMap::<_, Vec<_>>::new();
+    for (schema, topic) in topics.iter().filter_map(|it| Some((&it.schema.as_ref()?.name, &it.topic.name))) {
+        users.entry(schema).or_default().push(topic.as_str());
+    }
+    let rows = schemas.iter().map(|it| SchemaRow {
+        name: &it.name,
+        r#type: type_text(it),
+        revisions: it.revisions.len(),
+        topics: users.remove(&it.name).unwrap_or_default(),
+    });
+    output.list(&["name", "type", "revisions", "topics"], &Vec::from_iter(rows), |it| {
+        vec![it.name.to_owned(), it.r#type.to_owned(), it.revisions.to_string(), it.topics.join(" ")]
+    })
+}
+
+/// Reads a definition. Without a `language`, the file's ending decides.
+pub(crate) fn read_definition(file: &Path, language: Option<Language>) -> Result<(Language, String), String> {
+    let definition =
+        crate::text_file::read(file, FILE_BYTES_MAX).map_err(|why| format!("{}: {why}", file.display()))?;
+    let is_record = || serde_json::from_str::<Value>(&definition).is_ok_and(|it| it["type"] == "record");
+    let language = match (language, file.extension().unwrap_or_default().to_ascii_lowercase().to_str()) {
+        (Some(language), _) => language,
+        (None, Some("proto")) => Language::Protobuf,
+        (None, Some("json")) if !is_record() => Language::Json,
+        (None, Some("avsc" | "json")) => Language::Avro,
+        _ => {
+            return Err(format!(
+                "{} doesn't end in .avsc, .proto or .json; give its type: avro, protobuf or json",
+                file.display()
+            ));
+        }
+    };
+    Ok((language, definition))
+}
+
+fn type_text(schema: &Schema) -> &'static str {
+    match schema.kind {
+        SchemaType::Avro => "avro",
+        SchemaType::ProtocolBuffer => "protobuf",
+        SchemaType::JsonSchema => "json",
+        SchemaType::Unspecified => "unknown",
+    }
+}
+
+impl TopicSchemaRow {
+    pub(crate) fn of(schema: &TopicSchema) -> Self {
+        let encoding = if schema.encoding == SchemaEncoding::Binary { "binary" } else { "json" };
+        Self { name: schema.name.clone(), encoding, registry_header: schema.registry_header, enforced: schema.enforced }
+    }
+
+    pub(crate) fn text(&self) -> String {
+        let header = if self.registry_header { ", after a registry header" } else { "" };
+        let scope = if self.enforced { "" } else { ", only for Pub/Sub's publishers" };
+        format!("{} ({}{header}{scope})", self.name, self.encoding)
+    }
+}
+
+impl From<Language> for SchemaType {
+    fn from(language: Language) -> Self {
+        match language {
+            Language::Avro => Self::Avro,
+            Language::Protobuf => Self::ProtocolBuffer,
+            Language::Json => Self::JsonSchema,
+        }
+    }
+}
+
+impl From<Encoding> for SchemaEncoding {
+    fn from(encoding: Encoding) -> Self {
+        match encoding {
+            Encoding::Binary => Self::Binary,
+            Encoding::Json => Self::Json,
+        }
+    }
+}

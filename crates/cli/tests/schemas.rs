@@ -1,0 +1,161 @@
+//! Schemas that bind every publisher of a topic.
+
+#![allow(clippy::unwrap_used)]
+
+use std::fs;
+
+use futures::future::join_all;
+use quorate_client::{Message, PublishError};
+use quorate_kafka::wire::ErrorCode;
+use quorate_model::batch::kafka::KafkaRecord;
+use serde_json::json;
+
+use crate::http::curl;
+use crate::support::{Cluster, CommandOutput, Kafka, eventually, typed};
+use crate::teams::Teams;
+
+const ORDER: &str = r#"{"type":"object","properties":{"total":{"type":"integer"}},"required":["total"]}"#;
+const GOOD: &str = r#"{"total":1}"#;
+const BAD: &str = r#"{"total":"one"}"#;
+
+fn run(cluster: &Cluster, commands: &str) -> CommandOutput {
+    typed(cluster, cluster.user().home(), commands)
+}
+
+fn save(cluster: &Cluster, name: &str, text: &str) -> String {
+    let path = cluster.user().home().join(name);
+    fs::write(&path, text).unwrap();
+    path.display().to_string()
+}
+
+/// A cluster whose topic `orders` enforces [`ORDER`].
+fn with_orders(nodes: usize) -> Cluster {
+    let cluster = Cluster::start(nodes);
+    cluster.line(&format!("schema put order {}", save(&cluster, "order.json", ORDER))).ok();
+    run(&cluster, "quorate topic create orders --partitions 1; quorate schema attach order orders").ok();
+    cluster
+}
+
+fn stored(cluster: &Cluster, topic: &str) -> String {
+    cluster.line(&format!("read {topic} --from earliest --exit -o raw")).ok().text()
+}
+
+#[test]
+fn every_kind_of_publisher_is_refused_with_the_field_also_after_a_failover() {
+    let cluster = with_orders(3);
+    cluster.line("topic create other").ok();
+    for server in cluster.servers() {
+        let body = json!({"messages": [{"data": BAD}]}).to_string();
+        let answer = curl(&server, "topics/orders:publish", &["-d", &body]).to_string();
+        assert!(answer.contains("SCHEMA_VIOLATION") && answer.contains("total"), "{answer}");
+    }
+    cluster.line(&format!("dev kill {}", cluster.leader("orders", 0))).ok();
+    cluster.run(&["pub", "orders", GOOD]).ok();
+    for command in ["pub orders", "pub orders --delay 1s", "transaction commit --to other --to orders"] {
+        run(&cluster, &format!("echo '{BAD}' | quorate {command}")).fails(1, &["SCHEMA_VIOLATION", "/total"]);
+    }
+    let kafka = Kafka::new(&cluster, None);
+    let refused = kafka.refusal("orders", [GOOD, BAD].map(KafkaRecord::of).into(), ErrorCode::INVALID_RECORD);
+    assert_eq!(Vec::from_iter(refused.record_errors.iter().map(|it| it.batch_index)), [1]);
+    assert!(refused.error_message.is_some_and(|it| it.contains("/total")));
+    assert_eq!((stored(&cluster, "orders"), stored(&cluster, "other")), (format!("{GOOD}\n"), String::new()));
+
+    let tombstone = KafkaRecord { key: Some("k".into()), ..KafkaRecord::default() };
+    assert_eq!(kafka.produce_all("orders", vec![KafkaRecord::of(GOOD), tombstone], None), Some(1));
+    run(&cluster, "quorate schema detach orders; quorate pub orders anything").ok();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_invalid_messages_of_a_batch_fail() {
+    let cluster = with_orders(1);
+    let publisher = cluster.client().publisher("orders").build().await.unwrap();
+    let text = |number| if number % 7 == 3 { BAD.to_owned() } else { json!({"total": number}).to_string() };
+    let mut sent = Vec::new();
+    for number in 0..200 {
+        sent.push(publisher.send(Message::new(text(number))).await.unwrap());
+    }
+    for (number, result) in (0..).zip(join_all(sent).await) {
+        let expected = (text(number) == BAD).then_some("SCHEMA_VIOLATION");
+        assert_eq!(result.as_ref().err().map(PublishError::reason), expected, "message {number}");
+    }
+    assert!(stored(&cluster, "orders").lines().eq((0..200).map(text).filter(|it| it != BAD)));
+}
+
+#[test]
+fn a_route_turns_an_invalid_message_into_a_dead_letter() {
+    let cluster = with_orders(1);
+    run(&cluster, "quorate topic create inbox --partitions 1; quorate topic create dead").ok();
+    cluster.line("route create accept --from inbox --to orders --dead-letters dead").ok();
+    cluster.run(&["pub", "inbox", BAD, GOOD]).ok();
+    let dead = cluster.line("read dead --from earliest --count 1 -o json").ok().object();
+    assert!(dead["data"] == BAD && dead["attributes"]["quorate.last_error"].to_string().contains("/total"), "{dead}");
+    let routed = eventually("a message is routed", || Some(stored(&cluster, "orders")).filter(|it| !it.is_empty()));
+    assert_eq!(routed, format!("{GOOD}\n"));
+}
+
+#[test]
+fn an_incompatible_revision_needs_force_in_every_language() {
+    let cluster = Cluster::start(1);
+    let avro = r#"{"type":"record","name":"Order","fields":[{"name":"total","type":"int"}]}"#;
+    let protobuf = r#"syntax = "proto3"; message Order { int32 total = 1; }"#;
+    for (name, first, number) in [("json", ORDER, "integer"), ("avsc", avro, "int"), ("proto", protobuf, "int32")] {
+        let put = |text: &str, flags| {
+            cluster.line(&format!("schema put {name} {} -o json{flags}", save(&cluster, &format!("a.{name}"), text)))
+        };
+        assert_eq!(put(&format!("\u{feff}{first}"), "").ok().object()["changed"], true);
+        assert_eq!(put(first, "").ok().object()["changed"], false);
+        put(&first[..20], "").fails(1, &["schema.definition"]);
+        put(&first.replace(number, "string"), "").fails(1, &["SCHEMA_INCOMPATIBLE", "total"]);
+        put(&first.replace(number, "string"), " --force").ok();
+        assert_eq!(cluster.line(&format!("schema ls {name} -o json")).ok().objects().len(), 2);
+    }
+}
+
+#[test]
+fn an_applied_schema_is_enforced_after_a_restore_and_its_deletion_is_diagnosed() {
+    let (cluster, other) = (Cluster::start(1), Cluster::start(1));
+    save(&cluster, "order.json", ORDER);
+    let plan = "[[schema]]\nname = 'order'\nfile = 'order.json'\n[[topic]]\nname = 'orders'\nschema = 'order'\n";
+    let plan = save(&cluster, "plan.toml", plan);
+    run(&cluster, "quorate topic create orders; quorate pub orders earlier").ok();
+    cluster.run(&["apply", "--file", &plan]).ok();
+    assert_eq!(cluster.run(&["apply", "--file", &plan, "-o", "json"]).ok().text(), "");
+    run(&cluster, "quorate backup create backup").ok();
+    typed(&other, cluster.user().home(), "quorate restore backup").ok();
+    assert_eq!(stored(&other, "orders"), "earlier\n");
+    other.run(&["pub", "orders", BAD]).fails(1, &["/total"]);
+    other.run(&["pub", "orders", GOOD]).ok();
+
+    other.line("schema delete order").fails(1, &["orders"]);
+    other.line("schema delete order --force").ok();
+    other.run(&["pub", "orders", GOOD]).fails(1, &["schema order was deleted"]);
+    assert!(other.line("diagnose -o json").text().contains("schema_deleted"));
+}
+
+#[test]
+fn a_team_cannot_read_change_or_detach_the_schema_of_another() {
+    let teams = Teams::start(1);
+    let put = format!("schema put a.order {}", save(&teams.0, "order.json", ORDER));
+    for line in [&put, "topic create a.orders", "schema attach a.order a.orders"] {
+        teams.by("a.lead", line).ok();
+    }
+    teams.by("b.lead", "topic create b.own").ok();
+    for line in
+        [&put, "schema get a.order", "schema delete a.order", "schema detach a.orders", "schema attach a.order b.own"]
+    {
+        teams.by("b.lead", line).fails(1, &["PERMISSION_DENIED"]);
+    }
+    assert_eq!(teams.by("b.lead", "schema ls -o json").ok().text(), "");
+}
+
+#[test]
+fn restoring_a_topic_keeps_the_newer_revisions_of_a_schema_that_another_topic_enforces() {
+    let cluster = with_orders(1);
+    save(&cluster, "order.json", &ORDER.replacen(r#""total""#, r#""note":{"type":"string"},"total""#, 1));
+    run(&cluster, "quorate topic create old; quorate schema attach order old; quorate backup create backup").ok();
+    run(&cluster, "quorate schema put order order.json; quorate topic delete old; quorate restore backup --topic old")
+        .ok();
+    for topic in ["orders", "old"] {
+        cluster.run(&["pub", topic, r#"{"total":1,"note":2}"#]).fails(1, &["/note"]);
+    }
+}

@@ -1,0 +1,43 @@
+//! Who sees passwords and push secrets, in answers and in backups.
+
+#![allow(clippy::unwrap_used)]
+
+use crate::support::{Cluster, shell};
+use crate::teams::Teams;
+
+#[test]
+fn a_push_url_is_shown_and_exported_whole_only_for_those_who_may_change_it() {
+    let (teams, endpoint) = (Teams::start(1), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let url = format!("http://{}/hook", endpoint.local_addr().unwrap());
+    teams.by("a.lead", "topic create a.orders").ok();
+    teams.by("a.lead", &format!("subscription create a.hook --topic a.orders --push {url}?token=t0ps3cret")).ok();
+    for role in ["reader", "operator"] {
+        teams.by("admin", &format!("access grant key:b.lead {role} --on *")).ok();
+    }
+    for (key, query) in [("admin", "?token=t0ps3cret"), ("b.lead", "?hidden")] {
+        assert!(teams.by(key, "subscription get a.hook -o json").ok().text().contains(&format!("{url}{query}")));
+        let (backup, copy) = (teams.0.user().home().join(key).display().to_string(), Cluster::start(1));
+        let created = teams.by(key, &format!("backup create {backup} -o json")).ok().object();
+        assert_eq!(created["hidden_secrets"].is_null(), key == "admin", "{created}");
+        copy.run(&["restore", &backup]).ok();
+        assert_eq!(copy.line("subscription get a.hook -o json").ok().text().contains("t0ps3cret"), key == "admin");
+    }
+}
+
+#[test]
+fn a_password_belongs_to_one_key_is_never_stored_and_is_restored() {
+    let (teams, copy) = (Teams::start(1), Cluster::start(1));
+    let (file, home) = (teams.file("password"), teams.0.user().home());
+    std::fs::write(&file, "t0ps3cret\r\n").unwrap();
+    let set = |by, key| teams.by(by, &format!("access password {key} --user billing@shop --file {file}"));
+    set("b.lead", "a.app").fails(1, &["PERMISSION_DENIED"]);
+    set("a.lead", "a.app").fails(1, &["access.grant on \"billing@shop\""]);
+    set("admin", "a.app").ok();
+    set("admin", "b.app").fails(1, &["belongs to another key"]);
+    teams.0.line(&format!("--key-file {file} topic ls")).fails(1, &["UNAUTHENTICATED"]);
+
+    teams.by("admin", &format!("backup create {}/backup --with-access", home.display())).ok();
+    assert_eq!(shell(&teams.0, home, "grep -rl t0ps3cret ."), "./password.key\n");
+    shell(&copy, home, "quorate restore backup --with-access");
+    assert!(shell(&copy, home, "quorate --key-file admin.key access key ls").contains("billing@shop"));
+}

@@ -1,0 +1,87 @@
+//! Passwords for SCRAM (ADR 0097). A password is one of a key's secrets, with a random hash that no API key has.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{Access, ApiKey, KeyHash};
+use crate::codec::{self, CodecError};
+use crate::level::{Format, PASSWORDS_LEVEL};
+use crate::limits::CHECKPOINT_BYTES_MAX;
+use crate::names::KeyName;
+
+/// A cluster map or a metadata checkpoint in any other format, followed by the passwords.
+pub(crate) const WITH_PASSWORDS: Format = Format { version: 11, since: PASSWORDS_LEVEL };
+
+/// The longest user name.
+pub const USER_BYTES_MAX: usize = 255;
+
+/// The passwords, by user name.
+pub type Passwords = BTreeMap<String, Password>;
+
+/// The salted hashes of a password, as RFC 5802 defines them.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Password {
+    /// The key whose grants the user has.
+    pub key: KeyName,
+    /// Identifies the password among that key's secrets.
+    pub secret: KeyHash,
+    /// The salt.
+    pub salt: [u8; 32],
+    /// The iterations of PBKDF2.
+    pub iterations: u32,
+    /// `StoredKey` followed by `ServerKey`, with SHA-256.
+    pub sha256: [[u8; 32]; 2],
+    /// `StoredKey` followed by `ServerKey`, with SHA-512.
+    pub sha512: [[u8; 32]; 4],
+}
+
+impl fmt::Debug for Password {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "password {:?} of key {}", self.secret, self.key)
+    }
+}
+
+impl Access {
+    /// The user of each secret that is a password.
+    pub fn users(&self) -> BTreeMap<KeyHash, &String> {
+        self.passwords.iter().map(|(user, password)| (password.secret, user)).collect()
+    }
+
+    /// Whether a key has a secret that isn't a password. Only Kafka's clients can use a password.
+    pub(super) fn has_api_key(&self, name: &KeyName) -> bool {
+        let is_password = |key: &ApiKey| self.passwords.values().any(|it| it.secret == key.hash);
+        self.keys.get(name).is_some_and(|secrets| !secrets.iter().all(is_password))
+    }
+
+    /// Removes some passwords with their secrets, and the keys that have no other.
+    pub(crate) fn remove_passwords(&mut self, is_removed: impl Fn(&Password) -> bool) {
+        for (_, password) in self.passwords.extract_if(.., |_, it| is_removed(it)) {
+            let Some(secrets) = self.keys.get_mut(&password.key) else { continue };
+            secrets.retain(|secret| secret.hash != password.secret);
+            if secrets.is_empty() {
+                self.keys.remove(&password.key);
+            }
+        }
+    }
+
+    /// Adds the passwords to an encoded map or checkpoint, if there are any.
+    pub(crate) fn append_passwords(&self, encoded: Bytes) -> Bytes {
+        if self.passwords.is_empty() {
+            encoded
+        } else {
+            codec::encode(WITH_PASSWORDS.version, &(&encoded[..], &self.passwords))
+        }
+    }
+}
+
+/// Undoes [`Access::append_passwords`].
+pub(crate) fn split_passwords(what: &'static str, bytes: &Bytes) -> Result<(Bytes, Passwords), CodecError> {
+    if bytes.first() != Some(&WITH_PASSWORDS.version) {
+        return Ok((bytes.clone(), Passwords::new()));
+    }
+    let (encoded, passwords): (Vec<u8>, _) = codec::decode(what, WITH_PASSWORDS.version, CHECKPOINT_BYTES_MAX, bytes)?;
+    Ok((encoded.into(), passwords))
+}

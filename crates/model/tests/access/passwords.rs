@@ -1,0 +1,88 @@
+//! Passwords for SCRAM, and the forms of the cluster map that lack secrets.
+
+use quorate_model::access::Password;
+use quorate_model::level::command_level;
+
+use super::formats::hex;
+use super::*;
+
+fn set(user: &str, secret: u8) -> AccessChange {
+    let (key, secret) = ("app".parse().unwrap(), KeyHash::new([secret; 32]));
+    let password =
+        Password { key, secret, salt: [2; 32], iterations: 4_096, sha256: [[3; 32]; 2], sha512: [[4; 32]; 4] };
+    AccessChange::SetPassword { user: user.to_owned(), password: Box::new(password), created_ms: 9 }
+}
+
+fn map(cluster: &Cluster) -> ClusterMap {
+    cluster.0.as_meta().unwrap().cluster_map()
+}
+
+/// Golden bytes in logs, checkpoints and backups. If this test fails, stored data can no longer be read.
+#[test]
+fn password_encodings_are_stable_and_need_level_4() {
+    let (mut cluster, command) =
+        (Cluster::new(), MetaCommand::Access(AccessCommand { by: Vec::new(), change: set("u", 1) }));
+    let before = map(&cluster);
+    cluster.apply(&command).unwrap();
+    let (after, checkpoint) = (map(&cluster), cluster.0.checkpoint());
+    assert_eq!((command_level(&command.encode()), cluster.0.level()), (4, 4));
+    assert_eq!(Machine::restore(MachineKind::Meta, &checkpoint).as_ref(), Ok(&cluster.0));
+    assert_eq!(ClusterMap::decode(&after.encode()).as_ref(), Ok(&after));
+    assert_eq!(before.with_difference(&after.encode_difference(&before)).as_ref(), Ok(&after));
+    assert_eq!(after.without_passwords().encode()[0], before.encode()[0], "released commands read this format");
+    insta::assert_snapshot!([command.encode(), checkpoint, after.encode()].map(|it| hex(&it)).join("\n\n"), @r"
+    a409000901750361707001010101010101010101010101010101010101010101
+    0101010101010101010102020202020202020202020202020202020202020202
+    02020202020202020202fb001003030303030303030303030303030303030303
+    0303030303030303030303030303030303030303030303030303030303030303
+    0303030303030303030303030304040404040404040404040404040404040404
+    0404040404040404040404040404040404040404040404040404040404040404
+    0404040404040404040404040404040404040404040404040404040404040404
+    0404040404040404040404040404040404040404040404040404040404040404
+    0404040404040404040404040409
+
+    0b4f0501000000000000000000000000000000010101fc000001000000010361
+    7070010101010101010101010101010101010101010101010101010101010101
+    0101010900000000000000000000000000010175036170700101010101010101
+    0101010101010101010101010101010101010101010101010202020202020202
+    020202020202020202020202020202020202020202020202fb00100303030303
+    0303030303030303030303030303030303030303030303030303030303030303
+    0303030303030303030303030303030303030303030303030303030404040404
+    0404040404040404040404040404040404040404040404040404040404040404
+    0404040404040404040404040404040404040404040404040404040404040404
+    0404040404040404040404040404040404040404040404040404040404040404
+    040404040404040404040404040404040404040404040404040404
+
+    0b4505010000000000000000000001fc00000100000001036170700101010101
+    0101010101010101010101010101010101010101010101010101010109000000
+    0000000000000001017503617070010101010101010101010101010101010101
+    0101010101010101010101010101020202020202020202020202020202020202
+    0202020202020202020202020202fb0010030303030303030303030303030303
+    0303030303030303030303030303030303030303030303030303030303030303
+    0303030303030303030303030303030303040404040404040404040404040404
+    0404040404040404040404040404040404040404040404040404040404040404
+    0404040404040404040404040404040404040404040404040404040404040404
+    0404040404040404040404040404040404040404040404040404040404040404
+    0404040404040404040404040404040404
+    ");
+}
+
+#[test]
+fn a_password_is_replaced_and_ends_with_its_key() {
+    let mut cluster = Cluster::new();
+    cluster.key("", "app", 7).unwrap();
+    cluster.change("", set("old", 1)).unwrap();
+    cluster.change("", set("new", 2)).unwrap();
+    assert!(cluster.access().passwords.keys().eq(["new"]));
+    assert_eq!(cluster.access().keys.values().flatten().count(), 2);
+    cluster.change("", AccessChange::RevokeKey { name: "app".parse().unwrap(), fingerprint: String::new() }).unwrap();
+    assert_eq!(cluster.access(), Access::default());
+}
+
+#[test]
+fn the_map_for_front_ends_has_no_keys_grants_or_passwords() {
+    let mut cluster = Cluster::new();
+    cluster.change("", set("u", 1)).unwrap();
+    cluster.grant("", "key:app", Role::Admin, "*").unwrap();
+    assert_eq!(*map(&cluster).without_secrets().access, Access::default());
+}

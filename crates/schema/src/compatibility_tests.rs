@@ -1,0 +1,91 @@
+//! Changes of a definition that are allowed, and those that are refused.
+
+use super::*;
+
+/// Each case replaces a part of `base`, and gives a part of the error, or nothing. Undoing it gets the same verdict.
+fn check(kind: SchemaType, base: &str, cases: &[(&str, &str, &str)]) {
+    let old = Validator::compile(kind, base).expect("valid");
+    for (from, to, expected) in cases {
+        assert!(base.contains(from), "{from}");
+        let new = Validator::compile(kind, &base.replacen(from, to, 1)).expect(to);
+        let error = new.check_compatible(&old).err().unwrap_or_default();
+        assert!(error.contains(expected) && error.is_empty() == expected.is_empty(), "{to}: {error}");
+        assert_eq!(old.check_compatible(&new).is_ok(), expected.is_empty(), "{to}");
+    }
+}
+
+#[test]
+fn avro_revisions_must_resolve_in_both_directions() {
+    let base = r#"{"type":"record","name":"Order","fields":[{"name":"id","type":"int"},
+        {"name":"at","type":{"type":"long","logicalType":"timestamp-millis"}},
+        {"name":"size","type":{"type":"enum","name":"Size","symbols":["S"]}},
+        {"name":"kind","type":{"type":"enum","name":"Kind","symbols":["A"],"default":"A"}},
+        {"name":"next","type":["null","Order"]}]}"#;
+    let cases = [
+        ("[{", r#"[{"name":"note","type":"string","default":""},{"#, ""),
+        (r#"["A"]"#, r#"["A","B"]"#, ""),
+        (r#""null","Order""#, r#""Order","null""#, ""),
+        ("[{", r#"[{"name":"note","type":"string"},{"#, "old messages: Order: the field note is missing"),
+        (r#""int""#, r#""long""#, "old readers can't read new messages: id: long can't be read as int"),
+        (r#"["S"]"#, r#"["S","M"]"#, "size: Size has neither the symbol M"),
+        (r#""null","#, r#""null","int","#, "next: the union has no branch for int"),
+        ("millis", "micros", "at: timestamp-millis would be read as timestamp-micros"),
+        (r#""id""#, r#""key","aliases":["id"]"#, "new messages: Order: the field id is missing"),
+    ];
+    check(SchemaType::Avro, base, &cases);
+}
+
+#[test]
+fn protobuf_fields_keep_their_numbers_names_and_types() {
+    let base = "syntax = 'proto2'; message Order { optional int32 id = 1; optional string note = 2;
+        message Item { optional Order order = 1; optional sint64 count = 2; } map<string, Item> items = 3;
+        enum Size { S = 0; M = 1; } optional Size size = 4; }";
+    let cases = [
+        ("size = 4;", "size = 4; repeated bool flags = 5;", ""),
+        ("M = 1;", "M = 1; L = 2;", ""),
+        ("optional int32 id = 1;", "oneof key { int32 id = 1; string code = 9; }", ""),
+        ("size = 4;", "size = 4; required bool paid = 5;", "Order.paid: a required field"),
+        ("id = 1", "id = 7", "Order.id: its number changes"),
+        ("note", "address", "its number 2 now belongs to address"),
+        ("sint64", "int64", "Order.Item.count: its type changes from sint64 to int64"),
+        ("optional string", "repeated string", "Order.note: its type"),
+        ("M = 1", "M = 2", "the number of M changes"),
+        ("optional int32 id = 1; optional string note = 2;", "oneof key { int32 id = 1; string note = 2; }", "oneof"),
+    ];
+    check(SchemaType::ProtocolBuffer, base, &cases);
+}
+
+#[test]
+fn json_schema_revisions_differ_only_in_annotations_and_optional_properties() {
+    let base = r##"{"required":["id","at"],"$defs":{"text":{"type":"string"}},"properties":{"id":{"type":"integer"},
+        "at":{"$ref":"#/$defs/text"},"next":{"$ref":"#"},"box":{"additionalProperties":false,"properties":{}}}}"##;
+    let cases = [
+        (r#""next""#, r#""note":{"type":"string"},"next""#, ""),
+        (r#"["id","at"]"#, r#"["at","id"],"title":"Order","additionalProperties":true"#, ""),
+        (r##"{"$ref":"#/$defs/text"}"##, r#"{"type":["string"]}"#, ""),
+        (r#""at"]"#, r#""at","next"]"#, "required changes"),
+        ("integer", "number", "id: type changes"),
+        (r#""string""#, r#""string","maxLength":9"#, "at: maxLength changes from none to 9"),
+        ("{}", r#"{"width":{}}"#, "box: the old revision lacks the property width"),
+        ("false", "true", "box: additionalProperties changes"),
+    ];
+    check(SchemaType::JsonSchema, base, &cases);
+}
+
+#[test]
+fn a_json_property_is_not_new_if_another_schema_of_its_object_has_it() {
+    let base = r##"{"$ref":"#/$defs/base","$defs":{"base":{"properties":{"zip":{"minimum":0}}}},"if":{},"then":{},
+        "anyOf":[{"type":"object"},{"type":"null"}],
+        "oneOf":[{"properties":{"kind":{"const":1}}},{"properties":{"kind":{"const":2},"note":{}}}]}"##;
+    let cases = [
+        (r#""then":{"#, r#""then":{"properties":{"zip":{"maximum":9}}"#, "other constraints on the property zip"),
+        (r#""if""#, r#""properties":{"note":false},"if""#, "other constraints on the property note"),
+        (r#""kind":{"const":1}"#, "", "other constraints on the property kind"),
+        (r#""kind""#, r#""note":{},"kind""#, ""),
+        (r#""object"},{"type":"null""#, r#""null"},{"type":"object""#, ""),
+        (":0", ":0.0", ""),
+        ("{", r#"{"$schema":"https://json-schema.org/draft/2020-12/schema","#, ""),
+        ("{", r#"{"$schema":"http://json-schema.org/draft-07/schema#","#, "$schema changes"),
+    ];
+    check(SchemaType::JsonSchema, base, &cases);
+}

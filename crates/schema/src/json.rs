@@ -1,0 +1,215 @@
+//! JSON Schema. A library validates; it has no limit on its work, so `cost` first counts what that work can be.
+
+mod comparison;
+mod cost;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use jsonschema::error::ValidationErrorKind as ErrorKind;
+use jsonschema::{PatternOptions, ValidationError};
+use serde_json::Value;
+
+pub(super) use self::comparison::compare;
+use crate::in_field;
+
+/// The most memory of one compiled pattern, and of all patterns of a definition.
+const PATTERN_BYTES_MAX: usize = 1 << 20;
+const ALL_PATTERNS_BYTES_MAX: usize = 16 << 20;
+
+pub(super) struct Schema {
+    document: Document,
+    validator: jsonschema::Validator,
+}
+
+/// A definition whose references all point into itself.
+struct Document {
+    root: Value,
+    /// The size of each regular expression's automaton.
+    patterns: BTreeMap<String, usize>,
+}
+
+/// The values to which the schemas under a keyword apply.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Target {
+    Itself,
+    Property,
+    AnyProperty,
+    PropertyNames,
+    Items,
+    /// Only a reference applies them.
+    Nothing,
+}
+
+/// The target of a keyword that holds schemas, and whether it holds them by name.
+fn applicator(keyword: &str) -> Option<(Target, bool)> {
+    Some(match keyword {
+        "allOf" | "anyOf" | "oneOf" | "not" | "if" | "then" | "else" => (Target::Itself, false),
+        "dependencies" | "dependentSchemas" => (Target::Itself, true),
+        "properties" => (Target::Property, true),
+        "patternProperties" => (Target::AnyProperty, true),
+        "additionalProperties" | "unevaluatedProperties" => (Target::AnyProperty, false),
+        "propertyNames" => (Target::PropertyNames, false),
+        "items" | "prefixItems" | "additionalItems" | "unevaluatedItems" | "contains" => (Target::Items, false),
+        "$defs" | "definitions" => (Target::Nothing, true),
+        _ => return None,
+    })
+}
+
+/// The schemas in a keyword's value.
+fn subschemas(value: &Value, by_name: bool) -> impl Iterator<Item = &Value> {
+    let named = value.as_object().filter(|_| by_name).into_iter().flat_map(|all| all.values());
+    let listed = match value {
+        _ if by_name => &[],
+        Value::Array(all) => &all[..],
+        one => std::slice::from_ref(one),
+    };
+    named.chain(listed)
+}
+
+impl Schema {
+    pub(super) fn compile(definition: &str) -> Result<Self, String> {
+        let document = Document::new(serde_json::from_str(definition).map_err(|error| error.to_string())?)?;
+        let bytes = PATTERN_BYTES_MAX.min(ALL_PATTERNS_BYTES_MAX / document.patterns.len().max(1));
+        let options = jsonschema::options()
+            .offline()
+            .with_pattern_options(PatternOptions::regex().size_limit(bytes).dfa_size_limit(bytes))
+            // These would compile or parse a string of each message.
+            .with_format("regex", |_| true)
+            .without_content_media_type_support("application/json");
+        let validator = options.build(&document.root).map_err(|error| {
+            let why = located(error.instance_path().as_str(), &error.to_string());
+            if why.contains("regex") {
+                return format!(
+                    "{why}; a pattern has no lookaround or backreference, escapes a literal `-` in a class, and \
+                     compiles to {bytes} bytes at most"
+                );
+            }
+            why
+        })?;
+        Ok(Self { document, validator })
+    }
+
+    pub(super) fn pattern_bytes(&self) -> usize {
+        const BYTES_PER_STATE: usize = 1 << 10;
+        let bytes = self.document.patterns.values().map(|it| it.saturating_mul(BYTES_PER_STATE).min(PATTERN_BYTES_MAX));
+        bytes.sum::<usize>().min(ALL_PATTERNS_BYTES_MAX)
+    }
+
+    pub(super) fn check(&self, data: &[u8]) -> Result<(), String> {
+        let value = serde_json::from_slice(data).map_err(|error| format!("it isn't JSON: {error}"))?;
+        if members(&value) != written_members(data) {
+            return Err("an object has the same name twice, so readers may see different values".to_owned());
+        }
+        cost::check_validation(&self.document, &value, data.len())?;
+        if self.validator.is_valid(&value) {
+            return Ok(());
+        }
+        cost::check_explanation(&self.document, &value, data.len())
+            .map_err(|_| "it doesn't match, and has too many values under anyOf or oneOf to name the field")?;
+        let explained = self.validator.validate(&value);
+        explained.map_err(|error| {
+            let cause = cause(&error);
+            located(cause.instance_path().as_str(), &cause.masked().to_string())
+        })
+    }
+
+    /// Recognises a file that is valid only because unknown keywords are ignored.
+    pub(super) fn violation(&self) -> Option<String> {
+        let root = &self.document.root;
+        let is_unknown = |name: &&String| !name.starts_with('$') && *name != "title" && *name != "description";
+        let name = root.as_object()?.keys().find(is_unknown).filter(|_| comparison::allows_everything(root))?;
+        Some(format!(
+            "it has {name:?} but no constraint, so it would accept everything; of a registry's export, give only the \
+             text of `schema`"
+        ))
+    }
+}
+
+/// The error in the branch of a union that the value was meant for: one whose type and constants it has.
+fn cause<'a>(error: &'a ValidationError<'a>) -> &'a ValidationError<'a> {
+    let (ErrorKind::AnyOf { context } | ErrorKind::OneOfNotValid { context }) = error.kind() else { return error };
+    let depth = |error: &ValidationError<'_>| error.instance_path().as_str().matches('/').count();
+    let excludes = |inner: &ValidationError<'_>| match inner.kind() {
+        ErrorKind::Type { .. } => depth(inner) == depth(error),
+        ErrorKind::Constant { .. } => depth(inner) <= depth(error) + 1,
+        _ => false,
+    };
+    let meant = context.iter().filter(|branch| !branch.iter().any(excludes)).min_by_key(|branch| branch.len());
+    meant.and_then(|branch| branch.first()).map_or(error, |inner| cause(inner))
+}
+
+/// The number of members in all objects of a value.
+fn members(value: &Value) -> usize {
+    match value {
+        Value::Array(all) => all.iter().map(members).sum(),
+        Value::Object(all) => all.len() + all.values().map(members).sum::<usize>(),
+        _ => 0,
+    }
+}
+
+/// Like [`members`] for valid JSON text, in which each has the only colon outside of strings.
+fn written_members(text: &[u8]) -> usize {
+    let (mut bytes, mut is_in_string, mut count) = (text.iter(), false, 0);
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'\\' => _ = bytes.next(),
+            b'"' => is_in_string = !is_in_string,
+            b':' if !is_in_string => count += 1,
+            _ => {}
+        }
+    }
+    count
+}
+
+fn located(pointer: &str, why: &str) -> String {
+    if pointer.is_empty() { why.to_owned() } else { in_field(pointer, why) }
+}
+
+impl Document {
+    /// Visits each schema of a definition. Refuses references whose target `cost` couldn't know.
+    fn new(root: Value) -> Result<Self, String> {
+        let document = Self { root, patterns: BTreeMap::new() };
+        let (mut pending, mut seen, mut all) = (vec![&document.root], BTreeSet::new(), Vec::new());
+        let mut patterns = BTreeSet::new();
+        while let Some(schema) = pending.pop() {
+            let Some(keywords) = schema.as_object().filter(|_| seen.insert(std::ptr::from_ref(schema))) else {
+                continue;
+            };
+            all.push(schema);
+            for (keyword, value) in keywords {
+                match (keyword.as_str(), value) {
+                    ("$dynamicRef" | "$recursiveRef", _) => return Err(format!("{keyword} isn't supported; use $ref")),
+                    ("$ref", _) => pending.push(document.resolve(value)?),
+                    ("pattern", Value::String(pattern)) => _ = patterns.insert(pattern),
+                    ("patternProperties", Value::Object(all)) => patterns.extend(all.keys()),
+                    _ => {}
+                }
+                pending.extend(applicator(keyword).into_iter().flat_map(|(_, by_name)| subschemas(value, by_name)));
+            }
+        }
+        let inner_ids = all.iter().skip(1).flat_map(|it| [&it["$id"], &it["id"]]);
+        let inner_id = inner_ids.filter_map(Value::as_str).find(|id| !id.starts_with('#'));
+        if all.iter().any(|schema| schema.get("$ref").is_some())
+            && let Some(id) = inner_id
+        {
+            return Err(format!(
+                "an inner schema has the id {id:?}; together with $ref, only the top one may have one"
+            ));
+        }
+        cost::check_definition(&document, &all)?;
+        let patterns = patterns.into_iter().map(|it| (it.clone(), cost::pattern_states(it))).collect();
+        Ok(Self { patterns, root: document.root })
+    }
+
+    fn resolve(&self, reference: &Value) -> Result<&Value, String> {
+        let pointer = reference.as_str().and_then(|text| text.strip_prefix('#'));
+        let pointer = pointer.and_then(|text| percent_encoding::percent_decode_str(text).decode_utf8().ok());
+        pointer.and_then(|pointer| self.root.pointer(&pointer)).ok_or_else(|| {
+            format!(
+                "$ref is {reference}; expected a part of this definition, as in \"#/$defs/item\": nothing is fetched"
+            )
+        })
+    }
+}

@@ -1,0 +1,90 @@
+#![allow(clippy::unwrap_used)]
+
+use proptest::prelude::*;
+use serde_json::{Map, Value, json};
+
+use crate::{Encoding, SchemaType, Validator, mutation};
+
+const ORDER: &str = r##"{"type":"object","required":["id"],"$defs":{"n":{"type":"integer","minimum":1}},"properties":{
+    "id":{"type":"string","pattern":"^o-\\d{1,9}$"},"counts":{"items":{"$ref":"#/$defs/n"}},
+    "next":{"anyOf":[{"type":"null"},{"$ref":"#"}]}}}"##;
+
+fn compile(schema: &Value) -> Result<Validator, String> {
+    Validator::compile(SchemaType::JsonSchema, &schema.to_string())
+}
+
+#[test]
+fn an_error_names_the_field_and_not_its_value() {
+    let order = Validator::compile(SchemaType::JsonSchema, ORDER).unwrap();
+    assert_eq!(order.check(Encoding::Json, br#"{"id":"o-1","counts":[1],"next":{"id":"o-2"}}"#), Ok(()));
+    for (message, expected) in [
+        ("{}", r#""id" is a required"#),
+        (r#"{"id":"secret"}"#, "/id: "),
+        (r#"{"id":"o-1","counts":[1,0]}"#, "/counts/1: "),
+        (r#"{"id":"o-1","next":"secret"}"#, "/next: "),
+        (r#"{"id":"o-1","next":{"id":"secret\\\":"}}"#, "/next/id: "),
+        (r#"{"id":"secret","id":"o-1"}"#, "an object has the same name twice"),
+        ("secret", "it isn't JSON"),
+    ] {
+        let error = order.check(Encoding::Json, message.as_bytes()).unwrap_err();
+        assert!(error.starts_with(expected) && !error.contains("secret"), "{error}");
+    }
+}
+
+#[test]
+fn a_definition_that_would_fetch_or_run_for_ever_is_refused() {
+    let link = |n: u32| json!({"$ref": format!("#/$defs/{n}")});
+    let mut doubling = Map::from_iter((0..60).map(|n| (n.to_string(), json!({"allOf": [link(n + 1), link(n + 1)]}))));
+    doubling.insert("60".to_owned(), json!({}));
+    for (schema, expected) in [
+        (json!({"$ref": "other.json"}), "nothing is fetched"),
+        (json!({"$schema": "urn:own"}), "urn:own"),
+        (json!({"$ref": "#"}), "leads to itself"),
+        (json!({"$defs": doubling}), "steps"),
+        (json!({"items": {"$id": "urn:a", "items": {"$ref": "#"}}}), "inner schema"),
+        (json!({"pattern": "(?=a)b"}), "lookaround"),
+        (json!({"pattern": "((a{999}){999}){999}"}), "at most"),
+        (json!({"type": "text"}), "/type"),
+    ] {
+        let error = compile(&schema).err().unwrap();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn the_work_and_depth_of_a_message_are_limited() {
+    let nested = |depth| format!("{}1{}", "[".repeat(depth), "]".repeat(depth)).into_bytes();
+    let list = json!({"type": "array", "items": {"$ref": "#"}});
+    let twice = compile(&json!({"anyOf": [list, list]})).unwrap();
+    assert!(twice.check(Encoding::Json, &nested(40)).unwrap_err().contains("steps"));
+    let once = compile(&json!({"anyOf": [list]})).unwrap();
+    assert!(once.check(Encoding::Json, &nested(66)).unwrap_err().contains("anyOf"));
+    assert!(once.check(Encoding::Json, &nested(67)).unwrap_err().contains("inside each other"));
+    let (unique, large) =
+        (compile(&json!({"uniqueItems": true})).unwrap(), Vec::from_iter(i64::MAX - 20_000..i64::MAX));
+    assert!(unique.check(Encoding::Json, json!(large).to_string().as_bytes()).unwrap_err().contains("steps"));
+    let codes = compile(&json!({"items": {"enum": large[..2_000]}, "uniqueItems": true})).unwrap();
+    assert_eq!(codes.check(Encoding::Json, json!(large[..1_000]).to_string().as_bytes()), Ok(()));
+    let numbers = compile(&json!({"items": {"type": "integer"}})).unwrap();
+    assert_eq!(numbers.check(Encoding::Json, json!(vec![1; 100_000]).to_string().as_bytes()), Ok(()));
+}
+
+#[test]
+fn mutated_definitions_and_messages_never_panic() {
+    let message: &[u8] = br#"{"id":"o-1","counts":[1],"next":null}"#;
+    proptest!(mutation::config(500), |(text in mutation::text(&[ORDER]), data in mutation::bytes(&[message]))| {
+        match Validator::compile(SchemaType::JsonSchema, &text) {
+            Ok(schema) => {
+                let _ = schema.check(Encoding::Json, &data);
+                prop_assert_eq!(schema.check_compatible(&schema), Ok(()));
+            }
+            Err(error) => prop_assert_ne!(error, crate::PARSER_PANICKED),
+        }
+    });
+}
+
+#[test]
+fn the_export_of_a_registry_is_not_taken_for_a_schema() {
+    assert!(compile(&json!({"subject": "orders", "schema": "{}"})).unwrap().violation().is_some());
+    assert_eq!(compile(&json!({"title": "any JSON"})).unwrap().violation(), None);
+}
