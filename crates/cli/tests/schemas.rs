@@ -126,7 +126,7 @@ fn an_applied_schema_is_enforced_after_a_restore_and_its_deletion_is_diagnosed()
     other.run(&["pub", "orders", BAD]).fails(1, &["/total"]);
     other.run(&["pub", "orders", GOOD]).ok();
 
-    other.line("schema delete order").fails(1, &["orders"]);
+    other.line("schema delete order").fails(1, &["a topic enforces schema order"]);
     other.line("schema delete order --force").ok();
     other.run(&["pub", "orders", GOOD]).fails(1, &["schema order was deleted"]);
     assert!(other.line("diagnose -o json").text().contains("schema_deleted"));

@@ -36,6 +36,7 @@ fn a_password_belongs_to_one_key_is_never_stored_and_is_restored() {
     set("admin", "b.app").fails(1, &["belongs to another key"]);
     teams.0.line(&format!("--key-file {file} topic ls")).fails(1, &["UNAUTHENTICATED"]);
 
+    teams.by("a.lead", "topic create a.orders").ok();
     teams.by("admin", &format!("backup create {}/backup --with-access", home.display())).ok();
     assert_eq!(shell(&teams.0, home, "grep -rl t0ps3cret ."), "./password.key\n");
     shell(&copy, home, "quorate restore backup --with-access");
