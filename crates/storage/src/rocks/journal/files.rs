@@ -16,6 +16,7 @@ use rustix::buffer::spare_capacity;
 use rustix::io::{pread, retry_on_intr};
 
 use super::checksum;
+use super::prefetch::CachedReads;
 use super::rows::Pointer;
 use crate::engine::Table;
 use crate::error::StorageError;
@@ -30,6 +31,7 @@ pub(in crate::rocks) struct JournalFiles {
     pub(super) file_bytes: u64,
     /// Length of all files, for metrics.
     pub(super) total_bytes: AtomicU64,
+    pub(super) cached_reads: CachedReads,
     reading: RwLock<()>,
     writing: Mutex<()>,
     /// The entries that the garbage collector could not read.
@@ -43,8 +45,8 @@ impl JournalFiles {
         // Private, because it holds messages and keys.
         DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
         File::open(dir)?.sync_all()?;
-        let (total_bytes, reading, writing, unreadable) = Default::default();
-        Ok(JournalFiles { directory, file_bytes, total_bytes, reading, writing, unreadable })
+        let (total_bytes, cached_reads, reading, writing, unreadable) = Default::default();
+        Ok(JournalFiles { directory, file_bytes, total_bytes, cached_reads, reading, writing, unreadable })
     }
 
     pub(in crate::rocks) fn total_bytes(&self) -> u64 {

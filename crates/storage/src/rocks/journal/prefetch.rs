@@ -6,6 +6,7 @@
 use std::fs::File;
 use std::io::IoSliceMut;
 use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use rocksdb::{DB, ReadOptions};
@@ -27,11 +28,33 @@ const INLINE_BYTES_MAX: usize = 16 << 10;
 const GAP_BYTES_MAX: u64 = 32 << 10;
 /// Longer ranges are split, because the kernel limits how much one `posix_fadvise` call loads.
 const ADVICE_BYTES_MAX: u64 = 512 << 10;
+/// After this many reads that needed no prefetch, only one of `SAMPLE` is checked, until one needs it.
+const CACHED_READS_MIN: u64 = 256;
+const SAMPLE: u64 = 8;
+
+/// Counts a node's reads since one needed a prefetch. Finding that out takes a fifth of the time of a cached read.
+#[derive(Default)]
+pub(super) struct CachedReads(AtomicU64);
+
+impl CachedReads {
+    /// Counts a read. The sample is random, because readers that take turns could always miss a regular one.
+    fn needs_check(&self, random: u64) -> bool {
+        self.0.fetch_add(1, Ordering::Relaxed) < CACHED_READS_MIN || random.is_multiple_of(SAMPLE)
+    }
+
+    fn reset(&self) {
+        self.0.store(0, Ordering::Relaxed);
+    }
+}
 
 /// Starts loading the entries of a read of `read_bytes` from the log rows `keys`, and those after them. Errors are
 /// ignored, because the read itself reports them.
 pub(in crate::rocks) fn prefetch(db: &DB, files: &JournalFiles, keys: Range<Vec<u8>>, read_bytes: u64) {
-    if read_bytes < READ_BYTES_MIN || keys.is_empty() || files.total_bytes() == 0 {
+    if read_bytes < READ_BYTES_MIN
+        || keys.is_empty()
+        || files.total_bytes() == 0
+        || !files.cached_reads.needs_check(fastrand::u64(..))
+    {
         return;
     }
     let Ok(families) = Families::of(db) else { return };
@@ -46,6 +69,7 @@ pub(in crate::rocks) fn prefetch(db: &DB, files: &JournalFiles, keys: Range<Vec<
     if window.pointers.last().is_none_or(|last| is_cached(files, last)) {
         return;
     }
+    files.cached_reads.reset();
     for of_file in window.pointers.chunk_by(|a, b| a.file == b.file) {
         let Ok(file) = File::open(files.path(of_file[0].file)) else { continue };
         for Range { start, end } in ranges(of_file) {
@@ -118,6 +142,15 @@ mod tests {
         let entries = [entry(100, 16), entry(148, 16), entry(197, 16), entry(1_000, 1_100), entry(0, 8)];
         let kib = Vec::from_iter(ranges(&entries).into_iter().map(|range| range.start >> 10..range.end >> 10));
         assert_eq!(kib, [100..164, 197..213, 1_000..1_512, 1_512..2_024, 2_024..2_100, 0..8]);
+    }
+
+    #[test]
+    fn cached_reads_are_sampled_until_one_needs_a_prefetch() {
+        let reads = CachedReads::default();
+        let checked = || (0..256).filter(|number| reads.needs_check(*number)).count();
+        assert_eq!([checked(), checked()], [256, 32]);
+        reads.reset();
+        assert_eq!(checked(), 256);
     }
 
     #[test]
