@@ -5,8 +5,13 @@ use std::marker::PhantomData;
 
 use prost::Message;
 use tonic::Status;
-use tonic::codec::{Codec, EncodeBuf, Encoder};
+use tonic::codec::{BufferSettings, Codec, EncodeBuf, Encoder};
 use tonic_prost::ProstDecoder;
+
+/// Each call allocates two buffers, and most messages need far less than tonic's 8 KiB. The second number is tonic's.
+fn buffers() -> BufferSettings {
+    BufferSettings::new(256, 32 << 10)
+}
 
 pub(crate) struct Reserving<T, U>(PhantomData<(T, U)>);
 
@@ -27,13 +32,17 @@ impl<T: Message + 'static, U: Message + Default + 'static> Codec for Reserving<T
     }
 
     fn decoder(&mut self) -> ProstDecoder<U> {
-        ProstDecoder::default()
+        ProstDecoder::new(buffers())
     }
 }
 
 impl<T: Message, U> Encoder for Reserving<T, U> {
     type Item = T;
     type Error = Status;
+
+    fn buffer_settings(&self) -> BufferSettings {
+        buffers()
+    }
 
     fn encode(&mut self, message: T, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
         buffer.reserve(message.encoded_len());

@@ -22,6 +22,7 @@ mod push_client;
 pub mod run;
 pub mod salvage;
 pub mod telemetry;
+mod workers;
 
 pub use config::{Config, ConfigError};
 pub use env::SystemEnv;

@@ -6,7 +6,7 @@ use std::{io, thread};
 
 use quorate_model::Reason;
 use quorate_storage::RocksOptions;
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Builder;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing::{error, info, warn};
 
@@ -15,6 +15,7 @@ use crate::env::SystemEnv;
 use crate::node::{CertificateError, JwtKeysError, Node, NodeFailure, Runtimes, StartError};
 use crate::open_files::OpenFiles;
 use crate::telemetry::{self, TelemetryError};
+use crate::workers::Workers;
 
 /// Why a server process failed. The caller prints the error and exits with code 1.
 #[derive(Debug, thiserror::Error)]
@@ -50,15 +51,15 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     for warning in quorate_model::sabotage::warning().into_iter().chain(config.warnings()).chain(exposed_key) {
         warn!("{warning}");
     }
-    let consensus = runtime("quorate-consensus", config.limits.threads)?;
-    let requests = runtime("quorate-front", config.limits.threads)?;
-    let cleanup = runtime("quorate-cleanup", 1)?;
+    let consensus = Workers::start("quorate-consensus", config.limits.threads)?;
+    let requests = Workers::start("quorate-front", config.limits.threads)?;
+    let cleanup = Workers::start("quorate-cleanup", 1)?;
     let runtimes = Runtimes {
         cleanup: cleanup.handle().clone(),
         consensus: consensus.handle().clone(),
         requests: requests.handle().clone(),
     };
-    let ended = requests.block_on(run_until_told(config, runtimes, files));
+    let ended = requests.handle().block_on(run_until_told(config, runtimes, files));
     if let Some(error) = ended.as_ref().err().filter(|_| logs_to_file) {
         error!("{error}");
     }
@@ -182,12 +183,4 @@ impl Signals {
             _ = self.interrupt.recv() => "SIGINT",
         }
     }
-}
-
-/// Builds a runtime with `threads` workers. 0 uses all cores but one, which is left for the other runtime and the log
-/// writer. More workers than free cores only add wakeups and contention.
-fn runtime(name: &str, threads: usize) -> io::Result<Runtime> {
-    let automatic = thread::available_parallelism().map_or(1, |processors| processors.get() - 1).max(1);
-    let workers = if threads == 0 { automatic } else { threads };
-    Builder::new_multi_thread().worker_threads(workers).thread_name(name).enable_all().build()
 }

@@ -73,7 +73,8 @@ impl Calls {
     }
 
     fn count(&self, rpc: &str, code: Code, calls: u64) {
-        self.requests.with_label_values(&[rpc, format!("{code:?}").as_str()]).inc_by(calls);
+        let failure = (code != Code::Ok).then(|| format!("{code:?}"));
+        self.requests.with_label_values(&[rpc, failure.as_deref().unwrap_or("Ok")]).inc_by(calls);
         self.rpcs.with_label_values(&[rpc, spelled(code)]).inc_by(calls);
     }
 }

@@ -128,7 +128,7 @@ impl<S> Layer<S> for RequestBounds {
     type Service = Bounded<S>;
 
     fn layer(&self, inner: S) -> Bounded<S> {
-        Bounded { inner, bounds: self.clone() }
+        Bounded { inner, bounds: Arc::new(self.clone()) }
     }
 }
 
@@ -136,7 +136,8 @@ impl<S> Layer<S> for RequestBounds {
 #[derive(Clone)]
 pub(crate) struct Bounded<S> {
     inner: S,
-    bounds: RequestBounds,
+    /// Shared, because the service is cloned for each request.
+    bounds: Arc<RequestBounds>,
 }
 
 impl<S> Service<Request<Body>> for Bounded<S>
