@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
-use crate::support::{Cluster, shell};
+use crate::support::{Cluster, eventually, shell};
 use crate::teams::Teams;
 
 #[test]
@@ -22,6 +22,18 @@ fn a_push_url_is_shown_and_exported_whole_only_for_those_who_may_change_it() {
         copy.run(&["restore", &backup]).ok();
         assert_eq!(copy.line("subscription get a.hook -o json").ok().text().contains("t0ps3cret"), key == "admin");
     }
+
+    // A mirror whose key loses the permission leaves the copy its secret.
+    let standby = Cluster::start(1);
+    for key in ["admin", "b.lead"] {
+        standby.line(&format!("context set source {} --key-file {}", teams.0.servers()[0], teams.file(key))).ok();
+        let _mirror = standby.background("mirror run --from source --sync-every 1s", "mirror.log");
+        let copy = eventually("the subscription is mirrored", || {
+            let copy = standby.line("subscription get a.hook -o json").text();
+            (copy.contains(&url) && copy.contains(r#""paused":true"#) == (key == "b.lead")).then_some(copy)
+        });
+        assert!(copy.contains("t0ps3cret"), "{copy}");
+    }
 }
 
 #[test]
@@ -39,6 +51,6 @@ fn a_password_belongs_to_one_key_is_never_stored_and_is_restored() {
     teams.by("a.lead", "topic create a.orders").ok();
     teams.by("admin", &format!("backup create {}/backup --with-access", home.display())).ok();
     assert_eq!(shell(&teams.0, home, "grep -rl t0ps3cret ."), "./password.key\n");
-    shell(&copy, home, "quorate restore backup --with-access");
+    shell(&copy, home, "quorate --key-file admin.key restore backup --with-access");
     assert!(shell(&copy, home, "quorate --key-file admin.key access key ls").contains("billing@shop"));
 }

@@ -209,10 +209,18 @@ night job  -      -          -             -               -               -    
     }
 
     #[test]
+    fn other_separators_and_repeated_blanks_change_no_name() {
+        for text in ["a  b;t;0;7;", "a  b\tt\t0\t7", "GROUP TOPIC PARTITION CURRENT-OFFSET\na  b  t     0         7"] {
+            assert_eq!(shown(text, Column::Offset).expect(text), ["a  b t/0 Some(7)"]);
+        }
+    }
+
+    #[test]
     fn an_error_names_the_line_and_the_cause() {
         for (text, column, expected) in [
             ("orders,0,7\norders,0,-2", Column::Offset, "line 2: the offset is \"-2\""),
             ("orders 0 7", Column::Offset, "line 1: expected TOPIC,PARTITION,OFFSET"),
+            ("TOPIC PARTITION CURRENT-OFFSET LAG\nt 0 4 -", Column::Lag, "line 2: t/0 has an offset, but no lag"),
             ("orders,0,7", Column::Lag, "line 1: --by-lag needs the table"),
             ("GROUP TOPIC PARTITION LAG", Column::Offset, "line 1: expected the columns TOPIC, PARTITION and CURRENT"),
             (
