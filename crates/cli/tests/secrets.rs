@@ -1,4 +1,4 @@
-//! Who sees passwords and push secrets, in answers and in backups.
+//! Access to passwords and push secrets in responses, backups and mirrors.
 
 #![allow(clippy::unwrap_used)]
 

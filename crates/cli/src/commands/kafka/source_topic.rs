@@ -28,7 +28,7 @@ pub(super) struct SourceTopic {
     settings: BTreeMap<String, String>,
     /// The settings of timestamps. They would replace or refuse those of copied records.
     pub(super) deferred: BTreeMap<String, String>,
-    /// What the copy can't have.
+    /// A note for each setting that is left out.
     pub(super) notes: Vec<String>,
 }
 

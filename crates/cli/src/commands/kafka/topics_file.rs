@@ -6,7 +6,7 @@ use quorate_model::meta::kafka_settings::table::quoted;
 
 use super::tool_output::each_line;
 
-/// What the files say about one topic.
+/// A topic's counts and settings, from all files.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Description {
     /// The numbers of partitions and of replicas.
