@@ -4,6 +4,7 @@ import json
 import re
 import secrets
 import shlex
+import shutil
 import subprocess
 import sys
 
@@ -13,9 +14,9 @@ import yaml
 from containers import CONFIGS, ROOT, eventually, run
 
 
-def render(*values):
+def render(*values, chart=CONFIGS / "helm/quorate"):
     values = [f"--set={it}" for it in ["image=quorate", *values]]
-    text = run("helm", "template", "bus", CONFIGS / "helm/quorate", "--namespace=shop", "--kube-version=1.31.0", *values)
+    text = run("helm", "template", "bus", chart, "--namespace=shop", "--kube-version=1.31.0", *values)
     return {(it["kind"], it["metadata"]["name"]): it for it in yaml.safe_load_all(text) if it}
 
 
@@ -32,6 +33,12 @@ class Release:
         self.objects = render(*self.values)
         for name, text in self.objects["ConfigMap", "bus"]["data"].items():
             (self.volumes["config"] / name).write_text(text)
+
+    def empty_volume(self, name):
+        self.volumes[name] = self.network.folder / f"volume-{name}"
+        self.volumes[name].mkdir()
+        self.volumes[name].chmod(0o777)
+        return self.volumes[name]
 
     def start(self, name, pod):
         host, (container,) = self.network.host(name), pod["spec"]["containers"]
@@ -232,3 +239,195 @@ def test_brokers_get_the_blob_store(values, store):
     (container,) = brokers["spec"]["template"]["spec"]["containers"]
     assert {"name": "QUORATE_BLOBS_STORE", "value": store} in container["env"]
     assert {"secretRef": {"name": "s3"}} in container.get("envFrom", []) or {"name": "blobs", "mountPath": store} in container["volumeMounts"]
+
+
+@pytest.mark.parametrize("values, store", [("tier.store=gs://b/eu", "gs://b/eu"), ("tier.claim=shared", "/tier")])
+def test_brokers_get_the_tier_and_its_key(values, store):
+    brokers = render(values, "blobs.secret=s3,tier.secret=gs,encryptionSecret=disks,tier.encryptionSecret=history")["StatefulSet", "bus"]
+    kubernetes_validate.validate(brokers, "1.33", strict=True)
+    pod = brokers["spec"]["template"]["spec"]
+    (container,), volumes = pod["containers"], {it["name"]: it for it in pod["volumes"]}
+    env = {it["name"]: it.get("value") for it in container["env"]}
+    mounts = {it["mountPath"]: volumes.get(it["name"]) for it in container["volumeMounts"]}
+    assert env["QUORATE_TIER_STORE"] == store
+    assert "://" in store or mounts[store]["persistentVolumeClaim"] == {"claimName": "shared"}
+    assert mounts[env["QUORATE_TIER_KEY_FILE"].removesuffix("/master.key")]["secret"]["secretName"] == "history"
+    assert [it["secretRef"]["name"] for it in container["envFrom"]] == ["s3", "gs"]
+
+
+@pytest.mark.parametrize(
+    "values, error",
+    [
+        ("tier.store=/history", "tier.store"),
+        ("tier.store=s3://b,tier.claim=c", "either store or claim"),
+        ("tier.claim=c,blobs.claim=c", "another prefix or claim"),
+        ("tier.store=s3://b,encryptionSecret=disks", "tier.encryptionSecret"),
+        ("zone.from=rack", "zone.from"),
+        ("zone.from=node", "needs serviceAccount"),
+        (r"zone.from=pod,settings.node\.zone=a", "remove node.zone"),
+        ("serviceAccount.name=own,serviceAccount.annotations.a=b", "serviceAccount.create"),
+        ("mirror.from=eu", "mirror.from"),
+        ("mirror.from=eu:1,backup.restoreFrom=s3://b", "until the restore has ended"),
+        ("mirror.from=eu:1,mirror.applyDeclared=true", "limit mirror.topics"),
+        ("mirror.from=eu:1,mirror.serverName=eu", "mirror.secret"),
+    ],
+)
+def test_values_that_cannot_work_are_refused(values, error):
+    with pytest.raises(AssertionError, match=error):
+        render(values)
+
+
+@pytest.mark.parametrize("value, name", [("create=true", "bus"), ("name=own", "own")])
+def test_pods_get_the_service_account_and_no_immutable_field_changes(value, name):
+    values = f"serviceAccount.{value},serviceAccount.podLabels.identity=cloud,zone.from=node,tier.claim=shared"
+    objects = render(values, "backup.location=az://b,mirror.from=eu:1,mirror.secret=eu,secret=keys") | render(values, "backup.restoreFrom=gs://b")
+    for it in objects.values():
+        kubernetes_validate.validate(it, "1.33", strict=True)
+    assert (("ServiceAccount", name) in objects) == (value == "create=true")
+    assert objects["ClusterRoleBinding", "quorate:shop:bus:zone"]["subjects"] == [{"kind": "ServiceAccount", "name": name, "namespace": "shop"}]
+    brokers, backup = objects["StatefulSet", "bus"], objects["CronJob", "bus-backup"]["spec"]["jobTemplate"]
+    for it in [brokers, backup, objects["Job", "bus-restore"], objects["Deployment", "bus-mirror"]]:
+        pod = it["spec"]["template"]
+        assert (pod["spec"]["serviceAccountName"], pod["metadata"]["labels"]["identity"]) == (name, "cloud")
+    assert brokers["spec"] | {"template": None} == render()["StatefulSet", "bus"]["spec"] | {"template": None}
+
+
+def test_backups_can_have_an_account_of_their_own():
+    objects = render("serviceAccount.create=true,serviceAccount.annotations.role=bus,backup.serviceAccountName=vault,backup.restoreFrom=s3://b")
+    assert objects["ServiceAccount", "bus"]["metadata"]["annotations"] == {"role": "bus"}
+    assert objects["Job", "bus-restore"]["spec"]["template"]["spec"]["serviceAccountName"] == "vault"
+
+
+@pytest.mark.parametrize("values", ["backup.restoreFrom=s3://b", "zone.from=node,serviceAccount.create=true,tier.store=s3://b,mirror.from=eu:1"])
+def test_reused_values_of_an_older_chart_give_the_same_objects(tmp_path, values):
+    """`helm upgrade --reuse-values` ignores the defaults of the new chart."""
+    chart = shutil.copytree(CONFIGS / "helm/quorate", tmp_path / "chart")
+    old = yaml.safe_load((chart / "values.yaml").read_text())
+    del old["zone"], old["serviceAccount"], old["tier"], old["mirror"], old["backup"]["restoreLater"], old["backup"]["serviceAccountName"]
+    (chart / "values.yaml").write_text(yaml.dump(old))
+    assert render(values, chart=chart) == render(values)
+
+
+@pytest.mark.parametrize(
+    "values, is_applied",
+    [
+        ("backup.restoreFrom=s3://b", False),
+        ("backup.restoreFrom=s3://b,backup.restoreLater=true", False),
+        ("mirror.from=eu:1", False),
+        ("mirror.from=eu:1,mirror.topics={eu.*},mirror.applyDeclared=true", True),
+    ],
+)
+def test_a_restore_or_a_mirror_postpones_declared_resources_and_restarts_no_broker(values, is_applied):
+    objects = render("declared=#", values)
+    assert (("Job", "bus-apply") in objects) == is_applied
+    assert objects["StatefulSet", "bus"] == render()["StatefulSet", "bus"]
+
+
+@pytest.mark.parametrize("source_secret, secret", [("", ""), ("", "keys"), ("eu", "keys")], ids=["open", "closed-target", "closed"])
+def test_the_mirror_copies_its_topics_and_leaves_them_alone_after_a_promotion(network, source_secret, secret):
+    release = Release(network, f"replicas=1,founders=1,secret={secret}", r"mirror.from=eu:50051\,eu:50061,mirror.topics={b*},mirror.syncEvery=1s")
+    release.empty_volume("contexts")
+    source, files = network.host("eu"), release.empty_volume("source")
+    source.env["QUORATE_SERVER"] = "eu:50051"
+    source.start("quorate", "server", "--host=eu", *(["--found"] if source_secret else ["--set=node.id=1", "--set=cluster.voters=1=eu:50052"]))
+    source.wait_until_healthy()
+    if source_secret:
+        release.upgrade("mirror.secret=eu,mirror.serverName=nodes.quorate.internal")
+        (files / "ca.pem").write_text(eventually(lambda: source.run("cat", "/data/node/ca.pem")))
+        (files / "mirror.key").write_text(source.run("cat", "/data/node/admin.key"))
+        source.env |= {"QUORATE_CA_FILE": "/data/node/ca.pem", "QUORATE_KEY_FILE": "/data/node/admin.key"}
+    (release.volumes["secret"] / "admin.key").write_text("qk_" + secrets.token_hex(32))
+    (broker,) = release.start_brokers(1)
+    if secret:
+        (release.volumes["secret"] / "ca.pem").write_text(broker.run("quorate", "access", "ca"))
+        broker.env |= {"QUORATE_CA_FILE": "/secret/ca.pem", "QUORATE_SERVER_NAME": "nodes.quorate.internal"}
+    source.run("sh", "-ec", "quorate topic create books; quorate topic create other; quorate pub books one")
+    pod = release.objects["Deployment", "bus-mirror"]["spec"]["template"]
+    mirror = release.start("mirror", pod)
+
+    def has_synced(topic):
+        assert [it["topic"] for it in mirror.quorate("mirror", "status", "--from=source") if it["synced_ms"]] == [topic]
+
+    eventually(lambda: has_synced("books"))
+    broker.quorate("mirror", "promote", "b*")
+    broker.quorate("pub", "books", "two")
+    mirror.process.terminate()
+    assert mirror.process.wait() == 0
+    source.run("sh", "-ec", "quorate pub books late; quorate topic create bills")
+    release.start("mirror", pod)
+    eventually(lambda: has_synced("bills"))
+    assert broker.run("quorate", "read", "books", "--exit", "-o", "raw") == "one\ntwo\n"
+
+
+ZONE = "topology.kubernetes.io/zone"
+
+# A mock of the Kubernetes API, which serves the files of its directory as nodes.
+KUBERNETES_API = """
+import http.server, ssl
+
+class Nodes(http.server.SimpleHTTPRequestHandler):
+    def do_GET(self):
+        if self.headers["Authorization"] != "Bearer valid":
+            return self.send_error(403)
+        self.path = self.path.split("/api/v1/nodes")[1]
+        super().do_GET()
+
+server, tls = http.server.HTTPServer(("", 6443), Nodes), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+tls.load_cert_chain("ca.crt", "tls.key")
+server.socket = tls.wrap_socket(server.socket, server_side=True)
+server.serve_forever()
+"""
+
+
+def find_zone(release, pod_label=""):
+    """Runs the init container on the Kubernetes node `worker`."""
+    (container,) = release.objects["StatefulSet", "bus"]["spec"]["template"]["spec"]["initContainers"]
+    host, fields = release.network.host("init"), {"spec.nodeName": "worker", f"metadata.labels['{ZONE}']": pod_label}
+    host.env |= {"KUBERNETES_SERVICE_HOST": "api", "KUBERNETES_SERVICE_PORT": "6443"}
+    host.env |= {it["name"]: it.get("value") or fields[it["valueFrom"]["fieldRef"]["fieldPath"]] for it in container["env"]}
+    host.mounts |= {it["mountPath"]: release.volumes[it["name"]] for it in container["volumeMounts"]}
+    host.run(*(it.replace("$$", "$") for it in container["command"]))
+    return (release.volumes["zone"] / "name").read_text().strip()
+
+
+def test_the_zone_comes_from_the_label_of_the_kubernetes_node(network):
+    release, api = Release(network, "zone.from=node,zone.createRole=false"), network.host("api")
+    assert not [kind for kind, _ in release.objects if "Role" in kind]
+    release.empty_volume("zone")
+    files = release.empty_volume("kubernetes")
+    run("openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-subj", "/CN=api", "-keyout", files / "tls.key", "-out", files / "ca.crt")
+    api.process = subprocess.Popen(["ip", "netns", "exec", api.namespace, sys.executable, "-c", KUBERNETES_API], cwd=files)
+
+    def zone_of(labels, indent=None, token="valid"):
+        similar = {"annotations": {ZONE: "wrong", "applied": json.dumps({"labels": {ZONE: "wrong"}})}, "managedFields": [{"f:labels": {f"f:{ZONE}": {}}}]}
+        metadata = similar | {"labels": {f"old.{ZONE}": "wrong", **labels, f"{ZONE}-id": "wrong"}}
+        (files / "worker").write_text(json.dumps({"metadata": metadata}, indent=indent))
+        (files / "token").write_text(token)
+        return find_zone(release)
+
+    assert eventually(lambda: zone_of({ZONE: "eu-1a"})) == "eu-1a"
+    assert zone_of({ZONE: "eu-1b"}, indent=2) == "eu-1b"
+    for labels in [{}, {ZONE: ""}]:
+        with pytest.raises(AssertionError, match=f"error: the Kubernetes node worker has no label {ZONE}"):
+            zone_of(labels)
+    with pytest.raises(AssertionError, match=r"403\s+error: cannot read the Kubernetes node worker"):
+        zone_of({ZONE: "eu-1a"}, token="other")
+    release.upgrade("zone.label=rack")
+    assert zone_of({ZONE: "eu-1a", "rack": "r7"}) == "r7"
+
+
+def test_an_existing_broker_gets_its_zone_from_the_label_of_its_pod(network):
+    release = Release(network, "replicas=1,founders=1")
+    (broker,) = release.start_brokers(1)
+    broker.kill()
+    release.upgrade("zone.from=pod")
+    release.empty_volume("zone")
+    with pytest.raises(AssertionError, match=f"error: this pod has no label {ZONE}"):
+        find_zone(release)
+    find_zone(release, pod_label="2")
+    release.start_brokers(1)
+
+    def has_zone():
+        assert [it["zone"] for it in broker.quorate("node", "ls")] == ["2"]
+
+    eventually(has_zone)

@@ -114,18 +114,21 @@ def test_a_backup_outlasts_an_outage_of_a_minute_and_is_restored_as_the_manual_s
     assert backup.returncode == 0 and "doesn't answer yet" in output, output
 
     (commands,) = re.findall("```bash\n(.*?)```", (ROOT / "docs/operating/restore.md").read_text(), re.DOTALL)
-    chart, *lines = commands.splitlines()
+    chart, *lines = commands.replace("\\\n", "").splitlines()
     assert (ROOT / chart.removeprefix("chart=") / "Chart.yaml").exists()
-    values = []
+    values = ["declared=[[topic]]\nname='books'"]
     for words in map(shlex.split, lines):
         match words:
             case ["helm", "install", "bus", "$chart", *options] | ["helm", "upgrade", "bus", "$chart", "--reuse-values", *options]:
                 values += [options[index + 1] for index, option in enumerate(options) if option == "--set"]
                 objects = render(*values)
+                if ("Job", "bus-apply") in objects:
+                    second.run(f"echo {shlex.quote(objects['ConfigMap', 'bus-declared']['data']['resources.toml'])} | quorate apply -f -")
+                assert (("Job", "bus-restore") in objects) == ("--wait-for-jobs" in options)
                 if "--wait-for-jobs" in options:
                     log = second.finish(objects["Job", "bus-restore"])
             case _:
                 assert words == ["kubectl", "logs", "job/bus-restore"] and "restored 1 topic" in log
     assert second.run("quorate read books --exit -o json") == first.run("quorate read books --exit -o json")
-    assert ("Job", "bus-restore") not in objects
+    assert ("Job", "bus-restore") not in objects and ("Job", "bus-apply") in objects
     assert "backed up" in second.finish(objects["CronJob", "bus-backup"]["spec"]["jobTemplate"])

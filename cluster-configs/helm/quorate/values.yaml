@@ -14,6 +14,7 @@ encryptionSecret: ""
 # Settings of `quorate server template`, such as { cluster.heal_after_ms: 30min }.
 settings: {}
 # Text of a file for `quorate apply`, given with --set-file declared=resources.toml. With `secret`, it needs admin.key and ca.pem there.
+# It is not applied while `backup.restoreFrom` or `mirror.from` is set.
 declared: ""
 
 # Memory of a broker. Half of it becomes limits.memory_bytes; replicas and the page cache use the rest.
@@ -28,13 +29,43 @@ nodeSelector: {}
 tolerations: []
 clusterDomain: cluster.local
 
+# Sets each broker's node.zone from a label of its Kubernetes node. A broker without that label doesn't start.
+zone:
+  # node: asks the Kubernetes API, and needs `serviceAccount`. pod: reads the pod's copy of the label, from Kubernetes 1.35 on. Empty: no zones.
+  from: ""
+  # Pods are spread by this label too.
+  label: topology.kubernetes.io/zone
+  # With `from: node`, creates and binds a ClusterRole that may get nodes. false: the account has that permission already.
+  createRole: true
+
+# The account of brokers, backups, restores and the mirror. Without `create` or `name`: the namespace's default account.
+serviceAccount:
+  create: false
+  # Name of an existing account or, with `create`, of the new one, which otherwise has the release's name.
+  name: ""
+  # Annotations of the created account, such as eks.amazonaws.com/role-arn.
+  annotations: {}
+  # Labels of the pods that use the account, such as azure.workload.identity/use: "true".
+  podLabels: {}
+
 blobs:
   # Where payloads above 16 MiB go, such as s3://blobs/eu; empty: they are refused.
   store: ""
-  # Name of a Secret with AWS_… variables.
+  # Name of a Secret with AWS_…, GOOGLE_… or AZURE_… variables.
   secret: ""
   # Instead of `store`: name of a ReadWriteMany PersistentVolumeClaim that all brokers mount.
   claim: ""
+
+# Tiered storage: see docs/operating/tiered-storage.md. Its other settings, such as tier.cache_bytes, go into `settings`.
+tier:
+  # Where older messages go, such as s3://history/eu, gs://… or az://…; empty: they stay on the brokers' volumes.
+  store: ""
+  # Name of a Secret with AWS_…, GOOGLE_… or AZURE_… variables. They apply to blobs too, and override those of `blobs.secret`.
+  secret: ""
+  # Instead of `store`: name of a ReadWriteMany PersistentVolumeClaim that all brokers mount.
+  claim: ""
+  # Name of a Secret whose entry master.key encrypts the tier. Required if the volumes are encrypted.
+  encryptionSecret: ""
 
 # A Service per broker, for Kafka clients outside Kubernetes: see docs/operating/kafka.md. Clients inside need none.
 kafka:
@@ -54,10 +85,12 @@ monitoring: { enabled: false, labels: {} }
 backup:
   # Where backups go, such as s3://backups/eu; empty: none.
   location: ""
-  # Name of a Secret with AWS_… variables.
+  # Name of a Secret with AWS_…, GOOGLE_… or AZURE_… variables.
   secret: ""
   # Name of a Secret whose entry master.key encrypts the backup, also for `restoreFrom`. Empty: no encryption.
   encryptionSecret: ""
+  # Name of an existing account for backups and restores, instead of `serviceAccount`.
+  serviceAccountName: ""
   schedule: "0 * * * *"
   # How far back restores stay possible.
   keep: 30d
@@ -67,3 +100,23 @@ backup:
   # Restores from this location in a Job, with further options of `quorate restore`: see docs/operating/restore.md.
   restoreFrom: ""
   restoreOptions: ""
+  # true leaves the Job out for now, so that the brokers of a new release can start first.
+  restoreLater: false
+
+# Copies the topics of another cluster into this one: see docs/operating/mirrors.md.
+mirror:
+  # Addresses of the source, such as "eu-1:50051,eu-2:50051". Empty: no mirror. Clearing it promotes nothing.
+  from: ""
+  # For a closed source: name of a Secret with its ca.pem, and one of its API keys as mirror.key.
+  secret: ""
+  # Name in the source's certificates, if it isn't the host that is connected to: nodes.quorate.internal.
+  serverName: ""
+  # Topics, or prefixes such as "orders*". Empty: all.
+  topics: []
+  syncEvery: 10s
+  # true drops the copy of a partition and continues, if the source's retention has overtaken the mirror.
+  acceptGap: false
+  # true applies `declared` beside the mirror. The file must then name no mirrored topic.
+  applyDeclared: false
+  cpu: 250m
+  memory: 1Gi

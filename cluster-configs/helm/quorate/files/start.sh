@@ -8,6 +8,10 @@ if [ -n "${KAFKA_ADDRESS:-}" ]; then
     address=$(echo "$KAFKA_ADDRESS" | sed "s/{n}/$number/g")
     set -- "$@" --set listen.kafka=0.0.0.0:9092 --set "node.kafka_address=$address"
 fi
+if [ -n "${ZONE_FILE:-}" ]; then
+    zone=$(cat "$ZONE_FILE")
+    set -- "$@" --set "node.zone=$zone"
+fi
 if [ "$number" -le "$FOUNDERS" ]; then
     exec quorate server "$@" --set "node.id=$number" --set "cluster.voters=$VOTERS"
 fi

@@ -33,3 +33,30 @@ securityContext:
 image: {{ required "image: name the image built from cluster-configs/docker/Dockerfile" .Values.image | quote }}
 securityContext: { readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: { drop: [ALL] } }
 {{- end }}
+
+{{/* Name of the service account; empty for the namespace's default account. */}}
+{{- define "quorate.accountName" -}}
+{{- $account := .Values.serviceAccount | default dict }}
+{{- if $account.name }}{{ $account.name }}{{ else if $account.create }}{{ .Release.Name }}{{ end }}
+{{- end }}
+
+{{/* The fields of a pod that name its service account. Takes the name. */}}
+{{- define "quorate.account" -}}
+{{- with . -}}
+serviceAccountName: {{ quote . }}
+# Kubernetes fills in this alias. Unless Helm manages it too, it would keep an account that an upgrade removes.
+serviceAccount: {{ quote . }}
+{{- end }}
+{{- end }}
+
+{{/* Labels of a pod that uses the service account. Not for selectors, which are immutable. Takes (list $ "broker"). */}}
+{{- define "quorate.accountLabels" -}}
+{{- $account := (first .).Values.serviceAccount | default dict }}
+{{- merge (include "quorate.labels" . | fromJson) ($account.podLabels | default dict) | toJson }}
+{{- end }}
+
+{{/* The value that postpones `declared`, if any. A restore or a mirror cannot import a topic that exists already. */}}
+{{- define "quorate.declaredPostponedBy" -}}
+{{- $mirror := .Values.mirror | default dict }}
+{{- if .Values.backup.restoreFrom }}backup.restoreFrom{{ else if and $mirror.from (not $mirror.applyDeclared) }}mirror.from{{ end }}
+{{- end }}

@@ -3,9 +3,10 @@
 {{- $chart := first . }}
 {{- $key := index . 2 -}}
 metadata:
-  labels: {{ include "quorate.labels" (list $chart (index . 1)) }}
+  labels: {{ include "quorate.accountLabels" (list $chart (index . 1)) }}
 spec:
   {{- include "quorate.pod" $chart | nindent 2 }}
+  {{- include "quorate.account" ($chart.Values.backup.serviceAccountName | default (include "quorate.accountName" $chart)) | nindent 2 }}
   restartPolicy: Never
   containers:
     - name: {{ index . 1 }}
@@ -66,7 +67,7 @@ spec:
       backoffLimit: 2
       template:
         {{- include "quorate.copyPod" (list . "backup" "backup.key" (.Files.Get "files/backup.sh") $variables) | nindent 8 }}
-{{- else if $backup.restoreFrom }}
+{{- else if and $backup.restoreFrom (not $backup.restoreLater) }}
 {{- $variables := dict "LOCATION" $backup.restoreFrom "OPTIONS" ($backup.restoreOptions | default "") }}
 apiVersion: batch/v1
 kind: Job

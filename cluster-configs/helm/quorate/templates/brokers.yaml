@@ -6,11 +6,29 @@
 {{- if and (eq (int .Values.founders) 1) (gt (int .Values.replicas) 1) }}
 {{- fail "founders: 1 allows one replica only: a sole founder that loses its volume would found a second cluster" }}
 {{- end }}
-{{- /* An upgrade with --reuse-values from an older chart has no `blobs` and no `kafka`. */}}
+{{- /* An upgrade with --reuse-values from an older chart has no `blobs`, `kafka`, `tier` or `zone`. */}}
 {{- $kafka := .Values.kafka | default dict }}
 {{- $blobs := .Values.blobs | default dict }}
 {{- if and $blobs.store $blobs.claim }}
 {{- fail "blobs: set either store or claim" }}
+{{- end }}
+{{- $tier := .Values.tier | default dict }}
+{{- if and $tier.store $tier.claim }}
+{{- fail "tier: set either store or claim" }}
+{{- end }}
+{{- with or $tier.store $tier.claim }}
+{{- if has . (list $blobs.store $blobs.claim) }}
+{{- fail "tier: use another prefix or claim than for blobs" }}
+{{- end }}
+{{- if and $.Values.encryptionSecret (not $tier.encryptionSecret) (not (hasKey $.Values.settings "tier.key_file")) }}
+{{- fail "tier.encryptionSecret: brokers with encrypted volumes need a key for the tier too" }}
+{{- end }}
+{{- end }}
+{{- $zone := .Values.zone | default dict }}
+{{- $zoneFrom := $zone.from | default "" }}
+{{- $zoneLabel := $zone.label | default "topology.kubernetes.io/zone" }}
+{{- if and $zoneFrom (hasKey .Values.settings "node.zone") }}
+{{- fail "zone.from: remove node.zone from settings" }}
 {{- end }}
 apiVersion: v1
 kind: ConfigMap
@@ -35,9 +53,10 @@ spec:
     matchLabels: {{ $labels }}
   template:
     metadata:
-      labels: {{ $labels }}
+      labels: {{ include "quorate.accountLabels" (list . "broker") }}
     spec:
       {{- include "quorate.pod" . | nindent 6 }}
+      {{- include "quorate.account" (include "quorate.accountName" .) | nindent 6 }}
       terminationGracePeriodSeconds: {{ mul 60 (add1 .Values.stopWaitMinutes) }}
       {{- if .Values.oneBrokerPerMachine }}
       affinity:
@@ -47,16 +66,40 @@ spec:
               labelSelector: { matchLabels: {{ $labels }} }
       {{- end }}
       topologySpreadConstraints:
-        - topologyKey: topology.kubernetes.io/zone
+        - topologyKey: {{ quote $zoneLabel }}
           maxSkew: 1
           whenUnsatisfiable: ScheduleAnyway
           labelSelector: { matchLabels: {{ $labels }} }
+      {{- if $zoneFrom }}
+      # A container of its own, so that the broker gets no token for the Kubernetes API.
+      initContainers:
+        - name: zone
+          {{- include "quorate.container" . | nindent 10 }}
+          command: [sh, -c, {{ .Files.Get "files/zone.sh" | replace "$" "$$" | quote }}]
+          terminationMessagePolicy: FallbackToLogsOnError
+          resources: { requests: { cpu: 100m }, limits: { memory: 128Mi } }
+          env:
+            - { name: ZONE_FROM, value: {{ $zoneFrom }} }
+            - { name: ZONE_LABEL, value: {{ quote $zoneLabel }} }
+            - { name: NODE_NAME, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
+            {{- if eq $zoneFrom "pod" }}
+            - { name: POD_ZONE, valueFrom: { fieldRef: { fieldPath: "metadata.labels['{{ $zoneLabel }}']" } } }
+            {{- end }}
+          volumeMounts:
+            - { name: zone, mountPath: /zone }
+            {{- if eq $zoneFrom "node" }}
+            - { name: kubernetes, mountPath: /kubernetes }
+            {{- end }}
+      {{- end }}
       containers:
         - name: broker
           {{- include "quorate.container" . | nindent 10 }}
           command: [sh, /config/start.sh]
-          {{- with $blobs.secret }}
-          envFrom: [{ secretRef: { name: {{ quote . }} } }]
+          {{- with list $blobs.secret $tier.secret | compact | uniq }}
+          envFrom:
+            {{- range . }}
+            - { secretRef: { name: {{ quote . }} } }
+            {{- end }}
           {{- end }}
           env:
             - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
@@ -66,6 +109,9 @@ spec:
             - name: VOTERS
               value: "{{ range $index, $peer := splitList "," $peers }}{{ if $index }},{{ end }}{{ add1 $index }}={{ $peer }}{{ end }}"
             - { name: QUORATE_SERVER, value: "127.0.0.1:50051" }
+            {{- if $zoneFrom }}
+            - { name: ZONE_FILE, value: /zone/name }
+            {{- end }}
             {{- with $kafka.address }}
             - { name: KAFKA_ADDRESS, value: {{ quote . }} }
             {{- end }}
@@ -78,6 +124,12 @@ spec:
             {{- $defaults := dict "cluster.name" .Release.Name "limits.memory_bytes" (printf "%dMiB" (div .Values.memoryMiB 2)) }}
             {{- if or $blobs.store $blobs.claim }}
             {{- $_ := set $defaults "blobs.store" ($blobs.store | default "/blobs") }}
+            {{- end }}
+            {{- if or $tier.store $tier.claim }}
+            {{- $_ := set $defaults "tier.store" ($tier.store | default "/tier") }}
+            {{- end }}
+            {{- if $tier.encryptionSecret }}
+            {{- $_ := set $defaults "tier.key_file" "/tier-encryption/master.key" }}
             {{- end }}
             {{- range $key, $value := mergeOverwrite $defaults .Values.settings }}
             - name: {{ printf "QUORATE_%s" $key | upper | replace "." "_" | quote }}
@@ -111,6 +163,15 @@ spec:
             {{- if .Values.encryptionSecret }}
             - { name: encryption, mountPath: /encryption }
             {{- end }}
+            {{- if $tier.claim }}
+            - { name: tier, mountPath: /tier }
+            {{- end }}
+            {{- if $tier.encryptionSecret }}
+            - { name: tier-encryption, mountPath: /tier-encryption }
+            {{- end }}
+            {{- if $zoneFrom }}
+            - { name: zone, mountPath: /zone }
+            {{- end }}
       volumes:
         - { name: config, configMap: { name: {{ .Release.Name }} } }
         {{- with $blobs.claim }}
@@ -121,6 +182,22 @@ spec:
         {{- end }}
         {{- with .Values.encryptionSecret }}
         - { name: encryption, secret: { secretName: {{ quote . }}, defaultMode: 0440 } }
+        {{- end }}
+        {{- with $tier.claim }}
+        - { name: tier, persistentVolumeClaim: { claimName: {{ quote . }} } }
+        {{- end }}
+        {{- with $tier.encryptionSecret }}
+        - { name: tier-encryption, secret: { secretName: {{ quote . }}, defaultMode: 0440 } }
+        {{- end }}
+        {{- if $zoneFrom }}
+        - { name: zone, emptyDir: { medium: Memory, sizeLimit: 1Mi } }
+        {{- end }}
+        {{- if eq $zoneFrom "node" }}
+        - name: kubernetes
+          projected:
+            sources:
+              - serviceAccountToken: { path: token, expirationSeconds: 3600 }
+              - configMap: { name: kube-root-ca.crt, items: [{ key: ca.crt, path: ca.crt }] }
         {{- end }}
   volumeClaimTemplates:
     - metadata: { name: data }

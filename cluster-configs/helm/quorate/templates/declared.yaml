@@ -1,4 +1,4 @@
-{{- if .Values.declared }}
+{{- if and .Values.declared (not (include "quorate.declaredPostponedBy" .)) }}
 {{- $labels := include "quorate.labels" (list . "apply") }}
 apiVersion: v1
 kind: ConfigMap

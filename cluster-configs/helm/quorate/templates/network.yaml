@@ -36,3 +36,17 @@ spec:
     {{- end }}
     - ports: [{ port: 50052 }]
       from: [{ podSelector: { matchLabels: {{ $labels }} } }]
+{{- if (.Values.mirror | default dict).from }}
+{{- $mirror := include "quorate.labels" (list . "mirror") }}
+---
+# The mirror accepts no connections.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ .Release.Name }}-mirror
+  labels: {{ $mirror }}
+spec:
+  podSelector:
+    matchLabels: {{ $mirror }}
+  policyTypes: [Ingress]
+{{- end }}
