@@ -318,6 +318,29 @@ groups:
           runbook_url: >-
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoraterewritefailed{{ end }}
 
+      - alert: QuorateTierDamaged
+        expr: max by (instance) (quorate_tier_damaged_partitions{job="quorate"}) > 0
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $labels.instance }} has found a missing or changed object in tiered storage"
+          action: Run `quorate diagnose`. Put the object back from the bucket's versions, or restore the topic from a backup.
+          runbook: docs/operating/alerts.md#quoratetierdamaged
+          runbook_url: >-
+            {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratetierdamaged{{ end }}
+
+      - alert: QuorateTierBlocked
+        # An error stays in the inner window for 5 minutes, so 20 minutes in a row mean 15 minutes of errors.
+        expr: |
+          max by (instance) (quorate_tier_blocked_seconds{job="quorate"}) > 900
+            or count_over_time((max by (instance) (increase(quorate_tier_store_errors_total{job="quorate"}[5m])) > 0)[20m:1m]) >= 20
+        labels: { severity: ticket }
+        annotations:
+          summary: "Tiered storage at {{ $labels.instance }} has been blocked or failing for 15 minutes"
+          action: Run `quorate diagnose`. Check the bucket, its credentials and the free disk space.
+          runbook: docs/operating/alerts.md#quoratetierblocked
+          runbook_url: >-
+            {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratetierblocked{{ end }}
+
       - alert: QuorateMessagesStalled
         expr: max by (instance) (quorate_outgoing_oldest_seconds{job="quorate"}) > 10
         for: 1m

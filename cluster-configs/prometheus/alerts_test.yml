@@ -1154,3 +1154,94 @@ tests:
     alert_rule_test:
       - alertname: QuorateRewriteFailed
         eval_time: 65m
+
+  - name: QuorateTierDamaged fires
+    external_labels: { quorate_docs_url: "https://git.example.com/quorate" }
+    interval: 15s
+    input_series:
+      - series: 'quorate_tier_damaged_partitions{job="quorate", instance="b1"}'
+        values: '0x4 1x8'
+      - series: 'quorate_tier_damaged_partitions{job="quorate", instance="b2"}'
+        values: '0x12'
+    alert_rule_test:
+      - alertname: QuorateTierDamaged
+        eval_time: 1m
+      - alertname: QuorateTierDamaged
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { severity: page, instance: b1 }
+            exp_annotations:
+              summary: b1 has found a missing or changed object in tiered storage
+              action: Run `quorate diagnose`. Put the object back from the bucket's versions, or restore the topic from a backup.
+              runbook: docs/operating/alerts.md#quoratetierdamaged
+              runbook_url: https://git.example.com/quorate/docs/operating/alerts.md#quoratetierdamaged
+
+  - name: QuorateTierDamaged is silent once the object is back
+    interval: 15s
+    input_series:
+      - series: 'quorate_tier_damaged_partitions{job="quorate", instance="b1"}'
+        values: '1x4 0x8'
+    alert_rule_test:
+      - alertname: QuorateTierDamaged
+        eval_time: 2m
+
+  - name: QuorateTierBlocked fires when messages have been due for 15 minutes
+    external_labels: { quorate_docs_url: "https://git.example.com/quorate" }
+    interval: 15s
+    input_series:
+      - series: 'quorate_tier_blocked_seconds{job="quorate", instance="b1"}'
+        values: '0+15x80'
+    alert_rule_test:
+      - alertname: QuorateTierBlocked
+        eval_time: 15m
+      - alertname: QuorateTierBlocked
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: { severity: ticket, instance: b1 }
+            exp_annotations:
+              summary: Tiered storage at b1 has been blocked or failing for 15 minutes
+              action: Run `quorate diagnose`. Check the bucket, its credentials and the free disk space.
+              runbook: docs/operating/alerts.md#quoratetierblocked
+              runbook_url: https://git.example.com/quorate/docs/operating/alerts.md#quoratetierblocked
+
+  - name: QuorateTierBlocked fires while errors keep rising
+    external_labels: { quorate_docs_url: "https://git.example.com/quorate" }
+    interval: 15s
+    input_series:
+      - series: 'quorate_tier_blocked_seconds{job="quorate", instance="b1"}'
+        values: '0x160'
+      - series: 'quorate_tier_store_errors_total{job="quorate", instance="b1"}'
+        values: '0+1x100 100x60'
+    alert_rule_test:
+      - alertname: QuorateTierBlocked
+        eval_time: 15m
+      - alertname: QuorateTierBlocked
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: ticket, instance: b1 }
+            exp_annotations:
+              summary: Tiered storage at b1 has been blocked or failing for 15 minutes
+              action: Run `quorate diagnose`. Check the bucket, its credentials and the free disk space.
+              runbook: docs/operating/alerts.md#quoratetierblocked
+              runbook_url: https://git.example.com/quorate/docs/operating/alerts.md#quoratetierblocked
+      - alertname: QuorateTierBlocked
+        eval_time: 31m
+
+  - name: QuorateTierBlocked is silent after an outage of ten minutes, and for occasional errors
+    interval: 15s
+    input_series:
+      - series: 'quorate_tier_blocked_seconds{job="quorate", instance="b1"}'
+        values: '0+15x40 0x80'
+      - series: 'quorate_tier_store_errors_total{job="quorate", instance="b1"}'
+        values: '0+1x40 40x80'
+      - series: 'quorate_tier_store_errors_total{job="quorate", instance="b2"}'
+        values: '0 1x30 2x30 3x30 4x30'
+    alert_rule_test:
+      - alertname: QuorateTierBlocked
+        eval_time: 10m
+      - alertname: QuorateTierBlocked
+        eval_time: 15m
+      - alertname: QuorateTierBlocked
+        eval_time: 20m
+      - alertname: QuorateTierBlocked
+        eval_time: 25m
