@@ -2,20 +2,14 @@
 //!
 //! | module | what it does |
 //! |---|---|
-//! | `store` | calls the store, and reports its failures |
 //! | `area` | one cluster's objects in the store, and their names |
 //! | `file` | one blob's objects: renews, reads and deletes them |
-//! | `cipher` | encrypts the parts of blobs |
-//! | `markers` | finds out whether the nodes share the store and the key |
 //! | `writer` | uploads a blob |
 //! | `transfers` | limits the number of uploads and downloads |
 //! | `usage` | counts stored bytes for quotas |
 
 pub(crate) mod area;
-mod cipher;
 pub(crate) mod file;
-mod markers;
-mod store;
 pub(crate) mod transfers;
 pub(crate) mod usage;
 pub(crate) mod writer;
@@ -29,11 +23,11 @@ use quorate_model::blob::BlobId;
 use quorate_model::{ClusterId, ClusterMap, Reason, Record, TopicId};
 
 use self::area::Area;
-use self::store::Store;
 use self::transfers::{Transfer, Transfers};
 use self::usage::Usage;
 use crate::error::ApiError;
 use crate::metrics::Metrics;
+use crate::objects::{Content, Store};
 use crate::settings::BlobSettings;
 
 /// A node's access to blobs.
@@ -63,7 +57,7 @@ impl Blobs {
     /// The objects of a cluster. A cluster writes only its own.
     pub(crate) fn area(&self, cluster: ClusterId) -> Result<Area, ApiError> {
         let BlobSettings { store, keys, .. } = self.settings()?;
-        Ok(Area::new(Store::new(Arc::clone(store), keys.clone(), Arc::clone(&self.metrics)), cluster))
+        Ok(Area::new(Store::new(Content::Blobs, Arc::clone(store), keys.clone(), Arc::clone(&self.metrics)), cluster))
     }
 
     /// Admits an upload or a download, which holds one part of its blob in memory.

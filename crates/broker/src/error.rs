@@ -333,6 +333,9 @@ impl ApiError {
                     .with("value", &offset)
             }
             ReadError::Incomplete { .. } => Self::new(Reason::NoLeader, format!("{what}: {error}")),
+            ReadError::Records(ReadRecordsError::Tier(_)) => {
+                Self::new(Reason::TierUnavailable, format!("{what}: {error}"))
+            }
             ReadError::Records(error) => Self::new(Reason::CorruptLog, format!("{what}: {error}")),
         }
     }

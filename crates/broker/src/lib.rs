@@ -30,6 +30,8 @@
 //! | `schemas` | compiles schemas, and checks messages against them |
 //! | `forecasts` | the trends of backlogs and of the disk, and recent losses |
 //! | `blobs` | keeps large payloads in a shared store |
+//! | `tier` | writes and reads the objects with older messages |
+//! | `objects` | calls an object store, and encrypts its objects |
 //! | `net` | connections and TLS |
 //! | `metrics` | metrics, spans and the access log |
 //! | `filter` | compiles and evaluates the expressions of filters and routes |
@@ -63,6 +65,7 @@ pub mod memory;
 pub mod metrics;
 mod net;
 pub mod node;
+mod objects;
 mod pacing;
 mod partition;
 mod peer;
@@ -76,6 +79,7 @@ pub mod schemas;
 mod session;
 pub mod settings;
 mod tasks;
+pub mod tier;
 mod transactions;
 
 pub use access::needs::Needs;

@@ -11,6 +11,7 @@ pub mod kafka;
 pub(crate) mod publishing;
 mod sampled;
 pub mod spans;
+mod tier;
 pub(crate) mod topics;
 mod transactions;
 
@@ -48,6 +49,7 @@ pub struct Metrics {
     topics: Topics,
     pub(crate) transactions: Transactions,
     pub(crate) cleanup: cleanup::CleanupMetrics,
+    pub(crate) tier: tier::TierMetrics,
     refused: IntCounterVec,
     append_seconds: Histogram,
     appended_bytes: IntCounter,
@@ -138,6 +140,7 @@ impl Metrics {
             topics: Topics::default(),
             transactions: Transactions::new(&make)?,
             cleanup: cleanup::CleanupMetrics::new(&make)?,
+            tier: tier::TierMetrics::new(&make)?,
             refused,
             append_seconds: make.histogram(
                 "append_seconds",

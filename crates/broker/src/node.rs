@@ -83,7 +83,7 @@ pub enum StartError {
         /// The error of the operating system.
         source: std::io::Error,
     },
-    /// The blob store or its key file can't be used. The text names the setting.
+    /// The store of blobs or of the tier, or its key file, can't be used. The text names the setting.
     #[error("{0}")]
     BlobStore(String),
     /// A Raft group can't be opened.

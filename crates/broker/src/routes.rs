@@ -293,7 +293,7 @@ impl RouteWorker {
         let new = |partition: Partition| New {
             topic: partition.topic.to_string(),
             partition: Some(partition.id.index),
-            record: record.clone(),
+            record: self.broker.cluster.storable(partition.id.topic, record.clone()),
         };
         Ok((chosen.to.into_iter().map(new).collect(), chosen.left_out.into_iter().next().map(|(_, why)| why)))
     }

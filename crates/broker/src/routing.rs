@@ -20,4 +20,5 @@ pub(crate) mod read_budget;
 pub(crate) mod router;
 pub(crate) mod status;
 mod system_topics;
+pub(crate) mod tier_status;
 pub(crate) mod topology;

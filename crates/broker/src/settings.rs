@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use quorate_consensus::DetectionSettings;
 use quorate_model::NodeId;
 
-pub use self::blobs::{BlobSettings, BlobStore, StoredObject};
+pub use self::blobs::{BlobSettings, BlobStore, StoredObject, TierLimits, TierSettings};
 
 /// The sections of a node's configuration that concern the broker.
 #[derive(Clone, Debug)]
@@ -26,6 +26,8 @@ pub struct Settings {
     pub jwt: Option<JwtConfig>,
     /// Section `blobs`; `None`: the node has no store.
     pub blobs: Option<BlobSettings>,
+    /// Section `tier`; `None`: the node has no store.
+    pub tier: Option<TierSettings>,
     /// Section `push`.
     pub push: std::sync::Arc<crate::push_policy::PushPolicy>,
     /// Section `retention`: the limits of a new topic that sets none.

@@ -67,6 +67,7 @@ mod support;
 mod teams;
 mod telemetry;
 mod terminal;
+mod tier;
 mod timeouts;
 mod tls;
 mod topic_settings;

@@ -103,6 +103,7 @@ mod trace;
 mod transaction;
 mod unary;
 mod wire;
+mod zones;
 
 pub use access::{
     Access, AccessMode, AccessSettings, Grant, Identity, KeyInfo, NewKey, Quota, QuotaInfo, Refusal, RefusalReport,
@@ -158,10 +159,11 @@ pub use subscriptions::{
 pub use trace::{SubscriptionTrace, Trace, TraceCopy, TraceEvent};
 pub use transaction::{Committed, Decided, HalfMessage, Hold, PendingTransaction, PendingTransactions, Transaction};
 pub use unary::Unary;
+pub use zones::Zones;
 
 pub use topics::{
-    CleanupStatus, Compaction, CreatedTopic, PartitionStatus, Retention, Topic, TopicDetails, TopicOptions, TopicSpec,
-    TopicUpdate, Topics,
+    CleanupStatus, Compaction, CreatedTopic, LocalRetention, PartitionStatus, Retention, TierStatus, Topic,
+    TopicDetails, TopicOptions, TopicSpec, TopicUpdate, Topics,
 };
 
 pub use quorate_types::forecast::{Accuracy, BacklogForecast, Forecast};

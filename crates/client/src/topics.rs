@@ -1,9 +1,11 @@
 //! [`Topics`]: creates, looks up, changes and deletes topics.
 
 mod cleanup;
+mod tier;
 mod wire;
 
 pub use cleanup::{CleanupStatus, Compaction};
+pub use tier::{LocalRetention, TierStatus};
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -47,6 +49,8 @@ pub struct TopicOptions {
     pub acknowledged_retention: Option<Option<Duration>>,
     /// See [`Topics::with_compaction`].
     pub compaction: Option<Option<Compaction>>,
+    /// See [`Topics::with_local_retention`].
+    pub local_retention: Option<Option<LocalRetention>>,
     /// Kafka's topic settings to add or replace. An empty value removes one.
     pub kafka_settings: BTreeMap<String, String>,
 }
@@ -141,6 +145,8 @@ pub struct TopicDetails {
     pub acknowledged_retention: Option<Duration>,
     /// See [`Topics::with_compaction`].
     pub compaction: Option<Compaction>,
+    /// See [`Topics::with_local_retention`].
+    pub local_retention: Option<LocalRetention>,
     /// By partition, how it frees messages. Lacks the partitions that only retention cleans up.
     pub cleanup: BTreeMap<u32, CleanupStatus>,
     /// The Kafka settings that don't have Kafka's meaning in this topic, each with the reason.

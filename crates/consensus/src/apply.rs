@@ -139,8 +139,8 @@ impl StateMachine {
 
     /// Makes this the snapshot that followers receive, and allows purging the log up to it.
     fn adopt_snapshot(&mut self, meta: SnapshotMeta) {
-        // The offset index has no rows for the copies of a rewrite.
-        let log_start = self.machine().as_partition().map(|it| it.log_start().max(it.rewrites().finished.end));
+        // The offset index has no rows for the copies of a rewrite, or for the tier.
+        let log_start = self.machine().as_partition().map(|it| it.local_start().max(it.rewrites().finished.end));
         let log_start = log_start.map(|log_start| log_start.max(self.floor.offset));
         self.purge_limit.set(index_of(&meta).map(|index| PurgePoint { index, log_start }));
         self.snapshot = Some(meta);
@@ -256,6 +256,7 @@ impl StateMachine {
         if reply == Some(Reply::CleanedUp(true)) {
             // The checkpoint that this may save needs the offset index up to here.
             self.store.put_index_blocks(std::mem::take(segments));
+            self.follow_tier();
             self.follow_rewrite();
             self.count_absent();
         }
@@ -291,11 +292,7 @@ impl StateMachine {
                 Change::Streams(rows) => self.store.put_events(rows),
                 Change::StreamsTrimmed(kept) => self.store.trim_streams(*kept),
                 Change::Block(rows) => self.published.blocks.add(&self.store, rows),
-                Change::Rewritten => {
-                    self.published
-                        .blocks
-                        .finish(machine.as_partition().map(|it| it.rewrites().finished).unwrap_or_default());
-                }
+                Change::Rewritten => machine.as_partition().into_iter().for_each(|it| self.published.blocks.finish(it)),
                 Change::IndexBlock(_) | Change::Checkpoint => {}
             }
         }

@@ -84,7 +84,7 @@ impl Scrubber {
         fastrand::shuffle(&mut replicas);
         replicas.sort_by_key(|(finished_ms, _)| *finished_ms);
         // Fast enough to read all replicas in half the interval, and to compare them in another quarter.
-        let bytes: u64 = replicas.iter().map(|(_, group)| group.progress().borrow().bytes).sum();
+        let bytes: u64 = replicas.iter().map(|(_, group)| group.progress().borrow().local_bytes).sum();
         let bytes_per_second = (2 * bytes / self.interval.as_secs().max(1)).max(BYTES_PER_SECOND_MIN);
         let oldest_finished = replicas.iter().map(|(finished_ms, _)| *finished_ms).find(|at| *at > 0);
         let unscrubbed_since = oldest_finished.unwrap_or(u64::MAX).min(self.started_ms);

@@ -22,7 +22,7 @@ pub(crate) fn code(error: &ApiError) -> ErrorCode {
         R::Overloaded | R::RateLimited | R::AuditFull | R::TooManyMoves | R::QueueFull => {
             ErrorCode::NOT_ENOUGH_REPLICAS
         }
-        R::DiskFull | R::CorruptLog | R::BlobStoreUnavailable => ErrorCode::KAFKA_STORAGE_ERROR,
+        R::DiskFull | R::CorruptLog | R::BlobStoreUnavailable | R::TierUnavailable => ErrorCode::KAFKA_STORAGE_ERROR,
         // Clients report DUPLICATE_SEQUENCE_NUMBER as success.
         R::SequenceGap | R::SequenceTooOld | R::SequenceConflict => ErrorCode::OUT_OF_ORDER_SEQUENCE_NUMBER,
         R::ProducerFenced => ErrorCode::INVALID_PRODUCER_EPOCH,

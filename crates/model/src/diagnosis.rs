@@ -17,6 +17,7 @@ mod rule;
 mod settings;
 #[cfg(test)]
 mod tests;
+mod tier;
 
 use crate::ids::NodeId;
 
@@ -25,6 +26,7 @@ pub use self::consumers::stopped;
 pub use self::facts::{Facts, GroupFacts, MetricsSample, NodeFacts, NodeMetrics, PendingFacts, SubscriptionFacts};
 pub use self::replicas::TWO_REPLICAS_WARNING;
 pub use self::rule::{Rule, RuleInfo, Severity};
+pub use self::tier::TierFacts;
 
 /// A problem as an operator observes it. It selects the rules to check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -111,6 +113,7 @@ impl Symptom {
                 nodes::publishing(facts),
                 certificates::faults(facts),
                 replicas::without_tolerance(facts),
+                replicas::in_one_zone(facts),
                 replicas::behind(facts),
                 nodes::versions(facts),
             ]
@@ -122,6 +125,7 @@ impl Symptom {
                 consumers::backlog(facts),
                 groups::lag(facts),
                 compaction::growing(facts),
+                tier::blocked(facts),
                 settings::unusable(facts),
                 nodes::omitted_series(facts),
                 consumers::dead_letters(facts),
@@ -132,7 +136,7 @@ impl Symptom {
                 [consumers::transactions(facts), consumers::sagas(facts), open_transactions::faults(facts)].concat()
             }
             Self::Bottleneck => nodes::bottleneck(facts),
-            Self::Hardware => [replicas::differences(facts), hardware::faults(facts)].concat(),
+            Self::Hardware => [replicas::differences(facts), tier::damaged(facts), hardware::faults(facts)].concat(),
             Self::Backup => backups::faults(facts),
         }
     }

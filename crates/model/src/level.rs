@@ -91,6 +91,9 @@ pub const BLOB_COPIES_LEVEL: u32 = 4;
 /// From this feature level on, topics can be queues or key-value stores, and logs are compacted and erased.
 pub const CLEANUP_LEVEL: u32 = 4;
 
+/// From this feature level on, older messages can move to object storage.
+pub const TIER_LEVEL: u32 = 4;
+
 /// From this feature level on, subscriptions share the entries that skip messages, and idle producers expire.
 pub const UPKEEP_LEVEL: u32 = 4;
 

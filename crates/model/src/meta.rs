@@ -41,6 +41,7 @@ pub mod topic_options;
 mod topic_settings;
 mod topics;
 mod usage;
+pub mod zones;
 
 use std::collections::BTreeMap;
 use std::ops::Range;

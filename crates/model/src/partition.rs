@@ -29,6 +29,7 @@ pub mod rewrite;
 mod route_transaction;
 pub mod streams;
 pub mod subscription;
+pub mod tier;
 pub mod trace;
 
 use serde::{Deserialize, Serialize};

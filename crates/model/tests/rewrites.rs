@@ -1,5 +1,8 @@
 //! The commands of rewrites, and their formats.
 
+#[path = "rewrites/tier.rs"]
+mod tier;
+
 use std::ops::Range;
 
 use quorate_model::level::{CLEANUP_LEVEL, command_level};

@@ -1,10 +1,11 @@
-//! [`Objects`]: the one client for directories and buckets. Backups, ledgers and blobs use it (ADR 0087).
+//! [`Objects`]: the one client for directories and buckets. Backups, ledgers, blobs and the tier use it (ADR 0087).
 
 mod bucket;
 mod clients;
 mod location;
 
 use std::fs::{File, TryLockError};
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -99,6 +100,13 @@ impl Objects {
     pub async fn read(&self, name: &str) -> Result<Option<Bytes>> {
         let Some(object) = self.get(name).await? else { return Ok(None) };
         object.bytes().await.map(Some)
+    }
+
+    /// Reads a part of an object; `None` if it doesn't exist.
+    pub async fn read_range(&self, name: &str, Range { start, end }: Range<u64>) -> Result<Option<Bytes>> {
+        unless_missing(
+            self.clients.send(|client| async move { client.get_range(&Path::from(name), start..end).await }).await,
+        )
     }
 
     /// Lists the objects under a directory, at any depth.

@@ -1,17 +1,22 @@
-//! The blob store of a node: a directory, or a prefix in a bucket.
+//! A node's stores for blobs and for the tier: each a directory, or a prefix in a bucket.
+
+mod tier_directory;
 
 use std::io;
+use std::ops::Range;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryStreamExt};
-use quorate_broker::settings::{BlobSettings, BlobStore, StoredObject};
+use quorate_broker::settings::{BlobSettings, BlobStore, StoredObject, TierSettings};
 use quorate_encryption::KeyFile;
 use quorate_objects::{Caller, Location, ObjectMeta, Objects};
 
-use crate::config::BlobsConfig;
+use self::tier_directory::TierDirectory;
+use crate::config::{BlobsConfig, TierConfig};
 
 /// The longest wait for a write, a read, a deletion, or the next entry of a listing. A network file system may hang.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -19,28 +24,41 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 struct ObjectBlobStore(Objects);
 
-/// Opens the configured store. Sends no request, so that a node starts while its bucket is unreachable.
-pub(crate) fn open(config: &BlobsConfig) -> Result<Option<BlobSettings>, String> {
-    let store = match &config.store {
-        None => return Ok(None),
+/// Opens the store of a section. Sends no request, so that a node starts while its bucket is unreachable.
+fn open_store(section: &str, location: &Location) -> Result<ObjectBlobStore, String> {
+    match location {
         // The directory isn't created: a share that isn't mounted would become a directory of this node alone.
-        Some(Location::Directory(root)) if !root.is_dir() => {
-            return Err(format!("blobs.store: there is no directory {}", root.display()));
+        Location::Directory(root) if !root.is_dir() => {
+            Err(format!("{section}.store: there is no directory {}", root.display()))
         }
-        Some(location) => {
-            ObjectBlobStore(Objects::open(location, Caller::Node).map_err(|why| format!("blobs.store: {why}"))?)
+        _ => {
+            Objects::open(location, Caller::Node).map(ObjectBlobStore).map_err(|why| format!("{section}.store: {why}"))
         }
+    }
+}
+
+fn load_keys(section: &str, file: Option<&Path>) -> Result<Option<Arc<KeyFile>>, String> {
+    Ok(file.map(KeyFile::load).transpose().map_err(|error| format!("{section}.key_file: {error}"))?.map(Arc::new))
+}
+
+pub(crate) fn open(config: &BlobsConfig) -> Result<Option<BlobSettings>, String> {
+    let BlobsConfig { store: Some(ref location), max_bytes, transfers, grace_ms, .. } = *config else {
+        return Ok(None);
     };
-    let BlobsConfig { max_bytes, transfers, grace_ms, .. } = *config;
-    let keys = config.key_file.as_deref().map(KeyFile::load).transpose();
-    let keys = keys.map_err(|error| format!("blobs.key_file: {error}"))?.map(Arc::new);
-    Ok(Some(BlobSettings {
-        store: Arc::new(store),
-        keys,
-        max_bytes,
-        transfers,
-        grace: Duration::from_millis(grace_ms),
-    }))
+    let (store, keys) = (Arc::new(open_store("blobs", location)?), load_keys("blobs", config.key_file.as_deref())?);
+    Ok(Some(BlobSettings { store, keys, max_bytes, transfers, grace: Duration::from_millis(grace_ms) }))
+}
+
+pub(crate) fn open_tier(config: &TierConfig) -> Result<Option<TierSettings>, String> {
+    let store: Arc<dyn BlobStore> = match (&config.opened, &config.store) {
+        (Some(opened), _) => Arc::clone(opened),
+        (None, None) => return Ok(None),
+        (None, Some(location @ Location::Directory(root))) => {
+            Arc::new(TierDirectory { files: open_store("tier", location)?, root: root.clone() })
+        }
+        (None, Some(bucket)) => Arc::new(open_store("tier", bucket)?),
+    };
+    Ok(Some(TierSettings { store, keys: load_keys("tier", config.key_file.as_deref())?, limits: config.limits }))
 }
 
 /// Limits the time of an operation.
@@ -55,6 +73,10 @@ impl BlobStore for ObjectBlobStore {
 
     fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Option<Bytes>>> {
         timed(self.0.read(name)).boxed()
+    }
+
+    fn get_range<'a>(&'a self, name: &'a str, range: Range<u64>) -> BoxFuture<'a, io::Result<Option<Bytes>>> {
+        timed(self.0.read_range(name, range)).boxed()
     }
 
     fn list<'a>(&'a self, directory: &'a str) -> BoxFuture<'a, io::Result<Vec<StoredObject>>> {

@@ -19,7 +19,7 @@ use quorate_broker::settings::Settings;
 use quorate_consensus::DetectionSettings;
 use reading::Reading;
 
-pub use blobs::BlobsConfig;
+pub use blobs::{BlobsConfig, TierConfig};
 pub use keys::{KEYS, Key, Kind};
 pub use machine::DataDirError;
 pub use problem::{ConfigError, Origin, Problem};
@@ -46,6 +46,8 @@ pub struct Config {
     pub kafka: KafkaConfig,
     /// The store for large payloads.
     pub blobs: BlobsConfig,
+    /// The store for older messages.
+    pub tier: TierConfig,
     /// The URLs and addresses to which push subscriptions may post.
     pub push: std::sync::Arc<quorate_broker::push_policy::PushPolicy>,
     /// The retention of a new topic that sets none.
@@ -166,6 +168,7 @@ impl Config {
             jwt: self.jwt.clone(),
             // The start opens the store.
             blobs: None,
+            tier: None,
             push: self.push.clone(),
             retention: self.retention,
             kafka: self.kafka.limits,

@@ -53,7 +53,8 @@ impl Node {
         storage: Storage,
     ) -> Result<Self, StartError> {
         let blobs = crate::blob_store::open(&config.blobs).map_err(StartError::BlobStore)?;
-        let settings = Settings { blobs, ..config.for_broker() };
+        let tier = crate::blob_store::open_tier(&config.tier).map_err(StartError::BlobStore)?;
+        let settings = Settings { blobs, tier, ..config.for_broker() };
         let listeners = Listeners::bind(&env, config).await?;
         let addresses = listeners.addresses(config);
         let Listeners { client, kafka, peer, metrics } = listeners;

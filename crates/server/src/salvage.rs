@@ -2,6 +2,8 @@
 //!
 //! Each directory is copied first, because opening a database changes it. No Raft group is started.
 
+mod tier;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
@@ -22,6 +24,8 @@ use quorate_storage::{
     EntryKind, EntrySource, Fetched, LogEntry, OpenError, RaftLog, RocksOptions, StateStore, Storage, TailCacheLimits,
     check_key_file,
 };
+
+pub use self::tier::SurvivingTier;
 
 /// Bytes of log entries per read.
 const READ_BYTES: u64 = 4 << 20;
@@ -70,6 +74,13 @@ pub struct Replay {
     /// The rewrite whose copies this replay yields, or has found incomplete.
     generation: Option<u64>,
     damage: Option<String>,
+    /// The rewrites that have finished during the replay.
+    finished: Vec<u64>,
+    tier: Option<tier::Remaining>,
+    /// The first offset that is yielded, in a partition with messages in the tier.
+    tier_start: Option<Offset>,
+    /// A sentence for each range of the tier that can't be read.
+    unread: Vec<String>,
 }
 
 impl Survivors {
@@ -249,6 +260,26 @@ impl Directory {
 }
 
 impl Replay {
+    fn new(log: RaftLog, machine: Machine, next_index: u64) -> Self {
+        let first_offset = machine.as_partition().map_or(Offset::ZERO, PartitionMachine::next_offset);
+        Self {
+            committed_index: log.committed().map(|id| id.index),
+            log,
+            machine,
+            next_index,
+            first_offset,
+            committed_end: first_offset,
+            aborted: Vec::new(),
+            copies: None,
+            generation: None,
+            damage: None,
+            finished: Vec::new(),
+            tier: None,
+            tier_start: None,
+            unread: Vec::new(),
+        }
+    }
+
     async fn open(storage: &Storage, replica: ReplicaId, kind: MachineKind, all: &Replicas) -> Result<Self, String> {
         let log = RaftLog::open_with_source(storage, replica, TailCacheLimits::default(), Some(Box::new(all.clone())));
         let log = log.await.map_err(text)?;
@@ -264,19 +295,9 @@ impl Replay {
             Some(checkpoint) => Machine::restore(kind, &checkpoint.machine).map_err(text)?,
             None => Machine::new(kind),
         };
-        let first_offset = machine.as_partition().map_or(Offset::ZERO, PartitionMachine::next_offset);
-        let (next_index, committed_index) = (applied.map_or(0, |index| index + 1), log.committed().map(|id| id.index));
         let replay = |log, machine, generation| Self {
-            log,
-            machine,
-            next_index,
-            committed_index,
-            first_offset,
-            committed_end: first_offset,
-            aborted: Vec::new(),
-            copies: None,
             generation,
-            damage: None,
+            ..Self::new(log, machine, applied.map_or(0, |index| index + 1))
         };
         let running = machine.as_partition().and_then(|it| Some(it.rewrites().running.as_ref()?.generation));
         let copies = running
@@ -312,6 +333,9 @@ impl Replay {
 
     /// Applies the next entries, and returns their batches. `None`: the log has ended, or is damaged from here on.
     pub async fn next_batches(&mut self) -> Option<Vec<LogPart>> {
+        if let Some(block) = self.next_from_tier().await {
+            return Some(vec![LogPart::Block(block)]);
+        }
         if let Some(parts) = self.next_copies().await {
             return Some(parts);
         }
@@ -347,7 +371,10 @@ impl Replay {
                     Change::Aborted(ranges) => self.aborted.extend(ranges.into_iter().map(|range| range.offsets)),
                     Change::Block(rows) => block_of = Some(rows.generation),
                     // The older log, which is yielded, still has those messages.
-                    Change::Rewritten => self.aborted.extend(self.partition().rewrites().freed.clone()),
+                    Change::Rewritten => {
+                        self.aborted.extend(self.partition().rewrites().freed.clone());
+                        self.finished.push(self.partition().rewrites().finished.index);
+                    }
                     _ => {}
                 }
             }
@@ -392,7 +419,7 @@ impl Replay {
 
     /// The oldest offset that the log holds and retention has kept.
     pub fn log_start(&self) -> Offset {
-        self.partition().log_start().max(self.first_offset)
+        self.partition().log_start().max(self.tier_start.unwrap_or(self.first_offset))
     }
 
     /// The end of the messages that the replica knew to be committed.
@@ -400,9 +427,9 @@ impl Replay {
         self.committed_end
     }
 
-    /// The error that ended the replay before the end of the log.
-    pub fn damage(&self) -> Option<&str> {
-        self.damage.as_deref()
+    /// The error that ended the replay before the end of the log, and the parts of the tier that it lacks.
+    pub fn damage(&self) -> Option<String> {
+        self.unread.iter().chain(&self.damage).cloned().reduce(|all, next| all + "; " + &next)
     }
 }
 

@@ -4,6 +4,7 @@
 //! at most two bytes of memory if its neighbours are near.
 
 mod rows;
+mod tiered;
 
 use std::ops::Range;
 
@@ -25,6 +26,8 @@ pub struct BlockIndex {
     covered: Vec<Range<Offset>>,
     /// The blocks of the rewrite that is running.
     running: Blocks,
+    /// It decides for the offsets before the local start, whatever the blocks cover.
+    pub(crate) tiered: tiered::Tiered,
 }
 
 /// Blocks in the order of their offsets.
@@ -49,6 +52,8 @@ pub(crate) enum Location {
     Block(u64, Range<Offset>),
     /// There are none before this offset.
     Absent(Offset),
+    /// In the tier.
+    Tier,
 }
 
 impl Blocks {
@@ -97,6 +102,16 @@ impl BlockIndex {
         self.generation.index
     }
 
+    /// The offset before which records are in the tier.
+    pub fn local_start(&self) -> Offset {
+        self.tiered.state.local_start
+    }
+
+    /// The tier's version, and the number of offsets there that are known to be absent.
+    pub fn tier_counters(&self) -> (u64, u64) {
+        (self.tiered.state.version, self.tiered.absent_total())
+    }
+
     fn add(&mut self, generation: u64, index: u64, summary: &BlockSummary) {
         if generation != IMPORTED {
             return self.running.push(index, summary);
@@ -139,11 +154,15 @@ impl BlockIndex {
 
     /// The parts of `range` that blocks cover.
     fn covered_in(&self, range: Range<Offset>) -> impl Iterator<Item = Range<Offset>> {
+        let range = range.start.max(self.local_start())..range.end;
         let overlapping = self.covered_from(range.start).iter().take_while(move |it| it.start < range.end);
         overlapping.map(move |it| it.start.max(range.start)..it.end.min(range.end)).filter(|it| !it.is_empty())
     }
 
     pub(crate) fn locate(&self, offset: Offset) -> Location {
+        if offset < self.local_start() {
+            return Location::Tier;
+        }
         let Some(covered) = self.covered_from(offset).first().filter(|it| it.start <= offset) else {
             return Location::Appended;
         };
@@ -161,6 +180,11 @@ impl BlockIndex {
 
     /// The first offset from `offset` on that a rewrite hasn't removed.
     pub fn first_present(&self, offset: Offset) -> Offset {
+        let absent = self.tiered.absent_in(offset..self.local_start()).next().filter(|it| it.start == offset);
+        let offset = absent.map_or(offset, |it| it.end);
+        if offset < self.local_start() {
+            return offset;
+        }
         match self.covered_from(offset).first().filter(|it| it.start <= offset) {
             Some(covered) => self.blocks.records(offset..covered.end).next().map_or(covered.end, Offset::new),
             None => offset,
@@ -172,7 +196,7 @@ impl BlockIndex {
         let absent = |it: Range<Offset>| {
             (it.end.get() - it.start.get()) - (self.blocks.rank(it.end) - self.blocks.rank(it.start))
         };
-        self.covered_in(range).map(absent).sum()
+        self.tiered.count_absent(&range) + self.covered_in(range).map(absent).sum::<u64>()
     }
 
     /// The parts of `range` that no rewrite has removed, in order.
@@ -185,6 +209,9 @@ impl BlockIndex {
             Some(last) if last.end == part.start => last.end = part.end,
             _ => parts.extend((!part.is_empty()).then_some(part)),
         };
+        for absent in self.tiered.absent_in(range.clone()) {
+            add(std::mem::replace(&mut from, absent.end)..absent.start);
+        }
         for covered in self.covered_in(range.clone()) {
             add(from..covered.start);
             from = covered.end;
@@ -207,7 +234,7 @@ impl BlockIndex {
 
     /// The offset from which the offset index has rows.
     pub fn copies_end(&self) -> Offset {
-        self.generation.end
+        self.generation.end.max(self.local_start())
     }
 }
 

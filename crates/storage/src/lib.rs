@@ -58,7 +58,7 @@ pub use history::{StoreHistory, StorePosition};
 pub use identity::NodeIdentity;
 pub use log_writer::{BatchReport, Completion, Cork};
 pub use raft_log::{EntrySource, Fetched, LogBounds, PurgeOutcome, RaftLog, Scrub, ScrubProgress};
-pub use records::{ReadRecordsError, RecordReader, StoredBatch};
+pub use records::{ReadRecordsError, RecordReader, StoredBatch, TierBlock, TierSource};
 pub use rocks::{
     RocksOptions, peek_identity, peek_older_copy, quarantine_database, quarantined_directories, recorded_damage,
 };

@@ -1,5 +1,6 @@
 mod copies;
 mod history;
+mod tier;
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,6 +10,7 @@ use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{BatchError, CodecError, IndexBlock, Offset, PartitionCommand, RecordBatch};
 
 pub(crate) use self::copies::BlockCache;
+pub use self::tier::{TierBlock, TierSource};
 use crate::blocks::{Location, SharedBlocks};
 use crate::entry::{EntryKind, LogEntry};
 use crate::error::StorageError;
@@ -56,6 +58,9 @@ pub enum ReadRecordsError {
     /// The log or the index could not be read.
     #[error(transparent)]
     Storage(#[from] StorageError),
+    /// The records are in the tier, which can't be read now.
+    #[error("older messages are in the tier, and {0}")]
+    Tier(String),
     /// The offset index lists a log entry as an append, but the entry holds no batch.
     #[error("log entry {index} at offset {offset} is not an append: {cause}")]
     NotAnAppend {
@@ -116,10 +121,10 @@ impl RecordReader {
         bytes_max: u64,
     ) -> Result<Vec<StoredBatch>, ReadRecordsError> {
         loop {
-            let generation = self.copies.generation();
+            let epoch = self.copies.epoch();
             let read = self.read_once(from, open, bytes_max).await;
-            // A rewrite that finishes during the read purges the entries that were located.
-            if read.is_ok() || generation == self.copies.generation() {
+            // A rewrite or a change of the tier may have removed the entries or objects that were located.
+            if read.is_ok() || epoch == self.copies.epoch() {
                 return read;
             }
         }
@@ -135,19 +140,26 @@ impl RecordReader {
         let mut bytes_left = bytes_max.max(1);
         let mut next = from;
         while next < open.end_offset && bytes_left > 0 {
-            match self.locate(next) {
-                Location::Appended => {}
+            let copied = match self.locate(next) {
+                Location::Appended => None,
                 Location::Absent(end) => {
                     next = end;
                     continue;
                 }
-                Location::Block(index, offsets) => {
-                    let found = self.read_copies(index, next, bytes_left).await?;
-                    bytes_left = bytes_left.saturating_sub(found.iter().map(|batch| batch.batch.len() as u64).sum());
-                    next = offsets.end;
-                    batches.extend(found);
-                    continue;
-                }
+                Location::Block(index, offsets) => Some((offsets, self.batches(index, next).await?)),
+                Location::Tier => match Box::pin(self.tier_batches(next)).await {
+                    // The next read reports the failure.
+                    Err(_) if !batches.is_empty() => break,
+                    Err(_) if is_planted(Bug::TierFailureReadAsGap) => Some((next..self.local_start(), Arc::default())),
+                    read => Some(read?),
+                },
+            };
+            if let Some((offsets, all)) = copied {
+                let found = copies::take(&all, next, bytes_left);
+                bytes_left = bytes_left.saturating_sub(found.iter().map(|batch| batch.batch.len() as u64).sum());
+                next = offsets.end;
+                batches.extend(found);
+                continue;
             }
             let mut blocks = self.blocks(next, open).await?;
             match blocks.iter().position(IndexBlock::is_gap) {
@@ -197,21 +209,13 @@ impl RecordReader {
     ) -> Result<Option<Offset>, ReadRecordsError> {
         let mut next = from;
         loop {
-            let permit = self.log.storage().read_permit().await;
-            let copied = self.copies.get().map(|index| {
-                (index.index_blocks(next).find(|block| block.max_timestamp_ms >= time_ms), index.copies_end())
-            });
-            let closed = match copied.unwrap_or_default() {
-                (Some(block), _) => Some(block),
-                (None, end) => self.state.find_index_block_by_time(time_ms, next.max(end)).await?,
-            };
-            if copied.is_some_and(|(_, end)| self.copies.get().is_some_and(|index| index.copies_end() != end))
-                || (copied.is_none() && self.copies.get().is_some())
-            {
-                // A rewrite has finished, so the search may have missed rows.
+            let epoch = self.copies.epoch();
+            let closed = self.closed_block_since(time_ms, next).await;
+            if epoch != self.copies.epoch() {
+                // Records have moved, so the search may have missed rows.
                 continue;
             }
-            drop(permit);
+            let closed = closed?;
             let block = closed.unwrap_or(*open);
             next = next.max(block.base_offset);
             // The block's matching record may lie before `from`. The search then continues with the next block.
@@ -225,6 +229,23 @@ impl RecordReader {
             if closed.is_none() {
                 return Ok(None);
             }
+        }
+    }
+
+    /// The first closed block that ends after `from`, and has a timestamp of at least `time_ms`.
+    async fn closed_block_since(&self, time_ms: u64, from: Offset) -> Result<Option<IndexBlock>, ReadRecordsError> {
+        if from < self.local_start()
+            && let Some(block) = Box::pin(self.tier_block_since(time_ms, from)).await?
+        {
+            return Ok(Some(block));
+        }
+        let (_permit, from) = (self.log.storage().read_permit().await, from.max(self.local_start()));
+        let copied = self.copies.get().map(|index| {
+            (index.index_blocks(from).find(|block| block.max_timestamp_ms >= time_ms), index.copies_end())
+        });
+        match copied.unwrap_or_default() {
+            (Some(block), _) => Ok(Some(block)),
+            (None, end) => Ok(self.state.find_index_block_by_time(time_ms, from.max(end)).await?),
         }
     }
 

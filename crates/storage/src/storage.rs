@@ -33,6 +33,7 @@ pub struct Storage {
     control: Arc<dyn EngineControl>,
     tails: Arc<TailBudget>,
     blocks: Arc<crate::records::BlockCache>,
+    pub(crate) tier: Arc<OnceLock<Arc<dyn crate::TierSource>>>,
     read_permits: Arc<Semaphore>,
     /// Set once rows newer than the first feature level are allowed.
     newer: Arc<OnceLock<()>>,
@@ -169,6 +170,7 @@ impl Storage {
             damage,
             copies: Arc::default(),
             blocks: Arc::default(),
+            tier: Arc::default(),
             control,
             tails,
             read_permits,

@@ -422,6 +422,9 @@ reasons! {
     BlobStoreUnavailable "BLOB_STORE_UNAVAILABLE" UNAVAILABLE No BackOff
         "The node can't read or write its `blobs.store`, or most nodes have another store or `blobs.key_file`."
         "Retry. The node's log has the store's error."
+    TierUnavailable "TIER_UNAVAILABLE" UNAVAILABLE No BackOff
+        "The messages are in `tier.store`, and the node can't read them: the store fails, or an object is missing or changed."
+        "Retry. `quorate diagnose` names the cause, and the node's log has the store's error."
     CorruptLog "CORRUPT_LOG" DATA_LOSS NotApplicable Surface
         "Stored bytes don't match their checksum."
         "The node rebuilds the damaged replica from the other replicas. If the error persists, run `quorate diagnose`."

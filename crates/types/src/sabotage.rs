@@ -176,11 +176,25 @@ pub enum Bug {
     ErasureSkipsState,
     /// The scan for idle subscriptions skips a message that a filter matches.
     ScannerSkipsMatch,
+    /// A leader deletes its uploads when the proposal that lists them has an unknown outcome.
+    TierDeletesAfterUnknownOutcome,
+    /// A deposed leader deletes the objects that its successor has uploaded.
+    TierDeletesLaterVersions,
+    /// A leader never deletes the uploads of an attempt that was given up.
+    TierKeepsOrphans,
+    /// A read that the tier fails continues with the local log.
+    TierFailureReadAsGap,
+    /// Objects are read without a check of their hashes.
+    TierHashUnchecked,
+    /// An erasure leaves the objects that hold deleted messages.
+    TierErasureSkipsObjects,
+    /// A replica takes its snapshot for the log start, although the tier has older messages.
+    TierSnapshotStartsLog,
 }
 
 impl Bug {
     /// Every bug.
-    pub const ALL: [Bug; 82] = [
+    pub const ALL: [Bug; 89] = [
         Bug::AckBeforeFsync,
         Bug::VoteNotSynced,
         Bug::FsyncErrorIgnored,
@@ -263,6 +277,13 @@ impl Bug {
         Bug::ErasureSkipsJournal,
         Bug::ErasureSkipsState,
         Bug::ScannerSkipsMatch,
+        Bug::TierDeletesAfterUnknownOutcome,
+        Bug::TierDeletesLaterVersions,
+        Bug::TierKeepsOrphans,
+        Bug::TierFailureReadAsGap,
+        Bug::TierHashUnchecked,
+        Bug::TierErasureSkipsObjects,
+        Bug::TierSnapshotStartsLog,
     ];
 
     /// The bug's name in `QUORATE_SABOTAGE`: the variant name in kebab case.

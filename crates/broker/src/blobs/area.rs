@@ -14,12 +14,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_model::blob::{BlobId, BlobReference};
-use quorate_model::{ClusterId, PartitionId, TopicId};
+use quorate_model::{ClusterId, NodeId, PartitionId, TopicId};
 
-use super::cipher;
 use super::file::BlobFile;
-use super::store::Store;
 use crate::error::ApiError;
+use crate::objects::Store;
+use crate::objects::cipher;
+use crate::objects::markers::Markers;
 use crate::settings::StoredObject;
 
 /// The objects of every blob, finished or not.
@@ -35,13 +36,18 @@ pub(crate) struct IndexEntry {
 /// One cluster's objects. Objects with unknown names are ignored.
 #[derive(Clone)]
 pub(crate) struct Area {
-    pub(super) store: Store,
+    pub(crate) store: Store,
     pub(crate) cluster: ClusterId,
 }
 
 impl Area {
     pub(super) fn new(store: Store, cluster: ClusterId) -> Self {
         Self { store, cluster }
+    }
+
+    /// See [`Store::update_markers`].
+    pub(crate) async fn update_markers(&self, node: NodeId) -> Result<Markers, ApiError> {
+        self.store.update_markers(&self.cluster.to_string(), node).await
     }
 
     pub(crate) fn file(&self, id: BlobId) -> BlobFile {

@@ -21,9 +21,9 @@ use bytes::Bytes;
 use quorate_model::Reason;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::cipher;
-use super::store::Store;
 use crate::error::ApiError;
+use crate::objects::Store;
+use crate::objects::cipher;
 use crate::settings::StoredObject;
 
 const RENEWED: &str = "renewed";
@@ -114,7 +114,7 @@ impl BlobFile {
         if !part.is_encrypted {
             return Ok(content);
         }
-        cipher::decrypt(self.store.keys.as_deref(), &self.context(part.number), &content)
+        cipher::decrypt(&self.store, &self.context(part.number), &content)
     }
 
     /// Reads the part with this [`Part::name`]. `None`: no part of this blob can have the name.

@@ -69,7 +69,8 @@ async fn a_blob_is_never_both_renewed_and_deleted() {
     let mut outcomes = std::collections::BTreeSet::new();
     // Each bit chooses who takes the next step. Both need ten steps together.
     for schedule in 0..1_u32 << 10 {
-        let store = Store::new(Arc::new(SteppingStore::default()), None, Arc::clone(&metrics));
+        let store =
+            Store::new(crate::objects::Content::Blobs, Arc::new(SteppingStore::default()), None, Arc::clone(&metrics));
         let file = BlobFile::new(store.clone(), "blob".to_owned());
         file.create().await.unwrap();
         file.write_part(0, Bytes::from("content")).await.unwrap();

@@ -9,6 +9,7 @@ use quorate_model::meta::cleanup::{
     Cleanup, CleanupChange, MAX_LAG_MS, MIN_LAG_MS, QUEUE_ACKNOWLEDGED_MS, SEGMENT_BYTES, TOMBSTONE_MS,
 };
 use quorate_model::meta::kafka_settings::table::Setting;
+use quorate_model::meta::kafka_settings::tier::{ENABLE, LOCAL_BYTES, LOCAL_MS, OF_TIER};
 use quorate_model::meta::kafka_settings::{CLEANUP_POLICY, KafkaSettings, OWN_FIELDS, RETENTION_BYTES, RETENTION_MS};
 use quorate_model::{ClusterMap, Partitioner, Reason, Retention, TopicSettings, TopicSettingsChange, TopicState};
 use quorate_proto::v1;
@@ -54,6 +55,10 @@ pub(crate) fn to_wire(state: &TopicState, settings: TopicSettings, map: &Cluster
         queue: is_queue,
         acknowledged_retention: acknowledged_ms.and_then(wire_duration),
         compaction: wire_compaction(&kafka, compacts),
+        local_retention: kafka
+            .local_retention(is_keyed)
+            .ok()
+            .map(|it| v1::LocalRetention { age: it.age_ms.and_then(wire_duration), bytes: it.bytes }),
         default_limits: Vec::new(),
         partition_status: Vec::new(),
     }
@@ -73,7 +78,10 @@ pub(crate) fn change(
         ("deduplication_window", topic.deduplication_window.is_some()),
     ];
     let removing = removing_fields(Some(topic));
-    let settings = [("set_kafka_settings", !topic.set_kafka_settings.is_empty())];
+    let settings = [
+        ("set_kafka_settings", !topic.set_kafka_settings.is_empty()),
+        ("local_retention", topic.local_retention.is_some()),
+    ];
     let meant = mask::meant(update_mask, &[&removing[..1], &fields, &removing[1..], &settings].concat())?;
     let is_meant = |field| meant.contains(field);
     let change = TopicSettingsChange {
@@ -93,6 +101,22 @@ pub(crate) fn change(
         true => Some(with_given_settings(kafka.unwrap_or_else(|| present.kafka.clone()), topic)?),
         false => kafka,
     };
+    let kafka = match is_meant("local_retention") {
+        true => Some(with_local_retention(
+            kafka.unwrap_or_else(|| present.kafka.clone()),
+            topic.local_retention,
+            present.is_keyed,
+        )?),
+        false => kafka,
+    };
+    if present.kafka.local_retention(present.is_keyed).is_ok()
+        && !is_meant("local_retention")
+        && kafka.as_ref().is_some_and(KafkaSettings::is_compacted)
+    {
+        let text = "topic.compaction: the topic has a local retention; remove that first. Compaction then copies the \
+                    tier's messages back to the nodes";
+        return Err(ApiError::new(Reason::InvalidArgument, text).with("field", &"topic.compaction"));
+    }
     let acknowledged_ms = is_meant("acknowledged_retention").then(|| acknowledged_ms(topic)).transpose()?;
     let is_queue = Some(topic.queue).filter(|is_queue| is_meant("queue") && *is_queue != present.cleanup.is_queue);
     // Unchanged values need no command of feature level 4, so a client may send back the topic that it has read.
@@ -158,6 +182,31 @@ pub(crate) fn with_compaction(
             kafka.0.extend(ms.map(|ms| (name.to_owned(), ms.to_string())));
         }
     }
+    Ok(kafka)
+}
+
+/// A topic's Kafka settings with another local retention, or without any.
+pub(crate) fn with_local_retention(
+    mut kafka: KafkaSettings,
+    limits: Option<v1::LocalRetention>,
+    is_keyed: bool,
+) -> Result<KafkaSettings, ApiError> {
+    const FIELD: &str = "topic.local_retention";
+    kafka.0.retain(|name, _| !OF_TIER.contains(&name.as_str()));
+    let Some(v1::LocalRetention { age, bytes }) = limits else { return Ok(kafka) };
+    let invalid = |why: &str| ApiError::new(Reason::InvalidArgument, format!("{FIELD}: {why}")).with("field", &FIELD);
+    if is_keyed || kafka.is_compacted() {
+        return Err(invalid("a keyed or compacted topic keeps all its messages on the nodes"));
+    }
+    if age.is_none() && bytes.is_none() {
+        return Err(invalid("it has no limit; expected an age, bytes or both"));
+    }
+    let age_ms = age.map(|age| duration_ms(age, "topic.local_retention.age", 0..=LONG_MS - 1)).transpose()?;
+    for (name, limit) in [(LOCAL_MS, age_ms), (LOCAL_BYTES, bytes)] {
+        let text = limit.map(|limit| Setting::named(name)?.parse(&limit.to_string())).transpose();
+        kafka.0.extend(text.map_err(|why| invalid(&why))?.map(|text| (name.to_owned(), text)));
+    }
+    kafka.0.insert(ENABLE.to_owned(), true.to_string());
     Ok(kafka)
 }
 

@@ -159,6 +159,8 @@ struct DispatchLoop {
     is_stopped: bool,
     /// When to try a delivery again for which the node had no memory.
     memory_retry_at: Option<Instant>,
+    /// When to read again after a failure of the tier.
+    read_retry_at: Option<Instant>,
     /// Whether the last step delivered nothing, because a session had no memory.
     lacks_memory: bool,
     permits: Permits,
@@ -272,6 +274,7 @@ impl DispatchLoop {
             delays: Delays::default(),
             cluster,
             letter: None,
+            read_retry_at: None,
             letters_at: Some(Instant::now()),
             settle_all_at: None,
         })
@@ -323,9 +326,10 @@ impl DispatchLoop {
             .chain(letters_at)
             .chain(self.due_at())
             .chain(self.memory_retry_at)
+            .chain(self.read_retry_at)
             .chain(self.figures_at)
             .min();
-        if !more {
+        if !more && self.read_retry_at.is_none() {
             self.wait_at_scanner();
         }
         tokio::select! {

@@ -6,8 +6,8 @@ use quorate_proto::v1::CleanupStatus;
 use super::{MetricFactory, encode, gauge_value};
 
 /// The values of the label `reason`.
-const REASONS: [&str; 9] =
-    ["subscription", "snapshot", "transaction", "replica", "deduplication", "lag", "disk", "paused", "turn"];
+const REASONS: [&str; 10] =
+    ["subscription", "snapshot", "transaction", "replica", "deduplication", "lag", "disk", "paused", "turn", "tier"];
 
 pub(crate) struct CleanupMetrics {
     pub(crate) copied_bytes: IntCounter,
@@ -55,5 +55,6 @@ pub(crate) fn render(led: &[CleanupStatus], erasures: u64) -> Result<String, pro
     }
     make.gauge("erasure_pending", "1 while this node's files may hold messages that the last erasure covers.")?
         .set((erasures > 0).into());
+    super::tier::of_led(&make, &Vec::from_iter(led.iter().filter_map(|it| it.tier.as_ref())))?;
     encode(&registry)
 }

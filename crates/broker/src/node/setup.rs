@@ -45,6 +45,7 @@ use crate::tasks::subscription_cleanup::SubscriptionCleanup;
 use crate::tasks::{
     audit, disk_space, follow_leaders, half_messages, openness, preferred_leaders, quotas, replica_moves,
 };
+use crate::tier::{TierReader, TierStore};
 
 /// Sets up a broker, step by step.
 pub(super) async fn start(
@@ -56,6 +57,10 @@ pub(super) async fn start(
 ) -> Result<(BrokerNode, ClientListeners), StartError> {
     let metrics = Arc::new(Metrics::new()?);
     metrics.observe_storage(&storage);
+    let tier = config.tier.clone().map(|settings| TierStore::new(settings, Arc::clone(&metrics)));
+    if let Some(tier) = &tier {
+        storage.use_tier(Arc::new(TierReader::new(Arc::clone(tier), runtimes.requests.clone())));
+    }
     let tls = ClientTls::load(&config)?;
     let authorities = ClientAuthorities::load(config.tls.client_ca_file.clone())?;
     let tokens = config.jwt.clone().map(Tokens::new);
@@ -122,6 +127,8 @@ pub(super) async fn start(
         data_dir: config.node.data_dir.clone(),
         admission: groups.admission().clone(),
         blobs: crate::blobs::Blobs::new(config.blobs.clone(), Arc::clone(&metrics)),
+        tier,
+        is_restored: config.cluster.accept_older_data,
         reads: Reads::new(config.limits.readers, config.limits.read_ahead_bytes),
         metrics,
         schemas: Default::default(),
@@ -179,6 +186,7 @@ pub(super) async fn start(
     parts.background(RetentionTask { groups: groups.clone(), map: cluster.map.watch(), env }.run());
     let cleanup = crate::tasks::cleanup::run(Arc::clone(&cluster), config.limits.rewrite_bytes_per_second);
     parts.background_on(&runtimes.cleanup, cleanup);
+    parts.background_on(&runtimes.cleanup, crate::tasks::tiering::run(Arc::clone(&cluster)));
     parts.background(crate::tasks::erasure::run(Arc::clone(&cluster)));
     parts.background(replica_moves::run(Arc::clone(&cluster), readiness.clone()));
     parts.background(crate::tasks::kafka_transactions::run(Arc::clone(&cluster)));

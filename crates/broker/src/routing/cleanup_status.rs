@@ -23,6 +23,7 @@ pub(crate) enum Blocker {
     Disk(u64, NodeId),
     Paused,
     Turn,
+    Tier,
 }
 
 /// The work of a partition's leader.
@@ -40,6 +41,7 @@ pub(crate) struct CleanupStatus {
     /// Only partitions that this node leads, and that have any.
     work: Mutex<BTreeMap<GroupId, Work>>,
     erasure: Mutex<v1::NodeErasure>,
+    pub(crate) tiers: super::tier_status::TierStatuses,
 }
 
 impl Blocker {
@@ -59,6 +61,7 @@ impl Blocker {
                 return ("disk", String::new(), format!("node {node} lacks the space for {bytes} bytes of copies"));
             }
             Self::Paused => ("paused", "limits.rewrite_bytes_per_second is 0"),
+            Self::Tier => ("tier", "the objects with deleted messages are replaced first"),
             Self::Turn => ("turn", "the node rewrites another partition first"),
         };
         let name =
@@ -109,6 +112,7 @@ impl CleanupStatus {
         let Work { step, blocked, settled, exempt } = self.lock().get(&group.id()).cloned().unwrap_or_default();
         let (blocked_by, blocker, why) = blocked.as_ref().map(|(it, _)| it.described()).unwrap_or_default();
         let full = QueueLimits { exempt, ..queue_limits(map, topic) }.reached(&group.progress().borrow(), 1).is_some();
+        let tier = self.tiers.of(group, map.local_retention(topic.id).is_some());
         let status = group.look(|machine: &PartitionMachine| {
             let rewrites = machine.rewrites();
             let (activity, percent) = match rewrites.running {
@@ -128,10 +132,15 @@ impl CleanupStatus {
                 full,
                 requested: requests.is_beyond(rewrites.fulfilled),
                 rewrites: rewrites.count,
+                tier,
             }
         })?;
-        (is_compacted || cleanup.acknowledged_ms.is_some() || status.requested || !status.activity.is_empty())
-            .then_some(status)
+        (is_compacted
+            || cleanup.acknowledged_ms.is_some()
+            || status.requested
+            || status.tier.is_some()
+            || !status.activity.is_empty())
+        .then_some(status)
     }
 
     /// How far this node is with the last erasure.

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures::future::{BoxFuture, join_all};
 use quorate_consensus::{Admission, Env, RaftGroup};
 use quorate_model::{
-    ClusterMap, Executed, GroupId, MetaCommand, MetaReply, NodeId, Reason, Replica, ReplicaId, Reply, SubscriptionInfo,
-    TopicId, TopicState,
+    ClusterMap, DeliveryOptions, Executed, GroupId, MetaCommand, MetaReply, NodeId, Reason, Record, Replica, ReplicaId,
+    Reply, SubscriptionInfo, TopicId, TopicState,
 };
 use quorate_proto::internal::GetMapVersionRequest;
 use tokio_util::sync::CancellationToken;
@@ -51,6 +51,10 @@ pub(crate) struct Cluster {
     pub(crate) admission: Admission,
     pub(crate) reads: Reads,
     pub(crate) blobs: crate::blobs::Blobs,
+    /// `None`: the node has no `tier.store`.
+    pub(crate) tier: Option<Arc<crate::tier::TierStore>>,
+    /// Whether the node runs with `cluster.accept_older_data`.
+    pub(crate) is_restored: bool,
     pub(crate) appends: AppendMerger,
     pub(crate) schemas: crate::schemas::Validators,
     pub(crate) kafka_limits: crate::settings::KafkaLimits,
@@ -209,6 +213,28 @@ impl Cluster {
         }
     }
 
+    /// Whether a topic's older messages move to the tier.
+    pub(crate) fn has_tier(&self, map: &ClusterMap, topic: TopicId) -> bool {
+        self.tier.is_some() && map.local_retention(topic).is_some()
+    }
+
+    /// Refuses a client's message that the topic's compaction or tier couldn't handle.
+    pub(crate) fn check_storable(&self, map: &ClusterMap, topic: TopicId, record: &Record) -> Result<(), ApiError> {
+        if record.options.needs_lane() && self.has_tier(map, topic) {
+            let text = "options: the topic has a local retention, so a message can't have a priority or a delay";
+            return Err(ApiError::new(Reason::InvalidArgument, text).with("field", &"options"));
+        }
+        crate::partition::check_compactable(map, topic, record)
+    }
+
+    /// Drops the priority of a routed message or a dead letter, if its topic has a tier.
+    pub(crate) fn storable(&self, topic: TopicId, mut record: Record) -> Record {
+        if record.options.needs_lane() && self.has_tier(&self.map.current(), topic) {
+            record.options.priority = DeliveryOptions::default().priority;
+        }
+        record
+    }
+
     /// Whether a node answers, as far as this one knows.
     pub(crate) fn is_up(&self, node: NodeId) -> bool {
         node == self.node || self.router.groups().reachable(node)
@@ -325,7 +351,8 @@ impl Cluster {
         .await
     }
 
-    /// Opens a fetch at the local replica, or else at the first other replica that answers. Tries the leader last.
+    /// Opens a fetch at the local replica, or else at the first other replica that answers. Prefers this node's
+    /// zone, and then followers.
     async fn fetch_anywhere(
         &self,
         partition: &Partition,
@@ -341,7 +368,10 @@ impl Cluster {
         let leader = self.router.leader(partition.group).map(|leader| leader.node);
         let mut nodes: Vec<NodeId> = partition.replicas.iter().map(|replica| replica.node).collect();
         fastrand::shuffle(&mut nodes);
-        nodes.sort_by_key(|node| Some(*node) == leader);
+        let map = self.map.current();
+        nodes.sort_by_key(|node| {
+            (!self.is_up(*node), map.zone_of(*node) != map.zone_of(self.node), Some(*node) == leader)
+        });
         let mut last = ApiError::no_leader(&partition.label());
         for node in nodes.into_iter().filter(|node| *node != self.node) {
             let Some(client) = self.peers.client(node, Traffic::Records) else { continue };

@@ -16,7 +16,7 @@ use crate::net::tls::Certificate;
 pub(crate) fn status(cluster: &Cluster, request: wire::GetNodeStatusRequest) -> wire::GetNodeStatusResponse {
     let led = cluster.router.groups().list().into_iter().filter(|group| group.leadership().is_self);
     let sized = led.clone().filter(|_| request.with_sizes);
-    let group_bytes = sized.map(|group| (group.id().get(), group.progress().borrow().bytes)).collect();
+    let group_bytes = sized.map(|group| (group.id().get(), group.progress().borrow().local_bytes)).collect();
     let lagging = led.filter_map(|group| {
         let behind = group.followers_behind(IN_SYNC_ENTRIES).into_iter();
         let replicas: Vec<wire::LaggingReplica> = behind

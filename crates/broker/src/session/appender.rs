@@ -149,9 +149,12 @@ impl Appender {
             self.session.delay_limit(topic, latest_ms).await.check(latest_ms)?;
         }
         let map = cluster.map.current();
-        if topic.has_fixed_placement() || map.kafka_settings(topic).is_compacted() {
+        if topic.has_fixed_placement()
+            || map.kafka_settings(topic).is_compacted()
+            || (batch.header().flags.lanes && cluster.has_tier(&map, topic))
+        {
             for record in batch.records()? {
-                crate::partition::check_compactable(&map, topic, &record)?;
+                cluster.check_storable(&map, topic, &record)?;
                 partition.check_key(&record)?;
             }
         }

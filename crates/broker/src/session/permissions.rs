@@ -46,6 +46,7 @@ governed! {
         }
     };
     CompactTopicRequest |it, needs| needs.on(P::TopicsErase, &it.name);
+    UpdateZonesRequest |_it, needs| needs.cluster(P::ClusterOperate);
     EraseClusterRequest |_it, needs| needs.cluster(P::ClusterOperate);
     GetErasureRequest |_it, needs| needs.cluster(P::ClusterGet);
     PutSchemaRequest |it, needs| needs.on(if it.validate_only { P::TopicsGet } else { P::TopicsUpdate }, &it.name);

@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 
 use futures::future::join_all;
 use quorate_model::level::HINTS_LEVEL;
+use quorate_model::limits::ZONE_BYTES_MAX;
 use quorate_model::meta::Sizes;
 use quorate_model::meta::hints::HintCommand;
+use quorate_model::meta::zones::ZonesChange;
 use quorate_model::{
     BalanceTolerance, ClusterMap, GroupId, MetaCommand, NodeCommand, NodeId, PartitionState, ReplicaCommand, ReplicaId,
     TopicName, UnreachableNodes,
@@ -96,6 +98,8 @@ impl Session {
         let moves = steps.into_iter().filter_map(|step| {
             let (group, join, leave, leadership_only) = match step {
                 ReplicaCommand::Move { group, join, leave } => (group, join, leave, false),
+                // The preferred zone would take the leadership back.
+                ReplicaCommand::Prefer { .. } if map.leader_zone().is_some() => return None,
                 ReplicaCommand::Prefer { group, node } => (group, Some(node), None, true),
                 _ => return None,
             };
@@ -104,6 +108,22 @@ impl Session {
             Some(v1::PlannedMove { topic, partition, from_node_id, to_node_id, leadership_only })
         });
         Ok(v1::PlanMovesResponse { moves: moves.collect() })
+    }
+
+    pub(super) async fn handle_update_zones(
+        &self,
+        request: v1::UpdateZonesRequest,
+        deadline: Deadline,
+    ) -> Result<v1::UpdateZonesResponse, ApiError> {
+        let v1::UpdateZonesRequest { leader_zone, kafka_reads_in_zone } = request;
+        if let Some(bytes) = leader_zone.as_ref().map(String::len).filter(|bytes| *bytes > ZONE_BYTES_MAX) {
+            let (value, expected) = (format!("{bytes} bytes"), format!("at most {ZONE_BYTES_MAX} bytes"));
+            return Err(ApiError::invalid(quorate_model::Reason::InvalidArgument, "leader_zone", &value, &expected));
+        }
+        let command = HintCommand::Zones(ZonesChange { leader_zone, kafka_reads_in_zone });
+        self.change(&MetaCommand::Hint(command), deadline).await?;
+        self.cluster.wait_for_all_maps(deadline).await;
+        Ok(v1::UpdateZonesResponse {})
     }
 
     pub(crate) async fn cluster_status(&self, deadline: Deadline) -> v1::GetStatusResponse {
@@ -202,6 +222,8 @@ impl Session {
             version: map.version,
             metadata_leader_node_id: metadata_leader.map_or(0, NodeId::get),
             nodes: nodes.collect(),
+            leader_zone: map.leader_zone().unwrap_or_default().to_owned(),
+            kafka_reads_in_zone: map.kafka_reads_in_zone(),
             partitions: u32::try_from(map.groups().count().saturating_sub(1)).unwrap_or(u32::MAX),
             conditions: map.groups().filter(|state| !state.replicas.is_empty()).filter_map(condition).collect(),
         }

@@ -134,7 +134,7 @@ impl Session {
                 check_id(message.deduplication_id.as_deref())?;
                 message.record.validate(topic.max_message_bytes)?;
                 delay_limit.check(message.record.options.deliver_at_ms)?;
-                crate::partition::check_compactable(&map, topic.id, &message.record)?;
+                self.cluster.check_storable(&map, topic.id, &message.record)?;
                 chosen.as_ref().map_or(Ok(()), |named| named.check_key(&message.record)).map(|()| message)
             });
             let NewMessage { record, deduplication_id: id } = match valid {

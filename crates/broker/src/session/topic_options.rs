@@ -5,18 +5,17 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use quorate_model::access::Permission;
-use quorate_model::level::{CLEANUP_LEVEL, KAFKA_LIMITS_LEVEL};
+use quorate_model::level::{CLEANUP_LEVEL, KAFKA_LIMITS_LEVEL, TIER_LEVEL};
 use quorate_model::meta::cleanup::CleanupChange;
 use quorate_model::meta::deduplication::TopicCommand;
 use quorate_model::meta::kafka_settings::KafkaSettings;
 use quorate_model::meta::topic_options::TopicOptions;
-use quorate_model::{MetaReply, NewTopic, PartitionId, Retention, TopicChange, TopicName, TopicState};
+use quorate_model::{MetaReply, NewTopic, PartitionId, Reason, Retention, TopicChange, TopicName, TopicState};
 use quorate_proto::v1;
 
 use super::Session;
 use super::catalog::topic_change_needs;
 use crate::error::ApiError;
-use crate::routing::status::offsets;
 
 /// A topic that is to be created.
 #[derive(Clone, Debug)]
@@ -124,6 +123,17 @@ impl Session {
         Ok(())
     }
 
+    /// Refuses a local retention that would have no effect.
+    pub(super) async fn check_tier_available(&self) -> Result<(), ApiError> {
+        if self.cluster.tier.is_none() {
+            let text = "topic.local_retention: this node has no store for older messages: set tier.store on all nodes";
+            return Err(ApiError::new(Reason::Unsupported, text).with("field", &"topic.local_retention"));
+        }
+        self.wait_for_cluster_id(self.deadline.within(crate::routing::router::LEADER_WAIT)).await;
+        let map = self.cluster.fresh_map(self.deadline).await;
+        if map.writable_level() < TIER_LEVEL { Err(ApiError::not_yet_supported(TIER_LEVEL, &map)) } else { Ok(()) }
+    }
+
     /// Whether a command that sets `cleanup.policy=compact` also starts compaction. A topic that has had the policy
     /// before was promised to keep every record, and so was a caller who may not remove messages.
     async fn starts_compaction(&self, command: &TopicCommand) -> bool {
@@ -162,7 +172,8 @@ impl Session {
             self.admit_description(true).await?;
             let (cluster, map) = (&self.cluster, self.metadata());
             let groups = cluster.router.groups().list().into_iter();
-            let replicas = groups.filter_map(|group| Some((map.partition(group.id())?.0, offsets(&group).bytes)));
+            let replicas =
+                groups.filter_map(|group| Some((map.partition(group.id())?.0, group.progress().borrow().local_bytes)));
             Ok(LocalLogs {
                 directory: cluster.data_dir.display().to_string(),
                 total_and_free_bytes: cluster.env.disk_space(&cluster.data_dir).map(|disk| (disk.total, disk.free)),

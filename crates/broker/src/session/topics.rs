@@ -125,7 +125,11 @@ impl Session {
             (if topic.keyed { TopicCommand::CreateKeyed } else { TopicCommand::Create }, window_ms(&topic)?);
         let (cleanup, is_limited) = (new_cleanup(&topic)?, self.new_retention(&topic)? != Retention::UNLIMITED);
         let kafka = with_compaction(&KafkaSettings::default(), topic.compaction, is_limited)?;
+        let kafka = convert::topic::with_local_retention(kafka, topic.local_retention, topic.keyed)?;
         let kafka = convert::topic::with_given_settings(kafka, &topic)?;
+        if topic.local_retention.is_some() {
+            self.check_tier_available().await?;
+        }
         self.check_settings_level(Some(&kafka)).await?;
         let options = TopicOptions {
             window_ms: Some(window_ms).filter(|ms| *ms != DEDUPLICATION_MS),
@@ -262,6 +266,10 @@ impl Session {
             change.deduplication_window_ms = None;
         }
         self.check_settings_level(change.kafka.as_ref()).await?;
+        let has_tier = |kafka: &KafkaSettings| kafka.local_retention(present.is_keyed).is_ok();
+        if topic.local_retention.is_some() && change.kafka.as_ref().is_some_and(has_tier) {
+            self.check_tier_available().await?;
+        }
         let (change, options) = change.into_stored(name);
         let command = TopicCommand::Update(TopicChange { request_id, etag, ..change }).with_options(options);
         let MetaReply::TopicUpdated { topic } = self.change(&command, deadline).await? else {

@@ -1,7 +1,8 @@
-//! The settings of blobs, and [`BlobStore`]: the operations that the broker needs of an object store.
+//! The settings of blobs and of the tier, and [`BlobStore`]: the operations that the broker needs of an object store.
 
 use std::fmt::Debug;
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,6 +32,30 @@ impl BlobSettings {
     }
 }
 
+/// Section `tier`, with the opened store.
+#[derive(Clone, Debug)]
+pub struct TierSettings {
+    /// The store. Its listings include the files of interrupted writes.
+    pub store: Arc<dyn BlobStore>,
+    /// The first key encrypts new objects, and all decrypt.
+    pub keys: Option<Arc<KeyFile>>,
+    /// The numbers.
+    pub limits: TierLimits,
+}
+
+/// The numbers in section `tier`.
+#[derive(Clone, Copy, Debug)]
+pub struct TierLimits {
+    /// How long an object must be unused before it is deleted.
+    pub grace: Duration,
+    /// The memory for blocks that were read or prefetched.
+    pub cache_bytes: u64,
+    /// The most uploads at a time.
+    pub uploads: usize,
+    /// Their common rate; 0 pauses them.
+    pub upload_bytes_per_second: u64,
+}
+
 /// Named objects that all nodes share. Names are paths with `/`. Once an operation has returned, every node must see
 /// its effect. Every operation must end within a limited time.
 pub trait BlobStore: Debug + Send + Sync {
@@ -39,6 +64,15 @@ pub trait BlobStore: Debug + Send + Sync {
 
     /// Reads an object. `None`: it doesn't exist.
     fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Option<Bytes>>>;
+
+    /// Reads a part of an object, or less if the object ends within it. `None`: it doesn't exist.
+    fn get_range<'a>(&'a self, name: &'a str, range: Range<u64>) -> BoxFuture<'a, io::Result<Option<Bytes>>> {
+        let part = move |all: Bytes| {
+            let [start, end] = [range.start, range.end].map(|at| at.try_into().unwrap_or(usize::MAX).min(all.len()));
+            all.slice(start..end)
+        };
+        Box::pin(async move { Ok(self.get(name).await?.map(part)) })
+    }
 
     /// Lists the objects at any depth under a directory, in any order.
     fn list<'a>(&'a self, directory: &'a str) -> BoxFuture<'a, io::Result<Vec<StoredObject>>>;

@@ -20,25 +20,19 @@ use std::time::Duration;
 use futures::stream::{self, StreamExt};
 use quorate_consensus::RaftGroup;
 use quorate_model::level::CLEANUP_LEVEL;
-use quorate_model::limits::DEDUPLICATION_MS;
-use quorate_model::partition::rewrite::CleanupStep;
-use quorate_model::sabotage::{Bug, is_planted};
-use quorate_model::{
-    ClusterMap, GroupId, PartitionCommand, PartitionId, PartitionMachine, Reply, SubscriptionId, TopicState,
-};
+use quorate_model::{GroupId, SubscriptionId};
 use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior, timeout};
 use tracing::debug;
 
 use self::filtered::Unwanted;
 use self::needed::Needed;
+use super::led::Led;
 use crate::error::ApiError;
 use crate::limits::{GROUPS_AT_ONCE, RETENTION_PERIOD};
 use crate::routing::cleanup_status::Blocker;
 use crate::routing::cluster::Cluster;
 
-/// Timeout of one command. A block may have 17 MiB.
-const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of the work for one partition in a period, so that a partition without a quorum delays no other.
 const PARTITION_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -67,15 +61,6 @@ struct Memory {
     skips_compaction: bool,
     /// The bytes of copies for which a disk had no space.
     lacks_bytes: Option<u64>,
-}
-
-/// A partition that this node leads, with the cluster map at one moment.
-struct Led<'a> {
-    cluster: &'a Cluster,
-    map: Arc<ClusterMap>,
-    topic: Arc<TopicState>,
-    id: PartitionId,
-    group: &'a RaftGroup,
 }
 
 /// Runs for as long as the node does.
@@ -178,20 +163,7 @@ impl Cleaner {
     }
 }
 
-impl<'a> Led<'a> {
-    fn of(cluster: &'a Cluster, group: &'a RaftGroup) -> Option<Self> {
-        Self::in_map(cluster, group, cluster.map.current())
-    }
-
-    fn in_map(cluster: &'a Cluster, group: &'a RaftGroup, map: Arc<ClusterMap>) -> Option<Self> {
-        let id = map.partition(group.id())?.0;
-        Some(Self { cluster, topic: Arc::clone(map.topic_by_id(id.topic)?), map, id, group })
-    }
-
-    fn label(&self) -> String {
-        format!("{}/{}", self.topic.name, self.id.index)
-    }
-
+impl Led<'_> {
     fn has_work(&self) -> bool {
         let (cleanup, requests) =
             (self.map.cleanup(self.id.topic), self.map.rewrite_requests(self.id.topic, self.group.id()));
@@ -202,41 +174,5 @@ impl<'a> Led<'a> {
                     || it.has_ranges_to_free()
                     || requests.is_beyond(it.rewrites().fulfilled)
             })
-    }
-
-    fn look<T: Default>(&self, at: impl FnOnce(&PartitionMachine) -> T) -> T {
-        self.group.look(at).unwrap_or_default()
-    }
-
-    /// The wall-clock time; `None` while the nodes disagree on it.
-    fn now_ms(&self) -> Option<u64> {
-        (!self.cluster.env.is_time_uncertain()).then(|| self.cluster.env.wall_clock_ms())
-    }
-
-    /// Whether the topic is a copy that lacks some of its subscriptions or positions.
-    fn is_partial_copy(&self) -> bool {
-        self.map.imports.get(&self.id.topic).is_some_and(|import| !import.is_finished && import.synced_ms == 0)
-    }
-
-    /// The time up to which appends may be purged. A new replica knows only the newest deduplication ids of the purged
-    /// log, so the others must have expired.
-    fn purgeable_until_ms(&self) -> u64 {
-        let window_ms = self.map.deduplication_window_ms(self.id.topic).max(DEDUPLICATION_MS);
-        let expired_ms = self.now_ms().map_or(0, |now_ms| now_ms.saturating_sub(window_ms));
-        let newest_ms = self.look(|machine| machine.commits().ids().newest_outside_ms());
-        let is_needed = newest_ms.is_some_and(|ms| ms > expired_ms) && !is_planted(Bug::PurgeWithinDeduplicationWindow);
-        if is_needed { expired_ms } else { u64::MAX }
-    }
-
-    async fn read_barrier(&self) -> Result<(), ApiError> {
-        self.group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, &self.label()))
-    }
-
-    /// Proposes a step. Fails unless it is accepted.
-    async fn propose(&self, step: CleanupStep) -> Result<(), ApiError> {
-        match timeout(PROPOSAL_TIMEOUT, self.group.propose(PartitionCommand::Cleanup(step).encode())).await {
-            Ok(Ok(Reply::CleanedUp(true))) => Ok(()),
-            other => Err(ApiError::internal(format!("a step of the cleanup wasn't accepted: {other:?}"))),
-        }
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_model::meta::cleanup::{CleanupCommand, Erasure};
+use quorate_model::partition::tier::Tier;
 use quorate_model::{ClusterMap, GroupId, MetaCommand};
 use quorate_proto::v1::NodeErasure;
 use tracing::{debug, info, warn};
@@ -91,7 +92,9 @@ async fn unprepared(cluster: &Cluster, requested: &ClusterMap) -> Option<String>
         let number = requested.rewrite_requests(id.topic, local.state.group).erasure;
         let group = groups.get(local.state.group);
         let is_ready = |it: &quorate_consensus::RaftGroup| {
-            it.look(|machine| machine.rewrites().fulfilled.erasure >= number) == Some(true) && it.is_purged()
+            let is_erased = |tier: &Tier| !tier.is_used() || tier.erased >= number;
+            it.look(|machine| machine.rewrites().fulfilled.erasure >= number && is_erased(machine.tier())) == Some(true)
+                && it.is_purged()
         };
         (number > 0 && !group.as_ref().is_some_and(is_ready))
             .then(|| Some(format!("{}/{}", map.topic_by_id(id.topic)?.name, id.index)))?
@@ -138,6 +141,9 @@ async fn obstacle(cluster: &Cluster, requested: &ClusterMap) -> Option<String> {
     });
     if let Some(node) = join_all(behind.collect::<Vec<_>>()).await.into_iter().flatten().next() {
         return Some(format!("waits for the rewrites of node {node}"));
+    }
+    if let Err(error) = super::tiering::deleted::erase(cluster).await {
+        return Some(format!("waits to delete the objects of deleted topics: {}", error.message()));
     }
     // The old blob files are deleted only when all of their entries have moved.
     let gauges = cluster.router.groups().storage().metrics().engine;

@@ -76,7 +76,7 @@ async fn transfer(mut due: Vec<(RaftGroup, Replica)>, share: usize, backoff: &mu
     }
 }
 
-/// The replica that should take over a group led here, if any: the first in placement order that is healthy and in
+/// The replica that should take over a group led here, if any: the first by zone and placement that is healthy and in
 /// sync, and whose node isn't draining and has a disk that is neither slow nor nearly full.
 pub(super) fn successor(
     cluster: &Cluster,
@@ -91,11 +91,11 @@ pub(super) fn successor(
     }
     let may_lead =
         |node| !map.draining.contains_key(&node) && !groups.has_low_disk(node) && !groups.has_slow_disk(node);
-    let first = state.replicas.iter().find(|replica| {
+    let first = map.by_preference(&state.replicas).into_iter().find(|replica| {
         may_lead(replica.node)
             && (replica.node == cluster.node || (is_healthy(replica.node) && is_in_sync(group, replica)))
     })?;
-    (first.node != cluster.node).then_some(*first)
+    (first.node != cluster.node).then_some(first)
 }
 
 fn is_in_sync(group: &RaftGroup, replica: &Replica) -> bool {

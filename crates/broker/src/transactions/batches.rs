@@ -8,7 +8,7 @@ use quorate_model::{PartitionId, Reason, Record, TopicName};
 
 use crate::error::ApiError;
 use crate::limits::TRANSACTION_DATA_BYTES;
-use crate::partition::{Partition, check_compactable};
+use crate::partition::Partition;
 use crate::routing::cluster::Cluster;
 use crate::schemas::{enforced_binding, violation};
 
@@ -68,7 +68,7 @@ pub(crate) async fn shares(
             let text = format!("messages: more than {TRANSACTION_DATA_BYTES} bytes in one request");
             return Err(ApiError::new(Reason::BatchTooLarge, text).with("limit", &TRANSACTION_DATA_BYTES));
         }
-        check_compactable(&cluster.map.current(), topic.id, &record).map_err(place)?;
+        cluster.check_storable(&cluster.map.current(), topic.id, &record).map_err(place)?;
         let (partitioner, count) = (topic.id.partitioner(), topic.partition_count());
         let index = partition.unwrap_or_else(|| partition_in_transaction(id, &record.ordering_key, partitioner, count));
         if topic.id.has_fixed_placement() && partition.is_some() {

@@ -76,6 +76,12 @@ pub(crate) struct Salvage {
     /// The storage.key_file of encrypted data directories; repeat it if the nodes had different ones
     #[arg(long, value_name = "FILE")]
     from_key_file: Vec<PathBuf>,
+    /// The nodes' tier.store, if topics have older messages there. It is only read
+    #[arg(long, value_name = "LOCATION")]
+    tier_store: Option<String>,
+    /// The nodes' tier.key_file
+    #[arg(long, value_name = "FILE", requires = "tier_store")]
+    tier_key_file: Option<PathBuf>,
     /// Read the diverged copies that one node keeps, in place of their replicas. 2 selects the second newest copy of
     /// each partition, and so on [default: 1]
     #[arg(long, value_name = "N", num_args = 0..=1, require_equals = true, default_missing_value = "1")]

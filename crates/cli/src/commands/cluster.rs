@@ -2,6 +2,7 @@
 
 mod erase;
 mod verify;
+mod zones;
 
 use self::erase::Erase;
 use self::verify::Verify;
@@ -34,6 +35,7 @@ pub(crate) enum ClusterCommand {
     Health(Health),
     Rebalance(Rebalance),
     Roll(Roll),
+    Zones(zones::Zones),
     Verify(Verify),
     Erase(Erase),
     /// Show how far each node is with the last erasure
@@ -111,6 +113,7 @@ impl ClusterCommand {
             ClusterCommand::Verify(verify) => verify.run(&client, output).await,
             ClusterCommand::Erase(erase) => erase.run(&client, output).await,
             ClusterCommand::Erasure => erase::show(&client, output).await,
+            ClusterCommand::Zones(zones) => zones.run(&client, output).await,
             ClusterCommand::Roll(roll) => roll.run(&client, output).await,
             ClusterCommand::Health(health) if health.watch => watch(&client, output).await,
             ClusterCommand::Health(health) => health.ask(&client, output).await,

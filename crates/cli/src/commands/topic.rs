@@ -3,6 +3,7 @@
 mod cleanup;
 mod readers;
 pub(super) mod settings;
+mod tier;
 
 use self::cleanup::{CleanupRow, Compact, PartitionCleanupRow};
 use self::settings::Settings;
@@ -179,6 +180,7 @@ impl Update {
         let changes_details = options.queue.is_some()
             || options.acknowledged_retention.is_some()
             || options.compaction.is_some()
+            || options.local_retention.is_some()
             || !options.kafka_settings.is_empty();
         // An update without any field would mean all fields.
         let is_empty = update == TopicUpdate { etag: self.etag.clone(), ..TopicUpdate::default() }

@@ -7,6 +7,7 @@
 //!            removed       marks a removed node: it isn't started again, and its id isn't reused
 //! DIR/node-2/…
 //! DIR/blobs/               the blob store of all nodes
+//! DIR/tier/                the older messages of topics with a local retention
 //! DIR/master.key           if it exists, it encrypts the data of all nodes
 //! ```
 
@@ -32,6 +33,8 @@ const FIRST_CLIENT_PORT: u16 = 50_051;
 
 /// Name of the directory that all nodes use as their blob store.
 const BLOBS: &str = "blobs";
+/// Name of the directory that all nodes use as their `tier.store`.
+const TIER: &str = "tier";
 
 /// Name of the marker file of a removed node.
 const REMOVED: &str = "removed";
@@ -71,7 +74,7 @@ pub(crate) fn lay_out(
         metrics: address(ports[2]),
     };
     let layouts: Vec<NodeLayout> = ids.into_iter().zip(ports.chunks(3)).map(node).collect();
-    fs::create_dir_all(directory.join(BLOBS))?;
+    [BLOBS, TIER].into_iter().try_for_each(|store| fs::create_dir_all(directory.join(store)))?;
     for layout in &layouts {
         directories::replace_file(
             &layout.directory.join("config.toml"),
@@ -95,7 +98,7 @@ pub(crate) fn add(directory: &Path, others: &[String], invitation: Option<String
         directories::replace_file(&file, &invitation)?;
         let _ = write!(joins, "\ninvitation_file = {}", toml::Value::from(file.display().to_string()));
     }
-    fs::create_dir_all(directory.join(BLOBS))?;
+    [BLOBS, TIER].into_iter().try_for_each(|store| fs::create_dir_all(directory.join(store)))?;
     let text = configuration(&layout, &joins);
     directories::replace_file(&layout.directory.join("config.toml"), &text)?;
     Ok(layout)
@@ -166,9 +169,10 @@ fn configuration(node: &NodeLayout, others: &str) -> String {
         write!(text, "\n[blobs]\nstore = {}\n", quoted(&node.directory.with_file_name(BLOBS).display().to_string()));
     text.push_str("\n[kafka]\ninitial_rebalance_delay_ms = 0\n");
     text.push_str("\n[push]\nallowed_urls = \"http://localhost:*, http://127.0.0.1:*, http://[::1]:*\"\n");
+    let _ = write!(text, "\n[tier]\nstore = {}\n", quoted(&node.directory.with_file_name(TIER).display().to_string()));
     let key_file = node.directory.with_file_name(MASTER_KEY);
     if key_file.exists() {
-        let _ = write!(text, "\n[storage]\nkey_file = {}\n", quoted(&key_file.display().to_string()));
+        let _ = write!(text, "key_file = {0}\n\n[storage]\nkey_file = {0}\n", quoted(&key_file.display().to_string()));
     }
     text
 }

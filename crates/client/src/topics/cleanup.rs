@@ -52,6 +52,8 @@ pub struct CleanupStatus {
     pub requested: bool,
     /// The number of finished rewrites.
     pub rewrites: u64,
+    /// Present with a local retention, and while the partition has messages in the tier.
+    pub tier: Option<super::TierStatus>,
 }
 
 impl Topics {
@@ -136,6 +138,7 @@ impl From<pb::CleanupStatus> for CleanupStatus {
             full: status.full,
             requested: status.requested,
             rewrites: status.rewrites,
+            tier: status.tier.map(Into::into),
         }
     }
 }

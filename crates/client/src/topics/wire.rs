@@ -27,6 +27,7 @@ impl From<pb::Topic> for TopicDetails {
             queue: topic.queue,
             acknowledged_retention: topic.acknowledged_retention.and_then(|age| Duration::try_from(age).ok()),
             compaction: topic.compaction.map(Into::into),
+            local_retention: topic.local_retention.map(Into::into),
             topic: topic.into(),
             deduplication_window,
             create_time,
@@ -59,6 +60,7 @@ impl TopicOptions {
             queue: self.queue.unwrap_or_default(),
             acknowledged_retention: self.acknowledged_retention.flatten().map(wire_duration),
             compaction: self.compaction.flatten().map(Into::into),
+            local_retention: self.local_retention.flatten().map(Into::into),
             set_kafka_settings: self.kafka_settings.clone(),
             ..topic
         }
@@ -75,6 +77,7 @@ impl TopicOptions {
                 self.acknowledged_retention.flatten().is_some() && topic.acknowledged_retention.is_none(),
             ),
             ("compaction", self.compaction.flatten().is_some() && topic.compaction.is_none()),
+            ("local retention", self.local_retention.flatten().is_some() && topic.local_retention.is_none()),
             (
                 "Kafka settings",
                 self.kafka_settings
@@ -95,6 +98,7 @@ impl TopicUpdate {
             queue,
             acknowledged_retention,
             compaction,
+            local_retention,
             kafka_settings,
         } = options;
         let masked = [
@@ -107,6 +111,7 @@ impl TopicUpdate {
             ("queue", queue.is_some()),
             ("acknowledged_retention", acknowledged_retention.is_some()),
             ("compaction", compaction.is_some()),
+            ("local_retention", local_retention.is_some()),
             ("set_kafka_settings", !kafka_settings.is_empty()),
         ];
         let paths = masked.iter().filter(|(_, given)| *given).map(|(path, _)| (*path).to_owned()).collect();

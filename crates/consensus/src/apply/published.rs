@@ -70,6 +70,7 @@ impl StateMachine {
                     append_offset: partition.append_offset(),
                     removed_before: partition.removed_before(),
                     bytes: partition.bytes(),
+                    local_bytes: partition.local_bytes(),
                     seeks: partition.subscriptions().seeks(),
                     deletions: partition.deleted().deletions() + rewrites.count,
                     incomplete_below: self.incomplete_below(partition),

@@ -1,7 +1,8 @@
-//! Keeps a replica's indexes in step with retention and rewrites.
+//! Keeps a replica's indexes in step with retention, rewrites and the tier.
 //!
 //! A snapshot usually starts the readable log. That of a rewrite doesn't: the records before it follow as copies. Until
-//! a replica has applied them all, it is *incomplete*, and refuses to read those offsets.
+//! a replica has applied them all, it is *incomplete*, and refuses to read those offsets. A snapshot is also older
+//! than the command that has moved the records before it to the tier, so the replica is incomplete until that command.
 
 use std::io;
 
@@ -24,7 +25,7 @@ pub(super) struct Floor {
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Generations {
     finished: Generation,
-    /// Whether retention has passed the copies of `finished`.
+    /// Whether retention or the tier has passed the copies of `finished`.
     is_trimmed: bool,
     running: Option<u64>,
 }
@@ -36,13 +37,13 @@ pub(super) struct Absent {
     pub(super) deleted: u64,
     pub(super) undeleted: u64,
     /// The counters and offsets on which the two depend.
-    counted_at: (u64, u64, Offset, Offset),
+    counted_at: (u64, u64, Offset, Offset, (u64, u64)),
 }
 
 impl Generations {
     fn of(machine: &PartitionMachine) -> Self {
         let (finished, running) = (machine.rewrites().finished, machine.rewrites().running.as_ref());
-        let is_trimmed = finished.index > 0 && finished.end <= machine.log_start();
+        let is_trimmed = finished.index > 0 && finished.end <= machine.local_start();
         Self { finished, is_trimmed, running: running.map(|it| it.generation) }
     }
 
@@ -55,27 +56,73 @@ impl StateMachine {
     /// The lowest offset that the log may hold. Overrides the log start of a machine restored from an older state.
     pub(super) fn floor(&self, machine: &PartitionMachine) -> Offset {
         let has_copies = machine.rewrites().finished.index >= self.floor.index;
-        if has_copies || self.incomplete_below(machine) > Offset::ZERO { Offset::ZERO } else { self.floor.offset }
+        let has_tier = machine.tier().local_start >= self.floor.offset;
+        if has_copies || has_tier || self.incomplete_below(machine) > Offset::ZERO {
+            Offset::ZERO
+        } else {
+            self.floor.offset
+        }
     }
 
     /// The offset before which an incomplete replica lacks records; 0 if it is complete.
     pub(super) fn incomplete_below(&self, machine: &PartitionMachine) -> Offset {
+        // Only a later entry shows whether the records before the snapshot have expired, or are in the tier.
+        let is_undecided = machine.local_start() < self.floor.offset
+            && machine.retained().log_segments.trimmed_index() < Some(self.floor.index);
+        let may_have_tier =
+            || (machine.tier().is_used() || self.store.has_tier()) && !is_planted(Bug::TierSnapshotStartsLog);
+        if self.lacks_copies(machine) || (is_undecided && may_have_tier()) { self.floor.offset } else { Offset::ZERO }
+    }
+
+    /// Whether the replica has started from the snapshot of a rewrite that it hasn't finished.
+    fn lacks_copies(&self, machine: &PartitionMachine) -> bool {
         let running = machine.rewrites().running.as_ref().filter(|_| !is_planted(Bug::IncompleteReplicaServes));
-        let unfinished = running.filter(|it| it.generation == self.floor.index && machine.log_start() < it.end);
-        unfinished.map_or(Offset::ZERO, |it| it.end)
+        running.is_some_and(|it| it.generation == self.floor.index && machine.log_start() < it.end)
     }
 
     /// Reads the index of blocks, after a restart or a snapshot.
     pub(super) async fn load_blocks(&mut self) -> io::Result<()> {
-        let rewritten = self.machine().as_partition().filter(|it| it.rewrites().moved_below > Offset::ZERO).cloned();
-        let Some(machine) = rewritten else {
+        let has_blocks = |it: &&PartitionMachine| it.rewrites().moved_below > Offset::ZERO || it.tier().is_used();
+        let Some(machine) = self.machine().as_partition().filter(has_blocks).cloned() else {
             self.published.blocks.clear();
             return Ok(());
         };
-        let is_incomplete = self.incomplete_below(&machine) > Offset::ZERO;
-        self.published.blocks.load(&self.store, &machine, is_incomplete).await.map_err(storage_io)?;
+        self.published.blocks.load(&self.store, &machine, self.lacks_copies(&machine)).await.map_err(storage_io)?;
         self.delete_obsolete_rows(Generations::of(&machine));
+        self.forget_aborted(machine.tier().local_start);
         Ok(())
+    }
+
+    /// Follows one command of the tier.
+    pub(super) fn follow_tier(&mut self) {
+        let (blocks, guard) = (&self.published.blocks, self.machine());
+        let Some(machine) = guard.as_partition().filter(|it| it.tier().version != blocks.epoch().1) else { return };
+        let end = machine.tier().local_start;
+        let start = blocks.get().map_or(Offset::ZERO, |it| it.local_start()).max(machine.log_start()).min(end);
+        // The blocks of an incomplete replica don't show which offsets are absent.
+        let is_complete = self.published.progress.borrow().incomplete_below == Offset::ZERO;
+        let mut readable =
+            blocks.get().filter(|_| is_complete).map_or_else(|| vec![start..end], |it| it.present(start..end));
+        if let Some(aborted) = self.published.aborted.get() {
+            readable = readable.into_iter().flat_map(|range| aborted.kept(range, false)).collect();
+        }
+        let starts = [start].into_iter().chain(readable.iter().map(|it| it.end));
+        let ends = readable.iter().map(|it| it.start).chain([end]);
+        blocks.follow_tier(machine, starts.zip(ends).map(|(start, end)| start..end).collect());
+        drop(guard);
+        if start < end {
+            // A restart from an earlier checkpoint would need the rows that are deleted next.
+            self.save_checkpoint();
+            self.forget_aborted(end);
+            self.publish_log_segments();
+        }
+    }
+
+    /// Forgets the aborted ranges before `end`, because no copy and no object has their records.
+    fn forget_aborted(&self, end: Offset) {
+        if self.published.aborted.forget_before(end) {
+            self.store.trim_aborted(end);
+        }
     }
 
     /// Follows one command of a rewrite.
@@ -104,9 +151,7 @@ impl StateMachine {
         }
         if now.finished != before.finished {
             self.store.trim_imported_blocks(now.finished.end);
-            if self.published.aborted.forget_before(now.finished.end) {
-                self.store.trim_aborted(now.finished.end);
-            }
+            self.forget_aborted(now.finished.end);
         }
     }
 
@@ -119,9 +164,10 @@ impl StateMachine {
             self.save_checkpoint();
             self.store.trim_aborted(log_start);
         }
-        if self.published.blocks.trim_to(log_start) {
+        let local_start = self.published.blocks.get().map_or(log_start, |it| it.local_start().max(log_start));
+        if self.published.blocks.trim_to(local_start) {
             self.save_checkpoint();
-            self.store.trim_imported_blocks(log_start);
+            self.store.trim_imported_blocks(local_start);
         }
         if self.published.blocks.get().is_some() {
             self.follow_rewrite();
@@ -133,7 +179,8 @@ impl StateMachine {
         let machine = self.published.machine();
         let (Some(machine), Some(blocks)) = (machine.as_partition(), self.published.blocks.get()) else { return };
         let (log_start, moved_below) = (machine.log_start(), machine.rewrites().moved_below);
-        let counted_at = (machine.deleted().deletions(), blocks.generation(), log_start, moved_below);
+        let counted_at =
+            (machine.deleted().deletions(), blocks.generation(), log_start, moved_below, blocks.tier_counters());
         if counted_at != self.absent.counted_at {
             let ranges = machine.deleted().ranges().take_while(|range| range.start < moved_below);
             let deleted: u64 = ranges.map(|range| blocks.count_absent(range)).sum();

@@ -71,7 +71,7 @@ pub enum ReadError {
         /// Offset that the next record will get.
         end: Offset,
     },
-    /// The replica is still receiving the copies of a rewrite.
+    /// The replica is still receiving the copies of a rewrite, or the entries that point to the tier.
     #[error("the replica is still receiving the records before offset {below}")]
     Incomplete {
         /// The offset from which it can read.

@@ -65,7 +65,15 @@ impl RaftGroup {
         }
         self.check_complete(from)?;
         let Some(open_index_block) = open_index_block.filter(|_| from < until) else { return Ok(Vec::new()) };
-        let mut batches = self.running().records.read(from, &open_index_block, bytes_max).await?;
+        let mut batches = match self.running().records.read(from, &open_index_block, bytes_max).await {
+            // A snapshot has replaced the log during the read, and the tier may have the records.
+            Err(ReadRecordsError::BeforeLogStart { .. })
+                if self.running().store.has_tier() && self.look(|it| it.log_start() <= from) == Some(true) =>
+            {
+                return Err(ReadError::Incomplete { below: end });
+            }
+            read => read?,
+        };
         batches.truncate(batches.partition_point(|batch| batch.end_offset() <= until));
         Ok(batches)
     }
@@ -78,7 +86,7 @@ impl RaftGroup {
     pub async fn read_piece(&self, from: Offset, bytes_max: u64) -> Result<Piece, ReadError> {
         loop {
             self.check_complete(from)?;
-            let generation = self.generation();
+            let epoch = self.published().blocks.epoch();
             if let Some(block) = self.records().block_at(from).await? {
                 return Ok(Piece::Block(block));
             }
@@ -87,7 +95,7 @@ impl RaftGroup {
                 return Ok(Piece::Gap(from..gap.end));
             }
             let batches = self.read_uncommitted(from, bytes_max).await?;
-            if generation == self.generation() {
+            if epoch == self.published().blocks.epoch() {
                 return Ok(Piece::Batches(batches));
             }
         }

@@ -35,6 +35,8 @@ pub struct Progress {
     pub removed_before: Offset,
     /// Bytes of all record batches kept.
     pub bytes: u64,
+    /// The part of `bytes` that isn't only in the tier.
+    pub local_bytes: u64,
     /// Number of seeks by the partition's subscriptions.
     pub seeks: u64,
     /// Number of commands that deleted or removed messages of the partition.

@@ -36,7 +36,15 @@ impl RaftGroup {
         let Progress { log_start, open_index_block, .. } = *self.inner.published.progress.borrow();
         let Some(open) = open_index_block else { return Ok(None) };
         let mut newest = None;
-        for (block, offsets) in self.newest_blocks(log_start..end, &open).await? {
+        let blocks = loop {
+            // The search misses the rows of records that move meanwhile.
+            let epoch = self.published().blocks.epoch();
+            let blocks = self.newest_blocks(log_start..end, &open).await;
+            if epoch == self.published().blocks.epoch() {
+                break blocks?;
+            }
+        };
+        for (block, offsets) in blocks {
             if newest.is_some_and(|found| rank(found) > rank((offsets.start, block.max_timestamp_ms))) {
                 break;
             }
@@ -56,6 +64,9 @@ impl RaftGroup {
         while next < log.end.min(open.end_offset) {
             let copied = self.published().blocks.get().map(|it| it.index_blocks(next).take(BLOCKS_PER_READ).collect());
             let mut blocks: Vec<IndexBlock> = copied.unwrap_or_default();
+            if next < self.records().local_start() {
+                blocks = Box::pin(self.records().tier_index_blocks(next)).await?;
+            }
             if blocks.is_empty() {
                 blocks = self.running().store.index_blocks_from(next, BLOCKS_PER_READ).await?;
             }

@@ -48,13 +48,14 @@ pub(crate) async fn fetch(call: &Call, request: FetchRequest) -> FetchResponse {
         responses.push(FetchableTopicResponse { topic: asked.topic, topic_id: asked.topic_id, partitions });
     }
     let session = call.session_waiting(limits.wait);
-    let (results, memory) = session.fetch_logs(reads, limits, call.interrupted()).await;
+    let (results, memory) = session.fetch_logs(reads, limits, &request.rack_id, call.interrupted()).await;
     call.hold(memory);
     let mut hints = LeaderHints::default();
     for ((topic, partition, log), result) in places.into_iter().zip(results) {
         let data = &mut responses[topic].partitions[partition];
         match result {
-            Ok(FetchedLog { range, chunks }) => {
+            Ok(FetchedLog { range, chunks, follower }) => {
+                data.preferred_read_replica = follower.and_then(|node| node.get().try_into().ok()).unwrap_or(-1);
                 data.log_start_offset = signed(range.start.get());
                 data.last_stable_offset = signed(range.stable.get());
                 data.high_watermark = signed(range.end.get());

@@ -51,6 +51,7 @@ fn blocked(it: &CleanupFacts, stuck_after: Duration) -> Option<Finding> {
     let remedy = match it.blocked_by.as_str() {
         "subscription" => "consume, seek or delete that subscription",
         "snapshot" => "delete that snapshot, or wait until it expires",
+        "tier" => "`quorate topic get` shows what blocks the tier",
         "no_subscription" => "create a subscription",
         "transaction" => "end that transaction, or wait for its timeout",
         "disk" => "free space on that node, or move replicas off it",

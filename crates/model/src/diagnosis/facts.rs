@@ -53,6 +53,12 @@ pub struct Facts {
     pub deleted_schemas: Vec<String>,
     /// The topics with a replication factor of 2.
     pub two_replicas: Vec<String>,
+    /// By zone, the groups that would lose their majority with it.
+    pub zone_majorities: BTreeMap<String, Vec<String>>,
+    /// Whether a zone is preferred for leaders, so that they are uneven on purpose.
+    pub has_leader_zone: bool,
+    /// The partitions with a tier.
+    pub tiers: Vec<super::TierFacts>,
     /// The age from which a waiting message or transaction counts as stuck.
     pub stuck_after: Duration,
 }

@@ -152,7 +152,7 @@ pub(super) fn bottleneck(facts: &Facts) -> Vec<Finding> {
     }
     let serving = || facts.nodes.iter().filter(|node| node.answers && !node.draining);
     let fewest = serving().map(|node| node.leads).min().unwrap_or_default();
-    for node in serving().filter(|node| node.leads > 2 * fewest + 4) {
+    for node in serving().filter(|node| node.leads > 2 * fewest + 4 && !facts.has_leader_zone) {
         let cause = format!("node {} leads {} partitions, another only {fewest}", node.id, node.leads);
         causes.push(Subject::Node(node.id).found(Rule::UnbalancedLeaders, cause, "`quorate cluster rebalance`"));
     }

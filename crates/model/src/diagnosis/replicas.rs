@@ -56,3 +56,16 @@ pub(super) fn behind(facts: &Facts) -> Vec<Finding> {
     };
     facts.lagging_replicas.iter().map(finding).collect()
 }
+
+pub(super) fn in_one_zone(facts: &Facts) -> Vec<Finding> {
+    let finding = |(zone, groups): (&String, &Vec<String>)| {
+        let (named, others) = groups.split_at(groups.len().min(3));
+        let more = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
+        Subject::Cluster.found(
+            Rule::ZoneMajority,
+            format!("without zone {zone:?}, there is no majority for {}{more}", named.join(", ")),
+            "use nodes in three zones and an odd replication factor, and run `quorate cluster rebalance`",
+        )
+    };
+    facts.zone_majorities.iter().map(finding).collect()
+}

@@ -69,6 +69,8 @@ rules! {
     PublishFailed = "publish_failed", Warning, Some("QuoratePublishingFails");
     /// A topic has two replicas, and survives no failure.
     TwoReplicas = "two_replicas", Warning, None;
+    /// A group would lose its majority with one zone.
+    ZoneMajority = "zone_majority", Warning, None;
     /// A node has replicas that are behind.
     ReplicaBehind = "replica_behind", Notice, Some("QuorateReplicaMissing");
     /// The nodes run different versions.
@@ -131,6 +133,10 @@ rules! {
     CleanupBlocked = "cleanup_blocked", Warning, Some("QuorateRewriteBlocked");
     /// A partition has stopped compacting and erasing, because its copies were wrong.
     RewriteFailed = "rewrite_failed", Critical, Some("QuorateRewriteFailed");
+    /// Messages don't move to the tier, or its store fails.
+    TierBlocked = "tier_blocked", Warning, Some("QuorateTierBlocked");
+    /// An object in the tier is missing or changed.
+    TierDamaged = "tier_damaged", Critical, Some("QuorateTierDamaged");
     /// Some subscriptions or groups have no series in the metrics.
     SeriesOmitted = "series_omitted", Warning, Some("QuorateSeriesOmitted");
     /// Leases have expired before their ack.

@@ -247,6 +247,7 @@ fn described(command: &MetaCommand) -> (&'static str, String, String) {
         &MetaCommand::Hint(HintCommand::PinnedMove { group, join, leave }) => {
             described(&MetaCommand::Replicas(ReplicaCommand::Move { group, join, leave }))
         }
+        MetaCommand::Hint(HintCommand::Zones(change)) => ("cluster.zones", none(), change.described()),
         MetaCommand::Options(command) => command.topic.clone().described(command.options.clone()),
         MetaCommand::Catalog(command) => (command.action(), command.name.clone(), "Pub/Sub".to_owned()),
         MetaCommand::Route(command) => {

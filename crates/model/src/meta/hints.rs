@@ -1,5 +1,5 @@
-//! Facts in the map that only save work: the partitions that an operator has moved (ADR 0095), and the steps that the
-//! sagas of a bus have used (ADR 0093). Copies of a cluster omit them.
+//! Facts in the map that only save work: the partitions that an operator has moved (ADR 0095), the steps that the sagas
+//! of a bus have used (ADR 0093), and the use of zones (ADR 0101). Copies of a cluster omit them.
 
 use std::sync::Arc;
 
@@ -27,6 +27,8 @@ pub enum HintCommand {
         /// The offset after those states.
         end: Offset,
     },
+    /// Changes how the cluster uses its zones.
+    Zones(super::zones::ZonesChange),
 }
 
 /// A Bloom filter of the values of the attribute `next`.
@@ -79,6 +81,7 @@ impl MetaMachine {
                 }
                 Ok(reply)
             }
+            HintCommand::Zones(change) => self.update_zones(change),
             HintCommand::SagaSteps { topic, steps, end } => {
                 let exists = self.topics.values().any(|it| it.id == topic);
                 if exists {

@@ -2,6 +2,7 @@
 
 mod effects;
 pub mod table;
+pub mod tier;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

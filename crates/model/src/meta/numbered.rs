@@ -62,6 +62,10 @@ pub enum TopicSetting {
     SagaStepsEnd,
     /// One word of a [`StepSet`](super::hints::StepSet).
     SagaSteps(u8),
+    /// Of all topics: the hash of the name of the zone that is preferred for leaders.
+    LeaderZone,
+    /// Of all topics. 1: Kafka's consumers fetch in their own zone.
+    KafkaReadsInZone,
 }
 
 /// The numbered settings of each topic that has any.

@@ -30,4 +30,5 @@ classify!(Parts {
     gaps: Gaps,
     rewrites: Messages | Deletions | Statistics,
     producer_mark: Retries,
+    tier: Messages,
 });

@@ -123,6 +123,7 @@ impl PartitionMachine {
         self.kafka_transactions().check_invariants(self.next_offset)?;
         self.check_gaps()?;
         self.check_rewrites()?;
+        self.check_tier()?;
         self.coordinator().check_invariants()
     }
 }

@@ -13,6 +13,7 @@
 
 mod copies;
 mod rewritten;
+mod tiered;
 
 use serde::{Deserialize, Serialize};
 
@@ -23,7 +24,7 @@ use crate::meta::Retention;
 use crate::sabotage::{Bug, is_planted};
 
 /// A closed log segment.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogSegment {
     /// Log index of the entry that closed the segment.
     pub last_index: u64,
@@ -76,7 +77,8 @@ impl LogSegments {
         self.last_before(offset).map_or(0, |segment| segment.released_ms)
     }
 
-    fn last_before(&self, offset: Offset) -> Option<&LogSegment> {
+    /// The last segment that ends at or before an offset.
+    pub(super) fn last_before(&self, offset: Offset) -> Option<&LogSegment> {
         self.removed.iter().chain(&self.kept).take_while(|segment| segment.end <= offset).last()
     }
 
@@ -186,7 +188,7 @@ impl RetentionInputs<'_> {
     }
 
     /// The end of the last segment that any retention limit allows to remove.
-    fn removable(&self, retention: &Retention, now_ms: u64) -> Option<Offset> {
+    pub fn removable(&self, retention: &Retention, now_ms: u64) -> Option<Offset> {
         let kept = &self.log_segments.kept;
         let beyond = |limit: Option<u64>, behind: &dyn Fn(&LogSegment) -> u64| {
             limit.map_or(0, |limit| kept.iter().take_while(|segment| behind(segment) >= limit).count())

@@ -52,6 +52,8 @@ parts! {
     5 => rewrites: super::rewrite::Rewrites;
     /// The last expiry of producers.
     6 => producer_mark: Option<super::producer_expiry::Mark>;
+    /// The messages in object storage.
+    7 => tier: super::tier::Tier;
 }
 
 impl Parts {
@@ -64,5 +66,6 @@ impl Parts {
         self.gaps != super::gaps::Gaps::default()
             || self.rewrites != super::rewrite::Rewrites::default()
             || self.producer_mark.is_some()
+            || self.tier.is_used()
     }
 }

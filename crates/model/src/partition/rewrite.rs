@@ -65,6 +65,8 @@ pub enum CleanupStep {
     },
     /// Note that the partition has nothing to remove for these requests.
     Skip(Requests),
+    /// Change the tier.
+    Tier(super::tier::TierStep),
 }
 
 /// The reason for a rewrite, and what it removes besides deleted and aborted records.
@@ -94,8 +96,8 @@ pub struct Tombstones {
 pub struct Rewrite {
     /// The log index of its first entry.
     pub generation: u64,
-    /// The log start at that entry.
-    start: Offset,
+    /// The first offset that it copies. Only a compaction also copies the tier.
+    pub start: Offset,
     /// The end of the log at that entry.
     pub end: Offset,
     /// The offset from which copies are missing.
@@ -201,6 +203,12 @@ impl PartitionMachine {
     /// The state of the rewrites.
     pub fn rewrites(&self) -> &Rewrites {
         &self.parts.rewrites
+    }
+
+    /// The running rewrite's generation, if it frees deleted ranges whose records may still be in objects of the tier.
+    pub fn rewrite_awaiting_tier(&self) -> Option<u64> {
+        let frees = self.rewrites().running.as_ref().filter(|it| !it.freed.is_empty() && !it.purpose.compacts);
+        Some(frees?.generation).filter(|it| self.tier().manifest.is_some() && self.tier().cleaned_generation < *it)
     }
 
     pub(super) fn check_rewrites(&self) -> Result<(), Violation> {

@@ -1,7 +1,9 @@
-//! Section `blobs`.
+//! The sections `blobs` and `tier`.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
+use quorate_broker::settings::{BlobStore, TierLimits};
 use quorate_objects::Location;
 
 /// Section `blobs`.
@@ -17,4 +19,17 @@ pub struct BlobsConfig {
     pub transfers: usize,
     /// How long a blob must be unused before it is deleted.
     pub grace_ms: u64,
+}
+
+/// Section `tier`.
+#[derive(Clone, Debug)]
+pub struct TierConfig {
+    /// Where older messages are kept; `None`: they stay on the nodes.
+    pub store: Option<Location>,
+    /// A store that is used in place of `store`, in a simulation.
+    pub opened: Option<Arc<dyn BlobStore>>,
+    /// The master keys that encrypt objects; `None`: new objects aren't encrypted.
+    pub key_file: Option<PathBuf>,
+    /// The numbers.
+    pub limits: TierLimits,
 }

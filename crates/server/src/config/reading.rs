@@ -2,15 +2,14 @@
 
 mod delivery;
 mod kafka;
+mod stores;
 
 use std::path::PathBuf;
 
 use quorate_consensus::DetectionSettings;
 use quorate_model::NodeId;
 use quorate_model::limits::ZONE_BYTES_MAX;
-use quorate_objects::Location;
 
-use super::blobs::BlobsConfig;
 use super::keys::{self, AUTO, KEYS, Kind};
 use super::layers::{Layers, expected};
 use super::problem::{ConfigError, Origin, Problem};
@@ -89,7 +88,7 @@ impl Reading {
         let http = self.http();
         let kafka = self.kafka(&node, &listen);
         let (push, retention) = (self.push().into(), self.retention());
-        let blobs = self.blobs();
+        let (blobs, tier) = (self.blobs(), self.tier());
         self.share_memory();
         let storage = StorageConfig {
             key_file: self.text("storage.key_file").filter(|text| !text.is_empty()).map(PathBuf::from),
@@ -149,6 +148,7 @@ impl Reading {
             push,
             retention,
             blobs,
+            tier,
             storage,
             detection,
             limits,
@@ -261,19 +261,6 @@ impl Reading {
             self.invalid("tracing.endpoint", "a URL with a path, such as http://collector:4318/v1/traces".to_owned());
         }
         Some(text)
-    }
-
-    fn blobs(&mut self) -> BlobsConfig {
-        let store = self.text("blobs.store").filter(|text| !text.is_empty()).map(|text| Location::parse(&text));
-        if store == Some(None) {
-            self.invalid("blobs.store", Location::FORMS.to_owned());
-        }
-        let (max_bytes, grace_ms) = (self.integer("blobs.max_bytes"), self.integer("blobs.grace_ms"));
-        let key_file = self.text("blobs.key_file").filter(|text| !text.is_empty()).map(PathBuf::from);
-        if key_file.is_some() && store.is_none() {
-            self.invalid("blobs.key_file", "no file, because blobs.store is not set".to_owned());
-        }
-        BlobsConfig { store: store.flatten(), key_file, max_bytes, transfers: self.size("blobs.transfers"), grace_ms }
     }
 
     fn http(&mut self) -> HttpConfig {

@@ -1,10 +1,12 @@
 //! [`SharedBlocks`]: keeps a replica's [`BlockIndex`] and its rows in step with the state machine.
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use quorate_model::partition::block::BlockSummary;
-use quorate_model::partition::rewrite::{BlockRows, Generation, IMPORTED};
+use quorate_model::partition::rewrite::{BlockRows, IMPORTED};
+use quorate_model::partition::tier::manifest::{Manifest, ObjectName};
 use quorate_model::{Offset, PartitionMachine};
 
 use super::{BlockIndex, Blocks};
@@ -55,7 +57,7 @@ impl SharedBlocks {
         is_incomplete: bool,
     ) -> Result<(), StorageError> {
         let (rewrites, mut index) = (machine.rewrites(), BlockIndex::default());
-        if rewrites.moved_below == Offset::ZERO {
+        if rewrites.moved_below == Offset::ZERO && !machine.tier().is_used() {
             self.clear();
             return Ok(());
         }
@@ -67,11 +69,14 @@ impl SharedBlocks {
             index.finish(finished);
         }
         let imported_from = rewrites.running.as_ref().filter(|_| is_incomplete).map_or(finished.end, |it| it.end);
-        store.read_blocks(IMPORTED, imported_from.max(machine.log_start()), applied, &mut index).await?;
+        store.read_blocks(IMPORTED, imported_from.max(machine.local_start()), applied, &mut index).await?;
         if let Some(running) = &rewrites.running {
             store.read_blocks(running.generation, Offset::ZERO, applied, &mut index).await?;
         }
-        *self.write() = index;
+        let mut present = self.write();
+        index.tiered = std::mem::take(&mut present.tiered);
+        index.tiered.set_state(machine.tier(), machine.log_start());
+        *present = index;
         Ok(())
     }
 
@@ -85,8 +90,32 @@ impl SharedBlocks {
     }
 
     /// Switches readers to the copies of a rewrite.
-    pub fn finish(&self, generation: Generation) {
-        self.write().finish(generation);
+    pub fn finish(&self, machine: &PartitionMachine) {
+        let mut index = self.write();
+        index.finish(machine.rewrites().finished);
+        index.tiered.set_state(machine.tier(), machine.log_start());
+        // Readers may hold batches of replaced objects.
+        index
+            .tiered
+            .add_absent(machine.rewrites().freed.iter().filter(|it| it.start < machine.tier().local_start).cloned());
+    }
+
+    /// Follows a change of the tier. `absent` are offsets without a readable record, whose batches readers may hold.
+    pub fn follow_tier(&self, machine: &PartitionMachine, absent: Vec<Range<Offset>>) {
+        let mut index = self.write();
+        index.tiered.set_state(machine.tier(), machine.log_start());
+        index.tiered.add_absent(absent);
+    }
+
+    pub(crate) fn set_manifest(&self, name: ObjectName, manifest: Arc<Manifest>) {
+        let tiered = &mut self.write().tiered;
+        tiered.add_absent(manifest.absent.iter().cloned());
+        tiered.manifest = Some((name, manifest));
+    }
+
+    /// Changes whenever records get another location.
+    pub fn epoch(&self) -> (u64, u64) {
+        self.get().map_or((0, 0), |index| (index.generation(), index.tiered.state.version))
     }
 
     /// Forgets the copies of a rewrite that has ended without them.
@@ -103,9 +132,8 @@ impl SharedBlocks {
 
 impl StateStore {
     /// Deletes the rows of these rewrites, in order with the log.
-    pub fn delete_generations(&self, generations: std::ops::Range<u64>) {
-        let delete =
-            |keys: std::ops::Range<Vec<u8>>| RowOp::DeleteRange { table: Table::State, from: keys.start, to: keys.end };
+    pub fn delete_generations(&self, generations: Range<u64>) {
+        let delete = |keys: Range<Vec<u8>>| RowOp::DeleteRange { table: Table::State, from: keys.start, to: keys.end };
         if !generations.is_empty() {
             let rows = keys::of_generations(self.replica(), generations).map(delete);
             self.storage().write_ordered(rows.into(), Completion::None);

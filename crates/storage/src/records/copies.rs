@@ -47,9 +47,13 @@ impl RecordReader {
     /// Reads the block that covers an offset. `None` if none does.
     pub async fn block_at(&self, offset: Offset) -> Result<Option<Block>, ReadRecordsError> {
         loop {
-            let Location::Block(index, offsets) = self.locate(offset) else { return Ok(None) };
-            let block = self.block(index, offset).await;
-            if block.is_ok() || self.locate(offset) == Location::Block(index, offsets) {
+            let before = (self.copies.epoch(), self.locate(offset));
+            let block = match before.1 {
+                Location::Block(index, _) => self.block(index, offset).await,
+                Location::Tier => Box::pin(self.tier_block(offset)).await,
+                Location::Appended | Location::Absent(_) => return Ok(None),
+            };
+            if block.is_ok() || before == (self.copies.epoch(), self.locate(offset)) {
                 return block.map(Some);
             }
         }
@@ -62,23 +66,8 @@ impl RecordReader {
         self.block(index, offset).await.map(Some)
     }
 
-    /// Reads the batches of the block in the entry `index` that end after `from`, until they reach `bytes_max`.
-    pub(super) async fn read_copies(
-        &self,
-        index: u64,
-        from: Offset,
-        bytes_max: u64,
-    ) -> Result<Vec<StoredBatch>, ReadRecordsError> {
-        let all = self.batches(index, from).await?;
-        let (rest, mut bytes) = (&all[all.partition_point(|copy| copy.offsets().end <= from)..], 0);
-        let fits = |copy: &&CopiedBatch| {
-            let after = bytes + copy.batch.len_bytes() as u64;
-            std::mem::replace(&mut bytes, after) < bytes_max
-        };
-        Ok(rest.iter().take_while(fits).map(StoredBatch::from).collect())
-    }
-
-    async fn batches(&self, index: u64, offset: Offset) -> Result<Batches, ReadRecordsError> {
+    /// Reads the batches of the block in the entry `index`.
+    pub(super) async fn batches(&self, index: u64, offset: Offset) -> Result<Batches, ReadRecordsError> {
         let (cache, me) = (self.log.storage().block_cache(), Arc::downgrade(&self.identity));
         let is_it = |(reader, at, _): &&(Weak<()>, u64, Batches)| *at == index && reader.ptr_eq(&me);
         if let Some((.., batches)) = cache.lock().iter().find(is_it) {
@@ -107,4 +96,14 @@ impl RecordReader {
         let block = PartitionCommand::decode(&entry.body).ok().and_then(PartitionCommand::into_block);
         block.ok_or_else(|| ReadRecordsError::NotAnAppend { index, offset, cause: "it has no block".to_owned() })
     }
+}
+
+/// The batches of a block that end after `from`, until they reach `bytes_max`.
+pub(super) fn take(all: &[CopiedBatch], from: Offset, bytes_max: u64) -> Vec<StoredBatch> {
+    let (rest, mut bytes) = (&all[all.partition_point(|copy| copy.offsets().end <= from)..], 0);
+    let fits = |copy: &&CopiedBatch| {
+        let after = bytes + copy.batch.len_bytes() as u64;
+        std::mem::replace(&mut bytes, after) < bytes_max
+    };
+    rest.iter().take_while(fits).map(StoredBatch::from).collect()
 }

@@ -59,7 +59,13 @@ impl DispatchLoop {
         } else if self.group.is_deleted(letter.offset) {
             None
         } else {
-            let record = self.records.record(letter.offset).await.map_err(End::Read)?;
+            let record = match self.records.record(letter.offset).await {
+                Err(error) if error.reason() == quorate_model::Reason::TierUnavailable => {
+                    self.letters_at = Some(self.letter_sent(Err(End::Letter(error.message().to_owned())))?);
+                    return Ok(());
+                }
+                read => self.cluster.storable(topic.id, read.map_err(End::Read)?),
+            };
             registers = self.cluster.blobs.needs_registration(topic.id, &record);
             Some(append(&map, topic, &self.partition, info, (number, &letter), record)?)
         };
@@ -109,6 +115,8 @@ impl Letter {
             match self.cluster.append_own(&partition, append, SETTLEMENT_TIMEOUT).await {
                 // A later dead letter is in the topic, so this one is, too.
                 Ok(Ok(_) | Err(AppendRejected::Fenced { .. })) => {}
+                // An earlier attempt has stored it, when the topic had other settings.
+                Ok(Err(AppendRejected::SequenceConflict { .. })) => {}
                 Ok(Err(rejected)) => return Err(End::Letter(format!("{}: {rejected}", partition.label()))),
                 Err(error) => return Err(End::Letter(error.message().to_owned())),
             }

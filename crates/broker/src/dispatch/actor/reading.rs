@@ -1,18 +1,35 @@
 //! Reads ahead for the dispatcher: the next messages of a lane, or those of an ordering key whose queue overflowed.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use quorate_consensus::Progress;
-use quorate_model::Offset;
 use quorate_model::partition::subscription::deliver::{Candidate, NextRead};
 use quorate_model::partition::subscription::{Lane, LanePosition, Position};
 use quorate_model::sabotage::{Bug, is_planted};
+use quorate_model::{Offset, Reason};
+use tokio::time::Instant;
 
 use super::{DispatchLoop, End};
+
+/// The pause after a read that the tier has failed.
+const TIER_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 impl DispatchLoop {
     /// Performs the dispatcher's next read. Returns whether more may remain.
     pub(super) async fn read_ahead(&mut self) -> Result<bool, End> {
+        self.read_retry_at.take_if(|at| *at <= Instant::now());
+        match self.read_next().await {
+            // The actor keeps its leases, and takes their acknowledgements meanwhile.
+            Err(End::Read(error)) if error.reason() == Reason::TierUnavailable => {
+                self.read_retry_at = Some(Instant::now() + TIER_RETRY_PAUSE);
+                Ok(false)
+            }
+            read => read,
+        }
+    }
+
+    async fn read_next(&mut self) -> Result<bool, End> {
         let Progress { log_start, stable: end, end: log_end, deletions, .. } = *self.progress.borrow_and_update();
         if log_start > self.log_start {
             self.log_start = log_start;
@@ -25,6 +42,9 @@ impl DispatchLoop {
         }
         self.dispatcher.set_end(Lane::LOG, LanePosition::at(end));
         self.resume_lanes(end);
+        if self.read_retry_at.is_some() {
+            return Ok(false);
+        }
         let Some(want) = self.dispatcher.wants() else { return Ok(false) };
         match want {
             NextRead::Lane { .. } if !self.filtering.is_usable() => Ok(false),

@@ -121,7 +121,7 @@ impl Cleanup<'_> {
         let (mut topics, markers) = (area.registered().await?, area.update_markers(cluster.node).await?);
         let map = cluster.newest_map(Deadline::after(REQUEST_TIME_MAX)).await;
         let map = map.ok_or_else(|| cluster.no_metadata_leader())?;
-        area.prune_markers(&markers, &map).await?;
+        area.store.prune_markers(&area.cluster.to_string(), &markers, &map).await?;
         for deleted in topics.iter().filter(|topic| map.topic_by_id(**topic).is_none()) {
             area.unregister(*deleted).await?;
         }

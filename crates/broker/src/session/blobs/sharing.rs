@@ -54,7 +54,11 @@ impl Session {
         let why = loop {
             let (markers, map) = (area.update_markers(self.cluster.node).await?, self.cluster.map.current());
             // Nodes of older versions write no markers.
-            match area.disagreement(&markers, &map).filter(|_| map.writable_level() >= BLOB_COPIES_LEVEL) {
+            match area
+                .store
+                .disagreement(&markers, &map, map.nodes.len() / 2 + 1)
+                .filter(|_| map.writable_level() >= BLOB_COPIES_LEVEL)
+            {
                 None => return Ok(()),
                 Some(why) if Instant::now() >= until => break why,
                 Some(_) => sleep(MARKERS_POLL).await,

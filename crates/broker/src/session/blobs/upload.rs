@@ -93,7 +93,7 @@ async fn begin(
     BlobReference { id, sha256: String::new(), size: 0 }.attach_to(&mut record);
     record.validate(topic.max_message_bytes)?;
     session.delay_limit(topic.id, record.options.deliver_at_ms).await.check(record.options.deliver_at_ms)?;
-    crate::partition::check_compactable(&map, topic.id, &record)?;
+    session.cluster.check_storable(&map, topic.id, &record)?;
     cluster.schemas.check_record(&map, &name, &record).await?;
     if let Some(index) = first.partition {
         cluster.partition(topic.id, index).await?.check_key(&record)?;

@@ -74,6 +74,9 @@ impl Session {
             let behind = Duration::from_millis(self.now_ms().saturating_sub(import.synced_ms));
             facts.copies.insert(topic.name.to_string(), (import.synced_ms > 0).then_some(behind));
         }
+        facts.tiers = topics.iter().flat_map(|topic| tier_facts(topic, &reports)).collect();
+        facts.has_leader_zone = map.leader_zone().is_some();
+        facts.zone_majorities = zone_majorities(&map, &topics, with_metrics);
         facts.ineffective_settings =
             topics.iter().map(|it| (it.name.to_string(), map.kafka_settings(it.id).ineffective(it))).collect();
         facts.deleted_schemas = crate::schemas::with_deleted_schema(&map, topics.iter().map(|it| it.name.as_str()));
@@ -204,6 +207,42 @@ fn metrics_of(reports: &Reports) -> BTreeMap<NodeId, NodeMetrics> {
         Some((*node, NodeMetrics::new(answer.earlier_metrics.as_ref().map(sample), sample(now), now.processors)))
     });
     all.collect()
+}
+
+fn tier_facts(topic: &TopicState, reports: &Reports) -> Vec<diagnosis::TierFacts> {
+    let facts = reports.partitions_of(topic.id).filter_map(|it| {
+        let v1::TierStatus { blocked_by, why, blocked_for, damage, .. } = it.cleanup.as_ref()?.tier.clone()?;
+        let blocked_for = blocked_for.and_then(convert::non_negative).unwrap_or_default();
+        Some(diagnosis::TierFacts {
+            topic: topic.name.to_string(),
+            partition: it.partition,
+            blocked_by,
+            why,
+            blocked_for,
+            damage,
+        })
+    });
+    facts.collect()
+}
+
+/// By zone, the groups that would lose their majority with it.
+fn zone_majorities(
+    map: &ClusterMap,
+    topics: &[&Arc<TopicState>],
+    with_metadata: bool,
+) -> BTreeMap<String, Vec<String>> {
+    let mut found = BTreeMap::<String, Vec<String>>::new();
+    if let Some(zone) = map.zone_with_majority(&map.metadata.replicas).filter(|_| with_metadata) {
+        found.insert(zone.to_owned(), vec!["the metadata".to_owned()]);
+    }
+    for topic in topics {
+        for (id, state) in topic.partition_ids() {
+            if let Some(zone) = map.zone_with_majority(&state.replicas) {
+                found.entry(zone.to_owned()).or_default().push(format!("{}/{}", topic.name, id.index));
+            }
+        }
+    }
+    found
 }
 
 /// The dead letters that weren't redriven, in those of the topics that take dead letters.

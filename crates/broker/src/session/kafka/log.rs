@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `produce` | appends batches, in order |
 //! | `fetch`, `batches`, `waiting` | reads many partitions at once, and waits for records |
+//! | `zones` | chooses a replica in the consumer's zone |
 //! | `offsets` | looks up offsets, and removes the records before one |
 
 mod batches;
@@ -11,6 +12,7 @@ mod fetch;
 mod offsets;
 mod produce;
 mod waiting;
+mod zones;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,6 +24,7 @@ use quorate_model::{ClusterMap, GroupId, Offset, Reason, TopicState};
 pub use self::fetch::{FetchLimits, FetchMemory, FetchedLog};
 pub use self::offsets::{FoundOffset, OffsetQuery};
 pub use self::produce::{CheckedBatch, Produced};
+use self::zones::ConsumerZone;
 use crate::access::quotas::Meters;
 use crate::error::ApiError;
 use crate::routing::leaders::known;
@@ -99,14 +102,15 @@ struct LogAdmission<'a> {
     spends: Option<Resource>,
     last: Option<(Arc<TopicState>, Result<Meters, ApiError>)>,
     named: BTreeSet<GroupId>,
+    zone: ConsumerZone<'a>,
 }
 
 impl<'a> LogAdmission<'a> {
     fn new(session: &'a Session, spends: Option<Resource>) -> Self {
-        Self { session, spends, last: None, named: BTreeSet::new() }
+        Self { session, spends, last: None, named: BTreeSet::new(), zone: ConsumerZone::Ignored }
     }
 
-    /// Returns the partition's replica, which leads, and the quotas that apply. Refuses a partition that was named
+    /// Returns the partition's serving replica, and the quotas that apply. Refuses a partition that was named
     /// before, which limits the work of a request.
     async fn admit(&mut self, log: &NamedLog, permission: Permission) -> Result<(RaftGroup, Meters), ApiError> {
         let (session, name) = (self.session, &log.topic.name);
@@ -119,7 +123,7 @@ impl<'a> LogAdmission<'a> {
             }
         };
         self.last = Some((Arc::clone(&log.topic), admitted.clone()));
-        let (meters, group) = (admitted?, session.led_group(log)?);
+        let (meters, group) = (admitted?, session.serving_group(log, self.zone)?);
         if !self.named.insert(group.id()) {
             return Err(ApiError::new(Reason::InvalidArgument, format!("the request names {} twice", log.label())));
         }
@@ -128,13 +132,13 @@ impl<'a> LogAdmission<'a> {
 }
 
 impl Session {
-    /// This node's replica of a partition, if it believes that it leads.
-    fn led_group(&self, log: &NamedLog) -> Result<RaftGroup, ApiError> {
+    /// This node's replica of a partition, if it believes that it leads, or may serve a consumer in its zone.
+    fn serving_group(&self, log: &NamedLog, zone: ConsumerZone<'_>) -> Result<RaftGroup, ApiError> {
         let NamedLog { topic, index } = log;
         let missing = || ApiError::partition_not_found(&topic.name, *index, topic.partition_count());
         let id = topic.partition(*index).ok_or_else(missing)?.group;
         match self.cluster.router.groups().get(id) {
-            Some(group) if group.leadership().is_self => Ok(group),
+            Some(group) if self.may_serve(&group, zone) => Ok(group),
             other => Err(match other.and_then(|group| known(&group.leadership())) {
                 Some(leader) => ApiError::not_leader(&log.label(), leader, &self.cluster.map.current()),
                 None => ApiError::no_leader(&log.label()),

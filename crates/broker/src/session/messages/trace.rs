@@ -99,8 +99,9 @@ impl Tracer<'_> {
         let stable = self.group.progress().borrow().stable.min(open.end_offset);
         let missing = || ApiError::out_of_range(&label, self.offset, start, stable);
         (start..stable).contains(&self.offset).then_some(()).ok_or_else(missing)?;
-        // A rewrite has purged the entry that appended a copied message.
-        let (entry, stored) = if self.group.records().block_at(self.offset).await.is_ok_and(|block| block.is_some()) {
+        // The entry that appended a message is purged once the message is copied, or in the tier.
+        let block = self.group.records().block_at(self.offset).await.map_err(|error| unreadable(error.into()))?;
+        let (entry, stored) = if block.is_some() {
             let stored = self.group.read(self.offset, 1).await.map_err(unreadable)?.pop();
             let removed = || {
                 let text = format!("{label}: compaction or erasure has removed the message at offset {}", self.offset);
@@ -123,7 +124,8 @@ impl Tracer<'_> {
         });
         let ((mut histories, states), end, has_commits) = present.ok_or_else(ApiError::unexpected_reply)?;
         let mut traced = self.head(entry.as_ref(), stored.appended_ms, &record);
-        let first = entry.as_ref().map_or_else(|| self.group.generation(), |entry| entry.id.index);
+        let purged = || self.group.look(|it| it.retained().log_segments.trimmed_index()).flatten().unwrap_or(0);
+        let first = entry.as_ref().map_or_else(purged, |entry| entry.id.index);
         let mut commits = vec![Commits::default(); histories.len()];
         let searched =
             self.search(first + 1..end, has_commits || entry.is_none(), &mut histories, &mut commits, until).await;

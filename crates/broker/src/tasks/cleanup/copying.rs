@@ -10,11 +10,12 @@ use quorate_model::{Offset, PartitionMachine};
 use roaring::RoaringTreemap;
 use tracing::{debug, error};
 
-use super::scan::{Attempt, Old, Throttle};
+use super::scan::{Attempt, Old};
 use super::verifying::Verdict;
 use super::{Cleaner, Led, lock};
 use crate::error::ApiError;
 use crate::routing::fetch::corrupt;
+use crate::tasks::throttle::Throttle;
 
 /// An estimate of the bytes that a survivor takes in addition, if it becomes a batch of its own.
 const SURVIVOR_OVERHEAD_BYTES: u64 = 20;
@@ -26,7 +27,11 @@ impl Cleaner {
         // An earlier leader's copies must be applied.
         led.read_barrier().await?;
         let Some(rewrite) = led.running() else { return Ok(()) };
-        let (generation, start) = (rewrite.generation, led.look(PartitionMachine::log_start));
+        if rewrite.purpose.compacts {
+            // The manifest names the offsets in the tier that have no record.
+            led.group.records().manifest().await.map_err(|error| ApiError::from_read(error.into(), &led.label()))?;
+        }
+        let (generation, start) = (rewrite.generation, led.look(PartitionMachine::log_start).max(rewrite.start));
         let attempt = Attempt { led, rewrite, bytes_per_second: self.bytes_per_second, term, start };
         let (offsets, share) = match attempt.rewrite.purpose.compacts {
             true => attempt.survivors().await.map(|it| (Some(it.offsets), Some(it.share)))?,
@@ -75,7 +80,8 @@ impl Attempt<'_> {
         let all = group.count_present(&(self.start..progress.end)).max(1);
         let undeleted = || group.count_present(&rest).saturating_sub(progress.deleted_and_stored);
         let records = survivors.map_or_else(undeleted, |it| it.range_cardinality(rest.start.get()..));
-        let bytes = u128::from(progress.bytes) * u128::from(records) / u128::from(all);
+        let stored = if self.rewrite.purpose.compacts { progress.bytes } else { progress.local_bytes };
+        let bytes = u128::from(stored) * u128::from(records) / u128::from(all);
         let overhead = survivors.map_or(0, |_| records * SURVIVOR_OVERHEAD_BYTES);
         u64::try_from(bytes).unwrap_or(u64::MAX).saturating_add(overhead)
     }

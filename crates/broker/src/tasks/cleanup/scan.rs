@@ -2,26 +2,23 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::time::Duration;
 
 use quorate_consensus::Piece;
 use quorate_model::partition::block::CopiedBatch;
 use quorate_model::partition::rewrite::Rewrite;
 use quorate_model::partition::streams::StreamKey;
 use quorate_model::{Offset, RecordBatch};
-use tokio::time::Instant;
 
 use super::Led;
 use crate::error::ApiError;
 use crate::pacing::pace_decompression;
 use crate::routing::fetch::corrupt;
+use crate::tasks::throttle::Throttle;
 
 /// Bytes per read of the log.
 const READ_BYTES: u64 = 256 << 10;
 /// The log is read at this multiple of the rate at which copies are written.
 const READ_RATE_FACTOR: u64 = 4;
-/// Work that is this far ahead of its rate pauses.
-const AHEAD_MAX: Duration = Duration::from_millis(4);
 /// Other tasks run after so many records.
 const RECORDS_PER_TURN: usize = 256;
 
@@ -43,12 +40,6 @@ pub(super) enum Old {
     Version(StreamKey, Offset),
 }
 
-/// Limits a rate of bytes.
-pub(super) struct Throttle {
-    bytes_per_second: u64,
-    until: Instant,
-}
-
 /// A sequential read of the log that is being rewritten.
 pub(super) struct Scan<'a> {
     attempt: &'a Attempt<'a>,
@@ -66,21 +57,6 @@ impl Old {
         match self {
             Self::Batch(copy, _) => copy.base_offset,
             Self::Version(_, offset) => *offset,
-        }
-    }
-}
-
-impl Throttle {
-    pub(super) fn new(bytes_per_second: u64) -> Self {
-        Self { bytes_per_second: bytes_per_second.max(1), until: Instant::now() }
-    }
-
-    pub(super) async fn spend(&mut self, bytes: u64) {
-        let now = Instant::now();
-        let cost = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64);
-        self.until = self.until.max(now.checked_sub(4 * AHEAD_MAX).unwrap_or(now)) + cost;
-        if self.until > now + AHEAD_MAX {
-            tokio::time::sleep_until(self.until).await;
         }
     }
 }

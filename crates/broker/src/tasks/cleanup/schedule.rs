@@ -65,6 +65,8 @@ impl Cleaner {
                 Some(Blocker::Replica)
             } else if led.purgeable_until_ms() < rewrite.purpose.time_ms {
                 Some(Blocker::Deduplication)
+            } else if led.look(PartitionMachine::rewrite_awaiting_tier).is_some() {
+                Some(Blocker::Tier)
             } else if self.bytes_per_second == 0 {
                 Some(Blocker::Paused)
             } else if let Some(bytes) = lacks_bytes {

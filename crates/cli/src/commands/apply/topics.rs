@@ -23,6 +23,8 @@ pub(super) struct DeclaredTopic {
     retention: Option<AgeLimit>,
     retention_bytes: Option<SizeLimit>,
     retention_messages: Option<CountLimit>,
+    local_retention: Option<AcknowledgedLimit>,
+    local_retention_bytes: Option<SizeLimit>,
     max_message_bytes: Option<MessageSize>,
     deduplication_window: Option<Period>,
     labels: Option<BTreeMap<String, String>>,
@@ -61,6 +63,7 @@ impl DeclaredTopic {
             etag: Some(topic.etag.clone()),
         };
         options.deduplication_window = changed(&mut new.deduplication_window, options.deduplication_window);
+        options.local_retention = changed(&mut new.local_retention, options.local_retention);
         options.queue = changed(&mut new.queue, options.queue);
         options.acknowledged_retention = changed(&mut new.acknowledged_retention, options.acknowledged_retention);
         options.compaction = changed(&mut new.compaction, options.compaction)
@@ -117,6 +120,8 @@ impl DeclaredTopic {
             max_message_bytes: self.max_message_bytes.as_ref().map(|size| size.0),
             deduplication_window: self.deduplication_window.as_ref().map(|window| window.0),
             labels: self.labels.clone().map(Vec::from_iter),
+            local_retention: self.local_retention.as_ref().map(|age| age.0),
+            local_retention_bytes: self.local_retention_bytes.as_ref().map(|bytes| bytes.0),
             queue: self.queue,
             retention_acknowledged: self.retention_acknowledged.as_ref().map(|age| age.0),
             compact: self.compact,

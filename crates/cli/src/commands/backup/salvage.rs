@@ -8,7 +8,7 @@ use crate::values::{counted, exact_time};
 use quorate_archive::salvage::{self, Log, LogState, Uncertain};
 use quorate_model::coordinator::Groups;
 use quorate_model::partition::import::LogPart;
-use quorate_server::salvage::{Replay, Survivors};
+use quorate_server::salvage::{Replay, SurvivingTier, Survivors};
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -38,7 +38,7 @@ impl Log for SurvivingLog {
             open_transactions: open
                 .filter_map(|(_, it)| Some(it.offsets.first()?.start.get()..it.offsets.last()?.end.get()))
                 .collect(),
-            damage: self.0.damage().map(str::to_owned),
+            damage: self.0.damage(),
         }
     }
 }
@@ -63,6 +63,8 @@ impl Salvage {
         if !self.to.location.contains("://") {
             self.check_outside("the location", Path::new(&self.to.location))?;
         }
+        let tier = self.tier_store.as_ref().map(|store| SurvivingTier::open(store, self.tier_key_file.as_deref()));
+        let tier = tier.transpose().map_err(Failure::new)?;
         let store = self.to.create().await?;
         if !self.from_key_file.is_empty() && self.to.master_key_file.is_none() {
             notice!("warning: without --master-key-file, the backup is not encrypted");
@@ -75,7 +77,9 @@ impl Salvage {
         let diverged = self.diverged.map(|number| number.get() - 1);
         let survivors = Survivors::open(&self.from, &self.from_key_file, scratch.path(), diverged);
         let survivors = survivors.await.map_err(Failure::new)?;
-        let open = async |partition, group| survivors.replay(partition, group).await.map(SurvivingLog);
+        let open = async |partition, group| {
+            survivors.replay_with_tier(partition, group, tier.as_ref()).await.map(SurvivingLog)
+        };
         let salvaged = salvage::create(&store, survivors.map(), self.with_access, open).await;
         let unknown = survivors.unknown_groups() as u64;
         survivors.close().await;

@@ -7,6 +7,7 @@ use quorate_client::{CleanupStatus, TopicDetails, Topics};
 use quorate_model::period::duration_text;
 use serde::Serialize;
 
+use super::tier::{LocalRetentionRow, TierRow};
 use crate::failure::Failure;
 use crate::output::Output;
 use crate::waiting::{Progress, Wait};
@@ -55,6 +56,8 @@ pub(super) struct CleanupRow {
     acknowledged_retention: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     compaction: Option<CompactionRow>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    local_retention: Option<LocalRetentionRow>,
 }
 
 #[derive(Serialize)]
@@ -76,7 +79,12 @@ impl CleanupRow {
             CompactionRow { started: it.started, tombstone_retention, min_lag, max_lag }
         });
         let acknowledged_retention = details.acknowledged_retention.map(duration_text);
-        Self { queue: details.queue, acknowledged_retention, compaction }
+        Self {
+            queue: details.queue,
+            acknowledged_retention,
+            compaction,
+            local_retention: details.local_retention.map(LocalRetentionRow::of),
+        }
     }
 
     /// Describes the retention of a topic that has these limits.
@@ -96,7 +104,7 @@ impl CleanupRow {
         let acknowledged = self.acknowledged_retention.iter().map(|age| format!("acknowledged kept for {age}"));
         let waiting = self.compaction.iter().filter(|it| !it.started);
         let waiting = waiting.map(|_| format!("compaction   not started: run `quorate topic compact {name}`"));
-        acknowledged.chain(waiting).collect()
+        acknowledged.chain(waiting).chain(self.local_retention.iter().map(LocalRetentionRow::line)).collect()
     }
 }
 
@@ -118,6 +126,8 @@ pub(super) struct PartitionCleanupRow {
     full: bool,
     requested: bool,
     rewrites: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tier: Option<TierRow>,
 }
 
 impl PartitionCleanupRow {
@@ -134,6 +144,7 @@ impl PartitionCleanupRow {
             full: status.full,
             requested: status.requested,
             rewrites: status.rewrites,
+            tier: status.tier.as_ref().map(TierRow::of),
         }
     }
 }
@@ -165,5 +176,6 @@ fn status_text(status: &CleanupStatus) -> String {
         let time = duration_text(Duration::from_secs(status.blocked_for.as_secs()));
         clauses.push(format!("{} ({name}for {time})", status.why));
     }
+    clauses.extend(status.tier.iter().map(TierRow::of).flat_map(TierRow::clauses));
     clauses.join("; ")
 }

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use clap::Args;
-use quorate_client::{Compaction, Partitioner, Retention, TopicDetails, TopicOptions, TopicSpec, TopicUpdate};
+use quorate_client::{
+    Compaction, LocalRetention, Partitioner, Retention, TopicDetails, TopicOptions, TopicSpec, TopicUpdate,
+};
 use quorate_model::meta::kafka_settings::table::Setting;
 use quorate_model::period::duration_text;
 
@@ -31,6 +33,12 @@ pub(crate) struct Settings {
     /// Delete the oldest messages of a partition that has more than this number, or `forever` for no limit
     #[arg(long, value_name = "COUNT", value_parser = count_limit)]
     pub(crate) retention_messages: Option<Limit<u64>>,
+    /// Move messages of this age to the nodes' tier.store, such as 1d, or `forever` for no such limit
+    #[arg(long, value_name = "AGE", value_parser = acknowledged_limit)]
+    pub(crate) local_retention: Option<Limit<Duration>>,
+    /// Move a partition's oldest messages there if it has more than this on a node, or `forever` for no such limit
+    #[arg(long, value_name = "SIZE", value_parser = size_limit)]
+    pub(crate) local_retention_bytes: Option<Limit<u64>>,
     /// Maximum size of a message, such as 256KiB; up to 16MiB
     #[arg(long, value_name = "SIZE", value_parser = size_up_to::<u64>(16 << 20))]
     pub(crate) max_message_bytes: Option<u64>,
@@ -83,6 +91,7 @@ impl Settings {
         let default = Retention { age: has_age.then_some(Duration::from_hours(7 * 24)), ..Retention::default() };
         let (given, mut options) = self.changes(default, None, false)?;
         let TopicUpdate { partitions, replication_factor, retention, max_message_bytes, labels, etag: _ } = given;
+        options.local_retention = self.local_retention_over(None);
         options.partitioner = partitioner;
         options.default_limits.extend(self.retention.is_none().then(|| "age".to_owned()));
         options.default_limits.extend(self.retention_bytes.is_none().then(|| "bytes".to_owned()));
@@ -96,7 +105,18 @@ impl Settings {
         if self.queue == Some(true) && present.topic.retention.age.is_some() {
             settings.retention.get_or_insert(Limit::Unlimited);
         }
-        settings.changes(present.topic.retention, present.compaction, present.queue)
+        let (update, mut options) = settings.changes(present.topic.retention, present.compaction, present.queue)?;
+        options.local_retention = self.local_retention_over(present.local_retention);
+        Ok((update, options))
+    }
+
+    /// Merges the options of local retention into the current limits; `None` if they stay as they are.
+    fn local_retention_over(&self, present: Option<LocalRetention>) -> Option<Option<LocalRetention>> {
+        let LocalRetention { age, bytes } = present.unwrap_or_default();
+        let (age, bytes) =
+            (self.local_retention.map_or(age, Limit::limit), self.local_retention_bytes.map_or(bytes, Limit::limit));
+        let after = Some(LocalRetention { age, bytes }).filter(|limits| *limits != LocalRetention::default());
+        (after != present).then_some(after)
     }
 
     fn changes(
@@ -111,6 +131,8 @@ impl Settings {
             retention: _,
             retention_bytes: _,
             retention_messages: _,
+            local_retention: _,
+            local_retention_bytes: _,
             max_message_bytes,
             deduplication_window,
             labels,
@@ -175,12 +197,15 @@ pub(crate) fn texts(details: &TopicDetails) -> Vec<(&'static str, String)> {
     let TopicDetails { topic, deduplication_window, queue, acknowledged_retention, compaction, .. } = details;
     let of_compaction = |text: &dyn Fn(Compaction) -> String| compaction.map(text).unwrap_or_default();
     let forever = || "forever".to_owned();
+    let local = details.local_retention.unwrap_or_default();
     vec![
         ("partitions", topic.partitions.to_string()),
         ("replication_factor", topic.replication_factor.to_string()),
         ("retention", topic.retention.age.map_or_else(forever, duration_text)),
         ("retention_bytes", topic.retention.bytes.map_or_else(forever, |bytes| bytes.to_string())),
         ("retention_messages", topic.retention.messages.map_or_else(forever, |count| count.to_string())),
+        ("local_retention", local.age.map_or_else(forever, duration_text)),
+        ("local_retention_bytes", local.bytes.map_or_else(forever, |bytes| bytes.to_string())),
         ("max_message_bytes", topic.max_message_bytes.to_string()),
         ("deduplication_window", duration_text(*deduplication_window)),
         ("labels", pairs(&topic.labels)),

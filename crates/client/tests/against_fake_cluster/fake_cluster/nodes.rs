@@ -290,6 +290,13 @@ impl ClusterService for Node {
         Ok(self.stream(maps))
     }
 
+    async fn update_zones(
+        &self,
+        _: Request<pb::UpdateZonesRequest>,
+    ) -> Result<Response<pb::UpdateZonesResponse>, Status> {
+        Err(Status::unimplemented("not in the fake"))
+    }
+
     async fn erase_cluster(
         &self,
         _: Request<pb::EraseClusterRequest>,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::diagnosis::{
     Facts, Finding, GroupFacts, MetricsSample, NodeFacts, NodeMetrics, PendingFacts, Rule, SubscriptionFacts, Symptom,
-    stopped,
+    TierFacts, stopped,
 };
 use crate::forecast::Forecast;
 use crate::ids::NodeId;
@@ -106,6 +106,11 @@ fn provoke(rule: Rule) -> Option<Facts> {
                 ..Default::default()
             });
         }),
+        Rule::ZoneMajority => with(|it| it.zone_majorities.insert(name(), vec![name()])),
+        Rule::TierBlocked => with(|it| {
+            it.tiers.push(TierFacts { blocked_by: "store".to_owned(), blocked_for: OLD, ..Default::default() })
+        }),
+        Rule::TierDamaged => with(|it| it.tiers.push(TierFacts { damage: vec![name()], ..Default::default() })),
         Rule::NotCompacted => with(|it| it.uncompacted_bytes.insert(name(), 1 << 30)),
         Rule::SettingIneffective => with(|it| it.ineffective_settings.insert(name(), [(name(), name())].into())),
         Rule::SchemaDeleted => with(|it| it.deleted_schemas.push(name())),

@@ -164,6 +164,7 @@ impl Setting {
             KEEP_SOURCE_PARTITION => "Whether routed messages and dead letters keep the number of their partition.",
             name if super::TIMESTAMP_LIMITS.contains(&name) => "Has an effect with record.limits=kafka.",
             name if super::effects::OF_COMPACTION.contains(&name) => "Decides when a compacted topic is compacted.",
+            name if super::tier::OF_TIER.contains(&name) => "Decides when records move to the nodes' tier.store.",
             TIMESTAMP_TYPE => "Whether the records of Kafka producers keep their time, or get the leader's.",
             RETENTION_BYTES => "The size of a partition above which its oldest records are deleted; -1: no limit.",
             RETENTION_MS => "How long records are kept after their append; -1: forever.",

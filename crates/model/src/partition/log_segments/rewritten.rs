@@ -27,22 +27,24 @@ impl LogSegments {
     }
 
     /// Replaces the log up to the entry `generation` by copies. `end_bytes` had been appended until that entry.
-    /// `copied` has the sizes of the copies by the end of their segment.
+    /// `copied` has the sizes of the copies by the end of their segment. The first `moved_bytes` are in the tier, and
+    /// have no copies.
     pub(in crate::partition) fn replace_by_copies(
         &mut self,
         generation: u64,
         end_bytes: u64,
         copied: &BTreeMap<Offset, u64>,
+        moved_bytes: u64,
     ) {
         if self.removed.is_some_and(|removed| removed.last_index >= generation) {
             return;
         }
         let moved = |segment: LogSegment| {
             let after: u64 = copied.iter().filter(|(end, _)| **end > segment.end).map(|(_, bytes)| bytes).sum();
+            let after = after + moved_bytes.saturating_sub(segment.end_bytes);
             LogSegment { last_index: generation, end_bytes: end_bytes.saturating_sub(after), ..segment }
         };
-        let start = LogSegment { last_index: 0, end: Offset::ZERO, end_bytes: 0, newest_ms: 0, released_ms: 0 };
-        self.removed = Some(moved(self.removed.unwrap_or(start)));
+        self.removed = Some(moved(self.removed.unwrap_or_default()));
         let count = self.kept.partition_point(|segment| segment.last_index <= generation);
         let mut copies: Vec<_> = self.kept.drain(..count).map(moved).collect();
         // Empty segments have the end of the one before.

@@ -51,6 +51,7 @@ impl PartitionMachine {
                 self.parts.rewrites.fulfilled = self.parts.rewrites.fulfilled.with(requests);
                 Some(Vec::new())
             }
+            CleanupStep::Tier(step) => self.apply_tier_step(step).then(Vec::new),
             CleanupStep::Begin(_)
             | CleanupStep::Copy { .. }
             | CleanupStep::Finish { .. }
@@ -92,7 +93,8 @@ impl PartitionMachine {
     }
 
     fn begin_rewrite(&mut self, index: u64, purpose: Purpose) -> Vec<Change> {
-        let (end, cursor) = (self.next_offset, self.log_start());
+        // A tombstone may go only together with all older values of its key.
+        let (end, cursor) = (self.next_offset, if purpose.compacts { self.log_start() } else { self.local_start() });
         let has_many = self.deleted.range_count() > RANGES_KEPT_MAX;
         let rewrites = &mut self.parts.rewrites;
         rewrites.running = Some(Rewrite {
@@ -148,8 +150,11 @@ impl PartitionMachine {
     }
 
     fn finish_rewrite(&mut self, index: u64, time_ms: u64, tombstones: Tombstones) -> Option<Vec<Change>> {
+        if self.rewrite_awaiting_tier().is_some() {
+            return None;
+        }
         let log_start = self.log_start();
-        let rewrites = &mut self.parts.rewrites;
+        let (rewrites, tier) = (&mut self.parts.rewrites, &mut self.parts.tier);
         let mut rewrite = rewrites.running.take_if(|it| it.cursor.max(log_start) >= it.end)?;
         let Rewrite { generation, end, purpose, .. } = rewrite;
         rewrites.finished = Generation { index: generation, end };
@@ -169,6 +174,13 @@ impl PartitionMachine {
         if is_planted(Bug::LateDeletionForgotten) {
             rewrite.freed = self.deleted.ranges().collect();
         }
+        if tier.is_used() && (purpose.compacts || !rewrite.freed.is_empty()) {
+            // An upload that is in flight may hold records that have just been removed.
+            tier.version += 1;
+        }
+        if purpose.compacts {
+            (tier.manifest, tier.local_start, tier.moved_bytes) = (None, Offset::ZERO, 0);
+        }
         if !rewrite.freed.is_empty() {
             self.deleted.forget(&rewrite.freed, self.parts.first_offset);
             self.parts.gaps.trim_to(end);
@@ -179,7 +191,14 @@ impl PartitionMachine {
             (rewrites.freed, rewrites.freeing_rounds) = (rewrite.freed, rewrites.freeing_rounds + 1);
         }
         rewrites.older_periods.clear();
-        self.log_segments.replace_by_copies(generation, rewrite.appended_bytes, &rewrite.copied_bytes);
+        self.log_segments.replace_by_copies(
+            generation,
+            rewrite.appended_bytes,
+            &rewrite.copied_bytes,
+            tier.moved_bytes,
+        );
+        let before_copies = rewrite.appended_bytes.saturating_sub(rewrite.copied_bytes.values().sum());
+        tier.moved_bytes = if tier.local_start > log_start { before_copies } else { 0 };
         let mut changes = Vec::new();
         if self.partition.topic.is_keyed() {
             changes.push(Change::StreamsTrimmed(self.streams.drop_periods_before(end)));

@@ -95,6 +95,47 @@ pub(super) const KEYS: &[Key] = &[
                 this period. Less than 10min is only for tests: a blob could go while its message is being published.",
     },
     Key {
+        name: "tier.store",
+        kind: Kind::Text,
+        default: Some(""),
+        about: "Where topics with a local retention keep their older messages, written like blobs.store. The same on \
+                all nodes. It holds the only copy of those messages. Empty: all messages stay on the nodes.",
+    },
+    Key {
+        name: "tier.key_file",
+        kind: Kind::Text,
+        default: Some(""),
+        about: "File with the master key that encrypts new objects, the same on all nodes. A node with \
+                storage.key_file and tier.store needs it. Empty: no encryption.",
+    },
+    Key {
+        name: "tier.grace_ms",
+        kind: Kind::Integer { min: 2_000, max: 31_536_000_000 },
+        default: Some("1h"),
+        about: "How long an object must be unused before it is deleted. A snapshot of the nodes' disks can be restored \
+                whole only within this time. An erasure doesn't wait for it.",
+    },
+    Key {
+        name: "tier.cache_bytes",
+        kind: Kind::Integer { min: 1 << 20, max: 1 << 40 },
+        default: Some("32MiB"),
+        about: "Memory for messages that were read or prefetched from the tier, in addition to limits.memory_bytes. \
+                Allow 1MiB for each partition that is read there at the same time.",
+    },
+    Key {
+        name: "tier.uploads",
+        kind: Kind::Integer { min: 1, max: 256 },
+        default: Some("2"),
+        about: "Partitions that upload an object at a time. Each takes about 32 MiB, in addition to \
+                limits.memory_bytes.",
+    },
+    Key {
+        name: "tier.upload_bytes_per_second",
+        kind: Kind::Integer { min: 0, max: 1 << 40 },
+        default: Some("128MiB"),
+        about: "Rate at which this node moves messages to the tier. 0 pauses that.",
+    },
+    Key {
         name: "http.origins",
         kind: Kind::Text,
         default: Some(""),

@@ -10,12 +10,13 @@ use quorate_consensus::RaftGroup;
 use quorate_model::access::{AccessMode, Permission, Resource};
 use quorate_model::batch::kafka::commit_marker;
 use quorate_model::sabotage::{Bug, is_planted};
-use quorate_model::{ClusterMap, Offset, PartitionId, Reason};
+use quorate_model::{ClusterMap, NodeId, Offset, PartitionId, Reason};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use super::batches::{LogView, ReadBatch};
 use super::waiting::{Growth, Wake};
+use super::zones::{self, ConsumerZone};
 use super::{Isolation, LogAdmission, LogRange, NamedLog};
 use crate::access::quotas::Meters;
 use crate::error::ApiError;
@@ -51,6 +52,8 @@ pub struct FetchedLog {
     pub range: LogRange,
     /// Whole batches in Kafka's format, in chunks that follow each other.
     pub chunks: Vec<Bytes>,
+    /// The follower in the consumer's zone from which it should fetch. There are no batches then.
+    pub follower: Option<NodeId>,
 }
 
 /// The memory of a response. Keep it until the response is written.
@@ -71,6 +74,10 @@ pub(super) struct Cursor {
     pub(super) range: LogRange,
     pub(super) log_bytes: u64,
     taken: Taken,
+    /// See [`FetchedLog::follower`].
+    follower: Option<NodeId>,
+    /// The replica's view of its leader at the last check.
+    pub(super) leadership: quorate_consensus::Leadership,
 }
 
 /// One partition's part of a response.
@@ -106,7 +113,7 @@ impl Cursor {
     }
 
     fn has_unread(&self, isolation: Isolation) -> bool {
-        self.offset < self.range.readable_end(isolation)
+        self.offset < self.range.readable_end(isolation) && self.follower.is_none()
     }
 
     async fn read(&self, limits: FetchLimits, bytes_max: usize) -> Result<Vec<ReadBatch>, ApiError> {
@@ -123,19 +130,23 @@ impl Session {
         &self,
         logs: Vec<(NamedLog, Offset, usize)>,
         limits: FetchLimits,
+        rack: &str,
         interrupted: impl Future<Output = ()>,
     ) -> (Vec<Result<FetchedLog, ApiError>>, FetchMemory) {
         let (until, mut map_version) = (Instant::now() + limits.wait, self.cluster.map.current().version);
-        let mut admission = LogAdmission::new(self, Some(Resource::Out));
+        let zone = self.consumer_zone(rack);
+        let mut admission = LogAdmission { zone, ..LogAdmission::new(self, Some(Resource::Out)) };
         let mut cursors = Vec::with_capacity(logs.len());
         for (log, offset, bytes_max) in logs {
             let admitted = admission.admit(&log, Permission::TopicsRead).await;
             cursors.push(admitted.map(|(group, meters)| {
                 let (range, taken) = (LogRange::now(&group), Taken::default());
-                Cursor { log, group, meters, offset, bytes_max, range, log_bytes: 0, taken }
+                let (follower, leadership) = (self.follower_for(&group, zone), group.leadership());
+                Cursor { log, group, meters, offset, bytes_max, range, log_bytes: 0, taken, follower, leadership }
             }));
         }
         let (mut interrupted, mut may_wait) = (pin!(interrupted), !limits.wait.is_zero() && !cursors.is_empty());
+        may_wait &= cursors.iter().flatten().all(|cursor| cursor.follower.is_none());
         let response = loop {
             self.check_ranges(&mut cursors).await;
             let response = self.fill(&mut cursors, limits).await;
@@ -148,20 +159,21 @@ impl Session {
             cursors.iter_mut().flatten().for_each(|cursor| cursor.taken = Taken::default());
             let growth = Growth { isolation: limits.isolation, bytes: missing as u64 };
             may_wait = self.wait_for_growth(&cursors, growth, until, interrupted.as_mut()).await == Wake::Changed;
-            self.check_again(&mut cursors, &mut map_version).await;
+            self.check_again(&mut cursors, &mut map_version, zone).await;
         };
         let is_empty = response.bytes == 0;
         (cursors.into_iter().map(|cursor| self.finish(cursor?, is_empty)).collect(), response.memory)
     }
 
     /// Fails the partitions whose leader has changed, or which the caller may no longer read.
-    async fn check_again(&self, cursors: &mut Cursors, map_version: &mut u64) {
+    async fn check_again(&self, cursors: &mut Cursors, map_version: &mut u64, zone: ConsumerZone<'_>) {
         let map = self.cluster.map.current();
         let is_new = std::mem::replace(map_version, map.version) != map.version;
         for slot in cursors {
-            let Ok(Cursor { log, group, .. }) = &*slot else { continue };
+            let Ok(Cursor { log, group, leadership, .. }) = &mut *slot else { continue };
+            *leadership = group.leadership();
             let name = log.topic.name.as_str();
-            let mut checked = if group.leadership().is_self { Ok(()) } else { Err(ApiError::no_leader(&log.label())) };
+            let mut checked = if self.may_serve(group, zone) { Ok(()) } else { Err(ApiError::no_leader(&log.label())) };
             if is_new && map.access.mode == AccessMode::Closed && checked.is_ok() {
                 let access = &self.broker.access;
                 checked = access.check(&self.caller, &|needs| needs.on(Permission::TopicsRead, name), true).await;
@@ -191,6 +203,14 @@ impl Session {
 
     async fn confirm_offset(&self, slot: &mut Result<Cursor, ApiError>) {
         let Ok(cursor) = &mut *slot else { return };
+        if !cursor.leadership.is_self {
+            Box::pin(zones::catch_up(&cursor.group, cursor.offset)).await;
+            cursor.range = LogRange::now(&cursor.group);
+            if cursor.is_within(cursor.range, &self.cluster.map.current()) {
+                return;
+            }
+        }
+        // The barrier fails at a follower, so only a leader makes a consumer reset its position.
         let range = if is_planted(Bug::OutOfRangeWithoutBarrier) {
             Ok(cursor.range)
         } else {
@@ -311,7 +331,9 @@ impl Session {
 
     /// Counts and charges what is sent.
     fn finish(&self, cursor: Cursor, is_response_empty: bool) -> Result<FetchedLog, ApiError> {
-        let Cursor { log, group, meters, range, taken, .. } = cursor;
+        let Cursor { log, group, meters, range, taken, follower, offset, .. } = cursor;
+        // A follower may have installed a snapshot during the read, and taken the missing copies for a gap.
+        group.check_complete(offset).map_err(|error| ApiError::from_read(error, &log.label()))?;
         // A leader that is cut off sees neither new records nor its successor. The client must look for another.
         if is_response_empty && !group.has_working_leader() {
             return Err(ApiError::no_leader(&log.label()));
@@ -320,7 +342,7 @@ impl Session {
             meters.charge(Resource::Out, taken.bytes);
             self.cluster.metrics.count_out(log.topic.name.as_str(), taken.messages, taken.content_bytes);
         }
-        Ok(FetchedLog { range, chunks: taken.chunks })
+        Ok(FetchedLog { range, chunks: taken.chunks, follower })
     }
 }
 

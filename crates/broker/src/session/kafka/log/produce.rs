@@ -12,6 +12,7 @@ use quorate_model::partition::kafka_transactions::{InTransaction, Producer};
 use quorate_model::{Offset, PartitionId, RecordBatch};
 use tokio::time::Instant;
 
+use super::zones::ConsumerZone;
 use super::{LogRange, NamedLog};
 use crate::access::fairness::InFlight;
 use crate::deadline::Deadline;
@@ -70,7 +71,7 @@ impl Session {
         let admission = Admission { spends: Some(Resource::In), ..Admission::default() };
         let meters = self.enter(admission, &|needs| needs.on(Permission::TopicsPublish, topic.name.as_str())).await?;
         meters.check_storage()?;
-        let log_start = LogRange::now(&self.led_group(log)?).start;
+        let log_start = LogRange::now(&self.serving_group(log, ConsumerZone::Ignored)?).start;
         self.cluster.check_open(topic.id).await?;
         let (partition, map) = (Partition::of(topic, log.index)?, self.cluster.map.current());
         let fairness_key = self.caller.fairness_key(&map);
@@ -109,7 +110,9 @@ impl Session {
     /// Whether this node leads the partition, and the partition checks the sequence numbers of the batch's producer.
     #[must_use]
     pub fn knows_producer(&self, log: &NamedLog, header: &KafkaHeader) -> bool {
-        let (Some(producer), Ok(group)) = (header.producer, self.led_group(log)) else { return false };
+        let (Some(producer), Ok(group)) = (header.producer, self.serving_group(log, ConsumerZone::Ignored)) else {
+            return false;
+        };
         let scope = self.fairness_key().producer_scope();
         group.look(|machine| machine.kafka_producer(scope, producer.id).is_some()) == Some(true)
     }
@@ -117,7 +120,7 @@ impl Session {
     /// Whether this node leads the partition, and a producer has a transaction open in it.
     #[must_use]
     pub fn has_open_transaction(&self, log: &NamedLog, producer: Producer) -> bool {
-        self.led_group(log)
+        self.serving_group(log, ConsumerZone::Ignored)
             .is_ok_and(|group| group.look(|machine| machine.kafka_transactions().is_open(producer)) == Some(true))
     }
 

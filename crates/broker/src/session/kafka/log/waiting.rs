@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
-use quorate_consensus::{Progress, RaftGroup};
+use quorate_consensus::{Leadership, Progress, RaftGroup};
 use tokio::time::{Instant, sleep_until};
 
 use super::fetch::Cursor;
@@ -37,6 +37,7 @@ pub(super) enum Wake {
 struct Seen<'a> {
     group: &'a RaftGroup,
     range: LogRange,
+    leadership: Leadership,
     bytes: u64,
 }
 
@@ -64,8 +65,10 @@ impl Session {
 async fn grown(cursors: &[Result<Cursor, ApiError>], growth: Growth) {
     let mut changes = FuturesUnordered::new();
     for cursor in cursors.iter().flatten() {
-        changes
-            .push(Seen { group: &cursor.group, range: cursor.range, bytes: cursor.log_bytes }.next(growth.isolation));
+        changes.push(
+            Seen { group: &cursor.group, range: cursor.range, leadership: cursor.leadership, bytes: cursor.log_bytes }
+                .next(growth.isolation),
+        );
     }
     let mut missing = growth.bytes;
     while let Some(Some((seen, bytes))) = changes.next().await
@@ -86,11 +89,11 @@ impl Seen<'_> {
         let now = tokio::select! {
             biased;
             now = async { progress.wait_for(has_grown).await.map(|now| *now) } => now.ok()?,
-            () = async { drop(leadership.wait_for(|now| !now.is_self).await) } => return None,
+            () = async { drop(leadership.wait_for(|now| *now != self.leadership).await) } => return None,
         };
         // A transaction has ended, or retention has reduced the size.
         let is_measurable = end == self.range.end && now.log_start == self.range.start;
-        let seen = Self { group: self.group, range: LogRange::of(&now), bytes: now.bytes };
+        let seen = Self { range: LogRange::of(&now), bytes: now.bytes, ..self };
         is_measurable.then(|| (seen, now.bytes.saturating_sub(self.bytes).max(1)))
     }
 }

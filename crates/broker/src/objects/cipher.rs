@@ -1,4 +1,4 @@
-//! Encrypts the parts of blobs. Each part has a random key, which a master key wraps:
+//! Encrypts the parts of blobs and of the tier's objects. Each part has a random key, which a master key wraps:
 //!
 //! ```text
 //! length of the wrapped key (1 byte) │ wrapped key │ the content, in C2SP's chunked encryption
@@ -9,13 +9,14 @@ use quorate_encryption::{KeyFile, Secret, UnwrapError, chunked, random};
 use quorate_model::Reason;
 use quorate_model::blob::sha256_text;
 
+use super::{Content, Store};
 use crate::error::ApiError;
 
 const KEY_PURPOSE: &str = "quorate blob part";
 const INDEX_PURPOSE: &str = "quorate blob index";
 
-/// Encrypts a part. `context` ties it to its blob and its number.
-pub(super) fn encrypt(keys: &KeyFile, context: &str, content: &[u8]) -> Bytes {
+/// Encrypts a part. `context` ties it to its object and its position.
+pub(crate) fn encrypt(keys: &KeyFile, context: &str, content: &[u8]) -> Bytes {
     let key: Secret = random();
     let wrapped = keys.current().wrap(KEY_PURPOSE, &key);
     let mut stored = vec![u8::try_from(wrapped.len()).expect("a wrapped key has about 100 bytes")];
@@ -24,16 +25,21 @@ pub(super) fn encrypt(keys: &KeyFile, context: &str, content: &[u8]) -> Bytes {
     stored.into()
 }
 
-pub(super) fn decrypt(keys: Option<&KeyFile>, context: &str, stored: &[u8]) -> Result<Bytes, ApiError> {
-    let unavailable = |why: &str| ApiError::new(Reason::BlobStoreUnavailable, format!("the blob is encrypted, {why}"));
-    let damaged = || ApiError::new(Reason::BlobDamaged, "a part of the stored blob can't be decrypted");
-    let keys = keys.ok_or_else(|| unavailable("and this node has no blobs.key_file"))?;
+pub(crate) fn decrypt(store: &Store, context: &str, stored: &[u8]) -> Result<Bytes, ApiError> {
+    let (what, unavailable, damaged) = match store.content {
+        Content::Blobs => ("blob", Reason::BlobStoreUnavailable, Reason::BlobDamaged),
+        Content::Tier => ("object", Reason::TierUnavailable, Reason::TierUnavailable),
+    };
+    let unavailable = |why: &str| ApiError::new(unavailable, format!("the {what} is encrypted, {why}"));
+    let damaged = || ApiError::new(damaged, format!("a part of the stored {what} can't be decrypted"));
+    let section = store.content.section();
+    let keys = store.keys.as_ref().ok_or_else(|| unavailable(&format!("and this node has no {section}.key_file")))?;
     let (length, rest) = stored.split_first().ok_or_else(damaged)?;
     let (wrapped, encrypted) = rest.split_at_checked((*length).into()).ok_or_else(damaged)?;
     let key = match keys.decrypt(KEY_PURPOSE, wrapped) {
         Ok((key, _)) => Secret::try_from(key).map_err(|_| damaged())?,
         Err(UnwrapError::MissingKey { needed, .. }) => {
-            return Err(unavailable(&format!("with master key {needed}, which this node's blobs.key_file lacks")));
+            return Err(unavailable(&format!("with master key {needed}, which this node's {section}.key_file lacks")));
         }
         Err(_) => return Err(damaged()),
     };
@@ -41,6 +47,6 @@ pub(super) fn decrypt(keys: Option<&KeyFile>, context: &str, stored: &[u8]) -> R
 }
 
 /// The name of a content in the index. Its plain hash would tell a reader of the store whether a known file is there.
-pub(super) fn index_name(keys: &KeyFile, sha256: &str) -> String {
+pub(crate) fn index_name(keys: &KeyFile, sha256: &str) -> String {
     sha256_text(&keys.current().hash(INDEX_PURPOSE, sha256.as_bytes()))
 }

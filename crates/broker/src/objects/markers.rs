@@ -1,6 +1,6 @@
 //! Markers, by which a node finds out whether the others use the same store and the same key.
 //!
-//! Each node keeps an empty object `CLUSTER/markers/NODE.KEY` for each of its master keys, or `NODE.none`. A node whose
+//! Each node keeps an empty object `ROOT/markers/NODE.KEY` for each of its master keys, or `NODE.none`. A node whose
 //! share isn't mounted sees only its own.
 
 use std::collections::BTreeSet;
@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use quorate_model::{ClusterMap, NodeId};
 
-use super::area::Area;
+use super::Store;
 use crate::error::ApiError;
 
 const NO_KEY: &str = "none";
@@ -16,10 +16,17 @@ const NO_KEY: &str = "none";
 /// The markers in a store: each a node and the id of one of its keys.
 pub(crate) struct Markers(BTreeSet<(NodeId, String)>);
 
-impl Area {
+impl Markers {
+    /// Whether a marker's node isn't in the map.
+    pub(crate) fn has_others_than(&self, map: &ClusterMap) -> bool {
+        self.0.iter().any(|(node, _)| !map.nodes.contains_key(node))
+    }
+}
+
+impl Store {
     /// Lists the markers, and corrects this node's.
-    pub(crate) async fn update_markers(&self, node: NodeId) -> Result<Markers, ApiError> {
-        let listed = self.store.list(&format!("{}/markers", self.cluster)).await?;
+    pub(crate) async fn update_markers(&self, root: &str, node: NodeId) -> Result<Markers, ApiError> {
+        let listed = self.list(&format!("{root}/markers")).await?;
         let parse = |name: &str| {
             let (node, key) = name.rsplit('/').next()?.split_once('.')?;
             Some((NodeId::new(node.parse().ok()?), key.to_owned()))
@@ -28,37 +35,39 @@ impl Area {
             listed.iter().filter_map(|object| parse(&object.name)).partition(|(owner, _)| *owner == node);
         let own: BTreeSet<_> = self.key_ids().into_iter().map(|key| (node, key)).collect();
         for missing in own.difference(&present) {
-            self.store.put(&self.marker(missing), Bytes::new()).await?;
+            self.put(&marker(root, missing), Bytes::new()).await?;
         }
         for outdated in present.difference(&own) {
-            self.store.delete(&self.marker(outdated)).await?;
+            self.delete(&marker(root, outdated)).await?;
         }
         all.extend(own);
         Ok(Markers(all))
     }
 
     /// Deletes the markers of nodes that have left the cluster. `map` must be newer than the markers.
-    pub(crate) async fn prune_markers(&self, markers: &Markers, map: &ClusterMap) -> Result<(), ApiError> {
+    pub(crate) async fn prune_markers(&self, root: &str, markers: &Markers, map: &ClusterMap) -> Result<(), ApiError> {
         for left in markers.0.iter().filter(|(node, _)| !map.nodes.contains_key(node)) {
-            self.store.delete(&self.marker(left)).await?;
+            self.delete(&marker(root, left)).await?;
         }
         Ok(())
     }
 
-    /// Says why most nodes couldn't read a blob that this node stores; `None` if they could.
-    pub(crate) fn disagreement(&self, Markers(markers): &Markers, map: &ClusterMap) -> Option<String> {
+    /// Says why fewer than `needed` nodes could read an object that this node stores; `None` if enough could.
+    pub(crate) fn disagreement(&self, Markers(markers): &Markers, map: &ClusterMap, needed: usize) -> Option<String> {
         let (current, nodes) = (self.key_ids().swap_remove(0), map.nodes.len());
+        let section = self.content.section();
         let of_members = || markers.iter().filter(|(node, _)| map.nodes.contains_key(node));
         let sharing = of_members().map(|(node, _)| node).collect::<BTreeSet<_>>().len();
         let agreeing = of_members().filter(|(_, key)| *key == current).count();
-        if 2 * sharing <= nodes {
+        if sharing < needed {
             Some(format!(
-                "only {sharing} of {nodes} nodes use this node's blobs.store: mount its share, or set the same store on \
-                 all nodes"
+                "only {sharing} of {nodes} nodes use this node's {section}.store: mount its share, or set the same \
+                 store on all nodes"
             ))
-        } else if 2 * agreeing <= nodes {
-            let own = if current == NO_KEY { "no blobs.key_file".to_owned() } else { format!("master key {current}") };
-            Some(format!("only {agreeing} of {nodes} nodes have {own}: give all nodes the same blobs.key_file"))
+        } else if agreeing < needed {
+            let own =
+                if current == NO_KEY { format!("no {section}.key_file") } else { format!("master key {current}") };
+            Some(format!("only {agreeing} of {nodes} nodes have {own}: give all nodes the same {section}.key_file"))
         } else {
             None
         }
@@ -66,13 +75,13 @@ impl Area {
 
     /// The ids of this node's keys, the current one first.
     fn key_ids(&self) -> Vec<String> {
-        match &self.store.keys {
+        match &self.keys {
             Some(file) => file.keys().iter().map(|key| key.id().to_string()).collect(),
             None => vec![NO_KEY.to_owned()],
         }
     }
+}
 
-    fn marker(&self, (node, key): &(NodeId, String)) -> String {
-        format!("{}/markers/{}.{key}", self.cluster, node.get())
-    }
+fn marker(root: &str, (node, key): &(NodeId, String)) -> String {
+    format!("{root}/markers/{}.{key}", node.get())
 }

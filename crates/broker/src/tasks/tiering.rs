@@ -1,0 +1,230 @@
+//! Moves older messages to the tier, and keeps its objects in step with retention and erasure (ADR 0100).
+//!
+//! Each led partition with a tier has one worker per term, which takes its steps one after another.
+
+mod checking;
+pub(super) mod deleted;
+mod moving;
+mod objects;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::{FuturesUnordered, StreamExt};
+use quorate_consensus::RaftGroup;
+use quorate_model::partition::rewrite::CleanupStep;
+use quorate_model::partition::tier::manifest::{Manifest, ObjectName};
+use quorate_model::partition::tier::{Tier, TierStep};
+use quorate_model::{ClusterId, Offset, PartitionCommand, Reason};
+use tokio::sync::{Mutex, Semaphore};
+use tokio::time::{MissedTickBehavior, sleep};
+use tracing::debug;
+
+use self::checking::Checks;
+use super::led::Led;
+use super::throttle::Throttle;
+use crate::error::ApiError;
+use crate::limits::RETENTION_PERIOD;
+use crate::routing::cluster::Cluster;
+use crate::routing::tier_status::TierBlocker;
+use crate::tier::TierStore;
+
+/// The longest pause after repeated failures.
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(15);
+
+/// The state that a node's workers share.
+struct Tiering {
+    cluster: Arc<Cluster>,
+    /// An upload or a check holds a whole object in memory.
+    objects_in_memory: Semaphore,
+    throttle: Mutex<Throttle>,
+}
+
+/// One pass of a partition's worker.
+struct Pass<'a> {
+    node: &'a Tiering,
+    tier: &'a TierStore,
+    cluster: ClusterId,
+    led: Led<'a>,
+    term: u64,
+}
+
+/// The state of a worker between its passes.
+#[derive(Default)]
+struct Memory {
+    has_barrier: bool,
+    is_registered: bool,
+    /// The number of absent ranges in the manifest when the partition's counts were last updated.
+    absent_ranges: usize,
+    checks: Checks,
+}
+
+/// The reason why a step didn't finish.
+enum Stop {
+    Blocked(TierBlocker),
+    /// The log or its leader has changed.
+    Interrupted(ApiError),
+}
+
+impl From<TierBlocker> for Stop {
+    fn from(blocker: TierBlocker) -> Self {
+        Self::Blocked(blocker)
+    }
+}
+
+impl From<ApiError> for Stop {
+    fn from(error: ApiError) -> Self {
+        match error.reason() {
+            Reason::TierUnavailable | Reason::CorruptLog | Reason::Internal => {
+                TierBlocker::Store(error.message().to_owned()).into()
+            }
+            _ => Self::Interrupted(error),
+        }
+    }
+}
+
+/// Runs for as long as the node does.
+pub(crate) async fn run(cluster: Arc<Cluster>) {
+    let (uploads, rate) =
+        cluster.tier.as_ref().map_or((1, 0), |it| (it.limits.uploads, it.limits.upload_bytes_per_second));
+    let node =
+        Tiering { cluster, objects_in_memory: Semaphore::new(uploads), throttle: Mutex::new(Throttle::new(rate)) };
+    tokio::join!(Box::pin(node.run_workers()), Box::pin(deleted::run(&node.cluster)));
+}
+
+impl Tiering {
+    async fn run_workers(&self) {
+        let (mut workers, mut running) = (FuturesUnordered::new(), BTreeSet::new());
+        let mut period = tokio::time::interval(RETENTION_PERIOD);
+        period.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                biased;
+                _ = period.tick() => {}
+                Some(ended) = workers.next() => {
+                    running.remove(&ended);
+                    self.cluster.cleanup.tiers.remove(ended);
+                    continue;
+                }
+            }
+            for group in self.cluster.router.groups().list() {
+                if self.with_tier(&group).is_some() && running.insert(group.id()) {
+                    workers.push(async move {
+                        Box::pin(self.work(&group)).await;
+                        group.id()
+                    });
+                }
+            }
+            self.cluster.tier.iter().for_each(|tier| tier.suspects().retain(|group, _| running.contains(group)));
+        }
+    }
+
+    /// The partition, if this node leads it, and it has a tier or should get one.
+    fn with_tier<'a>(&'a self, group: &'a RaftGroup) -> Option<Led<'a>> {
+        let led = group.leadership().is_self.then(|| Led::of(&self.cluster, group))??;
+        (led.map.local_retention(led.id.topic).is_some() || led.look(|it| it.tier().is_used())).then_some(led)
+    }
+
+    /// Runs until the term ends. A call of the store is never cancelled, because it could still create an object later.
+    async fn work(&self, group: &RaftGroup) {
+        let (term, mut memory, mut pause) = (group.leadership().term, Memory::default(), RETENTION_PERIOD);
+        while let Some(led) = self.with_tier(group).filter(|_| group.leadership().term == term) {
+            let outcome = match self.cluster.tier.as_deref().zip(led.map.id) {
+                Some((tier, cluster)) => Pass { node: self, tier, cluster, led, term }.run(&mut memory).await,
+                None => without_store(&led).await,
+            };
+            let has_failed = matches!(outcome, Err(Stop::Blocked(TierBlocker::Store(_))));
+            pause = if has_failed { RETRY_PAUSE_MAX.min(2 * pause) } else { RETENTION_PERIOD };
+            match outcome {
+                Ok(()) => self.cluster.cleanup.tiers.block(group.id(), None),
+                Err(Stop::Blocked(blocker)) => self.cluster.cleanup.tiers.block(group.id(), Some(blocker)),
+                Err(Stop::Interrupted(error)) => {
+                    debug!(group = %group.id(), why = error.message(), "the tier has to wait")
+                }
+            }
+            sleep(pause).await;
+        }
+    }
+}
+
+/// A partition whose objects have all expired needs no store, and must not block an erasure.
+async fn without_store(led: &Led<'_>) -> Result<(), Stop> {
+    let state = led.look(|it| it.tier().clone());
+    let erasure = led.map.rewrite_requests(led.id.topic, led.group.id()).erasure;
+    if state.is_used() && state.manifest.is_none() && erasure > state.erased {
+        let step = TierStep::Cleaned { expected: state.version, generation: 0, erasure };
+        led.propose(CleanupStep::Tier(step)).await.map_err(Stop::Interrupted)?;
+    } else if state.manifest.is_some() || led.map.local_retention(led.id.topic).is_some() {
+        return Err(TierBlocker::Configuration(format!("node {} has no tier.store", led.cluster.node)).into());
+    }
+    Ok(())
+}
+
+impl Pass<'_> {
+    async fn run(&self, memory: &mut Memory) -> Result<(), Stop> {
+        if !memory.has_barrier {
+            // A new leader may be incomplete until it has applied its log.
+            self.led.read_barrier().await?;
+            memory.has_barrier = true;
+        }
+        // A damaged object may fail one of these steps, and must not stop the others.
+        let cleaned = Box::pin(self.clean(memory)).await;
+        let moved = Box::pin(self.move_due(memory)).await;
+        let maintained = Box::pin(self.maintain(memory)).await;
+        let checked = Box::pin(self.check_if_due(&mut memory.checks)).await;
+        cleaned.and(maintained).and(checked).and(moved)
+    }
+
+    /// Keeps the manifest loaded and short, and the partition's counts right.
+    async fn maintain(&self, memory: &mut Memory) -> Result<(), Stop> {
+        let (version, manifest) = self.manifest().await?;
+        if manifest.absent.len() != memory.absent_ranges {
+            // Counts are updated when an entry is applied. This one changes nothing else.
+            let submitted = self.led.group.submit(PartitionCommand::TrimTo { offset: Offset::ZERO }.encode()).await;
+            memory.absent_ranges = if submitted.is_ok() { manifest.absent.len() } else { usize::MAX };
+        }
+        if manifest.objects_from(self.log_start()).len() as u64 != self.state().manifest.map_or(0, |it| it.objects) {
+            return self.commit(version, Manifest::clone(&manifest)).await;
+        }
+        self.merge_small_objects(version, &manifest).await
+    }
+
+    fn state(&self) -> Tier {
+        self.led.look(|it| it.tier().clone())
+    }
+
+    fn log_start(&self) -> Offset {
+        self.led.look(quorate_model::PartitionMachine::log_start)
+    }
+
+    /// The tier's version and its manifest. One whose objects have all expired isn't read: it may be lost.
+    async fn manifest(&self) -> Result<(u64, Arc<Manifest>), Stop> {
+        let (state, records) = (self.state(), self.led.group.records());
+        // Readers switch just after the state machine has.
+        let is_current = || records.tier_version() == state.version;
+        let was_current = is_current();
+        let read = if state.end() > self.log_start() { records.manifest().await } else { Ok(Arc::default()) };
+        let manifest = read.map_err(|error| ApiError::from_read(error.into(), &self.led.label()))?;
+        if was_current && is_current() { Ok((state.version, manifest)) } else { Err(self.interrupted()) }
+    }
+
+    fn new_name(&self, version: u64) -> ObjectName {
+        ObjectName { cluster: self.cluster, group: self.led.group.id(), version, token: fastrand::u64(..) }
+    }
+
+    fn interrupted(&self) -> Stop {
+        Stop::Interrupted(ApiError::no_leader(&self.led.label()))
+    }
+
+    /// Fails in a later term: a snapshot may have replaced the log that was read.
+    fn check_term(&self) -> Result<(), Stop> {
+        let now = self.led.group.leadership();
+        if now.is_self && now.term == self.term { Ok(()) } else { Err(self.interrupted()) }
+    }
+
+    async fn propose(&self, step: TierStep) -> Result<(), Stop> {
+        self.check_term()?;
+        self.led.propose(CleanupStep::Tier(step)).await.map_err(Stop::Interrupted)
+    }
+}

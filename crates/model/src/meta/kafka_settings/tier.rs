@@ -1,0 +1,49 @@
+//! The settings by which a topic's older messages move to the tier.
+
+use super::{FOREVER_MS, KafkaSettings};
+use crate::level::TIER_LEVEL;
+use crate::{ClusterMap, Retention, TopicId};
+
+/// The name of the setting that lets messages move.
+pub const ENABLE: &str = "remote.storage.enable";
+/// The name of the setting for the age at which they move.
+pub const LOCAL_MS: &str = "local.retention.ms";
+/// The name of the setting for the bytes that a partition keeps on local disks.
+pub const LOCAL_BYTES: &str = "local.retention.bytes";
+/// The name of the setting that suspends uploads.
+pub const COPY_DISABLE: &str = "remote.log.copy.disable";
+/// All of these names.
+pub const OF_TIER: [&str; 4] = [ENABLE, LOCAL_MS, LOCAL_BYTES, COPY_DISABLE];
+
+impl KafkaSettings {
+    /// The limits beyond which messages move, or else the reason why the settings have no effect.
+    pub fn local_retention(&self, is_keyed: bool) -> Result<Retention, &'static str> {
+        let is_set = |name: &str| self.0.get(name).is_some_and(|it| it == "true");
+        if !is_set(ENABLE) {
+            return Err("has no effect without remote.storage.enable");
+        }
+        // With Kafka's -1 and -2, messages stay local until retention removes them.
+        let limit = |name: &str| self.0.get(name)?.parse::<u64>().ok();
+        let age_ms = limit(LOCAL_MS).filter(|ms| *ms < FOREVER_MS);
+        let limits = Retention { age_ms, bytes: limit(LOCAL_BYTES), messages: None };
+        if is_keyed || self.is_compacted() {
+            Err("has no effect in a keyed or compacted topic")
+        } else if is_set(COPY_DISABLE) {
+            Err("has no effect with remote.log.copy.disable")
+        } else if limits == Retention::UNLIMITED {
+            Err("has no effect without local.retention.ms or local.retention.bytes")
+        } else {
+            Ok(limits)
+        }
+    }
+}
+
+impl ClusterMap {
+    /// The limits beyond which a topic's messages move to the tier, if the nodes have a store.
+    pub fn local_retention(&self, topic: TopicId) -> Option<Retention> {
+        self.kafka_settings(topic)
+            .local_retention(topic.is_keyed())
+            .ok()
+            .filter(|_| self.writable_level() >= TIER_LEVEL)
+    }
+}

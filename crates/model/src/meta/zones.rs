@@ -1,0 +1,87 @@
+//! How a cluster uses its zones (ADR 0101). All nodes must agree on it, or leaders and consumers would move to and fro.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::cleanup::ALL_TOPICS;
+use super::kafka_settings::refused;
+use super::kafka_settings::table::quoted;
+use super::numbered::TopicSetting;
+use super::{ClusterMap, MetaMachine, MetaRejected, MetaReply};
+use crate::{NodeId, Replica};
+
+/// New settings. `None` leaves one as it is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ZonesChange {
+    /// The zone that is preferred for leaders; empty: none.
+    pub leader_zone: Option<String>,
+    /// Whether Kafka's consumers fetch in their own zone.
+    pub kafka_reads_in_zone: Option<bool>,
+}
+
+impl ZonesChange {
+    pub(super) fn described(&self) -> String {
+        let leaders = self.leader_zone.iter().map(|zone| format!("leader_zone {}", quoted(zone)));
+        Vec::from_iter(leaders.chain(self.kafka_reads_in_zone.map(|is| format!("kafka_reads_in_zone {is}")))).join(", ")
+    }
+}
+
+impl ClusterMap {
+    /// A node's zone, if it has one.
+    pub fn zone_of(&self, node: NodeId) -> Option<&str> {
+        Some(self.nodes.get(&node)?.zone.as_str()).filter(|zone| !zone.is_empty())
+    }
+
+    /// The zone that is preferred for leaders, while a node is in it.
+    pub fn leader_zone(&self) -> Option<&str> {
+        let hash = self.topic_setting(ALL_TOPICS, TopicSetting::LeaderZone)?;
+        self.nodes.values().map(|info| info.zone.as_str()).find(|zone| xxh3_64(zone.as_bytes()) == hash)
+    }
+
+    /// A group's replicas in the order in which they should lead.
+    pub fn by_preference(&self, replicas: &[Replica]) -> Vec<Replica> {
+        let mut replicas = replicas.to_vec();
+        if let Some(zone) = self.leader_zone() {
+            replicas.sort_by_key(|replica| self.zone_of(replica.node) != Some(zone));
+        }
+        replicas
+    }
+
+    /// Whether Kafka's consumers fetch in the zone that their `client.rack` names.
+    pub fn kafka_reads_in_zone(&self) -> bool {
+        self.topic_setting(ALL_TOPICS, TopicSetting::KafkaReadsInZone).is_some()
+    }
+
+    /// A zone without which a group of three or more replicas has no majority. `None` in a cluster with only one zone.
+    pub fn zone_with_majority(&self, replicas: &[Replica]) -> Option<&str> {
+        let zones = || replicas.iter().filter_map(|replica| self.zone_of(replica.node));
+        let zone = zones().find(|zone| 2 * zones().filter(|other| other == zone).count() >= replicas.len())?;
+        (replicas.len() >= 3 && self.nodes.values().any(|info| info.zone != zone)).then_some(zone)
+    }
+}
+
+impl MetaMachine {
+    pub(super) fn update_zones(&mut self, change: ZonesChange) -> Result<MetaReply, MetaRejected> {
+        let zones: BTreeSet<_> = self.nodes.known.values().map(|it| &it.zone).filter(|it| !it.is_empty()).collect();
+        if let Some(unknown) = change.leader_zone.as_ref().filter(|zone| !zone.is_empty() && !zones.contains(zone)) {
+            let known =
+                if zones.is_empty() { "none sets node.zone".to_owned() } else { format!("they are in {zones:?}") };
+            return Err(refused("leader_zone", format!("no node is in {}; {known}", quoted(unknown))));
+        }
+        let details = Arc::make_mut(&mut self.details);
+        if let Some(zone) = change.leader_zone {
+            details.set_number(
+                ALL_TOPICS,
+                TopicSetting::LeaderZone,
+                (!zone.is_empty()).then(|| xxh3_64(zone.as_bytes())),
+            );
+        }
+        if let Some(is_set) = change.kafka_reads_in_zone {
+            details.set_number(ALL_TOPICS, TopicSetting::KafkaReadsInZone, is_set.then_some(1));
+        }
+        Ok(self.reply_with_version(true))
+    }
+}

@@ -1,0 +1,189 @@
+//! The formats of the tier. Each extent has its hash in the structure that points to it:
+//!
+//! ```text
+//! checkpoint ──▶ manifest ──▶ index at the end of an object ──▶ blocks of that object
+//! ```
+
+use std::fmt;
+use std::ops::Range;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::codec::{self, CodecError};
+use crate::ids::{ClusterId, GroupId, Offset};
+
+const VERSION: u8 = 1;
+
+/// The name of an object or a manifest. It is never used twice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ObjectName {
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// The partition's group.
+    pub group: GroupId,
+    /// The [version](super::Tier::version) at the upload.
+    pub version: u64,
+    /// A random number.
+    pub token: u64,
+}
+
+/// Consecutive bytes of an object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Extent {
+    /// The position of the first.
+    pub start: u64,
+    /// The position after the last.
+    pub end: u64,
+    /// Their hash.
+    pub sha256: [u8; 32],
+}
+
+/// A manifest's name, with the figures that are needed while the store is unavailable.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ManifestPointer {
+    /// Its name.
+    pub name: ObjectName,
+    /// All of its bytes.
+    pub extent: Extent,
+    /// The offsets that its objects cover.
+    pub offsets: Range<Offset>,
+    /// The number of its objects.
+    pub objects: u64,
+    /// Their size.
+    pub stored_bytes: u64,
+    /// The greatest timestamp of any record.
+    pub max_timestamp_ms: u64,
+}
+
+/// The objects of a partition.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Manifest {
+    /// In order. Each begins where the one before ends.
+    pub objects: Vec<Object>,
+    /// The covered offsets that have no record, in order.
+    pub absent: Vec<Range<Offset>>,
+}
+
+/// An object: some [blocks](crate::partition::block::Block), and then their [`ObjectIndex`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Object {
+    /// Its name.
+    pub name: ObjectName,
+    /// The offsets that it covers.
+    pub offsets: Range<Offset>,
+    /// The number of its records.
+    pub records: u64,
+    /// The bytes of its batches before the blocks' compression.
+    pub batch_bytes: u64,
+    /// The greatest timestamp of any record.
+    pub max_timestamp_ms: u64,
+    /// The id of the master key that encrypts it.
+    pub key: Option<String>,
+    /// Its index, with which it ends.
+    pub index: Extent,
+}
+
+/// The blocks of an object, in order. Each begins where the one before ends.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ObjectIndex(pub Vec<BlockEntry>);
+
+/// A block in an object.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlockEntry {
+    /// The offsets that it covers.
+    pub offsets: Range<Offset>,
+    /// The memory that it takes when it is decoded.
+    pub memory_bytes: u64,
+    /// The greatest timestamp of any record.
+    pub max_timestamp_ms: u64,
+    /// Its bytes.
+    pub extent: Extent,
+}
+
+impl ObjectName {
+    /// The directory with all that a cluster stores.
+    pub fn root(cluster: ClusterId) -> String {
+        format!("tier/{cluster}")
+    }
+
+    /// The directory with a partition's objects and manifests.
+    pub fn directory(cluster: ClusterId, group: GroupId) -> String {
+        format!("{}/{}", Self::root(cluster), group.get())
+    }
+
+    /// The version in a name, also in that of an unfinished file. `None` for a name of another form.
+    pub fn version_in(path: &str) -> Option<u64> {
+        let (version, token) = path.rsplit('/').next()?.split('#').next()?.split_once('-')?;
+        version.parse().ok().filter(|_| token.len() == 16 && u64::from_str_radix(token, 16).is_ok())
+    }
+}
+
+impl fmt::Display for ObjectName {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{}/{}-{:016x}", Self::directory(self.cluster, self.group), self.version, self.token)
+    }
+}
+
+impl Manifest {
+    /// The objects that end after `offset`.
+    pub fn objects_from(&self, offset: Offset) -> &[Object] {
+        &self.objects[self.objects.partition_point(|it| it.offsets.end <= offset)..]
+    }
+
+    /// Adds an object, in which the offsets `absent` have no record. Drops the objects that it overlaps.
+    pub fn insert(&mut self, object: Object, absent: Vec<Range<Offset>>) {
+        let Range { start, end } = object.offsets;
+        let first = self.objects.partition_point(|it| it.offsets.end <= start);
+        let after = self.objects.partition_point(|it| it.offsets.start < end);
+        self.objects.splice(first..after, [object]);
+        let first = self.absent.partition_point(|it| it.end <= start);
+        let after = self.absent.partition_point(|it| it.start < end);
+        self.absent.splice(first..after, absent);
+    }
+
+    /// Drops the objects that end at or before `log_start`.
+    pub fn trim_to(&mut self, log_start: Offset) {
+        self.objects.retain(|it| it.offsets.end > log_start);
+        self.absent.retain(|it| it.end > log_start);
+    }
+
+    /// The pointer to the stored manifest. `None` if it has no object, or its objects aren't consecutive.
+    pub fn pointer(&self, name: ObjectName, extent: Extent) -> Option<ManifestPointer> {
+        self.objects.is_sorted_by(|one, next| one.offsets.end == next.offsets.start).then_some(ManifestPointer {
+            name,
+            extent,
+            offsets: self.objects.first()?.offsets.start..self.objects.last()?.offsets.end,
+            objects: self.objects.len() as u64,
+            stored_bytes: self.objects.iter().map(|it| it.index.end).sum(),
+            max_timestamp_ms: self.objects.iter().map(|it| it.max_timestamp_ms).max()?,
+        })
+    }
+
+    /// Encodes the manifest.
+    pub fn encode(&self) -> Bytes {
+        codec::encode(VERSION, self)
+    }
+
+    /// Decodes [`Manifest::encode`]. The caller has checked the hash, so the size needs no limit.
+    pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        codec::decode("manifest", VERSION, bytes.len(), bytes)
+    }
+}
+
+impl ObjectIndex {
+    /// The position of the first block that ends after `offset`.
+    pub fn position(&self, offset: Offset) -> usize {
+        self.0.partition_point(|it| it.offsets.end <= offset)
+    }
+
+    /// Encodes the index.
+    pub fn encode(&self) -> Bytes {
+        codec::encode(VERSION, self)
+    }
+
+    /// Decodes [`ObjectIndex::encode`].
+    pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        codec::decode("index of an object", VERSION, bytes.len(), bytes)
+    }
+}

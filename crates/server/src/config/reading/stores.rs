@@ -1,0 +1,44 @@
+//! Parses the sections `blobs` and `tier`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use quorate_broker::settings::TierLimits;
+use quorate_objects::Location;
+
+use super::Reading;
+use crate::config::{BlobsConfig, TierConfig};
+
+impl Reading {
+    pub(super) fn blobs(&mut self) -> BlobsConfig {
+        let (store, key_file) = self.store("blobs.store", "blobs.key_file");
+        let (max_bytes, grace_ms) = (self.integer("blobs.max_bytes"), self.integer("blobs.grace_ms"));
+        BlobsConfig { store, key_file, max_bytes, transfers: self.size("blobs.transfers"), grace_ms }
+    }
+
+    pub(super) fn tier(&mut self) -> TierConfig {
+        let (store, key_file) = self.store("tier.store", "tier.key_file");
+        if store.is_some() && key_file.is_none() && self.text("storage.key_file").is_some_and(|text| !text.is_empty()) {
+            self.contradiction("tier.key_file", "is needed when tier.store and storage.key_file are set");
+        }
+        let limits = TierLimits {
+            grace: Duration::from_millis(self.integer("tier.grace_ms")),
+            cache_bytes: self.integer("tier.cache_bytes"),
+            uploads: self.size("tier.uploads"),
+            upload_bytes_per_second: self.integer("tier.upload_bytes_per_second"),
+        };
+        TierConfig { store, opened: None, key_file, limits }
+    }
+
+    fn store(&mut self, store_key: &'static str, file_key: &'static str) -> (Option<Location>, Option<PathBuf>) {
+        let store = self.text(store_key).filter(|text| !text.is_empty()).map(|text| Location::parse(&text));
+        if store == Some(None) {
+            self.invalid(store_key, Location::FORMS.to_owned());
+        }
+        let key_file = self.text(file_key).filter(|text| !text.is_empty()).map(PathBuf::from);
+        if key_file.is_some() && store.is_none() {
+            self.invalid(file_key, format!("no file, because {store_key} is not set"));
+        }
+        (store.flatten(), key_file)
+    }
+}
