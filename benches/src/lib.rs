@@ -19,6 +19,7 @@
 //! - [`streams`]: loading a stream among millions of events, and the cost of an expected version
 //! - [`subscriptions`]: the cost of many filtered subscriptions, and the memory of idle ones and of past producers
 //! - [`sweep`]: throughput and latency as one parameter grows, with plots
+//! - [`tier`]: cold reads from MinIO at a distance, their memory, and the bytes of a replica's move
 //! - [`cluster`], [`usage`], [`machine`], [`figures`]: starting clusters, resource usage, and result tables
 //!
 //! The same load on other brokers is in `peers/`, a workspace of its own.
@@ -26,6 +27,7 @@
 pub mod cluster;
 pub mod compaction;
 pub mod compare;
+mod distance;
 pub mod failover;
 pub mod failure;
 pub mod figures;
@@ -41,6 +43,7 @@ pub mod steady;
 pub mod streams;
 pub mod subscriptions;
 pub mod sweep;
+pub mod tier;
 pub mod usage;
 
 use bytes::Bytes;

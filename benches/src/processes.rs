@@ -74,6 +74,11 @@ impl Processes {
         Ok(())
     }
 
+    /// The ids of the processes, in the order of their start.
+    pub(crate) fn started(&self) -> Vec<i32> {
+        self.children.iter().map(|child| child.id().cast_signed()).collect()
+    }
+
     /// The ids of the processes and their children.
     pub fn pids(&self) -> Result<Vec<i32>, Failure> {
         let is_own = |pid: &i32| {

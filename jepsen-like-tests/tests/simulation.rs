@@ -23,8 +23,14 @@ mod queues;
 mod scenario;
 #[path = "simulation/siblings.rs"]
 mod siblings;
+#[path = "simulation/tier.rs"]
+mod tier;
+#[path = "simulation/tier_faults.rs"]
+mod tier_faults;
 #[path = "simulation/workers.rs"]
 mod workers;
+#[path = "simulation/zones.rs"]
+mod zones;
 
 use std::process::Command;
 

@@ -14,6 +14,7 @@ use quorate_benches::steady::Steady;
 use quorate_benches::streams::Streams;
 use quorate_benches::subscriptions::Subscriptions;
 use quorate_benches::sweep::Sweep;
+use quorate_benches::tier::Tier;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use tokio::signal::unix::{SignalKind, signal};
@@ -54,6 +55,8 @@ enum Measurement {
     Subscriptions(Subscriptions),
     /// Throughput and latency against partitions, message size, messages in flight, and backlog
     Sweep(Sweep),
+    /// Cold reads from MinIO at a distance, their memory, and the bytes of a replica's move
+    Tier(Tier),
 }
 
 #[tokio::main]
@@ -91,6 +94,7 @@ async fn run(arguments: &Arguments) -> Result<(), Failure> {
         Measurement::Subscriptions(subscriptions) => subscriptions.run(&arguments.quorate).await,
         Measurement::Steady(steady) => steady.run(&arguments.quorate).await,
         Measurement::Streams(streams) => streams.run(&arguments.quorate).await,
+        Measurement::Tier(tier) => tier.run(&arguments.quorate).await,
         Measurement::Sweep(sweep) => sweep.run(&arguments.quorate).await,
     }
 }

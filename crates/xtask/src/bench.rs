@@ -47,6 +47,8 @@ enum Measurement {
     Streams(Rest),
     /// Time and memory of a compaction, and the latency of publishes beside it
     Compaction(Rest),
+    /// Cold reads from MinIO at a distance, their memory, and the bytes of a replica's move
+    Tier(Rest),
     /// The cost of many filtered subscriptions, and the memory of idle ones and of past producers
     Subscriptions(Rest),
     /// A model of replacing one node of a large cluster: planning, and sending the map
@@ -141,6 +143,7 @@ impl Bench {
             Measurement::Steady(rest) => ("measure", Some("steady"), &rest.arguments),
             Measurement::Compaction(rest) => ("measure", Some("compaction"), &rest.arguments),
             Measurement::Subscriptions(rest) => ("measure", Some("subscriptions"), &rest.arguments),
+            Measurement::Tier(rest) => ("measure", Some("tier"), &rest.arguments),
             Measurement::Scale(rest) => ("measure", Some("scale"), &rest.arguments),
             Measurement::Streams(rest) => ("measure", Some("streams"), &rest.arguments),
             Measurement::Idle(rest) => ("measure", Some("idle"), &rest.arguments),

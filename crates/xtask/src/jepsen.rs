@@ -1,4 +1,4 @@
-//! `cargo xtask sim`, `chaos` and `failover`: build the harness in `jepsen-like-tests`, and run it.
+//! `cargo xtask sim`, `chaos`, `failover` and `zones`: build the harness in `jepsen-like-tests`, and run it.
 
 use crate::features::BUILD_LIKE_TESTS;
 use crate::steps::{Failure, Steps, run};

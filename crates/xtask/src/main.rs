@@ -83,6 +83,8 @@ enum Task {
     Chaos(jepsen::Rest),
     /// Kill, pause or isolate a partition's leader repeatedly, check the history, and print how long publishing stops
     Failover(jepsen::Rest),
+    /// Run three zones at a distance, cut one off, and print the latency of publishes
+    Zones(jepsen::Rest),
     /// Build an older version, run a cluster of it under load, and upgrade it node by node
     Upgrade(upgrade::Upgrade),
     /// Run many seeds of the simulation, and shrink what fails
@@ -109,6 +111,7 @@ fn main() -> ExitCode {
         Task::Package(package) => package.run(),
         Task::Bench(bench) => bench.run(),
         Task::Chaos(rest) => jepsen::run_harness("chaos", &rest),
+        Task::Zones(rest) => jepsen::run_harness("zones", &rest),
         Task::Failover(rest) => jepsen::run_harness("failover", &rest),
         Task::Upgrade(upgrade) => upgrade.run(),
         Task::Sim(sweep) => jepsen::sweep(&sweep),

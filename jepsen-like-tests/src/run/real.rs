@@ -70,6 +70,7 @@ pub fn run(options: &Options, host: &Host) -> Result<Outcome, String> {
         suspect_after_ms: options.suspect_after_ms,
         threads: options.variety.threads,
         encrypts_at_rest: options.variety.encrypts_at_rest,
+        has_zones: false,
     };
     let mut world = RealWorld::new(&scale, host, trace.clone())?;
     let recorder = Recorder::new(trace.clone());

@@ -11,7 +11,7 @@ use crate::trace::Trace;
 use crate::workload::Job;
 use crate::workload::log::Load;
 use crate::workload::lulls::Lulls;
-use crate::world::sim::{Scale, SimWorld};
+use crate::world::sim::{Bucket, Scale, SimWorld};
 
 /// The parameters of a run. Equal options give equal runs.
 #[derive(Clone, Debug)]
@@ -66,6 +66,9 @@ const SICK_FROM: u64 = 5_000_000_000;
 
 /// From this seed on, an eighth of the runs use `store`.
 const STORES_FROM: u64 = 6_000_000_000;
+
+/// From this seed on, three quarters of the runs have a tier whose store fails now and then, and a quarter have zones.
+const TIERS_FROM: u64 = 8_000_000_000;
 
 /// Selects faults by name. For `some` and `all`, the seed decides.
 ///
@@ -133,7 +136,17 @@ pub fn run(options: &Options, trace: &Trace) -> Result<Outcome, String> {
     let needs_level = !matches!(options.job, Job::Log | Job::Retries | Job::Metadata | Job::Queue);
     let is_upgraded = scale.is_upgraded && !needs_level;
     let rereads_disks = options.faults.iter().any(|kind| kind.name == DAMAGED_ENTRIES);
-    let scale = Scale { tick_ms: options.tick_ms, clients_per_host, is_upgraded, rereads_disks, ..scale };
+    let mut scale = Scale { tick_ms: options.tick_ms, clients_per_host, is_upgraded, rereads_disks, ..scale };
+    let restores = options.seed >= SICK_FROM && options.seed % 2 == 1;
+    if options.seed >= TIERS_FROM {
+        let (mut rng, bucket) = (fastrand::Rng::with_seed(options.seed ^ 0x12), Bucket::default());
+        bucket.state().failing_percent = rng.u8(..3);
+        // Snapshots of the disks can be restored only within the grace period.
+        scale.tier = (rng.u8(..4) > 0).then(|| (bucket.into(), if restores { 3_600_000 } else { 2_000 }));
+        // The others have priorities or delays, or check the settings of their topics.
+        scale.tiers_topics = scale.tier.is_some() && !matches!(options.job, Job::Queue | Job::Sagas | Job::Metadata);
+        scale.zone_packet_ms = (rng.u8(..4) == 0).then_some(15);
+    }
     let mut world = SimWorld::new(options.seed, &scale, options.lying_disks, trace.clone())?;
     let recorder = Recorder::new(trace.clone());
     if is_upgraded {
@@ -150,7 +163,6 @@ pub fn run(options: &Options, trace: &Trace) -> Result<Outcome, String> {
         skipped: options.skipped.clone(),
     };
 
-    let restores = options.seed >= SICK_FROM && options.seed % 2 == 1;
     let closing = closing::Plan { seed: options.seed, restores, awaits_leaders: false };
     let at_end = play(&mut world, &recorder, (options.job, &load), &schedule, &SIMULATED, closing);
     world.broken_invariants().into_iter().for_each(|broken| recorder.remark("world", Action::Invariant { broken }));

@@ -78,6 +78,8 @@ pub struct Scale {
     pub threads: Option<u64>,
     /// Whether each node encrypts its data directory, with a key of its own.
     pub encrypts_at_rest: bool,
+    /// Whether node N is in the zone `zN`.
+    pub has_zones: bool,
 }
 
 /// Time that passes in a step.
@@ -447,6 +449,7 @@ fn make_nodes(scale: &Scale, host: &Host, network: Option<&Network>, directory: 
         }
         node.namespace = network.map(|network| network.namespace(node.id));
         node.settings.extend(scale.threads.map(|threads| format!("limits.threads={threads}")));
+        node.settings.extend(scale.has_zones.then(|| format!("node.zone=z{}", node.id)));
         if scale.encrypts_at_rest {
             let file = node.key_file.insert(node.directory.join("master.key")).display().to_string();
             tool::run(&[&scale.quorate.display().to_string(), "master-key", "create", &file])?;

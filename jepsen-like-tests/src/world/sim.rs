@@ -2,6 +2,7 @@
 //! Everything comes from one seed, so a run can be repeated exactly; one process runs one seed, because tokio's task
 //! ids are global to the process and decide the order in which a killed node's tasks are dropped.
 
+mod bucket;
 mod damage;
 mod env;
 mod footprint;
@@ -9,11 +10,14 @@ mod invariants;
 mod machine;
 mod orders;
 mod rewrites;
+mod scale;
+mod tiers;
 
+pub use self::bucket::{Bucket, BucketState};
 pub use self::footprint::Footprint;
+pub use self::scale::Scale;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
@@ -35,82 +39,6 @@ use crate::world::{Access, Order, World, logs};
 
 /// The simulation's start date, in 2026.
 const EPOCH: Duration = Duration::from_secs(1_790_000_000);
-
-/// The parameters of a world. The seed varies them, so that no test depends on one size or speed.
-#[derive(Clone, Debug)]
-pub struct Scale {
-    /// Number of nodes: 3 or 5.
-    pub nodes: u64,
-    /// Nodes up to this id are the initial voters, and the others join.
-    pub initial_voters: u64,
-    /// Maximum packet latency; the minimum is 1 ms.
-    pub packet_ms: u64,
-    /// Time that a sync takes.
-    pub sync_ms: RangeInclusive<u64>,
-    /// The failure detection timeout.
-    pub suspect_after_ms: u64,
-    /// Simulated time per step. It is not random, because a larger tick is faster but finds fewer bugs.
-    pub tick_ms: u64,
-    /// Nodes start at feature level 1, and have the current level after a restart.
-    pub is_upgraded: bool,
-    /// A machine that has lost its disk is first started with its old configuration.
-    pub starts_outdated: bool,
-    /// The cluster is closed, and its clients have keys.
-    pub is_closed: bool,
-    /// A misbehaving client runs beside the workload.
-    pub has_misbehaving_client: bool,
-    /// Nodes scrub every few seconds, and odd ones have no tail cache, so that they find damage during a run.
-    pub rereads_disks: bool,
-    /// Leaders begin rewrites at random.
-    pub rewrites: bool,
-    /// The nodes' setting of this name, unless it has its default.
-    pub rewrite_bytes_per_second: Option<u64>,
-    /// Clients per host. Every host costs CPU time at every step, even when idle, and no fault distinguishes clients.
-    pub clients_per_host: usize,
-}
-
-impl Scale {
-    /// Derives the parameters from a seed. New features start at a new seed, so that lower seeds keep reproducing the
-    /// bugs that they found.
-    #[must_use]
-    pub fn of(seed: u64) -> Self {
-        let mut rng = fastrand::Rng::with_seed(seed ^ 0x5ca1_e0f5);
-        let nodes = if rng.u8(..4) == 0 { 5 } else { 3 };
-        // A closed cluster needs feature level 2, so it is never also one of mixed versions.
-        let is_closed = seed >= CLOSED_FROM && seed % 3 != 1;
-        Self {
-            nodes,
-            initial_voters: if seed.is_multiple_of(2) { nodes } else { 3 },
-            packet_ms: rng.u64(2..=20),
-            sync_ms: 1..=rng.u64(1..=15),
-            suspect_after_ms: rng.u64(300..=1_000),
-            tick_ms: 1,
-            is_upgraded: seed >= UPGRADED_FROM && !seed.is_multiple_of(3) && !is_closed,
-            starts_outdated: seed >= OUTDATED_FROM,
-            is_closed,
-            has_misbehaving_client: seed >= MISBEHAVING_FROM && seed.is_multiple_of(2),
-            rereads_disks: false,
-            rewrites: seed >= REWRITES_FROM && !seed.is_multiple_of(5),
-            rewrite_bytes_per_second: None,
-            clients_per_host: 1,
-        }
-    }
-}
-
-/// From this seed on two thirds of the clusters begin with an older version.
-const UPGRADED_FROM: u64 = 3_000_000;
-
-/// From this seed on machines that have lost their disk are started with their old configuration first.
-const OUTDATED_FROM: u64 = 4_000_000;
-
-/// From this seed on two thirds of the clusters are closed, and have quotas and an audit log.
-const CLOSED_FROM: u64 = 5_000_000;
-
-/// From this seed on, even seeds have a misbehaving client.
-const MISBEHAVING_FROM: u64 = 2_000_000_000;
-
-/// From this seed on, four fifths of the runs have rewrites at random.
-const REWRITES_FROM: u64 = 6_000_000_000;
 
 /// The listen backlog. It is large, because clients keep reconnecting to a node that is joining and does not accept
 /// yet.
@@ -167,8 +95,16 @@ impl SimWorld {
             let level = if scale.is_upgraded { FIRST_LEVEL } else { FEATURE_LEVEL };
             let (disk_of_node, config) = (disk.disk.clone(), config(node, &nodes, scale)?);
             let (clock_off_s, rewrites) = (Arc::default(), scale.rewrites);
-            let inside =
-                MachineState { disk: disk_of_node, config, number: node, level, clock_off_s, rewrites, outdated: None };
+            let inside = MachineState {
+                disk: disk_of_node,
+                config,
+                number: node,
+                level,
+                clock_off_s,
+                rewrites,
+                tiers_topics: scale.tiers_topics,
+                outdated: None,
+            };
             let state = Machine(Arc::new(Mutex::new(inside)));
             lock(&kept).insert(node, disk.disk.clone());
             disks.push(disk);
@@ -179,6 +115,11 @@ impl SimWorld {
                 let (state, stop, kept, running) = (state.clone(), stop.clone(), Arc::clone(&kept), running.clone());
                 async move { Ok(run_node(state, stop, kept, running).await?) }
             });
+        }
+        if let Some(ms) = scale.zone_packet_ms {
+            for (a, b) in nodes.iter().flat_map(|a| (1..*a).map(|b| (*a, b))).filter(|(a, b)| a % 3 != b % 3) {
+                sim.set_link_latency(name(a), name(b), Duration::from_millis(ms));
+            }
         }
         Ok(Self {
             sim,

@@ -40,8 +40,15 @@ pub(crate) fn simulate_with_rewrite_rate<F: Future<Output = ()> + Send>(
     rewrite_bytes_per_second: Option<u64>,
     steps: impl FnOnce(Scenario) -> F + Send + 'static,
 ) {
+    simulate_at(|scale| Scale { tick_ms, rewrite_bytes_per_second, ..scale }, steps);
+}
+
+pub(crate) fn simulate_at<F: Future<Output = ()> + Send>(
+    change: impl FnOnce(Scale) -> Scale,
+    steps: impl FnOnce(Scenario) -> F + Send + 'static,
+) {
     const SEED: u64 = 54;
-    let scale = Scale { nodes: 3, initial_voters: 3, tick_ms, rewrite_bytes_per_second, ..Scale::of(SEED) };
+    let scale = change(Scale { nodes: 3, initial_voters: 3, ..Scale::of(SEED) });
     let mut world = SimWorld::new(SEED, &scale, false, Trace::default()).unwrap();
     let (access, (faults, ordered)) = (world.access(), mpsc::channel());
     let work = async move {

@@ -6,6 +6,7 @@ mod failover;
 mod scenario;
 mod sim;
 mod sweep;
+mod zones;
 
 use std::io::{self, Write as _};
 use std::process::ExitCode;
@@ -26,6 +27,7 @@ enum Command {
     Sweep(sweep::Arguments),
     Chaos(chaos::Arguments),
     Failover(failover::Arguments),
+    Zones(zones::Arguments),
     Check(check::Arguments),
     #[command(subcommand)]
     Scenario(scenario::Role),
@@ -41,6 +43,7 @@ fn main() -> ExitCode {
         Command::Sweep(arguments) => arguments.run().map_err(|error| error.to_string()),
         Command::Chaos(arguments) => chaos::chaos(arguments).map(|verdict| verdict == Verdict::Pass),
         Command::Failover(arguments) => failover::failover(arguments),
+        Command::Zones(arguments) => arguments.run().map_err(|error| error.to_string()),
         Command::Check(arguments) => check::check_all(arguments),
         Command::Scenario(role) => role.run().map(|()| true).map_err(|error| error.to_string()),
     };

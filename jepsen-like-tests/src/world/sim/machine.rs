@@ -49,6 +49,7 @@ pub(super) struct MachineState {
     pub(super) clock_off_s: Arc<AtomicI64>,
     /// The node begins rewrites at random.
     pub(super) rewrites: bool,
+    pub(super) tiers_topics: bool,
     /// An empty disk and the old configuration. A machine that lost its disk is first started with these.
     pub(super) outdated: Option<(SimDisk, Config)>,
 }
@@ -99,6 +100,9 @@ pub(super) async fn run_node(state: Machine, stop: Stop, kept: Disks, running: R
     state.lock().number = id.get();
     lock(&kept).insert(id.get(), disk);
     let registration = running.show(id.get(), node.groups());
+    if state.lock().tiers_topics {
+        tokio::spawn(super::tiers::run(node.groups().clone(), running.clone()));
+    }
     let mut told = stop.subscribe();
     let failure = async {
         if !rewrites {
@@ -191,5 +195,11 @@ fn configured(node: u64, scale: &Scale, membership: impl IntoIterator<Item = Str
         flags.extend((node % 2 == 1).then(|| "limits.tail_cache_bytes=0".to_owned()));
     }
     flags.extend(scale.rewrite_bytes_per_second.map(|rate| format!("limits.rewrite_bytes_per_second={rate}")));
-    Config::load(None, [], &flags).map_err(|error| error.to_string())
+    flags.extend(scale.tier.iter().map(|(_, grace_ms)| format!("tier.grace_ms={grace_ms}")));
+    flags.extend(scale.zone_packet_ms.map(|_| format!("node.zone=z{}", node % 3)));
+    let mut config = Config::load(None, [], &flags).map_err(|error| error.to_string())?;
+    if let Some((bucket, _)) = scale.tier.clone() {
+        config.tier.opened = Some(bucket);
+    }
+    Ok(config)
 }

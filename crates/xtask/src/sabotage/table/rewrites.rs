@@ -1,4 +1,4 @@
-//! The rows for the planted bugs of rewrites, queues and idle subscriptions.
+//! The rows for the planted bugs of rewrites, queues, the tier and idle subscriptions.
 
 use super::{Row, test};
 
@@ -89,5 +89,40 @@ pub(super) const ROWS: &[Row] = &[
         (5, "server", "kafka::transactions::compaction::a_compaction_waits_for_an_open_transaction"),
         "has replaced a value",
         60,
+    ),
+    scenario(
+        "tier-deletes-after-unknown-outcome",
+        "tier_faults::a_manifest_whose_proposal_has_timed_out_is_kept",
+        "messages are lost",
+    ),
+    scenario(
+        "tier-deletes-later-versions",
+        "tier_faults::a_leader_that_is_cut_off_deletes_nothing_of_its_successor",
+        "messages are lost",
+    ),
+    scenario(
+        "tier-keeps-orphans",
+        "tier_faults::the_upload_of_a_killed_leader_is_deleted_although_no_other_follows",
+        "left behind",
+    ),
+    scenario(
+        "tier-failure-read-as-gap",
+        "tier_faults::an_outage_of_ten_minutes_fails_no_publish_and_causes_no_gap",
+        "the read doesn't fail",
+    ),
+    scenario(
+        "tier-hash-unchecked",
+        "tier_faults::a_missing_or_changed_object_is_reported_until_it_is_back",
+        "the read doesn't fail",
+    ),
+    scenario(
+        "tier-erasure-skips-objects",
+        "tier::an_erasure_covers_the_bucket_without_a_grace_period",
+        "holds an erased message",
+    ),
+    scenario(
+        "tier-snapshot-starts-log",
+        "tier::a_replica_that_was_away_gets_only_the_local_part_and_serves_everything",
+        "a follower lacks the tier",
     ),
 ];
