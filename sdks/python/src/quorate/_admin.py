@@ -39,6 +39,17 @@ class Retention:
 
 
 @dataclass(frozen=True)
+class LocalRetention:
+    """Limits beyond which a partition's oldest messages move to the nodes' `tier.store`, where they stay readable.
+
+    At least one is needed. `None` sets no limit, and 0 moves messages as soon as possible.
+    """
+
+    age: Seconds | None = None
+    bytes: int | None = None
+
+
+@dataclass(frozen=True)
 class Compaction:
     """Keeps only the last message of each ordering key. Offsets never change. `None` is the broker's default.
 
@@ -122,6 +133,8 @@ class TopicSettings(TypedDict, total=False):
         acknowledged_retention: The age at which a message is removed, once no subscription needs it or an earlier one.
             Default: one hour in a queue, and never in another topic.
         compaction: By default there is none. A new topic with compaction has no retention limits unless it sets some.
+        local_retention: By default all messages stay on the nodes. Not for keyed or compacted topics. Removing it
+            moves nothing back.
     """
 
     partitions: int
@@ -133,6 +146,7 @@ class TopicSettings(TypedDict, total=False):
     queue: bool
     acknowledged_retention: Seconds | None
     compaction: Compaction | None
+    local_retention: LocalRetention | None
 
 
 class SubscriptionSettings(TypedDict, total=False):
@@ -217,7 +231,7 @@ class AsyncTopics:
         return topic
 
     async def get(self, name: str) -> v1.Topic:
-        """Returns a topic with the status of its partitions. Their `cleanup` describes queues and compaction."""
+        """Returns a topic with the status of its partitions. Their `cleanup` covers queues, compaction and the tier."""
         return (await self._cluster.call(v1.GetTopicRequest(name=name), v1.GetTopicResponse)).topic
 
     async def list(self) -> Sequence[v1.Topic]:
@@ -392,6 +406,7 @@ def _topic(name: str, settings: TopicSettings) -> v1.Topic:
         queue=settings.get("queue", False),
         acknowledged_retention=duration(settings.get("acknowledged_retention")),
         compaction=_compaction(settings.get("compaction")),
+        local_retention=_local_retention(settings.get("local_retention")),
     )
 
 
@@ -407,10 +422,18 @@ def _compaction(compaction: Compaction | None) -> v1.Compaction | None:
     )
 
 
+def _local_retention(limits: LocalRetention | None) -> v1.LocalRetention | None:
+    if limits is None:
+        return None
+    if not isinstance(limits, LocalRetention):
+        raise TypeError(f"local_retention is {limits!r}; it must be a quorate.LocalRetention or None")
+    return v1.LocalRetention(age=duration(limits.age), bytes=limits.bytes)
+
+
 def _ignored(wanted: v1.Topic, created: v1.Topic) -> list[str]:
     """Names the settings that a new topic lacks. An older node drops the fields that it doesn't know."""
     lacking = {it.name for it, _ in wanted.ListFields()} - {it.name for it, _ in created.ListFields()}
-    ignored = sorted(lacking & {"deduplication_window", "acknowledged_retention", "compaction"})
+    ignored = sorted(lacking & {"deduplication_window", "acknowledged_retention", "compaction", "local_retention"})
     if wanted.partitioner == "murmur2" and created.partitioner != "murmur2":
         ignored.append("partitioner")
     if "queue" in lacking:

@@ -170,6 +170,7 @@ class AsyncClient:
         stop_at_end: bool = False,
         reconnect_timeout: float = 60,
         keyring: KeyService | Opener | None = None,
+        zone: str | None = None,
     ) -> AsyncReader:
         """Returns a reader of a topic's log. It needs no subscription, and acknowledges nothing.
 
@@ -183,9 +184,11 @@ class AsyncClient:
                 compaction replaces some of them meanwhile, it reads on to their replacements.
             reconnect_timeout: How long the reader tries to reconnect before it fails.
             keyring: Opens each message; see `ReceivedMessage.envelope_error`.
+            zone: Reads each partition from a replica on a node with this `node.zone`. While there is none, or it
+                fails, is cut off or lags, the reader uses the leader, without a gap or a repeat.
         """
         settings = (start, positions or {}, partitions, filter, stop_at_end, reconnect_timeout, as_opener(keyring))
-        return self._adopt(AsyncReader(Fetcher(self._cluster, topic, *settings)))
+        return self._adopt(AsyncReader(Fetcher(self._cluster, topic, *settings, zone)))
 
     async def request(
         self, name: str, data: object = b"", *, attributes: Mapping[str, str] | None = None, timeout: float = 5

@@ -38,6 +38,7 @@ class Cluster:
         self._connections = connections = Connections(seeds, tls, key, weakref.WeakMethod(self._follow))
         self.stream, self.close, self.is_open = connections.stream, connections.close, connections.is_open
         self.is_inherited, self.refuse_inherited = connections.is_inherited, connections.refuse_inherited
+        self.state_of = connections.state_of
         weakref.finalize(self, connections.abandon).atexit = False
 
     async def call(

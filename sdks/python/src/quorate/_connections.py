@@ -106,6 +106,11 @@ class Connections:
         if self._pid != _process.pid and self._pid is not None:
             raise RuntimeError(f"this client was used by process {self._pid}; create a new client after the fork")
 
+    def state_of(self, address: str) -> str:
+        """Returns the name of a node's connectivity state, which is "SHUTDOWN" if the node gets no calls."""
+        is_usable = not self._closed and address in self._order and not self.cluster_id.avoids(address)
+        return self._state(address) if is_usable else "SHUTDOWN"
+
     def ports(self) -> list[int]:
         return [int(it.address.rpartition(":")[2]) for it in (*self._current.values(), *self._retired)]
 

@@ -10,12 +10,18 @@ from contextlib import suppress
 from typing import Any, Self
 
 from . import v1
+from ._batch import message_id
 from ._cluster import Cluster
 from ._connections import UnreadTimer, read
+from ._credentials import log
 from ._envelope import Opener
-from ._errors import QuorateError
+from ._errors import QuorateError, error_for
 from ._message import ReceivedMessage, Start, position
 from ._waiting import Backoff, Tasks, time_limit
+from ._zone import Zone, read_ends
+
+# How often a reader with a zone reconsiders its choice of replicas.
+_REROUTE_SECONDS = 0.5
 
 
 class AsyncReader:
@@ -76,11 +82,15 @@ class Fetcher:
         stop_at_end: bool,
         reconnect_timeout: float,
         opener: Opener | None,
+        zone: str | None,
     ) -> None:
         self._opener = opener
         self.cluster, self._name, self._start = cluster, topic, position(start)
         self._filter, self._stop_at_end, self._reconnect_timeout = filter, stop_at_end, reconnect_timeout
         self._chosen = None if partitions is None else list(partitions)
+        self._zone = Zone(cluster, zone, self._chosen) if zone else None
+        # The start offsets that lay beyond their partition's end. Only a reader with a zone needs them.
+        self._beyond_end: dict[int, int] = {}
         self._topic: v1.TopicPlacement | None = None
         self._partitions = 0
         # The next offsets for the application, and for the streams, which are ahead by the buffered responses.
@@ -105,11 +115,17 @@ class Fetcher:
         if self._start.HasField("latest") and self._chosen is None and 0 in self.positions:
             # A reader from "latest" has a position for each partition of its time, so the others were added since.
             self._start = position("earliest")
-        if partitions and (self._stop_at_end or self._start.HasField("latest")):
+        if partitions and (self._zone or self._stop_at_end or self._start.HasField("latest")):
             async with time_limit(self.cluster.timeout, f"finding the end of {self._name}"):
                 self._ends = await self._find_ends(partitions)
         if self._start.HasField("latest"):
             self.positions, self._fetched = self._ends | self.positions, self._ends | self._fetched
+        if self._zone:
+            starts = {it: self._fetched.get(it, self._start.offset) for it in partitions}
+            self._beyond_end = {it: offset for it, offset in starts.items() if offset > self._ends[it]}
+            await self._zone.connect(self._name)
+        if self._topic is not None or self._closed:
+            return  # Another task has started or closed the reader meanwhile.
         self._topic, self._partitions = topic, len(topic.partitions)
         self.loop = asyncio.get_running_loop()
         self._spawn(topic, partitions, self._start)
@@ -122,10 +138,14 @@ class Fetcher:
         self.cluster.map_listeners.discard(self._follow_new_partitions)
         self._changed.set()
         self._tasks.abort()
+        if self._zone:
+            self._zone.checks.abort()
 
     async def close(self) -> None:
         self.stop()
         await self._tasks.wait()
+        if self._zone:
+            await self._zone.checks.wait()
 
     async def next(self) -> ReceivedMessage:
         await self.start()
@@ -167,48 +187,109 @@ class Fetcher:
             self._tasks.spawn(self._fetch(topic, group, start)).add_done_callback(lambda _: self._changed.set())
 
     async def _find_ends(self, partitions: list[int]) -> dict[int, int]:
-        wanted = [v1.PartitionPosition(partition=partition) for partition in partitions]
-        request = v1.ReadRequest(topic=self._name, partitions=wanted, start=position("latest"), stop_at_end=True)
         backoff = Backoff(self.cluster.timeout)
-        ends: dict[int, int] = {}
         while True:
             try:
-                async with self.cluster.stream(request, v1.ReadResponse, backoff) as call:
-                    await call.done_writing()
-                    while len(ends) < len(set(partitions)):
-                        if (response := await read(call)).HasField("end"):
-                            ends[response.end.partition] = response.end.end_offset
-                    return ends
+                return await read_ends(self.cluster, self._name, partitions, backoff)
             except QuorateError as error:
                 await backoff.wait(error)
 
     async def _fetch(self, topic: v1.TopicPlacement, partitions: set[int], start: v1.Position) -> None:
         backoff = Backoff(self._reconnect_timeout, f"reader of {self._name}")
         try:
-            while partitions:
-                self.cluster.current(topic)
-                request = v1.ReadRequest(
-                    topic=self._name, start=start, stop_at_end=self._stop_at_end, filter=self._filter
-                )
-                # A slow reader reopens its stream often, and must not favour one partition.
-                for partition in random.sample(list(partitions), len(partitions)):
-                    resume = position(self._fetched[partition]) if partition in self._fetched else None
-                    request.partitions.add(partition=partition, start=resume)
-                leader = self.cluster.leader(self._name, min(partitions))
-                try:
-                    async with self.cluster.stream(request, v1.ReadResponse, backoff, leader) as call:
-                        await call.done_writing()
-                        await self._receive(call, partitions, backoff)
-                except QuorateError as error:
-                    if error.reason in ("TOPIC_NOT_FOUND", "PARTITION_NOT_FOUND"):
-                        # If a current map has the partitions, the node's metadata was only lagging.
-                        await self.cluster.try_refresh()
-                        error.retryable = max(partitions) < len(self.cluster.current(topic).partitions)
-                    await backoff.wait(error)
+            if self._zone:
+                await self._fetch_in_zone(self._zone, topic, partitions, start, backoff)
+            else:
+                await self._fetch_from_leader(topic, partitions, start, backoff)
         except Exception as error:  # noqa: BLE001 - the iteration raises it
             self._error = self._error or error
 
-    async def _receive(self, call: Any, partitions: set[int], backoff: Backoff) -> None:
+    async def _fetch_in_zone(
+        self, zone: Zone, topic: v1.TopicPlacement, partitions: set[int], start: v1.Position, backoff: Backoff
+    ) -> None:
+        """Runs a stream for each chosen replica and one for the leader, and reopens them when the choice changes."""
+        # The unfinished partitions by the replica's address. `None` stands for the leader.
+        routes: dict[str | None, set[int]] = {None: partitions}
+
+        def choose() -> dict[str | None, set[int]]:
+            unfinished = {it for group in routes.values() for it in group}
+            # Partitions stay with a failing leader, so that an error of all replicas reaches the reconnect timeout.
+            movable = unfinished - routes.get(None, set()) if backoff.failures else unfinished
+            eligible = (it for it in movable if not self._needs_leader(it, start))
+            replicas = zone.replicas(self.cluster.current(topic), eligible)
+            chosen: dict[str | None, set[int]] = {}
+            for partition in unfinished:
+                chosen.setdefault(replicas.get(partition), set()).add(partition)
+            return chosen
+
+        while routes := choose():
+            if not backoff.failures:
+                backoff.reset()
+            streams = [
+                asyncio.create_task(
+                    self._fetch_from_replica(zone, replica, group, start)
+                    if replica
+                    else self._fetch_from_leader(topic, group, start, backoff)
+                )
+                for replica, group in routes.items()
+            ]
+            try:
+                ended: set[asyncio.Task[None]] = set()
+                while not ended and choose() == routes:
+                    ended, _ = await asyncio.wait(streams, timeout=_REROUTE_SECONDS, return_when="FIRST_COMPLETED")
+                for stream in ended:
+                    stream.result()
+            finally:
+                # Cancelling loses nothing: a response enters the buffer and `_fetched` in one step.
+                for stream in streams:
+                    stream.cancel()
+                await asyncio.gather(*streams, return_exceptions=True)
+
+    def _needs_leader(self, partition: int, start: v1.Position) -> bool:
+        """A lagging replica would resolve a time too early. Any replica waits at an offset that the leader refuses."""
+        if partition in self._fetched:
+            return self._fetched[partition] == self._beyond_end.get(partition)
+        return start.HasField("time") or partition in self._beyond_end
+
+    async def _fetch_from_replica(self, zone: Zone, replica: str, partitions: set[int], start: v1.Position) -> None:
+        """Runs one stream. It raises no error of the replica, because the leader decides whether that is final."""
+        request, backoff = self._request(partitions, start), Backoff(self.cluster.timeout)
+        request.consistency = v1.Consistency.CONSISTENCY_LOCAL
+        try:
+            async with self.cluster.stream(request, v1.ReadResponse, backoff, replica) as call:
+                await call.done_writing()
+                await self._receive(call, partitions, backoff, local=True)
+        except QuorateError as error:
+            log.debug("reader of %s leaves the replica at %s after %s", self._name, replica, error)
+            named = [it for it in partitions if str(it) == error.metadata.get("partition")]
+            zone.avoid(replica, named or partitions)
+
+    async def _fetch_from_leader(
+        self, topic: v1.TopicPlacement, partitions: set[int], start: v1.Position, backoff: Backoff
+    ) -> None:
+        while partitions:
+            self.cluster.current(topic)
+            request, leader = self._request(partitions, start), self.cluster.leader(self._name, min(partitions))
+            try:
+                async with self.cluster.stream(request, v1.ReadResponse, backoff, leader) as call:
+                    await call.done_writing()
+                    await self._receive(call, partitions, backoff)
+            except QuorateError as error:
+                if error.reason in ("TOPIC_NOT_FOUND", "PARTITION_NOT_FOUND"):
+                    # If a current map has the partitions, the node's metadata was only lagging.
+                    await self.cluster.try_refresh()
+                    error.retryable = max(partitions) < len(self.cluster.current(topic).partitions)
+                await backoff.wait(error)
+
+    def _request(self, partitions: set[int], start: v1.Position) -> v1.ReadRequest:
+        request = v1.ReadRequest(topic=self._name, start=start, stop_at_end=self._stop_at_end, filter=self._filter)
+        # A slow reader reopens its stream often, and must not favour one partition.
+        for partition in random.sample(list(partitions), len(partitions)):
+            resume = position(self._fetched[partition]) if partition in self._fetched else None
+            request.partitions.add(partition=partition, start=resume)
+        return request
+
+    async def _receive(self, call: Any, partitions: set[int], backoff: Backoff, *, local: bool = False) -> None:
         """Returns at the end of all partitions, or once a slow application needs a new stream."""
         unread = UnreadTimer(call)
         while partitions and not unread.has_cancelled:
@@ -218,6 +299,8 @@ class Fetcher:
                     while self._buffer:
                         await self._await_change()
             backoff.reset()
+            if local:
+                self._refuse_stale(response)
             for wire in response.messages.messages:
                 self._fetched[wire.partition] = wire.offset + 1
                 # A stream that was reopened has a later end.
@@ -232,6 +315,14 @@ class Fetcher:
                 self._skip(response.deleted)
             elif response.HasField("end"):
                 partitions.discard(response.end.partition)
+
+    def _refuse_stale(self, response: v1.ReadResponse) -> None:
+        if response.HasField("end") and response.end.end_offset < self._ends[response.end.partition]:
+            metadata = {"partition": str(response.end.partition)}
+            raise QuorateError("NO_REPLICA", "the replica ends before the leader", metadata=metadata)
+        for wire in response.messages.messages[:1]:
+            if self._topic and wire.message_id != message_id(self._topic.topic_id, wire.partition, wire.offset):
+                raise error_for("TOPIC_NOT_FOUND", "the replica belongs to another topic of the same name")
 
     def _skip(self, deleted: v1.ReadResponse.Deleted) -> None:
         self._fetched[deleted.partition] = deleted.end_offset

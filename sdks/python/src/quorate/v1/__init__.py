@@ -87,6 +87,8 @@ from .cluster_pb2 import TransferLeaderRequest as TransferLeaderRequest
 from .cluster_pb2 import TransferLeaderResponse as TransferLeaderResponse
 from .cluster_pb2 import GetStatusRequest as GetStatusRequest
 from .cluster_pb2 import GetStatusResponse as GetStatusResponse
+from .cluster_pb2 import UpdateZonesRequest as UpdateZonesRequest
+from .cluster_pb2 import UpdateZonesResponse as UpdateZonesResponse
 from .cluster_pb2 import NodeStatus as NodeStatus
 from .cluster_pb2 import DivergedCopy as DivergedCopy
 from .cluster_pb2 import PartitionCondition as PartitionCondition
@@ -298,6 +300,8 @@ from .subscription_pb2 import BreakerState as BreakerState
 from .subscription_pb2 import ConsumerState as ConsumerState
 from .subscription_pb2 import ConsumerKind as ConsumerKind
 from .topic_pb2 import Topic as Topic
+from .topic_pb2 import LocalRetention as LocalRetention
+from .topic_pb2 import TierStatus as TierStatus
 from .topic_pb2 import Compaction as Compaction
 from .topic_pb2 import CleanupStatus as CleanupStatus
 from .topic_pb2 import Retention as Retention

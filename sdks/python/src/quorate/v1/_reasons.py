@@ -85,6 +85,7 @@ REASONS = {
     "STORE_MISMATCH": (False, False),
     "SUBSCRIPTION_EXISTS": (False, False),
     "SUBSCRIPTION_NOT_FOUND": (False, False),
+    "TIER_UNAVAILABLE": (False, True),
     "TOO_FEW_NODES": (False, False),
     "TOO_MANY_ATTRIBUTES": (False, False),
     "TOO_MANY_DELETED": (False, False),

@@ -260,10 +260,14 @@ class GetStatusResponse(google.protobuf.message.Message):
     NODES_FIELD_NUMBER: builtins.int
     PARTITIONS_FIELD_NUMBER: builtins.int
     CONDITIONS_FIELD_NUMBER: builtins.int
+    LEADER_ZONE_FIELD_NUMBER: builtins.int
+    KAFKA_READS_IN_ZONE_FIELD_NUMBER: builtins.int
     cluster: builtins.str
     version: builtins.int
     metadata_leader_node_id: builtins.int
     partitions: builtins.int
+    leader_zone: builtins.str
+    kafka_reads_in_zone: builtins.bool
     @property
     def nodes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___NodeStatus]: ...
     @property
@@ -277,10 +281,45 @@ class GetStatusResponse(google.protobuf.message.Message):
         nodes: collections.abc.Iterable[global___NodeStatus] | None = ...,
         partitions: builtins.int = ...,
         conditions: collections.abc.Iterable[global___PartitionCondition] | None = ...,
+        leader_zone: builtins.str = ...,
+        kafka_reads_in_zone: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "conditions", b"conditions", "metadata_leader_node_id", b"metadata_leader_node_id", "nodes", b"nodes", "partitions", b"partitions", "version", b"version"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "conditions", b"conditions", "kafka_reads_in_zone", b"kafka_reads_in_zone", "leader_zone", b"leader_zone", "metadata_leader_node_id", b"metadata_leader_node_id", "nodes", b"nodes", "partitions", b"partitions", "version", b"version"]) -> None: ...
 
 global___GetStatusResponse = GetStatusResponse
+
+@typing.final
+class UpdateZonesRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    LEADER_ZONE_FIELD_NUMBER: builtins.int
+    KAFKA_READS_IN_ZONE_FIELD_NUMBER: builtins.int
+    leader_zone: builtins.str
+    kafka_reads_in_zone: builtins.bool
+    def __init__(
+        self,
+        *,
+        leader_zone: builtins.str | None = ...,
+        kafka_reads_in_zone: builtins.bool | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_kafka_reads_in_zone", b"_kafka_reads_in_zone", "_leader_zone", b"_leader_zone", "kafka_reads_in_zone", b"kafka_reads_in_zone", "leader_zone", b"leader_zone"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_kafka_reads_in_zone", b"_kafka_reads_in_zone", "_leader_zone", b"_leader_zone", "kafka_reads_in_zone", b"kafka_reads_in_zone", "leader_zone", b"leader_zone"]) -> None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_kafka_reads_in_zone", b"_kafka_reads_in_zone"]) -> typing.Literal["kafka_reads_in_zone"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_leader_zone", b"_leader_zone"]) -> typing.Literal["leader_zone"] | None: ...
+
+global___UpdateZonesRequest = UpdateZonesRequest
+
+@typing.final
+class UpdateZonesResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+
+global___UpdateZonesResponse = UpdateZonesResponse
 
 @typing.final
 class NodeStatus(google.protobuf.message.Message):

@@ -64,6 +64,11 @@ class ClusterServiceStub(object):
                 request_serializer=quorate_dot_v1_dot_cluster__pb2.PlanMovesRequest.SerializeToString,
                 response_deserializer=quorate_dot_v1_dot_cluster__pb2.PlanMovesResponse.FromString,
                 _registered_method=True)
+        self.UpdateZones = channel.unary_unary(
+                '/quorate.v1.ClusterService/UpdateZones',
+                request_serializer=quorate_dot_v1_dot_cluster__pb2.UpdateZonesRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_cluster__pb2.UpdateZonesResponse.FromString,
+                _registered_method=True)
         self.EraseCluster = channel.unary_unary(
                 '/quorate.v1.ClusterService/EraseCluster',
                 request_serializer=quorate_dot_v1_dot_cluster__pb2.EraseClusterRequest.SerializeToString,
@@ -130,6 +135,12 @@ class ClusterServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def PlanMoves(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def UpdateZones(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -203,6 +214,11 @@ def add_ClusterServiceServicer_to_server(servicer, server):
                     servicer.PlanMoves,
                     request_deserializer=quorate_dot_v1_dot_cluster__pb2.PlanMovesRequest.FromString,
                     response_serializer=quorate_dot_v1_dot_cluster__pb2.PlanMovesResponse.SerializeToString,
+            ),
+            'UpdateZones': grpc.unary_unary_rpc_method_handler(
+                    servicer.UpdateZones,
+                    request_deserializer=quorate_dot_v1_dot_cluster__pb2.UpdateZonesRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_cluster__pb2.UpdateZonesResponse.SerializeToString,
             ),
             'EraseCluster': grpc.unary_unary_rpc_method_handler(
                     servicer.EraseCluster,
@@ -397,6 +413,33 @@ class ClusterService(object):
             '/quorate.v1.ClusterService/PlanMoves',
             quorate_dot_v1_dot_cluster__pb2.PlanMovesRequest.SerializeToString,
             quorate_dot_v1_dot_cluster__pb2.PlanMovesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def UpdateZones(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorate.v1.ClusterService/UpdateZones',
+            quorate_dot_v1_dot_cluster__pb2.UpdateZonesRequest.SerializeToString,
+            quorate_dot_v1_dot_cluster__pb2.UpdateZonesResponse.FromString,
             options,
             channel_credentials,
             insecure,

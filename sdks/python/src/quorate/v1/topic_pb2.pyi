@@ -106,6 +106,7 @@ class Topic(google.protobuf.message.Message):
     SCHEMA_FIELD_NUMBER: builtins.int
     SET_KAFKA_SETTINGS_FIELD_NUMBER: builtins.int
     INEFFECTIVE_KAFKA_SETTINGS_FIELD_NUMBER: builtins.int
+    LOCAL_RETENTION_FIELD_NUMBER: builtins.int
     name: builtins.str
     topic_id: builtins.int
     partitions: builtins.int
@@ -141,6 +142,8 @@ class Topic(google.protobuf.message.Message):
     def set_kafka_settings(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]: ...
     @property
     def ineffective_kafka_settings(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]: ...
+    @property
+    def local_retention(self) -> global___LocalRetention: ...
     def __init__(
         self,
         *,
@@ -166,15 +169,76 @@ class Topic(google.protobuf.message.Message):
         schema: quorate.v1.schema_pb2.TopicSchema | None = ...,
         set_kafka_settings: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
         ineffective_kafka_settings: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
+        local_retention: global___LocalRetention | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "acknowledged_retention", b"acknowledged_retention", "compaction", b"compaction", "create_time", b"create_time", "deduplication_window", b"deduplication_window", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "schema", b"schema", "update_time", b"update_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "acknowledged_retention", b"acknowledged_retention", "compaction", b"compaction", "create_time", b"create_time", "deduplication_window", b"deduplication_window", "default_limits", b"default_limits", "etag", b"etag", "ineffective_kafka_settings", b"ineffective_kafka_settings", "kafka_settings", b"kafka_settings", "keyed", b"keyed", "labels", b"labels", "max_message_bytes", b"max_message_bytes", "name", b"name", "partition_status", b"partition_status", "partitioner", b"partitioner", "partitions", b"partitions", "queue", b"queue", "replication_factor", b"replication_factor", "retention", b"retention", "schema", b"schema", "set_kafka_settings", b"set_kafka_settings", "topic_id", b"topic_id", "update_time", b"update_time"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "acknowledged_retention", b"acknowledged_retention", "compaction", b"compaction", "create_time", b"create_time", "deduplication_window", b"deduplication_window", "local_retention", b"local_retention", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "schema", b"schema", "update_time", b"update_time"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "acknowledged_retention", b"acknowledged_retention", "compaction", b"compaction", "create_time", b"create_time", "deduplication_window", b"deduplication_window", "default_limits", b"default_limits", "etag", b"etag", "ineffective_kafka_settings", b"ineffective_kafka_settings", "kafka_settings", b"kafka_settings", "keyed", b"keyed", "labels", b"labels", "local_retention", b"local_retention", "max_message_bytes", b"max_message_bytes", "name", b"name", "partition_status", b"partition_status", "partitioner", b"partitioner", "partitions", b"partitions", "queue", b"queue", "replication_factor", b"replication_factor", "retention", b"retention", "schema", b"schema", "set_kafka_settings", b"set_kafka_settings", "topic_id", b"topic_id", "update_time", b"update_time"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_partitions", b"_partitions"]) -> typing.Literal["partitions"] | None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_replication_factor", b"_replication_factor"]) -> typing.Literal["replication_factor"] | None: ...
 
 global___Topic = Topic
+
+@typing.final
+class LocalRetention(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    AGE_FIELD_NUMBER: builtins.int
+    BYTES_FIELD_NUMBER: builtins.int
+    bytes: builtins.int
+    @property
+    def age(self) -> google.protobuf.duration_pb2.Duration: ...
+    def __init__(
+        self,
+        *,
+        age: google.protobuf.duration_pb2.Duration | None = ...,
+        bytes: builtins.int | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_bytes", b"_bytes", "age", b"age", "bytes", b"bytes"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_bytes", b"_bytes", "age", b"age", "bytes", b"bytes"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_bytes", b"_bytes"]) -> typing.Literal["bytes"] | None: ...
+
+global___LocalRetention = LocalRetention
+
+@typing.final
+class TierStatus(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    LOCAL_START_OFFSET_FIELD_NUMBER: builtins.int
+    LOCAL_BYTES_FIELD_NUMBER: builtins.int
+    STORED_BYTES_FIELD_NUMBER: builtins.int
+    OBJECTS_FIELD_NUMBER: builtins.int
+    BLOCKED_BY_FIELD_NUMBER: builtins.int
+    WHY_FIELD_NUMBER: builtins.int
+    BLOCKED_FOR_FIELD_NUMBER: builtins.int
+    DAMAGE_FIELD_NUMBER: builtins.int
+    local_start_offset: builtins.int
+    local_bytes: builtins.int
+    stored_bytes: builtins.int
+    objects: builtins.int
+    blocked_by: builtins.str
+    why: builtins.str
+    @property
+    def blocked_for(self) -> google.protobuf.duration_pb2.Duration: ...
+    @property
+    def damage(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        local_start_offset: builtins.int = ...,
+        local_bytes: builtins.int = ...,
+        stored_bytes: builtins.int = ...,
+        objects: builtins.int = ...,
+        blocked_by: builtins.str = ...,
+        why: builtins.str = ...,
+        blocked_for: google.protobuf.duration_pb2.Duration | None = ...,
+        damage: collections.abc.Iterable[builtins.str] | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["blocked_for", b"blocked_for"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["blocked_by", b"blocked_by", "blocked_for", b"blocked_for", "damage", b"damage", "local_bytes", b"local_bytes", "local_start_offset", b"local_start_offset", "objects", b"objects", "stored_bytes", b"stored_bytes", "why", b"why"]) -> None: ...
+
+global___TierStatus = TierStatus
 
 @typing.final
 class Compaction(google.protobuf.message.Message):
@@ -220,6 +284,7 @@ class CleanupStatus(google.protobuf.message.Message):
     FULL_FIELD_NUMBER: builtins.int
     REQUESTED_FIELD_NUMBER: builtins.int
     REWRITES_FIELD_NUMBER: builtins.int
+    TIER_FIELD_NUMBER: builtins.int
     activity: builtins.str
     percent: builtins.int
     blocked_by: builtins.str
@@ -233,6 +298,8 @@ class CleanupStatus(google.protobuf.message.Message):
     rewrites: builtins.int
     @property
     def blocked_for(self) -> google.protobuf.duration_pb2.Duration: ...
+    @property
+    def tier(self) -> global___TierStatus: ...
     def __init__(
         self,
         *,
@@ -248,9 +315,10 @@ class CleanupStatus(google.protobuf.message.Message):
         full: builtins.bool = ...,
         requested: builtins.bool = ...,
         rewrites: builtins.int = ...,
+        tier: global___TierStatus | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_settled_offset", b"_settled_offset", "blocked_for", b"blocked_for", "settled_offset", b"settled_offset"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_settled_offset", b"_settled_offset", "activity", b"activity", "blocked_by", b"blocked_by", "blocked_for", b"blocked_for", "blocker", b"blocker", "compacted_offset", b"compacted_offset", "full", b"full", "percent", b"percent", "requested", b"requested", "rewrites", b"rewrites", "settled_offset", b"settled_offset", "uncompacted_bytes", b"uncompacted_bytes", "why", b"why"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_settled_offset", b"_settled_offset", "blocked_for", b"blocked_for", "settled_offset", b"settled_offset", "tier", b"tier"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_settled_offset", b"_settled_offset", "activity", b"activity", "blocked_by", b"blocked_by", "blocked_for", b"blocked_for", "blocker", b"blocker", "compacted_offset", b"compacted_offset", "full", b"full", "percent", b"percent", "requested", b"requested", "rewrites", b"rewrites", "settled_offset", b"settled_offset", "tier", b"tier", "uncompacted_bytes", b"uncompacted_bytes", "why", b"why"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_settled_offset", b"_settled_offset"]) -> typing.Literal["settled_offset"] | None: ...
 
 global___CleanupStatus = CleanupStatus
