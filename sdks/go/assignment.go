@@ -23,6 +23,8 @@ type assignment struct {
 	serve func(ctx context.Context, s *assignedStream) *Error
 	// mayMove, if set, is asked before a forwarded stream is closed in favour of a direct one.
 	mayMove func(s *assignedStream) bool
+	// replicaFor, if set, returns the node that serves a partition in place of its leader, or nil.
+	replicaFor func(index uint32) *node
 	// addsPartitions includes the partitions that the topic gets later.
 	addsPartitions bool
 	// waitsOutOutages ignores the leader timeout.
@@ -110,7 +112,14 @@ func (a *assignment) assign(ctx context.Context, streams *sync.WaitGroup) (wakeA
 			a.outage.warn(a.client, p.failingSince, p.lastError, "topic", a.topic.name)
 		}
 		best, isConnected := router.pick(&partitionRef{a.topic, index})
+		if a.replicaFor != nil {
+			if n := a.replicaFor(index); n != nil {
+				best, isConnected = replicaRoute(n), true
+			}
+		}
 		switch {
+		case p.stream != nil && best != p.stream.route && (best.local || p.stream.route.local):
+			p.stream.cancel()
 		case p.stream != nil:
 			served[p.stream]++
 			if best.direct && best != p.stream.route {

@@ -26,6 +26,7 @@ type Reader struct {
 	client  *Client
 	topic   topicRef
 	cursors map[uint32]cursor // The positions after the messages that the program has got.
+	zone    *readerZone       // Nil without InZone.
 }
 
 type cursor struct {
@@ -62,6 +63,8 @@ type readerSettings struct {
 	filter    string
 	opener    *Opener
 	chosen    []uint32 // Empty: all partitions.
+	zoneName  string
+	lagMax    time.Duration
 }
 
 // ReaderOption configures a [Reader].
@@ -101,7 +104,7 @@ func OpenedBy(opener Opener) ReaderOption { return func(s *readerSettings) { s.o
 
 // NewReader returns a reader of a topic. [Latest], [Last] and [StopAtEnd] refer to the end of the log during this call.
 func (c *Client) NewReader(ctx context.Context, topic string, options ...ReaderOption) (*Reader, error) {
-	r := &Reader{client: c, cursors: map[uint32]cursor{}}
+	r := &Reader{readerSettings: readerSettings{lagMax: replicaLagMax}, client: c, cursors: map[uint32]cursor{}}
 	for _, option := range options {
 		option(&r.readerSettings)
 	}
@@ -124,7 +127,7 @@ func (c *Client) NewReader(ctx context.Context, topic string, options ...ReaderO
 		partitions = allPartitions(count)
 	}
 	ends := make([]uint64, count)
-	if r.stopAtEnd || r.start.kind == positionLatest || r.start.kind == positionLast {
+	if r.stopAtEnd || r.zoneName != "" || r.start.kind == positionLatest || r.start.kind == positionLast {
 		if err := r.findEnds(ctx, partitions, ends); err != nil {
 			return nil, err
 		}
@@ -141,6 +144,9 @@ func (c *Client) NewReader(ctx context.Context, topic string, options ...ReaderO
 		}
 		r.cursors[index] = at
 	}
+	if r.zoneName != "" {
+		r.zone = newReaderZone(r, ends)
+	}
 	return r, nil
 }
 
@@ -149,11 +155,7 @@ func (r *Reader) findEnds(ctx context.Context, partitions []uint32, ends []uint6
 	ctx, cancel := withTimeout(ctx, r.client.requestTimeout)
 	defer cancel()
 	a := &assignment{client: r.client, topic: r.topic, serve: func(ctx context.Context, s *assignedStream) *Error {
-		request := &pb.ReadRequest{Topic: r.topic.name, Start: Latest().toWire(), StopAtEnd: true}
-		for _, index := range s.partitions {
-			request.Partitions = append(request.Partitions, &pb.PartitionPosition{Partition: index})
-		}
-		return r.read(ctx, s, request, func(response *pb.ReadResponse) *Error {
+		return r.read(ctx, s.route, r.endsRequest(s.partitions), func(response *pb.ReadResponse) *Error {
 			if end := response.GetEnd(); end != nil && slices.Contains(s.partitions, end.Partition) {
 				ends[end.Partition] = end.EndOffset
 				s.finish(end.Partition)
@@ -167,15 +169,26 @@ func (r *Reader) findEnds(ctx context.Context, partitions []uint32, ends []uint6
 	return contextError(ctx, nil)
 }
 
+func (r *Reader) endsRequest(partitions []uint32) *pb.ReadRequest {
+	request := &pb.ReadRequest{Topic: r.topic.name, Start: Latest().toWire(), StopAtEnd: true}
+	for _, index := range partitions {
+		request.Partitions = append(request.Partitions, &pb.PartitionPosition{Partition: index})
+	}
+	return request
+}
+
 // read passes the responses of one Read call to each.
 func (r *Reader) read(
-	ctx context.Context, s *assignedStream, request *pb.ReadRequest, each func(*pb.ReadResponse) *Error,
+	ctx context.Context, to route, request *pb.ReadRequest, each func(*pb.ReadResponse) *Error,
 ) *Error {
-	call, failure := r.client.begin(ctx, s.route)
+	if to.local {
+		request.Consistency = pb.Consistency_CONSISTENCY_LOCAL
+	}
+	call, failure := r.client.begin(ctx, to)
 	if failure != nil {
 		return failure
 	}
-	stream, err := pb.NewReaderServiceClient(s.route.node.conn).Read(call.ctx, request)
+	stream, err := pb.NewReaderServiceClient(to.node.conn).Read(call.ctx, request)
 	for err == nil {
 		var response *pb.ReadResponse
 		if response, err = stream.Recv(); err == nil {
@@ -185,7 +198,7 @@ func (r *Reader) read(
 		}
 	}
 	if err == io.EOF && request.StopAtEnd {
-		return unreachable("%s ended the read early", s.route.node.address) // Applies only to unfinished partitions.
+		return unreachable("%s ended the read early", to.node.address) // Applies only to unfinished partitions.
 	}
 	return call.failed(err)
 }
@@ -220,6 +233,9 @@ func (r *Reader) Messages(ctx context.Context) iter.Seq2[ReceivedMessage, error]
 			defer close(f.chunks)
 			addsPartitions := !r.stopAtEnd && len(r.chosen) == 0
 			a := &assignment{client: r.client, topic: r.topic, serve: f.serve, addsPartitions: addsPartitions}
+			if r.zone != nil {
+				a.serve, a.replicaFor = f.serveInZone, f.replicaFor
+			}
 			failure = a.run(fetching, unfinished)
 		}()
 		defer cancel()
@@ -284,6 +300,27 @@ func (f *fetcher) update(index uint32, change func(*cursor)) cursor {
 	return at
 }
 
+func (f *fetcher) replicaFor(index uint32) *node {
+	return f.reader.zone.pick(index, f.update(index, func(*cursor) {}).next)
+}
+
+// serveInZone returns no error of a replica, because the leader decides whether that is final.
+func (f *fetcher) serveInZone(ctx context.Context, s *assignedStream) *Error {
+	err := f.serve(ctx, s)
+	hasMovedStart := err.Reason == ErrOffsetOutOfRange && err.retryable
+	if !s.route.local || ctx.Err() != nil || hasMovedStart {
+		return err
+	}
+	for _, index := range s.partitions {
+		if err.Metadata["partition"] == strconv.Itoa(int(index)) {
+			f.reader.zone.avoid(s.route.node, index)
+			return nil
+		}
+	}
+	f.reader.zone.avoid(s.route.node, s.partitions...)
+	return nil
+}
+
 func (f *fetcher) serve(ctx context.Context, s *assignedStream) *Error {
 	r := f.reader
 	request := &pb.ReadRequest{Topic: r.topic.name, StopAtEnd: r.stopAtEnd, Filter: r.filter}
@@ -291,7 +328,7 @@ func (f *fetcher) serve(ctx context.Context, s *assignedStream) *Error {
 		start := f.update(index, func(*cursor) {}).next.toWire()
 		request.Partitions = append(request.Partitions, &pb.PartitionPosition{Partition: index, Start: start})
 	}
-	err := r.read(ctx, s, request, func(response *pb.ReadResponse) *Error { return f.accept(s, response) })
+	err := r.read(ctx, s.route, request, func(response *pb.ReadResponse) *Error { return f.accept(s, response) })
 	if err.Reason != ErrOffsetOutOfRange {
 		return err
 	}
@@ -335,6 +372,9 @@ func (f *fetcher) accept(s *assignedStream, response *pb.ReadResponse) *Error {
 		index, next = content.LookedThrough.Partition, content.LookedThrough.NextOffset
 	case *pb.ReadResponse_End:
 		index, next = content.End.Partition, content.End.EndOffset
+		if s.route.local && next < f.update(index, func(*cursor) {}).end {
+			return newError(ErrNoReplica, "the replica ends before the leader").with("partition", strconv.Itoa(int(index)))
+		}
 	default:
 		return nil
 	}

@@ -88,6 +88,7 @@ const (
 	ErrStoreMismatch            Reason = "STORE_MISMATCH"
 	ErrSubscriptionExists       Reason = "SUBSCRIPTION_EXISTS"
 	ErrSubscriptionNotFound     Reason = "SUBSCRIPTION_NOT_FOUND"
+	ErrTierUnavailable          Reason = "TIER_UNAVAILABLE"
 	ErrTooFewNodes              Reason = "TOO_FEW_NODES"
 	ErrTooManyAttributes        Reason = "TOO_MANY_ATTRIBUTES"
 	ErrTooManyDeleted           Reason = "TOO_MANY_DELETED"
@@ -200,6 +201,7 @@ var executedByReason = map[Reason]Executed{
 	ErrStoreMismatch:            NotExecuted,
 	ErrSubscriptionExists:       NotExecuted,
 	ErrSubscriptionNotFound:     NotExecuted,
+	ErrTierUnavailable:          NotExecuted,
 	ErrTooFewNodes:              NotExecuted,
 	ErrTooManyAttributes:        NotExecuted,
 	ErrTooManyDeleted:           NotExecuted,

@@ -39,6 +39,7 @@ type router struct {
 	cluster   string
 	version   uint64
 	addresses map[uint64]string
+	members   []*pb.Node
 	topics    map[string]*topicView
 	change    chan struct{} // Closed and replaced when the map or a connection changes.
 }
@@ -65,6 +66,7 @@ type topicView struct {
 	id              uint64
 	messageBytesMax uint64
 	leaders         []leadership
+	replicas        [][]uint64 // Node ids by partition.
 }
 
 // leadership is a partition's leader in a Raft term. Node 0 means unknown.
@@ -78,6 +80,7 @@ func (l leadership) isNewerThan(other leadership) bool {
 type route struct {
 	node   *node
 	direct bool
+	local  bool // The node serves a read from its own replica, even if that follows.
 }
 
 func newRouter(c *Client, seeds []string, transport credentials.TransportCredentials) *router {
@@ -301,10 +304,12 @@ func (r *router) merge(cluster *pb.ClusterMap) bool {
 	r.cluster = cluster.GetCluster()
 	reported := make(map[string]*topicView, len(cluster.GetTopics()))
 	for _, topic := range cluster.GetTopics() {
-		view := &topicView{topic.TopicId, topic.MaxMessageBytes, make([]leadership, len(topic.Partitions))}
+		count := len(topic.Partitions)
+		view := &topicView{topic.TopicId, topic.MaxMessageBytes, make([]leadership, count), make([][]uint64, count)}
 		for _, p := range topic.Partitions {
 			if int(p.Partition) < len(view.leaders) {
 				view.leaders[p.Partition] = leadership{p.LeaderTerm, p.LeaderNodeId}
+				view.replicas[p.Partition] = p.ReplicaNodeIds
 			}
 		}
 		reported[topic.Name] = view
@@ -328,7 +333,7 @@ func (r *router) merge(cluster *pb.ClusterMap) bool {
 }
 
 func (r *router) setNodes(nodes []*pb.Node) {
-	r.addresses = map[uint64]string{}
+	r.members, r.addresses = nodes, map[uint64]string{}
 	wanted := slices.Clone(r.seeds)
 	for _, n := range nodes {
 		r.addresses[n.NodeId] = n.Address
@@ -364,7 +369,7 @@ func (r *router) pick(p *partitionRef) (route, bool) {
 	defer r.mu.Unlock()
 	if leader := r.leaderOf(p); leader != nil {
 		if n := r.nodeAt(r.addresses[leader.node]); n.isUp() {
-			return route{n, true}, true
+			return route{node: n, direct: true}, true
 		}
 	}
 	if i := slices.IndexFunc(r.nodes, (*node).isUp); i >= 0 {

@@ -70,6 +70,27 @@ func (c *Client) CompactTopic(ctx context.Context, name string) error {
 	return err
 }
 
+// WithLocalRetention sets the age and size beyond which a partition's oldest messages move to the nodes' tier.store,
+// where they stay readable. As in [WithRetention], 0 means no limit. At least one is needed; an age of 1 ms moves
+// messages as soon as possible. The topic can't be keyed or compacted. Without a store, the option fails with
+// [ErrUnsupported].
+func WithLocalRetention(age time.Duration, bytes uint64) TopicOption {
+	return TopicOption{"local_retention", func(t *pb.Topic) {
+		t.LocalRetention = &pb.LocalRetention{}
+		if age != 0 {
+			t.LocalRetention.Age = durationpb.New(age)
+		}
+		if bytes != 0 {
+			t.LocalRetention.Bytes = &bytes
+		}
+	}}
+}
+
+// WithoutLocalRetention stops moving messages to the tier. It moves nothing back.
+func WithoutLocalRetention() TopicOption {
+	return TopicOption{"local_retention", func(t *pb.Topic) { t.LocalRetention = nil }}
+}
+
 // warnOfIgnoredOptions logs the settings that a new topic lacks. An older node drops the fields that it doesn't know.
 func (c *Client) warnOfIgnoredOptions(wanted, created *pb.Topic) {
 	warn := func(isIgnored bool, option, effect string) {
@@ -83,4 +104,6 @@ func (c *Client) warnOfIgnoredOptions(wanted, created *pb.Topic) {
 		"WithAcknowledgedRetention", "acknowledged messages stay as long as all others")
 	warn(wanted.Compaction != nil && created.GetCompaction() == nil,
 		"WithCompaction", "retention deletes the last message of a key too")
+	warn(wanted.LocalRetention != nil && created.GetLocalRetention() == nil,
+		"WithLocalRetention", "all messages stay on the nodes' disks")
 }

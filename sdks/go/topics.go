@@ -77,7 +77,7 @@ func topicWith(name string, options []TopicOption) (*pb.Topic, *fieldmaskpb.Fiel
 func (c *Client) topicService() pb.TopicServiceClient { return pb.NewTopicServiceClient(c.Conn()) }
 
 // CreateTopic creates a topic. It fails with [ErrTopicExists] if there is one of this name. It logs a warning if
-// an older node has ignored an option for queues or compaction.
+// an older node has ignored an option for queues, compaction or local retention.
 func (c *Client) CreateTopic(ctx context.Context, name string, options ...TopicOption) (*pb.Topic, error) {
 	topic, _ := topicWith(name, options)
 	response, err := c.topicService().CreateTopic(ctx, &pb.CreateTopicRequest{Topic: topic})
@@ -99,7 +99,7 @@ func (c *Client) EnsureTopic(ctx context.Context, name string, options ...TopicO
 	return err
 }
 
-// Topic returns a topic with the status of its partitions, including their cleanup.
+// Topic returns a topic with the status of its partitions, including their cleanup and tier.
 func (c *Client) Topic(ctx context.Context, name string) (*pb.Topic, error) {
 	response, err := c.topicService().GetTopic(ctx, &pb.GetTopicRequest{Name: name})
 	return response.GetTopic(), err

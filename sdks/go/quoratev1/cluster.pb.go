@@ -710,9 +710,12 @@ type GetStatusResponse struct {
 	Partitions           uint32                 `protobuf:"varint,5,opt,name=partitions,proto3" json:"partitions,omitempty"`
 	// Partitions that lack a leader or a replica, or whose replica is being moved. An entry without a topic is the
 	// metadata group.
-	Conditions    []*PartitionCondition `protobuf:"bytes,6,rep,name=conditions,proto3" json:"conditions,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Conditions []*PartitionCondition `protobuf:"bytes,6,rep,name=conditions,proto3" json:"conditions,omitempty"`
+	// See UpdateZonesRequest. Also empty while no node is in that zone.
+	LeaderZone       string `protobuf:"bytes,7,opt,name=leader_zone,json=leaderZone,proto3" json:"leader_zone,omitempty"`
+	KafkaReadsInZone bool   `protobuf:"varint,8,opt,name=kafka_reads_in_zone,json=kafkaReadsInZone,proto3" json:"kafka_reads_in_zone,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *GetStatusResponse) Reset() {
@@ -787,6 +790,111 @@ func (x *GetStatusResponse) GetConditions() []*PartitionCondition {
 	return nil
 }
 
+func (x *GetStatusResponse) GetLeaderZone() string {
+	if x != nil {
+		return x.LeaderZone
+	}
+	return ""
+}
+
+func (x *GetStatusResponse) GetKafkaReadsInZone() bool {
+	if x != nil {
+		return x.KafkaReadsInZone
+	}
+	return false
+}
+
+// An absent field stays as it is.
+type UpdateZonesRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The zone whose replicas lead while they are healthy. A node must be in it. Empty: none is preferred.
+	LeaderZone *string `protobuf:"bytes,1,opt,name=leader_zone,json=leaderZone,proto3,oneof" json:"leader_zone,omitempty"`
+	// Whether a Kafka consumer whose `client.rack` names a zone fetches from a replica there.
+	KafkaReadsInZone *bool `protobuf:"varint,2,opt,name=kafka_reads_in_zone,json=kafkaReadsInZone,proto3,oneof" json:"kafka_reads_in_zone,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
+}
+
+func (x *UpdateZonesRequest) Reset() {
+	*x = UpdateZonesRequest{}
+	mi := &file_quorate_v1_cluster_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UpdateZonesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UpdateZonesRequest) ProtoMessage() {}
+
+func (x *UpdateZonesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_cluster_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UpdateZonesRequest.ProtoReflect.Descriptor instead.
+func (*UpdateZonesRequest) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *UpdateZonesRequest) GetLeaderZone() string {
+	if x != nil && x.LeaderZone != nil {
+		return *x.LeaderZone
+	}
+	return ""
+}
+
+func (x *UpdateZonesRequest) GetKafkaReadsInZone() bool {
+	if x != nil && x.KafkaReadsInZone != nil {
+		return *x.KafkaReadsInZone
+	}
+	return false
+}
+
+type UpdateZonesResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UpdateZonesResponse) Reset() {
+	*x = UpdateZonesResponse{}
+	mi := &file_quorate_v1_cluster_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UpdateZonesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UpdateZonesResponse) ProtoMessage() {}
+
+func (x *UpdateZonesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_cluster_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UpdateZonesResponse.ProtoReflect.Descriptor instead.
+func (*UpdateZonesResponse) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{13}
+}
+
 type NodeStatus struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	NodeId  uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
@@ -820,7 +928,7 @@ type NodeStatus struct {
 
 func (x *NodeStatus) Reset() {
 	*x = NodeStatus{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[12]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -832,7 +940,7 @@ func (x *NodeStatus) String() string {
 func (*NodeStatus) ProtoMessage() {}
 
 func (x *NodeStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[12]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -845,7 +953,7 @@ func (x *NodeStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatus.ProtoReflect.Descriptor instead.
 func (*NodeStatus) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{12}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *NodeStatus) GetNodeId() uint64 {
@@ -973,7 +1081,7 @@ type DivergedCopy struct {
 
 func (x *DivergedCopy) Reset() {
 	*x = DivergedCopy{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[13]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -985,7 +1093,7 @@ func (x *DivergedCopy) String() string {
 func (*DivergedCopy) ProtoMessage() {}
 
 func (x *DivergedCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[13]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -998,7 +1106,7 @@ func (x *DivergedCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DivergedCopy.ProtoReflect.Descriptor instead.
 func (*DivergedCopy) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{13}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *DivergedCopy) GetName() string {
@@ -1034,7 +1142,7 @@ type PartitionCondition struct {
 
 func (x *PartitionCondition) Reset() {
 	*x = PartitionCondition{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[14]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1046,7 +1154,7 @@ func (x *PartitionCondition) String() string {
 func (*PartitionCondition) ProtoMessage() {}
 
 func (x *PartitionCondition) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[14]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1059,7 +1167,7 @@ func (x *PartitionCondition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionCondition.ProtoReflect.Descriptor instead.
 func (*PartitionCondition) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{14}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *PartitionCondition) GetTopic() string {
@@ -1128,7 +1236,7 @@ type ReplicaMove struct {
 
 func (x *ReplicaMove) Reset() {
 	*x = ReplicaMove{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[15]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1140,7 +1248,7 @@ func (x *ReplicaMove) String() string {
 func (*ReplicaMove) ProtoMessage() {}
 
 func (x *ReplicaMove) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[15]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1153,7 +1261,7 @@ func (x *ReplicaMove) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaMove.ProtoReflect.Descriptor instead.
 func (*ReplicaMove) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{15}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ReplicaMove) GetToNodeId() uint64 {
@@ -1208,7 +1316,7 @@ type MoveReplicaRequest struct {
 
 func (x *MoveReplicaRequest) Reset() {
 	*x = MoveReplicaRequest{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[16]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1220,7 +1328,7 @@ func (x *MoveReplicaRequest) String() string {
 func (*MoveReplicaRequest) ProtoMessage() {}
 
 func (x *MoveReplicaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[16]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1233,7 +1341,7 @@ func (x *MoveReplicaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveReplicaRequest.ProtoReflect.Descriptor instead.
 func (*MoveReplicaRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{16}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *MoveReplicaRequest) GetTopic() string {
@@ -1279,7 +1387,7 @@ type MoveReplicaResponse struct {
 
 func (x *MoveReplicaResponse) Reset() {
 	*x = MoveReplicaResponse{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[17]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1291,7 +1399,7 @@ func (x *MoveReplicaResponse) String() string {
 func (*MoveReplicaResponse) ProtoMessage() {}
 
 func (x *MoveReplicaResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[17]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1304,7 +1412,7 @@ func (x *MoveReplicaResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveReplicaResponse.ProtoReflect.Descriptor instead.
 func (*MoveReplicaResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{17}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{19}
 }
 
 type PlanMovesRequest struct {
@@ -1315,7 +1423,7 @@ type PlanMovesRequest struct {
 
 func (x *PlanMovesRequest) Reset() {
 	*x = PlanMovesRequest{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[18]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1327,7 +1435,7 @@ func (x *PlanMovesRequest) String() string {
 func (*PlanMovesRequest) ProtoMessage() {}
 
 func (x *PlanMovesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[18]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1340,7 +1448,7 @@ func (x *PlanMovesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanMovesRequest.ProtoReflect.Descriptor instead.
 func (*PlanMovesRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{18}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{20}
 }
 
 type PlanMovesResponse struct {
@@ -1352,7 +1460,7 @@ type PlanMovesResponse struct {
 
 func (x *PlanMovesResponse) Reset() {
 	*x = PlanMovesResponse{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[19]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1364,7 +1472,7 @@ func (x *PlanMovesResponse) String() string {
 func (*PlanMovesResponse) ProtoMessage() {}
 
 func (x *PlanMovesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[19]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1377,7 +1485,7 @@ func (x *PlanMovesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanMovesResponse.ProtoReflect.Descriptor instead.
 func (*PlanMovesResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{19}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *PlanMovesResponse) GetMoves() []*PlannedMove {
@@ -1402,7 +1510,7 @@ type PlannedMove struct {
 
 func (x *PlannedMove) Reset() {
 	*x = PlannedMove{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[20]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1414,7 +1522,7 @@ func (x *PlannedMove) String() string {
 func (*PlannedMove) ProtoMessage() {}
 
 func (x *PlannedMove) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[20]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1427,7 +1535,7 @@ func (x *PlannedMove) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlannedMove.ProtoReflect.Descriptor instead.
 func (*PlannedMove) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{20}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *PlannedMove) GetTopic() string {
@@ -1478,7 +1586,7 @@ type DrainNodeRequest struct {
 
 func (x *DrainNodeRequest) Reset() {
 	*x = DrainNodeRequest{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[21]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1490,7 +1598,7 @@ func (x *DrainNodeRequest) String() string {
 func (*DrainNodeRequest) ProtoMessage() {}
 
 func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[21]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1503,7 +1611,7 @@ func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*DrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{21}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *DrainNodeRequest) GetNodeId() uint64 {
@@ -1535,7 +1643,7 @@ type DrainNodeResponse struct {
 
 func (x *DrainNodeResponse) Reset() {
 	*x = DrainNodeResponse{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[22]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1547,7 +1655,7 @@ func (x *DrainNodeResponse) String() string {
 func (*DrainNodeResponse) ProtoMessage() {}
 
 func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[22]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1560,7 +1668,7 @@ func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*DrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{22}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{24}
 }
 
 type RemoveNodeRequest struct {
@@ -1572,7 +1680,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[23]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1584,7 +1692,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[23]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1597,7 +1705,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{23}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *RemoveNodeRequest) GetNodeId() uint64 {
@@ -1615,7 +1723,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[24]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1627,7 +1735,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[24]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1640,7 +1748,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{24}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{26}
 }
 
 type VerifyClusterRequest struct {
@@ -1655,7 +1763,7 @@ type VerifyClusterRequest struct {
 
 func (x *VerifyClusterRequest) Reset() {
 	*x = VerifyClusterRequest{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[25]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1667,7 +1775,7 @@ func (x *VerifyClusterRequest) String() string {
 func (*VerifyClusterRequest) ProtoMessage() {}
 
 func (x *VerifyClusterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[25]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1680,7 +1788,7 @@ func (x *VerifyClusterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyClusterRequest.ProtoReflect.Descriptor instead.
 func (*VerifyClusterRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{25}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *VerifyClusterRequest) GetTopic() string {
@@ -1709,7 +1817,7 @@ type VerifyClusterResponse struct {
 
 func (x *VerifyClusterResponse) Reset() {
 	*x = VerifyClusterResponse{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[26]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1721,7 +1829,7 @@ func (x *VerifyClusterResponse) String() string {
 func (*VerifyClusterResponse) ProtoMessage() {}
 
 func (x *VerifyClusterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[26]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1734,7 +1842,7 @@ func (x *VerifyClusterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyClusterResponse.ProtoReflect.Descriptor instead.
 func (*VerifyClusterResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{26}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *VerifyClusterResponse) GetPartitions() []*VerifiedPartition {
@@ -1770,7 +1878,7 @@ type VerifiedPartition struct {
 
 func (x *VerifiedPartition) Reset() {
 	*x = VerifiedPartition{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[27]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1782,7 +1890,7 @@ func (x *VerifiedPartition) String() string {
 func (*VerifiedPartition) ProtoMessage() {}
 
 func (x *VerifiedPartition) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[27]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1795,7 +1903,7 @@ func (x *VerifiedPartition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifiedPartition.ProtoReflect.Descriptor instead.
 func (*VerifiedPartition) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{27}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *VerifiedPartition) GetTopic() string {
@@ -1849,7 +1957,7 @@ type DeleteDivergedCopiesRequest struct {
 
 func (x *DeleteDivergedCopiesRequest) Reset() {
 	*x = DeleteDivergedCopiesRequest{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[28]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1861,7 +1969,7 @@ func (x *DeleteDivergedCopiesRequest) String() string {
 func (*DeleteDivergedCopiesRequest) ProtoMessage() {}
 
 func (x *DeleteDivergedCopiesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[28]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1874,7 +1982,7 @@ func (x *DeleteDivergedCopiesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteDivergedCopiesRequest.ProtoReflect.Descriptor instead.
 func (*DeleteDivergedCopiesRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{28}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *DeleteDivergedCopiesRequest) GetNodeId() uint64 {
@@ -1893,7 +2001,7 @@ type DeleteDivergedCopiesResponse struct {
 
 func (x *DeleteDivergedCopiesResponse) Reset() {
 	*x = DeleteDivergedCopiesResponse{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[29]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1905,7 +2013,7 @@ func (x *DeleteDivergedCopiesResponse) String() string {
 func (*DeleteDivergedCopiesResponse) ProtoMessage() {}
 
 func (x *DeleteDivergedCopiesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[29]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1918,7 +2026,7 @@ func (x *DeleteDivergedCopiesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteDivergedCopiesResponse.ProtoReflect.Descriptor instead.
 func (*DeleteDivergedCopiesResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{29}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *DeleteDivergedCopiesResponse) GetDeleted() uint32 {
@@ -1938,7 +2046,7 @@ type EraseClusterRequest struct {
 
 func (x *EraseClusterRequest) Reset() {
 	*x = EraseClusterRequest{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[30]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1950,7 +2058,7 @@ func (x *EraseClusterRequest) String() string {
 func (*EraseClusterRequest) ProtoMessage() {}
 
 func (x *EraseClusterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[30]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1963,7 +2071,7 @@ func (x *EraseClusterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EraseClusterRequest.ProtoReflect.Descriptor instead.
 func (*EraseClusterRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{30}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *EraseClusterRequest) GetEvery() *durationpb.Duration {
@@ -1983,7 +2091,7 @@ type EraseClusterResponse struct {
 
 func (x *EraseClusterResponse) Reset() {
 	*x = EraseClusterResponse{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[31]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1995,7 +2103,7 @@ func (x *EraseClusterResponse) String() string {
 func (*EraseClusterResponse) ProtoMessage() {}
 
 func (x *EraseClusterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[31]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2008,7 +2116,7 @@ func (x *EraseClusterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EraseClusterResponse.ProtoReflect.Descriptor instead.
 func (*EraseClusterResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{31}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *EraseClusterResponse) GetNumber() uint64 {
@@ -2026,7 +2134,7 @@ type GetErasureRequest struct {
 
 func (x *GetErasureRequest) Reset() {
 	*x = GetErasureRequest{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[32]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2038,7 +2146,7 @@ func (x *GetErasureRequest) String() string {
 func (*GetErasureRequest) ProtoMessage() {}
 
 func (x *GetErasureRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[32]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2051,7 +2159,7 @@ func (x *GetErasureRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetErasureRequest.ProtoReflect.Descriptor instead.
 func (*GetErasureRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{32}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{34}
 }
 
 type GetErasureResponse struct {
@@ -2068,7 +2176,7 @@ type GetErasureResponse struct {
 
 func (x *GetErasureResponse) Reset() {
 	*x = GetErasureResponse{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[33]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2080,7 +2188,7 @@ func (x *GetErasureResponse) String() string {
 func (*GetErasureResponse) ProtoMessage() {}
 
 func (x *GetErasureResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[33]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2093,7 +2201,7 @@ func (x *GetErasureResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetErasureResponse.ProtoReflect.Descriptor instead.
 func (*GetErasureResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{33}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *GetErasureResponse) GetNumber() uint64 {
@@ -2143,7 +2251,7 @@ type NodeErasure struct {
 
 func (x *NodeErasure) Reset() {
 	*x = NodeErasure{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[34]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2155,7 +2263,7 @@ func (x *NodeErasure) String() string {
 func (*NodeErasure) ProtoMessage() {}
 
 func (x *NodeErasure) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[34]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2168,7 +2276,7 @@ func (x *NodeErasure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeErasure.ProtoReflect.Descriptor instead.
 func (*NodeErasure) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{34}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *NodeErasure) GetNodeId() uint64 {
@@ -2267,7 +2375,7 @@ const file_quorate_v1_cluster_proto_rawDesc = "" +
 	"\x0etarget_node_id\x18\x03 \x01(\x04R\ftargetNodeId\">\n" +
 	"\x16TransferLeaderResponse\x12$\n" +
 	"\x0eleader_node_id\x18\x01 \x01(\x04R\fleaderNodeId\"\x12\n" +
-	"\x10GetStatusRequest\"\x8c\x02\n" +
+	"\x10GetStatusRequest\"\xdc\x02\n" +
 	"\x11GetStatusResponse\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x125\n" +
@@ -2278,7 +2386,17 @@ const file_quorate_v1_cluster_proto_rawDesc = "" +
 	"partitions\x12>\n" +
 	"\n" +
 	"conditions\x18\x06 \x03(\v2\x1e.quorate.v1.PartitionConditionR\n" +
-	"conditions\"\xd1\x04\n" +
+	"conditions\x12\x1f\n" +
+	"\vleader_zone\x18\a \x01(\tR\n" +
+	"leaderZone\x12-\n" +
+	"\x13kafka_reads_in_zone\x18\b \x01(\bR\x10kafkaReadsInZone\"\x96\x01\n" +
+	"\x12UpdateZonesRequest\x12$\n" +
+	"\vleader_zone\x18\x01 \x01(\tH\x00R\n" +
+	"leaderZone\x88\x01\x01\x122\n" +
+	"\x13kafka_reads_in_zone\x18\x02 \x01(\bH\x01R\x10kafkaReadsInZone\x88\x01\x01B\x0e\n" +
+	"\f_leader_zoneB\x16\n" +
+	"\x14_kafka_reads_in_zone\"\x15\n" +
+	"\x13UpdateZonesResponse\"\xd1\x04\n" +
 	"\n" +
 	"NodeStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
@@ -2390,7 +2508,7 @@ const file_quorate_v1_cluster_proto_rawDesc = "" +
 	"\x06erased\x18\x03 \x01(\x04R\x06erased\x12\x1a\n" +
 	"\bprepared\x18\x04 \x01(\x04R\bprepared\x12\x1a\n" +
 	"\bactivity\x18\x05 \x01(\tR\bactivity\x125\n" +
-	"\x16uncompacted_partitions\x18\x06 \x03(\tR\x15uncompactedPartitions2\x86\v\n" +
+	"\x16uncompacted_partitions\x18\x06 \x03(\tR\x15uncompactedPartitions2\xfa\v\n" +
 	"\x0eClusterService\x12`\n" +
 	"\n" +
 	"GetCluster\x12\x1d.quorate.v1.GetClusterRequest\x1a\x1e.quorate.v1.GetClusterResponse\"\x13\x82\xd3\xe4\x93\x02\r\x12\v/v1/cluster\x12n\n" +
@@ -2398,7 +2516,8 @@ const file_quorate_v1_cluster_proto_rawDesc = "" +
 	"\x0eTransferLeader\x12!.quorate.v1.TransferLeaderRequest\x1a\".quorate.v1.TransferLeaderResponse\"C\x82\xd3\xe4\x93\x02=:\x01*\"8/v1/topics/{topic}/partitions/{partition}:transferLeader\x12d\n" +
 	"\tGetStatus\x12\x1c.quorate.v1.GetStatusRequest\x1a\x1d.quorate.v1.GetStatusResponse\"\x1a\x82\xd3\xe4\x93\x02\x14\x12\x12/v1/cluster:status\x12r\n" +
 	"\vMoveReplica\x12\x1e.quorate.v1.MoveReplicaRequest\x1a\x1f.quorate.v1.MoveReplicaResponse\"\"\x82\xd3\xe4\x93\x02\x1c:\x01*\"\x17/v1/cluster:moveReplica\x12g\n" +
-	"\tPlanMoves\x12\x1c.quorate.v1.PlanMovesRequest\x1a\x1d.quorate.v1.PlanMovesResponse\"\x1d\x82\xd3\xe4\x93\x02\x17\x12\x15/v1/cluster:planMoves\x12o\n" +
+	"\tPlanMoves\x12\x1c.quorate.v1.PlanMovesRequest\x1a\x1d.quorate.v1.PlanMovesResponse\"\x1d\x82\xd3\xe4\x93\x02\x17\x12\x15/v1/cluster:planMoves\x12r\n" +
+	"\vUpdateZones\x12\x1e.quorate.v1.UpdateZonesRequest\x1a\x1f.quorate.v1.UpdateZonesResponse\"\"\x82\xd3\xe4\x93\x02\x1c:\x01*\"\x17/v1/cluster:updateZones\x12o\n" +
 	"\fEraseCluster\x12\x1f.quorate.v1.EraseClusterRequest\x1a .quorate.v1.EraseClusterResponse\"\x1c\x82\xd3\xe4\x93\x02\x16:\x01*\"\x11/v1/cluster:erase\x12h\n" +
 	"\n" +
 	"GetErasure\x12\x1d.quorate.v1.GetErasureRequest\x1a\x1e.quorate.v1.GetErasureResponse\"\x1b\x82\xd3\xe4\x93\x02\x15\x12\x13/v1/cluster:erasure\x12n\n" +
@@ -2421,7 +2540,7 @@ func file_quorate_v1_cluster_proto_rawDescGZIP() []byte {
 	return file_quorate_v1_cluster_proto_rawDescData
 }
 
-var file_quorate_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
+var file_quorate_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 37)
 var file_quorate_v1_cluster_proto_goTypes = []any{
 	(*GetClusterRequest)(nil),            // 0: quorate.v1.GetClusterRequest
 	(*GetClusterResponse)(nil),           // 1: quorate.v1.GetClusterResponse
@@ -2435,32 +2554,34 @@ var file_quorate_v1_cluster_proto_goTypes = []any{
 	(*TransferLeaderResponse)(nil),       // 9: quorate.v1.TransferLeaderResponse
 	(*GetStatusRequest)(nil),             // 10: quorate.v1.GetStatusRequest
 	(*GetStatusResponse)(nil),            // 11: quorate.v1.GetStatusResponse
-	(*NodeStatus)(nil),                   // 12: quorate.v1.NodeStatus
-	(*DivergedCopy)(nil),                 // 13: quorate.v1.DivergedCopy
-	(*PartitionCondition)(nil),           // 14: quorate.v1.PartitionCondition
-	(*ReplicaMove)(nil),                  // 15: quorate.v1.ReplicaMove
-	(*MoveReplicaRequest)(nil),           // 16: quorate.v1.MoveReplicaRequest
-	(*MoveReplicaResponse)(nil),          // 17: quorate.v1.MoveReplicaResponse
-	(*PlanMovesRequest)(nil),             // 18: quorate.v1.PlanMovesRequest
-	(*PlanMovesResponse)(nil),            // 19: quorate.v1.PlanMovesResponse
-	(*PlannedMove)(nil),                  // 20: quorate.v1.PlannedMove
-	(*DrainNodeRequest)(nil),             // 21: quorate.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),            // 22: quorate.v1.DrainNodeResponse
-	(*RemoveNodeRequest)(nil),            // 23: quorate.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),           // 24: quorate.v1.RemoveNodeResponse
-	(*VerifyClusterRequest)(nil),         // 25: quorate.v1.VerifyClusterRequest
-	(*VerifyClusterResponse)(nil),        // 26: quorate.v1.VerifyClusterResponse
-	(*VerifiedPartition)(nil),            // 27: quorate.v1.VerifiedPartition
-	(*DeleteDivergedCopiesRequest)(nil),  // 28: quorate.v1.DeleteDivergedCopiesRequest
-	(*DeleteDivergedCopiesResponse)(nil), // 29: quorate.v1.DeleteDivergedCopiesResponse
-	(*EraseClusterRequest)(nil),          // 30: quorate.v1.EraseClusterRequest
-	(*EraseClusterResponse)(nil),         // 31: quorate.v1.EraseClusterResponse
-	(*GetErasureRequest)(nil),            // 32: quorate.v1.GetErasureRequest
-	(*GetErasureResponse)(nil),           // 33: quorate.v1.GetErasureResponse
-	(*NodeErasure)(nil),                  // 34: quorate.v1.NodeErasure
-	(*Forecast)(nil),                     // 35: quorate.v1.Forecast
-	(*durationpb.Duration)(nil),          // 36: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil),        // 37: google.protobuf.Timestamp
+	(*UpdateZonesRequest)(nil),           // 12: quorate.v1.UpdateZonesRequest
+	(*UpdateZonesResponse)(nil),          // 13: quorate.v1.UpdateZonesResponse
+	(*NodeStatus)(nil),                   // 14: quorate.v1.NodeStatus
+	(*DivergedCopy)(nil),                 // 15: quorate.v1.DivergedCopy
+	(*PartitionCondition)(nil),           // 16: quorate.v1.PartitionCondition
+	(*ReplicaMove)(nil),                  // 17: quorate.v1.ReplicaMove
+	(*MoveReplicaRequest)(nil),           // 18: quorate.v1.MoveReplicaRequest
+	(*MoveReplicaResponse)(nil),          // 19: quorate.v1.MoveReplicaResponse
+	(*PlanMovesRequest)(nil),             // 20: quorate.v1.PlanMovesRequest
+	(*PlanMovesResponse)(nil),            // 21: quorate.v1.PlanMovesResponse
+	(*PlannedMove)(nil),                  // 22: quorate.v1.PlannedMove
+	(*DrainNodeRequest)(nil),             // 23: quorate.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),            // 24: quorate.v1.DrainNodeResponse
+	(*RemoveNodeRequest)(nil),            // 25: quorate.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),           // 26: quorate.v1.RemoveNodeResponse
+	(*VerifyClusterRequest)(nil),         // 27: quorate.v1.VerifyClusterRequest
+	(*VerifyClusterResponse)(nil),        // 28: quorate.v1.VerifyClusterResponse
+	(*VerifiedPartition)(nil),            // 29: quorate.v1.VerifiedPartition
+	(*DeleteDivergedCopiesRequest)(nil),  // 30: quorate.v1.DeleteDivergedCopiesRequest
+	(*DeleteDivergedCopiesResponse)(nil), // 31: quorate.v1.DeleteDivergedCopiesResponse
+	(*EraseClusterRequest)(nil),          // 32: quorate.v1.EraseClusterRequest
+	(*EraseClusterResponse)(nil),         // 33: quorate.v1.EraseClusterResponse
+	(*GetErasureRequest)(nil),            // 34: quorate.v1.GetErasureRequest
+	(*GetErasureResponse)(nil),           // 35: quorate.v1.GetErasureResponse
+	(*NodeErasure)(nil),                  // 36: quorate.v1.NodeErasure
+	(*Forecast)(nil),                     // 37: quorate.v1.Forecast
+	(*durationpb.Duration)(nil),          // 38: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil),        // 39: google.protobuf.Timestamp
 }
 var file_quorate_v1_cluster_proto_depIdxs = []int32{
 	4,  // 0: quorate.v1.GetClusterResponse.cluster:type_name -> quorate.v1.ClusterMap
@@ -2469,43 +2590,45 @@ var file_quorate_v1_cluster_proto_depIdxs = []int32{
 	5,  // 3: quorate.v1.ClusterMap.nodes:type_name -> quorate.v1.Node
 	6,  // 4: quorate.v1.ClusterMap.topics:type_name -> quorate.v1.TopicPlacement
 	7,  // 5: quorate.v1.TopicPlacement.partitions:type_name -> quorate.v1.PartitionPlacement
-	12, // 6: quorate.v1.GetStatusResponse.nodes:type_name -> quorate.v1.NodeStatus
-	14, // 7: quorate.v1.GetStatusResponse.conditions:type_name -> quorate.v1.PartitionCondition
-	13, // 8: quorate.v1.NodeStatus.diverged_copies:type_name -> quorate.v1.DivergedCopy
-	35, // 9: quorate.v1.NodeStatus.disk_full_in:type_name -> quorate.v1.Forecast
-	15, // 10: quorate.v1.PartitionCondition.move:type_name -> quorate.v1.ReplicaMove
-	20, // 11: quorate.v1.PlanMovesResponse.moves:type_name -> quorate.v1.PlannedMove
-	27, // 12: quorate.v1.VerifyClusterResponse.partitions:type_name -> quorate.v1.VerifiedPartition
-	36, // 13: quorate.v1.EraseClusterRequest.every:type_name -> google.protobuf.Duration
-	37, // 14: quorate.v1.GetErasureResponse.request_time:type_name -> google.protobuf.Timestamp
-	36, // 15: quorate.v1.GetErasureResponse.every:type_name -> google.protobuf.Duration
-	34, // 16: quorate.v1.GetErasureResponse.nodes:type_name -> quorate.v1.NodeErasure
+	14, // 6: quorate.v1.GetStatusResponse.nodes:type_name -> quorate.v1.NodeStatus
+	16, // 7: quorate.v1.GetStatusResponse.conditions:type_name -> quorate.v1.PartitionCondition
+	15, // 8: quorate.v1.NodeStatus.diverged_copies:type_name -> quorate.v1.DivergedCopy
+	37, // 9: quorate.v1.NodeStatus.disk_full_in:type_name -> quorate.v1.Forecast
+	17, // 10: quorate.v1.PartitionCondition.move:type_name -> quorate.v1.ReplicaMove
+	22, // 11: quorate.v1.PlanMovesResponse.moves:type_name -> quorate.v1.PlannedMove
+	29, // 12: quorate.v1.VerifyClusterResponse.partitions:type_name -> quorate.v1.VerifiedPartition
+	38, // 13: quorate.v1.EraseClusterRequest.every:type_name -> google.protobuf.Duration
+	39, // 14: quorate.v1.GetErasureResponse.request_time:type_name -> google.protobuf.Timestamp
+	38, // 15: quorate.v1.GetErasureResponse.every:type_name -> google.protobuf.Duration
+	36, // 16: quorate.v1.GetErasureResponse.nodes:type_name -> quorate.v1.NodeErasure
 	0,  // 17: quorate.v1.ClusterService.GetCluster:input_type -> quorate.v1.GetClusterRequest
 	2,  // 18: quorate.v1.ClusterService.WatchCluster:input_type -> quorate.v1.WatchClusterRequest
 	8,  // 19: quorate.v1.ClusterService.TransferLeader:input_type -> quorate.v1.TransferLeaderRequest
 	10, // 20: quorate.v1.ClusterService.GetStatus:input_type -> quorate.v1.GetStatusRequest
-	16, // 21: quorate.v1.ClusterService.MoveReplica:input_type -> quorate.v1.MoveReplicaRequest
-	18, // 22: quorate.v1.ClusterService.PlanMoves:input_type -> quorate.v1.PlanMovesRequest
-	30, // 23: quorate.v1.ClusterService.EraseCluster:input_type -> quorate.v1.EraseClusterRequest
-	32, // 24: quorate.v1.ClusterService.GetErasure:input_type -> quorate.v1.GetErasureRequest
-	21, // 25: quorate.v1.ClusterService.DrainNode:input_type -> quorate.v1.DrainNodeRequest
-	23, // 26: quorate.v1.ClusterService.RemoveNode:input_type -> quorate.v1.RemoveNodeRequest
-	25, // 27: quorate.v1.ClusterService.VerifyCluster:input_type -> quorate.v1.VerifyClusterRequest
-	28, // 28: quorate.v1.ClusterService.DeleteDivergedCopies:input_type -> quorate.v1.DeleteDivergedCopiesRequest
-	1,  // 29: quorate.v1.ClusterService.GetCluster:output_type -> quorate.v1.GetClusterResponse
-	3,  // 30: quorate.v1.ClusterService.WatchCluster:output_type -> quorate.v1.WatchClusterResponse
-	9,  // 31: quorate.v1.ClusterService.TransferLeader:output_type -> quorate.v1.TransferLeaderResponse
-	11, // 32: quorate.v1.ClusterService.GetStatus:output_type -> quorate.v1.GetStatusResponse
-	17, // 33: quorate.v1.ClusterService.MoveReplica:output_type -> quorate.v1.MoveReplicaResponse
-	19, // 34: quorate.v1.ClusterService.PlanMoves:output_type -> quorate.v1.PlanMovesResponse
-	31, // 35: quorate.v1.ClusterService.EraseCluster:output_type -> quorate.v1.EraseClusterResponse
-	33, // 36: quorate.v1.ClusterService.GetErasure:output_type -> quorate.v1.GetErasureResponse
-	22, // 37: quorate.v1.ClusterService.DrainNode:output_type -> quorate.v1.DrainNodeResponse
-	24, // 38: quorate.v1.ClusterService.RemoveNode:output_type -> quorate.v1.RemoveNodeResponse
-	26, // 39: quorate.v1.ClusterService.VerifyCluster:output_type -> quorate.v1.VerifyClusterResponse
-	29, // 40: quorate.v1.ClusterService.DeleteDivergedCopies:output_type -> quorate.v1.DeleteDivergedCopiesResponse
-	29, // [29:41] is the sub-list for method output_type
-	17, // [17:29] is the sub-list for method input_type
+	18, // 21: quorate.v1.ClusterService.MoveReplica:input_type -> quorate.v1.MoveReplicaRequest
+	20, // 22: quorate.v1.ClusterService.PlanMoves:input_type -> quorate.v1.PlanMovesRequest
+	12, // 23: quorate.v1.ClusterService.UpdateZones:input_type -> quorate.v1.UpdateZonesRequest
+	32, // 24: quorate.v1.ClusterService.EraseCluster:input_type -> quorate.v1.EraseClusterRequest
+	34, // 25: quorate.v1.ClusterService.GetErasure:input_type -> quorate.v1.GetErasureRequest
+	23, // 26: quorate.v1.ClusterService.DrainNode:input_type -> quorate.v1.DrainNodeRequest
+	25, // 27: quorate.v1.ClusterService.RemoveNode:input_type -> quorate.v1.RemoveNodeRequest
+	27, // 28: quorate.v1.ClusterService.VerifyCluster:input_type -> quorate.v1.VerifyClusterRequest
+	30, // 29: quorate.v1.ClusterService.DeleteDivergedCopies:input_type -> quorate.v1.DeleteDivergedCopiesRequest
+	1,  // 30: quorate.v1.ClusterService.GetCluster:output_type -> quorate.v1.GetClusterResponse
+	3,  // 31: quorate.v1.ClusterService.WatchCluster:output_type -> quorate.v1.WatchClusterResponse
+	9,  // 32: quorate.v1.ClusterService.TransferLeader:output_type -> quorate.v1.TransferLeaderResponse
+	11, // 33: quorate.v1.ClusterService.GetStatus:output_type -> quorate.v1.GetStatusResponse
+	19, // 34: quorate.v1.ClusterService.MoveReplica:output_type -> quorate.v1.MoveReplicaResponse
+	21, // 35: quorate.v1.ClusterService.PlanMoves:output_type -> quorate.v1.PlanMovesResponse
+	13, // 36: quorate.v1.ClusterService.UpdateZones:output_type -> quorate.v1.UpdateZonesResponse
+	33, // 37: quorate.v1.ClusterService.EraseCluster:output_type -> quorate.v1.EraseClusterResponse
+	35, // 38: quorate.v1.ClusterService.GetErasure:output_type -> quorate.v1.GetErasureResponse
+	24, // 39: quorate.v1.ClusterService.DrainNode:output_type -> quorate.v1.DrainNodeResponse
+	26, // 40: quorate.v1.ClusterService.RemoveNode:output_type -> quorate.v1.RemoveNodeResponse
+	28, // 41: quorate.v1.ClusterService.VerifyCluster:output_type -> quorate.v1.VerifyClusterResponse
+	31, // 42: quorate.v1.ClusterService.DeleteDivergedCopies:output_type -> quorate.v1.DeleteDivergedCopiesResponse
+	30, // [30:43] is the sub-list for method output_type
+	17, // [17:30] is the sub-list for method input_type
 	17, // [17:17] is the sub-list for extension type_name
 	17, // [17:17] is the sub-list for extension extendee
 	0,  // [0:17] is the sub-list for field type_name
@@ -2517,15 +2640,16 @@ func file_quorate_v1_cluster_proto_init() {
 		return
 	}
 	file_quorate_v1_forecast_proto_init()
-	file_quorate_v1_cluster_proto_msgTypes[15].OneofWrappers = []any{}
-	file_quorate_v1_cluster_proto_msgTypes[27].OneofWrappers = []any{}
+	file_quorate_v1_cluster_proto_msgTypes[12].OneofWrappers = []any{}
+	file_quorate_v1_cluster_proto_msgTypes[17].OneofWrappers = []any{}
+	file_quorate_v1_cluster_proto_msgTypes[29].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorate_v1_cluster_proto_rawDesc), len(file_quorate_v1_cluster_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   35,
+			NumMessages:   37,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

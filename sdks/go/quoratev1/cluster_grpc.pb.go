@@ -25,6 +25,7 @@ const (
 	ClusterService_GetStatus_FullMethodName            = "/quorate.v1.ClusterService/GetStatus"
 	ClusterService_MoveReplica_FullMethodName          = "/quorate.v1.ClusterService/MoveReplica"
 	ClusterService_PlanMoves_FullMethodName            = "/quorate.v1.ClusterService/PlanMoves"
+	ClusterService_UpdateZones_FullMethodName          = "/quorate.v1.ClusterService/UpdateZones"
 	ClusterService_EraseCluster_FullMethodName         = "/quorate.v1.ClusterService/EraseCluster"
 	ClusterService_GetErasure_FullMethodName           = "/quorate.v1.ClusterService/GetErasure"
 	ClusterService_DrainNode_FullMethodName            = "/quorate.v1.ClusterService/DrainNode"
@@ -52,6 +53,8 @@ type ClusterServiceClient interface {
 	MoveReplica(ctx context.Context, in *MoveReplicaRequest, opts ...grpc.CallOption) (*MoveReplicaResponse, error)
 	// Plans the moves that would balance the cluster, in the order in which to request them. Changes nothing.
 	PlanMoves(ctx context.Context, in *PlanMovesRequest, opts ...grpc.CallOption) (*PlanMovesResponse, error)
+	// Changes how the cluster uses its zones. GetStatus returns the settings. Needs feature level 4.
+	UpdateZones(ctx context.Context, in *UpdateZonesRequest, opts ...grpc.CallOption) (*UpdateZonesResponse, error)
 	// Starts an erasure: each partition rewrites its log without the messages that were deleted before the call, and then
 	// each node rewrites its files. Returns at once. Needs feature level 4.
 	EraseCluster(ctx context.Context, in *EraseClusterRequest, opts ...grpc.CallOption) (*EraseClusterResponse, error)
@@ -147,6 +150,16 @@ func (c *clusterServiceClient) PlanMoves(ctx context.Context, in *PlanMovesReque
 	return out, nil
 }
 
+func (c *clusterServiceClient) UpdateZones(ctx context.Context, in *UpdateZonesRequest, opts ...grpc.CallOption) (*UpdateZonesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(UpdateZonesResponse)
+	err := c.cc.Invoke(ctx, ClusterService_UpdateZones_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *clusterServiceClient) EraseCluster(ctx context.Context, in *EraseClusterRequest, opts ...grpc.CallOption) (*EraseClusterResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(EraseClusterResponse)
@@ -226,6 +239,8 @@ type ClusterServiceServer interface {
 	MoveReplica(context.Context, *MoveReplicaRequest) (*MoveReplicaResponse, error)
 	// Plans the moves that would balance the cluster, in the order in which to request them. Changes nothing.
 	PlanMoves(context.Context, *PlanMovesRequest) (*PlanMovesResponse, error)
+	// Changes how the cluster uses its zones. GetStatus returns the settings. Needs feature level 4.
+	UpdateZones(context.Context, *UpdateZonesRequest) (*UpdateZonesResponse, error)
 	// Starts an erasure: each partition rewrites its log without the messages that were deleted before the call, and then
 	// each node rewrites its files. Returns at once. Needs feature level 4.
 	EraseCluster(context.Context, *EraseClusterRequest) (*EraseClusterResponse, error)
@@ -269,6 +284,9 @@ func (UnimplementedClusterServiceServer) MoveReplica(context.Context, *MoveRepli
 }
 func (UnimplementedClusterServiceServer) PlanMoves(context.Context, *PlanMovesRequest) (*PlanMovesResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method PlanMoves not implemented")
+}
+func (UnimplementedClusterServiceServer) UpdateZones(context.Context, *UpdateZonesRequest) (*UpdateZonesResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method UpdateZones not implemented")
 }
 func (UnimplementedClusterServiceServer) EraseCluster(context.Context, *EraseClusterRequest) (*EraseClusterResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method EraseCluster not implemented")
@@ -410,6 +428,24 @@ func _ClusterService_PlanMoves_Handler(srv interface{}, ctx context.Context, dec
 	return interceptor(ctx, in, info, handler)
 }
 
+func _ClusterService_UpdateZones_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(UpdateZonesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServiceServer).UpdateZones(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: ClusterService_UpdateZones_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServiceServer).UpdateZones(ctx, req.(*UpdateZonesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _ClusterService_EraseCluster_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(EraseClusterRequest)
 	if err := dec(in); err != nil {
@@ -544,6 +580,10 @@ var ClusterService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "PlanMoves",
 			Handler:    _ClusterService_PlanMoves_Handler,
+		},
+		{
+			MethodName: "UpdateZones",
+			Handler:    _ClusterService_UpdateZones_Handler,
 		},
 		{
 			MethodName: "EraseCluster",

@@ -80,8 +80,12 @@ type Topic struct {
 	SetKafkaSettings map[string]string `protobuf:"bytes,20,rep,name=set_kafka_settings,json=setKafkaSettings,proto3" json:"set_kafka_settings,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Output only. The Kafka settings that don't have Kafka's meaning in this topic, each with the reason.
 	IneffectiveKafkaSettings map[string]string `protobuf:"bytes,21,rep,name=ineffective_kafka_settings,json=ineffectiveKafkaSettings,proto3" json:"ineffective_kafka_settings,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	unknownFields            protoimpl.UnknownFields
-	sizeCache                protoimpl.SizeCache
+	// Present: older messages move to the nodes' `tier.store`, and stay readable at their offsets. Not for keyed or
+	// compacted topics, and messages can't have a priority or a delay. Removing it moves nothing back. Needs feature
+	// level 4.
+	LocalRetention *LocalRetention `protobuf:"bytes,22,opt,name=local_retention,json=localRetention,proto3" json:"local_retention,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Topic) Reset() {
@@ -268,6 +272,178 @@ func (x *Topic) GetIneffectiveKafkaSettings() map[string]string {
 	return nil
 }
 
+func (x *Topic) GetLocalRetention() *LocalRetention {
+	if x != nil {
+		return x.LocalRetention
+	}
+	return nil
+}
+
+// Limits beyond which a partition's oldest messages move to the tier. At least one is needed. They are stored as the
+// Kafka settings named here, together with `remote.storage.enable`.
+type LocalRetention struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// `local.retention.ms`.
+	Age *durationpb.Duration `protobuf:"bytes,1,opt,name=age,proto3" json:"age,omitempty"`
+	// `local.retention.bytes`.
+	Bytes         *uint64 `protobuf:"varint,2,opt,name=bytes,proto3,oneof" json:"bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LocalRetention) Reset() {
+	*x = LocalRetention{}
+	mi := &file_quorate_v1_topic_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LocalRetention) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LocalRetention) ProtoMessage() {}
+
+func (x *LocalRetention) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_topic_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LocalRetention.ProtoReflect.Descriptor instead.
+func (*LocalRetention) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *LocalRetention) GetAge() *durationpb.Duration {
+	if x != nil {
+		return x.Age
+	}
+	return nil
+}
+
+func (x *LocalRetention) GetBytes() uint64 {
+	if x != nil && x.Bytes != nil {
+		return *x.Bytes
+	}
+	return 0
+}
+
+// A partition's messages in the tier.
+type TierStatus struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Earlier messages are only in the tier.
+	LocalStartOffset uint64 `protobuf:"varint,1,opt,name=local_start_offset,json=localStartOffset,proto3" json:"local_start_offset,omitempty"`
+	// The part of `PartitionStatus.bytes` that each replica stores.
+	LocalBytes uint64 `protobuf:"varint,2,opt,name=local_bytes,json=localBytes,proto3" json:"local_bytes,omitempty"`
+	// The size of the partition's objects, after compression.
+	StoredBytes uint64 `protobuf:"varint,3,opt,name=stored_bytes,json=storedBytes,proto3" json:"stored_bytes,omitempty"`
+	Objects     uint64 `protobuf:"varint,4,opt,name=objects,proto3" json:"objects,omitempty"`
+	// The reason why messages that are due don't move: `store`, `configuration`, `priority`, `transaction`, `replica`,
+	// `deduplication`, `rewrite` or `paused`. Empty: nothing.
+	BlockedBy string `protobuf:"bytes,5,opt,name=blocked_by,json=blockedBy,proto3" json:"blocked_by,omitempty"`
+	// `blocked_by` as a clause.
+	Why string `protobuf:"bytes,6,opt,name=why,proto3" json:"why,omitempty"`
+	// For how long this leader has seen it blocked so.
+	BlockedFor *durationpb.Duration `protobuf:"bytes,7,opt,name=blocked_for,json=blockedFor,proto3" json:"blocked_for,omitempty"`
+	// A sentence for each object that is missing or changed, up to 10.
+	Damage        []string `protobuf:"bytes,8,rep,name=damage,proto3" json:"damage,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TierStatus) Reset() {
+	*x = TierStatus{}
+	mi := &file_quorate_v1_topic_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TierStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TierStatus) ProtoMessage() {}
+
+func (x *TierStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_topic_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TierStatus.ProtoReflect.Descriptor instead.
+func (*TierStatus) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *TierStatus) GetLocalStartOffset() uint64 {
+	if x != nil {
+		return x.LocalStartOffset
+	}
+	return 0
+}
+
+func (x *TierStatus) GetLocalBytes() uint64 {
+	if x != nil {
+		return x.LocalBytes
+	}
+	return 0
+}
+
+func (x *TierStatus) GetStoredBytes() uint64 {
+	if x != nil {
+		return x.StoredBytes
+	}
+	return 0
+}
+
+func (x *TierStatus) GetObjects() uint64 {
+	if x != nil {
+		return x.Objects
+	}
+	return 0
+}
+
+func (x *TierStatus) GetBlockedBy() string {
+	if x != nil {
+		return x.BlockedBy
+	}
+	return ""
+}
+
+func (x *TierStatus) GetWhy() string {
+	if x != nil {
+		return x.Why
+	}
+	return ""
+}
+
+func (x *TierStatus) GetBlockedFor() *durationpb.Duration {
+	if x != nil {
+		return x.BlockedFor
+	}
+	return nil
+}
+
+func (x *TierStatus) GetDamage() []string {
+	if x != nil {
+		return x.Damage
+	}
+	return nil
+}
+
 // The settings of compaction. They are stored as the Kafka settings named here, and an absent one has Kafka's default.
 type Compaction struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -285,7 +461,7 @@ type Compaction struct {
 
 func (x *Compaction) Reset() {
 	*x = Compaction{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[1]
+	mi := &file_quorate_v1_topic_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -297,7 +473,7 @@ func (x *Compaction) String() string {
 func (*Compaction) ProtoMessage() {}
 
 func (x *Compaction) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[1]
+	mi := &file_quorate_v1_topic_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -310,7 +486,7 @@ func (x *Compaction) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Compaction.ProtoReflect.Descriptor instead.
 func (*Compaction) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{1}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Compaction) GetTombstoneRetention() *durationpb.Duration {
@@ -350,7 +526,7 @@ type CleanupStatus struct {
 	// The progress of the activity.
 	Percent uint32 `protobuf:"varint,2,opt,name=percent,proto3" json:"percent,omitempty"`
 	// The reason why a rewrite waits, or a queue's oldest message stays: `subscription`, `snapshot`, `no_subscription`,
-	// `transaction`, `replica`, `deduplication`, `lag`, `disk`, `paused` or `turn`. Empty: nothing.
+	// `transaction`, `replica`, `deduplication`, `lag`, `disk`, `paused`, `turn` or `tier`. Empty: nothing.
 	BlockedBy string `protobuf:"bytes,3,opt,name=blocked_by,json=blockedBy,proto3" json:"blocked_by,omitempty"`
 	// The subscription or snapshot, if the caller may see it.
 	Blocker string `protobuf:"bytes,4,opt,name=blocker,proto3" json:"blocker,omitempty"`
@@ -369,14 +545,16 @@ type CleanupStatus struct {
 	// CompactTopic or EraseCluster has asked for a rewrite that isn't finished.
 	Requested bool `protobuf:"varint,11,opt,name=requested,proto3" json:"requested,omitempty"`
 	// The number of finished rewrites.
-	Rewrites      uint64 `protobuf:"varint,12,opt,name=rewrites,proto3" json:"rewrites,omitempty"`
+	Rewrites uint64 `protobuf:"varint,12,opt,name=rewrites,proto3" json:"rewrites,omitempty"`
+	// Present with `Topic.local_retention`, and while the partition has messages in the tier.
+	Tier          *TierStatus `protobuf:"bytes,13,opt,name=tier,proto3" json:"tier,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *CleanupStatus) Reset() {
 	*x = CleanupStatus{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[2]
+	mi := &file_quorate_v1_topic_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -388,7 +566,7 @@ func (x *CleanupStatus) String() string {
 func (*CleanupStatus) ProtoMessage() {}
 
 func (x *CleanupStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[2]
+	mi := &file_quorate_v1_topic_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -401,7 +579,7 @@ func (x *CleanupStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CleanupStatus.ProtoReflect.Descriptor instead.
 func (*CleanupStatus) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{2}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *CleanupStatus) GetActivity() string {
@@ -488,6 +666,13 @@ func (x *CleanupStatus) GetRewrites() uint64 {
 	return 0
 }
 
+func (x *CleanupStatus) GetTier() *TierStatus {
+	if x != nil {
+		return x.Tier
+	}
+	return nil
+}
+
 // Limits beyond which the oldest messages may be removed. An absent field sets no limit.
 type Retention struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -500,7 +685,7 @@ type Retention struct {
 
 func (x *Retention) Reset() {
 	*x = Retention{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[3]
+	mi := &file_quorate_v1_topic_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -512,7 +697,7 @@ func (x *Retention) String() string {
 func (*Retention) ProtoMessage() {}
 
 func (x *Retention) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[3]
+	mi := &file_quorate_v1_topic_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -525,7 +710,7 @@ func (x *Retention) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Retention.ProtoReflect.Descriptor instead.
 func (*Retention) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{3}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Retention) GetAge() *durationpb.Duration {
@@ -573,7 +758,7 @@ type PartitionStatus struct {
 
 func (x *PartitionStatus) Reset() {
 	*x = PartitionStatus{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[4]
+	mi := &file_quorate_v1_topic_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -585,7 +770,7 @@ func (x *PartitionStatus) String() string {
 func (*PartitionStatus) ProtoMessage() {}
 
 func (x *PartitionStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[4]
+	mi := &file_quorate_v1_topic_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -598,7 +783,7 @@ func (x *PartitionStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionStatus.ProtoReflect.Descriptor instead.
 func (*PartitionStatus) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{4}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *PartitionStatus) GetPartition() uint32 {
@@ -684,7 +869,7 @@ type CreateTopicRequest struct {
 
 func (x *CreateTopicRequest) Reset() {
 	*x = CreateTopicRequest{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[5]
+	mi := &file_quorate_v1_topic_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -696,7 +881,7 @@ func (x *CreateTopicRequest) String() string {
 func (*CreateTopicRequest) ProtoMessage() {}
 
 func (x *CreateTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[5]
+	mi := &file_quorate_v1_topic_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -709,7 +894,7 @@ func (x *CreateTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTopicRequest.ProtoReflect.Descriptor instead.
 func (*CreateTopicRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{5}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *CreateTopicRequest) GetTopic() *Topic {
@@ -737,7 +922,7 @@ type CreateTopicResponse struct {
 
 func (x *CreateTopicResponse) Reset() {
 	*x = CreateTopicResponse{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[6]
+	mi := &file_quorate_v1_topic_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -749,7 +934,7 @@ func (x *CreateTopicResponse) String() string {
 func (*CreateTopicResponse) ProtoMessage() {}
 
 func (x *CreateTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[6]
+	mi := &file_quorate_v1_topic_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -762,7 +947,7 @@ func (x *CreateTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTopicResponse.ProtoReflect.Descriptor instead.
 func (*CreateTopicResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{6}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *CreateTopicResponse) GetTopic() *Topic {
@@ -788,7 +973,7 @@ type GetTopicRequest struct {
 
 func (x *GetTopicRequest) Reset() {
 	*x = GetTopicRequest{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[7]
+	mi := &file_quorate_v1_topic_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -800,7 +985,7 @@ func (x *GetTopicRequest) String() string {
 func (*GetTopicRequest) ProtoMessage() {}
 
 func (x *GetTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[7]
+	mi := &file_quorate_v1_topic_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -813,7 +998,7 @@ func (x *GetTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTopicRequest.ProtoReflect.Descriptor instead.
 func (*GetTopicRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{7}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *GetTopicRequest) GetName() string {
@@ -832,7 +1017,7 @@ type GetTopicResponse struct {
 
 func (x *GetTopicResponse) Reset() {
 	*x = GetTopicResponse{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[8]
+	mi := &file_quorate_v1_topic_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -844,7 +1029,7 @@ func (x *GetTopicResponse) String() string {
 func (*GetTopicResponse) ProtoMessage() {}
 
 func (x *GetTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[8]
+	mi := &file_quorate_v1_topic_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -857,7 +1042,7 @@ func (x *GetTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTopicResponse.ProtoReflect.Descriptor instead.
 func (*GetTopicResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{8}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *GetTopicResponse) GetTopic() *Topic {
@@ -878,7 +1063,7 @@ type ListTopicsRequest struct {
 
 func (x *ListTopicsRequest) Reset() {
 	*x = ListTopicsRequest{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[9]
+	mi := &file_quorate_v1_topic_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -890,7 +1075,7 @@ func (x *ListTopicsRequest) String() string {
 func (*ListTopicsRequest) ProtoMessage() {}
 
 func (x *ListTopicsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[9]
+	mi := &file_quorate_v1_topic_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -903,7 +1088,7 @@ func (x *ListTopicsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopicsRequest.ProtoReflect.Descriptor instead.
 func (*ListTopicsRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{9}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ListTopicsRequest) GetPageSize() uint32 {
@@ -931,7 +1116,7 @@ type ListTopicsResponse struct {
 
 func (x *ListTopicsResponse) Reset() {
 	*x = ListTopicsResponse{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[10]
+	mi := &file_quorate_v1_topic_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -943,7 +1128,7 @@ func (x *ListTopicsResponse) String() string {
 func (*ListTopicsResponse) ProtoMessage() {}
 
 func (x *ListTopicsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[10]
+	mi := &file_quorate_v1_topic_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -956,7 +1141,7 @@ func (x *ListTopicsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopicsResponse.ProtoReflect.Descriptor instead.
 func (*ListTopicsResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{10}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ListTopicsResponse) GetTopics() []*Topic {
@@ -977,7 +1162,7 @@ type UpdateTopicRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Topic *Topic                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// Any of: retention, max_message_bytes, labels, partitions, replication_factor, deduplication_window, queue,
-	// acknowledged_retention, compaction.
+	// acknowledged_retention, compaction, local_retention, set_kafka_settings.
 	UpdateMask *fieldmaskpb.FieldMask `protobuf:"bytes,2,opt,name=update_mask,json=updateMask,proto3" json:"update_mask,omitempty"`
 	// As in CreateTopicRequest.
 	RequestId     string `protobuf:"bytes,3,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
@@ -987,7 +1172,7 @@ type UpdateTopicRequest struct {
 
 func (x *UpdateTopicRequest) Reset() {
 	*x = UpdateTopicRequest{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[11]
+	mi := &file_quorate_v1_topic_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -999,7 +1184,7 @@ func (x *UpdateTopicRequest) String() string {
 func (*UpdateTopicRequest) ProtoMessage() {}
 
 func (x *UpdateTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[11]
+	mi := &file_quorate_v1_topic_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1012,7 +1197,7 @@ func (x *UpdateTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTopicRequest.ProtoReflect.Descriptor instead.
 func (*UpdateTopicRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{11}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *UpdateTopicRequest) GetTopic() *Topic {
@@ -1045,7 +1230,7 @@ type UpdateTopicResponse struct {
 
 func (x *UpdateTopicResponse) Reset() {
 	*x = UpdateTopicResponse{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[12]
+	mi := &file_quorate_v1_topic_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1057,7 +1242,7 @@ func (x *UpdateTopicResponse) String() string {
 func (*UpdateTopicResponse) ProtoMessage() {}
 
 func (x *UpdateTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[12]
+	mi := &file_quorate_v1_topic_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1070,7 +1255,7 @@ func (x *UpdateTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTopicResponse.ProtoReflect.Descriptor instead.
 func (*UpdateTopicResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{12}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *UpdateTopicResponse) GetTopic() *Topic {
@@ -1093,7 +1278,7 @@ type DeleteTopicRequest struct {
 
 func (x *DeleteTopicRequest) Reset() {
 	*x = DeleteTopicRequest{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[13]
+	mi := &file_quorate_v1_topic_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1105,7 +1290,7 @@ func (x *DeleteTopicRequest) String() string {
 func (*DeleteTopicRequest) ProtoMessage() {}
 
 func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[13]
+	mi := &file_quorate_v1_topic_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1118,7 +1303,7 @@ func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicRequest.ProtoReflect.Descriptor instead.
 func (*DeleteTopicRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{13}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *DeleteTopicRequest) GetName() string {
@@ -1143,7 +1328,7 @@ type DeleteTopicResponse struct {
 
 func (x *DeleteTopicResponse) Reset() {
 	*x = DeleteTopicResponse{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[14]
+	mi := &file_quorate_v1_topic_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1155,7 +1340,7 @@ func (x *DeleteTopicResponse) String() string {
 func (*DeleteTopicResponse) ProtoMessage() {}
 
 func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[14]
+	mi := &file_quorate_v1_topic_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1168,7 +1353,7 @@ func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicResponse.ProtoReflect.Descriptor instead.
 func (*DeleteTopicResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{14}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{16}
 }
 
 type CompactTopicRequest struct {
@@ -1180,7 +1365,7 @@ type CompactTopicRequest struct {
 
 func (x *CompactTopicRequest) Reset() {
 	*x = CompactTopicRequest{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[15]
+	mi := &file_quorate_v1_topic_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1192,7 +1377,7 @@ func (x *CompactTopicRequest) String() string {
 func (*CompactTopicRequest) ProtoMessage() {}
 
 func (x *CompactTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[15]
+	mi := &file_quorate_v1_topic_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1205,7 +1390,7 @@ func (x *CompactTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompactTopicRequest.ProtoReflect.Descriptor instead.
 func (*CompactTopicRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{15}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *CompactTopicRequest) GetName() string {
@@ -1223,7 +1408,7 @@ type CompactTopicResponse struct {
 
 func (x *CompactTopicResponse) Reset() {
 	*x = CompactTopicResponse{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[16]
+	mi := &file_quorate_v1_topic_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1235,7 +1420,7 @@ func (x *CompactTopicResponse) String() string {
 func (*CompactTopicResponse) ProtoMessage() {}
 
 func (x *CompactTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[16]
+	mi := &file_quorate_v1_topic_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1248,7 +1433,7 @@ func (x *CompactTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompactTopicResponse.ProtoReflect.Descriptor instead.
 func (*CompactTopicResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{16}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{18}
 }
 
 var File_quorate_v1_topic_proto protoreflect.FileDescriptor
@@ -1256,7 +1441,7 @@ var File_quorate_v1_topic_proto protoreflect.FileDescriptor
 const file_quorate_v1_topic_proto_rawDesc = "" +
 	"\n" +
 	"\x16quorate/v1/topic.proto\x12\n" +
-	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a google/protobuf/field_mask.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17quorate/v1/schema.proto\"\xc3\v\n" +
+	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a google/protobuf/field_mask.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17quorate/v1/schema.proto\"\x88\f\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\x04R\atopicId\x12#\n" +
@@ -1286,7 +1471,8 @@ const file_quorate_v1_topic_proto_rawDesc = "" +
 	"compaction\x12/\n" +
 	"\x06schema\x18\x13 \x01(\v2\x17.quorate.v1.TopicSchemaR\x06schema\x12U\n" +
 	"\x12set_kafka_settings\x18\x14 \x03(\v2'.quorate.v1.Topic.SetKafkaSettingsEntryR\x10setKafkaSettings\x12m\n" +
-	"\x1aineffective_kafka_settings\x18\x15 \x03(\v2/.quorate.v1.Topic.IneffectiveKafkaSettingsEntryR\x18ineffectiveKafkaSettings\x1a9\n" +
+	"\x1aineffective_kafka_settings\x18\x15 \x03(\v2/.quorate.v1.Topic.IneffectiveKafkaSettingsEntryR\x18ineffectiveKafkaSettings\x12C\n" +
+	"\x0flocal_retention\x18\x16 \x01(\v2\x1a.quorate.v1.LocalRetentionR\x0elocalRetention\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a@\n" +
@@ -1300,13 +1486,30 @@ const file_quorate_v1_topic_proto_rawDesc = "" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\r\n" +
 	"\v_partitionsB\x15\n" +
-	"\x13_replication_factor\"\xda\x01\n" +
+	"\x13_replication_factor\"b\n" +
+	"\x0eLocalRetention\x12+\n" +
+	"\x03age\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x03age\x12\x19\n" +
+	"\x05bytes\x18\x02 \x01(\x04H\x00R\x05bytes\x88\x01\x01B\b\n" +
+	"\x06_bytes\"\x9d\x02\n" +
+	"\n" +
+	"TierStatus\x12,\n" +
+	"\x12local_start_offset\x18\x01 \x01(\x04R\x10localStartOffset\x12\x1f\n" +
+	"\vlocal_bytes\x18\x02 \x01(\x04R\n" +
+	"localBytes\x12!\n" +
+	"\fstored_bytes\x18\x03 \x01(\x04R\vstoredBytes\x12\x18\n" +
+	"\aobjects\x18\x04 \x01(\x04R\aobjects\x12\x1d\n" +
+	"\n" +
+	"blocked_by\x18\x05 \x01(\tR\tblockedBy\x12\x10\n" +
+	"\x03why\x18\x06 \x01(\tR\x03why\x12:\n" +
+	"\vblocked_for\x18\a \x01(\v2\x19.google.protobuf.DurationR\n" +
+	"blockedFor\x12\x16\n" +
+	"\x06damage\x18\b \x03(\tR\x06damage\"\xda\x01\n" +
 	"\n" +
 	"Compaction\x12J\n" +
 	"\x13tombstone_retention\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x12tombstoneRetention\x122\n" +
 	"\amin_lag\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x06minLag\x122\n" +
 	"\amax_lag\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x06maxLag\x12\x18\n" +
-	"\astarted\x18\x04 \x01(\bR\astarted\"\xb1\x03\n" +
+	"\astarted\x18\x04 \x01(\bR\astarted\"\xdd\x03\n" +
 	"\rCleanupStatus\x12\x1a\n" +
 	"\bactivity\x18\x01 \x01(\tR\bactivity\x12\x18\n" +
 	"\apercent\x18\x02 \x01(\rR\apercent\x12\x1d\n" +
@@ -1322,7 +1525,8 @@ const file_quorate_v1_topic_proto_rawDesc = "" +
 	"\x04full\x18\n" +
 	" \x01(\bR\x04full\x12\x1c\n" +
 	"\trequested\x18\v \x01(\bR\trequested\x12\x1a\n" +
-	"\brewrites\x18\f \x01(\x04R\brewritesB\x11\n" +
+	"\brewrites\x18\f \x01(\x04R\brewrites\x12*\n" +
+	"\x04tier\x18\r \x01(\v2\x16.quorate.v1.TierStatusR\x04tierB\x11\n" +
 	"\x0f_settled_offset\"\x8b\x01\n" +
 	"\tRetention\x12+\n" +
 	"\x03age\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x03age\x12\x19\n" +
@@ -1401,77 +1605,83 @@ func file_quorate_v1_topic_proto_rawDescGZIP() []byte {
 	return file_quorate_v1_topic_proto_rawDescData
 }
 
-var file_quorate_v1_topic_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
+var file_quorate_v1_topic_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
 var file_quorate_v1_topic_proto_goTypes = []any{
 	(*Topic)(nil),                 // 0: quorate.v1.Topic
-	(*Compaction)(nil),            // 1: quorate.v1.Compaction
-	(*CleanupStatus)(nil),         // 2: quorate.v1.CleanupStatus
-	(*Retention)(nil),             // 3: quorate.v1.Retention
-	(*PartitionStatus)(nil),       // 4: quorate.v1.PartitionStatus
-	(*CreateTopicRequest)(nil),    // 5: quorate.v1.CreateTopicRequest
-	(*CreateTopicResponse)(nil),   // 6: quorate.v1.CreateTopicResponse
-	(*GetTopicRequest)(nil),       // 7: quorate.v1.GetTopicRequest
-	(*GetTopicResponse)(nil),      // 8: quorate.v1.GetTopicResponse
-	(*ListTopicsRequest)(nil),     // 9: quorate.v1.ListTopicsRequest
-	(*ListTopicsResponse)(nil),    // 10: quorate.v1.ListTopicsResponse
-	(*UpdateTopicRequest)(nil),    // 11: quorate.v1.UpdateTopicRequest
-	(*UpdateTopicResponse)(nil),   // 12: quorate.v1.UpdateTopicResponse
-	(*DeleteTopicRequest)(nil),    // 13: quorate.v1.DeleteTopicRequest
-	(*DeleteTopicResponse)(nil),   // 14: quorate.v1.DeleteTopicResponse
-	(*CompactTopicRequest)(nil),   // 15: quorate.v1.CompactTopicRequest
-	(*CompactTopicResponse)(nil),  // 16: quorate.v1.CompactTopicResponse
-	nil,                           // 17: quorate.v1.Topic.LabelsEntry
-	nil,                           // 18: quorate.v1.Topic.KafkaSettingsEntry
-	nil,                           // 19: quorate.v1.Topic.SetKafkaSettingsEntry
-	nil,                           // 20: quorate.v1.Topic.IneffectiveKafkaSettingsEntry
-	(*timestamppb.Timestamp)(nil), // 21: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),   // 22: google.protobuf.Duration
-	(*TopicSchema)(nil),           // 23: quorate.v1.TopicSchema
-	(*fieldmaskpb.FieldMask)(nil), // 24: google.protobuf.FieldMask
+	(*LocalRetention)(nil),        // 1: quorate.v1.LocalRetention
+	(*TierStatus)(nil),            // 2: quorate.v1.TierStatus
+	(*Compaction)(nil),            // 3: quorate.v1.Compaction
+	(*CleanupStatus)(nil),         // 4: quorate.v1.CleanupStatus
+	(*Retention)(nil),             // 5: quorate.v1.Retention
+	(*PartitionStatus)(nil),       // 6: quorate.v1.PartitionStatus
+	(*CreateTopicRequest)(nil),    // 7: quorate.v1.CreateTopicRequest
+	(*CreateTopicResponse)(nil),   // 8: quorate.v1.CreateTopicResponse
+	(*GetTopicRequest)(nil),       // 9: quorate.v1.GetTopicRequest
+	(*GetTopicResponse)(nil),      // 10: quorate.v1.GetTopicResponse
+	(*ListTopicsRequest)(nil),     // 11: quorate.v1.ListTopicsRequest
+	(*ListTopicsResponse)(nil),    // 12: quorate.v1.ListTopicsResponse
+	(*UpdateTopicRequest)(nil),    // 13: quorate.v1.UpdateTopicRequest
+	(*UpdateTopicResponse)(nil),   // 14: quorate.v1.UpdateTopicResponse
+	(*DeleteTopicRequest)(nil),    // 15: quorate.v1.DeleteTopicRequest
+	(*DeleteTopicResponse)(nil),   // 16: quorate.v1.DeleteTopicResponse
+	(*CompactTopicRequest)(nil),   // 17: quorate.v1.CompactTopicRequest
+	(*CompactTopicResponse)(nil),  // 18: quorate.v1.CompactTopicResponse
+	nil,                           // 19: quorate.v1.Topic.LabelsEntry
+	nil,                           // 20: quorate.v1.Topic.KafkaSettingsEntry
+	nil,                           // 21: quorate.v1.Topic.SetKafkaSettingsEntry
+	nil,                           // 22: quorate.v1.Topic.IneffectiveKafkaSettingsEntry
+	(*timestamppb.Timestamp)(nil), // 23: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),   // 24: google.protobuf.Duration
+	(*TopicSchema)(nil),           // 25: quorate.v1.TopicSchema
+	(*fieldmaskpb.FieldMask)(nil), // 26: google.protobuf.FieldMask
 }
 var file_quorate_v1_topic_proto_depIdxs = []int32{
-	3,  // 0: quorate.v1.Topic.retention:type_name -> quorate.v1.Retention
-	17, // 1: quorate.v1.Topic.labels:type_name -> quorate.v1.Topic.LabelsEntry
-	4,  // 2: quorate.v1.Topic.partition_status:type_name -> quorate.v1.PartitionStatus
-	21, // 3: quorate.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
-	21, // 4: quorate.v1.Topic.update_time:type_name -> google.protobuf.Timestamp
-	18, // 5: quorate.v1.Topic.kafka_settings:type_name -> quorate.v1.Topic.KafkaSettingsEntry
-	22, // 6: quorate.v1.Topic.deduplication_window:type_name -> google.protobuf.Duration
-	22, // 7: quorate.v1.Topic.acknowledged_retention:type_name -> google.protobuf.Duration
-	1,  // 8: quorate.v1.Topic.compaction:type_name -> quorate.v1.Compaction
-	23, // 9: quorate.v1.Topic.schema:type_name -> quorate.v1.TopicSchema
-	19, // 10: quorate.v1.Topic.set_kafka_settings:type_name -> quorate.v1.Topic.SetKafkaSettingsEntry
-	20, // 11: quorate.v1.Topic.ineffective_kafka_settings:type_name -> quorate.v1.Topic.IneffectiveKafkaSettingsEntry
-	22, // 12: quorate.v1.Compaction.tombstone_retention:type_name -> google.protobuf.Duration
-	22, // 13: quorate.v1.Compaction.min_lag:type_name -> google.protobuf.Duration
-	22, // 14: quorate.v1.Compaction.max_lag:type_name -> google.protobuf.Duration
-	22, // 15: quorate.v1.CleanupStatus.blocked_for:type_name -> google.protobuf.Duration
-	22, // 16: quorate.v1.Retention.age:type_name -> google.protobuf.Duration
-	2,  // 17: quorate.v1.PartitionStatus.cleanup:type_name -> quorate.v1.CleanupStatus
-	0,  // 18: quorate.v1.CreateTopicRequest.topic:type_name -> quorate.v1.Topic
-	0,  // 19: quorate.v1.CreateTopicResponse.topic:type_name -> quorate.v1.Topic
-	0,  // 20: quorate.v1.GetTopicResponse.topic:type_name -> quorate.v1.Topic
-	0,  // 21: quorate.v1.ListTopicsResponse.topics:type_name -> quorate.v1.Topic
-	0,  // 22: quorate.v1.UpdateTopicRequest.topic:type_name -> quorate.v1.Topic
-	24, // 23: quorate.v1.UpdateTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
-	0,  // 24: quorate.v1.UpdateTopicResponse.topic:type_name -> quorate.v1.Topic
-	5,  // 25: quorate.v1.TopicService.CreateTopic:input_type -> quorate.v1.CreateTopicRequest
-	7,  // 26: quorate.v1.TopicService.GetTopic:input_type -> quorate.v1.GetTopicRequest
-	9,  // 27: quorate.v1.TopicService.ListTopics:input_type -> quorate.v1.ListTopicsRequest
-	11, // 28: quorate.v1.TopicService.UpdateTopic:input_type -> quorate.v1.UpdateTopicRequest
-	13, // 29: quorate.v1.TopicService.DeleteTopic:input_type -> quorate.v1.DeleteTopicRequest
-	15, // 30: quorate.v1.TopicService.CompactTopic:input_type -> quorate.v1.CompactTopicRequest
-	6,  // 31: quorate.v1.TopicService.CreateTopic:output_type -> quorate.v1.CreateTopicResponse
-	8,  // 32: quorate.v1.TopicService.GetTopic:output_type -> quorate.v1.GetTopicResponse
-	10, // 33: quorate.v1.TopicService.ListTopics:output_type -> quorate.v1.ListTopicsResponse
-	12, // 34: quorate.v1.TopicService.UpdateTopic:output_type -> quorate.v1.UpdateTopicResponse
-	14, // 35: quorate.v1.TopicService.DeleteTopic:output_type -> quorate.v1.DeleteTopicResponse
-	16, // 36: quorate.v1.TopicService.CompactTopic:output_type -> quorate.v1.CompactTopicResponse
-	31, // [31:37] is the sub-list for method output_type
-	25, // [25:31] is the sub-list for method input_type
-	25, // [25:25] is the sub-list for extension type_name
-	25, // [25:25] is the sub-list for extension extendee
-	0,  // [0:25] is the sub-list for field type_name
+	5,  // 0: quorate.v1.Topic.retention:type_name -> quorate.v1.Retention
+	19, // 1: quorate.v1.Topic.labels:type_name -> quorate.v1.Topic.LabelsEntry
+	6,  // 2: quorate.v1.Topic.partition_status:type_name -> quorate.v1.PartitionStatus
+	23, // 3: quorate.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
+	23, // 4: quorate.v1.Topic.update_time:type_name -> google.protobuf.Timestamp
+	20, // 5: quorate.v1.Topic.kafka_settings:type_name -> quorate.v1.Topic.KafkaSettingsEntry
+	24, // 6: quorate.v1.Topic.deduplication_window:type_name -> google.protobuf.Duration
+	24, // 7: quorate.v1.Topic.acknowledged_retention:type_name -> google.protobuf.Duration
+	3,  // 8: quorate.v1.Topic.compaction:type_name -> quorate.v1.Compaction
+	25, // 9: quorate.v1.Topic.schema:type_name -> quorate.v1.TopicSchema
+	21, // 10: quorate.v1.Topic.set_kafka_settings:type_name -> quorate.v1.Topic.SetKafkaSettingsEntry
+	22, // 11: quorate.v1.Topic.ineffective_kafka_settings:type_name -> quorate.v1.Topic.IneffectiveKafkaSettingsEntry
+	1,  // 12: quorate.v1.Topic.local_retention:type_name -> quorate.v1.LocalRetention
+	24, // 13: quorate.v1.LocalRetention.age:type_name -> google.protobuf.Duration
+	24, // 14: quorate.v1.TierStatus.blocked_for:type_name -> google.protobuf.Duration
+	24, // 15: quorate.v1.Compaction.tombstone_retention:type_name -> google.protobuf.Duration
+	24, // 16: quorate.v1.Compaction.min_lag:type_name -> google.protobuf.Duration
+	24, // 17: quorate.v1.Compaction.max_lag:type_name -> google.protobuf.Duration
+	24, // 18: quorate.v1.CleanupStatus.blocked_for:type_name -> google.protobuf.Duration
+	2,  // 19: quorate.v1.CleanupStatus.tier:type_name -> quorate.v1.TierStatus
+	24, // 20: quorate.v1.Retention.age:type_name -> google.protobuf.Duration
+	4,  // 21: quorate.v1.PartitionStatus.cleanup:type_name -> quorate.v1.CleanupStatus
+	0,  // 22: quorate.v1.CreateTopicRequest.topic:type_name -> quorate.v1.Topic
+	0,  // 23: quorate.v1.CreateTopicResponse.topic:type_name -> quorate.v1.Topic
+	0,  // 24: quorate.v1.GetTopicResponse.topic:type_name -> quorate.v1.Topic
+	0,  // 25: quorate.v1.ListTopicsResponse.topics:type_name -> quorate.v1.Topic
+	0,  // 26: quorate.v1.UpdateTopicRequest.topic:type_name -> quorate.v1.Topic
+	26, // 27: quorate.v1.UpdateTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
+	0,  // 28: quorate.v1.UpdateTopicResponse.topic:type_name -> quorate.v1.Topic
+	7,  // 29: quorate.v1.TopicService.CreateTopic:input_type -> quorate.v1.CreateTopicRequest
+	9,  // 30: quorate.v1.TopicService.GetTopic:input_type -> quorate.v1.GetTopicRequest
+	11, // 31: quorate.v1.TopicService.ListTopics:input_type -> quorate.v1.ListTopicsRequest
+	13, // 32: quorate.v1.TopicService.UpdateTopic:input_type -> quorate.v1.UpdateTopicRequest
+	15, // 33: quorate.v1.TopicService.DeleteTopic:input_type -> quorate.v1.DeleteTopicRequest
+	17, // 34: quorate.v1.TopicService.CompactTopic:input_type -> quorate.v1.CompactTopicRequest
+	8,  // 35: quorate.v1.TopicService.CreateTopic:output_type -> quorate.v1.CreateTopicResponse
+	10, // 36: quorate.v1.TopicService.GetTopic:output_type -> quorate.v1.GetTopicResponse
+	12, // 37: quorate.v1.TopicService.ListTopics:output_type -> quorate.v1.ListTopicsResponse
+	14, // 38: quorate.v1.TopicService.UpdateTopic:output_type -> quorate.v1.UpdateTopicResponse
+	16, // 39: quorate.v1.TopicService.DeleteTopic:output_type -> quorate.v1.DeleteTopicResponse
+	18, // 40: quorate.v1.TopicService.CompactTopic:output_type -> quorate.v1.CompactTopicResponse
+	35, // [35:41] is the sub-list for method output_type
+	29, // [29:35] is the sub-list for method input_type
+	29, // [29:29] is the sub-list for extension type_name
+	29, // [29:29] is the sub-list for extension extendee
+	0,  // [0:29] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_topic_proto_init() }
@@ -1481,15 +1691,16 @@ func file_quorate_v1_topic_proto_init() {
 	}
 	file_quorate_v1_schema_proto_init()
 	file_quorate_v1_topic_proto_msgTypes[0].OneofWrappers = []any{}
-	file_quorate_v1_topic_proto_msgTypes[2].OneofWrappers = []any{}
-	file_quorate_v1_topic_proto_msgTypes[3].OneofWrappers = []any{}
+	file_quorate_v1_topic_proto_msgTypes[1].OneofWrappers = []any{}
+	file_quorate_v1_topic_proto_msgTypes[4].OneofWrappers = []any{}
+	file_quorate_v1_topic_proto_msgTypes[5].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorate_v1_topic_proto_rawDesc), len(file_quorate_v1_topic_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   21,
+			NumMessages:   23,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
