@@ -99,6 +99,21 @@ function cleanupCell({ cleanup }) {
   return parts.some(Boolean) ? parts : NONE;
 }
 
+/**
+ * A partition's messages in the tier, what keeps more from moving there, and its damaged objects.
+ * @param {Json} partition
+ */
+function tierCell({ cleanup }) {
+  if (!cleanup?.tier) return NONE;
+  const { local_start_offset, local_bytes, stored_bytes, objects, why, blocked_for, damage } = cleanup.tier;
+  return [
+    html`<div>${objects > 0 ? `${size(stored_bytes)} in ${counted(objects, "object")}` : "no objects"}</div>`,
+    html`<div class="quiet">${size(local_bytes)} local, from offset ${count(local_start_offset)}</div>`,
+    why && html`<div>${badge("blocked", "warn")} ${why} (for ${duration(secondsOf(blocked_for) ?? 0)})</div>`,
+    damage.map((/** @type {string} */ it) => html`<div>${badge("damaged", "bad")} ${it}</div>`),
+  ];
+}
+
 /** @param {{topic: Topic}} props */
 function Partitions({ topic }) {
   const { data, error } = usePolled(() => request(path`topics/${topic.name}`));
@@ -152,6 +167,7 @@ function Partitions({ topic }) {
       known((it) => it.end_offset),
     ),
     ...(partitions.some((it) => it.cleanup) ? [{ title: "Cleanup", cell: cleanupCell, style: "wrapped" }] : []),
+    ...(partitions.some((it) => it.cleanup?.tier) ? [{ title: "Tier", cell: tierCell, style: "wrapped" }] : []),
     { title: "", cell: transfer, style: "number" },
   ];
   const selection = select(columns, partitions);
@@ -179,6 +195,12 @@ function cleanupRows(topic) {
   ].filter(Boolean);
 }
 
+/** @param {Json} limits a topic's local retention */
+const localRetentionRows = ({ age, bytes }) => [
+  ["Local retention by age", exactDuration(age) || "no limit"],
+  ["Local retention by size", bytes === undefined ? "no limit" : `${exactSize(bytes)} per partition`],
+];
+
 /** @param {{topic: Topic}} props */
 function Settings({ topic }) {
   const { name, settings } = topic;
@@ -189,6 +211,7 @@ function Settings({ topic }) {
     ["Retention by age", exactDuration(age) || "no limit"],
     ["Retention by size", bytes === undefined ? "no limit" : `${exactSize(bytes)} per partition`],
     ["Retention by count", messages === undefined ? "no limit" : `${count(messages)} per partition`],
+    ...(settings.local_retention ? localRetentionRows(settings.local_retention) : []),
     ...cleanupRows(topic),
     ["Largest message", exactSize(settings.max_message_bytes)],
     ["Deduplication window", exactDuration(settings.deduplication_window)],
