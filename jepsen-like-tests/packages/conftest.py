@@ -30,10 +30,12 @@ def buildah(tmp_path_factory):
 
 
 @pytest.fixture(scope="session")
-def image(buildah):
+def image(buildah, tmp_path_factory):
+    context = tmp_path_factory.mktemp("package")
+    shutil.copy(os.environ["QUORATE_DEB"], context / "quorate.deb")
     # The OCI format would drop the health check.
     options = ["--format=docker", "--isolation=chroot", "--pull-never", "--build-arg=BASE=localhost/base"]
-    buildah("build", *options, f"--build-context=package={Path(os.environ['QUORATE_DEB']).parent}", "--tag=quorate", CONFIGS / "docker")
+    buildah("build", *options, f"--build-context=package={context}", "--tag=quorate", CONFIGS / "docker")
     root = Path(buildah("mount", buildah("from", "--pull-never", "localhost/quorate")))
     return SimpleNamespace(root=root, config=json.loads(buildah("inspect", "--type=image", "quorate"))["Docker"]["config"])
 

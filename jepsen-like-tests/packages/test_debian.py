@@ -15,7 +15,7 @@ def test_the_unit_is_hardened():
 
 def test_an_upgrade_keeps_settings_and_a_purge_keeps_messages(buildah, tmp_path, request):
     root = Path(buildah("mount", buildah("from", "--pull-never", "localhost/base")))
-    shutil.copy(os.environ["QUORATE_DEB"], root)
+    shutil.copy(os.environ["QUORATE_DEB"], root / "quorate.deb")
     install, settings = ["chroot", root, "dpkg", "--install", "quorate.deb"], root / "etc/quorate/node.toml"
     run(*install)
     settings.write_text(settings.read_text() + "# mine\n")
