@@ -75,7 +75,7 @@ enum Task {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
-    /// Build the Debian package and the Python wheels; test them, the image, the Compose file and the Helm chart
+    /// Build the archive, Debian package, wheels and chart of a release; test them, the image and the Compose file
     Package(package::Package),
     /// Measure clusters of processes on this machine
     Bench(bench::Bench),

@@ -1,5 +1,4 @@
-//! `cargo xtask package`: builds the Debian package and the Python wheels, and tests them, the image, the Compose file
-//! and the Helm chart.
+//! `cargo xtask package`: builds the files of a release, and tests them, the image and the Compose file.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -27,11 +26,19 @@ pub(crate) struct Package {
 impl Package {
     pub(crate) fn run(&self) -> Result<(), Failure> {
         let mut workspace = Workspace::find()?;
-        let mut steps = Steps::new(5);
+        let mut steps = Steps::new(if self.no_tests { 3 } else { 4 });
         let mut wanted = vec![tools::DPKG_DEV];
         wanted.extend(tools::FOR_BUILDING.into_iter().filter(|_| self.binary.is_none()));
         wanted.extend(tools::FOR_PACKAGE_TESTS.into_iter().filter(|_| !self.no_tests));
-        steps.run("tools", || setup::require(&workspace, &wanted))?;
+        steps.run("tools", || {
+            if !self.no_tests {
+                run(
+                    workspace.command("helm").args(["version", "--short"]),
+                    "Install Helm, or run `.ci/install-tools`.",
+                )?;
+            }
+            setup::require(&workspace, &wanted)
+        })?;
         steps.run("release build", || {
             if self.binary.is_some() {
                 return Ok(Done::Skipped("--binary".to_owned()));
@@ -46,21 +53,25 @@ impl Package {
         let binary = fs::canonicalize(&binary).map_err(|error| {
             Failure::new(format!("{}: {error}.", binary.display()), "Name a built `quorate` binary.")
         })?;
-        let package = workspace.built("package", "quorate.deb");
-        steps.run("Debian package", || pack(&workspace, &binary, &package))?;
-        steps.run("Python wheels", || {
-            if self.no_tests {
-                return Ok(Done::Skipped("--no-tests".to_owned()));
-            }
-            let mut build = workspace.command(workspace.root.join("sdks/python-server/build.sh"));
-            build.arg(workspace.built("package", "wheels")).env("QUORATE_BIN", &binary);
-            run(&mut build, "Read the first failure above.")
+        if self.no_tests {
+            steps.run("Debian package", || pack(&workspace, &binary, &workspace.built("package", "quorate.deb")))?;
+            return steps.finish("package", "");
+        }
+        let release = workspace.built("package", "release");
+        steps.run("files of the release", || {
+            // It may hold the files of another version.
+            _ = fs::remove_dir_all(&release);
+            let mut build = workspace.command(workspace.root.join("cluster-configs/release.sh"));
+            run(build.arg(&binary).arg(env!("CARGO_PKG_VERSION")).arg(&release), "Read the first failure above.")
         })?;
         steps.run("tests", || {
-            if self.no_tests {
-                return Ok(Done::Skipped("--no-tests".to_owned()));
-            }
-            run(pytest::command(&workspace, TESTS).env("QUORATE_DEB", &package), "Read the first failure above.")
+            let files = fs::read_dir(&release).into_iter().flatten().flatten().map(|entry| entry.path());
+            let package =
+                files.filter(|path| path.extension().is_some_and(|it| it == "deb")).map(|it| ("QUORATE_DEB", it));
+            run(
+                pytest::command(&workspace, TESTS).env("QUORATE_RELEASE", &release).envs(package),
+                "Read the first failure above.",
+            )
         })?;
         steps.finish("package", "")
     }
