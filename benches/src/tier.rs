@@ -200,8 +200,16 @@ impl Running<'_> {
             let bytes = counters.lines().find_map(|line| line.strip_prefix("wchar: ")?.parse().ok());
             bytes.ok_or_else(|| Failure::new("the kernel doesn't count written bytes"))
         };
-        let (began, before) = (Instant::now(), written()?);
-        self.command(&format!("partition move {TOPIC} 0 --from {node} --to {node}")).await?;
-        Ok(format!("{} MiB written in {:.1?}", (written()? - before) >> 20, began.elapsed()))
+        loop {
+            let (began, before) = (Instant::now(), written()?);
+            match self.command(&format!("partition move {TOPIC} 0 --from {node} --to {node}")).await {
+                Err(refusal) if refusal.to_string().contains("still verifying") => {}
+                moved => {
+                    return moved
+                        .and_then(|()| written())
+                        .map(|after| format!("{} MiB written in {:.1?}", (after - before) >> 20, began.elapsed()));
+                }
+            }
+        }
     }
 }

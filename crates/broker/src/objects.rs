@@ -5,7 +5,7 @@ pub(crate) mod markers;
 
 use std::io;
 use std::ops::Range;
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, PoisonError, RwLock};
 
 use bytes::Bytes;
 use quorate_consensus::Repeats;
@@ -45,8 +45,7 @@ pub(crate) struct Store {
     objects: Arc<dyn BlobStore>,
     metrics: Arc<Metrics>,
     content: Content,
-    /// The first key encrypts, and all decrypt.
-    pub(crate) keys: Option<Arc<KeyFile>>,
+    keys: Arc<RwLock<Option<Arc<KeyFile>>>>,
 }
 
 impl Store {
@@ -56,7 +55,16 @@ impl Store {
         keys: Option<Arc<KeyFile>>,
         metrics: Arc<Metrics>,
     ) -> Self {
-        Self { content, objects, metrics, keys }
+        Self { content, objects, metrics, keys: Arc::new(RwLock::new(keys)) }
+    }
+
+    /// The first key encrypts, and all decrypt.
+    pub(crate) fn keys(&self) -> Option<Arc<KeyFile>> {
+        self.keys.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn set_keys(&self, keys: KeyFile) {
+        *self.keys.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(keys));
     }
 
     pub(crate) async fn put(&self, name: &str, content: Bytes) -> Result<(), ApiError> {

@@ -15,8 +15,8 @@ pub(crate) mod writer;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use quorate_model::GroupId;
 use quorate_model::partition::tier::manifest::ObjectName;
+use quorate_model::{GroupId, NodeId};
 use quorate_storage::TierSource;
 use tokio::runtime::Handle;
 
@@ -30,20 +30,42 @@ use crate::settings::{TierLimits, TierSettings};
 pub(crate) struct TierStore {
     pub(crate) store: Store,
     pub(crate) limits: TierLimits,
+    key_file: Option<std::path::PathBuf>,
+    requires_key: bool,
     metrics: Arc<Metrics>,
     /// By partition, the last object that a reader found missing or changed. It may only have been replaced.
     suspects: Mutex<BTreeMap<GroupId, ObjectName>>,
 }
 
 impl TierStore {
-    pub(crate) fn new(TierSettings { store, keys, limits }: TierSettings, metrics: Arc<Metrics>) -> Arc<Self> {
+    pub(crate) fn new(
+        TierSettings { store, keys, key_file, requires_key, limits }: TierSettings,
+        metrics: Arc<Metrics>,
+    ) -> Arc<Self> {
         let store = Store::new(Content::Tier, store, keys, Arc::clone(&metrics));
-        Arc::new(Self { store, limits, metrics, suspects: Mutex::default() })
+        Arc::new(Self { store, key_file, requires_key, limits, metrics, suspects: Mutex::default() })
+    }
+
+    /// Fails if an upload would store an encrypted node's messages unencrypted.
+    pub(crate) fn check_key(&self, node: NodeId) -> Result<(), String> {
+        match self.store.keys() {
+            None if self.requires_key => {
+                Err(format!("node {node} has storage.key_file, so it needs tier.key_file too"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Reads `tier.key_file` again. After a failure, the earlier keys stay in use.
+    pub(crate) fn reload_keys(&self) -> Result<(), String> {
+        let Some(file) = &self.key_file else { return Ok(()) };
+        self.store.set_keys(quorate_encryption::KeyFile::load(file).map_err(|error| error.to_string())?);
+        Ok(())
     }
 
     /// The id of the key that encrypts new objects.
     pub(crate) fn key_id(&self) -> Option<String> {
-        self.store.keys.as_ref().map(|keys| keys.current().id().to_string())
+        self.store.keys().map(|keys| keys.current().id().to_string())
     }
 
     pub(crate) fn suspects(&self) -> MutexGuard<'_, BTreeMap<GroupId, ObjectName>> {

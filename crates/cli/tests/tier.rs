@@ -44,6 +44,9 @@ fn a_local_retention_is_set_declared_and_refused_where_it_has_no_effect() {
     for option in ["--keyed", "--compact"] {
         cluster.line(&format!("topic create other --local-retention 1d {option}")).fails(1, &["keyed or compacted"]);
     }
+    cluster
+        .line("topic create other --local-retention 30d")
+        .fails(1, &["is 30d, but retention removes messages at 7d"]);
     cluster.line("pub log a --priority 3").fails(1, &["has a local retention"]);
     cluster.reconfigure(1, &[("tier", "store", None)]);
     cluster.line("topic create other --local-retention 1d").fails(1, &["set tier.store on all nodes"]);
@@ -84,6 +87,11 @@ fn backups_and_salvage_carry_an_encrypted_tier_without_its_aborted_records() {
         kafka.end(transaction, commits).unwrap();
     }
     wait_until_moved(&source, "log", 3);
+    // The erasure uses the new key without a restart, so the old one can go.
+    run(&format!("quorate master-key rotate {}.key; quorate cluster erase --wait", store.display()));
+    let keys = fs::read_to_string(store.with_extension("key")).unwrap();
+    fs::write(store.with_extension("key"), keys.lines().find(|it| !it.is_empty() && !it.starts_with('#')).unwrap())
+        .unwrap();
     run("quorate dev restart 1");
     assert_eq!(kafka.read("log", 0), [(0, "Zq7-secret".to_owned()), (1, "committed".to_owned())]);
     assert_eq!(run(&format!("grep -rl Zq7-secret {} | wc -l", store.display())), "0\n");
@@ -100,7 +108,7 @@ fn backups_and_salvage_carry_an_encrypted_tier_without_its_aborted_records() {
     let key = store.with_file_name("master.key").display().to_string();
     let salvage = format!("quorate backup salvage --from {} --from-key-file {key}", source.data_dir(1).display());
     typed(&source, home, &format!("{salvage} partial")).fails(3, &["offsets 0 to 2 are in the tier", "--tier-store"]);
-    run(&format!("{salvage} whole --tier-store {} --tier-key-file {key}", store.display()));
+    run(&format!("{salvage} whole --tier-store {0} --tier-key-file {0}.key", store.display()));
     target.line(&format!("restore {}/whole", home.display())).ok();
     assert_eq!([read(&target, "log"), read(&target, "copy")], [expected.clone(), expected]);
 }
@@ -113,4 +121,17 @@ fn a_route_drops_the_priority_for_a_topic_with_a_tier() {
     run("quorate route create keep --from jobs --to history; quorate pub jobs a --priority 3");
     wait_until_moved(&cluster, "history", 1);
     assert_eq!(run("quorate read history --exit -o raw"), "a\n");
+}
+
+#[test]
+fn an_encrypted_node_uploads_nothing_without_a_key() {
+    let cluster = Cluster::start_with(1, &["--encrypted"]);
+    cluster.line("topic create log --local-retention 0s").ok();
+    cluster.reconfigure(1, &[("tier", "key_file", None)]);
+    cluster.line("topic create other --local-retention 0s").fails(1, &["needs tier.key_file"]);
+    cluster.line("pub log a").ok();
+    eventually("the cause is shown", || {
+        cluster.line("topic get log").text().contains("needs tier.key_file").then_some(())
+    });
+    assert_eq!(topic(&cluster, "log")["partition_status"][0]["cleanup"]["tier"]["objects"], 0);
 }

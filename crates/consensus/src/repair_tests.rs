@@ -167,7 +167,8 @@ async fn verification_repairs_hidden_damage_or_reports_it() {
     NODES.into_iter().for_each(|node| cluster.damage(node, indices[7]));
     assert_eq!(verdict(3).await, Verdict::Damaged);
     cluster.kill(2);
-    assert_eq!(verdict(2).await, Verdict::Unreachable);
+    // The node's tasks end in the background, and may answer until then.
+    until("node 2 is unreachable", async || verdict(2).await == Verdict::Unreachable).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

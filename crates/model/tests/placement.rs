@@ -235,3 +235,18 @@ fn replicas_are_spread_over_zones_and_stay_so() {
     assert!(in_three_zones(&cluster));
     assert_eq!(cluster.loads()[&NodeId::new(1)], 0);
 }
+
+#[test]
+fn a_rebalance_and_a_lower_replication_factor_leave_no_majority_in_one_zone() {
+    let at_risk = |map: ClusterMap| map.groups().filter(|it| map.zone_with_majority(&it.replicas).is_some()).count();
+    let mut cluster = Cluster::of(&[1, 1, 1, 2, 2, 2, 3, 3, 3]);
+    cluster.create("books", 30, 5);
+    assert!(at_risk(cluster.map()) > 0);
+    cluster.settle(BalanceTolerance::Exact);
+    assert_eq!(at_risk(cluster.map()), 0);
+    let mut change = quorate_model::TopicChange::new(TopicName::parse("books").unwrap());
+    change.replication_factor = Some(3);
+    cluster.apply(&MetaCommand::UpdateTopic(change)).unwrap();
+    cluster.settle(BalanceTolerance::Rough);
+    assert_eq!(at_risk(cluster.map()), 0);
+}

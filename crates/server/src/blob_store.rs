@@ -58,7 +58,13 @@ pub(crate) fn open_tier(config: &TierConfig) -> Result<Option<TierSettings>, Str
         }
         (None, Some(bucket)) => Arc::new(open_store("tier", bucket)?),
     };
-    Ok(Some(TierSettings { store, keys: load_keys("tier", config.key_file.as_deref())?, limits: config.limits }))
+    Ok(Some(TierSettings {
+        store,
+        keys: load_keys("tier", config.key_file.as_deref())?,
+        key_file: config.key_file.clone(),
+        requires_key: config.requires_key,
+        limits: config.limits,
+    }))
 }
 
 /// Limits the time of an operation.

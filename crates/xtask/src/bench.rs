@@ -149,7 +149,7 @@ impl Bench {
             Measurement::Idle(rest) => ("measure", Some("idle"), &rest.arguments),
             Measurement::Memory(rest) => ("measure", Some("memory"), &rest.arguments),
         };
-        let mut command = Command::new(workspace.built(profile, program));
+        let mut command = workspace.command(workspace.built(profile, program));
         let mut quorate = workspace.built(profile, "quorate");
         if let Measurement::Kafka(tools) = &self.measurement {
             quorate = tools.quorate.clone().unwrap_or(quorate);

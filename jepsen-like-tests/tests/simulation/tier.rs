@@ -103,7 +103,7 @@ impl Tiered {
         self.client.topics().with_local_retention(limits).update("log", TopicUpdate::default()).await.unwrap();
     }
 
-    async fn ids(&self) -> Vec<String> {
+    pub(crate) async fn ids(&self) -> Vec<String> {
         self.read("log").await.iter().map(|it| it.message_id.to_string()).collect()
     }
 }

@@ -161,3 +161,69 @@ fn the_upload_of_a_killed_leader_is_deleted_although_no_other_follows() {
         tiered.assert_holds(&expected).await;
     });
 }
+
+#[test]
+fn the_grace_period_continues_under_new_leaders() {
+    simulate(40_000, async |tiered| {
+        tiered.fill(3).await;
+        let used = tiered.until(|_| true).await.objects as usize + 1;
+        for round in 0..6 {
+            assert!(round > 1 || tiered.names().len() > used);
+            tiered.restart_all().await;
+            sleep(10 * SECOND).await;
+        }
+        assert_eq!(tiered.names().len(), used);
+    });
+}
+
+#[test]
+fn an_object_that_is_lost_before_the_purge_is_uploaded_again() {
+    simulate(LONG_GRACE_MS, async |tiered| {
+        let mut expected = tiered.fill(1).await;
+        tiered.bucket.state().delay = SECOND / 10;
+        tiered.add(&mut expected, 10).await;
+        tiered.uploaded(2).await;
+        // The manifest is committed only after its proposal has timed out.
+        tiered.world(|world| (1..=3).for_each(|node| world.slow_syncs(node, 35_000))).await;
+        tiered.world(|world| (1..=3).for_each(|node| world.slow_syncs(node, 0))).await;
+        let (lost, _) = tiered.find(&expected[200].1).unwrap();
+        tiered.bucket.state().objects.remove(&lost);
+        sleep(40 * SECOND).await;
+        tiered.until(|it| it.local_bytes == 0 && it.damage.is_empty()).await;
+        tiered.assert_holds(&expected).await;
+    });
+}
+
+#[test]
+fn an_empty_store_gets_no_uploads_until_the_lost_messages_are_deleted() {
+    simulate(2_000, async |tiered| {
+        let (mut expected, ids) = (tiered.fill(1).await, tiered.ids().await);
+        tiered.bucket.state().objects.clear();
+        tiered.add(&mut expected, 10).await;
+        sleep(20 * SECOND).await;
+        tiered.restart_all().await;
+        assert_eq!(tiered.until(|it| !it.damage.is_empty()).await.local_start_offset, 200);
+        assert_eq!(tiered.names(), [""; 0]);
+        tiered.client.messages().delete(&ids).await.unwrap();
+        tiered.until(|it| it.local_bytes == 0 && it.damage.is_empty()).await;
+        tiered.assert_holds(&expected[200..]).await;
+    });
+}
+
+#[test]
+fn a_retry_waits_for_the_store_without_using_up_attempts() {
+    simulate(2_000, async |tiered| {
+        tiered.fill(1).await;
+        tiered.subscribe("late").await;
+        let mut subscriber = tiered.client.subscriber("late").build().await.unwrap();
+        subscriber.fetch(1, 10 * SECOND).await.unwrap().remove(0).nack("failed").await.unwrap();
+        subscriber.close(SECOND).await;
+        tiered.bucket.state().failing_percent = 100;
+        tiered.restart_all().await;
+        let mut subscriber = tiered.client.subscriber("late").build().await.unwrap();
+        assert!(subscriber.fetch(1, 60 * SECOND).await.unwrap().is_empty());
+        tiered.bucket.state().failing_percent = 0;
+        let retried = subscriber.fetch(1, 20 * SECOND).await.unwrap().remove(0);
+        assert_eq!((retried.message.offset, retried.attempt), (0, 2));
+    });
+}

@@ -132,7 +132,8 @@ impl Area {
     }
 
     fn index_directory(&self, topic: TopicId, sha256: &str) -> String {
-        let name = self.store.keys.as_ref().map_or_else(|| sha256.to_owned(), |keys| cipher::index_name(keys, sha256));
+        let name =
+            self.store.keys().as_ref().map_or_else(|| sha256.to_owned(), |keys| cipher::index_name(keys, sha256));
         format!("{}/sha256/{topic}/{name}", self.cluster)
     }
 

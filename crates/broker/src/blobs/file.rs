@@ -73,7 +73,7 @@ impl BlobFile {
     }
 
     pub(crate) async fn write_part(&self, number: u64, content: Bytes) -> Result<(), ApiError> {
-        let Some(keys) = &self.store.keys else {
+        let Some(keys) = &self.store.keys() else {
             return self.store.put(&self.name(&format!("{PART}{number:08}.{:016x}", xxh3_64(&content))), content).await;
         };
         let (stored, size) = (cipher::encrypt(keys, &self.context(number), &content), content.len());

@@ -109,14 +109,6 @@ pub(crate) fn change(
         )?),
         false => kafka,
     };
-    if present.kafka.local_retention(present.is_keyed).is_ok()
-        && !is_meant("local_retention")
-        && kafka.as_ref().is_some_and(KafkaSettings::is_compacted)
-    {
-        let text = "topic.compaction: the topic has a local retention; remove that first. Compaction then copies the \
-                    tier's messages back to the nodes";
-        return Err(ApiError::new(Reason::InvalidArgument, text).with("field", &"topic.compaction"));
-    }
     let acknowledged_ms = is_meant("acknowledged_retention").then(|| acknowledged_ms(topic)).transpose()?;
     let is_queue = Some(topic.queue).filter(|is_queue| is_meant("queue") && *is_queue != present.cleanup.is_queue);
     // Unchanged values need no command of feature level 4, so a client may send back the topic that it has read.

@@ -159,8 +159,9 @@ struct DispatchLoop {
     is_stopped: bool,
     /// When to try a delivery again for which the node had no memory.
     memory_retry_at: Option<Instant>,
-    /// When to read again after a failure of the tier.
+    /// When to read ahead, and when to deliver, after a failure of the tier.
     read_retry_at: Option<Instant>,
+    delivery_retry_at: Option<Instant>,
     /// Whether the last step delivered nothing, because a session had no memory.
     lacks_memory: bool,
     permits: Permits,
@@ -275,6 +276,7 @@ impl DispatchLoop {
             cluster,
             letter: None,
             read_retry_at: None,
+            delivery_retry_at: None,
             letters_at: Some(Instant::now()),
             settle_all_at: None,
         })
@@ -327,6 +329,7 @@ impl DispatchLoop {
             .chain(self.due_at())
             .chain(self.memory_retry_at)
             .chain(self.read_retry_at)
+            .chain(self.delivery_retry_at)
             .chain(self.figures_at)
             .min();
         if !more && self.read_retry_at.is_none() {

@@ -33,7 +33,7 @@ pub(crate) fn decrypt(store: &Store, context: &str, stored: &[u8]) -> Result<Byt
     let unavailable = |why: &str| ApiError::new(unavailable, format!("the {what} is encrypted, {why}"));
     let damaged = || ApiError::new(damaged, format!("a part of the stored {what} can't be decrypted"));
     let section = store.content.section();
-    let keys = store.keys.as_ref().ok_or_else(|| unavailable(&format!("and this node has no {section}.key_file")))?;
+    let keys = store.keys().ok_or_else(|| unavailable(&format!("and this node has no {section}.key_file")))?;
     let (length, rest) = stored.split_first().ok_or_else(damaged)?;
     let (wrapped, encrypted) = rest.split_at_checked((*length).into()).ok_or_else(damaged)?;
     let key = match keys.decrypt(KEY_PURPOSE, wrapped) {

@@ -74,8 +74,8 @@ impl Store {
     }
 
     /// The ids of this node's keys, the current one first.
-    fn key_ids(&self) -> Vec<String> {
-        match &self.keys {
+    pub(crate) fn key_ids(&self) -> Vec<String> {
+        match self.keys() {
             Some(file) => file.keys().iter().map(|key| key.id().to_string()).collect(),
             None => vec![NO_KEY.to_owned()],
         }

@@ -2,6 +2,7 @@
 //! operation counts as a request of its own.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quorate_model::access::Permission;
@@ -9,7 +10,9 @@ use quorate_model::level::{CLEANUP_LEVEL, KAFKA_LIMITS_LEVEL, TIER_LEVEL};
 use quorate_model::meta::cleanup::CleanupChange;
 use quorate_model::meta::deduplication::TopicCommand;
 use quorate_model::meta::kafka_settings::KafkaSettings;
+use quorate_model::meta::kafka_settings::tier::{ENABLE, is_beyond_retention};
 use quorate_model::meta::topic_options::TopicOptions;
+use quorate_model::period::duration_text;
 use quorate_model::{MetaReply, NewTopic, PartitionId, Reason, Retention, TopicChange, TopicName, TopicState};
 use quorate_proto::v1;
 
@@ -91,6 +94,9 @@ impl Session {
         validate_only: bool,
     ) -> Result<Arc<TopicState>, ApiError> {
         self.check_settings_level(options.kafka.as_ref()).await?;
+        if let TopicCommand::Update(change) = &command {
+            self.check_compaction_of_tier(&change.name, options.kafka.as_ref())?;
+        }
         if options.kafka.as_ref().is_some_and(KafkaSettings::is_compacted) && self.starts_compaction(&command).await {
             options.cleanup = Some(CleanupChange { compacts: Some(true), ..CleanupChange::default() });
         }
@@ -123,12 +129,44 @@ impl Session {
         Ok(())
     }
 
-    /// Refuses a local retention that would have no effect.
-    pub(super) async fn check_tier_available(&self) -> Result<(), ApiError> {
-        if self.cluster.tier.is_none() {
-            let text = "topic.local_retention: this node has no store for older messages: set tier.store on all nodes";
-            return Err(ApiError::new(Reason::Unsupported, text).with("field", &"topic.local_retention"));
+    /// Refuses to compact a topic that keeps its local retention.
+    pub(super) fn check_compaction_of_tier(
+        &self,
+        topic: &TopicName,
+        new: Option<&KafkaSettings>,
+    ) -> Result<(), ApiError> {
+        let map = self.cluster.map.current();
+        let has_tier = map.topic(topic.as_str()).is_some_and(|topic| self.cluster.has_tier(&map, topic.id));
+        if has_tier && new.is_some_and(|it| it.is_compacted() && it.0.get(ENABLE).is_some_and(|it| it == "true")) {
+            let text = "the topic has a local retention (remote.storage.enable); remove that first. Compaction then \
+                        copies the tier's messages back to the nodes";
+            return Err(ApiError::new(Reason::InvalidArgument, text).with("field", &"topic.compaction"));
         }
+        Ok(())
+    }
+
+    /// Refuses a local retention that would have no effect.
+    pub(super) async fn check_local_retention(
+        &self,
+        kafka: &KafkaSettings,
+        retention: Retention,
+    ) -> Result<(), ApiError> {
+        const FIELD: &str = "topic.local_retention";
+        let invalid =
+            |why: &str| ApiError::new(Reason::InvalidArgument, format!("{FIELD} {why}")).with("field", &FIELD);
+        let local = kafka.local_retention(false).map_err(invalid)?;
+        if is_beyond_retention(local, retention) {
+            let [local, whole] = [local, retention].map(|it| match local.age_ms.and(it.age_ms) {
+                Some(ms) => duration_text(Duration::from_millis(ms)),
+                None => format!("{} bytes", it.bytes.unwrap_or_default()),
+            });
+            return Err(invalid(&format!(
+                "is {local}, but retention removes messages at {whole}; raise the retention"
+            )));
+        }
+        let missing = || "this node has no store for older messages: set tier.store on all nodes".to_owned();
+        let usable = self.cluster.tier.as_ref().ok_or_else(missing).and_then(|tier| tier.check_key(self.cluster.node));
+        usable.map_err(|why| ApiError::new(Reason::Unsupported, format!("{FIELD}: {why}")).with("field", &FIELD))?;
         self.wait_for_cluster_id(self.deadline.within(crate::routing::router::LEADER_WAIT)).await;
         let map = self.cluster.fresh_map(self.deadline).await;
         if map.writable_level() < TIER_LEVEL { Err(ApiError::not_yet_supported(TIER_LEVEL, &map)) } else { Ok(()) }

@@ -128,7 +128,7 @@ impl Session {
         let kafka = convert::topic::with_local_retention(kafka, topic.local_retention, topic.keyed)?;
         let kafka = convert::topic::with_given_settings(kafka, &topic)?;
         if topic.local_retention.is_some() {
-            self.check_tier_available().await?;
+            self.check_local_retention(&kafka, self.new_retention(&topic)?).await?;
         }
         self.check_settings_level(Some(&kafka)).await?;
         let options = TopicOptions {
@@ -266,9 +266,12 @@ impl Session {
             change.deduplication_window_ms = None;
         }
         self.check_settings_level(change.kafka.as_ref()).await?;
-        let has_tier = |kafka: &KafkaSettings| kafka.local_retention(present.is_keyed).is_ok();
-        if topic.local_retention.is_some() && change.kafka.as_ref().is_some_and(has_tier) {
-            self.check_tier_available().await?;
+        self.check_compaction_of_tier(&name, change.kafka.as_ref())?;
+        if let Some(kafka) =
+            change.kafka.as_ref().filter(|it| topic.local_retention.is_some() && it.local_retention(false).is_ok())
+        {
+            let kept = map.topic(&topic.name).map_or(Retention::UNLIMITED, |it| it.retention);
+            self.check_local_retention(kafka, change.retention.unwrap_or(kept)).await?;
         }
         let (change, options) = change.into_stored(name);
         let command = TopicCommand::Update(TopicChange { request_id, etag, ..change }).with_options(options);

@@ -39,6 +39,10 @@ pub struct TierSettings {
     pub store: Arc<dyn BlobStore>,
     /// The first key encrypts new objects, and all decrypt.
     pub keys: Option<Arc<KeyFile>>,
+    /// The file from which a node reloads them.
+    pub key_file: Option<std::path::PathBuf>,
+    /// Whether the node's disk is encrypted, so that it uploads nothing without a key.
+    pub requires_key: bool,
     /// The numbers.
     pub limits: TierLimits,
 }

@@ -6,6 +6,7 @@ mod checking;
 pub(super) mod deleted;
 mod moving;
 mod objects;
+mod unused;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,14 +19,14 @@ use quorate_model::partition::tier::manifest::{Manifest, ObjectName};
 use quorate_model::partition::tier::{Tier, TierStep};
 use quorate_model::{ClusterId, Offset, PartitionCommand, Reason};
 use tokio::sync::{Mutex, Semaphore};
-use tokio::time::{MissedTickBehavior, sleep};
+use tokio::time::MissedTickBehavior;
 use tracing::debug;
 
 use self::checking::Checks;
 use super::led::Led;
 use super::throttle::Throttle;
 use crate::error::ApiError;
-use crate::limits::RETENTION_PERIOD;
+use crate::limits::{RETENTION_PERIOD, RETENTION_PROPOSAL_TIME};
 use crate::routing::cluster::Cluster;
 use crate::routing::tier_status::TierBlocker;
 use crate::tier::TierStore;
@@ -54,7 +55,6 @@ struct Pass<'a> {
 #[derive(Default)]
 struct Memory {
     has_barrier: bool,
-    is_registered: bool,
     /// The number of absent ranges in the manifest when the partition's counts were last updated.
     absent_ranges: usize,
     checks: Checks,
@@ -134,7 +134,10 @@ impl Tiering {
                 Some((tier, cluster)) => Pass { node: self, tier, cluster, led, term }.run(&mut memory).await,
                 None => without_store(&led).await,
             };
-            let has_failed = matches!(outcome, Err(Stop::Blocked(TierBlocker::Store(_))));
+            let has_failed = matches!(
+                outcome,
+                Err(Stop::Blocked(TierBlocker::Store(_) | TierBlocker::Configuration(_) | TierBlocker::Priority(_)))
+            );
             pause = if has_failed { RETRY_PAUSE_MAX.min(2 * pause) } else { RETENTION_PERIOD };
             match outcome {
                 Ok(()) => self.cluster.cleanup.tiers.block(group.id(), None),
@@ -143,7 +146,7 @@ impl Tiering {
                     debug!(group = %group.id(), why = error.message(), "the tier has to wait")
                 }
             }
-            sleep(pause).await;
+            _ = tokio::time::timeout(pause, group.watch_leadership().wait_for(|now| now.term != term)).await;
         }
     }
 }
@@ -169,7 +172,7 @@ impl Pass<'_> {
             memory.has_barrier = true;
         }
         // A damaged object may fail one of these steps, and must not stop the others.
-        let cleaned = Box::pin(self.clean(memory)).await;
+        let cleaned = Box::pin(self.clean()).await;
         let moved = Box::pin(self.move_due(memory)).await;
         let maintained = Box::pin(self.maintain(memory)).await;
         let checked = Box::pin(self.check_if_due(&mut memory.checks)).await;
@@ -187,7 +190,7 @@ impl Pass<'_> {
         if manifest.objects_from(self.log_start()).len() as u64 != self.state().manifest.map_or(0, |it| it.objects) {
             return self.commit(version, Manifest::clone(&manifest)).await;
         }
-        self.merge_small_objects(version, &manifest).await
+        if memory.checks.damaged.is_empty() { self.merge_small_objects(version, &manifest).await } else { Ok(()) }
     }
 
     fn state(&self) -> Tier {
@@ -221,6 +224,11 @@ impl Pass<'_> {
     fn check_term(&self) -> Result<(), Stop> {
         let now = self.led.group.leadership();
         if now.is_self && now.term == self.term { Ok(()) } else { Err(self.interrupted()) }
+    }
+
+    async fn propose_retention(&self, command: PartitionCommand) -> Result<(), Stop> {
+        let reply = tokio::time::timeout(RETENTION_PROPOSAL_TIME, self.led.group.propose(command.encode())).await;
+        reply.ok().and_then(Result::ok).map(drop).ok_or_else(|| self.interrupted())
     }
 
     async fn propose(&self, step: TierStep) -> Result<(), Stop> {

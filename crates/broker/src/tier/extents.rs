@@ -49,7 +49,8 @@ impl TierStore {
     /// Appends an extent to the bytes of an object.
     pub(super) fn append_extent(&self, name: ObjectName, object: &mut Vec<u8>, content: &[u8]) -> Extent {
         let start = object.len();
-        let encrypted = self.store.keys.as_ref().map(|keys| cipher::encrypt(keys, &format!("{name}@{start}"), content));
+        let encrypted =
+            self.store.keys().as_ref().map(|keys| cipher::encrypt(keys, &format!("{name}@{start}"), content));
         object.push(if encrypted.is_some() { ENCRYPTED } else { PLAIN });
         object.extend_from_slice(encrypted.as_deref().unwrap_or(content));
         Extent { start: start as u64, end: object.len() as u64, sha256: sha256(&object[start..]) }

@@ -62,7 +62,14 @@ impl TierReader {
             let task = self.runtime.spawn(async move {
                 let _permits =
                     permits.acquire_many((bytes / PERMIT_BYTES).try_into().unwrap_or(PERMITS).clamp(1, PERMITS)).await;
-                let content = tier.read_extent(name, &extent).await;
+                let mut reading = std::pin::pin!(tier.read_extent(name, &extent));
+                let content = match tokio::time::timeout(WAIT, &mut reading).await {
+                    Ok(content) => content,
+                    Err(_) => {
+                        is_failing.store(true, Ordering::Relaxed);
+                        reading.await
+                    }
+                };
                 is_failing.store(matches!(content, Err(Fault::Unavailable(_))), Ordering::Relaxed);
                 if content.is_err() {
                     // A store refuses a range beyond the end of a truncated object like any other request.
@@ -90,14 +97,9 @@ impl TierReader {
     }
 
     async fn wait(&self, download: Download) -> Result<Decoded, String> {
-        let was_failing = self.is_failing.load(Ordering::Relaxed);
-        match tokio::time::timeout(if was_failing { WAIT_IN_OUTAGE } else { WAIT }, download).await {
-            Ok(result) => result.map_err(|fault| fault.to_string()),
-            Err(_) => {
-                self.is_failing.fetch_or(!was_failing, Ordering::Relaxed);
-                Err("tier.store doesn't answer in time".to_owned())
-            }
-        }
+        let limit = if self.is_failing.load(Ordering::Relaxed) { WAIT_IN_OUTAGE } else { WAIT };
+        let result = tokio::time::timeout(limit, download).await.map_err(|_| "tier.store doesn't answer in time")?;
+        result.map_err(|fault| fault.to_string())
     }
 
     /// Starts the downloads of so many bytes from an offset on, as far as the indexes have arrived.

@@ -16,6 +16,8 @@ use crate::error::ApiError;
 pub(crate) struct ObjectWriter<'a> {
     tier: &'a TierStore,
     name: ObjectName,
+    /// The key of the first block. Later ones may get a newer key.
+    key: Option<String>,
     block: BlockBuilder,
     index: ObjectIndex,
     stored: Vec<u8>,
@@ -54,7 +56,7 @@ impl Content {
 impl<'a> ObjectWriter<'a> {
     pub(crate) fn new(tier: &'a TierStore, name: ObjectName, start: Offset) -> Self {
         let (block, content) = (BlockBuilder::new(start), Content::new(start));
-        Self { tier, name, block, index: ObjectIndex::default(), stored: Vec::new(), content }
+        Self { tier, name, key: tier.key_id(), block, index: ObjectIndex::default(), stored: Vec::new(), content }
     }
 
     /// The bytes of the batches so far.
@@ -84,14 +86,14 @@ impl<'a> ObjectWriter<'a> {
     /// Uploads the object, which covers the offsets up to `end`. Also returns those of them that have no record.
     pub(crate) async fn upload(mut self, end: Offset) -> Result<(Object, Vec<Range<Offset>>), ApiError> {
         self.end_block(end);
-        let Self { tier, name, index, mut stored, content: added, .. } = self;
+        let Self { tier, name, key, index, mut stored, content: added, .. } = self;
         let object = Object {
             name,
             offsets: added.offsets.start..end,
             records: added.records,
             batch_bytes: added.bytes,
             max_timestamp_ms: index.0.iter().map(|it| it.max_timestamp_ms).max().unwrap_or(0),
-            key: tier.key_id(),
+            key,
             index: tier.append_extent(name, &mut stored, &index.encode()),
         };
         tier.put(name, stored).await?;

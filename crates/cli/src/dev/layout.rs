@@ -35,6 +35,8 @@ const FIRST_CLIENT_PORT: u16 = 50_051;
 const BLOBS: &str = "blobs";
 /// Name of the directory that all nodes use as their `tier.store`.
 const TIER: &str = "tier";
+/// Name of their `tier.key_file`.
+const TIER_KEY: &str = "tier.key";
 
 /// Name of the marker file of a removed node.
 const REMOVED: &str = "removed";
@@ -74,7 +76,7 @@ pub(crate) fn lay_out(
         metrics: address(ports[2]),
     };
     let layouts: Vec<NodeLayout> = ids.into_iter().zip(ports.chunks(3)).map(node).collect();
-    [BLOBS, TIER].into_iter().try_for_each(|store| fs::create_dir_all(directory.join(store)))?;
+    create_stores(directory)?;
     for layout in &layouts {
         directories::replace_file(
             &layout.directory.join("config.toml"),
@@ -98,10 +100,19 @@ pub(crate) fn add(directory: &Path, others: &[String], invitation: Option<String
         directories::replace_file(&file, &invitation)?;
         let _ = write!(joins, "\ninvitation_file = {}", toml::Value::from(file.display().to_string()));
     }
-    [BLOBS, TIER].into_iter().try_for_each(|store| fs::create_dir_all(directory.join(store)))?;
+    create_stores(directory)?;
     let text = configuration(&layout, &joins);
     directories::replace_file(&layout.directory.join("config.toml"), &text)?;
     Ok(layout)
+}
+
+/// Creates the directories that all nodes share, and the tier's key in an encrypted cluster.
+fn create_stores(directory: &Path) -> Result<(), Failure> {
+    [BLOBS, TIER].into_iter().try_for_each(|store| fs::create_dir_all(directory.join(store)))?;
+    if directory.join(MASTER_KEY).exists() && !directory.join(TIER_KEY).exists() {
+        master_key::create(&directory.join(TIER_KEY))?;
+    }
+    Ok(())
 }
 
 /// Marks a node's directory as removed.
@@ -172,7 +183,8 @@ fn configuration(node: &NodeLayout, others: &str) -> String {
     let _ = write!(text, "\n[tier]\nstore = {}\n", quoted(&node.directory.with_file_name(TIER).display().to_string()));
     let key_file = node.directory.with_file_name(MASTER_KEY);
     if key_file.exists() {
-        let _ = write!(text, "key_file = {0}\n\n[storage]\nkey_file = {0}\n", quoted(&key_file.display().to_string()));
+        let _ = writeln!(text, "key_file = {}", quoted(&key_file.with_file_name(TIER_KEY).display().to_string()));
+        let _ = write!(text, "\n[storage]\nkey_file = {}\n", quoted(&key_file.display().to_string()));
     }
     text
 }

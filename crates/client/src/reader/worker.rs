@@ -414,7 +414,8 @@ impl Worker {
         let why = self.assignment.failure().map_or_else(String::new, |error| format!(": {error}"));
         let message =
             format!("topic {name:?}: no answer about partitions {} within {leader_timeout:?}{why}", unread.join(", "));
-        ClientError::known(Reason::NoLeader, message)
+        let is_in_tier = self.assignment.failure().is_some_and(|error| error.is(Reason::TierUnavailable));
+        ClientError::known(if is_in_tier { Reason::TierUnavailable } else { Reason::NoLeader }, message)
     }
 
     fn next_timer(&self) -> Option<Instant> {

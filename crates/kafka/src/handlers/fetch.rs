@@ -8,7 +8,7 @@ use quorate_broker::limits::REQUEST_TIME_MAX;
 use super::logs::{LeaderHints, isolation, named_log, read_offset, signed};
 use crate::call::Call;
 use crate::errors;
-use crate::topics::{Endpoint, Topics};
+use crate::topics::{Endpoint, Topics, broker_id};
 use crate::wire::messages::fetch_response::{FetchableTopicResponse, LeaderIdAndEpoch, NodeEndpoint, PartitionData};
 use crate::wire::messages::{FetchRequest, FetchResponse};
 use crate::wire::{ErrorCode, Records};
@@ -38,7 +38,7 @@ pub(crate) async fn fetch(call: &Call, request: FetchRequest) -> FetchResponse {
             let mut data = unread(partition.partition);
             match named_log(&topic, partition.partition) {
                 Ok(log) => {
-                    places.push((responses.len(), partitions.len(), log.clone()));
+                    places.push((responses.len(), partitions.len(), log.clone(), partition.current_leader_epoch));
                     reads.push((log, read_offset(partition.fetch_offset), size(partition.partition_max_bytes)));
                 }
                 Err(code) => (data.error_code, limits.wait) = (code, Duration::ZERO),
@@ -51,11 +51,11 @@ pub(crate) async fn fetch(call: &Call, request: FetchRequest) -> FetchResponse {
     let (results, memory) = session.fetch_logs(reads, limits, &request.rack_id, call.interrupted()).await;
     call.hold(memory);
     let mut hints = LeaderHints::default();
-    for ((topic, partition, log), result) in places.into_iter().zip(results) {
+    for ((topic, partition, log, epoch), result) in places.into_iter().zip(results) {
         let data = &mut responses[topic].partitions[partition];
         match result {
             Ok(FetchedLog { range, chunks, follower }) => {
-                data.preferred_read_replica = follower.and_then(|node| node.get().try_into().ok()).unwrap_or(-1);
+                data.preferred_read_replica = follower.map_or(-1, broker_id);
                 data.log_start_offset = signed(range.start.get());
                 data.last_stable_offset = signed(range.stable.get());
                 data.high_watermark = signed(range.end.get());
@@ -63,6 +63,11 @@ pub(crate) async fn fetch(call: &Call, request: FetchRequest) -> FetchResponse {
             }
             Err(error) => {
                 data.error_code = errors::read_code(&error);
+                let is_at_follower =
+                    data.error_code == ErrorCode::NOT_LEADER_OR_FOLLOWER && !request.rack_id.is_empty();
+                if let Some(leader) = is_at_follower.then(|| session.leader_to_return_to(&log, epoch)).flatten() {
+                    (data.error_code, data.preferred_read_replica) = (ErrorCode::NONE, broker_id(leader));
+                }
                 if let Some((leader_id, leader_epoch)) = hints.leader(call, &log, data.error_code) {
                     data.current_leader = LeaderIdAndEpoch { leader_id, leader_epoch };
                 }

@@ -14,7 +14,6 @@ pub use self::sizes::{Disk, Sizes};
 
 use crate::ids::{GroupId, NodeId, PartitionId, TopicId};
 use crate::limits::{METADATA_REPLICAS, PLACEMENT_SLACK_PERCENT};
-use crate::meta::placement::spread;
 use crate::meta::ring::partition_position;
 use crate::meta::{ClusterMap, HashRing, Move, PartitionState, Replica, ReplicaCommand};
 
@@ -26,7 +25,7 @@ const RANKS_COMPARED: usize = 8;
 pub enum BalanceTolerance {
     /// Balance to within the placement slack, so that small imbalances cause no moves.
     Rough,
-    /// Balance to within one replica, also by undoing an operator's moves.
+    /// Balance to within one replica, also by undoing an operator's moves, and spread each group over the zones.
     Exact,
 }
 
@@ -100,6 +99,9 @@ impl ClusterMap {
         plan.cancel_stuck_moves();
         plan.evacuate_nodes();
         plan.complete();
+        if tolerance == BalanceTolerance::Exact {
+            plan.spread_over_zones();
+        }
         plan.even_out_bytes();
         plan.even_out(tolerance);
         plan.even_out_leaders();
@@ -199,7 +201,15 @@ impl Plan<'_> {
             }
             while self.groups[index].nodes.len() > self.groups[index].wanted.max(1) {
                 let is_down = |node: &NodeId| self.absent.down.contains(node);
-                let dispensable = |node: &NodeId| (!self.open.contains(node), is_down(node), self.load(*node), *node);
+                let dispensable = |node: &NodeId| {
+                    (
+                        !self.open.contains(node),
+                        is_down(node),
+                        self.zone_peers(&self.groups[index].nodes, *node),
+                        self.load(*node),
+                        *node,
+                    )
+                };
                 let most = self.groups[index].nodes.iter().copied().max_by_key(dispensable);
                 if !self.step(index, None, most) {
                     return;
@@ -302,11 +312,11 @@ impl Plan<'_> {
         let share = super::placement::share(total + 1, self.open.len().max(1));
         let can_take = |node: &NodeId| !holders.contains(node) && !self.absent.down.contains(node);
         let proposed = self.ring.walk(self.groups[index].position).filter(can_take);
-        let mut ranked: Vec<NodeId> = proposed.collect();
         // Nodes below their share keep the ring's order, as in initial placement.
         let load = |node: NodeId| if self.load(node) < share { 0 } else { 1 + self.load(node) };
-        ranked.sort_by_key(|node| (self.bytes.crowding(*node, self.groups[index].bytes), load(*node)));
-        spread(ranked, holders, 1, |node| self.zone(node)).first().copied()
+        proposed.min_by_key(|node| {
+            (self.zone_peers(holders, *node), self.bytes.crowding(*node, self.groups[index].bytes), load(*node))
+        })
     }
 
     /// Adds a move; returns `false` if the plan is full. A move for a busy group isn't emitted, but counts towards the
@@ -335,10 +345,29 @@ impl Plan<'_> {
     }
 
     fn keeps_zones(&self, holders: &[NodeId], leave: NodeId, join: NodeId) -> bool {
-        let others = || holders.iter().copied().filter(|node| *node != leave);
-        let shares_zone =
-            |node: NodeId| !self.zone(node).is_empty() && others().any(|it| self.zone(it) == self.zone(node));
-        !shares_zone(join) || shares_zone(leave)
+        let others = Vec::from_iter(holders.iter().copied().filter(|node| *node != leave));
+        self.zone_peers(&others, join) <= self.zone_peers(&others, leave)
+    }
+
+    /// Counts the other `holders` in a node's zone. A node without a zone has none.
+    fn zone_peers(&self, holders: &[NodeId], node: NodeId) -> usize {
+        let zone = self.zone(node);
+        holders.iter().filter(|it| !zone.is_empty() && **it != node && self.zone(**it) == zone).count()
+    }
+
+    /// Moves replicas out of a zone that has at least two more of a group than another.
+    fn spread_over_zones(&mut self) {
+        for index in 0..self.groups.len() {
+            while !self.groups[index].busy {
+                let nodes = &self.groups[index].nodes;
+                let crowded = nodes.iter().map(|node| (self.zone_peers(nodes, *node), self.load(*node), *node)).max();
+                let Some((peers @ 1.., _, leave)) = crowded else { break };
+                let join = self.best_for(index, nodes).filter(|join| self.zone_peers(nodes, *join) < peers);
+                if join.is_none() || !self.step(index, join, Some(leave)) {
+                    break;
+                }
+            }
+        }
     }
 
     fn load(&self, node: NodeId) -> u64 {

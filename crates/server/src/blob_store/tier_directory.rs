@@ -56,7 +56,13 @@ impl BlobStore for TierDirectory {
     }
 
     fn get_range<'a>(&'a self, name: &'a str, range: Range<u64>) -> BoxFuture<'a, io::Result<Option<Bytes>>> {
-        self.files.get_range(name, range)
+        Box::pin(async move {
+            let read = self.files.get_range(name, range).await?;
+            if read.is_none() {
+                timeout(TIMEOUT, tokio::fs::metadata(&self.root)).await??;
+            }
+            Ok(read)
+        })
     }
 
     fn list<'a>(&'a self, directory: &'a str) -> BoxFuture<'a, io::Result<Vec<StoredObject>>> {

@@ -30,6 +30,8 @@ pub struct TierConfig {
     pub opened: Option<Arc<dyn BlobStore>>,
     /// The master keys that encrypt objects; `None`: new objects aren't encrypted.
     pub key_file: Option<PathBuf>,
+    /// Whether the node has `storage.key_file`.
+    pub requires_key: bool,
     /// The numbers.
     pub limits: TierLimits,
 }

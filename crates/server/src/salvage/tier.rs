@@ -36,8 +36,13 @@ impl SurvivingTier {
     /// If the location or the key file can't be used.
     pub fn open(store: &str, key_file: Option<&Path>) -> Result<Self, String> {
         let limits = TierLimits { grace: Duration::MAX, cache_bytes: 64 << 20, uploads: 0, upload_bytes_per_second: 0 };
-        let config =
-            TierConfig { store: Location::parse(store), opened: None, key_file: key_file.map(Path::to_owned), limits };
+        let config = TierConfig {
+            store: Location::parse(store),
+            opened: None,
+            requires_key: false,
+            key_file: key_file.map(Path::to_owned),
+            limits,
+        };
         let settings = crate::blob_store::open_tier(&config)?
             .ok_or_else(|| format!("--tier-store is {store:?}; expected {}", Location::FORMS))?;
         quorate_broker::tier::open(settings).map(Self).map_err(text)

@@ -76,6 +76,12 @@ impl DispatchLoop {
                     .iter()
                     .zip(spent)
                     .for_each(|(delivery, credit)| self.return_credit(delivery.session, credit));
+                if error.reason() == quorate_model::Reason::TierUnavailable {
+                    self.dispatcher.recall(&deliveries, now_ms);
+                    self.delivery_retry_at = Some(Instant::now() + super::reading::TIER_RETRY_PAUSE);
+                    // The sessions' unused credit is reported in the next step.
+                    return Ok(true);
+                }
                 return Err(End::Read(error));
             }
         };
@@ -113,7 +119,8 @@ impl DispatchLoop {
 
     /// How many deliveries the rate limit allows now; 0 if no message is ready.
     fn deliverable(&mut self, now_ms: u64) -> usize {
-        let is_ready = !self.is_stopped && self.dispatcher.has_ready(now_ms);
+        self.delivery_retry_at.take_if(|at| *at <= Instant::now());
+        let is_ready = !self.is_stopped && self.delivery_retry_at.is_none() && self.dispatcher.has_ready(now_ms);
         if is_ready { self.permits.available(self.dispatcher.gauges().ready) } else { 0 }
     }
 

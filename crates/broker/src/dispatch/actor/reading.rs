@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::{DispatchLoop, End};
 
 /// The pause after a read that the tier has failed.
-const TIER_RETRY_PAUSE: Duration = Duration::from_secs(1);
+pub(super) const TIER_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 impl DispatchLoop {
     /// Performs the dispatcher's next read. Returns whether more may remain.

@@ -104,7 +104,9 @@ impl Tracer<'_> {
         let (entry, stored) = if block.is_some() {
             let stored = self.group.read(self.offset, 1).await.map_err(unreadable)?.pop();
             let removed = || {
-                let text = format!("{label}: compaction or erasure has removed the message at offset {}", self.offset);
+                let is_tiered = self.offset < self.group.records().local_start();
+                let cause = if is_tiered { "a deletion or an aborted transaction" } else { "compaction or erasure" };
+                let text = format!("{label}: {cause} has removed the message at offset {}", self.offset);
                 ApiError::new(Reason::MessageNotFound, text)
             };
             (None, stored.filter(|it| it.base_offset <= self.offset).ok_or_else(removed)?)
@@ -213,6 +215,9 @@ impl Tracer<'_> {
         let nodes: Vec<_> = self.partition.replicas.iter().map(|replica| replica.node.to_string()).collect();
         let stored = match entry {
             Some(entry) => format!("on a quorum in term {}", entry.id.term),
+            None if self.offset < self.group.records().local_start() => {
+                "moved to the tier, without the history before that".to_owned()
+            }
             None => "copied by a rewrite, which has removed the history before it".to_owned(),
         };
         let stored = format!("{stored}; replicas are on nodes {}", nodes.join(" "));

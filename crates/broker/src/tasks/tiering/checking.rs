@@ -1,11 +1,10 @@
-//! Compares a partition's directory with its manifest: deletes unused objects, and reports missing and changed ones.
+//! Compares a partition's directory with its manifest: reports missing and changed objects, and mends some.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_model::partition::tier::TierStep;
 use quorate_model::partition::tier::manifest::{Manifest, ObjectName};
-use quorate_model::sabotage::{Bug, is_planted};
+use quorate_model::{PartitionCommand, PartitionMachine};
 use tokio::time::Instant;
 use tracing::error;
 
@@ -17,8 +16,9 @@ use crate::tier::Fault;
 
 /// The most damaged objects that a status names, and the most that one check reads.
 const DAMAGED_MAX: usize = 10;
-/// The time between two checks while an object is damaged or suspect.
+/// The time between two checks while an object is damaged or suspect. It grows up to this factor.
 const RECHECK_PAUSE: Duration = Duration::from_secs(5);
+const RECHECK_FACTOR_MAX: u32 = 120;
 /// The longest time between two checks, whatever the grace period.
 const CHECK_PAUSE_MAX: Duration = Duration::from_secs(3_600);
 
@@ -26,20 +26,24 @@ const CHECK_PAUSE_MAX: Duration = Duration::from_secs(3_600);
 #[derive(Default)]
 pub(super) struct Checks {
     last: Option<Instant>,
-    /// The unused objects, and when each was first found so.
-    unused: BTreeMap<String, Instant>,
+    /// The checks in a row that have found damage.
+    rechecks: u32,
     /// The tier's version and the newest modification time at the last check.
     seen: Option<(u64, u64)>,
-    damaged: BTreeMap<ObjectName, String>,
+    pub(super) damaged: BTreeMap<ObjectName, String>,
 }
 
-type Listing = BTreeMap<String, StoredObject>;
+pub(super) type Listing = BTreeMap<String, StoredObject>;
 
 impl Pass<'_> {
     pub(super) async fn check_if_due(&self, checks: &mut Checks) -> Result<(), Stop> {
         let (state, grace, group) = (self.state(), self.tier.limits.grace, self.led.group.id());
         let is_urgent = !checks.damaged.is_empty() || self.tier.suspects().contains_key(&group);
-        let pause = (grace / 2).min(if is_urgent { RECHECK_PAUSE } else { CHECK_PAUSE_MAX });
+        let pause = (grace / 2).min(if is_urgent {
+            RECHECK_PAUSE * checks.rechecks.clamp(1, RECHECK_FACTOR_MAX)
+        } else {
+            CHECK_PAUSE_MAX
+        });
         if !state.is_used() || checks.last.is_some_and(|last| last.elapsed() < pause) {
             return Ok(());
         }
@@ -72,19 +76,17 @@ impl Pass<'_> {
         self.led.cluster.cleanup.tiers.set_damage(group, damaged.values().cloned().collect());
         checks.seen = Some((state.version, listing.values().map(|it| it.modified_ms).max().unwrap_or(0)));
         (checks.last, checks.damaged) = (Some(Instant::now()), damaged);
-        if is_manifest_damaged {
-            // The leader may still have it in memory.
-            let (version, known) = self.manifest().await?;
-            return self.commit(version, Manifest::clone(&known)).await;
+        if !checks.damaged.is_empty() {
+            checks.rechecks += 1;
+            // No unused object is deleted: it may have the records of a damaged one.
+            return self.repair(checks, is_manifest_damaged).await;
         }
-        // An unused object may have the records of a damaged one, or belong to the history that a restore has lost.
-        if checks.damaged.is_empty() && !self.led.cluster.is_restored {
-            self.delete_unused(&listing, checks, grace).await?;
-        }
-        Ok(())
+        checks.rechecks = 0;
+        // After a restore, unused objects may belong to the history that it has lost.
+        if self.led.cluster.is_restored { Ok(()) } else { self.delete_unused(&listing, grace).await }
     }
 
-    async fn list(&self) -> Result<Listing, ApiError> {
+    pub(super) async fn list(&self) -> Result<Listing, ApiError> {
         let listed = self.tier.store.list(&ObjectName::directory(self.cluster, self.led.group.id())).await?;
         Ok(listed.into_iter().map(|object| (object.name.clone(), object)).collect())
     }
@@ -126,40 +128,37 @@ impl Pass<'_> {
         Ok(damaged)
     }
 
-    /// Deletes the unused objects without a grace period.
-    pub(super) async fn delete_all_unused(&self, checks: &mut Checks) -> Result<(), Stop> {
-        if self.led.cluster.is_restored {
-            let why =
-                format!("node {} deletes no object while it has cluster.accept_older_data", self.led.cluster.node);
-            return Err(TierBlocker::Configuration(why).into());
+    /// Mends what the local log, the leader's memory or a user's deletion of the messages allows.
+    async fn repair(&self, checks: &Checks, is_manifest_damaged: bool) -> Result<(), Stop> {
+        let (led, local_start) = (&self.led, self.led.look(PartitionMachine::local_start));
+        if led.look(|it| it.deleted().first_kept(it.log_start())) >= local_start {
+            if self.log_start() < local_start {
+                self.propose_retention(PartitionCommand::TrimTo { offset: local_start }).await?;
+            }
+            return self.commit(self.state().version, Manifest::default()).await;
         }
-        // The directory of a share that isn't mounted is empty.
-        self.check_shared().await?;
-        self.delete_unused(&self.list().await?, checks, Duration::ZERO).await
+        let (version, old) = self.manifest().await?;
+        let mut manifest = Manifest::clone(&old);
+        for object in old.objects.iter().filter(|it| checks.damaged.contains_key(&it.name)) {
+            if led.group.first_kept(object.offsets.start.max(self.log_start())) >= local_start.min(object.offsets.end) {
+                self.write_object(version, object.offsets.clone(), u64::MAX, &mut manifest).await?;
+            }
+        }
+        if is_manifest_damaged || manifest != *old { self.commit(version, manifest).await } else { Ok(()) }
     }
 
-    async fn delete_unused(&self, listing: &Listing, checks: &mut Checks, grace: Duration) -> Result<(), Stop> {
-        let newest = listing.keys().filter_map(|name| ObjectName::version_in(name)).max();
-        if newest >= Some(self.state().version)
-            && !is_planted(Bug::TierKeepsOrphans)
-            && !is_planted(Bug::TierDeletesLaterVersions)
-        {
-            // An attempt was given up, or a restore has lost later versions. A deposed leader fails here.
-            self.propose(TierStep::Fence(newest.unwrap_or(0))).await?;
-        }
-        let (state, (version, manifest)) = (self.state(), self.manifest().await?);
-        if state.version != version {
-            return Err(self.interrupted());
-        }
-        let used = manifest.objects.iter().map(|it| it.name).chain(state.manifest.map(|it| it.name));
-        let used: BTreeSet<String> = used.map(|name| name.to_string()).collect();
-        let is_past = |of: u64| of < version || is_planted(Bug::TierDeletesLaterVersions);
-        let unused =
-            listing.keys().filter(|name| !used.contains(*name) && ObjectName::version_in(name).is_some_and(is_past));
-        checks.unused =
-            unused.map(|name| (name.clone(), checks.unused.get(name).copied().unwrap_or_else(Instant::now))).collect();
-        let due = checks.unused.iter().filter(|(_, since)| since.elapsed() >= grace).map(|(name, _)| name.as_str());
-        Ok(self.tier.store.delete_all(&Vec::from_iter(due)).await?)
+    /// Fails unless the objects after the local start are intact. They may have been uploaded days ago.
+    pub(super) async fn check_unpurged(&self, checks: &Checks) -> Result<(), Stop> {
+        let ((_, manifest), listing) = (self.manifest().await?, self.list().await?);
+        let objects = manifest.objects_from(self.state().local_start.max(self.log_start())).iter();
+        let mut sizes =
+            objects.map(|it| (it.name, it.index.end)).chain(self.state().manifest.map(|it| (it.name, it.extent.end)));
+        let is_damaged = |(name, bytes): &(_, u64)| {
+            checks.damaged.contains_key(name) || listed_fault(&listing, *name, *bytes).is_some()
+        };
+        let Some((name, _)) = sizes.find(is_damaged) else { return Ok(()) };
+        self.tier.suspects().insert(name.group, name);
+        Err(TierBlocker::Store(format!("object {name} is damaged, so its messages stay on the nodes")).into())
     }
 }
 

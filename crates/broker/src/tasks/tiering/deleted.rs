@@ -1,16 +1,15 @@
-//! Keeps this node's marker in the store, and deletes the objects of deleted topics.
+//! Keeps this node's keys and markers current, and deletes the objects of deleted topics.
 //!
 //! A partition is registered by an empty object `groups/GROUP` before its first upload. The cluster map never forgets
-//! that a group was deleted.
+//! that a group was deleted. The object then gets the time from which the grace period counts.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_model::partition::tier::manifest::ObjectName;
 use quorate_model::{ClusterId, GroupId};
 use tokio::time::{Instant, sleep};
-use tracing::debug;
+use tracing::{debug, warn};
 
 use crate::deadline::Deadline;
 use crate::error::ApiError;
@@ -22,6 +21,8 @@ use crate::tier::TierStore;
 const PERIOD_MAX: Duration = Duration::from_secs(60);
 /// The pause after a failed pass.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
+/// The time between two reads of `tier.key_file`.
+const KEY_FILE_POLL: Duration = Duration::from_secs(1);
 
 fn registry(cluster: ClusterId) -> String {
     format!("{}/groups", ObjectName::root(cluster))
@@ -29,6 +30,10 @@ fn registry(cluster: ClusterId) -> String {
 
 pub(super) async fn register(tier: &TierStore, cluster: ClusterId, group: GroupId) -> Result<(), ApiError> {
     tier.store.put(&format!("{}/{}", registry(cluster), group.get()), Bytes::new()).await
+}
+
+pub(super) async fn is_registered(tier: &TierStore, cluster: ClusterId, group: GroupId) -> Result<bool, ApiError> {
+    Ok(tier.store.get(&format!("{}/{}", registry(cluster), group.get())).await?.is_some())
 }
 
 /// The registered groups that were deleted, each with the name of its registration.
@@ -56,21 +61,24 @@ pub(in crate::tasks) async fn erase(cluster: &Cluster) -> Result<(), ApiError> {
 pub(super) async fn run(cluster: &Cluster) {
     let Some(tier) = cluster.tier.as_deref() else { return };
     let Ok(Some(id)) = cluster.map.watch().wait_for(|map| map.id.is_some()).await.map(|map| map.id) else { return };
-    let mut found = BTreeMap::new();
     loop {
-        let outcome = pass(cluster, tier, id, &mut found).await;
-        let failure = outcome.err().inspect(|error| debug!(why = error.message(), "the tier's clean-up has to wait"));
-        sleep((tier.limits.grace / 2).min(if failure.is_some() { RETRY_PAUSE } else { PERIOD_MAX })).await;
+        let keys = tier.store.key_ids();
+        let failure = pass(cluster, tier, id).await.err();
+        let failure = failure.inspect(|error| debug!(why = error.message(), "the tier's clean-up has to wait"));
+        let until =
+            Instant::now() + (tier.limits.grace / 2).min(if failure.is_some() { RETRY_PAUSE } else { PERIOD_MAX });
+        let mut reloaded = Ok(());
+        while Instant::now() < until && keys == tier.store.key_ids() {
+            sleep(KEY_FILE_POLL).await;
+            reloaded = tier.reload_keys();
+        }
+        if let Err(why) = reloaded {
+            warn!(why, "tier.key_file can't be read, so the earlier keys stay in use");
+        }
     }
 }
 
-/// `found` has the time at which each deleted group was first seen.
-async fn pass(
-    cluster: &Cluster,
-    tier: &TierStore,
-    id: ClusterId,
-    found: &mut BTreeMap<GroupId, Instant>,
-) -> Result<(), ApiError> {
+async fn pass(cluster: &Cluster, tier: &TierStore, id: ClusterId) -> Result<(), ApiError> {
     let (root, grace) = (ObjectName::root(id), tier.limits.grace);
     let markers = tier.store.update_markers(&root, cluster.node).await?;
     if cluster.is_restored || !cluster.router.groups().get(GroupId::METADATA).is_some_and(|it| it.leadership().is_self)
@@ -82,14 +90,26 @@ async fn pass(
     {
         tier.store.prune_markers(&root, &markers, &map).await?;
     }
-    let deleted = deleted_groups(cluster, tier, id).await?;
-    *found =
-        deleted.iter().map(|(group, _)| (*group, found.get(group).copied().unwrap_or_else(Instant::now))).collect();
-    for (group, registration) in deleted.iter().filter(|(group, _)| found[group].elapsed() >= grace) {
-        tier.store.delete_directory(&ObjectName::directory(id, *group)).await?;
+    for (group, registration) in deleted_groups(cluster, tier, id).await? {
+        if registration.contains('#') {
+            tier.store.delete(&registration).await?;
+            continue;
+        }
+        let noted = tier.store.get(&registration).await?.and_then(|text| str::from_utf8(&text).ok()?.parse().ok());
+        if cluster.env.is_time_uncertain() {
+            break;
+        }
+        let now_ms = cluster.env.wall_clock_ms();
+        let Some(age) = noted.and_then(|ms| now_ms.checked_sub(ms)).map(Duration::from_millis) else {
+            tier.store.put(&registration, now_ms.to_string().into()).await?;
+            continue;
+        };
+        if age >= grace {
+            tier.store.delete_directory(&ObjectName::directory(id, group)).await?;
+        }
         // A leader that is cut off may still finish an upload.
-        if found[group].elapsed() >= 2 * grace && cluster.map.current().nodes.keys().all(|node| cluster.is_up(*node)) {
-            tier.store.delete(registration).await?;
+        if age >= 2 * grace && cluster.map.current().nodes.keys().all(|node| cluster.is_up(*node)) {
+            tier.store.delete(&registration).await?;
         }
     }
     Ok(())

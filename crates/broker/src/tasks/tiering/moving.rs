@@ -14,7 +14,7 @@ const SEGMENT_FACTOR: u64 = 4;
 const OBJECTS_PER_COMMIT: usize = 16;
 
 impl Pass<'_> {
-    pub(super) async fn move_due(&self, memory: &mut Memory) -> Result<(), Stop> {
+    pub(super) async fn move_due(&self, memory: &Memory) -> Result<(), Stop> {
         let led = &self.led;
         let Some(mut limits) = led.map.local_retention(led.id.topic) else { return Ok(()) };
         // Imported messages count as new, and a whole history may not fit on the disks.
@@ -29,7 +29,8 @@ impl Pass<'_> {
             Some((due, decided, retained.last_end_before(decided, purgeable_ms).unwrap_or_default()))
         });
         let Some((due, decided, purgeable)) = ends else { return Ok(()) };
-        let uploaded = self.upload_until(decided, memory).await;
+        let has_earlier_uploads = led.look(|it| it.tier().end() > it.local_start());
+        let uploaded = self.upload_until(decided).await;
         let end = purgeable.min(self.state().end());
         if led.look(|it| it.has_to_purge(end)) {
             if led.look(|it| it.rewrites().running.is_some()) {
@@ -38,6 +39,9 @@ impl Pass<'_> {
             if led.group.is_changing() {
                 // The new replica's log would be purged while it is sent.
                 return Err(TierBlocker::Replica.into());
+            }
+            if has_earlier_uploads {
+                self.check_unpurged(&memory.checks).await?;
             }
             self.propose(TierStep::Purge(end)).await?;
             led.cluster.cleanup.tiers.block(led.group.id(), None);
@@ -57,25 +61,21 @@ impl Pass<'_> {
             retained.has_spare_segments()
                 && retained.closing_due(&Retention { age_ms, bytes, messages: None }, now_ms).is_some()
         });
-        if is_due {
-            let closing = self.led.group.propose(PartitionCommand::CloseSegment.encode());
-            let closed = tokio::time::timeout(crate::limits::RETENTION_PROPOSAL_TIME, closing).await;
-            closed.ok().and_then(Result::ok).ok_or_else(|| self.interrupted())?;
-        }
-        Ok(())
+        if is_due { self.propose_retention(PartitionCommand::CloseSegment).await } else { Ok(()) }
     }
 
     /// Uploads the next objects before `end`, and commits those that have succeeded.
-    async fn upload_until(&self, end: Offset, memory: &mut Memory) -> Result<(), Stop> {
+    async fn upload_until(&self, end: Offset) -> Result<(), Stop> {
         if self.state().end().max(self.log_start()) >= end {
             return Ok(());
         }
-        if !memory.is_registered {
+        if self.state().manifest.is_none() {
             self.check_shared().await?;
             deleted::register(self.tier, self.cluster, self.led.group.id()).await?;
+        }
+        if !self.state().is_used() {
             // The partition must have a worker from now on, even if this upload is its last and fails.
             self.propose(TierStep::Fence(0)).await?;
-            memory.is_registered = true;
         }
         let (version, manifest) = self.manifest().await?;
         let (mut manifest, mut outcome) = (Manifest::clone(&manifest), Ok(()));

@@ -9,7 +9,7 @@ use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{BatchError, Offset, PartitionMachine, RecordBatch};
 use quorate_storage::StoredBatch;
 
-use super::{Memory, Pass, Stop};
+use super::{Pass, Stop, deleted};
 use crate::error::ApiError;
 use crate::routing::fetch::corrupt;
 use crate::routing::tier_status::TierBlocker;
@@ -28,6 +28,16 @@ impl Pass<'_> {
     /// Fails unless all nodes use this node's store, and have its key.
     pub(super) async fn check_shared(&self) -> Result<(), Stop> {
         let (store, cluster) = (&self.tier.store, self.led.cluster);
+        self.tier.check_key(cluster.node).map_err(TierBlocker::Configuration)?;
+        if self.state().manifest.is_some()
+            && !deleted::is_registered(self.tier, self.cluster, self.led.group.id()).await?
+        {
+            let why = format!(
+                "the tier.store of node {} isn't the one with the partition's objects: check its location or mount",
+                cluster.node
+            );
+            return Err(TierBlocker::Configuration(why).into());
+        }
         let (markers, map) =
             (store.update_markers(&ObjectName::root(self.cluster), cluster.node).await?, cluster.map.current());
         store
@@ -105,7 +115,9 @@ impl Pass<'_> {
     /// version has changed: the proposal may yet be committed.
     pub(super) async fn commit(&self, version: u64, mut manifest: Manifest) -> Result<(), Stop> {
         manifest.trim_to(self.log_start());
-        self.check_shared().await?;
+        if !manifest.objects.is_empty() {
+            self.check_shared().await?;
+        }
         let name = self.new_name(version);
         let pointer = self.tier.upload_manifest(name, &manifest).await?;
         let proposed = self.propose(TierStep::SetManifest { expected: version, manifest: pointer }).await;
@@ -125,7 +137,7 @@ impl Pass<'_> {
 
     /// Replaces the objects that hold deleted records, if an erasure or a rewrite waits for that. An erasure also
     /// replaces those with an older key, and deletes all unused objects at once.
-    pub(super) async fn clean(&self, memory: &mut Memory) -> Result<(), Stop> {
+    pub(super) async fn clean(&self) -> Result<(), Stop> {
         let (led, state) = (&self.led, self.state());
         let erasure = led.map.rewrite_requests(led.id.topic, led.group.id()).erasure;
         let (erases, generation) =
@@ -133,6 +145,9 @@ impl Pass<'_> {
         if !erases && generation.is_none() {
             return Ok(());
         }
+        let unreadable =
+            |_| TierBlocker::Configuration(format!("node {} can't read its tier.key_file", led.cluster.node));
+        self.tier.reload_keys().map_err(unreadable)?;
         // All earlier deletions are then applied.
         self.propose(TierStep::Fence(0)).await?;
         let (mut next, key) = (Offset::ZERO, self.tier.key_id());
@@ -145,15 +160,14 @@ impl Pass<'_> {
             for object in &outdated {
                 next = self.write_object(version, object.offsets.clone(), u64::MAX, &mut manifest).await?;
             }
-            if !outdated.is_empty() || old.objects.is_empty() {
-                self.commit(version, manifest).await?;
-            }
+            // The manifest gets the current key too.
+            self.commit(version, manifest).await?;
             if outdated.len() < REPLACED_PER_COMMIT {
                 break;
             }
         }
         if erases {
-            self.delete_all_unused(&mut memory.checks).await?;
+            self.delete_all_unused().await?;
         }
         self.propose(TierStep::Cleaned { expected: self.state().version, generation: generation.unwrap_or(0), erasure })
             .await

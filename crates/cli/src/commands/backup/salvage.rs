@@ -117,7 +117,10 @@ impl Salvage {
         if lines.is_empty() {
             return Ok(());
         }
+        let lacks_tier = lines.iter().any(|line| line.contains("are in the tier"));
+        let remedy =
+            if lacks_tier { "check --tier-store and --tier-key-file" } else { "add the directories of other nodes" };
         Err(Failure::partial(lines.join("\n"))
-            .advise("add the directories of other nodes, or restore these topics from an earlier backup with --topic"))
+            .advise(format!("{remedy}, or restore these topics from an earlier backup with --topic")))
     }
 }

@@ -37,7 +37,7 @@ pub(crate) struct Settings {
     #[arg(long, value_name = "AGE", value_parser = acknowledged_limit)]
     pub(crate) local_retention: Option<Limit<Duration>>,
     /// Move a partition's oldest messages there if it has more than this on a node, or `forever` for no such limit
-    #[arg(long, value_name = "SIZE", value_parser = size_limit)]
+    #[arg(long, value_name = "SIZE", value_parser = local_size_limit)]
     pub(crate) local_retention_bytes: Option<Limit<u64>>,
     /// Maximum size of a message, such as 256KiB; up to 16MiB
     #[arg(long, value_name = "SIZE", value_parser = size_up_to::<u64>(16 << 20))]
@@ -76,6 +76,11 @@ pub(crate) struct Settings {
 /// Like [`age_limit`], and also accepts zero.
 pub(crate) fn acknowledged_limit(text: &str) -> Result<Limit<Duration>, String> {
     humantime::parse_duration(text).map(Limit::AtMost).or_else(|_| age_limit(text))
+}
+
+/// Like [`size_limit`], and also accepts zero.
+fn local_size_limit(text: &str) -> Result<Limit<u64>, String> {
+    if text == "0" { Ok(Limit::AtMost(0)) } else { size_limit(text) }
 }
 
 impl Settings {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use super::table::{MIN_INSYNC_REPLICAS, Setting};
-use super::tier::{COPY_DISABLE, OF_TIER};
+use super::tier::{COPY_DISABLE, OF_TIER, is_beyond_retention};
 use super::{
     KEEP_SOURCE_PARTITION, KafkaSettings, MAX_MESSAGE_BYTES, OWN_FIELDS, RECORD_LIMITS, TIMESTAMP_LIMITS,
     TIMESTAMP_TYPE,
@@ -66,7 +66,9 @@ impl KafkaSettings {
                 && !exceeds(i64::MAX.unsigned_abs() - 1))
             .then_some("has no effect without record.limits=kafka"),
             COPY_DISABLE => None,
-            _ if OF_TIER.contains(&name) => self.local_retention(topic.id.is_keyed()).err(),
+            _ if OF_TIER.contains(&name) => self.local_retention(topic.id.is_keyed()).map_or_else(Some, |local| {
+                is_beyond_retention(local, topic.retention).then_some("has no effect: retention removes messages first")
+            }),
             // Every write is synced, so any limit on unsynced ones holds.
             RECORD_LIMITS | TIMESTAMP_TYPE | "flush.messages" | "flush.ms" => None,
             _ if OWN_FIELDS.contains(&name) || OF_COMPACTION.contains(&name) => None,

@@ -38,6 +38,12 @@ impl KafkaSettings {
     }
 }
 
+/// Whether retention removes messages before any local limit lets them move.
+pub fn is_beyond_retention(local: Retention, whole: Retention) -> bool {
+    let limits = [(local.age_ms, whole.age_ms), (local.bytes, whole.bytes)];
+    limits.into_iter().all(|(local, whole)| local.is_none_or(|local| whole.is_some_and(|whole| whole <= local)))
+}
+
 impl ClusterMap {
     /// The limits beyond which a topic's messages move to the tier, if the nodes have a store.
     pub fn local_retention(&self, topic: TopicId) -> Option<Retention> {

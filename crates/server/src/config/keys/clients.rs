@@ -106,7 +106,7 @@ pub(super) const KEYS: &[Key] = &[
         kind: Kind::Text,
         default: Some(""),
         about: "File with the master key that encrypts new objects, the same on all nodes. A node with \
-                storage.key_file and tier.store needs it. Empty: no encryption.",
+                storage.key_file uploads nothing without it. Empty: no encryption.",
     },
     Key {
         name: "tier.grace_ms",

@@ -18,8 +18,9 @@ impl Reading {
 
     pub(super) fn tier(&mut self) -> TierConfig {
         let (store, key_file) = self.store("tier.store", "tier.key_file");
-        if store.is_some() && key_file.is_none() && self.text("storage.key_file").is_some_and(|text| !text.is_empty()) {
-            self.contradiction("tier.key_file", "is needed when tier.store and storage.key_file are set");
+        let of_disk = self.text("storage.key_file").filter(|text| !text.is_empty()).map(PathBuf::from);
+        if of_disk.is_some() && of_disk == key_file {
+            self.contradiction("tier.key_file", "must differ from storage.key_file, whose old keys are removed sooner");
         }
         let limits = TierLimits {
             grace: Duration::from_millis(self.integer("tier.grace_ms")),
@@ -27,7 +28,7 @@ impl Reading {
             uploads: self.size("tier.uploads"),
             upload_bytes_per_second: self.integer("tier.upload_bytes_per_second"),
         };
-        TierConfig { store, opened: None, key_file, limits }
+        TierConfig { store, opened: None, requires_key: of_disk.is_some(), key_file, limits }
     }
 
     fn store(&mut self, store_key: &'static str, file_key: &'static str) -> (Option<Location>, Option<PathBuf>) {

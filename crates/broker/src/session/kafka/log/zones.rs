@@ -5,6 +5,7 @@ use std::time::Duration;
 use quorate_consensus::RaftGroup;
 use quorate_model::{NodeId, Offset};
 
+use super::NamedLog;
 use crate::limits::IN_SYNC_ENTRIES;
 use crate::session::Session;
 
@@ -39,10 +40,20 @@ impl Session {
                 && self.is_fit_to_serve(group, self.cluster.node))
     }
 
+    /// The node to which a follower sends a consumer back, if that consumer knows the present leader epoch. An error
+    /// wouldn't do: several clients then stay at the follower for as long as the leader is the same.
+    #[must_use]
+    pub fn leader_to_return_to(&self, log: &NamedLog, known_epoch: i32) -> Option<NodeId> {
+        let (group, router) = (log.topic.partition(log.index)?.group, &self.cluster.router);
+        // A follower that is cut off still names the leader that it can't reach.
+        let local = router.groups().get(group).and_then(|it| crate::routing::leaders::known(&it.leadership()));
+        let leader = local.or_else(|| router.leader(group)).filter(|leader| leader.node != self.cluster.node)?;
+        (self.cluster.map.current().leader_epoch(log.topic.id, leader.term) == known_epoch).then_some(leader.node)
+    }
+
     fn is_fit_to_serve(&self, group: &RaftGroup, node: NodeId) -> bool {
         let (map, groups) = (self.cluster.map.current(), self.cluster.router.groups());
         map.group(group.id()).is_some_and(|state| state.replicas.iter().any(|it| it.node == node))
-            && map.kafka_address(node).is_some()
             && self.cluster.is_up(node)
             && !(map.draining.contains_key(&node) || groups.has_slow_disk(node) || groups.has_low_disk(node))
     }

@@ -273,6 +273,13 @@ impl Dispatcher {
         self.leases.len() < before
     }
 
+    /// Takes back deliveries that weren't sent. They count as no attempt.
+    pub fn recall(&mut self, deliveries: &[Delivery], now_ms: u64) {
+        for delivery in deliveries {
+            self.return_message(delivery.lease, Return::Untouched, now_ms, 0);
+        }
+    }
+
     /// Whether a message is in flight under this lease.
     pub fn holds(&self, lease: LeaseId, position: Position) -> bool {
         self.leases.get(lease).is_some_and(|lease| lease.position == position)
