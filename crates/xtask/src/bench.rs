@@ -8,7 +8,6 @@ use crate::{kafka, rocksdb};
 use clap::{Args, Subcommand};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
-use std::process::Command;
 
 /// The clients of other brokers have a workspace and a lock file of their own.
 const PEERS: &str = "benches/peers/Cargo.toml";

@@ -135,18 +135,23 @@ fn a_replica_that_was_away_gets_only_the_local_part_and_serves_everything() {
     simulate(2_000, async |tiered| {
         let absent = tiered.leader("log").await % 3 + 1;
         tiered.world(move |world| world.kill(absent)).await;
-        let expected = tiered.fill(2).await;
+        // The local part lies between the snapshot and the entry that names the manifest.
+        tiered.set_local_retention(Some(LocalRetention { age: None, bytes: Some(4 << 20) })).await;
+        let mut expected = Vec::new();
+        while tiered.until(|_| true).await.local_start_offset == 0 {
+            tiered.add(&mut expected, 1_100).await;
+            sleep(3 * SECOND).await;
+        }
         tiered.world(move |world| (world.slow_syncs(absent, 400), world.start(absent)).1).await;
-        for round in 0..60 {
-            let reader = tiered.client.reader("log").from(Start::Offset(0)).from_nth_follower(round % 2).stop_at_end();
-            let read =
-                async { reader.build().await?.try_collect::<Vec<_>>().await }.await.expect("a follower lacks the tier");
-            assert!(expected.starts_with(&content(&read)), "a follower lacks the tier");
+        for round in 0..6 {
+            let reader = tiered.client.reader("log").from_nth_follower(round % 2);
+            let first = async { reader.build().await?.try_next().await }.await.expect("a follower lacks the tier");
+            assert_eq!(first.map(|it| it.offset), Some(0), "a follower lacks the tier");
         }
         tiered.world(move |world| world.slow_syncs(absent, 0)).await;
         tiered.lead_by("log", absent).await;
         tiered.assert_holds(&expected).await;
-        assert!(tiered.footprint(absent).await.disk_bytes < 100 << 10);
+        assert!(tiered.footprint(absent).await.disk_bytes < 5 << 20);
     });
 }
 

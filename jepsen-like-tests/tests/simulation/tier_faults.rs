@@ -120,13 +120,19 @@ fn twenty_failovers_during_uploads_lose_nothing_and_leave_nothing_behind() {
 
 #[test]
 fn a_leader_that_is_cut_off_deletes_nothing_of_its_successor() {
-    simulate(2_000, async |tiered| {
+    simulate(20_000, async |tiered| {
         let (mut expected, leader) = (tiered.fill(1).await, tiered.leader("log").await);
-        tiered.world(move |world| (1..=3).filter(|it| *it != leader).for_each(|other| world.cut(leader, other))).await;
+        let others = [leader % 3 + 1, (leader + 1) % 3 + 1];
+        tiered.world(move |world| others.into_iter().for_each(|other| world.cut(leader, other))).await;
         tiered.world(move |world| world.cut_from_clients(leader)).await;
         tiered.add(&mut expected, 10).await;
-        sleep(30 * SECOND).await;
+        tiered.moved().await;
+        // Only the deposed leader works on the bucket now.
+        tiered.world(move |world| others.into_iter().for_each(|other| world.kill(other))).await;
+        sleep(60 * SECOND).await;
+        tiered.world(move |world| others.into_iter().for_each(|other| world.start(other))).await;
         tiered.world(move |world| world.heal(leader)).await;
+        sleep(20 * SECOND).await;
         tiered.assert_no_orphans().await;
         tiered.assert_holds(&expected).await;
     });
