@@ -1,6 +1,6 @@
 //! [`TierReader`]: serves a node's reads of the tier from its cache, and prefetches for sequential readers.
 //!
-//! Downloads are tasks of their own. A reader that times out leaves its download running, and its retry finds the result.
+//! Downloads are tasks of their own. One continues after its reader has timed out, so a retry finds the result.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -31,7 +31,7 @@ impl Session {
         }
     }
 
-    /// Whether this node's replica may serve a consumer. A follower that is cut off or slow sends it back to the leader.
+    /// Whether this node's replica may serve a consumer. A follower that is cut off or slow may not.
     pub(super) fn may_serve(&self, group: &RaftGroup, zone: ConsumerZone<'_>) -> bool {
         group.leadership().is_self
             || (zone == ConsumerZone::Own
