@@ -25,7 +25,7 @@ else
     node=$(get_node) || fail "cannot read the Kubernetes node $NODE_NAME" \
         "check that the pod can reach the API server, and that its service account may get nodes"
     # The image has no JSON parser. Labels cannot contain spaces, quotes, commas or braces, so splitting is exact.
-    zone=$(printf %s "$node" | tr -d ' \n' | grep -o '"labels":{[^}]*' | head -n 1 | tr '{,' '\n\n' |
+    zone=$(printf %s "$node" | tr -d ' \n' | grep -o '"labels":{[^}]*' | head -n 1 | tr '{,' '[\n*]' |
         grep -F "\"$ZONE_LABEL\":\"" | cut -d '"' -f 4)
     [ -n "$zone" ] || fail "the Kubernetes node $NODE_NAME has no label $ZONE_LABEL" \
         "label the node, or name another label in zone.label"
