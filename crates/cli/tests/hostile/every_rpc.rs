@@ -44,6 +44,7 @@ fn a_node_survives_boundary_values_and_mutated_requests_on_every_rpc() {
     let (seed, rounds) = (setting("HOSTILE_SEED", 49), setting("HOSTILE_ROUNDS", 4));
     let (cluster, methods, mut values) = (Cluster::start(1), methods(), Values::new(seed));
     cluster.line("topic create events --keyed").ok();
+    cluster.line("kv create settings").ok();
     // Without it, an extreme partition count would make the rest of the run slow.
     cluster.line("access quota set * --partitions 50").ok();
     let runtime = tokio::runtime::Runtime::new().unwrap();

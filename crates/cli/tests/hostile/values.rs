@@ -168,6 +168,7 @@ fn plausible_text(field: &FieldDescriptor) -> Option<String> {
         "name" if has("Subscription") => "subscription",
         "name" if has("Schema") => "schema",
         "name" if has("Snapshot") => "snapshot",
+        "name" if has("Compact") => "store",
         "name" | "resource" => "topic",
         name => name,
     };
@@ -177,6 +178,7 @@ fn plausible_text(field: &FieldDescriptor) -> Option<String> {
         "topic" if has("Stream") => "events".to_owned(),
         "topic" | "subscription" => format!("p.{kind}"),
         "project" | "parent" => "projects/p".to_owned(),
+        "store" => "settings".to_owned(),
         "schema_id" => "schema".to_owned(),
         "definition" => "syntax = \"proto3\"; message M { int32 n = 1; }".to_owned(),
         "key" | "caller" | "scope" => "key:other".to_owned(),
