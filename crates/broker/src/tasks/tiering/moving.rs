@@ -29,7 +29,6 @@ impl Pass<'_> {
             Some((due, decided, retained.last_end_before(decided, purgeable_ms).unwrap_or_default()))
         });
         let Some((due, decided, purgeable)) = ends else { return Ok(()) };
-        let has_earlier_uploads = led.look(|it| it.tier().end() > it.local_start());
         let uploaded = self.upload_until(decided).await;
         let end = purgeable.min(self.state().end());
         if led.look(|it| it.has_to_purge(end)) {
@@ -40,9 +39,8 @@ impl Pass<'_> {
                 // The new replica's log would be purged while it is sent.
                 return Err(TierBlocker::Replica.into());
             }
-            if has_earlier_uploads {
-                self.check_unpurged(&memory.checks).await?;
-            }
+            // Even after an upload: the manifest may be that of an earlier proposal, which was committed late.
+            self.check_unpurged(&memory.checks).await?;
             self.propose(TierStep::Purge(end)).await?;
             led.cluster.cleanup.tiers.block(led.group.id(), None);
         }
