@@ -73,7 +73,11 @@ impl Fault<RealWorld> for DamagedEntries {
         self.is_done = (self.repaired >= damaged || elapsed_ms > SCRUB_MS)
             && self.damaged.keys().all(|node| world.unreadable_entries(*node) == Some(0));
         if !self.is_done && elapsed_ms > REPAIR_TIMEOUT_MS {
-            return Err(format!("{} of {damaged} damaged copies were repaired in {elapsed_ms} ms", self.repaired));
+            let listed = BTreeMap::from_iter(self.damaged.keys().map(|node| (node, world.unreadable_entries(*node))));
+            return Err(format!(
+                "{} of {damaged} damaged copies were repaired in {elapsed_ms} ms; unreadable by node: {listed:?}",
+                self.repaired
+            ));
         }
         Ok(false)
     }

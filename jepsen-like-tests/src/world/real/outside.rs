@@ -23,6 +23,8 @@ const FREEZE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout of a request to a node.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Prometheus's default. A saturated node with one thread needs several seconds.
+const METRICS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long RocksDB may refuse writes after space is freed. It checks every 5 s.
 const FULL_DISK_RECOVERY: Duration = Duration::from_secs(10);
@@ -186,7 +188,8 @@ impl RealWorld {
     /// The response of a node's metrics listener, with its headers.
     fn http_get(&self, node: u64, path: &str) -> Option<String> {
         let node = self.node(node);
-        let get = || http_get(&node.metrics, path).map_err(|error| error.to_string());
+        let timeout = if path == "/metrics" { METRICS_TIMEOUT } else { ANSWER_TIMEOUT };
+        let get = || http_get(&node.metrics, path, timeout).map_err(|error| error.to_string());
         match &node.namespace {
             Some(namespace) => within(namespace, get).ok(),
             None => get().ok(),
@@ -304,10 +307,10 @@ fn replace(from: &Path, to: &Path) -> Result<(), String> {
     copy().map_err(|error| format!("{} to {}: {error}", from.display(), to.display()))
 }
 
-fn http_get(address: &str, path: &str) -> std::io::Result<String> {
+fn http_get(address: &str, path: &str, timeout: Duration) -> std::io::Result<String> {
     let address: SocketAddr = address.parse().map_err(std::io::Error::other)?;
     let mut connection = TcpStream::connect_timeout(&address, ANSWER_TIMEOUT)?;
-    connection.set_read_timeout(Some(ANSWER_TIMEOUT))?;
+    connection.set_read_timeout(Some(timeout))?;
     connection.write_all(format!("GET {path} HTTP/1.1\r\nhost: node\r\nconnection: close\r\n\r\n").as_bytes())?;
     let mut answer = String::new();
     connection.read_to_string(&mut answer)?;
