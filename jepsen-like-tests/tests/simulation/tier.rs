@@ -112,7 +112,9 @@ impl Tiered {
 fn readers_subscriptions_and_searches_by_time_find_moved_messages_at_their_offsets() {
     simulate(2_000, async |tiered| {
         let mut expected = tiered.fill(3).await;
-        assert!(tiered.footprint(1).await.disk_bytes < 100 << 10);
+        // A replica frees its disk after the leader has reported the purge.
+        let freed = async { while tiered.footprint(1).await.disk_bytes >= 100 << 10 {} };
+        tokio::time::timeout(5 * SECOND, freed).await.expect("the moved messages are still on the disk");
         tiered.set_local_retention(None).await;
         sleep(SECOND).await;
         tiered.add(&mut expected, 10).await;
