@@ -23,7 +23,7 @@ use super::{Fault, TierStore};
 
 /// The longest wait for a download.
 const WAIT: Duration = Duration::from_secs(5);
-/// The same while the store fails. A request for many partitions then still serves the others soon.
+/// The longest wait for a download during an outage, so that a request for many partitions serves the others soon.
 const WAIT_IN_OUTAGE: Duration = Duration::from_millis(200);
 /// Downloads take one permit for each of these units.
 const PERMIT_BYTES: u64 = 256 << 10;
