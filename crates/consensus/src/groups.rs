@@ -6,7 +6,6 @@ mod settings;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
-use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
@@ -22,7 +21,6 @@ use self::settings::openraft_config;
 pub use self::settings::{GroupSpec, GroupsConfig, OpenGroupError, Peer};
 use crate::admission::Admission;
 use crate::apply::{Published, StateMachine};
-use crate::detection::DetectionSettings;
 use crate::detection::detector::FailureDetector;
 use crate::env::Env;
 use crate::group::{RaftGroup, Restore, Running};
@@ -160,7 +158,7 @@ impl RaftGroups {
         let replaced = self.write_open().insert(spec.group, Open { group: group.clone(), supervisor, closing });
         assert!(replaced.is_none(), "group {} is open twice", spec.group);
         self.inner.peers.detector().group_opened(spec.group, &self.inner.peers.nodes());
-        tokio::spawn(supervisor::initialize(group.clone(), spec, self.inner.config.detection));
+        tokio::spawn(crate::initialization::run(group.clone(), spec, self.inner.config.detection));
         Ok(group)
     }
 
@@ -452,12 +450,6 @@ impl RaftGroups {
     }
 }
 
-/// How long the replica at `rank` in the placement waits for the earlier ones to initialize the group.
-pub(crate) fn initialize_delay(detection: DetectionSettings, rank: usize) -> Duration {
-    let rank = u32::try_from(rank).unwrap_or(u32::MAX);
-    detection.suspect_after().saturating_mul(3).saturating_mul(rank)
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -474,7 +466,7 @@ mod tests {
         let replica = Replica { id: ReplicaId::new(901), node: NodeId::new(1) };
         let (group, kind) = (GroupId::new(901), MachineKind::Meta);
         let spec = GroupSpec { group, replica: replica.id, kind, placement: vec![replica], is_new: true };
-        let opened = tokio::time::timeout(Duration::from_secs(30), groups.open(spec)).await;
+        let opened = tokio::time::timeout(std::time::Duration::from_secs(30), groups.open(spec)).await;
         assert_eq!(opened.unwrap().unwrap().id(), group);
     }
 }

@@ -39,6 +39,7 @@ mod flow_tests;
 mod fork_tests;
 pub mod group;
 pub mod groups;
+mod initialization;
 #[cfg(test)]
 mod install_tests;
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Supervises one group: initializes it, publishes its leadership, and rebuilds it from disk when its Raft core panics
+//! Supervises one group: publishes its leadership, and rebuilds it from disk when its Raft core panics
 //! or hangs. openraft never restarts a core, and has known panics (openraft #2116). A storage error stops the whole
 //! process instead: a disk that failed once can't be trusted, and peers notice an exit at once. An unreadable log entry
 //! stops only this replica, which is reopened until a peer has supplied the entry. With other damage the replica is
@@ -14,11 +14,10 @@ use quorate_storage::{EntryId, StorageError};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::detection::DetectionSettings;
 use crate::group::{Progress, RaftGroup};
-use crate::groups::{GroupSpec, OpenGroupError, RaftGroups, initialize_delay};
+use crate::groups::{GroupSpec, OpenGroupError, RaftGroups};
 use crate::types::{NO_REPLICA, Vote};
-use crate::{codec, watchdog};
+use crate::{codec, initialization, watchdog};
 
 /// Initial delay before a rebuild. Doubles up to the maximum.
 const REBUILD_DELAY_MIN: Duration = Duration::from_millis(50);
@@ -47,7 +46,7 @@ pub(crate) async fn run(groups: RaftGroups, group: RaftGroup, spec: GroupSpec, m
                 Box::pin(give_up_damaged(&groups, &group)).await;
                 return groups.report_failure(format!("group {}: {error}", group.id()));
             }
-            // A leadership transfer that times out stops the core on purpose.
+            // A leadership transfer that times out stops the core on purpose, and so does a missing first entry.
             Some(Fatal::Stopped) => tracing::warn!(group = %group.id(), "group was stopped, restarting it from disk"),
             reason => tracing::error!(group = %group.id(), ?reason, "group died, rebuilding it from disk"),
         }
@@ -110,6 +109,7 @@ async fn rebuild(
         let reason = "the state machine of the dead incarnation does not stop".to_owned();
         return Err(OpenGroupError::State { group: spec.group, reason });
     }
+    initialization::add_first_entry(group, spec);
     group.running().log.close();
     // Flush the old instance's queued writes before the new one reads.
     let written = groups.storage().commit(Vec::new()).await;
@@ -164,15 +164,4 @@ pub(crate) async fn machine_is_gone(group: &RaftGroup) -> bool {
         tokio::time::sleep(GONE_POLL).await;
     }
     true
-}
-
-/// Initializes a new group. The preferred replica does so at once, the others after a delay if it hasn't. All use the
-/// same members, so the first election settles on one log.
-pub(crate) async fn initialize(group: RaftGroup, spec: GroupSpec, detection: DetectionSettings) {
-    let Some(rank) = spec.placement.iter().position(|member| member.id == spec.replica) else { return };
-    if !spec.is_new {
-        return;
-    }
-    tokio::time::sleep(initialize_delay(detection, rank)).await;
-    Box::pin(group.create(&spec.placement)).await;
 }

@@ -6,14 +6,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::VoteRequest;
-use quorate_model::NodeId;
+use quorate_model::{GroupId, NodeId, Replica, ReplicaId};
 use quorate_storage::EntryId;
 
 use super::DetectionSettings;
 use crate::cluster_tests::{Cluster, NODES, TEST_TIMEOUT, contents, replica_of, wait_until_end};
-use crate::codec;
 use crate::types::Vote;
+use crate::{GroupSpec, RaftGroup, codec};
 
 impl Cluster {
     fn others(leader: u64) -> [u64; 2] {
@@ -191,4 +192,38 @@ async fn a_late_vote_request_from_the_leader_does_not_depose_it() {
     tokio::time::timeout(TEST_TIMEOUT, doubted).await.expect("a leader that asks for votes has lost its leadership");
     cluster.network.heal();
     cluster.until("the follower believes that the leader leads after all", knows_leader).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_group_elects_a_leader_if_its_first_candidate_fails_after_the_votes() {
+    let mut cluster = Cluster::start().await;
+    cluster.kill(1);
+    let id = GroupId::new(2);
+    let replica = |node| Replica { id: ReplicaId::new(80_000 + node), node: NodeId::new(node) };
+    let mut voters = Vec::new();
+    for node in [2, 3] {
+        let (groups, placement) = (&cluster.nodes[&node].groups, NODES.map(replica).to_vec());
+        let spec = GroupSpec { group: id, replica: replica(node).id, placement, ..cluster.spec(node) };
+        // As a joining replica, it can't initialize itself before the vote.
+        let voter = groups.open(GroupSpec { is_new: false, ..spec.clone() }).await.unwrap();
+        let first_entry = codec::entry_id_to_log_id(EntryId { term: 0, index: 0 });
+        let request = VoteRequest::new(Vote::new(1, replica(1).id.get()), Some(first_entry));
+        assert!(voter.raft().vote(request).await.unwrap().vote_granted);
+        groups.close(id).await;
+        voters.push(groups.open(spec).await.unwrap());
+    }
+    cluster.until("a voter leads", |_| voters.iter().any(|voter| voter.leadership().is_self)).await;
+
+    // The candidate returns with a first entry of its own.
+    cluster.start_node(1, 101).await;
+    let spec =
+        GroupSpec { group: id, replica: replica(1).id, placement: NODES.map(replica).to_vec(), ..cluster.spec(1) };
+    voters.push(cluster.nodes[&1].groups.open(spec).await.unwrap());
+    let has_later_entry = |voter: &RaftGroup| voter.running().log.bounds().last.is_some_and(|last| last.index > 0);
+    cluster.until("all have the leader's entry", |_| voters.iter().all(has_later_entry)).await;
+    let mut first_entries = Vec::new();
+    for voter in &voters {
+        first_entries.push(voter.raft().metrics().borrow_watched().membership_config.clone());
+    }
+    assert!(first_entries.iter().all(|entry| *entry == first_entries[0]), "{first_entries:?}");
 }

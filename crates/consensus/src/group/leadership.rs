@@ -262,6 +262,11 @@ impl RaftGroup {
         self.node_of(replica).is_some_and(|node| self.inner.peers.is_reachable(node))
     }
 
+    /// Whether this replica follows a leader whose node is up.
+    pub(crate) fn has_reachable_leader(&self) -> bool {
+        self.leadership().leader.is_some_and(|leader| self.inner.peers.is_reachable(leader.node))
+    }
+
     /// Whether the node of a voter is reachable and isn't shutting down.
     pub(super) fn can_take_over(&self, replica: ReplicaId) -> bool {
         let is_leaving = |node: NodeId| self.inner.peers.detector().is_leaving(node.get());

@@ -64,9 +64,7 @@ impl RaftGroup {
         if !matches!(self.raft().is_initialized().await, Ok(false)) {
             return;
         }
-        let members: BTreeMap<u64, Member> =
-            members.iter().map(|member| (member.id.get(), Member { node: member.node.get() })).collect();
-        if let Err(error) = self.raft().initialize(members).await {
+        if let Err(error) = self.raft().initialize(crate::initialization::members(members)).await {
             tracing::debug!(group = %self.id(), %error, "group was created by another replica");
         }
     }
