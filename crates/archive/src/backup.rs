@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use self::writer::{CopiedBlobs, Writer};
 use crate::access::AccessSummary;
-use crate::cluster::{Cluster, Exported};
+use crate::cluster::{Cluster, Exported, secret_warnings};
 use crate::cut::{Cut, TransactionWait};
 use crate::original::Original;
 use crate::run::blobs::{self, BlobFiles, Content};
@@ -235,7 +235,7 @@ pub async fn create(client: &Client, store: &Store, options: Options) -> Result<
         run: summary,
         copied_bytes: added.map(|it| it.bytes).chain(writer.blobs.iter().map(CopiedBlobs::bytes)).sum(),
         missed_messages: missed.sum(),
-        hidden_secrets,
+        hidden_secrets: secret_warnings(&hidden_secrets).collect(),
         skipped: partial.into_iter().map(|it| it.name).collect(),
         incomplete: run.incomplete(&map),
         damaged_runs,

@@ -1,6 +1,6 @@
 //! A cluster as the source or the target of a copy.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,8 +38,15 @@ pub(crate) struct Exported {
     pub(crate) time_ms: u64,
     /// `None`: the node has an older version, which neither exports nor imports blobs.
     pub(crate) has_blob_store: Option<bool>,
-    /// A warning for each subscription whose push secrets the caller may not see.
-    pub(crate) hidden_secrets: Vec<String>,
+    /// The subscriptions whose push secrets the caller may not see.
+    pub(crate) hidden_secrets: Arc<BTreeSet<String>>,
+}
+
+/// A warning for each subscription that is copied without its push secrets.
+pub(crate) fn secret_warnings(subscriptions: &BTreeSet<String>) -> impl Iterator<Item = String> {
+    subscriptions.iter().map(|name| {
+        format!("subscription {name} is copied as paused, without its push secrets: they need subscriptions.update")
+    })
 }
 
 /// The position at which an export continues.
@@ -107,10 +114,7 @@ impl Cluster {
         };
         let mut map = ClusterMap::decode(&answer.cluster_map)?.with_supplement(supplement);
         map.exported_owners = decode_owners(&answer.owners)?.map(Arc::new);
-        let warning = |name| {
-            format!("subscription {name} is copied as paused, without its push secrets: they need subscriptions.update")
-        };
-        let hidden_secrets = answer.hidden_push_secrets.iter().map(warning).collect();
+        let hidden_secrets = Arc::new(answer.hidden_push_secrets.into_iter().collect());
         Ok(Exported {
             map: Arc::new(map),
             time_ms: answer.time_ms,

@@ -29,7 +29,7 @@ use self::follower::{Abilities, Follower, Link, Pair};
 pub use self::promotion::{Promoted, promote, promotions};
 pub use self::status::{Status, copies, status};
 use crate::blobs::Named;
-use crate::cluster::{Cluster, groups};
+use crate::cluster::{Cluster, groups, secret_warnings};
 use crate::cut::{Cut, Failures, TransactionWait, replace_state};
 use crate::group_offsets::ByCoordinator;
 use crate::original::Original;
@@ -146,8 +146,11 @@ impl Mirror {
         let (there, here) = (link.source.export(false).await?, link.target.export(false).await?);
         link.abilities.send_replace(Abilities::of(&there, &here));
         let (map, time_ms, target) = (there.map, there.time_ms, here.map);
-        there.hidden_secrets.into_iter().for_each(&link.report);
+        secret_warnings(&there.hidden_secrets).for_each(&link.report);
         let mut all = Original::all(&map, None);
+        for original in &mut all {
+            original.hidden_secrets = Some(Arc::clone(&there.hidden_secrets));
+        }
         // With mirrors in both directions, the source has copies of the target's own topics.
         all.retain(|it| {
             map.imports.get(&it.topic.id).is_none_or(|it| it.is_finished || Some(it.origin.cluster) != target.id)

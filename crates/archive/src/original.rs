@@ -25,6 +25,8 @@ pub(crate) struct Original {
     /// The name of the copy.
     pub(crate) name: TopicName,
     pub(crate) origin: Origin,
+    /// The subscriptions whose push secrets the source has hidden. `None`: unknown, as in a backup.
+    pub(crate) hidden_secrets: Option<Arc<BTreeSet<String>>>,
 }
 
 fn matches(pattern: &str, name: &TopicName) -> bool {
@@ -78,7 +80,13 @@ impl Original {
     pub(crate) fn all(map: &Arc<ClusterMap>, until_ms: Option<u64>) -> Vec<Self> {
         let of = |topic: &Arc<TopicState>| {
             let origin = Origin { cluster: map.id?, group: groups(topic).next()?, until_ms };
-            Some(Self { map: Arc::clone(map), topic: Arc::clone(topic), name: topic.name.clone(), origin })
+            Some(Self {
+                map: Arc::clone(map),
+                topic: Arc::clone(topic),
+                name: topic.name.clone(),
+                origin,
+                hidden_secrets: None,
+            })
         };
         map.topics.values().filter(|topic| !topic.name.is_of_system()).filter_map(of).collect()
     }

@@ -159,6 +159,7 @@ fn controls(original: &Original, target: &ClusterMap) -> Result<Vec<ImportChange
         // An export without push secrets has the subscription paused. The copy keeps the secrets that it has.
         if let Some((push, present)) = wanted.push.as_mut().zip(target.controls(copy.id).push.as_ref())
             && wanted.paused
+            && original.hidden_secrets.as_ref().is_none_or(|hidden| hidden.contains(it.name.as_str()))
             && push.key.is_none()
             && push.url == present.url_without_query()
         {

@@ -34,6 +34,15 @@ fn a_push_url_is_shown_and_exported_whole_only_for_those_who_may_change_it() {
         });
         assert!(copy.contains("t0ps3cret"), "{copy}");
     }
+
+    // A secret that is removed from a paused subscription is removed from its copy.
+    teams.by("a.lead", "subscription pause a.hook").ok();
+    teams.by("a.lead", &format!("subscription update a.hook --push {url}")).ok();
+    standby.line(&format!("context set source {} --key-file {}", teams.0.servers()[0], teams.file("admin"))).ok();
+    let _mirror = standby.background("mirror run --from source --sync-every 1s", "mirror.log");
+    eventually("the copy has no secret", || {
+        (!standby.line("subscription get a.hook -o json").ok().text().contains("t0ps3cret")).then_some(())
+    });
 }
 
 #[test]
