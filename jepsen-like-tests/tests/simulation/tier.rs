@@ -259,3 +259,17 @@ fn a_later_compaction_copies_the_survivors_back() {
         assert_eq!((tiered.offsets("log").await, tiered.names()), (vec![2, 3], Vec::new()));
     });
 }
+
+#[test]
+fn an_erasure_before_the_first_compaction_removes_replaced_values_from_the_bucket() {
+    simulate(LONG_GRACE_MS, async |tiered| {
+        let values = [noise(2 << 10), noise(2 << 10)];
+        tiered.publish("log", values.clone().map(|value| Message::new(value).ordering_key("a")).into()).await;
+        tiered.moved().await;
+        assert!(tiered.find(&values[0]).is_some());
+        let compacting = tiered.client.topics().with_compaction(Some(Compaction::default()));
+        compacting.with_local_retention(None).update("log", TopicUpdate::default()).await.unwrap();
+        tiered.erase().await;
+        assert_eq!((tiered.offsets("log").await, tiered.find(&values[0])), (vec![1], None));
+    });
+}

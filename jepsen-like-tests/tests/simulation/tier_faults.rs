@@ -184,7 +184,20 @@ fn the_grace_period_continues_under_new_leaders() {
 
 #[test]
 fn an_object_that_is_lost_before_the_purge_is_uploaded_again() {
-    simulate(LONG_GRACE_MS, async |tiered| {
+    damage_before_the_purge(|tiered, name, _| drop(tiered.bucket.state().objects.remove(name)));
+}
+
+#[test]
+fn an_object_that_is_changed_before_the_purge_is_uploaded_again() {
+    damage_before_the_purge(|tiered, name, position| {
+        let mut state = tiered.bucket.state();
+        let (stored, _) = state.objects.get_mut(name).unwrap();
+        *stored = [&stored[..position], &[!stored[position]], &stored[position + 1..]].concat().into();
+    });
+}
+
+fn damage_before_the_purge(damage: fn(&Tiered, &str, usize)) {
+    simulate(LONG_GRACE_MS, async move |tiered| {
         let mut expected = tiered.fill(1).await;
         tiered.bucket.state().delay = SECOND / 10;
         tiered.add(&mut expected, 10).await;
@@ -192,8 +205,8 @@ fn an_object_that_is_lost_before_the_purge_is_uploaded_again() {
         // The manifest is committed only after its proposal has timed out.
         tiered.world(|world| (1..=3).for_each(|node| world.slow_syncs(node, 35_000))).await;
         tiered.world(|world| (1..=3).for_each(|node| world.slow_syncs(node, 0))).await;
-        let (lost, _) = tiered.find(&expected[200].1).unwrap();
-        tiered.bucket.state().objects.remove(&lost);
+        let (name, position) = tiered.find(&expected[200].1).unwrap();
+        damage(&tiered, &name, position);
         sleep(40 * SECOND).await;
         tiered.until(|it| it.local_bytes == 0 && it.damage.is_empty()).await;
         tiered.assert_holds(&expected).await;
@@ -231,5 +244,34 @@ fn a_retry_waits_for_the_store_without_using_up_attempts() {
         tiered.bucket.state().failing_percent = 0;
         let retried = subscriber.fetch(1, 20 * SECOND).await.unwrap().remove(0);
         assert_eq!((retried.message.offset, retried.attempt), (0, 2));
+    });
+}
+
+#[test]
+fn an_erasure_that_waits_for_a_lost_object_repeats_no_upload() {
+    simulate(2_000, async |tiered| {
+        let (expected, ids) = (tiered.fill(2).await, tiered.ids().await);
+        tiered.client.messages().delete(&[ids[0].clone(), ids[399].clone()]).await.unwrap();
+        let (lost, _) = tiered.find(&expected[399].1).unwrap();
+        let object = tiered.bucket.state().objects.remove(&lost).unwrap();
+        tiered.restart_all().await;
+        assert!(timeout(20 * SECOND, tiered.erase()).await.is_err());
+        let before = tiered.names();
+        sleep(45 * SECOND).await;
+        assert_eq!(tiered.names(), before);
+        tiered.bucket.state().objects.insert(lost, object);
+        tiered.erase().await;
+        tiered.assert_holds(&expected[1..399]).await;
+    });
+}
+
+#[test]
+fn uploads_continue_if_only_the_objects_and_their_manifest_are_put_back() {
+    simulate(2_000, async |tiered| {
+        let (mut expected, names) = (tiered.fill(1).await, tiered.names());
+        tiered.bucket.state().objects.retain(|name, _| names.contains(name));
+        tiered.add(&mut expected, 10).await;
+        tiered.moved().await;
+        tiered.assert_holds(&expected).await;
     });
 }

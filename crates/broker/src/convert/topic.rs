@@ -55,10 +55,7 @@ pub(crate) fn to_wire(state: &TopicState, settings: TopicSettings, map: &Cluster
         queue: is_queue,
         acknowledged_retention: acknowledged_ms.and_then(wire_duration),
         compaction: wire_compaction(&kafka, compacts),
-        local_retention: kafka
-            .local_retention(is_keyed)
-            .ok()
-            .map(|it| v1::LocalRetention { age: it.age_ms.and_then(wire_duration), bytes: it.bytes }),
+        local_retention: wire_local_retention(&kafka, is_keyed),
         default_limits: Vec::new(),
         partition_status: Vec::new(),
     }
@@ -101,7 +98,10 @@ pub(crate) fn change(
         true => Some(with_given_settings(kafka.unwrap_or_else(|| present.kafka.clone()), topic)?),
         false => kafka,
     };
-    let kafka = match is_meant("local_retention") {
+    // Limits that a client sends back must not replace the Kafka settings from which they were derived.
+    let is_sent_back =
+        wire_local_retention(&present.kafka, present.is_keyed).is_some_and(|it| topic.local_retention == Some(it));
+    let kafka = match is_meant("local_retention") && !is_sent_back {
         true => Some(with_local_retention(
             kafka.unwrap_or_else(|| present.kafka.clone()),
             topic.local_retention,
@@ -175,6 +175,11 @@ pub(crate) fn with_compaction(
         }
     }
     Ok(kafka)
+}
+
+fn wire_local_retention(kafka: &KafkaSettings, is_keyed: bool) -> Option<v1::LocalRetention> {
+    let limits = kafka.local_retention(is_keyed).ok()?;
+    Some(v1::LocalRetention { age: limits.age_ms.and_then(wire_duration), bytes: limits.bytes })
 }
 
 /// A topic's Kafka settings with another local retention, or without any.
@@ -261,4 +266,24 @@ pub(crate) fn partitioner(topic: &v1::Topic) -> Result<Option<Partitioner>, ApiE
 /// The maximum message size in a request, or the default.
 pub(crate) fn max_message_bytes(topic: &v1::Topic) -> u64 {
     if topic.max_message_bytes == 0 { MESSAGE_BYTES_DEFAULT } else { topic.max_message_bytes }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_local_retention_that_is_sent_back_changes_no_kafka_setting() {
+        let mut present = TopicSettings::default();
+        let stored = [(ENABLE, "true"), (LOCAL_MS, "1000"), (LOCAL_BYTES, "-2")];
+        present.kafka.0.extend(stored.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        let mut topic =
+            v1::Topic { local_retention: wire_local_retention(&present.kafka, false), ..Default::default() };
+        assert!(topic.local_retention.is_some());
+        assert_eq!(change(&topic, None, &present).expect("a valid topic").kafka, None);
+
+        topic.set_kafka_settings.insert("remote.log.copy.disable".to_owned(), "true".to_owned());
+        let changed = change(&topic, None, &present).expect("a valid topic").kafka.expect("a change");
+        assert_eq!(changed.0.len(), stored.len() + 1);
+    }
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_model::partition::tier::manifest::{Manifest, ObjectName};
-use quorate_model::{PartitionCommand, PartitionMachine};
+use quorate_model::partition::tier::manifest::{Manifest, Object, ObjectName};
+use quorate_model::{Offset, PartitionCommand, PartitionMachine};
 use tokio::time::Instant;
 use tracing::error;
 
@@ -147,18 +147,37 @@ impl Pass<'_> {
         if is_manifest_damaged || manifest != *old { self.commit(version, manifest).await } else { Ok(()) }
     }
 
-    /// Fails unless the objects after the local start are intact. They may have been uploaded days ago.
-    pub(super) async fn check_unpurged(&self, checks: &Checks) -> Result<(), Stop> {
+    /// Fails unless the objects after the local start are intact. Reads those that begin before `unread_end`, which may
+    /// have been uploaded days ago. The others were just read back, or aren't purged yet.
+    pub(super) async fn check_unpurged(&self, checks: &Checks, unread_end: Offset) -> Result<(), Stop> {
         let ((_, manifest), listing) = (self.manifest().await?, self.list().await?);
         let objects = manifest.objects_from(self.state().local_start.max(self.log_start())).iter();
-        let mut sizes =
-            objects.map(|it| (it.name, it.index.end)).chain(self.state().manifest.map(|it| (it.name, it.extent.end)));
+        let mut sizes = objects
+            .clone()
+            .map(|it| (it.name, it.index.end))
+            .chain(self.state().manifest.map(|it| (it.name, it.extent.end)));
         let is_damaged = |(name, bytes): &(_, u64)| {
             checks.damaged.contains_key(name) || listed_fault(&listing, *name, *bytes).is_some()
         };
-        let Some((name, _)) = sizes.find(is_damaged) else { return Ok(()) };
+        let damaged = match sizes.find(is_damaged) {
+            Some((name, _)) => Some(name),
+            None => self.first_changed(&Vec::from_iter(objects.take_while(|it| it.offsets.start < unread_end))).await?,
+        };
+        let Some(name) = damaged else { return Ok(()) };
         self.tier.suspects().insert(name.group, name);
         Err(TierBlocker::Store(format!("object {name} is damaged, so its messages stay on the nodes")).into())
+    }
+
+    /// Reads some objects and their manifest, and returns the first that is damaged.
+    async fn first_changed(&self, objects: &[&Object]) -> Result<Option<ObjectName>, Stop> {
+        for object in objects {
+            let _turn = self.node.objects_in_memory.acquire().await;
+            if let Err(fault) = self.tier.verify(object, |_| Ok(())).await {
+                return damage(fault).map(|_| Some(object.name));
+            }
+        }
+        let Some(pointer) = self.state().manifest.filter(|_| !objects.is_empty()) else { return Ok(None) };
+        self.tier.read_manifest(&pointer).await.err().map(|fault| damage(fault).map(|_| pointer.name)).transpose()
     }
 }
 

@@ -39,8 +39,7 @@ impl Pass<'_> {
                 // The new replica's log would be purged while it is sent.
                 return Err(TierBlocker::Replica.into());
             }
-            // Even after an upload: the manifest may be that of an earlier proposal, which was committed late.
-            self.check_unpurged(&memory.checks).await?;
+            self.check_unpurged(&memory.checks, uploaded.as_ref().map_or(end, |start| end.min(*start))).await?;
             self.propose(TierStep::Purge(end)).await?;
             led.cluster.cleanup.tiers.block(led.group.id(), None);
         }
@@ -62,10 +61,10 @@ impl Pass<'_> {
         if is_due { self.propose_retention(PartitionCommand::CloseSegment).await } else { Ok(()) }
     }
 
-    /// Uploads the next objects before `end`, and commits those that have succeeded.
-    async fn upload_until(&self, end: Offset) -> Result<(), Stop> {
+    /// Uploads the next objects before `end`, and commits those that have succeeded. Returns where they begin.
+    async fn upload_until(&self, end: Offset) -> Result<Offset, Stop> {
         if self.state().end().max(self.log_start()) >= end {
-            return Ok(());
+            return Ok(end);
         }
         if self.state().manifest.is_none() {
             self.check_shared().await?;
@@ -78,7 +77,7 @@ impl Pass<'_> {
         let (version, manifest) = self.manifest().await?;
         let (mut manifest, mut outcome) = (Manifest::clone(&manifest), Ok(()));
         let mut next = manifest.objects.last().map_or(Offset::ZERO, |it| it.offsets.end);
-        let before = manifest.objects.len();
+        let (before, start) = (manifest.objects.len(), next);
         while outcome.is_ok()
             && next.max(self.log_start()) < end
             && manifest.objects.len() - before < OBJECTS_PER_COMMIT + before / 1_000
@@ -88,6 +87,6 @@ impl Pass<'_> {
         if manifest.objects.len() > before {
             self.commit(version, manifest).await?;
         }
-        outcome
+        outcome.map(|()| start)
     }
 }

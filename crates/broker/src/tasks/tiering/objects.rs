@@ -29,14 +29,15 @@ impl Pass<'_> {
     pub(super) async fn check_shared(&self) -> Result<(), Stop> {
         let (store, cluster) = (&self.tier.store, self.led.cluster);
         self.tier.check_key(cluster.node).map_err(TierBlocker::Configuration)?;
-        if self.state().manifest.is_some()
+        if let Some(pointer) = self.state().manifest
             && !deleted::is_registered(self.tier, self.cluster, self.led.group.id()).await?
         {
-            let why = format!(
-                "the tier.store of node {} isn't the one with the partition's objects: check its location or mount",
-                cluster.node
-            );
-            return Err(TierBlocker::Configuration(why).into());
+            if self.tier.read_manifest(&pointer).await.is_err() {
+                let (node, advice) = (cluster.node, "check its location or mount");
+                let why = format!("the tier.store of node {node} isn't the one with the partition's objects: {advice}");
+                return Err(TierBlocker::Configuration(why).into());
+            }
+            deleted::register(self.tier, self.cluster, self.led.group.id()).await?;
         }
         let (markers, map) =
             (store.update_markers(&ObjectName::root(self.cluster), cluster.node).await?, cluster.map.current());
@@ -140,6 +141,8 @@ impl Pass<'_> {
     pub(super) async fn clean(&self) -> Result<(), Stop> {
         let (led, state) = (&self.led, self.state());
         let erasure = led.map.rewrite_requests(led.id.topic, led.group.id()).erasure;
+        // The erasure's rewrite comes first: if it compacts, it makes further objects unused.
+        let erasure = erasure.min(led.look(|it| it.rewrites().fulfilled.erasure));
         let (erases, generation) =
             (state.is_used() && erasure > state.erased, led.look(PartitionMachine::rewrite_awaiting_tier));
         if !erases && generation.is_none() {
@@ -158,7 +161,12 @@ impl Pass<'_> {
                 old.objects_from(next).iter().filter(is_outdated).take(REPLACED_PER_COMMIT).collect();
             let mut manifest = Manifest::clone(&old);
             for object in &outdated {
-                next = self.write_object(version, object.offsets.clone(), u64::MAX, &mut manifest).await?;
+                match self.write_object(version, object.offsets.clone(), u64::MAX, &mut manifest).await {
+                    Ok(end) => next = end,
+                    Err(stop) if manifest == *old => return Err(stop),
+                    // Otherwise every retry would upload the objects before a damaged one again.
+                    Err(stop) => return self.commit(version, manifest).await.and(Err(stop)),
+                }
             }
             // The manifest gets the current key too.
             self.commit(version, manifest).await?;
