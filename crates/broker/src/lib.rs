@@ -63,6 +63,9 @@ pub mod limits;
 mod membership;
 pub mod memory;
 pub mod metrics;
+#[cfg(test)]
+#[path = "../../schema/src/mutation.rs"]
+mod mutation;
 mod net;
 pub mod node;
 mod objects;

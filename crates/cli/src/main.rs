@@ -27,6 +27,9 @@ mod failure;
 mod forecast;
 mod lines;
 mod messages;
+#[cfg(test)]
+#[path = "../../schema/src/mutation.rs"]
+mod mutation;
 mod output;
 mod pipe;
 mod removal;

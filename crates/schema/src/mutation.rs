@@ -1,4 +1,4 @@
-//! Input for the property tests of this crate's parsers.
+//! Input for the property tests of parsers. Other crates include this file too.
 
 use proptest::prelude::*;
 use proptest::sample::{Index, select};

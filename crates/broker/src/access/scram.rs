@@ -132,6 +132,7 @@ fn malformed(expected: &str) -> ApiError {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::mutation;
 
     fn begin(message: &str) -> Result<Exchange, ApiError> {
         Exchange::begin(Hash::Sha256, message, &ClusterMap::default())
@@ -162,5 +163,18 @@ mod tests {
         let salt = |message| begin(message).unwrap().challenge().split_once(',').unwrap().1.to_owned();
         assert_eq!(salt("n,,n=a,r=x"), salt("n,,n=a,r=y"));
         assert_ne!(salt("n,,n=a,r=x"), salt("n,,n=b,r=x"));
+    }
+
+    #[test]
+    fn mutated_messages_never_panic_or_log_in() {
+        let password = hashed(KeyName::parse("user").unwrap(), "pencil").unwrap();
+        let firsts = mutation::text(&["n,,n=user,r=x", "y,a=a=2Cb,n=a=2Cb,r=x,tokenauth=false"]);
+        let lasts = mutation::text(&["c=biws,r=#,p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ="]);
+        proptest::proptest!(mutation::config(500), |(first in firsts, last in lasts)| {
+            if let Ok(exchange) = begin(&first) {
+                let exchange = Exchange { password: Some(password.clone()), ..exchange };
+                assert_eq!(exchange.finish(&last.replace('#', &exchange.nonce)), None);
+            }
+        });
     }
 }

@@ -157,6 +157,7 @@ fn number<T: std::str::FromStr>(what: &str, text: &str) -> Result<T, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::mutation;
 
     const TABLE: &str = "\u{feff}\r
 Consumer group 'billing' has no active members.\r
@@ -232,5 +233,14 @@ night job  -      -          -             -               -               -    
             let error = shown(text, column).expect_err(text);
             assert!(error.starts_with(expected), "{error}");
         }
+    }
+
+    #[test]
+    fn mutated_offsets_never_panic_or_yield_more_rows_than_lines() {
+        proptest::proptest!(mutation::config(500), |(text in mutation::text(&[TABLE, "billing,orders,0,7\nt,1,2"]))| {
+            for column in [Column::Offset, Column::Lag] {
+                assert!(parse(&text, column).unwrap_or_default().len() <= text.lines().count());
+            }
+        });
     }
 }

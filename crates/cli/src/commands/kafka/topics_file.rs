@@ -78,3 +78,22 @@ fn unknown(line: &str) -> String {
         quoted(line)
     )
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mutation;
+
+    #[test]
+    fn mutated_descriptions_never_panic_and_accepted_ones_name_a_topic() {
+        let valid = [
+            "Topic: a\tPartitionCount: 2\tReplicationFactor: 3\tConfigs:\n\tTopic: a\tPartition: 0\tLeader: 1",
+            "All configs for topic a are:\n  retention.ms=5 sensitive=false synonyms={DYNAMIC_TOPIC_CONFIG:x=5}",
+        ];
+        assert_eq!(parse(&valid.join("\n"), &mut BTreeMap::new()), Ok(()));
+        proptest::proptest!(mutation::config(500), |(text in mutation::text(&valid))| {
+            let mut topics = BTreeMap::new();
+            assert!(parse(&text, &mut topics).is_err() || !topics.is_empty());
+        });
+    }
+}
