@@ -42,7 +42,7 @@ use crate::error::ApiError;
 use crate::partition::Partition;
 use crate::routing::cluster::Cluster;
 use crate::routing::map::LeadersMaps;
-use crate::routing::router::{LEADER_WAIT, Routing};
+use crate::routing::router::Routing;
 
 /// How often a leader checks that it still reaches a majority, and the pause before a failed step is repeated.
 const CHECK_PERIOD: Duration = Duration::from_millis(500);
@@ -105,7 +105,7 @@ impl Coordinators {
         deadline: Deadline,
     ) -> Result<Arc<Led>, ApiError> {
         let mut all = self.led.subscribe();
-        let deadline = deadline.within(LEADER_WAIT);
+        let deadline = deadline.for_election();
         loop {
             let led = all.borrow_and_update().get(&partition.id.index).cloned();
             if let Some(led) = led.filter(|led| led.is_current()) {

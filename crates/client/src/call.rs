@@ -168,9 +168,10 @@ async fn try_nodes_with<T, A: Future<Output = Result<T, ClientError>>>(
         }
         debug!(what, connection = ?route.connection, %error, "request failed, trying again");
         earlier_attempt_lost |= error.executed() == Executed::Maybe;
+        let is_unanswered = error.is_transport() || error.is(Reason::DeadlineExceeded);
         let error = match reason.take() {
             // The deadline cut this attempt short, so the node's earlier error is more informative.
-            Some(reason) if error.is_transport() && attempt_timeout < retry.attempt => reason,
+            Some(reason) if is_unanswered && attempt_timeout < retry.attempt => reason,
             _ => error,
         };
         reason = Some(error.clone()).filter(|error| !error.is_transport());

@@ -21,7 +21,7 @@ use super::map::MapView;
 use super::merged_appends::AppendMerger;
 use super::peers::{PeerClient, Peers, Traffic};
 use super::read_budget::Reads;
-use super::router::{LEADER_POLL, LEADER_WAIT, NextHop, RouteError, Router, Routing, Target};
+use super::router::{LEADER_POLL, NextHop, RouteError, Router, Routing, Target};
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::limits::{MAP_CATCH_UP, PEER_CALL_TIMEOUT};
@@ -290,7 +290,7 @@ impl Cluster {
         unanswered: Executed,
         ask: impl Fn(Leader) -> A,
     ) -> Result<T, ApiError> {
-        let answer_by = deadline.within(LEADER_WAIT);
+        let answer_by = deadline.for_election();
         let mut attempt = 0;
         loop {
             let answered = match self.leader(partition, routing, attempt) {

@@ -18,6 +18,17 @@ use crate::partition::Partition;
 /// elections are short. It is below the clients' timeout per attempt (5 s), so that they receive the reason.
 pub(crate) const LEADER_WAIT: Duration = Duration::from_secs(4);
 
+/// The most of a short timeout that is kept for reporting that there is no leader.
+const REFUSAL_MARGIN_MAX: Duration = Duration::from_millis(500);
+
+impl Deadline {
+    /// When a request stops waiting for an election. A distant or busy caller must get the reason before its timeout.
+    pub(crate) fn for_election(self) -> Self {
+        let remaining = self.remaining();
+        self.within(LEADER_WAIT.min(remaining - (remaining / 5).min(REFUSAL_MARGIN_MAX)))
+    }
+}
+
 /// Pause between checks for a leader.
 pub(crate) const LEADER_POLL: Duration = Duration::from_millis(25);
 
@@ -151,7 +162,7 @@ impl Router {
         routing: Routing,
         deadline: Deadline,
     ) -> Result<Reply, RouteError> {
-        let leader_by = deadline.within(LEADER_WAIT);
+        let leader_by = deadline.for_election();
         let mut attempt = 0;
         loop {
             let submitted = self.submit_attempt(target, command.clone(), routing, attempt, deadline).await;

@@ -24,7 +24,7 @@ use crate::error::ApiError;
 use crate::partition::Partition;
 use crate::routing::append::append_reply;
 use crate::routing::cluster::Cluster;
-use crate::routing::router::{LEADER_WAIT, RouteError, Routing};
+use crate::routing::router::{RouteError, Routing};
 
 impl Session {
     pub(in crate::session) async fn handle_export_metadata(
@@ -93,7 +93,7 @@ impl Session {
 
     /// The newest map, once the cluster has an id and a feature level with exports.
     async fn exportable_map(&self, deadline: Deadline) -> Result<Arc<ClusterMap>, ApiError> {
-        let soon = deadline.within(LEADER_WAIT);
+        let soon = deadline.for_election();
         self.wait_for_cluster_id(soon).await;
         let map = self.cluster.newest_map(soon).await.ok_or_else(|| self.cluster.no_metadata_leader())?;
         if map.id.is_none() || map.writable_level() < IMPORT_LEVEL {

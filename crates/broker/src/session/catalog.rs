@@ -21,7 +21,6 @@ use crate::access::needs::Needs;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::routing::fetch::Start;
-use crate::routing::router::LEADER_WAIT;
 use crate::schemas::DOCUMENT_BYTES_MAX;
 
 /// Tells a front end when [`Session::metadata`] has changed.
@@ -82,7 +81,7 @@ impl Session {
     /// A cluster map that includes every change acknowledged so far.
     pub fn newest_metadata(&self, deadline: Deadline) -> BoxFuture<'_, Result<Arc<ClusterMap>, ApiError>> {
         Box::pin(async move {
-            let map = self.cluster.newest_map(deadline.within(LEADER_WAIT)).await;
+            let map = self.cluster.newest_map(deadline.for_election()).await;
             map.map(|_| self.metadata()).ok_or_else(|| self.cluster.no_metadata_leader())
         })
     }

@@ -167,7 +167,7 @@ impl Session {
         let missing = || "this node has no store for older messages: set tier.store on all nodes".to_owned();
         let usable = self.cluster.tier.as_ref().ok_or_else(missing).and_then(|tier| tier.check_key(self.cluster.node));
         usable.map_err(|why| ApiError::new(Reason::Unsupported, format!("{FIELD}: {why}")).with("field", &FIELD))?;
-        self.wait_for_cluster_id(self.deadline.within(crate::routing::router::LEADER_WAIT)).await;
+        self.wait_for_cluster_id(self.deadline.for_election()).await;
         let map = self.cluster.fresh_map(self.deadline).await;
         if map.writable_level() < TIER_LEVEL { Err(ApiError::not_yet_supported(TIER_LEVEL, &map)) } else { Ok(()) }
     }

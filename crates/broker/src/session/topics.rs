@@ -28,7 +28,7 @@ use crate::error::ApiError;
 use crate::limits::{CREATE_POLL, CREATE_WAIT_MAX, MAP_CATCH_UP, PEER_CALL_TIMEOUT, PEER_CALLS_AT_ONCE};
 use crate::partition::Partition;
 use crate::routing::cluster::Leader;
-use crate::routing::router::{LEADER_WAIT, Routing};
+use crate::routing::router::Routing;
 
 impl Session {
     /// The replication factor for a request that doesn't set one. Voters count even before they have registered, so
@@ -94,7 +94,7 @@ impl Session {
         request_id: String,
         deadline: Deadline,
     ) -> Result<NewTopic, ApiError> {
-        let soon = deadline.within(LEADER_WAIT);
+        let soon = deadline.for_election();
         self.wait_for_cluster_id(soon).await;
         let replication_factor = match topic.replication_factor {
             Some(asked) => Some(asked),

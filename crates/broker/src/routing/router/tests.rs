@@ -72,3 +72,17 @@ async fn a_command_that_the_map_allows_is_accepted_before_the_raft_groups_learn_
     let outcome = execute().await;
     assert!(matches!(outcome, Ok(Reply::Subscription(Ok(_)))), "{outcome:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_missing_leader_is_reported_in_time_for_a_distant_caller() {
+    let router = isolated_router().await;
+    let command = PartitionCommand::Append { time_ms: 1, batch: Bytes::new() }.encode();
+    for (timeout_ms, wait_ms) in [(500, 400), (3_000, 2_500), (5_000, 4_000), (30_000, 4_000)] {
+        let (begun, deadline) = (tokio::time::Instant::now(), Deadline::after(Duration::from_millis(timeout_ms)));
+        let target = Target { group: GroupId::new(5), replicas: &[] };
+        let outcome = router.execute(target, command.clone(), Routing::Forward, deadline).await;
+        assert!(matches!(outcome, Err(RouteError::NotLeader(None))), "{outcome:?}");
+        let waited = begun.elapsed();
+        assert!(waited.abs_diff(Duration::from_millis(wait_ms)) <= LEADER_POLL, "{waited:?} of {timeout_ms} ms");
+    }
+}

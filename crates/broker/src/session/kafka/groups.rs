@@ -15,7 +15,7 @@ use quorate_model::{NodeId, NodeInfo, Reason};
 use crate::coordinator::Led;
 use crate::coordinator::groups::{CoordinatorKind, DescribedGroup, GroupError, JoinOutcome, ListedGroup};
 use crate::error::ApiError;
-use crate::routing::router::{LEADER_POLL, LEADER_WAIT};
+use crate::routing::router::LEADER_POLL;
 use crate::session::{Admission, Session};
 
 /// A member's client id is cut to this many characters.
@@ -38,7 +38,7 @@ impl Session {
         let admission = Admission { while_draining: true, exempt: true, ..Admission::default() };
         self.fork().enter(admission, &|needs| needs.on(permission, id)).await?;
         let partition = self.broker.coordinators.partition(id, self.deadline).await?;
-        let deadline = self.deadline.within(LEADER_WAIT);
+        let deadline = self.deadline.for_election();
         loop {
             let leader = self.known_leader(partition.group).filter(|_| self.cluster.has_working_leader(&partition));
             let found = leader.and_then(|(node, _)| Some((node, self.cluster.map.current().nodes.get(&node)?.clone())));
