@@ -24,6 +24,9 @@ pub(crate) struct Test {
     suite: String,
     /// Run only the tests whose names contain this text. With a set of suites, it selects only Rust tests
     filter: Option<String>,
+    /// Leave this suite out of the set
+    #[arg(long, value_name = "SUITE", value_parser = PossibleValuesParser::new(table::suites().map(|it| it.name)))]
+    without: Vec<String>,
 }
 
 fn suite_names() -> PossibleValuesParser {
@@ -37,11 +40,12 @@ fn suite_names() -> PossibleValuesParser {
 
 impl Test {
     pub(crate) fn run(self) -> Result<(), Failure> {
-        let suites = match self.suite.as_str() {
+        let mut suites: Vec<&Suite> = match self.suite.as_str() {
             "basic" => BASIC.iter().collect(),
             "extended" => EXTENDED.iter().collect(),
             name => table::suites().filter(|suite| suite.name == name).collect(),
         };
+        suites.retain(|suite| !self.without.iter().any(|name| name == suite.name));
         let selection = Selection { suites, filter: self.filter.unwrap_or_default() };
         let (mut workspace, mut steps) = (Workspace::find()?, Steps::new(5));
         setup::prepare_build(&mut workspace, &mut steps)?;
