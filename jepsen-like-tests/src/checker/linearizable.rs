@@ -25,56 +25,50 @@ pub(super) trait Transition: Copy {
     fn after(self, state: State) -> Option<State>;
 }
 
-/// Maximum steps per register. The checker fails on a longer history.
-const STEPS_MAX: usize = 2_000;
-
 /// Maximum states to try. Beyond this, the checker fails.
 const TRIED_MAX: usize = 5_000_000;
 
+/// The steps that haven't been applied, by their position in the order of their beginnings. Its size depends on how
+/// many steps overlap, not on the length of the history.
+#[derive(Clone, Default, PartialEq, Eq, Hash)]
+struct Remaining {
+    /// Those before the last applied step.
+    skipped: Vec<usize>,
+    /// All from this one on.
+    from: usize,
+}
+
+impl Remaining {
+    fn until(&self, end: usize) -> impl Iterator<Item = usize> {
+        self.skipped.iter().copied().chain(self.from..end)
+    }
+
+    fn without(&self, step: usize) -> Self {
+        Self { skipped: self.until(step).filter(|other| *other != step).collect(), from: self.from.max(step + 1) }
+    }
+}
+
 /// Whether the steps have a valid linear order.
 pub(super) fn linearizable<T: Transition>(steps: &[Step<T>]) -> Result<bool, String> {
-    if steps.len() > STEPS_MAX {
-        return Err(format!("{} operations, at most {STEPS_MAX} can be searched", steps.len()));
-    }
     let mut steps = steps.to_vec();
     steps.sort_unstable_by_key(|step| step.began);
-    let mut search = Search { tried: HashSet::new(), steps };
-    search.run()
-}
-
-struct Search<T> {
-    steps: Vec<Step<T>>,
-    tried: HashSet<(Vec<u64>, State)>,
-}
-
-impl<T: Transition> Search<T> {
-    /// Depth first, without recursion: a history may be longer than the stack.
-    fn run(&mut self) -> Result<bool, String> {
-        let words = self.steps.len().div_ceil(64);
-        let mut stack = vec![(vec![0_u64; words], None)];
-        while let Some((happened, state)) = stack.pop() {
-            let is_done = |step: usize| happened[step / 64] & (1 << (step % 64)) != 0;
-            let left = || (0..self.steps.len()).filter(|step| !is_done(*step));
-            if left().all(|step| self.steps[step].optional) {
-                return Ok(true);
-            }
-            // A step can be next only if it began before every remaining step ended.
-            let first_end = left().map(|step| self.steps[step].ended).min().unwrap_or(usize::MAX);
-            let next: Vec<_> = left()
-                .take_while(|step| self.steps[*step].began <= first_end)
-                .filter_map(|step| Some((step, self.steps[step].what.after(state)?)))
-                .collect();
-            for (step, state) in next.into_iter().rev() {
-                let mut happened = happened.clone();
-                happened[step / 64] |= 1 << (step % 64);
-                if self.tried.insert((happened.clone(), state)) {
-                    stack.push((happened, state));
-                }
-            }
-            if self.tried.len() > TRIED_MAX {
-                return Err(format!("{TRIED_MAX} states were tried"));
-            }
+    // Depth first, without recursion: a history may be longer than the stack.
+    let (mut stack, mut tried) = (vec![(Remaining::default(), None)], HashSet::new());
+    while let Some((remaining, state)) = stack.pop() {
+        if remaining.until(steps.len()).all(|step| steps[step].optional) {
+            return Ok(true);
         }
-        Ok(false)
+        // A step can be next only if it began before every remaining step ended.
+        let mut first_end = usize::MAX;
+        let candidates = remaining.until(steps.len()).take_while(|step| {
+            first_end = first_end.min(steps[*step].ended);
+            steps[*step].began <= first_end
+        });
+        let next = candidates.filter_map(|step| Some((remaining.without(step), steps[step].what.after(state)?)));
+        stack.extend(Vec::from_iter(next).into_iter().rev().filter(|next| tried.insert(next.clone())));
+        if tried.len() > TRIED_MAX {
+            return Err(format!("{TRIED_MAX} states were tried"));
+        }
     }
+    Ok(false)
 }

@@ -131,6 +131,15 @@ mod tests {
     }
 
     #[test]
+    fn a_long_history_is_judged() {
+        use ValueOperation::{Get, Set};
+        let mut operations = Vec::from_iter((0..10_000).flat_map(|value| [Set(Some(value)), Get(Some(value))]));
+        assert_eq!(check_values(&history(&operations, None)), [""; 0]);
+        operations.push(Get(Some(0)));
+        assert!(check_values(&history(&operations, None))[0].starts_with("no order"));
+    }
+
+    #[test]
     fn a_table_with_an_old_value_or_without_a_key_is_a_violation() {
         let written = [ValueOperation::Set(Some(1)), ValueOperation::Set(Some(2))];
         let complaints = [Some(2), Some(1), None, Some(3)].map(|table| check_tables(&history(&written, table)).len());
