@@ -218,6 +218,8 @@ fn entries_that_are_damaged_on_all_nodes_are_repaired_from_their_last_good_copy(
     simulate_all(&[3_000_000_001, 3_000_000_003], &options).iter().for_each(Run::assert_passed);
     // The metadata group shrinks from five replicas to three just after the damage.
     simulate(4_000_122_910, &["--seconds", "15", "--tick", "5"]).assert_passed();
+    // The leader purges the last good copy of an entry, and its followers restart before they do so too.
+    simulate(8_761_231_043, &["--seconds", "20"]).assert_passed();
 }
 
 /// In the first seed the cluster is open, and in the second one it is closed.

@@ -12,11 +12,11 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::stream::{self, Stream, StreamExt, TryStreamExt};
 use openraft::storage::{IOFlushed, RaftLogStorage};
-use openraft::{LogState, OptionalSend, RaftLogReader};
+use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader};
 use openraft_rt::{Watch as _, WatchSender as _};
 use quorate_model::level::command_level;
 use quorate_model::sabotage::{Bug, is_planted};
-use quorate_storage::{Completion, EntryKind, LogEntry, RaftLog, StateStore, StorageError};
+use quorate_storage::{Completion, EntryId, EntryKind, LogEntry, RaftLog, StateStore, StorageError};
 
 use crate::codec;
 use crate::runtime::after_ready_tasks;
@@ -31,6 +31,9 @@ const APPLY_BYTES_MAX: u64 = 4 << 20;
 
 /// Delay before a leader tries again to read an entry that is unreadable.
 const UNREADABLE_PAUSE: Duration = Duration::from_millis(500);
+
+/// How many entries on each side of an unreadable one are searched for its term.
+const NEIGHBOURS_MAX: usize = 16;
 
 /// The damage that made a read of the log fail, and so stopped Raft. openraft erases the type of that error.
 pub(crate) type FailedRead = Arc<OnceLock<StorageError>>;
@@ -73,6 +76,28 @@ impl LogStore {
             assert_eq!(read.start + stored.len() as u64, read.end, "the entries {read:?} are not contiguous");
         }
         stored.into_iter().map(codec::stored_to_entry).collect()
+    }
+
+    /// The id of an unreadable entry that the checkpoint covers, if the entries on both sides have the same term.
+    async fn infer_applied_id(&self, index: u64) -> Option<EntryId> {
+        let applied = self.store.load_checkpoint().await.ok()??.last_applied.filter(|id| id.index >= index)?;
+        let known = [applied, self.log.bounds().purged.unwrap_or(EntryId { term: 0, index: 0 })];
+        let before = self.first_term((0..=index).rev(), known).await?;
+        let after = self.first_term(index..=applied.index, known).await?;
+        (before == after).then_some(EntryId { term: before, index })
+    }
+
+    /// The term of the first of these entries that is `known` or readable.
+    async fn first_term(&self, indices: impl Iterator<Item = u64>, known: [EntryId; 2]) -> Option<u64> {
+        for index in indices.take(NEIGHBOURS_MAX) {
+            if let Some(id) = known.iter().find(|id| id.index == index) {
+                return Some(id.term);
+            }
+            if let Ok([entry]) = self.log.read(index..index + 1, 1).await.as_deref() {
+                return Some(entry.id.term);
+            }
+        }
+        None
     }
 
     /// Remembers damage in the error of a read that Raft can't do without.
@@ -124,7 +149,16 @@ impl RaftLogReader<Types> for LogStore {
         let (mut start, end) = (wanted.start.max(stored.start), wanted.end.min(stored.end));
         let mut entries = Vec::new();
         while start < end {
-            let some = self.read_some(start, end, u64::MAX).await.inspect_err(|error| self.note_failure(error))?;
+            let read = self.read_some(start, end, u64::MAX).await;
+            // openraft calls this only while it starts, and reads single applied entries only for their ids. A majority
+            // must be able to start without an entry whose last good copy was purged.
+            if wanted == (start..start + 1)
+                && read.as_ref().is_err_and(|error| damage_in(error).is_some())
+                && let Some(id) = Box::pin(self.infer_applied_id(start)).await
+            {
+                return Ok(vec![Entry { log_id: codec::entry_id_to_log_id(id), payload: EntryPayload::Blank }]);
+            }
+            let some = read.inspect_err(|error| self.note_failure(error))?;
             let Some(last) = some.last() else { break };
             start = last.log_id.index + 1;
             entries.extend(some);

@@ -46,7 +46,7 @@ impl Cluster {
         self.disks[&node].damage_entry(replica_of(node).id, index);
     }
 
-    async fn wait_for_links(&self) {
+    pub(crate) async fn wait_for_links(&self) {
         for (from, running) in &self.nodes {
             for to in self.nodes.keys().filter(|to| *to != from) {
                 let link = running.groups.peers().link(*to, Class::Data);

@@ -19,7 +19,9 @@ use quorate_storage::{
 };
 
 use crate::apply::{Published, StateMachine};
-use crate::cluster_tests::{Cluster, NODES, PARTITION, TEST_TIMEOUT, append, contents, replica_of, wait_until_end};
+use crate::cluster_tests::{
+    Cluster, GROUP, NODES, PARTITION, TEST_TIMEOUT, append, contents, replica_of, wait_until_end,
+};
 use crate::log_store::LogStore;
 use crate::snapshot::{PurgeLimit, PurgePoint};
 use crate::{RaftGroup, ReadError};
@@ -378,4 +380,33 @@ async fn a_leader_that_steps_down_completes_a_postponed_purge() {
     group.transfer_leader(Some(replica_of(next).id)).await.unwrap();
     assert_eq!(cluster.wait_until_purged_beyond(leader, None).await, purged);
     cluster.disks[&slow].set_hung(false);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replicas_start_without_any_copy_of_their_first_entries_and_retention_ends_the_damage() {
+    let cluster = Cluster::start().await;
+    let leader = cluster.leader().await;
+    for numbers in [0..4, 4..8, 8..10] {
+        cluster.publish_many(leader, numbers).await;
+        cluster.mark(leader).await;
+    }
+    cluster.trim(leader, 4).await;
+    let mut purged = 0;
+    for node in NODES {
+        purged = cluster.wait_until_purged_beyond(node, None).await;
+    }
+    for (node, running) in &cluster.nodes {
+        running.groups.close(GROUP).await;
+        (1..=2).for_each(|entry| cluster.disks[node].damage_entry(replica_of(*node).id, purged + entry));
+    }
+    cluster.wait_for_links().await;
+    for (node, running) in &cluster.nodes {
+        running.groups.open(cluster.spec(*node)).await.unwrap();
+    }
+
+    let leader = cluster.leader().await;
+    assert!(cluster.group(leader).read(Offset::new(4), 1).await.is_err(), "the lost message isn't skipped");
+    cluster.publish_many(leader, 10..11).await;
+    assert_eq!(cluster.trim(leader, 8).await, 8);
+    assert_eq!(contents(&cluster.group(leader)).await, ["r8", "r9", "r10"]);
 }

@@ -407,7 +407,7 @@ impl LogState {
         let (first, last) = repairer.load_ends(purged, committed).await?;
         let after_purged = purged.map(|purged| purged.index + 1);
         if let (Some(expected), Some(first)) = (after_purged, first)
-            && first.index != expected
+            && first != expected
         {
             return Err(storage.record_damage(replica, StorageError::Hole { replica, expected }));
         }
@@ -420,7 +420,7 @@ impl LogState {
             let lost = StorageError::AppliedBeyondLog { replica, applied, last: bounds.last };
             return Err(storage.record_damage(replica, lost));
         }
-        let first = index_of(first).or(after_purged).unwrap_or(0);
+        let first = first.or(after_purged).unwrap_or(0);
         let cache = storage.tails().cache(cache);
         Ok(LogState { bounds, first, vote, committed, cache, removals: 0, is_closed: false })
     }

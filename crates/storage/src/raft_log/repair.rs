@@ -99,33 +99,45 @@ impl Repairer {
         Repairer { storage: storage.clone(), replica, source, running: Default::default() }
     }
 
-    /// Reads the ids of the first and the last entry on disk, and repairs these entries if necessary.
+    /// Reads the index of the first entry on disk and the id of the last, and repairs these entries if necessary. A
+    /// committed first entry may stay unreadable if no peer has a copy: they may have purged it.
     pub(super) async fn load_ends(
         &self,
         purged: Option<EntryId>,
         committed: Option<EntryId>,
-    ) -> Result<(Option<EntryId>, Option<EntryId>), StorageError> {
-        let load = async || Ok((self.load_end(Direction::Forward).await?, self.load_end(Direction::Backward).await?));
-        let loaded: Result<_, StorageError> = load().await;
+    ) -> Result<(Option<u64>, Option<EntryId>), StorageError> {
+        let load = async |unreadable_first: Option<u64>| {
+            let first = match unreadable_first {
+                None => self.load_end(Direction::Forward).await?.map(|id| id.index),
+                known => known,
+            };
+            Ok((first, self.load_end(Direction::Backward).await?))
+        };
+        let loaded: Result<_, StorageError> = load(None).await;
         if !loaded.as_ref().is_err_and(StorageError::is_damage) {
             return loaded;
         }
         // A failed scan doesn't name its row. The last entry is the last committed one, or follows it closely.
         let first = purged.map_or(0, |id| id.index + 1);
         let tail = committed.map_or(0, |id| id.index).max(first + 1);
+        let may_skip_first = self.source.is_some() && committed.is_some_and(|id| id.index > first);
+        let mut unreadable_first = None;
         for index in [first].into_iter().chain(tail..u64::MAX) {
             match read(&self.storage, self.replica, index).await {
                 Ok(_) => {}
                 Err(StorageError::Hole { .. }) => break,
-                Err(damage) if damage.is_damage() => {
-                    let copy = self.fetch(index, committed, None).await;
-                    let copy = copy.map_err(|no_copy| self.report(index, &no_copy, &damage))?;
-                    self.write(copy, &damage).await?;
-                }
+                Err(damage) if damage.is_damage() => match self.fetch(index, committed, None).await {
+                    Ok(copy) => self.write(copy, &damage).await?,
+                    Err(no_copy) if no_copy.is_final && index == first && may_skip_first => {
+                        self.report(index, &no_copy, &damage);
+                        unreadable_first = Some(first);
+                    }
+                    Err(no_copy) => return Err(self.report(index, &no_copy, &damage)),
+                },
                 Err(error) => return Err(error),
             }
         }
-        load().await.map_err(|error| self.storage.record_damage(self.replica, error))
+        load(unreadable_first).await.map_err(|error| self.storage.record_damage(self.replica, error))
     }
 
     async fn load_end(&self, end: Direction) -> Result<Option<EntryId>, StorageError> {
