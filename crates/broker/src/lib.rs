@@ -40,6 +40,7 @@
 //! | `deadline`, `settings` | the time that a request has, and configured limits |
 //! | `push_policy` | the URLs and addresses to which a node may post |
 //! | `limits`, `memory`, `pacing` | fixed limits, pools of memory, and yielding after costly work |
+//! | `mutation` | generates input for the property tests of parsers |
 
 // The futures of requests are nested more deeply than the compiler's default of 128.
 #![recursion_limit = "256"]
