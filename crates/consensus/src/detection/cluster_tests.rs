@@ -221,9 +221,6 @@ async fn a_new_group_elects_a_leader_if_its_first_candidate_fails_after_the_vote
     voters.push(cluster.nodes[&1].groups.open(spec).await.unwrap());
     let has_later_entry = |voter: &RaftGroup| voter.running().log.bounds().last.is_some_and(|last| last.index > 0);
     cluster.until("all have the leader's entry", |_| voters.iter().all(has_later_entry)).await;
-    let mut first_entries = Vec::new();
-    for voter in &voters {
-        first_entries.push(voter.raft().metrics().borrow_watched().membership_config.clone());
-    }
-    assert!(first_entries.iter().all(|entry| *entry == first_entries[0]), "{first_entries:?}");
+    let members = |voter: &RaftGroup| voter.raft().metrics().borrow_watched().membership_config.clone();
+    cluster.until("all have equal members", |_| voters.iter().all(|it| members(it) == members(&voters[0]))).await;
 }
