@@ -47,7 +47,7 @@ class Program:
         """Waits for a condition, and fails if the program ends first."""
         deadline = time.monotonic() + TIMEOUT
         while not condition():
-            is_running = self._collector.is_alive() and time.monotonic() < deadline
+            is_running = not self._has_ended() and time.monotonic() < deadline
             assert is_running or condition(), f"{self.process} printed {self.lines[-10:]}, and logged {self.log[-10:]}"
             time.sleep(0.02)
 
@@ -72,6 +72,10 @@ class Program:
         self._collector.join()
         self._log_collector.join()
         return self.lines
+
+    def _has_ended(self) -> bool:
+        """Whether the exit status, the output and the log are all complete. They can complete in any order."""
+        return self.process.poll() is not None and not (self._collector.is_alive() or self._log_collector.is_alive())
 
     def _collect(self) -> None:
         for line in self.process.stdout or ():
