@@ -89,7 +89,7 @@ impl KafkaSettings {
     /// Refuses retention limits that contradict the cleanup policy.
     pub(super) fn check_retention(&self, retention: Retention) -> Result<(), MetaRejected> {
         if self.keeps_everything() && retention != Retention::UNLIMITED {
-            let why = "the topic keeps everything, because its Kafka setting cleanup.policy lacks `delete`; \
+            let why = "the topic takes no retention limit, because its Kafka setting cleanup.policy lacks `delete`; \
                        set that to `compact,delete` first, or give `--compact` together with the limit";
             return Err(refused("retention", why.to_owned()));
         }

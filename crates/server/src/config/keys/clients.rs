@@ -192,7 +192,7 @@ pub(super) const KEYS: &[Key] = &[
         kind: Kind::Integer { min: 16, max: 1_600_000 },
         default: Some("160000"),
         about: "Most transactional ids; each of the 16 coordinators keeps a sixteenth. Beyond that, a new id replaces \
-                one that has been idle for an hour. Applies from feature level 4 on. Give all nodes the same value.",
+                one that has been idle for an hour. Give all nodes the same value.",
     },
     Key {
         name: "kafka.offsets_retention_ms",

@@ -127,7 +127,7 @@ impl Session {
         partition.check_writable()?;
         self.cluster.check_open(log.topic.id).await?;
         if self.cluster.map.current().kafka_settings(log.topic.id).keeps_everything() {
-            let text = format!("topic {} keeps everything: its cleanup.policy lacks `delete`", log.topic.name);
+            let text = format!("topic {} allows no deletion: its cleanup.policy lacks `delete`", log.topic.name);
             return Err(ApiError::new(Reason::TopicInUse, text));
         }
         let range = self.confirmed_range(log, &group).await?;
