@@ -187,7 +187,8 @@ pub fn build_of(quorate: &Path) -> Result<String, Failure> {
     let profile = match (is_in("release"), is_in("compared")) {
         (true, _) => "release build",
         (_, true) => "release build without link-time optimisation",
-        _ => "development build: only ratios mean anything",
+        _ if is_in("debug") => "development build: only ratios mean anything",
+        _ => "unknown build profile",
     };
     Ok(format!("{version}, {profile}"))
 }
