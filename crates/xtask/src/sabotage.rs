@@ -153,7 +153,7 @@ impl SabotageBuild {
             ended(&mut command, bug, row.limit(), &outputs.join(format!("{target}-{}.txt", bug.unwrap_or("honest"))))
         };
         if !self.controls.contains_key(&(target, test)) {
-            self.controls.insert((target, test), run(None, &self.outputs)?);
+            self.controls.insert((target, test), run(None, &self.outputs).and_then(in_time)?);
         }
         let control = &self.controls[&(target, test)];
         // A misspelled test name runs no test, and still exits with 0.
@@ -186,7 +186,7 @@ impl SabotageBuild {
             took += sabotaged.took;
             last = judge(&sabotaged, row);
             if matches!(last, Outcome::Caught) {
-                if run(*seed, None)?.passed {
+                if run(*seed, None).and_then(in_time)?.passed {
                     return Ok(Caught { took, seed: Some(*seed) });
                 }
                 return Err(Failure::new(format!("Seed {seed} fails without any bug."), "That is a bug of its own."));
@@ -203,6 +203,15 @@ fn ended(command: &mut Command, bug: Option<&str>, limit: Duration, output: &Pat
         None => command.env_remove(VARIABLE),
     };
     process::run(command, limit, output)
+}
+
+/// Reports the timeout of a run without a bug as such, and not as a failed check.
+fn in_time(control: Ended) -> Result<Ended, Failure> {
+    if control.out_of_time {
+        let what = format!("The run without any bug timed out after {} s.", control.took.as_secs());
+        return Err(Failure::new(what, "Repeat it with `--only` on an idle machine."));
+    }
+    Ok(control)
 }
 
 /// The outcome of a run with a planted bug.
@@ -283,6 +292,12 @@ mod tests {
 
     fn ended(passed: bool, out_of_time: bool, output: &str) -> Ended {
         Ended { passed, out_of_time, output: output.to_owned(), took: Duration::ZERO }
+    }
+
+    #[test]
+    fn a_timeout_without_a_bug_is_told_from_a_failed_check() {
+        assert!(in_time(ended(false, true, "")).is_err());
+        assert!(in_time(ended(false, false, "")).is_ok());
     }
 
     #[test]

@@ -336,7 +336,7 @@ const ROWS: &[Row] = &[
         "dead-letter-twice",
         (SEEDS, &["--workload", "queue", "--faults", "all", "--seconds", "20"]),
         "dead letter twice:",
-        60,
+        180,
     ),
     test(
         "expired-delivered",
