@@ -29,7 +29,9 @@ func (k *consumer) classify(l *lease) {
 		// The cause is among the messages that the crashed worker had prefetched.
 		k.announcementsLeft = len(k.prefetched) + k.prefetchMessages
 	}
-	l.runsAlone = k.isolationTimeout > 0 && k.attemptsMax > 0 && (mayHaveCrashed || l.attempt >= k.attemptsMax)
+	// A last retry runs alone only on request, because handlers may wait for each other.
+	isAtRisk := mayHaveCrashed || k.isolatesLastRetries && l.attempt >= k.attemptsMax
+	l.runsAlone = k.isolationTimeout > 0 && k.attemptsMax > 0 && isAtRisk
 }
 
 // isolationAllows reports whether a delivery may start beside the running handlers.

@@ -248,6 +248,42 @@ func TestALastAttemptWaitsForOtherHandlersOnlyUntilTheIsolationTimeout(t *testin
 	f.equal(next(f, retried) >= isolation, true)
 }
 
+func TestLastRetriesRunAloneOnlyWithAnExplicitIsolationTimeout(t *testing.T) {
+	for name, test := range map[string]struct {
+		options  []quorate.HandlerOption
+		wait     time.Duration
+		together bool
+	}{
+		"default":  {nil, 10 * time.Second, true},
+		"off":      {[]quorate.HandlerOption{quorate.WithIsolationTimeout(0)}, 10 * time.Second, true},
+		"explicit": {[]quorate.HandlerOption{quorate.WithIsolationTimeout(30 * time.Second)}, time.Second, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			f := setUp(t)
+			f.topic()
+			f.ok(f.client.EnsureTopic(f.ctx, f.name+"dead", quorate.WithReplicas(1)))
+			f.subscribe(quorate.WithDeadLetters(f.name+"dead", 2))
+			f.publish(numbered(2, 2)...)
+			meeting, met := make(chan struct{}), make(chan bool, 10)
+			f.consume(func(_ context.Context, d *quorate.Delivery) error {
+				if d.Attempt == 1 {
+					return errors.New("the database is away")
+				}
+				select {
+				case meeting <- struct{}{}:
+					met <- true
+				case <-meeting:
+					met <- true
+				case <-time.After(test.wait):
+					met <- false
+				}
+				return nil
+			}, test.options...)
+			f.equal([]bool{next(f, met), next(f, met)}, []bool{test.together, test.together})
+		})
+	}
+}
+
 // orderChecker verifies the handling of numbered messages. A message may repeat, but none may be skipped.
 type orderChecker struct {
 	*fixture

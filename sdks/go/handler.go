@@ -22,6 +22,8 @@ type handlerSettings struct {
 	waitsOutOutages  bool
 	onReady          func()
 	opener           *Opener
+
+	isolatesLastRetries bool // The program has set the isolation timeout.
 }
 
 // HandlerOption configures [Client.Consume], [Client.Project] or [Client.Serve].
@@ -57,10 +59,10 @@ func WithSpareSlots(count int) HandlerOption {
 }
 
 // WithIsolationTimeout limits how long one handler delays others for the sake of isolation. The default is 30 s, and 0
-// turns isolation off. With a dead-letter policy, a message runs alone after a crash and in its last retry, so that no
-// other message's crash makes it a dead letter.
+// turns isolation off. With a dead-letter policy, a message runs alone after a sign of a crash, so that no other
+// message's crash makes it a dead letter. With this option, every last retry runs alone too.
 func WithIsolationTimeout(timeout time.Duration) HandlerOption {
-	return func(s *handlerSettings) { s.isolationTimeout = timeout }
+	return func(s *handlerSettings) { s.isolationTimeout, s.isolatesLastRetries = timeout, true }
 }
 
 // WithShutdownTimeout sets how long running handlers may take once the context has ended. The default is 30 s.

@@ -12,6 +12,8 @@ from quorate.testing import DevCluster
 
 # Long enough for a busy machine to extend a lease in time.
 ACK_DEADLINE = 5
+# The default of the isolation timeout.
+ISOLATION_SECONDS = 30
 
 
 @contextmanager
@@ -74,6 +76,20 @@ def test_a_shutdown_costs_no_attempt(case: Case) -> None:
 
 
 @steady.case
+def test_last_retries_after_ordinary_errors_run_together(case: Case) -> None:
+    case.create_queue(attempts=2)
+    case.publish([case.gated] * 4)
+    fail_once(case, 4)
+    worker = case.work(8)
+    worker.wait_for_lines(1)
+    began = time.monotonic()
+    worker.wait_for_lines(4)
+    assert time.monotonic() - began < ISOLATION_SECONDS
+    case.open_gate()
+    assert case.drain(worker) == [f"{case.gated} 2"] * 4
+
+
+@steady.case
 def test_a_crash_charges_a_neighbour_at_most_once(case: Case) -> None:
     case.create_queue(attempts=3)
     handled = [line.split() for line in crash_until_drained(case)]
@@ -86,10 +102,28 @@ def test_a_crash_never_takes_a_neighbours_last_attempt(case: Case) -> None:
     crash_until_drained(case)
 
 
-def crash_until_drained(case: Case) -> list[str]:
+@steady.case
+def test_a_crash_never_takes_a_neighbours_last_retry(case: Case) -> None:
+    case.create_queue(attempts=2)
+    crash_until_drained(case, after_an_error=True)
+
+
+def fail_once(case: Case, count: int) -> None:
+    """Fails the first attempts of the subscription's messages with an error text."""
+    with case.client.subscriber(case.name) as subscriber:
+        jobs = [next(subscriber) for _ in range(count)]
+        # A stopped subscriber releases the retries without an attempt.
+        subscriber.stop()
+        for job in jobs:
+            job.nack("failed")
+
+
+def crash_until_drained(case: Case, *, after_an_error: bool = False) -> list[str]:
     """Restarts a worker that one job kills, checks that only this job is a dead letter, and returns all output."""
     good, lines = [f"sleep:{milliseconds}" for milliseconds in range(50, 70)], list[str]()
     case.publish([*good[:10], "crash", *good[10:]])
+    if after_an_error:
+        fail_once(case, len(good) + 1)
 
     def run_worker() -> None:
         worker = case.work(8)

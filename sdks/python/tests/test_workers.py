@@ -3,6 +3,7 @@
 import asyncio
 import threading
 import time
+from contextlib import ExitStack, suppress
 from queue import Queue
 from typing import Any
 
@@ -62,6 +63,36 @@ def test_a_last_attempt_waits_for_others_only_until_the_isolation_timeout(client
 
     with running(client.subscriber("workers"), handle, isolation_timeout=0.5):
         assert retried.wait(TIMEOUT) and time.monotonic() - began >= 0.5
+
+
+@pytest.mark.parametrize("through_bus", [False, True])
+@pytest.mark.parametrize(
+    ("options", "together"), [({}, 2), ({"isolation_timeout": 0}, 2), ({"isolation_timeout": 30}, 1)]
+)
+def test_last_retries_run_alone_only_with_an_explicit_isolation_timeout(
+    client: Client, two_attempts: None, through_bus: bool, options: dict[str, Any], together: int
+) -> None:
+    first_attempts, retries, sizes = threading.Barrier(2, timeout=TIMEOUT), threading.Barrier(2), Queue[int]()
+
+    def handle(attempt: int) -> None:
+        if attempt == 1:
+            first_attempts.wait()
+            raise ConnectionError("the database is away")
+        with suppress(threading.BrokenBarrierError):
+            retries.wait(10 if together == 2 else 1)
+        sizes.put(1 if retries.broken else 2)
+
+    with ExitStack() as stack:
+        if through_bus:
+            bus = client.bus("shop", "mailer", attempts=2, retry=0)
+            bus.register_task_handler("mail", lambda _, call: handle(call.attempt), **options)
+            stack.enter_context(bus)
+            for number in range(2):
+                bus.submit_task("mail", number)
+        else:
+            publish(client, 2)
+            stack.enter_context(running(client.subscriber("workers"), lambda job: handle(job.attempt), **options))
+        assert [sizes.get(timeout=TIMEOUT) for _ in range(2)] == [together] * 2
 
 
 def test_a_workers_own_nack_without_a_text_is_no_sign_of_a_crash(client: Client, two_attempts: None) -> None:

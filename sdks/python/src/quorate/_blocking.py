@@ -221,7 +221,7 @@ class Subscriber(_Context[AsyncSubscriber]):
         *,
         timeout: float | None = None,
         spare_slots: int = 0,
-        isolation_timeout: float = 30,
+        isolation_timeout: float | None = None,
     ) -> None:
         """Calls `handler` for each message, in up to `concurrency` threads, until `stop`, Ctrl-C or SIGTERM.
 

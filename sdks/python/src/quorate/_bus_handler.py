@@ -33,7 +33,7 @@ class HandlerOptions(TypedDict, total=False):
     attempts: int
     retry: Retry
     spare_slots: int
-    isolation_timeout: float
+    isolation_timeout: float | None
 
 
 @dataclass(frozen=True)
@@ -72,7 +72,7 @@ class BusHandler:
             concurrency if own is None else own,
             options.get("timeout"),
             options.get("spare_slots", WorkerLimits.spare_slots),
-            options.get("isolation_timeout", WorkerLimits.isolation_timeout),
+            options.get("isolation_timeout"),
         )
         self._takes_call, self._type = _requires_call(function, may_take_call), payload_type(function)
         self._handler = Handler(function, self.limits.threads)

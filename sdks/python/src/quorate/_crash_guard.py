@@ -39,4 +39,5 @@ class CrashGuard:
         if follows_crash:
             self.announcements = self._window
         if self._max_attempts:
-            lease.is_isolated = follows_crash or lease.wire.delivery_attempt >= self._max_attempts
+            lease.may_crash = follows_crash
+            lease.is_last_retry = lease.wire.delivery_attempt >= self._max_attempts

@@ -70,7 +70,9 @@ class Lease:
     action: int | None = None
     outcome: "asyncio.Future[Settled] | None" = None
     lost: bool = False
-    is_isolated: bool = False
+    # Both are set only with a dead-letter policy.
+    may_crash: bool = False
+    is_last_retry: bool = False
     answered: asyncio.Event | None = None
 
     def is_valid(self) -> bool:

@@ -36,7 +36,7 @@ class AsyncSubscriber:
         *,
         timeout: float | None = None,
         spare_slots: int = 0,
-        isolation_timeout: float = 30,
+        isolation_timeout: float | None = None,
     ) -> None:
         """Calls `handler` for each message, at most `concurrency` at a time, until `stop` or cancellation.
 
@@ -48,8 +48,9 @@ class AsyncSubscriber:
             timeout: After this time, a call counts as failed, and a coroutine is cancelled. By default, that happens
                 when the lease ends after `extend_for`. A thread can't be cancelled: it should check `lease_lost`.
             spare_slots: How many handlers that hang beyond their time limit don't count towards `concurrency`.
-            isolation_timeout: With a dead-letter policy, a message runs alone after a crash and in its last retry. One
-                handler delays others for at most this long. 0 turns that off.
+            isolation_timeout: With a dead-letter policy, a message runs alone after a sign of a crash. One handler
+                delays others for at most this long, by default 30 s. If you set it, every last retry runs alone too.
+                0 turns isolation off.
         """
         limits = WorkerLimits(concurrency, timeout, spare_slots, isolation_timeout)
         call = Handler(handler, limits.threads)

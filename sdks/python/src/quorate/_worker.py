@@ -23,6 +23,8 @@ from ._waiting import Tasks, is_cancelling
 _HUNG_SECONDS = 1
 # How long a slot waits for the node to confirm a report. A partition without a leader confirms nothing.
 _CONFIRMATION_SECONDS = 5
+# The isolation timeout of a program that sets none.
+_ISOLATION_SECONDS = 30
 
 
 @dataclass(frozen=True)
@@ -30,18 +32,28 @@ class WorkerLimits:
     concurrency: int
     timeout: float | None = None
     spare_slots: int = 0
-    isolation_timeout: float = 30
+    isolation_timeout: float | None = None
 
     def __post_init__(self) -> None:
         check_range("concurrency", self.concurrency, 1, 10_000)
         check_range("spare_slots", self.spare_slots, 0, 10_000)
-        check_range("isolation_timeout", self.isolation_timeout, 0, 86_400)
+        check_range("isolation_timeout", self.isolation_seconds, 0, 86_400)
         if self.timeout is not None:
             check_range("timeout", self.timeout, 0.001, 7 * 86_400)
 
     @property
     def threads(self) -> int:
         return self.concurrency + self.spare_slots
+
+    @property
+    def isolation_seconds(self) -> float:
+        return _ISOLATION_SECONDS if self.isolation_timeout is None else self.isolation_timeout
+
+    def isolates(self, lease: Lease) -> bool:
+        """Returns true if a delivery runs alone. A last retry does so only on request: handlers may need each other."""
+        if self.isolation_timeout is None:
+            return lease.may_crash
+        return self.isolation_timeout > 0 and (lease.may_crash or lease.is_last_retry)
 
 
 @dataclass(slots=True, eq=False)
@@ -81,7 +93,7 @@ class Worker:
         while not consumer.is_stopping:
             # A message is taken only when a handler is free, so that until then it costs no attempt.
             lease = consumer.peek() if self._busy < self._slots else None
-            if lease is None or ((lease.is_isolated or self._isolated) and self._awaits_isolation(lease)):
+            if lease is None or self._awaits_isolation(lease):
                 await consumer.await_change()
             elif self._admit(consumer.take()) and (run := self._begin(lease)):
                 self._busy += 1
@@ -139,10 +151,13 @@ class Worker:
 
     def _awaits_isolation(self, lease: Lease) -> bool:
         """Returns true while this delivery and a running one must not share a crash."""
-        oldest = time.monotonic() - self._limits.isolation_timeout
+        runs_alone = self._limits.isolates(lease)
+        if not runs_alone and not self._isolated:
+            return False
+        oldest = time.monotonic() - self._limits.isolation_seconds
         if self._isolated and not self._isolated.is_hung and self._isolated.delivery._lease.started > oldest:
             return True
-        return lease.is_isolated and any(
+        return runs_alone and any(
             run.delivery._lease.started > oldest and not run.is_hung for run in self._runs.values()
         )
 
@@ -166,7 +181,7 @@ class Worker:
             return None
         lease.started = time.monotonic()
         run = self._runs[delivery.message_id] = _Run(delivery)
-        if lease.is_isolated and self._limits.isolation_timeout:
+        if self._limits.isolates(lease):
             self._isolated = run
         if lease.key and lease.key not in self._key_queues:
             self._key_queues[lease.key] = deque()
