@@ -126,20 +126,19 @@ def test_neither_the_prefetch_nor_a_lowered_deadline_shortens_a_lease(client: Cl
 
 
 @on_event_loop
-async def test_a_coroutine_is_cancelled_when_its_lease_ends(
+async def test_a_coroutine_is_cancelled_at_its_timeout(
     client: Client, jobs: None, caplog: pytest.LogCaptureFixture
 ) -> None:
-    client.subscriptions.update("workers", ack_deadline=1)
     publish(client, 1)
     async with AsyncClient() as aio:
-        subscriber = aio.subscriber("workers", extend_for=0)
+        subscriber = aio.subscriber("workers", shutdown_timeout=3_600)
 
         async def handle(job: AsyncDelivery) -> None:
             if job.attempt == 1:
                 await asyncio.Event().wait()
             subscriber.stop()
 
-        await subscriber.run(handle, concurrency=1)
+        await subscriber.run(handle, concurrency=1, timeout=0.5)
     assert "not done within" in caplog.text
 
 

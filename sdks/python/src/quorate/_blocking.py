@@ -199,7 +199,7 @@ class Delivery(ReceivedMessage):
 
     @property
     def lease_lost(self) -> bool:
-        """True if another worker may get the message. It turns false again if `run` gets the redelivery."""
+        """True if another worker may get the message. Before a time limit, a redelivery to `run` makes it false."""
         return self._inner.lease_lost
 
     ack = _blocking(AsyncDelivery.ack)

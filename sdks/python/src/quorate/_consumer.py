@@ -176,7 +176,7 @@ class Consumer:
         self._unconfirmed += 1
         if nack is not None:
             lease.revoke()
-        if not lease.stream.is_open:
+        if not lease.stream.is_open or lease.is_returned:
             self._settle_without_stream(lease)
         elif nack is None:
             lease.stream.ack(lease.wire.ack_id)
@@ -397,7 +397,7 @@ class Consumer:
             return not lease.lost
         # The application gets a whole ack deadline even without `extend_for`, however long the message was prefetched.
         is_shortened = lease.expires + LEASE_TICK_SECONDS < lease.started + self.ack_deadline
-        if now < lease.started + self.extend_for or is_shortened:
+        if now < lease.started + self.extend_for or is_shortened or lease.is_held:
             return not lease.lost
         if now >= lease.expires:
             # The broker sends no notice of an expired lease.

@@ -20,6 +20,10 @@ class AsyncDelivery(ReceivedMessage):
     """
 
     _is_transacted = False
+    # The handler has outlasted `extend_for`.
+    _is_overdue = False
+    # It has since read `lease_lost`, so it may return without having done its work.
+    _may_have_quit = False
 
     def __init__(self, consumer: Consumer, lease: Lease) -> None:
         super().__init__(lease.wire.message)
@@ -30,7 +34,10 @@ class AsyncDelivery(ReceivedMessage):
 
     @property
     def lease_lost(self) -> bool:
-        """True if another worker may get the message. It turns false again if `run` gets the redelivery."""
+        """True if another worker may get the message. Before a time limit, a redelivery to `run` makes it false."""
+        if self._is_overdue:
+            self._may_have_quit = True
+            return True
         return not self._lease.is_valid()
 
     async def ack(self) -> Settled:

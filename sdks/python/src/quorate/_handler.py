@@ -13,6 +13,13 @@ from ._threads import DaemonThreads
 # The message with which a task is cancelled at its handler's time limit. Such a task ends only with its thread.
 TIME_LIMIT = "the handler has reached its time limit"
 
+# The tasks whose handlers are running in a thread.
+_thread_waiters: set[object] = set()
+
+
+def waits_for_thread(task: asyncio.Task[None] | None) -> bool:
+    return task in _thread_waiters
+
 
 class Handler:
     """Runs a coroutine function on the event loop, and any other function in a thread."""
@@ -45,6 +52,7 @@ class Handler:
     async def _await_thread(self, threads: DaemonThreads, arguments: tuple[object, ...]) -> object:
         context = contextvars.copy_context()
         call = threads.submit(lambda: context.run(self._in_thread, arguments))
+        _thread_waiters.add(task := asyncio.current_task())
         try:
             return await asyncio.wrap_future(call)
         except asyncio.CancelledError as cancelled:
@@ -52,6 +60,8 @@ class Handler:
                 with suppress(Exception):
                     await asyncio.wrap_future(call)
             raise
+        finally:
+            _thread_waiters.discard(task)
 
     def _in_thread(self, arguments: tuple[object, ...]) -> object:
         try:

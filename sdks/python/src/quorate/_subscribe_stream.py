@@ -70,6 +70,10 @@ class Lease:
     action: int | None = None
     outcome: "asyncio.Future[Settled] | None" = None
     lost: bool = False
+    # Its stream has settled it, but its handler still runs. The broker accepts an ack until it redelivers the message.
+    is_returned: bool = False
+    # It is extended beyond `extend_for`, until its worker settles it.
+    is_held: bool = False
     # Both are set only with a dead-letter policy.
     may_crash: bool = False
     is_last_retry: bool = False

@@ -45,9 +45,10 @@ class AsyncSubscriber:
         A message that the keyring can't open is nacked without a call. The subscriber is closed at the end.
 
         Args:
-            timeout: After this time, a call counts as failed, and a coroutine is cancelled. By default, that happens
-                when the lease ends after `extend_for`. A thread can't be cancelled: it should check `lease_lost`.
-            spare_slots: How many handlers that hang beyond their time limit don't count towards `concurrency`.
+            timeout: After this time, a call counts as failed, and a coroutine is cancelled. A thread can't be
+                cancelled: it should check `lease_lost`. Without a timeout, a call that outlasts `extend_for` costs an
+                attempt and is logged as hung, but it may finish. If it is a coroutine, it frees its slot.
+            spare_slots: How many of the other hung handlers don't count towards `concurrency`.
             isolation_timeout: With a dead-letter policy, a message runs alone after a sign of a crash. One handler
                 delays others for at most this long, by default 30 s. If you set it, every last retry runs alone too.
                 0 turns isolation off.

@@ -5,7 +5,7 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from . import v1
 from ._consumer import END_SECONDS, Consumer
@@ -13,7 +13,7 @@ from ._credentials import log
 from ._delivery import ERROR_BYTES_MAX, AsyncDelivery
 from ._envelope import Opener
 from ._errors import PermanentError, QuorateError, check_range, describe
-from ._handler import TIME_LIMIT
+from ._handler import TIME_LIMIT, waits_for_thread
 from ._subscribe_stream import Lease
 from ._threads import NoThreadError
 from ._tracing import process_span
@@ -21,6 +21,8 @@ from ._waiting import Tasks, is_cancelling
 
 # How long a cancelled handler may take to end before it counts as hung.
 _HUNG_SECONDS = 1
+# How many coroutines that have outlasted `extend_for` run without a slot. Further ones keep theirs, as threads do.
+_FREED_SLOTS_MAX = 1_000
 # How long a slot waits for the node to confirm a report. A partition without a leader confirms nothing.
 _CONFIRMATION_SECONDS = 5
 # The isolation timeout of a program that sets none.
@@ -67,6 +69,7 @@ class _Run:
     cancelled_at: float = 0
     loss_was_logged: bool = False
     is_hung: bool = False
+    has_freed_slot: bool = False
 
 
 class Worker:
@@ -80,6 +83,8 @@ class Worker:
         self._consumer, self._handler, self._opener, self._limits = consumer, handler, opener, limits
         self._runs: dict[str, _Run] = {}
         self._slots, self._busy, self._hung = limits.concurrency, 0, 0
+        # How many of the hung handlers have freed their slots.
+        self._freed = 0
         # The ordering keys that have a running handler, with the deliveries that wait for it.
         self._key_queues: dict[tuple[int, str], deque[Lease]] = {}
         self._waiting_for_key = 0
@@ -114,17 +119,13 @@ class Worker:
         if run.redelivery:
             self._consumer.release(run.redelivery)
         run.redelivery = lease
-        # A new lease must not give more time to a handler whose own has expired at the limit.
-        has_time = time.monotonic() < run.delivery._lease.started + self._consumer.extend_for
-        # If an earlier message of its key runs again, this one must run again after it.
-        if has_time and run.delivery._may_adopt() and lease.wire.key_order != v1.KeyOrder.KEY_ORDER_NEXT:
-            self._adoptions.spawn(self._adopt(run, lease))
+        self._offer_redelivery(run)
         return True
 
     def supervise(self, now: float) -> None:
-        """Reports lost leases and hung handlers, and ends the handlers whose leases are no longer extended."""
+        """Reports lost leases and hung handlers, and returns the messages whose leases are no longer extended."""
         consumer = self._consumer
-        for id, run in self._runs.items():
+        for id, run in list(self._runs.items()):
             lease = run.delivery._lease
             if run.redelivery and now - run.redelivery.since >= consumer.ack_deadline:
                 log.warning("message %s of %s is returned, because its handler is still running", id, consumer.name)
@@ -134,13 +135,11 @@ class Worker:
                 run.redelivery = None
             if run.cancelled_at:
                 if not run.is_hung and now - run.cancelled_at >= _HUNG_SECONDS:
-                    run.is_hung = True
-                    self._count_hung(1)
-                    text = "handler of %s hangs in message %s; %d of %d slots are left"
-                    log.error(text, consumer.name, id, self._slots - self._hung, self._limits.concurrency)
-            elif lease.action is None:
-                if now >= max(lease.started + consumer.extend_for, lease.expires):
-                    self._cancel(run, now - lease.started)
+                    self._report_hung(run)
+            elif lease.action is None and not lease.is_returned:
+                limit = lease.started + consumer.extend_for
+                if now >= (limit + consumer.ack_deadline if lease.is_held else max(limit, lease.expires)):
+                    self._end_extension(run, now)
                 elif not lease.is_valid() and not run.loss_was_logged:
                     run.loss_was_logged = True
                     log.warning("handler of %s has lost the lease of message %s", consumer.name, id)
@@ -224,13 +223,15 @@ class Worker:
                 timer = asyncio.get_running_loop().call_later(timeout, self._cancel, run, timeout)
             with process_span(delivery.topic, delivery.attributes):
                 await self._handler(delivery)
-            consumer.settle(delivery._lease, None)
+            consumer.settle(delivery._lease, v1.Nack(untouched=True) if delivery._may_have_quit else None)
         except NoThreadError as error:
             consumer.release(delivery._lease)
             consumer.fail(error)
         except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - it becomes a nack
             nack = v1.Nack(error=describe(error, ERROR_BYTES_MAX), dead_letter=isinstance(error, PermanentError))
-            consumer.settle(delivery._lease, nack)
+            # An overdue call has cost its attempt already.
+            is_charged = delivery._is_overdue and not nack.dead_letter
+            consumer.settle(delivery._lease, v1.Nack(untouched=True) if is_charged else nack)
             if not is_cancelling():
                 log.warning("handler of %s failed in attempt %d", consumer.name, delivery.attempt, exc_info=True)
         finally:
@@ -241,13 +242,19 @@ class Worker:
                 await self._end_isolation(run)
 
     def _end(self, run: _Run) -> None:
-        del self._runs[run.delivery.message_id]
-        if run.redelivery:
-            self._consumer.release(run.redelivery)
+        self._detach(run)
         if run.cancelled_at and run.task:
             run.task.uncancel()
         if run.is_hung:
-            self._count_hung(-1)
+            self._count_hung(run, -1)
+
+    def _detach(self, run: _Run) -> None:
+        """Lets the next delivery of a run's message start another call."""
+        if self._runs.get(run.delivery.message_id) is run:
+            del self._runs[run.delivery.message_id]
+        if run.redelivery:
+            self._consumer.release(run.redelivery)
+            run.redelivery = None
 
     async def _end_isolation(self, run: _Run) -> None:
         """Waits until the message is settled, because the next handler's crash could charge it until then."""
@@ -256,16 +263,46 @@ class Worker:
         if run is self._isolated:
             self._isolated = None
 
+    def _offer_redelivery(self, run: _Run) -> None:
+        delivery, lease = run.delivery, run.redelivery
+        # At the end of `extend_for`, a redelivery waits until `_end_extension` has dealt with the old lease.
+        has_time = delivery._is_overdue or time.monotonic() < delivery._lease.started + self._consumer.extend_for
+        # If an earlier message of its key runs again, this one must run again after it.
+        if lease and has_time and delivery._may_adopt() and lease.wire.key_order != v1.KeyOrder.KEY_ORDER_NEXT:
+            self._adoptions.spawn(self._adopt(run, lease))
+
     async def _adopt(self, run: _Run, lease: Lease) -> None:
         """Lets a handler's result settle a redelivery, unless a seek asks for the message to be handled again."""
-        old = run.delivery._lease
         # Without an answer, the message runs again after its handler.
         with suppress(QuorateError):
-            was_lost = await self._consumer.was_lost(old)
+            was_lost = await self._consumer.was_lost(run.delivery._lease)
             if was_lost and run.redelivery is lease and lease.is_valid() and run.delivery._may_adopt():
-                lease.started = old.started
+                old = run.delivery._lease
+                # Each further attempt gives an overdue handler another `extend_for`.
+                lease.started = time.monotonic() if old.is_returned else old.started
+                lease.is_held = run.delivery._is_overdue
                 run.delivery._lease, run.redelivery, run.loss_was_logged = lease, None, False
                 self._consumer.release(old)
+
+    def _end_extension(self, run: _Run, now: float) -> None:
+        """Returns the message of a handler that has outlasted `extend_for`. Only a `timeout` cancels the handler."""
+        delivery, lease = run.delivery, run.delivery._lease
+        if self._limits.timeout:
+            self._cancel(run, now - lease.started)
+            return
+        # The handler keeps an unsettled copy, so that it can still acknowledge the message.
+        returned = replace(lease, lost=True, is_returned=True)
+        if run.has_freed_slot and lease.key is None:
+            # A whole further attempt has passed. The coroutine may never end, and another call may succeed.
+            self._consumer.release(lease)
+            self._detach(run)
+        else:
+            self._give_up(run, f"not done within {round(now - lease.started, 3):g} s")
+        delivery._lease, delivery._is_overdue = returned, True
+        if not run.is_hung:
+            run.has_freed_slot = self._freed < _FREED_SLOTS_MAX and not waits_for_thread(run.task)
+            self._report_hung(run)
+        self._offer_redelivery(run)
 
     def _cancel(self, run: _Run, seconds: float) -> None:
         if run.task and not run.cancelled_at:
@@ -277,7 +314,16 @@ class Worker:
         log.warning("handler of %s loses message %s: %s", self._consumer.name, run.delivery.message_id, why)
         self._consumer.settle(run.delivery._lease, v1.Nack(error=f"TimeoutError: {why}"))
 
-    def _count_hung(self, change: int) -> None:
+    def _report_hung(self, run: _Run) -> None:
+        run.is_hung = True
+        self._count_hung(run, 1)
+        text = "handler of %s hangs in message %s; %d of %d slots are left"
+        left = self._slots - self._hung
+        log.error(text, self._consumer.name, run.delivery.message_id, left, self._limits.concurrency)
+
+    def _count_hung(self, run: _Run, change: int) -> None:
         self._hung += change
-        self._slots = self._limits.concurrency + min(self._hung, self._limits.spare_slots)
+        if run.has_freed_slot:
+            self._freed += change
+        self._slots = self._limits.concurrency + self._freed + min(self._hung - self._freed, self._limits.spare_slots)
         self._consumer.set_paused(all(worker._hung >= worker._slots for worker in self._consumer.workers))
