@@ -6,11 +6,12 @@ import threading
 from collections.abc import Iterator
 from contextlib import suppress
 from queue import Queue
+from typing import Any
 
 import pytest
 from waiting import TIMEOUT, fails, on_event_loop, running, status, until
 
-from quorate import AsyncClient, Client, Delivery, QuorateError
+from quorate import AsyncClient, Client, Delivery, QuorateError, _requests
 from quorate.testing import DevCluster
 
 
@@ -92,6 +93,34 @@ async def test_workers_wait_out_an_outage_or_say_that_they_stop(
                 # The replier may still be reconnecting.
                 await asyncio.sleep(0.1)
     await asyncio.gather(*runs)
+
+
+@on_event_loop
+async def test_without_a_reconnect_timeout_only_a_repliers_run_gives_up(
+    node: DevCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert _requests._RECONNECT_SECONDS == 60
+    monkeypatch.setattr(_requests, "_RECONNECT_SECONDS", 1)
+    async with node.async_client() as client:
+        await client.replier("started").start(print)
+        run = asyncio.create_task(client.replier("running").run(lambda _: "here"))
+        while True:
+            with suppress(QuorateError):
+                await client.request("running")
+                break
+        await asyncio.to_thread(node.cli, "dev", "kill", "all")
+        with pytest.raises(QuorateError):
+            await run
+        # Closing the client would raise the error of the other replier.
+        await asyncio.sleep(1)
+
+
+@pytest.mark.parametrize(("options", "seconds"), [({}, (30, 60)), ({"timeout": 3}, (3, 3))])
+def test_the_clients_timeout_replaces_the_defaults_of_requests_and_of_publishing(
+    node: DevCluster, options: dict[str, Any], seconds: tuple[float, float]
+) -> None:
+    with Client(node.servers, **options) as client:
+        assert (client._inner._cluster.timeout, client._inner._publish_timeout) == seconds
 
 
 @on_event_loop
