@@ -3,6 +3,7 @@ package quorate
 import (
 	"context"
 	"errors"
+	"reflect"
 	"strings"
 	"time"
 
@@ -11,6 +12,8 @@ import (
 
 // snapshotRetention lets snapshots expire, because the events give the state too.
 const snapshotRetention = 7 * 24 * time.Hour
+
+const snapshotRemedy = "export the field, implement MarshalJSON and UnmarshalJSON, or tag it `quorate:\"transient\"`"
 
 // Aggregate is a state that the events of a [Stream] give. Implement it on a pointer to a struct that can be encoded as
 // JSON, and whose zero value is the state before the first event.
@@ -53,17 +56,36 @@ func Load[A any, P interface {
 
 // Snapshot stores the state that the stream has at a version. It creates the topic TOPIC.snapshots if that is missing.
 //
-// It fails with [ErrInvalidJSON] if the state wouldn't load as it is, such as with a value in an unexported field. The
-// check skips fields with the tag `quorate:"transient"`.
+// A state that wouldn't load as it is, such as with a value in an unexported field, is skipped, and [Load] reads the
+// events instead. A client logs that once for each type. The check ignores fields with the tag `quorate:"transient"`.
 func (s *Stream) Snapshot(ctx context.Context, version Version, state Aggregate) error {
 	message, err := JSON(state)
 	if err != nil {
 		return err
 	}
-	if err := roundtrip.Check(state, message.Data); err != nil {
-		return newError(ErrInvalidJSON, "the snapshot wouldn't load as it was saved: %w; export the field, implement "+
-			"MarshalJSON and UnmarshalJSON, or tag it `quorate:\"transient\"`", err)
+	if doubt := roundtrip.Check(state, message.Data); doubt != nil {
+		if _, wasLogged := s.client.doubtfulStates.LoadOrStore(reflect.TypeOf(state), true); !wasLogged {
+			s.client.logger.Warn("quorate: snapshots are skipped if they wouldn't load as they were saved",
+				"topic", s.topic, "type", reflect.TypeOf(state).String(), "error", doubt, "remedy", snapshotRemedy)
+		}
+		return nil
 	}
+	return s.storeSnapshot(ctx, version, state, message)
+}
+
+// SnapshotChecked is like [Stream.Snapshot], but fails with [ErrInvalidJSON] if the state wouldn't load as it is.
+func (s *Stream) SnapshotChecked(ctx context.Context, version Version, state Aggregate) error {
+	message, err := JSON(state)
+	if err != nil {
+		return err
+	}
+	if doubt := roundtrip.Check(state, message.Data); doubt != nil {
+		return newError(ErrInvalidJSON, "the snapshot wouldn't load as it was saved: %w; %s", doubt, snapshotRemedy)
+	}
+	return s.storeSnapshot(ctx, version, state, message)
+}
+
+func (s *Stream) storeSnapshot(ctx context.Context, version Version, state Aggregate, message Message) error {
 	message.Attributes = map[string]string{"version": string(version), "schema": state.Schema()}
 	snapshots, router := s.snapshots(), s.client.router
 	if _, exists := router.lookUp(snapshots.topic); !exists {
@@ -80,7 +102,7 @@ func (s *Stream) Snapshot(ctx context.Context, version Version, state Aggregate)
 			return err
 		}
 	}
-	_, err = snapshots.Append(ctx, AnyVersion, message)
+	_, err := snapshots.Append(ctx, AnyVersion, message)
 	return err
 }
 

@@ -14,6 +14,7 @@ import (
 	"net"
 	"os"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -27,6 +28,8 @@ type Client struct {
 	clientSettings
 	router     *router
 	unresolved atomic.Int64 // The publishers' messages without an outcome.
+	// doubtfulStates holds the types for which a skipped snapshot has been logged.
+	doubtfulStates sync.Map
 	// ctx ends when the client is closed.
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -97,7 +100,8 @@ func WithLeaderTimeout(timeout time.Duration) Option {
 }
 
 // WithLogger sets the logger for handler panics (level Error); failed attempts, lost leases, outages, abandoned
-// messages, ignored topic options and unusable TLS files (Warn); and retries (Debug). The default is [slog.Default].
+// messages, skipped snapshots, ignored topic options and unusable TLS files (Warn); and retries (Debug). The default is
+// [slog.Default].
 func WithLogger(logger *slog.Logger) Option {
 	return func(s *clientSettings) { s.logger = cmp.Or(logger, slog.Default()) }
 }

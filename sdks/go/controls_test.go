@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"strconv"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -141,16 +142,27 @@ func TestAnAggregateStartsAtASnapshotOfItsSchemaUntilItsStreamIsDeleted(t *testi
 	loads(0, version)
 }
 
-func TestASnapshotThatWouldLoseStateIsRefused(t *testing.T) {
+func TestASnapshotThatWouldLoseStateIsSkippedOrRefused(t *testing.T) {
 	type privateAccount struct {
 		account
 		balance int
 	}
-	f := setUp(t)
+	var log logRecorder
+	f := setUp(t, log.option())
 	f.topic(quorate.Keyed())
 	stream := f.client.Stream(f.name, "a")
 	version := must(stream.Append(f.ctx, quorate.NoVersion, text("120")))
-	f.fails(stream.Snapshot(f.ctx, version, &privateAccount{balance: 120}), quorate.ErrInvalidJSON)
+	for range 2 {
+		f.ok(f.client.Stream(f.name, "a").Snapshot(f.ctx, version, &privateAccount{balance: 120}))
+	}
+	f.equal(strings.Count(log.String(), "privateAccount.balance"), 1)
+	state, _, err := quorate.Load[privateAccount](f.ctx, stream)
+	f.ok(err)
+	f.equal(state.Cents, 120)
+
+	f.fails(stream.SnapshotChecked(f.ctx, version, &privateAccount{balance: 120}), quorate.ErrInvalidJSON)
+	f.ok(stream.SnapshotChecked(f.ctx, version, &privateAccount{}))
+	f.equal(len(f.read(f.name+".snapshots")), 1)
 }
 
 func TestTheMessagesOfARangeAreDeliveredAsTheyAreRead(t *testing.T) {

@@ -51,7 +51,7 @@ def make_call(client: quorate.Client, bus: Callable[[str], quorate.Bus], timeout
         case ["snapshot", topic, number]:
             state, streams = Counter(), client.streams(topic)
             state.number = int(number)
-            streams.snapshot("key", streams.last("key")[1], state)
+            streams.snapshot_checked("key", streams.last("key")[1], state)
         case ["resume", topic, offset]:
             return len(list(client.reader(topic, start="latest", positions={0: int(offset)}, stop_at_end=True)))
         case ["fetch", subscription, count]:

@@ -90,7 +90,7 @@ def test_a_resumed_reader_misses_no_new_partition(case: Case) -> None:
 
 
 @steady.case
-def test_a_snapshot_that_would_load_differently_is_refused(case: Case) -> None:
+def test_a_checked_snapshot_that_would_load_differently_is_refused(case: Case) -> None:
     case.create_queue()
     caller = case.caller()
     assert caller.ask(f"append {case.name} a") == "ok"

@@ -75,7 +75,7 @@ func (c *caller) call(ctx context.Context, kind, name, data string) (_ string, e
 		if err != nil {
 			return "", err
 		}
-		return "", stream.Snapshot(ctx, version, &counter{must(strconv.Atoi(data))})
+		return "", stream.SnapshotChecked(ctx, version, &counter{must(strconv.Atoi(data))})
 	case "resume":
 		return c.resume(ctx, name, must(strconv.ParseUint(data, 10, 64)))
 	case "fetch":

@@ -302,6 +302,7 @@ class Streams(_Wrapper[AsyncStreams]):
     read = _blocking(AsyncStreams.read)
     last = _blocking(AsyncStreams.last)
     snapshot = _blocking(AsyncStreams.snapshot)
+    snapshot_checked = _blocking(AsyncStreams.snapshot_checked)
     delete = _blocking(AsyncStreams.delete)
 
     def load(self, key: str, kind: type[A]) -> tuple[A, str]:

@@ -31,6 +31,8 @@ class Cluster:
         self.map = v1.ClusterMap()
         self.topics: dict[str, v1.TopicPlacement] = {}
         self.map_listeners: set[Callable[[], None]] = set()
+        # The classes for which a skipped snapshot has been logged.
+        self.doubtful_states: weakref.WeakSet[type] = weakref.WeakSet()
         self._addresses: dict[int, str] = {}
         self._was_refreshed = False
         # Set while the last map came from another cluster, whose topic ids mean other topics.

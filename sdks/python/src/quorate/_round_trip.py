@@ -11,6 +11,23 @@ from ._payload import from_json
 _LOCKS = (type(threading.Lock()), type(threading.RLock()))
 
 
+class _DifferenceError(ValueError):
+    def __init__(self, path: str, how: str) -> None:
+        super().__init__(f"{path} {how}")
+        self.path = path
+
+
+def doubt_about(state: object, data: bytes) -> str | None:
+    """Says why a state might not load as it is. The text is for the log, so it has none of the state's values."""
+    try:
+        _compare(state, from_json(data, type(state)), "$")
+    except _DifferenceError as difference:
+        return f"{difference.path} would change"
+    except Exception as error:  # noqa: BLE001 - decoding and comparing run the application's code
+        return f"loading or comparing it raises {type(error).__name__}"
+    return None
+
+
 def check_round_trip(state: object, data: bytes) -> None:
     """Raises a `ValueError` that names the first field that would differ."""
     try:
@@ -26,15 +43,15 @@ def _compare(saved: Any, loaded: Any, path: str) -> None:
     if isinstance(saved, dict) and isinstance(loaded, dict):
         for key in {**saved, **loaded}:
             if key not in saved or key not in loaded:
-                raise ValueError(f"{path}.{key} would be {'missing' if key in saved else 'added'}")
+                raise _DifferenceError(f"{path}.{key}", f"would be {'missing' if key in saved else 'added'}")
             _compare(saved[key], loaded[key], f"{path}.{key}")
     elif isinstance(saved, list | tuple) and isinstance(loaded, list | tuple) and len(saved) == len(loaded):
         if isinstance(saved, tuple) != isinstance(loaded, tuple):
-            raise ValueError(f"{path} is a {type(saved).__name__}, and would be a {type(loaded).__name__}")
+            raise _DifferenceError(path, f"is a {type(saved).__name__}, and would be a {type(loaded).__name__}")
         for index, item in enumerate(saved):
             _compare(item, loaded[index], f"{path}[{index}]")
     elif saved != loaded and not isinstance(saved, _LOCKS):
-        raise ValueError(f"{path} is {saved!r:.80}, and would be {loaded!r:.80}")
+        raise _DifferenceError(path, f"is {saved!r:.80}, and would be {loaded!r:.80}")
 
 
 def _attributes(value: Any) -> dict[str, Any]:

@@ -7,10 +7,11 @@ from typing import ClassVar, Protocol, TypeVar
 from . import v1
 from ._admin import AsyncTopics, Retention, request_id
 from ._cluster import Cluster
+from ._credentials import log
 from ._envelope import Opener, Sealer
 from ._errors import QuorateError, error_for
 from ._message import Message, ReceivedMessage, as_message, sealed, to_wire
-from ._round_trip import check_round_trip
+from ._round_trip import check_round_trip, doubt_about
 from ._tracing import call_span
 
 # Snapshots may expire, because the events give the state too.
@@ -94,17 +95,22 @@ class AsyncStreams:
     async def snapshot(self, key: str, version: str, state: Aggregate) -> None:
         """Stores the state that a stream has at `version`. Creates the topic `TOPIC.snapshots` if it is missing.
 
-        Raises `ValueError` if the state wouldn't load as it is, such as with an attribute that JSON leaves out.
+        A state that wouldn't load as it is, such as with an attribute that JSON leaves out, is skipped, and `load`
+        reads the events instead. A client logs that once for each class.
         """
-        snapshots = self._snapshots()
-        message = Message(state, attributes={"version": version, "schema": state.SCHEMA})
+        message = _snapshot_message(version, state)
+        if (doubt := doubt_about(state, message.data)) is None:
+            await self._store_snapshot(key, message)
+        elif type(state) not in self._cluster.doubtful_states:
+            self._cluster.doubtful_states.add(type(state))
+            text = "snapshots of %s in %s are skipped if they wouldn't load as they were saved: %s"
+            log.warning(text, type(state).__name__, self._topic, doubt)
+
+    async def snapshot_checked(self, key: str, version: str, state: Aggregate) -> None:
+        """Like `snapshot`, but raises `ValueError` if the state wouldn't load as it is."""
+        message = _snapshot_message(version, state)
         check_round_trip(state, message.data)
-        if snapshots._topic not in self._cluster.topics:
-            count, retention = len((await self._cluster.topic(self._topic)).partitions), Retention(_SNAPSHOT_SECONDS)
-            topics = AsyncTopics(self._cluster)
-            await topics.create(snapshots._topic, keyed=True, if_missing=True, partitions=count, retention=retention)
-            await self._cluster.refresh()
-        await snapshots.append(key, message, expected="any")
+        await self._store_snapshot(key, message)
 
     async def delete(self, key: str, *, expected: str = "any") -> int:
         """Deletes a stream's events and snapshots, and returns the number of events. The stream keeps its version."""
@@ -127,6 +133,15 @@ class AsyncStreams:
 
     def _snapshots(self) -> "AsyncStreams":
         return AsyncStreams(self._cluster, f"{self._topic}.snapshots", self._sealer, self._opener)
+
+    async def _store_snapshot(self, key: str, message: Message) -> None:
+        snapshots = self._snapshots()
+        if snapshots._topic not in self._cluster.topics:
+            count, retention = len((await self._cluster.topic(self._topic)).partitions), Retention(_SNAPSHOT_SECONDS)
+            topics = AsyncTopics(self._cluster)
+            await topics.create(snapshots._topic, keyed=True, if_missing=True, partitions=count, retention=retention)
+            await self._cluster.refresh()
+        await snapshots.append(key, message, expected="any")
 
     async def _newest_snapshot(self, key: str, kind: type[A]) -> tuple[A, str] | None:
         # The map is checked locally. A request for a missing topic would involve the metadata group in every load.
@@ -172,3 +187,7 @@ class AsyncStreams:
 
     def _leader(self, key: str) -> str | None:
         return self._cluster.leader_of_key(self._topic, key)
+
+
+def _snapshot_message(version: str, state: Aggregate) -> Message:
+    return Message(state, attributes={"version": version, "schema": state.SCHEMA})
