@@ -33,8 +33,10 @@ pub(crate) fn measure() -> Result<(), Failure> {
         run(workspace.command("rustup").args(["component", "add", "llvm-tools"]), "This needs Rust from rustup.")
     })?;
     instrument(&mut workspace, &directory).map_err(|error| unwritable(&directory, &error))?;
-    // The simulation is much slower with counters, and the examples in doc comments get none.
-    let suites = table::suites().filter(|suite| !["simulation", "seeds", "docs"].contains(&suite.name)).collect();
+    // The simulation is much slower with counters, and the examples in doc comments get none. The releases' tests
+    // repeat those of the SDKs.
+    let left_out = ["simulation", "seeds", "docs", "released"];
+    let suites = table::suites().filter(|suite| !left_out.contains(&suite.name)).collect();
     let selection = Selection { suites, filter: String::new() };
     let tests = selection.prepare(&workspace, &mut steps)?;
     steps.check("tests", || selection.run(&workspace, &tests));

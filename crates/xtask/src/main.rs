@@ -9,6 +9,7 @@
 //! - [`package`]: the Debian package, the Python wheels, the image and the Helm chart
 //! - [`pytest`]: tests written in Python
 //! - [`programs`]: builds test programs, and lists their tests
+//! - [`released`]: comparisons with the names of the releases
 //! - [`rocksdb`]: compiles RocksDB once for all clones
 //! - [`sabotage`]: planted bugs that the tests must catch
 //! - [`suites`]: the suites of tests, and how they are run
@@ -32,6 +33,7 @@ mod linters;
 mod package;
 mod programs;
 mod pytest;
+mod released;
 mod rocksdb;
 mod sabotage;
 mod setup;
@@ -77,6 +79,8 @@ enum Task {
     },
     /// Build the archive, Debian package, wheels and chart of a release; test them, the image and the Compose file
     Package(package::Package),
+    /// Compare the Rust SDK with its releases; needs cargo-semver-checks
+    Semver,
     /// Measure clusters of processes on this machine
     Bench(bench::Bench),
     /// Run clusters of processes under faults, and check the clients' history
@@ -109,6 +113,7 @@ fn main() -> ExitCode {
         Task::Coverage => coverage::measure(),
         Task::Clients { arguments } => clients::all(&arguments),
         Task::Package(package) => package.run(),
+        Task::Semver => released::semver(),
         Task::Bench(bench) => bench.run(),
         Task::Chaos(rest) => jepsen::run_harness("chaos", &rest),
         Task::Zones(rest) => jepsen::run_harness("zones", &rest),

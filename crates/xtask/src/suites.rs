@@ -174,8 +174,9 @@ fn command(workspace: &Workspace, tests: &Tests, name: &str, programs: &[TestPro
             test.arg("--show-output");
             (test, "--exact")
         }
-        Tests::Script(path, filter_option) => {
-            let mut script = workspace.command(workspace.root.join(path));
+        Tests::Script(words, filter_option) => {
+            let mut script = workspace.command(workspace.root.join(words[0]));
+            script.args(&words[1..]);
             script.env("QUORATE_BIN", workspace.quorate()).env("CARGO_TARGET_DIR", &workspace.target);
             (script, filter_option)
         }

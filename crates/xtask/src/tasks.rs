@@ -4,7 +4,7 @@ use crate::steps::{Done, Failure, Steps, output, run};
 use crate::suites::{Selection, table};
 use crate::tidy;
 use crate::workspace::Workspace;
-use crate::{features, kafka, linters, rocksdb, sabotage, setup, tools};
+use crate::{features, kafka, linters, released, rocksdb, sabotage, setup, tools};
 use std::fs;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -54,7 +54,7 @@ pub(crate) fn dev(arguments: &[String]) -> Result<(), Failure> {
 
 pub(crate) fn verify() -> Result<(), Failure> {
     let mut workspace = Workspace::find()?;
-    let mut steps = Steps::new(21);
+    let mut steps = Steps::new(22);
     steps.check("tools of the build", || setup::check(&workspace, &tools::FOR_BUILDING));
     steps.check("flags of RocksDB", || rocksdb::check(&workspace));
     steps.check("RocksDB", || rocksdb::provide(&mut workspace));
@@ -71,6 +71,7 @@ pub(crate) fn verify() -> Result<(), Failure> {
     steps.check("planted bugs and what catches them", || sabotage::check(&workspace.root));
     steps.check("width of prose and comments", || tidy::line_widths(&workspace.root));
     steps.check("links in the documentation", || tidy::links(&workspace.root));
+    steps.check("released names", || released::names(&workspace));
     steps.check("licences, advisories, bans, sources", || linters::dependencies(&workspace));
     steps.check("lock file of the comparison with other brokers", || {
         let mut resolve = workspace.cargo(&["metadata", "--locked", "--format-version", "1", PEERS[0], PEERS[1]]);

@@ -93,6 +93,7 @@ pub(crate) const SHELLCHECK: Tool = program("shellcheck", "shellcheck");
 pub(crate) const TSC: Tool = program("tsc", "node-typescript");
 pub(crate) const MAVEN: Tool = manual("mvn", "Maven, with Java 17");
 pub(crate) const CARGO_DENY: Tool = manual("cargo-deny", "`.ci/install-tools` installs it");
+pub(crate) const SEMVER_CHECKS: Tool = manual("cargo-semver-checks", "`cargo install --locked cargo-semver-checks`");
 pub(crate) const RUFF: Tool = Tool { name: "ruff", ..CARGO_DENY };
 pub(crate) const BIOME: Tool = Tool { name: "biome", ..CARGO_DENY };
 

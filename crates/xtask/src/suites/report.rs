@@ -10,6 +10,8 @@ pub(super) fn summary(outcomes: &[Outcome], mut skipped: Vec<String>) -> Vec<Str
     for outcome @ Outcome { job, passed, output, .. } in outcomes {
         suites.entry(job.suite).or_default().push(outcome);
         lines.extend((!passed).then(|| format!("\n--- {} {}\n{output}", job.suite, job.name)));
+        // A released test that has passed only at its second attempt must not go unnoticed.
+        lines.extend(output.lines().filter(|line| *passed && line.starts_with("flaky: ")).map(str::to_owned));
         // The first form is that of our tests and scripts, the second is pytest's.
         let own = output.lines().filter(|line| line.contains("skipped: ") || line.starts_with("SKIPPED "));
         skipped.extend(own.map(|line| format!("{} {}: {line}", job.suite, job.name)));
@@ -48,13 +50,17 @@ mod tests {
 
     #[test]
     fn a_failure_stops_no_other_job_and_is_reported_with_its_command_and_all_skips() {
-        let outcomes =
-            run_scripts("mixed", Sharing::Background, &["echo broken; false", "echo skipped: no root", "true"]);
+        let outcomes = run_scripts(
+            "mixed",
+            Sharing::Background,
+            &["echo broken; false", "echo skipped: no root", "echo flaky: a"],
+        );
         let text = summary(&outcomes, vec!["go: needs Go".to_owned()]).join("\n");
         for expected in ["--- mixed test 0\nbroken", "   2       1  ", "go: needs Go", "mixed test 1: skipped: no root"]
         {
             assert!(text.contains(expected), "{expected:?} in {text}");
         }
+        assert!(text.contains("flaky: a"), "{text}");
         let failure = verdict(&outcomes).expect_err("one job fails").to_string();
         assert_eq!(failure, "1 of 3 jobs failed. To repeat them:\n  cargo xtask test mixed 'test 0'");
     }

@@ -1,7 +1,7 @@
 //! The suites, and the tests that belong to each. Long suites stand first, because jobs start in this order.
 
 use super::queue::Sharing;
-use crate::tools::{self, BROWSER, CURL, GO, GRPC, JQ, KCAT, MKFS, OPENSSL, PROMETHEUS, PYTHON, SCRIPT, Tool};
+use crate::tools::{self, BROWSER, CURL, GO, GRPC, IP, JQ, KCAT, MKFS, OPENSSL, PROMETHEUS, PYTHON, SCRIPT, Tool};
 use Target::{Bin, Lib, Test};
 
 /// A named set of tests.
@@ -27,8 +27,8 @@ pub(super) struct Part {
 pub(super) enum Tests {
     /// The tests of a program whose names begin with one of these prefixes. Without any: all that no other part has.
     Rust(Target, &'static [&'static str]),
-    /// A script, and its option that takes a filter.
-    Script(&'static str, &'static str),
+    /// A script with its arguments, and its option that takes a filter.
+    Script(&'static [&'static str], &'static str),
     /// The tests with outside clients that need only Python and kcat.
     Clients,
     /// The examples in doc comments.
@@ -143,16 +143,29 @@ pub(crate) const BASIC: &[Suite] = &[
 
 /// These suites need further tools or root, or take long.
 pub(crate) const EXTENDED: &[Suite] = &[
-    Suite { name: "python", about: "the Python SDK", parts: &[sdk("sdks/python/check.sh", "-k").needs(&[PYTHON])] },
-    Suite { name: "go", about: "the Go SDK", parts: &[sdk("sdks/go/check.sh", "-run").needs(&[GO])] },
+    Suite {
+        name: "released",
+        about: "the releases' Python and Go tests, with their own SDKs and the current ones",
+        parts: &[Part {
+            optional_tools: &[IP],
+            ..sdk(&["sdks/released/check.sh", "tests"], "-k").needs(&[PYTHON, GO])
+        }],
+    },
+    Suite { name: "python", about: "the Python SDK", parts: &[sdk(&["sdks/python/check.sh"], "-k").needs(&[PYTHON])] },
+    Suite { name: "go", about: "the Go SDK", parts: &[sdk(&["sdks/go/check.sh"], "-run").needs(&[GO])] },
     Suite {
         name: "scenarios",
         about: "the same scenarios with all three SDKs",
         parts: &[Part {
             optional_tools: &[GO],
             programs: &["--bin=quorate", "--bin=harness"],
-            ..sdk("sdks/scenarios/check.sh", "-k").needs(&[PYTHON])
+            ..sdk(&["sdks/scenarios/check.sh"], "-k").needs(&[PYTHON])
         }],
+    },
+    Suite {
+        name: "guards",
+        about: "the programs that compare with the releases, and planted removals",
+        parts: &[part(Tests::Script(&["sdks/released/check.sh", "self"], "-k")).needs(&[PYTHON])],
     },
     Suite {
         name: "clients",
@@ -219,7 +232,7 @@ const fn some(target: Target, prefixes: &'static [&'static str]) -> Part {
     part(Tests::Rust(target, prefixes))
 }
 
-const fn sdk(script: &'static str, filter_option: &'static str) -> Part {
+const fn sdk(script: &'static [&'static str], filter_option: &'static str) -> Part {
     Part { programs: QUORATE, ..part(Tests::Script(script, filter_option)).shares(Sharing::DevPorts) }
 }
 
