@@ -1,4 +1,4 @@
-# Required: the image built from cluster-configs/docker/Dockerfile, such as registry.example/quorate:0.3.0.
+# Required: the image built from cluster-configs/docker/Dockerfile, such as registry.example/quorate:0.4.0.
 image: ""
 imagePullSecrets: []
 

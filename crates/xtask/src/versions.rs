@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The latest release. Every later version must open its data and serve its clients.
-pub(crate) const RELEASED: &str = "e827e83";
+pub(crate) const RELEASED: &str = "a5b0f98";
 
 /// Options of `cargo build` that build all versions alike, regardless of their profiles. They use cargo's default
 /// release optimisation, because link-time optimisation across crates takes minutes. `lto = "off"` would also prevent
