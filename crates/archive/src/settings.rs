@@ -139,8 +139,8 @@ pub(crate) fn subscriptions(original: &Original, target: &ClusterMap) -> Result<
 /// Plans the numbered settings of subscriptions that the target has.
 fn numbered_settings(original: &Original, target: &ClusterMap) -> Result<Vec<ImportChange>> {
     let differing = original.subscriptions().filter_map(|it| {
-        let (wanted, copy) = (original.map.details.settings.get(&it.id), target.subscription(it.name.as_str())?);
-        (wanted != target.details.settings.get(&copy.id))
+        let (wanted, copy) = (original.map.subscription_settings().get(&it.id), target.subscription(it.name.as_str())?);
+        (wanted != target.subscription_settings().get(&copy.id))
             .then(|| ImportChange::Settings(it.name.clone(), wanted.cloned().unwrap_or_default()))
     });
     let changes: Vec<_> = differing.collect();

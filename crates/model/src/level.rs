@@ -110,6 +110,9 @@ pub const PASSWORDS_LEVEL: u32 = 4;
 /// and routes and dead letters keep Kafka's keys in their partitions.
 pub const KAFKA_LIMITS_LEVEL: u32 = 4;
 
+/// From this feature level on, the cluster map and its checkpoint end with a list of tagged parts.
+pub const PARTS_LEVEL: u32 = 5;
+
 /// The version byte of a checkpoint or cluster map, and the feature level needed to read that format.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Format {

@@ -12,6 +12,7 @@ mod cluster_rejected;
 pub mod deduplication;
 pub mod details;
 pub mod difference;
+mod formats;
 pub mod hints;
 pub mod import;
 mod inventory;
@@ -23,6 +24,7 @@ mod node;
 mod nodes;
 pub mod numbered;
 mod owners;
+mod parts;
 mod placement;
 mod plan;
 mod rejected;
@@ -37,6 +39,7 @@ mod subscriptions;
 mod supplement;
 mod tombstones;
 mod topic;
+mod topic_numbers;
 pub mod topic_options;
 mod topic_settings;
 mod topics;
@@ -73,41 +76,23 @@ pub use topic::{NewTopic, Retention, TopicChange, TopicState};
 pub use topic_settings::{TopicSettings, TopicSettingsChange};
 
 use self::catalog::Catalog;
-use self::cluster_map::MapParts;
+use self::cluster_map::MapHead;
 use self::deduplication::DeduplicationWindows;
 use self::details::Details;
+use self::formats::{HeadTraits, Sections};
 use self::import::Imports;
 use self::nodes::Nodes;
+use self::parts::Parts;
 use self::requests::Requests;
 use self::subscriptions::Subscriptions;
-use crate::access::password::{WITH_PASSWORDS, split_passwords};
-use crate::access::{Access, PrivateKey, QuotaScope};
-use crate::codec::{self, CodecError};
+use crate::access::{Access, PrivateKey};
+use crate::codec::CodecError;
 use crate::command::MetaCommand;
 use crate::ids::{ClusterId, GroupId, NodeId, ReplicaId, SubscriptionId, TopicId};
-use crate::level::{CATALOG_LEVEL, CLUSTER_ID_LEVEL, FIRST_LEVEL, Format, IMPORT_LEVEL, OWNERS_LEVEL, SETTINGS_LEVEL};
-use crate::limits::CHECKPOINT_BYTES_MAX;
 use crate::machine::{Applied, Effect};
 pub use crate::names::AUDIT_TOPIC;
 use crate::names::TopicName;
 use crate::reply::Reply;
-
-/// The level 1 checkpoint format. Still written for clusters without an id, keys and grants, so that an older build can
-/// read it.
-const CHECKPOINT: Format = Format { version: 4, since: FIRST_LEVEL };
-/// [`CHECKPOINT`] followed by the optional cluster id, access control state, CA keys, pending audit events and routes.
-const CHECKPOINT_WITH_ID: Format = Format { version: 5, since: CLUSTER_ID_LEVEL };
-/// [`CHECKPOINT_WITH_ID`] followed by the catalog.
-const CHECKPOINT_WITH_CATALOG: Format = Format { version: 6, since: CATALOG_LEVEL };
-/// [`CHECKPOINT_WITH_CATALOG`] followed by the imports.
-const CHECKPOINT_WITH_IMPORTS: Format = Format { version: 7, since: IMPORT_LEVEL };
-/// [`CHECKPOINT_WITH_IMPORTS`] followed by the owners of subscriptions, the deduplication windows and the details. Its
-/// quotas may limit counts.
-const CHECKPOINT_WITH_OWNERS: Format = Format { version: 8, since: OWNERS_LEVEL };
-/// [`CHECKPOINT_WITH_OWNERS`] followed by the numbered settings.
-const CHECKPOINT_WITH_SETTINGS: Format = Format { version: 9, since: SETTINGS_LEVEL };
-/// [`CHECKPOINT_WITH_SETTINGS`] followed by the numbered settings of topics.
-const CHECKPOINT_WITH_TOPIC_NUMBERS: Format = Format { version: 10, since: SETTINGS_LEVEL };
 
 /// The result of a successful metadata command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -162,7 +147,7 @@ pub enum MetaReply {
     },
 }
 
-/// The replicated state of the metadata group.
+/// The replicated state of the metadata group. The fields that serde skips are encoded as [`Sections`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetaMachine {
     /// Version of the cluster map. Increases with every change to the map.
@@ -177,36 +162,29 @@ pub struct MetaMachine {
     next_topic: TopicId,
     next_group: GroupId,
     next_replica: ReplicaId,
-    /// The cluster id. Encoded after the other fields, from [`CHECKPOINT_WITH_ID`] on.
     #[serde(skip)]
     id: Option<ClusterId>,
-    /// Encoded from [`CHECKPOINT_WITH_ID`] on.
     #[serde(skip)]
     access: Arc<Access>,
-    /// The signing CA's key, then the next CA's during rotation. Encoded from [`CHECKPOINT_WITH_ID`] on.
+    /// The signing CA's key, then the next CA's during rotation.
     #[serde(skip)]
     authority_keys: Vec<PrivateKey>,
-    /// Encoded from [`CHECKPOINT_WITH_ID`] on.
     #[serde(skip)]
     audit: Arc<AuditLog>,
-    /// Encoded from [`CHECKPOINT_WITH_ID`] on.
     #[serde(skip)]
     routes: Arc<Routes>,
-    /// Encoded from [`CHECKPOINT_WITH_CATALOG`] on.
     #[serde(skip)]
     catalog: Arc<Catalog>,
-    /// Encoded from [`CHECKPOINT_WITH_IMPORTS`] on.
     #[serde(skip)]
     imports: Arc<Imports>,
-    /// Encoded from [`CHECKPOINT_WITH_OWNERS`] on.
     #[serde(skip)]
     owners: Arc<Owners>,
-    /// Encoded from [`CHECKPOINT_WITH_OWNERS`] on.
     #[serde(skip)]
     deduplication_windows: Arc<DeduplicationWindows>,
-    /// Encoded from [`CHECKPOINT_WITH_OWNERS`] on.
     #[serde(skip)]
     details: Arc<Details>,
+    #[serde(skip)]
+    parts: Arc<Parts>,
 }
 
 impl Default for MetaMachine {
@@ -239,6 +217,7 @@ impl MetaMachine {
             owners: Arc::default(),
             deduplication_windows: Arc::default(),
             details: Arc::default(),
+            parts: Arc::default(),
         }
     }
 
@@ -249,7 +228,7 @@ impl MetaMachine {
 
     /// Builds the cluster map from the current state.
     pub fn cluster_map(&self) -> ClusterMap {
-        ClusterMap::new(MapParts {
+        let head = MapHead {
             version: self.version,
             level: self.nodes.level,
             nodes: self.nodes.known.clone(),
@@ -260,17 +239,26 @@ impl MetaMachine {
             tombstones: self.tombstones.clone(),
             next_subscription: self.subscriptions.next,
             next_replica: self.next_replica,
+        };
+        let mut map = ClusterMap::new(head, self.sections(()));
+        map.authority_keys.clone_from(&self.authority_keys);
+        map.audit = Arc::clone(&self.audit);
+        map
+    }
+
+    fn sections<Private>(&self, private: Private) -> Sections<Private> {
+        Sections {
             id: self.id,
             access: Arc::clone(&self.access),
-            authority_keys: self.authority_keys.clone(),
-            audit: Arc::clone(&self.audit),
+            private,
             routes: Arc::clone(&self.routes),
             catalog: Arc::clone(&self.catalog),
             imports: Arc::clone(&self.imports),
             owners: Arc::clone(&self.owners),
             deduplication_windows: Arc::clone(&self.deduplication_windows),
             details: Arc::clone(&self.details),
-        })
+            parts: Arc::clone(&self.parts),
+        }
     }
 
     /// Applies a command; see [`crate::machine::Machine::apply`].
@@ -326,88 +314,28 @@ impl MetaMachine {
 
     /// The feature level needed to read this state machine's checkpoint.
     pub(crate) fn level(&self) -> u32 {
-        if self.access.passwords.is_empty() { self.format().since } else { WITH_PASSWORDS.since }
+        self.checkpoint_sections().format(self.head_traits()).since
     }
 
-    fn format(&self) -> Format {
-        if !self.details.topic_numbers.is_empty() {
-            return CHECKPOINT_WITH_TOPIC_NUMBERS;
-        }
-        if !self.details.settings.is_empty() {
-            return CHECKPOINT_WITH_SETTINGS;
-        }
-        let has_additions = !self.deduplication_windows.is_empty()
-            || !self.details.is_empty()
-            || has_extended_names(&self.topics, &self.access);
-        if !self.owners.is_empty() || self.access.limits_counts() || has_additions {
-            return CHECKPOINT_WITH_OWNERS;
-        }
-        if !self.imports.is_empty() {
-            return CHECKPOINT_WITH_IMPORTS;
-        }
-        if !self.catalog.is_empty() {
-            return CHECKPOINT_WITH_CATALOG;
-        }
-        let is_of_first_release = self.id.is_none()
-            && *self.access == Access::default()
-            && self.authority_keys.is_empty()
-            && *self.audit == AuditLog::default()
-            && self.routes.is_empty();
-        if is_of_first_release { CHECKPOINT } else { CHECKPOINT_WITH_ID }
+    fn head_traits(&self) -> HeadTraits {
+        HeadTraits { level: self.nodes.level, has_extended_names: self.topics.keys().any(TopicName::is_extended) }
+    }
+
+    fn checkpoint_sections(&self) -> Sections<(Vec<PrivateKey>, Arc<AuditLog>)> {
+        self.sections((self.authority_keys.clone(), Arc::clone(&self.audit)))
     }
 
     /// Encodes the whole state as a checkpoint.
     pub fn checkpoint(&self) -> Bytes {
-        let format = self.format();
-        let parts = (self, self.id, &*self.access, &self.authority_keys, &*self.audit, &*self.routes);
-        let all = (parts, &self.catalog, &self.imports, &self.owners, &self.deduplication_windows, &self.details);
-        self.access.append_passwords(match format {
-            CHECKPOINT => codec::encode(format.version, self),
-            CHECKPOINT_WITH_ID => codec::encode(format.version, &parts),
-            CHECKPOINT_WITH_CATALOG => codec::encode(format.version, &(parts, &self.catalog)),
-            CHECKPOINT_WITH_IMPORTS => codec::encode(format.version, &(parts, &self.catalog, &self.imports)),
-            CHECKPOINT_WITH_OWNERS => codec::encode(format.version, &all),
-            CHECKPOINT_WITH_SETTINGS => codec::encode(format.version, &(all, &self.details.settings)),
-            _ => codec::encode(format.version, &(all, &self.details.settings, &self.details.topic_numbers)),
-        })
+        self.checkpoint_sections().encode(self, self.head_traits())
     }
 
     /// Restores the state machine from a checkpoint.
     pub fn restore(checkpoint: &Bytes) -> Result<Self, CodecError> {
-        const WHAT: &str = "metadata checkpoint";
-        let (checkpoint, passwords) = split_passwords(WHAT, checkpoint)?;
-        let checkpoint = &checkpoint;
-        if checkpoint.first() == Some(&CHECKPOINT.version) {
-            return codec::decode(WHAT, CHECKPOINT.version, CHECKPOINT_BYTES_MAX, checkpoint);
-        }
-        type Parts = (MetaMachine, Option<ClusterId>, Access, Vec<PrivateKey>, AuditLog, Routes);
-        let (mut imports, mut owners, mut deduplication_windows) = (Arc::default(), Arc::default(), Arc::default());
-        let mut details = Arc::default();
-        let has_topics = checkpoint.first() == Some(&CHECKPOINT_WITH_TOPIC_NUMBERS.version);
-        let (parts, catalog): (Parts, _) =
-            if has_topics || checkpoint.first() == Some(&CHECKPOINT_WITH_SETTINGS.version) {
-                let (earlier, released, settings, topics);
-                ((earlier, imports, owners, deduplication_windows, released), settings, topics) =
-                    numbered::decode_with(WHAT, checkpoint, has_topics)?;
-                details = Details::with_numbered(released, settings, topics);
-                earlier
-            } else if checkpoint.first() == Some(&CHECKPOINT_WITH_OWNERS.version) {
-                let earlier;
-                (earlier, imports, owners, deduplication_windows, details) =
-                    codec::decode(WHAT, CHECKPOINT_WITH_OWNERS.version, CHECKPOINT_BYTES_MAX, checkpoint)?;
-                earlier
-            } else if checkpoint.first() == Some(&CHECKPOINT_WITH_IMPORTS.version) {
-                let earlier;
-                (earlier, imports) =
-                    codec::decode(WHAT, CHECKPOINT_WITH_IMPORTS.version, CHECKPOINT_BYTES_MAX, checkpoint)?;
-                earlier
-            } else if checkpoint.first() == Some(&CHECKPOINT_WITH_CATALOG.version) {
-                codec::decode(WHAT, CHECKPOINT_WITH_CATALOG.version, CHECKPOINT_BYTES_MAX, checkpoint)?
-            } else {
-                (codec::decode(WHAT, CHECKPOINT_WITH_ID.version, CHECKPOINT_BYTES_MAX, checkpoint)?, Arc::default())
-            };
-        let (machine, id, access, authority_keys, audit, routes) = parts;
-        let (access, audit, routes) = (Arc::new(Access { passwords, ..access }), Arc::new(audit), Arc::new(routes));
+        let (head, sections): (Self, _) = Sections::decode("metadata checkpoint", checkpoint)?;
+        let Sections { id, access, private, routes, catalog, imports, owners, deduplication_windows, details, parts } =
+            sections;
+        let (authority_keys, audit) = private;
         Ok(Self {
             id,
             access,
@@ -419,7 +347,8 @@ impl MetaMachine {
             owners,
             deduplication_windows,
             details,
-            ..machine
+            parts,
+            ..head
         })
     }
 
@@ -443,11 +372,4 @@ impl MetaMachine {
         let replicas = nodes.into_iter().map(|node| Replica { id: self.allocate_replica(), node }).collect();
         PartitionState::new(group, replicas)
     }
-}
-
-/// Whether a topic's name, a grant or a quota needs feature level 3 to be decoded.
-fn has_extended_names(topics: &BTreeMap<TopicName, Arc<TopicState>>, access: &Access) -> bool {
-    topics.keys().any(TopicName::is_extended)
-        || access.grants.values().flatten().any(|grant| grant.pattern.is_extended())
-        || access.quotas.keys().any(|scope| matches!(scope, QuotaScope::Names(names) if names.is_extended()))
 }

@@ -3,7 +3,7 @@
 use quorate_model::level::{HINTS_LEVEL, command_level};
 use quorate_model::meta::hints::{HintCommand, StepSet};
 use quorate_model::{
-    ClusterMap, GroupId, MetaCommand, MetaMachine, NewTopic, NodeCommand, NodeId, NodeInfo, Offset, Retention, TopicId,
+    GroupId, MetaCommand, MetaMachine, NewTopic, NodeCommand, NodeId, NodeInfo, Offset, Retention, TopicId,
 };
 
 /// Two nodes, and a topic whose partitions have one replica each.
@@ -66,7 +66,7 @@ fn the_formats_of_hints_never_change() {
         machine.apply(command);
     }
     assert_eq!(MetaMachine::restore(&machine.checkpoint()).as_ref(), Ok(&machine));
-    lines.extend([machine.cluster_map().encode(), machine.cluster_map().encode_difference(&ClusterMap::default())]);
+    lines.push(machine.cluster_map().encode());
     insta::assert_snapshot!(lines.iter().map(|bytes| format!("{bytes:x}")).collect::<Vec<_>>().join("\n"));
 }
 

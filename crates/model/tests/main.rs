@@ -22,6 +22,7 @@ mod kafka_batches;
 mod kafka_transactions;
 mod levels;
 mod merged_appends;
+mod meta_parts;
 mod meta_reference;
 mod mutations;
 mod partition_reference;

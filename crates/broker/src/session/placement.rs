@@ -222,7 +222,7 @@ impl Session {
             version: map.version,
             metadata_leader_node_id: metadata_leader.map_or(0, NodeId::get),
             nodes: nodes.collect(),
-            leader_zone: map.leader_zone().unwrap_or_default().to_owned(),
+            leader_zone: map.configured_leader_zone().unwrap_or_default().to_owned(),
             kafka_reads_in_zone: map.kafka_reads_in_zone(),
             partitions: u32::try_from(map.groups().count().saturating_sub(1)).unwrap_or(u32::MAX),
             conditions: map.groups().filter(|state| !state.replicas.is_empty()).filter_map(condition).collect(),

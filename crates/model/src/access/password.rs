@@ -3,17 +3,10 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{Access, ApiKey, KeyHash};
-use crate::codec::{self, CodecError};
-use crate::level::{Format, PASSWORDS_LEVEL};
-use crate::limits::CHECKPOINT_BYTES_MAX;
 use crate::names::KeyName;
-
-/// A cluster map or a metadata checkpoint in any other format, followed by the passwords.
-pub(crate) const WITH_PASSWORDS: Format = Format { version: 11, since: PASSWORDS_LEVEL };
 
 /// The longest user name.
 pub const USER_BYTES_MAX: usize = 255;
@@ -66,22 +59,4 @@ impl Access {
             }
         }
     }
-
-    /// Adds the passwords to an encoded map or checkpoint, if there are any.
-    pub(crate) fn append_passwords(&self, encoded: Bytes) -> Bytes {
-        if self.passwords.is_empty() {
-            encoded
-        } else {
-            codec::encode(WITH_PASSWORDS.version, &(&encoded[..], &self.passwords))
-        }
-    }
-}
-
-/// Undoes [`Access::append_passwords`].
-pub(crate) fn split_passwords(what: &'static str, bytes: &Bytes) -> Result<(Bytes, Passwords), CodecError> {
-    if bytes.first() != Some(&WITH_PASSWORDS.version) {
-        return Ok((bytes.clone(), Passwords::new()));
-    }
-    let (encoded, passwords): (Vec<u8>, _) = codec::decode(what, WITH_PASSWORDS.version, CHECKPOINT_BYTES_MAX, bytes)?;
-    Ok((encoded.into(), passwords))
 }

@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use super::deduplication::TopicCommand;
 use super::kafka_settings::{CLEANUP_POLICY, KafkaSettings, refused};
-use super::numbered::TopicSetting;
+use super::parts::Parts;
 use super::topic_options::TopicOptions;
-use super::{ClusterMap, Details, MetaMachine, MetaRejected, MetaReply, Retention};
+use super::{ClusterMap, MetaMachine, MetaRejected, MetaReply, Retention};
 use crate::codec::{self, CodecError};
 use crate::ids::{GroupId, TopicId};
 use crate::limits::CHECKPOINT_BYTES_MAX;
@@ -35,9 +35,6 @@ const DAY_MS: u64 = 86_400_000;
 pub const QUEUE_ACKNOWLEDGED_MS: u64 = 3_600_000;
 /// The shortest and the longest interval of regular erasures.
 const ERASURE_INTERVAL_MS: std::ops::RangeInclusive<u64> = 60_000..=3_650 * DAY_MS;
-
-/// The id under which the settings of all topics are stored. No topic has it.
-pub(super) const ALL_TOPICS: TopicId = TopicId::new(0);
 
 const EXPORT_VERSION: u8 = 1;
 
@@ -84,7 +81,7 @@ pub enum CleanupCommand {
 }
 
 /// The cluster's last erasure.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Erasure {
     /// Counts the erasures; 0: there was none.
     pub number: u64,
@@ -93,7 +90,7 @@ pub struct Erasure {
     /// The interval of regular erasures.
     pub every_ms: Option<u64>,
     /// The groups from this id on are newer than the erasure.
-    first_newer_group: u64,
+    pub(super) first_newer_group: u64,
 }
 
 /// Kafka's settings of compaction, with their defaults.
@@ -223,40 +220,25 @@ pub fn import(bytes: &[u8]) -> Result<CleanupByTopic, CodecError> {
     codec::decode("cleanup settings", EXPORT_VERSION, CHECKPOINT_BYTES_MAX, bytes)
 }
 
-impl Details {
-    pub(super) fn number(&self, topic: TopicId, setting: TopicSetting) -> Option<u64> {
-        self.topic_numbers.get(&topic)?.get(&setting).copied()
-    }
-
-    /// A topic without settings has no entry, so that the older formats can be written.
-    pub(super) fn set_number(&mut self, topic: TopicId, setting: TopicSetting, value: Option<u64>) {
-        let numbers = self.topic_numbers.entry(topic).or_default();
-        numbers.remove(&setting);
-        numbers.extend(value.map(|value| (setting, value)));
-        if numbers.is_empty() {
-            self.topic_numbers.remove(&topic);
-        }
-    }
-
+impl Parts {
     pub(super) fn cleanup(&self, topic: TopicId) -> Cleanup {
-        Cleanup {
-            acknowledged_ms: self.number(topic, TopicSetting::AcknowledgedMs),
-            is_queue: self.number(topic, TopicSetting::Queue).is_some(),
-            compacts: self.number(topic, TopicSetting::Compacts).is_some(),
-        }
+        self.cleanup.get(&topic).copied().unwrap_or_default()
     }
 
-    pub(super) fn set_cleanup(&mut self, topic: TopicId, Cleanup { acknowledged_ms, is_queue, compacts }: Cleanup) {
-        self.set_number(topic, TopicSetting::AcknowledgedMs, acknowledged_ms);
-        self.set_number(topic, TopicSetting::Queue, is_queue.then_some(1));
-        self.set_number(topic, TopicSetting::Compacts, compacts.then_some(1));
+    /// The default isn't stored, so that the older formats can be written.
+    pub(super) fn set_cleanup(&mut self, topic: TopicId, cleanup: Cleanup) {
+        if cleanup == Cleanup::default() {
+            self.cleanup.remove(&topic);
+        } else {
+            self.cleanup.insert(topic, cleanup);
+        }
     }
 }
 
 impl ClusterMap {
     /// How a topic removes messages besides its retention limits.
     pub fn cleanup(&self, topic: TopicId) -> Cleanup {
-        self.details.cleanup(topic)
+        self.parts.cleanup(topic)
     }
 
     /// Whether a topic is a key-value store: keyed and compacted.
@@ -266,13 +248,7 @@ impl ClusterMap {
 
     /// The last erasure.
     pub fn erasure(&self) -> Erasure {
-        let number = |setting| self.details.number(ALL_TOPICS, setting);
-        Erasure {
-            number: number(TopicSetting::Erasure).unwrap_or(0),
-            time_ms: number(TopicSetting::ErasureMs).unwrap_or(0),
-            every_ms: number(TopicSetting::ErasureEveryMs),
-            first_newer_group: number(TopicSetting::ErasureGroups).unwrap_or(0),
-        }
+        self.parts.erasure
     }
 
     /// The requests that a partition has to fulfil.
@@ -280,7 +256,7 @@ impl ClusterMap {
         let erasure = self.erasure();
         Requests {
             erasure: if group.get() < erasure.first_newer_group { erasure.number } else { 0 },
-            compaction: self.details.number(topic, TopicSetting::CompactionRequest).unwrap_or(0),
+            compaction: self.parts.compaction_requests.get(&topic).copied().unwrap_or(0),
             ..Requests::default()
         }
     }
@@ -298,29 +274,28 @@ impl MetaMachine {
             let (least, most) = (Period(*ERASURE_INTERVAL_MS.start()), Period(*ERASURE_INTERVAL_MS.end()));
             return Err(refused("every", format!("is {}; expected 0, or {least} to {most}", Period(ms))));
         }
-        let last = self.details.number(ALL_TOPICS, TopicSetting::Erasure).unwrap_or(0);
-        if after.is_some_and(|after| after != last) {
+        let last = self.parts.erasure;
+        if after.is_some_and(|after| after != last.number) {
             return Ok(self.reply_with_version(false));
         }
-        let details = Arc::make_mut(&mut self.details);
-        details.set_number(ALL_TOPICS, TopicSetting::Erasure, Some(last.saturating_add(1)));
-        details.set_number(ALL_TOPICS, TopicSetting::ErasureMs, Some(time_ms));
-        details.set_number(ALL_TOPICS, TopicSetting::ErasureGroups, Some(self.next_group.get()));
-        if let Some(every_ms) = every_ms {
-            details.set_number(ALL_TOPICS, TopicSetting::ErasureEveryMs, Some(every_ms).filter(|ms| *ms > 0));
-        }
+        Arc::make_mut(&mut self.parts).erasure = Erasure {
+            number: last.number.saturating_add(1),
+            time_ms,
+            every_ms: every_ms.or(last.every_ms).filter(|ms| *ms > 0),
+            first_newer_group: self.next_group.get(),
+        };
         Ok(self.reply_with_version(true))
     }
 
     /// Returns whether anything has changed.
     pub(super) fn set_cleanup(&mut self, topic: TopicId, cleanup: Cleanup, compacts_now: bool) -> bool {
-        if cleanup == self.details.cleanup(topic) && !compacts_now {
+        if cleanup == self.parts.cleanup(topic) && !compacts_now {
             return false;
         }
-        let details = Arc::make_mut(&mut self.details);
-        details.set_cleanup(topic, cleanup);
+        let parts = Arc::make_mut(&mut self.parts);
+        parts.set_cleanup(topic, cleanup);
         if compacts_now {
-            details.set_number(topic, TopicSetting::CompactionRequest, Some(self.version + 1));
+            parts.compaction_requests.insert(topic, self.version + 1);
         }
         true
     }
@@ -334,7 +309,7 @@ impl MetaMachine {
     ) -> Result<MetaReply, MetaRejected> {
         kafka.as_ref().map_or(Ok(()), |settings| self.check_kafka_settings(Some(topic), false, settings))?;
         let is_kafka_changed = kafka.is_some_and(|settings| self.set_kafka_settings(topic, settings));
-        let cleanup = self.details.cleanup(topic).changed(change, self.kafka_settings(topic));
+        let cleanup = self.parts.cleanup(topic).changed(change, self.kafka_settings(topic));
         let is_changed = self.set_cleanup(topic, cleanup, false) || is_kafka_changed;
         Ok(self.reply_with_etag(topic, is_changed))
     }

@@ -6,19 +6,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::access::password::split_passwords;
 use crate::access::{Access, Caller, KeyHash, PrivateKey};
 use crate::codec::{self, CodecError};
 use crate::ids::{ClusterId, GroupId, NodeId, PartitionId, ReplicaId, SubscriptionId, TopicId};
-use crate::level::{
-    CATALOG_LEVEL, CLUSTER_ID_LEVEL, FEATURE_LEVEL, FIRST_LEVEL, Format, IMPORT_LEVEL, OWNERS_LEVEL, SETTINGS_LEVEL,
-};
-use crate::limits::CHECKPOINT_BYTES_MAX;
+use crate::level::{FEATURE_LEVEL, FIRST_LEVEL, PASSWORDS_LEVEL};
 use crate::machine::MachineKind;
 use crate::meta::catalog::Catalog;
 use crate::meta::deduplication::DeduplicationWindows;
 use crate::meta::details::Details;
+use crate::meta::formats::{self, HeadTraits, Sections};
 use crate::meta::import::Imports;
+use crate::meta::parts::Parts;
 use crate::meta::{
     AuditLog, ExportedOwners, MetaMachine, NodeInfo, Owners, PartitionState, Routes, SubscriptionInfo, Tombstones,
     TopicState,
@@ -27,22 +25,6 @@ use crate::names::{KeyName, SubscriptionName, TopicName};
 use crate::sabotage::{Bug, is_planted};
 
 const WHAT: &str = "cluster map";
-
-/// The level 1 map format.
-const MAP: Format = Format { version: 4, since: FIRST_LEVEL };
-/// [`MAP`] followed by the optional cluster id, access control state and routes.
-const MAP_WITH_ID: Format = Format { version: 5, since: CLUSTER_ID_LEVEL };
-/// [`MAP_WITH_ID`] followed by the catalog.
-const MAP_WITH_CATALOG: Format = Format { version: 6, since: CATALOG_LEVEL };
-/// [`MAP_WITH_CATALOG`] followed by the imports.
-const MAP_WITH_IMPORTS: Format = Format { version: 7, since: IMPORT_LEVEL };
-/// [`MAP_WITH_IMPORTS`] followed by the owners of subscriptions, the deduplication windows and the details. Its quotas
-/// may limit counts.
-const MAP_WITH_OWNERS: Format = Format { version: 8, since: OWNERS_LEVEL };
-/// [`MAP_WITH_OWNERS`] followed by the numbered settings.
-const MAP_WITH_SETTINGS: Format = Format { version: 9, since: SETTINGS_LEVEL };
-/// [`MAP_WITH_SETTINGS`] followed by the numbered settings of topics.
-const MAP_WITH_TOPIC_NUMBERS: Format = Format { version: 10, since: SETTINGS_LEVEL };
 
 /// An immutable snapshot of the cluster's metadata, built by the metadata state machine or [`ClusterMap::decode`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -84,6 +66,7 @@ pub struct ClusterMap {
     pub deduplication_windows: Arc<DeduplicationWindows>,
     /// Delivery controls and update times.
     pub details: Arc<Details>,
+    pub(super) parts: Arc<Parts>,
     /// Deleted Raft groups, whose data nodes must remove.
     pub tombstones: Tombstones,
     /// The id that the next subscription will get.
@@ -108,9 +91,9 @@ pub struct LocalReplica<'a> {
     pub state: &'a PartitionState,
 }
 
-/// The encoded form of the map, without its derived indexes.
+/// The fields with which every format of the map begins.
 #[derive(Serialize, Deserialize)]
-pub(super) struct MapParts {
+pub(super) struct MapHead {
     pub(super) version: u64,
     pub(super) level: u32,
     pub(super) nodes: BTreeMap<NodeId, NodeInfo>,
@@ -121,26 +104,6 @@ pub(super) struct MapParts {
     pub(super) tombstones: Tombstones,
     pub(super) next_subscription: SubscriptionId,
     pub(super) next_replica: ReplicaId,
-    #[serde(skip)]
-    pub(super) id: Option<ClusterId>,
-    #[serde(skip)]
-    pub(super) access: Arc<Access>,
-    #[serde(skip)]
-    pub(super) authority_keys: Vec<PrivateKey>,
-    #[serde(skip)]
-    pub(super) audit: Arc<AuditLog>,
-    #[serde(skip)]
-    pub(super) routes: Arc<Routes>,
-    #[serde(skip)]
-    pub(super) catalog: Arc<Catalog>,
-    #[serde(skip)]
-    pub(super) imports: Arc<Imports>,
-    #[serde(skip)]
-    pub(super) owners: Arc<Owners>,
-    #[serde(skip)]
-    pub(super) deduplication_windows: Arc<DeduplicationWindows>,
-    #[serde(skip)]
-    pub(super) details: Arc<Details>,
 }
 
 impl Default for ClusterMap {
@@ -151,8 +114,8 @@ impl Default for ClusterMap {
 }
 
 impl ClusterMap {
-    pub(super) fn new(parts: MapParts) -> Self {
-        let MapParts {
+    pub(super) fn new(head: MapHead, sections: Sections) -> Self {
+        let MapHead {
             version,
             level,
             nodes,
@@ -163,17 +126,9 @@ impl ClusterMap {
             tombstones,
             next_subscription,
             next_replica,
-            id,
-            access,
-            authority_keys,
-            audit,
-            routes,
-            catalog,
-            imports,
-            owners,
-            deduplication_windows,
-            details,
-        } = parts;
+        } = head;
+        let Sections { id, access, routes, catalog, imports, owners, deduplication_windows, details, parts, .. } =
+            sections;
         let keys_by_hash = super::access::names_by_hash(&access.keys);
         let by_id = topics.values().map(|topic| (topic.id, Arc::clone(topic))).collect();
         let by_group = topics
@@ -191,8 +146,8 @@ impl ClusterMap {
             level,
             id,
             access,
-            authority_keys,
-            audit,
+            authority_keys: Vec::new(),
+            audit: Arc::default(),
             nodes,
             draining,
             metadata,
@@ -203,6 +158,7 @@ impl ClusterMap {
             exported_owners: None,
             deduplication_windows,
             details,
+            parts,
             catalog,
             routes,
             tombstones,
@@ -309,16 +265,17 @@ impl ClusterMap {
     /// Encodes what a node needs to reconnect to its cluster and to authorize requests meanwhile: the nodes, the
     /// metadata group's placement, the cluster id and access control state. Compare the bytes to detect a change.
     pub fn rejoin_state(&self) -> Vec<u8> {
-        codec::encode(MAP.version, &(&self.nodes, &self.metadata, self.id, &*self.access)).to_vec()
+        codec::encode(formats::FIRST.version, &(&self.nodes, &self.metadata, self.id, &*self.access)).to_vec()
     }
 
     /// Encodes the map for another node.
     pub fn encode(&self) -> Bytes {
-        self.access.append_passwords(self.encode_without_passwords())
+        self.encode_for(self.level)
     }
 
-    fn encode_without_passwords(&self) -> Bytes {
-        let parts = MapParts {
+    /// Encodes the map for readers of this feature level.
+    fn encode_for(&self, level: u32) -> Bytes {
+        let head = MapHead {
             version: self.version,
             level: self.level,
             nodes: self.nodes.clone(),
@@ -329,57 +286,35 @@ impl ClusterMap {
             tombstones: self.tombstones.clone(),
             next_subscription: self.next_subscription,
             next_replica: self.next_replica,
-            id: None,
-            access: Arc::default(),
-            authority_keys: Vec::new(),
-            audit: Arc::default(),
-            routes: Arc::default(),
-            catalog: Arc::default(),
-            imports: Arc::default(),
-            owners: Arc::default(),
-            deduplication_windows: Arc::default(),
-            details: Arc::default(),
         };
-        let has_additions = !self.deduplication_windows.is_empty()
-            || !self.details.is_empty()
-            || super::has_extended_names(&self.topics, &self.access);
-        if !self.owners.is_empty() || self.access.limits_counts() || has_additions {
-            let all = (parts, self.id, &self.access, &self.routes, &self.catalog, &self.imports, &self.owners);
-            let all = (all, &self.deduplication_windows, &self.details);
-            let Details { settings, topic_numbers, .. } = &*self.details;
-            return match (settings.is_empty(), topic_numbers.is_empty()) {
-                (true, true) => codec::encode(MAP_WITH_OWNERS.version, &all),
-                (false, true) => codec::encode(MAP_WITH_SETTINGS.version, &(all, settings)),
-                (_, false) => codec::encode(MAP_WITH_TOPIC_NUMBERS.version, &(all, settings, topic_numbers)),
-            };
-        }
-        if !self.imports.is_empty() {
-            let all = (parts, self.id, &self.access, &self.routes, &self.catalog, &self.imports);
-            return codec::encode(MAP_WITH_IMPORTS.version, &all);
-        }
-        if !self.catalog.is_empty() {
-            return codec::encode(
-                MAP_WITH_CATALOG.version,
-                &(parts, self.id, &self.access, &self.routes, &self.catalog),
-            );
-        }
-        if self.id.is_none() && *self.access == Access::default() && self.routes.is_empty() {
-            return codec::encode(MAP.version, &parts);
-        }
-        codec::encode(MAP_WITH_ID.version, &(parts, self.id, &*self.access, &*self.routes))
+        let sections = Sections {
+            id: self.id,
+            access: Arc::clone(&self.access),
+            private: (),
+            routes: Arc::clone(&self.routes),
+            catalog: Arc::clone(&self.catalog),
+            imports: Arc::clone(&self.imports),
+            owners: Arc::clone(&self.owners),
+            deduplication_windows: Arc::clone(&self.deduplication_windows),
+            details: Arc::clone(&self.details),
+            parts: Arc::clone(&self.parts),
+        };
+        sections.encode(&head, HeadTraits { level, has_extended_names: self.topics.keys().any(TopicName::is_extended) })
     }
 
-    /// Encodes the map for a backup or a mirror, without owners, certificates, deduplication windows and details.
-    /// Topics with extended names get an alias, which [`ClusterMap::with_supplement`] reverts.
+    /// Encodes the map for a backup or a mirror, without owners, certificates, deduplication windows, details and
+    /// parts. Topics with extended names get an alias, which [`ClusterMap::with_supplement`] reverts.
     ///
     /// Without `with_access` it has no access control, and a format of feature level 2, which the released commands
-    /// can read. With it, a quota on a count or an extended pattern needs the format of level 3.
+    /// can read. With it, a quota on a count or an extended pattern needs the format of level 3, and a password that of
+    /// level 4.
     pub fn encode_for_export(&self, with_access: bool) -> Bytes {
         let access = if with_access { self.access.without_certificates() } else { Access::default() };
-        let (owners, deduplication_windows, details) = Default::default();
-        let mut map = ClusterMap { access: Arc::new(access), owners, deduplication_windows, details, ..self.clone() };
+        let (owners, deduplication_windows, details, parts) = Default::default();
+        let mut map =
+            ClusterMap { access: Arc::new(access), owners, deduplication_windows, details, parts, ..self.clone() };
         map.alias_extended_names();
-        map.encode()
+        map.encode_for(PASSWORDS_LEVEL)
     }
 
     /// The map without passwords, which released commands can't decode.
@@ -416,44 +351,7 @@ impl ClusterMap {
 
     /// Reads a map.
     pub fn decode(bytes: &Bytes) -> Result<ClusterMap, CodecError> {
-        let (bytes, passwords) = split_passwords(WHAT, bytes)?;
-        let mut map = Self::decode_without_passwords(&bytes)?;
-        Arc::make_mut(&mut map.access).passwords = passwords;
-        Ok(map)
-    }
-
-    fn decode_without_passwords(bytes: &Bytes) -> Result<ClusterMap, CodecError> {
-        if bytes.first() == Some(&MAP.version) {
-            return codec::decode(WHAT, MAP.version, CHECKPOINT_BYTES_MAX, bytes).map(ClusterMap::new);
-        }
-        let has_topics = bytes.first() == Some(&MAP_WITH_TOPIC_NUMBERS.version);
-        if has_topics || bytes.first() == Some(&MAP_WITH_SETTINGS.version) {
-            let (earlier, settings, topics) = super::numbered::decode_with(WHAT, bytes, has_topics)?;
-            let (parts, id, access, routes, catalog, imports, owners, deduplication_windows, details) = earlier;
-            let details = Details::with_numbered(details, settings, topics);
-            let parts =
-                MapParts { id, access, routes, catalog, imports, owners, deduplication_windows, details, ..parts };
-            return Ok(ClusterMap::new(parts));
-        }
-        if bytes.first() == Some(&MAP_WITH_OWNERS.version) {
-            let (parts, id, access, routes, catalog, imports, owners, deduplication_windows, details) =
-                codec::decode(WHAT, MAP_WITH_OWNERS.version, CHECKPOINT_BYTES_MAX, bytes)?;
-            let parts =
-                MapParts { id, access, routes, catalog, imports, owners, deduplication_windows, details, ..parts };
-            return Ok(ClusterMap::new(parts));
-        }
-        if bytes.first() == Some(&MAP_WITH_IMPORTS.version) {
-            let (parts, id, access, routes, catalog, imports) =
-                codec::decode(WHAT, MAP_WITH_IMPORTS.version, CHECKPOINT_BYTES_MAX, bytes)?;
-            return Ok(ClusterMap::new(MapParts { id, access, routes, catalog, imports, ..parts }));
-        }
-        if bytes.first() == Some(&MAP_WITH_CATALOG.version) {
-            let (parts, id, access, routes, catalog) =
-                codec::decode(WHAT, MAP_WITH_CATALOG.version, CHECKPOINT_BYTES_MAX, bytes)?;
-            return Ok(ClusterMap::new(MapParts { id, access, routes, catalog, ..parts }));
-        }
-        let (parts, id, access, routes): (MapParts, Option<ClusterId>, Access, Routes) =
-            codec::decode(WHAT, MAP_WITH_ID.version, CHECKPOINT_BYTES_MAX, bytes)?;
-        Ok(ClusterMap::new(MapParts { id, access: Arc::new(access), routes: Arc::new(routes), ..parts }))
+        let (head, sections) = Sections::decode(WHAT, bytes)?;
+        Ok(Self::new(head, sections))
     }
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::catalog::{CatalogCommand, ResourceChange};
 use super::kafka_settings::SettingsByTopic;
-use super::numbered::{NumbersByTopic, SettingsBySubscription};
+use super::parts::Parts;
 use super::{
     ClusterMap, MetaMachine, MetaRejected, MetaReply, NewSubscription, RouteCommand, SubscriptionChange,
     SubscriptionInfo, SubscriptionRejected, TopicState,
@@ -41,12 +41,6 @@ pub struct Details {
     pub(super) kafka: SettingsByTopic,
     /// The `node.kafka_address` of each node that has one.
     pub(super) kafka_addresses: BTreeMap<NodeId, String>,
-    /// The numbered settings. They are encoded after the details, from feature level 4 on.
-    #[serde(skip)]
-    pub settings: SettingsBySubscription,
-    /// The numbered settings of topics. They are encoded after those of subscriptions.
-    #[serde(skip)]
-    pub(super) topic_numbers: NumbersByTopic,
 }
 
 crate::inventory::classify!(Details {
@@ -55,8 +49,6 @@ crate::inventory::classify!(Details {
     subscriptions_updated_ms: Statistics,
     kafka: Topics,
     kafka_addresses: Nodes,
-    settings: Subscriptions,
-    topic_numbers: Topics | Erasures,
 });
 
 /// Creates or updates a subscription, and changes its controls, atomically.
@@ -101,10 +93,6 @@ impl Details {
             return Ok(Self::default());
         }
         codec::decode("delivery controls", EXPORT_VERSION, CHECKPOINT_BYTES_MAX, bytes).map(Self::of)
-    }
-
-    pub(super) fn with_numbered(self, settings: SettingsBySubscription, topic_numbers: NumbersByTopic) -> Arc<Self> {
-        Arc::new(Self { settings, topic_numbers, ..self })
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -295,28 +283,24 @@ impl MetaMachine {
         }
     }
 
-    /// Drops the details of topics and subscriptions that are gone.
+    /// Drops the details and parts of topics and subscriptions that are gone.
     pub(super) fn prune_details(&mut self) {
-        if self.details.is_empty() {
+        if self.details.is_empty() && *self.parts == Parts::default() {
             return;
         }
-        let topics: BTreeSet<_> = self.topics.values().map(|it| it.id).chain([super::cleanup::ALL_TOPICS]).collect();
+        let topics: BTreeSet<_> = self.topics.values().map(|it| it.id).collect();
         let subscriptions: BTreeSet<_> = self.subscriptions.by_name.values().map(|it| it.id).collect();
-        let Details { controls, topics_updated_ms, subscriptions_updated_ms, kafka, settings, topic_numbers, .. } =
-            &*self.details;
-        if topics_updated_ms.keys().chain(kafka.keys()).chain(topic_numbers.keys()).all(|id| topics.contains(id))
-            && controls
-                .keys()
-                .chain(settings.keys())
-                .chain(subscriptions_updated_ms.keys())
-                .all(|id| subscriptions.contains(id))
+        if self.parts.has_others(&topics, &subscriptions) {
+            Arc::make_mut(&mut self.parts).retain(&topics, &subscriptions);
+        }
+        let Details { controls, topics_updated_ms, subscriptions_updated_ms, kafka, .. } = &*self.details;
+        if topics_updated_ms.keys().chain(kafka.keys()).all(|id| topics.contains(id))
+            && controls.keys().chain(subscriptions_updated_ms.keys()).all(|id| subscriptions.contains(id))
         {
             return;
         }
         let details = Arc::make_mut(&mut self.details);
         details.controls.retain(|id, _| subscriptions.contains(id));
-        details.settings.retain(|id, _| subscriptions.contains(id));
-        details.topic_numbers.retain(|id, _| topics.contains(id));
         details.kafka.retain(|id, _| topics.contains(id));
         details.topics_updated_ms.retain(|id, _| topics.contains(id));
         details.subscriptions_updated_ms.retain(|id, _| subscriptions.contains(id));

@@ -7,21 +7,23 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::catalog::Catalog;
-use super::cluster_map::MapParts;
+use super::cluster_map::MapHead;
 use super::deduplication::DeduplicationWindows;
 use super::details::Details;
+use super::formats::Sections;
 use super::import::Imports;
-use super::numbered::{NumbersByTopic, SettingsBySubscription};
+use super::parts::Parts;
 use super::{ClusterMap, NodeInfo, Owners, PartitionState, Routes, SubscriptionInfo, Tombstones, TopicState};
 use crate::access::{Access, Passwords};
 use crate::codec::{self, CodecError};
 use crate::ids::{ClusterId, NodeId, ReplicaId, SubscriptionId};
 use crate::limits::CHECKPOINT_BYTES_MAX;
 use crate::names::{SubscriptionName, TopicName};
+use crate::partition::Payload;
 
 /// The version of the encoding. A node sends differences only to one that names the same version. Any change of the
-/// map's encoding needs a new one.
-pub const DIFFERENCE_FORMAT: u8 = 2;
+/// map's encoding needs a new one, except a new part.
+pub const DIFFERENCE_FORMAT: u8 = 3;
 
 const WHAT: &str = "difference of cluster maps";
 
@@ -51,7 +53,9 @@ struct Difference {
     imports: Option<Arc<Imports>>,
     owners: Option<Arc<Owners>>,
     deduplication_windows: Option<Arc<DeduplicationWindows>>,
-    details: Option<(Arc<Details>, SettingsBySubscription, NumbersByTopic)>,
+    details: Option<Arc<Details>>,
+    /// Without the passwords, which `access` has.
+    parts: Option<Vec<Payload>>,
 }
 
 impl ClusterMap {
@@ -62,7 +66,6 @@ impl ClusterMap {
             let moved = base.topics.get(name).zip(new.as_ref()).and_then(|(old, new)| changed_partitions(old, new));
             moved.map(|moved| partitions.push((name.clone(), moved))).is_none()
         });
-        let details = changed(&base.details, &self.details);
         let difference = Difference {
             base: base.version,
             version: self.version,
@@ -83,7 +86,8 @@ impl ClusterMap {
             imports: changed(&base.imports, &self.imports),
             owners: changed(&base.owners, &self.owners),
             deduplication_windows: changed(&base.deduplication_windows, &self.deduplication_windows),
-            details: details.map(|it| (Arc::clone(&it), it.settings.clone(), it.topic_numbers.clone())),
+            details: changed(&base.details, &self.details),
+            parts: changed(&base.parts, &self.parts).map(|parts| parts.encode(&Passwords::new())),
         };
         codec::encode(DIFFERENCE_FORMAT, &difference)
     }
@@ -103,15 +107,12 @@ impl ClusterMap {
                 *old.ok_or_else(|| malformed(format!("partition {name}/{index} is unknown")))? = state;
             }
         }
-        let details = it
-            .details
-            .map(|(details, settings, numbers)| Arc::unwrap_or_clone(details).with_numbered(settings, numbers));
+        let parts = it.parts.map(|encoded| Parts::decode(&encoded)).transpose()?.map(|(parts, _)| Arc::new(parts));
         let access =
             it.access.map(|(access, passwords)| Arc::new(Access { passwords, ..Arc::unwrap_or_clone(access) }));
-        Ok(Self::new(MapParts {
+        let head = MapHead {
             version: it.version,
             level: it.level,
-            id: it.id,
             next_subscription: it.next_subscription,
             next_replica: it.next_replica,
             metadata: it.metadata.unwrap_or_else(|| self.metadata.clone()),
@@ -120,16 +121,20 @@ impl ClusterMap {
             topics,
             subscriptions: with_changes(&self.subscriptions, it.subscriptions),
             tombstones: it.tombstones.unwrap_or_else(|| self.tombstones.clone()),
+        };
+        let sections = Sections {
+            id: it.id,
             access: access.unwrap_or_else(|| Arc::clone(&self.access)),
+            private: (),
             routes: it.routes.unwrap_or_else(|| Arc::clone(&self.routes)),
             catalog: it.catalog.unwrap_or_else(|| Arc::clone(&self.catalog)),
             imports: it.imports.unwrap_or_else(|| Arc::clone(&self.imports)),
             owners: it.owners.unwrap_or_else(|| Arc::clone(&self.owners)),
             deduplication_windows: it.deduplication_windows.unwrap_or_else(|| Arc::clone(&self.deduplication_windows)),
-            details: details.unwrap_or_else(|| Arc::clone(&self.details)),
-            authority_keys: Vec::new(),
-            audit: Arc::default(),
-        }))
+            details: it.details.unwrap_or_else(|| Arc::clone(&self.details)),
+            parts: parts.unwrap_or_else(|| Arc::clone(&self.parts)),
+        };
+        Ok(Self::new(head, sections))
     }
 }
 

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::numbered::TopicSetting;
 use super::{ClusterMap, MetaMachine, MetaRejected, MetaReply, ReplicaCommand};
 use crate::ids::{GroupId, NodeId, Offset, PartitionId, TopicId};
 
@@ -33,7 +32,15 @@ pub enum HintCommand {
 
 /// A Bloom filter of the values of the attribute `next`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StepSet([u64; STEP_WORDS as usize]);
+pub struct StepSet(pub(super) [u64; STEP_WORDS as usize]);
+
+/// The steps that the states of a bus have named.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SagaSteps {
+    pub(super) steps: StepSet,
+    /// The offset after those states.
+    pub(super) end: Offset,
+}
 
 impl StepSet {
     /// Adds a step.
@@ -41,6 +48,10 @@ impl StepSet {
         for (word, bit) in bits_of(step) {
             self.0[usize::from(word)] |= bit;
         }
+    }
+
+    fn may_contain(&self, step: &str) -> bool {
+        bits_of(step).into_iter().all(|(word, bit)| self.0[usize::from(word)] & bit != 0)
     }
 }
 
@@ -53,18 +64,18 @@ fn bits_of(step: &str) -> [(u8, u64); 3] {
 impl ClusterMap {
     /// Whether the balancer must leave a partition where an operator has moved it.
     pub fn is_pinned(&self, partition: PartitionId) -> bool {
-        self.topic_setting(partition.topic, TopicSetting::Pinned(partition.index)).is_some()
+        self.parts.pins.contains(&partition)
     }
 
     /// The offset up to which the steps of a bus are recorded.
     pub fn saga_steps_end(&self, topic: TopicId) -> Offset {
-        Offset::new(self.topic_setting(topic, TopicSetting::SagaStepsEnd).unwrap_or(0))
+        self.parts.saga_steps.get(&topic).map_or(Offset::ZERO, |used| used.end)
     }
 
     /// An offset before which no state of a bus names this step.
     pub fn first_possible_use(&self, topic: TopicId, step: &str) -> Offset {
-        let has = |(word, bit)| self.topic_setting(topic, TopicSetting::SagaSteps(word)).unwrap_or(0) & bit != 0_u64;
-        if bits_of(step).into_iter().all(has) { Offset::ZERO } else { self.saga_steps_end(topic) }
+        let unused = self.parts.saga_steps.get(&topic).filter(|used| !used.steps.may_contain(step));
+        unused.map_or(Offset::ZERO, |used| used.end)
     }
 }
 
@@ -76,8 +87,8 @@ impl MetaMachine {
                 let reply = self.apply_to_replicas(ReplicaCommand::Move { group, join, leave })?;
                 let mut partitions = self.topics.values().flat_map(|topic| topic.partition_ids());
                 let moved = partitions.find(|(_, state)| state.group == group).map(|(id, _)| id);
-                if let Some(PartitionId { topic, index }) = moved.filter(|_| self.version > before && join != leave) {
-                    Arc::make_mut(&mut self.details).set_number(topic, TopicSetting::Pinned(index), Some(1));
+                if let Some(partition) = moved.filter(|_| self.version > before && join != leave) {
+                    Arc::make_mut(&mut self.parts).pins.insert(partition);
                 }
                 Ok(reply)
             }
@@ -85,11 +96,9 @@ impl MetaMachine {
             HintCommand::SagaSteps { topic, steps, end } => {
                 let exists = self.topics.values().any(|it| it.id == topic);
                 if exists {
-                    let details = Arc::make_mut(&mut self.details);
-                    for (word, bits) in (0..).map(TopicSetting::SagaSteps).zip(steps.0).filter(|(_, bits)| *bits != 0) {
-                        details.set_number(topic, word, Some(bits | details.number(topic, word).unwrap_or(0)));
-                    }
-                    details.set_number(topic, TopicSetting::SagaStepsEnd, Some(end.get()));
+                    let used = Arc::make_mut(&mut self.parts).saga_steps.entry(topic).or_default();
+                    used.steps.0.iter_mut().zip(steps.0).for_each(|(word, bits)| *word |= bits);
+                    used.end = end;
                 }
                 Ok(self.reply_with_version(exists))
             }
@@ -98,9 +107,6 @@ impl MetaMachine {
 
     /// Lets the balancer move all partitions again.
     pub(super) fn unpin_all(&mut self) {
-        Arc::make_mut(&mut self.details).topic_numbers.retain(|_, numbers| {
-            numbers.retain(|setting, _| !matches!(setting, TopicSetting::Pinned(_)));
-            !numbers.is_empty()
-        });
+        Arc::make_mut(&mut self.parts).pins.clear();
     }
 }

@@ -80,7 +80,7 @@ pub enum ImportChange {
     Settings(SubscriptionName, super::numbered::Settings),
     /// New owners of a subscription.
     Owners(SubscriptionName, Vec<super::ExportedOwner>),
-    /// A higher [`LeaderEpochBase`](super::numbered::TopicSetting::LeaderEpochBase).
+    /// A higher base of the [leader epochs](super::ClusterMap::leader_epoch).
     LeaderEpochBase(u32),
     /// New queue and compaction settings, and new Kafka settings with them.
     Cleanup(super::cleanup::CleanupChange, Option<KafkaSettings>),

@@ -24,7 +24,8 @@ classify!(MetaMachine {
     imports: Statistics,
     owners: Owners,
     deduplication_windows: Topics,
-    details: Topics | Subscriptions | Erasures | Statistics | Nodes,
+    details: Topics | Subscriptions | Statistics | Nodes,
+    parts: Topics | Subscriptions | Erasures | Statistics | Nodes,
 });
 
 classify!(Access {

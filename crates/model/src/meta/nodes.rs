@@ -62,12 +62,6 @@ impl Nodes {
             _ => Ok(()),
         }
     }
-
-    /// Raises the cluster's feature level to the minimum over all nodes. Never lowers it.
-    fn raise_level(&mut self) {
-        let known_by_all = self.known.values().map(|info| info.level).min().unwrap_or_default();
-        self.level = self.level.max(known_by_all);
-    }
 }
 
 fn check_address(field: &str, address: &str) -> Result<(), MetaRejected> {
@@ -145,10 +139,17 @@ impl MetaMachine {
             if self.nodes.known.insert(node, info).is_none() {
                 self.unpin_all();
             }
-            self.nodes.raise_level();
+            self.raise_level();
             self.version += 1;
         }
         Ok(MetaReply::NodeRegistered { node, version: self.version })
+    }
+
+    /// Raises the cluster's feature level to the minimum over all nodes, and converts the state to it. Never lowers it.
+    fn raise_level(&mut self) {
+        let known_by_all = self.nodes.known.values().map(|info| info.level).min().unwrap_or_default();
+        self.nodes.level = self.nodes.level.max(known_by_all);
+        self.name_leader_zone();
     }
 
     fn drain(&mut self, node: NodeId, successor: Option<NodeId>) -> Result<MetaReply, MetaRejected> {
@@ -200,7 +201,7 @@ impl MetaMachine {
         self.nodes.removed.insert(node);
         self.set_kafka_address(node, None);
         self.unpin_all();
-        self.nodes.raise_level();
+        self.raise_level();
         Ok(self.reply_with_version(true))
     }
 

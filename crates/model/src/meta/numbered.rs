@@ -1,12 +1,11 @@
-//! The settings of subscriptions and topics from feature level 4 on. Each has a number, so a new one needs no new
-//! format.
+//! The settings of subscriptions from feature level 4 on. Each has a number, so a new one needs no new format.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::details::{ControlsCommand, SubscriptionCommand};
 use super::{ClusterMap, MetaMachine, MetaRejected, MetaReply, SubscriptionInfo, SubscriptionRejected};
@@ -21,55 +20,49 @@ use crate::period::Period;
 /// The version byte of exported settings.
 const EXPORT_VERSION: u8 = 1;
 
-/// A setting. Its position is its number. An unknown one fails to decode, so one of a later level needs a new tag.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Setting {
+/// Declares the settings. The number is in commands and in the cluster map, and the name in the JSON of backups.
+macro_rules! settings {
+    ($($(#[$doc:meta])* $variant:ident = $number:literal, $name:literal;)*) => {
+        /// A setting. An unknown one fails to decode, so a command with one of a later feature level needs a new tag.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Setting {
+            $($(#[$doc])* $variant = $number,)*
+        }
+
+        impl Serialize for Setting {
+            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                let name = match self {
+                    $(Self::$variant => $name,)*
+                };
+                serializer.serialize_unit_variant("Setting", *self as u32, name)
+            }
+        }
+
+        impl<'de> Deserialize<'de> for Setting {
+            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                if deserializer.is_human_readable() {
+                    return match String::deserialize(deserializer)?.as_str() {
+                        $($name => Ok(Self::$variant),)*
+                        other => Err(D::Error::unknown_variant(other, &[$($name),*])),
+                    };
+                }
+                match u32::deserialize(deserializer)? {
+                    $($number => Ok(Self::$variant),)*
+                    other => Err(D::Error::custom(format!("setting {other} is not known"))),
+                }
+            }
+        }
+    };
+}
+
+settings! {
     /// The most deliveries per second.
-    MaxDeliveriesPerSecond,
+    MaxDeliveriesPerSecond = 0, "max_deliveries_per_second";
     /// 1: the route skips destinations whose subscriptions are all unhealthy.
-    SkipUnhealthy,
+    SkipUnhealthy = 1, "skip_unhealthy";
     /// The age of a backlog, in ms, above which the route counts its subscription as unhealthy.
-    MaxBacklogAgeMs,
+    MaxBacklogAgeMs = 2, "max_backlog_age_ms";
 }
-
-/// A setting of a topic, numbered like a [`Setting`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum TopicSetting {
-    /// Is added to Raft's terms to get the leader epochs of a copied topic. Kafka's clients ignore a leader whose epoch
-    /// is below one that they saw in the original.
-    LeaderEpochBase,
-    /// [`Cleanup::acknowledged_ms`](super::cleanup::Cleanup::acknowledged_ms).
-    AcknowledgedMs,
-    /// 1: the topic is a queue.
-    Queue,
-    /// 1: compaction has been started.
-    Compacts,
-    /// The map version of the last request to compact now.
-    CompactionRequest,
-    /// Of all topics: the number of the last erasure.
-    Erasure,
-    /// Of all topics: when that erasure was requested.
-    ErasureMs,
-    /// Of all topics: the first group that was created after that request.
-    ErasureGroups,
-    /// Of all topics: the interval of regular erasures.
-    ErasureEveryMs,
-    /// 1: an operator has moved a replica of the partition with this index.
-    Pinned(u32),
-    /// The offset before which a bus's states use only its [`TopicSetting::SagaSteps`].
-    SagaStepsEnd,
-    /// One word of a [`StepSet`](super::hints::StepSet).
-    SagaSteps(u8),
-    /// Of all topics: the hash of the name of the zone that is preferred for leaders.
-    LeaderZone,
-    /// Of all topics. 1: Kafka's consumers fetch in their own zone.
-    KafkaReadsInZone,
-}
-
-/// The numbered settings of each topic that has any.
-pub type NumbersByTopic = BTreeMap<TopicId, BTreeMap<TopicSetting, u64>>;
 
 /// The settings of one subscription.
 pub type Settings = BTreeMap<Setting, u64>;
@@ -107,21 +100,6 @@ impl Setting {
     }
 }
 
-/// Decodes a map or a checkpoint that ends with the numbered settings of subscriptions, or with `has_topics` with those
-/// of topics after them. The caller has checked the version byte.
-pub(super) fn decode_with<T: DeserializeOwned>(
-    what: &'static str,
-    bytes: &[u8],
-    has_topics: bool,
-) -> Result<(T, SettingsBySubscription, NumbersByTopic), CodecError> {
-    let version = bytes.first().copied().unwrap_or_default();
-    if has_topics {
-        return codec::decode(what, version, CHECKPOINT_BYTES_MAX, bytes);
-    }
-    let (earlier, settings) = codec::decode(what, version, CHECKPOINT_BYTES_MAX, bytes)?;
-    Ok((earlier, settings, NumbersByTopic::new()))
-}
-
 /// Encodes the settings for a backup or a mirror. Empty if there are none.
 pub fn export(settings: &SettingsBySubscription) -> Bytes {
     if settings.is_empty() { Bytes::new() } else { codec::encode(EXPORT_VERSION, settings) }
@@ -138,18 +116,18 @@ pub fn import(bytes: &[u8]) -> Result<SettingsBySubscription, CodecError> {
 impl ClusterMap {
     /// A subscription's setting, if it is set.
     pub fn setting(&self, subscription: SubscriptionId, setting: Setting) -> Option<u64> {
-        self.details.settings.get(&subscription)?.get(&setting).copied()
+        self.parts.subscription_settings.get(&subscription)?.get(&setting).copied()
     }
 
     /// The epoch of a partition's leader for Kafka's clients.
     pub fn leader_epoch(&self, topic: TopicId, term: u64) -> i32 {
-        let base = self.topic_setting(topic, TopicSetting::LeaderEpochBase).unwrap_or(0);
+        let base = self.parts.leader_epoch_bases.get(&topic).copied().unwrap_or(0);
         i32::try_from(base.saturating_add(term)).unwrap_or(i32::MAX)
     }
 
-    /// A topic's numbered setting, if it is set.
-    pub fn topic_setting(&self, topic: TopicId, setting: TopicSetting) -> Option<u64> {
-        self.details.topic_numbers.get(&topic)?.get(&setting).copied()
+    /// The settings of each subscription that has any.
+    pub fn subscription_settings(&self) -> &SettingsBySubscription {
+        &self.parts.subscription_settings
     }
 }
 
@@ -199,12 +177,11 @@ impl MetaMachine {
         Ok(self.reply_with_version(false))
     }
 
-    /// Raises the [`TopicSetting::LeaderEpochBase`] of a topic that is being imported.
+    /// Raises the base of the leader epochs of a topic that is being imported.
     pub(super) fn import_leader_epoch_base(&mut self, topic: TopicId, base: u32) -> MetaReply {
-        let numbers = Arc::make_mut(&mut self.details).topic_numbers.entry(topic).or_default();
-        let is_higher = numbers.get(&TopicSetting::LeaderEpochBase).is_none_or(|present| *present < base.into());
+        let is_higher = self.parts.leader_epoch_bases.get(&topic).is_none_or(|present| *present < base.into());
         if is_higher {
-            numbers.insert(TopicSetting::LeaderEpochBase, base.into());
+            Arc::make_mut(&mut self.parts).leader_epoch_bases.insert(topic, base.into());
         }
         self.reply_with_version(is_higher)
     }
@@ -218,13 +195,13 @@ impl MetaMachine {
         change: impl FnOnce(&mut Settings),
     ) -> Option<Arc<SubscriptionInfo>> {
         let subscription = self.subscriptions.by_name.get_mut(name)?;
-        let old = self.details.settings.get(&subscription.id).cloned().unwrap_or_default();
+        let old = self.parts.subscription_settings.get(&subscription.id).cloned().unwrap_or_default();
         let mut new = old.clone();
         change(&mut new);
         if new == old {
             return None;
         }
-        let all = &mut Arc::make_mut(&mut self.details).settings;
+        let all = &mut Arc::make_mut(&mut self.parts).subscription_settings;
         if new.is_empty() {
             all.remove(&subscription.id)
         } else {

@@ -9,6 +9,7 @@ use super::deduplication::DeduplicationWindows;
 use super::details::{Controls, Details};
 use super::kafka_export::KafkaTopics;
 use super::kafka_settings::SettingsByTopic;
+use super::parts::Parts;
 use super::{ClusterMap, ExportedOwners, TopicSettings};
 use crate::codec::{self, CodecError};
 use crate::limits::{CHECKPOINT_BYTES_MAX, DEDUPLICATION_MS};
@@ -73,7 +74,7 @@ impl ClusterMap {
             deduplication_windows,
             delivery_controls: self.details.controls.clone(),
             kafka_topics,
-            subscription_settings: self.details.settings.clone(),
+            subscription_settings: self.parts.subscription_settings.clone(),
             cleanup: cleanups,
         }
     }
@@ -84,13 +85,14 @@ impl ClusterMap {
         let MapSupplement { deduplication_windows, delivery_controls, kafka_topics, subscription_settings, cleanup } =
             supplement;
         let mut details = Details::of(delivery_controls);
-        details.settings = subscription_settings;
-        cleanup.into_iter().for_each(|(topic, cleanup)| details.set_cleanup(topic, cleanup));
+        let mut parts = Parts { subscription_settings, ..Parts::default() };
+        cleanup.into_iter().for_each(|(topic, cleanup)| parts.set_cleanup(topic, cleanup));
         // A released command records no cleanup settings. Only a store is both keyed and compacted.
         for (topic, _) in kafka_topics.settings.iter().filter(|(topic, it)| topic.is_keyed() && it.is_compacted()) {
-            details.set_cleanup(*topic, Cleanup { compacts: true, ..Cleanup::default() });
+            parts.set_cleanup(*topic, Cleanup { compacts: true, ..Cleanup::default() });
         }
         details.kafka = kafka_topics.settings;
+        self.parts = Arc::new(parts);
         (self.details, self.deduplication_windows) = (Arc::new(details), Arc::new(deduplication_windows));
         self.rename_topics(kafka_topics.names);
         self

@@ -137,7 +137,7 @@ impl MetaMachine {
         let age_ms = changed.retention.age_ms.filter(|_| cleanup_change.is_queue != Some(true));
         changed.retention = change.retention.unwrap_or(Retention { age_ms, ..changed.retention });
         let new_kafka = kafka.as_ref().unwrap_or(self.kafka_settings(topic.id));
-        let cleanup = self.details.cleanup(topic.id).changed(cleanup_change, new_kafka);
+        let cleanup = self.parts.cleanup(topic.id).changed(cleanup_change, new_kafka);
         cleanup.check(cleanup_change, new_kafka, changed.retention)?;
         if let Some(factor) = change.replication_factor {
             changed.replication_factor = self.replication_factor(Some(factor))?;

@@ -6,12 +6,43 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::cleanup::ALL_TOPICS;
 use super::kafka_settings::refused;
 use super::kafka_settings::table::quoted;
-use super::numbered::TopicSetting;
 use super::{ClusterMap, MetaMachine, MetaRejected, MetaReply};
+use crate::level::PARTS_LEVEL;
 use crate::{NodeId, Replica};
+
+/// The cluster's settings for zones.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Zones {
+    pub(super) leader_zone: Option<LeaderZone>,
+    /// Whether Kafka's consumers fetch in their own zone.
+    pub(super) kafka_reads_in_zone: bool,
+}
+
+/// The zone that is preferred for leaders.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum LeaderZone {
+    Name(String),
+    /// Feature level 4 stores only the hash of the name. At level 5, the name replaces it once a node is in that zone.
+    Hash(u64),
+}
+
+impl LeaderZone {
+    pub(super) fn hash(&self) -> u64 {
+        match self {
+            Self::Name(name) => xxh3_64(name.as_bytes()),
+            Self::Hash(hash) => *hash,
+        }
+    }
+
+    fn is(&self, zone: &str) -> bool {
+        match self {
+            Self::Name(name) => name == zone,
+            Self::Hash(hash) => *hash == xxh3_64(zone.as_bytes()),
+        }
+    }
+}
 
 /// New settings. `None` leaves one as it is.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,8 +68,16 @@ impl ClusterMap {
 
     /// The zone that is preferred for leaders, while a node is in it.
     pub fn leader_zone(&self) -> Option<&str> {
-        let hash = self.topic_setting(ALL_TOPICS, TopicSetting::LeaderZone)?;
-        self.nodes.values().map(|info| info.zone.as_str()).find(|zone| xxh3_64(zone.as_bytes()) == hash)
+        let preferred = self.parts.zones.leader_zone.as_ref()?;
+        self.nodes.values().map(|info| info.zone.as_str()).find(|zone| preferred.is(zone))
+    }
+
+    /// Like [`ClusterMap::leader_zone`], but from feature level 5 on also while no node is in that zone.
+    pub fn configured_leader_zone(&self) -> Option<&str> {
+        match self.parts.zones.leader_zone.as_ref()? {
+            LeaderZone::Name(name) => Some(name),
+            LeaderZone::Hash(_) => self.leader_zone(),
+        }
     }
 
     /// A group's replicas in the order in which they should lead.
@@ -52,7 +91,7 @@ impl ClusterMap {
 
     /// Whether Kafka's consumers fetch in the zone that their `client.rack` names.
     pub fn kafka_reads_in_zone(&self) -> bool {
-        self.topic_setting(ALL_TOPICS, TopicSetting::KafkaReadsInZone).is_some()
+        self.parts.zones.kafka_reads_in_zone
     }
 
     /// A zone without which a group of three or more replicas has no majority. `None` in a cluster with only one zone.
@@ -71,17 +110,22 @@ impl MetaMachine {
                 if zones.is_empty() { "none sets node.zone".to_owned() } else { format!("they are in {zones:?}") };
             return Err(refused("leader_zone", format!("no node is in {}; {known}", quoted(unknown))));
         }
-        let details = Arc::make_mut(&mut self.details);
+        let settings = &mut Arc::make_mut(&mut self.parts).zones;
         if let Some(zone) = change.leader_zone {
-            details.set_number(
-                ALL_TOPICS,
-                TopicSetting::LeaderZone,
-                (!zone.is_empty()).then(|| xxh3_64(zone.as_bytes())),
-            );
+            settings.leader_zone = (!zone.is_empty()).then(|| LeaderZone::Hash(xxh3_64(zone.as_bytes())));
         }
-        if let Some(is_set) = change.kafka_reads_in_zone {
-            details.set_number(ALL_TOPICS, TopicSetting::KafkaReadsInZone, is_set.then_some(1));
-        }
+        settings.kafka_reads_in_zone = change.kafka_reads_in_zone.unwrap_or(settings.kafka_reads_in_zone);
+        self.name_leader_zone();
         Ok(self.reply_with_version(true))
+    }
+
+    /// Replaces the hash of the preferred zone by its name, if the format can store that. A replica that was restored
+    /// from a checkpoint must have the same state as one that has applied every command.
+    pub(super) fn name_leader_zone(&mut self) {
+        let Some(hashed @ LeaderZone::Hash(_)) = &self.parts.zones.leader_zone else { return };
+        let node = self.nodes.known.values().find(|info| hashed.is(&info.zone));
+        if let Some(info) = node.filter(|_| self.nodes.level >= PARTS_LEVEL) {
+            Arc::make_mut(&mut self.parts).zones.leader_zone = Some(LeaderZone::Name(info.zone.clone()));
+        }
     }
 }

@@ -31,7 +31,7 @@ pub(crate) async fn run(broker: Arc<Broker>) {
             }
         }
         broker.dispatch.destinations.send_replace(summaries);
-        if map.details.settings.values().any(|settings| settings.contains_key(&Setting::SkipUnhealthy)) {
+        if map.subscription_settings().values().any(|settings| settings.contains_key(&Setting::SkipUnhealthy)) {
             tokio::time::sleep(INTERVAL).await;
         } else if maps.changed().await.is_err() {
             return;

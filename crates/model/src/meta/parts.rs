@@ -1,0 +1,100 @@
+//! The typed parts of the metadata, which the cluster map and the checkpoint share.
+//!
+//! New metadata is a new part, and needs no new format. Only a command of the part's feature level may give it another
+//! value than its default, because an older node can't decode its tag.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::cleanup::{CleanupByTopic, Erasure};
+use super::hints::SagaSteps;
+use super::numbered::SettingsBySubscription;
+use super::zones::Zones;
+use crate::access::Passwords;
+use crate::codec::{self, CodecError};
+use crate::ids::{PartitionId, SubscriptionId, TopicId};
+use crate::inventory::classify;
+use crate::limits::CHECKPOINT_BYTES_MAX;
+use crate::partition::Payload;
+
+const WHAT: &str = "part of the metadata";
+
+/// The tag of the passwords. In memory they belong to [`Access`](crate::access::Access), beside their keys.
+const PASSWORDS: u8 = 1;
+
+/// Declares the parts, each with its tag and its row of the inventory. Tags are never reused.
+macro_rules! parts {
+    ($($(#[$doc:meta])* $tag:literal => $name:ident: $type:ty, $state:ident;)*) => {
+        /// All parts.
+        #[derive(Clone, Debug, Default, PartialEq, Eq)]
+        pub(super) struct Parts {
+            $($(#[$doc])* pub(super) $name: $type,)*
+        }
+
+        classify!(Parts { $($name: $state),* });
+
+        impl Parts {
+            /// Encodes the parts that differ from their default, each as its tag followed by its value.
+            pub(super) fn encode(&self, passwords: &Passwords) -> Vec<Payload> {
+                let parts = [
+                    (!passwords.is_empty()).then(|| codec::encode(PASSWORDS, passwords)),
+                    $((self.$name != <$type>::default()).then(|| codec::encode($tag, &self.$name)),)*
+                ];
+                parts.into_iter().flatten().map(Payload).collect()
+            }
+
+            pub(super) fn decode(encoded: &[Payload]) -> Result<(Self, Passwords), CodecError> {
+                let (mut parts, mut passwords) = Default::default();
+                let Self { $($name),* } = &mut parts;
+                for Payload(part) in encoded {
+                    match part.first() {
+                        Some(&PASSWORDS) => passwords = codec::decode(WHAT, PASSWORDS, CHECKPOINT_BYTES_MAX, part)?,
+                        $(Some($tag) => *$name = codec::decode(WHAT, $tag, CHECKPOINT_BYTES_MAX, part)?,)*
+                        Some(&actual) => return Err(CodecError::Tag { what: WHAT, actual }),
+                        None => return Err(CodecError::Empty { what: WHAT }),
+                    }
+                }
+                Ok((parts, passwords))
+            }
+        }
+    };
+}
+
+parts! {
+    /// The numbered settings of subscriptions.
+    2 => subscription_settings: SettingsBySubscription, Subscriptions;
+    /// The settings of queues and compaction.
+    3 => cleanup: CleanupByTopic, Topics;
+    /// For each topic, the map version of the last request to compact it now.
+    4 => compaction_requests: BTreeMap<TopicId, u64>, Statistics;
+    /// For each copied topic, the number that is added to Raft's terms to get its leader epochs. Kafka's clients ignore
+    /// a leader whose epoch is below one that they saw in the original.
+    5 => leader_epoch_bases: BTreeMap<TopicId, u64>, Topics;
+    /// The last erasure, and the interval of regular ones.
+    6 => erasure: Erasure, Erasures;
+    /// The partitions of which an operator has moved a replica.
+    7 => pins: BTreeSet<PartitionId>, Nodes;
+    /// For each topic of sagas, the steps that its states have named.
+    8 => saga_steps: BTreeMap<TopicId, SagaSteps>, Statistics;
+    /// How the cluster uses its zones.
+    9 => zones: Zones, Nodes;
+}
+
+impl Parts {
+    /// Whether a part describes a topic or a subscription that isn't in these sets.
+    pub(super) fn has_others(&self, topics: &BTreeSet<TopicId>, subscriptions: &BTreeSet<SubscriptionId>) -> bool {
+        let described = self.cleanup.keys().chain(self.compaction_requests.keys());
+        let described = described.chain(self.leader_epoch_bases.keys()).chain(self.saga_steps.keys());
+        described.chain(self.pins.iter().map(|pin| &pin.topic)).any(|id| !topics.contains(id))
+            || self.subscription_settings.keys().any(|id| !subscriptions.contains(id))
+    }
+
+    /// Drops what [`Parts::has_others`] finds.
+    pub(super) fn retain(&mut self, topics: &BTreeSet<TopicId>, subscriptions: &BTreeSet<SubscriptionId>) {
+        self.cleanup.retain(|id, _| topics.contains(id));
+        self.compaction_requests.retain(|id, _| topics.contains(id));
+        self.leader_epoch_bases.retain(|id, _| topics.contains(id));
+        self.saga_steps.retain(|id, _| topics.contains(id));
+        self.pins.retain(|pin| topics.contains(&pin.topic));
+        self.subscription_settings.retain(|id, _| subscriptions.contains(id));
+    }
+}

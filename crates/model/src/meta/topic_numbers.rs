@@ -1,0 +1,109 @@
+//! The numbered settings of topics, in which format 10 stores most [`Parts`]. Feature level 4 is released, so nothing
+//! is added here.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::parts::Parts;
+use super::zones::LeaderZone;
+use crate::ids::{Offset, PartitionId, TopicId};
+
+/// The id under which the settings of the cluster are stored. No topic has it.
+const CLUSTER: TopicId = TopicId::new(0);
+
+/// A setting. Its position is its number. A setting that is a switch has the value 1.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum TopicSetting {
+    LeaderEpochBase,
+    AcknowledgedMs,
+    Queue,
+    Compacts,
+    CompactionRequest,
+    Erasure,
+    ErasureMs,
+    ErasureGroups,
+    ErasureEveryMs,
+    /// Has the index of the partition.
+    Pinned(u32),
+    SagaStepsEnd,
+    /// Has the index of a word of the Bloom filter.
+    SagaSteps(u8),
+    /// The value is the hash of the zone's name.
+    LeaderZone,
+    KafkaReadsInZone,
+}
+
+/// The numbered settings of each topic that has any.
+pub(super) type TopicNumbers = BTreeMap<TopicId, BTreeMap<TopicSetting, u64>>;
+
+impl Parts {
+    /// Converts the parts of feature level 4, except the settings of subscriptions.
+    pub(super) fn topic_numbers(&self) -> TopicNumbers {
+        let mut numbers = TopicNumbers::new();
+        let mut set = |topic: TopicId, setting, value: Option<u64>| {
+            if let Some(value) = value {
+                numbers.entry(topic).or_default().insert(setting, value);
+            }
+        };
+        for (&topic, &base) in &self.leader_epoch_bases {
+            set(topic, TopicSetting::LeaderEpochBase, Some(base));
+        }
+        for (&topic, cleanup) in &self.cleanup {
+            set(topic, TopicSetting::AcknowledgedMs, cleanup.acknowledged_ms);
+            set(topic, TopicSetting::Queue, cleanup.is_queue.then_some(1));
+            set(topic, TopicSetting::Compacts, cleanup.compacts.then_some(1));
+        }
+        for (&topic, &version) in &self.compaction_requests {
+            set(topic, TopicSetting::CompactionRequest, Some(version));
+        }
+        if self.erasure.number > 0 {
+            set(CLUSTER, TopicSetting::Erasure, Some(self.erasure.number));
+            set(CLUSTER, TopicSetting::ErasureMs, Some(self.erasure.time_ms));
+            set(CLUSTER, TopicSetting::ErasureGroups, Some(self.erasure.first_newer_group));
+            set(CLUSTER, TopicSetting::ErasureEveryMs, self.erasure.every_ms);
+        }
+        for pin in &self.pins {
+            set(pin.topic, TopicSetting::Pinned(pin.index), Some(1));
+        }
+        for (&topic, used) in &self.saga_steps {
+            set(topic, TopicSetting::SagaStepsEnd, Some(used.end.get()));
+            for (word, bits) in (0..).zip(used.steps.0) {
+                set(topic, TopicSetting::SagaSteps(word), Some(bits).filter(|bits| *bits != 0));
+            }
+        }
+        set(CLUSTER, TopicSetting::LeaderZone, self.zones.leader_zone.as_ref().map(LeaderZone::hash));
+        set(CLUSTER, TopicSetting::KafkaReadsInZone, self.zones.kafka_reads_in_zone.then_some(1));
+        numbers
+    }
+
+    /// Undoes [`Parts::topic_numbers`].
+    pub(super) fn add_topic_numbers(&mut self, numbers: TopicNumbers) {
+        for (topic, settings) in numbers {
+            settings.into_iter().for_each(|(setting, value)| self.add_topic_number(topic, setting, value));
+        }
+    }
+
+    fn add_topic_number(&mut self, topic: TopicId, setting: TopicSetting, value: u64) {
+        match setting {
+            TopicSetting::LeaderEpochBase => _ = self.leader_epoch_bases.insert(topic, value),
+            TopicSetting::AcknowledgedMs => self.cleanup.entry(topic).or_default().acknowledged_ms = Some(value),
+            TopicSetting::Queue => self.cleanup.entry(topic).or_default().is_queue = true,
+            TopicSetting::Compacts => self.cleanup.entry(topic).or_default().compacts = true,
+            TopicSetting::CompactionRequest => _ = self.compaction_requests.insert(topic, value),
+            TopicSetting::Erasure => self.erasure.number = value,
+            TopicSetting::ErasureMs => self.erasure.time_ms = value,
+            TopicSetting::ErasureGroups => self.erasure.first_newer_group = value,
+            TopicSetting::ErasureEveryMs => self.erasure.every_ms = Some(value),
+            TopicSetting::Pinned(index) => _ = self.pins.insert(PartitionId::new(topic, index)),
+            TopicSetting::SagaStepsEnd => self.saga_steps.entry(topic).or_default().end = Offset::new(value),
+            TopicSetting::SagaSteps(word) => {
+                if let Some(bits) = self.saga_steps.entry(topic).or_default().steps.0.get_mut(usize::from(word)) {
+                    *bits = value;
+                }
+            }
+            TopicSetting::LeaderZone => self.zones.leader_zone = Some(LeaderZone::Hash(value)),
+            TopicSetting::KafkaReadsInZone => self.zones.kafka_reads_in_zone = true,
+        }
+    }
+}

@@ -1,0 +1,134 @@
+//! The parts of the metadata: their format at feature level 5, and their conversion from the formats of level 4.
+
+use quorate_model::access::{KeyHash, Password};
+use quorate_model::meta::cleanup::{CleanupChange, CleanupCommand};
+use quorate_model::meta::deduplication::TopicCommand;
+use quorate_model::meta::hints::{HintCommand, StepSet};
+use quorate_model::meta::topic_options::TopicOptions;
+use quorate_model::meta::zones::ZonesChange;
+use quorate_model::{
+    AccessChange, AccessCommand, ClusterMap, GroupId, MetaCommand, MetaMachine, NewTopic, NodeCommand, NodeId,
+    NodeInfo, Offset, PartitionId, Reply, Retention, TopicId,
+};
+
+const JOBS: TopicId = TopicId::new(1);
+
+fn apply(machine: &mut MetaMachine, command: MetaCommand) {
+    let reply = machine.apply(command).reply;
+    assert!(matches!(reply, Reply::Meta(Ok(_))), "{reply:?}");
+}
+
+fn register(machine: &mut MetaMachine, node: u64, zone: &str, level: u32) {
+    let (client_address, peer_address) = ("a:1".to_owned(), "a:2".to_owned());
+    let info = NodeInfo { client_address, peer_address, store_id: node, zone: zone.to_owned(), level };
+    apply(machine, MetaCommand::Node(NodeCommand::Register { node: NodeId::new(node), info }));
+}
+
+fn register_both(machine: &mut MetaMachine, level: u32) {
+    register(machine, 1, "east", level);
+    register(machine, 2, "west", level);
+}
+
+/// Two nodes of level 4, with a queue, a pin, a saga's step, an erasure, a preferred zone and a password.
+fn cluster_with_parts() -> MetaMachine {
+    let mut machine = MetaMachine::new();
+    register_both(&mut machine, 4);
+    let jobs = TopicCommand::Create(NewTopic {
+        time_ms: 0,
+        request_id: String::new(),
+        name: "jobs".parse().unwrap(),
+        partitions: 1,
+        replication_factor: Some(1),
+        retention: Retention::UNLIMITED,
+        max_message_bytes: 1,
+        labels: [].into(),
+    });
+    let cleanup = Some(CleanupChange { is_queue: Some(true), ..CleanupChange::default() });
+    apply(&mut machine, jobs.with_options(TopicOptions { cleanup, ..TopicOptions::default() }));
+    let group = GroupId::new(1);
+    let from = machine.cluster_map().group(group).unwrap().replicas[0].node;
+    let mut steps = Box::<StepSet>::default();
+    steps.insert("do:ship");
+    let password = Box::new(Password {
+        key: "app".parse().unwrap(),
+        secret: KeyHash::new([1; 32]),
+        salt: [2; 32],
+        iterations: 4_096,
+        sha256: [[3; 32]; 2],
+        sha512: [[4; 32]; 4],
+    });
+    let change = AccessChange::SetPassword { user: "u".to_owned(), password, created_ms: 9 };
+    let zones = ZonesChange { leader_zone: Some("west".to_owned()), kafka_reads_in_zone: Some(true) };
+    for command in [
+        MetaCommand::Hint(HintCommand::PinnedMove {
+            group,
+            join: Some(NodeId::new(3 - from.get())),
+            leave: Some(from),
+        }),
+        MetaCommand::Hint(HintCommand::SagaSteps { topic: JOBS, steps, end: Offset::new(7) }),
+        MetaCommand::Hint(HintCommand::Zones(zones)),
+        MetaCommand::Cleanup(Box::new(CleanupCommand::Erase { time_ms: 1, every_ms: Some(60_000), after: None })),
+        MetaCommand::Access(AccessCommand { by: Vec::new(), change }),
+    ] {
+        apply(&mut machine, command);
+    }
+    machine
+}
+
+/// Returns the format, after checking that the map, its difference and the checkpoint keep the whole state.
+fn format_of(machine: &MetaMachine) -> u8 {
+    let (map, checkpoint) = (machine.cluster_map(), machine.checkpoint());
+    assert_eq!(MetaMachine::restore(&checkpoint).as_ref(), Ok(machine));
+    assert_eq!(ClusterMap::decode(&map.encode()).as_ref(), Ok(&map));
+    let empty = ClusterMap::default();
+    assert_eq!(empty.with_difference(&map.encode_difference(&empty)).as_ref(), Ok(&map));
+    assert_eq!(map.encode()[0], checkpoint[0]);
+    checkpoint[0]
+}
+
+#[test]
+fn format_12_is_written_once_the_last_node_has_level_5_and_its_bytes_never_change() {
+    let mut machine = cluster_with_parts();
+    register(&mut machine, 1, "east", 5);
+    assert_eq!(format_of(&machine), 11);
+    register(&mut machine, 2, "west", 5);
+    assert_eq!(format_of(&machine), 12);
+
+    let map = machine.cluster_map();
+    assert!(map.cleanup(JOBS).is_queue && map.is_pinned(PartitionId::new(JOBS, 0)) && map.kafka_reads_in_zone());
+    assert_eq!((map.erasure().every_ms, map.leader_zone()), (Some(60_000), Some("west")));
+    assert_eq!(["do:ship", "do:pack"].map(|step| map.first_possible_use(JOBS, step).get()), [0, 7]);
+    insta::assert_snapshot!(format!("{:x}\n{:x}", map.encode(), machine.checkpoint()));
+}
+
+#[test]
+fn released_commands_get_a_format_of_their_own_level() {
+    let mut machine = cluster_with_parts();
+    register_both(&mut machine, 5);
+    let map = machine.cluster_map();
+    assert_eq!(map.encode_for_export(false)[0], 4);
+    assert_eq!(map.encode_for_export(true)[0], 11);
+}
+
+#[test]
+fn the_preferred_zone_keeps_its_name_while_no_node_is_in_it() {
+    let mut machine = cluster_with_parts();
+    register(&mut machine, 2, "east", 4);
+    let mut restored = MetaMachine::restore(&machine.checkpoint()).unwrap();
+    for machine in [&mut machine, &mut restored] {
+        register_both(machine, 5);
+        register(machine, 2, "east", 5);
+        let map = machine.cluster_map();
+        assert_eq!((map.leader_zone(), map.configured_leader_zone()), (None, Some("west")));
+    }
+    assert_eq!(machine.checkpoint(), restored.checkpoint());
+}
+
+#[test]
+fn the_parts_of_a_topic_end_with_it() {
+    let mut machine = cluster_with_parts();
+    apply(&mut machine, MetaCommand::DeleteTopic { request_id: String::new(), name: "jobs".parse().unwrap() });
+    let map = machine.cluster_map();
+    assert!(!map.cleanup(JOBS).is_queue && !map.is_pinned(PartitionId::new(JOBS, 0)));
+    assert_eq!((map.saga_steps_end(JOBS), map.erasure().number), (Offset::ZERO, 1));
+}
