@@ -206,6 +206,7 @@ pub async fn create(client: &Client, store: &Store, options: Options) -> Result<
     run.coordinators = Coordinator::store_all(store, group_offsets, last.as_ref(), &writer.reusable).await?;
     run.access = access.map(|it| AccessSummary { is_included: with_access, ..it });
     run.has_blobs = has_blob_store.is_some();
+    run.hidden_push_secrets = Some(hidden_secrets.clone());
     let (missing_blobs, present) = (missing_blobs(store, &run, &map).await?, store.list(DATA).await?);
     let blob_files = BlobFiles::default().of(store, &run).await?;
     if let Some(file) = run.files().chain(&blob_files).find(|file| !present.contains_key(*file)) {

@@ -120,7 +120,8 @@ pub async fn restore(store: &Store, client: &Client, options: &Options, warn: im
     let mut map = Arc::clone(&exported.map);
     let (originals, skipped) = unfinished(restorer.select(&map).await?, &map)?;
     let blobs = restorer.find_blobs(&originals, &exported).await?;
-    let warnings = [restorer.risks(&originals, &map, access.as_ref()), Vec::from_iter(blobs.warning.clone())].concat();
+    let mut warnings =
+        [restorer.risks(&originals, &map, access.as_ref()), Vec::from_iter(blobs.warning.clone())].concat();
     let incomplete_partitions = restorer.incomplete_partitions(&originals);
     if options.strict {
         let gaps = incomplete_partitions
@@ -131,6 +132,8 @@ pub async fn restore(store: &Store, client: &Client, options: &Options, warn: im
             return Err(Error::Refused(format!("--strict: nothing was restored\n{}", objections.join("\n"))));
         }
     }
+    // A subscription without its secrets is paused, so `strict` doesn't object to it.
+    warnings.extend(restorer.missing_push_secrets(&originals));
     let mut not_restored = if options.topics.0.is_empty() { restorer.access_left_out() } else { Vec::new() };
     if options.with_access && !run.access.as_ref().is_some_and(|it| it.is_included) {
         return Err(Error::Refused("--with-access: that run of the backup was created without it".to_owned()));

@@ -65,6 +65,9 @@ pub(crate) struct Run {
     /// Whether the run has the cluster's blobs, if there were any.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) has_blobs: bool,
+    /// The subscriptions whose push secrets the cluster has hidden. `None`: an older version wrote the run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) hidden_push_secrets: Option<Arc<std::collections::BTreeSet<String>>>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -157,6 +160,7 @@ impl Run {
             coordinators: BTreeMap::new(),
             owners: map.exported_owners.clone(),
             has_blobs: false,
+            hidden_push_secrets: Some(Arc::default()),
         }
     }
 

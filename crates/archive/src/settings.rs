@@ -157,14 +157,8 @@ fn controls(original: &Original, target: &ClusterMap) -> Result<Vec<ImportChange
         let (mut wanted, copy) = (original.map.controls(it.id).clone(), target.subscription(it.name.as_str())?);
         wanted.paused |= owners::needs_pause(it, &original.map, target);
         // An export without push secrets has the subscription paused. The copy keeps the secrets that it has.
-        if let Some((push, present)) = wanted.push.as_mut().zip(target.controls(copy.id).push.as_ref())
-            && wanted.paused
-            && original.hidden_secrets.as_ref().is_none_or(|hidden| hidden.contains(it.name.as_str()))
-            && push.key.is_none()
-            && push.url == present.url_without_query()
-        {
-            push.url.clone_from(&present.url);
-            push.key.clone_from(&present.key);
+        if original.hidden_secrets.as_ref().is_none_or(|hidden| hidden.contains(it.name.as_str())) {
+            wanted.keep_push_secrets_of(target.controls(copy.id));
         }
         (wanted != *target.controls(copy.id)).then(|| ImportChange::Controls(it.name.clone(), wanted))
     });

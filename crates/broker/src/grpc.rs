@@ -60,6 +60,7 @@ fn session_of<T>(broker: &Arc<Broker>, request: &Request<T>) -> Session {
     let (metadata, extensions) = (request.metadata(), request.extensions());
     let (connection, http) = (extensions.get().cloned(), extensions.get().cloned());
     Session::new(broker, Caller::of(request), connection, http, Deadline::of(metadata), Routing::of(metadata))
+        .naming_cluster(metadata.contains_key(crate::routing::peers::CLUSTER_ID_HEADER))
 }
 
 /// Serves a unary call.

@@ -110,6 +110,8 @@ pub struct Session {
     origin: CallOrigin,
     deadline: Deadline,
     routing: Routing,
+    /// Whether the request carries the cluster's id, as those of the SDKs do from 0.3.0 on.
+    names_cluster: bool,
     /// The permissions that were checked so far. `None` until the first operation is admitted.
     checked: Arc<Mutex<Option<Vec<Need>>>>,
 }
@@ -159,7 +161,12 @@ impl Session {
         let name = is_logged.then(|| caller.identity(&cluster.map.current())).flatten().map(|name| name.to_string());
         let origin = CallOrigin { address: caller.address, name, http };
         let (broker, checked) = (Arc::clone(broker), Arc::default());
-        Self { broker, cluster, caller, connection, origin, deadline, routing, checked }
+        Self { broker, cluster, caller, connection, origin, deadline, routing, names_cluster: false, checked }
+    }
+
+    /// Records whether the request carries the cluster's id.
+    pub(crate) fn naming_cluster(self, names_cluster: bool) -> Self {
+        Self { names_cluster, ..self }
     }
 
     /// A session of the broker itself, or of another node. It needs no permissions.

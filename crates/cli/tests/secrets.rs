@@ -19,7 +19,8 @@ fn a_push_url_is_shown_and_exported_whole_only_for_those_who_may_change_it() {
         let (backup, copy) = (teams.0.user().home().join(key).display().to_string(), Cluster::start(1));
         let created = teams.by(key, &format!("backup create {backup} -o json")).ok().object();
         assert_eq!(created["hidden_secrets"].is_null(), key == "admin", "{created}");
-        copy.run(&["restore", &backup]).ok();
+        let restored = copy.run(&["restore", &backup]).ok();
+        assert_eq!(restored.err.contains("lacks the push secret"), key != "admin", "{}", restored.err);
         assert_eq!(copy.line("subscription get a.hook -o json").ok().text().contains("t0ps3cret"), key == "admin");
     }
 

@@ -266,6 +266,18 @@ impl Access {
         Ok(answered.await.into_result()?.authority)
     }
 
+    /// Makes backups and mirrors get a push secret only with a key that may update its subscription. Only a cluster
+    /// that has skipped version 0.3.0 gives it to others. This can't be undone.
+    ///
+    /// # Errors
+    /// `PERMISSION_DENIED`; `NOT_YET_SUPPORTED` until the upgrade is finished.
+    pub async fn restrict_push_secrets(&self) -> Result<(), ClientError> {
+        let answered = call(self.client.router(), "RestrictPushSecrets", |channel| {
+            Box::pin(async move { client(channel).restrict_push_secrets(pb::RestrictPushSecretsRequest {}).await })
+        });
+        answered.await.into_result().map(drop).map_err(ClientError::unknown_rpc_as_unsupported)
+    }
+
     /// Gives a caller a role.
     ///
     /// # Errors

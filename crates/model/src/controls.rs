@@ -149,6 +149,11 @@ impl Push {
         self.url.split(['?', '#']).next().unwrap_or_default()
     }
 
+    /// Whether there is a signing key, or a query in the URL, which often holds a token.
+    pub fn has_secret(&self) -> bool {
+        self.key.is_some() || self.url != self.url_without_query()
+    }
+
     fn check(&self) -> Result<(), SubscriptionRejected> {
         let bytes = |bytes| format!("{bytes} bytes");
         within("push.url", self.url.len() as u64, 1..=PUSH_URL_BYTES_MAX as u64, bytes)?;

@@ -137,7 +137,7 @@ impl Symptom {
             }
             Self::Bottleneck => nodes::bottleneck(facts),
             Self::Hardware => [replicas::differences(facts), tier::damaged(facts), hardware::faults(facts)].concat(),
-            Self::Backup => backups::faults(facts),
+            Self::Backup => [backups::faults(facts), backups::push_secrets(facts)].concat(),
         }
     }
 }

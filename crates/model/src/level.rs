@@ -113,6 +113,13 @@ pub const KAFKA_LIMITS_LEVEL: u32 = 4;
 /// From this feature level on, the cluster map and its checkpoint end with a list of tagged parts.
 pub const PARTS_LEVEL: u32 = 5;
 
+/// From this feature level on, an export has push secrets only for callers who may change their subscriptions. A
+/// cluster that skips this level keeps the earlier rule.
+pub const PUSH_SECRETS_HIDDEN_LEVEL: u32 = 4;
+
+/// From this feature level on, the metadata records who gets push secrets, and which of them a mirror can't see.
+pub const PUSH_SECRETS_LEVEL: u32 = 5;
+
 /// The version byte of a checkpoint or cluster map, and the feature level needed to read that format.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Format {
@@ -263,6 +270,8 @@ tags! {
     MetaHint = 163 since HINTS_LEVEL;
     /// A metadata command that sets a password, encoded like [`Tag::Meta`].
     MetaPassword = 164 since PASSWORDS_LEVEL;
+    /// A metadata command about push secrets in copies, encoded like [`Tag::Meta`].
+    MetaPushSecrets = 165 since PUSH_SECRETS_LEVEL;
 }
 
 /// The feature level that an encoded command requires. `u32::MAX` if this build doesn't know the command.

@@ -27,6 +27,7 @@ mod owners;
 mod parts;
 mod placement;
 mod plan;
+mod push_secrets;
 mod rejected;
 mod replicas;
 mod requests;
@@ -292,6 +293,7 @@ impl MetaMachine {
             MetaCommand::Cleanup(command) => self.apply_cleanup(*command),
             MetaCommand::Hint(command) => self.apply_hint(command),
             MetaCommand::SkipIds => Ok(self.skip_ids()),
+            MetaCommand::RestrictPushSecrets => Ok(self.restrict_push_secrets()),
         };
         self.conclude(before, outcome)
     }

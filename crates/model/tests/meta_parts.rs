@@ -132,3 +132,24 @@ fn the_parts_of_a_topic_end_with_it() {
     assert!(!map.cleanup(JOBS).is_queue && !map.is_pinned(PartitionId::new(JOBS, 0)));
     assert_eq!((map.saga_steps_end(JOBS), map.erasure().number), (Offset::ZERO, 1));
 }
+
+#[test]
+fn the_formats_about_push_secrets_never_change() {
+    use quorate_model::controls::DeliveryControls;
+    use quorate_model::meta::import::{ImportChange, ImportCommand};
+
+    let unseen = ImportChange::ControlsWithUnseenSecret("b".parse().unwrap(), DeliveryControls::NONE);
+    let commands =
+        [MetaCommand::RestrictPushSecrets, MetaCommand::Import(Box::new(ImportCommand::Change(JOBS, unseen)))];
+    for command in &commands {
+        assert_eq!(quorate_model::level::command_level(&command.encode()), 5);
+        assert_eq!(MetaCommand::decode(&command.encode()).as_ref(), Ok(command));
+    }
+    assert_eq!(commands.map(|it| format!("{:x}", it.encode())), ["a51a", "a51101010a0162000000"]);
+
+    let mut machine = MetaMachine::new();
+    register_both(&mut machine, 3);
+    register_both(&mut machine, 5);
+    assert_eq!(format_of(&machine), 12);
+    assert!(machine.cluster_map().exports_push_secrets() && machine.checkpoint().ends_with(&[1, 2, 10, 1]));
+}

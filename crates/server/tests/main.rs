@@ -34,6 +34,7 @@ mod observability;
 mod operators;
 mod pulls;
 mod push;
+mod push_secrets;
 mod quotas;
 mod rebuilds;
 mod redrive;

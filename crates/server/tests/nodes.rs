@@ -222,17 +222,22 @@ impl Cluster {
 
     /// Starts a node whose clock is ahead.
     pub async fn start_node_ahead(&mut self, id: u64, ahead: Duration) {
-        self.start_node_in(id, TestEnv { ahead, ..TestEnv::clone(&self.env) }).await;
+        self.start_node_in(id, TestEnv { ahead, ..TestEnv::clone(&self.env) }, &[]).await;
     }
 
     /// Starts a node that reports the feature level of an older release.
     pub async fn start_node_of_level(&mut self, id: u64, level: u32) {
-        self.start_node_in(id, TestEnv { level: Some(level), ..TestEnv::clone(&self.env) }).await;
+        self.start_node_of_level_with(id, level, &[]).await;
     }
 
-    async fn start_node_in(&mut self, id: u64, env: TestEnv) {
+    /// Like [`Cluster::start_node_of_level`], with `section.key=value` overrides.
+    pub async fn start_node_of_level_with(&mut self, id: u64, level: u32, settings: &[&str]) {
+        self.start_node_in(id, TestEnv { level: Some(level), ..TestEnv::clone(&self.env) }, settings).await;
+    }
+
+    async fn start_node_in(&mut self, id: u64, env: TestEnv, settings: &[&str]) {
         let runtimes = Runtimes::current();
-        let node = Node::start(Arc::new(env), self.config(id, &[]), runtimes).await.unwrap();
+        let node = Node::start(Arc::new(env), self.config(id, settings), runtimes).await.unwrap();
         self.nodes.insert(id, node);
     }
 

@@ -54,6 +54,27 @@ impl Restorer<'_> {
         risks
     }
 
+    /// Warns of push subscriptions whose secrets the backup lacks.
+    pub(super) fn missing_push_secrets(&self, originals: &[Original]) -> Option<String> {
+        let hidden = self.first_run().hidden_push_secrets.as_ref();
+        let lacking = originals.iter().filter(|it| !it.is_renamed()).flat_map(|original| {
+            original.subscriptions().filter(move |it| {
+                let controls = original.map.controls(it.id);
+                let looks_hidden = controls.paused && controls.push.as_ref().is_some_and(|push| !push.has_secret());
+                hidden.map_or(looks_hidden, |hidden| hidden.contains(it.name.as_str()))
+            })
+        });
+        let names = Vec::from_iter(lacking.map(|it| it.name.to_string()));
+        let lacks = if hidden.is_some() { "lacks" } else { "may lack" };
+        (!names.is_empty()).then(|| {
+            format!(
+                "the backup {lacks} the push secret or the URL's query of {}; set them with `quorate subscription \
+                 update --push`, then resume the subscription",
+                listed(&names, "subscriptions")
+            )
+        })
+    }
+
     /// Lists the access control state that this restore leaves out.
     pub(super) fn access_left_out(&self) -> Vec<String> {
         let Some(access) = &self.first_run().access else {

@@ -3,15 +3,15 @@
 mod authority;
 mod commands;
 pub(crate) mod export;
+mod push_secrets;
 mod record_backup;
 
 use std::sync::Arc;
 
-use quorate_model::access::Permission;
 use quorate_model::level::IMPORT_LEVEL;
 use quorate_model::meta::details::Details;
 use quorate_model::meta::encode_owners;
-use quorate_model::meta::import::ImportCommand;
+use quorate_model::meta::import::{ImportChange, ImportCommand};
 use quorate_model::{
     AccessChange, AccessCommand, ClusterMap, CodecError, GroupId, MapSupplement, MetaCommand, Reason, TopicId,
     TopicName,
@@ -48,28 +48,7 @@ impl Session {
         for stopped in map.subscriptions.values().filter(|it| !request.reads_owners && map.any_revoked(it).is_some()) {
             Arc::make_mut(delivery_controls.entry(stopped.id).or_default()).paused = true;
         }
-        let mut hidden_push_secrets = Vec::new();
-        for info in map.subscriptions.values().filter(|it| !self.may(Permission::SubscriptionsUpdate, it.name.as_str()))
-        {
-            let Some(controls) = delivery_controls.get_mut(&info.id).map(Arc::make_mut) else { continue };
-            let Some(push) = &mut controls.push else { continue };
-            let url = self.push_url(info.name.as_str(), push);
-            if push.key.take().is_some() || url != push.url {
-                // The endpoint would refuse the copy's requests, which would become dead letters.
-                (push.url, controls.paused) = (push.url_without_query().to_owned(), true);
-                hidden_push_secrets.push(info.name.to_string());
-            }
-        }
-        // Released commands don't report this themselves.
-        if let Some(subscription) = hidden_push_secrets.first().filter(|_| !request.reads_passwords) {
-            static WARNED: std::sync::Once = std::sync::Once::new();
-            WARNED.call_once(|| {
-                tracing::warn!(
-                    subscription,
-                    "a backup or mirror lacks push secrets: its key needs subscriptions.update"
-                )
-            });
-        }
+        let hidden_push_secrets = self.hide_push_secrets(&map, &mut delivery_controls, !request.reads_passwords);
         let cluster_map = if request.with_access && !request.reads_passwords {
             map.without_passwords().encode_for_export(true)
         } else {
@@ -122,16 +101,23 @@ impl Session {
             self.change_access(change.clone(), deadline).await?;
             return Ok(v1::ImportMetadataResponse::default());
         }
-        let MetaCommand::Import(import) = &command else {
+        let MetaCommand::Import(import) = command else {
             return Err(ApiError::new(Reason::InvalidArgument, "command: expected one about an import")
                 .with("field", &"command"));
         };
-        if let ImportCommand::Begin { topic, .. } = &**import {
+        if let ImportCommand::Begin { topic, .. } = &*import {
             let name = TopicName::parse(topic.name.as_str())?.to_string();
             let wanted = v1::Topic { name, partitions: Some(topic.partitions), ..v1::Topic::default() };
             self.check_replica_capacity(&wanted, topic.replication_factor)?;
         }
-        self.change(&command, deadline).await?;
+        let import = match *import {
+            ImportCommand::Change(topic, ImportChange::Controls(name, controls)) => {
+                let map = self.cluster.fresh_map(deadline).await;
+                ImportCommand::Change(topic, self.keeping_push_secrets(&map, name, controls))
+            }
+            import => import,
+        };
+        self.change(&MetaCommand::Import(Box::new(import)), deadline).await?;
         Ok(v1::ImportMetadataResponse::default())
     }
 

@@ -244,4 +244,6 @@ unary_operations! {
     create_invitation(CreateInvitationRequest) -> CreateInvitationResponse = handle_create_invitation;
     /// Begins or finishes the change of the nodes' certificate authority.
     rotate_authority(RotateAuthorityRequest) -> RotateAuthorityResponse = handle_rotate_authority;
+    /// Hides push secrets in the exports of callers who may not change them.
+    restrict_push_secrets(RestrictPushSecretsRequest) -> RestrictPushSecretsResponse = handle_restrict_push_secrets;
 }

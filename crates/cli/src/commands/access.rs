@@ -75,6 +75,11 @@ pub(crate) enum AccessCommand {
     },
     /// List requests that were denied, or would be denied in a closed cluster
     Report,
+    /// Give push secrets only to backups and mirrors whose key may update the subscription. This can't be undone
+    ///
+    /// Only a cluster that was upgraded from 0.2.0 or earlier without running 0.3.0 gives them to others.
+    /// `quorate diagnose` lists those keys.
+    RestrictPushSecrets,
 }
 
 #[derive(Debug, Subcommand)]
@@ -234,6 +239,11 @@ impl AccessCommand {
                         })
                     }
                 }
+            }
+            AccessCommand::RestrictPushSecrets => {
+                access.restrict_push_secrets().await?;
+                let text = "backups and mirrors now need subscriptions.update to get a push secret";
+                output.lines(&serde_json::json!({ "push_secrets_restricted": true }), || vec![text.to_owned()])
             }
             AccessCommand::Ca { command: Some(CaCommand::Rotate { finish }) } => {
                 let certificate = access.rotate_authority(*finish).await?;

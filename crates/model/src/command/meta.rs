@@ -39,6 +39,7 @@ const TAG_META_SETTINGS: u8 = Tag::MetaSettings as u8;
 const TAG_META_CLEANUP: u8 = Tag::MetaCleanup as u8;
 const TAG_META_HINT: u8 = Tag::MetaHint as u8;
 const TAG_META_PASSWORD: u8 = Tag::MetaPassword as u8;
+const TAG_META_PUSH_SECRETS: u8 = Tag::MetaPushSecrets as u8;
 const TAG_META_SKIP_IDS: u8 = Tag::MetaSkipIds as u8;
 /// Extra bytes allowed for the caller and its groups in a [`MetaCommand::Attributed`]. They all fit into one token.
 const IDENTITIES_BYTES_MAX: usize = 128 << 10;
@@ -113,6 +114,8 @@ pub enum MetaCommand {
     Cleanup(Box<crate::meta::cleanup::CleanupCommand>),
     /// Start an operator's move, or record the steps that a bus has used.
     Hint(crate::meta::hints::HintCommand),
+    /// Export push secrets only to callers who may change their subscriptions.
+    RestrictPushSecrets,
 }
 
 impl MetaCommand {
@@ -144,6 +147,7 @@ impl MetaCommand {
                 | TAG_META_CLEANUP
                 | TAG_META_HINT
                 | TAG_META_PASSWORD
+                | TAG_META_PUSH_SECRETS
                 | TAG_META_EXTENDED_NAME),
             ) => tag,
             _ => TAG_META,
@@ -271,6 +275,7 @@ impl MetaCommand {
             MetaCommand::Hint(_) => TAG_META_HINT,
             MetaCommand::Access(AccessCommand { change: AccessChange::SetPassword { .. }, .. }) => TAG_META_PASSWORD,
             MetaCommand::SkipIds => TAG_META_SKIP_IDS,
+            MetaCommand::RestrictPushSecrets => TAG_META_PUSH_SECRETS,
             MetaCommand::Options(_) => TAG_META_OPTIONS,
             MetaCommand::Import(command) => match **command {
                 ImportCommand::Begin { id, .. } if id.partitioner() != Partitioner::default() => TAG_META_OPTIONS,
@@ -282,6 +287,7 @@ impl MetaCommand {
                     ImportChange::Settings(..) | ImportChange::Owners(..) | ImportChange::LeaderEpochBase(_),
                 ) => TAG_META_SETTINGS,
                 ImportCommand::Change(_, ImportChange::Cleanup(..)) => TAG_META_CLEANUP,
+                ImportCommand::Change(_, ImportChange::ControlsWithUnseenSecret(..)) => TAG_META_PUSH_SECRETS,
                 _ => TAG_META_IMPORT,
             },
             MetaCommand::Route(command) => match &**command {

@@ -1,4 +1,4 @@
-//! A backup that is late or incomplete.
+//! A backup that is late or incomplete, or that gets push secrets.
 
 use std::time::Duration;
 
@@ -19,7 +19,8 @@ pub(super) fn faults(facts: &Facts) -> Vec<Finding> {
         causes.push(Subject::Cluster.found(
             Rule::BackupIncomplete,
             format!("the last backup lacks the newest messages of some partitions ({incomplete})"),
-            "give them a leader (`quorate diagnose publishing`), then run `quorate backup create` again",
+            "the output of `quorate backup create` names them, and says why. If they lack a leader, see `quorate \
+             diagnose publishing`; then run the backup again",
         ));
     }
     if limit > 0.0 && age > limit {
@@ -31,4 +32,18 @@ pub(super) fn faults(facts: &Facts) -> Vec<Finding> {
         ));
     }
     causes
+}
+
+pub(super) fn push_secrets(facts: &Facts) -> Vec<Finding> {
+    let finding = |caller: &String| {
+        Subject::Cluster.found(
+            Rule::PushSecretsExported,
+            format!(
+                "{caller} gets push secrets in backups and mirrors, although it may not change their subscriptions"
+            ),
+            "grant `owner` on those subscriptions to the callers that need the secrets, then run `quorate access \
+             restrict-push-secrets`",
+        )
+    };
+    facts.push_secret_exporters.iter().map(finding).collect()
 }

@@ -177,6 +177,8 @@ rules! {
     ClockOffset = "clock_offset", Warning, Some("QuorateClockWrong");
     /// The last backup lacks some partitions' newest messages.
     BackupIncomplete = "backup_incomplete", Warning, None;
+    /// Backups and mirrors get push secrets with keys that may not change them.
+    PushSecretsExported = "push_secrets_exported", Notice, None;
     /// No backup has been complete within the set time.
     BackupLate = "backup_late", Warning, Some("QuorateBackupLate");
 }

@@ -215,6 +215,7 @@ fn is_urgent(command: &MetaCommand) -> bool {
         MetaCommand::Node(_) | MetaCommand::Replicas(_) | MetaCommand::Hint(_) | MetaCommand::DeleteTopic { .. } => {
             true
         }
+        MetaCommand::RestrictPushSecrets => true,
         MetaCommand::Access(command) => is_urgent(&command.change),
         MetaCommand::Certificates(command) => matches!(command, CertificateCommand::Enroll { .. }),
         _ => false,
@@ -248,6 +249,7 @@ fn described(command: &MetaCommand) -> (&'static str, String, String) {
             described(&MetaCommand::Replicas(ReplicaCommand::Move { group, join, leave }))
         }
         MetaCommand::Hint(HintCommand::Zones(change)) => ("cluster.zones", none(), change.described()),
+        MetaCommand::RestrictPushSecrets => ("access.restrict_push_secrets", none(), none()),
         MetaCommand::Options(command) => command.topic.clone().described(command.options.clone()),
         MetaCommand::Catalog(command) => (command.action(), command.name.clone(), "Pub/Sub".to_owned()),
         MetaCommand::Route(command) => {

@@ -214,12 +214,14 @@ impl MetaMachine {
         topic: TopicId,
         name: &SubscriptionName,
         controls: DeliveryControls,
+        has_unseen_secret: bool,
     ) -> Result<MetaReply, MetaRejected> {
         let present = self.subscriptions.by_name.get(name).filter(|it| it.topic == topic).map(|it| it.id);
         let present = present.ok_or_else(|| SubscriptionRejected::NotFound { name: name.clone() })?;
         let controls = self.checked_controls(Some(present), false, &ControlsChange::to(controls))?;
         self.set_controls(name.as_str(), controls, self.version);
-        Ok(self.reply_with_version(false))
+        let is_changed = self.set_unseen_push_secret(present, has_unseen_secret);
+        Ok(self.reply_with_version(is_changed))
     }
 
     /// Validates a change of a subscription, or of a new one, and returns the controls after it.

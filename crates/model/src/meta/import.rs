@@ -84,6 +84,8 @@ pub enum ImportChange {
     LeaderEpochBase(u32),
     /// New queue and compaction settings, and new Kafka settings with them.
     Cleanup(super::cleanup::CleanupChange, Option<KafkaSettings>),
+    /// Like [`ImportChange::Controls`], with a push secret that the target has kept, and the mirror doesn't know.
+    ControlsWithUnseenSecret(SubscriptionName, DeliveryControls),
 }
 
 impl ClusterMap {
@@ -129,7 +131,10 @@ impl MetaMachine {
             ImportCommand::Change(_, ImportChange::Document(command)) => self.change_catalog(command),
             ImportCommand::Change(topic, ImportChange::DeduplicationWindow(ms)) => self.import_window(topic, ms),
             ImportCommand::Change(topic, ImportChange::Controls(name, controls)) => {
-                self.import_controls(topic, &name, controls)
+                self.import_controls(topic, &name, controls, false)
+            }
+            ImportCommand::Change(topic, ImportChange::ControlsWithUnseenSecret(name, controls)) => {
+                self.import_controls(topic, &name, controls, true)
             }
             ImportCommand::Change(topic, ImportChange::KafkaSettings(settings)) => {
                 self.import_kafka_settings(topic, settings)

@@ -148,7 +148,9 @@ impl MetaMachine {
     /// Raises the cluster's feature level to the minimum over all nodes, and converts the state to it. Never lowers it.
     fn raise_level(&mut self) {
         let known_by_all = self.nodes.known.values().map(|info| info.level).min().unwrap_or_default();
-        self.nodes.level = self.nodes.level.max(known_by_all);
+        let before = self.nodes.level;
+        self.nodes.level = before.max(known_by_all);
+        self.keep_exporting_push_secrets(before);
         self.name_leader_zone();
     }
 

@@ -77,6 +77,10 @@ parts! {
     8 => saga_steps: BTreeMap<TopicId, SagaSteps>, Statistics;
     /// How the cluster uses its zones.
     9 => zones: Zones, Nodes;
+    /// Whether every caller who may export the metadata gets its push secrets, as below feature level 4.
+    10 => exports_push_secrets: bool, Nodes;
+    /// The imported subscriptions that have kept a push secret which their mirror can't see at the source.
+    11 => unseen_push_secrets: BTreeSet<SubscriptionId>, Statistics;
 }
 
 impl Parts {
@@ -85,7 +89,7 @@ impl Parts {
         let described = self.cleanup.keys().chain(self.compaction_requests.keys());
         let described = described.chain(self.leader_epoch_bases.keys()).chain(self.saga_steps.keys());
         described.chain(self.pins.iter().map(|pin| &pin.topic)).any(|id| !topics.contains(id))
-            || self.subscription_settings.keys().any(|id| !subscriptions.contains(id))
+            || self.subscription_settings.keys().chain(&self.unseen_push_secrets).any(|id| !subscriptions.contains(id))
     }
 
     /// Drops what [`Parts::has_others`] finds.
@@ -96,5 +100,6 @@ impl Parts {
         self.saga_steps.retain(|id, _| topics.contains(id));
         self.pins.retain(|pin| topics.contains(&pin.topic));
         self.subscription_settings.retain(|id, _| subscriptions.contains(id));
+        self.unseen_push_secrets.retain(|id| subscriptions.contains(id));
     }
 }

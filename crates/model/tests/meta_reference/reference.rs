@@ -96,6 +96,7 @@ impl Reference {
             | MetaCommand::Certificates(_)
             | MetaCommand::AuditedCommand(_)
             | MetaCommand::Attributed(..)
+            | MetaCommand::RestrictPushSecrets
             | MetaCommand::Route(_)
             | MetaCommand::Catalog(_)
             | MetaCommand::Note(_)

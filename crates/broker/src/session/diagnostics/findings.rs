@@ -84,6 +84,9 @@ impl Session {
         facts.two_replicas = two_replicas.map(|it| it.name.to_string()).collect();
         facts.subscriptions = subscriptions.iter().map(|it| subscription_facts(&map, it, &reports)).collect();
         facts.groups = self.group_facts(&reports);
+        if is_whole && self.may(Permission::AccessGet, "") {
+            facts.push_secret_exporters = map.push_secret_exporters().iter().map(ToString::to_string).collect();
+        }
         facts.dead_letters = dead_letters(&map, &topics, &reports);
         facts.stuck_sagas = topics.iter().map(|it| (it.name.to_string(), reports.stuck_sagas(it.id))).collect();
         let nodes = reports.answers.by_node.iter().filter(|_| with_metrics);

@@ -136,6 +136,7 @@ fn provoke(rule: Rule) -> Option<Facts> {
         Rule::BackupIncomplete => {
             metrics("backup_age_seconds 1; backup_alert_after_seconds 2; backup_incomplete_partitions 1")
         }
+        Rule::PushSecretsExported => with(|it| it.push_secret_exporters.push("key:copier".to_owned())),
         Rule::BackupLate => metrics("backup_age_seconds 3; backup_alert_after_seconds 2"),
     })
 }
