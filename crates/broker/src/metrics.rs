@@ -46,6 +46,7 @@ pub struct Metrics {
     /// Client connections that are open now.
     pub open_connections: IntGauge,
     published: IntCounterVec,
+    pub(crate) delays_beyond_retention: IntCounter,
     topics: Topics,
     pub(crate) transactions: Transactions,
     pub(crate) cleanup: cleanup::CleanupMetrics,
@@ -137,6 +138,11 @@ impl Metrics {
             blobs: blobs::BlobMetrics::new(&make)?,
             open_connections: make.gauge("open_connections", "Connections of clients that are open now.")?,
             published: publishing::outcomes(&make)?,
+            delays_beyond_retention: make.counter(
+                "delays_beyond_retention_total",
+                "Messages that were accepted although retention removes them before they are due, because refusing \
+                 them would have lost the valid messages of an older client.",
+            )?,
             topics: Topics::default(),
             transactions: Transactions::new(&make)?,
             cleanup: cleanup::CleanupMetrics::new(&make)?,

@@ -9,6 +9,7 @@ mod cluster_life;
 mod config;
 mod config_together;
 mod deduplication;
+mod delays;
 mod delivery;
 mod delivery_order;
 mod delivery_ranges;

@@ -145,8 +145,15 @@ impl Appender {
             cluster.blobs.register(cluster.map.current(), topic).await?;
         }
         if batch.header().flags.lanes {
-            let latest_ms = batch.records()?.iter().map(|it| it.options.deliver_at_ms).max().unwrap_or(0);
-            self.session.delay_limit(topic, latest_ms).await.check(latest_ms)?;
+            let due_ms = Vec::from_iter(batch.records()?.iter().map(|it| it.options.deliver_at_ms));
+            let latest_ms = due_ms.iter().copied().max().unwrap_or(0);
+            let limit = self.session.delay_limit(topic, latest_ms).await;
+            let too_late = due_ms.iter().filter(|ms| limit.check(**ms).is_err()).count();
+            // An SDK before 0.3.0 can't split a refused batch, and would lose its valid messages.
+            if self.session.names_cluster || too_late == due_ms.len() {
+                limit.check(latest_ms)?;
+            }
+            cluster.metrics.delays_beyond_retention.inc_by(too_late as u64);
         }
         let map = cluster.map.current();
         if topic.has_fixed_placement()
