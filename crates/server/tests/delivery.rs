@@ -318,3 +318,34 @@ async fn a_pull_without_a_leader_fails_instead_of_finding_nothing() {
     assert_eq!((code, reason.as_str()), (Code::Unavailable, "NO_LEADER"));
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_crash_makes_a_dead_letter_only_of_a_delivery_that_runs_alone() {
+    let cluster = Cluster::start(1).await;
+    let address = cluster.place(1).client;
+    for topic in ["orders", "dead"] {
+        create(&address, topic, 1).await;
+    }
+    publish(&address, "orders", None, &["job"]).await;
+    subscribe_with(&address, "billing", "orders", Some(("dead", 2))).await;
+    let mut seen = Vec::new();
+    for error in [Some("the database is away"), None, None] {
+        let mut stream = Stream::open_prefetching(&address, "billing", 1).await;
+        let delivery = stream.deliveries().await.remove(0);
+        seen.push((delivery.delivery_attempt, delivery.last_error));
+        stream.say(Request::Credit(v1::Credit { taken: 1, ..Default::default() })).await;
+        if let Some(error) = error {
+            let (ack_ids, pause) = (vec![delivery.ack_id], Some(Duration::ZERO.try_into().unwrap()));
+            stream.say(Request::Nack(v1::Nack { ack_ids, pause, error: error.to_owned(), ..Default::default() })).await;
+        }
+        stream.close().await;
+    }
+    assert_eq!(seen, [(1, String::new()), (2, "the database is away".to_owned()), (3, String::new())]);
+    nodes::eventually("the job is a dead letter", async || {
+        let request = v1::GetTopicRequest { name: "dead".to_owned() };
+        let dead = nodes::topics(&address).await.get_topic(request).await.unwrap().into_inner().topic?;
+        (dead.partition_status[0].end_offset == 1).then_some(())
+    })
+    .await;
+    cluster.stop().await;
+}

@@ -167,21 +167,33 @@ impl Dispatcher {
     /// Set `first_counts` if the connection broke: the application may have taken the oldest delivery without reporting
     /// it.
     pub fn leave(&mut self, session: SessionId, first_counts: bool, now_ms: u64) -> u64 {
-        let (mut attempts, limit) = (0, self.rules.max_attempts);
-        // Any message in flight may have crashed the worker. The SDKs find out by running each redelivery alone.
-        if self.sessions.load(session).is_some_and(|it| it.consumer.is_some() && it.untaken.is_some()) {
-            self.rules.max_attempts = limit.map(|most| most.max(2));
-        }
+        let mut attempts = 0;
+        let is_sdk = self.sessions.load(session).is_some_and(|it| it.consumer.is_some() && it.untaken.is_some());
         for (lease, is_attempt) in
             self.sessions.remove(session).into_iter().flat_map(|deliveries| deliveries.attempts(first_counts))
         {
             attempts += u64::from(is_attempt);
+            let limit = self.rules.max_attempts;
+            if is_attempt && is_sdk {
+                self.spare_last_attempt(lease);
+            }
             let returned =
                 if is_attempt { Return::Failed { pause_ms: Some(0), error: String::new() } } else { Return::Untouched };
             self.return_message(lease, returned, now_ms, 0);
+            self.rules.max_attempts = limit;
         }
-        self.rules.max_attempts = limit;
         attempts
+    }
+
+    /// Raises the limit by one attempt if a crash has hit a message's last one, and another message may have caused it.
+    /// The SDKs run a redelivery without an error text alone, so only a crash during such a one is its own fault.
+    fn spare_last_attempt(&mut self, lease: LeaseId) {
+        let is_last = |held: &&Lease| self.rules.max_attempts.is_some_and(|most| held.attempt >= most);
+        let Some(&Lease { position, attempt, .. }) = self.leases.get(lease).filter(is_last) else { return };
+        let error = self.retries.get_mut(&position).map(|retry| std::mem::take(&mut retry.error));
+        if attempt == 1 || error.is_some_and(|error| !error.is_empty()) {
+            self.rules.max_attempts = Some(attempt.saturating_add(1));
+        }
     }
 
     /// Removes a session, but leaves its messages in flight until their leases expire.
