@@ -58,7 +58,7 @@ pub struct SubscriberBuilder {
     extend_for: Duration,
     leader_timeout: Duration,
     handler_timeout: Option<Duration>,
-    isolation_timeout: Duration,
+    isolation_timeout: Option<Duration>,
     waits_at_start: bool,
 }
 
@@ -73,7 +73,7 @@ impl SubscriberBuilder {
             extend_for: Duration::from_secs(3_600),
             leader_timeout: Duration::from_secs(60),
             handler_timeout: None,
-            isolation_timeout: Duration::from_secs(30),
+            isolation_timeout: None,
             waits_at_start: false,
         }
     }
@@ -126,11 +126,11 @@ impl SubscriberBuilder {
         self
     }
 
-    /// With a dead-letter policy, [`Subscriber::run`] runs a message alone in its last retry, or if it may have crashed
-    /// a worker. One handler delays others in this way for at most this time. Default 30 s; zero turns isolation off,
-    /// for handlers that wait for each other.
+    /// With a dead-letter policy, [`Subscriber::run`] runs a message alone if it may have crashed a worker. One
+    /// handler delays others in this way for at most this time, by default 30 s. Setting a time also makes every last
+    /// retry run alone. Zero turns isolation off.
     pub fn isolation_timeout(mut self, timeout: Duration) -> Self {
-        self.isolation_timeout = timeout.min(FOREVER);
+        self.isolation_timeout = Some(timeout.min(FOREVER));
         self
     }
 

@@ -17,6 +17,8 @@ use crate::{Client, Subscription};
 /// The time between reads of the subscription's dead-letter policy.
 const POLICY_INTERVAL: Duration = Duration::from_secs(30);
 
+const ISOLATION_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
+
 #[derive(Debug)]
 pub(super) struct CrashGuard {
     client: Client,
@@ -24,6 +26,8 @@ pub(super) struct CrashGuard {
     /// 0 without a dead-letter policy.
     attempts_max: Arc<AtomicU32>,
     isolation_timeout: Duration,
+    /// Whether a last retry runs alone without a sign of a crash.
+    isolates_last_retries: bool,
     /// The run that excludes others until its settlement is confirmed, and the end of its isolation timeout.
     isolated: Option<(Arc<HandlerRun>, Instant)>,
 }
@@ -41,9 +45,15 @@ impl Delivery {
 }
 
 impl CrashGuard {
-    pub(super) fn new(client: Client, subscription: &Subscription, isolation_timeout: Duration) -> Self {
-        let attempts_max = Arc::new(attempts_max(subscription).into());
-        Self { client, subscription: subscription.name.clone(), attempts_max, isolation_timeout, isolated: None }
+    pub(super) fn new(client: Client, subscription: &Subscription, isolation_timeout: Option<Duration>) -> Self {
+        Self {
+            client,
+            subscription: subscription.name.clone(),
+            attempts_max: Arc::new(attempts_max(subscription).into()),
+            isolation_timeout: isolation_timeout.unwrap_or(ISOLATION_TIMEOUT_DEFAULT),
+            isolates_last_retries: isolation_timeout.is_some(),
+            isolated: None,
+        }
     }
 
     /// Applies changes of the dead-letter policy, and never ends. The streams report errors.
@@ -65,7 +75,8 @@ impl CrashGuard {
             return false;
         }
         let attempts_max = self.attempts_max.load(Ordering::Relaxed);
-        let is_at_risk = delivery.may_have_crashed() || delivery.attempt >= attempts_max;
+        let is_at_risk =
+            delivery.may_have_crashed() || (self.isolates_last_retries && delivery.attempt >= attempts_max);
         is_at_risk && attempts_max > 0 && !self.isolation_timeout.is_zero()
     }
 

@@ -110,6 +110,17 @@ async fn a_message_that_may_have_crashed_a_worker_runs_alone() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn last_retries_after_an_error_run_alone_only_with_an_explicit_isolation_timeout() {
+    for (isolation_timeout, expected) in [(None, "+0 +1 -0 -1"), (Some(30 * SECOND), "+0 -0 +1 -1")] {
+        let (cluster, builder) = queue(&[2, 3]).await;
+        (0..2).for_each(|offset| cluster.set_attempt(offset, 3));
+        cluster.set_last_error("the database is away");
+        let builder = isolation_timeout.into_iter().fold(builder, SubscriberBuilder::isolation_timeout);
+        assert_eq!(work(builder, 2).await, expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn after_a_crash_the_node_knows_which_handler_starts() {
     let (cluster, builder) = queue(&[0; 4]).await;
     cluster.set_attempt(0, 2);

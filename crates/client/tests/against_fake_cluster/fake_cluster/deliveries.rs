@@ -21,6 +21,8 @@ pub(super) struct Deliveries {
     rounds: u64,
     /// The attempts of messages by offset, where they aren't 1.
     attempts: BTreeMap<u64, u32>,
+    /// The error text of all deliveries.
+    last_error: String,
     requests: Vec<ClientRequest>,
     is_ordered: bool,
 }
@@ -29,6 +31,10 @@ impl FakeCluster {
     /// Delivers the message at this offset as `attempt`, without an error text.
     pub(crate) fn set_attempt(&self, offset: u64, attempt: u32) {
         self.state().deliveries.attempts.insert(offset, attempt);
+    }
+
+    pub(crate) fn set_last_error(&self, error: &str) {
+        error.clone_into(&mut self.state().deliveries.last_error);
     }
 
     /// Returns the requests of all subscribers' streams, in order.
@@ -124,8 +130,14 @@ impl Node {
                 let ack_id = format!("{}/{}", message.message_id, state.deliveries.rounds);
                 if offset >= from && !state.acknowledged.contains(&message.message_id) {
                     let delivery_attempt = state.deliveries.attempts.get(&offset).copied().unwrap_or(1);
-                    let message = Some(message);
-                    deliveries.push(pb::Delivery { message, ack_id, delivery_attempt, ..pb::Delivery::default() });
+                    let (message, last_error) = (Some(message), state.deliveries.last_error.clone());
+                    deliveries.push(pb::Delivery {
+                        message,
+                        ack_id,
+                        delivery_attempt,
+                        last_error,
+                        ..pb::Delivery::default()
+                    });
                 }
             }
         }
