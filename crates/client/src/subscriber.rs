@@ -100,8 +100,9 @@ impl SubscriberBuilder {
     /// How long the ack deadline of an in-flight message is extended automatically. After that the handler is assumed
     /// to hang, and the message is redelivered, perhaps to another subscriber. Default 1 h; zero disables extension.
     ///
-    /// The time counts from when the application gets the message. [`Subscriber::run`] drops a handler that still has
-    /// an unsettled message one ack deadline later, unless this is zero or [`Delivery::extend`] has allowed more.
+    /// The time counts from when the application gets the message. One ack deadline later, [`Subscriber::run`] logs a
+    /// handler that still has an unsettled message, and frees its slot, unless this is zero or [`Delivery::extend`] has
+    /// allowed more. The handler continues, and a redelivery to this subscriber waits as long again for its result.
     pub fn extend_for(mut self, time: Duration) -> Self {
         self.extend_for = time.min(FOREVER);
         self
@@ -159,6 +160,7 @@ impl SubscriberBuilder {
             outstanding_messages: self.outstanding_messages,
             outstanding_bytes: self.outstanding_bytes,
             extend_for: self.handler_timeout.unwrap_or(self.extend_for),
+            cancels_handlers: self.handler_timeout.is_some(),
             leader_timeout: self.leader_timeout,
         };
         let control = SubscriberControl::new(sender, Arc::default());

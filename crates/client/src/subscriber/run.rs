@@ -105,7 +105,7 @@ impl Dispatcher<'_> {
         let subscriber = &mut *self.subscriber;
         loop {
             // Wait first, so that a waiting message stays prefetched and can still go to others.
-            while subscriber.running.len() >= self.concurrency {
+            while subscriber.running.slots_in_use() >= self.concurrency {
                 subscriber.running.ended.notified().await;
             }
             subscriber.crash_guard.isolation_ended(&subscriber.running, &subscriber.control).await;

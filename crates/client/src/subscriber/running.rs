@@ -16,13 +16,18 @@ use super::batch::Batch;
 use super::in_flight::{DeliveryNumber, SubscriberCommand};
 use super::{Delivery, SubscriberControl};
 
+/// The most handlers that continue without a slot. Further ones keep theirs.
+const OVERDUE_RUNS_MAX: usize = 1_000;
+
 /// Shared by a subscriber, its worker and its handlers' tasks.
 #[derive(Debug, Default)]
 pub(super) struct Running {
     runs: Mutex<FxHashMap<MessageId, Arc<HandlerRun>>>,
-    /// The length of `runs`, to read it without the lock.
+    /// The number of runs that hold a slot.
     count: AtomicUsize,
-    /// Notified when a run has ended.
+    /// The number of runs that have given up their slot.
+    overdue: AtomicUsize,
+    /// Notified when a run has ended, or has given up its slot.
     pub(super) ended: Notify,
     /// Whether `run` has taken the latest delivery. If not, the application handles a delivery as soon as it takes it.
     pub(super) has_handlers: AtomicBool,
@@ -42,6 +47,8 @@ pub(super) struct HandlerRun {
     control: SubscriberControl,
     /// The handler's task and its start. Empty while the run waits for the node.
     pub(super) task: OnceLock<(AbortHandle, Instant)>,
+    /// Whether the run counts against the concurrency.
+    holds_slot: AtomicBool,
     state: Mutex<RunState>,
 }
 
@@ -56,7 +63,7 @@ struct RunState {
 }
 
 impl Running {
-    pub(super) fn len(&self) -> usize {
+    pub(super) fn slots_in_use(&self) -> usize {
         self.count.load(Ordering::Acquire)
     }
 
@@ -86,6 +93,7 @@ impl Running {
             batch: delivery.batch.clone(),
             control: delivery.control.clone()?,
             task: OnceLock::new(),
+            holds_slot: AtomicBool::new(true),
             state: Mutex::default(),
         });
         match lock(&self.runs).entry(message_id) {
@@ -101,18 +109,50 @@ impl Running {
         }
     }
 
-    /// Removes a run, and returns a redelivery that its result doesn't hold for.
+    /// Removes a run, and releases a redelivery that its result doesn't hold for.
     pub(super) fn end(&self, run: &HandlerRun) {
-        lock(&self.runs).remove(&run.message_id);
+        self.forget(run);
+        let counter = if run.holds_slot.swap(false, Ordering::AcqRel) { &self.count } else { &self.overdue };
+        counter.fetch_sub(1, Ordering::Release);
+        self.ended.notify_one();
+    }
+
+    /// Lets the next delivery of a run's message start a run of its own.
+    pub(super) fn forget(&self, run: &HandlerRun) {
+        if let Entry::Occupied(found) = lock(&self.runs).entry(run.message_id)
+            && std::ptr::eq(&**found.get(), run)
+        {
+            found.remove();
+        }
         if let Some(redelivery) = lock(&run.state).redelivery.take() {
             redelivery.release();
         }
-        self.count.fetch_sub(1, Ordering::Release);
-        self.ended.notify_one();
+    }
+
+    /// Lets another handler start in the place of this run. Returns false if that has happened before, or if too
+    /// many runs have no slot.
+    pub(super) fn free_slot(&self, run: &HandlerRun) -> bool {
+        // Counted first, because the run may end at any moment.
+        let has_room = self.overdue.fetch_add(1, Ordering::AcqRel) < OVERDUE_RUNS_MAX;
+        let is_freed = has_room && run.holds_slot.swap(false, Ordering::AcqRel);
+        let counter = if is_freed { &self.count } else { &self.overdue };
+        counter.fetch_sub(1, Ordering::Release);
+        if is_freed {
+            self.ended.notify_one();
+        }
+        is_freed
     }
 }
 
 impl HandlerRun {
+    pub(super) fn holds_slot(&self) -> bool {
+        self.holds_slot.load(Ordering::Acquire)
+    }
+
+    pub(super) fn is_ordered(&self) -> bool {
+        self.batch.is_some()
+    }
+
     fn adopt(&self, delivery: Delivery) {
         if let Some(older) = lock(&self.state).redelivery.replace(Box::new(delivery)) {
             older.release();

@@ -47,6 +47,8 @@ pub(super) struct WorkerSettings {
     pub(super) outstanding_messages: u32,
     pub(super) outstanding_bytes: u64,
     pub(super) extend_for: Duration,
+    /// Whether `extend_for` is a handler's timeout, which cancels it.
+    pub(super) cancels_handlers: bool,
     pub(super) leader_timeout: Duration,
 }
 

@@ -96,10 +96,10 @@ async fn a_handler_keeps_its_message_through_a_change_of_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hung_handler_is_dropped_when_its_lease_ends() {
-    let (cluster, builder) = queue(&[1_000, 1]).await;
-    assert_eq!(work(builder.extend_for(10 * SECOND), 1).await, "+0 +1 -1");
-    assert!(cluster.failures()[0].error.contains("cancelled"));
+async fn a_handler_that_outlasts_extend_for_frees_its_slot_and_finishes() {
+    let (cluster, builder) = queue(&[60, 1]).await;
+    assert_eq!(work(builder.extend_for(10 * SECOND), 1).await, "+0 +1 -1 -0");
+    assert_eq!((cluster.acknowledged(), cluster.failures()), (2, vec![]));
 }
 
 #[tokio::test(start_paused = true)]
@@ -165,6 +165,20 @@ async fn a_handler_timeout_fails_the_attempt() {
     let (cluster, builder) = queue(&[4, 2]).await;
     assert_eq!(work(builder.handler_timeout(3 * SECOND), 1).await, "+0 +1 -1");
     assert_eq!(cluster.failures()[0].error, "the handler was cancelled after 3s");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_message_whose_handler_never_ends_gets_a_second_call() {
+    let (cluster, builder) = queue(&[0]).await;
+    let mut subscriber = builder.extend_for(10 * SECOND).build().await.unwrap();
+    let handler = |job: Delivery| async move {
+        if job.attempt == 1 {
+            std::future::pending::<()>().await;
+        }
+        job.ack().await.map(drop)
+    };
+    timeout(200 * SECOND, subscriber.run(1, handler)).await.unwrap_err();
+    assert_eq!((cluster.acknowledged(), cluster.failures()), (1, vec![]));
 }
 
 #[tokio::test(start_paused = true)]

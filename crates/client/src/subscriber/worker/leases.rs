@@ -1,4 +1,4 @@
-//! Extends the leases of in-flight messages, automatically and on the application's request, and cancels
+//! Extends the leases of in-flight messages, automatically and on the application's request, and supervises
 //! handlers that outlast them.
 
 use std::collections::BTreeMap;
@@ -94,12 +94,20 @@ impl Worker {
             let (Some(limit), Some(entry)) = (self.settings.hang_timeout(), self.in_flight.get_mut(&newest)) else {
                 continue;
             };
-            entry.extend_until = Some(*start + limit).max(keep_until).max(entry.keep_until);
+            // A redelivery that waits for an overdue handler gets the time that a handler of its own would.
+            let since = if run.holds_slot() || newest == run.number { *start } else { entry.since };
+            entry.extend_until = Some(since + limit).max(keep_until).max(entry.keep_until);
             if entry.extend_until > Some(now) {
                 self.lease_check.progress_at = now;
-            } else {
+            } else if self.settings.cancels_handlers {
                 run.fail(cancelled(limit));
                 task.abort();
+            } else if self.running.free_slot(&run) {
+                let (subscription, message_id) = (&self.settings.subscription, run.message_id);
+                warn!(subscription, %message_id, "a handler has outlasted extend_for; another worker may get its message");
+            } else if !run.holds_slot() && newest != run.number && !run.is_ordered() {
+                // The handler may never end, and a second call may succeed.
+                self.running.forget(&run);
             }
         }
     }
