@@ -168,3 +168,28 @@ async fn a_failing_event_blocks_only_its_own_stream_until_the_projection_resumes
     cluster.run(&["subscription", "create", "plain", "--topic", "sums"]).ok();
     assert!(client.projection("plain", "sums").replay().await.unwrap_err().message().contains("isn't an ordered"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_that_would_load_differently_is_skipped() {
+    #[derive(Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
+    struct Cached {
+        #[serde(skip_deserializing)]
+        sum: u64,
+    }
+    impl Aggregate for Cached {
+        const SCHEMA: &'static str = "cached/1";
+        type Event = u64;
+
+        fn apply(&mut self, number: u64) {
+            self.sum += number;
+        }
+    }
+    let cluster = Cluster::start(1);
+    let client = cluster.client();
+    client.topics().create_keyed(TopicSpec::named("sums")).await.unwrap();
+    let (sums, state) = (client.streams("sums"), Cached { sum: 3 });
+    let version = sums.append("a", Version::NONE, numbers([1, 2])).await.unwrap();
+    sums.snapshot("a", version, &state).await.unwrap();
+    assert_eq!(sums.snapshot_checked("a", version, &state).await.unwrap_err().reason(), "INVALID_JSON");
+    assert_eq!(sums.load("a").await.unwrap(), (state, version));
+}

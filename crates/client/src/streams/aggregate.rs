@@ -48,13 +48,17 @@ impl Streams {
     }
 
     /// Stores the state that a stream has at `version`, in the keyed topic `TOPIC.snapshots`. Creates that topic if it
-    /// is missing. Only [`snapshot_checked`](Self::snapshot_checked) notices a field that serde doesn't write.
+    /// is missing. Stores nothing, and logs a warning, if loading would change the JSON. Only
+    /// [`snapshot_checked`](Self::snapshot_checked) notices a field that serde doesn't write.
     ///
     /// # Errors
-    /// `INVALID_JSON`, also if loading would change the JSON; `MESSAGE_TOO_LARGE`; or why the topic can't be created.
+    /// `INVALID_JSON`; `MESSAGE_TOO_LARGE`; or why the topic can't be created.
     pub async fn snapshot<A: Aggregate>(&self, key: &str, version: Version, state: &A) -> Result<(), ClientError> {
         let snapshot = Message::json(state)?;
-        round_trip::load::<A>(&snapshot.data)?;
+        if let Err(doubt) = round_trip::load::<A>(&snapshot.data) {
+            tracing::warn!(topic = &*self.topic, why = doubt.message(), "a snapshot is skipped");
+            return Ok(());
+        }
         self.store_snapshot(key, version, A::SCHEMA, snapshot).await
     }
 
@@ -62,7 +66,7 @@ impl Streams {
     /// serde_json's feature `float_roundtrip` to stay equal.
     ///
     /// # Errors
-    /// As [`snapshot`](Self::snapshot); `INVALID_JSON` if the states differ.
+    /// As [`snapshot`](Self::snapshot); `INVALID_JSON` also if the JSON doesn't load, or the states differ.
     pub async fn snapshot_checked<A: Aggregate + PartialEq>(
         &self,
         key: &str,
