@@ -13,9 +13,10 @@ use crate::cluster::Cluster;
 use crate::original::Original;
 use crate::settings::destination;
 
-/// The owners that were last sent for each subscription of the target, which doesn't keep those that it doesn't know.
+/// The owners that were last sent for each subscription of the target, and whether it pushed then. The target
+/// doesn't keep those that it doesn't know, or that would stop a pull subscription.
 #[derive(Default)]
-pub(crate) struct SentOwners(BTreeMap<SubscriptionId, Vec<ExportedOwner>>);
+pub(crate) struct SentOwners(BTreeMap<SubscriptionId, (Vec<ExportedOwner>, bool)>);
 
 pub(crate) fn owners_in(map: &ClusterMap, subscription: SubscriptionId) -> &[ExportedOwner] {
     map.exported_owners.as_ref().and_then(|all| all.get(&subscription)).map(Vec::as_slice).unwrap_or_default()
@@ -66,16 +67,17 @@ impl SentOwners {
         for (original, subscription, copy) in pairs(originals, target) {
             let wanted = translated(subscription, &original.map, target);
             let present = owners_in(target, copy.id).iter().map(|it| (it.used, &it.owner));
+            let is_push = target.controls(copy.id).push.is_some();
             if original.map.exported_owners.is_none()
                 || target.writable_level() < GAPS_LEVEL
                 || wanted.iter().map(|it| (it.used, &it.owner)).eq(present)
-                || self.0.get(&copy.id) == Some(&wanted)
+                || self.0.get(&copy.id).is_some_and(|(sent, was_push)| *sent == wanted && *was_push == is_push)
             {
                 continue;
             }
             let change = ImportChange::Owners(copy.name.clone(), wanted.clone());
             cluster.change(ImportCommand::Change(copy.topic, change)).await?;
-            self.0.insert(copy.id, wanted);
+            self.0.insert(copy.id, (wanted, is_push));
             has_sent = true;
         }
         Ok(has_sent)

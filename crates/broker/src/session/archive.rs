@@ -115,6 +115,13 @@ impl Session {
                 let map = self.cluster.fresh_map(deadline).await;
                 ImportCommand::Change(topic, self.keeping_push_secrets(&map, name, controls))
             }
+            ImportCommand::Change(topic, ImportChange::Owners(name, mut owners)) => {
+                let map = self.cluster.fresh_map(deadline).await;
+                if let Some(subscription) = map.subscription(name.as_str()) {
+                    map.drop_owners_that_stop_pulls(subscription, &mut owners);
+                }
+                ImportCommand::Change(topic, ImportChange::Owners(name, owners))
+            }
             import => import,
         };
         self.change(&MetaCommand::Import(Box::new(import)), deadline).await?;

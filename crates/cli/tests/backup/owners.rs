@@ -91,3 +91,25 @@ fn a_released_exporter_gets_a_stopped_subscription_as_paused() {
     };
     assert_eq!([has_controls(""), has_controls("?reads_owners=true")], [true, false]);
 }
+
+#[test]
+fn a_restored_pull_subscription_runs_although_its_creators_name_has_fewer_rights() {
+    let (source, target) = (Teams::start(1), Teams::start(1));
+    for line in [
+        "topic create a.orders",
+        "topic create a.archive",
+        "subscription create a.workers --topic a.orders",
+        "route create a.route --from a.orders --to a.archive",
+        "pub a.orders job",
+    ] {
+        source.by("a.lead", line).ok();
+    }
+    let backup = source.0.user().home().join("b").display().to_string();
+    source.by("admin", &format!("backup create {backup}")).ok();
+    target.by("admin", "access revoke key:a.lead").ok();
+    target.by("admin", "access grant key:a.lead subscriber --on a.*").ok();
+
+    let restored = target.by("admin", &format!("restore {backup}")).ok();
+    assert!(restored.err.contains("a.route is stopped") && !restored.err.contains("a.workers is"), "{}", restored.err);
+    assert_eq!(target.by("a.lead", "sub a.workers --count 1 -o raw").ok().text(), "job\n");
+}

@@ -138,6 +138,21 @@ impl ClusterMap {
         self.owners.iter().map(|(id, owners)| (*id, of(*id, owners))).collect()
     }
 
+    /// Drops the imported owners that would stop a pull subscription which ran at its source. Its workers are checked
+    /// themselves, and a key with the owner's name may be another one here. An import from this cluster keeps them,
+    /// because their permission was revoked since.
+    pub fn drop_owners_that_stop_pulls(&self, subscription: &SubscriptionInfo, owners: &mut Vec<ExportedOwner>) {
+        let is_from_here = self.imports.get(&subscription.topic).is_some_and(|it| Some(it.origin.cluster) == self.id);
+        if is_from_here || self.routes.contains_key(&subscription.id) || self.controls(subscription.id).push.is_some() {
+            return;
+        }
+        owners.retain(|ExportedOwner { used, owner, is_revoked }| {
+            let Some(topic) = self.topic_by_id(used.topic()) else { return true };
+            let mut callers = std::iter::once(&owner.caller).chain(&owner.group);
+            *is_revoked || callers.any(|it| self.access.allows(it, used.permission(), topic.name.as_str()).is_some())
+        });
+    }
+
     /// The lost permission that blocks a subscription's deliveries: to read its topic, or to publish to a destination
     /// of its route.
     pub fn delivery_revoked(&self, subscription: &SubscriptionInfo) -> Option<Revoked> {
