@@ -7,7 +7,7 @@ use std::time::SystemTime;
 
 use clap::Args;
 use futures::TryStreamExt;
-use nix::unistd::{getpgid, getppid, tcgetpgrp};
+use nix::unistd::{getpgid, getpid, getppid, getsid, tcgetpgrp};
 use quorate_client::{Accuracy, Client, ClientError, Reason, Retention, Start, SubscriptionDetails, Topic};
 
 use crate::failure::Failure;
@@ -45,7 +45,9 @@ impl Confirmation {
         let is_in_script = || {
             tcgetpgrp(io::stdin()).is_ok_and(|group| getpgid(Some(getppid())) == Ok(group) && getppid().as_raw() > 0)
         };
-        !self.yes && io::stdin().is_terminal() && io::stderr().is_terminal() && !is_in_script()
+        // `ssh -t` and `docker run -t` give a command a session and a terminal of its own. A typed one is in its shell's.
+        let leads_session = getsid(None) == Ok(getpid());
+        !self.yes && io::stdin().is_terminal() && io::stderr().is_terminal() && !leads_session && !is_in_script()
     }
 
     /// Fails unless nothing unread is removed, or the user agrees.

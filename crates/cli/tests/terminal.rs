@@ -96,6 +96,7 @@ fn errors_do_not_echo_a_pasted_key() {
 fn a_command_at_a_terminal_asks_before_it_removes_unread_messages_and_a_script_does_not() {
     let cluster = Cluster::start(1);
     let run = |commands: &str| shell(&cluster, cluster.user().home(), commands);
+    // `set -m` gives each command a process group, as an interactive shell does.
     let answer =
         |answer: &str, line: &str| run(&format!("echo {answer} | script --quiet --command '{line}' /dev/null"));
     run("quorate topic create jobs; quorate subscription create workers --topic jobs; quorate pub jobs x --count 100
@@ -110,17 +111,21 @@ printf '[[topic]]\\nname = \"jobs\"' > file");
         ("subscription delete workers", "90 unread"),
         ("apply -f file --prune workers", "90 unread"),
     ] {
-        let shown = answer("n", &format!("exec quorate {line}"));
+        let shown = answer("n", &format!("set -m; quorate {line}; true"));
         assert!(shown.contains(&format!("  {unread}")) && shown.contains("nothing was changed"), "{line}: {shown}");
     }
     run("quorate topic create later; quorate subscription create later --topic later
 quorate pub later x --delay 3d");
-    assert!(answer("n", "exec quorate topic update later --retention 1d").contains("up to 1 scheduled message"));
+    assert!(
+        answer("n", "set -m; quorate topic update later --retention 1d; true").contains("up to 1 scheduled message")
+    );
     for (typed, line, done) in [
-        ("n", "exec quorate topic update jobs --retention 1d", "7d -> 1d"),
-        ("n", "exec quorate message purge jobs --before 10", "10 messages of topic jobs deleted"),
-        ("y", "exec quorate message purge jobs --before 20", "10 messages of topic jobs deleted"),
-        ("n", "exec quorate message purge jobs --before 30 --yes", "10 messages of topic jobs deleted"),
+        ("n", "set -m; quorate topic update jobs --retention 1d; true", "7d -> 1d"),
+        ("n", "set -m; quorate message purge jobs --before 10; true", "10 messages of topic jobs deleted"),
+        ("y", "set -m; quorate message purge jobs --before 20; true", "10 messages of topic jobs deleted"),
+        ("n", "set -m; quorate message purge jobs --before 30 --yes; true", "10 messages of topic jobs deleted"),
+        // As `ssh -t` runs it.
+        ("n", "exec quorate message purge jobs --before 40", "10 messages of topic jobs deleted"),
         ("n", "quorate topic delete jobs; echo end of the script", "topic jobs deleted"),
     ] {
         let shown = answer(typed, line);
