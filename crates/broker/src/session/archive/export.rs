@@ -125,7 +125,7 @@ impl Exporter {
         if request.positions {
             // An incremental copy needs no batches to miss deletions. A released mirror leaves out a topic whose
             // positions it can't get, but would wait with all topics for one whose batches are refused.
-            self.check_rewrites(if request.reads_blocks { Offset::new(u64::MAX) } else { Offset::ZERO }, request)?;
+            self.check_rewrites(Offset::new(u64::MAX), request)?;
             page.positions = self.positions(deadline.within(SENDING_TIME.min(deadline.remaining() / 2))).await?;
         }
         if let Some(from) = request.from_offset {
@@ -148,11 +148,12 @@ impl Exporter {
             (rewrites.compacted_offset(), rewrites.tombstone_floor(), rewrites.freeing_rounds)
         });
         let (compacted, floor, freeing_rounds) = looked.unwrap_or_default();
-        if !request.reads_blocks && (from < compacted || freeing_rounds > 1) {
-            let text = format!("{} was compacted or erased; copying it needs version 0.3 of this command", self.label);
+        if !request.reads_blocks && freeing_rounds > 1 {
+            let text = format!("{} was erased; copying it needs version 0.3 of this command", self.label);
             return Err(ApiError::new(Reason::CompactedPast, text));
         }
-        if from.max(Offset::new(request.seen_compacted_offset)) < floor {
+        // An older command doesn't say what it has seen. It gets the survivors, and placeholders for the rest.
+        if request.reads_blocks && from.max(Offset::new(request.seen_compacted_offset)) < floor {
             return Err(ApiError::compacted_past(&self.label, from, floor));
         }
         Ok(compacted)

@@ -1,5 +1,6 @@
 //! Rewrites of a log with transactions, as released backup and mirror commands see them.
 
+use quorate_model::RecordBatch;
 use quorate_proto::v1;
 use quorate_proto::v1::archive_service_client::ArchiveServiceClient;
 
@@ -13,21 +14,19 @@ async fn exported(address: &str) -> Result<Vec<u64>, String> {
     let group_id = quorate_model::ClusterMap::decode(&map).unwrap().topic("orders").unwrap().partitions[0].group.get();
     let cut = v1::ExportPartitionRequest { group_id, positions: true, ..Default::default() };
     archive.export_partition(cut).await.map_err(|status| format!("positions: {}", nodes::refusal(&status).1))?;
-    let mut offsets: Vec<u64> = Vec::new();
+    let (mut offsets, mut next) = (Vec::new(), 0);
     loop {
-        let from_offset = Some(offsets.last().map_or(0, |last| last + 1));
-        let request = v1::ExportPartitionRequest { group_id, from_offset, ..Default::default() };
+        let request = v1::ExportPartitionRequest { group_id, from_offset: Some(next), ..Default::default() };
         let page = archive.export_partition(request).await.map_err(|status| nodes::refusal(&status).1)?.into_inner();
-        if page.batches.is_empty() {
-            return Ok(offsets);
-        }
+        let Some(last) = page.batches.last() else { return Ok(offsets) };
+        next = last.base_offset + u64::from(RecordBatch::trusted(last.batch.clone()).unwrap().header().count);
         assert!(page.batches.iter().all(|it| it.block.is_empty() && it.gap_offsets == 0));
         offsets.extend(page.batches.iter().map(|it| it.base_offset));
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_aborted_record_replaces_nothing_and_a_released_exporter_is_refused() {
+async fn an_aborted_record_replaces_nothing_and_a_released_exporter_gets_placeholders() {
     let (cluster, address, mut client) = one_node(&["orders"]).await;
     let mut writer = Writer::start(&mut client, "app", 60_000, true).await;
     for (value, commits) in [("a=1", true), ("b=1", true), ("a=2", false), ("b=2", true)] {
@@ -59,7 +58,8 @@ async fn an_aborted_record_replaces_nothing_and_a_released_exporter_is_refused()
     topics.compact_topic(v1::CompactTopicRequest { name: name() }).await.unwrap();
     rewritten(2).await;
     assert_eq!(read(&address, "orders").await, ["0:a=1", "3:b=2"], "the compaction is wrong");
-    assert_eq!(exported(&address).await, Err("positions: COMPACTED_PAST".to_owned()));
+    let offsets = exported(&address).await.unwrap();
+    assert!(offsets.starts_with(&[0, 1]) && offsets.contains(&3), "{offsets:?}");
     cluster.stop().await;
 }
 
