@@ -238,7 +238,7 @@ fn a_group_is_reported_until_it_has_caught_up() {
         commit(0).await;
         it.sees(Rule::GroupWithoutMembers, "a lag of 100 in orders", "`quorate group delete NAME`").await;
         commit(60).await;
-        it.sees(Rule::GroupBehind, "a lag of 40 in orders", "add consumers").await;
+        it.sees(Rule::GroupWithoutMembers, "a lag of 40 in orders", "start its consumers").await;
         commit(100).await;
         assert_eq!(it.findings("consumer group").await, []);
     });

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::consumers::catching_up;
 use super::{Facts, Finding, GroupFacts, Rule, Subject};
 
-/// A group without members may still have consumers that use `assign`. They commit within this time.
+/// Working consumers commit within this time.
 const COMMIT_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 pub(super) fn lag(facts: &Facts) -> Vec<Finding> {
@@ -15,9 +15,9 @@ pub(super) fn lag(facts: &Facts) -> Vec<Finding> {
         let is_stalled = group.stalled_for >= facts.stuck_after.min(COMMIT_INTERVAL_MAX);
         let argument = argument(name);
         let (rule, why, remedy) = match (is_stalled, members) {
-            (true, 0) => (
+            (_, 0) => (
                 Rule::GroupWithoutMembers,
-                "it has no members",
+                if is_stalled { "it has no members" } else { "it has no members, unless its consumers use assign" },
                 format!("start its consumers; if nobody needs it, `quorate group delete {argument}`"),
             ),
             (true, _) => (

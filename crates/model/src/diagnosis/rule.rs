@@ -117,8 +117,8 @@ rules! {
     GroupStalled = "group_stalled", Warning, Some("QuorateConsumerGroupStalled");
     /// A consumer group makes progress, but has an old lag.
     GroupBehind = "group_behind", Warning, Some("QuorateConsumerGroupBehind");
-    /// A consumer group has an old lag and no members.
-    GroupWithoutMembers = "group_without_members", Warning, None;
+    /// A consumer group has an old lag and no members. Its losses are findings of their own.
+    GroupWithoutMembers = "group_without_members", Notice, None;
     /// A mirror hasn't been synced lately.
     MirrorBehind = "mirror_behind", Warning, Some("QuorateMirrorBehind");
     /// A large topic keeps every record, because nobody has started its compaction.
