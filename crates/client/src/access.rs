@@ -11,6 +11,7 @@ pub use quorate_types::AccessMode;
 use crate::call::{TimedChannel, call};
 use crate::client::Client;
 use crate::error::{Cause, ClientError};
+use crate::known_fields::call_with_settings;
 use crate::wire::request_id;
 
 /// Mode, API keys and grants of a cluster; from [`Client::access`].
@@ -323,8 +324,15 @@ impl Access {
             subscriptions: limits.subscriptions,
             schemas: limits.schemas,
         };
-        let answered = call(self.client.router(), "SetQuota", |channel| {
-            let request = pb::SetQuotaRequest { quota: Some(quota.clone()) };
+        let request = pb::SetQuotaRequest { quota: Some(quota.clone()) };
+        // Removing a limit that the node doesn't know is no error.
+        let [topics, partitions, subscriptions, schemas] =
+            [quota.topics, quota.partitions, quota.subscriptions, quota.schemas]
+                .map(|it| it.filter(|limit| *limit > 0));
+        let required =
+            pb::SetQuotaRequest { quota: Some(pb::Quota { topics, partitions, subscriptions, schemas, ..quota }) };
+        let answered = call_with_settings(self.client.router(), "SetQuota", &required, |channel| {
+            let request = request.clone();
             Box::pin(async move { client(channel).set_quota(request).await })
         });
         answered.await.into_result().map(drop)

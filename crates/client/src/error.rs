@@ -208,7 +208,7 @@ impl ClientError {
     /// Reports an RPC that the node lacks as `NOT_YET_SUPPORTED`.
     pub(crate) fn unknown_rpc_as_unsupported(self) -> Self {
         match self.cause() {
-            Cause::Unrecognised { code, .. } if *code == tonic::Code::Unimplemented as i32 => {
+            Cause::Unrecognised { code, .. } if *code == Code::Unimplemented as i32 => {
                 Self::known(Reason::NotYetSupported, "the node runs an older version, which doesn't know this request")
             }
             _ => self,

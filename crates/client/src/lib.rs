@@ -79,6 +79,7 @@ mod erasure;
 mod error;
 #[cfg(any(test, feature = "json"))]
 mod json;
+mod known_fields;
 mod message;
 mod messages;
 #[cfg(feature = "otel")]

@@ -10,6 +10,7 @@ use quorate_types::{Executed, Reason};
 use crate::call::call;
 use crate::client::Client;
 use crate::error::{Cause, ClientError};
+use crate::known_fields::call_with_settings;
 use crate::message::ReceivedMessage;
 use crate::reader::Start;
 use crate::subscriber::received;
@@ -223,7 +224,7 @@ impl Routes {
         let skip = self.skip_unhealthy.flatten();
         let (subscription, start) = (Some(route.into_wire(skip)), start.map(Start::to_wire));
         let request = pb::CreateSubscriptionRequest { subscription, start, request_id: request_id() };
-        let response = call(self.client.router(), "CreateSubscription", |channel| {
+        let response = call_with_settings(self.client.router(), "CreateSubscription", &request, |channel| {
             let request = request.clone();
             Box::pin(async move { SubscriptionServiceClient::new(channel).create_subscription(request).await })
         });
@@ -291,7 +292,7 @@ impl Routes {
         let subscription = Some(route.into_wire(skip));
         let request =
             pb::UpdateSubscriptionRequest { subscription, update_mask, request_id: request_id(), adopt: false };
-        let response = call(self.client.router(), "UpdateSubscription", |channel| {
+        let response = call_with_settings(self.client.router(), "UpdateSubscription", &request, |channel| {
             let request = request.clone();
             Box::pin(async move { SubscriptionServiceClient::new(channel).update_subscription(request).await })
         });

@@ -27,6 +27,7 @@ use quorate_types::{Executed, Reason};
 use crate::call::{call, found_or_created};
 use crate::client::Client;
 use crate::error::{Cause, ClientError};
+use crate::known_fields::call_with_settings;
 use crate::reader::Start;
 use crate::wire::{duration, request_id, wire_duration};
 
@@ -121,7 +122,7 @@ impl Subscriptions {
     pub async fn create(&self, spec: SubscriptionSpec) -> Result<Subscription, ClientError> {
         let mut request = spec.into_request();
         self.controls.set_in(request.subscription.get_or_insert_default());
-        let response = call(self.client.router(), "CreateSubscription", |channel| {
+        let response = call_with_settings(self.client.router(), "CreateSubscription", &request, |channel| {
             let request = request.clone();
             Box::pin(async move { SubscriptionServiceClient::new(channel).create_subscription(request).await })
         });
@@ -217,7 +218,7 @@ impl Subscriptions {
         let mut request = update.into_request(name.into());
         self.controls.set_in(request.subscription.get_or_insert_default());
         request.update_mask.get_or_insert_default().paths.extend(self.controls.paths());
-        let response = call(self.client.router(), "UpdateSubscription", |channel| {
+        let response = call_with_settings(self.client.router(), "UpdateSubscription", &request, |channel| {
             let request = request.clone();
             Box::pin(async move { SubscriptionServiceClient::new(channel).update_subscription(request).await })
         });

@@ -17,6 +17,7 @@ use quorate_types::{Executed, Partitioner, Reason, TopicId};
 use crate::call::{call, found_or_created};
 use crate::client::Client;
 use crate::error::{Cause, ClientError};
+use crate::known_fields::call_with_settings;
 use crate::retry::Deadline;
 use crate::wire::request_id;
 
@@ -234,7 +235,8 @@ impl Topics {
     /// Creates a topic. Retries carry the same request id, so they return the topic of the first attempt.
     ///
     /// # Errors
-    /// `TOPIC_EXISTS`, `INVALID_NAME`, `RESERVED_NAME`, `TOO_MANY_PARTITIONS`, `REPLICATION_FACTOR_TOO_HIGH`, …
+    /// `TOPIC_EXISTS`, `INVALID_NAME`, `RESERVED_NAME`, `TOO_MANY_PARTITIONS`, `REPLICATION_FACTOR_TOO_HIGH`, …;
+    /// `NOT_YET_SUPPORTED` if the node or its cluster is too old for a setting.
     pub async fn create(&self, spec: TopicSpec) -> Result<CreatedTopic, ClientError> {
         self.create_topic(spec.into()).await
     }
@@ -250,10 +252,13 @@ impl Topics {
 
     async fn create_topic(&self, topic: pb::Topic) -> Result<CreatedTopic, ClientError> {
         let name = topic.name.clone();
-        let (partitioner, default_limits) = (self.options.partitioner.to_string(), self.options.default_limits.clone());
-        let topic = pb::Topic { partitioner, default_limits, ..self.options.applied_to(topic) };
-        let request = pb::CreateTopicRequest { topic: Some(topic), request_id: request_id() };
-        let response = call(self.client.router(), "CreateTopic", |channel| {
+        let partitioner = Some(self.options.partitioner).filter(|it| *it != Partitioner::default());
+        let partitioner = partitioner.map(|it| it.to_string()).unwrap_or_default();
+        let topic = pb::Topic { partitioner, ..self.options.applied_to(topic) };
+        let required = pb::CreateTopicRequest { topic: Some(topic.clone()), request_id: request_id() };
+        let topic = Some(pb::Topic { default_limits: self.options.default_limits.clone(), ..topic });
+        let request = pb::CreateTopicRequest { topic, ..required.clone() };
+        let response = call_with_settings(self.client.router(), "CreateTopic", &required, |channel| {
             let request = request.clone();
             Box::pin(async move { TopicServiceClient::new(channel).create_topic(request).await })
         });
@@ -352,7 +357,7 @@ impl Topics {
     /// `TOPIC_NOT_FOUND`; `ETAG_MISMATCH`.
     pub async fn update(&self, name: impl Into<String>, update: TopicUpdate) -> Result<Topic, ClientError> {
         let request = update.into_request(name.into(), &self.options);
-        let response = call(self.client.router(), "UpdateTopic", |channel| {
+        let response = call_with_settings(self.client.router(), "UpdateTopic", &request, |channel| {
             let request = request.clone();
             Box::pin(async move { TopicServiceClient::new(channel).update_topic(request).await })
         });

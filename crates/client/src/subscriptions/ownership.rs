@@ -7,6 +7,7 @@ use quorate_types::Executed;
 use super::Subscriptions;
 use crate::call::call;
 use crate::error::{Cause, ClientError};
+use crate::known_fields::call_with_settings;
 use crate::wire::request_id;
 
 /// The owners of a subscription or route. In a closed cluster, it stops when one of them loses a permission.
@@ -54,7 +55,7 @@ impl Subscriptions {
         let subscription = Some(pb::Subscription { name: name.into(), ..pb::Subscription::default() });
         let request =
             pb::UpdateSubscriptionRequest { subscription, update_mask: None, request_id: request_id(), adopt: true };
-        let response = call(self.client.router(), "UpdateSubscription", |channel| {
+        let response = call_with_settings(self.client.router(), "UpdateSubscription", &request, |channel| {
             let request = request.clone();
             Box::pin(async move { SubscriptionServiceClient::new(channel).update_subscription(request).await })
         });

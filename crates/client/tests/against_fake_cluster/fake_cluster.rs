@@ -7,6 +7,7 @@
 mod deliveries;
 mod identity;
 mod nodes;
+mod reflection;
 mod requests;
 mod subscriptions;
 mod topics;

@@ -8,6 +8,7 @@ mod certificates;
 mod fake_cluster;
 mod identity;
 mod keys;
+mod older_nodes;
 mod publishing;
 mod reading;
 mod requests;

@@ -53,6 +53,7 @@ pub(super) fn serve(id: u64, cluster: FakeCluster, incoming: mpsc::UnboundedRece
         .add_service(SubscriptionServiceServer::new(node.clone()))
         .add_service(TransactionServiceServer::new(node.clone()))
         .add_service(TopicServiceServer::new(node))
+        .add_service(super::reflection::service())
         .serve_with_incoming(incoming);
     tokio::spawn(server);
 }
