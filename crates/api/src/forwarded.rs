@@ -109,6 +109,7 @@ forward! {
         plan_moves "PlanMoves" (PlanMovesRequest) -> PlanMovesResponse;
         verify_cluster "VerifyCluster" (VerifyClusterRequest) -> VerifyClusterResponse;
         delete_diverged_copies "DeleteDivergedCopies" (DeleteDivergedCopiesRequest) -> DeleteDivergedCopiesResponse;
+        finish_upgrade "FinishUpgrade" (FinishUpgradeRequest) -> FinishUpgradeResponse;
         update_zones "UpdateZones" (UpdateZonesRequest) -> UpdateZonesResponse;
         erase_cluster "EraseCluster" (EraseClusterRequest) -> EraseClusterResponse;
         get_erasure "GetErasure" (GetErasureRequest) -> GetErasureResponse;

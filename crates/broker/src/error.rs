@@ -257,7 +257,10 @@ impl ApiError {
             "not all founding nodes have registered yet, and one of an older version wouldn't know this request"
                 .to_owned()
         } else {
-            format!("the cluster is still being upgraded: nodes {older} don't know this request yet")
+            format!(
+                "the cluster is still being upgraded: nodes {older} don't know this request yet. If they already run \
+                 the new version, `quorate cluster finish-upgrade` enables it"
+            )
         };
         Self::new(Reason::NotYetSupported, text).with("older_node_ids", &older).with("level", &level)
     }

@@ -12,3 +12,4 @@ pub(crate) mod older_copy;
 pub mod readiness;
 pub(crate) mod registration;
 pub(crate) mod skipped_ids;
+pub(crate) mod upgrade;

@@ -74,6 +74,7 @@ pub struct Metrics {
     log_dropped_lines: IntGauge,
     access_refused: IntCounterVec,
     access_open: IntGauge,
+    feature_level: IntGauge,
 }
 
 /// Counts the lines that `log.file` was too slow for.
@@ -208,6 +209,10 @@ impl Metrics {
             )?,
             access_refused,
             access_open: make.gauge("access_open", "1 while the cluster is open: clients need no key for anything.")?,
+            feature_level: make.gauge(
+                "cluster_feature_level",
+                "The feature level that the cluster uses. It is below a node's own while an upgrade is unfinished.",
+            )?,
             registry,
         })
     }
@@ -287,6 +292,7 @@ impl Metrics {
         let (bytes, batches) = node.groups.admission().in_flight();
         self.in_flight_bytes.set(gauge_value(bytes));
         self.in_flight_batches.set(gauge_value(batches));
+        self.feature_level.set(node.map.level.into());
         self.access_open.set(i64::from(node.map.access.mode == AccessMode::Open));
         let synced =
             node.map.imports.values().filter(|it| !it.is_finished && it.synced_ms > 0).map(|it| it.synced_ms).min();

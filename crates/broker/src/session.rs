@@ -14,6 +14,7 @@
 //! | `test_filter`, `test_route` | tries a filter or a route without side effects |
 //! | `access` | keys, grants and quotas |
 //! | `topology`, `placement`, `verify` | the cluster map and leadership transfers; replica moves; comparisons |
+//! | `upgrade` | finishes a held upgrade |
 //! | `archive`, `diagnostics` | exports and imports; metrics and findings |
 //!
 //! | shared module | what it does |
@@ -58,6 +59,7 @@ mod topic_options;
 mod topics;
 mod topology;
 pub(crate) mod transactions;
+mod upgrade;
 mod verify;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -112,6 +112,8 @@ pub struct ClusterConfig {
     pub replace_damaged_disk: bool,
     /// Whether the node runs on a data directory that was restored from an older copy.
     pub accept_older_data: bool,
+    /// Whether the node keeps the cluster at its feature level until an operator finishes the upgrade.
+    pub hold_upgrade: bool,
     /// The nodes for which the first elections after a restore don't wait.
     pub waived_nodes: Vec<NodeId>,
     /// File with a closed cluster's CA certificate, for a node that rejoins after losing its data.

@@ -116,6 +116,7 @@ impl Symptom {
                 replicas::in_one_zone(facts),
                 replicas::behind(facts),
                 nodes::versions(facts),
+                nodes::held_upgrade(facts),
             ]
             .concat(),
             Self::Latency => nodes::latency(facts),

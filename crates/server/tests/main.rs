@@ -47,3 +47,4 @@ mod single_node;
 mod subscriptions;
 mod three_nodes;
 mod transactions;
+mod upgrade;

@@ -24,8 +24,7 @@ use crate::membership::closing::AdminKey;
 use crate::membership::credentials::{self, Credentials};
 use crate::membership::identity::{self, IdentityError};
 use crate::membership::readiness::Readiness;
-use crate::membership::registration::{self, Registrant};
-use crate::membership::{authority, join, kafka_address, older_copy, skipped_ids};
+use crate::membership::{authority, join, kafka_address, older_copy, skipped_ids, upgrade};
 use crate::metrics::Metrics;
 use crate::net::node_tls::{EncryptedEnv, NodeTls};
 use crate::net::tls::ClientTls;
@@ -37,7 +36,7 @@ use crate::routing::merger::Merger;
 use crate::routing::peers::Peers;
 use crate::routing::read_budget::Reads;
 use crate::routing::router::Router;
-use crate::settings::{Addresses, Settings};
+use crate::settings::Settings;
 use crate::tasks::balance::Balancer;
 use crate::tasks::reconcile::{self, Reconciler};
 use crate::tasks::retention::RetentionTask;
@@ -111,6 +110,9 @@ pub(super) async fn start(
     let map = MapView::new(recovered, &initial_voters(&config.cluster.voters));
     let leaders = LeaderCache::new();
     let router = Router::new(config.node.id, groups.clone(), leaders.clone(), map.clone());
+    let (client_address, peer_address) = addresses.advertised(&config.node);
+    let zone = config.node.zone.clone();
+    let info = NodeInfo { client_address, peer_address, store_id: identity.store_id, zone, level: env.feature_level() };
     let cluster = Arc::new(Cluster {
         name: config.cluster.name.clone(),
         node: config.node.id,
@@ -129,6 +131,8 @@ pub(super) async fn start(
         blobs: crate::blobs::Blobs::new(config.blobs.clone(), Arc::clone(&metrics)),
         tier,
         is_restored: config.cluster.accept_older_data,
+        info,
+        may_hold_upgrade: config.cluster.hold_upgrade,
         reads: Reads::new(config.limits.readers, config.limits.read_ahead_bytes),
         metrics,
         schemas: Default::default(),
@@ -239,7 +243,7 @@ pub(super) async fn start(
         parts.background(Arc::clone(tokens).follow());
     }
     let closed = parts.serve_peers(&broker, listeners.peer, admin_key);
-    parts.register(&addresses, &identity, readiness.clone());
+    parts.register(readiness.clone());
     let kafka_address = addresses.advertised_kafka(&config.node);
     parts.background(kafka_address::publish(Arc::clone(&cluster), kafka_address.clone()));
     info!(node = %config.node.id, cluster = config.cluster.name, client = addresses.client, peer = addresses.peer, "node started");
@@ -383,24 +387,12 @@ impl Parts<'_> {
         closed
     }
 
-    fn register(&self, addresses: &Addresses, identity: &NodeIdentity, readiness: Readiness) {
-        let node = &self.config.node;
-        let (client_address, peer_address) = addresses.advertised(node);
-        let node = Registrant {
-            id: node.id,
-            info: NodeInfo {
-                client_address,
-                peer_address,
-                store_id: identity.store_id,
-                zone: node.zone.clone(),
-                level: self.cluster.env.feature_level(),
-            },
-        };
+    fn register(&self, readiness: Readiness) {
         let cluster = Arc::clone(self.cluster);
         let alarm = self.alarm.clone();
         let is_restored = self.config.cluster.accept_older_data;
         self.background(async move {
-            match registration::register(Arc::clone(&cluster), node).await {
+            match upgrade::register(&cluster).await {
                 Ok(version) => skipped_ids::run(&cluster, &readiness, version, is_restored).await,
                 Err(failure) => alarm.raise(failure),
             }

@@ -307,6 +307,13 @@ service!(
             self.unary("DeleteDivergedCopies", crate::routing::status::delete_diverged_copies(&self.cluster)).await
         }
 
+        async fn release_upgrade(
+            &self,
+            _: Request<quorate_proto::v1::FinishUpgradeRequest>,
+        ) -> Result<Response<quorate_proto::v1::FinishUpgradeResponse>, Status> {
+            self.unary("ReleaseUpgrade", crate::membership::upgrade::release(&self.cluster)).await
+        }
+
         async fn share_quotas(
             &self,
             request: Request<wire::ShareQuotasRequest>,

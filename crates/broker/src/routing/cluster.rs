@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures::future::{BoxFuture, join_all};
 use quorate_consensus::{Admission, Env, RaftGroup};
 use quorate_model::{
-    ClusterMap, DeliveryOptions, Executed, GroupId, MetaCommand, MetaReply, NodeId, Reason, Record, Replica, ReplicaId,
-    Reply, SubscriptionInfo, TopicId, TopicState,
+    ClusterMap, DeliveryOptions, Executed, GroupId, MetaCommand, MetaReply, NodeId, NodeInfo, Reason, Record, Replica,
+    ReplicaId, Reply, SubscriptionInfo, TopicId, TopicState,
 };
 use quorate_proto::internal::GetMapVersionRequest;
 use tokio_util::sync::CancellationToken;
@@ -55,6 +55,10 @@ pub(crate) struct Cluster {
     pub(crate) tier: Option<Arc<crate::tier::TierStore>>,
     /// Whether the node runs with `cluster.accept_older_data`.
     pub(crate) is_restored: bool,
+    /// The details with which the node registers, with the feature level of its version.
+    pub(crate) info: NodeInfo,
+    /// Whether the node runs with `cluster.hold_upgrade`.
+    pub(crate) may_hold_upgrade: bool,
     pub(crate) appends: AppendMerger,
     pub(crate) schemas: crate::schemas::Validators,
     pub(crate) kafka_limits: crate::settings::KafkaLimits,
@@ -233,6 +237,11 @@ impl Cluster {
             record.options.priority = DeliveryOptions::default().priority;
         }
         record
+    }
+
+    /// Whether this node keeps the cluster below the feature level of its version.
+    pub(crate) fn holds_upgrade(&self, map: &ClusterMap) -> bool {
+        self.may_hold_upgrade && map.nodes.get(&self.node).is_some_and(|it| it.level < self.info.level)
     }
 
     /// Whether a node answers, as far as this one knows.

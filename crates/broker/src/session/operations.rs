@@ -84,6 +84,8 @@ unary_operations! {
     compact_topic(CompactTopicRequest) -> CompactTopicResponse = handle_compact_topic;
     /// Starts an erasure of all deleted messages.
     erase_cluster(EraseClusterRequest) -> EraseClusterResponse = handle_erase_cluster;
+    /// Raises the feature level of a cluster whose upgrade is held.
+    finish_upgrade(FinishUpgradeRequest) -> FinishUpgradeResponse = handle_finish_upgrade;
     /// Changes how the cluster uses its zones.
     update_zones(UpdateZonesRequest) -> UpdateZonesResponse = handle_update_zones;
     /// Returns the last erasure, and how far each node is.

@@ -46,6 +46,7 @@ governed! {
         }
     };
     CompactTopicRequest |it, needs| needs.on(P::TopicsErase, &it.name);
+    FinishUpgradeRequest |_it, needs| needs.cluster(P::ClusterOperate);
     UpdateZonesRequest |_it, needs| needs.cluster(P::ClusterOperate);
     EraseClusterRequest |_it, needs| needs.cluster(P::ClusterOperate);
     GetErasureRequest |_it, needs| needs.cluster(P::ClusterGet);

@@ -168,6 +168,8 @@ impl Session {
                 disk_full_in: answer.and_then(|answer| answer.disk_full_in),
                 certificate_expires_ms: answer.map_or(0, |answer| answer.certificate_expires_ms),
                 certificate_problem: answer.map(|answer| answer.certificate_problem.clone()).unwrap_or_default(),
+                version: answer.map(|answer| answer.version.clone()).unwrap_or_default(),
+                feature_level: answer.map_or(0, |answer| answer.feature_level).max(info.level),
                 disk_is_slow: answer.is_some_and(|answer| answer.disk_is_slow),
                 diverged_copies: answer.map(|answer| answer.diverged_copies.clone()).unwrap_or_default(),
             }
@@ -224,6 +226,8 @@ impl Session {
             nodes: nodes.collect(),
             leader_zone: map.configured_leader_zone().unwrap_or_default().to_owned(),
             kafka_reads_in_zone: map.kafka_reads_in_zone(),
+            feature_level: map.level,
+            upgrade_held: answers.values().flatten().any(|answer| answer.holds_upgrade),
             partitions: u32::try_from(map.groups().count().saturating_sub(1)).unwrap_or(u32::MAX),
             conditions: map.groups().filter(|state| !state.replicas.is_empty()).filter_map(condition).collect(),
         }

@@ -35,6 +35,8 @@ pub(crate) enum ClusterCommand {
     Health(Health),
     Rebalance(Rebalance),
     Roll(Roll),
+    /// Enable the features of the new version after an upgrade with cluster.hold_upgrade. No node can go back then
+    FinishUpgrade,
     Zones(zones::Zones),
     Verify(Verify),
     Erase(Erase),
@@ -96,6 +98,9 @@ struct HealthRow {
     /// They leave the cluster healthy: this client may reach it without that certificate.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     certificate_problems: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    feature_level: Option<u32>,
+    upgrade_held: bool,
 }
 
 impl ClusterCommand {
@@ -114,6 +119,11 @@ impl ClusterCommand {
             ClusterCommand::Erase(erase) => erase.run(&client, output).await,
             ClusterCommand::Erasure => erase::show(&client, output).await,
             ClusterCommand::Zones(zones) => zones.run(&client, output).await,
+            ClusterCommand::FinishUpgrade => {
+                let level = client.cluster().finish_upgrade().await?;
+                let text = format!("the upgrade is finished: the cluster has feature level {level}");
+                output.lines(&serde_json::json!({ "feature_level": level }), || vec![text])
+            }
             ClusterCommand::Roll(roll) => roll.run(&client, output).await,
             ClusterCommand::Health(health) if health.watch => watch(&client, output).await,
             ClusterCommand::Health(health) => health.ask(&client, output).await,
@@ -167,7 +177,8 @@ impl HealthRow {
         row.problems.splice(..0, slow.chain(differing));
         row.certificate_problems
             .extend(report.certificate_problems.iter().map(|(id, why)| format!("node {id}: {why}")));
-        Ok(HealthRow { healthy: row.problems.is_empty(), ..row })
+        let ClusterReport { feature_level, upgrade_held, .. } = report;
+        Ok(HealthRow { healthy: row.problems.is_empty(), feature_level, upgrade_held, ..row })
     }
 
     fn of(view: &ClusterView, nodes: &[NodeHealth], conditions: &[PartitionCondition]) -> HealthRow {
@@ -214,13 +225,18 @@ impl HealthRow {
             nodes_ready,
             problems,
             certificate_problems: Vec::new(),
+            feature_level: None,
+            upgrade_held: false,
         }
     }
 
     fn text(&self) -> Vec<String> {
         let word = if self.healthy { "healthy" } else { "unhealthy" };
         let head = format!("{word}: {} of {} nodes ready", self.nodes_ready, self.nodes);
-        let problems = self.problems.iter().chain(&self.certificate_problems);
+        let held = self.feature_level.filter(|_| self.upgrade_held).map(|level| {
+            format!("the upgrade is held at feature level {level}; `quorate cluster finish-upgrade` finishes it")
+        });
+        let problems = self.problems.iter().chain(&self.certificate_problems).chain(&held);
         std::iter::once(head).chain(problems.map(|problem| format!("  {problem}"))).collect()
     }
 

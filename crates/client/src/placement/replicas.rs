@@ -34,6 +34,10 @@ pub struct ClusterReport {
     pub disk_full_in: BTreeMap<NodeId, Forecast>,
     /// Why clients would refuse a node's certificate, or why its new one isn't in use.
     pub certificate_problems: BTreeMap<NodeId, String>,
+    /// The feature level that the cluster uses. `None`: the node that answered is older than 0.4.0.
+    pub feature_level: Option<u32>,
+    /// Whether the cluster stays at that level until [`Cluster::finish_upgrade`] is called.
+    pub upgrade_held: bool,
 }
 
 /// The old data of a replica that differed from the others.
@@ -91,7 +95,22 @@ impl Cluster {
                 report.differing.insert(key(), nodes(condition.differing_node_ids.clone()));
             }
         }
-        Ok(ClusterReport { status: status.into(), ..report })
+        let (feature_level, upgrade_held) = (Some(status.feature_level).filter(|it| *it > 0), status.upgrade_held);
+        Ok(ClusterReport { status: status.into(), feature_level, upgrade_held, ..report })
+    }
+
+    /// Raises the feature level of a cluster whose nodes hold an upgrade, and returns it. No node can go back to an
+    /// older version afterwards. Changes nothing if the upgrade is finished.
+    ///
+    /// # Errors
+    /// `NOT_YET_SUPPORTED` if a node is down, or runs an older version.
+    pub async fn finish_upgrade(&self) -> Result<u32, ClientError> {
+        let answered = call(self.client().router(), "FinishUpgrade", |channel| {
+            Box::pin(
+                async move { ClusterServiceClient::new(channel).finish_upgrade(pb::FinishUpgradeRequest {}).await },
+            )
+        });
+        Ok(answered.await.into_result().map_err(ClientError::unknown_rpc_as_unsupported)?.feature_level)
     }
 
     /// Compares the replicas of a topic's partitions, or of all partitions and the metadata. That reads all their

@@ -26,3 +26,9 @@ async fn defaults_fall_back_at_an_older_node() {
     let labels = [("team".to_owned(), "billing".to_owned())].into();
     topics.create(TopicSpec { labels, ..TopicSpec::named("jobs") }).await.unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_older_node_cannot_finish_an_upgrade() {
+    let cluster = FakeCluster::start(1, 1);
+    assert!(cluster.client(&[1]).cluster().finish_upgrade().await.unwrap_err().is(Reason::NotYetSupported));
+}

@@ -180,6 +180,17 @@ pub(super) fn versions(facts: &Facts) -> Vec<Finding> {
     vec![Subject::Cluster.found(Rule::VersionsDiffer, cause, remedy)]
 }
 
+pub(super) fn held_upgrade(facts: &Facts) -> Vec<Finding> {
+    let finding = |level| {
+        Subject::Cluster.found(
+            Rule::UpgradeHeld,
+            format!("the upgrade is held at feature level {level}, so every node can still go back"),
+            "once all nodes run the new version and you trust it, `quorate cluster finish-upgrade` enables its features",
+        )
+    };
+    Vec::from_iter(facts.held_level.map(finding))
+}
+
 pub(super) fn omitted_series(facts: &Facts) -> Vec<Finding> {
     let finding = |(id, count): (&NodeId, &u64)| {
         Subject::Node(*id).found(

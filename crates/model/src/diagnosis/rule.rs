@@ -75,6 +75,8 @@ rules! {
     ReplicaBehind = "replica_behind", Notice, Some("QuorateReplicaMissing");
     /// The nodes run different versions.
     VersionsDiffer = "versions_differ", Notice, Some("QuorateVersionsDiffer");
+    /// An upgrade is held, so the features of the new version are off.
+    UpgradeHeld = "upgrade_held", Notice, None;
     /// A disk takes over 100 ms for more than 5 % of its fsyncs.
     SlowDisk = "slow_disk", Warning, Some("QuorateDiskSlow");
     /// More than 5 % of the batches wait over 500 ms for a quorum.

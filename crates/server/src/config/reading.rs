@@ -74,6 +74,7 @@ impl Reading {
             replace_lost_disk,
             replace_damaged_disk,
             accept_older_data: self.choice("cluster.accept_older_data") == "true",
+            hold_upgrade: self.choice("cluster.hold_upgrade") == "true",
             waived_nodes: self.waived_nodes(),
             ca_file,
         };

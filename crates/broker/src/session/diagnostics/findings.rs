@@ -168,6 +168,7 @@ impl Session {
         if !is_operator {
             return;
         }
+        facts.held_level = status.upgrade_held.then_some(status.feature_level);
         for node in status.nodes.iter().filter(|it| it.answers) {
             let id = NodeId::new(node.node_id);
             // Without a leader, every replica counts as lagging.

@@ -291,6 +291,13 @@ impl ClusterService for Node {
         Ok(self.stream(maps))
     }
 
+    async fn finish_upgrade(
+        &self,
+        _: Request<pb::FinishUpgradeRequest>,
+    ) -> Result<Response<pb::FinishUpgradeResponse>, Status> {
+        Err(Status::unimplemented("not in the fake"))
+    }
+
     async fn update_zones(
         &self,
         _: Request<pb::UpdateZonesRequest>,

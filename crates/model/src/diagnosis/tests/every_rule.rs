@@ -137,6 +137,7 @@ fn provoke(rule: Rule) -> Option<Facts> {
             metrics("backup_age_seconds 1; backup_alert_after_seconds 2; backup_incomplete_partitions 1")
         }
         Rule::PushSecretsExported => with(|it| it.push_secret_exporters.push("key:copier".to_owned())),
+        Rule::UpgradeHeld => with(|it| it.held_level = Some(4)),
         Rule::BackupLate => metrics("backup_age_seconds 3; backup_alert_after_seconds 2"),
     })
 }

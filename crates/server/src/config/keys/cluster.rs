@@ -123,6 +123,14 @@ pub(super) const KEYS: &[Key] = &[
                 a node returns with newer data, its replicas are rebuilt, and that data is kept as diverged copies.",
     },
     Key {
+        name: "cluster.hold_upgrade",
+        kind: Kind::Choice(&["false", "true"]),
+        default: Some("false"),
+        about: "Keep the cluster at its feature level when all nodes run a newer version, so that each can still go back. \
+                `quorate cluster finish-upgrade` raises the level. Set it on all nodes; it can stay set for later upgrades. \
+                Versions before 0.4.0 ignore the variable, but refuse the key in a file.",
+    },
+    Key {
         name: "cluster.ca_file",
         kind: Kind::Text,
         default: Some(""),

@@ -1,0 +1,40 @@
+//! Holds an upgrade: the node registers the cluster's feature level instead of its own (ADR 0018).
+//!
+//! The cluster's level is the lowest that its nodes have registered, so older versions need not know of a hold.
+
+use std::sync::Arc;
+
+use quorate_model::{NodeInfo, Reason};
+use quorate_proto::v1;
+
+use super::registration::{self, Registrant};
+use crate::error::ApiError;
+use crate::failure::NodeFailure;
+use crate::routing::cluster::Cluster;
+
+fn registrant(cluster: &Cluster, level: u32) -> Registrant {
+    Registrant { id: cluster.node, info: NodeInfo { level, ..cluster.info.clone() } }
+}
+
+/// Registers the node at its start, and returns the version of the map that includes it.
+///
+/// # Errors
+/// If the cluster rejects the node.
+pub(crate) async fn register(cluster: &Arc<Cluster>) -> Result<u64, NodeFailure> {
+    let (own, known) = (cluster.info.level, cluster.map.current().level);
+    // A new cluster has no level to hold.
+    let mut level = if cluster.may_hold_upgrade && known > 0 { known.min(own) } else { own };
+    loop {
+        match registration::register(Arc::clone(cluster), registrant(cluster, level)).await {
+            // The level has risen since this node saved its map.
+            Err(failure) if failure.reason == Reason::NodeOutdated && level < own => level += 1,
+            outcome => return outcome,
+        }
+    }
+}
+
+/// Registers the feature level of this node's version. The cluster's level rises with the last node that does so.
+pub(crate) async fn release(cluster: &Cluster) -> Result<v1::FinishUpgradeResponse, ApiError> {
+    registration::propose(cluster, registrant(cluster, cluster.info.level)).await?;
+    Ok(v1::FinishUpgradeResponse { feature_level: cluster.info.level })
+}

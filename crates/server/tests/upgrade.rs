@@ -1,0 +1,77 @@
+//! An upgrade that is held, taken back and finished. A node of an older level stands for the older version.
+
+#![allow(clippy::unwrap_used)]
+
+use quorate_model::FEATURE_LEVEL;
+use quorate_proto::v1;
+
+use crate::access::access;
+use crate::nodes::{self, Cluster, clusters, refusal};
+
+const OLDER: u32 = FEATURE_LEVEL - 1;
+const HOLD: &[&str] = &["cluster.hold_upgrade=true"];
+
+async fn restart(cluster: &mut Cluster, id: u64, level: u32) {
+    if cluster.nodes.contains_key(&id) {
+        cluster.stop_node(id).await;
+    }
+    cluster.start_node_of_level_with(id, level, if level == OLDER { &[] } else { HOLD }).await;
+    nodes::ready(&cluster.place(id).client).await;
+}
+
+/// The cluster's level, and whether it is held.
+async fn level(address: &str) -> (u32, bool) {
+    let status = clusters(address).await.get_status(v1::GetStatusRequest {}).await.unwrap().into_inner();
+    (status.feature_level, status.upgrade_held)
+}
+
+/// The new level, or the text of a final refusal.
+async fn finish(address: &str) -> Result<u32, String> {
+    nodes::eventually("the metadata has a leader", async || {
+        match clusters(address).await.finish_upgrade(v1::FinishUpgradeRequest {}).await {
+            Ok(finished) => Some(Ok(finished.into_inner().feature_level)),
+            Err(status) => (refusal(&status).1 == "NOT_YET_SUPPORTED").then(|| Err(status.message().to_owned())),
+        }
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_node_can_go_back_until_a_held_upgrade_is_finished() {
+    let mut cluster = Cluster::prepare(3);
+    for id in 1..=3 {
+        cluster.start_node_of_level(id, OLDER).await;
+    }
+    let address = cluster.place(1).client;
+    nodes::watch_until(&address, |map| map.nodes.len() == 3 && !map.cluster_id.is_empty()).await;
+    for id in 1..=3 {
+        restart(&mut cluster, id, FEATURE_LEVEL).await;
+    }
+    assert_eq!(level(&address).await, (OLDER, true));
+    let of_new_level = async || access(&address).await.restrict_push_secrets(v1::RestrictPushSecretsRequest {}).await;
+    assert!(of_new_level().await.unwrap_err().message().contains("`quorate cluster finish-upgrade`"));
+
+    cluster.stop_node(3).await;
+    assert!(finish(&address).await.unwrap_err().contains("nodes 3 don't answer"));
+    restart(&mut cluster, 3, OLDER).await;
+    let is_older = async || finish(&address).await.unwrap_err().contains("nodes 3 run an older version").then_some(());
+    nodes::eventually("node 3 is named as older", is_older).await;
+    assert_eq!(level(&address).await, (OLDER, true));
+
+    restart(&mut cluster, 3, FEATURE_LEVEL).await;
+    let finished = nodes::eventually("all nodes answer", async || finish(&address).await.ok()).await;
+    assert_eq!((finished, level(&address).await), (FEATURE_LEVEL, (FEATURE_LEVEL, false)));
+    of_new_level().await.unwrap();
+
+    // The setting can stay, and finishing again changes nothing.
+    restart(&mut cluster, 2, FEATURE_LEVEL).await;
+    assert_eq!((finish(&address).await, level(&address).await), (Ok(FEATURE_LEVEL), (FEATURE_LEVEL, false)));
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_cluster_has_no_upgrade_to_hold() {
+    let cluster = Cluster::start_one_with(HOLD).await;
+    assert_eq!(level(&cluster.place(1).client).await, (FEATURE_LEVEL, false));
+    cluster.stop().await;
+}
