@@ -9,10 +9,11 @@ use std::fmt::{self, Write as _};
 use std::fs::File;
 use std::io::{self, BufWriter, Write as _};
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Subscriber};
 use tracing_subscriber::Layer;
@@ -67,7 +68,7 @@ impl Trace {
     /// # Errors
     /// If the file can't be created.
     pub fn dump_to(&self, path: &Path) -> io::Result<()> {
-        self.lock().dump = Some(BufWriter::new(File::create(path)?));
+        self.shared.written.lock().dump = Some(BufWriter::new(File::create(path)?));
         Ok(())
     }
 
@@ -91,7 +92,7 @@ impl Trace {
             return;
         }
         let now_ms = self.now_ms();
-        let mut written = self.lock();
+        let mut written = self.shared.written.lock();
         written.lines += 1;
         // Hashing cannot fail. A failed write to the dump is reported by `flush`.
         let _ = writeln!(written.hash, "{now_ms} {node} {kind} {content}");
@@ -103,7 +104,7 @@ impl Trace {
     /// Hash and number of lines so far.
     #[must_use]
     pub fn sum(&self) -> (u64, u64) {
-        let written = self.lock();
+        let written = self.shared.written.lock();
         (written.hash.0, written.lines)
     }
 
@@ -118,11 +119,7 @@ impl Trace {
     /// # Errors
     /// If the file cannot be written.
     pub fn flush(&self) -> io::Result<()> {
-        self.lock().dump.as_mut().map_or(Ok(()), BufWriter::flush)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Written> {
-        self.shared.written.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.written.lock().dump.as_mut().map_or(Ok(()), BufWriter::flush)
     }
 }
 

@@ -15,10 +15,11 @@ pub mod store;
 pub mod streams;
 pub mod transactions;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::ValueEnum;
+use parking_lot::Mutex;
 use quorate_client::{Client, ClientError};
 use tokio::sync::watch;
 
@@ -216,14 +217,14 @@ impl RunState {
     /// Returns a guard. The final reads begin only after all guards are dropped.
     #[must_use]
     pub fn begin_work(&self, process: &str) -> Work {
-        lock(&self.at_work).push(process.to_owned());
+        self.at_work.lock().push(process.to_owned());
         Work { process: process.to_owned(), at_work: Arc::clone(&self.at_work) }
     }
 
     /// The processes that hold a [`Work`] guard.
     #[must_use]
     pub fn at_work(&self) -> Vec<String> {
-        lock(&self.at_work).clone()
+        self.at_work.lock().clone()
     }
 }
 
@@ -234,12 +235,8 @@ pub struct Work {
     at_work: Arc<Mutex<Vec<String>>>,
 }
 
-fn lock(at_work: &Mutex<Vec<String>>) -> MutexGuard<'_, Vec<String>> {
-    at_work.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Drop for Work {
     fn drop(&mut self) {
-        lock(&self.at_work).retain(|process| *process != self.process);
+        self.at_work.lock().retain(|process| *process != self.process);
     }
 }

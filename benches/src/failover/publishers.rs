@@ -5,9 +5,11 @@ use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt};
 use quorate_client::{Client, Message, PublishError, Publisher};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::sleep_until;
 
@@ -65,26 +67,26 @@ impl Publishers {
 
     /// Forgets what was acknowledged so far.
     pub(super) fn forget(&self) {
-        self.shared.acks.iter().for_each(|acks| lock(acks).clear());
+        self.shared.acks.iter().for_each(|acks| acks.lock().clear());
     }
 
     /// Partitions that have acknowledged no message that was due after this moment.
     pub(super) fn silent_since(&self, moment: Instant) -> Vec<usize> {
-        let is_silent = |acks: &Mutex<Vec<Ack>>| !lock(acks).iter().any(|beat| beat.due >= moment);
+        let is_silent = |acks: &Mutex<Vec<Ack>>| !acks.lock().iter().any(|beat| beat.due >= moment);
         let silent = self.shared.acks.iter().enumerate().filter(|(_, acks)| is_silent(acks));
         silent.map(|(partition, _)| partition).collect()
     }
 
     /// Returns each partition's availability since `moment`.
     pub(super) fn seen_since(&self, moment: Instant) -> Vec<Seen> {
-        self.shared.acks.iter().map(|acks| seen(&lock(acks), moment)).collect()
+        self.shared.acks.iter().map(|acks| seen(&acks.lock(), moment)).collect()
     }
 
     /// Stops the publishers. Returns the counts of unacknowledged messages by error, if there were any.
     pub(super) async fn stop(mut self) -> Option<String> {
         self.shared.stop.store(true, Ordering::Relaxed);
         while self.publishers.join_next().await.is_some() {}
-        let errors = lock(&self.shared.errors);
+        let errors = self.shared.errors.lock();
         let rows: Vec<String> = errors.iter().map(|(reason, count)| format!("{count} {reason}")).collect();
         (!rows.is_empty()).then(|| rows.join(", "))
     }
@@ -98,7 +100,7 @@ async fn beat(publisher: Publisher, partition: u32, first: Instant, interval: Du
     while is_open() || !pending.is_empty() {
         tokio::select! {
             Some((due, outcome)) = pending.next(), if !pending.is_empty() => match outcome {
-                Ok(_) => lock(&shared.acks[partition as usize]).push(Ack { due, at: Instant::now() }),
+                Ok(_) => shared.acks[partition as usize].lock().push(Ack { due, at: Instant::now() }),
                 Err(error) => shared.failed(&error),
             },
             () = sleep_until(due.into()), if is_open() => {
@@ -114,7 +116,7 @@ async fn beat(publisher: Publisher, partition: u32, first: Instant, interval: Du
 impl Shared {
     fn failed(&self, error: &PublishError) {
         let certainty = if error.is_unknown() { "unknown" } else { "failed" };
-        *lock(&self.errors).entry(format!("{certainty} {}", error.reason())).or_default() += 1;
+        *self.errors.lock().entry(format!("{certainty} {}", error.reason())).or_default() += 1;
     }
 }
 
@@ -124,10 +126,6 @@ fn seen(acks: &[Ack], moment: Instant) -> Seen {
     let gaps = times.windows(2).filter(|pair| pair[1] >= moment).map(|pair| pair[1] - pair[0]);
     let after = acks.iter().filter(|beat| beat.due >= moment).map(|beat| beat.at).min();
     Seen { gap: gaps.max().unwrap_or_default(), recovered: after.map_or(Duration::MAX, |at| at - moment) }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

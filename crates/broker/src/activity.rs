@@ -1,8 +1,9 @@
 //! [`Activity`]: a node's samples of the partitions that it leads, for the last hour. They are kept in memory only.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_model::{GroupId, SubscriptionId, TopicId};
 use quorate_proto::internal::{FetchHistoryRequest, FetchHistoryResponse, NodeSample, SubscriptionRates};
 use quorate_proto::v1::GetMetricsResponse;
@@ -210,7 +211,7 @@ impl Activity {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -15,10 +15,11 @@ pub(crate) mod usage;
 pub(crate) mod writer;
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use quorate_model::blob::BlobId;
 use quorate_model::{ClusterId, ClusterMap, Reason, Record, TopicId};
 
@@ -85,6 +86,6 @@ impl Blobs {
     }
 
     fn registered(&self) -> MutexGuard<'_, BTreeSet<TopicId>> {
-        self.registered.lock().unwrap_or_else(PoisonError::into_inner)
+        self.registered.lock()
     }
 }

@@ -39,7 +39,7 @@ pub struct Broker {
     /// The retention of a new topic that sets none.
     pub(crate) default_retention: quorate_model::Retention,
     /// A cluster map, and its copy for front ends.
-    pub(crate) map_without_secrets: std::sync::Mutex<(std::sync::Weak<ClusterMap>, Arc<ClusterMap>)>,
+    pub(crate) map_without_secrets: parking_lot::Mutex<(std::sync::Weak<ClusterMap>, Arc<ClusterMap>)>,
     pub(crate) storage: Storage,
     pub(crate) scrubber: Scrubber,
     /// The settings that operators may see.

@@ -30,8 +30,9 @@ mod siblings;
 mod status;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use quorate_consensus::RaftGroup;
 use quorate_model::partition::subscription::Position;
 use quorate_model::partition::subscription::deliver::{Gauges, Return, SessionId};
@@ -225,25 +226,25 @@ impl Dispatch {
 
     /// Marks a subscription as used, for as long as the result lives.
     pub(crate) fn mark_used(&self, subscription: SubscriptionId) -> Arc<()> {
-        Arc::clone(self.used.lock().unwrap_or_else(PoisonError::into_inner).entry(subscription).or_default())
+        Arc::clone(self.used.lock().entry(subscription).or_default())
     }
 
     /// The subscriptions that were used since the last call.
     pub(crate) fn take_used(&self) -> Vec<SubscriptionId> {
-        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut used = self.used.lock();
         let all = used.keys().copied().collect();
         used.retain(|_, users| Arc::strong_count(users) > 1);
         all
     }
 
     fn existing(&self, group: GroupId, subscription: SubscriptionId) -> Option<Handle> {
-        self.actors.lock().unwrap_or_else(PoisonError::into_inner).get(&(group, subscription)).cloned()
+        self.actors.lock().get(&(group, subscription)).cloned()
     }
 
     /// Returns the actor of a subscription in a partition that this node leads, or believes it leads. Starts one if
     /// needed.
     pub(crate) fn of(&self, group: &RaftGroup, partition: &Partition, subscription: &SubscriptionInfo) -> Handle {
-        let mut actors = self.actors.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut actors = self.actors.lock();
         let key = (group.id(), subscription.id);
         if let Some(handle) = actors.get(&key).filter(|handle| !handle.orders.is_closed()) {
             return handle.clone();
@@ -276,7 +277,7 @@ impl Dispatch {
     }
 
     fn siblings_in(&self, group: &RaftGroup, partition: &Partition) -> Arc<Siblings> {
-        let (mut all, term) = (self.siblings.lock().unwrap_or_else(PoisonError::into_inner), group.leadership().term);
+        let (mut all, term) = (self.siblings.lock(), group.leadership().term);
         // A replica that was rebuilt may have led in the same term.
         let known = all.get(&(group.id(), term)).and_then(Weak::upgrade).filter(|it| it.is_of(group));
         known.unwrap_or_else(|| {
@@ -295,7 +296,7 @@ impl Dispatch {
         window: CreditWindow,
         taken: Option<PrefetchProgress>,
     ) -> (ConsumerSession, mpsc::UnboundedReceiver<Event>) {
-        let mut last = self.sessions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.sessions.lock();
         *last += 1;
         ConsumerSession::new(SessionId(*last), window, taken, &self.memory)
     }

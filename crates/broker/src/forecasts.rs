@@ -5,9 +5,9 @@ pub(crate) mod wire;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_model::forecast::{BacklogForecast, BacklogSample, BacklogTrend, DiskTrend};
 use quorate_model::{GroupId, PartitionId, Retention, SubscriptionId};
 use tokio::time::Instant;
@@ -56,11 +56,11 @@ struct Loss {
 
 impl Forecasts {
     pub(crate) fn disk(&self) -> MutexGuard<'_, DiskTrend> {
-        lock(&self.disk)
+        self.disk.lock()
     }
 
     pub(crate) fn unreadable(&self) -> MutexGuard<'_, BTreeMap<(String, PartitionId), Range<u64>>> {
-        lock(&self.unreadable)
+        self.unreadable.lock()
     }
 
     /// The offsets that retention has removed before a group committed them.
@@ -78,19 +78,19 @@ impl<K> Default for Losses<K> {
 
 impl<K: Ord> Losses<K> {
     pub(crate) fn set(&self, key: K, messages: u64, retention: Retention) {
-        lock(&self.0).insert(key, Loss { messages, last_at: Instant::now(), retention });
+        self.0.lock().insert(key, Loss { messages, last_at: Instant::now(), retention });
     }
 
     /// Forgets old losses, and those whose partition is gone or keeps its messages longer now.
     pub(crate) fn expire(&self, retention_of: impl Fn(&K) -> Option<Retention>) {
-        lock(&self.0).retain(|key, loss| {
+        self.0.lock().retain(|key, loss| {
             loss.last_at.elapsed() < LOSS_REPORTED_FOR
                 && retention_of(key).is_some_and(|now| !loss.retention.is_stricter_than(&now))
         });
     }
 
     pub(crate) fn recent(&self, key: &K) -> u64 {
-        lock(&self.0).get(key).map_or(0, |loss| loss.messages)
+        self.0.lock().get(key).map_or(0, |loss| loss.messages)
     }
 }
 
@@ -102,7 +102,7 @@ impl<K> Default for Trends<K> {
 
 impl<K: Ord> Trends<K> {
     pub(crate) fn add(&self, key: K, sample: &BacklogSample, retention: Retention) {
-        let mut all = lock(&self.all);
+        let mut all = self.all.lock();
         let mut trend = all.remove(&key).unwrap_or_default();
         trend.add(self.now_ms(), sample, retention);
         let most = if sample.retention_used < AT_RISK_SHARE { TRENDS_MAX / 5 * 4 } else { TRENDS_MAX };
@@ -112,26 +112,22 @@ impl<K: Ord> Trends<K> {
     }
 
     pub(crate) fn retain(&self, is_needed: impl Fn(&K) -> bool) {
-        lock(&self.all).retain(|key, _| is_needed(key));
+        self.all.lock().retain(|key, _| is_needed(key));
     }
 
     pub(crate) fn contains(&self, key: &K) -> bool {
-        lock(&self.all).contains_key(key)
+        self.all.lock().contains_key(key)
     }
 
     pub(crate) fn forecast(&self, key: &K, now: &BacklogSample) -> BacklogForecast {
-        now.forecast(lock(&self.all).get(key))
+        now.forecast(self.all.lock().get(key))
     }
 
     pub(crate) fn stalled_for(&self, key: &K, now: &BacklogSample) -> Duration {
-        lock(&self.all).get(key).map_or(Duration::ZERO, |trend| trend.stalled_for(self.now_ms(), now.position))
+        self.all.lock().get(key).map_or(Duration::ZERO, |trend| trend.stalled_for(self.now_ms(), now.position))
     }
 
     fn now_ms(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

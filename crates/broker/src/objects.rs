@@ -5,9 +5,10 @@ pub(crate) mod markers;
 
 use std::io;
 use std::ops::Range;
-use std::sync::{Arc, LazyLock, PoisonError, RwLock};
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
+use parking_lot::RwLock;
 use quorate_consensus::Repeats;
 use quorate_encryption::KeyFile;
 use quorate_model::Reason;
@@ -60,11 +61,11 @@ impl Store {
 
     /// The first key encrypts, and all decrypt.
     pub(crate) fn keys(&self) -> Option<Arc<KeyFile>> {
-        self.keys.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.keys.read().clone()
     }
 
     pub(crate) fn set_keys(&self, keys: KeyFile) {
-        *self.keys.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(keys));
+        *self.keys.write() = Some(Arc::new(keys));
     }
 
     pub(crate) async fn put(&self, name: &str, content: Bytes) -> Result<(), ApiError> {

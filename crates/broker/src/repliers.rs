@@ -1,9 +1,10 @@
 //! Request-reply: the repliers connected to this node and their queued requests, by request name. All in memory.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_consensus::Overload;
 use quorate_model::{NodeId, Reason};
 use quorate_proto::v1::{SendRequestRequest, SendRequestResponse};
@@ -85,7 +86,7 @@ impl Sent {
 
     /// Removes the request from the queue, unless a replier has already taken it.
     pub(crate) fn withdraw(&mut self) -> Option<SendRequestRequest> {
-        let withdrawn = lock(&self.line.state).waiting.remove(&self.ticket);
+        let withdrawn = self.line.state.lock().waiting.remove(&self.ticket);
         withdrawn.map(|asked| asked.request)
     }
 }
@@ -119,9 +120,9 @@ impl Repliers {
         deadline: Deadline,
         may_wait: bool,
     ) -> Result<Sent, (NotTaken, SendRequestRequest)> {
-        let line = lock(&self.lines).get(&request.name).cloned();
+        let line = self.lines.lock().get(&request.name).cloned();
         let Some(line) = line else { return Err((NotTaken::NoReplier, request)) };
-        let mut state = lock(&line.state);
+        let mut state = line.state.lock();
         if replier.map_or(state.repliers.is_empty(), |id| !state.repliers.contains(&id)) {
             return Err((NotTaken::NoReplier, request));
         }
@@ -144,19 +145,19 @@ impl Repliers {
 
     /// The ids of this node's repliers for a name.
     pub(crate) fn ids(&self, name: &str) -> Vec<u64> {
-        lock(&self.lines).get(name).map(|line| lock(&line.state).repliers.iter().copied().collect()).unwrap_or_default()
+        self.lines.lock().get(name).map(|line| line.state.lock().repliers.iter().copied().collect()).unwrap_or_default()
     }
 
     /// The other nodes that recently had repliers for a name; empty if unknown.
     pub(crate) fn known_elsewhere(&self, name: &str) -> Vec<NodeId> {
-        let elsewhere = lock(&self.elsewhere);
+        let elsewhere = self.elsewhere.lock();
         let known = elsewhere.get(name).filter(|(heard, _)| heard.elapsed() < ELSEWHERE_TIME);
         known.map(|(_, nodes)| nodes.clone()).unwrap_or_default()
     }
 
     /// Caches which other nodes have repliers for a name.
     pub(crate) fn learn_elsewhere(&self, name: &str, nodes: Vec<NodeId>) {
-        let mut elsewhere = lock(&self.elsewhere);
+        let mut elsewhere = self.elsewhere.lock();
         if elsewhere.len() >= REQUEST_NAMES_MAX {
             elsewhere.retain(|_, (heard, _)| heard.elapsed() < ELSEWHERE_TIME);
         }
@@ -169,12 +170,12 @@ impl Repliers {
 
     /// Registers a replier that handles `concurrency` requests of this name at a time.
     pub(crate) fn enter(self: &Arc<Self>, name: &str, concurrency: usize) -> Result<Replier, Overload> {
-        let mut lines = lock(&self.lines);
+        let mut lines = self.lines.lock();
         if lines.len() >= REQUEST_NAMES_MAX && !lines.contains_key(name) {
             return Err(Overload::new("names of requests", REQUEST_NAMES_MAX));
         }
         let line = Arc::clone(lines.entry(name.to_owned()).or_default());
-        let mut state = lock(&line.state);
+        let mut state = line.state.lock();
         let id = fastrand::u64(..);
         state.repliers.insert(id);
         state.slots += concurrency;
@@ -208,7 +209,7 @@ impl Replier {
 
     /// Takes the oldest request that is for this replier or for any.
     fn take(&self) -> Option<Asked> {
-        let waiting = &mut lock(&self.line.state).waiting;
+        let waiting = &mut self.line.state.lock().waiting;
         let first = |replier| waiting.range((replier, 0)..(replier, u64::MAX)).next().map(|(ticket, _)| *ticket);
         let ticket = [None, Some(self.id)].into_iter().filter_map(first).min_by_key(|(_, number)| *number)?;
         waiting.remove(&ticket)
@@ -217,8 +218,8 @@ impl Replier {
 
 impl Drop for Replier {
     fn drop(&mut self) {
-        let mut lines = lock(&self.repliers.lines);
-        let mut state = lock(&self.line.state);
+        let mut lines = self.repliers.lines.lock();
+        let mut state = self.line.state.lock();
         state.repliers.remove(&self.id);
         state.slots -= self.concurrency;
         let was_last = state.repliers.is_empty();
@@ -244,16 +245,12 @@ impl Asked {
 
 impl Drop for Place {
     fn drop(&mut self) {
-        lock(&self.0.state).taken -= 1;
+        self.0.state.lock().taken -= 1;
     }
 }
 
 pub(crate) fn no_replier(name: &str) -> ApiError {
     ApiError::new(Reason::NoReplier, format!("no program answers requests called {name:?}")).with("name", &name)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -303,7 +300,7 @@ mod tests {
         let mut waits = repliers.ask(request("a"), soon(), true).unwrap();
         drop(repliers.ask(request("b"), soon(), true).unwrap());
         let mut wanted = repliers.ask(request("c"), soon(), true).unwrap();
-        assert_eq!(lock(&only.line.state).waiting.len(), 2, "nobody waits for b, so that it takes no memory");
+        assert_eq!(only.line.state.lock().waiting.len(), 2, "nobody waits for b, so that it takes no memory");
         let mut taken_back = repliers.ask(request("d"), soon(), true).unwrap();
         assert_eq!(taken_back.withdraw().unwrap().data, "d");
         let asked = only.next().await;

@@ -7,10 +7,11 @@ mod claims;
 mod metrics;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryStreamExt;
+use parking_lot::Mutex;
 use quorate_consensus::RaftGroup;
 use quorate_model::saga::SagaState;
 use quorate_model::{GroupId, Offset, Reason, Record};
@@ -61,30 +62,30 @@ impl SagaWatches {
         let claims = Mutex::new(Claims::new(end));
         let watch = Watch { bus: bus.to_owned(), partition, group, term, since_ms, claims, stuck: Mutex::default() };
         let watch = Arc::new(watch);
-        lock(&self.metrics).add_bus(bus);
-        lock(&self.watches).insert(watch.group.id(), Arc::clone(&watch));
+        self.metrics.lock().add_bus(bus);
+        self.watches.lock().insert(watch.group.id(), Arc::clone(&watch));
         watch
     }
 
     /// Keeps the watches of these partitions while their terms last, and the metrics of these buses. Claims expire only
     /// while this is called regularly. Returns the watched partitions.
     pub(crate) fn confirm(&self, groups: &BTreeSet<GroupId>, buses: &BTreeSet<&str>) -> BTreeSet<GroupId> {
-        lock(&self.metrics).retain_buses(buses);
-        let mut watches = lock(&self.watches);
+        self.metrics.lock().retain_buses(buses);
+        let mut watches = self.watches.lock();
         watches.retain(|id, watch| groups.contains(id) && watch.is_current());
         for watch in watches.values() {
             let end = watch.group.progress().borrow().end;
-            lock(&watch.claims).confirm(watch.group.has_working_leader(), end);
+            watch.claims.lock().confirm(watch.group.has_working_leader(), end);
         }
         watches.keys().copied().collect()
     }
 
     /// How long a claim in a partition that this node leads still lasts.
     pub(crate) fn claim_time(&self, group: &RaftGroup, claim: &GetClaimTimeRequest) -> GetClaimTimeResponse {
-        let watch = lock(&self.watches).get(&group.id()).cloned();
+        let watch = self.watches.lock().get(&group.id()).cloned();
         let timeout = Duration::from_millis(claim.timeout_ms);
         let left = match watch.filter(|watch| watch.is_current() && group.has_working_leader()) {
-            Some(watch) => lock(&watch.claims).left(&claim.saga_id, Offset::new(claim.offset), timeout),
+            Some(watch) => watch.claims.lock().left(&claim.saga_id, Offset::new(claim.offset), timeout),
             None => PAUSE,
         };
         GetClaimTimeResponse { left_ms: u64::try_from(left.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX) }
@@ -110,7 +111,7 @@ impl SagaWatches {
         let mut fetch = fetch::local(watch.group.clone(), watch.partition.label(), options).await?;
         // After the fetch's read barrier, the log includes all claims of earlier leaders.
         let end = watch.group.progress().borrow().end;
-        lock(&watch.claims).confirm(false, end);
+        watch.claims.lock().confirm(false, end);
         let decoder = cluster.reads.decoder();
         while let Some(fetched) = fetch.content.try_next().await? {
             let Fetched::Batch(stored) = fetched else { continue };
@@ -126,11 +127,11 @@ impl SagaWatches {
 
     fn note(&self, watch: &Watch, offset: Offset, record: &Record, appended_ms: u64) {
         let Ok(state) = SagaState::decode(&record.ordering_key, &record.data) else { return };
-        let failed_step = lock(&watch.claims).note(&state, offset);
+        let failed_step = watch.claims.lock().note(&state, offset);
         if appended_ms >= watch.since_ms && !state.claimed {
-            lock(&self.metrics).count(&watch.bus, &state, failed_step, appended_ms);
+            self.metrics.lock().count(&watch.bus, &state, failed_step, appended_ms);
         }
-        let mut stuck = lock(&watch.stuck);
+        let mut stuck = watch.stuck.lock();
         stuck.remove(&state.id);
         if state.is_stuck() && stuck.len() < STUCK_MAX {
             stuck.insert(state.id, offset);
@@ -139,15 +140,15 @@ impl SagaWatches {
 
     /// The metrics of sagas, in the text format of Prometheus.
     pub(crate) fn render_metrics(&self) -> String {
-        let watches: Vec<_> = lock(&self.watches).values().cloned().collect();
+        let watches: Vec<_> = self.watches.lock().values().cloned().collect();
         let stuck: Vec<_> =
             watches.iter().map(|it| (it.bus.as_str(), it.partition.id.index, it.count_stuck())).collect();
-        lock(&self.metrics).render(&stuck)
+        self.metrics.lock().render(&stuck)
     }
 
     /// The number of stuck sagas in a partition that this node leads.
     pub(crate) fn stuck_in(&self, group: GroupId) -> usize {
-        let watch = lock(&self.watches).get(&group).cloned();
+        let watch = self.watches.lock().get(&group).cloned();
         watch.map_or(0, |watch| watch.count_stuck())
     }
 }
@@ -161,12 +162,8 @@ impl Watch {
     /// Counts the stuck sagas, without those whose states were deleted.
     fn count_stuck(&self) -> usize {
         let log_start = self.group.progress().borrow().log_start;
-        let mut stuck = lock(&self.stuck);
+        let mut stuck = self.stuck.lock();
         stuck.retain(|_, offset| *offset >= log_start && !self.group.is_deleted(*offset));
         stuck.len()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

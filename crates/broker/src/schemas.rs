@@ -4,8 +4,9 @@ mod bound;
 mod documents;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use quorate_model::meta::catalog::Kind;
 use quorate_model::{ClusterMap, Reason};
 use quorate_proto::catalog::{Revision, Schema};
@@ -108,7 +109,7 @@ impl Validation {
     pub async fn compiled(&self, map: &ClusterMap, name: &str) -> Result<Option<Arc<Compiled>>, ApiError> {
         let Some(document) = map.catalog.get(Kind::Schema, name) else { return Ok(None) };
         let cell = {
-            let (mut cache, used) = (self.cache(), Instant::now());
+            let (mut cache, used) = (self.cache.lock(), Instant::now());
             let new = || Cached { name: name.to_owned(), used, compiled: Arc::default() };
             Arc::clone(&cache.entry(document.version).and_modify(|it| it.used = used).or_insert_with(new).compiled)
         };
@@ -122,7 +123,7 @@ impl Validation {
 
     /// Drops the schemas that were changed or deleted, and those beyond [`CACHE_BYTES`].
     fn evict(&self, map: &ClusterMap) {
-        let mut cache = self.cache();
+        let mut cache = self.cache.lock();
         cache.retain(|version, it| {
             *version > map.version || map.catalog.get(Kind::Schema, &it.name).is_some_and(|it| it.version == *version)
         });
@@ -136,10 +137,6 @@ impl Validation {
                 total += bytes;
             }
         }
-    }
-
-    fn cache(&self) -> MutexGuard<'_, BTreeMap<u64, Cached>> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Checks a definition that is about to be stored, and compares it with each of the `earlier` revisions.

@@ -62,9 +62,10 @@ pub(crate) mod transactions;
 mod upgrade;
 mod verify;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use futures::stream::BoxStream;
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use quorate_consensus::Permit;
 use quorate_model::TopicName;
@@ -270,7 +271,7 @@ impl Session {
     }
 
     fn checked(&self) -> MutexGuard<'_, Option<Vec<Need>>> {
-        self.checked.lock().unwrap_or_else(PoisonError::into_inner)
+        self.checked.lock()
     }
 
     /// A new session of the same caller, for one request of a batch.

@@ -13,8 +13,9 @@ mod reader;
 pub(crate) mod writer;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_model::partition::tier::manifest::ObjectName;
 use quorate_model::{GroupId, NodeId};
 use quorate_storage::TierSource;
@@ -69,7 +70,7 @@ impl TierStore {
     }
 
     pub(crate) fn suspects(&self) -> MutexGuard<'_, BTreeMap<GroupId, ObjectName>> {
-        self.suspects.lock().unwrap_or_else(PoisonError::into_inner)
+        self.suspects.lock()
     }
 }
 

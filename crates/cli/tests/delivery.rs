@@ -5,8 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use crate::support::{Cluster, eventually};
 use futures::StreamExt;
@@ -57,10 +59,6 @@ struct Seen {
 }
 
 type Shared = Arc<Mutex<Seen>>;
-
-fn lock(seen: &Shared) -> MutexGuard<'_, Seen> {
-    seen.lock().unwrap()
-}
 
 #[test]
 fn a_subscriber_survives_leader_changes_that_span_more_than_its_timeout() {
@@ -117,7 +115,7 @@ fn acknowledged_messages_are_not_redelivered_while_leaders_and_subscribers_die()
     let published = Instant::now();
     let left = || {
         let dead = runtime.block_on(read_dead_letters(&own)).unwrap_or_default();
-        seen.iter().flat_map(|(subscription, seen)| unsettled(&lock(seen), &dead.of(subscription))).collect()
+        seen.iter().flat_map(|(subscription, seen)| unsettled(&seen.lock(), &dead.of(subscription))).collect()
     };
     let numbers =
         || SUBSCRIPTIONS.map(|(name, _)| runtime.block_on(own.subscriptions().get(name)).map(|of| of.numbers()));
@@ -133,7 +131,7 @@ fn acknowledged_messages_are_not_redelivered_while_leaders_and_subscribers_die()
     eventually("the cluster is whole again", || cluster.run(&["cluster", "health"]).code.filter(|code| *code == 0));
     let dead = runtime.block_on(read_dead_letters(&own)).unwrap();
     for (subscription, seen) in &seen {
-        verify(subscription, &lock(seen), &dead.of(subscription));
+        verify(subscription, &seen.lock(), &dead.of(subscription));
         let numbers = runtime.block_on(own.subscriptions().get(*subscription)).unwrap().numbers();
         let (acknowledged, dead) = (numbers.acknowledged_total, numbers.dead_lettered_total);
         assert_eq!(acknowledged + dead, MESSAGES, "{acknowledged} acknowledged, {dead} dead letters");
@@ -256,21 +254,21 @@ impl Subscribing {
             };
             taken += 1;
             if dies_after == Some(taken) {
-                lock(&seen).unconfirmed.extend(open.into_values());
+                seen.lock().unconfirmed.extend(open.into_values());
                 return;
             }
             let number = number_of(&delivery.message.data);
-            note(&mut lock(&seen), number, delivery.attempt);
+            note(&mut seen.lock(), number, delivery.attempt);
             match chance.u32(..1_000) {
                 _ if number.is_multiple_of(POISON) => answers.push(nack(delivery, taken).boxed()),
                 0..20 => {
-                    lock(&seen).returned += 1;
+                    seen.lock().returned += 1;
                     answers.push(nack(delivery, taken).boxed());
                 }
                 20..25 => drop(delivery),
                 // Let the lease expire.
                 25..27 => {
-                    lock(&seen).forgotten += 1;
+                    seen.lock().forgotten += 1;
                     forgotten.push(delivery);
                 }
                 _ => {
@@ -294,7 +292,7 @@ fn note(seen: &mut Seen, number: u64, attempt: u32) {
 async fn acknowledge(delivery: Delivery, number: u64, seen: &Shared) {
     let answered = timeout(TIMEOUT, delivery.ack()).await.expect("an answer in time");
     if let Ok(settled @ (Settled::Done | Settled::Already)) = answered {
-        *lock(seen).confirmed.entry(number).or_default() += u32::from(settled == Settled::Done);
+        *seen.lock().confirmed.entry(number).or_default() += u32::from(settled == Settled::Done);
     }
 }
 

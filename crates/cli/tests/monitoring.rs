@@ -7,8 +7,9 @@ use std::fs;
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use crate::support::{Cluster, eventually, page};
@@ -92,7 +93,7 @@ impl Drop for Prometheus {
 fn receive_alerts(runtime: &tokio::runtime::Runtime, received: Arc<Mutex<String>>) -> String {
     let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let app = axum::Router::new().fallback(|body: String| async move { received.lock().unwrap().push_str(&body) });
+    let app = axum::Router::new().fallback(|body: String| async move { received.lock().push_str(&body) });
     runtime.spawn(async { axum::serve(listener, app).await });
     address
 }
@@ -157,5 +158,5 @@ fn prometheus_fills_every_dashboard_panel_and_alerts_on_a_dead_node() {
     assert_eq!(firing(), BTreeSet::new());
     run("dev kill 3").ok();
     eventually("the dead node is reported", || firing().contains("\"QuorateNodeDown\"").then_some(()));
-    eventually("the alert is sent on", || received.lock().unwrap().contains("QuorateNodeDown").then_some(()));
+    eventually("the alert is sent on", || received.lock().contains("QuorateNodeDown").then_some(()));
 }

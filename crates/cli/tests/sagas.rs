@@ -4,8 +4,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Command, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use crate::support::{Cluster, Running, eventually, page};
 use futures::future::join_all;
@@ -37,7 +39,7 @@ impl World {
             let (reserving, releasing) = (Arc::clone(&world), Arc::clone(&world));
             let (charging, refunding) = (Arc::clone(&world), Arc::clone(&world));
             bus.register_action_handler("reserve", move |order: u64, _| {
-                reserving.reserved.lock().unwrap().insert(order);
+                reserving.reserved.lock().insert(order);
                 async {
                     tokio::time::sleep(Duration::from_millis(5)).await;
                     Ok::<_, String>("shelf 3")
@@ -45,22 +47,22 @@ impl World {
             })
             .unwrap();
             bus.register_compensate_handler("release", move |order: u64, _| {
-                releasing.reserved.lock().unwrap().remove(&order);
+                releasing.reserved.lock().remove(&order);
                 async { Ok::<_, String>(()) }
             })
             .unwrap();
             bus.register_action_handler("charge", move |order: u64, _| {
-                charging.charged.lock().unwrap().insert(order);
+                charging.charged.lock().insert(order);
                 async move { if order.is_multiple_of(5) { Err("no money") } else { Ok(()) } }
             })
             .unwrap();
             bus.register_compensate_handler("refund", move |order: u64, _| {
-                refunding.charged.lock().unwrap().remove(&order);
+                refunding.charged.lock().remove(&order);
                 async { Ok::<_, String>(()) }
             })
             .unwrap();
             bus.register_action_handler("ship", move |order: u64, call| {
-                world.shipped.lock().unwrap().insert(order);
+                world.shipped.lock().insert(order);
                 async move { call.result::<String>("reserve").map(|shelf| format!("from {shelf}")) }
             })
             .unwrap();
@@ -101,7 +103,7 @@ fn sagas_finish_while_workers_and_leaders_are_killed() {
         })
     };
     for round in 0..4 {
-        eventually("more orders are shipped", || (world.shipped.lock().unwrap().len() > 25 * round).then_some(()));
+        eventually("more orders are shipped", || (world.shipped.lock().len() > 25 * round).then_some(()));
         workers.remove(0).shutdown_background();
         if round == 1 {
             cluster.run(&["dev", "kill", "leader"]).ok();
@@ -124,7 +126,7 @@ fn sagas_finish_while_workers_and_leaders_are_killed() {
         }
     }
     for done in [&world.reserved, &world.charged, &world.shipped] {
-        assert_eq!(*done.lock().unwrap(), paid, "nothing stays done of what was undone");
+        assert_eq!(*done.lock(), paid, "nothing stays done of what was undone");
     }
 
     // Each state has one successor.
@@ -215,7 +217,7 @@ async fn services_exchange_requests_events_and_tasks() {
     let note = |service: &str| {
         let (seen, service) = (Arc::clone(&seen), service.to_owned());
         move |name: String| {
-            seen.lock().unwrap().push(format!("{service} {name}"));
+            seen.lock().push(format!("{service} {name}"));
             async { Ok::<_, String>(()) }
         }
     };
@@ -237,11 +239,11 @@ async fn services_exchange_requests_events_and_tasks() {
     let wrong = mails.send_request::<usize>("length", &7).await.unwrap_err();
     assert!(wrong.message().contains("can't be read"), "{wrong}");
     let begun = std::time::Instant::now();
-    while seen.lock().unwrap().len() < 4 {
+    while seen.lock().len() < 4 {
         assert!(begun.elapsed() < Duration::from_secs(20), "{seen:?}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    let mut all = seen.lock().unwrap().clone();
+    let mut all = seen.lock().clone();
     all.sort();
     assert_eq!(all, ["mails ann", "send early", "send hello", "users ann"]);
 
@@ -259,7 +261,7 @@ async fn services_exchange_requests_events_and_tasks() {
 
     // Deleting the topic of the events deletes the subscriptions of the services, too.
     cluster.run(&["topic", "delete", "shop.events"]).ok();
-    while !["users ben", "mails ben"].iter().all(|event| seen.lock().unwrap().iter().any(|it| it == event)) {
+    while !["users ben", "mails ben"].iter().all(|event| seen.lock().iter().any(|it| it == event)) {
         assert!(begun.elapsed() < Duration::from_secs(40), "{seen:?}");
         // Fails until a handler has created the topic again.
         let _ = users.publish_event("registered", "ben").await;

@@ -2,8 +2,10 @@
 
 #![allow(clippy::unwrap_used)]
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+
+use parking_lot::Mutex;
 
 use crate::support::{Cluster, blocks, page, reaches, shell};
 use futures::future::join_all;
@@ -148,14 +150,14 @@ async fn a_failing_event_blocks_only_its_own_stream_until_the_projection_resumes
         let (noted, is_broken) = (Arc::clone(&seen), Arc::clone(&is_broken));
         let handle = move |event: ReceivedMessage| {
             let number = event.json::<u64>().ok().filter(|number| *number != 2 || !is_broken.load(Ordering::Relaxed));
-            noted.lock().unwrap().extend(number);
+            noted.lock().extend(number);
             std::future::ready(number.map(drop).ok_or("can't handle it"))
         };
         let running = tokio::spawn(async move { projection.run_until(stopped, handle).await });
-        reaches("handled events", expected.len(), || seen.lock().unwrap().len());
+        reaches("handled events", expected.len(), || seen.lock().len());
         drop(stop);
         running.await.unwrap().unwrap();
-        let mut seen = std::mem::take(&mut *seen.lock().unwrap());
+        let mut seen = std::mem::take(&mut *seen.lock());
         seen.sort_by_key(|number| number / 10);
         assert_eq!(seen, expected, "{name}");
     };

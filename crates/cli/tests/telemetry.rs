@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use axum::body::Bytes;
 use opentelemetry::trace::{FutureExt, TraceContextExt, Tracer};
@@ -13,6 +13,7 @@ use opentelemetry_otlp::{SpanExporter, WithExportConfig};
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::trace::v1::Span;
 use opentelemetry_sdk::trace::SdkTracerProvider;
+use parking_lot::Mutex;
 use prost::Message as _;
 use quorate_client::{Delivery, Message};
 use tokio::runtime::Runtime;
@@ -27,7 +28,7 @@ fn collector(runtime: &Runtime) -> (String, Arc<Mutex<Vec<Span>>>) {
     let received = Arc::clone(&spans);
     let receive = move |body: Bytes| {
         let resources = ExportTraceServiceRequest::decode(body).unwrap().resource_spans;
-        received.lock().unwrap().extend(resources.into_iter().flat_map(|it| it.scope_spans).flat_map(|it| it.spans));
+        received.lock().extend(resources.into_iter().flat_map(|it| it.scope_spans).flat_map(|it| it.spans));
         std::future::ready(())
     };
     runtime.spawn(
@@ -54,7 +55,7 @@ fn publisher_brokers_and_subscriber_share_a_trace_across_a_failover() {
     ] {
         cluster.line(line).ok();
     }
-    let span = |name: &str| eventually(name, || spans.lock().unwrap().iter().find(|span| span.name == name).cloned());
+    let span = |name: &str| eventually(name, || spans.lock().iter().find(|span| span.name == name).cloned());
 
     let client = runtime.block_on(async { cluster.client() });
     let orders = runtime.block_on(client.publisher("orders").build()).unwrap();
@@ -77,9 +78,9 @@ fn publisher_brokers_and_subscriber_share_a_trace_across_a_failover() {
     }
     let parent = span("commit invoices").parent_span_id;
     eventually("the handler's span is the parent", || {
-        spans.lock().unwrap().iter().position(|it| it.span_id == parent && it.name == "process orders")
+        spans.lock().iter().position(|it| it.span_id == parent && it.name == "process orders")
     });
-    assert!(spans.lock().unwrap().iter().all(|span| span.trace_id == root.trace_id), "untraced messages have no spans");
+    assert!(spans.lock().iter().all(|span| span.trace_id == root.trace_id), "untraced messages have no spans");
 }
 
 #[test]

@@ -4,8 +4,8 @@
 //! records.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_model::Offset;
 use quorate_model::partition::kafka_transactions::{Aborted, AbortedRange};
 use quorate_storage::{StateStore, StorageError};
@@ -21,7 +21,7 @@ pub(crate) struct AbortedIndex {
 impl AbortedIndex {
     /// Locks the index; `None` if no offset was ever aborted.
     pub(crate) fn get(&self) -> Option<MutexGuard<'_, Aborted>> {
-        self.is_used.load(Ordering::Acquire).then(|| self.lock())
+        self.is_used.load(Ordering::Acquire).then(|| self.aborted.lock())
     }
 
     /// Reads the stored ranges. Those of entries after the checkpoint are added again when the log is replayed.
@@ -38,7 +38,7 @@ impl AbortedIndex {
 
     /// Forgets all ranges, for a replica that is emptied.
     pub(crate) fn clear(&self) {
-        *self.lock() = Aborted::default();
+        *self.aborted.lock() = Aborted::default();
     }
 
     /// Follows the log start. Returns whether rows can be deleted.
@@ -52,13 +52,9 @@ impl AbortedIndex {
     }
 
     fn insert<'a>(&self, ranges: &'a [AbortedRange]) -> Vec<&'a AbortedRange> {
-        let mut aborted = self.lock();
+        let mut aborted = self.aborted.lock();
         let kept = ranges.iter().filter(|range| aborted.insert(range)).collect();
         self.is_used.store(!aborted.is_empty(), Ordering::Release);
         kept
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Aborted> {
-        self.aborted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -10,13 +10,14 @@
 mod published;
 mod removals;
 
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 use std::{io, iter};
 
 use bytes::Bytes;
 use futures::{FutureExt as _, Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
+use parking_lot::MutexGuard;
 use quorate_model::level::command_level;
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{

@@ -174,7 +174,7 @@ impl Cluster {
     /// Crashes a node: its connections drop, and its disk loses unsynced writes.
     pub(crate) fn kill(&mut self, node: u64) {
         drop(self.nodes.remove(&node).unwrap());
-        self.network.listeners.lock().unwrap().remove(&address(node));
+        self.network.listeners.lock().remove(&address(node));
         self.disks[&node].crash();
     }
 

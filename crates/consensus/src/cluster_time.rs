@@ -7,10 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use quorate_model::NodeId;
 use quorate_storage::{OpenError, Storage};
 use tokio::time::Instant;
@@ -76,10 +77,6 @@ impl ClusterTime {
     /// Wraps `inner`, and corrects its clock by those of the other nodes.
     pub fn new(inner: Arc<dyn Env>) -> Self {
         Self { inner, clocks: Mutex::default() }
-    }
-
-    fn clocks(&self) -> MutexGuard<'_, Clocks> {
-        self.clocks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -174,7 +171,7 @@ impl Env for ClusterTime {
     fn wall_clock_ms(&self) -> u64 {
         let own_ms = self.inner.wall_clock_ms();
         let (time_ms, has_changed) = {
-            let mut clocks = self.clocks();
+            let mut clocks = self.clocks.lock();
             let time_ms = clocks.time_ms(Instant::now(), own_ms);
             let was_corrected = std::mem::replace(&mut clocks.is_corrected, time_ms != own_ms);
             (time_ms, was_corrected != clocks.is_corrected)
@@ -188,7 +185,7 @@ impl Env for ClusterTime {
     fn is_time_uncertain(&self) -> bool {
         // Called to update the state from all clocks.
         self.wall_clock_ms();
-        self.clocks().is_in_doubt
+        self.clocks.lock().is_in_doubt
     }
 
     fn own_clock_ms(&self) -> u64 {
@@ -198,17 +195,17 @@ impl Env for ClusterTime {
     fn agreed_time_ms(&self) -> Option<u64> {
         // Called to update the state from all clocks.
         self.wall_clock_ms();
-        self.clocks().agreed.map(|agreed| agreed.now_ms(Instant::now()))
+        self.clocks.lock().agreed.map(|agreed| agreed.now_ms(Instant::now()))
     }
 
     fn record_peer_clock(&self, node: u64, clock_ms: u64, agreed_ms: u64) {
         let at = Instant::now();
         let reading = |ms| (ms > 0).then_some(Reading { at, ms });
-        self.clocks().heard.insert(node, Heard { at, clock: reading(clock_ms), agreed: reading(agreed_ms) });
+        self.clocks.lock().heard.insert(node, Heard { at, clock: reading(clock_ms), agreed: reading(agreed_ms) });
     }
 
     fn set_other_nodes(&self, nodes: &BTreeSet<u64>) {
-        self.clocks().nodes = Some(nodes.clone());
+        self.clocks.lock().nodes = Some(nodes.clone());
     }
 
     fn open_storage(&self, data_dir: &Path) -> BoxFuture<'static, Result<Storage, OpenError>> {

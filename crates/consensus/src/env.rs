@@ -7,7 +7,7 @@ use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use futures::Stream;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, StreamExt};
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use quorate_model::{FEATURE_LEVEL, NodeId};
 use quorate_storage::{OpenError, Storage};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -194,19 +195,15 @@ struct Dialer {
 
 impl Dialer {
     async fn dial(&self) -> io::Result<BoxIo> {
-        if self.failed_at().is_some_and(|at| at.elapsed() < REDIAL_PAUSE) {
+        if self.failed_at.lock().is_some_and(|at| at.elapsed() < REDIAL_PAUSE) {
             let detail = format!("{} could not be reached a moment ago", self.address);
             return Err(io::Error::new(io::ErrorKind::ConnectionRefused, detail));
         }
         // Set in advance, so that a dial that is cancelled by a timeout also counts as failed.
-        *self.failed_at() = Some(Instant::now());
+        *self.failed_at.lock() = Some(Instant::now());
         let connection = self.env.connect_to_node(&self.address, self.node).await;
-        *self.failed_at() = connection.is_err().then(Instant::now);
+        *self.failed_at.lock() = connection.is_err().then(Instant::now);
         connection
-    }
-
-    fn failed_at(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.failed_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

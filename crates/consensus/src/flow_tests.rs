@@ -3,9 +3,10 @@
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_model::{Offset, Reply};
 
 use crate::cluster_tests::{
@@ -19,14 +20,14 @@ struct Stalled(Arc<Mutex<BTreeSet<u64>>>);
 
 impl Stalled {
     fn stall(&self, node: u64) {
-        self.0.lock().unwrap().insert(node);
+        self.0.lock().insert(node);
     }
 }
 
 async fn start() -> (Cluster, Stalled) {
     let stalled = Stalled::default();
     let disks = stalled.clone();
-    let fsync = move |node| if disks.0.lock().unwrap().contains(&node) { 100 * TEST_TIMEOUT } else { Duration::ZERO };
+    let fsync = move |node| if disks.0.lock().contains(&node) { 100 * TEST_TIMEOUT } else { Duration::ZERO };
     (Cluster::start_with(DetectionSettings::default(), fsync).await, stalled)
 }
 

@@ -14,7 +14,7 @@ mod times;
 mod voting;
 
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,6 +25,7 @@ use openraft::async_runtime::{Instant as _, WatchReceiver as _};
 use openraft::errors::{ClientWriteError, Fatal, ForwardToLeader, LinearizableReadError, RaftError};
 use openraft::impls::ProgressResponder;
 use openraft::raft::AppendEntriesRequest;
+use parking_lot::{Mutex, RwLock};
 use quorate_model::{ClusterMap, GroupId, NodeId, PartitionCommand, PartitionMachine, Replica, ReplicaId, Reply};
 use quorate_storage::{EntryId, RaftLog, RecordReader, StateStore};
 use tokio::sync::watch;
@@ -384,11 +385,11 @@ impl RaftGroup {
     }
 
     pub(crate) fn running(&self) -> Arc<Running> {
-        Arc::clone(&self.inner.running.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.inner.running.read())
     }
 
     pub(crate) fn replace_running(&self, running: Running) {
-        *self.inner.running.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(running);
+        *self.inner.running.write() = Arc::new(running);
     }
 
     pub(crate) fn published(&self) -> &Arc<Published> {

@@ -4,12 +4,13 @@ mod forward;
 mod settings;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 
 use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use openraft::Config;
+use parking_lot::RwLock;
 use quorate_model::{ClusterId, GroupId, MachineKind, NodeId, ReplicaId};
 use quorate_proto::internal::raft_service_server::{RaftService, RaftServiceServer};
 use quorate_storage::{RaftLog, RecordReader, StateStore, Storage, StorageError, StoreHistory};
@@ -155,7 +156,7 @@ impl RaftGroups {
         let closing = watch::Sender::new(false);
         let supervisor = tokio::spawn(supervisor::run(self.clone(), group.clone(), spec.clone(), closing.subscribe()));
         // Register the group before it is initialized, so that no peer's request is refused as unknown.
-        let replaced = self.write_open().insert(spec.group, Open { group: group.clone(), supervisor, closing });
+        let replaced = self.inner.open.write().insert(spec.group, Open { group: group.clone(), supervisor, closing });
         assert!(replaced.is_none(), "group {} is open twice", spec.group);
         self.inner.peers.detector().group_opened(spec.group, &self.inner.peers.nodes());
         tokio::spawn(crate::initialization::run(group.clone(), spec, self.inner.config.detection));
@@ -232,13 +233,13 @@ impl RaftGroups {
     /// The open replica of a group.
     #[must_use]
     pub fn get(&self, group: GroupId) -> Option<RaftGroup> {
-        self.inner.open.read().unwrap_or_else(PoisonError::into_inner).get(&group).map(|open| open.group.clone())
+        self.inner.open.read().get(&group).map(|open| open.group.clone())
     }
 
     /// All open replicas, by group.
     #[must_use]
     pub fn list(&self) -> Vec<RaftGroup> {
-        let open = self.inner.open.read().unwrap_or_else(PoisonError::into_inner);
+        let open = self.inner.open.read();
         open.values().map(|open| open.group.clone()).collect()
     }
 
@@ -249,7 +250,7 @@ impl RaftGroups {
     }
 
     async fn close_now(&self, group: GroupId) {
-        let Some(open) = self.write_open().remove(&group) else { return };
+        let Some(open) = self.inner.open.write().remove(&group) else { return };
         self.inner.peers.detector().group_changed(group);
         open.closing.send_replace(true);
         let raft = open.group.raft();
@@ -443,10 +444,6 @@ impl RaftGroups {
 
     async fn lock(&self, group: GroupId) -> tokio::sync::MutexGuard<'_, ()> {
         self.inner.locks[usize::from(group.get().to_le_bytes()[0] % GROUP_LOCKS)].lock().await
-    }
-
-    fn write_open(&self) -> std::sync::RwLockWriteGuard<'_, BTreeMap<GroupId, Open>> {
-        self.inner.open.write().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

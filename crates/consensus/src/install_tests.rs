@@ -7,8 +7,8 @@
 #![allow(clippy::unwrap_used)]
 
 use std::panic;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,6 +17,7 @@ use futures::future::FutureExt;
 use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
 use openraft::vote::leader_id_std::CommittedLeaderId;
+use parking_lot::Mutex;
 use quorate_model::{Command as ModelCommand, Machine, MachineKind, Offset, PartitionCommand};
 use tokio::task::JoinSet;
 
@@ -128,7 +129,7 @@ fn watch_openraft() -> Arc<Mutex<Vec<String>>> {
     let (noted, before) = (Arc::clone(&seen), panic::take_hook());
     panic::set_hook(Box::new(move |info| {
         if let Some(place) = info.location().filter(|place| place.file().contains("openraft")) {
-            noted.lock().unwrap().push(format!("{}:{}", place.file(), place.line()));
+            noted.lock().push(format!("{}:{}", place.file(), place.line()));
         }
         before(info);
     }));
@@ -239,7 +240,7 @@ async fn a_follower_survives_snapshots_during_pending_applies_and_purges() {
             .await
             .expect("a request is never answered");
     }
-    let panics = panics.lock().unwrap();
+    let panics = panics.lock();
     assert!(panics.is_empty(), "{panics:?}");
 }
 

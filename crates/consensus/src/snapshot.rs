@@ -1,13 +1,13 @@
 //! Log purging. The state machine sets how far the log may be purged, openraft decides when, and the log store enforces
 //! the limit.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use openraft::errors::Fatal;
 use openraft::metrics::WaitError;
 use openraft::{Config, SnapshotPolicy};
 use openraft_rt::WatchReceiver as _;
+use parking_lot::Mutex;
 use quorate_model::limits::CHECKPOINT_BYTES_MAX;
 use quorate_model::{Offset, PartitionCommand, Retention, RetentionInputs};
 use tokio::sync::watch;
@@ -54,11 +54,11 @@ pub(crate) struct PurgePoint {
 
 impl PurgeLimit {
     pub(crate) fn set(&self, point: Option<PurgePoint>) {
-        *self.point.lock().unwrap_or_else(PoisonError::into_inner) = point;
+        *self.point.lock() = point;
     }
 
     pub(crate) fn get(&self) -> Option<PurgePoint> {
-        *self.point.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.point.lock()
     }
 }
 

@@ -1,9 +1,9 @@
 //! [`Call`]: what a handler knows about a request besides its fields.
 
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_broker::limits::REQUEST_TIME_MAX;
 use quorate_broker::{Deadline, Session};
 use tokio_util::sync::CancellationToken;
@@ -65,11 +65,11 @@ impl Call {
 
     /// Keeps a reservation until the response is written.
     pub(crate) fn hold(&self, guard: impl Send + 'static) {
-        self.guards.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(guard));
+        self.guards.lock().push(Box::new(guard));
     }
 
     /// Ends the call, and returns what [`Call::hold`] was given.
     pub(crate) fn into_guards(self) -> Guards {
-        self.guards.into_inner().unwrap_or_else(PoisonError::into_inner)
+        self.guards.into_inner()
     }
 }

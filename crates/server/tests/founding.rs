@@ -7,10 +7,11 @@
 mod nodes;
 
 use std::io::Write;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nodes::{Cluster, TEST_TIMEOUT, create, ready, refusal, topics};
+use parking_lot::Mutex;
 use quorate_proto::v1;
 
 #[derive(Clone, Default)]
@@ -18,7 +19,7 @@ struct Log(Arc<Mutex<Vec<u8>>>);
 
 impl Write for Log {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        self.0.lock().unwrap().extend(bytes);
+        self.0.lock().extend(bytes);
         Ok(bytes.len())
     }
 
@@ -30,12 +31,12 @@ impl Write for Log {
 impl Log {
     async fn shows(&self, what: &str) {
         let shown = async {
-            while !String::from_utf8_lossy(&self.0.lock().unwrap()).contains(what) {
+            while !String::from_utf8_lossy(&self.0.lock()).contains(what) {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
         let found = tokio::time::timeout(TEST_TIMEOUT, shown).await;
-        let log = String::from_utf8_lossy(&self.0.lock().unwrap()).into_owned();
+        let log = String::from_utf8_lossy(&self.0.lock()).into_owned();
         assert!(found.is_ok(), "{what:?} isn't in the log:\n{log}");
     }
 }

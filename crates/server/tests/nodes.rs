@@ -10,11 +10,12 @@ use std::io;
 use std::iter::repeat_with;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, LazyLock, Mutex};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use quorate_consensus::{BoxIo, DiskSpace, Env, Listener};
 use quorate_proto::v1;
 use quorate_proto::v1::cluster_service_client::ClusterServiceClient;
@@ -63,18 +64,17 @@ static RESERVED: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 impl TestEnv {
     /// Binds a free port and returns its address.
     pub fn reserve(&self) -> String {
-        let mut ports =
-            repeat_with(|| fastrand::u16(PORTS.clone())).filter(|port| RESERVED.lock().unwrap().insert(*port));
+        let mut ports = repeat_with(|| fastrand::u16(PORTS.clone())).filter(|port| RESERVED.lock().insert(*port));
         let socket = ports.find_map(|port| std::net::TcpListener::bind(("127.0.0.1", port)).ok()).unwrap();
         let address = socket.local_addr().unwrap().to_string();
-        self.bound.lock().unwrap().insert(address.clone(), socket);
+        self.bound.lock().insert(address.clone(), socket);
         address
     }
 }
 
 impl Env for TestEnv {
     fn listen(&self, address: &str) -> BoxFuture<'static, io::Result<Listener>> {
-        match self.bound.lock().unwrap().remove(address) {
+        match self.bound.lock().remove(address) {
             None => SystemEnv::default().listen(address),
             Some(socket) => async move {
                 socket.set_nonblocking(true)?;
@@ -105,7 +105,7 @@ impl Env for TestEnv {
     }
 
     fn disk_space(&self, data_dir: &Path) -> Option<DiskSpace> {
-        match self.full.lock().unwrap().get(data_dir) {
+        match self.full.lock().get(data_dir) {
             Some(free_mib) => free_mib.map(|free_mib| DiskSpace { total: 100 << 30, free: free_mib << 20 }),
             None => SystemEnv::default().disk_space(data_dir),
         }
@@ -278,7 +278,7 @@ impl Cluster {
 
     /// Makes exactly these nodes report `free_mib` free on a 100 GiB disk. `None` makes the check fail.
     pub fn fill_disks(&self, nodes: &[u64], free_mib: Option<u64>) {
-        *self.env.full.lock().unwrap() = nodes.iter().map(|id| (self.data_dir(*id), free_mib)).collect();
+        *self.env.full.lock() = nodes.iter().map(|id| (self.data_dir(*id), free_mib)).collect();
     }
 
     pub async fn stop(mut self) {

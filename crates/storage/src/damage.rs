@@ -5,11 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use quorate_model::ReplicaId;
 use tokio::sync::watch;
 
@@ -63,7 +64,7 @@ impl DamageTracker {
     /// Marks the replica as damaged if `error` means corruption. Returns `error` unchanged.
     pub(crate) fn record(&self, replica: ReplicaId, error: StorageError) -> StorageError {
         if error.is_damage() {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             state.damaged_by_entries.remove(&replica);
             self.mark_damaged(&mut state, replica, &error);
         }
@@ -84,7 +85,7 @@ impl DamageTracker {
 
     /// Lists an entry as unreadable. Returns true if it is new in the list.
     pub(crate) fn record_unreadable(&self, replica: ReplicaId, index: u64) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.retired.contains(&replica) {
             return false;
         }
@@ -99,19 +100,19 @@ impl DamageTracker {
 
     /// Marks the replica as damaged because no peer can supply one of its unreadable entries.
     pub(crate) fn record_unrepairable(&self, replica: ReplicaId, error: &StorageError) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if self.mark_damaged(&mut state, replica, error) {
             state.damaged_by_entries.insert(replica);
         }
     }
 
     pub(crate) fn count_repair(&self) {
-        self.lock().repaired_entries += 1;
+        self.state.lock().repaired_entries += 1;
     }
 
     /// Takes an entry off the list: it is readable, or no longer in the log.
     pub(crate) fn forget_entry(&self, replica: ReplicaId, index: u64) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let State { unreadable, unlisted, .. } = &mut *state;
         let Some(entries) = unreadable.get_mut(&replica) else { return };
         // `any` stops after the first index that wasn't listed.
@@ -130,7 +131,7 @@ impl DamageTracker {
 
     /// Clears the record of a replica, and ignores its damage from now on.
     pub(crate) fn retire(&self, replica: ReplicaId) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.retired.insert(replica);
         state.unlisted.remove(&replica);
         state.unreadable.remove(&replica);
@@ -139,25 +140,21 @@ impl DamageTracker {
     }
 
     pub(crate) fn unreadable(&self) -> BTreeMap<ReplicaId, BTreeSet<u64>> {
-        self.lock().unreadable.clone()
+        self.state.lock().unreadable.clone()
     }
 
     pub(crate) fn has_damage(&self, replica: ReplicaId) -> bool {
-        self.lock().unreadable.contains_key(&replica) || self.damaged.borrow().contains_key(&replica)
+        self.state.lock().unreadable.contains_key(&replica) || self.damaged.borrow().contains_key(&replica)
     }
 
     pub(crate) fn counts(&self) -> DamageCounts {
-        let state = self.lock();
+        let state = self.state.lock();
         DamageCounts {
             repaired_entries: state.repaired_entries,
             found_replicas: state.found_replicas,
             unreadable_entries: state.unreadable.values().map(BTreeSet::len).sum(),
             damaged_replicas: self.damaged.borrow().len(),
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn watch(&self) -> watch::Receiver<Damaged> {

@@ -3,9 +3,8 @@
 //! The log and the state move to a replica id of their own, where only a salvage reads them. They move in steps, which
 //! needs no free space for a second copy, and continues after a restart. Only the operator deletes a copy.
 
-use std::sync::{Mutex, PoisonError};
-
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quorate_model::{GroupId, ReplicaId};
 use tracing::warn;
 
@@ -179,7 +178,7 @@ impl Storage {
     }
 
     fn with_copies<T>(&self, access: impl FnOnce(&mut Option<Vec<DivergedCopy>>) -> T) -> T {
-        access(&mut self.copies().listed.lock().unwrap_or_else(PoisonError::into_inner))
+        access(&mut self.copies().listed.lock())
     }
 }
 

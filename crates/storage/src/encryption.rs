@@ -18,12 +18,13 @@ mod reader;
 mod rotation;
 
 use std::fs::File;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{io, thread};
 
 use aws_lc_rs::cipher::{AES_256, EncryptingKey, UnboundCipherKey};
 use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
 use quorate_encryption::KeyId;
 
 use self::cipher::Cipher;
@@ -66,7 +67,7 @@ pub(crate) struct Encryption {
 impl Storage {
     /// Describes the directory's keys; `None` if it isn't encrypted.
     pub fn encryption_status(&self) -> Option<EncryptionStatus> {
-        self.encryption().map(|encryption| lock(&encryption.status).clone())
+        self.encryption().map(|encryption| encryption.status.lock().clone())
     }
 
     /// Prepares the hash of an id or ordering key for use in a row key. In an encrypted directory, the result can't be
@@ -118,8 +119,8 @@ impl Encryption {
 
     /// Returns once no rotation writes to the directory any more.
     pub(crate) fn stop_rotation(&self) {
-        lock(&self.rotation).take();
-        if let Some(directory) = lock(&self.directory).take() {
+        self.rotation.lock().take();
+        if let Some(directory) = self.directory.lock().take() {
             // Closing the file unlocks it too, unless a child process has just inherited it.
             let _ = directory.unlock();
         }
@@ -128,7 +129,7 @@ impl Encryption {
     /// Rotates the keys that are due, and starts the thread that continues to do so. Call it before the first write,
     /// with the directory that was locked before the keys were read.
     fn start_rotation(self: &Arc<Self>, directory: File) -> io::Result<()> {
-        *lock(&self.directory) = Some(directory);
+        *self.directory.lock() = Some(directory);
         self.rotate()?;
         let encryption = Arc::downgrade(self);
         let poll = move || {
@@ -143,13 +144,13 @@ impl Encryption {
     }
 
     fn rotate(&self) -> io::Result<()> {
-        let mut rotation = lock(&self.rotation);
+        let mut rotation = self.rotation.lock();
         let Some(rotation) = &mut *rotation else { return Ok(()) };
         let updated = rotation.update(self.cipher().values(), now_ms());
         if matches!(updated, Ok(true)) {
-            *self.cipher.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(Cipher::new(rotation.keys()));
+            *self.cipher.write() = Arc::new(Cipher::new(rotation.keys()));
         }
-        *lock(&self.status) = rotation.status();
+        *self.status.lock() = rotation.status();
         updated.map(drop)
     }
 
@@ -158,12 +159,8 @@ impl Encryption {
     }
 
     fn cipher(&self) -> Arc<Cipher> {
-        Arc::clone(&self.cipher.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.cipher.read())
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

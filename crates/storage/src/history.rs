@@ -9,9 +9,10 @@
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::warn;
 
@@ -117,12 +118,12 @@ impl StoreHistory {
 
     /// Returns the last position that a peer reported.
     pub fn peer_position(&self, node: u64) -> Option<StorePosition> {
-        self.peers().get(&node).copied()
+        self.shared.peers.lock().get(&node).copied()
     }
 
     /// Stores a position that a peer reported. It needs no sync: an earlier position is only a weaker check.
     pub fn record_peer_position(&self, node: u64, position: StorePosition) {
-        let mut peers = self.peers();
+        let mut peers = self.shared.peers.lock();
         if peers.insert(node, position) != Some(position) {
             let StorePosition { store_id, run, run_id, commit } = position;
             let (key, value) = (keys::peer_position(node), numbers::encode([store_id, run, run_id, commit]));
@@ -178,10 +179,6 @@ impl StoreHistory {
         let mut recorded = self.shared.recorded.subscribe();
         // Can't fail: `self` keeps the sender alive.
         recorded.wait_for(Option::is_some).await.ok().and_then(|why| why.clone()).unwrap_or_default()
-    }
-
-    fn peers(&self) -> MutexGuard<'_, BTreeMap<u64, StorePosition>> {
-        self.shared.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,7 +1,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_model::sabotage::{Bug, is_planted};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -193,7 +194,7 @@ impl LogWriter {
     }
 
     fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        self.shared.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.waiting.lock()
     }
 
     /// Adds rows to the next write, whenever that comes. Saves a wake-up and a system call.

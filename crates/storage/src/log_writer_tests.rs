@@ -1,9 +1,9 @@
 #![allow(clippy::unwrap_used, clippy::cast_possible_truncation)]
-use std::sync::Mutex;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::executor::block_on;
+use parking_lot::Mutex;
 
 use super::*;
 use crate::engine::Table;
@@ -28,7 +28,7 @@ struct Recorder {
 impl LogDevice for Recorder {
     async fn commit(&mut self, ops: Vec<RowOp>, durability: Durability) -> Result<(), StorageError> {
         let numbers = ops.iter().map(number_of).collect();
-        self.events.lock().unwrap().push(Commit(numbers, durability));
+        self.events.lock().push(Commit(numbers, durability));
         self.commits += 1;
         if self.fails_at == Some(self.commits - 1) { Err(injected()) } else { Ok(()) }
     }
@@ -36,7 +36,7 @@ impl LogDevice for Recorder {
 
 impl Drop for Recorder {
     fn drop(&mut self) {
-        self.events.lock().unwrap().push(Event::DeviceDropped);
+        self.events.lock().push(Event::DeviceDropped);
     }
 }
 
@@ -60,12 +60,12 @@ fn device(fails_at: Option<usize>) -> (Events, Recorder) {
 
 fn write(writer: &LogWriter, events: &Events, number: u64, durability: Durability) {
     let events = Arc::clone(events);
-    let done = Completion::call(move |result| events.lock().unwrap().push(Done(number, result)));
+    let done = Completion::call(move |result| events.lock().push(Done(number, result)));
     writer.write(vec![row(number)], durability, done);
 }
 
 fn taken(events: &Events) -> Vec<Event> {
-    std::mem::take(&mut events.lock().unwrap())
+    std::mem::take(&mut events.lock())
 }
 
 #[test]
@@ -227,13 +227,13 @@ fn the_commit_observer_receives_the_counts_of_each_commit() {
     let (writer, run) = LogWriter::new(device);
     let reports = Arc::new(Mutex::new(Vec::new()));
     let sink = Arc::clone(&reports);
-    assert!(writer.observe(Box::new(move |report| sink.lock().unwrap().push(report))));
+    assert!(writer.observe(Box::new(move |report| sink.lock().push(report))));
     assert!(!writer.observe(Box::new(|_| ())), "the first observer stays");
     write(&writer, &events, 0, Durability::Synced);
     write(&writer, &events, 1, Durability::Synced);
     drop(writer);
     block_on(run);
-    let report = reports.lock().unwrap()[0];
+    let report = reports.lock()[0];
     assert_eq!((report.writes, report.ops, report.bytes, report.synced), (2, 2, 16, true));
 }
 
@@ -244,7 +244,7 @@ fn deferred_rows_are_committed_with_and_ahead_of_the_next_write() {
     let mut run = std::pin::pin!(run);
     let mut step = || run.as_mut().now_or_never().map_or_else(|| taken(&events), |()| panic!("the writer ended"));
     let seen = Arc::clone(&events);
-    writer.defer(vec![row(1)], Completion::call(move |result| seen.lock().unwrap().push(Done(1, result))));
+    writer.defer(vec![row(1)], Completion::call(move |result| seen.lock().push(Done(1, result))));
     assert_eq!(step(), []);
     write(&writer, &events, 2, Durability::Synced);
     assert_eq!(step(), [Commit(vec![1, 2], Durability::Synced), Done(1, Ok(())), Done(2, Ok(()))]);

@@ -2,9 +2,10 @@ mod repair;
 mod scrub;
 
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use quorate_model::ReplicaId;
 use quorate_model::sabotage::{Bug, is_planted};
 use tokio::sync::oneshot;
@@ -148,7 +149,7 @@ impl RaftLog {
         let op = RowOp::Put { table: Table::Raft, key: keys::vote(self.replica), value: vote.clone() };
         let completion = Completion::call(move |result| {
             if result.is_ok() {
-                lock(&state).vote = Some(vote);
+                state.lock().vote = Some(vote);
             }
             // The vote is saved even if the caller has stopped waiting.
             let _ = done.send(result);
@@ -389,7 +390,7 @@ impl RaftLog {
     }
 
     fn lock(&self) -> MutexGuard<'_, LogState> {
-        lock(&self.state)
+        self.state.lock()
     }
 }
 
@@ -430,10 +431,6 @@ impl LogState {
         let end = self.bounds.last.map_or(0, |last| last.index + 1);
         range.start.max(self.first)..range.end.min(end)
     }
-}
-
-fn lock(state: &Mutex<LogState>) -> MutexGuard<'_, LogState> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn index_of(id: Option<EntryId>) -> Option<u64> {

@@ -3,9 +3,10 @@ mod history;
 mod tier;
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{BatchError, CodecError, IndexBlock, Offset, PartitionCommand, RecordBatch};
 
@@ -349,7 +350,7 @@ impl RecordReader {
 
     /// Returns the closest known read position at or before `from` in the block.
     fn start(&self, from: Offset, block: &IndexBlock) -> Position {
-        let ends = self.ends.lock().unwrap_or_else(PoisonError::into_inner);
+        let ends = self.ends.lock();
         // A read that ended before a gap has the first index of the block after it, and a lower offset.
         let offsets = block.base_offset..=from;
         let known = ends.iter().filter(|end| block.indices().contains(&end.index) && offsets.contains(&end.offset));
@@ -358,7 +359,7 @@ impl RecordReader {
     }
 
     fn remember(&self, end: Position) {
-        let mut ends = self.ends.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ends = self.ends.lock();
         ends.retain(|known| known.index != end.index);
         if ends.len() == ENDS_MAX {
             ends.pop_front();

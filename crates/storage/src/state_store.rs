@@ -1,9 +1,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{IndexBlock, Offset, ReplicaId};
 
@@ -217,7 +218,7 @@ impl StateStore {
         let recent = Arc::clone(&self.recent);
         let readable = move |result: Result<(), StorageError>| {
             if result.is_ok() {
-                recent.lock().unwrap_or_else(PoisonError::into_inner).readable_up_to(put);
+                recent.lock().readable_up_to(put);
             }
         };
         self.storage.write_ordered(ops, Completion::call(readable));
@@ -337,7 +338,7 @@ impl StateStore {
     }
 
     fn lock(&self) -> MutexGuard<'_, Recent> {
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
+        self.recent.lock()
     }
 }
 

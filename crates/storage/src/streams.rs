@@ -8,9 +8,10 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
+use parking_lot::{Mutex, MutexGuard};
 use quorate_model::Offset;
 use quorate_model::partition::streams::{IndexScope, StreamKey, StreamRow, StreamRows};
 
@@ -46,7 +47,7 @@ pub(crate) struct Unwritten(Mutex<BTreeMap<(StreamKey, Offset), StreamRow>>);
 
 impl Unwritten {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<(StreamKey, Offset), StreamRow>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn rows(&self, key: StreamKey, IndexScope { offsets, .. }: &IndexScope) -> Vec<StreamRow> {

@@ -1,7 +1,9 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::entry::LogEntry;
 
@@ -58,7 +60,7 @@ impl TailBudget {
     /// Creates a replica's cache under this budget.
     pub(crate) fn cache(self: &Arc<Self>, limits: TailCacheLimits) -> SharedTail {
         let cache = Arc::new(Mutex::new(TailCache::new(limits, Arc::clone(self))));
-        let mut caches = self.caches.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut caches = self.caches.lock();
         caches.retain(|cache| cache.strong_count() > 0);
         caches.push(Arc::downgrade(&cache));
         SharedTail { cache, budget: Arc::clone(self) }
@@ -72,14 +74,14 @@ impl TailBudget {
             return;
         }
         // Another thread is already evicting.
-        let Ok(caches) = self.caches.try_lock() else { return };
+        let Some(caches) = self.caches.try_lock() else { return };
         let goal = bytes_max - bytes_max / 16 * RECLAIM_SIXTEENTHS;
         let now = self.clock.load(Ordering::Relaxed);
         let mut candidates: Vec<(u64, Arc<Mutex<TailCache>>)> = caches
             .iter()
             .filter_map(Weak::upgrade)
             .map(|cache| {
-                let weight = lock(&cache).eviction_score(now);
+                let weight = cache.lock().eviction_score(now);
                 (weight, cache)
             })
             .filter(|(weight, _)| *weight > 0)
@@ -91,7 +93,7 @@ impl TailBudget {
             if excess == 0 {
                 return;
             }
-            lock(&cache).evict_bytes(excess);
+            cache.lock().evict_bytes(excess);
         }
     }
 
@@ -109,7 +111,7 @@ pub(crate) struct SharedTail {
 
 impl SharedTail {
     pub(crate) fn lock(&self) -> MutexGuard<'_, TailCache> {
-        lock(&self.cache)
+        self.cache.lock()
     }
 
     /// See [`TailCache::append`].
@@ -124,10 +126,6 @@ impl SharedTail {
         self.lock().durable(append);
         self.budget.reclaim();
     }
-}
-
-fn lock(cache: &Mutex<TailCache>) -> MutexGuard<'_, TailCache> {
-    cache.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The newest entries of a log, without gaps, up to the log's end.

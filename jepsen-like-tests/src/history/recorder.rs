@@ -3,7 +3,9 @@
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{Action, Event, Phase};
 use crate::trace::Trace;
@@ -81,7 +83,7 @@ impl Recorder {
 
     /// An operation begins.
     pub fn invoke(&self, process: &str, action: Action) -> Op {
-        let mut recorded = self.lock();
+        let mut recorded = self.recorded.lock();
         recorded.next_op += 1;
         let op = Op { number: recorded.next_op, process: process.to_owned() };
         self.record(recorded, &op, Phase::Invoke, action);
@@ -90,12 +92,12 @@ impl Recorder {
 
     /// An operation ends.
     pub fn end(&self, op: &Op, phase: Phase, action: Action) {
-        self.record(self.lock(), op, phase, action);
+        self.record(self.recorded.lock(), op, phase, action);
     }
 
     /// Records an instantaneous operation. Returns its number, which later events refer to.
     pub fn occurrence(&self, process: &str, action: Action) -> u64 {
-        let mut recorded = self.lock();
+        let mut recorded = self.recorded.lock();
         recorded.next_op += 1;
         let op = Op { number: recorded.next_op, process: process.to_owned() };
         self.record(recorded, &op, Phase::Ok, action);
@@ -105,14 +107,14 @@ impl Recorder {
     /// Records an instantaneous event that has no operation number.
     pub fn remark(&self, process: &str, action: Action) {
         let op = Op { number: 0, process: process.to_owned() };
-        self.record(self.lock(), &op, Phase::Ok, action);
+        self.record(self.recorded.lock(), &op, Phase::Ok, action);
     }
 
     /// Visits all events from index `from` on, and returns the index of the next one.
     pub fn follow(&self, mut from: usize, mut look: impl FnMut(&Event)) -> usize {
         loop {
             // The lock blocks all clients, so it is held for one chunk at a time.
-            let recorded = self.lock();
+            let recorded = self.recorded.lock();
             let events = recorded.history.events.iter().skip(from).take(EVENTS_AT_ONCE);
             let seen = events.map(&mut look).count();
             from += seen;
@@ -131,13 +133,13 @@ impl Recorder {
     /// A copy of what was recorded so far.
     #[cfg(test)]
     pub(crate) fn history(&self) -> History {
-        self.lock().history.clone()
+        self.recorded.lock().history.clone()
     }
 
     /// Ends the recording. Moves the history out, because that of a long run is too large to copy.
     #[must_use]
     pub fn into_history(self) -> History {
-        std::mem::take(&mut self.lock().history)
+        std::mem::take(&mut self.recorded.lock().history)
     }
 
     /// Reads the time under the lock, so that event times never decrease.
@@ -149,10 +151,6 @@ impl Recorder {
             self.trace.note(&op.process, "history", &line);
         }
         recorded.history.events.push(event);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Recorded> {
-        self.recorded.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

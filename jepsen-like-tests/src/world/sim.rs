@@ -19,11 +19,12 @@ pub use self::scale::Scale;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 
 use quorate_client::{Client, Connector};
 use quorate_model::level::FIRST_LEVEL;
@@ -106,7 +107,7 @@ impl SimWorld {
                 outdated: None,
             };
             let state = Machine(Arc::new(Mutex::new(inside)));
-            lock(&kept).insert(node, disk.disk.clone());
+            kept.lock().insert(node, disk.disk.clone());
             disks.push(disk);
             stops.push(stop.clone());
             machines.push(state.clone());
@@ -222,7 +223,7 @@ impl SimWorld {
     #[must_use]
     pub fn lacks_a_disk(&self) -> bool {
         let present: BTreeSet<u64> = self.machines.iter().map(|state| state.lock().number).collect();
-        lock(&self.kept).keys().any(|number| !present.contains(number) && !self.has_removed(*number))
+        self.kept.lock().keys().any(|number| !present.contains(number) && !self.has_removed(*number))
     }
 
     /// Whether a node's process is running.
@@ -391,7 +392,7 @@ impl World for SimWorld {
         let ended = self.sim.step().map_err(|error| error.to_string());
         self.trace.advance_to(u64::try_from(self.sim.elapsed().as_millis()).unwrap_or(u64::MAX));
         let Self { running, invariants, trace, kept, .. } = self;
-        let kept = lock(kept);
+        let kept = kept.lock();
         invariants.look(trace.now_ms(), running, |voter, entry| {
             kept.get(&voter.node.get()).and_then(|disk| disk.would_survive_crash(voter.id, entry))
         });

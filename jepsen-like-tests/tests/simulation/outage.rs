@@ -1,11 +1,12 @@
 //! A handler's dependency is down for ten minutes. This simulation runs in the test's own process.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt};
+use parking_lot::Mutex;
 use quorate_client::{
     CircuitBreaker, Client, DeadLetterPolicy, Message, RetryPolicy, Start, SubscriptionSpec, TopicSpec,
 };
@@ -39,7 +40,7 @@ async fn handle(client: Client, shop: Arc<Shop>) {
         } else if data == POISON {
             let _ = delivery.nack("malformed").await;
         } else {
-            shop.handled.lock().unwrap().insert(data);
+            shop.handled.lock().insert(data);
             let _ = delivery.ack().await;
         }
     }
@@ -97,7 +98,7 @@ async fn story(client: Client, shop: Arc<Shop>) {
     // The second poison message has waited in the backlog.
     shop.is_dependency_down.store(false, Relaxed);
     sleep(Duration::from_secs(100)).await;
-    assert_eq!(shop.handled.lock().unwrap().len(), 319);
+    assert_eq!(shop.handled.lock().len(), 319);
     assert_eq!(dead_letters(&client).await, [POISON, POISON]);
     assert!(!is_open().await);
 }

@@ -1,9 +1,10 @@
 //! Many subscriptions of one partition share its log entries and its limits.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use futures::StreamExt;
+use parking_lot::Mutex;
 use quorate_client::{Delivery, Message, RetryPolicy, Start, SubscriptionSpec, SubscriptionUpdate, TopicSpec};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -32,7 +33,7 @@ async fn subscribe(scenario: &Scenario) -> (Received, JoinSet<()>) {
         subscribers.spawn(async move {
             while let Some(delivery) = subscriber.next().await {
                 let delivery = delivery.unwrap();
-                received.lock().unwrap().insert((number, delivery.message.offset));
+                received.lock().insert((number, delivery.message.offset));
                 let _ = delivery.ack().await;
             }
         });
@@ -76,7 +77,7 @@ fn subscriptions_that_skip_a_message_share_their_log_entries() {
             sleep(SECOND).await;
         }
         sleep(3 * SECOND).await;
-        assert_eq!(*received.lock().unwrap(), addressed(0..40), "a message was skipped");
+        assert_eq!(*received.lock(), addressed(0..40), "a message was skipped");
         // Without sharing, each of the 40 subscriptions would write an entry for each message.
         let entries = scenario.footprint(1).await.entries - before;
         assert!(entries < 8 * 40, "{entries} entries");
@@ -98,11 +99,11 @@ fn idle_subscriptions_miss_nothing_with_priorities_delays_and_a_failover() {
         scenario.world(move |world| world.kill(leader)).await;
         publish(&scenario, 55..120, change).await;
         // Subscribers that were connected to the dead node return one after another.
-        while received.lock().unwrap().len() < 120 {
+        while received.lock().len() < 120 {
             sleep(SECOND).await;
         }
         assert_counted(&scenario, 120).await;
-        assert_eq!(*received.lock().unwrap(), addressed(0..120));
+        assert_eq!(*received.lock(), addressed(0..120));
     });
 }
 
@@ -116,7 +117,7 @@ fn an_idle_subscription_follows_a_new_filter_and_a_seek() {
         scenario.client.subscriptions().update("s30", update).await.unwrap();
         sleep(SECOND / 10).await;
         publish(&scenario, 10..12, |_, message| message).await;
-        let of_30 = || Vec::from_iter(received.lock().unwrap().range((30, 0)..(31, 0)).map(|(_, offset)| *offset));
+        let of_30 = || Vec::from_iter(received.lock().range((30, 0)..(31, 0)).map(|(_, offset)| *offset));
         sleep(SECOND / 2).await;
         assert_eq!(of_30(), [10]);
         scenario.client.subscriptions().seek("s30", Start::Earliest).await.unwrap();

@@ -1,10 +1,11 @@
 //! Adaptive delivery and the rate limit, in simulated time. These simulations run in the test's own process.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
+use parking_lot::Mutex;
 use quorate_client::{
     CircuitBreaker, Client, ConsumerState, DeadLetterPolicy, Message, RetryPolicy, Start, SubscriptionSpec,
     Subscriptions, TopicSpec,
@@ -39,7 +40,7 @@ async fn work(client: Client, queue: String, (name, job_ms): Worker, done: Arc<M
         match job_ms.filter(|_| data != POISON) {
             Some(ms) => {
                 sleep(Duration::from_millis(ms)).await;
-                done.lock().unwrap().insert(data);
+                done.lock().insert(data);
                 tokio::spawn(async move { job.ack().await.unwrap() });
             }
             None => _ = tokio::spawn(async move { job.nack("broken").await.unwrap() }),
@@ -69,7 +70,7 @@ async fn drain(client: &Client, subscriptions: Subscriptions, queue: &str, used:
     for job in 0..JOBS {
         drop(publisher.send(Message::new(job.to_string()).partition(job % used)).await.unwrap());
     }
-    let (mut unhealthy, count) = (BTreeMap::new(), || u32::try_from(done.lock().unwrap().len()).unwrap());
+    let (mut unhealthy, count) = (BTreeMap::new(), || u32::try_from(done.lock().len()).unwrap());
     while count() < JOBS - 1 {
         let progress = progress().await;
         assert!(began.elapsed() < Duration::from_secs(60), "{} jobs are done: {progress:?}", count());

@@ -1,11 +1,12 @@
 //! [`Writer`]: copies what the last run lacks of a partition: messages, positions and blobs.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::SystemTime;
 
 use bytes::Bytes;
 use futures::TryStreamExt;
+use parking_lot::Mutex;
 use quorate_model::partition::import::Positions;
 use quorate_model::{GroupId, Offset, PartitionId};
 use quorate_proto::v1::{ExportPartitionRequest, ExportPartitionResponse};
@@ -43,7 +44,7 @@ pub(super) struct CopiedBlobs {
 
 impl CopiedBlobs {
     pub(super) fn bytes(&self) -> u64 {
-        self.read.lock().unwrap_or_else(PoisonError::into_inner).1
+        self.read.lock().1
     }
 }
 
@@ -179,7 +180,7 @@ impl Writer<'_> {
     }
 
     async fn copy_blob(&self, blob: &Blob, copied: &CopiedBlobs) -> Result<Content> {
-        let read = || copied.read.lock().unwrap_or_else(PoisonError::into_inner);
+        let read = || copied.read.lock();
         let known = read().0.get(blob).cloned();
         if let Some(content) = known.or_else(|| copied.failure.get().cloned().map(Content::NotCopied)) {
             return Ok(content);

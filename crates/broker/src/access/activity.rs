@@ -2,7 +2,8 @@
 //! cost a commit in the metadata group and a new cluster map.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
 
 /// Activities that get their own count. The rest share one per action.
 const ACTIVITIES_MAX: usize = 100;
@@ -23,7 +24,7 @@ pub(crate) struct ActivityLog(Mutex<BTreeMap<Activity, u64>>);
 impl ActivityLog {
     /// Returns true for the first such operation since a quiet minute, which gets its own event in the audit log.
     pub(crate) fn begin(&self, activity: &Activity) -> bool {
-        let mut recent = self.lock();
+        let mut recent = self.0.lock();
         let is_new = recent.len() < ACTIVITIES_MAX && !recent.contains_key(activity);
         if is_new {
             recent.insert(activity.clone(), 0);
@@ -33,7 +34,7 @@ impl ActivityLog {
 
     /// Counts operations for the next report.
     pub(crate) fn count(&self, activity: Activity, operations: u64) {
-        let mut recent = self.lock();
+        let mut recent = self.0.lock();
         let is_counted_alone = recent.len() < ACTIVITIES_MAX || recent.contains_key(&activity);
         let activity =
             if is_counted_alone { activity } else { Activity { action: activity.action, ..Activity::default() } };
@@ -42,13 +43,9 @@ impl ActivityLog {
 
     /// Returns the counts since the last call, and forgets the activities that have none.
     pub(crate) fn take(&self) -> Vec<(Activity, u64)> {
-        let mut recent = self.lock();
+        let mut recent = self.0.lock();
         recent.retain(|_, count| *count > 0);
         recent.iter_mut().map(|(activity, count)| (activity.clone(), std::mem::take(count))).collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Activity, u64>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

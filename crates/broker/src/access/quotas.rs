@@ -9,9 +9,10 @@ mod shares;
 mod throttle;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prost::Message;
 use quorate_model::access::{Quota, QuotaScope, Resource};
 use quorate_model::{ClusterMap, NodeId};
@@ -171,7 +172,7 @@ impl Quotas {
         if quotas.is_empty() {
             return Meters::default();
         }
-        let (nodes, mut meters) = (nodes(map), lock(&self.meters));
+        let (nodes, mut meters) = (nodes(map), self.meters.lock());
         let found = quotas.into_iter().map(|(scope, quota)| meter(&mut meters, scope, quota, nodes));
         Meters(found.collect(), caller.throttle.clone())
     }
@@ -185,7 +186,7 @@ impl Quotas {
         since: Duration,
         stored: &BTreeMap<QuotaScope, u64>,
     ) -> internal::ShareQuotasRequest {
-        let mut meters = lock(&self.meters);
+        let mut meters = self.meters.lock();
         // Keeps counting connections, in case the quota is set again.
         meters.retain(|scope, meter| map.access.quotas.contains_key(scope) || meter.lock().connections > 0);
         let nodes = nodes(map);
@@ -213,7 +214,7 @@ impl Quotas {
 
     /// Applies the shares that the metadata leader has assigned to this node.
     pub(crate) fn take(&self, map: &ClusterMap, answer: &internal::ShareQuotasResponse) {
-        let mut meters = lock(&self.meters);
+        let mut meters = self.meters.lock();
         let nodes = nodes(map);
         for (share, total) in answer.shares.iter().zip(&answer.used) {
             let Some((scope, share)) = from_wire(share) else { continue };
@@ -231,7 +232,7 @@ impl Quotas {
     /// Falls back to an equal share of every quota, when the metadata leader doesn't answer.
     pub(crate) fn share_equally(&self, map: &ClusterMap) {
         let nodes = nodes(map);
-        for meter in lock(&self.meters).values() {
+        for meter in self.meters.lock().values() {
             meter.lock().share_equally(nodes);
         }
     }
@@ -243,12 +244,12 @@ impl Quotas {
         request: &internal::ShareQuotasRequest,
         is_up: impl Fn(NodeId) -> bool,
     ) -> internal::ShareQuotasResponse {
-        lock(&self.shares).answer(map, request, is_up)
+        self.shares.lock().answer(map, request, is_up)
     }
 
     /// The cluster's quotas and their current use.
     pub(crate) fn show(&self, map: &ClusterMap) -> (Vec<v1::Quota>, Vec<v1::Quota>) {
-        let meters = lock(&self.meters);
+        let meters = self.meters.lock();
         let total = |scope: &QuotaScope| {
             let mut total = meters.get(scope).map(|meter| meter.lock().total.clone()).unwrap_or_default();
             if let QuotaScope::Names(names) = scope {
@@ -276,10 +277,6 @@ fn meter(meters: &mut BTreeMap<QuotaScope, Arc<Meter>>, scope: &QuotaScope, quot
 
 fn nodes(map: &ClusterMap) -> u64 {
     u64::try_from(map.nodes.len()).unwrap_or(u64::MAX).max(1)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Converts quota amounts to protobuf.

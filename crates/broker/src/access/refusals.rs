@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use quorate_model::access::Permission;
 use quorate_proto::v1;
 
@@ -49,7 +49,7 @@ impl Refusals {
         let address = address.map(|address| address.to_string()).unwrap_or_default();
         let new = v1::Refusal { caller, permission, name, address: address.clone(), ..Default::default() };
         let lack = lack(&new);
-        let mut noted = self.lock();
+        let mut noted = self.0.lock();
         let attempt = match refusal {
             Refusal::Unknown(Credential::None, _) => None,
             Refusal::Unknown(..) => Some(Attempt { address: address.clone(), ..Attempt::default() }),
@@ -76,16 +76,12 @@ impl Refusals {
     }
 
     pub(crate) fn list(&self) -> Vec<v1::Refusal> {
-        self.lock().refusals.values().cloned().collect()
+        self.0.lock().refusals.values().cloned().collect()
     }
 
     /// Returns the counts of refused attempts since the last call, for the audit log.
     pub(crate) fn take_attempts(&self) -> BTreeMap<Attempt, u64> {
-        std::mem::take(&mut self.lock().attempts)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Noted> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        std::mem::take(&mut self.0.lock().attempts)
     }
 }
 

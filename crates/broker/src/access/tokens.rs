@@ -5,13 +5,14 @@ mod keys;
 mod reload;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use jsonwebtoken::dangerous::insecure_decode;
 use jsonwebtoken::errors::{Error, ErrorKind};
 use jsonwebtoken::{Algorithm, AlgorithmFamily, Validation, decode, decode_header};
+use parking_lot::{Mutex, MutexGuard};
 use quorate_model::access::{Caller as Identity, CallerName, KeyHash};
 use serde::Deserialize;
 use serde_json::{Map, Value};
@@ -291,7 +292,7 @@ impl Tokens {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -4,12 +4,13 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::task::Poll;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, maybe_done, poll_fn};
+use parking_lot::Mutex;
 
 use super::*;
 use crate::metrics::Metrics;
@@ -32,7 +33,7 @@ impl SteppingStore {
             context.waker().wake_by_ref();
             if std::mem::replace(&mut has_yielded, true) { Poll::Ready(()) } else { Poll::Pending }
         });
-        turn.map(|()| Ok(operation(&mut self.objects.lock().unwrap()))).boxed()
+        turn.map(|()| Ok(operation(&mut self.objects.lock()))).boxed()
     }
 }
 

@@ -1,8 +1,9 @@
 //! [`Transfers`]: limits a node's uploads and downloads, in total and for each caller.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use quorate_consensus::Overload;
 
 use crate::error::ApiError;
@@ -30,7 +31,7 @@ impl Transfers {
 
     /// Admits a transfer. One caller gets at most three quarters of the limit, because a transfer may last any time.
     pub(super) fn begin(&self, caller: u64) -> Result<Transfer, ApiError> {
-        let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut running = self.running.lock();
         let overload = || Overload::new("blobs.transfers", self.limit);
         if running.values().sum::<usize>() >= self.limit {
             return Err(overload().into());
@@ -46,7 +47,7 @@ impl Transfers {
 
 impl Drop for Transfer {
     fn drop(&mut self) {
-        let mut running = self.transfers.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut running = self.transfers.running.lock();
         if let Some(others) = running.remove(&self.caller).filter(|own| *own > 1) {
             running.insert(self.caller, others - 1);
         }

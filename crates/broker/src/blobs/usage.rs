@@ -4,9 +4,9 @@
 //! the node that runs the clean-up counts all older ones, from its last listing.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_model::TopicId;
 use quorate_model::blob::BlobId;
 
@@ -41,7 +41,7 @@ impl Usage {
 
     /// The bytes that this node counts for each topic.
     pub(crate) fn by_topic(&self, now_ms: u64) -> BTreeMap<TopicId, u64> {
-        let state = self.lock();
+        let state = self.state.lock();
         let written = state.written.iter().filter(|part| self.is_recent(part, now_ms));
         let listed = state.listed_recent.iter().filter(|part| !self.is_recent(part, now_ms));
         let mut bytes = state.listed.clone();
@@ -50,7 +50,7 @@ impl Usage {
     }
 
     pub(super) fn add_written(&self, blob: BlobId, bytes: u64, now_ms: u64) {
-        let written = &mut self.lock().written;
+        let written = &mut self.state.lock().written;
         while written.front().is_some_and(|part| !self.is_recent(part, now_ms)) {
             written.pop_front();
         }
@@ -58,7 +58,7 @@ impl Usage {
     }
 
     pub(super) fn remove_written(&self, blob: BlobId) {
-        self.lock().written.retain(|part| part.blob != blob);
+        self.state.lock().written.retain(|part| part.blob != blob);
     }
 
     /// Replaces the last listing.
@@ -74,16 +74,12 @@ impl Usage {
                 }
             }
         }
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         (state.listed, state.listed_recent) = (listed, recent);
     }
 
     fn is_recent(&self, part: &CountedPart, now_ms: u64) -> bool {
         now_ms.saturating_sub(part.written_ms) < self.recent_ms
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use quorate_model::coordinator::rebalance::{Answer, Join, Rebalancer, Step, Ticket};
 use quorate_model::coordinator::{
     ClassicChange, ClassicGroup, Committer, Group, GroupCommand, GroupRejected, STATE_BYTES_MAX,
@@ -80,7 +80,7 @@ impl Default for SoftState {
 
 impl SoftState {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn now_ms(&self) -> u64 {

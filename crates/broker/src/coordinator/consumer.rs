@@ -4,10 +4,11 @@
 mod timers;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use parking_lot::Mutex;
 use quorate_model::ClusterMap;
 use quorate_model::coordinator::consumer::{
     Change, ConsumerCommand, ConsumerGroup, Heartbeat, HeartbeatRefused, JOIN_EPOCH, Progress,
@@ -68,19 +69,15 @@ struct SoftGroup {
     timers: Mutex<Timers>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl SoftState {
     fn group(&self, id: &str) -> Arc<SoftGroup> {
-        Arc::clone(lock(&self.0).entry(id.to_owned()).or_default())
+        Arc::clone(self.0.lock().entry(id.to_owned()).or_default())
     }
 
     /// The version of the cluster map with which a member's last heartbeat was served.
     pub(crate) fn map_version_of(&self, group: &str, member: &str) -> Option<u64> {
-        let soft = lock(&self.0).get(group).cloned()?;
-        lock(&soft.timers).map_version_of(member)
+        let soft = self.0.lock().get(group).cloned()?;
+        soft.timers.lock().map_version_of(member)
     }
 }
 
@@ -113,7 +110,7 @@ impl Led {
                 }
             }
             if beat.epoch >= JOIN_EPOCH {
-                lock(&soft.timers).heard(&beat.member_id, matched_in.version, Instant::now());
+                soft.timers.lock().heard(&beat.member_id, matched_in.version, Instant::now());
             }
             return Ok(progress);
         }
@@ -137,10 +134,10 @@ pub(super) async fn run(led: &Arc<Led>) {
             active.for_each(|(id, _)| _ = led.consumer.group(id));
         });
         for _ in 0..TICKS_PER_SEARCH {
-            let groups = lock(&led.consumer.0).clone();
+            let groups = led.consumer.0.lock().clone();
             join_all(groups.iter().map(|(id, soft)| expire(led, id, soft))).await;
             drop(groups);
-            lock(&led.consumer.0).retain(|_, soft| Arc::strong_count(soft) > 1 || !lock(&soft.timers).is_empty());
+            led.consumer.0.lock().retain(|_, soft| Arc::strong_count(soft) > 1 || !soft.timers.lock().is_empty());
             sleep(TICK).await;
         }
     }
@@ -149,7 +146,7 @@ pub(super) async fn run(led: &Arc<Led>) {
 async fn expire(led: &Led, id: &str, soft: &SoftGroup) {
     let find_expired = || {
         let group = led.look(|it| group_in(it, id));
-        (lock(&soft.timers).expired(&group, Instant::now()), group)
+        (soft.timers.lock().expired(&group, Instant::now()), group)
     };
     if find_expired().0.is_empty() {
         return;

@@ -5,9 +5,9 @@
 //! rest.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_consensus::Repeats;
 use quorate_model::access::Permission;
 use quorate_model::coordinator::transactions::{IDS_MAX, Refusal};
@@ -59,7 +59,7 @@ impl Led {
         if growth == 0 || !exceeds_share(all, all, STATE_BYTES_MAX) {
             return Ok(());
         }
-        let mut measured = self.shares.measured.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut measured = self.shares.measured.lock();
         measured.retain(|_, it| it.at.elapsed() < MEASURED_FOR);
         let others = || self.look(|state| state.bytes() - state.groups().bytes_of(is_own));
         let known = measured

@@ -1,8 +1,9 @@
 //! The consumers of a subscription in one partition, and their last error. The actor records them for the status.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use quorate_model::partition::subscription::deliver::{ConsumerFigures, ConsumerId, ConsumerState, SessionId};
 
 use crate::limits::{PULLER_REMEMBERED_MS, PULLERS_MAX};
@@ -71,7 +72,7 @@ impl Activity {
         identity: &Arc<ConsumerIdentity>,
         now_ms: u64,
     ) -> Option<ConsumerId> {
-        let (mut recorded, id) = (self.lock(), ConsumerId(session.0));
+        let (mut recorded, id) = (self.0.lock(), ConsumerId(session.0));
         let new = Connected { id, identity: Arc::clone(identity), since_ms: now_ms, figures: Default::default() };
         if identity.kind != ConsumerKind::Pull {
             recorded.sessions.entry(session).or_insert(new);
@@ -88,38 +89,34 @@ impl Activity {
 
     /// Returns the consumer that has ended with the session.
     pub(super) fn left(&self, session: SessionId) -> Option<ConsumerId> {
-        self.lock().sessions.remove(&session).map(|it| it.id)
+        self.0.lock().sessions.remove(&session).map(|it| it.id)
     }
 
     /// Removes and returns the workers that haven't pulled lately.
     pub(super) fn forget_pullers(&self, now_ms: u64) -> Vec<ConsumerId> {
-        let mut recorded = self.lock();
+        let mut recorded = self.0.lock();
         let gone = recorded.pullers.extract_if(.., |_, (_, last_ms)| !is_recent(*last_ms, now_ms));
         gone.map(|(_, (puller, _))| puller.id).collect()
     }
 
     pub(super) fn set_figures(&self, figures: BTreeMap<ConsumerId, ConsumerFigures>) {
-        self.lock().figures = figures;
+        self.0.lock().figures = figures;
     }
 
     pub(super) fn failed(&self, error: &str) {
         if !error.is_empty() {
-            error.clone_into(&mut self.lock().last_error);
+            error.clone_into(&mut self.0.lock().last_error);
         }
     }
 
     /// The consumers, the unhealthy ones first, and the error text of the last nack that had one.
     pub(super) fn report(&self, now_ms: u64) -> (Vec<Connected>, String) {
-        let recorded = self.lock();
+        let recorded = self.0.lock();
         let pullers = recorded.pullers.values().filter(|(_, last_ms)| is_recent(*last_ms, now_ms)).map(|(it, _)| it);
         let mut all: Vec<Connected> = recorded.sessions.values().chain(pullers).cloned().collect();
         all.iter_mut().for_each(|it| it.figures = recorded.figures.get(&it.id).copied().unwrap_or_default());
         all.sort_by_key(|it| it.figures.state == ConsumerState::Healthy);
         (all, recorded.last_error.clone())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Recorded> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

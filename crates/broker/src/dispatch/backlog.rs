@@ -6,8 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_consensus::RaftGroup;
 use quorate_model::partition::subscription::SubscriptionState;
 use quorate_model::{GroupId, Offset, PartitionMachine, SubscriptionId};
@@ -109,7 +110,7 @@ impl Evaluations {
         first: Offset,
         is_needed: impl Fn(GroupId, SubscriptionId) -> bool,
     ) -> Option<(Arc<Evaluation>, u64)> {
-        let mut all = self.all.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.all.lock();
         let known = all.get(&key).filter(|known| known.text == text && known.generation == generation).cloned();
         let evaluation = match known {
             Some(known) => known,
@@ -136,7 +137,7 @@ impl Evaluation {
     }
 
     fn found(&self) -> MutexGuard<'_, FilterResults> {
-        self.found.lock().unwrap_or_else(PoisonError::into_inner)
+        self.found.lock()
     }
 }
 

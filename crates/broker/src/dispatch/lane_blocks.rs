@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_model::partition::subscription::{Lane, LanePosition};
 use quorate_model::{GroupId, Offset};
 
@@ -101,10 +101,10 @@ impl LaneBlocks {
     }
 
     pub(super) fn incomplete(&self) -> MutexGuard<'_, BTreeSet<LaneKey>> {
-        self.incomplete.lock().unwrap_or_else(PoisonError::into_inner)
+        self.incomplete.lock()
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<LaneKey, BTreeMap<LanePosition, Block>>> {
-        self.blocks.lock().unwrap_or_else(PoisonError::into_inner)
+        self.blocks.lock()
     }
 }

@@ -1,6 +1,5 @@
 //! Finds the oldest messages of a backlog: how long they have waited, and how near retention is to removing them.
 
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use quorate_consensus::RaftGroup;
@@ -34,7 +33,7 @@ impl Dispatch {
         backlog: &Backlog,
     ) -> Result<Option<Offset>, ()> {
         let (key, valid_for) = ((group.id(), subscription), (group.progress().borrow().seeks, backlog.filter()));
-        let searched = || self.searched.lock().unwrap_or_else(PoisonError::into_inner);
+        let searched = || self.searched.lock();
         let known = searched().get(&key).filter(|it| it.valid_for == valid_for).map(|it| (it.upto, it.is_found));
         let (mut upto, mut is_found) = known.unwrap_or_default();
         for _ in 0..READS_MAX {

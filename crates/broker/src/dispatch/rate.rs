@@ -2,11 +2,12 @@
 //! few at a time. So partitions without ready messages use none of the limit (ADR 0083).
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use quorate_model::SubscriptionId;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -29,7 +30,7 @@ pub(crate) struct Schedules(Arc<Mutex<BTreeMap<u64, (u64, Instant)>>>);
 impl Schedules {
     /// Reserves permits, and returns the time until they may be used.
     pub(crate) fn reserve(&self, PermitRequest { subscription_id, per_second, count }: PermitRequest) -> Duration {
-        let (mut all, now) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let (mut all, now) = (self.0.lock(), Instant::now());
         if !all.contains_key(&subscription_id) {
             all.retain(|_, (_, until)| *until > now);
         }

@@ -7,8 +7,9 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use quorate_consensus::{Progress, RaftGroup};
 use quorate_model::level::UPKEEP_LEVEL;
 use quorate_model::partition::Lanes;
@@ -89,19 +90,15 @@ pub(super) struct Scanner {
     has_skipped: Notify,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Entry {
     fn wake(&self) {
-        lock(&self.state).is_over = true;
+        self.state.lock().is_over = true;
         self.woken.notify_one();
     }
 
     /// The next offset to evaluate; `None` once the wait is over.
     fn next(&self) -> Option<Offset> {
-        Some(*lock(&self.state)).filter(|it| !it.is_over).map(|it| it.end)
+        Some(*self.state.lock()).filter(|it| !it.is_over).map(|it| it.end)
     }
 }
 
@@ -112,7 +109,7 @@ impl Waiting {
 
     /// Ends the wait. Returns the unmatched messages, and the end of those that the scanner settles.
     pub(super) fn end(self) -> (Range<Offset>, Offset) {
-        let mut state = lock(&self.entry.state);
+        let mut state = self.entry.state.lock();
         state.is_over = true;
         (self.entry.waiter.from..state.end, state.shared_end)
     }
@@ -120,9 +117,9 @@ impl Waiting {
 
 impl Drop for Waiting {
     fn drop(&mut self) {
-        lock(&self.entry.state).is_over = true;
+        self.entry.state.lock().is_over = true;
         // A subscription has one actor at a time.
-        lock(&self.scanner.entries).remove(&self.entry.waiter.subscription);
+        self.scanner.entries.lock().remove(&self.entry.waiter.subscription);
     }
 }
 
@@ -136,7 +133,7 @@ impl Scanner {
     pub(super) fn wait(self: &Arc<Self>, waiter: Waiter) -> Waiting {
         let state = Mutex::new(Skipped { shared_end: waiter.from, end: waiter.from, is_over: false });
         let entry = Arc::new(Entry { waiter, state, woken: Notify::new() });
-        lock(&self.entries).insert(entry.waiter.subscription, Arc::clone(&entry));
+        self.entries.lock().insert(entry.waiter.subscription, Arc::clone(&entry));
         // After the insertion, so that the scan for any later change includes the entry.
         let (seen, stable) = self.present();
         if seen != entry.waiter.seen {
@@ -156,7 +153,7 @@ impl Scanner {
     }
 
     fn entries(&self) -> Vec<Arc<Entry>> {
-        lock(&self.entries).values().cloned().collect()
+        self.entries.lock().values().cloned().collect()
     }
 
     /// Runs until the replica closes. The actors then end too.
@@ -235,7 +232,7 @@ impl Scanner {
             if end < batch.end() && is_planted(Bug::ScannerSkipsMatch) {
                 end = end.next();
             }
-            let mut state = lock(&entry.state);
+            let mut state = entry.state.lock();
             if !state.is_over && end > from {
                 state.end = end;
                 filter.count_skipped(end.get() - from.get());
@@ -267,7 +264,7 @@ impl Scanner {
         let is_shared = self.cluster.router.groups().level() >= UPKEEP_LEVEL;
         let mut ranges: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for entry in self.entries() {
-            let mut state = lock(&entry.state);
+            let mut state = entry.state.lock();
             let Skipped { shared_end, end, is_over } = *state;
             if is_over || shared_end == end {
                 continue;

@@ -1,8 +1,9 @@
 //! Consumer sessions as dispatch actors see them: their credit and their event channel.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_model::partition::subscription::deliver::SessionId;
 use quorate_model::{AckId, PartitionId};
 use tokio::sync::{mpsc, watch};
@@ -155,7 +156,7 @@ impl PrefetchProgress {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<PartitionId, AckId>> {
-        self.last.lock().unwrap_or_else(PoisonError::into_inner)
+        self.last.lock()
     }
 }
 
@@ -215,7 +216,7 @@ impl CreditWindow {
 
     /// Adds credit, up to the limits for one stream.
     pub(crate) fn put(&self, more: Credit) {
-        let mut credit = self.credit();
+        let mut credit = self.credit.lock();
         credit.messages = credit.messages.saturating_add(more.messages).min(CREDIT_MESSAGES_MAX);
         credit.bytes = credit.bytes.saturating_add(more.bytes).min(CREDIT_BYTES_MAX);
         drop(credit);
@@ -234,7 +235,7 @@ impl CreditWindow {
 
     /// Whether a message can be delivered.
     pub(crate) fn has_credit(&self) -> bool {
-        let credit = self.credit();
+        let credit = self.credit.lock();
         credit.messages > 0 && credit.bytes > 0
     }
 
@@ -244,7 +245,7 @@ impl CreditWindow {
 
     /// Takes one message of this size off the credit, if a message and a byte are left. Returns what it took.
     pub(crate) fn spend(&self, bytes: u32) -> Option<Credit> {
-        let mut credit = self.credit();
+        let mut credit = self.credit.lock();
         if credit.messages == 0 || credit.bytes == 0 {
             return None;
         }
@@ -256,7 +257,7 @@ impl CreditWindow {
 
     /// Takes credit for up to `messages` messages, with a proportional share of the bytes.
     pub(crate) fn split(&self, messages: u64) -> Credit {
-        let mut credit = self.credit();
+        let mut credit = self.credit.lock();
         if credit.messages == 0 || credit.bytes == 0 {
             return Credit::default();
         }
@@ -270,16 +271,12 @@ impl CreditWindow {
 
     /// Bytes of messages that may be delivered.
     pub(crate) fn bytes(&self) -> u64 {
-        self.credit().bytes
+        self.credit.lock().bytes
     }
 
     /// Takes all remaining credit.
     pub(crate) fn empty(&self) -> Credit {
-        std::mem::take(&mut *self.credit())
-    }
-
-    fn credit(&self) -> MutexGuard<'_, Credit> {
-        self.credit.lock().unwrap_or_else(PoisonError::into_inner)
+        std::mem::take(&mut *self.credit.lock())
     }
 }
 

@@ -1,9 +1,10 @@
 //! [`Siblings`]: the state that the dispatch actors of one partition share during one term.
 
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
+use parking_lot::Mutex;
 use quorate_consensus::RaftGroup;
 use quorate_model::partition::subscription::Subscriptions;
 use quorate_model::partition::subscription::deliver::{DispatchLimits, Loans, Use};
@@ -38,10 +39,6 @@ pub(super) struct Siblings {
 pub(super) struct Loan {
     siblings: Arc<Siblings>,
     subscription: SubscriptionId,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Siblings {
@@ -84,7 +81,7 @@ impl Siblings {
 
     /// Releases the messages that are due at `now_ms`, unless another actor's release reaches `due_ms`.
     pub(super) fn release(&self, due_ms: u64, now_ms: u64) -> Release {
-        let mut last = lock(&self.release);
+        let mut last = self.release.lock();
         if let Some((_, release)) = last.as_ref().filter(|(time_ms, it)| *time_ms >= due_ms && it.peek().is_none()) {
             return release.clone();
         }
@@ -102,12 +99,12 @@ impl Siblings {
 
 impl Loan {
     pub(super) fn limits(&self, all: &Subscriptions, used: Use) -> DispatchLimits {
-        lock(&self.siblings.loans).limits(all, self.subscription, used)
+        self.siblings.loans.lock().limits(all, self.subscription, used)
     }
 }
 
 impl Drop for Loan {
     fn drop(&mut self) {
-        lock(&self.siblings.loans).end(self.subscription);
+        self.siblings.loans.lock().end(self.subscription);
     }
 }

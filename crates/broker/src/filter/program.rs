@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock};
 
 use cel::common::types::CelBool;
 use cel::common::value::{CowVal, Val};
 use cel::context::VariableResolver;
 use cel::parser::Expression;
 use cel::{Context, Env, ExecutionError, Value};
+use parking_lot::Mutex;
 use quorate_model::level::{FIRST_LEVEL, LOOPS_LEVEL, PUBLISHERS_LEVEL};
 use quorate_model::limits::FILTER_BYTES_MAX;
 
@@ -154,14 +155,14 @@ impl Variables<'_, '_> {
 
     fn run_loop(&self, variable: &str, index: &str) -> Option<bool> {
         let result = self.program.loops.get(index.parse::<usize>().ok()?)?.evaluate(self.message, self.scope);
-        let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failures = self.failures.lock();
         result.map_err(|failure| failures.insert(variable.to_owned(), failure)).ok()
     }
 
     /// Converts the evaluator's error, or replaces it by the failure of the loop that it refers to.
     fn failure(&self, error: ExecutionError) -> FilterFailure {
         let ExecutionError::UndeclaredReference(name) = &error else { return error.into() };
-        let of_loop = self.failures.lock().unwrap_or_else(PoisonError::into_inner).remove(name.as_str());
+        let of_loop = self.failures.lock().remove(name.as_str());
         of_loop.unwrap_or_else(|| error.into())
     }
 }

@@ -1,9 +1,9 @@
 //! Metrics of deliveries: the time until their acknowledgement, and the requests of push subscriptions.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prometheus::local::LocalHistogram;
 use prometheus::{HistogramOpts, HistogramVec, IntCounter, IntCounterVec};
 use quorate_model::partition::subscription::deliver::AckLatency;
@@ -72,16 +72,16 @@ impl Deliveries {
 
     /// Remembers that a subscription has a series.
     pub(super) fn note(&self, subscription: &str) {
-        self.noted.lock().unwrap_or_else(PoisonError::into_inner).insert(subscription.to_owned());
+        self.noted.lock().insert(subscription.to_owned());
     }
 
     pub(super) fn noted(&self) -> BTreeSet<String> {
-        self.noted.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.noted.lock().clone()
     }
 
     pub(crate) fn latencies(&self, subscription: &str) -> Latencies {
         self.note(subscription);
-        let mut measured = self.measured.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut measured = self.measured.lock();
         if measured.len() < LATENCY_SUBSCRIPTIONS_MAX {
             measured.insert(subscription.to_owned());
         }
@@ -101,8 +101,8 @@ impl Deliveries {
 
     /// Removes the series of a deleted subscription. Some may not exist.
     pub(super) fn forget(&self, subscription: &str) {
-        self.noted.lock().unwrap_or_else(PoisonError::into_inner).remove(subscription);
-        self.measured.lock().unwrap_or_else(PoisonError::into_inner).remove(subscription);
+        self.noted.lock().remove(subscription);
+        self.measured.lock().remove(subscription);
         let _ = self.publish_to_ack.remove_label_values(&[subscription]);
         let _ = self.delivery_to_ack.remove_label_values(&[subscription]);
         for outcome in PUSH_OUTCOMES {

@@ -2,9 +2,10 @@
 //! total.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 
+use parking_lot::RwLock;
 use prometheus::Registry;
 use quorate_model::{BatchHeader, ClusterMap, RecordBatch};
 use quorate_proto::v1;
@@ -44,13 +45,13 @@ type Counter = (&'static str, &'static str, fn(&Traffic) -> &AtomicU64);
 
 impl Topics {
     fn of(&self, topic: &str) -> Arc<Traffic> {
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner).by_name.get(topic).cloned();
+        let known = self.known.read().by_name.get(topic).cloned();
         known.unwrap_or_else(|| self.begin(topic))
     }
 
     /// Assigns a topic its own series, or the shared one if the limit is reached.
     fn begin(&self, topic: &str) -> Arc<Traffic> {
-        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.write();
         if let Some(traffic) = known.by_name.get(topic) {
             return Arc::clone(traffic);
         }
@@ -63,7 +64,7 @@ impl Topics {
 
     /// Forgets the topics that don't exist any more.
     fn keep(&self, exists: impl Fn(&str) -> bool) {
-        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.write();
         known.by_name.retain(|topic, _| exists(topic));
         known.own = known.by_name.values().filter(|traffic| self.is_own(traffic)).count();
     }
@@ -84,7 +85,7 @@ impl Topics {
             ("messages_out", "Messages sent to readers and subscribers at this node.", |traffic| &traffic.messages_out),
             ("bytes_out", "Bytes sent to readers and subscribers at this node.", |traffic| &traffic.bytes_out),
         ];
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.known.read();
         for (name, help, number) in counters {
             let series = make.counters(&format!("topic_{name}_total"), help, &["topic"])?;
             let own = known.by_name.iter().filter(|(_, traffic)| self.is_own(traffic));

@@ -1,8 +1,8 @@
 //! Metrics of transactions, half messages, deduplication and routes, counted by the leader of the primary partition.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use prometheus::{IntCounter, IntCounterVec, Registry};
 use quorate_model::partition::commit::{MessageLocation, Request, Verdict};
 use quorate_model::{ClusterMap, SubscriptionId, TopicId};
@@ -63,7 +63,7 @@ impl Transactions {
 
     /// Counts messages that a route has committed for a topic.
     pub(crate) fn count_routed(&self, route: SubscriptionId, to: TopicId, messages: u32, bytes: u32) {
-        let mut routed = self.routed();
+        let mut routed = self.routed.lock();
         let total = routed.entry((route, to)).or_default();
         total.messages += u64::from(messages);
         total.bytes += u64::from(bytes);
@@ -71,12 +71,12 @@ impl Transactions {
 
     /// Counts a copy that a topic refused while other topics of the route took theirs.
     pub(crate) fn count_left_out(&self, route: SubscriptionId, to: TopicId) {
-        self.routed().entry((route, to)).or_default().left_out += 1;
+        self.routed.lock().entry((route, to)).or_default().left_out += 1;
     }
 
     /// The messages that each route has committed for each topic.
     pub(crate) fn routed_messages(&self) -> BTreeMap<(SubscriptionId, TopicId), u64> {
-        self.routed().iter().map(|(pair, totals)| (*pair, totals.messages)).collect()
+        self.routed.lock().iter().map(|(pair, totals)| (*pair, totals.messages)).collect()
     }
 
     /// The series that are collected at every scrape, in the text format of Prometheus.
@@ -98,7 +98,7 @@ impl Transactions {
             make.counters("route_bytes_total", "Bytes that a route committed for a topic, uncompressed.", &labels)?;
         let left_out =
             make.counters("route_left_out_total", "Copies that a topic refused while others took theirs.", &labels)?;
-        let mut routed = self.routed();
+        let mut routed = self.routed.lock();
         routed.retain(|(route, _), _| map.routes.contains_key(route));
         let pairs = map.routes.iter().flat_map(|(id, route)| route.to.iter().map(|to| (*id, to.topic)));
         for pair in pairs.take(METRIC_SUBSCRIPTIONS_MAX) {
@@ -112,10 +112,6 @@ impl Transactions {
             left_out.with_label_values(&labels).inc_by(total.left_out);
         }
         Ok(())
-    }
-
-    fn routed(&self) -> MutexGuard<'_, Routed> {
-        self.routed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

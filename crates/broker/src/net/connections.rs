@@ -11,11 +11,12 @@ use std::future::Future;
 use std::io;
 use std::net::IpAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures::{Stream, StreamExt};
+use parking_lot::Mutex;
 use quorate_consensus::env::PeerCertificate;
 use quorate_consensus::{Accepted, BoxIo, Listener};
 use quorate_model::NodeId;
@@ -144,7 +145,7 @@ impl Connection {
         scope: &QuotaScope,
         count: impl FnOnce() -> Result<C, E>,
     ) -> Result<(), E> {
-        let mut counted = lock(&self.counted);
+        let mut counted = self.counted.lock();
         if !counted.contains_key(scope) {
             counted.insert(scope.clone(), Box::new(count()?));
         }
@@ -194,7 +195,7 @@ impl Connection {
     /// Begins a request; `None` if `most` are open already. Calls and streams are counted separately, so that a client
     /// with many streams can still acknowledge and publish.
     pub fn begin(&self, most: u32, kind: RequestKind) -> Option<OpenRequest> {
-        let mut activity = lock(&self.activity);
+        let mut activity = self.activity.lock();
         let is_stream = kind != RequestKind::Call;
         let open = if is_stream { activity.streams } else { activity.open - activity.streams };
         if open >= most {
@@ -214,7 +215,7 @@ impl Connection {
         opened_at: Instant,
         has_preface: bool,
     ) -> Result<Instant, &'static str> {
-        let activity = lock(&self.activity);
+        let activity = self.activity.lock();
         let mut deadlines = Vec::with_capacity(4);
         if !has_preface {
             deadlines.push((opened_at + PREFACE_TIME, "the client sent no HTTP/2 preface"));
@@ -246,7 +247,7 @@ pub struct OpenBody(Connection);
 
 impl Drop for OpenBody {
     fn drop(&mut self) {
-        lock(&self.0.activity).bodies.1 += 1;
+        self.0.activity.lock().bodies.1 += 1;
     }
 }
 
@@ -254,13 +255,13 @@ impl Connection {
     /// Notes that a request's headers have arrived, and that its body follows.
     #[must_use]
     pub fn begin_body(&self) -> OpenBody {
-        lock(&self.activity).bodies.0 += 1;
+        self.activity.lock().bodies.0 += 1;
         OpenBody(self.clone())
     }
 
     /// The number of requests so far; `None` while one is being received or served.
     fn finished_requests(&self) -> Option<u64> {
-        let Activity { open, bodies: (begun, ended), .. } = *lock(&self.activity);
+        let Activity { open, bodies: (begun, ended), .. } = *self.activity.lock();
         (open == 0 && begun == ended).then_some(begun)
     }
 }
@@ -268,28 +269,24 @@ impl Connection {
 impl OpenRequest {
     /// Records that the connection took a response chunk, which occupies memory until it polls for the next.
     pub fn response_queued(&self) {
-        lock(&self.connection.activity).response_queued.insert(self.number, Instant::now());
+        self.connection.activity.lock().response_queued.insert(self.number, Instant::now());
     }
 
     /// Records that the connection polled for the next response chunk.
     pub fn asked(&self) {
-        lock(&self.connection.activity).response_queued.remove(&self.number);
+        self.connection.activity.lock().response_queued.remove(&self.number);
     }
 }
 
 impl Drop for OpenRequest {
     fn drop(&mut self) {
-        let mut activity = lock(&self.connection.activity);
+        let mut activity = self.connection.activity.lock();
         activity.open -= 1;
         activity.streams -= u32::from(self.kind != RequestKind::Call);
         activity.subscribers -= u32::from(self.kind == RequestKind::Subscriber);
         activity.last_end = Instant::now();
         activity.response_queued.remove(&self.number);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Length of the HTTP/2 connection preface.

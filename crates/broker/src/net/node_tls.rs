@@ -6,13 +6,14 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use futures::StreamExt;
 use futures::future::{BoxFuture, FutureExt};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use quorate_consensus::{Accepted, BoxIo, DiskSpace, Env, Listener};
 use quorate_model::access::NodeCredentials;
 use quorate_model::{ClusterMap, NodeId};
@@ -113,7 +114,7 @@ impl NodeTls {
         let client = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13])?;
         let client = client.with_root_certificates(roots).with_client_auth_cert(chain, key())?;
         let configured = Configured { acceptor: server, connector: connector(client), clients };
-        *self.configured.write().unwrap_or_else(PoisonError::into_inner) = Some(configured);
+        *self.configured.write() = Some(configured);
         Ok(())
     }
 
@@ -171,11 +172,11 @@ impl NodeTls {
     }
 
     fn configured(&self) -> Option<Configured> {
-        self.configured.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.configured.read().clone()
     }
 
     fn requirements(&self) -> MutexGuard<'_, Requirements> {
-        self.requirements.lock().unwrap_or_else(PoisonError::into_inner)
+        self.requirements.lock()
     }
 
     /// Logs a rate-limited warning: an unreachable node is dialled several times a second.

@@ -1,8 +1,9 @@
 //! [`Slots`]: shares a node's concurrent push requests among the owners of subscriptions (ADR 0094).
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use quorate_model::access::Caller;
 use quorate_model::{ClusterMap, SubscriptionId, SubscriptionInfo, TopicUse};
 use tokio::sync::watch;
@@ -47,7 +48,7 @@ impl Slots {
     }
 
     pub(super) fn share(&self, holder: Holder) -> Arc<Share> {
-        let mut shares = self.shares.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shares = self.shares.lock();
         shares.get(&holder).and_then(Weak::upgrade).unwrap_or_else(|| {
             shares.retain(|_, share| share.strong_count() > 0);
             let share = Arc::new(Share { free: self.free.clone(), held: Mutex::default(), queue: Default::default() });
@@ -64,7 +65,7 @@ impl Share {
             let mut is_taken = false;
             // Taking a slot gives nobody another, so it wakes nobody.
             self.free.send_if_modified(|free| {
-                let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut held = self.held.lock();
                 is_taken = *held < HELD_PER_FREE * *free;
                 if is_taken {
                     (*free, *held) = (*free - 1, *held + 1);
@@ -84,7 +85,7 @@ impl Drop for Slot<'_> {
     fn drop(&mut self) {
         self.0.free.send_modify(|free| {
             *free += 1;
-            *self.0.held.lock().unwrap_or_else(PoisonError::into_inner) -= 1;
+            *self.0.held.lock() -= 1;
         });
     }
 }

@@ -1,8 +1,8 @@
 //! [`CleanupStatus`]: what this node's tasks for queues, rewrites and erasure are doing, for status and metrics.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_consensus::{Exempt, QueueLimits, RaftGroup};
 use quorate_model::partition::rewrite::FAILURES_MAX;
 use quorate_model::{ClusterMap, GroupId, NodeId, Offset, PartitionMachine, TopicState};
@@ -145,14 +145,14 @@ impl CleanupStatus {
 
     /// How far this node is with the last erasure.
     pub(crate) fn erasure(&self) -> v1::NodeErasure {
-        self.erasure.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.erasure.lock().clone()
     }
 
     pub(crate) fn set_erasure(&self, status: v1::NodeErasure) {
-        *self.erasure.lock().unwrap_or_else(PoisonError::into_inner) = status;
+        *self.erasure.lock() = status;
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<GroupId, Work>> {
-        self.work.lock().unwrap_or_else(PoisonError::into_inner)
+        self.work.lock()
     }
 }

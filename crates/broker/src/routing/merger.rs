@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_model::limits::MERGED_PARTS_MAX;
 use tokio::sync::Notify;
 
@@ -54,7 +55,7 @@ impl<K: Ord + Copy, T> Merger<K, T> {
 
     /// Returns a guard if the destination is idle. The caller then sends its request by itself.
     pub(crate) fn begin_if_idle(&self, key: K) -> Option<InFlight<K, T>> {
-        let mut queues = lock(&self.queues);
+        let mut queues = self.queues.lock();
         let Entry::Vacant(idle) = queues.entry(key) else { return None };
         idle.insert(Queue { in_flight: 1, open: None });
         Some(InFlight { queues: Arc::clone(&self.queues), key })
@@ -62,10 +63,10 @@ impl<K: Ord + Copy, T> Merger<K, T> {
 
     /// Adds a request to those that wait. Returns them if it is the first.
     pub(crate) fn add(&self, key: K, request: T, size: usize) -> Option<Collecting<K, T>> {
-        let mut queues = lock(&self.queues);
+        let mut queues = self.queues.lock();
         let queue = queues.entry(key).or_insert(Queue { in_flight: 0, open: None });
         if let Some((waiting, total)) = &mut queue.open {
-            let mut requests = lock(&waiting.requests);
+            let mut requests = waiting.requests.lock();
             if requests.len() < MERGED_PARTS_MAX && *total + size <= self.size_max {
                 *total += size;
                 requests.push(request);
@@ -101,18 +102,18 @@ impl<K: Ord, T> Collecting<K, T> {
     pub(crate) async fn finish(self) -> (Vec<T>, InFlight<K, T>) {
         let Self { waiting, in_flight, wait_max } = self;
         if tokio::time::timeout(wait_max, waiting.closed.notified()).await.is_err()
-            && let Some(queue) = lock(&in_flight.queues).get_mut(&in_flight.key)
+            && let Some(queue) = in_flight.queues.lock().get_mut(&in_flight.key)
         {
             queue.open.take_if(|(open, _)| Arc::ptr_eq(open, &waiting));
         }
-        let requests = std::mem::take(&mut *lock(&waiting.requests));
+        let requests = std::mem::take(&mut *waiting.requests.lock());
         (requests, in_flight)
     }
 }
 
 impl<K: Ord, T> Drop for InFlight<K, T> {
     fn drop(&mut self) {
-        let mut queues = lock(&self.queues);
+        let mut queues = self.queues.lock();
         let Some(queue) = queues.get_mut(&self.key) else { return };
         queue.in_flight -= 1;
         queue.close_if_next();
@@ -120,10 +121,6 @@ impl<K: Ord, T> Drop for InFlight<K, T> {
             queues.remove(&self.key);
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -146,7 +143,7 @@ mod tests {
         assert_eq!(requests, ["a", "b"]);
         assert!(merger.begin_if_idle(1).is_none());
         drop(in_flight);
-        assert!(lock(&merger.queues).is_empty());
+        assert!(merger.queues.lock().is_empty());
         assert!(merger.add(1, "c", 1).expect("the first").finish().now_or_never().is_some());
     }
 

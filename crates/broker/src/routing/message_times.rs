@@ -1,8 +1,8 @@
 //! [`MessageTimes`]: a cache of the times of the oldest messages in backlogs, which rarely change.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use quorate_consensus::RaftGroup;
 use quorate_model::{GroupId, Offset, Retention};
 
@@ -23,7 +23,7 @@ pub(crate) struct Times {
 
 impl MessageTimes {
     pub(crate) fn cached(&self, group: &RaftGroup, offset: Offset) -> Option<Times> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&(group.id(), offset)).copied()
+        self.0.lock().get(&(group.id(), offset)).copied()
     }
 
     /// `None` if the message can't be read. Retention may just have removed it.
@@ -33,7 +33,7 @@ impl MessageTimes {
         }
         let stored = group.read(offset, 1).await.ok()?.into_iter().next()?;
         let times = Times { waiting_since_ms: waiting_since_ms(&stored, offset)?, appended_ms: stored.appended_ms };
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         if all.len() >= OLDEST_CACHE_MAX {
             all.clear();
         }

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use http::{HeaderName, HeaderValue, Request, Response};
+use parking_lot::Mutex;
 use quorate_consensus::Env;
 use quorate_consensus::env::{ChannelSettings, channel};
 use quorate_model::{ClusterId, ClusterMap, NodeId};
@@ -99,7 +100,7 @@ impl Peers {
     /// Updates the addresses of non-voters from a cluster map. A node's channels are replaced when its address or its
     /// encryption changes.
     pub(crate) fn learn(&self, map: &ClusterMap, this: NodeId) {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         for (node, info) in &map.nodes {
             let configured = known.get(node).filter(|_| self.voters.contains(node));
             let address = configured.map_or(&info.peer_address, |voter| &voter.address).clone();
@@ -114,14 +115,14 @@ impl Peers {
 
     /// Another node's peer address, if known.
     pub(crate) fn address(&self, node: NodeId) -> Option<String> {
-        let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = self.known.lock();
         known.get(&node).map(|peer| peer.address.clone())
     }
 
     /// A client of another node's service; `None` if no usable address is known.
     pub(crate) fn client(&self, node: NodeId, traffic: Traffic) -> Option<PeerClient> {
         let cluster_id = self.map.current().id.map_or(0, ClusterId::get);
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         let peer = known.get_mut(&node)?;
         let channel = match peer.channels.entry(traffic) {
             Entry::Occupied(there) => there.get().clone(),

@@ -1,8 +1,8 @@
 //! [`TierStatuses`]: what the tier's workers have found, for status and metrics.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use quorate_consensus::RaftGroup;
 use quorate_model::{GroupId, Offset};
 use quorate_proto::v1;
@@ -56,23 +56,23 @@ impl TierBlocker {
 
 impl TierStatuses {
     pub(crate) fn block(&self, group: GroupId, blocker: Option<TierBlocker>) {
-        let mut all = self.lock();
+        let mut all = self.0.lock();
         let blocked = &mut all.entry(group).or_default().blocked;
         let same = blocked.take().filter(|(before, _)| Some(before.kind()) == blocker.as_ref().map(TierBlocker::kind));
         *blocked = blocker.map(|blocker| (blocker, same.map_or_else(Instant::now, |(_, since)| since)));
     }
 
     pub(crate) fn set_damage(&self, group: GroupId, damage: Vec<String>) {
-        self.lock().entry(group).or_default().damage = damage;
+        self.0.lock().entry(group).or_default().damage = damage;
     }
 
     pub(crate) fn remove(&self, group: GroupId) {
-        self.lock().remove(&group);
+        self.0.lock().remove(&group);
     }
 
     /// The status of a led partition; `None` if it has no objects, and its topic no local retention.
     pub(super) fn of(&self, group: &RaftGroup, has_local_retention: bool) -> Option<v1::TierStatus> {
-        let Found { blocked, damage } = self.lock().get(&group.id()).cloned().unwrap_or_default();
+        let Found { blocked, damage } = self.0.lock().get(&group.id()).cloned().unwrap_or_default();
         let (blocker, since) = blocked.unzip();
         group.look(|machine| {
             let manifest = machine.tier().manifest.as_ref();
@@ -87,9 +87,5 @@ impl TierStatuses {
                 damage,
             })
         })?
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<GroupId, Found>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

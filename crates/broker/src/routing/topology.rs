@@ -1,9 +1,10 @@
 //! [`Topology`]: nodes, placement and leaders as clients see them. It is built once per change, for all watchers.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use prost::Message as _;
 use quorate_model::{ClusterMap, GroupId, TopicName, TopicState};
 use quorate_proto::v1;
@@ -48,13 +49,13 @@ impl Topologies {
 
     /// The number of the newest topology. Every later one includes the changes made before this call.
     pub(crate) fn number(&self) -> u64 {
-        self.lock().topology.number
+        self.newest.lock().topology.number
     }
 
     /// Returns a topology that includes the changes made before [`Topologies::number`] returned `number`. Builds one
     /// only if no other watcher has.
     pub(crate) fn after(&self, number: u64) -> Arc<Topology> {
-        let mut newest = self.lock();
+        let mut newest = self.newest.lock();
         if newest.topology.number == number {
             let leaders_changed = newest.leaders.borrow_and_update().has_changed();
             let map = self.cluster.map.current();
@@ -80,10 +81,6 @@ impl Topologies {
         });
         let topics = topics.collect();
         Topology { number: old.number + 1, map, topics }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Newest> {
-        self.newest.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Operations for front ends whose protocol has a resource model of its own. They read the cluster map, and keep what
 //! only their protocol knows about a resource as a document of the catalog.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use quorate_model::access::{Caller as Identity, Permission as P, Role};
@@ -40,7 +40,7 @@ impl Session {
     /// [`Session::may`] allows.
     #[must_use]
     pub fn metadata(&self) -> Arc<ClusterMap> {
-        let mut last = self.broker.map_without_secrets.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.broker.map_without_secrets.lock();
         let map = self.cluster.map.current();
         if last.0.as_ptr() != Arc::as_ptr(&map) {
             *last = (Arc::downgrade(&map), Arc::new(map.without_secrets()));

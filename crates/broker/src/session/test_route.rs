@@ -1,8 +1,7 @@
 //! Tests a route on a topic's newest messages, without publishing anything.
 
-use std::sync::{Mutex, PoisonError};
-
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quorate_model::{Offset, Record, Route, TopicState};
 use quorate_proto::v1;
 
@@ -50,10 +49,10 @@ impl<'a> Trial<'a> {
     ) -> Result<v1::TestRouteResponse, ApiError> {
         let (cluster, trial) = (self.cluster, Mutex::new(self));
         let visit = |(): &mut (), partition: &Partition, offset, record| {
-            trial.lock().unwrap_or_else(PoisonError::into_inner).add(partition, offset, record);
+            trial.lock().add(partition, offset, record);
         };
         sample(cluster, source, sample_size(last)?, deadline, &visit).await?;
-        let mut trial = trial.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let mut trial = trial.into_inner();
         for (source, offset, record, chosen) in std::mem::take(&mut trial.unchecked) {
             let chosen = deadline.limit(chosen.validated(cluster, &record)).await.map_err(|_| ApiError::expired())?;
             let counted =

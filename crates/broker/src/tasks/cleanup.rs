@@ -14,10 +14,11 @@ mod survivors;
 mod verifying;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt};
+use parking_lot::Mutex;
 use quorate_consensus::RaftGroup;
 use quorate_model::level::CLEANUP_LEVEL;
 use quorate_model::{GroupId, SubscriptionId};
@@ -70,10 +71,6 @@ pub(crate) async fn run(cluster: Arc<Cluster>, bytes_per_second: u64) {
     tokio::join!(Box::pin(cleaner.schedule()), Box::pin(cleaner.copy()), Box::pin(cleaner.sweep_lanes()));
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Cleaner {
     async fn schedule(&self) {
         let mut period = tokio::time::interval(RETENTION_PERIOD);
@@ -91,7 +88,7 @@ impl Cleaner {
             });
             groups.sort_by_key(RaftGroup::id);
             let has_work = |id| groups.binary_search_by_key(&id, RaftGroup::id).is_ok();
-            lock(&self.memories).retain(|id, _| has_work(*id));
+            self.memories.lock().retain(|id, _| has_work(*id));
             self.cluster.cleanup.retain(has_work);
             stream::iter(&groups).for_each_concurrent(GROUPS_AT_ONCE, |group| Box::pin(self.visit(group))).await;
         }
@@ -101,7 +98,7 @@ impl Cleaner {
     async fn visit(&self, group: &RaftGroup) {
         let Some(led) = Led::of(&self.cluster, group) else { return };
         let term = group.leadership().term;
-        let known = lock(&self.memories).get(&group.id()).filter(|it| it.term == term).cloned();
+        let known = self.memories.lock().get(&group.id()).filter(|it| it.term == term).cloned();
         let mut memory = known.unwrap_or(Memory { term, ..Memory::default() });
         let work = async {
             let of_queue = led.free_settled(&mut memory).await?;
@@ -112,7 +109,7 @@ impl Cleaner {
             Ok(Err(error)) => debug!(partition = led.label(), why = error.message(), "the cleanup has to wait"),
             Err(_) => debug!(partition = led.label(), "the cleanup has to wait: no answer in time"),
         }
-        let mut memories = lock(&self.memories);
+        let mut memories = self.memories.lock();
         // The worker may have noted a lack of space meanwhile.
         let noted = memories.get(&group.id()).filter(|it| it.term == term).and_then(|it| it.lacks_bytes);
         memories.insert(group.id(), Memory { lacks_bytes: noted, ..memory });
@@ -120,7 +117,7 @@ impl Cleaner {
 
     /// Hands a partition to the worker. Returns a blocker if another comes first.
     fn enqueue(&self, group: &RaftGroup) -> Option<Blocker> {
-        let mut ready = lock(&self.ready);
+        let mut ready = self.ready.lock();
         let position = ready.iter().position(|it| it.id() == group.id()).unwrap_or_else(|| {
             ready.push_back(group.clone());
             self.has_ready.notify_one();
@@ -131,7 +128,7 @@ impl Cleaner {
 
     async fn copy(&self) {
         loop {
-            let Some(group) = lock(&self.ready).front().cloned() else {
+            let Some(group) = self.ready.lock().front().cloned() else {
                 self.has_ready.notified().await;
                 continue;
             };
@@ -141,7 +138,7 @@ impl Cleaner {
                 debug!(partition = led.label(), why = error.message(), "a rewrite is interrupted");
             }
             self.cluster.cleanup.update(group.id(), |work| work.step = None);
-            lock(&self.ready).pop_front();
+            self.ready.lock().pop_front();
         }
     }
 

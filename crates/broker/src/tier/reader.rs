@@ -2,12 +2,13 @@
 //!
 //! Downloads are tasks of their own. One continues after its reader has timed out, so a retry finds the result.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use quorate_model::partition::block::Block;
 use quorate_model::partition::tier::manifest::{
     BlockEntry, Extent, Manifest, ManifestPointer, Object, ObjectIndex, ObjectName,
@@ -49,13 +50,9 @@ impl TierReader {
         Self { tier, runtime, cache: Mutex::default(), permits, is_failing: Arc::default() }
     }
 
-    fn cache(&self) -> MutexGuard<'_, Cache> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// `bytes` is the memory of the decoded extent.
     fn start(&self, name: ObjectName, extent: Extent, bytes: u64, decode: Decode) -> Download {
-        let mut cache = self.cache();
+        let mut cache = self.cache.lock();
         let download = cache.get_or_start((name, extent.start), bytes, self.tier.limits.cache_bytes, || {
             let (tier, permits, is_failing) =
                 (Arc::clone(&self.tier), Arc::clone(&self.permits), Arc::clone(&self.is_failing));
@@ -146,7 +143,7 @@ impl TierSource for TierReader {
                 index.0.get(index.position(offset)).filter(|it| it.offsets.start <= offset).ok_or_else(missing)?;
             let (download, offsets) = (self.start_block(object.name, block), block.offsets.clone());
             let [start, end] = [offsets.start, offsets.end].map(|offset| (object.name.group, offset));
-            let bytes = self.cache().prefetch_bytes(start, end, self.tier.limits.cache_bytes);
+            let bytes = self.cache.lock().prefetch_bytes(start, end, self.tier.limits.cache_bytes);
             if bytes > 0 {
                 self.prefetch(manifest, offsets.end, bytes);
             }

@@ -3,12 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
+use parking_lot::Mutex;
 use quorate_consensus::{ProposeError, RaftGroup};
 use quorate_model::partition::OutboxBatch;
 use quorate_model::{GroupId, Offset, PartitionCommand, PartitionId, Reason, Reply};
@@ -63,7 +64,7 @@ impl Arrivals {
 
 impl Drop for Arrivals {
     fn drop(&mut self) {
-        lock(&self.home.waiting).remove(&self.transaction);
+        self.home.waiting.lock().remove(&self.transaction);
         // The sender may now be idle and able to exit.
         self.home.wake.notify_one();
     }
@@ -73,7 +74,7 @@ impl Transactions {
     /// Starts tracking a transaction that is about to commit in a partition led here, and starts the outbox sender.
     pub(crate) fn arrivals(self: &Arc<Self>, group: &RaftGroup, home: PartitionId, transaction: u128) -> Arrivals {
         let (sender, arrived) = watch::channel(Arrived::new());
-        let home = self.home(group, home, |home| _ = lock(&home.waiting).insert(transaction, sender));
+        let home = self.home(group, home, |home| _ = home.waiting.lock().insert(transaction, sender));
         Arrivals { home, transaction, arrived }
     }
 
@@ -93,7 +94,7 @@ impl Transactions {
         partition: PartitionId,
         then: impl FnOnce(&OutboxState),
     ) -> Arc<OutboxState> {
-        let mut outboxes = lock(&self.outgoing.0);
+        let mut outboxes = self.outgoing.0.lock();
         if let Some(home) = outboxes.get(&group.id()) {
             then(home);
             return Arc::clone(home);
@@ -201,14 +202,14 @@ impl Sender {
                 changed = leadership.changed() => if changed.is_err() { break },
             }
         }
-        lock(&self.transactions.outgoing.0).remove(&self.group.id());
+        self.transactions.outgoing.0.lock().remove(&self.group.id());
         // Dropping the channels fails the waiting clients.
-        lock(&self.home.waiting).clear();
+        self.home.waiting.lock().clear();
     }
 
     /// Tells waiting clients where their batches have arrived.
     fn report(&self, outbox_batch: &OutboxBatch, sent: &Sent) {
-        let (waiting, mut offset) = (lock(&self.home.waiting), sent.offset);
+        let (waiting, mut offset) = (self.home.waiting.lock(), sent.offset);
         for (_, staged) in &outbox_batch.batches()[..sent.done] {
             if let Some(waiting) = waiting.get(&staged.transaction) {
                 waiting.send_modify(|arrived| _ = arrived.insert(staged.nth, offset));
@@ -262,8 +263,8 @@ impl Sender {
 
     /// Unregisters the sender if it is idle, and returns whether it was. The next transaction starts a new one.
     fn ends(&self) -> bool {
-        let mut outboxes = lock(&self.transactions.outgoing.0);
-        let is_idle = lock(&self.home.waiting).is_empty()
+        let mut outboxes = self.transactions.outgoing.0.lock();
+        let is_idle = self.home.waiting.lock().is_empty()
             && self.group.look(|machine| machine.outgoing().is_empty()).unwrap_or(true);
         if is_idle {
             outboxes.remove(&self.group.id());
@@ -324,10 +325,6 @@ async fn finished<T>(work: &mut Option<BoxFuture<'static, T>>) -> T {
         Some(work) => work.await,
         None => std::future::pending().await,
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Checks every second for outbox entries that earlier leaders left unsent.

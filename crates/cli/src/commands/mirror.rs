@@ -13,8 +13,9 @@ use quorate_archive::mirror::{self, Options, Status};
 use quorate_archive::{SKIP_OFFSETS_MAX, Selection};
 use quorate_model::inventory::{Method, left_out};
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// Interval in which a repeated warning is printed only once.
 const REPEAT_AFTER: Duration = Duration::from_secs(60);
@@ -123,7 +124,7 @@ fn period(text: &str) -> Result<Duration, String> {
 fn warner() -> impl Fn(String) {
     let recent = Mutex::new((Instant::now(), BTreeSet::new()));
     move |warning| {
-        let mut recent = recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recent = recent.lock();
         if recent.0.elapsed() > REPEAT_AFTER {
             *recent = (Instant::now(), BTreeSet::new());
         }

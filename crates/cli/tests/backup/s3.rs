@@ -1,13 +1,14 @@
 //! Backups to a strict and unreliable stand-in for S3, on loopback.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::State;
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use crate::support::{Cluster, Running, typed};
 
@@ -32,11 +33,11 @@ async fn serve(
     headers: HeaderMap,
     body: Bytes,
 ) -> Response {
-    if bucket.lock().unwrap().unanswered.extract_if(.., |it| *it == method).next().is_some() {
+    if bucket.lock().unanswered.extract_if(.., |it| *it == method).next().is_some() {
         std::future::pending::<()>().await;
     }
     let is_creation = headers.contains_key("if-none-match");
-    let (mut bucket, key) = (bucket.lock().unwrap(), uri.path().trim_start_matches("/backups/").to_owned());
+    let (mut bucket, key) = (bucket.lock(), uri.path().trim_start_matches("/backups/").to_owned());
     let tags = [("etag", "\"1\""), ("last-modified", "Thu, 01 Jan 2026 00:00:00 GMT")];
     let prefix = uri.query().unwrap_or_default().split('&').find_map(|pair| pair.strip_prefix("prefix="));
     match (method, prefix.map(|prefix| prefix.replace("%2F", "/"))) {
@@ -96,22 +97,22 @@ export AWS_ALLOW_HTTP=true AWS_ENDPOINT_URL=http://{address}"
         typed(&cluster, cluster.user().home(), &format!("{variables}\n{commands}"))
     };
     run("quorate topic create orders; quorate pub orders a; quorate backup create s3://backups/eu").ok();
-    assert_eq!(bucket.lock().unwrap().outage, 0);
+    assert_eq!(bucket.lock().outage, 0);
     run("quorate pub orders b; quorate backup create s3://backups/eu; quorate backup prune s3://backups/eu --keep 0s")
         .ok();
-    assert_eq!(bucket.lock().unwrap().objects.keys().filter(|key| key.contains("/runs/")).count(), 1);
+    assert_eq!(bucket.lock().objects.keys().filter(|key| key.contains("/runs/")).count(), 1);
     run("quorate backup verify s3://backups/eu; quorate restore s3://backups/eu --topic orders --as copy").ok();
     assert_eq!(run("quorate read copy --exit -o raw").ok().text(), "a\nb\n");
     run("AWS_CHECKSUM_ALGORITHM=none quorate backup create s3://backups/us").fails(1, &["400"]);
 
     // The ledger's first upload is conditional.
-    *bucket.lock().unwrap() = Bucket { unanswered: vec![Method::GET, Method::PUT], conflicts: 2, ..Bucket::default() };
+    *bucket.lock() = Bucket { unanswered: vec![Method::GET, Method::PUT], conflicts: 2, ..Bucket::default() };
     run("quorate ledger keygen example.com/test --file k.key; export AWS_READ_TIMEOUT=2s
 quorate ledger run orders --store s3://backups/ledger --key k.key --once
 quorate pub orders c; quorate ledger run orders --store s3://backups/ledger --key k.key --once
 quorate ledger audit orders --store s3://backups/ledger --key k.audit")
     .ok();
-    assert_eq!(bucket.lock().unwrap().conflicts, 0);
+    assert_eq!(bucket.lock().conflicts, 0);
 }
 
 #[test]
@@ -131,11 +132,11 @@ fn a_bucket_serves_as_the_blob_store() {
     node.env("AWS_ALLOW_HTTP", "true");
     let _node = Running(node.env("AWS_ENDPOINT_URL", format!("http://{address}")).spawn().unwrap());
     cluster.wait_healthy();
-    bucket.lock().unwrap().outage = 2;
+    bucket.lock().outage = 2;
     let sent = run("quorate pub scans --blob scan -o json").ok().object();
     assert_eq!(run("quorate pub scans --blob scan -o json").ok().object()["uploaded"], false);
     assert_eq!(run(&format!("quorate blob get {}", sent["message_id"])).ok().text(), "content\n");
-    assert!(bucket.lock().unwrap().objects.iter().any(|(key, body)| key.starts_with("eu/") && body == "content\n"));
-    bucket.lock().unwrap().lacks_checksums = true;
+    assert!(bucket.lock().objects.iter().any(|(key, body)| key.starts_with("eu/") && body == "content\n"));
+    bucket.lock().lacks_checksums = true;
     run("echo other > scan; quorate pub scans --blob scan").ok();
 }

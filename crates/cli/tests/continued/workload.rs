@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::support::{Cluster, CommandOutput, Kafka, data, reaches};
 use crate::teams::Teams;
@@ -55,11 +56,11 @@ pub(super) struct Events {
 
 impl History {
     pub(super) fn lock(&self) -> MutexGuard<'_, Events> {
-        self.events.lock().unwrap()
+        self.events.lock()
     }
 
     pub(super) fn handled(&self) -> BTreeSet<String> {
-        let _idle = self.working.lock().unwrap();
+        let _idle = self.working.lock();
         self.lock().handled.clone()
     }
 
@@ -233,7 +234,7 @@ fn upload(site: &Site, history: &History, value: &str) -> Option<()> {
 }
 
 pub(super) fn work(site: &Site, history: &History, _: &str) -> Option<()> {
-    let _working = history.working.lock().unwrap();
+    let _working = history.working.lock();
     let output = site.run("a.lead", "--timeout 5s sub a.billing --exit --count 5 -o raw", "");
     history.lock().handled.extend(output.text().lines().map(str::to_owned));
     (output.code == Some(0)).then_some(())

@@ -1,7 +1,9 @@
 //! Keeps the ports of the tests' clusters apart.
 
 use std::ops::Range;
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::LazyLock;
+
+use parking_lot::Mutex;
 
 /// Below Linux's ephemeral range. `cargo xtask test` gives each running test its own part.
 static PORTS: LazyLock<Range<u16>> = LazyLock::new(|| {
@@ -19,7 +21,7 @@ static NEXT_PORT: LazyLock<Mutex<u16>> = LazyLock::new(|| Mutex::new(fastrand::u
 /// The first port of a new cluster. Random ports could be those of another cluster's killed node, which needs them
 /// again when it restarts.
 pub(super) fn first_port() -> u16 {
-    let mut next = NEXT_PORT.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut next = NEXT_PORT.lock();
     let first = if *next + PORTS_PER_CLUSTER > PORTS.end { PORTS.start } else { *next };
     *next = first + PORTS_PER_CLUSTER;
     first

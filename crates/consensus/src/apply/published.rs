@@ -1,8 +1,9 @@
 //! The state that a state machine publishes to the rest of the node.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_model::{ClusterMap, LogSegments, Machine, MachineKind};
 use quorate_storage::SharedBlocks;
 use tokio::sync::watch;
@@ -43,7 +44,7 @@ impl Published {
     }
 
     pub(crate) fn machine(&self) -> MutexGuard<'_, Machine> {
-        self.machine.lock().unwrap_or_else(PoisonError::into_inner)
+        self.machine.lock()
     }
 }
 

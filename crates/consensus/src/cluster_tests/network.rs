@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use futures::StreamExt;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use quorate_storage::{OpenError, Storage};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf};
 use tokio::sync::{mpsc, watch};
@@ -67,7 +68,7 @@ pub(super) struct NodeEnv {
 impl Env for NodeEnv {
     fn listen(&self, address: &str) -> BoxFuture<'static, io::Result<Listener>> {
         let (sender, receiver) = mpsc::unbounded_channel();
-        self.network.listeners.lock().unwrap().insert(address.to_owned(), sender);
+        self.network.listeners.lock().insert(address.to_owned(), sender);
         let local_address = address.to_owned();
         Box::pin(
             async move { Ok(Listener { local_address, incoming: UnboundedReceiverStream::new(receiver).boxed() }) },
@@ -81,7 +82,7 @@ impl Env for NodeEnv {
             network.dials_held.subscribe().wait_for(|held| !held).await.map_err(io::Error::other)?;
             let (ours, near) = tokio::io::duplex(1 << 20);
             let (far, theirs) = tokio::io::duplex(1 << 20);
-            let listener = network.listeners.lock().unwrap().get(&address).cloned();
+            let listener = network.listeners.lock().get(&address).cloned();
             let accepted = Accepted::new(Box::new(theirs), None);
             if listener.is_none_or(|listener| listener.send(Ok(accepted)).is_err()) {
                 return Err(io::ErrorKind::ConnectionRefused.into());

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use quorate_model::GroupId;
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_proto::internal::{NodeHeartbeat, envelope::Body};
@@ -74,7 +75,7 @@ impl FailureDetector {
     /// Records whether the disk of a node is nearly full.
     pub(crate) fn set_disk_is_low(&self, node: u64, is_low: bool) {
         if self.has_low_disk(node) != is_low {
-            let mut low = self.shared.low_disks.write().unwrap_or_else(PoisonError::into_inner);
+            let mut low = self.shared.low_disks.write();
             if is_low {
                 low.insert(node)
             } else {
@@ -84,7 +85,7 @@ impl FailureDetector {
     }
 
     pub(crate) fn has_low_disk(&self, node: u64) -> bool {
-        self.low_disks().contains(&node)
+        self.shared.low_disks.read().contains(&node)
     }
 
     pub(crate) fn has_slow_disk(&self, node: u64) -> bool {
@@ -113,17 +114,13 @@ impl FailureDetector {
         voters: impl FnOnce() -> VoterSets,
         is_up: impl Fn(u64) -> bool,
     ) -> Option<u64> {
-        let low = self.low_disks();
+        let low = self.shared.low_disks.read();
         if low.is_empty() {
             return None;
         }
         let voters = voters();
         let has_space = voters.has_majority(|node| !low.contains(&node) && is_up(node));
         voters.nodes().find(|node| !has_space && low.contains(node))
-    }
-
-    fn low_disks(&self) -> RwLockReadGuard<'_, Nodes> {
-        self.shared.low_disks.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn set_peers(&self, nodes: &Nodes) {
@@ -163,7 +160,7 @@ impl FailureDetector {
     /// Announces that this node is shutting down. Leadership transfers use the same link, so they arrive after the
     /// announcement.
     pub(crate) fn announce_leaving(&self, groups: &RaftGroups) {
-        *self.shared.is_leaving.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        *self.shared.is_leaving.lock() = true;
         let report = self.inbox().suspicions.report(Instant::now());
         self.send_heartbeat(&report, groups);
     }
@@ -175,12 +172,12 @@ impl FailureDetector {
 
     /// Whether this node is shutting down.
     pub(crate) fn has_announced_leaving(&self) -> bool {
-        *self.shared.is_leaving.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.shared.is_leaving.lock()
     }
 
     fn send_heartbeat(&self, report: &PeerReport, groups: &RaftGroups) {
         let (latency, disk_is_slow) = self.inbox().disks.get(&groups.peers().me().node).copied().unwrap_or_default();
-        let is_leaving = self.shared.is_leaving.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_leaving = self.shared.is_leaving.lock();
         let heartbeat = NodeHeartbeat {
             unheard: report.unheard.iter().copied().collect(),
             suspected: report.suspected.iter().copied().collect(),
@@ -193,7 +190,7 @@ impl FailureDetector {
             disk_is_slow,
             position: Some(codec::position_to_wire(groups.peers().history().position())),
         };
-        let mut unannounced = std::mem::take(&mut *self.unannounced());
+        let mut unannounced = std::mem::take(&mut *self.shared.unannounced.lock());
         for node in groups.peers().nodes() {
             let opened = unannounced.remove(&node).unwrap_or_default();
             let opened_group_ids = opened.iter().map(|id| id.get()).collect();
@@ -201,7 +198,9 @@ impl FailureDetector {
             // If the send fails, announce the groups with a later heartbeat. A dead node needs no announcement, because
             // it restarts without back-offs.
             if groups.peers().link(node, Class::Control).post(heartbeat).is_err() && !self.is_gone(node) {
-                self.unannounced()
+                self.shared
+                    .unannounced
+                    .lock()
                     .entry(node)
                     .or_default()
                     .extend(opened.into_iter().filter(|id| groups.get(*id).is_some()));
@@ -209,14 +208,10 @@ impl FailureDetector {
         }
     }
 
-    fn unannounced(&self) -> MutexGuard<'_, BTreeMap<u64, BTreeSet<GroupId>>> {
-        self.shared.unannounced.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Announces a newly opened replica with the next heartbeat. A restarted node connects before it has opened its
     /// replicas, so their leaders may be backing off from it.
     pub(crate) fn group_opened(&self, group: GroupId, nodes: &[u64]) {
-        nodes.iter().for_each(|node| _ = self.unannounced().entry(*node).or_default().insert(group));
+        nodes.iter().for_each(|node| _ = self.shared.unannounced.lock().entry(*node).or_default().insert(group));
         self.group_changed(group);
     }
 
@@ -244,7 +239,7 @@ impl FailureDetector {
     }
 
     fn inbox(&self) -> MutexGuard<'_, Inbox> {
-        self.shared.inbox.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.inbox.lock()
     }
 
     /// Runs the failure detector until the groups are dropped.

@@ -1,7 +1,6 @@
 //! Finds the followers that are too far behind to count as a copy.
 
 use std::collections::BTreeMap;
-use std::sync::PoisonError;
 
 use quorate_model::ReplicaId;
 
@@ -12,7 +11,7 @@ impl RaftGroup {
     /// `entries_max`, or includes an entry that was committed several seconds ago.
     #[must_use]
     pub fn followers_behind(&self, entries_max: u64) -> BTreeMap<ReplicaId, u64> {
-        let [overdue, _] = *self.inner.applied_samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let [overdue, _] = *self.inner.applied_samples.lock();
         let GroupStatus { mut lag, last_log_index, .. } = self.status();
         lag.retain(|_, entries| *entries > entries_max || last_log_index.saturating_sub(*entries) < overdue);
         lag
@@ -30,7 +29,7 @@ impl RaftGroup {
     pub(crate) fn sample_applied(&self) {
         let applied = self.inner.published.progress.borrow().applied_index.unwrap_or(0);
         let leads = self.leadership().is_self;
-        let mut samples = self.inner.applied_samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut samples = self.inner.applied_samples.lock();
         *samples = if leads { [samples[1], applied] } else { [0, 0] };
     }
 }

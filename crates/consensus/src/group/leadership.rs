@@ -1,7 +1,7 @@
 //! Elections, leadership transfers, and this replica's view of the leader.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
@@ -159,7 +159,7 @@ impl RaftGroup {
         if append.leader_commit.is_some_and(|id| id.term == term) {
             self.inner.voting.has_seen_commit.store(true, Ordering::Relaxed);
         }
-        let mut newest = self.inner.newest_leader.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut newest = self.inner.newest_leader.lock();
         let is_new = newest.0 < term;
         if is_new {
             *newest = (term, voted_for);
@@ -241,7 +241,7 @@ impl RaftGroup {
     }
 
     pub(crate) fn voter_sets(&self) -> VoterSets {
-        self.inner.voter_sets.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.inner.voter_sets.read().clone()
     }
 
     /// The voter with the longest log among those that can take over. Those with a slow disk come last.
@@ -289,7 +289,7 @@ impl RaftGroup {
 
     /// Publishes the leader and the voters from openraft's current metrics.
     pub(crate) fn refresh_leadership(&self) {
-        let newest = self.inner.newest_leader.lock().unwrap_or_else(PoisonError::into_inner);
+        let newest = self.inner.newest_leader.lock();
         let raft = self.raft();
         let (leader, term, state, membership) = {
             let server = raft.server_metrics();
@@ -301,7 +301,7 @@ impl RaftGroup {
         let voters = self.in_order(membership.membership());
         let sets = self.voter_sets_of(membership.membership());
         let old_sets = {
-            let mut known = self.inner.voter_sets.write().unwrap_or_else(PoisonError::into_inner);
+            let mut known = self.inner.voter_sets.write();
             std::mem::replace(&mut *known, sets.clone())
         };
         let others = self.inner.members.send_if_modified(|old| std::mem::replace(old, voters.clone()) != voters);

@@ -1,6 +1,5 @@
 //! The limits at which the partition of a queue refuses publishers.
 
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
@@ -52,7 +51,7 @@ impl RaftGroup {
     pub fn set_queue_limits(&self, limits: QueueLimits) {
         let (published, is_queue) = (self.published(), limits != QueueLimits::default());
         if published.is_queue.swap(is_queue, Ordering::Relaxed) || is_queue {
-            *published.queue_limits.lock().unwrap_or_else(PoisonError::into_inner) = limits;
+            *published.queue_limits.lock() = limits;
         }
     }
 
@@ -62,7 +61,7 @@ impl RaftGroup {
         if !published.is_queue.load(Ordering::Relaxed) || !self.leadership().is_self {
             return Ok(());
         }
-        let limits = *published.queue_limits.lock().unwrap_or_else(PoisonError::into_inner);
+        let limits = *published.queue_limits.lock();
         let reached = limits.reached(&published.progress.borrow(), 1);
         reached.filter(|_| PartitionCommand::fills_queue(command)).map_or(Ok(()), |it| Err(ProposeError::QueueFull(it)))
     }

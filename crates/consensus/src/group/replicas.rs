@@ -87,7 +87,7 @@ impl RaftGroup {
 
     /// Sets the order of leader preference. Doesn't change the membership.
     pub fn set_placement(&self, placement: &[Replica]) {
-        let mut known = self.inner.placement.write().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut known = self.inner.placement.write();
         if *known != placement {
             placement.clone_into(&mut known);
             drop(known);
@@ -191,7 +191,7 @@ impl RaftGroup {
 
     /// The end of the committed log as it was at most [`CAUGHT_UP_TIME`] ago. `end` is the current one.
     fn recent_end(&self, end: u64) -> u64 {
-        let mut earlier = self.inner.earlier_end.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut earlier = self.inner.earlier_end.lock();
         earlier.take_if(|(at, _)| at.elapsed() > CAUGHT_UP_TIME);
         earlier.get_or_insert((Instant::now(), end)).1
     }
@@ -228,7 +228,7 @@ impl RaftGroup {
     }
 
     pub(crate) fn placement(&self) -> Vec<Replica> {
-        self.inner.placement.read().unwrap_or_else(std::sync::PoisonError::into_inner).clone()
+        self.inner.placement.read().clone()
     }
 }
 

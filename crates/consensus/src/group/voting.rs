@@ -1,13 +1,14 @@
 //! Conditions for votes and campaigns, beyond those of Raft. They can delay an election, but never make it unsafe.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::future::join_all;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::VoteRequest;
+use parking_lot::{Mutex, MutexGuard};
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{GroupId, NodeId, Replica, ReplicaId};
 use quorate_proto::internal::{self as wire, envelope::Body};
@@ -65,7 +66,7 @@ impl Voting {
     }
 
     fn awaited(&self) -> MutexGuard<'_, Option<(ReplicaId, u64, Instant)>> {
-        self.awaited.lock().unwrap_or_else(PoisonError::into_inner)
+        self.awaited.lock()
     }
 
     /// Records that the election of `term` has ended.

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::future::Future;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,6 +16,7 @@ use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
     VoteRequest, VoteResponse,
 };
+use parking_lot::{Mutex, MutexGuard};
 use quorate_model::GroupId;
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_proto::internal::{self as wire, envelope::Body};
@@ -139,7 +140,7 @@ impl Client {
         let newest = sent.clone();
         let input = input.inspect(move |request| {
             if let (Some(newest), Some(last)) = (&newest, request.entries.last()) {
-                *newest.lock().unwrap_or_else(PoisonError::into_inner) = Some(last.log_id);
+                *newest.lock() = Some(last.log_id);
             }
         });
         let window = Window::new(self.link.budget(), self.throttle.clone(), self.target);
@@ -162,7 +163,7 @@ impl Client {
             };
             // The session goes on only if the follower accepted the entries.
             let Ok(Ok(matching)) = result else { return Some((result, None)) };
-            let sent = sent.as_ref().and_then(|sent| *sent.lock().unwrap_or_else(PoisonError::into_inner));
+            let sent = sent.as_ref().and_then(|sent| *sent.lock());
             Some((Ok(Ok(matching.max(sent))), state))
         });
         Ok(responses.boxed())
@@ -264,7 +265,7 @@ impl Window {
     }
 
     fn lock(&self) -> MutexGuard<'_, InFlight> {
-        self.in_flight.lock().unwrap_or_else(PoisonError::into_inner)
+        self.in_flight.lock()
     }
 }
 

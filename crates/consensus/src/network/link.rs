@@ -4,12 +4,13 @@
 //! sessions fail, so that openraft gets `Unreachable` instead of hanging.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::StreamExt;
 use futures::channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded};
+use parking_lot::Mutex;
 use quorate_proto::internal::raft_service_client::RaftServiceClient;
 use quorate_proto::internal::{Envelope, Frame, envelope};
 use thiserror::Error;
@@ -97,7 +98,7 @@ impl Link {
 
     /// The peer's identity, while the link is up.
     pub(crate) fn peer(&self) -> Option<Identity> {
-        self.shared.state.lock().unwrap_or_else(PoisonError::into_inner).peer.clone()
+        self.shared.state.lock().peer.clone()
     }
 
     /// Sends a request and waits for its response. Cancel-safe: dropping the future unregisters the call.
@@ -135,7 +136,7 @@ impl Link {
 
     /// Sends a one-way message. Fails instead of waiting if the link is down or its outbox is full.
     pub(crate) fn post(&self, body: envelope::Body) -> Result<(), LinkError> {
-        let outbox = self.shared.state.lock().unwrap_or_else(PoisonError::into_inner).outbox.clone();
+        let outbox = self.shared.state.lock().outbox.clone();
         let outbox = outbox.ok_or(LinkError::Down(self.shared.node))?;
         outbox.try_send(address(0, 0, 0, body)).map_err(|_| LinkError::Full(self.shared.node))
     }
@@ -152,7 +153,7 @@ impl Link {
     }
 
     fn register(&self, waiter: Waiter) -> Result<(u64, mpsc::Sender<Envelope>), LinkError> {
-        let mut state = self.shared.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.shared.state.lock();
         let outbox = state.outbox.clone().ok_or(LinkError::Down(self.shared.node))?;
         let call_id = self.shared.next_call.fetch_add(1, Ordering::Relaxed);
         let replaced = state.waiting.insert(call_id, waiter);
@@ -161,7 +162,7 @@ impl Link {
     }
 
     fn dispatch(&self, answer: Envelope) {
-        let mut state = self.shared.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.shared.state.lock();
         // A response to a cancelled call is dropped. Call ids are never reused.
         match state.waiting.get(&answer.call_id) {
             Some(Waiter::Call(_)) => {
@@ -250,7 +251,7 @@ struct UpGuard<'a> {
 impl<'a> UpGuard<'a> {
     fn new(link: &'a Link, outbox: mpsc::Sender<Envelope>, peer: Identity) -> Self {
         {
-            let mut state = link.shared.state.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut state = link.shared.state.lock();
             state.outbox = Some(outbox.clone());
             state.peer = Some(peer);
         }
@@ -262,7 +263,7 @@ impl<'a> UpGuard<'a> {
 impl Drop for UpGuard<'_> {
     fn drop(&mut self) {
         let waiting = {
-            let mut state = self.link.shared.state.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut state = self.link.shared.state.lock();
             // A newer stream of the same link may have taken over already.
             if !state.outbox.as_ref().is_some_and(|current| current.same_channel(&self.outbox)) {
                 return;
@@ -350,7 +351,7 @@ struct CallGuard {
 
 impl Drop for CallGuard {
     fn drop(&mut self) {
-        let mut state = self.link.shared.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.link.shared.state.lock();
         state.waiting.remove(&self.call_id);
     }
 }

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_model::level::{FIRST_LEVEL, command_level};
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{ClusterId, NodeId};
@@ -115,7 +116,7 @@ impl Peers {
 
     /// The other nodes.
     pub(crate) fn nodes(&self) -> Vec<u64> {
-        self.lock().known.keys().copied().collect()
+        self.shared.state.lock().known.keys().copied().collect()
     }
 
     /// This node's current identity.
@@ -149,7 +150,7 @@ impl Peers {
 
     /// Replaces the set of peers. Keeps the connections of peers whose address and encryption are unchanged.
     pub(crate) fn set(&self, peers: BTreeMap<NodeId, Peer>) {
-        let mut state = self.lock();
+        let mut state = self.shared.state.lock();
         state.known.retain(|node, _| peers.contains_key(&NodeId::new(*node)));
         for (node, peer) in peers {
             let node = node.get();
@@ -191,7 +192,7 @@ impl Peers {
 
     /// The link to a node; down while the node isn't a peer.
     pub(crate) fn link(&self, node: u64, class: Class) -> Link {
-        self.lock().link(node, class)
+        self.shared.state.lock().link(node, class)
     }
 
     pub(crate) fn is_reachable(&self, node: NodeId) -> bool {
@@ -229,7 +230,7 @@ impl Peers {
                 identity.node
             ));
         }
-        match self.lock().known.get(&identity.node) {
+        match self.shared.state.lock().known.get(&identity.node) {
             None => Some(format!("node {} is not a member of the cluster", identity.node)),
             Some(_) if is_planted(Bug::WipedDiskWelcome) => None,
             Some(entry) if entry.peer.store_id.is_some_and(|store| store != identity.store_id) => Some(format!(
@@ -264,10 +265,6 @@ impl Peers {
             }
         }
         false
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.shared.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

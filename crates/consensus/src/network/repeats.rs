@@ -1,9 +1,9 @@
 //! Rate-limits repeated log lines: an event is logged at once, then at growing intervals.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Interval between an event's first two log lines. Doubles after each line.
@@ -35,7 +35,7 @@ impl Repeats {
     #[must_use]
     pub fn note(&self, node: u64, what: &str) -> Option<u64> {
         let now = Instant::now();
-        let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut events = self.events.lock();
         events.retain(|_, event| event.last + FORGET_AFTER > now);
         let key = (node, what.to_owned());
         if events.len() >= EVENTS_MAX && !events.contains_key(&key) {

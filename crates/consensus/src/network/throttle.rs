@@ -2,9 +2,10 @@
 //! publishers. Entries from after the start of a move are exempt, or a busy partition would never catch up.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// One per node. Cheap to clone.
@@ -29,18 +30,18 @@ impl Throttle {
 
     /// Starts throttling the entries up to `last_index` for those of these replicas that aren't throttled yet.
     pub(crate) fn add(&self, replicas: &BTreeSet<u64>, last_index: u64) {
-        replicas.iter().for_each(|replica| _ = self.lock().joining.entry(*replica).or_insert(last_index));
+        replicas.iter().for_each(|replica| _ = self.shared.lock().joining.entry(*replica).or_insert(last_index));
     }
 
     /// Stops throttling these replicas.
     pub(crate) fn remove(&self, replicas: &BTreeSet<u64>) {
-        self.lock().joining.retain(|replica, _| !replicas.contains(replica));
+        self.shared.lock().joining.retain(|replica, _| !replicas.contains(replica));
     }
 
     /// Waits until `bytes` of entries from `index` on may be sent to a replica.
     pub(crate) async fn wait(&self, replica: u64, index: u64, bytes: usize) {
         let free_at = {
-            let mut state = self.lock();
+            let mut state = self.shared.lock();
             if state.joining.get(&replica).is_none_or(|last| index > *last) {
                 return;
             }
@@ -51,10 +52,6 @@ impl Throttle {
             free_at
         };
         tokio::time::sleep_until(free_at).await;
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -3,11 +3,12 @@
 //! openraft updates about ten of these for each log entry, and none has more than a few waiters. With hundreds of
 //! groups their memory isn't in the processor's cache, so each list that is locked costs a cache miss.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use openraft_rt::watch::{RecvError, SendError};
 use openraft_rt::{OptionalSend, OptionalSync, Watch, WatchReceiver, WatchSender};
+use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::Notify;
 use tokio::task::coop::cooperative;
 
@@ -32,7 +33,7 @@ struct Shared<T> {
 
 impl<T> Shared<T> {
     fn read(&self) -> RwLockReadGuard<'_, T> {
-        self.value.read().unwrap_or_else(PoisonError::into_inner)
+        self.value.read()
     }
 }
 
@@ -68,7 +69,7 @@ impl<T: OptionalSend + OptionalSync> WatchSender<CompactWatch, T> for Sender<T> 
     }
 
     fn send_if_modified<F: FnOnce(&mut T) -> bool>(&self, modify: F) -> bool {
-        let mut value = self.0.value.write().unwrap_or_else(PoisonError::into_inner);
+        let mut value = self.0.value.write();
         if !modify(&mut value) {
             return false;
         }

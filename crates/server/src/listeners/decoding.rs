@@ -12,7 +12,7 @@ mod scanner;
 mod shapes;
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -20,6 +20,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::Request;
 use http_body::Frame;
+use parking_lot::Mutex;
 use prometheus::IntCounter;
 use quorate_broker::ApiError;
 use quorate_broker::limits::{DECODED_REQUEST_BYTES_MAX, SMALL_REQUEST_BYTES};
@@ -77,7 +78,7 @@ impl Charge {
         if bytes > DECODED_REQUEST_BYTES_MAX {
             return Err(too_large("decoded", DECODED_REQUEST_BYTES_MAX));
         }
-        let mut reservation = self.reservation.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reservation = self.reservation.lock();
         let bytes = if bytes <= SMALL_REQUEST_BYTES { 0 } else { bytes };
         if bytes == reservation.bytes() || reservation.resize(bytes) {
             return Ok(());

@@ -1,9 +1,10 @@
 //! [`SharedBlocks`]: keeps a replica's [`BlockIndex`] and its rows in step with the state machine.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use quorate_model::partition::block::BlockSummary;
 use quorate_model::partition::rewrite::{BlockRows, IMPORTED};
 use quorate_model::partition::tier::manifest::{Manifest, ObjectName};
@@ -30,7 +31,7 @@ pub struct SharedBlocks {
 impl SharedBlocks {
     /// Locks the index; `None` if the partition never had a block.
     pub fn get(&self) -> Option<RwLockReadGuard<'_, BlockIndex>> {
-        self.is_used.load(Ordering::Acquire).then(|| self.index.read().unwrap_or_else(PoisonError::into_inner))
+        self.is_used.load(Ordering::Acquire).then(|| self.index.read())
     }
 
     /// As [`BlockIndex::generation`].
@@ -40,12 +41,12 @@ impl SharedBlocks {
 
     fn write(&self) -> RwLockWriteGuard<'_, BlockIndex> {
         self.is_used.store(true, Ordering::Release);
-        self.index.write().unwrap_or_else(PoisonError::into_inner)
+        self.index.write()
     }
 
     /// Forgets all blocks, for a replica that is emptied.
     pub fn clear(&self) {
-        *self.index.write().unwrap_or_else(PoisonError::into_inner) = BlockIndex::default();
+        *self.index.write() = BlockIndex::default();
     }
 
     /// Reads the rows of the entries that `machine` has applied, and deletes those that it doesn't need. An incomplete

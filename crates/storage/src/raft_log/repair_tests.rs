@@ -1,10 +1,11 @@
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream;
+use parking_lot::Mutex;
 
 use super::*;
 use crate::{EntryKind, SimDisk, TailCacheLimits};
@@ -22,7 +23,7 @@ impl EntrySource for Peers {
             tokio::time::sleep(FETCH_TIME).await;
             answer
         };
-        stream::iter(self.0.lock().unwrap().clone()).then(delayed).boxed()
+        stream::iter(self.0.lock().clone()).then(delayed).boxed()
     }
 }
 
@@ -97,7 +98,7 @@ async fn a_replica_needs_a_rebuild_only_while_no_peer_can_have_the_entry() {
     for (answer, unreadable, damaged) in
         [(Fetched::Unreachable, 1, 0), (Fetched::Missing, 1, 1), (copy(1, 2, true), 0, 0)]
     {
-        *it.peers.0.lock().unwrap() = vec![answer];
+        *it.peers.0.lock() = vec![answer];
         assert_eq!(it.log.repair(2).await.is_ok(), unreadable == 0);
         let counts = it.storage.damage_counts();
         assert_eq!((counts.unreadable_entries, counts.damaged_replicas), (unreadable, damaged));
@@ -126,7 +127,7 @@ async fn opening_repairs_either_end_of_the_log() {
         let it = Fixture::new(7, index, &[Fetched::Unreachable]).await;
         assert!(open(&it.storage, &it.peers).await.err().unwrap().is_damage());
         assert!(it.storage.has_damage(REPLICA) && it.storage.damaged().borrow().is_empty());
-        *it.peers.0.lock().unwrap() = vec![copy(term, index, true)];
+        *it.peers.0.lock() = vec![copy(term, index, true)];
         assert_eq!(open(&it.storage, &it.peers).await.unwrap().bounds(), it.log.bounds());
         assert!(!it.storage.has_damage(REPLICA));
     }

@@ -1,8 +1,9 @@
 //! Reads the blocks of rewrites and imports.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_model::partition::block::{Block, CopiedBatch};
 use quorate_model::{Offset, PartitionCommand};
 
@@ -22,7 +23,7 @@ pub(crate) struct BlockCache(Mutex<VecDeque<(Weak<()>, u64, Batches)>>);
 
 impl BlockCache {
     fn lock(&self) -> MutexGuard<'_, VecDeque<(Weak<()>, u64, Batches)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -1,11 +1,12 @@
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, Sender};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::{io, thread};
 
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use rocksdb::{DB, ReadOptions};
 use tokio::sync::oneshot;
 
@@ -46,8 +47,8 @@ impl RocksReader {
 
     /// Finishes the queued reads and stops the threads.
     pub(super) async fn close(&self) {
-        drop(self.jobs.lock().unwrap_or_else(PoisonError::into_inner).take());
-        let ended = std::mem::take(&mut *self.ended.lock().unwrap_or_else(PoisonError::into_inner));
+        drop(self.jobs.lock().take());
+        let ended = std::mem::take(&mut *self.ended.lock());
         for thread in ended {
             let _ = thread.await;
         }
@@ -80,7 +81,7 @@ impl RocksReader {
             // The result is dropped if the caller has stopped waiting.
             let _ = answer.send(retry_unreadable(|| read(db, resolver)));
         });
-        if let Some(jobs) = &*self.jobs.lock().unwrap_or_else(PoisonError::into_inner) {
+        if let Some(jobs) = &*self.jobs.lock() {
             // If no thread is left, the job is dropped and the caller gets `Closed`.
             let _ = jobs.send(job);
         }
@@ -181,7 +182,7 @@ pub(super) fn scan(
 }
 
 fn next_job(queue: &Mutex<Receiver<Job>>) -> Option<Job> {
-    queue.lock().unwrap_or_else(PoisonError::into_inner).recv().ok()
+    queue.lock().recv().ok()
 }
 
 #[cfg(test)]

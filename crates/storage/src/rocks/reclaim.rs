@@ -3,10 +3,11 @@ mod sweep;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use quorate_model::ReplicaId;
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DB};
 use tokio::sync::oneshot;
@@ -191,11 +192,11 @@ impl Shared {
             let delay = if state.deleted || state.disk_is_low { delay } else { delay.max(state.pause) };
             let delay = if state.is_urgent { Duration::ZERO } else { delay };
             let left = state.since.map(|since| delay.saturating_sub(since.elapsed()));
-            state = match left {
+            match left {
                 Some(Duration::ZERO) => break,
-                Some(left) => self.changed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0,
-                None => self.changed.wait(state).unwrap_or_else(PoisonError::into_inner),
-            };
+                Some(left) => _ = self.changed.wait_for(&mut state, left),
+                None => self.changed.wait(&mut state),
+            }
         }
         (state.since, state.is_urgent) = (None, false);
         let deleted = std::mem::take(&mut state.deleted);
@@ -224,12 +225,13 @@ impl Shared {
 
     /// Leaves the disk to others for a time. Fails at once when the storage closes.
     fn rest(&self, time: Duration) -> Result<(), StorageError> {
-        let waited = self.changed.wait_timeout_while(self.lock(), time, |state| !state.closing);
-        if waited.unwrap_or_else(PoisonError::into_inner).0.closing { Err(StorageError::Closed) } else { Ok(()) }
+        let mut state = self.lock();
+        self.changed.wait_while_for(&mut state, |state| !state.closing, time);
+        if state.closing { Err(StorageError::Closed) } else { Ok(()) }
     }
 
     fn schedule(&self) -> MutexGuard<'_, Schedule> {
-        self.schedule.lock().unwrap_or_else(PoisonError::into_inner)
+        self.schedule.lock()
     }
 
     fn is_journal_due(&self) -> bool {
@@ -241,7 +243,7 @@ impl Shared {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 
@@ -308,7 +310,7 @@ impl Reclaimer {
         if let Some(db) = db {
             db.cancel_all_background_work(false);
         }
-        let ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let ended = self.ended.lock().take();
         if let Some(ended) = ended {
             let _ = ended.await;
         }

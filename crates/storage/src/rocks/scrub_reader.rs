@@ -6,8 +6,8 @@
 
 use std::fs::{self, File};
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
@@ -15,6 +15,7 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+use parking_lot::Mutex;
 use rocksdb::{DB, ReadOptions};
 use tokio::sync::oneshot;
 use tracing::debug;
@@ -79,7 +80,7 @@ impl ScrubReader {
         limit: ScanLimit,
     ) -> BoxFuture<'static, Option<Rows>> {
         let (answer, answered) = oneshot::channel();
-        if let Some((requests, _)) = &*self.thread.lock().unwrap_or_else(PoisonError::into_inner) {
+        if let Some((requests, _)) = &*self.thread.lock() {
             // If the thread has ended, the request is dropped and the caller gets `None`.
             let _ = requests.send(Request { table, range, limit, answer });
         }
@@ -88,7 +89,7 @@ impl ScrubReader {
 
     /// Finishes the queued reads and stops the thread.
     pub(super) async fn close(&self) {
-        let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let thread = self.thread.lock().take();
         if let Some((requests, ended)) = thread {
             drop(requests);
             let _ = ended.await;

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use parking_lot::Mutex;
 use quorate_jepsen::report::Report;
 use quorate_jepsen::shrink;
 
@@ -91,7 +91,7 @@ impl Arguments {
                 Err(_) => Err(io::Error::other("a worker of the sweep panicked")),
             })
         })?;
-        let sum = sum.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let sum = sum.into_inner();
         self.report_results(&sum, began.elapsed())?;
         Ok(sum.failed.is_empty() && sum.unknown.is_empty() && sum.passed > 0)
     }
@@ -109,7 +109,7 @@ impl Arguments {
             }
             self.judge(self.seed.wrapping_add(position), position, sum)?;
             // Prints interim totals, in case a long sweep is interrupted.
-            let sum = sum.lock().unwrap_or_else(PoisonError::into_inner);
+            let sum = sum.lock();
             if sum.seeds().is_multiple_of(REPORT_EVERY) {
                 self.report_results(&sum, began.elapsed())?;
             }
@@ -129,7 +129,7 @@ impl Arguments {
             }
         }
         {
-            let mut sum = sum.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut sum = sum.lock();
             sum.twice += u64::from(twice);
             if let Some(report) = run.report() {
                 sum.report.add(&report);

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use quorate_server::{BlobStore, StoredObject};
 use tokio::time::sleep;
 
@@ -35,7 +35,7 @@ pub struct BucketState {
 impl Bucket {
     /// Locks the state.
     pub fn state(&self) -> MutexGuard<'_, BucketState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Sends a request or an answer.

@@ -6,7 +6,6 @@ use quorate_model::{Replica, ReplicaId};
 use quorate_storage::SimDisk;
 
 use super::SimWorld;
-use super::machine::lock;
 
 /// Maximum number of a group's entries that one fault damages. A replica repairs one entry per round trip.
 const ENTRIES_PER_GROUP_MAX: usize = 8;
@@ -58,7 +57,7 @@ impl SimWorld {
     /// committed. Returns the node of each damaged copy.
     pub fn damage_entries(&mut self, rng: &mut Rng) -> Vec<u64> {
         let Some(map) = self.running.cluster_map() else { return Vec::new() };
-        let (disks, mut nodes) = (lock(&self.kept), Vec::new());
+        let (disks, mut nodes) = (self.kept.lock(), Vec::new());
         let present: Vec<u64> = self.machines.iter().map(|machine| machine.lock().number).collect();
         for group in map.groups() {
             // The good copy must be neither on a lost disk, nor on a replica that a move may delete.

@@ -3,8 +3,9 @@
 //! from the rule that a committed entry is on the disks of a majority.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_consensus::{Counts, Marks, RaftGroups};
 use quorate_model::{ClusterMap, GroupId, Replica, ReplicaId};
 use quorate_storage::EntryId;
@@ -39,7 +40,7 @@ impl Running {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, RaftGroups>> {
-        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.nodes.lock()
     }
 }
 

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_model::{FEATURE_LEVEL, GroupId};
 use quorate_server::{Config, Node, Runtimes, StartError};
 use quorate_storage::SimDisk;
@@ -59,7 +60,7 @@ pub(super) type Disks = Arc<Mutex<BTreeMap<u64, SimDisk>>>;
 
 impl Machine {
     pub(super) fn lock(&self) -> MutexGuard<'_, MachineState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -70,10 +71,6 @@ pub(super) struct Disk {
     /// Time that each sync takes longer than usual.
     pub(super) slower_ms: Arc<AtomicU64>,
     pub(super) syncs: Arc<AtomicU64>,
-}
-
-pub(super) fn lock(kept: &Disks) -> MutexGuard<'_, BTreeMap<u64, SimDisk>> {
-    kept.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Runs one process of a node.
@@ -98,7 +95,7 @@ pub(super) async fn run_node(state: Machine, stop: Stop, kept: Disks, running: R
     };
     let id = node.id();
     state.lock().number = id.get();
-    lock(&kept).insert(id.get(), disk);
+    kept.lock().insert(id.get(), disk);
     let registration = running.show(id.get(), node.groups());
     if state.lock().tiers_topics {
         tokio::spawn(super::tiers::run(node.groups().clone(), running.clone()));

@@ -1,7 +1,6 @@
 //! Sick disks and snapshots in the simulated world.
 
 use super::SimWorld;
-use super::machine::lock;
 use crate::world::{Order, World as _};
 
 impl SimWorld {
@@ -30,7 +29,7 @@ impl SimWorld {
             if older.contains(&node) {
                 machine.disk = self.snapshots.remove(&node).ok_or(format!("node {node} has no snapshot"))?;
                 self.disks[position].disk = machine.disk.clone();
-                lock(&self.kept).insert(machine.number, machine.disk.clone());
+                self.kept.lock().insert(machine.number, machine.disk.clone());
             }
         }
         self.invariants.on_restore();

@@ -1,13 +1,14 @@
 //! The use of one quota on this node.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_model::Reason;
 use quorate_model::access::{Quota, QuotaScope, Resource};
 use tokio::time::Instant;
 
-use super::{DELAY_MAX, lock};
+use super::DELAY_MAX;
 use crate::error::ApiError;
 use crate::net::connections::Connection;
 
@@ -95,7 +96,7 @@ impl Meter {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        self.state.lock()
     }
 
     pub(super) fn debt(&self, resource: Resource) -> Option<Duration> {

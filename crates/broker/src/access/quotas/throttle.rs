@@ -1,14 +1,15 @@
 //! [`Throttle`]: how long a connection must pause for the quotas that its requests have used up.
 
 use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_model::access::Resource;
 use tokio::time::Instant;
 
+use super::DELAY_MAX;
 use super::meter::Meter;
-use super::{DELAY_MAX, lock};
 
 /// The longest pause after one request.
 pub(super) const THROTTLE_MAX: Duration = Duration::from_secs(30);
@@ -28,14 +29,14 @@ impl Throttle {
     /// Records the meter's debt, if it has one.
     pub(super) fn note(&self, meter: &Arc<Meter>, resource: Resource) {
         let Some(delay) = meter.debt(resource) else { return };
-        let mut debts = lock(&self.0);
+        let mut debts = self.0.lock();
         debts.retain(|debt| debt.resource != resource || !Arc::ptr_eq(&debt.meter, meter));
         debts.push(Debt { meter: Arc::clone(meter), resource, until: Instant::now() + delay.min(THROTTLE_MAX) });
     }
 
     /// The rest of the pause. It may end earlier, if the node gets a larger share or the quota is raised.
     pub(crate) fn remaining(&self) -> Duration {
-        let (mut debts, mut longest) = (lock(&self.0), Duration::ZERO);
+        let (mut debts, mut longest) = (self.0.lock(), Duration::ZERO);
         debts.retain(|debt| {
             let unpaid = debt.meter.debt(debt.resource).unwrap_or_default();
             let remaining = debt.until.saturating_duration_since(Instant::now()).min(unpaid);

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use prometheus::IntGauge;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::{ConnectionLimits, lock};
+use super::ConnectionLimits;
 
 /// The connection counts of one listener.
 pub(super) struct Slots {
@@ -25,7 +26,7 @@ impl Slots {
     pub(super) fn admit(&self, from: Option<IpAddr>) -> Result<Place, &'static str> {
         let permit = Arc::clone(&self.permits).try_acquire_owned().map_err(|_| "limits.connections")?;
         if let Some(address) = from {
-            let mut addresses = lock(&self.addresses);
+            let mut addresses = self.addresses.lock();
             let count = addresses.entry(address).or_default();
             if *count >= self.limits.per_address {
                 return Err("limits.connections_per_address");
@@ -55,7 +56,7 @@ impl Drop for Place {
     fn drop(&mut self) {
         self.gauge.iter().for_each(IntGauge::dec);
         let Some(address) = self.from else { return };
-        let mut addresses = lock(&self.addresses);
+        let mut addresses = self.addresses.lock();
         if let Some(count) = addresses.get_mut(&address) {
             *count -= 1;
             if *count == 0 {

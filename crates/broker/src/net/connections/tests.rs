@@ -38,18 +38,18 @@ async fn excess_connections_are_refused_until_a_slot_is_freed() {
         hosts.map(|host| (host, duplex(8))).map(|(host, (near, far))| ((near, host), far)).into_iter().unzip();
     let refusals = Arc::new(Mutex::new(Vec::new()));
     let noted = Arc::clone(&refusals);
-    let incoming = guarded(listener(near), LIMITS, CancellationToken::new(), move |why| lock(&noted).push(why));
+    let incoming = guarded(listener(near), LIMITS, CancellationToken::new(), move |why| noted.lock().push(why));
     let mut incoming = std::pin::pin!(incoming);
     let first = incoming.next().await.unwrap().unwrap();
     let _second = incoming.next().await.unwrap().unwrap();
     // The third comes from the same address as the first two.
     let _fourth = incoming.next().await.unwrap().unwrap();
-    assert_eq!(*lock(&refusals), ["limits.connections_per_address"]);
+    assert_eq!(*refusals.lock(), ["limits.connections_per_address"]);
     assert_eq!(far[2].read(&mut [0; 8]).await.unwrap(), 0);
     drop(first);
     let _fifth = incoming.next().await.unwrap().unwrap();
     assert!(incoming.next().await.is_none());
-    assert_eq!(lock(&refusals)[1..], ["limits.connections"]);
+    assert_eq!(refusals.lock()[1..], ["limits.connections"]);
     assert!(far[4].write(b"open").await.is_ok());
 }
 

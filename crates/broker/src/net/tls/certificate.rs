@@ -2,9 +2,10 @@
 
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use parking_lot::RwLock;
 use quorate_model::pem;
 use tokio_rustls::rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use tokio_rustls::rustls::crypto::{CryptoProvider, aws_lc_rs};
@@ -72,7 +73,7 @@ impl Certificate {
         let file = self.files.certificate.clone();
         let reload = move || {
             let reloaded = self.reload();
-            let mut failures = self.failures.write().unwrap_or_else(PoisonError::into_inner);
+            let mut failures = self.failures.write();
             *failures = [failures[1].take(), reloaded.clone().err()];
             reloaded
         };
@@ -81,7 +82,7 @@ impl Certificate {
 
     /// Why clients would refuse the certificate, or why its files have been unusable twice in a row.
     pub(crate) fn problem(&self) -> Option<CertificateError> {
-        let [earlier, last] = self.failures.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let [earlier, last] = self.failures.read().clone();
         self.complaint().or(earlier.and(last))
     }
 
@@ -102,7 +103,7 @@ impl Certificate {
         match out_of_date(&newest).filter(|_| out_of_date(&shown).is_none()) {
             Some(why) => Err(keeps(self.faulty(why))),
             None => {
-                *self.shown.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(newest);
+                *self.shown.write() = Arc::new(newest);
                 Ok(true)
             }
         }
@@ -129,7 +130,7 @@ impl Certificate {
     }
 
     fn shown(&self) -> Arc<CertifiedKey> {
-        Arc::clone(&self.shown.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.shown.read())
     }
 }
 

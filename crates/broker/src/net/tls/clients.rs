@@ -2,9 +2,10 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use parking_lot::RwLock;
 use quorate_model::access::CallerName;
 use quorate_model::pem;
 use tokio::time::Instant;
@@ -42,7 +43,7 @@ impl ClientAuthorities {
     /// Builds the TLS acceptor for one connection. A shared acceptor couldn't follow the file, because a verifier's
     /// list of CA names is fixed.
     pub(crate) fn acceptor(&self, certificate: Arc<dyn ResolvesServerCert>) -> io::Result<TlsAcceptor> {
-        let verifier = Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner).1);
+        let verifier = Arc::clone(&self.current.read().1);
         let config = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
         let config = config.map_err(io::Error::other)?.with_client_cert_verifier(verifier);
         Ok(acceptor(config.with_cert_resolver(certificate), CLIENT_PROTOCOLS))
@@ -62,7 +63,7 @@ impl ClientAuthorities {
         let Some(file) = &self.file else { return Ok(false) };
         let bytes = std::fs::read(file).map_err(|error| wrong(AUTHORITIES, file, format!("can't be read: {error}")))?;
         let verifier = verifier(file, &bytes)?;
-        let mut current = self.current.write().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.write();
         let has_changed = current.0 != bytes;
         *current = (bytes, verifier);
         Ok(has_changed)
@@ -150,7 +151,7 @@ mod tests {
         ] {
             std::fs::write(&file, text).unwrap();
             assert_eq!(authorities.reload().ok(), reloaded);
-            let verifier = Arc::clone(&authorities.current.read().unwrap().1);
+            let verifier = Arc::clone(&authorities.current.read().1);
             let is_trusted = |client| verifier.verify_client_cert(client, &[], UnixTime::now()).is_ok();
             assert_eq!([&old.1, &new.1].map(is_trusted), trusted);
         }

@@ -12,7 +12,7 @@ use tracing::{debug, error};
 
 use super::scan::{Attempt, Old};
 use super::verifying::Verdict;
-use super::{Cleaner, Led, lock};
+use super::{Cleaner, Led};
 use crate::error::ApiError;
 use crate::routing::fetch::corrupt;
 use crate::tasks::throttle::Throttle;
@@ -39,7 +39,7 @@ impl Cleaner {
         };
         let bytes = attempt.bytes_to_copy(offsets.as_ref());
         let lacks_space = led.node_without_space(bytes).await.is_some();
-        lock(&self.memories).entry(led.group.id()).and_modify(|it| it.lacks_bytes = lacks_space.then_some(bytes));
+        self.memories.lock().entry(led.group.id()).and_modify(|it| it.lacks_bytes = lacks_space.then_some(bytes));
         if lacks_space {
             return Ok(());
         }

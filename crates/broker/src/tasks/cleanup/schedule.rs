@@ -12,7 +12,7 @@ use quorate_model::{NodeId, Offset, PartitionMachine};
 use tokio::time::Instant;
 use tracing::{debug, info};
 
-use super::{Cleaner, Led, Memory, lock};
+use super::{Cleaner, Led, Memory};
 use crate::error::ApiError;
 use crate::routing::cleanup_status::Blocker;
 use crate::routing::status::status_of;
@@ -34,7 +34,7 @@ impl Cleaner {
             led.begin_if_due(requests, memory).await?;
         }
         let Some(rewrite) = led.running() else { return Ok(None) };
-        let is_copying = lock(&self.ready).front().is_some_and(|it| it.id() == led.group.id());
+        let is_copying = self.ready.lock().front().is_some_and(|it| it.id() == led.group.id());
         let abort = CleanupStep::Abort { generation: rewrite.generation, has_failed: false };
         if rewrite.purpose.compacts && !led.map.cleanup(led.id.topic).compacts {
             return led.propose(abort).await.map(|()| None);
@@ -56,7 +56,7 @@ impl Cleaner {
             }
             return Ok(Some(blocker));
         }
-        let lacks_bytes = lock(&self.memories).get(&led.group.id()).and_then(|it| it.lacks_bytes);
+        let lacks_bytes = self.memories.lock().get(&led.group.id()).and_then(|it| it.lacks_bytes);
         let blocker =
             if led.group.progress().borrow().stable < rewrite.end && !is_planted(Bug::RewriteIgnoresOpenTransaction) {
                 Some(Blocker::Transaction)

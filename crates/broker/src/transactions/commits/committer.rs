@@ -2,9 +2,10 @@
 //! meanwhile share the next. The task exists while there are requests.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use futures::future::try_join;
+use parking_lot::{Mutex, MutexGuard};
 use quorate_consensus::{Env, Permit, RaftGroup};
 use quorate_model::level::OUTPUTS_LEVEL;
 use quorate_model::partition::commit::{Decision, GroupCommit, Lookup, MessageLocation, Plan, Request, Verdict};
@@ -71,13 +72,13 @@ pub(super) async fn submit(
 
 impl Commits {
     fn queues(&self) -> MutexGuard<'_, BTreeMap<GroupId, VecDeque<Waiting>>> {
-        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queues.lock()
     }
 
     /// Whether to wait for the clocks of other nodes: a wrong clock would expire ids and half messages early. After a
     /// timeout, the local clock is used.
     fn waits_for_time(&self, env: &dyn Env) -> bool {
-        let mut since = self.uncertain_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut since = self.uncertain_since.lock();
         *since = env.is_time_uncertain().then(|| since.unwrap_or_else(Instant::now));
         since.is_some_and(|since| since.elapsed() < CLOCK_SYNC_TIMEOUT)
     }

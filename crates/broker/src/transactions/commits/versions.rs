@@ -2,9 +2,9 @@
 //! lookup in the index.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, PoisonError};
 
 use futures::future::try_join_all;
+use parking_lot::Mutex;
 use quorate_consensus::{RaftGroup, ReadError};
 use quorate_model::batch::kafka::is_tombstone;
 use quorate_model::partition::streams::{IndexScope, StreamKey};
@@ -61,7 +61,7 @@ async fn revision(group: &RaftGroup, key: StreamKey, scope: &IndexScope) -> Resu
 impl Versions {
     /// Remembers the version that a stream had when the applied log ended at `end`.
     pub(crate) fn note(&self, group: GroupId, key: StreamKey, version: Option<Offset>, end: Offset) {
-        let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = self.0.lock();
         if seen.len() >= STREAMS_MAX {
             seen.clear();
         }
@@ -77,7 +77,7 @@ impl Versions {
     ) -> Result<BTreeMap<StreamKey, Offset>, ReadError> {
         let (mut versions, mut unknown) = (BTreeMap::new(), BTreeSet::new());
         for &key in keys {
-            let seen = self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&(group.id(), key));
+            let seen = self.0.lock().remove(&(group.id(), key));
             let recent =
                 seen.filter(|seen| scope.offsets.end.checked_since(seen.end).is_some_and(|newer| newer <= NEWER_MAX));
             match recent.filter(|seen| group.look(|machine| machine.is_unchanged(key, seen.end)) == Some(true)) {

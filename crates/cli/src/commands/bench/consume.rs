@@ -8,8 +8,10 @@ use futures::stream::FuturesUnordered;
 use quorate_client::{Client, ClientError, ReceivedMessage, Settled, Start, Subscriber, SubscriptionSpec};
 use roaring::RoaringTreemap;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
+
+use parking_lot::Mutex;
 
 /// A temporary subscription and its subscribers.
 pub(super) struct Consumers {
@@ -31,7 +33,7 @@ struct AckedOffsets(Mutex<BTreeMap<u32, RoaringTreemap>>);
 impl AckedOffsets {
     /// Records an acknowledged message; returns false if it was recorded before.
     fn is_first(&self, (partition, offset): (u32, u64)) -> bool {
-        let mut partitions = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut partitions = self.0.lock();
         partitions.entry(partition).or_default().insert(offset)
     }
 }

@@ -3,8 +3,10 @@
 use hdrhistogram::Histogram;
 use quorate_client::{ClientError, Executed, PublishError, Published};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// Largest recorded latency, one hour. Longer ones are clamped.
 const LATENCY_MAX_US: u64 = 3_600_000_000;
@@ -55,7 +57,7 @@ impl SharedTally {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, Tally> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns and resets the counts of the current second.

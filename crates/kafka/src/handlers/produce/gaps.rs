@@ -4,8 +4,9 @@
 //! `OUT_OF_ORDER_SEQUENCE_NUMBER` with a new epoch, and then duplicates the batches whose outcome is unknown.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use quorate_model::Reason;
 use quorate_model::batch::kafka::KafkaProducer;
 
@@ -36,7 +37,7 @@ impl Gaps {
     pub(super) fn explain(&self, producer: Option<KafkaProducer>, partition: i32, failure: Failure) -> Failure {
         let Some(producer) = producer else { return failure };
         let key = (producer.id, producer.epoch, partition);
-        let mut explained = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut explained = self.0.lock();
         if TRANSIENT.contains(&failure.code) {
             if explained.len() >= FAILURES_MAX {
                 explained.pop_first();

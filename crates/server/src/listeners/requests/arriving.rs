@@ -1,14 +1,15 @@
 //! Limits the memory and the time that partially received messages take.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
 use http_body_util::BodyExt;
+use parking_lot::Mutex;
 use prometheus::IntCounter;
 use quorate_broker::ApiError;
 use quorate_broker::limits::{REQUEST_RATE_MIN, REQUEST_STALL, REQUEST_TIME_MAX};
@@ -29,7 +30,7 @@ impl LastArrival {
     }
 
     pub(super) fn get(&self) -> Instant {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock()
     }
 
     /// Only records the arrivals of a body. For an upload, which is passed on as it arrives and takes no memory here.
@@ -42,7 +43,7 @@ impl LastArrival {
     }
 
     fn set(&self, at: Instant) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = at;
+        *self.0.lock() = at;
     }
 }
 

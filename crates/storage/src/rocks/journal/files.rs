@@ -6,10 +6,10 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
 use bytes::Bytes;
 use nix::fcntl::{OFlag, PosixFadviseAdvice, posix_fadvise};
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use quorate_model::ReplicaId;
 use quorate_model::sabotage::{Bug, is_planted};
 use rustix::buffer::spare_capacity;
@@ -54,11 +54,11 @@ impl JournalFiles {
     }
 
     pub(super) fn record_unreadable(&self, replica: ReplicaId, index: u64) {
-        self.unreadable.lock().unwrap_or_else(PoisonError::into_inner).insert((replica, index));
+        self.unreadable.lock().insert((replica, index));
     }
 
     pub(in crate::rocks) fn take_unreadable(&self) -> Vec<(ReplicaId, u64)> {
-        std::mem::take(&mut *self.unreadable.lock().unwrap_or_else(PoisonError::into_inner)).into_iter().collect()
+        std::mem::take(&mut *self.unreadable.lock()).into_iter().collect()
     }
 
     pub(super) fn path(&self, file: u64) -> PathBuf {
@@ -88,7 +88,7 @@ impl JournalFiles {
 
     /// Deletes a file that no row points into. First waits for reads that may still hold an old pointer into it.
     pub(super) fn remove(&self, file: u64) -> Result<(), StorageError> {
-        drop(self.reading.write().unwrap_or_else(PoisonError::into_inner));
+        drop(self.reading.write());
         match fs::remove_file(self.path(file)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(self.failure(file, &error)),
             _ => Ok(()),
@@ -98,13 +98,13 @@ impl JournalFiles {
     /// Excludes other writers of log rows, so that the collector never restores an entry that was just deleted or
     /// replaced.
     pub(super) fn lock_rows(&self) -> MutexGuard<'_, ()> {
-        self.writing.lock().unwrap_or_else(PoisonError::into_inner)
+        self.writing.lock()
     }
 
     /// Returns a resolver for journal pointers. Call it before reading the rows: it keeps the files that they point
     /// into from being deleted.
     pub(in crate::rocks) fn resolver(&self) -> Resolver<'_> {
-        let _reading = self.reading.read().unwrap_or_else(PoisonError::into_inner);
+        let _reading = self.reading.read();
         Resolver { files: self, open: None, is_direct: false, _reading }
     }
 

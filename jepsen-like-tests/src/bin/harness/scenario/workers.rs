@@ -1,11 +1,11 @@
 //! The roles `work` and `serve`.
 
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::{TryStreamExt as _, future};
 use nix::sys::signal::{Signal, raise};
+use parking_lot::Mutex;
 use quorate_client::{Bus, BusOptions, BusSettings, Client, Delivery, HandlerError, HandlerOptions};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
@@ -70,7 +70,7 @@ struct RunningKey(String);
 
 impl RunningKey {
     fn enter(key: &str) -> Outcome<Self> {
-        let mut keys = RUNNING_KEYS.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut keys = RUNNING_KEYS.lock();
         if !key.is_empty() && keys.iter().any(|running| running == key) {
             print_line("overlap")?;
         }
@@ -81,7 +81,7 @@ impl RunningKey {
 
 impl Drop for RunningKey {
     fn drop(&mut self) {
-        let mut keys = RUNNING_KEYS.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut keys = RUNNING_KEYS.lock();
         if let Some(index) = keys.iter().position(|key| *key == self.0) {
             keys.swap_remove(index);
         }
