@@ -318,6 +318,26 @@ groups:
           runbook_url: >-
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoraterewritefailed{{ end }}
 
+      - alert: QuorateTaskFailing
+        expr: max by (instance, task) (quorate_task_failing_seconds{job="quorate"}) > 300
+        labels: { severity: ticket }
+        annotations:
+          summary: "The task {{ $labels.task }} of {{ $labels.instance }} keeps failing"
+          action: Run `quorate diagnose backlog`, which names the cause.
+          runbook: docs/operating/alerts.md#quoratetaskfailing
+          runbook_url: >-
+            {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratetaskfailing{{ end }}
+
+      - alert: QuorateTaskPanicked
+        expr: max by (instance) (increase(quorate_task_panics_total{job="quorate"}[1h])) > 0
+        labels: { severity: ticket }
+        annotations:
+          summary: "A background task of {{ $labels.instance }} has panicked"
+          action: Keep the node's log, and report the panic.
+          runbook: docs/operating/alerts.md#quoratetaskpanicked
+          runbook_url: >-
+            {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratetaskpanicked{{ end }}
+
       - alert: QuorateTierDamaged
         expr: max by (instance) (quorate_tier_damaged_partitions{job="quorate"}) > 0
         labels: { severity: page }

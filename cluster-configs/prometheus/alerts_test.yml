@@ -1155,6 +1155,58 @@ tests:
       - alertname: QuorateRewriteFailed
         eval_time: 65m
 
+  - name: QuorateTaskFailing fires
+    external_labels: { quorate_docs_url: "https://git.example.com/quorate" }
+    interval: 15s
+    input_series:
+      - series: 'quorate_task_failing_seconds{job="quorate", instance="b1", task="rewrite"}'
+        values: '120+15x20'
+    alert_rule_test:
+      - alertname: QuorateTaskFailing
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: { severity: ticket, instance: b1, task: rewrite }
+            exp_annotations:
+              summary: The task rewrite of b1 keeps failing
+              action: Run `quorate diagnose backlog`, which names the cause.
+              runbook: docs/operating/alerts.md#quoratetaskfailing
+              runbook_url: https://git.example.com/quorate/docs/operating/alerts.md#quoratetaskfailing
+
+  - name: QuorateTaskFailing is silent for a short failure
+    interval: 15s
+    input_series:
+      - series: 'quorate_task_failing_seconds{job="quorate", instance="b1", task="rewrite"}'
+        values: '15+15x20'
+    alert_rule_test:
+      - alertname: QuorateTaskFailing
+        eval_time: 4m
+
+  - name: QuorateTaskPanicked fires
+    external_labels: { quorate_docs_url: "https://git.example.com/quorate" }
+    interval: 15s
+    input_series:
+      - series: 'quorate_task_panics_total{job="quorate", instance="b1"}'
+        values: '0x10 1x10'
+    alert_rule_test:
+      - alertname: QuorateTaskPanicked
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: { severity: ticket, instance: b1 }
+            exp_annotations:
+              summary: A background task of b1 has panicked
+              action: Keep the node's log, and report the panic.
+              runbook: docs/operating/alerts.md#quoratetaskpanicked
+              runbook_url: https://git.example.com/quorate/docs/operating/alerts.md#quoratetaskpanicked
+
+  - name: QuorateTaskPanicked is silent an hour after a panic
+    interval: 15s
+    input_series:
+      - series: 'quorate_task_panics_total{job="quorate", instance="b1"}'
+        values: '0x4 1x280'
+    alert_rule_test:
+      - alertname: QuorateTaskPanicked
+        eval_time: 65m
+
   - name: QuorateTierDamaged fires
     external_labels: { quorate_docs_url: "https://git.example.com/quorate" }
     interval: 15s

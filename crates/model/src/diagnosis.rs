@@ -15,6 +15,7 @@ mod open_transactions;
 mod replicas;
 mod rule;
 mod settings;
+mod tasks;
 #[cfg(test)]
 mod tests;
 mod tier;
@@ -26,6 +27,7 @@ pub use self::consumers::stopped;
 pub use self::facts::{Facts, GroupFacts, MetricsSample, NodeFacts, NodeMetrics, PendingFacts, SubscriptionFacts};
 pub use self::replicas::TWO_REPLICAS_WARNING;
 pub use self::rule::{Rule, RuleInfo, Severity};
+pub use self::tasks::TaskFacts;
 pub use self::tier::TierFacts;
 
 /// A problem as an operator observes it. It selects the rules to check.
@@ -127,6 +129,7 @@ impl Symptom {
                 groups::lag(facts),
                 compaction::growing(facts),
                 tier::blocked(facts),
+                tasks::faults(facts),
                 settings::unusable(facts),
                 nodes::omitted_series(facts),
                 consumers::dead_letters(facts),

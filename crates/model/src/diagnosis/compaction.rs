@@ -56,6 +56,7 @@ fn blocked(it: &CleanupFacts, stuck_after: Duration) -> Option<Finding> {
         "transaction" => "end that transaction, or wait for its timeout",
         "disk" => "free space on that node, or move replicas off it",
         "paused" => "raise that setting",
+        "failure" => "remove that cause, and the rewrite continues by itself",
         _ => "",
     };
     if it.has_failed {

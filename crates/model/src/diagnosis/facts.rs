@@ -59,6 +59,8 @@ pub struct Facts {
     pub has_leader_zone: bool,
     /// The partitions with a tier.
     pub tiers: Vec<super::TierFacts>,
+    /// The background tasks that keep failing, or have panicked.
+    pub tasks: Vec<super::TaskFacts>,
     /// The feature level at which an upgrade is held.
     pub held_level: Option<u32>,
     /// The callers whose exports have push secrets that they may not change.

@@ -139,6 +139,10 @@ rules! {
     TierBlocked = "tier_blocked", Warning, Some("QuorateTierBlocked");
     /// An object in the tier is missing or changed.
     TierDamaged = "tier_damaged", Critical, Some("QuorateTierDamaged");
+    /// A background task of a node, such as retention or compaction, keeps failing.
+    TaskFailing = "task_failing", Warning, Some("QuorateTaskFailing");
+    /// A background task has panicked within the last hour.
+    TaskPanicked = "task_panicked", Warning, Some("QuorateTaskPanicked");
     /// Some subscriptions or groups have no series in the metrics.
     SeriesOmitted = "series_omitted", Warning, Some("QuorateSeriesOmitted");
     /// Leases have expired before their ack.

@@ -137,6 +137,17 @@ fn provoke(rule: Rule) -> Option<Facts> {
             metrics("backup_age_seconds 1; backup_alert_after_seconds 2; backup_incomplete_partitions 1")
         }
         Rule::PushSecretsExported => with(|it| it.push_secret_exporters.push("key:copier".to_owned())),
+        Rule::TaskFailing | Rule::TaskPanicked => with(|it| {
+            it.tasks.push(crate::diagnosis::TaskFacts {
+                node: it.nodes[0].id,
+                task: "retention".to_owned(),
+                subject: "orders/0".to_owned(),
+                subject_count: 2,
+                cause: "the disk fails".to_owned(),
+                age: Duration::from_secs(20),
+                panicked: rule == Rule::TaskPanicked,
+            });
+        }),
         Rule::UpgradeHeld => with(|it| it.held_level = Some(4)),
         Rule::BackupLate => metrics("backup_age_seconds 3; backup_alert_after_seconds 2"),
     })
