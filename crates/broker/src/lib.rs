@@ -33,6 +33,7 @@
 //! | `tier` | writes and reads the objects with older messages |
 //! | `objects` | calls an object store, and encrypts its objects |
 //! | `net` | connections and TLS |
+//! | `background` | runs background tasks, and records their failures |
 //! | `metrics` | metrics, spans and the access log |
 //! | `filter` | compiles and evaluates the expressions of filters and routes |
 //! | `partition`, `last_backup` | parts of the cluster map: one partition, and the record of the last backup |
@@ -44,9 +45,11 @@
 
 // The futures of requests are nested more deeply than the compiler's default of 128.
 #![recursion_limit = "256"]
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests have no runner for background tasks"))]
 
 mod access;
 mod activity;
+pub mod background;
 pub mod blobs;
 mod broker;
 mod consumers;

@@ -11,6 +11,7 @@ pub mod kafka;
 pub(crate) mod publishing;
 mod sampled;
 pub mod spans;
+pub(crate) mod tasks;
 mod tier;
 pub(crate) mod topics;
 mod transactions;
@@ -50,6 +51,7 @@ pub struct Metrics {
     topics: Topics,
     pub(crate) transactions: Transactions,
     pub(crate) cleanup: cleanup::CleanupMetrics,
+    pub(crate) tasks: tasks::TaskMetrics,
     pub(crate) tier: tier::TierMetrics,
     refused: IntCounterVec,
     append_seconds: Histogram,
@@ -137,6 +139,7 @@ impl Metrics {
             kafka: kafka::KafkaMetrics::new(&make)?,
             deliveries: deliveries::Deliveries::new(&make)?,
             blobs: blobs::BlobMetrics::new(&make)?,
+            tasks: tasks::TaskMetrics::new(&make)?,
             open_connections: make.gauge("open_connections", "Connections of clients that are open now.")?,
             published: publishing::outcomes(&make)?,
             delays_beyond_retention: make.counter(
