@@ -91,6 +91,7 @@ impl Broker {
     pub(crate) fn render_node_metrics(&self) -> String {
         let Cluster { metrics, router, map, env, data_dir, .. } = &*self.cluster;
         metrics.observe_process();
+        self.cluster.background.failures().observe();
         let (groups, map) = (router.groups(), map.current());
         metrics.render(&NodeState {
             groups,

@@ -34,9 +34,9 @@ use quorate_model::coordinator::{
 use quorate_model::level::KAFKA_LEVEL;
 use quorate_model::{ClusterMap, PartitionCommand, Retention, TopicName};
 use tokio::sync::watch;
-use tracing::debug;
 
 pub(crate) use self::led::Led;
+use crate::background::report;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::partition::Partition;
@@ -159,8 +159,9 @@ impl Coordinators {
         loop {
             let map = maps.next().await;
             let Some(topic) = map.topic(GROUPS_TOPIC) else { continue };
-            if let Err(error) = self.cluster.follow_nodes(&map, topic).await {
-                debug!(why = error.message(), "the replication factor of {GROUPS_TOPIC} can't be changed yet");
+            let result = self.cluster.follow_nodes(&map, topic).await;
+            report(GROUPS_TOPIC, &result);
+            if result.is_err() {
                 tokio::time::sleep(CHECK_PERIOD).await;
             }
         }

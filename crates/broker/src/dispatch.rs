@@ -271,8 +271,7 @@ impl Dispatch {
             cluster: Arc::clone(&self.cluster),
             permits: rate::Permits::new(Arc::clone(&self.cluster), self.schedules.clone(), subscription.id),
         };
-        let draining = self.cluster.draining.clone();
-        self.runtime.spawn(async move { draining.run_until_cancelled(actor.run()).await });
+        self.cluster.until_draining().on(&self.runtime).spawn_worker("delivery", Box::pin(actor.run()));
         handle
     }
 

@@ -2,6 +2,7 @@
 
 mod quorum;
 mod setup;
+mod tasks;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use tokio_util::task::TaskTracker;
 use tracing::{info, warn};
 
 use crate::access::tokens::Tokens;
+use crate::background::Background;
 use crate::broker::Broker;
 use crate::deadline::Deadline;
 use crate::failure::FailureSignal;
@@ -152,8 +154,6 @@ pub struct BrokerNode {
     stopping: CancellationToken,
     /// The listeners for clients.
     client_tasks: TaskTracker,
-    /// All other tasks.
-    tasks: TaskTracker,
     alarm: FailureSignal,
     drain_time: Duration,
 }
@@ -264,12 +264,15 @@ impl BrokerNode {
             draining.run_until_cancelled(may_serve).await;
             serving.await
         };
-        self.client_tasks.spawn_on(setup::served(serving, self.alarm.clone(), setting), &self.runtimes.requests);
+        let served = self.client_tasks.track_future(setup::served(serving, self.alarm.clone(), setting));
+        // The listener closes its connections itself when the node stops.
+        self.background().until(CancellationToken::new()).spawn_once("client_listener", served);
     }
 
-    /// Runs work on the client runtime. It must end when [`ListenerContext::stopping`] is cancelled.
-    pub fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
-        self.tasks.spawn_on(work, &self.runtimes.requests);
+    /// Runs a front end's background tasks on the client runtime.
+    #[must_use]
+    pub fn background(&self) -> Background {
+        self.broker.cluster.background.on(&self.runtimes.requests)
     }
 
     /// The node's id, configured or assigned when it joined.
@@ -319,8 +322,7 @@ impl BrokerNode {
         // Other nodes are still served: they take over the leaderships.
         self.groups().shutdown().await;
         self.stopping.cancel();
-        self.tasks.close();
-        if tokio::time::timeout(STOP_TIME, self.tasks.wait()).await.is_err() {
+        if tokio::time::timeout(STOP_TIME, self.broker.cluster.background.ended()).await.is_err() {
             warn!("background work did not end in time");
         }
         self.broker.storage.clone().close().await;

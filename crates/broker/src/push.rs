@@ -18,7 +18,7 @@ use quorate_model::controls::Push;
 use quorate_model::{ClusterMap, SubscriptionId, SubscriptionInfo};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::warn;
 use url::Url;
 
@@ -62,6 +62,7 @@ pub trait Transport: Send + Sync + 'static {
 struct RunningWorker {
     push: Push,
     stopping: CancellationToken,
+    _stop_on_drop: DropGuard,
     task: JoinHandle<()>,
 }
 
@@ -87,10 +88,11 @@ pub async fn run(broker: Arc<Broker>, transport: Arc<dyn Transport>) {
                 Ok(url) => {
                     let share = requests.share(Holder::of(&map, subscription));
                     let worker = Worker::new(&broker, &transport, share, subscription, (url, push.clone()));
-                    let (stopping, draining) = (CancellationToken::new(), broker.cluster.draining.clone());
-                    let running = draining.run_until_cancelled_owned(worker.run(stopping.clone()));
-                    let task = tokio::spawn(async move { _ = running.await });
-                    workers.insert(id, RunningWorker { push: push.clone(), stopping, task });
+                    let stopping = CancellationToken::new();
+                    let running = Box::pin(worker.run(stopping.clone()));
+                    let task = broker.cluster.until_draining().spawn_worker("push", running);
+                    let _stop_on_drop = stopping.clone().drop_guard();
+                    workers.insert(id, RunningWorker { push: push.clone(), stopping, _stop_on_drop, task });
                 }
                 Err(refusal) => {
                     let subscription = subscription.name.as_str();

@@ -20,11 +20,12 @@ use quorate_model::{
 };
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
-use tokio_util::sync::CancellationToken;
-use tracing::{debug, warn};
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tracing::warn;
 
 use self::rule::{Rule, Unroutable};
 use crate::access::caller::Caller;
+use crate::background::report;
 use crate::broker::Broker;
 use crate::consumers::attach::Attachments;
 use crate::consumers::settle;
@@ -81,6 +82,7 @@ pub(crate) async fn run(broker: Arc<Broker>) {
 struct RunningWorker {
     etag: u64,
     stopping: CancellationToken,
+    _stop_on_drop: DropGuard,
     task: JoinHandle<()>,
 }
 
@@ -137,11 +139,8 @@ impl SourcePartition {
             rule,
             stopping: stopping.clone(),
         };
-        let draining = broker.cluster.draining.clone();
-        let task = tokio::spawn(async move {
-            draining.run_until_cancelled(worker.run()).await;
-        });
-        Some(RunningWorker { etag, stopping, task })
+        let task = broker.cluster.until_draining().spawn_worker("route", Box::pin(worker.run()));
+        Some(RunningWorker { etag, _stop_on_drop: stopping.clone().drop_guard(), stopping, task })
     }
 }
 
@@ -199,8 +198,9 @@ impl RouteWorker {
             }
             let bytes = deliveries.iter().map(|delivery| delivery.record.data.len()).sum::<usize>() as u64;
             let spent = Credit { messages: deliveries.len() as u64, bytes };
-            if let Err(error) = self.carry(deliveries).await {
-                debug!(route = %self.subscription.name, partition = self.partition.label(), why = error.message(), "a route begins again");
+            let result = self.carry(deliveries).await;
+            report(format_args!("partition {1} of {0}", self.subscription.name, self.partition.id.index), &result);
+            if result.is_err() {
                 // Back off before the next worker starts.
                 sleep(PAUSE).await;
                 return;

@@ -16,11 +16,11 @@ use quorate_consensus::RaftGroup;
 use quorate_model::saga::SagaState;
 use quorate_model::{GroupId, Offset, Reason, Record};
 use quorate_proto::internal::{GetClaimTimeRequest, GetClaimTimeResponse};
-use tracing::debug;
 
 pub(crate) use self::claims::CLAIM_GRACE;
 use self::claims::Claims;
 use self::metrics::SagaMetrics;
+use crate::background::report;
 use crate::error::ApiError;
 use crate::partition::Partition;
 use crate::routing::cluster::Cluster;
@@ -96,11 +96,11 @@ impl SagaWatches {
         let recent = Start::Time(cluster.env.wall_clock_ms().saturating_sub(RECENT_MS));
         let mut from = recent;
         loop {
-            if let Err(error) = self.read(cluster, watch, &mut from).await {
-                debug!(partition = watch.partition.label(), why = error.message(), "sagas can't be followed");
-                if error.reason() == Reason::OffsetOutOfRange {
-                    from = Start::Earliest;
-                }
+            let result = self.read(cluster, watch, &mut from).await;
+            if result.as_ref().is_err_and(|error| error.reason() == Reason::OffsetOutOfRange) {
+                from = Start::Earliest;
+            } else {
+                report(watch.partition.label(), &result);
             }
             tokio::time::sleep(PAUSE).await;
         }

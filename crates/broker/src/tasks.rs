@@ -9,7 +9,7 @@ pub(crate) mod follow_leaders;
 pub(crate) mod half_messages;
 pub(crate) mod idle_producers;
 pub(crate) mod kafka_transactions;
-mod led;
+mod led_partition;
 pub(crate) mod lost_leaders;
 pub(crate) mod lost_messages;
 pub(crate) mod openness;

@@ -310,7 +310,7 @@ impl Drop for Cluster {
         }
         for node in &self.nodes {
             let log = fs::read_to_string(&node.log).unwrap_or_default();
-            assert_eq!(log.lines().find(|line| line.contains("a Raft task panicked")), None, "node {}", node.id);
+            assert_eq!(log.lines().find(|line| line.contains(" task panicked")), None, "node {}", node.id);
         }
     }
 }

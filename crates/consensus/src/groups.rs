@@ -4,9 +4,11 @@ mod forward;
 mod settings;
 
 use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use openraft::Config;
@@ -115,7 +117,16 @@ impl RaftGroups {
             failure: watch::Sender::new(None),
         });
         let (node, detection) = (inner.config.node.get(), inner.config.detection);
-        inner.runtime.spawn(detector.run(node, detection, Arc::downgrade(&inner)));
+        let detecting = AssertUnwindSafe(detector.run(node, detection, Arc::downgrade(&inner))).catch_unwind();
+        let groups = Arc::downgrade(&inner);
+        inner.runtime.spawn(async move {
+            // Without the detector, no group of this node would notice a dead leader.
+            if detecting.await.is_err()
+                && let Some(inner) = groups.upgrade()
+            {
+                Self::from_inner(inner).report_failure("the failure detector panicked".to_owned());
+            }
+        });
         Ok(Self { inner })
     }
 

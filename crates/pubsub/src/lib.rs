@@ -10,7 +10,7 @@ mod mutation;
 pub mod names;
 mod service;
 
-pub use service::{add_services, expire, retryable};
+pub use service::{add_services, retryable, start_expiry};
 
 #[allow(missing_docs, unreachable_pub, unused_qualifications, clippy::all)]
 mod generated {

@@ -33,7 +33,7 @@ use crate::google::subscriber_server::SubscriberServer;
 use crate::iam::iam_policy_server::IamPolicyServer;
 
 pub use self::errors::retryable;
-pub use self::expiry::expire;
+pub use self::expiry::start_expiry;
 
 /// Google's limit for a request with ack ids.
 const ACK_REQUEST_BYTES: usize = 512 << 10;

@@ -5,12 +5,14 @@ use std::sync::Arc;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, FusedFuture, OptionFuture, pending};
+use quorate_broker::Session;
 use quorate_broker::node::{BrokerNode, Sockets};
 use quorate_broker::settings::Settings;
 use quorate_consensus::{Env, Listener, RaftGroups};
 use quorate_model::NodeId;
 use quorate_storage::Storage;
 use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
 use crate::listeners;
@@ -72,24 +74,24 @@ impl Node {
             never = answering => match never {},
         };
         let context = node.listener_context();
-        let (broker, stopping) = (Arc::clone(node.broker()), context.stopping.clone());
+        let broker = Arc::clone(node.broker());
         probed.set_started(node.probe(), context.clone());
         node.serve_clients(
             "listen.client",
             listeners::serve_clients(broker, clients, config.limits, config.kafka, guard(config), context),
         );
+        let tasks = node.background();
         if let Some(serving) = probes.filter(|serving| !serving.is_terminated()) {
-            node.spawn(serving);
+            // The listener closes its connections itself when the node stops.
+            tasks.until(CancellationToken::new()).spawn_once("metrics_listener", serving);
         }
-        let cleanup = stopping.clone().run_until_cancelled_owned(node.system_session().clean_up_blobs());
-        node.spawn(cleanup.map(drop));
-        node.spawn(stopping.clone().run_until_cancelled_owned(node.system_session().watch_blob_store()).map(drop));
+        tasks.spawn("blob_cleanup", node.system_session(), Session::clean_up_blobs);
+        tasks.spawn("blob_store_check", node.system_session(), Session::watch_blob_store);
         let client = Arc::new(crate::push_client::PushClient::new(Arc::clone(&config.push)));
-        let pushing =
-            stopping.clone().run_until_cancelled_owned(quorate_broker::push::run(Arc::clone(node.broker()), client));
-        node.spawn(pushing.map(drop));
-        let expiry = quorate_pubsub::expire(node.system_session());
-        node.spawn(async move { _ = stopping.run_until_cancelled(expiry).await });
+        tasks.spawn("pushes", (Arc::clone(node.broker()), client), |(broker, client)| {
+            quorate_broker::push::run(broker, client)
+        });
+        quorate_pubsub::start_expiry(&tasks, node.system_session());
         Ok(Self(node))
     }
 

@@ -11,6 +11,7 @@ use tokio::runtime::Handle;
 use super::area::Area;
 use super::file::BlobFile;
 use super::usage::Usage;
+use crate::background::spawn_scoped_on;
 use crate::error::ApiError;
 
 /// An upload. Dropping it before it is finished deletes its parts.
@@ -101,7 +102,7 @@ impl Drop for BlobWriter {
         if let Ok(runtime) = Handle::try_current() {
             let file = self.file.clone();
             // After a failure, the clean-up deletes the parts.
-            runtime.spawn(async move { _ = file.discard().await });
+            spawn_scoped_on(&runtime, async move { _ = file.discard().await });
         }
     }
 }

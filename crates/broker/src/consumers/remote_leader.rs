@@ -7,6 +7,7 @@ use quorate_proto::internal::SettleRequest;
 use tokio::sync::oneshot;
 
 use super::settle::to_wire;
+use crate::background::spawn_scoped;
 use crate::convert;
 use crate::deadline::Deadline;
 use crate::dispatch::{AckAction, AckKind, AckOutcome, AckResult, Dispatch, ForwardedAcks};
@@ -52,7 +53,7 @@ impl RemoteLeader {
         let (results, answered) = oneshot::channel();
         let acks = ForwardedAcks { deliveries: deliveries.to_vec(), results };
         if let Some(collecting) = dispatch.forwarded_acks.add(key, acks, deliveries.len()) {
-            tokio::spawn(async move {
+            spawn_scoped(async move {
                 let (callers, _in_flight) = collecting.finish().await;
                 self.acknowledge_all(callers).await;
             });

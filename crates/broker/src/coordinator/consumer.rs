@@ -16,10 +16,11 @@ use quorate_model::coordinator::consumer::{
 use quorate_model::coordinator::{Coordinator, CoordinatorCommand, CoordinatorReply, Group, GroupRejected};
 use quorate_model::{AUDIT_TOPIC, Reason};
 use tokio::time::{Instant, sleep};
-use tracing::{debug, info};
+use tracing::info;
 
 use self::timers::Timers;
 use super::Led;
+use crate::background::report;
 use crate::error::ApiError;
 
 /// How often the timers are checked.
@@ -154,12 +155,11 @@ async fn expire(led: &Led, id: &str, soft: &SoftGroup) {
     let _turn = soft.turn.lock().await;
     let (expired, group) = find_expired();
     let Some(change) = group.remove(expired.iter().map(|(member, _)| member.as_str())) else { return };
-    match led.change_consumers(id, change).await {
-        Ok(Ok(())) => {
-            for (member, timeout) in &expired {
-                info!(group = id, member, timeout, "removed a member of a consumer group");
-            }
+    let result = led.change_consumers(id, change).await;
+    report(format_args!("the members in {}", led.partition.label()), &result);
+    if let Ok(Ok(())) = result {
+        for (member, timeout) in &expired {
+            info!(group = id, member, timeout, "removed a member of a consumer group");
         }
-        outcome => debug!(group = id, ?outcome, "expired members of a consumer group weren't removed, retrying"),
     }
 }

@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_model::coordinator::GroupCommand;
-use tracing::{debug, info};
+use tracing::info;
 
 use super::Led;
+use crate::background::report;
+use crate::coordinator::groups::GroupError;
 use crate::deadline::Deadline;
 use crate::limits::PEER_CALL_TIMEOUT;
 
@@ -48,9 +50,12 @@ async fn expire(led: &Led) {
             }
         }
         let changes: Vec<_> = commands.into_iter().map(|command| led.change_group(command)).collect();
-        if let Some(error) = join_all(changes).await.into_iter().find_map(Result::err) {
-            debug!(partition = led.partition.label(), %error, "expiring offsets failed, retrying");
-        }
+        // A group that has changed meanwhile refuses the command, which is no failure.
+        let failure = join_all(changes).await.into_iter().find_map(|result| match result {
+            Err(GroupError::Api(error)) => Some(error),
+            _ => None,
+        });
+        report(format_args!("the offsets in {}", led.partition.label()), &failure.map_or(Ok(()), Err));
         tokio::task::yield_now().await;
     }
 }

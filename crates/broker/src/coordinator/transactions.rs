@@ -12,9 +12,10 @@ use quorate_model::coordinator::{Coordinator, CoordinatorCommand, CoordinatorRep
 use quorate_model::partition::kafka_transactions::TransactionEnd;
 use quorate_model::{PartitionCommand, PartitionId, Reason};
 use tokio::time::sleep;
-use tracing::{debug, info};
+use tracing::info;
 
 use super::Led;
+use crate::background::report;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::partition::Partition;
@@ -95,9 +96,9 @@ async fn finish(led: &Led, id: String, end: TransactionEnd, mut partitions: Vec<
     loop {
         let sent = stream::iter(partitions).map(|partition| async move {
             let is_coordinator = partition.topic == led.partition.id.topic;
-            let error = send_end(&led.cluster, partition, is_coordinator, end).await.err()?;
-            debug!(%partition, why = error.message(), "ending a Kafka transaction failed, retrying");
-            Some(partition)
+            let result = send_end(&led.cluster, partition, is_coordinator, end).await;
+            report(format_args!("the transactions of {partition}"), &result);
+            result.is_err().then_some(partition)
         });
         let failed: Vec<Option<PartitionId>> = sent.buffer_unordered(ENDS_AT_ONCE).collect().await;
         partitions = failed.into_iter().flatten().collect();

@@ -19,6 +19,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
+use crate::background::spawn_scoped_on;
 use crate::error::ApiError;
 use crate::filter::Filter;
 use crate::limits::{DISPATCH_READ_BYTES, EVALUATED_MESSAGES, EVALUATIONS_AT_ONCE};
@@ -91,7 +92,7 @@ impl Evaluations {
             let draining = self.draining.clone();
             let working = async {
                 let turn = turn.lock_owned().await;
-                self.runtime.spawn(draining.run_until_cancelled_owned(work.run(turn))).await
+                spawn_scoped_on(&self.runtime, draining.run_until_cancelled_owned(work.run(turn))).await
             };
             // On timeout, the task continues in the background.
             let _ = timeout_at(until, working).await;

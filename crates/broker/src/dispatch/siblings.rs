@@ -15,6 +15,7 @@ use tokio_util::sync::DropGuard;
 use super::decoded::DecodedBatches;
 use super::records::Records;
 use super::scanner::Scanner;
+use crate::background::spawn_scoped;
 use crate::limits::SETTLEMENT_TIMEOUT;
 use crate::partition::Partition;
 use crate::routing::cluster::Cluster;
@@ -73,7 +74,11 @@ impl Siblings {
         let start = || {
             let scanner = Arc::new(Scanner::new(&self.cluster, &self.group, &self.partition));
             let stopping = self.cluster.draining.child_token();
-            tokio::spawn(stopping.clone().run_until_cancelled_owned(Arc::clone(&scanner).run(self.records(false))));
+            let context = (Arc::clone(&scanner), self.group.clone(), self.partition.clone(), self.decoded.clone());
+            let tasks = self.cluster.background.until(stopping.clone());
+            tasks.spawn("filter_scan", context, |(scanner, group, partition, decoded)| {
+                scanner.run(Records::new(group, partition.id, partition.label(), (&decoded, false)))
+            });
             (scanner, stopping.drop_guard())
         };
         &self.scanner.get_or_init(start).0
@@ -87,7 +92,7 @@ impl Siblings {
         }
         let (group, command) = (self.group.clone(), PartitionCommand::Release { time_ms: now_ms }.encode());
         // A task of its own proceeds while the actors read messages.
-        let proposing = tokio::spawn(async move { timeout(SETTLEMENT_TIMEOUT, group.propose(command)).await });
+        let proposing = spawn_scoped(async move { timeout(SETTLEMENT_TIMEOUT, group.propose(command)).await });
         let release = proposing.map(|reply| matches!(reply, Ok(Ok(Ok(Reply::Released(_)))))).boxed().shared();
         last.insert((now_ms, release)).1.clone()
     }

@@ -12,8 +12,9 @@ use rcgen::{
     PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm, date_time_ymd,
 };
 use tokio_rustls::rustls::pki_types::{PrivatePkcs8KeyDer, ServerName};
-use tracing::{info, warn};
+use tracing::info;
 
+use crate::background::report;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::limits::PEER_CALL_TIMEOUT;
@@ -26,10 +27,8 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
     let mut maps = LeadersMaps::new(&cluster);
     loop {
         let map = maps.next().await;
-        if let Some(command) = next(&map)
-            && let Err(error) = propose(&cluster, command).await
-        {
-            warn!(reason = %error.reason(), why = error.message(), "certificates of nodes aren't signed yet");
+        if let Some(command) = next(&map) {
+            report("", &propose(&cluster, command).await);
         }
     }
 }

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use quorate_model::access::NodeCredentials;
 use quorate_model::{CertificateCommand, ClusterMap, MetaCommand};
 use quorate_storage::Storage;
-use tracing::{debug, info};
+use tracing::info;
 
 use super::authority::new_key;
 use super::identity::IdentityError;
+use crate::background::report;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::limits::{PEER_CALL_TIMEOUT, RETRY_PAUSE};
@@ -36,9 +37,8 @@ impl Credentials {
         loop {
             let map = Arc::clone(&maps.borrow_and_update());
             self.cluster.node_tls.follow(&map);
-            let done = self.advance(&map).await.inspect_err(|error| {
-                debug!(reason = %error.reason(), why = error.message(), "this node has no certificate yet");
-            });
+            let done = self.advance(&map).await;
+            report("", &done);
             pause = if done.is_ok() { RETRY_PAUSE.start } else { (pause * 2).min(RETRY_PAUSE.end) };
             tokio::select! {
                 changed = maps.changed() => if changed.is_err() { return },

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use quorate_model::level::KAFKA_LEVEL;
 use quorate_model::{MetaCommand, NodeCommand};
-use tracing::debug;
 
+use crate::background::report;
 use crate::deadline::Deadline;
 use crate::limits::{PEER_CALL_TIMEOUT, RETRY_PAUSE};
 use crate::routing::cluster::Cluster;
@@ -23,9 +23,7 @@ pub(crate) async fn publish(cluster: Arc<Cluster>, address: Option<String>) {
             return;
         }
         let command = MetaCommand::Node(NodeCommand::SetKafkaAddress { node, address: address.clone() });
-        if let Err(error) = cluster.change(&command, Deadline::after(PEER_CALL_TIMEOUT)).await {
-            debug!(reason = %error.reason(), why = error.message(), "node.kafka_address isn't recorded yet");
-        }
+        report("", &cluster.change(&command, Deadline::after(PEER_CALL_TIMEOUT)).await);
         tokio::time::sleep(jittered(RETRY_PAUSE.end)).await;
     }
 }

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use quorate_model::level::SKIP_IDS_LEVEL;
 use quorate_model::{GroupId, MetaCommand};
-use tracing::debug;
 
 use super::readiness::Readiness;
+use crate::background::report;
 use crate::deadline::Deadline;
 use crate::limits::{REQUEST_TIME_MAX, RETRY_PAUSE};
 use crate::routing::cluster::Cluster;
@@ -43,8 +43,12 @@ pub(crate) async fn run(cluster: &Cluster, readiness: &Readiness, version: u64, 
 }
 
 async fn skip(cluster: &Cluster) {
-    while let Err(error) = cluster.change(&MetaCommand::SkipIds, Deadline::after(REQUEST_TIME_MAX)).await {
-        debug!(why = error.message(), "ids aren't skipped yet; trying again");
+    loop {
+        let result = cluster.change(&MetaCommand::SkipIds, Deadline::after(REQUEST_TIME_MAX)).await;
+        report("skipping ids", &result);
+        if result.is_ok() {
+            return;
+        }
         tokio::time::sleep(jittered(RETRY_PAUSE.end)).await;
     }
 }

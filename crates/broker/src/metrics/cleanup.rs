@@ -6,8 +6,19 @@ use quorate_proto::v1::CleanupStatus;
 use super::{MetricFactory, encode, gauge_value};
 
 /// The values of the label `reason`.
-const REASONS: [&str; 10] =
-    ["subscription", "snapshot", "transaction", "replica", "deduplication", "lag", "disk", "paused", "turn", "tier"];
+const REASONS: [&str; 11] = [
+    "subscription",
+    "snapshot",
+    "transaction",
+    "replica",
+    "deduplication",
+    "lag",
+    "disk",
+    "paused",
+    "turn",
+    "tier",
+    "failure",
+];
 
 pub(crate) struct CleanupMetrics {
     pub(crate) copied_bytes: IntCounter,

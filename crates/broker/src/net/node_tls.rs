@@ -34,6 +34,7 @@ use x509_parser::parse_x509_certificate;
 use super::tls::clients::ClientAuthorities;
 use super::tls::read_ahead::READ_AHEAD_BYTES;
 use super::tls::{Secured, acceptor, provider};
+use crate::background::spawn_scoped;
 
 /// Length of the public key of a node: a point on the curve P-256, uncompressed.
 pub(crate) const PUBLIC_KEY_BYTES: usize = 65;
@@ -145,7 +146,7 @@ impl NodeTls {
             if requirements.are_required {
                 // Keep a connection without a certificate just long enough to enroll or get an error.
                 let end = end.clone();
-                tokio::spawn(async move {
+                spawn_scoped(async move {
                     tokio::time::sleep(UNAUTHENTICATED_TIMEOUT).await;
                     end.cancel();
                 });

@@ -32,6 +32,7 @@ pub(crate) use self::certificate::{Certificate, provider};
 const HANDSHAKE: u8 = 0x16;
 
 /// TLS for the clients of a node.
+#[derive(Clone)]
 pub(crate) struct ClientTls {
     pub(crate) certificate: Arc<Certificate>,
 }

@@ -9,13 +9,13 @@ use quorate_consensus::{AdmissionLimits, ClusterTime, Env, GroupSpec, GroupsConf
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{ClusterMap, GroupId, MachineKind, NodeInfo, Reason, ReplicaId};
 use quorate_storage::{NodeIdentity, Storage, StoreHistory, TailCacheLimits};
-use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{error, info, warn};
 
-use super::{BrokerNode, ClientListeners, Runtimes, Sockets, StartError, quorum};
+use super::{BrokerNode, ClientListeners, Runtimes, Sockets, StartError};
 use crate::access::tokens::Tokens;
+use crate::background::Background;
 use crate::broker::Broker;
 use crate::failure::{FailureSignal, NodeFailure};
 use crate::limits::MERGED_APPEND_BYTES;
@@ -31,19 +31,14 @@ use crate::net::tls::ClientTls;
 use crate::net::tls::clients::ClientAuthorities;
 use crate::routing::cluster::{Cluster, initial_voters};
 use crate::routing::leaders::LeaderCache;
-use crate::routing::map::{self, MapView};
+use crate::routing::map::MapView;
 use crate::routing::merger::Merger;
 use crate::routing::peers::Peers;
 use crate::routing::read_budget::Reads;
 use crate::routing::router::Router;
 use crate::settings::Settings;
-use crate::tasks::balance::Balancer;
+use crate::tasks::openness;
 use crate::tasks::reconcile::{self, Reconciler};
-use crate::tasks::retention::RetentionTask;
-use crate::tasks::subscription_cleanup::SubscriptionCleanup;
-use crate::tasks::{
-    audit, disk_space, follow_leaders, half_messages, openness, preferred_leaders, quotas, replica_moves,
-};
 use crate::tier::{TierReader, TierStore};
 
 /// Sets up a broker, step by step.
@@ -107,6 +102,9 @@ pub(super) async fn start(
     )?;
 
     let draining = CancellationToken::new();
+    let stopping = CancellationToken::new();
+    let alarm = FailureSignal::new();
+    let background = Background::new(metrics.tasks.clone(), alarm.clone(), stopping.clone());
     let map = MapView::new(recovered, &initial_voters(&config.cluster.voters));
     let leaders = LeaderCache::new();
     let router = Router::new(config.node.id, groups.clone(), leaders.clone(), map.clone());
@@ -135,6 +133,7 @@ pub(super) async fn start(
         may_hold_upgrade: config.cluster.hold_upgrade,
         reads: Reads::new(config.limits.readers, config.limits.read_ahead_bytes),
         metrics,
+        background,
         schemas: Default::default(),
         kafka_limits: config.kafka,
         appends: Merger::new(MERGED_APPEND_BYTES),
@@ -143,16 +142,8 @@ pub(super) async fn start(
     });
     let broker = Arc::new(Broker::new(&cluster, storage.clone(), &config, runtimes.requests.clone()));
     let readiness = Readiness::new(draining.clone());
-    let parts = Parts {
-        config: &config,
-        runtimes: &runtimes,
-        cluster: &cluster,
-        groups: &groups,
-        stopping: CancellationToken::new(),
-
-        tasks: TaskTracker::new(),
-        alarm: FailureSignal::new(),
-    };
+    let tasks = cluster.background.on(&runtimes.consensus);
+    let parts = Parts { config: &config, cluster: &cluster, groups: &groups, stopping, tasks: &tasks, alarm };
 
     parts.watch_for_failures(&storage, history);
     let metadata = parts.open_metadata_group().await?;
@@ -166,89 +157,45 @@ pub(super) async fn start(
             }
         }
     }
-    parts.background(quorum::watch(Arc::clone(&cluster), readiness.clone()));
-    parts.background(map::follow_others(Arc::clone(&cluster)));
     let found = storage.replicas_with_groups().await.map_err(IdentityError::Storage)?;
-    parts.background(
-        Reconciler {
-            cluster: Arc::clone(&cluster),
-            groups: groups.clone(),
-            storage: storage.clone(),
-            voters: config.cluster.voters.clone(),
-            found: found.into_iter().filter_map(|(replica, group)| Some((replica, group?))).collect(),
-            readiness: readiness.clone(),
-            alarm: parts.alarm.clone(),
-            tasks: parts.tasks.clone(),
-            stopping: parts.stopping.clone(),
-        }
-        .run(),
-    );
-    let metrics = Arc::clone(&cluster.metrics);
-    parts.background(SubscriptionCleanup { groups: groups.clone(), map: cluster.map.watch(), metrics }.run());
-    parts.background(crate::tasks::idle_producers::run(Arc::clone(&cluster)));
-    let env = Arc::clone(&cluster.env);
-    parts.background(RetentionTask { groups: groups.clone(), map: cluster.map.watch(), env }.run());
-    let cleanup = crate::tasks::cleanup::run(Arc::clone(&cluster), config.limits.rewrite_bytes_per_second);
-    parts.background_on(&runtimes.cleanup, cleanup);
-    parts.background_on(&runtimes.cleanup, crate::tasks::tiering::run(Arc::clone(&cluster)));
-    parts.background(crate::tasks::erasure::run(Arc::clone(&cluster)));
-    parts.background(replica_moves::run(Arc::clone(&cluster), readiness.clone()));
-    parts.background(crate::tasks::kafka_transactions::run(Arc::clone(&cluster)));
-    parts.background(preferred_leaders::run(Arc::clone(&cluster)));
-    parts.background(crate::tasks::slow_disk::run(Arc::clone(&cluster), readiness.clone()));
-    let heal_after = Duration::from_millis(config.cluster.heal_after_ms);
-    parts.background(Balancer { cluster: Arc::clone(&cluster), heal_after }.run());
-    parts.background(disk_space::watch(
-        Arc::clone(&cluster.env),
-        cluster.data_dir.clone(),
-        storage.clone(),
-        groups.clone(),
-    ));
-    parts.background(broker.scrubber.clone().run());
-    parts.background(follow_leaders::listen(Arc::clone(&cluster), parts.tasks.clone(), parts.alarm.clone()));
+    let reconciler = Reconciler {
+        cluster: Arc::clone(&cluster),
+        groups: groups.clone(),
+        storage: storage.clone(),
+        voters: config.cluster.voters.clone(),
+        found: found.into_iter().filter_map(|(replica, group)| Some((replica, group?))).collect(),
+        readiness: readiness.clone(),
+        alarm: parts.alarm.clone(),
+    };
+    tasks.spawn_once("replica_placement", reconciler.run());
+    super::tasks::start(&broker, &config, &runtimes, &readiness, &parts.alarm);
     if let Some(tls) = &tls {
-        parts.background(tls.follow());
+        tasks.spawn("certificate_reload", tls.clone(), |tls| tls.follow());
     }
-    parts.background(authorities.follow());
+    tasks.spawn("client_authority_reload", authorities, ClientAuthorities::follow);
     if cluster.env.has_tls() {
         let own = credentials::load(&storage).await?;
         let keeper = Credentials { cluster: Arc::clone(&cluster), storage: storage.clone(), own };
-        parts.background(keeper.run());
-        parts.background(authority::run(Arc::clone(&cluster)));
+        tasks.spawn_once("node_certificate", keeper.run());
+        tasks.spawn("certificate_authority", Arc::clone(&cluster), authority::run);
     }
-
-    parts.background(audit::run(Arc::clone(&cluster)));
-    parts.background(audit::report_attempts(Arc::clone(&cluster), Arc::clone(&broker.access)));
-    parts.background(quotas::run(Arc::clone(&cluster), Arc::clone(&broker.access)));
     if admin_key.is_none() {
-        parts.background(openness::warn_if_open(
-            Arc::clone(&cluster),
-            Arc::clone(&broker.access),
-            addresses.client.clone(),
-        ));
+        let context = (Arc::clone(&cluster), Arc::clone(&broker.access), addresses.client.clone());
+        tasks.spawn("open_warning", context, |(cluster, access, address)| {
+            openness::warn_if_open(cluster, access, address)
+        });
     }
-    if config.cluster.replace_lost_disk {
-        parts.background(join::lost_disk::take_over(Arc::clone(&cluster)));
-    }
-    parts.background(crate::transactions::outbox::resume(Arc::clone(&broker.transactions)));
-    parts.background(half_messages::run(Arc::clone(&broker)));
-    parts.background_on(&runtimes.requests, crate::tasks::sampling::run(Arc::clone(&broker)));
-    parts.background_on(&runtimes.requests, crate::tasks::sampling::run_for_groups(Arc::clone(&broker)));
-    parts.background_on(&runtimes.requests, crate::session::sagas::leader::run(Arc::clone(&broker)));
-    parts.background_on(&runtimes.requests, Arc::clone(&broker.coordinators).run());
-    parts.background_on(&runtimes.requests, crate::session::diagnostics::destinations::run(Arc::clone(&broker)));
-    // Routes run on the client runtime: their expressions must not delay heartbeats.
-    parts.background_on(&runtimes.requests, crate::routes::run(Arc::clone(&broker)));
     if let Some(tokens) = &tokens {
-        parts.background(Arc::clone(tokens).follow());
+        tasks.spawn("token_key_reload", Arc::clone(tokens), Tokens::follow);
     }
     let closed = parts.serve_peers(&broker, listeners.peer, admin_key);
     parts.register(readiness.clone());
     let kafka_address = addresses.advertised_kafka(&config.node);
-    parts.background(kafka_address::publish(Arc::clone(&cluster), kafka_address.clone()));
+    let context = (Arc::clone(&cluster), kafka_address.clone());
+    tasks.spawn("kafka_address", context, |(cluster, address)| kafka_address::publish(cluster, address));
     info!(node = %config.node.id, cluster = config.cluster.name, client = addresses.client, peer = addresses.peer, "node started");
 
-    let Parts { stopping, tasks, alarm, .. } = parts;
+    let Parts { stopping, alarm, .. } = parts;
     let (client_tasks, drain_time) = (TaskTracker::new(), Duration::from_millis(config.limits.drain_ms));
     let node = BrokerNode {
         broker,
@@ -259,7 +206,6 @@ pub(super) async fn start(
         closed,
         stopping,
         client_tasks,
-        tasks,
         alarm,
         drain_time,
     };
@@ -269,41 +215,29 @@ pub(super) async fn start(
 /// State shared by the later startup steps.
 struct Parts<'a> {
     config: &'a Settings,
-    runtimes: &'a Runtimes,
     cluster: &'a Arc<Cluster>,
     groups: &'a RaftGroups,
     stopping: CancellationToken,
-
-    tasks: TaskTracker,
+    /// Runs tasks on the consensus runtime.
+    tasks: &'a Background,
     alarm: FailureSignal,
 }
 
 impl Parts<'_> {
-    /// Runs `work` on the consensus runtime until the node stops.
-    fn background(&self, work: impl Future<Output = ()> + Send + 'static) {
-        self.background_on(&self.runtimes.consensus, work);
-    }
-
-    fn background_on(&self, runtime: &Handle, work: impl Future<Output = ()> + Send + 'static) {
-        let stopping = self.stopping.clone();
-        let until_stopped = async move {
-            stopping.run_until_cancelled(work).await;
-        };
-        self.tasks.spawn_on(until_stopped, runtime);
-    }
-
     fn watch_for_failures(&self, storage: &Storage, history: StoreHistory) {
-        self.background(self.alarm.clone().raise_on(older_copy::found(history)));
+        self.tasks.spawn_once("older_copy_watch", self.alarm.clone().raise_on(older_copy::found(history)));
         let storage = storage.clone();
-        self.background(self.alarm.clone().raise_on(async move { NodeFailure::of_storage(&storage.failed().await) }));
+        let failed = async move { NodeFailure::of_storage(&storage.failed().await) };
+        self.tasks.spawn_once("storage_watch", self.alarm.clone().raise_on(failed));
         let mut failure = self.groups.failure();
-        self.background(self.alarm.clone().raise_on(async move {
+        let failed = async move {
             let seen = failure.wait_for(Option::is_some).await.ok().and_then(|seen| seen.clone());
             match seen {
                 Some(why) => NodeFailure::of_groups(why),
                 None => std::future::pending().await,
             }
-        }));
+        };
+        self.tasks.spawn_once("raft_watch", self.alarm.clone().raise_on(failed));
     }
 
     /// Opens this node's metadata replica, if the saved map places one here or the node is an initial voter.
@@ -335,10 +269,10 @@ impl Parts<'_> {
             }
             opened => opened?,
         };
-        let leaders = self.cluster.router.leaders().clone();
-        self.background(leaders.follow(group.id(), group.watch_leadership()));
+        reconcile::follow_leadership(self.tasks, self.cluster, &group);
         if bootstraps {
-            self.background(bootstrap::agree(Arc::clone(self.cluster), group.clone(), initial_voters));
+            self.tasks
+                .spawn_once("bootstrap", bootstrap::agree(Arc::clone(self.cluster), group.clone(), initial_voters));
         }
         Ok(Some(group))
     }
@@ -348,8 +282,8 @@ impl Parts<'_> {
     fn connect_peers(&self, metadata: Option<&RaftGroup>) {
         if let Some(maps) = metadata.and_then(RaftGroup::cluster_map) {
             self.cluster.map.offer(Arc::clone(&maps.borrow()));
-            self.background(map::follow_own(maps, self.cluster.map.clone()));
         }
+        metadata.iter().for_each(|group| reconcile::follow_own_map(self.tasks, self.cluster, group));
         let map = self.cluster.map.current();
         self.cluster.peers.learn(&map, self.cluster.node);
         self.groups.set_peers(reconcile::peers(self.config.node.id, &self.config.cluster.voters, &map));
@@ -365,7 +299,7 @@ impl Parts<'_> {
         match admin_key {
             Some(key) => {
                 let (cluster, closed, alarm) = (Arc::clone(self.cluster), closed.clone(), self.alarm.clone());
-                self.background(async move {
+                self.tasks.spawn_once("first_administrator", async move {
                     match key.close_cluster(cluster).await {
                         Ok(()) => closed.cancel(),
                         Err(error) => alarm.raise(NodeFailure::new(Reason::InvalidArgument, error.to_string())),
@@ -382,7 +316,7 @@ impl Parts<'_> {
             }
             peers.await
         };
-        self.background(served(peers, self.alarm.clone(), "listen.peer"));
+        self.tasks.spawn_once("peer_listener", served(peers, self.alarm.clone(), "listen.peer"));
 
         closed
     }
@@ -391,7 +325,7 @@ impl Parts<'_> {
         let cluster = Arc::clone(self.cluster);
         let alarm = self.alarm.clone();
         let is_restored = self.config.cluster.accept_older_data;
-        self.background(async move {
+        self.tasks.spawn_once("registration", async move {
             match upgrade::register(&cluster).await {
                 Ok(version) => skipped_ids::run(&cluster, &readiness, version, is_restored).await,
                 Err(failure) => alarm.raise(failure),

@@ -13,6 +13,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use super::service::PeerService;
+use crate::background::spawn_scoped;
 use crate::convert;
 use crate::convert::delivery::{AckRequest, settlement};
 use crate::convert::packing::packed;
@@ -48,7 +49,7 @@ impl PeerService {
         let (answers, outbound) = mpsc::channel(STREAM_RESPONSES);
         let lent = RemoteConsumer { handle, topic, id: session.id, window: session.window.clone(), taken, answers };
         drop(session);
-        tokio::spawn(lent.run(inbound, events));
+        spawn_scoped(lent.run(inbound, events));
         Ok(ReceiverStream::new(outbound).map(|(answer, _memory)| answer).boxed())
     }
 

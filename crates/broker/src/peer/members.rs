@@ -13,6 +13,7 @@ use quorate_model::{ClusterMap, Reason};
 use tonic::body::Body;
 use tower::{Layer, Service};
 
+use crate::background::spawn_scoped;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::limits::PEER_CALL_TIMEOUT;
@@ -74,7 +75,7 @@ impl MembersOnly {
             return;
         }
         let (mut maps, connection, certificate) = (self.0.map.watch(), connection.clone(), certificate.to_vec());
-        tokio::spawn(async move {
+        spawn_scoped(async move {
             let is_non_member =
                 |map: &Arc<ClusterMap>| map.access.certificates.required && node_of(&certificate, map).is_none();
             let expelled = async {

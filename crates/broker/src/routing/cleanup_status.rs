@@ -24,6 +24,8 @@ pub(crate) enum Blocker {
     Paused,
     Turn,
     Tier,
+    /// The error of the last attempt to rewrite the log.
+    Failure(String),
 }
 
 /// The work of a partition's leader.
@@ -32,6 +34,8 @@ pub(crate) struct Work {
     /// The step of the rewrite that this node is copying, and its percentage.
     pub(crate) step: Option<(&'static str, u32)>,
     blocked: Option<(Blocker, Instant)>,
+    /// The last error of the rewrite, and the time of its first.
+    failure: Option<(String, Instant)>,
     pub(crate) settled: Option<Offset>,
     pub(crate) exempt: Exempt,
 }
@@ -60,6 +64,7 @@ impl Blocker {
             Self::Disk(bytes, node) => {
                 return ("disk", String::new(), format!("node {node} lacks the space for {bytes} bytes of copies"));
             }
+            Self::Failure(error) => return ("failure", String::new(), format!("the last attempt failed: {error}")),
             Self::Paused => ("paused", "limits.rewrite_bytes_per_second is 0"),
             Self::Tier => ("tier", "the objects with deleted messages are replaced first"),
             Self::Turn => ("turn", "the node rewrites another partition first"),
@@ -71,6 +76,12 @@ impl Blocker {
 }
 
 impl Work {
+    /// Records how an attempt to rewrite the log has ended; `None`: without a failure.
+    pub(crate) fn fail(&mut self, error: Option<&str>) {
+        let since = self.failure.take().map_or_else(Instant::now, |(_, since)| since);
+        self.failure = error.map(|error| (error.to_owned(), since));
+    }
+
     pub(crate) fn block(&mut self, blocker: Option<Blocker>) {
         if self.blocked.as_ref().map(|(present, _)| present) != blocker.as_ref() {
             self.blocked = blocker.map(|blocker| (blocker, Instant::now()));
@@ -109,7 +120,11 @@ impl CleanupStatus {
         let topic = map.topic_by_id(map.partition(group.id())?.0.topic)?;
         let (cleanup, requests) = (map.cleanup(topic.id), map.rewrite_requests(topic.id, group.id()));
         let is_compacted = map.kafka_settings(topic.id).is_compacted();
-        let Work { step, blocked, settled, exempt } = self.lock().get(&group.id()).cloned().unwrap_or_default();
+        let Work { step, blocked, failure, settled, exempt } =
+            self.lock().get(&group.id()).cloned().unwrap_or_default();
+        let is_rewriting = group.look(|machine| machine.rewrites().running.is_some())?;
+        let failure = failure.filter(|_| is_rewriting).map(|(error, since)| (Blocker::Failure(error), since));
+        let blocked = failure.or(blocked);
         let (blocked_by, blocker, why) = blocked.as_ref().map(|(it, _)| it.described()).unwrap_or_default();
         let full = QueueLimits { exempt, ..queue_limits(map, topic) }.reached(&group.progress().borrow(), 1).is_some();
         let tier = self.tiers.of(group, map.local_retention(topic.id).is_some());

@@ -22,6 +22,7 @@ use super::merged_appends::AppendMerger;
 use super::peers::{PeerClient, Peers, Traffic};
 use super::read_budget::Reads;
 use super::router::{LEADER_POLL, NextHop, RouteError, Router, Routing, Target};
+use crate::background::Background;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::limits::{MAP_CATCH_UP, PEER_CALL_TIMEOUT};
@@ -63,6 +64,7 @@ pub(crate) struct Cluster {
     pub(crate) schemas: crate::schemas::Validators,
     pub(crate) kafka_limits: crate::settings::KafkaLimits,
     pub(crate) metrics: Arc<Metrics>,
+    pub(crate) background: Background,
     /// Whether the metadata group has had no leader for a while, and can't elect one.
     pub(crate) metadata_lacks_quorum: AtomicBool,
     /// When the node started, in ms since 1970.
@@ -83,6 +85,11 @@ impl Cluster {
     /// Refuses work while the node shuts down.
     pub(crate) fn accepting(&self) -> Result<(), ApiError> {
         if self.draining.is_cancelled() { Err(ApiError::draining()) } else { Ok(()) }
+    }
+
+    /// A runner for work that ends when the node begins to shut down.
+    pub(crate) fn until_draining(&self) -> Background {
+        self.background.until(self.draining.clone())
     }
 
     /// Returns a cluster map that includes every change acknowledged so far; `None` if the deadline passes first.

@@ -13,6 +13,7 @@ use super::append::{Append, OnElection, commit_unknown};
 use super::cluster::Cluster;
 use super::merger::{Collecting, InFlight, Merger};
 use super::router::Routing;
+use crate::background::spawn_scoped;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::partition::Partition;
@@ -71,7 +72,7 @@ impl Cluster {
     ) -> Merged {
         let (bytes, deadline, (result, merged)) = (publish.bytes, publish.deadline, oneshot::channel());
         if let Some(collecting) = self.appends.add(key, Waiter { publish, result }, bytes) {
-            tokio::spawn(Arc::clone(self).send_merged(partition.clone(), key.routing, collecting));
+            spawn_scoped(Arc::clone(self).send_merged(partition.clone(), key.routing, collecting));
         }
         match deadline.limit(merged).await {
             Ok(Ok(merged)) => merged,

@@ -52,6 +52,7 @@ pub(crate) fn status(cluster: &Cluster, request: wire::GetNodeStatusRequest) -> 
         map_version: map.version,
         erasure: Some(cluster.cleanup.erasure()),
         group_bytes,
+        task_failures: cluster.background.failures().current(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         feature_level: cluster.info.level,
         holds_upgrade: cluster.holds_upgrade(&map),

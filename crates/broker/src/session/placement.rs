@@ -170,6 +170,7 @@ impl Session {
                 certificate_problem: answer.map(|answer| answer.certificate_problem.clone()).unwrap_or_default(),
                 version: answer.map(|answer| answer.version.clone()).unwrap_or_default(),
                 feature_level: answer.map_or(0, |answer| answer.feature_level).max(info.level),
+                task_failures: answer.map(|answer| answer.task_failures.clone()).unwrap_or_default(),
                 disk_is_slow: answer.is_some_and(|answer| answer.disk_is_slow),
                 diverged_copies: answer.map(|answer| answer.diverged_copies.clone()).unwrap_or_default(),
             }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, SecondsFormat};
-use quorate_consensus::Repeats;
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{
     AUDIT_TOPIC, AppendRejected, AuditEvent, AuditNote, AuditedCommand, ClusterMap, Codec, MetaCommand, ProducerId,
@@ -17,6 +16,7 @@ use tracing::warn;
 use crate::access::activity::Activity;
 use crate::access::control::AccessControl;
 use crate::access::refusals::Attempt;
+use crate::background::report;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::limits::{PEER_CALL_TIMEOUT, REQUEST_TIME_MAX};
@@ -40,14 +40,11 @@ const PRODUCER: ProducerId = ProducerId::new(1);
 /// Publishes events while this node leads the metadata group, for as long as it runs.
 pub(crate) async fn run(cluster: Arc<Cluster>) {
     let mut maps = LeadersMaps::new(&cluster);
-    let failures = Repeats::default();
     loop {
         let map = maps.next().await;
-        if let Err(error) = publish(&cluster, &map).await {
-            let (reason, why) = (error.reason(), error.message());
-            if let Some(times) = failures.note(0, why) {
-                warn!(%reason, why, times, "the audit log can't be written, retrying");
-            }
+        let result = publish(&cluster, &map).await;
+        report("", &result);
+        if result.is_err() {
             tokio::time::sleep(FAILURE_PAUSE).await;
         }
     }

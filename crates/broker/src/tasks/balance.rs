@@ -5,15 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_consensus::{RaftGroup, Repeats};
+use quorate_consensus::RaftGroup;
 use quorate_model::level::CLUSTER_ID_LEVEL;
 use quorate_model::meta::Sizes;
 use quorate_model::{
     BalanceTolerance, ClusterId, ClusterMap, GroupId, MetaCommand, NodeId, ReplicaCommand, UnreachableNodes,
 };
 use tokio::time::{Instant, MissedTickBehavior};
-use tracing::{debug, info, warn};
+use tracing::{debug, info};
 
+use crate::background::report;
 use crate::deadline::Deadline;
 use crate::limits::{BALANCE_PERIOD, MOVES_AT_ONCE, REQUEST_TIME_MAX};
 use crate::routing::cluster::Cluster;
@@ -36,6 +37,7 @@ struct State {
     balanced_for: Option<(u64, UnreachableNodes)>,
 }
 
+#[derive(Clone)]
 pub(crate) struct Balancer {
     pub(crate) cluster: Arc<Cluster>,
     /// The replicas of a node that is down for this long are rebuilt on other nodes.
@@ -48,7 +50,6 @@ impl Balancer {
         let mut period = tokio::time::interval(BALANCE_PERIOD);
         period.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut state = State::default();
-        let failures = Repeats::default();
         let mut maps = self.cluster.map.watch();
         loop {
             // Until the cluster has an id, react to every map: creating the first topic waits for that id.
@@ -59,25 +60,25 @@ impl Balancer {
             }
             match self.cluster.router.groups().get(GroupId::METADATA) {
                 Some(metadata) if metadata.leadership().is_self => {
-                    self.balance(&metadata, &mut state, &failures).await;
+                    self.balance(&metadata, &mut state).await;
                 }
                 _ => state = State::default(),
             }
         }
     }
 
-    async fn balance(&self, metadata: &RaftGroup, state: &mut State, failures: &Repeats) {
+    async fn balance(&self, metadata: &RaftGroup, state: &mut State) {
         let map = self.cluster.map.current();
         if map.metadata.replicas.is_empty() {
             // Record the metadata group's placement only after all initial voters have registered.
             let replicas = metadata.members();
             if replicas.iter().all(|replica| map.nodes.contains_key(&replica.node)) {
-                self.propose(MetaCommand::Replicas(ReplicaCommand::Bootstrap { replicas }), failures).await;
+                self.propose(MetaCommand::Replicas(ReplicaCommand::Bootstrap { replicas })).await;
             }
             return;
         }
         if map.id.is_none() && map.writable_level() >= CLUSTER_ID_LEVEL {
-            self.propose(MetaCommand::SetClusterId(ClusterId::new(fastrand::u64(1..))), failures).await;
+            self.propose(MetaCommand::SetClusterId(ClusterId::new(fastrand::u64(1..)))).await;
         }
         let steps = self.plan(&map, state).await;
         if steps.is_empty() {
@@ -102,7 +103,7 @@ impl Balancer {
                 }
                 *arrivals += 1;
             }
-            self.propose(MetaCommand::Replicas(step), failures).await;
+            self.propose(MetaCommand::Replicas(step)).await;
         }
     }
 
@@ -141,14 +142,11 @@ impl Balancer {
     }
 
     /// Proposes a command. One that fails is planned again in the next period.
-    async fn propose(&self, command: MetaCommand, failures: &Repeats) {
-        match self.cluster.change(&command, Deadline::after(REQUEST_TIME_MAX)).await {
-            Ok(_) => info!(?command, "the cluster changes"),
-            Err(error) => {
-                if let Some(times) = failures.note(0, error.message()) {
-                    warn!(?command, error = error.message(), times, "the cluster map can't be changed, retrying");
-                }
-            }
+    async fn propose(&self, command: MetaCommand) {
+        let result = self.cluster.change(&command, Deadline::after(REQUEST_TIME_MAX)).await;
+        report("", &result);
+        if result.is_ok() {
+            info!(?command, "the cluster changes");
         }
     }
 }

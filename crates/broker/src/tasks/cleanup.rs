@@ -17,18 +17,19 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::stream::{self, StreamExt};
 use parking_lot::Mutex;
 use quorate_consensus::RaftGroup;
 use quorate_model::level::CLEANUP_LEVEL;
 use quorate_model::{GroupId, SubscriptionId};
 use tokio::sync::Notify;
-use tokio::time::{Instant, MissedTickBehavior, timeout};
-use tracing::debug;
+use tokio::time::{Instant, timeout};
 
 use self::filtered::Unwanted;
 use self::needed::Needed;
-use super::led::Led;
+use super::led_partition::LedPartition;
+use crate::background::{Background, attempt, is_failure, report_cause};
 use crate::error::ApiError;
 use crate::limits::{GROUPS_AT_ONCE, RETENTION_PERIOD};
 use crate::routing::cleanup_status::Blocker;
@@ -45,12 +46,12 @@ struct Cleaner {
     ready: Mutex<VecDeque<RaftGroup>>,
     has_ready: Notify,
     /// Only for partitions that this node leads, and that have cleanup work.
-    memories: Mutex<BTreeMap<GroupId, Memory>>,
+    states: Mutex<BTreeMap<GroupId, CleanupState>>,
 }
 
 /// The leader's cleanup state for one partition. It is dropped when the term ends.
 #[derive(Clone, Default)]
-struct Memory {
+struct CleanupState {
     term: u64,
     needed: Option<Needed>,
     unwanted: BTreeMap<SubscriptionId, Unwanted>,
@@ -64,55 +65,51 @@ struct Memory {
     lacks_bytes: Option<u64>,
 }
 
-/// Runs for as long as the node does.
-pub(crate) async fn run(cluster: Arc<Cluster>, bytes_per_second: u64) {
-    let (ready, has_ready, memories) = Default::default();
-    let cleaner = Cleaner { cluster, bytes_per_second, ready, has_ready, memories };
-    tokio::join!(Box::pin(cleaner.schedule()), Box::pin(cleaner.copy()), Box::pin(cleaner.sweep_lanes()));
+pub(crate) fn start(tasks: &Background, cluster: &Arc<Cluster>, bytes_per_second: u64) {
+    let (ready, has_ready, states) = Default::default();
+    let cleaner = Arc::new(Cleaner { cluster: Arc::clone(cluster), bytes_per_second, ready, has_ready, states });
+    tasks.every("cleanup", RETENTION_PERIOD, Arc::clone(&cleaner), |cleaner, (): &mut ()| Box::pin(cleaner.schedule()));
+    tasks.spawn("rewrite", Arc::clone(&cleaner), async |cleaner| cleaner.copy().await);
+    tasks.every("lane_cleanup", 10 * RETENTION_PERIOD, cleaner, |cleaner, swept| Box::pin(cleaner.sweep_lanes(swept)));
 }
 
 impl Cleaner {
-    async fn schedule(&self) {
-        let mut period = tokio::time::interval(RETENTION_PERIOD);
-        period.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            period.tick().await;
-            if self.cluster.router.groups().level() < CLEANUP_LEVEL {
-                continue;
-            }
-            let mut groups = self.cluster.router.groups().list();
-            groups.retain(|group| {
-                let Some(partition) = Led::of(&self.cluster, group) else { return false };
-                self.cluster.cleanup.set_queue_limits(group, &partition.map);
-                group.leadership().is_self && partition.has_work()
-            });
-            groups.sort_by_key(RaftGroup::id);
-            let has_work = |id| groups.binary_search_by_key(&id, RaftGroup::id).is_ok();
-            self.memories.lock().retain(|id, _| has_work(*id));
-            self.cluster.cleanup.retain(has_work);
-            stream::iter(&groups).for_each_concurrent(GROUPS_AT_ONCE, |group| Box::pin(self.visit(group))).await;
+    async fn schedule(&self) -> Result<(), ApiError> {
+        if self.cluster.router.groups().level() < CLEANUP_LEVEL {
+            return Ok(());
         }
+        let mut groups = self.cluster.router.groups().list();
+        groups.retain(|group| {
+            let Some(partition) = LedPartition::of(&self.cluster, group) else { return false };
+            self.cluster.cleanup.set_queue_limits(group, &partition.map);
+            group.leadership().is_self && partition.has_work()
+        });
+        groups.sort_by_key(RaftGroup::id);
+        let has_work = |id| groups.binary_search_by_key(&id, RaftGroup::id).is_ok();
+        self.states.lock().retain(|id, _| has_work(*id));
+        self.cluster.cleanup.retain(has_work);
+        stream::iter(&groups).for_each_concurrent(GROUPS_AT_ONCE, |group| Box::pin(self.visit(group))).await;
+        Ok(())
     }
 
     /// Proposes what is due in one partition. A failure is retried in the next period, by the leader at that time.
     async fn visit(&self, group: &RaftGroup) {
-        let Some(led) = Led::of(&self.cluster, group) else { return };
+        let Some(led) = LedPartition::of(&self.cluster, group) else { return };
         let term = group.leadership().term;
-        let known = self.memories.lock().get(&group.id()).filter(|it| it.term == term).cloned();
-        let mut memory = known.unwrap_or(Memory { term, ..Memory::default() });
+        let known = self.states.lock().get(&group.id()).filter(|it| it.term == term).cloned();
+        let mut state = known.unwrap_or(CleanupState { term, ..CleanupState::default() });
         let work = async {
-            let of_queue = led.free_settled(&mut memory).await?;
-            Ok::<_, ApiError>(self.advance_rewrite(&led, &mut memory).await?.or(of_queue))
+            let of_queue = led.free_settled(&mut state).await?;
+            let blocker = self.advance_rewrite(&led, &mut state).await?.or(of_queue);
+            self.cluster.cleanup.update(group.id(), |work| work.block(blocker));
+            Ok(())
         };
-        match timeout(PARTITION_TIMEOUT, work).await {
-            Ok(Ok(blocker)) => self.cluster.cleanup.update(group.id(), |work| work.block(blocker)),
-            Ok(Err(error)) => debug!(partition = led.label(), why = error.message(), "the cleanup has to wait"),
-            Err(_) => debug!(partition = led.label(), "the cleanup has to wait: no answer in time"),
-        }
-        let mut memories = self.memories.lock();
+        let limited = timeout(PARTITION_TIMEOUT, work).map(|it| it.unwrap_or_else(|_| Err(led.timed_out())));
+        attempt(&led, 2 * PARTITION_TIMEOUT, Box::pin(limited)).await;
+        let mut states = self.states.lock();
         // The worker may have noted a lack of space meanwhile.
-        let noted = memories.get(&group.id()).filter(|it| it.term == term).and_then(|it| it.lacks_bytes);
-        memories.insert(group.id(), Memory { lacks_bytes: noted, ..memory });
+        let noted = states.get(&group.id()).filter(|it| it.term == term).and_then(|it| it.lacks_bytes);
+        states.insert(group.id(), CleanupState { lacks_bytes: noted, ..state });
     }
 
     /// Hands a partition to the worker. Returns a blocker if another comes first.
@@ -132,35 +129,39 @@ impl Cleaner {
                 self.has_ready.notified().await;
                 continue;
             };
-            if let Some(led) = Led::of(&self.cluster, &group)
-                && let Err(error) = self.rewrite(&led).await
-            {
-                debug!(partition = led.label(), why = error.message(), "a rewrite is interrupted");
+            if let Some(led) = LedPartition::of(&self.cluster, &group) {
+                let rewrite = self.rewrite(&led).inspect(|result| {
+                    let cause = result.as_ref().err().filter(|error| is_failure(error)).map(ApiError::message);
+                    self.cluster.cleanup.update(group.id(), |work| work.fail(cause));
+                });
+                // A rewrite takes as long as its limit on bytes per second requires.
+                attempt(&led, Duration::MAX, Box::pin(rewrite)).await;
             }
             self.cluster.cleanup.update(group.id(), |work| work.step = None);
             self.ready.lock().pop_front();
         }
     }
 
-    /// Deletes the lane rows of removed messages after each rewrite, on every replica.
-    async fn sweep_lanes(&self) {
-        let mut swept = BTreeMap::new();
-        loop {
-            tokio::time::sleep(10 * RETENTION_PERIOD).await;
-            let before = std::mem::take(&mut swept);
-            for group in self.cluster.router.groups().list() {
-                let generation = group.generation();
-                if generation > 0
-                    && (before.get(&group.id()) == Some(&generation) || group.delete_unused_lane_rows().await.is_ok())
-                {
-                    swept.insert(group.id(), generation);
+    /// Deletes the lane rows of removed messages after each rewrite, on every replica. `swept` has the generations for
+    /// which that is done.
+    async fn sweep_lanes(&self, swept: &mut BTreeMap<GroupId, u64>) -> Result<(), ApiError> {
+        let before = std::mem::take(swept);
+        for group in self.cluster.router.groups().list() {
+            let generation = group.generation();
+            if generation > 0 && before.get(&group.id()) != Some(&generation) {
+                let failure = group.delete_unused_lane_rows().await.err().map(|error| error.to_string());
+                report_cause(&format_args!("group {}", group.id()), failure.as_deref());
+                if failure.is_some() {
+                    continue;
                 }
             }
+            swept.insert(group.id(), generation);
         }
+        Ok(())
     }
 }
 
-impl Led<'_> {
+impl LedPartition<'_> {
     fn has_work(&self) -> bool {
         let (cleanup, requests) =
             (self.map.cleanup(self.id.topic), self.map.rewrite_requests(self.id.topic, self.group.id()));

@@ -10,9 +10,11 @@ use quorate_model::meta::cleanup::{CleanupCommand, Erasure};
 use quorate_model::partition::tier::Tier;
 use quorate_model::{ClusterMap, GroupId, MetaCommand};
 use quorate_proto::v1::NodeErasure;
-use tracing::{debug, info, warn};
+use tracing::info;
 
+use crate::background::{Background, report_cause};
 use crate::deadline::Deadline;
+use crate::error::ApiError;
 use crate::limits::PEER_CALL_TIMEOUT;
 use crate::routing::cluster::Cluster;
 use crate::routing::status::status_of;
@@ -23,24 +25,22 @@ const RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// The most partitions that a status names.
 const NAMED_MAX: usize = 20;
 
-/// Runs for as long as the node does.
-pub(crate) async fn run(cluster: Arc<Cluster>) {
-    tokio::join!(Box::pin(erase(&cluster)), Box::pin(start_regular(&cluster)));
+pub(crate) fn start(tasks: &Background, cluster: &Arc<Cluster>) {
+    tasks.spawn("erasure", Arc::clone(cluster), async |cluster| erase(&cluster).await);
+    tasks.every("regular_erasure", 2 * POLL, Arc::clone(cluster), |cluster, (): &mut ()| {
+        Box::pin(start_regular(cluster))
+    });
 }
 
-async fn start_regular(cluster: &Cluster) {
-    loop {
-        tokio::time::sleep(2 * POLL).await;
-        let Erasure { number, time_ms: last_ms, every_ms, .. } = cluster.map.current().erasure();
-        let time_ms = cluster.env.wall_clock_ms();
-        let is_due = every_ms.is_some_and(|ms| time_ms.abs_diff(last_ms) >= ms) && !cluster.env.is_time_uncertain();
-        if is_due && cluster.router.groups().get(GroupId::METADATA).is_some_and(|it| it.leadership().is_self) {
-            let command = CleanupCommand::Erase { time_ms, every_ms: None, after: Some(number) };
-            let started =
-                cluster.change(&MetaCommand::Cleanup(Box::new(command)), Deadline::after(PEER_CALL_TIMEOUT)).await;
-            debug!(is_started = started.is_ok(), "a regular erasure is due");
-        }
+async fn start_regular(cluster: &Cluster) -> Result<(), ApiError> {
+    let Erasure { number, time_ms: last_ms, every_ms, .. } = cluster.map.current().erasure();
+    let time_ms = cluster.env.wall_clock_ms();
+    let is_due = every_ms.is_some_and(|ms| time_ms.abs_diff(last_ms) >= ms) && !cluster.env.is_time_uncertain();
+    if is_due && cluster.router.groups().get(GroupId::METADATA).is_some_and(|it| it.leadership().is_self) {
+        let command = CleanupCommand::Erase { time_ms, every_ms: None, after: Some(number) };
+        cluster.change(&MetaCommand::Cleanup(Box::new(command)), Deadline::after(PEER_CALL_TIMEOUT)).await?;
     }
+    Ok(())
 }
 
 async fn erase(cluster: &Cluster) {
@@ -64,14 +64,15 @@ async fn erase(cluster: &Cluster) {
             status.activity = waiting.clone().unwrap_or_else(|| "rewrites its files".to_owned());
             cluster.cleanup.set_erasure(status.clone());
             if waiting.is_none() {
-                match storage.erase(number).await {
+                let result = storage.erase(number).await;
+                report_cause(&"", result.as_ref().err().map(ToString::to_string).as_deref());
+                match result {
                     Ok(()) => {
                         info!(number, "no file of this node holds a message that was deleted before the erasure");
                         (erased, status.erased, pursued) = (number, number, None);
                         status.activity.clear();
                     }
                     Err(error) => {
-                        warn!(%error, "the erasure of this node's files has failed, and is tried again");
                         status.activity = format!("tries again after a failure: {error}");
                         cluster.cleanup.set_erasure(status.clone());
                         tokio::time::sleep(RETRY_PAUSE).await;

@@ -10,7 +10,6 @@ use quorate_model::{GroupId, NodeId, Reason, ReplicaId};
 use quorate_proto::internal::WatchLeadersRequest;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
-use tokio_util::task::TaskTracker;
 use tracing::debug;
 
 use super::lost_leaders;
@@ -30,7 +29,7 @@ use crate::routing::router::Router;
 const REFILL_PAUSE: Duration = Duration::from_secs(1);
 
 /// Listens to every other node of the map, for as long as the node runs.
-pub(crate) async fn listen(cluster: Arc<Cluster>, tasks: TaskTracker, alarm: FailureSignal) {
+pub(crate) async fn listen(cluster: Arc<Cluster>, alarm: FailureSignal) {
     let mut maps = cluster.map.watch();
     let mut heard: BTreeMap<NodeId, DropGuard> = BTreeMap::new();
     loop {
@@ -39,13 +38,16 @@ pub(crate) async fn listen(cluster: Arc<Cluster>, tasks: TaskTracker, alarm: Fai
         for node in nodes.into_iter().filter(|node| *node != cluster.node) {
             heard.entry(node).or_insert_with(|| {
                 let ending = CancellationToken::new();
-                let (cluster, alarm) = (Arc::clone(&cluster), alarm.clone());
-                let listening = async move {
-                    let (report, reported) = watch::channel(BTreeSet::new());
-                    join(listen_to(&cluster, node, &alarm, &report), lost_leaders::watch(&cluster, node, reported))
-                        .await
-                };
-                tasks.spawn(ending.clone().run_until_cancelled_owned(listening));
+                let context = (Arc::clone(&cluster), alarm.clone(), node);
+                cluster.background.until(ending.clone()).spawn(
+                    "node_watch",
+                    context,
+                    async |(cluster, alarm, node)| {
+                        let (report, reported) = watch::channel(BTreeSet::new());
+                        join(listen_to(&cluster, node, &alarm, &report), lost_leaders::watch(&cluster, node, reported))
+                            .await;
+                    },
+                );
                 ending.drop_guard()
             });
         }

@@ -13,10 +13,11 @@ use quorate_model::access::AccessMode;
 use quorate_model::partition::Payload;
 use quorate_model::partition::commit::{CheckBack, Decision, HalfMessage, Handle, Request, partition_in_transaction};
 use quorate_model::{GroupId, PartitionId};
-use tracing::{debug, warn};
+use tracing::warn;
 
 use crate::access::activity::Activity;
 use crate::access::caller::Caller;
+use crate::background::report;
 use crate::broker::Broker;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
@@ -116,7 +117,7 @@ impl Overdue {
             Some(check) => self.ask(broker, &handle, check).await,
             None => self.expire(broker, &handle).await,
         };
-        let handled = handled.inspect_err(|error| debug!(%handle, why = error.message(), "a half message has to wait"));
+        report(&handle, &handled);
         (self.key(), handled.ok().map(|()| self.age_ms))
     }
 

@@ -3,30 +3,30 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream::{self, StreamExt};
+use quorate_model::PartitionCommand;
 use quorate_model::level::UPKEEP_LEVEL;
-use tokio::time::{sleep, timeout};
 
-use crate::limits::{GROUPS_AT_ONCE, RETENTION_PROPOSAL_TIME};
+use super::led_partition::{LedPartition, PartitionTask, for_led_partitions};
+use crate::background::Background;
+use crate::limits::RETENTION_PROPOSAL_TIME;
 use crate::routing::cluster::Cluster;
 
 const PERIOD: Duration = Duration::from_secs(30);
 
-/// Runs for as long as the node does. A failure is retried in the next period, by the leader at that time.
-pub(crate) async fn run(cluster: Arc<Cluster>) {
-    loop {
-        sleep(PERIOD).await;
-        let (groups, now_ms) = (cluster.router.groups(), cluster.env.wall_clock_ms());
-        if groups.level() < UPKEEP_LEVEL || cluster.env.is_time_uncertain() {
-            continue;
-        }
-        let led = groups.list().into_iter().filter(|group| group.leadership().is_self);
-        let due: Vec<_> =
-            led.filter_map(|it| Some((it.look(|machine| machine.producer_expiry_due(now_ms))??, it))).collect();
-        stream::iter(due)
-            .for_each_concurrent(GROUPS_AT_ONCE, |(command, group)| async move {
-                let _ = timeout(RETENTION_PROPOSAL_TIME, group.propose(command.encode())).await;
-            })
-            .await;
-    }
+pub(crate) fn start(tasks: &Background, cluster: &Arc<Cluster>) {
+    let task = PartitionTask {
+        name: "producer_expiry",
+        period: PERIOD,
+        level: UPKEEP_LEVEL,
+        due: |partition| Vec::from_iter(due(partition)),
+        run: |partition, command| {
+            Box::pin(async move { partition.commit(&command, RETENTION_PROPOSAL_TIME).await.map(drop) })
+        },
+    };
+    for_led_partitions(tasks, cluster, task);
+}
+
+fn due(partition: &LedPartition<'_>) -> Option<PartitionCommand> {
+    let now_ms = partition.now_ms()?;
+    partition.look(|machine| machine.producer_expiry_due(now_ms))
 }

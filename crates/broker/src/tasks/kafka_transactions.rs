@@ -7,16 +7,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream::{self, StreamExt};
+use quorate_model::PartitionId;
 use quorate_model::coordinator::transactions::{Outcome, TransactionCommand};
 use quorate_model::coordinator::{GROUPS_TOPIC, partition_of};
 use quorate_model::partition::kafka_transactions::{InTransaction, Producer, TransactionEnd};
-use quorate_model::{PartitionId, PartitionMachine};
-use tracing::{debug, warn};
+use tracing::warn;
 
+use super::led_partition::{LedPartition, PartitionTask, for_led_partitions};
+use crate::background::Background;
 use crate::coordinator::transactions::{send, send_end};
 use crate::error::ApiError;
-use crate::limits::GROUPS_AT_ONCE;
 use crate::partition::Partition;
 use crate::routing::cluster::Cluster;
 
@@ -31,41 +31,36 @@ struct Overdue {
     transaction: InTransaction,
 }
 
-/// Runs for as long as the node does.
-pub(crate) async fn run(cluster: Arc<Cluster>) {
-    let cluster = &*cluster;
-    loop {
-        tokio::time::sleep(PERIOD).await;
-        let resolve = |overdue: Overdue| async move {
-            if let Err(error) = overdue.resolve(cluster).await {
-                debug!(partition = %overdue.partition, why = error.message(), "an overdue transaction has to wait");
-            }
-        };
-        stream::iter(overdue(cluster)).for_each_concurrent(GROUPS_AT_ONCE, resolve).await;
-    }
+pub(crate) fn start(tasks: &Background, cluster: &Arc<Cluster>) {
+    let task = PartitionTask {
+        name: "kafka_transaction_timeouts",
+        period: PERIOD,
+        level: 0,
+        due: overdue,
+        run: |partition, overdue| Box::pin(async move { overdue.resolve(partition.cluster).await }),
+    };
+    for_led_partitions(tasks, cluster, task);
 }
 
-fn overdue(cluster: &Cluster) -> Vec<Overdue> {
-    let (map, now_ms, mut found) = (cluster.map.current(), cluster.env.wall_clock_ms(), Vec::new());
-    let groups_topic = map.topic(GROUPS_TOPIC).map(|topic| topic.id);
-    let mut collect = |machine: &PartitionMachine| {
-        let (partition, is_coordinator) = (machine.partition(), Some(machine.partition().topic) == groups_topic);
+fn overdue(led: &LedPartition<'_>) -> Vec<Overdue> {
+    let now_ms = led.cluster.env.wall_clock_ms();
+    let is_coordinator = led.topic.name.as_str() == GROUPS_TOPIC;
+    led.look(|machine| {
         let all = if is_coordinator {
             machine.coordinator().transactions().with_offsets()
         } else {
             machine.kafka_transactions()
         };
+        let mut found = Vec::new();
         for (producer, open) in all.open() {
             let timeout = Duration::from_millis(open.transaction.timeout_ms.into());
             if Duration::from_millis(open.age_ms(now_ms)) > timeout + PERIOD {
-                found.push(Overdue { partition, is_coordinator, producer, transaction: open.transaction.clone() });
+                let transaction = open.transaction.clone();
+                found.push(Overdue { partition: led.id, is_coordinator, producer, transaction });
             }
         }
-    };
-    for group in cluster.router.groups().list().into_iter().filter(|group| group.leadership().is_self) {
-        let _ = group.look(&mut collect);
-    }
-    found
+        found
+    })
 }
 
 impl Overdue {

@@ -12,6 +12,7 @@ use quorate_model::partition::subscription::{Accounting, Lane, LanePosition, Los
 use quorate_model::{Offset, PartitionCommand, PartitionMachine, SubscriptionId};
 use tokio::time::timeout;
 
+use crate::error::ApiError;
 use crate::limits::DEPTH_ROWS_AT_ONCE;
 
 /// The longest wait for one proposal or read. After that, the trim is left to the next period.
@@ -19,9 +20,6 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The most index rows that are read for one trim. Messages in further rows aren't counted.
 const ROWS_MAX: usize = 1_000_000;
-
-/// The count didn't finish, because the quorum or the disk is slow.
-pub(crate) struct Postponed;
 
 /// One subscription's count.
 struct Count {
@@ -32,7 +30,8 @@ struct Count {
 }
 
 /// The command that trims the log to `to`, and counts the lost messages. `None` if a plain trim counts them correctly.
-pub(crate) async fn counted_trim(group: &RaftGroup, to: Offset) -> Result<Option<PartitionCommand>, Postponed> {
+pub(crate) async fn counted_trim(group: &RaftGroup, to: Offset) -> Result<Option<PartitionCommand>, ApiError> {
+    let late = || ApiError::expired_while("the lost messages weren't counted in time");
     let is_needed = |machine: &PartitionMachine| {
         let has_index = machine.lanes().ends().next().is_some() || group.has_aborted() || group.has_blocks();
         has_index && !machine.subscriptions().is_empty() && !machine.is_importing()
@@ -42,13 +41,15 @@ pub(crate) async fn counted_trim(group: &RaftGroup, to: Offset) -> Result<Option
     }
     // An earlier trim may be in the log and not applied yet, which would void the count. This one removes nothing.
     let barrier = group.propose(PartitionCommand::TrimTo { offset: Offset::ZERO }.encode());
-    timeout(STEP_TIMEOUT, barrier).await.map_err(|_| Postponed)?.map_err(|_| Postponed)?;
+    let leaderless = || ApiError::no_leader("the partition");
+    let unanswered = |_| if group.has_working_leader() { late() } else { leaderless() };
+    timeout(STEP_TIMEOUT, barrier).await.map_err(unanswered)?.map_err(|_| leaderless())?;
     let seen = group.look(|machine| {
         let lanes: Vec<Lane> = machine.lanes().ends().map(|(lane, _)| lane).collect();
         let counts: Vec<_> = machine.subscriptions().ids().filter_map(|id| Count::of(group, machine, id, to)).collect();
         (machine.log_start(), lanes, counts)
     });
-    let (from, lanes, mut counts) = seen.filter(|(from, ..)| *from < to).ok_or(Postponed)?;
+    let (from, lanes, mut counts) = seen.filter(|(from, ..)| *from < to).ok_or_else(late)?;
     let mut rows = 0;
     for lane in lanes {
         // A delayed lane is ordered by time, so removed messages can be anywhere in it.
@@ -56,12 +57,12 @@ pub(crate) async fn counted_trim(group: &RaftGroup, to: Offset) -> Result<Option
             Some(first) if lane.delayed => first..LanePosition::LAST,
             _ => LanePosition::at(from)..LanePosition::at(to),
         };
-        while rows < ROWS_MAX
-            && let Ok(places) = timeout(STEP_TIMEOUT, group.places(lane, rest.clone(), DEPTH_ROWS_AT_ONCE))
-                .await
-                .map_err(|_| Postponed)?
-            && let Some((last, _)) = places.last()
-        {
+        while rows < ROWS_MAX {
+            let read = timeout(STEP_TIMEOUT, group.places(lane, rest.clone(), DEPTH_ROWS_AT_ONCE)).await;
+            let read = read.map_err(|_| late())?;
+            let places =
+                read.map_err(|error| ApiError::internal(format!("lost messages can't be counted: {error}")))?;
+            let Some((last, _)) = places.last() else { break };
             rows += places.len();
             rest.start = last.next();
             let is_removed =

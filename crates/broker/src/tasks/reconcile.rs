@@ -6,14 +6,12 @@ use std::future::Future;
 use std::sync::Arc;
 
 use futures::stream::{self, StreamExt};
-use quorate_consensus::{GroupSpec, OpenGroupError, Peer, RaftGroups, Repeats};
+use quorate_consensus::{GroupSpec, OpenGroupError, Peer, RaftGroup, RaftGroups};
 use quorate_model::{ClusterMap, GroupId, NodeId, Reason, ReplicaId};
 use quorate_storage::{Storage, StorageError};
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tracing::{info, warn};
 
-use super::replica_repair;
+use crate::background::{Background, report_cause};
 use crate::failure::FailureSignal;
 use crate::failure::NodeFailure;
 use crate::limits::{GROUPS_AT_ONCE, RETRY_PAUSE};
@@ -33,8 +31,6 @@ pub(crate) struct Reconciler {
     pub(crate) found: BTreeMap<ReplicaId, GroupId>,
     pub(crate) readiness: Readiness,
     pub(crate) alarm: FailureSignal,
-    pub(crate) tasks: TaskTracker,
-    pub(crate) stopping: CancellationToken,
 }
 
 /// A replica on this node's disk, and its group.
@@ -52,12 +48,10 @@ enum ReconcileError {
 impl Reconciler {
     pub(crate) async fn run(mut self) {
         let mut maps = self.cluster.map.watch();
-        self.background(replica_repair::run(Arc::clone(&self.cluster), self.storage.clone(), self.readiness.clone()));
         let mut pause = RETRY_PAUSE.start;
         let mut kept = None;
         // The last map that needs no further work.
         let mut finished: Option<Arc<ClusterMap>> = None;
-        let failures = Repeats::default();
         loop {
             let map = Arc::clone(&maps.borrow_and_update());
             if self.was_removed(&map) {
@@ -71,12 +65,12 @@ impl Reconciler {
             let is_placed = finished.take().is_some_and(|finished| has_same_placement(&finished, &map));
             let (replaced, removed_replicas) =
                 if is_placed { (Vec::new(), Vec::new()) } else { self.removed_replicas(&map).await };
-            let saved = self.save_map(&map, &mut kept, !removed_replicas.is_empty(), &failures).await;
-            let destroyed = saved && self.destroy(&map, removed_replicas, &failures).await;
+            let saved = self.save_map(&map, &mut kept, !removed_replicas.is_empty()).await;
+            let destroyed = saved && self.destroy(&map, removed_replicas).await;
             for (replica, group) in &replaced {
                 self.groups.retire(*group, *replica).await;
             }
-            let opened = destroyed && (is_placed || self.open_missing(&map, &failures).await);
+            let opened = destroyed && (is_placed || self.open_missing(&map).await);
             if !is_placed {
                 self.place(&map).await;
             }
@@ -108,7 +102,7 @@ impl Reconciler {
 
     /// Saves the map if the node needs it to rejoin its cluster, or is about to delete replicas. With an older map, a
     /// restart would recreate those replicas empty, and they could bootstrap their group a second time.
-    async fn save_map(&self, map: &ClusterMap, kept: &mut Option<Vec<u8>>, deletes: bool, failures: &Repeats) -> bool {
+    async fn save_map(&self, map: &ClusterMap, kept: &mut Option<Vec<u8>>, deletes: bool) -> bool {
         if map.version == 0 {
             return true;
         }
@@ -116,17 +110,16 @@ impl Reconciler {
         if kept.as_ref() == Some(&rejoin_state) && !deletes {
             return true;
         }
-        if let Err(error) = self.storage.save_cluster_map(map.encode()).await {
-            if let Some(times) = failures.note(0, &error.to_string()) {
-                warn!(%error, times, "can't save the cluster map, retrying");
-            }
+        let failure = self.storage.save_cluster_map(map.encode()).await.err().map(|error| error.to_string());
+        report_cause(&"saving the cluster map", failure.as_deref());
+        if failure.is_some() {
             return false;
         }
         *kept = Some(rejoin_state);
         true
     }
 
-    async fn open_missing(&self, map: &ClusterMap, failures: &Repeats) -> bool {
+    async fn open_missing(&self, map: &ClusterMap) -> bool {
         let missing = map.replicas_on(self.cluster.node).filter(|local| self.groups.get(local.state.group).is_none());
         let specs: Vec<GroupSpec> = missing
             .map(|local| GroupSpec {
@@ -137,22 +130,14 @@ impl Reconciler {
                 is_new: local.state.moves == 0 && local.state.replicas.iter().any(|first| first.id == local.replica),
             })
             .collect();
-        all_done(failures, specs, |spec| async {
+        all_done("opening replicas", specs, |spec| async {
             let group = self.groups.open(spec).await?;
             self.cluster.cleanup.set_queue_limits(&group, map);
-            let following = self.cluster.router.leaders().clone().follow(group.id(), group.watch_leadership());
-            self.background(following);
-            if let Some(maps) = group.cluster_map() {
-                self.background(follow_own(maps, self.cluster.map.clone()));
-            }
+            follow_leadership(&self.cluster.background, &self.cluster, &group);
+            follow_own_map(&self.cluster.background, &self.cluster, &group);
             Ok(())
         })
         .await
-    }
-
-    fn background(&self, work: impl Future<Output = ()> + Send + 'static) {
-        let stopping = self.stopping.clone();
-        self.tasks.spawn(async move { stopping.run_until_cancelled(work).await });
     }
 
     /// Passes the placement to the open groups, and makes them abandon leaders that were removed.
@@ -193,9 +178,9 @@ impl Reconciler {
         state.replicas.iter().any(|voter| voter.id == replica) || applied < self.storage.committed_index(replica).await
     }
 
-    async fn destroy(&mut self, map: &ClusterMap, removed_replicas: Vec<LocalReplica>, failures: &Repeats) -> bool {
+    async fn destroy(&mut self, map: &ClusterMap, removed_replicas: Vec<LocalReplica>) -> bool {
         let groups = &self.groups;
-        let destroyed = all_done(failures, removed_replicas.clone(), |(replica, group)| async move {
+        let destroyed = all_done("deleting replicas", removed_replicas.clone(), |(replica, group)| async move {
             if map.has_lost_topic_of(group, replica) {
                 warn!(%group, %replica, "the replica's topic was lost in a restore: keeping it as a diverged copy");
                 return Ok(groups.keep_as_diverged(group, replica).await?);
@@ -212,6 +197,19 @@ impl Reconciler {
     }
 }
 
+/// Keeps a replica's leader in the node's cache of leaders, until the replica closes.
+pub(crate) fn follow_leadership(tasks: &Background, cluster: &Cluster, group: &RaftGroup) {
+    let context = (cluster.router.leaders().clone(), group.id(), group.watch_leadership());
+    tasks.spawn("leader_cache", context, |(leaders, group, leadership)| leaders.follow(group, leadership));
+}
+
+/// Takes the node's cluster map from a replica, if it is one of the metadata group.
+pub(crate) fn follow_own_map(tasks: &Background, cluster: &Cluster, group: &RaftGroup) {
+    if let Some(maps) = group.cluster_map() {
+        tasks.spawn("local_map", (maps, cluster.map.clone()), |(maps, view)| follow_own(maps, view));
+    }
+}
+
 /// Whether two maps have the same nodes, groups and replicas. A topic that both share is compared by its address.
 fn has_same_placement(old: &ClusterMap, new: &ClusterMap) -> bool {
     (&old.nodes, &old.metadata, &old.tombstones, &old.topics)
@@ -221,21 +219,14 @@ fn has_same_placement(old: &ClusterMap, new: &ClusterMap) -> bool {
 
 /// Does `work` for each item, several at a time; true if none failed.
 async fn all_done<T, W: Future<Output = Result<(), ReconcileError>>>(
-    failures: &Repeats,
+    subject: &str,
     items: Vec<T>,
     work: impl Fn(T) -> W,
 ) -> bool {
     let outcomes = stream::iter(items).map(work).buffer_unordered(GROUPS_AT_ONCE);
-    outcomes
-        .fold(true, |all, outcome| async move {
-            if let Err(error) = &outcome
-                && let Some(times) = failures.note(0, &error.to_string())
-            {
-                warn!(%error, times, "can't open or delete a replica, retrying");
-            }
-            all && outcome.is_ok()
-        })
-        .await
+    let failure = outcomes.fold(None, async |first, outcome| first.or(outcome.err())).await;
+    report_cause(&subject, failure.as_ref().map(ToString::to_string).as_deref());
+    failure.is_none()
 }
 
 /// The addresses of the other nodes. Those of voters come from the configuration: if all voters moved at once, the
@@ -253,36 +244,9 @@ pub(crate) fn peers(this: NodeId, voters: &[Voter], map: &ClusterMap) -> BTreeMa
 
 #[cfg(test)]
 mod tests {
-    use std::io;
-    use std::sync::atomic::{AtomicUsize, Ordering};
-    use std::time::Duration;
-
     use quorate_model::NodeInfo;
-    use tokio::time::Instant;
 
     use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn a_replica_that_cannot_be_opened_is_logged_at_growing_intervals() {
-        let lines = Arc::new(AtomicUsize::new(0));
-        let counter = Arc::clone(&lines);
-        let writer = move || {
-            counter.fetch_add(1, Ordering::Relaxed);
-            io::sink()
-        };
-        let _log = tracing::subscriber::set_default(tracing_subscriber::fmt().with_writer(writer).finish());
-
-        let (failures, begun) = (Repeats::default(), Instant::now());
-        while begun.elapsed() < Duration::from_secs(100) {
-            let open = |group| async move {
-                Err(ReconcileError::Open(OpenGroupError::State { group, reason: "it has no vote".to_owned() }))
-            };
-            assert!(!all_done(&failures, vec![GroupId::new(7)], open).await);
-            tokio::time::sleep(RETRY_PAUSE.end).await;
-        }
-        // After 0, 10, 30 and 70 seconds.
-        assert_eq!(lines.load(Ordering::Relaxed), 4);
-    }
 
     #[test]
     fn voter_addresses_come_from_the_configuration_and_others_from_the_map() {

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt};
-use quorate_consensus::{Change, RaftGroup};
+use quorate_consensus::{Change, ChangeError, RaftGroup};
 use quorate_model::{MetaCommand, MetaReply, PartitionState, ReplicaCommand, ReplicaId};
 use tracing::{debug, info};
 
+use crate::background::{report, report_cause};
 use crate::deadline::Deadline;
 use crate::limits::{MOVE_PERIOD, MOVES_AT_ONCE, PEER_CALL_TIMEOUT, REQUEST_TIME_MAX};
 use crate::membership::readiness::Readiness;
@@ -54,7 +55,12 @@ async fn resume(cluster: &Cluster, group: RaftGroup, state: &PartitionState) {
     let target = state.target();
     let returning = state.moving.filter(|moving| moving.turned_back).and_then(|moving| moving.leaving);
     for _ in 0..STEPS_AT_ONCE {
-        match group.change_replicas(&target, returning).await {
+        let changed = group.change_replicas(&target, returning).await;
+        // Nodes that are down have findings of their own.
+        let is_expected = |error: &&ChangeError| matches!(error, ChangeError::NotLeader | ChangeError::NoMajority);
+        let failure = changed.as_ref().err().filter(|error| !is_expected(error) && group.has_working_leader());
+        report_cause(&format_args!("group {}", group.id()), failure.map(ToString::to_string).as_deref());
+        match changed {
             Ok(Change::Done) => {
                 return report_moved(cluster, state, target.iter().map(|replica| replica.id).collect()).await;
             }
@@ -72,14 +78,12 @@ async fn report_moved(cluster: &Cluster, state: &PartitionState, mut voters: Vec
     let group = state.group;
     let nodes: Vec<u64> = state.target().iter().map(|replica| replica.node.get()).collect();
     let moved = MetaCommand::Replicas(ReplicaCommand::Moved { group, voters });
-    match cluster.change(&moved, Deadline::after(REQUEST_TIME_MAX)).await {
-        Ok(reply) => {
-            info!(%group, ?nodes, "replica moved");
-            // Wait for the new map, or the move would seem to be still in progress.
-            if let MetaReply::Updated { version } = reply {
-                cluster.map.reaching(version, Deadline::after(PEER_CALL_TIMEOUT)).await;
-            }
-        }
-        Err(error) => debug!(%group, error = error.message(), "the metadata group hasn't heard of the move yet"),
+    let result = cluster.change(&moved, Deadline::after(REQUEST_TIME_MAX)).await;
+    report("the metadata", &result);
+    let Ok(reply) = result else { return };
+    info!(%group, ?nodes, "replica moved");
+    // Wait for the new map, or the move would seem to be still in progress.
+    if let MetaReply::Updated { version } = reply {
+        cluster.map.reaching(version, Deadline::after(PEER_CALL_TIMEOUT)).await;
     }
 }

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::future::join_all;
 use quorate_model::access::is_redrive;
 use quorate_model::forecast::ReplicaSample;
@@ -15,6 +16,7 @@ use quorate_model::{ClusterMap, GroupId, SubscriptionId, TopicId};
 use tokio::time::Instant;
 
 use crate::activity::{Baseline, Measurement, Numbers, Resource, SAMPLE_MS};
+use crate::background::Background;
 use crate::broker::Broker;
 use crate::coordinator::consumer_groups;
 use crate::forecasts::Pair;
@@ -89,11 +91,10 @@ pub(crate) async fn run(broker: Arc<Broker>) {
 }
 
 /// Samples the consumer groups that this node coordinates. That may wait for other nodes, so it is a task of its own.
-pub(crate) async fn run_for_groups(broker: Arc<Broker>) {
-    loop {
-        tokio::time::sleep(Duration::from_millis(SAMPLE_MS)).await;
-        consumer_groups::sample(&broker.cluster, broker.coordinators.led()).await;
-    }
+pub(crate) fn start_for_groups(tasks: &Background, broker: &Arc<Broker>) {
+    tasks.every("group_sampling", Duration::from_millis(SAMPLE_MS), Arc::clone(broker), |broker, (): &mut ()| {
+        Box::pin(consumer_groups::sample(&broker.cluster, broker.coordinators.led()).map(Ok))
+    });
 }
 
 fn sample_disk(Broker { cluster, storage, .. }: &Broker, time_ms: u64) {

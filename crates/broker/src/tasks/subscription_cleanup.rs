@@ -3,59 +3,41 @@
 
 use std::sync::Arc;
 
-use futures::stream::{self, StreamExt};
-use quorate_consensus::{RaftGroup, RaftGroups};
-use quorate_model::{ClusterMap, PartitionCommand, Reply, SubscriptionId};
-use tokio::sync::watch;
-use tokio::time::MissedTickBehavior;
-use tracing::{debug, info};
+use quorate_model::{PartitionCommand, Reply, SubscriptionId};
+use tracing::info;
 
-use crate::limits::{GROUPS_AT_ONCE, RETENTION_PROPOSAL_TIME, SUBSCRIPTION_CLEANUP_PERIOD};
-use crate::metrics::Metrics;
+use super::led_partition::{LedPartition, PartitionTask, for_led_partitions};
+use crate::background::Background;
+use crate::error::ApiError;
+use crate::limits::{RETENTION_PROPOSAL_TIME, SUBSCRIPTION_CLEANUP_PERIOD};
+use crate::routing::cluster::Cluster;
 
-pub(crate) struct SubscriptionCleanup {
-    pub(crate) groups: RaftGroups,
-    pub(crate) map: watch::Receiver<Arc<ClusterMap>>,
-    pub(crate) metrics: Arc<Metrics>,
+pub(crate) fn start(tasks: &Background, cluster: &Arc<Cluster>) {
+    let task = PartitionTask {
+        name: "subscription_cleanup",
+        period: SUBSCRIPTION_CLEANUP_PERIOD,
+        level: 0,
+        due: deleted_subscriptions,
+        run: |partition, subscription| Box::pin(end(partition, subscription)),
+    };
+    for_led_partitions(tasks, cluster, task);
+    tasks.every("series_cleanup", SUBSCRIPTION_CLEANUP_PERIOD, Arc::clone(cluster), |cluster, (): &mut ()| {
+        cluster.metrics.forget_deleted_subscriptions(|name| cluster.map.current().subscription(name).is_some());
+        Box::pin(async { Ok(()) })
+    });
 }
 
-impl SubscriptionCleanup {
-    /// Runs for as long as the node does.
-    pub(crate) async fn run(self) {
-        let mut period = tokio::time::interval(SUBSCRIPTION_CLEANUP_PERIOD);
-        period.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            period.tick().await;
-            self.metrics.forget_deleted_subscriptions(|name| self.map.borrow().subscription(name).is_some());
-            stream::iter(self.due())
-                .for_each_concurrent(
-                    GROUPS_AT_ONCE,
-                    |(group, subscription)| async move { end(&group, subscription).await },
-                )
-                .await;
-        }
-    }
-
-    /// Deleted subscriptions that still have state in a partition that this node leads.
-    fn due(&self) -> Vec<(RaftGroup, SubscriptionId)> {
-        let map = Arc::clone(&self.map.borrow());
-        let led = self.groups.list().into_iter().filter(|group| group.leadership().is_self);
-        led.flat_map(|group| {
-            let known: Vec<_> = group.look(|machine| machine.subscriptions().ids().collect()).unwrap_or_default();
-            let ended = known.into_iter().filter(|subscription| map.has_ended(*subscription));
-            ended.map(|subscription| (group.clone(), subscription)).collect::<Vec<_>>()
-        })
-        .collect()
-    }
+/// The deleted subscriptions that still have state in a partition.
+fn deleted_subscriptions(partition: &LedPartition<'_>) -> Vec<SubscriptionId> {
+    partition.look(|machine| machine.subscriptions().ids().filter(|id| partition.map.has_ended(*id)).collect())
 }
 
-/// Removes a subscription's state. A failure is retried in the next period, by the leader at that time.
-async fn end(group: &RaftGroup, subscription: SubscriptionId) {
-    let command = PartitionCommand::EndSubscription { subscription };
-    match tokio::time::timeout(RETENTION_PROPOSAL_TIME, group.propose(command.encode())).await {
-        Ok(Ok(Reply::Subscription(Ok(_)))) => {
-            info!(group = %group.id(), %subscription, "a deleted subscription is forgotten")
+async fn end(partition: &LedPartition<'_>, subscription: SubscriptionId) -> Result<(), ApiError> {
+    match partition.commit(&PartitionCommand::EndSubscription { subscription }, RETENTION_PROPOSAL_TIME).await? {
+        Reply::Subscription(Ok(_)) => {
+            info!(group = %partition.group.id(), %subscription, "a deleted subscription is forgotten");
+            Ok(())
         }
-        other => debug!(group = %group.id(), %subscription, ?other, "forgetting a subscription has to wait"),
+        other => Err(ApiError::internal(format!("the state of subscription {subscription} stays: {other:?}"))),
     }
 }

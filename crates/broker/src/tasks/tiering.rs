@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::stream::{FuturesUnordered, StreamExt};
 use quorate_consensus::RaftGroup;
 use quorate_model::partition::rewrite::CleanupStep;
@@ -20,11 +21,11 @@ use quorate_model::partition::tier::{Tier, TierStep};
 use quorate_model::{ClusterId, Offset, PartitionCommand, Reason};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::MissedTickBehavior;
-use tracing::debug;
 
 use self::checking::Checks;
-use super::led::Led;
+use super::led_partition::LedPartition;
 use super::throttle::Throttle;
+use crate::background::{Background, attempt, report};
 use crate::error::ApiError;
 use crate::limits::{RETENTION_PERIOD, RETENTION_PROPOSAL_TIME};
 use crate::routing::cluster::Cluster;
@@ -43,17 +44,17 @@ struct Tiering {
 }
 
 /// One pass of a partition's worker.
-struct Pass<'a> {
+struct TierPass<'a> {
     node: &'a Tiering,
     tier: &'a TierStore,
     cluster: ClusterId,
-    led: Led<'a>,
+    led: LedPartition<'a>,
     term: u64,
 }
 
 /// The state of a worker between its passes.
 #[derive(Default)]
-struct Memory {
+struct WorkerState {
     has_barrier: bool,
     /// The number of absent ranges in the manifest when the partition's counts were last updated.
     absent_ranges: usize,
@@ -61,19 +62,19 @@ struct Memory {
 }
 
 /// The reason why a step didn't finish.
-enum Stop {
+enum Unfinished {
     Blocked(TierBlocker),
     /// The log or its leader has changed.
     Interrupted(ApiError),
 }
 
-impl From<TierBlocker> for Stop {
+impl From<TierBlocker> for Unfinished {
     fn from(blocker: TierBlocker) -> Self {
         Self::Blocked(blocker)
     }
 }
 
-impl From<ApiError> for Stop {
+impl From<ApiError> for Unfinished {
     fn from(error: ApiError) -> Self {
         match error.reason() {
             Reason::TierUnavailable | Reason::CorruptLog | Reason::Internal => {
@@ -84,13 +85,16 @@ impl From<ApiError> for Stop {
     }
 }
 
-/// Runs for as long as the node does.
-pub(crate) async fn run(cluster: Arc<Cluster>) {
+pub(crate) fn start(tasks: &Background, cluster: &Arc<Cluster>) {
     let (uploads, rate) =
         cluster.tier.as_ref().map_or((1, 0), |it| (it.limits.uploads, it.limits.upload_bytes_per_second));
-    let node =
-        Tiering { cluster, objects_in_memory: Semaphore::new(uploads), throttle: Mutex::new(Throttle::new(rate)) };
-    tokio::join!(Box::pin(node.run_workers()), Box::pin(deleted::run(&node.cluster)));
+    let node = Tiering {
+        cluster: Arc::clone(cluster),
+        objects_in_memory: Semaphore::new(uploads),
+        throttle: Mutex::new(Throttle::new(rate)),
+    };
+    tasks.spawn("tiering", Arc::new(node), async |node| node.run_workers().await);
+    tasks.spawn("tier_cleanup", Arc::clone(cluster), async |cluster| deleted::run(&cluster).await);
 }
 
 impl Tiering {
@@ -111,7 +115,8 @@ impl Tiering {
             for group in self.cluster.router.groups().list() {
                 if self.with_tier(&group).is_some() && running.insert(group.id()) {
                     workers.push(async move {
-                        Box::pin(self.work(&group)).await;
+                        // A panic ends only this worker. The others must not be cancelled within a call of the store.
+                        attempt("", Duration::MAX, Box::pin(self.work(&group).map(Ok))).await;
                         group.id()
                     });
                 }
@@ -121,30 +126,38 @@ impl Tiering {
     }
 
     /// The partition, if this node leads it, and it has a tier or should get one.
-    fn with_tier<'a>(&'a self, group: &'a RaftGroup) -> Option<Led<'a>> {
-        let led = group.leadership().is_self.then(|| Led::of(&self.cluster, group))??;
+    fn with_tier<'a>(&'a self, group: &'a RaftGroup) -> Option<LedPartition<'a>> {
+        let led = group.leadership().is_self.then(|| LedPartition::of(&self.cluster, group))??;
         (led.map.local_retention(led.id.topic).is_some() || led.look(|it| it.tier().is_used())).then_some(led)
     }
 
     /// Runs until the term ends. A call of the store is never cancelled, because it could still create an object later.
     async fn work(&self, group: &RaftGroup) {
-        let (term, mut memory, mut pause) = (group.leadership().term, Memory::default(), RETENTION_PERIOD);
+        let term = group.leadership().term;
+        let mut worker = WorkerState::default();
+        let mut pause = RETENTION_PERIOD;
         while let Some(led) = self.with_tier(group).filter(|_| group.leadership().term == term) {
+            let label = led.label();
             let outcome = match self.cluster.tier.as_deref().zip(led.map.id) {
-                Some((tier, cluster)) => Pass { node: self, tier, cluster, led, term }.run(&mut memory).await,
+                Some((tier, cluster)) => TierPass { node: self, tier, cluster, led, term }.run(&mut worker).await,
                 None => without_store(&led).await,
             };
             let has_failed = matches!(
                 outcome,
-                Err(Stop::Blocked(TierBlocker::Store(_) | TierBlocker::Configuration(_) | TierBlocker::Priority(_)))
+                Err(Unfinished::Blocked(
+                    TierBlocker::Store(_) | TierBlocker::Configuration(_) | TierBlocker::Priority(_)
+                ))
             );
             pause = if has_failed { RETRY_PAUSE_MAX.min(2 * pause) } else { RETENTION_PERIOD };
-            match outcome {
-                Ok(()) => self.cluster.cleanup.tiers.block(group.id(), None),
-                Err(Stop::Blocked(blocker)) => self.cluster.cleanup.tiers.block(group.id(), Some(blocker)),
-                Err(Stop::Interrupted(error)) => {
-                    debug!(group = %group.id(), why = error.message(), "the tier has to wait")
-                }
+            // A blocker has its own finding and alert.
+            let blocker = match outcome {
+                Ok(()) => Ok(None),
+                Err(Unfinished::Blocked(blocker)) => Ok(Some(blocker)),
+                Err(Unfinished::Interrupted(error)) => Err(error),
+            };
+            report(label, &blocker);
+            if let Ok(blocker) = blocker {
+                self.cluster.cleanup.tiers.block(group.id(), blocker);
             }
             _ = tokio::time::timeout(pause, group.watch_leadership().wait_for(|now| now.term != term)).await;
         }
@@ -152,45 +165,45 @@ impl Tiering {
 }
 
 /// A partition whose objects have all expired needs no store, and must not block an erasure.
-async fn without_store(led: &Led<'_>) -> Result<(), Stop> {
+async fn without_store(led: &LedPartition<'_>) -> Result<(), Unfinished> {
     let state = led.look(|it| it.tier().clone());
     let erasure = led.map.rewrite_requests(led.id.topic, led.group.id()).erasure;
     if state.is_used() && state.manifest.is_none() && erasure > state.erased {
         let step = TierStep::Cleaned { expected: state.version, generation: 0, erasure };
-        led.propose(CleanupStep::Tier(step)).await.map_err(Stop::Interrupted)?;
+        led.propose(CleanupStep::Tier(step)).await.map_err(Unfinished::Interrupted)?;
     } else if state.manifest.is_some() || led.map.local_retention(led.id.topic).is_some() {
         return Err(TierBlocker::Configuration(format!("node {} has no tier.store", led.cluster.node)).into());
     }
     Ok(())
 }
 
-impl Pass<'_> {
-    async fn run(&self, memory: &mut Memory) -> Result<(), Stop> {
-        if !memory.has_barrier {
+impl TierPass<'_> {
+    async fn run(&self, worker: &mut WorkerState) -> Result<(), Unfinished> {
+        if !worker.has_barrier {
             // A new leader may be incomplete until it has applied its log.
             self.led.read_barrier().await?;
-            memory.has_barrier = true;
+            worker.has_barrier = true;
         }
         // A damaged object may fail one of these steps, and must not stop the others.
         let cleaned = Box::pin(self.clean()).await;
-        let moved = Box::pin(self.move_due(memory)).await;
-        let maintained = Box::pin(self.maintain(memory)).await;
-        let checked = Box::pin(self.check_if_due(&mut memory.checks)).await;
+        let moved = Box::pin(self.move_due(worker)).await;
+        let maintained = Box::pin(self.maintain(worker)).await;
+        let checked = Box::pin(self.check_if_due(&mut worker.checks)).await;
         cleaned.and(maintained).and(checked).and(moved)
     }
 
     /// Keeps the manifest loaded and short, and the partition's counts right.
-    async fn maintain(&self, memory: &mut Memory) -> Result<(), Stop> {
+    async fn maintain(&self, worker: &mut WorkerState) -> Result<(), Unfinished> {
         let (version, manifest) = self.manifest().await?;
-        if manifest.absent.len() != memory.absent_ranges {
+        if manifest.absent.len() != worker.absent_ranges {
             // Counts are updated when an entry is applied. This one changes nothing else.
             let submitted = self.led.group.submit(PartitionCommand::TrimTo { offset: Offset::ZERO }.encode()).await;
-            memory.absent_ranges = if submitted.is_ok() { manifest.absent.len() } else { usize::MAX };
+            worker.absent_ranges = if submitted.is_ok() { manifest.absent.len() } else { usize::MAX };
         }
         if manifest.objects_from(self.log_start()).len() as u64 != self.state().manifest.map_or(0, |it| it.objects) {
             return self.commit(version, Manifest::clone(&manifest)).await;
         }
-        if memory.checks.damaged.is_empty() { self.merge_small_objects(version, &manifest).await } else { Ok(()) }
+        if worker.checks.damaged.is_empty() { self.merge_small_objects(version, &manifest).await } else { Ok(()) }
     }
 
     fn state(&self) -> Tier {
@@ -202,7 +215,7 @@ impl Pass<'_> {
     }
 
     /// The tier's version and its manifest. One whose objects have all expired isn't read: it may be lost.
-    async fn manifest(&self) -> Result<(u64, Arc<Manifest>), Stop> {
+    async fn manifest(&self) -> Result<(u64, Arc<Manifest>), Unfinished> {
         let (state, records) = (self.state(), self.led.group.records());
         // Readers switch just after the state machine has.
         let is_current = || records.tier_version() == state.version;
@@ -216,23 +229,23 @@ impl Pass<'_> {
         ObjectName { cluster: self.cluster, group: self.led.group.id(), version, token: fastrand::u64(..) }
     }
 
-    fn interrupted(&self) -> Stop {
-        Stop::Interrupted(ApiError::no_leader(&self.led.label()))
+    fn interrupted(&self) -> Unfinished {
+        Unfinished::Interrupted(ApiError::no_leader(&self.led.label()))
     }
 
     /// Fails in a later term: a snapshot may have replaced the log that was read.
-    fn check_term(&self) -> Result<(), Stop> {
+    fn check_term(&self) -> Result<(), Unfinished> {
         let now = self.led.group.leadership();
         if now.is_self && now.term == self.term { Ok(()) } else { Err(self.interrupted()) }
     }
 
-    async fn propose_retention(&self, command: PartitionCommand) -> Result<(), Stop> {
+    async fn propose_retention(&self, command: PartitionCommand) -> Result<(), Unfinished> {
         let reply = tokio::time::timeout(RETENTION_PROPOSAL_TIME, self.led.group.propose(command.encode())).await;
         reply.ok().and_then(Result::ok).map(drop).ok_or_else(|| self.interrupted())
     }
 
-    async fn propose(&self, step: TierStep) -> Result<(), Stop> {
+    async fn propose(&self, step: TierStep) -> Result<(), Unfinished> {
         self.check_term()?;
-        self.led.propose(CleanupStep::Tier(step)).await.map_err(Stop::Interrupted)
+        self.led.propose(CleanupStep::Tier(step)).await.map_err(Unfinished::Interrupted)
     }
 }

@@ -21,6 +21,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::cache::{Cache, Decoded, Download};
 use super::{Fault, TierStore};
+use crate::background::spawn_scoped_on;
 
 /// The longest wait for a download.
 const WAIT: Duration = Duration::from_secs(5);
@@ -56,7 +57,7 @@ impl TierReader {
         let download = cache.get_or_start((name, extent.start), bytes, self.tier.limits.cache_bytes, || {
             let (tier, permits, is_failing) =
                 (Arc::clone(&self.tier), Arc::clone(&self.permits), Arc::clone(&self.is_failing));
-            let task = self.runtime.spawn(async move {
+            let task = spawn_scoped_on(&self.runtime, async move {
                 let _permits =
                     permits.acquire_many((bytes / PERMIT_BYTES).try_into().unwrap_or(PERMITS).clamp(1, PERMITS)).await;
                 let mut reading = std::pin::pin!(tier.read_extent(name, &extent));

@@ -15,9 +15,10 @@ use quorate_model::partition::OutboxBatch;
 use quorate_model::{GroupId, Offset, PartitionCommand, PartitionId, Reason, Reply};
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
-use tracing::{debug, warn};
+use tracing::warn;
 
 use super::Transactions;
+use crate::background::{Background, report};
 use crate::limits::{
     OUTGOING_AT_ONCE, OUTGOING_CONFIRM_PAUSE, OUTGOING_PAUSE, OUTGOING_STUCK_AT_ONCE, SETTLEMENT_TIMEOUT,
 };
@@ -104,13 +105,13 @@ impl Transactions {
         outboxes.insert(group.id(), Arc::clone(&home));
         let sender =
             Sender { transactions: Arc::clone(self), group: group.clone(), partition, home: Arc::clone(&home) };
-        let draining = self.cluster.draining.clone();
-        tokio::spawn(async move { draining.run_until_cancelled(sender.run()).await });
+        self.cluster.until_draining().spawn("outbox", sender, Sender::run);
         home
     }
 }
 
 /// Sends the outbox entries of one primary partition.
+#[derive(Clone)]
 struct Sender {
     transactions: Arc<Transactions>,
     group: RaftGroup,
@@ -293,14 +294,13 @@ async fn send(cluster: &Cluster, home: PartitionId, to: PartitionId, outbox_batc
             return Sent::default();
         }
     };
-    match cluster.append_own(&partition, Append::of_command(&command, header), SETTLEMENT_TIMEOUT).await {
+    let appended = cluster.append_own(&partition, Append::of_command(&command, header), SETTLEMENT_TIMEOUT).await;
+    report(partition.label(), &appended);
+    match appended {
         Ok(answer) => {
             Sent { done: outbox_batch.arrived(&answer), offset: answer.ok().map(|appended| appended.base_offset) }
         }
-        Err(error) => {
-            debug!(%home, to = partition.label(), why = error.message(), "messages of a transaction have to wait");
-            Sent::default()
-        }
+        Err(_) => Sent::default(),
     }
 }
 
@@ -328,11 +328,9 @@ async fn finished<T>(work: &mut Option<BoxFuture<'static, T>>) -> T {
 }
 
 /// Checks every second for outbox entries that earlier leaders left unsent.
-pub(crate) async fn resume(transactions: Arc<Transactions>) {
-    loop {
-        for group in transactions.cluster.router.groups().list() {
-            transactions.send_outgoing(&group);
-        }
-        sleep(Duration::from_secs(1)).await;
-    }
+pub(crate) fn resume(tasks: &Background, transactions: &Arc<Transactions>) {
+    tasks.every("outbox_resume", Duration::from_secs(1), Arc::clone(transactions), |transactions, (): &mut ()| {
+        transactions.cluster.router.groups().list().iter().for_each(|group| transactions.send_outgoing(group));
+        Box::pin(async { Ok(()) })
+    });
 }

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use quorate_broker::background::Background;
 use quorate_broker::limits::SETTLEMENT_TIMEOUT;
-use quorate_broker::{Deadline, Session};
+use quorate_broker::{ApiError, Deadline, Session};
 use quorate_model::meta::catalog::{CatalogCommand, Kind, Owner};
 use quorate_model::{ClusterMap, SubscriptionId};
 use tracing::info;
@@ -23,35 +24,34 @@ const GRACE_PERIODS: u32 = 10;
 const RESOLUTION_MS: u64 = HOUR_MS;
 
 /// Deletes expired resources until the node stops. `session` must be the broker's system session.
-pub async fn expire(session: Session) {
-    let mut periods_led = 0_u32;
-    loop {
-        tokio::time::sleep(PERIOD).await;
-        let (map, now_ms) = (session.metadata(), session.now_ms());
-        for id in session.take_used_subscriptions() {
-            if let Some(command) = renewal(&map, id, now_ms)
-                && !carry_out(&session, command).await
-            {
-                session.keep_used(id);
-            }
-        }
-        let leads = session.leads_metadata();
-        periods_led = if leads && !session.is_time_uncertain() { periods_led.saturating_add(1) } else { 0 };
-        if periods_led < GRACE_PERIODS {
-            continue;
-        }
-        // A renewal since `map` changes the document's version, and the deletion is refused.
-        for command in expired(&map, now_ms) {
-            let (kind, name) = (command.kind, command.name.clone());
-            if carry_out(&session, command).await {
-                info!(?kind, name, "deleted because it has expired");
-            }
-        }
-    }
+pub fn start_expiry(tasks: &Background, session: Session) {
+    tasks.every("pubsub_expiry", PERIOD, session, |session, periods_led| Box::pin(expire(session, periods_led)));
 }
 
-async fn carry_out(session: &Session, command: CatalogCommand) -> bool {
-    commit(session, command, Deadline::after(SETTLEMENT_TIMEOUT)).await.is_ok()
+async fn expire(session: &Session, periods_led: &mut u32) -> Result<(), ApiError> {
+    let (map, now_ms) = (session.metadata(), session.now_ms());
+    let mut result = Ok(());
+    for id in session.take_used_subscriptions() {
+        if let Some(command) = renewal(&map, id, now_ms) {
+            result = result.and(carry_out(session, command).await.inspect_err(|_| session.keep_used(id)));
+        }
+    }
+    let leads = session.leads_metadata() && !session.is_time_uncertain();
+    *periods_led = if leads { periods_led.saturating_add(1) } else { 0 };
+    if *periods_led < GRACE_PERIODS {
+        return result;
+    }
+    // A renewal since `map` changes the document's version, and the deletion is refused.
+    for command in expired(&map, now_ms) {
+        let (kind, name) = (command.kind, command.name.clone());
+        let deleted = carry_out(session, command).await;
+        result = result.and(deleted.inspect(|()| info!(?kind, name, "deleted because it has expired")));
+    }
+    result
+}
+
+async fn carry_out(session: &Session, command: CatalogCommand) -> Result<(), ApiError> {
+    commit(session, command, Deadline::after(SETTLEMENT_TIMEOUT)).await.map(drop)
 }
 
 fn expiring(map: &ClusterMap, name: &str) -> Option<SubscriptionSettings> {

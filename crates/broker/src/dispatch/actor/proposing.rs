@@ -9,6 +9,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::timeout;
 
 use super::End;
+use crate::background::spawn_scoped;
 use crate::limits::SETTLEMENT_TIMEOUT;
 
 /// Serialises the successive actors of one subscription in one partition on this node.
@@ -72,7 +73,7 @@ pub(super) async fn propose(group: RaftGroup, command: PartitionCommand) -> Resu
 pub(super) async fn beside<T: Send + 'static>(
     work: impl Future<Output = Result<T, End>> + Send + 'static,
 ) -> Result<T, End> {
-    tokio::spawn(work).await.unwrap_or_else(|error| Err(End::Refused(error.to_string())))
+    spawn_scoped(work).await.unwrap_or_else(|error| Err(End::Refused(error.to_string())))
 }
 
 pub(super) fn confirmed(reply: Reply) -> Result<(), End> {

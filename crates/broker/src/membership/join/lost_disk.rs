@@ -20,6 +20,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tracing::{info, warn};
 
 use super::{Invited, JoinError};
+use crate::background::report;
 use crate::deadline::Deadline;
 use crate::error::reason_of;
 use crate::limits::{BALANCE_PERIOD, PEER_MESSAGE_BYTES, REQUEST_TIME_MAX, RETRY_PAUSE};
@@ -148,7 +149,6 @@ async fn ask(
 
 /// Drains older nodes that have this node's address onto this node, then removes them. Returns when none are left.
 pub(crate) async fn take_over(cluster: Arc<Cluster>) {
-    let repeats = Repeats::default();
     loop {
         sleep(BALANCE_PERIOD).await;
         let map = cluster.map.current();
@@ -165,13 +165,10 @@ pub(crate) async fn take_over(cluster: Arc<Cluster>) {
                 (_, false) => NodeCommand::Drain { node, successor: Some(cluster.node) },
                 (_, true) => continue,
             };
-            match cluster.change(&MetaCommand::Node(command.clone()), Deadline::after(REQUEST_TIME_MAX)).await {
-                Ok(_) => info!(?command, "replacing the node whose data directory was lost"),
-                Err(error) => {
-                    if let Some(times) = repeats.note(0, error.message()) {
-                        warn!(%node, why = error.message(), times, "can't replace the node whose data directory was lost, retrying");
-                    }
-                }
+            let result = cluster.change(&MetaCommand::Node(command.clone()), Deadline::after(REQUEST_TIME_MAX)).await;
+            report(format_args!("node {node}"), &result);
+            if result.is_ok() {
+                info!(?command, "replacing the node whose data directory was lost");
             }
         }
     }

@@ -9,6 +9,7 @@ use quorate_model::Appended;
 use tokio::task::unconstrained;
 
 use super::{Append, commit_unknown};
+use crate::background::spawn_scoped;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::partition::Partition;
@@ -35,7 +36,7 @@ impl Cluster {
         // The first poll fixes the place. It is unconstrained, or it might yield before that.
         let submitted = match futures::poll!(unconstrained(submitting.as_mut())) {
             Poll::Ready(submitted) => Either::Left(ready(Ok(submitted))),
-            Poll::Pending => Either::Right(tokio::spawn(submitting)),
+            Poll::Pending => Either::Right(spawn_scoped(submitting)),
         };
         async move {
             let reply = match submitted.await.map_err(|_| commit_unknown(&partition))? {

@@ -7,15 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use quorate_consensus::Repeats;
 use quorate_model::blob::BlobId;
 use quorate_model::level::UPKEEP_LEVEL;
 use quorate_model::{ClusterMap, GroupId, PartitionId, Reason, TopicId};
 use quorate_proto::v1;
 use tokio::time::{Instant, sleep};
-use tracing::{debug, warn};
+use tracing::debug;
 
 use super::references::References;
+use crate::background::report;
 use crate::blobs::area::{Area, Inventory};
 use crate::blobs::file::Fingerprint;
 use crate::deadline::Deadline;
@@ -70,14 +70,12 @@ impl Session {
 
 impl Cleanup<'_> {
     async fn run(mut self, interval: Duration) {
-        let failures = Repeats::default();
         loop {
-            if let Err(error) = self.pass().await {
+            let result = self.pass().await;
+            report("", &result);
+            if result.is_err() {
                 self.unused.clear();
                 self.session.cluster.metrics.blobs.cleanups_failed.inc();
-                if let Some(times) = failures.note(0, error.reason().as_str()) {
-                    warn!(why = error.message(), times, "unused blobs can't be deleted now");
-                }
             }
             sleep(interval).await;
         }

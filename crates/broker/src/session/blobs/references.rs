@@ -9,9 +9,9 @@ use quorate_model::blob::BlobId;
 use quorate_model::level::UPKEEP_LEVEL;
 use quorate_model::{ClusterId, Offset, Reason, TopicId};
 use quorate_storage::StoredBatch;
-use tracing::debug;
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::background::report;
 use crate::blobs::area::{Area, Inventory};
 use crate::deadline::Deadline;
 use crate::error::ApiError;
@@ -122,9 +122,10 @@ impl References {
         let may_save = session.cluster.map.current().writable_level() >= UPKEEP_LEVEL && !self.is_partial;
         if may_save && self.bytes - self.saved_bytes > SMALL_LOG_BYTES {
             // A full store refuses this, and only a pass that succeeds frees space.
-            match area.save_references(partition.id, self.encode()).await {
-                Ok(()) => self.saved_bytes = self.bytes,
-                Err(error) => debug!(partition = partition.label(), why = error.message(), "references aren't saved"),
+            let saved = area.save_references(partition.id, self.encode()).await;
+            report(partition.label(), &saved);
+            if saved.is_ok() {
+                self.saved_bytes = self.bytes;
             }
         }
         Ok(())

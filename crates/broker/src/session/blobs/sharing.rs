@@ -10,6 +10,7 @@ use quorate_model::level::BLOB_COPIES_LEVEL;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
+use crate::background::report;
 use crate::blobs::area::Area;
 use crate::error::ApiError;
 use crate::session::Session;
@@ -37,13 +38,17 @@ impl Session {
             let Ok(Some(id)) = maps.wait_for(|map| map.id.is_some()).await.map(|map| map.id) else { return };
             let Ok(area) = self.cluster.blobs.area(id) else { return };
             // The other nodes may still be starting, so the first check comes a period later.
-            while area.update_markers(self.cluster.node).await.is_err() {
+            loop {
+                let result = area.update_markers(self.cluster.node).await;
+                report("", &result);
+                if result.is_ok() {
+                    break;
+                }
                 sleep(MARKERS_WAIT).await;
             }
             loop {
                 sleep(CHECK_PERIOD).await;
-                // The check logs and counts its failure.
-                _ = self.check_shared(&area).await;
+                report("", &self.check_shared(&area).await);
             }
         })
     }

@@ -175,6 +175,15 @@ impl Session {
             let led = status.conditions.iter().filter(|it| it.leader_node_id != 0);
             let lagging = led.filter(|it| it.lagging_node_ids.contains(&node.node_id)).count() as u64;
             facts.lagging_replicas.extend((lagging > 0).then_some((id, lagging)));
+            facts.tasks.extend(node.task_failures.iter().cloned().map(|it| diagnosis::TaskFacts {
+                node: id,
+                task: it.task,
+                subject: it.subject,
+                subject_count: it.subject_count,
+                cause: it.cause,
+                age: it.age.and_then(convert::non_negative).unwrap_or_default(),
+                panicked: it.panicked,
+            }));
             facts.disk_full_in.extend(node.disk_full_in.map(|it| (id, wire::decode(it))));
             let left = Duration::from_millis(node.certificate_expires_ms.saturating_sub(self.now_ms()));
             facts.certificates_expire_in.extend((node.certificate_expires_ms > 0).then_some((id, left)));

@@ -13,6 +13,7 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use crate::access::fairness::InFlight;
+use crate::background::spawn_scoped;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::metrics::calls::CallKind;
@@ -69,7 +70,7 @@ impl Session {
         // A task runs the requests, so that they finish and time out even while the client doesn't read. The channel
         // holds at most one result for each request.
         let (finished, unread) = mpsc::unbounded_channel::<Unread>();
-        tokio::spawn(async move {
+        spawn_scoped(async move {
             loop {
                 tokio::select! {
                     biased;

@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{check_size, no_reply};
+use crate::background::spawn_scoped;
 use crate::error::ApiError;
 use crate::limits::{REPLY_ERROR_BYTES_MAX, REQUESTS_AT_ONCE_MAX, STREAM_RESPONSES, STREAM_STALL};
 use crate::repliers::{Asked, Replier};
@@ -59,7 +60,7 @@ async fn serve(
         outbound,
     };
     let draining = session.cluster.draining.clone();
-    tokio::spawn(async move { stream.run(inbound, Box::pin(draining.cancelled_owned())).await });
+    spawn_scoped(async move { stream.run(inbound, Box::pin(draining.cancelled_owned())).await });
     Ok(ReceiverStream::new(responses).boxed())
 }
 

@@ -12,10 +12,10 @@ use quorate_model::saga::{DEADLINE, SagaEvent, SagaStatus, bus_of, deadlines_sub
 use quorate_model::{ClusterMap, GroupId, SubscriptionInfo};
 use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
-use tracing::debug;
 
 use super::millis;
 use super::poll::postpone;
+use crate::background::report;
 use crate::broker::Broker;
 use crate::deadline::Deadline;
 use crate::dispatch::{AckAction, Delivery};
@@ -37,6 +37,8 @@ const DEADLINES_AT_ONCE: u32 = 256;
 /// Runs for as long as the node does.
 pub(crate) async fn run(broker: Arc<Broker>) {
     let mut maps = broker.cluster.map.watch();
+    // After a panic, the earlier watches have no worker.
+    broker.sagas.confirm(&BTreeSet::new(), &BTreeSet::new());
     // Dropping a guard stops the work for its partition.
     let mut running: BTreeMap<GroupId, DropGuard> = BTreeMap::new();
     loop {
@@ -80,13 +82,12 @@ fn saga_partitions(map: &ClusterMap) -> Vec<(String, Partition)> {
 
 fn start(broker: &Arc<Broker>, watch: Arc<Watch>) -> DropGuard {
     let stopping: CancellationToken = broker.cluster.draining.child_token();
-    let (broker, guard) = (Arc::clone(broker), stopping.clone().drop_guard());
-    tokio::spawn(async move {
+    let tasks = broker.cluster.background.until(stopping.clone());
+    tasks.spawn("saga_partition", (Arc::clone(broker), watch), async |(broker, watch)| {
         let steps = super::steps::record(&broker.cluster, &watch.partition).boxed();
-        let work = join3(broker.sagas.follow(&broker.cluster, &watch), enforce_deadlines(&broker, &watch), steps);
-        stopping.run_until_cancelled(work).await;
+        join3(broker.sagas.follow(&broker.cluster, &watch), enforce_deadlines(&broker, &watch), steps).await;
     });
-    guard
+    stopping.drop_guard()
 }
 
 async fn enforce_deadlines(broker: &Arc<Broker>, watch: &Watch) {
@@ -107,15 +108,14 @@ async fn enforce_deadlines(broker: &Arc<Broker>, watch: &Watch) {
         };
         let session = Session::system(broker, Deadline::after(REQUEST_TIME_MAX));
         let options = PullOptions { partitions: &partitions, ..PullOptions::new(DEADLINES_AT_ONCE, REQUEST_TIME_MAX) };
-        match session.pull(&name, options).await {
+        let pulled = session.pull(&name, options).await;
+        report(&name, &pulled);
+        match pulled {
             Ok(pulled) => {
                 let take = |timer| session.take_deadline(&pulled.topic, &subscription, timer);
                 join_all(pulled.deliveries.iter().map(take)).await;
             }
-            Err(error) => {
-                debug!(subscription = name, why = error.message(), "the deadlines of sagas have to wait");
-                sleep(PAUSE).await;
-            }
+            Err(_) => sleep(PAUSE).await,
         }
     }
 }

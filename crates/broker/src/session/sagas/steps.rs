@@ -9,8 +9,8 @@ use quorate_model::meta::hints::{HintCommand, StepSet};
 use quorate_model::saga::NEXT;
 use quorate_model::{MetaCommand, Offset};
 use tokio::time::{Instant, sleep};
-use tracing::debug;
 
+use crate::background::report;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::limits::REQUEST_TIME_MAX;
@@ -43,8 +43,9 @@ pub(super) async fn record(cluster: &Cluster, partition: &Partition) {
         }
         drop((map, group));
         (recorded_at, last_end) = (Instant::now(), None);
-        if let Err(error) = record_from(cluster, partition, recorded).await {
-            debug!(partition = partition.label(), why = error.message(), "the steps of a bus can't be recorded now");
+        let result = record_from(cluster, partition, recorded).await;
+        report(format_args!("the steps of {}", partition.label()), &result);
+        if result.is_err() {
             sleep(PAUSE_AFTER_FAILURE).await;
         }
     }

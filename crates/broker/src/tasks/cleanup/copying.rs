@@ -12,7 +12,7 @@ use tracing::{debug, error};
 
 use super::scan::{Attempt, Old};
 use super::verifying::Verdict;
-use super::{Cleaner, Led};
+use super::{Cleaner, LedPartition};
 use crate::error::ApiError;
 use crate::routing::fetch::corrupt;
 use crate::tasks::throttle::Throttle;
@@ -22,7 +22,7 @@ const SURVIVOR_OVERHEAD_BYTES: u64 = 20;
 
 impl Cleaner {
     /// Continues the partition's rewrite at its cursor, and ends it. After an error, a later attempt continues.
-    pub(super) async fn rewrite(&self, led: &Led<'_>) -> Result<(), ApiError> {
+    pub(super) async fn rewrite(&self, led: &LedPartition<'_>) -> Result<(), ApiError> {
         let term = led.group.leadership().term;
         // An earlier leader's copies must be applied.
         led.read_barrier().await?;
@@ -39,7 +39,7 @@ impl Cleaner {
         };
         let bytes = attempt.bytes_to_copy(offsets.as_ref());
         let lacks_space = led.node_without_space(bytes).await.is_some();
-        self.memories.lock().entry(led.group.id()).and_modify(|it| it.lacks_bytes = lacks_space.then_some(bytes));
+        self.states.lock().entry(led.group.id()).and_modify(|it| it.lacks_bytes = lacks_space.then_some(bytes));
         if lacks_space {
             return Ok(());
         }

@@ -9,10 +9,11 @@ use std::time::Duration;
 use quorate_model::{Offset, SubscriptionId};
 use tokio::time::Instant;
 
-use super::Led;
+use super::LedPartition;
 use crate::error::ApiError;
 use crate::filter::Filter;
 use crate::limits::DISPATCH_READ_BYTES;
+use crate::limits::RETENTION_PROPOSAL_TIME;
 use crate::partition::Partition;
 use crate::routing::fetch::records;
 
@@ -30,18 +31,18 @@ pub(super) struct Unwanted {
     has_match: bool,
 }
 
-impl Led<'_> {
+impl LedPartition<'_> {
     /// A subscription that begins after a trim counts all removed messages as lost, whatever its filter.
-    pub(super) async fn begin_filtered_subscriptions(&self) {
+    pub(super) async fn begin_filtered_subscriptions(&self) -> Result<(), ApiError> {
         for info in self.map.subscriptions_of(self.id.topic).iter().filter(|info| !info.filter.is_empty()) {
             if !self.look(|machine| machine.subscriptions().get(info.id).is_some())
                 && self.map.imports.get(&self.id.topic).is_none_or(|it| it.is_finished)
             {
                 let begin = self.cluster.router.begin_subscription(info.id, info.start_of(self.id.index));
-                // After a failure, the subscription holds all its messages until the next attempt.
-                let _ = self.group.propose(begin.encode()).await;
+                self.commit(&begin, RETENTION_PROPOSAL_TIME).await?;
             }
         }
+        Ok(())
     }
 
     /// Advances the searches of these subscriptions, each given with its filter and its first unread offset. Forgets

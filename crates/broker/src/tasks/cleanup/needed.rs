@@ -11,7 +11,7 @@ use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{Offset, PartitionMachine, SubscriptionId};
 use tokio::time::Instant;
 
-use super::{Led, Memory};
+use super::{CleanupState, LedPartition};
 use crate::error::ApiError;
 use crate::limits::DEPTH_ROWS_AT_ONCE;
 use crate::routing::cleanup_status::Blocker;
@@ -64,7 +64,7 @@ pub(super) struct Needed {
     not_before: Instant,
 }
 
-/// The result of [`Led::settled`].
+/// The result of [`LedPartition::settled`].
 pub(super) struct Settled {
     /// Nothing before this offset is needed.
     pub(super) offset: Offset,
@@ -83,7 +83,7 @@ impl Holder {
     }
 }
 
-impl Led<'_> {
+impl LedPartition<'_> {
     /// For how long Pub/Sub subscriptions keep acknowledged messages.
     pub(super) fn acknowledged_retention_of_subscriptions_ms(&self) -> u64 {
         let documents = self.map.subscriptions_of(self.id.topic).iter();
@@ -121,8 +121,8 @@ impl Led<'_> {
     }
 
     /// Finds the settled offset. It may be too low while a search of many delayed messages is unfinished.
-    pub(super) async fn settled(&self, memory: &mut Memory) -> Result<Settled, ApiError> {
-        self.begin_filtered_subscriptions().await;
+    pub(super) async fn settled(&self, state: &mut CleanupState) -> Result<Settled, ApiError> {
+        self.begin_filtered_subscriptions().await?;
         let (mut holders, seeks, lanes, (start, stable, end)) = self.look(|machine| {
             let lanes: Vec<Lane> = machine.lanes().end_offsets().keys().copied().collect();
             let log = (machine.first_offset(), machine.stable_offset(), machine.next_offset());
@@ -131,9 +131,9 @@ impl Led<'_> {
         let filtered = self.map.subscriptions_of(self.id.topic).iter().zip(&holders).filter_map(|(info, holder)| {
             Some((holder.filtered?, info.filter.as_str(), self.first_needed_in_log(holder, start)))
         });
-        self.search_unwanted(&mut memory.unwanted, filtered.collect(), stable).await?;
+        self.search_unwanted(&mut state.unwanted, filtered.collect(), stable).await?;
         for holder in &mut holders {
-            let search = holder.filtered.and_then(|id| memory.unwanted.get(&id));
+            let search = holder.filtered.and_then(|id| state.unwanted.get(&id));
             holder.unwanted = search.map(|it| it.offsets.clone()).unwrap_or_default();
         }
         let mut lowest = (stable, (stable < end).then_some(Blocker::Transaction));
@@ -151,7 +151,7 @@ impl Led<'_> {
         }
         let delayed: Vec<Lane> = lanes.into_iter().filter(|lane| lane.delayed).collect();
         if !delayed.is_empty() && !holders.is_empty() && !is_planted(Bug::QueueIgnoresDelayed) {
-            let (offset, holder) = self.search_delayed(memory, &holders, seeks, &delayed, start..end).await?;
+            let (offset, holder) = self.search_delayed(state, &holders, seeks, &delayed, start..end).await?;
             note(offset, holder.and_then(|at| holders.get(at)));
         }
         Ok(Settled { offset: lowest.0, blocker: lowest.1, seeks })
@@ -189,7 +189,7 @@ impl Led<'_> {
     /// An offset before which no delayed message is needed, and who needs the message there.
     async fn search_delayed(
         &self,
-        memory: &mut Memory,
+        state: &mut CleanupState,
         holders: &[Holder],
         seeks: u64,
         lanes: &[Lane],
@@ -206,7 +206,7 @@ impl Led<'_> {
             let firsts = holders.iter().map(|it| it.settled.first_unsettled(*lane, LanePosition::FIRST));
             Position { lane: *lane, place: firsts.min().unwrap_or(LanePosition::LAST) }
         };
-        let mut search = match memory.needed.clone().filter(|it| it.valid_for == valid_for) {
+        let mut search = match state.needed.clone().filter(|it| it.valid_for == valid_for) {
             Some(search) if !search.rest.is_empty() => search,
             Some(search)
                 if began < search.not_before
@@ -240,7 +240,7 @@ impl Led<'_> {
             }
         }
         search.not_before = Instant::now() + began.elapsed() * PAUSE_FACTOR;
-        Ok(result(memory.needed.insert(search)))
+        Ok(result(state.needed.insert(search)))
     }
 
     async fn places(&self, lane: Lane, from: LanePosition, most: usize) -> Result<Vec<LanePosition>, ApiError> {

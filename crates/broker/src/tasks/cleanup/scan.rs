@@ -9,7 +9,7 @@ use quorate_model::partition::rewrite::Rewrite;
 use quorate_model::partition::streams::StreamKey;
 use quorate_model::{Offset, RecordBatch};
 
-use super::Led;
+use super::LedPartition;
 use crate::error::ApiError;
 use crate::pacing::pace_decompression;
 use crate::routing::fetch::corrupt;
@@ -24,7 +24,7 @@ const RECORDS_PER_TURN: usize = 256;
 
 /// One attempt at the rewrite that is running.
 pub(super) struct Attempt<'a> {
-    pub(super) led: &'a Led<'a>,
+    pub(super) led: &'a LedPartition<'a>,
     pub(super) rewrite: Rewrite,
     pub(super) bytes_per_second: u64,
     /// The leader's term, and the log start when the attempt began.

@@ -12,7 +12,7 @@ use quorate_model::{NodeId, Offset, PartitionMachine};
 use tokio::time::Instant;
 use tracing::{debug, info};
 
-use super::{Cleaner, Led, Memory};
+use super::{Cleaner, CleanupState, LedPartition};
 use crate::error::ApiError;
 use crate::routing::cleanup_status::Blocker;
 use crate::routing::status::status_of;
@@ -26,12 +26,12 @@ impl Cleaner {
     /// Takes the next step of a partition's rewrite. Returns what it waits for.
     pub(super) async fn advance_rewrite(
         &self,
-        led: &Led<'_>,
-        memory: &mut Memory,
+        led: &LedPartition<'_>,
+        state: &mut CleanupState,
     ) -> Result<Option<Blocker>, ApiError> {
         let requests = led.map.rewrite_requests(led.id.topic, led.group.id());
         if led.running().is_none() {
-            led.begin_if_due(requests, memory).await?;
+            led.begin_if_due(requests, state).await?;
         }
         let Some(rewrite) = led.running() else { return Ok(None) };
         let is_copying = self.ready.lock().front().is_some_and(|it| it.id() == led.group.id());
@@ -43,20 +43,20 @@ impl Cleaner {
             return Ok(None);
         }
         if rewrite.purpose.compacts
-            && let Some(blocker) = led.compaction_blocker(&rewrite, memory).await?
+            && let Some(blocker) = led.compaction_blocker(&rewrite, state).await?
         {
             let is_urgent = led.look(|it| requests.erasure > it.rewrites().fulfilled.erasure || led.needs_ranges(it));
-            memory.urgent_since = is_urgent.then(|| memory.urgent_since.unwrap_or_else(Instant::now));
-            if memory.urgent_since.is_some_and(|since| blocker == Blocker::Lag || since.elapsed() >= URGENT_WAIT_MAX) {
+            state.urgent_since = is_urgent.then(|| state.urgent_since.unwrap_or_else(Instant::now));
+            if state.urgent_since.is_some_and(|since| blocker == Blocker::Lag || since.elapsed() >= URGENT_WAIT_MAX) {
                 // A compaction that began before the erasure gives way to one without the pause for readers.
-                memory.skips_compaction =
+                state.skips_compaction =
                     blocker != Blocker::Lag || rewrite.purpose.requests.erasure == requests.erasure;
-                memory.urgent_since = None;
+                state.urgent_since = None;
                 led.propose(abort).await?;
             }
             return Ok(Some(blocker));
         }
-        let lacks_bytes = self.memories.lock().get(&led.group.id()).and_then(|it| it.lacks_bytes);
+        let lacks_bytes = self.states.lock().get(&led.group.id()).and_then(|it| it.lacks_bytes);
         let blocker =
             if led.group.progress().borrow().stable < rewrite.end && !is_planted(Bug::RewriteIgnoresOpenTransaction) {
                 Some(Blocker::Transaction)
@@ -78,7 +78,7 @@ impl Cleaner {
     }
 }
 
-impl Led<'_> {
+impl LedPartition<'_> {
     pub(super) fn running(&self) -> Option<Rewrite> {
         self.look(|machine| machine.rewrites().running.clone())
     }
@@ -93,7 +93,7 @@ impl Led<'_> {
         machine.has_ranges_to_free() && !self.is_partial_copy() && (!machine.is_importing() || has_enough())
     }
 
-    async fn begin_if_due(&self, requests: Requests, memory: &mut Memory) -> Result<(), ApiError> {
+    async fn begin_if_due(&self, requests: Requests, state: &mut CleanupState) -> Result<(), ApiError> {
         let fulfilled = self.look(|machine| machine.rewrites().fulfilled);
         let (erases, is_asked) = (requests.erasure > fulfilled.erasure, requests.compaction > fulfilled.compaction);
         if self.topic.name.is_of_system() {
@@ -118,7 +118,7 @@ impl Led<'_> {
                 self.needs_ranges(machine),
             )
         });
-        let must_wait = (erases || needs_ranges) && (memory.skips_compaction || rules.min_lag_ms > 0);
+        let must_wait = (erases || needs_ranges) && (state.skips_compaction || rules.min_lag_ms > 0);
         let compacts = has_replaced && (is_due || is_asked || erases) && !must_wait && !needs_ranges;
         let keeps_replaced = self.map.kafka_settings(self.id.topic).is_compacted()
             && !compacts
@@ -143,7 +143,7 @@ impl Led<'_> {
         if requests.erasure_without_compaction > 0 {
             info!(partition = self.label(), "the erasure leaves replaced messages, because compaction has to wait");
         }
-        memory.skips_compaction = false;
+        state.skips_compaction = false;
         Ok(())
     }
 
@@ -163,7 +163,11 @@ impl Led<'_> {
         self.rules().max_lag_ms.is_some_and(|lag| waited_ms >= Some(lag))
     }
 
-    async fn compaction_blocker(&self, rewrite: &Rewrite, memory: &mut Memory) -> Result<Option<Blocker>, ApiError> {
+    async fn compaction_blocker(
+        &self,
+        rewrite: &Rewrite,
+        state: &mut CleanupState,
+    ) -> Result<Option<Blocker>, ApiError> {
         let rules = self.rules();
         let is_requested = rewrite.purpose.requests.is_beyond(self.look(|machine| machine.rewrites().fulfilled));
         let is_asked_since =
@@ -178,7 +182,7 @@ impl Led<'_> {
         if self.is_overdue(rewrite) {
             return Ok(None);
         }
-        let settled = self.settled(memory).await?;
+        let settled = self.settled(state).await?;
         Ok((settled.offset < rewrite.end).then(|| settled.blocker.unwrap_or(Blocker::Lag)))
     }
 

@@ -8,7 +8,7 @@ use quorate_model::{Offset, PartitionCommand, PartitionMachine};
 use tokio::time::Instant;
 use tracing::error;
 
-use super::{Pass, Stop};
+use super::{TierPass, Unfinished};
 use crate::error::ApiError;
 use crate::routing::tier_status::TierBlocker;
 use crate::settings::StoredObject;
@@ -35,8 +35,8 @@ pub(super) struct Checks {
 
 pub(super) type Listing = BTreeMap<String, StoredObject>;
 
-impl Pass<'_> {
-    pub(super) async fn check_if_due(&self, checks: &mut Checks) -> Result<(), Stop> {
+impl TierPass<'_> {
+    pub(super) async fn check_if_due(&self, checks: &mut Checks) -> Result<(), Unfinished> {
         let (state, grace, group) = (self.state(), self.tier.limits.grace, self.led.group.id());
         let is_urgent = !checks.damaged.is_empty() || self.tier.suspects().contains_key(&group);
         let pause = (grace / 2).min(if is_urgent {
@@ -98,7 +98,7 @@ impl Pass<'_> {
         listing: &Listing,
         checks: &Checks,
         is_urgent: bool,
-    ) -> Result<BTreeMap<ObjectName, String>, Stop> {
+    ) -> Result<BTreeMap<ObjectName, String>, Unfinished> {
         let (objects, suspect) =
             (manifest.objects_from(self.log_start()), self.tier.suspects().get(&self.led.group.id()).copied());
         let sample = fastrand::choice(objects).filter(|_| checks.last.is_some() && !is_urgent).map(|it| it.name);
@@ -129,7 +129,7 @@ impl Pass<'_> {
     }
 
     /// Mends what the local log, the leader's memory or a user's deletion of the messages allows.
-    async fn repair(&self, checks: &Checks, is_manifest_damaged: bool) -> Result<(), Stop> {
+    async fn repair(&self, checks: &Checks, is_manifest_damaged: bool) -> Result<(), Unfinished> {
         let (led, local_start) = (&self.led, self.led.look(PartitionMachine::local_start));
         if led.look(|it| it.deleted().first_kept(it.log_start())) >= local_start {
             if self.log_start() < local_start {
@@ -149,7 +149,7 @@ impl Pass<'_> {
 
     /// Fails unless the objects after the local start are intact. Reads those that begin before `unread_end`, which may
     /// have been uploaded days ago. The others were just read back, or aren't purged yet.
-    pub(super) async fn check_unpurged(&self, checks: &Checks, unread_end: Offset) -> Result<(), Stop> {
+    pub(super) async fn check_unpurged(&self, checks: &Checks, unread_end: Offset) -> Result<(), Unfinished> {
         let ((_, manifest), listing) = (self.manifest().await?, self.list().await?);
         let objects = manifest.objects_from(self.state().local_start.max(self.log_start())).iter();
         let mut sizes = objects
@@ -169,7 +169,7 @@ impl Pass<'_> {
     }
 
     /// Reads some objects and their manifest, and returns the first that is damaged.
-    async fn first_changed(&self, objects: &[&Object]) -> Result<Option<ObjectName>, Stop> {
+    async fn first_changed(&self, objects: &[&Object]) -> Result<Option<ObjectName>, Unfinished> {
         for object in objects {
             let _turn = self.node.objects_in_memory.acquire().await;
             if let Err(fault) = self.tier.verify(object, |_| Ok(())).await {
@@ -190,7 +190,7 @@ fn listed_fault(listing: &Listing, name: ObjectName, bytes: u64) -> Option<Fault
 }
 
 /// Fails if the fault says nothing about the object.
-fn damage(fault: Fault) -> Result<Fault, Stop> {
+fn damage(fault: Fault) -> Result<Fault, Unfinished> {
     match fault {
         Fault::Missing(_) | Fault::Changed(_) => Ok(fault),
         Fault::Unavailable(why) => Err(TierBlocker::Store(why).into()),

@@ -9,8 +9,9 @@ use bytes::Bytes;
 use quorate_model::partition::tier::manifest::ObjectName;
 use quorate_model::{ClusterId, GroupId};
 use tokio::time::{Instant, sleep};
-use tracing::{debug, warn};
+use tracing::warn;
 
+use crate::background::report;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::limits::PEER_CALL_TIMEOUT;
@@ -63,10 +64,10 @@ pub(super) async fn run(cluster: &Cluster) {
     let Ok(Some(id)) = cluster.map.watch().wait_for(|map| map.id.is_some()).await.map(|map| map.id) else { return };
     loop {
         let keys = tier.store.key_ids();
-        let failure = pass(cluster, tier, id).await.err();
-        let failure = failure.inspect(|error| debug!(why = error.message(), "the tier's clean-up has to wait"));
+        let result = pass(cluster, tier, id).await;
+        report("", &result);
         let until =
-            Instant::now() + (tier.limits.grace / 2).min(if failure.is_some() { RETRY_PAUSE } else { PERIOD_MAX });
+            Instant::now() + (tier.limits.grace / 2).min(if result.is_err() { RETRY_PAUSE } else { PERIOD_MAX });
         let mut reloaded = Ok(());
         while Instant::now() < until && keys == tier.store.key_ids() {
             sleep(KEY_FILE_POLL).await;

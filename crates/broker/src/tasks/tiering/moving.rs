@@ -5,7 +5,7 @@ use quorate_model::partition::tier::manifest::Manifest;
 use quorate_model::{Offset, PartitionCommand, Retention};
 
 use super::objects::OBJECT_BYTES;
-use super::{Memory, Pass, Stop, deleted};
+use super::{TierPass, Unfinished, WorkerState, deleted};
 use crate::routing::tier_status::TierBlocker;
 
 /// Segments close as if the local limits were so many times larger. That gives eight segments per limit.
@@ -13,8 +13,8 @@ const SEGMENT_FACTOR: u64 = 4;
 /// A manifest is committed after so many new objects, and one more for each thousand that it has.
 const OBJECTS_PER_COMMIT: usize = 16;
 
-impl Pass<'_> {
-    pub(super) async fn move_due(&self, memory: &Memory) -> Result<(), Stop> {
+impl TierPass<'_> {
+    pub(super) async fn move_due(&self, memory: &WorkerState) -> Result<(), Unfinished> {
         let led = &self.led;
         let Some(mut limits) = led.map.local_retention(led.id.topic) else { return Ok(()) };
         // Imported messages count as new, and a whole history may not fit on the disks.
@@ -51,7 +51,7 @@ impl Pass<'_> {
         }
     }
 
-    async fn close_segment_if_due(&self, limits: Retention, now_ms: u64) -> Result<(), Stop> {
+    async fn close_segment_if_due(&self, limits: Retention, now_ms: u64) -> Result<(), Unfinished> {
         let [age_ms, bytes] = [limits.age_ms, limits.bytes].map(|limit| Some(limit?.saturating_mul(SEGMENT_FACTOR)));
         let is_due = self.led.look(|machine| {
             let retained = machine.retained();
@@ -62,7 +62,7 @@ impl Pass<'_> {
     }
 
     /// Uploads the next objects before `end`, and commits those that have succeeded. Returns where they begin.
-    async fn upload_until(&self, end: Offset) -> Result<Offset, Stop> {
+    async fn upload_until(&self, end: Offset) -> Result<Offset, Unfinished> {
         if self.state().end().max(self.log_start()) >= end {
             return Ok(end);
         }

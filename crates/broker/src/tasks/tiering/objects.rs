@@ -9,7 +9,7 @@ use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{BatchError, Offset, PartitionMachine, RecordBatch};
 use quorate_storage::StoredBatch;
 
-use super::{Pass, Stop, deleted};
+use super::{TierPass, Unfinished, deleted};
 use crate::error::ApiError;
 use crate::routing::fetch::corrupt;
 use crate::routing::tier_status::TierBlocker;
@@ -24,9 +24,9 @@ const MERGED_OBJECTS: usize = 8;
 /// The most objects that are replaced for one commit.
 const REPLACED_PER_COMMIT: usize = 16;
 
-impl Pass<'_> {
+impl TierPass<'_> {
     /// Fails unless all nodes use this node's store, and have its key.
-    pub(super) async fn check_shared(&self) -> Result<(), Stop> {
+    pub(super) async fn check_shared(&self) -> Result<(), Unfinished> {
         let (store, cluster) = (&self.tier.store, self.led.cluster);
         self.tier.check_key(cluster.node).map_err(TierBlocker::Configuration)?;
         if let Some(pointer) = self.state().manifest
@@ -53,7 +53,7 @@ impl Pass<'_> {
         offsets: Range<Offset>,
         bytes_max: u64,
         manifest: &mut Manifest,
-    ) -> Result<Offset, Stop> {
+    ) -> Result<Offset, Unfinished> {
         if self.tier.limits.upload_bytes_per_second == 0 {
             return Err(TierBlocker::Paused.into());
         }
@@ -114,7 +114,7 @@ impl Pass<'_> {
 
     /// Uploads a manifest without its expired objects, and proposes it. After a failure, the uploads stay until the
     /// version has changed: the proposal may yet be committed.
-    pub(super) async fn commit(&self, version: u64, mut manifest: Manifest) -> Result<(), Stop> {
+    pub(super) async fn commit(&self, version: u64, mut manifest: Manifest) -> Result<(), Unfinished> {
         manifest.trim_to(self.log_start());
         if !manifest.objects.is_empty() {
             self.check_shared().await?;
@@ -129,7 +129,7 @@ impl Pass<'_> {
     }
 
     /// Merges the newest objects if they are small, so that a quiet partition's manifest grows only with its bytes.
-    pub(super) async fn merge_small_objects(&self, version: u64, manifest: &Manifest) -> Result<(), Stop> {
+    pub(super) async fn merge_small_objects(&self, version: u64, manifest: &Manifest) -> Result<(), Unfinished> {
         let Some(offsets) = mergeable(&manifest.objects) else { return Ok(()) };
         let mut manifest = manifest.clone();
         self.write_object(version, offsets, u64::MAX, &mut manifest).await?;
@@ -138,7 +138,7 @@ impl Pass<'_> {
 
     /// Replaces the objects that hold deleted records, if an erasure or a rewrite waits for that. An erasure also
     /// replaces those with an older key, and deletes all unused objects at once.
-    pub(super) async fn clean(&self) -> Result<(), Stop> {
+    pub(super) async fn clean(&self) -> Result<(), Unfinished> {
         let (led, state) = (&self.led, self.state());
         let erasure = led.map.rewrite_requests(led.id.topic, led.group.id()).erasure;
         // The erasure's rewrite comes first: if it compacts, it makes further objects unused.

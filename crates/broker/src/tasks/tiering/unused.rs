@@ -11,12 +11,12 @@ use quorate_model::partition::tier::manifest::ObjectName;
 use quorate_model::sabotage::{Bug, is_planted};
 
 use super::checking::Listing;
-use super::{Pass, Stop};
+use super::{TierPass, Unfinished};
 use crate::routing::tier_status::TierBlocker;
 
-impl Pass<'_> {
+impl TierPass<'_> {
     /// Deletes the unused objects without a grace period.
-    pub(super) async fn delete_all_unused(&self) -> Result<(), Stop> {
+    pub(super) async fn delete_all_unused(&self) -> Result<(), Unfinished> {
         if self.led.cluster.is_restored {
             let why =
                 format!("node {} deletes no object while it has cluster.accept_older_data", self.led.cluster.node);
@@ -27,7 +27,7 @@ impl Pass<'_> {
         self.delete_unused(&self.list().await?, Duration::ZERO).await
     }
 
-    pub(super) async fn delete_unused(&self, listing: &Listing, grace: Duration) -> Result<(), Stop> {
+    pub(super) async fn delete_unused(&self, listing: &Listing, grace: Duration) -> Result<(), Unfinished> {
         let (store, unused) = (&self.tier.store, self.unused(listing).await?);
         let Some(now_ms) = self.led.now_ms().or(grace.is_zero().then_some(0)) else { return Ok(()) };
         let file = format!("{}/unused", ObjectName::directory(self.cluster, self.led.group.id()));
@@ -46,7 +46,7 @@ impl Pass<'_> {
         Ok(store.delete_all(&names).await?)
     }
 
-    async fn unused<'a>(&self, listing: &'a Listing) -> Result<Vec<&'a str>, Stop> {
+    async fn unused<'a>(&self, listing: &'a Listing) -> Result<Vec<&'a str>, Unfinished> {
         let newest = listing.keys().filter_map(|name| ObjectName::version_in(name)).max();
         let is_sabotaged = is_planted(Bug::TierKeepsOrphans) || is_planted(Bug::TierDeletesLaterVersions);
         if let Some(newest) = newest.filter(|newest| *newest >= self.state().version && !is_sabotaged) {

@@ -63,7 +63,8 @@ pub(super) async fn submit(
     let (answer, answered) = oneshot::channel();
     let waiting = Waiting { _permit: transactions.cluster.admission.admit(request.bytes())?, request, answer };
     let start = || {
-        tokio::spawn(Committer { transactions: Arc::clone(transactions), group: group.clone() }.run());
+        let committer = Committer { transactions: Arc::clone(transactions), group: group.clone() };
+        transactions.cluster.background.spawn("group_commit", committer, Committer::run);
         VecDeque::new()
     };
     transactions.commits.queues().entry(group.id()).or_insert_with(start).push_back(waiting);
@@ -101,6 +102,7 @@ impl Commits {
     }
 }
 
+#[derive(Clone)]
 struct Committer {
     transactions: Arc<Transactions>,
     group: RaftGroup,

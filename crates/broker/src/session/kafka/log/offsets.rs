@@ -150,7 +150,7 @@ impl Session {
         if !is_needed || to <= from {
             return Ok(to.max(from));
         }
-        let lost = match counted_trim(&group, to).await.map_err(|_| ApiError::expired())? {
+        let lost = match counted_trim(&group, to).await? {
             Some(PartitionCommand::Account(Accounting::Trim { lost, .. })) => lost,
             _ => Vec::new(),
         };
