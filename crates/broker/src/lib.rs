@@ -25,6 +25,7 @@
 //! | `transactions` | commits transactions, and appends their messages to other partitions |
 //! | `convert` | converts between `quorate.v1` and the broker's types |
 //! | `dispatch` | delivers a subscription's messages at a partition's leader |
+//! | `rules` | checks a new message against the rules of its topic |
 //! | `access` | callers, permissions and quotas |
 //! | `routing` | the cluster map, and appends and reads at leaders |
 //! | `schemas` | compiles schemas, and checks messages against them |
@@ -81,6 +82,7 @@ pub mod push_policy;
 mod repliers;
 mod routes;
 mod routing;
+mod rules;
 mod sagas;
 pub mod schemas;
 mod session;

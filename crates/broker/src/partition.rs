@@ -1,10 +1,6 @@
 //! [`Partition`]: one partition, copied out of the cluster map.
 
-use quorate_model::batch::kafka::partition_for_record;
-use quorate_model::{
-    ClusterMap, DeliveryOptions, GroupId, PartitionId, Partitioner, Reason, Record, Replica, TopicId, TopicName,
-    TopicState,
-};
+use quorate_model::{GroupId, PartitionId, Replica, TopicName, TopicState};
 
 use crate::error::ApiError;
 
@@ -48,45 +44,8 @@ impl Partition {
         Ok(())
     }
 
-    /// Refuses a message whose key belongs to another partition, if the topic is keyed or has another partitioner than
-    /// the default. Readers of a stream look only in the key's partition, and older SDKs know only the default.
-    pub(crate) fn check_key(&self, record: &Record) -> Result<(), ApiError> {
-        let (topic, ordering_key) = (self.id.topic, &record.ordering_key);
-        let is_placed = topic.has_fixed_placement() && !ordering_key.is_empty();
-        match is_placed.then(|| partition_for_record(topic, record, self.count)).flatten() {
-            // An SDK hashes the Base64 of a binary key.
-            Some(index)
-                if index != self.id.index && topic.partition_for_key(ordering_key, self.count) != self.id.index =>
-            {
-                let why = match topic.partitioner() {
-                    Partitioner::Xxh3 => "is keyed, so the ordering key decides".to_owned(),
-                    other => format!("places ordering keys with {other}; name no partition, and use a current SDK"),
-                };
-                let expected = format!("{index}: topic {} {why}", self.topic);
-                Err(ApiError::invalid(Reason::InvalidArgument, "partition", &self.id.index, &expected))
-            }
-            _ => Ok(()),
-        }
-    }
-
     /// `topic/index`, for error messages.
     pub(crate) fn label(&self) -> String {
         format!("{}/{}", self.topic, self.id.index)
     }
-}
-
-/// Refuses a client's message that compaction couldn't handle, if the topic's cleanup policy includes `compact`.
-pub(crate) fn check_compactable(map: &ClusterMap, topic: TopicId, record: &Record) -> Result<(), ApiError> {
-    if !map.kafka_settings(topic).is_compacted() {
-        return Ok(());
-    }
-    let (reason, field, rule) = if record.ordering_key.is_empty() {
-        (Reason::InvalidOrderingKey, "ordering_key", "needs an ordering key")
-    } else if record.options != DeliveryOptions::default() {
-        (Reason::InvalidArgument, "options", "can't have a priority, a delay or an expiry")
-    } else {
-        return Ok(());
-    };
-    let text = format!("{field}: the topic has cleanup.policy=compact, so a message {rule}");
-    Err(ApiError::new(reason, text).with("field", &field))
 }

@@ -38,7 +38,7 @@ use crate::limits::{DELIVERY_OVERHEAD_BYTES, SETTLEMENT_TIMEOUT, TRANSACTION_DAT
 use crate::pacing::pace;
 use crate::partition::Partition;
 use crate::routing::router::Routing;
-use crate::transactions::batches::{New, shares};
+use crate::transactions::batches::{New, routed_shares};
 
 /// How often a node checks which partitions it leads, while there are routes.
 const EVERY: Duration = Duration::from_millis(500);
@@ -293,7 +293,7 @@ impl RouteWorker {
         let new = |partition: Partition| New {
             topic: partition.topic.to_string(),
             partition: Some(partition.id.index),
-            record: self.broker.cluster.storable(partition.id.topic, record.clone()),
+            record: record.clone(),
         };
         Ok((chosen.to.into_iter().map(new).collect(), chosen.left_out.into_iter().next().map(|(_, why)| why)))
     }
@@ -362,7 +362,7 @@ impl RouteWorker {
         let mut batches = Vec::new();
         for part in messages.chunks(if are_copies { 1 } else { usize::MAX }) {
             let part: Vec<_> = part.iter().map(|new| Ok(New::clone(new))).collect();
-            batches.extend(shares(&broker.cluster, id, part).await?.batches);
+            batches.extend(routed_shares(&broker.cluster, id, part).await?.batches);
         }
         let time_ms = broker.cluster.env.wall_clock_ms();
         let stalled = group.look(|machine| machine.stalled(time_ms)).unwrap_or_default();

@@ -35,7 +35,6 @@ mod cleanup;
 mod consumer;
 mod consumer_groups;
 mod consuming;
-mod delays;
 pub(crate) mod diagnostics;
 mod guard;
 pub(crate) mod kafka;

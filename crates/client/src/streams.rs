@@ -112,6 +112,7 @@ impl Streams {
             expected_version: expected.into().to_string(),
             events: events.into_iter().map(wire).collect(),
             request_id: request_id(),
+            refuse_long_delays: true,
         };
         let answered =
             call_leader(self.client.router(), "AppendToStream", self.partition(key), self.deadline(), |channel| {

@@ -187,7 +187,14 @@ impl Transaction {
     async fn first_request(&self) -> Result<pb::CommitTransactionRequest, ClientError> {
         let (subscription, ack_ids) = self.names().await?;
         let (transaction_id, messages) = (self.id.clone(), self.messages.clone());
-        Ok(pb::CommitTransactionRequest { transaction_id, messages, subscription, ack_ids, hold: None })
+        Ok(pb::CommitTransactionRequest {
+            transaction_id,
+            messages,
+            subscription,
+            ack_ids,
+            hold: None,
+            refuse_long_delays: true,
+        })
     }
 
     /// Returns the subscription and the ack ids of the deliveries.

@@ -8,6 +8,7 @@ use quorate_model::{Codec, PartitionId, Record, RecordBatchBuilder, TopicId};
 use quorate_proto::v1;
 use quorate_proto::v1::diagnostics_service_client::DiagnosticsServiceClient;
 use quorate_proto::v1::publish_stream_response::Outcome;
+use quorate_proto::v1::transaction_service_client::TransactionServiceClient;
 use tonic::Request;
 
 use crate::nodes::{self, Cluster, create};
@@ -50,5 +51,30 @@ async fn a_batch_is_refused_for_one_long_delay_only_if_its_sdk_can_split_it() {
     assert!(!is_stored(&[false, true, false], true).await);
     assert!(!is_stored(&[true, true], false).await, "no valid message is lost");
     assert_eq!(accepted_delays(&address).await, "1");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_is_refused_for_one_long_delay_only_if_it_asks_for_that() {
+    let cluster = Cluster::start(1).await;
+    let address = cluster.place(1).client;
+    create(&address, "jobs", 1).await;
+    let refusal = async |are_late: &[bool], refuse_long_delays: bool| {
+        let messages = are_late.iter().map(|is_late| v1::TransactionMessage {
+            topic: "jobs".to_owned(),
+            partition: None,
+            message: Some(v1::Message { deliver_at: is_late.then(|| next_year().into()), ..Default::default() }),
+        });
+        let request =
+            v1::CommitTransactionRequest { messages: messages.collect(), refuse_long_delays, ..Default::default() };
+        let mut transactions = TransactionServiceClient::new(nodes::channel(&address).await);
+        transactions.commit_transaction(request).await.err().map(|status| status.message().to_owned())
+    };
+    assert_eq!(refusal(&[false, true, true], false).await, None);
+    for (are_late, is_strict) in [([false, true], true), ([true, true], false)] {
+        let message = refusal(&are_late, is_strict).await.unwrap();
+        assert!(message.contains("is longer than the topic's retention"), "{message}");
+    }
+    assert_eq!(accepted_delays(&address).await, "2");
     cluster.stop().await;
 }

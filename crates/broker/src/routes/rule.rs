@@ -15,8 +15,9 @@ use crate::dispatch::content_bytes;
 use crate::error::ApiError;
 use crate::filter::{FilterError, FilterFailure, Message, Template};
 use crate::limits::TRANSACTION_DATA_BYTES;
-use crate::partition::{Partition, check_compactable};
+use crate::partition::Partition;
 use crate::routing::cluster::Cluster;
+use crate::rules::{Origin, TopicRules};
 
 /// The most bytes of all copies of one message together. The largest message of a topic with default settings can go
 /// to the most destinations that a route may have, and the copies still fit into the outbox.
@@ -69,9 +70,11 @@ pub(crate) struct Chosen {
 impl Chosen {
     /// Leaves out the topics whose schema refuses the message.
     pub(crate) async fn validated(mut self, cluster: &Cluster, record: &Record) -> Result<Self, Unroutable> {
-        let (map, mut next) = (cluster.map.current(), 0);
+        let mut next = 0;
         while let Some(partition) = self.to.get(next) {
-            match cluster.schemas.check_record(&map, partition.topic.as_str(), record).await {
+            let checked =
+                TopicRules::of_partition(cluster, partition, Origin::Route).check_schema(cluster, record).await;
+            match checked {
                 Ok(()) => next += 1,
                 Err(error) if error.reason() == Reason::SchemaViolation => {
                     let Partition { id, topic, .. } = self.to.remove(next);
@@ -217,7 +220,7 @@ impl Rule {
             Strategy::All => {
                 let has_copies = cluster.router.groups().level() >= EXCLUSIONS_LEVEL;
                 return all_that_accept(
-                    &map,
+                    cluster,
                     known,
                     record,
                     if has_copies { COPIES_BYTES_MAX } else { TRANSACTION_DATA_BYTES },
@@ -240,13 +243,13 @@ impl Rule {
         };
         // If no destination is usable, the message waits in the outbox for the first one.
         let (partition, _) = known.swap_remove(chosen.unwrap_or(0));
-        Ok(Chosen { to: vec![accepted(&map, partition, record)?], left_out: Vec::new() })
+        Ok(Chosen { to: vec![accepted(cluster, partition, record)?], left_out: Vec::new() })
     }
 }
 
 /// Chooses all topics that accept the message. One that rejects it as too large doesn't block the others.
 fn all_that_accept(
-    map: &ClusterMap,
+    cluster: &Cluster,
     known: Vec<(Partition, u32)>,
     record: &Record,
     limit: usize,
@@ -254,7 +257,7 @@ fn all_that_accept(
     let mut chosen = Chosen::default();
     for (partition, _) in known {
         let topic = partition.id.topic;
-        match accepted(map, partition, record) {
+        match accepted(cluster, partition, record) {
             Ok(partition) => chosen.to.push(partition),
             Err(why) => chosen.left_out.push((topic, why)),
         }
@@ -276,9 +279,9 @@ fn by_weight(weights: &[u32]) -> Option<usize> {
     })
 }
 
-fn accepted(map: &ClusterMap, partition: Partition, record: &Record) -> Result<Partition, Unroutable> {
-    let valid = record.validate(partition.max_message_bytes).map_err(ApiError::from);
-    match valid.and_then(|()| check_compactable(map, partition.id.topic, record)) {
+fn accepted(cluster: &Cluster, partition: Partition, record: &Record) -> Result<Partition, Unroutable> {
+    let checked = TopicRules::of_partition(cluster, &partition, Origin::Route).check(record, None);
+    match checked {
         Ok(()) => Ok(partition),
         Err(error) => Err(Unroutable::Refused { topic: partition.topic, error }),
     }

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures::future::{BoxFuture, join_all};
 use quorate_consensus::{Admission, Env, RaftGroup};
 use quorate_model::{
-    ClusterMap, DeliveryOptions, Executed, GroupId, MetaCommand, MetaReply, NodeId, NodeInfo, Reason, Record, Replica,
-    ReplicaId, Reply, SubscriptionInfo, TopicId, TopicState,
+    ClusterMap, Executed, GroupId, MetaCommand, MetaReply, NodeId, NodeInfo, Reason, Replica, ReplicaId, Reply,
+    SubscriptionInfo, TopicId, TopicState,
 };
 use quorate_proto::internal::GetMapVersionRequest;
 use tokio_util::sync::CancellationToken;
@@ -227,23 +227,6 @@ impl Cluster {
     /// Whether a topic's older messages move to the tier.
     pub(crate) fn has_tier(&self, map: &ClusterMap, topic: TopicId) -> bool {
         self.tier.is_some() && map.local_retention(topic).is_some()
-    }
-
-    /// Refuses a client's message that the topic's compaction or tier couldn't handle.
-    pub(crate) fn check_storable(&self, map: &ClusterMap, topic: TopicId, record: &Record) -> Result<(), ApiError> {
-        if record.options.needs_lane() && self.has_tier(map, topic) {
-            let text = "options: the topic has a local retention, so a message can't have a priority or a delay";
-            return Err(ApiError::new(Reason::InvalidArgument, text).with("field", &"options"));
-        }
-        crate::partition::check_compactable(map, topic, record)
-    }
-
-    /// Drops the priority of a routed message or a dead letter, if its topic has a tier.
-    pub(crate) fn storable(&self, topic: TopicId, mut record: Record) -> Record {
-        if record.options.needs_lane() && self.has_tier(&self.map.current(), topic) {
-            record.options.priority = DeliveryOptions::default().priority;
-        }
-        record
     }
 
     /// Whether this node keeps the cluster below the feature level of its version.

@@ -105,14 +105,7 @@ impl Validators {
         Ok(violations)
     }
 
-    /// Refuses one record, unless its topic enforces no schema or it matches.
-    pub(crate) async fn check_record(&self, map: &ClusterMap, topic: &str, record: &Record) -> Result<(), ApiError> {
-        let Some(binding) = enforced_binding(map, topic)? else { return Ok(()) };
-        let found = self.violations(map, &binding, vec![(0, record)], 1).await?;
-        found.first().map_or(Ok(()), |(_, why)| Err(violation("data", why)))
-    }
-
-    /// Like [`Validators::check_record`] for a whole batch. The error's `positions` let a client send the rest again.
+    /// Refuses a batch unless all its records match. The error's `positions` let a client send the rest again.
     pub(crate) async fn check_batch(&self, map: &ClusterMap, topic: &str, batch: &RecordBatch) -> Result<(), ApiError> {
         let Some(binding) = enforced_binding(map, topic)? else { return Ok(()) };
         // A small batch may decompress to 17 MiB, which it holds while it waits for its turns.

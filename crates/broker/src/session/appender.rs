@@ -26,6 +26,7 @@ use crate::access::quotas::Meters;
 use crate::error::ApiError;
 use crate::pacing::pace_decompression;
 use crate::partition::Partition;
+use crate::rules::{Origin, TopicRules};
 
 /// How long after a refusal further batches are refused without refreshing keys and grants.
 const REFUSED_FOR: Duration = Duration::from_secs(1);
@@ -144,28 +145,9 @@ impl Appender {
         if has_source_topic && batch.records()?.iter().any(|record| cluster.blobs.needs_registration(topic, record)) {
             cluster.blobs.register(cluster.map.current(), topic).await?;
         }
-        if batch.header().flags.lanes {
-            let due_ms = Vec::from_iter(batch.records()?.iter().map(|it| it.options.deliver_at_ms));
-            let latest_ms = due_ms.iter().copied().max().unwrap_or(0);
-            let limit = self.session.delay_limit(topic, latest_ms).await;
-            let too_late = due_ms.iter().filter(|ms| limit.check(**ms).is_err()).count();
-            // An SDK before 0.3.0 can't split a refused batch, and would lose its valid messages.
-            if self.session.names_cluster || too_late == due_ms.len() {
-                limit.check(latest_ms)?;
-            }
-            cluster.metrics.delays_beyond_retention.inc_by(too_late as u64);
-        }
-        let map = cluster.map.current();
-        if topic.has_fixed_placement()
-            || map.kafka_settings(topic).is_compacted()
-            || (batch.header().flags.lanes && cluster.has_tier(&map, topic))
-        {
-            for record in batch.records()? {
-                cluster.check_storable(&map, topic, &record)?;
-                partition.check_key(&record)?;
-            }
-        }
-        cluster.schemas.check_batch(&map, partition.topic.as_str(), &batch).await?;
+        // An SDK before 0.3.0, which doesn't name its cluster, can't split a refused batch.
+        let rules = TopicRules::of_partition(cluster, partition, Origin::Batch);
+        rules.check_batch(cluster, &batch, partition, self.session.names_cluster).await?;
         if has_source_topic { self.session.check_provenance_of_batch(batch, partition.id) } else { Ok(batch) }
     }
 

@@ -27,7 +27,8 @@ use crate::partition::Partition;
 use crate::routing::append::{Append, OnElection};
 use crate::routing::merged_appends::{MergeKey, Merged, SmallPublish};
 use crate::routing::router::Routing;
-use crate::schemas::{enforced_binding, violation};
+use crate::rules::{Origin, TopicRules};
+use crate::schemas::violation;
 
 /// Messages to publish to one topic.
 pub struct Publish {
@@ -110,15 +111,16 @@ impl Session {
         };
         self.cluster.check_open(topic.id).await?;
         let latest_ms = messages.iter().flatten().map(|it| it.record.options.deliver_at_ms).max().unwrap_or(0);
-        let delay_limit = self.delay_limit(topic.id, latest_ms).await;
-        let (map, count) = (self.cluster.map.current(), topic.partition_count());
-        if let Some(binding) = enforced_binding(&map, topic.name.as_str())? {
+        let mut rules = TopicRules::of_topic(&self.cluster, &topic, Origin::Publish);
+        rules.limit_delays(&self.cluster, latest_ms).await;
+        if rules.has_schema()? {
             let records = messages.iter().enumerate().filter_map(|(nth, it)| Some((nth, &it.as_ref().ok()?.record)));
-            let records = records.filter(|(_, it)| it.data.len() as u64 <= topic.max_message_bytes).collect();
-            for (nth, why) in Box::pin(self.cluster.schemas.violations(&map, &binding, records, usize::MAX)).await? {
+            let records = Vec::from_iter(records.filter(|(_, it)| it.data.len() as u64 <= topic.max_message_bytes));
+            for (nth, why) in Box::pin(rules.violations(&self.cluster, records, usize::MAX)).await? {
                 messages[nth] = Err(violation("data", &why));
             }
         }
+        let count = topic.partition_count();
         let place = |key: &[u8]| topic.id.partition_for_key(key, count);
 
         // Groups valid messages by partition. An invalid message gets its error at once.
@@ -132,10 +134,7 @@ impl Session {
             let valid = message.and_then(|mut message| {
                 self.check_provenance(&mut message.record);
                 check_id(message.deduplication_id.as_deref())?;
-                message.record.validate(topic.max_message_bytes)?;
-                delay_limit.check(message.record.options.deliver_at_ms)?;
-                self.cluster.check_storable(&map, topic.id, &message.record)?;
-                chosen.as_ref().map_or(Ok(()), |named| named.check_key(&message.record)).map(|()| message)
+                rules.check(&message.record, chosen.as_ref()).map(|()| message)
             });
             let NewMessage { record, deduplication_id: id } = match valid {
                 Ok(message) => message,

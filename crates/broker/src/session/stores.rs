@@ -84,7 +84,14 @@ impl Session {
         }
         let expected_version = if expected.is_empty() { ANY_VERSION.to_owned() } else { expected };
         let (subject, expected) = (format!("key {key:?} of store {topic}"), expected_version.clone());
-        let request = v1::AppendToStreamRequest { topic, key, expected_version, events: vec![change], request_id };
+        let request = v1::AppendToStreamRequest {
+            topic,
+            key,
+            expected_version,
+            events: vec![change],
+            request_id,
+            refuse_long_delays: true,
+        };
         match self.handle_append_to_stream(request, deadline).await {
             Err(error) if error.reason() == Reason::VersionMismatch => {
                 let Some(revision) = error.fact("version") else { return Err(error) };

@@ -32,7 +32,8 @@ impl Session {
         request: v1::AppendToStreamRequest,
         deadline: Deadline,
     ) -> Result<v1::AppendToStreamResponse, ApiError> {
-        let v1::AppendToStreamRequest { topic, key, expected_version, events, request_id } = request;
+        let v1::AppendToStreamRequest { topic, key, expected_version, events, request_id, refuse_long_delays } =
+            request;
         if !(1..=TRANSACTION_MESSAGES_MAX).contains(&events.len()) {
             let expected = format!("1 to {TRANSACTION_MESSAGES_MAX}");
             return Err(ApiError::invalid(Reason::InvalidArgument, "events", &events.len(), &expected));
@@ -49,7 +50,7 @@ impl Session {
         let now_ms = self.cluster.env.wall_clock_ms();
         let mut events: Vec<_> = events.into_iter().map(|event| stream.event(event, now_ms)).collect();
         events.iter_mut().flatten().for_each(|event| self.check_provenance(&mut event.record));
-        let batches = validated_shares(&self.cluster, 0, events).await?.batches;
+        let batches = validated_shares(&self.cluster, 0, events, refuse_long_delays).await?.batches;
         // A different partition means that the topic has just been recreated.
         let batch = batches.into_iter().find(|(partition, _)| *partition == stream.partition.id);
         let (_, batch) = batch.ok_or_else(|| ApiError::topic_not_found(&topic))?;

@@ -70,7 +70,8 @@ impl Session {
             self.check_provenance(&mut new.record);
             Ok(new)
         });
-        let TopicBatches { batches, positions } = validated_shares(&self.cluster, placement, messages).await?;
+        let TopicBatches { batches, positions } =
+            validated_shares(&self.cluster, placement, messages, request.refuse_long_delays).await?;
         // A retry gets the same primary partition, which deduplicates it.
         let home = match (home, batches.first()) {
             (Some(home), _) => home,

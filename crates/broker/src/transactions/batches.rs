@@ -10,7 +10,8 @@ use crate::error::ApiError;
 use crate::limits::TRANSACTION_DATA_BYTES;
 use crate::partition::Partition;
 use crate::routing::cluster::Cluster;
-use crate::schemas::{enforced_binding, violation};
+use crate::rules::{LongDelays, Origin, TopicRules};
+use crate::schemas::violation;
 
 /// A message for a topic.
 #[derive(Clone)]
@@ -28,31 +29,49 @@ pub(crate) struct TopicBatches {
     pub(crate) positions: Vec<(PartitionId, Vec<usize>)>,
 }
 
-/// Like [`shares`], and also checks the messages against the schemas of their topics.
+/// Builds the batches of a client's transaction. `refuses_long_delays` is the field of its request.
 pub(crate) async fn validated_shares(
     cluster: &Cluster,
     id: u128,
     messages: impl IntoIterator<Item = Result<New, ApiError>>,
+    refuses_long_delays: bool,
 ) -> Result<TopicBatches, ApiError> {
-    let (shares, map) = (shares(cluster, id, messages).await?, cluster.map.current());
+    let (shares, delays) = build(cluster, id, messages, Origin::Transaction).await?;
+    delays.check(refuses_long_delays)?;
+    let map = cluster.map.current();
     for ((to, payload), (_, positions)) in shares.batches.iter().zip(&shares.positions) {
         let Some(topic) = map.topic_by_id(to.topic) else { continue };
-        let Some(binding) = enforced_binding(&map, topic.name.as_str())? else { continue };
+        let rules = TopicRules::of_topic(cluster, topic, Origin::Transaction);
+        if !rules.has_schema()? {
+            continue;
+        }
         let records = payload.batch()?.records()?;
         let records = positions.iter().copied().zip(&records).collect();
-        if let Some((position, why)) = cluster.schemas.violations(&map, &binding, records, 1).await?.first() {
+        if let Some((position, why)) = rules.violations(cluster, records, 1).await?.first() {
             return Err(violation(&format!("messages[{position}]"), why).with("position", position));
         }
     }
+    delays.count(cluster);
     Ok(shares)
 }
 
-/// Assigns each message to a partition and builds the batches. A repeated request gets the same partitions.
-pub(crate) async fn shares(
+/// Builds the batches of a route, which has checked the schemas when it chose the topics.
+pub(crate) async fn routed_shares(
     cluster: &Cluster,
     id: u128,
     messages: impl IntoIterator<Item = Result<New, ApiError>>,
 ) -> Result<TopicBatches, ApiError> {
+    Ok(build(cluster, id, messages, Origin::Route).await?.0)
+}
+
+/// Assigns each message to a partition and builds the batches. A repeated request gets the same partitions.
+async fn build(
+    cluster: &Cluster,
+    id: u128,
+    messages: impl IntoIterator<Item = Result<New, ApiError>>,
+    origin: Origin,
+) -> Result<(TopicBatches, LongDelays), ApiError> {
+    let mut delays = LongDelays::default();
     let (mut positions, mut records) = (Vec::new(), Vec::new());
     let mut by_partition: BTreeMap<PartitionId, usize> = BTreeMap::new();
     let mut bytes = 0;
@@ -61,18 +80,25 @@ pub(crate) async fn shares(
         let New { topic, partition, record } = message.map_err(place)?;
         TopicName::parse(&topic).map_err(|error| place(error.into()))?;
         let topic = cluster.topic(&topic).await.map_err(place)?;
-        record.validate(topic.max_message_bytes).map_err(|error| place(error.into()))?;
+        let (partitioner, count) = (topic.id.partitioner(), topic.partition_count());
+        let index = partition.unwrap_or_else(|| partition_in_transaction(id, &record.ordering_key, partitioner, count));
+        let named = partition.filter(|_| topic.id.has_fixed_placement()).map(|index| Partition::of(&topic, index));
+        let named = named.transpose().map_err(place)?;
+        let mut rules = TopicRules::of_topic(cluster, &topic, origin);
+        let record = rules.adapted(record);
+        rules.check(&record, named.as_ref()).map_err(place)?;
+        // After one long delay, this node's map is as fresh as it gets.
+        if delays.has_any() {
+            rules.limit_delays_without_refresh(cluster);
+        } else {
+            rules.limit_delays(cluster, record.options.deliver_at_ms).await;
+        }
+        delays.add(&rules, &record);
         let attributes: usize = record.attributes.iter().map(|(name, value)| name.len() + value.len()).sum();
         bytes += record.data.len() + record.ordering_key.len() + attributes;
         if bytes > TRANSACTION_DATA_BYTES {
             let text = format!("messages: more than {TRANSACTION_DATA_BYTES} bytes in one request");
             return Err(ApiError::new(Reason::BatchTooLarge, text).with("limit", &TRANSACTION_DATA_BYTES));
-        }
-        cluster.check_storable(&cluster.map.current(), topic.id, &record).map_err(place)?;
-        let (partitioner, count) = (topic.id.partitioner(), topic.partition_count());
-        let index = partition.unwrap_or_else(|| partition_in_transaction(id, &record.ordering_key, partitioner, count));
-        if topic.id.has_fixed_placement() && partition.is_some() {
-            Partition::of(&topic, index).and_then(|named| named.check_key(&record)).map_err(place)?;
         }
         let partition = PartitionId::new(topic.id, index);
         let share = *by_partition.entry(partition).or_insert(positions.len());
@@ -89,5 +115,6 @@ pub(crate) async fn shares(
         records[share].push(record);
     }
     let batches = positions.iter().zip(records).map(|((to, _), records)| Ok((*to, Payload::of(*to, records)?)));
-    Ok(TopicBatches { batches: batches.collect::<Result<_, ApiError>>()?, positions })
+    let batches = batches.collect::<Result<_, ApiError>>()?;
+    Ok((TopicBatches { batches, positions }, delays))
 }

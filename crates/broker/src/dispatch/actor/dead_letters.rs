@@ -24,6 +24,7 @@ use crate::limits::{DEAD_LETTER_PAUSE, SETTLEMENT_TIMEOUT};
 use crate::partition::Partition;
 use crate::routing::append::Append;
 use crate::routing::cluster::Cluster;
+use crate::rules::{Origin, TopicRules};
 
 /// Rate-limits warnings about unpublished dead letters. It is global, because retries run every second and span actors.
 static DELAYED: LazyLock<Repeats> = LazyLock::new(Repeats::default);
@@ -64,8 +65,11 @@ impl DispatchLoop {
                     self.letters_at = Some(self.letter_sent(Err(End::Letter(error.message().to_owned())))?);
                     return Ok(());
                 }
-                read => self.cluster.storable(topic.id, read.map_err(End::Read)?),
+                read => read.map_err(End::Read)?,
             };
+            let rules = TopicRules::of_topic(&self.cluster, topic, Origin::DeadLetter);
+            let record = rules.adapted(record);
+            rules.check(&record, None).map_err(|error| End::Letter(error.message().to_owned()))?;
             registers = self.cluster.blobs.needs_registration(topic.id, &record);
             Some(append(&map, topic, &self.partition, info, (number, &letter), record)?)
         };

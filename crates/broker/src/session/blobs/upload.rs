@@ -19,6 +19,7 @@ use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::limits::STREAM_STALL;
 use crate::routing::router::Routing;
+use crate::rules::{Origin, TopicRules};
 use crate::session::publishing::check_id;
 use crate::session::{Admission, NewMessage, Publish, Responses, Session};
 
@@ -91,13 +92,14 @@ async fn begin(
     let mut record = convert::record(message.clone(), session.now_ms())?;
     let id = BlobId { cluster: area.cluster, topic: topic.id, token: 0 };
     BlobReference { id, sha256: String::new(), size: 0 }.attach_to(&mut record);
-    record.validate(topic.max_message_bytes)?;
-    session.delay_limit(topic.id, record.options.deliver_at_ms).await.check(record.options.deliver_at_ms)?;
-    session.cluster.check_storable(&map, topic.id, &record)?;
-    cluster.schemas.check_record(&map, &name, &record).await?;
-    if let Some(index) = first.partition {
-        cluster.partition(topic.id, index).await?.check_key(&record)?;
-    }
+    let partition = match first.partition {
+        Some(index) => Some(cluster.partition(topic.id, index).await?),
+        None => None,
+    };
+    let mut rules = TopicRules::of_topic(&cluster, &topic, Origin::Blob);
+    rules.limit_delays(&cluster, record.options.deliver_at_ms).await;
+    rules.check(&record, partition.as_ref())?;
+    rules.check_schema(&cluster, &record).await?;
 
     let transfer = cluster.blobs.begin_transfer(session.fairness_key().producer_scope())?;
     session.check_shared(&area).await?;

@@ -8,6 +8,7 @@ use quorate_model::{Reason, RecordBatch};
 use crate::error::ApiError;
 use crate::pacing::{pace_costly, pace_decompression};
 use crate::partition::Partition;
+use crate::rules::{Origin, TopicRules};
 use crate::session::Session;
 
 impl Session {
@@ -22,7 +23,9 @@ impl Session {
     ) -> Result<RecordBatch, ApiError> {
         partition.check_writable()?;
         let publisher = self.publisher();
-        let (limit, requires_keys) = (partition.max_message_bytes, settings.is_compacted());
+        let topic_rules = TopicRules::of_partition(&self.cluster, partition, Origin::Kafka);
+        let limit = partition.max_message_bytes;
+        let requires_keys = topic_rules.requires_keys();
         let message_bytes_max = if settings.has_kafka_limits() { MESSAGE_BYTES_CAP } else { limit };
         if settings.has_kafka_limits() && records.len() as u64 > limit {
             let text =
@@ -48,14 +51,11 @@ impl Session {
             return Err(ApiError::invalid(Reason::InvalidArgument, "timestamp", &ms, &expected));
         }
         let (cluster, topic) = (&self.cluster, partition.id.topic);
-        if topic.is_keyed() {
-            if batch.kafka_header().is_some_and(|header| header.is_transactional) {
-                let text = format!("topic {} is keyed, and takes no batches of Kafka transactions", partition.topic);
-                return Err(ApiError::new(Reason::InvalidArgument, text));
-            }
-            batch.records()?.iter().try_for_each(|record| partition.check_key(record))?;
+        if topic.is_keyed() && batch.kafka_header().is_some_and(|header| header.is_transactional) {
+            let text = format!("topic {} is keyed, and takes no batches of Kafka transactions", partition.topic);
+            return Err(ApiError::new(Reason::InvalidArgument, text));
         }
-        cluster.schemas.check_batch(&cluster.map.current(), partition.topic.as_str(), &batch).await?;
+        topic_rules.check_batch(cluster, &batch, partition, true).await?;
         if names_blob && batch.records()?.iter().any(|record| cluster.blobs.needs_registration(topic, record)) {
             cluster.blobs.register(cluster.map.current(), topic).await?;
         }

@@ -106,7 +106,7 @@ pub(super) fn append_request(
         key: id.to_owned(),
         expected_version: expected_version.to_owned(),
         events,
-        request_id: String::new(),
+        ..Default::default()
     }
 }
 

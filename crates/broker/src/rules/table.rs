@@ -1,0 +1,97 @@
+//! What each rule of a topic does to a message of each origin. No match has a wildcard, so a new rule or origin
+//! doesn't compile until each pair is decided. `docs/guides/publishing.md` has this table for users.
+
+/// The path on which a new message reaches a topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// Single messages, over gRPC, HTTP or Pub/Sub.
+    Publish,
+    /// A batch that an SDK has built.
+    Batch,
+    /// The message that names an uploaded blob.
+    Blob,
+    /// A Kafka producer's batch.
+    Kafka,
+    /// A client's transaction, or its append to a stream or a store.
+    Transaction,
+    Route,
+    DeadLetter,
+}
+
+/// A demand of a topic on its messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Rule {
+    /// The message is within the topic's size limit, and within the limits for keys and attributes.
+    Size,
+    /// Retention by age doesn't remove the message before it is due.
+    Delay,
+    /// In a topic with a local retention, it has no priority and no delay.
+    Tier,
+    /// In a compacted topic, it has a key, and no priority, delay or expiry.
+    Compaction,
+    /// In a keyed topic, or one with another partitioner than the default, it is in its key's partition.
+    KeyPlacement,
+    /// It matches the topic's schema.
+    Schema,
+}
+
+/// What happens to a message that breaks a rule.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Effect {
+    Refuse,
+    /// The batch's parser refuses it, so that the batch needn't be decoded.
+    RefuseInParser,
+    /// Only a keyed topic refuses it: Kafka producers choose partitions themselves.
+    RefuseIfKeyed,
+    /// Its request is refused, or else stored and counted: see `LongDelays`.
+    RefuseOrCount,
+    /// It is changed to fit.
+    Adapt,
+    /// It is stored, or no message of this origin can break the rule.
+    None,
+}
+
+impl Rule {
+    /// All rules, in the order in which they are checked.
+    pub(super) const ALL: [Self; 6] =
+        [Self::Size, Self::Delay, Self::Tier, Self::Compaction, Self::KeyPlacement, Self::Schema];
+
+    pub(super) fn effect(self, origin: Origin) -> Effect {
+        use Origin::{Batch, Blob, DeadLetter, Kafka, Publish, Route, Transaction};
+        // A dead letter was accepted once and has no other place to go, so no rule refuses it.
+        match self {
+            Self::Size => match origin {
+                Publish | Blob | Transaction | Route => Effect::Refuse,
+                Batch | Kafka => Effect::RefuseInParser,
+                DeadLetter => Effect::None,
+            },
+            Self::Delay => match origin {
+                Publish | Blob => Effect::Refuse,
+                Batch | Transaction => Effect::RefuseOrCount,
+                // These messages have no delay.
+                Kafka | Route | DeadLetter => Effect::None,
+            },
+            Self::Tier => match origin {
+                Publish | Batch | Blob | Transaction => Effect::Refuse,
+                Route | DeadLetter => Effect::Adapt,
+                // Kafka's records have no priority.
+                Kafka => Effect::None,
+            },
+            Self::Compaction => match origin {
+                Publish | Batch | Blob | Transaction | Route => Effect::Refuse,
+                Kafka => Effect::RefuseInParser,
+                DeadLetter => Effect::None,
+            },
+            Self::KeyPlacement => match origin {
+                Publish | Batch | Blob | Transaction | Route => Effect::Refuse,
+                Kafka => Effect::RefuseIfKeyed,
+                // The broker places a dead letter by its key.
+                DeadLetter => Effect::None,
+            },
+            Self::Schema => match origin {
+                Publish | Batch | Blob | Kafka | Transaction | Route => Effect::Refuse,
+                DeadLetter => Effect::None,
+            },
+        }
+    }
+}

@@ -1,0 +1,72 @@
+#![allow(clippy::unwrap_used)]
+
+use quorate_model::{GroupId, PartitionId};
+
+use super::*;
+
+const NOW_MS: u64 = 1_000_000;
+
+fn rules(name: &TopicName, origin: Origin) -> TopicRules<'_> {
+    TopicRules {
+        origin,
+        map: Arc::default(),
+        topic: TopicId::new(1),
+        name,
+        max_message_bytes: 100,
+        has_tier: false,
+        is_compacted: false,
+        delay_limit: Some(DelayLimit { now_ms: NOW_MS, age_ms: 5_000 }),
+    }
+}
+
+fn delayed(delay_ms: u64) -> Record {
+    let mut record = Record::new(0, "", [], "job");
+    record.options.deliver_at_ms = NOW_MS + delay_ms;
+    record
+}
+
+#[test]
+fn a_delay_is_refused_from_one_millisecond_past_the_retention() {
+    let name = TopicName::parse("jobs").unwrap();
+    let rules = rules(&name, Origin::Publish);
+    assert!(rules.check(&delayed(5_000), None).is_ok());
+    let error = rules.check(&delayed(5_001), None).unwrap_err();
+    assert_eq!((error.fact("field"), error.fact("latest_ms")), (Some("deliver_at"), Some("1005000")));
+}
+
+#[test]
+fn a_long_delay_refuses_its_neighbours_only_if_the_client_expects_that() {
+    let name = TopicName::parse("jobs").unwrap();
+    for origin in [Origin::Batch, Origin::Transaction] {
+        let refused_position = |delays_ms: &[u64], can_retry_rest| {
+            let mut delays = LongDelays::default();
+            delays_ms.iter().for_each(|ms| delays.add(&rules(&name, origin), &delayed(*ms)));
+            delays.check(can_retry_rest).err().map(|error| error.fact("position").unwrap().to_owned())
+        };
+        assert_eq!(refused_position(&[0, 9_000, 9_000], false), None);
+        assert_eq!(refused_position(&[0, 9_000, 9_000], true).as_deref(), Some("1"));
+        assert_eq!(refused_position(&[9_000, 9_000], false).as_deref(), Some("0"));
+        assert_eq!(refused_position(&[], false), None);
+    }
+}
+
+#[test]
+fn no_rule_refuses_a_dead_letter() {
+    let name = TopicName::parse("dead").unwrap();
+    let rules = TopicRules { has_tier: true, is_compacted: true, ..rules(&name, Origin::DeadLetter) };
+    let id = PartitionId::new(rules.topic, 0);
+    let partition = Partition {
+        id,
+        group: GroupId::new(2),
+        replicas: vec![],
+        topic: name.clone(),
+        max_message_bytes: 100,
+        count: 2,
+    };
+    let mut record = Record::new(0, "", [], vec![0; 101]);
+    record.options.priority = 3;
+    let record = rules.adapted(record);
+    assert_eq!(record.options.priority, 0);
+    assert!(rules.check(&record, Some(&partition)).is_ok());
+    assert!(!Rule::ALL.into_iter().any(|rule| rules.refuses(rule)));
+}
