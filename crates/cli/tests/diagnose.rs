@@ -81,3 +81,18 @@ fn diagnose_finds_node_problems() {
     );
     cluster.line(&format!("diagnose start --config {}", cluster.node(followers[0]).config.display())).ok();
 }
+
+#[test]
+fn diagnose_notes_single_replicas_and_refused_callers_and_is_no_backup() {
+    let teams = crate::teams::Teams::start(3);
+    teams.by("admin", "topic create b.cache --partitions 1 --replication-factor 1").ok();
+    (0..10).for_each(|_| _ = teams.by("a.lead", "topic get b.cache").fails(1, &["PERMISSION_DENIED"]));
+    let command = format!("quorate --key-file {} diagnose --watch 0s 2>&1", teams.file("admin"));
+    let found = crate::support::typed(&teams.0, teams.0.user().home(), &command).ok().text();
+    assert!(found.contains("note: topic b.cache has one replica"), "{found}");
+    assert!(found.contains("of key:a.lead at 127.0.0.1 were refused: it lacks topics.get on b.cache"), "{found}");
+
+    teams.by("admin", "topic create after.diagnose --partitions 1").ok();
+    let events = teams.wait_for("_audit", "after.diagnose");
+    assert!(!events.contains("cluster.export"), "{events}");
+}

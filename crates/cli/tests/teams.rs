@@ -41,7 +41,7 @@ impl Teams {
         self.by("admin", &format!("read {topic} --from earliest --exit -o raw")).ok().text()
     }
 
-    fn wait_for(&self, topic: &str, text: &str) -> String {
+    pub(crate) fn wait_for(&self, topic: &str, text: &str) -> String {
         eventually(&format!("{text} is in {topic}"), || Some(self.messages(topic)).filter(|all| all.contains(text)))
     }
 }

@@ -12,6 +12,7 @@ mod hardware;
 mod losses;
 mod nodes;
 mod open_transactions;
+mod refusals;
 mod replicas;
 mod rule;
 mod settings;
@@ -25,6 +26,7 @@ use crate::ids::NodeId;
 pub use self::compaction::CleanupFacts;
 pub use self::consumers::stopped;
 pub use self::facts::{Facts, GroupFacts, MetricsSample, NodeFacts, NodeMetrics, PendingFacts, SubscriptionFacts};
+pub use self::refusals::RefusalFacts;
 pub use self::replicas::TWO_REPLICAS_WARNING;
 pub use self::rule::{Rule, RuleInfo, Severity};
 pub use self::tasks::TaskFacts;
@@ -117,6 +119,7 @@ impl Symptom {
                 replicas::without_tolerance(facts),
                 replicas::in_one_zone(facts),
                 replicas::behind(facts),
+                refusals::repeated(facts),
                 nodes::versions(facts),
                 nodes::held_upgrade(facts),
             ]

@@ -162,7 +162,7 @@ impl Session {
     }
 
     /// Lists the refusals that all nodes remember, and the nodes that don't answer.
-    async fn refusals(&self) -> v1::ListRefusalsResponse {
+    pub(super) async fn refusals(&self) -> v1::ListRefusalsResponse {
         let nodes: Vec<NodeId> = self.cluster.map.current().nodes.keys().copied().collect();
         let lists = join_all(nodes.iter().copied().map(|node| self.refusals_of(node))).await;
         let unavailable = nodes.iter().zip(&lists).filter(|(_, list)| list.is_none()).map(|(node, _)| node.get());

@@ -1,7 +1,7 @@
 //! `quorate diagnose`: collects status and metrics from every node, and reports causes and remedies. Read-only.
 //!
-//! It takes the nodes' findings on the present state. It also runs the rules of [`diagnosis`] itself: for the period of
-//! `--watch`, and for nodes that lack the RPC `Diagnose`.
+//! The nodes gather the facts about the present state, as they do for the console. This command applies only the rules
+//! that count events, to the period of `--watch`. It applies the others only to what the nodes couldn't report.
 
 mod observation;
 mod owners;
@@ -87,15 +87,18 @@ impl Symptom {
             Self::Backup => diagnosis::Symptom::Backup,
         };
         let mut own = symptom.causes(&seen.facts);
-        own.retain(|it| it.rule.info().severity != Severity::Notice);
-        // The facts have no subscription that the nodes have reported.
-        let is_own = |rule: &Rule| {
-            let mut others = own.iter().filter(|it| !matches!(it.subject, diagnosis::Subject::Subscription(_)));
-            rule.counts_events() || *rule == Rule::Stopped || others.any(|it| it.rule == *rule)
+        own.retain(|it| {
+            let is_unreported = seen.of_nodes.is_none() || matches!(it.subject, diagnosis::Subject::Subscription(_));
+            it.rule.info().severity != Severity::Notice && (it.rule.counts_events() || is_unreported)
+        });
+        let counts_events = |kind: &str| Rule::ALL.iter().any(|it| it.counts_events() && it.info().kind == kind);
+        // The nodes list an open Kafka transaction once, under the backlog.
+        let is_about = |it: &&quorate_client::Finding| {
+            it.symptom == symptom.name()
+                || (self == Self::Transactions && it.kind == Rule::KafkaTransactionOpen.info().kind)
         };
-        let own_kinds: Vec<&str> = Rule::ALL.iter().copied().filter(is_own).map(|rule| rule.info().kind).collect();
-        let of_nodes = seen.of_nodes.findings.iter().filter(|it| it.symptom == symptom.name());
-        let of_nodes = of_nodes.filter(|it| !own_kinds.contains(&it.kind.as_str())).cloned();
+        let of_nodes = seen.of_nodes.iter().flat_map(|it| &it.findings).filter(is_about);
+        let of_nodes = of_nodes.filter(|it| !counts_events(&it.kind)).cloned();
         let of_nodes =
             of_nodes.map(|it| Finding { symptom: self, kind: Some(it.kind), cause: it.cause, remedy: it.remedy });
         own.into_iter().map(|it| self.finding(it)).chain(of_nodes).collect()
@@ -126,10 +129,14 @@ impl Diagnose {
             }
             let stopped = if is_asked { owners::stopped(&client).await } else { Vec::new() };
             let is_shown = |name: &str| self.symptom.is_none() || Symptom::from_str(name, false).ok() == self.symptom;
-            for found in seen.of_nodes.notices.iter().filter(|it| is_shown(&it.symptom)) {
+            for found in seen.of_nodes.iter().flat_map(|it| &it.notices).filter(|it| is_shown(&it.symptom)) {
                 notice!("note: {}; {}", found.cause, found.remedy);
             }
-            let mut findings: Vec<_> = stopped.into_iter().map(|it| Symptom::Backlog.finding(it)).collect();
+            let is_reported = |it: &diagnosis::Finding| {
+                seen.of_nodes.iter().flat_map(|all| &all.findings).any(|found| found.cause == it.cause)
+            };
+            let stopped = stopped.into_iter().filter(|it| !is_reported(it));
+            let mut findings: Vec<_> = stopped.map(|it| Symptom::Backlog.finding(it)).collect();
             findings.extend(self.look(&mut seen));
             (findings, seen.bundle(), seen.unknown)
         };

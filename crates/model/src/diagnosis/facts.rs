@@ -53,6 +53,8 @@ pub struct Facts {
     pub deleted_schemas: Vec<String>,
     /// The topics with a replication factor of 2.
     pub two_replicas: Vec<String>,
+    /// The topics with one replica, if the cluster has at least three nodes.
+    pub one_replica: Vec<String>,
     /// By zone, the groups that would lose their majority with it.
     pub zone_majorities: BTreeMap<String, Vec<String>>,
     /// Whether a zone is preferred for leaders, so that they are uneven on purpose.
@@ -65,6 +67,8 @@ pub struct Facts {
     pub held_level: Option<u32>,
     /// The callers whose exports have push secrets that they may not change.
     pub push_secret_exporters: Vec<String>,
+    /// The callers that a closed cluster keeps refusing.
+    pub refused_callers: Vec<super::RefusalFacts>,
     /// The age from which a waiting message or transaction counts as stuck.
     pub stuck_after: Duration,
 }

@@ -43,7 +43,14 @@ pub(super) fn without_tolerance(facts: &Facts) -> Vec<Finding> {
             format!("with at least three nodes: `quorate topic update {topic} --replication-factor 3`"),
         )
     };
-    facts.two_replicas.iter().map(finding).collect()
+    let single = |topic: &String| {
+        Subject::Topic(topic.clone()).found(
+            Rule::OneReplica,
+            format!("topic {topic} has one replica: it stops with its node, and is lost with that node's disk"),
+            format!("unless that is intended: `quorate topic update {topic} --replication-factor 3`"),
+        )
+    };
+    facts.two_replicas.iter().map(finding).chain(facts.one_replica.iter().map(single)).collect()
 }
 
 pub(super) fn behind(facts: &Facts) -> Vec<Finding> {

@@ -69,6 +69,10 @@ rules! {
     PublishFailed = "publish_failed", Warning, Some("QuoratePublishingFails");
     /// A topic has two replicas, and survives no failure.
     TwoReplicas = "two_replicas", Warning, None;
+    /// A topic has one replica, although the cluster has at least three nodes.
+    OneReplica = "one_replica", Notice, None;
+    /// A closed cluster has refused a caller at least 10 times, the last time within 5 minutes.
+    CallerRefused = "caller_refused", Notice, None;
     /// A group would lose its majority with one zone.
     ZoneMajority = "zone_majority", Warning, None;
     /// A node has replicas that are behind.

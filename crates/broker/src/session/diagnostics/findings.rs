@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_model::access::Permission;
+use futures::future::{FutureExt, OptionFuture};
+use quorate_model::access::{AccessMode, Permission};
 use quorate_model::diagnosis::{
     self, Facts, Finding, GroupFacts, MetricsSample, NodeFacts, NodeMetrics, PendingFacts, RuleInfo, Severity, Subject,
     SubscriptionFacts, Symptom,
@@ -24,6 +25,10 @@ use crate::session::Session;
 
 const STUCK_AFTER_DEFAULT_MS: u64 = 60_000;
 const STUCK_AFTER_MAX_MS: u64 = 7 * 24 * 3_600_000;
+
+/// A caller is reported after this many refusals, until it has had none for this long.
+const REFUSED_TIMES_MIN: u64 = 10;
+const REFUSED_WITHIN_MS: u64 = 5 * 60_000;
 
 /// Most findings of one kind in a response.
 const FINDINGS_PER_KIND: usize = 100;
@@ -59,7 +64,9 @@ impl Session {
                 self.add_status(&mut facts, &map, with_metrics, deadline).await;
             }
         };
-        let (reports, ()) = tokio::join!(self.reports(&map, asked, deadline), adding);
+        let refused = OptionFuture::from(is_whole.then(|| Box::pin(self.refused_callers(&map))));
+        let refused = refused.map(Option::unwrap_or_default);
+        let (reports, (), refused_callers) = tokio::join!(self.reports(&map, asked, deadline), adding, refused);
         facts.metrics = metrics_of(&reports);
         for topic in topics.iter().filter(|topic| topic.partition_count() > 1) {
             facts.growth.extend(reports.growth(topic).map(|growth| (topic.name.to_string(), growth)));
@@ -80,8 +87,15 @@ impl Session {
         facts.ineffective_settings =
             topics.iter().map(|it| (it.name.to_string(), map.kafka_settings(it.id).ineffective(it))).collect();
         facts.deleted_schemas = crate::schemas::with_deleted_schema(&map, topics.iter().map(|it| it.name.as_str()));
-        let two_replicas = topics.iter().filter(|it| it.replication_factor == 2 && !it.name.is_of_system());
-        facts.two_replicas = two_replicas.map(|it| it.name.to_string()).collect();
+        let with_replicas = |count| {
+            let found = topics.iter().filter(|it| it.replication_factor == count && !it.name.is_of_system());
+            found.map(|it| it.name.to_string()).collect()
+        };
+        facts.two_replicas = with_replicas(2);
+        if map.nodes.len() >= 3 {
+            facts.one_replica = with_replicas(1);
+        }
+        facts.refused_callers = refused_callers;
         facts.subscriptions = subscriptions.iter().map(|it| subscription_facts(&map, it, &reports)).collect();
         facts.groups = self.group_facts(&reports);
         if is_whole && self.may(Permission::AccessGet, "") {
@@ -136,6 +150,24 @@ impl Session {
             })
         });
         facts.collect()
+    }
+
+    /// The callers that keep being refused, if the caller may see refusals.
+    async fn refused_callers(&self, map: &ClusterMap) -> Vec<diagnosis::RefusalFacts> {
+        if map.access.mode != AccessMode::Closed || !self.may(Permission::AccessGet, "") {
+            return Vec::new();
+        }
+        let since_ms = self.now_ms().saturating_sub(REFUSED_WITHIN_MS);
+        let all = self.refusals().await.refusals.into_iter();
+        let repeated = all.filter(|it| it.count >= REFUSED_TIMES_MIN && it.last_ms >= since_ms);
+        let facts = |v1::Refusal { caller, address, permission, name, count, .. }| diagnosis::RefusalFacts {
+            caller,
+            address,
+            permission,
+            name,
+            count,
+        };
+        repeated.map(facts).collect()
     }
 
     /// The groups that are behind, as far as the caller may see them.

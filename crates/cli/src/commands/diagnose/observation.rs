@@ -16,9 +16,6 @@ use std::time::Duration;
 /// Maximum number of concurrent requests.
 const CONCURRENT_REQUESTS: usize = 32;
 
-/// Timeout for listing mirrors, which never completes without a majority.
-const MIRROR_LIST_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// Timeout for the findings of the nodes.
 const DIAGNOSE_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -30,8 +27,8 @@ type Ends = BTreeMap<u64, Vec<Option<u64>>>;
 
 pub(super) struct Observation {
     pub(super) facts: Facts,
-    /// The findings that the nodes report.
-    pub(super) of_nodes: Diagnosis,
+    /// The findings that the nodes report; `None` if they can't.
+    pub(super) of_nodes: Option<Diagnosis>,
     status: ClusterStatus,
     settings: BTreeMap<NodeId, BTreeMap<String, String>>,
     /// The topics with several partitions, in the second sample.
@@ -42,7 +39,7 @@ pub(super) struct Observation {
 
 impl Observation {
     pub(super) async fn collect(client: &Client, watch: Duration, stuck_after: Duration) -> Result<Self, Failure> {
-        let (cluster, topics, subscriptions) = (client.cluster(), client.topics(), client.subscriptions());
+        let (cluster, topics) = (client.cluster(), client.topics());
         let status = cluster.status().await.map_err(|error| match error.cause() {
             Cause::Unreachable => Failure::from(error)
                 .advise("check the address; if no node runs, `quorate diagnose start` on its machine says why"),
@@ -58,9 +55,6 @@ impl Observation {
             it.compaction.map_or_else(|| KafkaSettings(it.kafka_settings.clone()).keeps_everything(), |it| !it.started)
         });
         let uncompacted = ask("a topic", uncompacted.map(|it| topics.get(&it.topic.name)), &mut unknown).await;
-        let two_replicas =
-            listed.iter().filter(|it| it.topic.replication_factor == 2 && !it.topic.name.starts_with("_quorate."));
-        let two_replicas = two_replicas.map(|it| it.topic.name.clone()).collect();
         let size = |topic: &Topic| (topic.name.clone(), topic.partition_status.iter().map(|it| it.bytes).sum::<u64>());
 
         let earlier: BTreeMap<_, _> = ask("metrics", metrics(), &mut unknown).await.into_iter().collect();
@@ -70,24 +64,10 @@ impl Observation {
         let later = ask("metrics", metrics(), &mut unknown).await;
         let topics = ask("a topic", partitioned(), &mut unknown).await;
         let of_nodes = of_nodes(client, stuck_after).await.inspect_err(|why| unknown.push(format!("findings: {why}")));
-        let (of_nodes, mut listed) = (of_nodes.unwrap_or_default(), Vec::new());
-        if of_nodes.as_ref().is_none_or(|it| !it.omitted.is_empty() || !it.missing_nodes.is_empty()) {
-            listed = ask("subscriptions", [subscriptions.list()], &mut unknown).await.concat();
-        }
         let of_nodes = of_nodes.unwrap_or_default();
-        let is_found = |name: &String| {
-            of_nodes
-                .findings
-                .iter()
-                .any(|it| matches!(&it.subject, FindingSubject::Subscription(found) if found == name))
-        };
-        listed.retain(|it| !is_found(&it.name));
-        let subscriptions =
-            ask("a subscription", listed.iter().map(|it| subscriptions.describe(&it.name)), &mut unknown).await;
-        let pending = ask("transactions", [client.pending_transactions(None)], &mut unknown).await;
-        let pending = pending.into_iter().flat_map(|it| it.transactions);
-        let copies =
-            copies(client).await.inspect_err(|why| unknown.push(format!("mirrors: {why}"))).unwrap_or_default();
+        let subscriptions = unreported_subscriptions(client, of_nodes.as_ref(), &mut unknown).await;
+        let pending = of_nodes.is_none().then(|| client.pending_transactions(None));
+        let pending = ask("transactions", pending, &mut unknown).await.into_iter().flat_map(|it| it.transactions);
         unknown.dedup();
         let nodes = status.nodes.iter().map(|it| NodeFacts {
             id: it.node_id,
@@ -111,8 +91,6 @@ impl Observation {
             pending: pending
                 .map(|it| PendingFacts { handle: it.handle, to: it.to, messages: it.messages, age: it.age })
                 .collect(),
-            copies,
-            two_replicas,
             uncompacted_bytes: uncompacted.iter().map(size).collect(),
             stuck_after,
             ..Facts::default()
@@ -170,21 +148,23 @@ async fn of_nodes(client: &Client, stuck_after: Duration) -> Result<Option<Diagn
     }
 }
 
-/// Lists mirrored and restored topics. That needs the role `reader` and a cluster that knows imports, which the other
-/// findings don't: without them the list is empty.
-async fn copies(client: &Client) -> Result<BTreeMap<String, Option<Duration>>, String> {
-    let listed = tokio::time::timeout(MIRROR_LIST_TIMEOUT, quorate_archive::mirror::copies(client)).await;
-    match listed.map_err(|_| format!("no answer within {MIRROR_LIST_TIMEOUT:?}"))? {
-        Err(quorate_archive::Error::Cluster(error))
-            if matches!(
-                error.cause(),
-                Cause::Known(Reason::PermissionDenied | Reason::NotYetSupported) | Cause::Unrecognised { .. }
-            ) =>
-        {
-            Ok(BTreeMap::new())
-        }
-        listed => listed.map_err(|error| error.to_string()),
+/// The subscriptions whose findings the nodes may have left out: they lack `Diagnose`, or have reached its limit.
+async fn unreported_subscriptions(
+    client: &Client,
+    of_nodes: Option<&Diagnosis>,
+    unknown: &mut Vec<String>,
+) -> Vec<SubscriptionDetails> {
+    if of_nodes.is_some_and(|it| it.omitted.is_empty()) {
+        return Vec::new();
     }
+    let subscriptions = client.subscriptions();
+    let mut listed = ask("subscriptions", [subscriptions.list()], unknown).await.concat();
+    let is_reported = |name: &String| {
+        let mut subjects = of_nodes.iter().flat_map(|it| &it.findings).map(|it| &it.subject);
+        subjects.any(|subject| matches!(subject, FindingSubject::Subscription(found) if found == name))
+    };
+    listed.retain(|it| !is_reported(&it.name));
+    ask("a subscription", listed.iter().map(|it| subscriptions.describe(&it.name)), unknown).await
 }
 
 fn ends(topic: &Topic) -> Vec<Option<u64>> {

@@ -148,6 +148,8 @@ fn provoke(rule: Rule) -> Option<Facts> {
                 panicked: rule == Rule::TaskPanicked,
             });
         }),
+        Rule::OneReplica => with(|it| it.one_replica.push("jobs".to_owned())),
+        Rule::CallerRefused => with(|it| it.refused_callers.push(Default::default())),
         Rule::UpgradeHeld => with(|it| it.held_level = Some(4)),
         Rule::BackupLate => metrics("backup_age_seconds 3; backup_alert_after_seconds 2"),
     })

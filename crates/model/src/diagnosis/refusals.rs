@@ -1,0 +1,36 @@
+//! Callers that a closed cluster keeps refusing. Their clients may show only closed connections.
+
+use super::{Facts, Finding, Rule, Subject};
+
+/// A caller's repeated requests without permission.
+#[derive(Clone, Debug, Default)]
+pub struct RefusalFacts {
+    /// Such as `key:billing`; empty: the requests had no credentials.
+    pub caller: String,
+    /// The address of the last request.
+    pub address: String,
+    /// The missing permission; empty: valid credentials would have been enough.
+    pub permission: String,
+    /// The resource that the permission is missing for.
+    pub name: String,
+    /// The number of refused requests.
+    pub count: u64,
+}
+
+pub(super) fn repeated(facts: &Facts) -> Vec<Finding> {
+    facts.refused_callers.iter().map(finding).collect()
+}
+
+fn finding(RefusalFacts { caller, address, permission, name, count }: &RefusalFacts) -> Finding {
+    let caller = if caller.is_empty() { "a caller without credentials" } else { caller };
+    let lack = match (permission.as_str(), name.as_str()) {
+        ("", _) => String::new(),
+        (permission, "") => format!(": it lacks {permission}"),
+        (permission, name) => format!(": it lacks {permission} on {}", name.escape_debug()),
+    };
+    Subject::Cluster.found(
+        Rule::CallerRefused,
+        format!("{count} requests of {} at {address} were refused{lack}", caller.escape_debug()),
+        "give that client valid credentials or the missing role, or stop it; `quorate access report` lists all refusals",
+    )
+}
