@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod every_rpc;
+pub(crate) mod every_rpc;
 mod grpc;
 mod values;
 

@@ -4,6 +4,7 @@
 mod access;
 mod apply;
 mod at_rest;
+mod audit;
 mod backup;
 mod bench;
 mod blobs;

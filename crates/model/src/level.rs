@@ -120,6 +120,9 @@ pub const PUSH_SECRETS_HIDDEN_LEVEL: u32 = 4;
 /// From this feature level on, the metadata records who gets push secrets, and which of them a mirror can't see.
 pub const PUSH_SECRETS_LEVEL: u32 = 5;
 
+/// From this feature level on, the audit event of a schema says what has changed.
+pub const AUDIT_DETAIL_LEVEL: u32 = 5;
+
 /// The version byte of a checkpoint or cluster map, and the feature level needed to read that format.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Format {
@@ -272,6 +275,8 @@ tags! {
     MetaPassword = 164 since PASSWORDS_LEVEL;
     /// A metadata command about push secrets in copies, encoded like [`Tag::Meta`].
     MetaPushSecrets = 165 since PUSH_SECRETS_LEVEL;
+    /// A change of the catalog with the detail of its audit event, encoded like [`Tag::Meta`].
+    MetaCatalogWithDetail = 166 since AUDIT_DETAIL_LEVEL;
 }
 
 /// The feature level that an encoded command requires. `u32::MAX` if this build doesn't know the command.

@@ -293,6 +293,7 @@ impl MetaMachine {
             MetaCommand::Cleanup(command) => self.apply_cleanup(*command),
             MetaCommand::Hint(command) => self.apply_hint(command),
             MetaCommand::SkipIds => Ok(self.skip_ids()),
+            MetaCommand::CatalogWithDetail(command, _) => return self.apply(MetaCommand::Catalog(command)),
             MetaCommand::RestrictPushSecrets => Ok(self.restrict_push_secrets()),
         };
         self.conclude(before, outcome)

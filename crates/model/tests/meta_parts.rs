@@ -153,3 +153,16 @@ fn the_formats_about_push_secrets_never_change() {
     assert_eq!(format_of(&machine), 12);
     assert!(machine.cluster_map().exports_push_secrets() && machine.checkpoint().ends_with(&[1, 2, 10, 1]));
 }
+
+#[test]
+fn the_format_of_a_catalog_change_with_a_detail_never_changes() {
+    use quorate_model::meta::catalog::{CatalogCommand, Kind};
+
+    let bytes = Some(vec![7]);
+    let change =
+        CatalogCommand { kind: Kind::Schema, name: "s".to_owned(), expected: None, bytes, owner: None, change: None };
+    let command = MetaCommand::CatalogWithDetail(Box::new(change), "d".to_owned());
+    assert_eq!(quorate_model::level::command_level(&command.encode()), 5);
+    assert_eq!(MetaCommand::decode(&command.encode()).as_ref(), Ok(&command));
+    assert_eq!(format!("{:x}", command.encode()), "a61b0301730001010700000164");
+}

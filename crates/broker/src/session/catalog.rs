@@ -6,6 +6,7 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use quorate_model::access::{Caller as Identity, Permission as P, Role};
 use quorate_model::controls::{ControlsChange, Push};
+use quorate_model::level::AUDIT_DETAIL_LEVEL;
 use quorate_model::meta::catalog::{CatalogCommand, Kind, ResourceChange};
 use quorate_model::meta::details::SubscriptionCommand;
 use quorate_model::{
@@ -103,6 +104,17 @@ impl Session {
         controls: Option<ControlsChange>,
         deadline: Deadline,
     ) -> BoxFuture<'_, Result<Arc<ClusterMap>, ApiError>> {
+        self.change_catalog_with_detail(command, controls, None, deadline)
+    }
+
+    /// Like [`Session::change_catalog`]. `detail` describes a change without `controls` in the audit log.
+    pub(super) fn change_catalog_with_detail(
+        &self,
+        command: CatalogCommand,
+        controls: Option<ControlsChange>,
+        detail: Option<String>,
+        deadline: Deadline,
+    ) -> BoxFuture<'_, Result<Arc<ClusterMap>, ApiError>> {
         Box::pin(async move {
             let map = self.metadata();
             self.require(&|needs| catalog_needs(needs, &map, &command)).await?;
@@ -127,7 +139,10 @@ impl Session {
                 Some(ResourceChange::CreateTopic(topic)) => created = Some(topic.name.clone()),
                 _ => {}
             }
-            let command = SubscriptionCommand::Catalog(command).with_controls(controls);
+            let command = match detail.filter(|_| map.writable_level() >= AUDIT_DETAIL_LEVEL) {
+                Some(detail) => MetaCommand::CatalogWithDetail(Box::new(command), detail),
+                None => SubscriptionCommand::Catalog(command).with_controls(controls),
+            };
             let MetaReply::Updated { version } = self.change(&command, deadline).await? else {
                 return Err(ApiError::unexpected_reply());
             };

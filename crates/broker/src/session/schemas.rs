@@ -45,7 +45,8 @@ impl Session {
             if validate_only {
                 return Ok(v1::PutSchemaResponse { revision_id: String::new(), changed: true });
             }
-            if self.commit_document(schema.write(&map, &name, None), deadline).await? {
+            let detail = format!("adds revision {revision_id}{}", if force { "; forced" } else { "" });
+            if self.commit_document(schema.write(&map, &name, None), detail, deadline).await? {
                 return Ok(v1::PutSchemaResponse { revision_id, changed: true });
             }
         }
@@ -104,7 +105,11 @@ impl Session {
                 }
                 schema.write(&map, &name, None)
             };
-            if self.commit_document(command, deadline).await? {
+            let detail = match revision_id.as_str() {
+                "" => format!("all revisions{}", if force { "; forced" } else { "" }),
+                id => format!("deletes revision {id}"),
+            };
+            if self.commit_document(command, detail, deadline).await? {
                 return Ok(v1::DeleteSchemaResponse {});
             }
         }
@@ -128,9 +133,13 @@ impl Session {
                 TopicSettings::load(&map, topic)?.unwrap_or(TopicSettings { retention_ms: u64::MAX, schema: None });
             let schema = request.schema.as_ref().map(|it| bind(&map, it, present.schema.as_ref())).transpose()?;
             let is_unchanged = schema == present.schema;
+            let attached = schema.as_ref().map(|it| format!("attaches schema {}", it.name));
+            let detached = present.schema.as_ref().filter(|old| schema.as_ref().is_none_or(|new| new.id != old.id));
+            let detached = detached.map(|it| format!("detaches schema {}", it.name));
+            let detail = Vec::from_iter(detached.into_iter().chain(attached)).join("; ");
             let change = Some(ResourceChange::UpdateTopic(TopicChange::new(name.clone())));
             let command = TopicSettings { schema, ..present }.write(&map, topic, change);
-            if is_unchanged || self.commit_document(command, deadline).await? {
+            if is_unchanged || self.commit_document(command, detail, deadline).await? {
                 let schema = crate::schemas::topic_schema(&self.cluster.map.current(), topic);
                 return Ok(v1::SetTopicSchemaResponse { schema });
             }
@@ -147,8 +156,13 @@ impl Session {
 
     /// Commits a change, and waits until every reachable node applies it to publishers. False: the document has changed
     /// since it was read, and there is time to try again.
-    async fn commit_document(&self, command: CatalogCommand, deadline: Deadline) -> Result<bool, ApiError> {
-        match self.change_catalog(command, None, deadline).await {
+    async fn commit_document(
+        &self,
+        command: CatalogCommand,
+        detail: String,
+        deadline: Deadline,
+    ) -> Result<bool, ApiError> {
+        match self.change_catalog_with_detail(command, None, Some(detail), deadline).await {
             Err(error) if error.reason() == Reason::EtagMismatch && !deadline.expired() => return Ok(false),
             changed => changed?,
         };

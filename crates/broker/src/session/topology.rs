@@ -24,6 +24,9 @@ impl Session {
         let topic = self.cluster.topic(&topic).await?.id;
         let partition = self.cluster.partition(topic, partition).await?;
         let target = target(&partition, target_node_id)?;
+        let to = target.map_or_else(|| "another replica".to_owned(), |replica| format!("node {}", replica.node));
+        let detail = format!("partition {} to {to}", partition.id.index);
+        self.audit_frequent("replicas.transfer_leader", partition.topic.as_str(), detail).await;
         let ask = |leader: Leader| async {
             match leader {
                 Leader::Local(group) => {

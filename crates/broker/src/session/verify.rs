@@ -38,6 +38,11 @@ impl Session {
                 .iter()
                 .collect()
         };
+        if request.page_token.is_empty() {
+            // A verification must also work while the audit log doesn't.
+            let detail = "compares replicas, and rebuilds those that differ".to_owned();
+            self.audit_frequent("cluster.verify", &request.topic, detail).await;
+        }
         states.retain(|state| state.group.get() >= first);
         states.sort_by_key(|state| state.group);
 

@@ -24,7 +24,7 @@ const CALL_TIME: Duration = Duration::from_millis(300);
 const INTERNAL: u32 = 13;
 
 /// All methods of the public protos.
-fn methods() -> Vec<MethodDescriptor> {
+pub(crate) fn methods() -> Vec<MethodDescriptor> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../proto");
     let directories = ["quorate/v1", "google/pubsub/v1", "google/iam/v1"].map(|it| root.join(it).read_dir().unwrap());
     let files: BTreeSet<_> = directories.into_iter().flatten().map(|entry| entry.unwrap().path()).collect();

@@ -40,6 +40,7 @@ const TAG_META_CLEANUP: u8 = Tag::MetaCleanup as u8;
 const TAG_META_HINT: u8 = Tag::MetaHint as u8;
 const TAG_META_PASSWORD: u8 = Tag::MetaPassword as u8;
 const TAG_META_PUSH_SECRETS: u8 = Tag::MetaPushSecrets as u8;
+const TAG_META_CATALOG_WITH_DETAIL: u8 = Tag::MetaCatalogWithDetail as u8;
 const TAG_META_SKIP_IDS: u8 = Tag::MetaSkipIds as u8;
 /// Extra bytes allowed for the caller and its groups in a [`MetaCommand::Attributed`]. They all fit into one token.
 const IDENTITIES_BYTES_MAX: usize = 128 << 10;
@@ -116,6 +117,8 @@ pub enum MetaCommand {
     Hint(crate::meta::hints::HintCommand),
     /// Export push secrets only to callers who may change their subscriptions.
     RestrictPushSecrets,
+    /// Like [`MetaCommand::Catalog`], with the detail of its audit event: the state machine can't read documents.
+    CatalogWithDetail(Box<CatalogCommand>, String),
 }
 
 impl MetaCommand {
@@ -148,6 +151,7 @@ impl MetaCommand {
                 | TAG_META_HINT
                 | TAG_META_PASSWORD
                 | TAG_META_PUSH_SECRETS
+                | TAG_META_CATALOG_WITH_DETAIL
                 | TAG_META_EXTENDED_NAME),
             ) => tag,
             _ => TAG_META,
@@ -276,6 +280,7 @@ impl MetaCommand {
             MetaCommand::Access(AccessCommand { change: AccessChange::SetPassword { .. }, .. }) => TAG_META_PASSWORD,
             MetaCommand::SkipIds => TAG_META_SKIP_IDS,
             MetaCommand::RestrictPushSecrets => TAG_META_PUSH_SECRETS,
+            MetaCommand::CatalogWithDetail(..) => TAG_META_CATALOG_WITH_DETAIL,
             MetaCommand::Options(_) => TAG_META_OPTIONS,
             MetaCommand::Import(command) => match **command {
                 ImportCommand::Begin { id, .. } if id.partitioner() != Partitioner::default() => TAG_META_OPTIONS,

@@ -165,6 +165,10 @@ impl MetaMachine {
             return Applied { reply, changes: Vec::new(), effects };
         }
         let (action, name, mut detail) = described(&command);
+        let command = match command {
+            MetaCommand::CatalogWithDetail(command, _) => MetaCommand::Catalog(command),
+            command => command,
+        };
         let mut applied = match attribution {
             Some(attribution) => {
                 let etags = self.etags(&name);
@@ -252,6 +256,7 @@ fn described(command: &MetaCommand) -> (&'static str, String, String) {
         MetaCommand::RestrictPushSecrets => ("access.restrict_push_secrets", none(), none()),
         MetaCommand::Options(command) => command.topic.clone().described(command.options.clone()),
         MetaCommand::Catalog(command) => (command.action(), command.name.clone(), "Pub/Sub".to_owned()),
+        MetaCommand::CatalogWithDetail(command, detail) => (command.action(), command.name.clone(), detail.clone()),
         MetaCommand::Route(command) => {
             let action = match **command {
                 RouteCommand::Create { .. } => "subscriptions.create",

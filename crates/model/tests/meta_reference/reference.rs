@@ -99,6 +99,7 @@ impl Reference {
             | MetaCommand::RestrictPushSecrets
             | MetaCommand::Route(_)
             | MetaCommand::Catalog(_)
+            | MetaCommand::CatalogWithDetail(..)
             | MetaCommand::Note(_)
             | MetaCommand::CreateKeyedTopic(_)
             | MetaCommand::Import(_)
