@@ -28,6 +28,7 @@
 //! | `rules` | checks a new message against the rules of its topic |
 //! | `access` | callers, permissions and quotas |
 //! | `routing` | the cluster map, and appends and reads at leaders |
+//! | `status` | what the tasks for cleanup and for the tier are doing |
 //! | `schemas` | compiles schemas, and checks messages against them |
 //! | `forecasts` | the trends of backlogs and of the disk, and recent losses |
 //! | `blobs` | keeps large payloads in a shared store |
@@ -87,6 +88,7 @@ mod sagas;
 pub mod schemas;
 mod session;
 pub mod settings;
+mod status;
 mod tasks;
 pub mod tier;
 mod transactions;

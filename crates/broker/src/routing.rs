@@ -2,7 +2,6 @@
 
 pub(crate) mod append;
 pub(crate) mod batch_parts;
-pub(crate) mod cleanup_status;
 pub(crate) mod cluster;
 mod errors;
 pub(crate) mod fetch;
@@ -20,5 +19,4 @@ pub(crate) mod read_budget;
 pub(crate) mod router;
 pub(crate) mod status;
 mod system_topics;
-pub(crate) mod tier_status;
 pub(crate) mod topology;

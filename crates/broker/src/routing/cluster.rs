@@ -48,7 +48,7 @@ pub(crate) struct Cluster {
     pub(crate) certificate: Option<Arc<crate::net::tls::Certificate>>,
     pub(crate) forecasts: crate::forecasts::Forecasts,
     pub(crate) message_times: super::message_times::MessageTimes,
-    pub(crate) cleanup: super::cleanup_status::CleanupStatus,
+    pub(crate) cleanup: crate::status::cleanup::CleanupStatus,
     pub(crate) admission: Admission,
     pub(crate) reads: Reads,
     pub(crate) blobs: crate::blobs::Blobs,

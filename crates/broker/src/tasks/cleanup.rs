@@ -32,8 +32,8 @@ use super::led_partition::LedPartition;
 use crate::background::{Background, attempt, is_failure, report_cause};
 use crate::error::ApiError;
 use crate::limits::{GROUPS_AT_ONCE, RETENTION_PERIOD};
-use crate::routing::cleanup_status::Blocker;
 use crate::routing::cluster::Cluster;
+use crate::status::cleanup::Blocker;
 
 /// Timeout of the work for one partition in a period, so that a partition without a quorum delays no other.
 const PARTITION_TIMEOUT: Duration = Duration::from_secs(3);

@@ -29,7 +29,7 @@ use crate::background::{Background, attempt, report};
 use crate::error::ApiError;
 use crate::limits::{RETENTION_PERIOD, RETENTION_PROPOSAL_TIME};
 use crate::routing::cluster::Cluster;
-use crate::routing::tier_status::TierBlocker;
+use crate::status::tier::TierBlocker;
 use crate::tier::TierStore;
 
 /// The longest pause after repeated failures.

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::{CleanupState, LedPartition};
 use crate::error::ApiError;
 use crate::limits::DEPTH_ROWS_AT_ONCE;
-use crate::routing::cleanup_status::Blocker;
+use crate::status::cleanup::Blocker;
 
 /// The pause after a search of delayed lanes, as a multiple of the time that it took.
 const PAUSE_FACTOR: u32 = 20;

@@ -14,7 +14,7 @@ use super::{CleanupState, LedPartition};
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::limits::PEER_CALL_TIMEOUT;
-use crate::routing::cleanup_status::{Blocker, queue_limits};
+use crate::status::cleanup::{Blocker, queue_limits};
 
 /// A segment with settled messages is closed at most this often, unless space is short.
 const CLOSING_PAUSE: Duration = Duration::from_secs(10);

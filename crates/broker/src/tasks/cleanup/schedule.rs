@@ -14,8 +14,8 @@ use tracing::{debug, info};
 
 use super::{Cleaner, CleanupState, LedPartition};
 use crate::error::ApiError;
-use crate::routing::cleanup_status::Blocker;
 use crate::routing::status::status_of;
+use crate::status::cleanup::Blocker;
 
 /// The longest time that readers at the end of the log get to see every record before it is compacted.
 const LIVE_READERS_MS: u64 = 60_000;

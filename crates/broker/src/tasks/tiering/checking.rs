@@ -10,8 +10,8 @@ use tracing::error;
 
 use super::{TierPass, Unfinished};
 use crate::error::ApiError;
-use crate::routing::tier_status::TierBlocker;
 use crate::settings::StoredObject;
+use crate::status::tier::TierBlocker;
 use crate::tier::Fault;
 
 /// The most damaged objects that a status names, and the most that one check reads.

@@ -6,7 +6,7 @@ use quorate_model::{Offset, PartitionCommand, Retention};
 
 use super::objects::OBJECT_BYTES;
 use super::{TierPass, Unfinished, WorkerState, deleted};
-use crate::routing::tier_status::TierBlocker;
+use crate::status::tier::TierBlocker;
 
 /// Segments close as if the local limits were so many times larger. That gives eight segments per limit.
 const SEGMENT_FACTOR: u64 = 4;

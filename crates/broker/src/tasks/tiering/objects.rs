@@ -12,7 +12,7 @@ use quorate_storage::StoredBatch;
 use super::{TierPass, Unfinished, deleted};
 use crate::error::ApiError;
 use crate::routing::fetch::corrupt;
-use crate::routing::tier_status::TierBlocker;
+use crate::status::tier::TierBlocker;
 use crate::tier::writer::ObjectWriter;
 
 /// An object is full once its batches have this size.

@@ -12,7 +12,7 @@ use quorate_model::sabotage::{Bug, is_planted};
 
 use super::checking::Listing;
 use super::{TierPass, Unfinished};
-use crate::routing::tier_status::TierBlocker;
+use crate::status::tier::TierBlocker;
 
 impl TierPass<'_> {
     /// Deletes the unused objects without a grace period.

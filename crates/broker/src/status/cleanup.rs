@@ -45,7 +45,7 @@ pub(crate) struct CleanupStatus {
     /// Only partitions that this node leads, and that have any.
     work: Mutex<BTreeMap<GroupId, Work>>,
     erasure: Mutex<v1::NodeErasure>,
-    pub(crate) tiers: super::tier_status::TierStatuses,
+    pub(crate) tiers: super::tier::TierStatuses,
 }
 
 impl Blocker {
