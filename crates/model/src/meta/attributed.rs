@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::catalog::{CatalogCommand, Kind};
-use super::owners::TopicUse;
+use super::subscriptions::owners::TopicUse;
 use super::{MetaMachine, MetaRejected, SubscriptionRejected};
 use crate::access::Caller;
 use crate::command::MetaCommand;

@@ -14,9 +14,9 @@ use crate::machine::MachineKind;
 use crate::meta::catalog::Catalog;
 use crate::meta::deduplication::DeduplicationWindows;
 use crate::meta::details::Details;
+use crate::meta::formats::parts::Parts;
 use crate::meta::formats::{self, HeadTraits, Sections};
 use crate::meta::import::Imports;
-use crate::meta::parts::Parts;
 use crate::meta::{
     AuditLog, ExportedOwners, MetaMachine, NodeInfo, Owners, PartitionState, Routes, SubscriptionInfo, Tombstones,
     TopicState,

@@ -3,6 +3,11 @@
 //! Both begin with a *head* of their own, which is all that format 4 has. The [`Sections`] follow: each later format
 //! appends some. The oldest format that holds the state is written, so that older nodes and commands can read it.
 
+pub mod details;
+pub mod difference;
+pub(super) mod parts;
+pub(super) mod supplement;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -13,9 +18,9 @@ use super::Owners;
 use super::catalog::Catalog;
 use super::deduplication::DeduplicationWindows;
 use super::details::Details;
+use super::formats::parts::Parts;
 use super::import::Imports;
-use super::parts::Parts;
-use super::route::Routes;
+use super::subscriptions::route::Routes;
 use crate::access::{Access, Passwords, QuotaScope};
 use crate::codec::{self, CodecError};
 use crate::ids::ClusterId;

@@ -1,4 +1,14 @@
-//! Applies commands about nodes.
+//! Nodes: the commands about them, and below this module their certificates and the placement of replicas.
+
+pub(super) mod certificates;
+pub(super) mod cluster_rejected;
+pub(super) mod moves;
+pub(super) mod node;
+pub(super) mod placement;
+pub(super) mod plan;
+pub(super) mod replicas;
+pub(super) mod ring;
+pub mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

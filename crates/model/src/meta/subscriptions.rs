@@ -1,4 +1,11 @@
-//! Applies commands about subscriptions.
+//! Subscriptions: the commands about them, and below this module their types, settings, owners and routes.
+
+pub mod numbered;
+pub(super) mod owners;
+pub(super) mod push_secrets;
+pub(super) mod route;
+pub(super) mod subscription;
+pub(super) mod subscription_rejected;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

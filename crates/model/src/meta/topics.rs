@@ -1,13 +1,20 @@
-//! Applies commands that create, update and delete topics.
+//! Topics: the commands that create, update and delete them, and below this module their types and settings.
+
+pub mod cleanup;
+pub mod deduplication;
+pub mod kafka_export;
+pub mod kafka_settings;
+pub(super) mod topic;
+pub(super) mod topic_numbers;
+pub mod topic_options;
+pub(super) mod topic_settings;
 
 use std::sync::Arc;
 
 use super::cleanup::Cleanup;
 use super::requests::{Request, RequestKind};
 use super::topic_options::TopicOptions;
-use super::{
-    MetaMachine, MetaRejected, MetaReply, NewTopic, Retention, TopicChange, TopicState, deduplication, labels,
-};
+use super::{MetaMachine, MetaRejected, MetaReply, NewTopic, Retention, TopicChange, TopicState, labels};
 use crate::ids::TopicId;
 use crate::limits::{
     CLUSTER_PARTITIONS_MAX, MESSAGE_BYTES_CAP, PARTITIONS_MAX, REPLICATION_FACTOR_DEFAULT, REPLICATION_FACTOR_MAX,

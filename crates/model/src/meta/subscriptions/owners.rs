@@ -9,12 +9,12 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::catalog::retired_suffix;
-use super::{
-    Attribution, ClusterMap, MetaMachine, MetaRejected, MetaReply, Routes, SubscriptionInfo, SubscriptionRejected,
-};
 use crate::access::{AccessMode, Caller, Permission};
 use crate::ids::{SubscriptionId, TopicId};
+use crate::meta::catalog::retired_suffix;
+use crate::meta::{
+    Attribution, ClusterMap, MetaMachine, MetaRejected, MetaReply, Routes, SubscriptionInfo, SubscriptionRejected,
+};
 use crate::names::{SubscriptionName, TopicName};
 
 /// For each subscription, the owner of each [`TopicUse`]. There is no owner if the access dates from before feature
@@ -168,13 +168,13 @@ impl ClusterMap {
 
 impl MetaMachine {
     /// The topics that the subscription with this name uses.
-    pub(super) fn uses_by_name(&self, name: &str) -> Vec<TopicUse> {
+    pub(in crate::meta) fn uses_by_name(&self, name: &str) -> Vec<TopicUse> {
         self.subscriptions.by_name.get(name).into_iter().flat_map(|it| uses(it, &self.routes)).collect()
     }
 
     /// Makes the caller the owner of each [`TopicUse`] of a subscription, except those in `kept`. Returns whether any
     /// owner changed.
-    pub(super) fn record_owner(&mut self, name: &str, kept: &[TopicUse], attribution: &Attribution) -> bool {
+    pub(in crate::meta) fn record_owner(&mut self, name: &str, kept: &[TopicUse], attribution: &Attribution) -> bool {
         let subscription = self.subscriptions.by_name.get(name).map(|it| it.id);
         let (Some(subscription), Some((caller, groups))) = (subscription, attribution.identities.split_first()) else {
             return false;
@@ -197,7 +197,7 @@ impl MetaMachine {
 
     /// Replaces the owners of a subscription of a topic that is being imported. Leaves out an owner that had its
     /// permission at the source and means nothing here, because it would stop the subscription.
-    pub(super) fn import_owners(
+    pub(in crate::meta) fn import_owners(
         &mut self,
         topic: TopicId,
         name: &SubscriptionName,
@@ -230,7 +230,7 @@ impl MetaMachine {
     }
 
     /// Upper estimate of the owners' size in a checkpoint.
-    pub(super) fn owners_bytes(&self) -> u64 {
+    pub(in crate::meta) fn owners_bytes(&self) -> u64 {
         const OVERHEAD_BYTES: usize = 24;
         let names = |owner: &Owner| std::iter::once(&owner.caller).chain(&owner.group).map(Caller::name_bytes).sum();
         let bytes =
@@ -239,7 +239,7 @@ impl MetaMachine {
     }
 
     /// Drops the owners for topics that their subscription no longer accesses.
-    pub(super) fn prune_owners(&mut self) {
+    pub(in crate::meta) fn prune_owners(&mut self) {
         if self.owners.is_empty() {
             return;
         }

@@ -6,18 +6,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::catalog::Catalog;
-use super::cluster_map::MapHead;
-use super::deduplication::DeduplicationWindows;
-use super::details::Details;
-use super::formats::Sections;
-use super::import::Imports;
-use super::parts::Parts;
-use super::{ClusterMap, NodeInfo, Owners, PartitionState, Routes, SubscriptionInfo, Tombstones, TopicState};
 use crate::access::{Access, Passwords};
 use crate::codec::{self, CodecError};
 use crate::ids::{ClusterId, NodeId, ReplicaId, SubscriptionId};
 use crate::limits::CHECKPOINT_BYTES_MAX;
+use crate::meta::catalog::Catalog;
+use crate::meta::cluster_map::MapHead;
+use crate::meta::deduplication::DeduplicationWindows;
+use crate::meta::details::Details;
+use crate::meta::formats::Sections;
+use crate::meta::formats::parts::Parts;
+use crate::meta::import::Imports;
+use crate::meta::{ClusterMap, NodeInfo, Owners, PartitionState, Routes, SubscriptionInfo, Tombstones, TopicState};
 use crate::names::{SubscriptionName, TopicName};
 use crate::partition::Payload;
 

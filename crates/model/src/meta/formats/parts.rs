@@ -5,15 +5,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::cleanup::{CleanupByTopic, Erasure};
-use super::hints::SagaSteps;
-use super::numbered::SettingsBySubscription;
-use super::zones::Zones;
 use crate::access::Passwords;
 use crate::codec::{self, CodecError};
 use crate::ids::{PartitionId, SubscriptionId, TopicId};
 use crate::inventory::classify;
 use crate::limits::CHECKPOINT_BYTES_MAX;
+use crate::meta::cleanup::{CleanupByTopic, Erasure};
+use crate::meta::hints::SagaSteps;
+use crate::meta::numbered::SettingsBySubscription;
+use crate::meta::zones::Zones;
 use crate::partition::Payload;
 
 const WHAT: &str = "part of the metadata";
@@ -26,15 +26,15 @@ macro_rules! parts {
     ($($(#[$doc:meta])* $tag:literal => $name:ident: $type:ty, $state:ident;)*) => {
         /// All parts.
         #[derive(Clone, Debug, Default, PartialEq, Eq)]
-        pub(super) struct Parts {
-            $($(#[$doc])* pub(super) $name: $type,)*
+        pub(in crate::meta) struct Parts {
+            $($(#[$doc])* pub(in crate::meta) $name: $type,)*
         }
 
         classify!(Parts { $($name: $state),* });
 
         impl Parts {
             /// Encodes the parts that differ from their default, each as its tag followed by its value.
-            pub(super) fn encode(&self, passwords: &Passwords) -> Vec<Payload> {
+            pub(in crate::meta) fn encode(&self, passwords: &Passwords) -> Vec<Payload> {
                 let parts = [
                     (!passwords.is_empty()).then(|| codec::encode(PASSWORDS, passwords)),
                     $((self.$name != <$type>::default()).then(|| codec::encode($tag, &self.$name)),)*
@@ -42,7 +42,7 @@ macro_rules! parts {
                 parts.into_iter().flatten().map(Payload).collect()
             }
 
-            pub(super) fn decode(encoded: &[Payload]) -> Result<(Self, Passwords), CodecError> {
+            pub(in crate::meta) fn decode(encoded: &[Payload]) -> Result<(Self, Passwords), CodecError> {
                 let (mut parts, mut passwords) = Default::default();
                 let Self { $($name),* } = &mut parts;
                 for Payload(part) in encoded {
@@ -85,7 +85,11 @@ parts! {
 
 impl Parts {
     /// Whether a part describes a topic or a subscription that isn't in these sets.
-    pub(super) fn has_others(&self, topics: &BTreeSet<TopicId>, subscriptions: &BTreeSet<SubscriptionId>) -> bool {
+    pub(in crate::meta) fn has_others(
+        &self,
+        topics: &BTreeSet<TopicId>,
+        subscriptions: &BTreeSet<SubscriptionId>,
+    ) -> bool {
         let described = self.cleanup.keys().chain(self.compaction_requests.keys());
         let described = described.chain(self.leader_epoch_bases.keys()).chain(self.saga_steps.keys());
         described.chain(self.pins.iter().map(|pin| &pin.topic)).any(|id| !topics.contains(id))
@@ -93,7 +97,7 @@ impl Parts {
     }
 
     /// Drops what [`Parts::has_others`] finds.
-    pub(super) fn retain(&mut self, topics: &BTreeSet<TopicId>, subscriptions: &BTreeSet<SubscriptionId>) {
+    pub(in crate::meta) fn retain(&mut self, topics: &BTreeSet<TopicId>, subscriptions: &BTreeSet<SubscriptionId>) {
         self.cleanup.retain(|id, _| topics.contains(id));
         self.compaction_requests.retain(|id, _| topics.contains(id));
         self.leader_epoch_bases.retain(|id, _| topics.contains(id));

@@ -14,7 +14,7 @@ pub use self::sizes::{Disk, Sizes};
 
 use crate::ids::{GroupId, NodeId, PartitionId, TopicId};
 use crate::limits::{METADATA_REPLICAS, PLACEMENT_SLACK_PERCENT};
-use crate::meta::ring::partition_position;
+use crate::meta::nodes::ring::partition_position;
 use crate::meta::{ClusterMap, HashRing, Move, PartitionState, Replica, ReplicaCommand};
 
 /// The groups for which the ring ranks a node lower than this count as equally suitable for it.
@@ -309,7 +309,7 @@ impl Plan<'_> {
     /// Picks the node for a new replica of a group whose other replicas are on `holders`. Skips nodes that are down.
     fn best_for(&self, index: usize, holders: &[NodeId]) -> Option<NodeId> {
         let total: u64 = self.open.iter().map(|node| self.load(*node)).sum();
-        let share = super::placement::share(total + 1, self.open.len().max(1));
+        let share = crate::meta::nodes::placement::share(total + 1, self.open.len().max(1));
         let can_take = |node: &NodeId| !holders.contains(node) && !self.absent.down.contains(node);
         let proposed = self.ring.walk(self.groups[index].position).filter(can_take);
         // Nodes below their share keep the ring's order, as in initial placement.

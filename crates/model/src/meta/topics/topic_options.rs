@@ -2,16 +2,16 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::cleanup::{CleanupChange, CleanupCommand};
-use super::deduplication::{TopicCommand, WindowCommand};
-use super::kafka_settings::KafkaSettings;
-use super::{Attribution, ClusterMap, MetaMachine, MetaRejected, MetaReply, TopicChange, TopicSettingsChange};
 use crate::command::MetaCommand;
 use crate::ids::TopicId;
+use crate::meta::cleanup::{CleanupChange, CleanupCommand};
+use crate::meta::deduplication::{TopicCommand, WindowCommand};
+use crate::meta::kafka_settings::KafkaSettings;
+use crate::meta::{Attribution, ClusterMap, MetaMachine, MetaRejected, MetaReply, TopicChange, TopicSettingsChange};
 use crate::partitioner::Partitioner;
 use crate::reply::Reply;
 
-/// The options of a topic that [`NewTopic`](super::NewTopic) and [`TopicChange`] lack, because
+/// The options of a topic that [`NewTopic`](crate::meta::NewTopic) and [`TopicChange`] lack, because
 /// their encodings are released. `None` leaves an option as it is.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicOptions {
@@ -53,7 +53,7 @@ impl TopicCommand {
     }
 
     /// Action, name and detail for the audit log.
-    pub(super) fn described(self, options: TopicOptions) -> (&'static str, String, String) {
+    pub(in crate::meta) fn described(self, options: TopicOptions) -> (&'static str, String, String) {
         let (action, partitions, change) = match self {
             Self::Create(new) | Self::CreateKeyed(new) => {
                 ("topics.create", Some(format!("{} partitions", new.partitions)), TopicChange::new(new.name))
@@ -67,7 +67,7 @@ impl TopicCommand {
 }
 
 impl MetaMachine {
-    pub(super) fn apply_with_options(
+    pub(in crate::meta) fn apply_with_options(
         &mut self,
         topic: TopicCommand,
         options: TopicOptions,

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::deduplication::TopicCommand;
-use super::kafka_settings::{CLEANUP_POLICY, KafkaSettings, refused};
-use super::parts::Parts;
-use super::topic_options::TopicOptions;
-use super::{ClusterMap, MetaMachine, MetaRejected, MetaReply, Retention};
 use crate::codec::{self, CodecError};
 use crate::ids::{GroupId, TopicId};
 use crate::limits::CHECKPOINT_BYTES_MAX;
+use crate::meta::deduplication::TopicCommand;
+use crate::meta::formats::parts::Parts;
+use crate::meta::kafka_settings::{CLEANUP_POLICY, KafkaSettings, refused};
+use crate::meta::topic_options::TopicOptions;
+use crate::meta::{ClusterMap, MetaMachine, MetaRejected, MetaReply, Retention};
 use crate::partition::rewrite::Requests;
 use crate::period::Period;
 
@@ -27,7 +27,7 @@ pub const MIN_LAG_MS: &str = "min.compaction.lag.ms";
 pub const MAX_LAG_MS: &str = "max.compaction.lag.ms";
 /// Kafka's name for [`CompactionRules::tombstone_ms`].
 pub const TOMBSTONE_MS: &str = "delete.retention.ms";
-pub(super) const DIRTY_RATIO: &str = "min.cleanable.dirty.ratio";
+pub(in crate::meta) const DIRTY_RATIO: &str = "min.cleanable.dirty.ratio";
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -90,7 +90,7 @@ pub struct Erasure {
     /// The interval of regular erasures.
     pub every_ms: Option<u64>,
     /// The groups from this id on are newer than the erasure.
-    pub(super) first_newer_group: u64,
+    pub(in crate::meta) first_newer_group: u64,
 }
 
 /// Kafka's settings of compaction, with their defaults.
@@ -148,7 +148,7 @@ impl Cleanup {
     }
 
     /// Refuses settings that contradict each other.
-    pub(super) fn check(
+    pub(in crate::meta) fn check(
         self,
         change: CleanupChange,
         kafka: &KafkaSettings,
@@ -178,7 +178,7 @@ impl Cleanup {
 }
 
 impl CleanupChange {
-    pub(super) fn described(self) -> String {
+    pub(in crate::meta) fn described(self) -> String {
         let Self { acknowledged_ms, is_queue, compacts, compacts_now } = self;
         let period = |ms: Option<u64>| ms.map_or_else(|| "off".to_owned(), |ms| Period(ms).to_string());
         let parts = [
@@ -193,7 +193,7 @@ impl CleanupChange {
 
 impl CleanupCommand {
     /// Action, name and detail for the audit log.
-    pub(super) fn described(&self) -> (&'static str, String, String) {
+    pub(in crate::meta) fn described(&self) -> (&'static str, String, String) {
         match self {
             Self::Topic(topic, options, change) => {
                 topic.clone().described(TopicOptions { cleanup: Some(*change), ..options.clone() })
@@ -221,12 +221,12 @@ pub fn import(bytes: &[u8]) -> Result<CleanupByTopic, CodecError> {
 }
 
 impl Parts {
-    pub(super) fn cleanup(&self, topic: TopicId) -> Cleanup {
+    pub(in crate::meta) fn cleanup(&self, topic: TopicId) -> Cleanup {
         self.cleanup.get(&topic).copied().unwrap_or_default()
     }
 
     /// The default isn't stored, so that the older formats can be written.
-    pub(super) fn set_cleanup(&mut self, topic: TopicId, cleanup: Cleanup) {
+    pub(in crate::meta) fn set_cleanup(&mut self, topic: TopicId, cleanup: Cleanup) {
         if cleanup == Cleanup::default() {
             self.cleanup.remove(&topic);
         } else {
@@ -263,7 +263,7 @@ impl ClusterMap {
 }
 
 impl MetaMachine {
-    pub(super) fn apply_cleanup(&mut self, command: CleanupCommand) -> Result<MetaReply, MetaRejected> {
+    pub(in crate::meta) fn apply_cleanup(&mut self, command: CleanupCommand) -> Result<MetaReply, MetaRejected> {
         let (time_ms, every_ms, after) = match command {
             CleanupCommand::Topic(topic, options, change) => {
                 return self.apply_with_options(topic, TopicOptions { cleanup: Some(change), ..options });
@@ -288,7 +288,7 @@ impl MetaMachine {
     }
 
     /// Returns whether anything has changed.
-    pub(super) fn set_cleanup(&mut self, topic: TopicId, cleanup: Cleanup, compacts_now: bool) -> bool {
+    pub(in crate::meta) fn set_cleanup(&mut self, topic: TopicId, cleanup: Cleanup, compacts_now: bool) -> bool {
         if cleanup == self.parts.cleanup(topic) && !compacts_now {
             return false;
         }
@@ -301,7 +301,7 @@ impl MetaMachine {
     }
 
     /// Sets the settings of a topic that is being imported. Its retention limits follow in a later command.
-    pub(super) fn import_cleanup(
+    pub(in crate::meta) fn import_cleanup(
         &mut self,
         topic: TopicId,
         change: CleanupChange,

@@ -108,7 +108,7 @@ impl RouteCommand {
 }
 
 impl MetaMachine {
-    pub(super) fn apply_to_routes(&mut self, command: RouteCommand) -> Result<MetaReply, MetaRejected> {
+    pub(in crate::meta) fn apply_to_routes(&mut self, command: RouteCommand) -> Result<MetaReply, MetaRejected> {
         match command {
             RouteCommand::Create { subscription, route } => {
                 self.check_route(subscription.topic, &route)?;
@@ -164,12 +164,16 @@ impl MetaMachine {
         Ok(())
     }
 
-    pub(super) fn named(&self, topic: TopicId) -> Option<TopicName> {
+    pub(in crate::meta) fn named(&self, topic: TopicId) -> Option<TopicName> {
         self.topics.values().find(|present| present.id == topic).map(|present| present.name.clone())
     }
 
     /// Checks that dead letters of a topic can't return to it by a route.
-    pub(super) fn check_dead_letter_route(&self, from: TopicId, to: TopicId) -> Result<(), SubscriptionRejected> {
+    pub(in crate::meta) fn check_dead_letter_route(
+        &self,
+        from: TopicId,
+        to: TopicId,
+    ) -> Result<(), SubscriptionRejected> {
         let closes_circle = !self.routes.is_empty() && self.leads_to(to, from, false);
         match self.named(to).filter(|_| closes_circle) {
             Some(topic) => Err(SubscriptionRejected::RouteLoop { topic }),
@@ -203,7 +207,7 @@ impl MetaMachine {
     }
 
     /// Finds a route that publishes to a topic, and returns its subscription.
-    pub(super) fn route_to(&self, topic: TopicId) -> Option<&Arc<SubscriptionInfo>> {
+    pub(in crate::meta) fn route_to(&self, topic: TopicId) -> Option<&Arc<SubscriptionInfo>> {
         let leads_there = |it: &&Arc<SubscriptionInfo>| {
             let route = self.routes.get(&it.id).filter(|_| it.topic != topic);
             route.is_some_and(|route| route.to.iter().any(|to| to.topic == topic))
@@ -212,7 +216,7 @@ impl MetaMachine {
     }
 
     /// Forgets the routes whose subscriptions are gone.
-    pub(super) fn prune_routes(&mut self) {
+    pub(in crate::meta) fn prune_routes(&mut self) {
         if !self.routes.is_empty() {
             let present: BTreeSet<SubscriptionId> = self.subscriptions.by_name.values().map(|it| it.id).collect();
             if self.routes.keys().any(|id| !present.contains(id)) {

@@ -41,7 +41,7 @@ impl HashRing {
 }
 
 /// A partition's position on the ring.
-pub(super) fn partition_position(partition: PartitionId) -> u64 {
+pub(in crate::meta) fn partition_position(partition: PartitionId) -> u64 {
     position(b'p', partition.topic.get(), partition.index)
 }
 

@@ -5,13 +5,13 @@
 
 use std::collections::BTreeMap;
 
-use super::catalog::ResourceChange;
-use super::cleanup::{Cleanup, CleanupChange};
-use super::import::ImportChange;
-use super::kafka_settings::KafkaSettings;
-use super::topic_options::TopicOptions;
-use super::{ClusterMap, Retention, TopicChange, TopicState};
 use crate::level::{CLEANUP_LEVEL, DEDUPLICATION_WINDOW_LEVEL, TOPIC_OPTIONS_LEVEL};
+use crate::meta::catalog::ResourceChange;
+use crate::meta::cleanup::{Cleanup, CleanupChange};
+use crate::meta::import::ImportChange;
+use crate::meta::kafka_settings::KafkaSettings;
+use crate::meta::topic_options::TopicOptions;
+use crate::meta::{ClusterMap, Retention, TopicChange, TopicState};
 use crate::names::TopicName;
 use crate::partitioner::Partitioner;
 
@@ -102,7 +102,7 @@ impl TopicSettings {
 
 impl TopicSettingsChange {
     /// Joins the two parts in which a command stores a change.
-    pub(super) fn from_stored(change: TopicChange, options: TopicOptions) -> Self {
+    pub(in crate::meta) fn from_stored(change: TopicChange, options: TopicOptions) -> Self {
         let TopicChange { partitions, replication_factor, retention, max_message_bytes, labels, .. } = change;
         let TopicOptions { window_ms: deduplication_window_ms, partitioner: _, kafka, cleanup } = options;
         Self {
@@ -156,7 +156,7 @@ impl TopicSettingsChange {
     }
 
     /// Describes the change for the audit log. The text is replicated state, so a released command's must not change.
-    pub(super) fn described(self, partitioner: Partitioner) -> impl Iterator<Item = String> {
+    pub(in crate::meta) fn described(self, partitioner: Partitioner) -> impl Iterator<Item = String> {
         let Self {
             partitions,
             replication_factor,

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::labels;
 use crate::ack_id::AckId;
 use crate::ids::{Offset, SubscriptionId, TopicId};
 use crate::limits::{ACK_DEADLINE_MS_MAX, ACK_DEADLINE_MS_MIN, DELIVERY_ATTEMPTS_MAX, FILTER_BYTES_MAX};
+use crate::meta::labels;
 use crate::meta::{MetaRejected, SubscriptionRejected};
 use crate::names::SubscriptionName;
 use crate::policy::{DeadLetterPolicy, RetryPolicy};
@@ -102,7 +102,7 @@ impl SubscriptionInfo {
     }
 
     /// Upper estimate of the subscription's size in a checkpoint.
-    pub(super) fn bytes(&self) -> u64 {
+    pub(in crate::meta) fn bytes(&self) -> u64 {
         const NUMBER: usize = 9;
         let labels: usize = self.labels.iter().map(|(key, value)| key.len() + value.len() + 2).sum();
         let pauses = match &self.retry {
@@ -128,7 +128,7 @@ impl NewSubscription {
     }
 
     /// Builds the stored subscription.
-    pub(super) fn into_info(self, id: SubscriptionId, etag: u64) -> SubscriptionInfo {
+    pub(in crate::meta) fn into_info(self, id: SubscriptionId, etag: u64) -> SubscriptionInfo {
         let NewSubscription {
             time_ms,
             name,
@@ -161,7 +161,7 @@ impl NewSubscription {
 
 impl SubscriptionChange {
     /// Validates the update, and returns the updated subscription.
-    pub(super) fn applied_to(self, present: &SubscriptionInfo) -> Result<SubscriptionInfo, MetaRejected> {
+    pub(in crate::meta) fn applied_to(self, present: &SubscriptionInfo) -> Result<SubscriptionInfo, MetaRejected> {
         let mut changed = present.clone();
         if let Some(ms) = self.ack_deadline_ms {
             check_ack_deadline(ms)?;

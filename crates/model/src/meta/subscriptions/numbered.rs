@@ -7,13 +7,13 @@ use bytes::Bytes;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::details::{ControlsCommand, SubscriptionCommand};
-use super::{ClusterMap, MetaMachine, MetaRejected, MetaReply, SubscriptionInfo, SubscriptionRejected};
 use crate::codec::{self, CodecError};
 use crate::command::MetaCommand;
 use crate::controls::{ControlsChange, within};
 use crate::ids::{SubscriptionId, TopicId};
 use crate::limits::CHECKPOINT_BYTES_MAX;
+use crate::meta::details::{ControlsCommand, SubscriptionCommand};
+use crate::meta::{ClusterMap, MetaMachine, MetaRejected, MetaReply, SubscriptionInfo, SubscriptionRejected};
 use crate::names::SubscriptionName;
 use crate::period::Period;
 
@@ -142,7 +142,7 @@ impl SubscriptionCommand {
 }
 
 impl MetaMachine {
-    pub(super) fn apply_with_settings(&mut self, command: SettingsCommand) -> Result<MetaReply, MetaRejected> {
+    pub(in crate::meta) fn apply_with_settings(&mut self, command: SettingsCommand) -> Result<MetaReply, MetaRejected> {
         let SettingsCommand { subscription, controls, change } = command;
         change.iter().try_for_each(|(setting, value)| value.map_or(Ok(()), |value| setting.check(value)))?;
         let (name, is_applied, before) =
@@ -164,7 +164,7 @@ impl MetaMachine {
     }
 
     /// Replaces the settings of a subscription of a topic that is being imported.
-    pub(super) fn import_settings(
+    pub(in crate::meta) fn import_settings(
         &mut self,
         topic: TopicId,
         name: &SubscriptionName,
@@ -178,7 +178,7 @@ impl MetaMachine {
     }
 
     /// Raises the base of the leader epochs of a topic that is being imported.
-    pub(super) fn import_leader_epoch_base(&mut self, topic: TopicId, base: u32) -> MetaReply {
+    pub(in crate::meta) fn import_leader_epoch_base(&mut self, topic: TopicId, base: u32) -> MetaReply {
         let is_higher = self.parts.leader_epoch_bases.get(&topic).is_none_or(|present| *present < base.into());
         if is_higher {
             Arc::make_mut(&mut self.parts).leader_epoch_bases.insert(topic, base.into());

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use crate::ids::{NodeId, PartitionId, TopicId};
 use crate::limits::PLACEMENT_SLACK_PERCENT;
-use crate::meta::ring::partition_position;
+use crate::meta::nodes::ring::partition_position;
 use crate::meta::{HashRing, NodeInfo, TopicState};
 use crate::names::TopicName;
 
@@ -30,7 +30,7 @@ struct Load {
 }
 
 /// Chooses the nodes for each new partition's replicas, the preferred leader first. `nodes` are the eligible nodes.
-pub(super) fn place(
+pub(in crate::meta) fn place(
     nodes: &BTreeMap<NodeId, &NodeInfo>,
     topics: &BTreeMap<TopicName, Arc<TopicState>>,
     topic: TopicId,
@@ -73,7 +73,7 @@ pub(super) fn place(
 
 /// Picks `count` nodes in rank order, preferring zones that have no replica yet. A node without a zone counts as its
 /// own zone.
-pub(super) fn spread<'a>(
+pub(in crate::meta) fn spread<'a>(
     mut ranked: Vec<NodeId>,
     holders: &[NodeId],
     count: usize,
@@ -112,7 +112,7 @@ fn current_loads(
 }
 
 /// Maximum number of replicas per node: the mean plus the placement slack, rounded up.
-pub(super) fn share(replicas: u64, nodes: usize) -> u64 {
+pub(in crate::meta) fn share(replicas: u64, nodes: usize) -> u64 {
     (replicas * (100 + PLACEMENT_SLACK_PERCENT)).div_ceil(100 * nodes as u64)
 }
 

@@ -60,7 +60,10 @@ pub enum CertificateCommand {
 }
 
 impl MetaMachine {
-    pub(super) fn change_certificates(&mut self, command: CertificateCommand) -> Result<MetaReply, MetaRejected> {
+    pub(in crate::meta) fn change_certificates(
+        &mut self,
+        command: CertificateCommand,
+    ) -> Result<MetaReply, MetaRejected> {
         match command {
             CertificateCommand::Request { node, .. } => drop(self.known_node(node)?),
             CertificateCommand::Enroll { invitation, time_ms, node, info, public_key } => {
@@ -132,7 +135,11 @@ impl MetaMachine {
     }
 
     /// Adds the next CA to those that nodes and clients trust. It signs no certificates yet.
-    pub(super) fn announce_authority(&mut self, authority: Vec<u8>, key: PrivateKey) -> Result<(), AccessRejected> {
+    pub(in crate::meta) fn announce_authority(
+        &mut self,
+        authority: Vec<u8>,
+        key: PrivateKey,
+    ) -> Result<(), AccessRejected> {
         let certificates = &mut Arc::make_mut(&mut self.access).certificates;
         if certificates.authority.is_empty() {
             return Err(AccessRejected::NoAuthority);
@@ -150,7 +157,7 @@ impl MetaMachine {
     }
 
     /// Makes the next CA sign all node certificates. The previous CA is dropped once all nodes have their new ones.
-    pub(super) fn change_authority(&mut self) -> Result<(), AccessRejected> {
+    pub(in crate::meta) fn change_authority(&mut self) -> Result<(), AccessRejected> {
         if self.authority_keys.len() < 2 {
             // If the previous CA is still trusted, the switch has already happened.
             let is_changed = !self.access.certificates.other_authority.is_empty();
@@ -177,7 +184,7 @@ impl MetaMachine {
 
     /// Runs after every metadata change: drops certificates of removed nodes, completes a CA rotation, and updates
     /// whether certificates are required.
-    pub(super) fn reconcile_certificates(&mut self) {
+    pub(in crate::meta) fn reconcile_certificates(&mut self) {
         let certificates = &self.access.certificates;
         let is_unneeded = |node: &NodeId| !self.nodes.known.contains_key(node);
         let has_left = certificates.nodes.keys().any(is_unneeded);

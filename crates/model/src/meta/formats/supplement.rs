@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::cleanup::{Cleanup, CleanupByTopic};
-use super::deduplication::DeduplicationWindows;
-use super::details::{Controls, Details};
-use super::kafka_export::KafkaTopics;
-use super::kafka_settings::SettingsByTopic;
-use super::parts::Parts;
-use super::{ClusterMap, ExportedOwners, TopicSettings};
 use crate::codec::{self, CodecError};
 use crate::limits::{CHECKPOINT_BYTES_MAX, DEDUPLICATION_MS};
+use crate::meta::cleanup::{Cleanup, CleanupByTopic};
+use crate::meta::deduplication::DeduplicationWindows;
+use crate::meta::details::{Controls, Details};
+use crate::meta::formats::parts::Parts;
+use crate::meta::kafka_export::KafkaTopics;
+use crate::meta::kafka_settings::SettingsByTopic;
+use crate::meta::{ClusterMap, ExportedOwners, TopicSettings};
 
 /// The settings that [`ClusterMap::encode_for_export`] leaves out, so that released commands can decode the map.
 #[derive(Clone, Debug)]
@@ -24,7 +24,7 @@ pub struct MapSupplement {
     /// Kafka's settings, and the names for which the exported map has aliases.
     pub kafka_topics: KafkaTopics,
     /// The numbered settings of subscriptions.
-    pub subscription_settings: super::numbered::SettingsBySubscription,
+    pub subscription_settings: crate::meta::numbered::SettingsBySubscription,
     /// The queue and compaction settings.
     pub cleanup: CleanupByTopic,
 }

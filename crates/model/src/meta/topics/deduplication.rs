@@ -1,4 +1,4 @@
-//! Deduplication windows of topics. They are kept apart from [`TopicState`](super::TopicState), whose encoding is
+//! Deduplication windows of topics. They are kept apart from [`TopicState`](crate::meta::TopicState), whose encoding is
 //! released.
 
 use std::collections::BTreeMap;
@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::topic_options::TopicOptions;
-use super::{ClusterMap, MetaMachine, MetaRejected, MetaReply, NewTopic, TopicChange};
 use crate::ids::TopicId;
 use crate::level::DEDUPLICATION_WINDOW_LEVEL;
 use crate::limits::{DEDUPLICATION_MS, DEDUPLICATION_MS_MAX, DEDUPLICATION_MS_MIN};
+use crate::meta::topic_options::TopicOptions;
+use crate::meta::{ClusterMap, MetaMachine, MetaRejected, MetaReply, NewTopic, TopicChange};
 use crate::partition::commit::Deduplication;
 
 /// The deduplication window in ms of each topic that doesn't have the default, [`DEDUPLICATION_MS`].
@@ -50,20 +50,20 @@ impl ClusterMap {
 }
 
 impl MetaMachine {
-    pub(super) fn apply_with_window(&mut self, command: WindowCommand) -> Result<MetaReply, MetaRejected> {
+    pub(in crate::meta) fn apply_with_window(&mut self, command: WindowCommand) -> Result<MetaReply, MetaRejected> {
         let options = TopicOptions { window_ms: Some(command.window_ms), ..TopicOptions::default() };
         self.apply_with_options(command.topic, options)
     }
 
     /// Sets the window of a topic that is being imported.
-    pub(super) fn import_window(&mut self, topic: TopicId, window_ms: u64) -> Result<MetaReply, MetaRejected> {
+    pub(in crate::meta) fn import_window(&mut self, topic: TopicId, window_ms: u64) -> Result<MetaReply, MetaRejected> {
         check(window_ms)?;
         let is_changed = self.set_window(topic, window_ms);
         Ok(self.reply_with_etag(topic, is_changed))
     }
 
     /// Returns whether the window has changed. The default isn't stored, so that the older formats can be written.
-    pub(super) fn set_window(&mut self, topic: TopicId, window_ms: u64) -> bool {
+    pub(in crate::meta) fn set_window(&mut self, topic: TopicId, window_ms: u64) -> bool {
         let windows = Arc::make_mut(&mut self.deduplication_windows);
         let before =
             if window_ms == DEDUPLICATION_MS { windows.remove(&topic) } else { windows.insert(topic, window_ms) };
@@ -71,7 +71,7 @@ impl MetaMachine {
     }
 }
 
-pub(super) fn check(window_ms: u64) -> Result<(), MetaRejected> {
+pub(in crate::meta) fn check(window_ms: u64) -> Result<(), MetaRejected> {
     if (DEDUPLICATION_MS_MIN..=DEDUPLICATION_MS_MAX).contains(&window_ms) {
         return Ok(());
     }

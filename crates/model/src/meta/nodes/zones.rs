@@ -6,30 +6,30 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::kafka_settings::refused;
-use super::kafka_settings::table::quoted;
-use super::{ClusterMap, MetaMachine, MetaRejected, MetaReply};
 use crate::level::PARTS_LEVEL;
+use crate::meta::kafka_settings::refused;
+use crate::meta::kafka_settings::table::quoted;
+use crate::meta::{ClusterMap, MetaMachine, MetaRejected, MetaReply};
 use crate::{NodeId, Replica};
 
 /// The cluster's settings for zones.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Zones {
-    pub(super) leader_zone: Option<LeaderZone>,
+pub(in crate::meta) struct Zones {
+    pub(in crate::meta) leader_zone: Option<LeaderZone>,
     /// Whether Kafka's consumers fetch in their own zone.
-    pub(super) kafka_reads_in_zone: bool,
+    pub(in crate::meta) kafka_reads_in_zone: bool,
 }
 
 /// The zone that is preferred for leaders.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum LeaderZone {
+pub(in crate::meta) enum LeaderZone {
     Name(String),
     /// Feature level 4 stores only the hash of the name. At level 5, the name replaces it once a node is in that zone.
     Hash(u64),
 }
 
 impl LeaderZone {
-    pub(super) fn hash(&self) -> u64 {
+    pub(in crate::meta) fn hash(&self) -> u64 {
         match self {
             Self::Name(name) => xxh3_64(name.as_bytes()),
             Self::Hash(hash) => *hash,
@@ -54,7 +54,7 @@ pub struct ZonesChange {
 }
 
 impl ZonesChange {
-    pub(super) fn described(&self) -> String {
+    pub(in crate::meta) fn described(&self) -> String {
         let leaders = self.leader_zone.iter().map(|zone| format!("leader_zone {}", quoted(zone)));
         Vec::from_iter(leaders.chain(self.kafka_reads_in_zone.map(|is| format!("kafka_reads_in_zone {is}")))).join(", ")
     }
@@ -103,7 +103,7 @@ impl ClusterMap {
 }
 
 impl MetaMachine {
-    pub(super) fn update_zones(&mut self, change: ZonesChange) -> Result<MetaReply, MetaRejected> {
+    pub(in crate::meta) fn update_zones(&mut self, change: ZonesChange) -> Result<MetaReply, MetaRejected> {
         let zones: BTreeSet<_> = self.nodes.known.values().map(|it| &it.zone).filter(|it| !it.is_empty()).collect();
         if let Some(unknown) = change.leader_zone.as_ref().filter(|zone| !zone.is_empty() && !zones.contains(zone)) {
             let known =
@@ -121,7 +121,7 @@ impl MetaMachine {
 
     /// Replaces the hash of the preferred zone by its name, if the format can store that. A replica that was restored
     /// from a checkpoint must have the same state as one that has applied every command.
-    pub(super) fn name_leader_zone(&mut self) {
+    pub(in crate::meta) fn name_leader_zone(&mut self) {
         let Some(hashed @ LeaderZone::Hash(_)) = &self.parts.zones.leader_zone else { return };
         let node = self.nodes.known.values().find(|info| hashed.is(&info.zone));
         if let Some(info) = node.filter(|_| self.nodes.level >= PARTS_LEVEL) {

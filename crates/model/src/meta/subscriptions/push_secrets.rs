@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use super::{ClusterMap, MetaMachine, MetaReply, SubscriptionInfo};
 use crate::access::{AccessMode, Caller, Permission};
 use crate::controls::{DeliveryControls, Push};
 use crate::ids::SubscriptionId;
 use crate::level::{FIRST_LEVEL, PUSH_SECRETS_HIDDEN_LEVEL, PUSH_SECRETS_LEVEL};
+use crate::meta::{ClusterMap, MetaMachine, MetaReply, SubscriptionInfo};
 
 impl DeliveryControls {
     /// Removes the push secrets, and returns whether there were any. It then pauses the subscription: the endpoint
@@ -63,19 +63,19 @@ impl ClusterMap {
 
 impl MetaMachine {
     /// Keeps the rule of the earlier feature level `before`, if the cluster has just skipped the one that ended it.
-    pub(super) fn keep_exporting_push_secrets(&mut self, before: u32) {
+    pub(in crate::meta) fn keep_exporting_push_secrets(&mut self, before: u32) {
         if (FIRST_LEVEL..PUSH_SECRETS_HIDDEN_LEVEL).contains(&before) && self.nodes.level >= PUSH_SECRETS_LEVEL {
             Arc::make_mut(&mut self.parts).exports_push_secrets = true;
         }
     }
 
-    pub(super) fn restrict_push_secrets(&mut self) -> MetaReply {
+    pub(in crate::meta) fn restrict_push_secrets(&mut self) -> MetaReply {
         let is_changed = std::mem::take(&mut Arc::make_mut(&mut self.parts).exports_push_secrets);
         self.reply_with_version(is_changed)
     }
 
     /// Returns whether anything has changed.
-    pub(super) fn set_unseen_push_secret(&mut self, subscription: SubscriptionId, is_unseen: bool) -> bool {
+    pub(in crate::meta) fn set_unseen_push_secret(&mut self, subscription: SubscriptionId, is_unseen: bool) -> bool {
         let unseen = &mut Arc::make_mut(&mut self.parts).unseen_push_secrets;
         if is_unseen { unseen.insert(subscription) } else { unseen.remove(&subscription) }
     }

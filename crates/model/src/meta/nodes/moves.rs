@@ -8,7 +8,7 @@ use crate::meta::{ClusterRejected, MetaMachine, MetaReply, Move, PartitionState,
 use crate::sabotage::{Bug, is_planted};
 
 impl MetaMachine {
-    pub(super) fn apply_to_replicas(&mut self, command: ReplicaCommand) -> Result<MetaReply, ClusterRejected> {
+    pub(in crate::meta) fn apply_to_replicas(&mut self, command: ReplicaCommand) -> Result<MetaReply, ClusterRejected> {
         let changed = match command {
             ReplicaCommand::Bootstrap { replicas } => {
                 let first = self.metadata.replicas.is_empty();
@@ -90,14 +90,14 @@ impl MetaMachine {
         Ok(true)
     }
 
-    pub(super) fn allocate_replica(&mut self) -> ReplicaId {
+    pub(in crate::meta) fn allocate_replica(&mut self) -> ReplicaId {
         let id = self.next_replica;
         self.next_replica = ReplicaId::new(id.get() + 1);
         id
     }
 
     /// Every group, the metadata group first.
-    pub(super) fn groups(&self) -> impl Iterator<Item = &PartitionState> {
+    pub(in crate::meta) fn groups(&self) -> impl Iterator<Item = &PartitionState> {
         std::iter::once(&self.metadata).chain(self.topics.values().flat_map(|topic| &topic.partitions))
     }
 

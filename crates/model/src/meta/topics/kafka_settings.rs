@@ -10,8 +10,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 pub use self::effects::OF_COMPACTION;
-use super::{ClusterMap, MetaMachine, MetaRejected, MetaReply, Retention};
 use crate::ids::TopicId;
+use crate::meta::{ClusterMap, MetaMachine, MetaRejected, MetaReply, Retention};
 
 /// The name of the setting that selects retention, compaction or both.
 pub const CLEANUP_POLICY: &str = "cleanup.policy";
@@ -87,7 +87,7 @@ impl KafkaSettings {
     }
 
     /// Refuses retention limits that contradict the cleanup policy.
-    pub(super) fn check_retention(&self, retention: Retention) -> Result<(), MetaRejected> {
+    pub(in crate::meta) fn check_retention(&self, retention: Retention) -> Result<(), MetaRejected> {
         if self.keeps_everything() && retention != Retention::UNLIMITED {
             let why = "the topic takes no retention limit, because its Kafka setting cleanup.policy lacks `delete`; \
                        set that to `compact,delete` first, or give `--compact` together with the limit";
@@ -97,7 +97,7 @@ impl KafkaSettings {
     }
 }
 
-pub(super) fn refused(field: &str, why: String) -> MetaRejected {
+pub(in crate::meta) fn refused(field: &str, why: String) -> MetaRejected {
     MetaRejected::Setting { field: field.to_owned(), why }
 }
 
@@ -109,12 +109,12 @@ impl ClusterMap {
 }
 
 impl MetaMachine {
-    pub(super) fn kafka_settings(&self, topic: TopicId) -> &KafkaSettings {
+    pub(in crate::meta) fn kafka_settings(&self, topic: TopicId) -> &KafkaSettings {
         self.details.kafka.get(&topic).map_or(&NO_SETTINGS, |settings| &**settings)
     }
 
     /// Checks the new settings of a topic. A topic that is being created has no id yet.
-    pub(super) fn check_kafka_settings(
+    pub(in crate::meta) fn check_kafka_settings(
         &self,
         topic: Option<TopicId>,
         is_keyed: bool,
@@ -147,7 +147,7 @@ impl MetaMachine {
     }
 
     /// Returns whether the settings have changed. Empty ones aren't stored, so that the older formats can be written.
-    pub(super) fn set_kafka_settings(&mut self, topic: TopicId, settings: KafkaSettings) -> bool {
+    pub(in crate::meta) fn set_kafka_settings(&mut self, topic: TopicId, settings: KafkaSettings) -> bool {
         if *self.kafka_settings(topic) == settings {
             return false;
         }
@@ -161,7 +161,7 @@ impl MetaMachine {
     }
 
     /// Sets the settings of a topic that is being imported.
-    pub(super) fn import_kafka_settings(
+    pub(in crate::meta) fn import_kafka_settings(
         &mut self,
         topic: TopicId,
         settings: KafkaSettings,

@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::parts::Parts;
-use super::zones::LeaderZone;
 use crate::ids::{Offset, PartitionId, TopicId};
+use crate::meta::formats::parts::Parts;
+use crate::meta::zones::LeaderZone;
 
 /// The id under which the settings of the cluster are stored. No topic has it.
 const CLUSTER: TopicId = TopicId::new(0);
 
 /// A setting. Its position is its number. A setting that is a switch has the value 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) enum TopicSetting {
+pub(in crate::meta) enum TopicSetting {
     LeaderEpochBase,
     AcknowledgedMs,
     Queue,
@@ -35,11 +35,11 @@ pub(super) enum TopicSetting {
 }
 
 /// The numbered settings of each topic that has any.
-pub(super) type TopicNumbers = BTreeMap<TopicId, BTreeMap<TopicSetting, u64>>;
+pub(in crate::meta) type TopicNumbers = BTreeMap<TopicId, BTreeMap<TopicSetting, u64>>;
 
 impl Parts {
     /// Converts the parts of feature level 4, except the settings of subscriptions.
-    pub(super) fn topic_numbers(&self) -> TopicNumbers {
+    pub(in crate::meta) fn topic_numbers(&self) -> TopicNumbers {
         let mut numbers = TopicNumbers::new();
         let mut set = |topic: TopicId, setting, value: Option<u64>| {
             if let Some(value) = value {
@@ -78,7 +78,7 @@ impl Parts {
     }
 
     /// Undoes [`Parts::topic_numbers`].
-    pub(super) fn add_topic_numbers(&mut self, numbers: TopicNumbers) {
+    pub(in crate::meta) fn add_topic_numbers(&mut self, numbers: TopicNumbers) {
         for (topic, settings) in numbers {
             settings.into_iter().for_each(|(setting, value)| self.add_topic_number(topic, setting, value));
         }

@@ -7,18 +7,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::catalog::{CatalogCommand, ResourceChange};
-use super::kafka_settings::SettingsByTopic;
-use super::parts::Parts;
-use super::{
-    ClusterMap, MetaMachine, MetaRejected, MetaReply, NewSubscription, RouteCommand, SubscriptionChange,
-    SubscriptionInfo, SubscriptionRejected, TopicState,
-};
 use crate::codec::{self, CodecError};
 use crate::command::MetaCommand;
 use crate::controls::{ControlsChange, DeliveryControls};
 use crate::ids::{NodeId, SubscriptionId, TopicId};
 use crate::limits::{CHECKPOINT_BYTES_MAX, PUSH_BYTES_MAX};
+use crate::meta::catalog::{CatalogCommand, ResourceChange};
+use crate::meta::formats::parts::Parts;
+use crate::meta::kafka_settings::SettingsByTopic;
+use crate::meta::{
+    ClusterMap, MetaMachine, MetaRejected, MetaReply, NewSubscription, RouteCommand, SubscriptionChange,
+    SubscriptionInfo, SubscriptionRejected, TopicState,
+};
 use crate::names::SubscriptionName;
 
 /// The version byte of exported controls.
@@ -38,9 +38,9 @@ pub struct Details {
     topics_updated_ms: BTreeMap<TopicId, u64>,
     /// When each subscription was last changed, if it was.
     subscriptions_updated_ms: BTreeMap<SubscriptionId, u64>,
-    pub(super) kafka: SettingsByTopic,
+    pub(in crate::meta) kafka: SettingsByTopic,
     /// The `node.kafka_address` of each node that has one.
-    pub(super) kafka_addresses: BTreeMap<NodeId, String>,
+    pub(in crate::meta) kafka_addresses: BTreeMap<NodeId, String>,
 }
 
 crate::inventory::classify!(Details {
@@ -74,7 +74,7 @@ pub enum SubscriptionCommand {
 }
 
 /// The id and etag of the topic and of the subscription that have one name.
-pub(super) type Etags = (Option<(TopicId, u64)>, Option<(SubscriptionId, u64)>);
+pub(in crate::meta) type Etags = (Option<(TopicId, u64)>, Option<(SubscriptionId, u64)>);
 
 impl Details {
     /// The details of a copied cluster: only the controls are exported.
@@ -95,7 +95,7 @@ impl Details {
         codec::decode("delivery controls", EXPORT_VERSION, CHECKPOINT_BYTES_MAX, bytes).map(Self::of)
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(in crate::meta) fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
@@ -134,7 +134,7 @@ impl SubscriptionCommand {
         }
     }
 
-    pub(super) fn name(&self) -> &str {
+    pub(in crate::meta) fn name(&self) -> &str {
         match self {
             Self::Create(new) => new.name.as_str(),
             Self::Update(change) => change.name.as_str(),
@@ -158,7 +158,7 @@ impl SubscriptionCommand {
 
 impl ControlsCommand {
     /// Action, name and detail for the audit log.
-    pub(super) fn described(&self) -> (&'static str, String, String) {
+    pub(in crate::meta) fn described(&self) -> (&'static str, String, String) {
         let ControlsChange { paused, breaker, push, .. } = &self.change;
         let action = match (self.subscription.update(), paused) {
             (None, _) => "subscriptions.create",
@@ -178,14 +178,14 @@ impl ControlsCommand {
 impl MetaMachine {
     /// Whether a command is a retry, which must not undo a later change. A creation under a name that is taken is a
     /// retry, or fails.
-    pub(super) fn has_applied(&self, command: &SubscriptionCommand) -> Result<bool, MetaRejected> {
+    pub(in crate::meta) fn has_applied(&self, command: &SubscriptionCommand) -> Result<bool, MetaRejected> {
         Ok(match command.update() {
             Some(update) => self.subscriptions.was_changed_by(update)?,
             None => self.subscriptions.by_name.contains_key(command.name()),
         })
     }
 
-    pub(super) fn apply_with_controls(&mut self, command: ControlsCommand) -> Result<MetaReply, MetaRejected> {
+    pub(in crate::meta) fn apply_with_controls(&mut self, command: ControlsCommand) -> Result<MetaReply, MetaRejected> {
         let ControlsCommand { subscription: command, change } = command;
         let name = command.name().to_owned();
         let present = self.subscriptions.by_name.get(name.as_str()).map(|it| it.id);
@@ -209,7 +209,7 @@ impl MetaMachine {
     }
 
     /// Sets the controls of a subscription of a topic that is being imported.
-    pub(super) fn import_controls(
+    pub(in crate::meta) fn import_controls(
         &mut self,
         topic: TopicId,
         name: &SubscriptionName,
@@ -261,18 +261,18 @@ impl MetaMachine {
     }
 
     /// The push URL of the subscription with this name.
-    pub(super) fn push_url(&self, name: &str) -> Option<&str> {
+    pub(in crate::meta) fn push_url(&self, name: &str) -> Option<&str> {
         let subscription = self.subscriptions.by_name.get(name)?;
         self.details.controls_of(subscription.id).push.as_ref().map(|push| push.url.as_str())
     }
 
-    pub(super) fn etags(&self, name: &str) -> Etags {
+    pub(in crate::meta) fn etags(&self, name: &str) -> Etags {
         let subscription = self.subscriptions.by_name.get(name).map(|it| (it.id, it.etag));
         (self.topics.get(name).map(|it| (it.id, it.etag)), subscription)
     }
 
     /// Records the update time of the topic or subscription with this name, if a command has changed its etag.
-    pub(super) fn record_update(&mut self, name: &str, before: Etags, time_ms: u64) {
+    pub(in crate::meta) fn record_update(&mut self, name: &str, before: Etags, time_ms: u64) {
         fn updated<Id: PartialEq>(before: Option<(Id, u64)>, now: Option<(Id, u64)>) -> Option<Id> {
             before.zip(now).filter(|(before, now)| before.0 == now.0 && before.1 != now.1).map(|(_, now)| now.0)
         }
@@ -286,7 +286,7 @@ impl MetaMachine {
     }
 
     /// Drops the details and parts of topics and subscriptions that are gone.
-    pub(super) fn prune_details(&mut self) {
+    pub(in crate::meta) fn prune_details(&mut self) {
         if self.details.is_empty() && *self.parts == Parts::default() {
             return;
         }

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::ClusterMap;
-use super::kafka_settings::SettingsByTopic;
 use crate::codec::{self, CodecError};
 use crate::ids::TopicId;
 use crate::limits::{CHECKPOINT_BYTES_MAX, NAME_BYTES_MAX};
+use crate::meta::ClusterMap;
+use crate::meta::kafka_settings::SettingsByTopic;
 use crate::names::TopicName;
 
 /// The version byte of the encoding.
@@ -19,8 +19,8 @@ const VERSION: u8 = 1;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KafkaTopics {
     /// The real names of the topics that the map has under an alias.
-    pub(super) names: BTreeMap<TopicId, TopicName>,
-    pub(super) settings: SettingsByTopic,
+    pub(in crate::meta) names: BTreeMap<TopicId, TopicName>,
+    pub(in crate::meta) settings: SettingsByTopic,
 }
 
 impl KafkaTopics {
@@ -45,14 +45,14 @@ impl KafkaTopics {
 
 impl ClusterMap {
     /// The topic names that released commands can't decode.
-    pub(super) fn extended_names(&self) -> BTreeMap<TopicId, TopicName> {
+    pub(in crate::meta) fn extended_names(&self) -> BTreeMap<TopicId, TopicName> {
         let extended = self.topics.values().filter(|topic| topic.name.is_extended());
         extended.map(|topic| (topic.id, topic.name.clone())).collect()
     }
 
     /// Gives each topic with an extended name the alias `topic-ID.NAME`. A released command can't decode such a name,
     /// or skips it as a system topic. Under the alias, it copies the messages.
-    pub(super) fn alias_extended_names(&mut self) {
+    pub(in crate::meta) fn alias_extended_names(&mut self) {
         let alias = |(id, name): (TopicId, TopicName)| {
             let candidates = (0..NAME_BYTES_MAX / 2).map(|attempt| format!("topic-{}{id}.{name}", "0".repeat(attempt)));
             let mut names = candidates.filter_map(|it| TopicName::parse(&it[..it.len().min(NAME_BYTES_MAX)]).ok());
