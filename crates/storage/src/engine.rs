@@ -1,3 +1,5 @@
+//! The traits of a storage engine, and the rows that it writes and reads.
+
 use std::future::Future;
 use std::ops::Range;
 

@@ -1,3 +1,5 @@
+//! A Raft log entry, and its encoding as a row.
+
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::engine::Table;

@@ -1,3 +1,5 @@
+//! The errors of opening a data directory, and of reading and writing it.
+
 use std::path::PathBuf;
 
 use quorate_model::ReplicaId;

@@ -1,3 +1,5 @@
+//! Group commit: one loop batches the writes of all Raft groups into few fsyncs.
+
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
