@@ -118,7 +118,8 @@ type ExportMetadataResponse struct {
 	// The queue and compaction settings of topics. Empty: there are none.
 	CleanupSettings []byte `protobuf:"bytes,24,opt,name=cleanup_settings,json=cleanupSettings,proto3" json:"cleanup_settings,omitempty"`
 	// The push subscriptions that the caller may not update, and that have a secret or a URL with a query. They are
-	// exported as paused, and without those.
+	// exported as paused, and without those. A cluster that has never had feature level 4 hides none until
+	// `RestrictPushSecrets` is called.
 	HiddenPushSecrets []string `protobuf:"bytes,25,rep,name=hidden_push_secrets,json=hiddenPushSecrets,proto3" json:"hidden_push_secrets,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache

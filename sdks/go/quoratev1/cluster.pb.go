@@ -711,11 +711,15 @@ type GetStatusResponse struct {
 	// Partitions that lack a leader or a replica, or whose replica is being moved. An entry without a topic is the
 	// metadata group.
 	Conditions []*PartitionCondition `protobuf:"bytes,6,rep,name=conditions,proto3" json:"conditions,omitempty"`
-	// See UpdateZonesRequest. Also empty while no node is in that zone.
+	// See UpdateZonesRequest. Below feature level 5, it is also empty while no node is in that zone.
 	LeaderZone       string `protobuf:"bytes,7,opt,name=leader_zone,json=leaderZone,proto3" json:"leader_zone,omitempty"`
 	KafkaReadsInZone bool   `protobuf:"varint,8,opt,name=kafka_reads_in_zone,json=kafkaReadsInZone,proto3" json:"kafka_reads_in_zone,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// The feature level that the cluster uses. 0: the node that answered has an older version.
+	FeatureLevel uint32 `protobuf:"varint,9,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
+	// A node keeps the cluster below the feature level of its own version, until FinishUpgrade is called.
+	UpgradeHeld   bool `protobuf:"varint,10,opt,name=upgrade_held,json=upgradeHeld,proto3" json:"upgrade_held,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GetStatusResponse) Reset() {
@@ -804,6 +808,100 @@ func (x *GetStatusResponse) GetKafkaReadsInZone() bool {
 	return false
 }
 
+func (x *GetStatusResponse) GetFeatureLevel() uint32 {
+	if x != nil {
+		return x.FeatureLevel
+	}
+	return 0
+}
+
+func (x *GetStatusResponse) GetUpgradeHeld() bool {
+	if x != nil {
+		return x.UpgradeHeld
+	}
+	return false
+}
+
+type FinishUpgradeRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FinishUpgradeRequest) Reset() {
+	*x = FinishUpgradeRequest{}
+	mi := &file_quorate_v1_cluster_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FinishUpgradeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FinishUpgradeRequest) ProtoMessage() {}
+
+func (x *FinishUpgradeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_cluster_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FinishUpgradeRequest.ProtoReflect.Descriptor instead.
+func (*FinishUpgradeRequest) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{12}
+}
+
+type FinishUpgradeResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	FeatureLevel  uint32                 `protobuf:"varint,1,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FinishUpgradeResponse) Reset() {
+	*x = FinishUpgradeResponse{}
+	mi := &file_quorate_v1_cluster_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FinishUpgradeResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FinishUpgradeResponse) ProtoMessage() {}
+
+func (x *FinishUpgradeResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_cluster_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FinishUpgradeResponse.ProtoReflect.Descriptor instead.
+func (*FinishUpgradeResponse) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *FinishUpgradeResponse) GetFeatureLevel() uint32 {
+	if x != nil {
+		return x.FeatureLevel
+	}
+	return 0
+}
+
 // An absent field stays as it is.
 type UpdateZonesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -817,7 +915,7 @@ type UpdateZonesRequest struct {
 
 func (x *UpdateZonesRequest) Reset() {
 	*x = UpdateZonesRequest{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[12]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -829,7 +927,7 @@ func (x *UpdateZonesRequest) String() string {
 func (*UpdateZonesRequest) ProtoMessage() {}
 
 func (x *UpdateZonesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[12]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -842,7 +940,7 @@ func (x *UpdateZonesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateZonesRequest.ProtoReflect.Descriptor instead.
 func (*UpdateZonesRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{12}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *UpdateZonesRequest) GetLeaderZone() string {
@@ -867,7 +965,7 @@ type UpdateZonesResponse struct {
 
 func (x *UpdateZonesResponse) Reset() {
 	*x = UpdateZonesResponse{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[13]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -879,7 +977,7 @@ func (x *UpdateZonesResponse) String() string {
 func (*UpdateZonesResponse) ProtoMessage() {}
 
 func (x *UpdateZonesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[13]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -892,7 +990,7 @@ func (x *UpdateZonesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateZonesResponse.ProtoReflect.Descriptor instead.
 func (*UpdateZonesResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{13}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{15}
 }
 
 type NodeStatus struct {
@@ -922,13 +1020,19 @@ type NodeStatus struct {
 	CertificateExpiresMs uint64 `protobuf:"varint,15,opt,name=certificate_expires_ms,json=certificateExpiresMs,proto3" json:"certificate_expires_ms,omitempty"`
 	// Why clients would refuse that certificate, or why a new one isn't in use. Empty: no problem.
 	CertificateProblem string `protobuf:"bytes,16,opt,name=certificate_problem,json=certificateProblem,proto3" json:"certificate_problem,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// The node's version. Empty: it didn't respond, or is older than 0.4.0.
+	Version string `protobuf:"bytes,17,opt,name=version,proto3" json:"version,omitempty"`
+	// The highest feature level that the node supports. For one that didn't respond: the level that it last registered.
+	FeatureLevel uint32 `protobuf:"varint,18,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
+	// Its background tasks that keep failing, or that have panicked within the last hour.
+	TaskFailures  []*TaskFailure `protobuf:"bytes,19,rep,name=task_failures,json=taskFailures,proto3" json:"task_failures,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *NodeStatus) Reset() {
 	*x = NodeStatus{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[14]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -940,7 +1044,7 @@ func (x *NodeStatus) String() string {
 func (*NodeStatus) ProtoMessage() {}
 
 func (x *NodeStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[14]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -953,7 +1057,7 @@ func (x *NodeStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatus.ProtoReflect.Descriptor instead.
 func (*NodeStatus) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{14}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *NodeStatus) GetNodeId() uint64 {
@@ -1068,6 +1172,116 @@ func (x *NodeStatus) GetCertificateProblem() string {
 	return ""
 }
 
+func (x *NodeStatus) GetVersion() string {
+	if x != nil {
+		return x.Version
+	}
+	return ""
+}
+
+func (x *NodeStatus) GetFeatureLevel() uint32 {
+	if x != nil {
+		return x.FeatureLevel
+	}
+	return 0
+}
+
+func (x *NodeStatus) GetTaskFailures() []*TaskFailure {
+	if x != nil {
+		return x.TaskFailures
+	}
+	return nil
+}
+
+type TaskFailure struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The task's name, as in the label `task` of the metrics.
+	Task string `protobuf:"bytes,1,opt,name=task,proto3" json:"task,omitempty"`
+	// What the task has failed for the longest, such as a partition. Empty: the task as a whole.
+	Subject string `protobuf:"bytes,2,opt,name=subject,proto3" json:"subject,omitempty"`
+	// The number of subjects for which it keeps failing, up to 256.
+	SubjectCount uint32 `protobuf:"varint,3,opt,name=subject_count,json=subjectCount,proto3" json:"subject_count,omitempty"`
+	// The last error, or the message of the panic.
+	Cause string `protobuf:"bytes,4,opt,name=cause,proto3" json:"cause,omitempty"`
+	// The time since the first of these failures, or since the panic.
+	Age           *durationpb.Duration `protobuf:"bytes,5,opt,name=age,proto3" json:"age,omitempty"`
+	Panicked      bool                 `protobuf:"varint,6,opt,name=panicked,proto3" json:"panicked,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TaskFailure) Reset() {
+	*x = TaskFailure{}
+	mi := &file_quorate_v1_cluster_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TaskFailure) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TaskFailure) ProtoMessage() {}
+
+func (x *TaskFailure) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_cluster_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TaskFailure.ProtoReflect.Descriptor instead.
+func (*TaskFailure) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *TaskFailure) GetTask() string {
+	if x != nil {
+		return x.Task
+	}
+	return ""
+}
+
+func (x *TaskFailure) GetSubject() string {
+	if x != nil {
+		return x.Subject
+	}
+	return ""
+}
+
+func (x *TaskFailure) GetSubjectCount() uint32 {
+	if x != nil {
+		return x.SubjectCount
+	}
+	return 0
+}
+
+func (x *TaskFailure) GetCause() string {
+	if x != nil {
+		return x.Cause
+	}
+	return ""
+}
+
+func (x *TaskFailure) GetAge() *durationpb.Duration {
+	if x != nil {
+		return x.Age
+	}
+	return nil
+}
+
+func (x *TaskFailure) GetPanicked() bool {
+	if x != nil {
+		return x.Panicked
+	}
+	return false
+}
+
 // The old data of a replica that differed from its group. It may hold acknowledged messages that no replica has.
 type DivergedCopy struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1081,7 +1295,7 @@ type DivergedCopy struct {
 
 func (x *DivergedCopy) Reset() {
 	*x = DivergedCopy{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[15]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1093,7 +1307,7 @@ func (x *DivergedCopy) String() string {
 func (*DivergedCopy) ProtoMessage() {}
 
 func (x *DivergedCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[15]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1106,7 +1320,7 @@ func (x *DivergedCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DivergedCopy.ProtoReflect.Descriptor instead.
 func (*DivergedCopy) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{15}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *DivergedCopy) GetName() string {
@@ -1142,7 +1356,7 @@ type PartitionCondition struct {
 
 func (x *PartitionCondition) Reset() {
 	*x = PartitionCondition{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[16]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1154,7 +1368,7 @@ func (x *PartitionCondition) String() string {
 func (*PartitionCondition) ProtoMessage() {}
 
 func (x *PartitionCondition) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[16]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1167,7 +1381,7 @@ func (x *PartitionCondition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionCondition.ProtoReflect.Descriptor instead.
 func (*PartitionCondition) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{16}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *PartitionCondition) GetTopic() string {
@@ -1236,7 +1450,7 @@ type ReplicaMove struct {
 
 func (x *ReplicaMove) Reset() {
 	*x = ReplicaMove{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[17]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1248,7 +1462,7 @@ func (x *ReplicaMove) String() string {
 func (*ReplicaMove) ProtoMessage() {}
 
 func (x *ReplicaMove) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[17]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1261,7 +1475,7 @@ func (x *ReplicaMove) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaMove.ProtoReflect.Descriptor instead.
 func (*ReplicaMove) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{17}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ReplicaMove) GetToNodeId() uint64 {
@@ -1316,7 +1530,7 @@ type MoveReplicaRequest struct {
 
 func (x *MoveReplicaRequest) Reset() {
 	*x = MoveReplicaRequest{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[18]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1328,7 +1542,7 @@ func (x *MoveReplicaRequest) String() string {
 func (*MoveReplicaRequest) ProtoMessage() {}
 
 func (x *MoveReplicaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[18]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1341,7 +1555,7 @@ func (x *MoveReplicaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveReplicaRequest.ProtoReflect.Descriptor instead.
 func (*MoveReplicaRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{18}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *MoveReplicaRequest) GetTopic() string {
@@ -1387,7 +1601,7 @@ type MoveReplicaResponse struct {
 
 func (x *MoveReplicaResponse) Reset() {
 	*x = MoveReplicaResponse{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[19]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1399,7 +1613,7 @@ func (x *MoveReplicaResponse) String() string {
 func (*MoveReplicaResponse) ProtoMessage() {}
 
 func (x *MoveReplicaResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[19]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1412,7 +1626,7 @@ func (x *MoveReplicaResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveReplicaResponse.ProtoReflect.Descriptor instead.
 func (*MoveReplicaResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{19}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{22}
 }
 
 type PlanMovesRequest struct {
@@ -1423,7 +1637,7 @@ type PlanMovesRequest struct {
 
 func (x *PlanMovesRequest) Reset() {
 	*x = PlanMovesRequest{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[20]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1435,7 +1649,7 @@ func (x *PlanMovesRequest) String() string {
 func (*PlanMovesRequest) ProtoMessage() {}
 
 func (x *PlanMovesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[20]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1448,7 +1662,7 @@ func (x *PlanMovesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanMovesRequest.ProtoReflect.Descriptor instead.
 func (*PlanMovesRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{20}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{23}
 }
 
 type PlanMovesResponse struct {
@@ -1460,7 +1674,7 @@ type PlanMovesResponse struct {
 
 func (x *PlanMovesResponse) Reset() {
 	*x = PlanMovesResponse{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[21]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1472,7 +1686,7 @@ func (x *PlanMovesResponse) String() string {
 func (*PlanMovesResponse) ProtoMessage() {}
 
 func (x *PlanMovesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[21]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1485,7 +1699,7 @@ func (x *PlanMovesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanMovesResponse.ProtoReflect.Descriptor instead.
 func (*PlanMovesResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{21}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *PlanMovesResponse) GetMoves() []*PlannedMove {
@@ -1510,7 +1724,7 @@ type PlannedMove struct {
 
 func (x *PlannedMove) Reset() {
 	*x = PlannedMove{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[22]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1522,7 +1736,7 @@ func (x *PlannedMove) String() string {
 func (*PlannedMove) ProtoMessage() {}
 
 func (x *PlannedMove) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[22]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1535,7 +1749,7 @@ func (x *PlannedMove) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlannedMove.ProtoReflect.Descriptor instead.
 func (*PlannedMove) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{22}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *PlannedMove) GetTopic() string {
@@ -1586,7 +1800,7 @@ type DrainNodeRequest struct {
 
 func (x *DrainNodeRequest) Reset() {
 	*x = DrainNodeRequest{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[23]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1598,7 +1812,7 @@ func (x *DrainNodeRequest) String() string {
 func (*DrainNodeRequest) ProtoMessage() {}
 
 func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[23]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1611,7 +1825,7 @@ func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*DrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{23}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *DrainNodeRequest) GetNodeId() uint64 {
@@ -1643,7 +1857,7 @@ type DrainNodeResponse struct {
 
 func (x *DrainNodeResponse) Reset() {
 	*x = DrainNodeResponse{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[24]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1655,7 +1869,7 @@ func (x *DrainNodeResponse) String() string {
 func (*DrainNodeResponse) ProtoMessage() {}
 
 func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[24]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1668,7 +1882,7 @@ func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*DrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{24}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{27}
 }
 
 type RemoveNodeRequest struct {
@@ -1680,7 +1894,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[25]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1692,7 +1906,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[25]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1705,7 +1919,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{25}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *RemoveNodeRequest) GetNodeId() uint64 {
@@ -1723,7 +1937,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[26]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1735,7 +1949,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[26]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1748,7 +1962,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{26}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{29}
 }
 
 type VerifyClusterRequest struct {
@@ -1763,7 +1977,7 @@ type VerifyClusterRequest struct {
 
 func (x *VerifyClusterRequest) Reset() {
 	*x = VerifyClusterRequest{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[27]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1775,7 +1989,7 @@ func (x *VerifyClusterRequest) String() string {
 func (*VerifyClusterRequest) ProtoMessage() {}
 
 func (x *VerifyClusterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[27]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1788,7 +2002,7 @@ func (x *VerifyClusterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyClusterRequest.ProtoReflect.Descriptor instead.
 func (*VerifyClusterRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{27}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *VerifyClusterRequest) GetTopic() string {
@@ -1817,7 +2031,7 @@ type VerifyClusterResponse struct {
 
 func (x *VerifyClusterResponse) Reset() {
 	*x = VerifyClusterResponse{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[28]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1829,7 +2043,7 @@ func (x *VerifyClusterResponse) String() string {
 func (*VerifyClusterResponse) ProtoMessage() {}
 
 func (x *VerifyClusterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[28]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1842,7 +2056,7 @@ func (x *VerifyClusterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyClusterResponse.ProtoReflect.Descriptor instead.
 func (*VerifyClusterResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{28}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *VerifyClusterResponse) GetPartitions() []*VerifiedPartition {
@@ -1878,7 +2092,7 @@ type VerifiedPartition struct {
 
 func (x *VerifiedPartition) Reset() {
 	*x = VerifiedPartition{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[29]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1890,7 +2104,7 @@ func (x *VerifiedPartition) String() string {
 func (*VerifiedPartition) ProtoMessage() {}
 
 func (x *VerifiedPartition) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[29]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1903,7 +2117,7 @@ func (x *VerifiedPartition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifiedPartition.ProtoReflect.Descriptor instead.
 func (*VerifiedPartition) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{29}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *VerifiedPartition) GetTopic() string {
@@ -1957,7 +2171,7 @@ type DeleteDivergedCopiesRequest struct {
 
 func (x *DeleteDivergedCopiesRequest) Reset() {
 	*x = DeleteDivergedCopiesRequest{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[30]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1969,7 +2183,7 @@ func (x *DeleteDivergedCopiesRequest) String() string {
 func (*DeleteDivergedCopiesRequest) ProtoMessage() {}
 
 func (x *DeleteDivergedCopiesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[30]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1982,7 +2196,7 @@ func (x *DeleteDivergedCopiesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteDivergedCopiesRequest.ProtoReflect.Descriptor instead.
 func (*DeleteDivergedCopiesRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{30}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *DeleteDivergedCopiesRequest) GetNodeId() uint64 {
@@ -2001,7 +2215,7 @@ type DeleteDivergedCopiesResponse struct {
 
 func (x *DeleteDivergedCopiesResponse) Reset() {
 	*x = DeleteDivergedCopiesResponse{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[31]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2013,7 +2227,7 @@ func (x *DeleteDivergedCopiesResponse) String() string {
 func (*DeleteDivergedCopiesResponse) ProtoMessage() {}
 
 func (x *DeleteDivergedCopiesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[31]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2026,7 +2240,7 @@ func (x *DeleteDivergedCopiesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteDivergedCopiesResponse.ProtoReflect.Descriptor instead.
 func (*DeleteDivergedCopiesResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{31}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *DeleteDivergedCopiesResponse) GetDeleted() uint32 {
@@ -2046,7 +2260,7 @@ type EraseClusterRequest struct {
 
 func (x *EraseClusterRequest) Reset() {
 	*x = EraseClusterRequest{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[32]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2058,7 +2272,7 @@ func (x *EraseClusterRequest) String() string {
 func (*EraseClusterRequest) ProtoMessage() {}
 
 func (x *EraseClusterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[32]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2071,7 +2285,7 @@ func (x *EraseClusterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EraseClusterRequest.ProtoReflect.Descriptor instead.
 func (*EraseClusterRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{32}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *EraseClusterRequest) GetEvery() *durationpb.Duration {
@@ -2091,7 +2305,7 @@ type EraseClusterResponse struct {
 
 func (x *EraseClusterResponse) Reset() {
 	*x = EraseClusterResponse{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[33]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2103,7 +2317,7 @@ func (x *EraseClusterResponse) String() string {
 func (*EraseClusterResponse) ProtoMessage() {}
 
 func (x *EraseClusterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[33]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2116,7 +2330,7 @@ func (x *EraseClusterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EraseClusterResponse.ProtoReflect.Descriptor instead.
 func (*EraseClusterResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{33}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *EraseClusterResponse) GetNumber() uint64 {
@@ -2134,7 +2348,7 @@ type GetErasureRequest struct {
 
 func (x *GetErasureRequest) Reset() {
 	*x = GetErasureRequest{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[34]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2146,7 +2360,7 @@ func (x *GetErasureRequest) String() string {
 func (*GetErasureRequest) ProtoMessage() {}
 
 func (x *GetErasureRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[34]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2159,7 +2373,7 @@ func (x *GetErasureRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetErasureRequest.ProtoReflect.Descriptor instead.
 func (*GetErasureRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{34}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{37}
 }
 
 type GetErasureResponse struct {
@@ -2176,7 +2390,7 @@ type GetErasureResponse struct {
 
 func (x *GetErasureResponse) Reset() {
 	*x = GetErasureResponse{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[35]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2188,7 +2402,7 @@ func (x *GetErasureResponse) String() string {
 func (*GetErasureResponse) ProtoMessage() {}
 
 func (x *GetErasureResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[35]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2201,7 +2415,7 @@ func (x *GetErasureResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetErasureResponse.ProtoReflect.Descriptor instead.
 func (*GetErasureResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{35}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *GetErasureResponse) GetNumber() uint64 {
@@ -2251,7 +2465,7 @@ type NodeErasure struct {
 
 func (x *NodeErasure) Reset() {
 	*x = NodeErasure{}
-	mi := &file_quorate_v1_cluster_proto_msgTypes[36]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2263,7 +2477,7 @@ func (x *NodeErasure) String() string {
 func (*NodeErasure) ProtoMessage() {}
 
 func (x *NodeErasure) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_cluster_proto_msgTypes[36]
+	mi := &file_quorate_v1_cluster_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2276,7 +2490,7 @@ func (x *NodeErasure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeErasure.ProtoReflect.Descriptor instead.
 func (*NodeErasure) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{36}
+	return file_quorate_v1_cluster_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *NodeErasure) GetNodeId() uint64 {
@@ -2375,7 +2589,7 @@ const file_quorate_v1_cluster_proto_rawDesc = "" +
 	"\x0etarget_node_id\x18\x03 \x01(\x04R\ftargetNodeId\">\n" +
 	"\x16TransferLeaderResponse\x12$\n" +
 	"\x0eleader_node_id\x18\x01 \x01(\x04R\fleaderNodeId\"\x12\n" +
-	"\x10GetStatusRequest\"\xdc\x02\n" +
+	"\x10GetStatusRequest\"\xa4\x03\n" +
 	"\x11GetStatusResponse\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x125\n" +
@@ -2389,14 +2603,20 @@ const file_quorate_v1_cluster_proto_rawDesc = "" +
 	"conditions\x12\x1f\n" +
 	"\vleader_zone\x18\a \x01(\tR\n" +
 	"leaderZone\x12-\n" +
-	"\x13kafka_reads_in_zone\x18\b \x01(\bR\x10kafkaReadsInZone\"\x96\x01\n" +
+	"\x13kafka_reads_in_zone\x18\b \x01(\bR\x10kafkaReadsInZone\x12#\n" +
+	"\rfeature_level\x18\t \x01(\rR\ffeatureLevel\x12!\n" +
+	"\fupgrade_held\x18\n" +
+	" \x01(\bR\vupgradeHeld\"\x16\n" +
+	"\x14FinishUpgradeRequest\"<\n" +
+	"\x15FinishUpgradeResponse\x12#\n" +
+	"\rfeature_level\x18\x01 \x01(\rR\ffeatureLevel\"\x96\x01\n" +
 	"\x12UpdateZonesRequest\x12$\n" +
 	"\vleader_zone\x18\x01 \x01(\tH\x00R\n" +
 	"leaderZone\x88\x01\x01\x122\n" +
 	"\x13kafka_reads_in_zone\x18\x02 \x01(\bH\x01R\x10kafkaReadsInZone\x88\x01\x01B\x0e\n" +
 	"\f_leader_zoneB\x16\n" +
 	"\x14_kafka_reads_in_zone\"\x15\n" +
-	"\x13UpdateZonesResponse\"\xd1\x04\n" +
+	"\x13UpdateZonesResponse\"\xce\x05\n" +
 	"\n" +
 	"NodeStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
@@ -2419,7 +2639,17 @@ const file_quorate_v1_cluster_proto_rawDesc = "" +
 	"\fdisk_full_in\x18\x0e \x01(\v2\x14.quorate.v1.ForecastR\n" +
 	"diskFullIn\x124\n" +
 	"\x16certificate_expires_ms\x18\x0f \x01(\x04R\x14certificateExpiresMs\x12/\n" +
-	"\x13certificate_problem\x18\x10 \x01(\tR\x12certificateProblem\";\n" +
+	"\x13certificate_problem\x18\x10 \x01(\tR\x12certificateProblem\x12\x18\n" +
+	"\aversion\x18\x11 \x01(\tR\aversion\x12#\n" +
+	"\rfeature_level\x18\x12 \x01(\rR\ffeatureLevel\x12<\n" +
+	"\rtask_failures\x18\x13 \x03(\v2\x17.quorate.v1.TaskFailureR\ftaskFailures\"\xbf\x01\n" +
+	"\vTaskFailure\x12\x12\n" +
+	"\x04task\x18\x01 \x01(\tR\x04task\x12\x18\n" +
+	"\asubject\x18\x02 \x01(\tR\asubject\x12#\n" +
+	"\rsubject_count\x18\x03 \x01(\rR\fsubjectCount\x12\x14\n" +
+	"\x05cause\x18\x04 \x01(\tR\x05cause\x12+\n" +
+	"\x03age\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\x03age\x12\x1a\n" +
+	"\bpanicked\x18\x06 \x01(\bR\bpanicked\";\n" +
 	"\fDivergedCopy\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x17\n" +
 	"\atime_ms\x18\x02 \x01(\x04R\x06timeMs\"\x9d\x02\n" +
@@ -2508,7 +2738,7 @@ const file_quorate_v1_cluster_proto_rawDesc = "" +
 	"\x06erased\x18\x03 \x01(\x04R\x06erased\x12\x1a\n" +
 	"\bprepared\x18\x04 \x01(\x04R\bprepared\x12\x1a\n" +
 	"\bactivity\x18\x05 \x01(\tR\bactivity\x125\n" +
-	"\x16uncompacted_partitions\x18\x06 \x03(\tR\x15uncompactedPartitions2\xfa\v\n" +
+	"\x16uncompacted_partitions\x18\x06 \x03(\tR\x15uncompactedPartitions2\xf6\f\n" +
 	"\x0eClusterService\x12`\n" +
 	"\n" +
 	"GetCluster\x12\x1d.quorate.v1.GetClusterRequest\x1a\x1e.quorate.v1.GetClusterResponse\"\x13\x82\xd3\xe4\x93\x02\r\x12\v/v1/cluster\x12n\n" +
@@ -2516,7 +2746,8 @@ const file_quorate_v1_cluster_proto_rawDesc = "" +
 	"\x0eTransferLeader\x12!.quorate.v1.TransferLeaderRequest\x1a\".quorate.v1.TransferLeaderResponse\"C\x82\xd3\xe4\x93\x02=:\x01*\"8/v1/topics/{topic}/partitions/{partition}:transferLeader\x12d\n" +
 	"\tGetStatus\x12\x1c.quorate.v1.GetStatusRequest\x1a\x1d.quorate.v1.GetStatusResponse\"\x1a\x82\xd3\xe4\x93\x02\x14\x12\x12/v1/cluster:status\x12r\n" +
 	"\vMoveReplica\x12\x1e.quorate.v1.MoveReplicaRequest\x1a\x1f.quorate.v1.MoveReplicaResponse\"\"\x82\xd3\xe4\x93\x02\x1c:\x01*\"\x17/v1/cluster:moveReplica\x12g\n" +
-	"\tPlanMoves\x12\x1c.quorate.v1.PlanMovesRequest\x1a\x1d.quorate.v1.PlanMovesResponse\"\x1d\x82\xd3\xe4\x93\x02\x17\x12\x15/v1/cluster:planMoves\x12r\n" +
+	"\tPlanMoves\x12\x1c.quorate.v1.PlanMovesRequest\x1a\x1d.quorate.v1.PlanMovesResponse\"\x1d\x82\xd3\xe4\x93\x02\x17\x12\x15/v1/cluster:planMoves\x12z\n" +
+	"\rFinishUpgrade\x12 .quorate.v1.FinishUpgradeRequest\x1a!.quorate.v1.FinishUpgradeResponse\"$\x82\xd3\xe4\x93\x02\x1e:\x01*\"\x19/v1/cluster:finishUpgrade\x12r\n" +
 	"\vUpdateZones\x12\x1e.quorate.v1.UpdateZonesRequest\x1a\x1f.quorate.v1.UpdateZonesResponse\"\"\x82\xd3\xe4\x93\x02\x1c:\x01*\"\x17/v1/cluster:updateZones\x12o\n" +
 	"\fEraseCluster\x12\x1f.quorate.v1.EraseClusterRequest\x1a .quorate.v1.EraseClusterResponse\"\x1c\x82\xd3\xe4\x93\x02\x16:\x01*\"\x11/v1/cluster:erase\x12h\n" +
 	"\n" +
@@ -2540,7 +2771,7 @@ func file_quorate_v1_cluster_proto_rawDescGZIP() []byte {
 	return file_quorate_v1_cluster_proto_rawDescData
 }
 
-var file_quorate_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 37)
+var file_quorate_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
 var file_quorate_v1_cluster_proto_goTypes = []any{
 	(*GetClusterRequest)(nil),            // 0: quorate.v1.GetClusterRequest
 	(*GetClusterResponse)(nil),           // 1: quorate.v1.GetClusterResponse
@@ -2554,34 +2785,37 @@ var file_quorate_v1_cluster_proto_goTypes = []any{
 	(*TransferLeaderResponse)(nil),       // 9: quorate.v1.TransferLeaderResponse
 	(*GetStatusRequest)(nil),             // 10: quorate.v1.GetStatusRequest
 	(*GetStatusResponse)(nil),            // 11: quorate.v1.GetStatusResponse
-	(*UpdateZonesRequest)(nil),           // 12: quorate.v1.UpdateZonesRequest
-	(*UpdateZonesResponse)(nil),          // 13: quorate.v1.UpdateZonesResponse
-	(*NodeStatus)(nil),                   // 14: quorate.v1.NodeStatus
-	(*DivergedCopy)(nil),                 // 15: quorate.v1.DivergedCopy
-	(*PartitionCondition)(nil),           // 16: quorate.v1.PartitionCondition
-	(*ReplicaMove)(nil),                  // 17: quorate.v1.ReplicaMove
-	(*MoveReplicaRequest)(nil),           // 18: quorate.v1.MoveReplicaRequest
-	(*MoveReplicaResponse)(nil),          // 19: quorate.v1.MoveReplicaResponse
-	(*PlanMovesRequest)(nil),             // 20: quorate.v1.PlanMovesRequest
-	(*PlanMovesResponse)(nil),            // 21: quorate.v1.PlanMovesResponse
-	(*PlannedMove)(nil),                  // 22: quorate.v1.PlannedMove
-	(*DrainNodeRequest)(nil),             // 23: quorate.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),            // 24: quorate.v1.DrainNodeResponse
-	(*RemoveNodeRequest)(nil),            // 25: quorate.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),           // 26: quorate.v1.RemoveNodeResponse
-	(*VerifyClusterRequest)(nil),         // 27: quorate.v1.VerifyClusterRequest
-	(*VerifyClusterResponse)(nil),        // 28: quorate.v1.VerifyClusterResponse
-	(*VerifiedPartition)(nil),            // 29: quorate.v1.VerifiedPartition
-	(*DeleteDivergedCopiesRequest)(nil),  // 30: quorate.v1.DeleteDivergedCopiesRequest
-	(*DeleteDivergedCopiesResponse)(nil), // 31: quorate.v1.DeleteDivergedCopiesResponse
-	(*EraseClusterRequest)(nil),          // 32: quorate.v1.EraseClusterRequest
-	(*EraseClusterResponse)(nil),         // 33: quorate.v1.EraseClusterResponse
-	(*GetErasureRequest)(nil),            // 34: quorate.v1.GetErasureRequest
-	(*GetErasureResponse)(nil),           // 35: quorate.v1.GetErasureResponse
-	(*NodeErasure)(nil),                  // 36: quorate.v1.NodeErasure
-	(*Forecast)(nil),                     // 37: quorate.v1.Forecast
-	(*durationpb.Duration)(nil),          // 38: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil),        // 39: google.protobuf.Timestamp
+	(*FinishUpgradeRequest)(nil),         // 12: quorate.v1.FinishUpgradeRequest
+	(*FinishUpgradeResponse)(nil),        // 13: quorate.v1.FinishUpgradeResponse
+	(*UpdateZonesRequest)(nil),           // 14: quorate.v1.UpdateZonesRequest
+	(*UpdateZonesResponse)(nil),          // 15: quorate.v1.UpdateZonesResponse
+	(*NodeStatus)(nil),                   // 16: quorate.v1.NodeStatus
+	(*TaskFailure)(nil),                  // 17: quorate.v1.TaskFailure
+	(*DivergedCopy)(nil),                 // 18: quorate.v1.DivergedCopy
+	(*PartitionCondition)(nil),           // 19: quorate.v1.PartitionCondition
+	(*ReplicaMove)(nil),                  // 20: quorate.v1.ReplicaMove
+	(*MoveReplicaRequest)(nil),           // 21: quorate.v1.MoveReplicaRequest
+	(*MoveReplicaResponse)(nil),          // 22: quorate.v1.MoveReplicaResponse
+	(*PlanMovesRequest)(nil),             // 23: quorate.v1.PlanMovesRequest
+	(*PlanMovesResponse)(nil),            // 24: quorate.v1.PlanMovesResponse
+	(*PlannedMove)(nil),                  // 25: quorate.v1.PlannedMove
+	(*DrainNodeRequest)(nil),             // 26: quorate.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),            // 27: quorate.v1.DrainNodeResponse
+	(*RemoveNodeRequest)(nil),            // 28: quorate.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),           // 29: quorate.v1.RemoveNodeResponse
+	(*VerifyClusterRequest)(nil),         // 30: quorate.v1.VerifyClusterRequest
+	(*VerifyClusterResponse)(nil),        // 31: quorate.v1.VerifyClusterResponse
+	(*VerifiedPartition)(nil),            // 32: quorate.v1.VerifiedPartition
+	(*DeleteDivergedCopiesRequest)(nil),  // 33: quorate.v1.DeleteDivergedCopiesRequest
+	(*DeleteDivergedCopiesResponse)(nil), // 34: quorate.v1.DeleteDivergedCopiesResponse
+	(*EraseClusterRequest)(nil),          // 35: quorate.v1.EraseClusterRequest
+	(*EraseClusterResponse)(nil),         // 36: quorate.v1.EraseClusterResponse
+	(*GetErasureRequest)(nil),            // 37: quorate.v1.GetErasureRequest
+	(*GetErasureResponse)(nil),           // 38: quorate.v1.GetErasureResponse
+	(*NodeErasure)(nil),                  // 39: quorate.v1.NodeErasure
+	(*Forecast)(nil),                     // 40: quorate.v1.Forecast
+	(*durationpb.Duration)(nil),          // 41: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil),        // 42: google.protobuf.Timestamp
 }
 var file_quorate_v1_cluster_proto_depIdxs = []int32{
 	4,  // 0: quorate.v1.GetClusterResponse.cluster:type_name -> quorate.v1.ClusterMap
@@ -2590,48 +2824,52 @@ var file_quorate_v1_cluster_proto_depIdxs = []int32{
 	5,  // 3: quorate.v1.ClusterMap.nodes:type_name -> quorate.v1.Node
 	6,  // 4: quorate.v1.ClusterMap.topics:type_name -> quorate.v1.TopicPlacement
 	7,  // 5: quorate.v1.TopicPlacement.partitions:type_name -> quorate.v1.PartitionPlacement
-	14, // 6: quorate.v1.GetStatusResponse.nodes:type_name -> quorate.v1.NodeStatus
-	16, // 7: quorate.v1.GetStatusResponse.conditions:type_name -> quorate.v1.PartitionCondition
-	15, // 8: quorate.v1.NodeStatus.diverged_copies:type_name -> quorate.v1.DivergedCopy
-	37, // 9: quorate.v1.NodeStatus.disk_full_in:type_name -> quorate.v1.Forecast
-	17, // 10: quorate.v1.PartitionCondition.move:type_name -> quorate.v1.ReplicaMove
-	22, // 11: quorate.v1.PlanMovesResponse.moves:type_name -> quorate.v1.PlannedMove
-	29, // 12: quorate.v1.VerifyClusterResponse.partitions:type_name -> quorate.v1.VerifiedPartition
-	38, // 13: quorate.v1.EraseClusterRequest.every:type_name -> google.protobuf.Duration
-	39, // 14: quorate.v1.GetErasureResponse.request_time:type_name -> google.protobuf.Timestamp
-	38, // 15: quorate.v1.GetErasureResponse.every:type_name -> google.protobuf.Duration
-	36, // 16: quorate.v1.GetErasureResponse.nodes:type_name -> quorate.v1.NodeErasure
-	0,  // 17: quorate.v1.ClusterService.GetCluster:input_type -> quorate.v1.GetClusterRequest
-	2,  // 18: quorate.v1.ClusterService.WatchCluster:input_type -> quorate.v1.WatchClusterRequest
-	8,  // 19: quorate.v1.ClusterService.TransferLeader:input_type -> quorate.v1.TransferLeaderRequest
-	10, // 20: quorate.v1.ClusterService.GetStatus:input_type -> quorate.v1.GetStatusRequest
-	18, // 21: quorate.v1.ClusterService.MoveReplica:input_type -> quorate.v1.MoveReplicaRequest
-	20, // 22: quorate.v1.ClusterService.PlanMoves:input_type -> quorate.v1.PlanMovesRequest
-	12, // 23: quorate.v1.ClusterService.UpdateZones:input_type -> quorate.v1.UpdateZonesRequest
-	32, // 24: quorate.v1.ClusterService.EraseCluster:input_type -> quorate.v1.EraseClusterRequest
-	34, // 25: quorate.v1.ClusterService.GetErasure:input_type -> quorate.v1.GetErasureRequest
-	23, // 26: quorate.v1.ClusterService.DrainNode:input_type -> quorate.v1.DrainNodeRequest
-	25, // 27: quorate.v1.ClusterService.RemoveNode:input_type -> quorate.v1.RemoveNodeRequest
-	27, // 28: quorate.v1.ClusterService.VerifyCluster:input_type -> quorate.v1.VerifyClusterRequest
-	30, // 29: quorate.v1.ClusterService.DeleteDivergedCopies:input_type -> quorate.v1.DeleteDivergedCopiesRequest
-	1,  // 30: quorate.v1.ClusterService.GetCluster:output_type -> quorate.v1.GetClusterResponse
-	3,  // 31: quorate.v1.ClusterService.WatchCluster:output_type -> quorate.v1.WatchClusterResponse
-	9,  // 32: quorate.v1.ClusterService.TransferLeader:output_type -> quorate.v1.TransferLeaderResponse
-	11, // 33: quorate.v1.ClusterService.GetStatus:output_type -> quorate.v1.GetStatusResponse
-	19, // 34: quorate.v1.ClusterService.MoveReplica:output_type -> quorate.v1.MoveReplicaResponse
-	21, // 35: quorate.v1.ClusterService.PlanMoves:output_type -> quorate.v1.PlanMovesResponse
-	13, // 36: quorate.v1.ClusterService.UpdateZones:output_type -> quorate.v1.UpdateZonesResponse
-	33, // 37: quorate.v1.ClusterService.EraseCluster:output_type -> quorate.v1.EraseClusterResponse
-	35, // 38: quorate.v1.ClusterService.GetErasure:output_type -> quorate.v1.GetErasureResponse
-	24, // 39: quorate.v1.ClusterService.DrainNode:output_type -> quorate.v1.DrainNodeResponse
-	26, // 40: quorate.v1.ClusterService.RemoveNode:output_type -> quorate.v1.RemoveNodeResponse
-	28, // 41: quorate.v1.ClusterService.VerifyCluster:output_type -> quorate.v1.VerifyClusterResponse
-	31, // 42: quorate.v1.ClusterService.DeleteDivergedCopies:output_type -> quorate.v1.DeleteDivergedCopiesResponse
-	30, // [30:43] is the sub-list for method output_type
-	17, // [17:30] is the sub-list for method input_type
-	17, // [17:17] is the sub-list for extension type_name
-	17, // [17:17] is the sub-list for extension extendee
-	0,  // [0:17] is the sub-list for field type_name
+	16, // 6: quorate.v1.GetStatusResponse.nodes:type_name -> quorate.v1.NodeStatus
+	19, // 7: quorate.v1.GetStatusResponse.conditions:type_name -> quorate.v1.PartitionCondition
+	18, // 8: quorate.v1.NodeStatus.diverged_copies:type_name -> quorate.v1.DivergedCopy
+	40, // 9: quorate.v1.NodeStatus.disk_full_in:type_name -> quorate.v1.Forecast
+	17, // 10: quorate.v1.NodeStatus.task_failures:type_name -> quorate.v1.TaskFailure
+	41, // 11: quorate.v1.TaskFailure.age:type_name -> google.protobuf.Duration
+	20, // 12: quorate.v1.PartitionCondition.move:type_name -> quorate.v1.ReplicaMove
+	25, // 13: quorate.v1.PlanMovesResponse.moves:type_name -> quorate.v1.PlannedMove
+	32, // 14: quorate.v1.VerifyClusterResponse.partitions:type_name -> quorate.v1.VerifiedPartition
+	41, // 15: quorate.v1.EraseClusterRequest.every:type_name -> google.protobuf.Duration
+	42, // 16: quorate.v1.GetErasureResponse.request_time:type_name -> google.protobuf.Timestamp
+	41, // 17: quorate.v1.GetErasureResponse.every:type_name -> google.protobuf.Duration
+	39, // 18: quorate.v1.GetErasureResponse.nodes:type_name -> quorate.v1.NodeErasure
+	0,  // 19: quorate.v1.ClusterService.GetCluster:input_type -> quorate.v1.GetClusterRequest
+	2,  // 20: quorate.v1.ClusterService.WatchCluster:input_type -> quorate.v1.WatchClusterRequest
+	8,  // 21: quorate.v1.ClusterService.TransferLeader:input_type -> quorate.v1.TransferLeaderRequest
+	10, // 22: quorate.v1.ClusterService.GetStatus:input_type -> quorate.v1.GetStatusRequest
+	21, // 23: quorate.v1.ClusterService.MoveReplica:input_type -> quorate.v1.MoveReplicaRequest
+	23, // 24: quorate.v1.ClusterService.PlanMoves:input_type -> quorate.v1.PlanMovesRequest
+	12, // 25: quorate.v1.ClusterService.FinishUpgrade:input_type -> quorate.v1.FinishUpgradeRequest
+	14, // 26: quorate.v1.ClusterService.UpdateZones:input_type -> quorate.v1.UpdateZonesRequest
+	35, // 27: quorate.v1.ClusterService.EraseCluster:input_type -> quorate.v1.EraseClusterRequest
+	37, // 28: quorate.v1.ClusterService.GetErasure:input_type -> quorate.v1.GetErasureRequest
+	26, // 29: quorate.v1.ClusterService.DrainNode:input_type -> quorate.v1.DrainNodeRequest
+	28, // 30: quorate.v1.ClusterService.RemoveNode:input_type -> quorate.v1.RemoveNodeRequest
+	30, // 31: quorate.v1.ClusterService.VerifyCluster:input_type -> quorate.v1.VerifyClusterRequest
+	33, // 32: quorate.v1.ClusterService.DeleteDivergedCopies:input_type -> quorate.v1.DeleteDivergedCopiesRequest
+	1,  // 33: quorate.v1.ClusterService.GetCluster:output_type -> quorate.v1.GetClusterResponse
+	3,  // 34: quorate.v1.ClusterService.WatchCluster:output_type -> quorate.v1.WatchClusterResponse
+	9,  // 35: quorate.v1.ClusterService.TransferLeader:output_type -> quorate.v1.TransferLeaderResponse
+	11, // 36: quorate.v1.ClusterService.GetStatus:output_type -> quorate.v1.GetStatusResponse
+	22, // 37: quorate.v1.ClusterService.MoveReplica:output_type -> quorate.v1.MoveReplicaResponse
+	24, // 38: quorate.v1.ClusterService.PlanMoves:output_type -> quorate.v1.PlanMovesResponse
+	13, // 39: quorate.v1.ClusterService.FinishUpgrade:output_type -> quorate.v1.FinishUpgradeResponse
+	15, // 40: quorate.v1.ClusterService.UpdateZones:output_type -> quorate.v1.UpdateZonesResponse
+	36, // 41: quorate.v1.ClusterService.EraseCluster:output_type -> quorate.v1.EraseClusterResponse
+	38, // 42: quorate.v1.ClusterService.GetErasure:output_type -> quorate.v1.GetErasureResponse
+	27, // 43: quorate.v1.ClusterService.DrainNode:output_type -> quorate.v1.DrainNodeResponse
+	29, // 44: quorate.v1.ClusterService.RemoveNode:output_type -> quorate.v1.RemoveNodeResponse
+	31, // 45: quorate.v1.ClusterService.VerifyCluster:output_type -> quorate.v1.VerifyClusterResponse
+	34, // 46: quorate.v1.ClusterService.DeleteDivergedCopies:output_type -> quorate.v1.DeleteDivergedCopiesResponse
+	33, // [33:47] is the sub-list for method output_type
+	19, // [19:33] is the sub-list for method input_type
+	19, // [19:19] is the sub-list for extension type_name
+	19, // [19:19] is the sub-list for extension extendee
+	0,  // [0:19] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_cluster_proto_init() }
@@ -2640,16 +2878,16 @@ func file_quorate_v1_cluster_proto_init() {
 		return
 	}
 	file_quorate_v1_forecast_proto_init()
-	file_quorate_v1_cluster_proto_msgTypes[12].OneofWrappers = []any{}
-	file_quorate_v1_cluster_proto_msgTypes[17].OneofWrappers = []any{}
-	file_quorate_v1_cluster_proto_msgTypes[29].OneofWrappers = []any{}
+	file_quorate_v1_cluster_proto_msgTypes[14].OneofWrappers = []any{}
+	file_quorate_v1_cluster_proto_msgTypes[20].OneofWrappers = []any{}
+	file_quorate_v1_cluster_proto_msgTypes[32].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorate_v1_cluster_proto_rawDesc), len(file_quorate_v1_cluster_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   37,
+			NumMessages:   40,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -25,6 +25,7 @@ const (
 	ClusterService_GetStatus_FullMethodName            = "/quorate.v1.ClusterService/GetStatus"
 	ClusterService_MoveReplica_FullMethodName          = "/quorate.v1.ClusterService/MoveReplica"
 	ClusterService_PlanMoves_FullMethodName            = "/quorate.v1.ClusterService/PlanMoves"
+	ClusterService_FinishUpgrade_FullMethodName        = "/quorate.v1.ClusterService/FinishUpgrade"
 	ClusterService_UpdateZones_FullMethodName          = "/quorate.v1.ClusterService/UpdateZones"
 	ClusterService_EraseCluster_FullMethodName         = "/quorate.v1.ClusterService/EraseCluster"
 	ClusterService_GetErasure_FullMethodName           = "/quorate.v1.ClusterService/GetErasure"
@@ -53,6 +54,9 @@ type ClusterServiceClient interface {
 	MoveReplica(ctx context.Context, in *MoveReplicaRequest, opts ...grpc.CallOption) (*MoveReplicaResponse, error)
 	// Plans the moves that would balance the cluster, in the order in which to request them. Changes nothing.
 	PlanMoves(ctx context.Context, in *PlanMovesRequest, opts ...grpc.CallOption) (*PlanMovesResponse, error)
+	// Raises the cluster's feature level to the highest that all nodes support, if `cluster.hold_upgrade` has held it.
+	// No node can go back to an older version afterwards. NOT_YET_SUPPORTED: a node is down, or runs an older version.
+	FinishUpgrade(ctx context.Context, in *FinishUpgradeRequest, opts ...grpc.CallOption) (*FinishUpgradeResponse, error)
 	// Changes how the cluster uses its zones. GetStatus returns the settings. Needs feature level 4.
 	UpdateZones(ctx context.Context, in *UpdateZonesRequest, opts ...grpc.CallOption) (*UpdateZonesResponse, error)
 	// Starts an erasure: each partition rewrites its log without the messages that were deleted before the call, and then
@@ -150,6 +154,16 @@ func (c *clusterServiceClient) PlanMoves(ctx context.Context, in *PlanMovesReque
 	return out, nil
 }
 
+func (c *clusterServiceClient) FinishUpgrade(ctx context.Context, in *FinishUpgradeRequest, opts ...grpc.CallOption) (*FinishUpgradeResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(FinishUpgradeResponse)
+	err := c.cc.Invoke(ctx, ClusterService_FinishUpgrade_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *clusterServiceClient) UpdateZones(ctx context.Context, in *UpdateZonesRequest, opts ...grpc.CallOption) (*UpdateZonesResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(UpdateZonesResponse)
@@ -239,6 +253,9 @@ type ClusterServiceServer interface {
 	MoveReplica(context.Context, *MoveReplicaRequest) (*MoveReplicaResponse, error)
 	// Plans the moves that would balance the cluster, in the order in which to request them. Changes nothing.
 	PlanMoves(context.Context, *PlanMovesRequest) (*PlanMovesResponse, error)
+	// Raises the cluster's feature level to the highest that all nodes support, if `cluster.hold_upgrade` has held it.
+	// No node can go back to an older version afterwards. NOT_YET_SUPPORTED: a node is down, or runs an older version.
+	FinishUpgrade(context.Context, *FinishUpgradeRequest) (*FinishUpgradeResponse, error)
 	// Changes how the cluster uses its zones. GetStatus returns the settings. Needs feature level 4.
 	UpdateZones(context.Context, *UpdateZonesRequest) (*UpdateZonesResponse, error)
 	// Starts an erasure: each partition rewrites its log without the messages that were deleted before the call, and then
@@ -284,6 +301,9 @@ func (UnimplementedClusterServiceServer) MoveReplica(context.Context, *MoveRepli
 }
 func (UnimplementedClusterServiceServer) PlanMoves(context.Context, *PlanMovesRequest) (*PlanMovesResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method PlanMoves not implemented")
+}
+func (UnimplementedClusterServiceServer) FinishUpgrade(context.Context, *FinishUpgradeRequest) (*FinishUpgradeResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method FinishUpgrade not implemented")
 }
 func (UnimplementedClusterServiceServer) UpdateZones(context.Context, *UpdateZonesRequest) (*UpdateZonesResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method UpdateZones not implemented")
@@ -424,6 +444,24 @@ func _ClusterService_PlanMoves_Handler(srv interface{}, ctx context.Context, dec
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(ClusterServiceServer).PlanMoves(ctx, req.(*PlanMovesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _ClusterService_FinishUpgrade_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(FinishUpgradeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServiceServer).FinishUpgrade(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: ClusterService_FinishUpgrade_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServiceServer).FinishUpgrade(ctx, req.(*FinishUpgradeRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -580,6 +618,10 @@ var ClusterService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "PlanMoves",
 			Handler:    _ClusterService_PlanMoves_Handler,
+		},
+		{
+			MethodName: "FinishUpgrade",
+			Handler:    _ClusterService_FinishUpgrade_Handler,
 		},
 		{
 			MethodName: "UpdateZones",

@@ -33,9 +33,12 @@ type AppendToStreamRequest struct {
 	Events []*Message `protobuf:"bytes,4,rep,name=events,proto3" json:"events,omitempty"`
 	// Chosen by the client, at most 128 bytes. For ten minutes, another append to this stream with the same id changes
 	// nothing and gets the answer of the first. Empty: none.
-	RequestId     string `protobuf:"bytes,5,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	RequestId string `protobuf:"bytes,5,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	// Fails the request if a message's delay is longer than its topic's retention by age. Without it, the request fails
+	// only if that is true of all its messages.
+	RefuseLongDelays bool `protobuf:"varint,6,opt,name=refuse_long_delays,json=refuseLongDelays,proto3" json:"refuse_long_delays,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *AppendToStreamRequest) Reset() {
@@ -101,6 +104,13 @@ func (x *AppendToStreamRequest) GetRequestId() string {
 		return x.RequestId
 	}
 	return ""
+}
+
+func (x *AppendToStreamRequest) GetRefuseLongDelays() bool {
+	if x != nil {
+		return x.RefuseLongDelays
+	}
+	return false
 }
 
 type AppendToStreamResponse struct {
@@ -410,14 +420,15 @@ var File_quorate_v1_stream_proto protoreflect.FileDescriptor
 const file_quorate_v1_stream_proto_rawDesc = "" +
 	"\n" +
 	"\x17quorate/v1/stream.proto\x12\n" +
-	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x18quorate/v1/message.proto\"\xb6\x01\n" +
+	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x18quorate/v1/message.proto\"\xe4\x01\n" +
 	"\x15AppendToStreamRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12)\n" +
 	"\x10expected_version\x18\x03 \x01(\tR\x0fexpectedVersion\x12+\n" +
 	"\x06events\x18\x04 \x03(\v2\x13.quorate.v1.MessageR\x06events\x12\x1d\n" +
 	"\n" +
-	"request_id\x18\x05 \x01(\tR\trequestId\"2\n" +
+	"request_id\x18\x05 \x01(\tR\trequestId\x12,\n" +
+	"\x12refuse_long_delays\x18\x06 \x01(\bR\x10refuseLongDelays\"2\n" +
 	"\x16AppendToStreamResponse\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\tR\aversion\"e\n" +
 	"\x11ReadStreamRequest\x12\x14\n" +

@@ -526,7 +526,8 @@ type CleanupStatus struct {
 	// The progress of the activity.
 	Percent uint32 `protobuf:"varint,2,opt,name=percent,proto3" json:"percent,omitempty"`
 	// The reason why a rewrite waits, or a queue's oldest message stays: `subscription`, `snapshot`, `no_subscription`,
-	// `transaction`, `replica`, `deduplication`, `lag`, `disk`, `paused`, `turn` or `tier`. Empty: nothing.
+	// `transaction`, `replica`, `deduplication`, `lag`, `disk`, `paused`, `turn`, `tier` or `failure`, whose `why` is the
+	// rewrite's last error. Empty: nothing.
 	BlockedBy string `protobuf:"bytes,3,opt,name=blocked_by,json=blockedBy,proto3" json:"blocked_by,omitempty"`
 	// The subscription or snapshot, if the caller may see it.
 	Blocker string `protobuf:"bytes,4,opt,name=blocker,proto3" json:"blocker,omitempty"`

@@ -85,9 +85,12 @@ type CommitTransactionRequest struct {
 	AckIds []string `protobuf:"bytes,4,rep,name=ack_ids,json=ackIds,proto3" json:"ack_ids,omitempty"`
 	// Makes the transaction a half message: durable, and invisible until DecideTransaction publishes it. Not together
 	// with `ack_ids`.
-	Hold          *Hold `protobuf:"bytes,5,opt,name=hold,proto3" json:"hold,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Hold *Hold `protobuf:"bytes,5,opt,name=hold,proto3" json:"hold,omitempty"`
+	// Fails the request if a message's delay is longer than its topic's retention by age. Without it, the request fails
+	// only if that is true of all its messages.
+	RefuseLongDelays bool `protobuf:"varint,6,opt,name=refuse_long_delays,json=refuseLongDelays,proto3" json:"refuse_long_delays,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *CommitTransactionRequest) Reset() {
@@ -153,6 +156,13 @@ func (x *CommitTransactionRequest) GetHold() *Hold {
 		return x.Hold
 	}
 	return nil
+}
+
+func (x *CommitTransactionRequest) GetRefuseLongDelays() bool {
+	if x != nil {
+		return x.RefuseLongDelays
+	}
+	return false
 }
 
 type Hold struct {
@@ -862,13 +872,14 @@ var File_quorate_v1_transaction_proto protoreflect.FileDescriptor
 const file_quorate_v1_transaction_proto_rawDesc = "" +
 	"\n" +
 	"\x1cquorate/v1/transaction.proto\x12\n" +
-	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x18quorate/v1/message.proto\x1a\x1aquorate/v1/publisher.proto\"\xe0\x01\n" +
+	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x18quorate/v1/message.proto\x1a\x1aquorate/v1/publisher.proto\"\x8e\x02\n" +
 	"\x18CommitTransactionRequest\x12%\n" +
 	"\x0etransaction_id\x18\x01 \x01(\tR\rtransactionId\x12:\n" +
 	"\bmessages\x18\x02 \x03(\v2\x1e.quorate.v1.TransactionMessageR\bmessages\x12\"\n" +
 	"\fsubscription\x18\x03 \x01(\tR\fsubscription\x12\x17\n" +
 	"\aack_ids\x18\x04 \x03(\tR\x06ackIds\x12$\n" +
-	"\x04hold\x18\x05 \x01(\v2\x10.quorate.v1.HoldR\x04hold\"\xa1\x01\n" +
+	"\x04hold\x18\x05 \x01(\v2\x10.quorate.v1.HoldR\x04hold\x12,\n" +
+	"\x12refuse_long_delays\x18\x06 \x01(\bR\x10refuseLongDelays\"\xa1\x01\n" +
 	"\x04Hold\x12\x1f\n" +
 	"\vcheck_topic\x18\x01 \x01(\tR\n" +
 	"checkTopic\x12:\n" +

@@ -24,6 +24,8 @@ from .access_pb2 import CreateInvitationRequest as CreateInvitationRequest
 from .access_pb2 import CreateInvitationResponse as CreateInvitationResponse
 from .access_pb2 import RotateAuthorityRequest as RotateAuthorityRequest
 from .access_pb2 import RotateAuthorityResponse as RotateAuthorityResponse
+from .access_pb2 import RestrictPushSecretsRequest as RestrictPushSecretsRequest
+from .access_pb2 import RestrictPushSecretsResponse as RestrictPushSecretsResponse
 from .access_pb2 import WhoAmIRequest as WhoAmIRequest
 from .access_pb2 import WhoAmIResponse as WhoAmIResponse
 from .access_pb2 import TestPermissionRequest as TestPermissionRequest
@@ -87,9 +89,12 @@ from .cluster_pb2 import TransferLeaderRequest as TransferLeaderRequest
 from .cluster_pb2 import TransferLeaderResponse as TransferLeaderResponse
 from .cluster_pb2 import GetStatusRequest as GetStatusRequest
 from .cluster_pb2 import GetStatusResponse as GetStatusResponse
+from .cluster_pb2 import FinishUpgradeRequest as FinishUpgradeRequest
+from .cluster_pb2 import FinishUpgradeResponse as FinishUpgradeResponse
 from .cluster_pb2 import UpdateZonesRequest as UpdateZonesRequest
 from .cluster_pb2 import UpdateZonesResponse as UpdateZonesResponse
 from .cluster_pb2 import NodeStatus as NodeStatus
+from .cluster_pb2 import TaskFailure as TaskFailure
 from .cluster_pb2 import DivergedCopy as DivergedCopy
 from .cluster_pb2 import PartitionCondition as PartitionCondition
 from .cluster_pb2 import ReplicaMove as ReplicaMove

@@ -467,6 +467,26 @@ class RotateAuthorityResponse(google.protobuf.message.Message):
 global___RotateAuthorityResponse = RotateAuthorityResponse
 
 @typing.final
+class RestrictPushSecretsRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+
+global___RestrictPushSecretsRequest = RestrictPushSecretsRequest
+
+@typing.final
+class RestrictPushSecretsResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+
+global___RestrictPushSecretsResponse = RestrictPushSecretsResponse
+
+@typing.final
 class WhoAmIRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 

@@ -262,12 +262,16 @@ class GetStatusResponse(google.protobuf.message.Message):
     CONDITIONS_FIELD_NUMBER: builtins.int
     LEADER_ZONE_FIELD_NUMBER: builtins.int
     KAFKA_READS_IN_ZONE_FIELD_NUMBER: builtins.int
+    FEATURE_LEVEL_FIELD_NUMBER: builtins.int
+    UPGRADE_HELD_FIELD_NUMBER: builtins.int
     cluster: builtins.str
     version: builtins.int
     metadata_leader_node_id: builtins.int
     partitions: builtins.int
     leader_zone: builtins.str
     kafka_reads_in_zone: builtins.bool
+    feature_level: builtins.int
+    upgrade_held: builtins.bool
     @property
     def nodes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___NodeStatus]: ...
     @property
@@ -283,10 +287,37 @@ class GetStatusResponse(google.protobuf.message.Message):
         conditions: collections.abc.Iterable[global___PartitionCondition] | None = ...,
         leader_zone: builtins.str = ...,
         kafka_reads_in_zone: builtins.bool = ...,
+        feature_level: builtins.int = ...,
+        upgrade_held: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "conditions", b"conditions", "kafka_reads_in_zone", b"kafka_reads_in_zone", "leader_zone", b"leader_zone", "metadata_leader_node_id", b"metadata_leader_node_id", "nodes", b"nodes", "partitions", b"partitions", "version", b"version"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "conditions", b"conditions", "feature_level", b"feature_level", "kafka_reads_in_zone", b"kafka_reads_in_zone", "leader_zone", b"leader_zone", "metadata_leader_node_id", b"metadata_leader_node_id", "nodes", b"nodes", "partitions", b"partitions", "upgrade_held", b"upgrade_held", "version", b"version"]) -> None: ...
 
 global___GetStatusResponse = GetStatusResponse
+
+@typing.final
+class FinishUpgradeRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+
+global___FinishUpgradeRequest = FinishUpgradeRequest
+
+@typing.final
+class FinishUpgradeResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    FEATURE_LEVEL_FIELD_NUMBER: builtins.int
+    feature_level: builtins.int
+    def __init__(
+        self,
+        *,
+        feature_level: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["feature_level", b"feature_level"]) -> None: ...
+
+global___FinishUpgradeResponse = FinishUpgradeResponse
 
 @typing.final
 class UpdateZonesRequest(google.protobuf.message.Message):
@@ -341,6 +372,9 @@ class NodeStatus(google.protobuf.message.Message):
     DISK_FULL_IN_FIELD_NUMBER: builtins.int
     CERTIFICATE_EXPIRES_MS_FIELD_NUMBER: builtins.int
     CERTIFICATE_PROBLEM_FIELD_NUMBER: builtins.int
+    VERSION_FIELD_NUMBER: builtins.int
+    FEATURE_LEVEL_FIELD_NUMBER: builtins.int
+    TASK_FAILURES_FIELD_NUMBER: builtins.int
     node_id: builtins.int
     address: builtins.str
     zone: builtins.str
@@ -355,10 +389,14 @@ class NodeStatus(google.protobuf.message.Message):
     disk_is_slow: builtins.bool
     certificate_expires_ms: builtins.int
     certificate_problem: builtins.str
+    version: builtins.str
+    feature_level: builtins.int
     @property
     def diverged_copies(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___DivergedCopy]: ...
     @property
     def disk_full_in(self) -> quorate.v1.forecast_pb2.Forecast: ...
+    @property
+    def task_failures(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___TaskFailure]: ...
     def __init__(
         self,
         *,
@@ -378,11 +416,46 @@ class NodeStatus(google.protobuf.message.Message):
         disk_full_in: quorate.v1.forecast_pb2.Forecast | None = ...,
         certificate_expires_ms: builtins.int = ...,
         certificate_problem: builtins.str = ...,
+        version: builtins.str = ...,
+        feature_level: builtins.int = ...,
+        task_failures: collections.abc.Iterable[global___TaskFailure] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["disk_full_in", b"disk_full_in"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "answers", b"answers", "certificate_expires_ms", b"certificate_expires_ms", "certificate_problem", b"certificate_problem", "disk_bytes", b"disk_bytes", "disk_free_bytes", b"disk_free_bytes", "disk_full_in", b"disk_full_in", "disk_is_slow", b"disk_is_slow", "diverged_copies", b"diverged_copies", "draining", b"draining", "leads", b"leads", "node_id", b"node_id", "replicas", b"replicas", "started_ms", b"started_ms", "successor_node_id", b"successor_node_id", "zone", b"zone"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "answers", b"answers", "certificate_expires_ms", b"certificate_expires_ms", "certificate_problem", b"certificate_problem", "disk_bytes", b"disk_bytes", "disk_free_bytes", b"disk_free_bytes", "disk_full_in", b"disk_full_in", "disk_is_slow", b"disk_is_slow", "diverged_copies", b"diverged_copies", "draining", b"draining", "feature_level", b"feature_level", "leads", b"leads", "node_id", b"node_id", "replicas", b"replicas", "started_ms", b"started_ms", "successor_node_id", b"successor_node_id", "task_failures", b"task_failures", "version", b"version", "zone", b"zone"]) -> None: ...
 
 global___NodeStatus = NodeStatus
+
+@typing.final
+class TaskFailure(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    TASK_FIELD_NUMBER: builtins.int
+    SUBJECT_FIELD_NUMBER: builtins.int
+    SUBJECT_COUNT_FIELD_NUMBER: builtins.int
+    CAUSE_FIELD_NUMBER: builtins.int
+    AGE_FIELD_NUMBER: builtins.int
+    PANICKED_FIELD_NUMBER: builtins.int
+    task: builtins.str
+    subject: builtins.str
+    subject_count: builtins.int
+    cause: builtins.str
+    panicked: builtins.bool
+    @property
+    def age(self) -> google.protobuf.duration_pb2.Duration: ...
+    def __init__(
+        self,
+        *,
+        task: builtins.str = ...,
+        subject: builtins.str = ...,
+        subject_count: builtins.int = ...,
+        cause: builtins.str = ...,
+        age: google.protobuf.duration_pb2.Duration | None = ...,
+        panicked: builtins.bool = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["age", b"age"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["age", b"age", "cause", b"cause", "panicked", b"panicked", "subject", b"subject", "subject_count", b"subject_count", "task", b"task"]) -> None: ...
+
+global___TaskFailure = TaskFailure
 
 @typing.final
 class DivergedCopy(google.protobuf.message.Message):

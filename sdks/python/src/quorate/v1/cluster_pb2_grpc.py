@@ -64,6 +64,11 @@ class ClusterServiceStub(object):
                 request_serializer=quorate_dot_v1_dot_cluster__pb2.PlanMovesRequest.SerializeToString,
                 response_deserializer=quorate_dot_v1_dot_cluster__pb2.PlanMovesResponse.FromString,
                 _registered_method=True)
+        self.FinishUpgrade = channel.unary_unary(
+                '/quorate.v1.ClusterService/FinishUpgrade',
+                request_serializer=quorate_dot_v1_dot_cluster__pb2.FinishUpgradeRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_cluster__pb2.FinishUpgradeResponse.FromString,
+                _registered_method=True)
         self.UpdateZones = channel.unary_unary(
                 '/quorate.v1.ClusterService/UpdateZones',
                 request_serializer=quorate_dot_v1_dot_cluster__pb2.UpdateZonesRequest.SerializeToString,
@@ -135,6 +140,12 @@ class ClusterServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def PlanMoves(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def FinishUpgrade(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -214,6 +225,11 @@ def add_ClusterServiceServicer_to_server(servicer, server):
                     servicer.PlanMoves,
                     request_deserializer=quorate_dot_v1_dot_cluster__pb2.PlanMovesRequest.FromString,
                     response_serializer=quorate_dot_v1_dot_cluster__pb2.PlanMovesResponse.SerializeToString,
+            ),
+            'FinishUpgrade': grpc.unary_unary_rpc_method_handler(
+                    servicer.FinishUpgrade,
+                    request_deserializer=quorate_dot_v1_dot_cluster__pb2.FinishUpgradeRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_cluster__pb2.FinishUpgradeResponse.SerializeToString,
             ),
             'UpdateZones': grpc.unary_unary_rpc_method_handler(
                     servicer.UpdateZones,
@@ -413,6 +429,33 @@ class ClusterService(object):
             '/quorate.v1.ClusterService/PlanMoves',
             quorate_dot_v1_dot_cluster__pb2.PlanMovesRequest.SerializeToString,
             quorate_dot_v1_dot_cluster__pb2.PlanMovesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FinishUpgrade(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorate.v1.ClusterService/FinishUpgrade',
+            quorate_dot_v1_dot_cluster__pb2.FinishUpgradeRequest.SerializeToString,
+            quorate_dot_v1_dot_cluster__pb2.FinishUpgradeResponse.FromString,
             options,
             channel_credentials,
             insecure,

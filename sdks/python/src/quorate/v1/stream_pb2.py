@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from quorate.v1 import message_pb2 as quorate_dot_v1_dot_message__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quorate/v1/stream.proto\x12\nquorate.v1\x1a\x18quorate/v1/message.proto\"\xb6\x01\n\x15\x41ppendToStreamRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03key\x18\x02 \x01(\tR\x03key\x12)\n\x10\x65xpected_version\x18\x03 \x01(\tR\x0f\x65xpectedVersion\x12+\n\x06\x65vents\x18\x04 \x03(\x0b\x32\x13.quorate.v1.MessageR\x06\x65vents\x12\x1d\n\nrequest_id\x18\x05 \x01(\tR\trequestId\"2\n\x16\x41ppendToStreamResponse\x12\x18\n\x07version\x18\x01 \x01(\tR\x07version\"e\n\x11ReadStreamRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n\x05\x61\x66ter\x18\x03 \x01(\tR\x05\x61\x66ter\x12\x12\n\x04last\x18\x04 \x01(\x08R\x04last\"\x91\x01\n\x12ReadStreamResponse\x12\x33\n\x06\x65vents\x18\x01 \x03(\x0b\x32\x1b.quorate.v1.ReceivedMessageR\x06\x65vents\x12\x18\n\x07version\x18\x02 \x01(\tR\x07version\x12\x12\n\x04more\x18\x03 \x01(\x08R\x04more\x12\x18\n\x07trimmed\x18\x04 \x01(\x08R\x07trimmed\"h\n\x13\x44\x65leteStreamRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03key\x18\x02 \x01(\tR\x03key\x12)\n\x10\x65xpected_version\x18\x03 \x01(\tR\x0f\x65xpectedVersion\"J\n\x14\x44\x65leteStreamResponse\x12\x18\n\x07\x64\x65leted\x18\x01 \x01(\x04R\x07\x64\x65leted\x12\x18\n\x07version\x18\x02 \x01(\tR\x07version2\x88\x02\n\rStreamService\x12W\n\x0e\x41ppendToStream\x12!.quorate.v1.AppendToStreamRequest\x1a\".quorate.v1.AppendToStreamResponse\x12K\n\nReadStream\x12\x1d.quorate.v1.ReadStreamRequest\x1a\x1e.quorate.v1.ReadStreamResponse\x12Q\n\x0c\x44\x65leteStream\x12\x1f.quorate.v1.DeleteStreamRequest\x1a .quorate.v1.DeleteStreamResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quorate/v1/stream.proto\x12\nquorate.v1\x1a\x18quorate/v1/message.proto\"\xe4\x01\n\x15\x41ppendToStreamRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03key\x18\x02 \x01(\tR\x03key\x12)\n\x10\x65xpected_version\x18\x03 \x01(\tR\x0f\x65xpectedVersion\x12+\n\x06\x65vents\x18\x04 \x03(\x0b\x32\x13.quorate.v1.MessageR\x06\x65vents\x12\x1d\n\nrequest_id\x18\x05 \x01(\tR\trequestId\x12,\n\x12refuse_long_delays\x18\x06 \x01(\x08R\x10refuseLongDelays\"2\n\x16\x41ppendToStreamResponse\x12\x18\n\x07version\x18\x01 \x01(\tR\x07version\"e\n\x11ReadStreamRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n\x05\x61\x66ter\x18\x03 \x01(\tR\x05\x61\x66ter\x12\x12\n\x04last\x18\x04 \x01(\x08R\x04last\"\x91\x01\n\x12ReadStreamResponse\x12\x33\n\x06\x65vents\x18\x01 \x03(\x0b\x32\x1b.quorate.v1.ReceivedMessageR\x06\x65vents\x12\x18\n\x07version\x18\x02 \x01(\tR\x07version\x12\x12\n\x04more\x18\x03 \x01(\x08R\x04more\x12\x18\n\x07trimmed\x18\x04 \x01(\x08R\x07trimmed\"h\n\x13\x44\x65leteStreamRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03key\x18\x02 \x01(\tR\x03key\x12)\n\x10\x65xpected_version\x18\x03 \x01(\tR\x0f\x65xpectedVersion\"J\n\x14\x44\x65leteStreamResponse\x12\x18\n\x07\x64\x65leted\x18\x01 \x01(\x04R\x07\x64\x65leted\x12\x18\n\x07version\x18\x02 \x01(\tR\x07version2\x88\x02\n\rStreamService\x12W\n\x0e\x41ppendToStream\x12!.quorate.v1.AppendToStreamRequest\x1a\".quorate.v1.AppendToStreamResponse\x12K\n\nReadStream\x12\x1d.quorate.v1.ReadStreamRequest\x1a\x1e.quorate.v1.ReadStreamResponse\x12Q\n\x0c\x44\x65leteStream\x12\x1f.quorate.v1.DeleteStreamRequest\x1a .quorate.v1.DeleteStreamResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,17 +33,17 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quorate.v1.stream_pb2', _gl
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_APPENDTOSTREAMREQUEST']._serialized_start=66
-  _globals['_APPENDTOSTREAMREQUEST']._serialized_end=248
-  _globals['_APPENDTOSTREAMRESPONSE']._serialized_start=250
-  _globals['_APPENDTOSTREAMRESPONSE']._serialized_end=300
-  _globals['_READSTREAMREQUEST']._serialized_start=302
-  _globals['_READSTREAMREQUEST']._serialized_end=403
-  _globals['_READSTREAMRESPONSE']._serialized_start=406
-  _globals['_READSTREAMRESPONSE']._serialized_end=551
-  _globals['_DELETESTREAMREQUEST']._serialized_start=553
-  _globals['_DELETESTREAMREQUEST']._serialized_end=657
-  _globals['_DELETESTREAMRESPONSE']._serialized_start=659
-  _globals['_DELETESTREAMRESPONSE']._serialized_end=733
-  _globals['_STREAMSERVICE']._serialized_start=736
-  _globals['_STREAMSERVICE']._serialized_end=1000
+  _globals['_APPENDTOSTREAMREQUEST']._serialized_end=294
+  _globals['_APPENDTOSTREAMRESPONSE']._serialized_start=296
+  _globals['_APPENDTOSTREAMRESPONSE']._serialized_end=346
+  _globals['_READSTREAMREQUEST']._serialized_start=348
+  _globals['_READSTREAMREQUEST']._serialized_end=449
+  _globals['_READSTREAMRESPONSE']._serialized_start=452
+  _globals['_READSTREAMRESPONSE']._serialized_end=597
+  _globals['_DELETESTREAMREQUEST']._serialized_start=599
+  _globals['_DELETESTREAMREQUEST']._serialized_end=703
+  _globals['_DELETESTREAMRESPONSE']._serialized_start=705
+  _globals['_DELETESTREAMRESPONSE']._serialized_end=779
+  _globals['_STREAMSERVICE']._serialized_start=782
+  _globals['_STREAMSERVICE']._serialized_end=1046
 # @@protoc_insertion_point(module_scope)

@@ -22,10 +22,12 @@ class AppendToStreamRequest(google.protobuf.message.Message):
     EXPECTED_VERSION_FIELD_NUMBER: builtins.int
     EVENTS_FIELD_NUMBER: builtins.int
     REQUEST_ID_FIELD_NUMBER: builtins.int
+    REFUSE_LONG_DELAYS_FIELD_NUMBER: builtins.int
     topic: builtins.str
     key: builtins.str
     expected_version: builtins.str
     request_id: builtins.str
+    refuse_long_delays: builtins.bool
     @property
     def events(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[quorate.v1.message_pb2.Message]: ...
     def __init__(
@@ -36,8 +38,9 @@ class AppendToStreamRequest(google.protobuf.message.Message):
         expected_version: builtins.str = ...,
         events: collections.abc.Iterable[quorate.v1.message_pb2.Message] | None = ...,
         request_id: builtins.str = ...,
+        refuse_long_delays: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["events", b"events", "expected_version", b"expected_version", "key", b"key", "request_id", b"request_id", "topic", b"topic"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["events", b"events", "expected_version", b"expected_version", "key", b"key", "refuse_long_delays", b"refuse_long_delays", "request_id", b"request_id", "topic", b"topic"]) -> None: ...
 
 global___AppendToStreamRequest = AppendToStreamRequest
 

@@ -27,39 +27,39 @@ from quorate.v1 import message_pb2 as quorate_dot_v1_dot_message__pb2
 from quorate.v1 import publisher_pb2 as quorate_dot_v1_dot_publisher__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cquorate/v1/transaction.proto\x12\nquorate.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x18quorate/v1/message.proto\x1a\x1aquorate/v1/publisher.proto\"\xe0\x01\n\x18\x43ommitTransactionRequest\x12%\n\x0etransaction_id\x18\x01 \x01(\tR\rtransactionId\x12:\n\x08messages\x18\x02 \x03(\x0b\x32\x1e.quorate.v1.TransactionMessageR\x08messages\x12\"\n\x0csubscription\x18\x03 \x01(\tR\x0csubscription\x12\x17\n\x07\x61\x63k_ids\x18\x04 \x03(\tR\x06\x61\x63kIds\x12$\n\x04hold\x18\x05 \x01(\x0b\x32\x10.quorate.v1.HoldR\x04hold\"\xa1\x01\n\x04Hold\x12\x1f\n\x0b\x63heck_topic\x18\x01 \x01(\tR\ncheckTopic\x12:\n\x0b\x63heck_after\x18\x02 \x01(\x0b\x32\x19.google.protobuf.DurationR\ncheckAfter\x12<\n\x0c\x65xpire_after\x18\x03 \x01(\x0b\x32\x19.google.protobuf.DurationR\x0b\x65xpireAfter\"\x8a\x01\n\x12TransactionMessage\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12!\n\tpartition\x18\x02 \x01(\rH\x00R\tpartition\x88\x01\x01\x12-\n\x07message\x18\x03 \x01(\x0b\x32\x13.quorate.v1.MessageR\x07messageB\x0c\n\n_partition\"\xa0\x01\n\x19\x43ommitTransactionResponse\x12\x33\n\tpublished\x18\x01 \x03(\x0b\x32\x15.quorate.v1.PublishedR\tpublished\x12\x18\n\x07pending\x18\x02 \x01(\rR\x07pending\x12\x16\n\x06handle\x18\x03 \x01(\tR\x06handle\x12\x1c\n\tduplicate\x18\x04 \x01(\x08R\tduplicate\"j\n\x1e\x42\x61tchCommitTransactionsRequest\x12H\n\x0ctransactions\x18\x01 \x03(\x0b\x32$.quorate.v1.CommitTransactionRequestR\x0ctransactions\"Z\n\x1f\x42\x61tchCommitTransactionsResponse\x12\x37\n\x07results\x18\x01 \x03(\x0b\x32\x1d.quorate.v1.TransactionResultR\x07results\"\xad\x01\n\x11TransactionResult\x12\x14\n\x05index\x18\x01 \x01(\rR\x05index\x12\x45\n\tcommitted\x18\x02 \x01(\x0b\x32%.quorate.v1.CommitTransactionResponseH\x00R\tcommitted\x12\x30\n\x05\x65rror\x18\x03 \x01(\x0b\x32\x18.quorate.v1.PublishErrorH\x00R\x05\x65rrorB\t\n\x07outcome\"o\n\x18\x44\x65\x63ideTransactionRequest\x12\x16\n\x06handle\x18\x01 \x01(\tR\x06handle\x12;\n\x08\x64\x65\x63ision\x18\x02 \x01(\x0e\x32\x1f.quorate.v1.TransactionDecisionR\x08\x64\x65\x63ision\"S\n\x19\x44\x65\x63ideTransactionResponse\x12\x1c\n\tduplicate\x18\x01 \x01(\x08R\tduplicate\x12\x18\n\x07pending\x18\x02 \x01(\rR\x07pending\"/\n\x17ListTransactionsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\"\xaf\x01\n\x18ListTransactionsResponse\x12\x42\n\x0ctransactions\x18\x01 \x03(\x0b\x32\x1e.quorate.v1.PendingTransactionR\x0ctransactions\x12\x18\n\x07omitted\x18\x02 \x01(\x04R\x07omitted\x12\x35\n\x16unavailable_partitions\x18\x03 \x01(\rR\x15unavailablePartitions\"\xf3\x01\n\x12PendingTransaction\x12\x16\n\x06handle\x18\x01 \x01(\tR\x06handle\x12%\n\x0etransaction_id\x18\x02 \x01(\tR\rtransactionId\x12\x12\n\x04home\x18\x03 \x01(\tR\x04home\x12\x0e\n\x02to\x18\x04 \x03(\tR\x02to\x12\x1a\n\x08messages\x18\x05 \x01(\x04R\x08messages\x12\x14\n\x05\x62ytes\x18\x06 \x01(\x04R\x05\x62ytes\x12+\n\x03\x61ge\x18\x07 \x01(\x0b\x32\x19.google.protobuf.DurationR\x03\x61ge\x12\x1b\n\twaits_for\x18\x08 \x01(\tR\x08waitsFor*\x7f\n\x13TransactionDecision\x12$\n TRANSACTION_DECISION_UNSPECIFIED\x10\x00\x12 \n\x1cTRANSACTION_DECISION_PUBLISH\x10\x01\x12 \n\x1cTRANSACTION_DECISION_DISCARD\x10\x02\x32\xad\x03\n\x12TransactionService\x12`\n\x11\x43ommitTransaction\x12$.quorate.v1.CommitTransactionRequest\x1a%.quorate.v1.CommitTransactionResponse\x12t\n\x17\x42\x61tchCommitTransactions\x12*.quorate.v1.BatchCommitTransactionsRequest\x1a+.quorate.v1.BatchCommitTransactionsResponse0\x01\x12`\n\x11\x44\x65\x63ideTransaction\x12$.quorate.v1.DecideTransactionRequest\x1a%.quorate.v1.DecideTransactionResponse\x12]\n\x10ListTransactions\x12#.quorate.v1.ListTransactionsRequest\x1a$.quorate.v1.ListTransactionsResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cquorate/v1/transaction.proto\x12\nquorate.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x18quorate/v1/message.proto\x1a\x1aquorate/v1/publisher.proto\"\x8e\x02\n\x18\x43ommitTransactionRequest\x12%\n\x0etransaction_id\x18\x01 \x01(\tR\rtransactionId\x12:\n\x08messages\x18\x02 \x03(\x0b\x32\x1e.quorate.v1.TransactionMessageR\x08messages\x12\"\n\x0csubscription\x18\x03 \x01(\tR\x0csubscription\x12\x17\n\x07\x61\x63k_ids\x18\x04 \x03(\tR\x06\x61\x63kIds\x12$\n\x04hold\x18\x05 \x01(\x0b\x32\x10.quorate.v1.HoldR\x04hold\x12,\n\x12refuse_long_delays\x18\x06 \x01(\x08R\x10refuseLongDelays\"\xa1\x01\n\x04Hold\x12\x1f\n\x0b\x63heck_topic\x18\x01 \x01(\tR\ncheckTopic\x12:\n\x0b\x63heck_after\x18\x02 \x01(\x0b\x32\x19.google.protobuf.DurationR\ncheckAfter\x12<\n\x0c\x65xpire_after\x18\x03 \x01(\x0b\x32\x19.google.protobuf.DurationR\x0b\x65xpireAfter\"\x8a\x01\n\x12TransactionMessage\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12!\n\tpartition\x18\x02 \x01(\rH\x00R\tpartition\x88\x01\x01\x12-\n\x07message\x18\x03 \x01(\x0b\x32\x13.quorate.v1.MessageR\x07messageB\x0c\n\n_partition\"\xa0\x01\n\x19\x43ommitTransactionResponse\x12\x33\n\tpublished\x18\x01 \x03(\x0b\x32\x15.quorate.v1.PublishedR\tpublished\x12\x18\n\x07pending\x18\x02 \x01(\rR\x07pending\x12\x16\n\x06handle\x18\x03 \x01(\tR\x06handle\x12\x1c\n\tduplicate\x18\x04 \x01(\x08R\tduplicate\"j\n\x1e\x42\x61tchCommitTransactionsRequest\x12H\n\x0ctransactions\x18\x01 \x03(\x0b\x32$.quorate.v1.CommitTransactionRequestR\x0ctransactions\"Z\n\x1f\x42\x61tchCommitTransactionsResponse\x12\x37\n\x07results\x18\x01 \x03(\x0b\x32\x1d.quorate.v1.TransactionResultR\x07results\"\xad\x01\n\x11TransactionResult\x12\x14\n\x05index\x18\x01 \x01(\rR\x05index\x12\x45\n\tcommitted\x18\x02 \x01(\x0b\x32%.quorate.v1.CommitTransactionResponseH\x00R\tcommitted\x12\x30\n\x05\x65rror\x18\x03 \x01(\x0b\x32\x18.quorate.v1.PublishErrorH\x00R\x05\x65rrorB\t\n\x07outcome\"o\n\x18\x44\x65\x63ideTransactionRequest\x12\x16\n\x06handle\x18\x01 \x01(\tR\x06handle\x12;\n\x08\x64\x65\x63ision\x18\x02 \x01(\x0e\x32\x1f.quorate.v1.TransactionDecisionR\x08\x64\x65\x63ision\"S\n\x19\x44\x65\x63ideTransactionResponse\x12\x1c\n\tduplicate\x18\x01 \x01(\x08R\tduplicate\x12\x18\n\x07pending\x18\x02 \x01(\rR\x07pending\"/\n\x17ListTransactionsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\"\xaf\x01\n\x18ListTransactionsResponse\x12\x42\n\x0ctransactions\x18\x01 \x03(\x0b\x32\x1e.quorate.v1.PendingTransactionR\x0ctransactions\x12\x18\n\x07omitted\x18\x02 \x01(\x04R\x07omitted\x12\x35\n\x16unavailable_partitions\x18\x03 \x01(\rR\x15unavailablePartitions\"\xf3\x01\n\x12PendingTransaction\x12\x16\n\x06handle\x18\x01 \x01(\tR\x06handle\x12%\n\x0etransaction_id\x18\x02 \x01(\tR\rtransactionId\x12\x12\n\x04home\x18\x03 \x01(\tR\x04home\x12\x0e\n\x02to\x18\x04 \x03(\tR\x02to\x12\x1a\n\x08messages\x18\x05 \x01(\x04R\x08messages\x12\x14\n\x05\x62ytes\x18\x06 \x01(\x04R\x05\x62ytes\x12+\n\x03\x61ge\x18\x07 \x01(\x0b\x32\x19.google.protobuf.DurationR\x03\x61ge\x12\x1b\n\twaits_for\x18\x08 \x01(\tR\x08waitsFor*\x7f\n\x13TransactionDecision\x12$\n TRANSACTION_DECISION_UNSPECIFIED\x10\x00\x12 \n\x1cTRANSACTION_DECISION_PUBLISH\x10\x01\x12 \n\x1cTRANSACTION_DECISION_DISCARD\x10\x02\x32\xad\x03\n\x12TransactionService\x12`\n\x11\x43ommitTransaction\x12$.quorate.v1.CommitTransactionRequest\x1a%.quorate.v1.CommitTransactionResponse\x12t\n\x17\x42\x61tchCommitTransactions\x12*.quorate.v1.BatchCommitTransactionsRequest\x1a+.quorate.v1.BatchCommitTransactionsResponse0\x01\x12`\n\x11\x44\x65\x63ideTransaction\x12$.quorate.v1.DecideTransactionRequest\x1a%.quorate.v1.DecideTransactionResponse\x12]\n\x10ListTransactions\x12#.quorate.v1.ListTransactionsRequest\x1a$.quorate.v1.ListTransactionsResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quorate.v1.transaction_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_TRANSACTIONDECISION']._serialized_start=1872
-  _globals['_TRANSACTIONDECISION']._serialized_end=1999
+  _globals['_TRANSACTIONDECISION']._serialized_start=1918
+  _globals['_TRANSACTIONDECISION']._serialized_end=2045
   _globals['_COMMITTRANSACTIONREQUEST']._serialized_start=131
-  _globals['_COMMITTRANSACTIONREQUEST']._serialized_end=355
-  _globals['_HOLD']._serialized_start=358
-  _globals['_HOLD']._serialized_end=519
-  _globals['_TRANSACTIONMESSAGE']._serialized_start=522
-  _globals['_TRANSACTIONMESSAGE']._serialized_end=660
-  _globals['_COMMITTRANSACTIONRESPONSE']._serialized_start=663
-  _globals['_COMMITTRANSACTIONRESPONSE']._serialized_end=823
-  _globals['_BATCHCOMMITTRANSACTIONSREQUEST']._serialized_start=825
-  _globals['_BATCHCOMMITTRANSACTIONSREQUEST']._serialized_end=931
-  _globals['_BATCHCOMMITTRANSACTIONSRESPONSE']._serialized_start=933
-  _globals['_BATCHCOMMITTRANSACTIONSRESPONSE']._serialized_end=1023
-  _globals['_TRANSACTIONRESULT']._serialized_start=1026
-  _globals['_TRANSACTIONRESULT']._serialized_end=1199
-  _globals['_DECIDETRANSACTIONREQUEST']._serialized_start=1201
-  _globals['_DECIDETRANSACTIONREQUEST']._serialized_end=1312
-  _globals['_DECIDETRANSACTIONRESPONSE']._serialized_start=1314
-  _globals['_DECIDETRANSACTIONRESPONSE']._serialized_end=1397
-  _globals['_LISTTRANSACTIONSREQUEST']._serialized_start=1399
-  _globals['_LISTTRANSACTIONSREQUEST']._serialized_end=1446
-  _globals['_LISTTRANSACTIONSRESPONSE']._serialized_start=1449
-  _globals['_LISTTRANSACTIONSRESPONSE']._serialized_end=1624
-  _globals['_PENDINGTRANSACTION']._serialized_start=1627
-  _globals['_PENDINGTRANSACTION']._serialized_end=1870
-  _globals['_TRANSACTIONSERVICE']._serialized_start=2002
-  _globals['_TRANSACTIONSERVICE']._serialized_end=2431
+  _globals['_COMMITTRANSACTIONREQUEST']._serialized_end=401
+  _globals['_HOLD']._serialized_start=404
+  _globals['_HOLD']._serialized_end=565
+  _globals['_TRANSACTIONMESSAGE']._serialized_start=568
+  _globals['_TRANSACTIONMESSAGE']._serialized_end=706
+  _globals['_COMMITTRANSACTIONRESPONSE']._serialized_start=709
+  _globals['_COMMITTRANSACTIONRESPONSE']._serialized_end=869
+  _globals['_BATCHCOMMITTRANSACTIONSREQUEST']._serialized_start=871
+  _globals['_BATCHCOMMITTRANSACTIONSREQUEST']._serialized_end=977
+  _globals['_BATCHCOMMITTRANSACTIONSRESPONSE']._serialized_start=979
+  _globals['_BATCHCOMMITTRANSACTIONSRESPONSE']._serialized_end=1069
+  _globals['_TRANSACTIONRESULT']._serialized_start=1072
+  _globals['_TRANSACTIONRESULT']._serialized_end=1245
+  _globals['_DECIDETRANSACTIONREQUEST']._serialized_start=1247
+  _globals['_DECIDETRANSACTIONREQUEST']._serialized_end=1358
+  _globals['_DECIDETRANSACTIONRESPONSE']._serialized_start=1360
+  _globals['_DECIDETRANSACTIONRESPONSE']._serialized_end=1443
+  _globals['_LISTTRANSACTIONSREQUEST']._serialized_start=1445
+  _globals['_LISTTRANSACTIONSREQUEST']._serialized_end=1492
+  _globals['_LISTTRANSACTIONSRESPONSE']._serialized_start=1495
+  _globals['_LISTTRANSACTIONSRESPONSE']._serialized_end=1670
+  _globals['_PENDINGTRANSACTION']._serialized_start=1673
+  _globals['_PENDINGTRANSACTION']._serialized_end=1916
+  _globals['_TRANSACTIONSERVICE']._serialized_start=2048
+  _globals['_TRANSACTIONSERVICE']._serialized_end=2477
 # @@protoc_insertion_point(module_scope)

@@ -48,8 +48,10 @@ class CommitTransactionRequest(google.protobuf.message.Message):
     SUBSCRIPTION_FIELD_NUMBER: builtins.int
     ACK_IDS_FIELD_NUMBER: builtins.int
     HOLD_FIELD_NUMBER: builtins.int
+    REFUSE_LONG_DELAYS_FIELD_NUMBER: builtins.int
     transaction_id: builtins.str
     subscription: builtins.str
+    refuse_long_delays: builtins.bool
     @property
     def messages(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___TransactionMessage]: ...
     @property
@@ -64,9 +66,10 @@ class CommitTransactionRequest(google.protobuf.message.Message):
         subscription: builtins.str = ...,
         ack_ids: collections.abc.Iterable[builtins.str] | None = ...,
         hold: global___Hold | None = ...,
+        refuse_long_delays: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["hold", b"hold"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ack_ids", b"ack_ids", "hold", b"hold", "messages", b"messages", "subscription", b"subscription", "transaction_id", b"transaction_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["ack_ids", b"ack_ids", "hold", b"hold", "messages", b"messages", "refuse_long_delays", b"refuse_long_delays", "subscription", b"subscription", "transaction_id", b"transaction_id"]) -> None: ...
 
 global___CommitTransactionRequest = CommitTransactionRequest
 
