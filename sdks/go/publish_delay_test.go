@@ -98,3 +98,18 @@ func TestADelayRefusedAfterALostResponseStoresNothingTwice(t *testing.T) {
 	f.equal(f.fails(errorOf(plain.Wait(f.ctx)), quorate.ErrInvalidArgument).Executed, quorate.MaybeExecuted)
 	f.equal(dataOf(f.read(f.name)), "a b c")
 }
+
+func TestADelayBeyondTheRetentionFailsATransactionOrAnAppend(t *testing.T) {
+	f := setUp(t)
+	f.topic(quorate.Keyed(), quorate.WithRetention(time.Hour, 0))
+	late := quorate.Message{Data: []byte("late"), DeliverAt: time.Now().Add(2 * time.Hour)}
+	transaction := f.client.NewTransaction()
+	transaction.Publish(f.name, text("valid"))
+	transaction.Publish(f.name, late)
+	appended := errorOf(f.client.Stream(f.name, "key").Append(f.ctx, quorate.AnyVersion, text("valid"), late))
+	for _, err := range []error{errorOf(transaction.Commit(f.ctx)), appended} {
+		failure := f.fails(err, quorate.ErrInvalidArgument)
+		f.equal([]string{failure.Metadata["field"], failure.Metadata["position"]}, []string{"deliver_at", "1"})
+	}
+	f.equal(dataOf(f.read(f.name)), "")
+}

@@ -9,7 +9,7 @@ import pydantic
 import pytest
 from waiting import TIMEOUT, fails, on_event_loop, status, texts, until
 
-from quorate import AsyncClient, Client, Message, Request
+from quorate import AsyncClient, Client, Message, Request, Retention
 
 
 @dataclass
@@ -157,3 +157,16 @@ def test_the_bus_recreates_a_deleted_topic(client: Client) -> None:
         until(lambda: client.subscriptions.list())
         bus.submit_task("mail", 1)
         assert done.get(timeout=TIMEOUT) == 1
+
+
+def test_a_delay_beyond_the_retention_fails_a_transaction_or_an_append(client: Client) -> None:
+    client.topics.create("events", keyed=True, retention=Retention(age=3600))
+    late = Message("late", delay=7200)
+    transaction = client.transaction()
+    transaction.publish("events", "valid")
+    transaction.publish("events", late)
+    for send in (transaction.commit, lambda: client.streams("events").append("key", "valid", late, expected="any")):
+        with fails("INVALID_ARGUMENT") as raised:
+            send()
+        assert (raised.value.metadata["field"], raised.value.metadata["position"]) == ("deliver_at", "1")
+    assert texts(client, "events") == []
