@@ -168,6 +168,9 @@ func (c *Client) invoke(ctx context.Context, to route, method string, in, out an
 	if failure != nil {
 		return failure
 	}
+	if failure := call.checkSettings(in); failure != nil {
+		return failure
+	}
 	var reached peer.Peer
 	err := to.node.conn.Invoke(call.ctx, method, in, out, append([]grpc.CallOption{grpc.Peer(&reached)}, options...)...)
 	if err == nil {

@@ -91,7 +91,8 @@ func WithoutLocalRetention() TopicOption {
 	return TopicOption{"local_retention", func(t *pb.Topic) { t.LocalRetention = nil }}
 }
 
-// warnOfIgnoredOptions logs the settings that a new topic lacks. An older node drops the fields that it doesn't know.
+// warnOfIgnoredOptions logs the settings that a new topic lacks. Without reflection, an older node gets them, and
+// drops them.
 func (c *Client) warnOfIgnoredOptions(wanted, created *pb.Topic) {
 	warn := func(isIgnored bool, option, effect string) {
 		if isIgnored {

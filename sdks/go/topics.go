@@ -76,8 +76,8 @@ func topicWith(name string, options []TopicOption) (*pb.Topic, *fieldmaskpb.Fiel
 
 func (c *Client) topicService() pb.TopicServiceClient { return pb.NewTopicServiceClient(c.Conn()) }
 
-// CreateTopic creates a topic. It fails with [ErrTopicExists] if there is one of this name. It logs a warning if
-// an older node has ignored an option for queues, compaction or local retention.
+// CreateTopic creates a topic. It fails with [ErrTopicExists] if there is one of this name. It fails with
+// [ErrNotYetSupported] if the node or its cluster is too old for an option.
 func (c *Client) CreateTopic(ctx context.Context, name string, options ...TopicOption) (*pb.Topic, error) {
 	topic, _ := topicWith(name, options)
 	response, err := c.topicService().CreateTopic(ctx, &pb.CreateTopicRequest{Topic: topic})

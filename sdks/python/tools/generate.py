@@ -26,10 +26,10 @@ def protoc(*arguments: str) -> None:
 
 
 def descriptors(scratch: Path) -> FileDescriptorSet:
-    status = scratch / "proto/quorate/v1/_status.proto"
-    status.parent.mkdir(parents=True)
-    shutil.copy(SDK / "tools/status.proto", status)
-    sources = [str(path) for path in (*sorted(REPOSITORY.glob("proto/quorate/v1/*.proto")), status)]
+    private = scratch / "proto/quorate/v1"
+    private.mkdir(parents=True)
+    own = [shutil.copy(path, private / f"_{path.name}") for path in sorted(SDK.glob("tools/*.proto"))]
+    sources = [str(path) for path in (*sorted(REPOSITORY.glob("proto/quorate/v1/*.proto")), *own)]
     includes = [f"-I{root / 'proto'}" for root in (REPOSITORY, scratch)]
     protoc(*includes, "--include_imports", f"--descriptor_set_out={scratch / 'full'}", *sources)
     files = FileDescriptorSet.FromString((scratch / "full").read_bytes())

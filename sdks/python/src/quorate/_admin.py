@@ -192,11 +192,11 @@ class AsyncTopics:
     ) -> v1.Topic:
         """Creates a topic. Event streams need a `keyed` one. With `if_missing`, an existing one stays as it is.
 
-        The partitioner `murmur2` places keys as Kafka's Java producer does, and fixes the number of partitions. A warning
-        is logged for each setting that a node of an older version has ignored.
+        The partitioner `murmur2` places keys as Kafka's Java producer does, and fixes the number of partitions.
+        `NOT_YET_SUPPORTED`: the node or its cluster is too old for a setting.
         """
         wire = _topic(name, settings)
-        wire.keyed, wire.partitioner = keyed, partitioner
+        wire.keyed, wire.partitioner = keyed, "" if partitioner == "xxh3" else partitioner
 
         async def create() -> v1.Topic:
             request = v1.CreateTopicRequest(topic=wire, request_id=request_id())
@@ -431,7 +431,7 @@ def _local_retention(limits: LocalRetention | None) -> v1.LocalRetention | None:
 
 
 def _ignored(wanted: v1.Topic, created: v1.Topic) -> list[str]:
-    """Names the settings that a new topic lacks. An older node drops the fields that it doesn't know."""
+    """Names the settings that a new topic lacks. Without reflection, an older node gets them, and drops them."""
     lacking = {it.name for it, _ in wanted.ListFields()} - {it.name for it, _ in created.ListFields()}
     ignored = sorted(lacking & {"deduplication_window", "acknowledged_retention", "compaction", "local_retention"})
     if wanted.partitioner == "murmur2" and created.partitioner != "murmur2":

@@ -16,6 +16,7 @@ from ._batch import partition_for_key
 from ._connections import Connections, method_path, serialize
 from ._credentials import Authorization, Tls
 from ._errors import QuorateError, error_for
+from ._known_fields import REQUESTS_WITH_SETTINGS, check_fields
 from ._waiting import Backoff
 
 M = TypeVar("M", bound=Message)
@@ -63,6 +64,8 @@ class Cluster:
         while True:
             try:
                 async with self._connections.attempt(prefer, backoff) as (channel, metadata):
+                    if isinstance(request, REQUESTS_WITH_SETTINGS):
+                        await check_fields(channel, metadata, request, min(backoff.remaining(), _ATTEMPT_SECONDS))
                     rpc: Any = channel.unary_unary(method_path(type(request)), serialize, response_type.FromString)
                     limit = min(backoff.remaining(), _ATTEMPT_SECONDS) if idempotent else backoff.remaining()
                     call = rpc(request, metadata=metadata, timeout=limit)
