@@ -1,7 +1,7 @@
 // The nodes of the cluster, and one node with its settings.
 
 import { path, request } from "../api/client.js";
-import { NONE, count, counted, duration, rate, size, time } from "../format.js";
+import { NONE, count, counted, duration, rate, size, some, time } from "../format.js";
 import { html } from "../preact.js";
 import { href } from "../router.js";
 import { can } from "../state/caller.js";
@@ -25,8 +25,11 @@ const partitionName = (condition) =>
  */
 const withMetrics = (node, metrics) => ({ ...node, metrics: metrics.get(node.node_id) });
 
-/** @param {Json} node */
-const versionOf = (node) => node.metrics?.series("quorate_build_info")[0]?.labels.version ?? NONE;
+/**
+ * A node before 0.4.0 has its version only in its metrics.
+ * @param {Json} node
+ */
+const versionOf = (node) => node.version || (node.metrics?.series("quorate_build_info")[0]?.labels.version ?? NONE);
 
 /** @param {Json} node */
 const uptimeOf = (node) => (node.metrics?.uptimeMs ?? 0) / 1000 || undefined;
@@ -86,14 +89,37 @@ const CONDITION_COLUMNS = [
 
 const NotPermitted = () => html`<${Header} title="Nodes" about="Seeing the nodes needs the role operator." />`;
 
+/**
+ * Describes an upgrade that is held, and names the nodes that keep it from being finished.
+ * @param {Json} status
+ * @returns {import("../state/findings.js").Finding}
+ */
+function heldUpgrade({ feature_level: level, nodes }) {
+  const newest = Math.max(...nodes.map((/** @type {Json} */ it) => it.feature_level));
+  const steps = nodes.flatMap((/** @type {Json} */ it) => {
+    if (!it.answers) return [`start node ${it.node_id}`];
+    return it.feature_level < newest ? [`upgrade node ${it.node_id}`] : [];
+  });
+  const first = steps.length > 0 ? `First ${some(steps)}. Then ` : "";
+  return {
+    kind: "upgrade_held",
+    level: "info",
+    text: `The upgrade is held at feature level ${level}, so every node can still go back`,
+    remedy: `${first}\`quorate cluster finish-upgrade\` enables level ${newest}. No node can go back after that.`,
+  };
+}
+
 export function NodesPage() {
   const { status } = cluster;
   const metrics = useMetrics(() => true);
   if (!status) return html`<${NotPermitted} />`;
   const nodes = status.nodes.map((/** @type {Json} */ it) => withMetrics(it, metrics));
   const selection = select(CONDITION_COLUMNS, status.conditions);
+  const about = [`Cluster ${status.cluster}`, counted(status.partitions, "partition")];
+  if (status.feature_level > 0) about.push(`feature level ${status.feature_level}`);
   return html`
-    <${Header} title="Nodes" about="Cluster ${status.cluster} · ${counted(status.partitions, "partition")}" />
+    <${Header} title="Nodes" about=${about.join(" · ")} />
+    ${status.upgrade_held && html`<${Notice} finding=${heldUpgrade(status)} />`}
     <${Card}><${Table} columns=${NODE_COLUMNS} rows=${nodes}
       rowKey=${(/** @type {Json} */ it) => it.node_id} /><//>
     <${Card} title="Impaired and moving partitions">
