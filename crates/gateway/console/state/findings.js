@@ -42,7 +42,8 @@ export function useDiagnosis(subscription = "") {
   const convert = (it, level) => ({
     kind: it.kind,
     level,
-    text: capitalised(it.cause),
+    // A cause may begin with the name of a caller, such as key:billing.
+    text: /^\w+:\S/.test(it.cause) ? it.cause : capitalised(it.cause),
     remedy: capitalised(it.remedy),
     link: linkOf(it),
     omitted: data?.omitted[it.kind],
