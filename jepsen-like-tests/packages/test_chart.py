@@ -73,7 +73,7 @@ def test_objects_follow_the_schemas(values):
         kubernetes_validate.validate(it, "1.33", strict=True)
 
 
-@pytest.mark.parametrize("value", ["replicas=2", "founders=2", "founders=1", "replica=5", "memoryMiB=100", "image=", "backup.alertAfter=soon", "kafka.address=kafka.example:9092", "kafka.address=kafka:9999{n}"])
+@pytest.mark.parametrize("value", ["replicas=2", "founders=2", "founders=1", "replica=5", "memoryMiB=100", "holdUpgrade=yes", "image=", "backup.alertAfter=soon", "kafka.address=kafka.example:9092", "kafka.address=kafka:9999{n}"])
 def test_a_wrong_value_is_named(value):
     with pytest.raises(AssertionError, match=value.split("=")[0].split(".")[-1]):
         render(value)
@@ -105,6 +105,31 @@ def test_a_cluster_that_was_never_backed_up_raises_an_alert(tmp_path):
 def test_scaling_restarts_no_broker():
     before, after = (it["StatefulSet", "bus"]["spec"]["template"] for it in [render(), render("replicas=5")])
     assert before == after
+
+
+@pytest.mark.parametrize("hold", ["true", "false", "null"])
+@pytest.mark.parametrize("known", ["heal_after_ms", "hold_upgrade"], ids=["older image", "this image"])
+def test_an_upgrade_is_held_only_by_an_image_that_knows_the_setting(tmp_path, hold, known):
+    objects, program = render(f"holdUpgrade={hold}"), tmp_path / "quorate"
+    program.write_text(f'#!/bin/sh\nif [ "$2" = template ]; then echo "# {known} ="; else echo "$@"; env; fi\n')
+    program.chmod(0o755)
+    (container,) = objects["StatefulSet", "bus"]["spec"]["template"]["spec"]["containers"]
+    variables = [f"{it['name']}={it.get('value', 'bus-1')}" for it in container["env"]]
+    started = run("env", "-i", f"PATH={tmp_path}:/usr/bin:/bin", *variables, "sh", "-c", objects["ConfigMap", "bus"]["data"]["start.sh"])
+    assert ("--set cluster.hold_upgrade=true" in started) == (hold == "true" and known == "hold_upgrade")
+    assert "QUORATE_CLUSTER_HOLD_UPGRADE" not in started
+
+
+def test_the_hold_has_one_source():
+    with pytest.raises(AssertionError, match="remove cluster.hold_upgrade from settings"):
+        render("holdUpgrade=true", r"settings.cluster\.hold_upgrade=false")
+
+
+def test_a_broker_takes_the_hold(network):
+    (broker,) = Release(network, "replicas=1,founders=1,holdUpgrade=true").start_brokers(1)
+    settings = json.loads(broker.run("curl", "--fail", "127.0.0.1:50051/v1/nodes/1:metrics"))["settings"]
+    assert settings["cluster.hold_upgrade"] == "true"
+    assert not broker.quorate("cluster", "health", "--wait")[0]["upgrade_held"], "a new cluster has no level to hold"
 
 
 def test_each_broker_has_a_service_for_kafka_clients(network):

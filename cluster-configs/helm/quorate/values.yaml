@@ -1,6 +1,9 @@
 # Required: the image built from cluster-configs/docker/Dockerfile, such as registry.example/quorate:0.4.0.
 image: ""
 imagePullSecrets: []
+# true keeps the cluster at its feature level after a change of `image`, so that you can go back, until
+# `quorate cluster finish-upgrade`. It can stay set. Clearing it finishes an upgrade that is held.
+holdUpgrade: false
 
 # Number of brokers. Before lowering it, drain and remove the nodes of the last pods.
 replicas: 3

@@ -30,6 +30,9 @@
 {{- if and $zoneFrom (hasKey .Values.settings "node.zone") }}
 {{- fail "zone.from: remove node.zone from settings" }}
 {{- end }}
+{{- if and .Values.holdUpgrade (hasKey .Values.settings "cluster.hold_upgrade") }}
+{{- fail "holdUpgrade: remove cluster.hold_upgrade from settings" }}
+{{- end }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -109,6 +112,9 @@ spec:
             - name: VOTERS
               value: "{{ range $index, $peer := splitList "," $peers }}{{ if $index }},{{ end }}{{ add1 $index }}={{ $peer }}{{ end }}"
             - { name: QUORATE_SERVER, value: "127.0.0.1:50051" }
+            {{- if .Values.holdUpgrade }}
+            - { name: HOLD_UPGRADE, value: "true" }
+            {{- end }}
             {{- if $zoneFrom }}
             - { name: ZONE_FILE, value: /zone/name }
             {{- end }}
