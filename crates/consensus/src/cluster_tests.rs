@@ -415,3 +415,13 @@ async fn a_storage_failure_is_reported() {
     let reported = tokio::time::timeout(TEST_TIMEOUT, failure.wait_for(Option::is_some)).await.unwrap();
     assert!(reported.unwrap().is_some());
 }
+
+/// Waits until a condition holds.
+pub(crate) async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+    let held = async {
+        while !holds().await {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(TEST_TIMEOUT, held).await.unwrap_or_else(|_| panic!("not in time: {what}"));
+}

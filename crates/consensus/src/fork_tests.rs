@@ -3,25 +3,15 @@
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use quorate_model::{MachineKind, NodeId};
 use quorate_proto::internal::Comparison;
 use quorate_storage::{Completion, EntryId, EntryKind, RaftLog, TailCacheLimits};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::cluster_tests::{
-    Cluster, GROUP, NODES, PARTITION, TEST_TIMEOUT, append, contents, replica_of, wait_until_end,
+    Cluster, GROUP, NODES, PARTITION, TEST_TIMEOUT, append, contents, eventually, replica_of, wait_until_end,
 };
-
-async fn eventually(what: &str, holds: impl AsyncFn() -> bool) {
-    let held = async {
-        while !holds().await {
-            sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(TEST_TIMEOUT, held).await.unwrap_or_else(|_| panic!("not in time: {what}"));
-}
 
 /// Publishes, and waits until the running nodes have stored that the message is committed.
 async fn publish(cluster: &Cluster, text: &str) {

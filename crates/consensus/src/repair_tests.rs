@@ -5,22 +5,13 @@
 use std::time::Duration;
 
 use quorate_storage::{RowOp, Table};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
-use crate::cluster_tests::{Cluster, GROUP, NODES, TEST_TIMEOUT, contents, replica_of, wait_until_end};
+use crate::cluster_tests::{Cluster, GROUP, NODES, TEST_TIMEOUT, contents, eventually, replica_of, wait_until_end};
 use crate::network::Class;
 use crate::{Scrubber, Verdict};
 
 const MESSAGES: u64 = 12;
-
-async fn until(what: &str, mut is_done: impl AsyncFnMut() -> bool) {
-    let waiting = async {
-        while !is_done().await {
-            sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(TEST_TIMEOUT, waiting).await.expect(what);
-}
 
 fn texts() -> Vec<String> {
     (0..MESSAGES).map(|number| number.to_string()).collect()
@@ -108,7 +99,7 @@ async fn a_leader_with_a_gap_in_its_log_waits_for_the_replica_that_has_the_entry
     cluster.kill(whole);
 
     cluster.start_node(lagging, 100 + lagging).await;
-    until("the gap is found", async || cluster.storage_of(leader).damage_counts().unreadable_entries == 1).await;
+    eventually("the gap is found", async || cluster.storage_of(leader).damage_counts().unreadable_entries == 1).await;
     assert!(cluster.storage_of(leader).damaged().borrow().is_empty());
     cluster.start_node(whole, 100 + whole).await;
     wait_until_end(&cluster.group(lagging), MESSAGES).await;
@@ -125,7 +116,7 @@ async fn a_replica_that_must_apply_an_unreadable_entry_is_reopened_until_a_peer_
     cluster.damage(1, index);
     // There is no checkpoint yet, so the rebuild after this panic applies the whole log.
     cluster.group(1).raft().external_request(|_| panic!("planted")).await.unwrap();
-    until("the damage is found", async || cluster.storage_of(1).damage_counts().unreadable_entries == 1).await;
+    eventually("the damage is found", async || cluster.storage_of(1).damage_counts().unreadable_entries == 1).await;
 
     cluster.start_node(2, 102).await;
     let leader = cluster.leader().await;
@@ -143,7 +134,7 @@ async fn the_scrubber_repairs_entries_that_nobody_reads() {
     let is_done = async || log.scrub_progress().await.finished_ms > 0 && !log.has_damage();
     tokio::select! {
         () = scrubber.run() => unreachable!("it never ends"),
-        () = until("a scrub ends", is_done) => {}
+        () = eventually("a scrub ends", is_done) => {}
     }
     assert_eq!(cluster.storage_of(2).damage_counts().repaired_entries, 1);
 }
@@ -168,7 +159,7 @@ async fn verification_repairs_hidden_damage_or_reports_it() {
     assert_eq!(verdict(3).await, Verdict::Damaged);
     cluster.kill(2);
     // The node's tasks end in the background, and may answer until then.
-    until("node 2 is unreachable", async || verdict(2).await == Verdict::Unreachable).await;
+    eventually("node 2 is unreachable", async || verdict(2).await == Verdict::Unreachable).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -190,7 +181,7 @@ async fn more_unreadable_entries_than_the_list_holds_are_repaired_without_a_scru
     let scrubber = Scrubber::new(cluster.nodes[&2].groups.clone(), Duration::from_secs(3_600));
     tokio::select! {
         () = scrubber.run() => unreachable!("it never ends"),
-        () = until("the list is empty", async || storage.damage_counts().unreadable_entries == 0) => {}
+        () = eventually("the list is empty", async || storage.damage_counts().unreadable_entries == 0) => {}
     }
     assert_eq!(storage.damage_counts().repaired_entries, DAMAGED);
     cluster.assert_no_replica_was_given_up();
