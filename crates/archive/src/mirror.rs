@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use self::consumer_groups::WrittenOffsets;
 use self::follower::{Abilities, Follower, Link, Pair};
 pub use self::promotion::{Promoted, promote, promotions};
-pub use self::status::{Status, status};
+pub use self::status::{Status, copies, status};
 use crate::blobs::Named;
 use crate::cluster::{Cluster, groups, secret_warnings};
 use crate::cut::{Cut, Failures, TransactionWait, replace_state};

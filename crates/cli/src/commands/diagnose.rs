@@ -88,8 +88,7 @@ impl Symptom {
         };
         let mut own = symptom.causes(&seen.facts);
         own.retain(|it| {
-            let is_unreported = seen.of_nodes.is_none() || matches!(it.subject, diagnosis::Subject::Subscription(_));
-            it.rule.info().severity != Severity::Notice && (it.rule.counts_events() || is_unreported)
+            it.rule.info().severity != Severity::Notice && (it.rule.counts_events() || seen.is_unreported(it))
         });
         let counts_events = |kind: &str| Rule::ALL.iter().any(|it| it.counts_events() && it.info().kind == kind);
         // The nodes list an open Kafka transaction once, under the backlog.

@@ -6,7 +6,7 @@ use quorate_client::{
     Cause, Client, ClientError, ClusterStatus, Diagnosis, FindingSubject, NodeId, NodeMetrics, Reason,
     SubscriptionDetails, Topic,
 };
-use quorate_model::diagnosis::{self, Facts, MetricsSample, NodeFacts, PendingFacts, SubscriptionFacts};
+use quorate_model::diagnosis::{self, Facts, MetricsSample, NodeFacts, PendingFacts, Rule, Subject, SubscriptionFacts};
 use quorate_model::meta::kafka_settings::KafkaSettings;
 use quorate_model::partition::subscription::deliver::DeliveryLimit;
 use serde_json::{Value, json};
@@ -15,6 +15,9 @@ use std::time::Duration;
 
 /// Maximum number of concurrent requests.
 const CONCURRENT_REQUESTS: usize = 32;
+
+/// Timeout for listing mirrors, which never completes without a majority.
+const MIRROR_LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for the findings of the nodes.
 const DIAGNOSE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -55,6 +58,9 @@ impl Observation {
             it.compaction.map_or_else(|| KafkaSettings(it.kafka_settings.clone()).keeps_everything(), |it| !it.started)
         });
         let uncompacted = ask("a topic", uncompacted.map(|it| topics.get(&it.topic.name)), &mut unknown).await;
+        let two_replicas =
+            listed.iter().filter(|it| it.topic.replication_factor == 2 && !it.topic.name.starts_with("_quorate."));
+        let two_replicas = two_replicas.map(|it| it.topic.name.clone()).collect();
         let size = |topic: &Topic| (topic.name.clone(), topic.partition_status.iter().map(|it| it.bytes).sum::<u64>());
 
         let earlier: BTreeMap<_, _> = ask("metrics", metrics(), &mut unknown).await.into_iter().collect();
@@ -64,6 +70,9 @@ impl Observation {
         let later = ask("metrics", metrics(), &mut unknown).await;
         let topics = ask("a topic", partitioned(), &mut unknown).await;
         let of_nodes = of_nodes(client, stuck_after).await.inspect_err(|why| unknown.push(format!("findings: {why}")));
+        // Only a node of 0.1.0 is asked for its metadata. A later one would record a backup in the audit log.
+        let copies = if matches!(of_nodes, Ok(None)) { copies(client).await } else { Ok(BTreeMap::new()) };
+        let copies = copies.inspect_err(|why| unknown.push(format!("mirrors: {why}"))).unwrap_or_default();
         let of_nodes = of_nodes.unwrap_or_default();
         let subscriptions = unreported_subscriptions(client, of_nodes.as_ref(), &mut unknown).await;
         let pending = of_nodes.is_none().then(|| client.pending_transactions(None));
@@ -91,12 +100,30 @@ impl Observation {
             pending: pending
                 .map(|it| PendingFacts { handle: it.handle, to: it.to, messages: it.messages, age: it.age })
                 .collect(),
+            copies,
+            two_replicas,
             uncompacted_bytes: uncompacted.iter().map(size).collect(),
             stuck_after,
             ..Facts::default()
         };
         let settings = later.into_iter().map(|(id, now)| (id, now.settings)).collect();
         Ok(Self { facts, of_nodes, status, settings, topics, unknown })
+    }
+
+    /// Whether the nodes' findings may lack one that this command has found in its own facts.
+    pub(super) fn is_unreported(&self, finding: &diagnosis::Finding) -> bool {
+        let Some(of_nodes) = &self.of_nodes else { return true };
+        let same_kind = || of_nodes.findings.iter().filter(|it| it.kind == finding.rule.info().kind);
+        match &finding.subject {
+            // Only unreported subscriptions are in the facts.
+            Subject::Subscription(_) => true,
+            Subject::Node(node) if of_nodes.missing_nodes.contains(node) => {
+                finding.rule != Rule::UnbalancedLeaders
+                    && !same_kind().any(|it| it.subject == FindingSubject::Node(*node))
+            }
+            // Nodes of 0.2.0 lack this rule.
+            _ => finding.rule == Rule::TwoReplicas && same_kind().next().is_none(),
+        }
     }
 
     /// Drops the first sample, so that counters count from the start of each node and topic.
@@ -148,13 +175,14 @@ async fn of_nodes(client: &Client, stuck_after: Duration) -> Result<Option<Diagn
     }
 }
 
-/// The subscriptions whose findings the nodes may have left out: they lack `Diagnose`, or have reached its limit.
+/// The subscriptions whose findings the nodes may have left out: they lack `Diagnose`, have reached its limit, or
+/// didn't all report in time.
 async fn unreported_subscriptions(
     client: &Client,
     of_nodes: Option<&Diagnosis>,
     unknown: &mut Vec<String>,
 ) -> Vec<SubscriptionDetails> {
-    if of_nodes.is_some_and(|it| it.omitted.is_empty()) {
+    if of_nodes.is_some_and(|it| it.omitted.is_empty() && it.missing_nodes.is_empty()) {
         return Vec::new();
     }
     let subscriptions = client.subscriptions();
@@ -165,6 +193,23 @@ async fn unreported_subscriptions(
     };
     listed.retain(|it| !is_reported(&it.name));
     ask("a subscription", listed.iter().map(|it| subscriptions.describe(&it.name)), unknown).await
+}
+
+/// Lists mirrored and restored topics. That needs the role `reader` and a cluster that knows imports, which the other
+/// findings don't: without them the list is empty.
+async fn copies(client: &Client) -> Result<BTreeMap<String, Option<Duration>>, String> {
+    let listed = tokio::time::timeout(MIRROR_LIST_TIMEOUT, quorate_archive::mirror::copies(client)).await;
+    match listed.map_err(|_| format!("no answer within {MIRROR_LIST_TIMEOUT:?}"))? {
+        Err(quorate_archive::Error::Cluster(error))
+            if matches!(
+                error.cause(),
+                Cause::Known(Reason::PermissionDenied | Reason::NotYetSupported) | Cause::Unrecognised { .. }
+            ) =>
+        {
+            Ok(BTreeMap::new())
+        }
+        listed => listed.map_err(|error| error.to_string()),
+    }
 }
 
 fn ends(topic: &Topic) -> Vec<Option<u64>> {
