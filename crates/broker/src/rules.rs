@@ -234,6 +234,11 @@ impl LongDelays {
         self.messages += 1;
     }
 
+    /// Adds the request's acks, which a refusal would lose like valid messages.
+    pub(crate) fn add_acks(&mut self, acks: usize) {
+        self.messages += acks as u64;
+    }
+
     pub(crate) fn has_any(&self) -> bool {
         self.too_long > 0
     }

@@ -51,6 +51,15 @@ fn a_long_delay_refuses_its_neighbours_only_if_the_client_expects_that() {
 }
 
 #[test]
+fn a_released_clients_acks_are_not_refused_for_a_long_delay() {
+    let name = TopicName::parse("reminders").unwrap();
+    let mut delays = LongDelays::default();
+    delays.add(&rules(&name, Origin::Transaction), &delayed(9_000));
+    delays.add_acks(1);
+    assert!(delays.check(false).is_ok() && delays.check(true).is_err());
+}
+
+#[test]
 fn no_rule_refuses_a_dead_letter() {
     let name = TopicName::parse("dead").unwrap();
     let rules = TopicRules { has_tier: true, is_compacted: true, ..rules(&name, Origin::DeadLetter) };

@@ -71,7 +71,8 @@ impl Session {
             Ok(new)
         });
         let TopicBatches { batches, positions } =
-            validated_shares(&self.cluster, placement, messages, request.refuse_long_delays).await?;
+            validated_shares(&self.cluster, placement, messages, request.ack_ids.len(), request.refuse_long_delays)
+                .await?;
         // A retry gets the same primary partition, which deduplicates it.
         let home = match (home, batches.first()) {
             (Some(home), _) => home,

@@ -29,14 +29,17 @@ pub(crate) struct TopicBatches {
     pub(crate) positions: Vec<(PartitionId, Vec<usize>)>,
 }
 
-/// Builds the batches of a client's transaction. `refuses_long_delays` is the field of its request.
+/// Builds the batches of a client's transaction, which also acknowledges `acks` deliveries. `refuses_long_delays` is
+/// the field of its request.
 pub(crate) async fn validated_shares(
     cluster: &Cluster,
     id: u128,
     messages: impl IntoIterator<Item = Result<New, ApiError>>,
+    acks: usize,
     refuses_long_delays: bool,
 ) -> Result<TopicBatches, ApiError> {
-    let (shares, delays) = build(cluster, id, messages, Origin::Transaction).await?;
+    let (shares, mut delays) = build(cluster, id, messages, Origin::Transaction).await?;
+    delays.add_acks(acks);
     delays.check(refuses_long_delays)?;
     let map = cluster.map.current();
     for ((to, payload), (_, positions)) in shares.batches.iter().zip(&shares.positions) {
