@@ -4,10 +4,11 @@
 //! transactions.
 
 use std::ops::Range;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_consensus::{Piece, RaftGroup};
+use quorate_consensus::{Piece, RaftGroup, Repeats};
 use quorate_model::limits::{BATCH_RECORDS_MAX, IMPORT_BATCHES_MAX, IMPORT_BYTES, POSITIONS_BYTES_MAX};
 use quorate_model::partition::block::Block;
 use quorate_model::partition::gaps;
@@ -16,6 +17,7 @@ use quorate_model::{Executed, Offset, PartitionMachine, Reason, RecordBatch};
 use quorate_proto::internal::FetchExportRequest;
 use quorate_proto::v1::{ExportPartitionRequest, ExportPartitionResponse, ExportedBatch, ExportedRange, SourceMarks};
 use quorate_storage::StoredBatch;
+use tracing::warn;
 
 use super::partition_of;
 use crate::deadline::Deadline;
@@ -28,6 +30,9 @@ use crate::routing::fetch::corrupt;
 use crate::routing::peers::Traffic;
 use crate::routing::router::Routing;
 use crate::session::Session;
+
+/// Rate-limits the warnings about older commands.
+static OLD_COPIES: LazyLock<Repeats> = LazyLock::new(Repeats::default);
 
 /// How long an export waits for outbox entries and dead letters to be sent. Any that remain may be restored twice.
 const SENDING_TIME: Duration = Duration::from_secs(2);
@@ -152,9 +157,15 @@ impl Exporter {
             let text = format!("{} was erased; copying it needs version 0.3 of this command", self.label);
             return Err(ApiError::new(Reason::CompactedPast, text));
         }
-        // An older command doesn't say what it has seen. It gets the survivors, and placeholders for the rest.
-        if request.reads_blocks && from.max(Offset::new(request.seen_compacted_offset)) < floor {
-            return Err(ApiError::compacted_past(&self.label, from, floor));
+        if from.max(Offset::new(request.seen_compacted_offset)) < floor {
+            if request.reads_blocks {
+                return Err(ApiError::compacted_past(&self.label, from, floor));
+            }
+            // An older command doesn't say whether it continues a first copy, which must succeed, or an earlier run.
+            if let Some(times) = OLD_COPIES.note(0, &self.label) {
+                let partition = &self.label;
+                warn!(partition, times, "a backup or mirror of 0.2.0 may miss deleted keys; upgrade that command");
+            }
         }
         Ok(compacted)
     }
