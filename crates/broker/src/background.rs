@@ -23,7 +23,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-pub(crate) use self::failures::Failures;
+pub(crate) use self::failures::{Failures, RETRY_INTERVAL_MAX};
 use crate::error::ApiError;
 use crate::failure::{FailureSignal, NodeFailure};
 use crate::metrics::tasks::TaskMetrics;

@@ -12,8 +12,11 @@ use tracing::{debug, error, info, warn};
 
 use crate::metrics::tasks::TaskMetrics;
 
-/// A failure lasts if the attempts for its subject have failed for this long, without a success between them.
+/// A failure lasts if so many attempts for its subject have failed, over this time, without a success between them.
+const LASTS_AFTER_ATTEMPTS: u32 = 3;
 pub(super) const LASTS_AFTER: Duration = Duration::from_secs(10);
+/// Every task tries again within this time. A later failure is a new one: some tasks report no success.
+pub(crate) const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(120);
 /// A subject without a report for this long, and for three of its intervals, was deleted or has moved to another node.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(45);
 /// How long a panic is reported.
@@ -40,6 +43,7 @@ struct TaskState {
 struct Failure {
     first: Instant,
     last: Instant,
+    attempts: u32,
     /// The time between the last two attempts.
     interval: Duration,
     cause: String,
@@ -47,7 +51,7 @@ struct Failure {
 
 impl Failure {
     fn lasts(&self) -> bool {
-        self.last - self.first >= LASTS_AFTER
+        self.attempts >= LASTS_AFTER_ATTEMPTS && self.last - self.first >= LASTS_AFTER
     }
 
     fn is_recent(&self) -> bool {
@@ -91,8 +95,12 @@ impl Failures {
             return;
         }
         let now = Instant::now();
-        let first = || Failure { first: now, last: now, interval: Duration::ZERO, cause: String::new() };
+        let first = || Failure { first: now, last: now, attempts: 0, interval: Duration::ZERO, cause: String::new() };
         let failure = failing.entry(subject.clone()).or_insert_with(first);
+        if now - failure.last > RETRY_INTERVAL_MAX {
+            *failure = first();
+        }
+        failure.attempts = failure.attempts.saturating_add(1);
         failure.interval = now - failure.last;
         failure.last = now;
         failure.cause = shortened(why);

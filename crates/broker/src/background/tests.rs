@@ -195,11 +195,18 @@ async fn failing_subjects_are_limited_and_forgotten_when_their_attempts_end() {
     assert_eq!(failures.current()[0].subject_count as usize, SUBJECTS_MAX);
     sleep(SILENCE_MAX).await;
     assert_eq!(planted.reported(), []);
-    for _ in 0..2 {
-        failures.note("task", &"hourly", Some("planted"));
-        sleep(3_600 * SECOND).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn isolated_failures_are_no_lasting_one() {
+    for (interval, lasts) in [(RETRY_INTERVAL_MAX, true), (RETRY_INTERVAL_MAX + SECOND, false)] {
+        let planted = Planted::new(0);
+        for attempt in 1..=5 {
+            planted.background.failures().note("task", &"orders/0", Some("planted"));
+            sleep(interval).await;
+            assert_eq!(!planted.reported().is_empty(), lasts && attempt >= 3);
+        }
     }
-    assert_eq!(planted.reported(), [("hourly".to_owned(), "planted".to_owned(), false)]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -42,6 +42,7 @@ use super::records::Records;
 use super::scanner::Waiting;
 use super::siblings::{Loan, Siblings};
 use super::{DispatchCommand, PendingAck};
+use crate::background::report;
 use crate::error::ApiError;
 use crate::limits::{
     CLOCK_SYNC_TIMEOUT, DISPATCH_COMMANDS_AT_ONCE, DISPATCH_READS_AT_ONCE, SETTLEMENT_PAUSE, TIME_POLL,
@@ -100,6 +101,8 @@ impl Actor {
             Err(end) => end,
         };
         debug!(partition = what, %subscription, why = %end, "dispatching ended");
+        let result = if let End::Read(error) = end { Err(error) } else { Ok(()) };
+        report(format_args!("{what} for subscription {subscription}"), &result);
     }
 }
 

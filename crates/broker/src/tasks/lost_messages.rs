@@ -60,8 +60,7 @@ pub(crate) async fn counted_trim(group: &RaftGroup, to: Offset) -> Result<Option
         while rows < ROWS_MAX {
             let read = timeout(STEP_TIMEOUT, group.places(lane, rest.clone(), DEPTH_ROWS_AT_ONCE)).await;
             let read = read.map_err(|_| late())?;
-            let places =
-                read.map_err(|error| ApiError::internal(format!("lost messages can't be counted: {error}")))?;
+            let places = read.map_err(|error| ApiError::from_read(error, "counting lost messages"))?;
             let Some((last, _)) = places.last() else { break };
             rows += places.len();
             rest.start = last.next();

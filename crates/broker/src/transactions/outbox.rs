@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use super::Transactions;
-use crate::background::{Background, report};
+use crate::background::{Background, report, report_cause};
 use crate::limits::{
     OUTGOING_AT_ONCE, OUTGOING_CONFIRM_PAUSE, OUTGOING_PAUSE, OUTGOING_STUCK_AT_ONCE, SETTLEMENT_TIMEOUT,
 };
@@ -290,18 +290,19 @@ async fn send(cluster: &Cluster, home: PartitionId, to: PartitionId, outbox_batc
     let (command, header) = match outbox_batch.command(home, cluster.env.wall_clock_ms()) {
         Ok(command) => command,
         Err(error) => {
-            warn!(%home, %error, "staged batches can't be read");
+            report_cause(&partition.label(), Some(&format!("outbox entries of {home} can't be read: {error}")));
             return Sent::default();
         }
     };
     let appended = cluster.append_own(&partition, Append::of_command(&command, header), SETTLEMENT_TIMEOUT).await;
-    report(partition.label(), &appended);
-    match appended {
-        Ok(answer) => {
-            Sent { done: outbox_batch.arrived(&answer), offset: answer.ok().map(|appended| appended.base_offset) }
-        }
-        Err(_) => Sent::default(),
-    }
+    let Ok(answer) = appended else {
+        report(partition.label(), &appended);
+        return Sent::default();
+    };
+    let done = outbox_batch.arrived(&answer);
+    let rejected = answer.as_ref().err().filter(|_| done == 0).map(ToString::to_string);
+    report_cause(&partition.label(), rejected.as_deref());
+    Sent { done, offset: answer.ok().map(|appended| appended.base_offset) }
 }
 
 /// Commits the removal of delivered entries from the outbox. On failure, returns their numbers after a pause.

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use tracing::debug;
 
 use super::references::References;
-use crate::background::report;
+use crate::background::{RETRY_INTERVAL_MAX, report};
 use crate::blobs::area::{Area, Inventory};
 use crate::blobs::file::Fingerprint;
 use crate::deadline::Deadline;
@@ -77,7 +77,7 @@ impl Cleanup<'_> {
                 self.unused.clear();
                 self.session.cluster.metrics.blobs.cleanups_failed.inc();
             }
-            sleep(interval).await;
+            sleep(if result.is_ok() { interval } else { interval.min(RETRY_INTERVAL_MAX / 2) }).await;
         }
     }
 

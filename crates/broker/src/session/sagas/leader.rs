@@ -124,6 +124,7 @@ impl Session {
     async fn take_deadline(&self, topic: &str, subscription: &SubscriptionInfo, timer: &Delivery) {
         let id = String::from_utf8_lossy(&timer.record.ordering_key);
         let action = self.expire_saga(topic, &id, Deadline::after(SETTLEMENT_TIMEOUT)).await;
+        report(format_args!("the deadlines in {topic}"), &action);
         let action = action.unwrap_or_else(|error| postpone(PAUSE, error.message()));
         self.settle_saga_delivery(subscription, timer.ack_id, &action, Deadline::after(SETTLEMENT_TIMEOUT)).await;
     }
