@@ -33,7 +33,7 @@ use quorate_model::{FEATURE_LEVEL, NodeId};
 use self::damage::Damage;
 use self::env::{connect, wall_clock_ms};
 use self::invariants::{Invariants, Running};
-use self::machine::{Disk, Disks, Machine, MachineState, Stop, StopState, config, disk, lock, newcomer, run_node};
+use self::machine::{Disk, Disks, Machine, MachineState, Stop, StopState, config, disk, newcomer, run_node};
 use crate::checker::GroupLogs;
 use crate::trace::Trace;
 use crate::world::{Access, Order, World, logs};
