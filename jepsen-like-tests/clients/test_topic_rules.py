@@ -157,7 +157,7 @@ class Origins:
             return [message._wire for message in reader]
 
     def _source_with(self, message: Message) -> str:
-        """Creates a topic without rules that has the message. A delay becomes so short that the message is delivered."""
+        """Creates a topic without rules that has the message. Its delay is shortened, so that it is delivered."""
         source = self.create({"partitions": (message.partition or 0) + 1}).name
         self.client.publish(
             source, message.data, **options_of(message) | {"delay": 0.01 if message.deliver_at_ms else None}
