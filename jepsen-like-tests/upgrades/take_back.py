@@ -1,0 +1,142 @@
+#!/usr/bin/env python3
+"""Upgrades three nodes under load with the feature level held, goes back, upgrades again and finishes."""
+
+import argparse
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from load import Load
+from nodes import PATIENCE_SECONDS, Cluster, Failure, require
+
+TUTORIAL = Path(__file__).resolve().parents[2] / "docs/getting-started/tutorial.md"
+HOLD = "cluster.hold_upgrade=true"
+FINISH = "quorate cluster finish-upgrade"
+# A command that needs the newest feature level.
+NEW_FEATURE = "access restrict-push-secrets"
+
+
+class Run:
+    def __init__(self, directory: Path, old: Path, new: Path) -> None:
+        self.old, self.new = old, new
+        self.cluster = Cluster(directory, 3)
+        self.load = Load(self.cluster, old)
+        self.began = time.monotonic()
+
+    def report(self, text: str) -> None:
+        print(f"{time.monotonic() - self.began:4.0f} s  {text}", flush=True)
+
+    def all_steps(self) -> None:
+        for node in self.cluster.nodes.values():
+            node.start(self.old)
+        self.cluster.wait_until_healthy(self.old)
+        self.load.start()
+        self.settle("the old version runs")
+        level = self.upgrade()
+        self.cluster.roll(self.old)
+        self.settle("all nodes are back at the old version")
+        require(self.upgrade() == level, "the level has changed")
+        self.finish(level)
+        self.load.stop()
+        self.report(f"nothing is lost of {self.load.check(self.new)}")
+        self.refuse_old_version()
+        self.follow_tutorial()
+        self.load.check(self.old)
+        self.cluster.run(self.new, "cluster verify")
+        self.report("passed")
+
+    def settle(self, state: str) -> None:
+        self.load.wait_for_cleanup()
+        self.cluster.run(self.new, "cluster verify")
+        self.report(f"{state}; the cleanup proceeds, and the replicas are equal")
+
+    def upgrade(self) -> int:
+        """Returns the level that is held."""
+        self.cluster.roll(self.new, HOLD)
+        (health,) = self.cluster.objects(self.new, "cluster health")
+        require(health["upgrade_held"], f"the upgrade isn't held: {health}")
+        text = self.cluster.run(self.new, "cluster health")
+        require(FINISH in text, f"`cluster health` doesn't say how to finish: {text}")
+        refused = self.cluster.attempt(self.new, NEW_FEATURE)
+        is_explained = "NOT_YET_SUPPORTED" in refused.stderr and FINISH in " ".join(refused.stderr.split())
+        require(refused.returncode != 0 and is_explained, f"a new feature doesn't say what enables it: {refused}")
+        self.settle(f"the upgrade is held at level {health['feature_level']}")
+        return int(health["feature_level"])
+
+    def finish(self, held_level: int) -> None:
+        self.cluster.run(self.new, "cluster finish-upgrade")
+        (health,) = self.cluster.objects(self.new, "cluster health --wait")
+        require(health["feature_level"] > held_level and not health["upgrade_held"], f"not finished: {health}")
+        self.cluster.run(self.new, NEW_FEATURE)
+        self.settle(f"the upgrade is finished at level {health['feature_level']}, without a restart")
+
+    def refuse_old_version(self) -> None:
+        node = self.cluster.nodes[1]
+        node.stop()
+        earlier = node.log.stat().st_size
+        code = node.start(self.old).wait(PATIENCE_SECONDS)
+        said = node.log.read_bytes()[earlier:].decode()
+        # It may fail at the saved cluster map before it asks the other nodes.
+        is_refused = "NODE_OUTDATED" in said or "cluster map has format version" in said
+        require(code != 0 and is_refused, f"the old version ended with {code}: {said}")
+        node.start(self.new, HOLD)
+        self.cluster.wait_until_healthy(self.new)
+        self.report("the old version refuses to start")
+
+    def follow_tutorial(self) -> None:
+        """Runs its commands, and requires the printed lines that have no numbers, in order."""
+        page = TUTORIAL.read_text().replace("\\\n", "")
+        commands, printed = ("".join(re.findall(f"```{kind}\n(.*?)```", page, re.DOTALL)) for kind in ["sh", "text"])
+        output = rest = "".join(self.tutorial_command(it.removeprefix("quorate ")) for it in commands.splitlines())
+        for line in re.sub(r"(?m)^\d+@\d+", "", printed).splitlines():
+            if not re.search(r"\d", line):
+                require(line in rest, f"the tutorial's commands didn't print {line!r}:\n{output}")
+                rest = rest.partition(line)[2]
+        self.report("the tutorial works as printed")
+
+    def tutorial_command(self, line: str) -> str:
+        """`quorate dev` doesn't know these nodes, so its commands are imitated."""
+        match line.split():
+            case ["dev", "--detach" | "stop"]:
+                pass
+            case ["dev", "kill", "leader", "--topic", topic]:
+                self.cluster.nodes[self.load.partition(topic)["leader_node_id"]].kill()
+            case ["dev", "restart", "all", *_]:
+                for node in self.cluster.nodes.values():
+                    node.stop()
+                for node in self.cluster.nodes.values():
+                    node.start(self.new, HOLD)
+                self.cluster.wait_until_healthy(self.new)
+            case _:
+                return self.cluster.run(self.new, line)
+        return ""
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("old", type=Path, help="the quorate binary of the last release")
+    parser.add_argument("new", type=Path, help="a quorate binary of the next feature level")
+    arguments = parser.parse_args()
+    for binary in [arguments.old, arguments.new]:
+        if not shutil.which(binary.resolve()):
+            parser.error(f"{binary} is not a program")
+    directory = Path(tempfile.mkdtemp(prefix="quorate-take-back-"))
+    run = Run(directory, arguments.old.resolve(), arguments.new.resolve())
+    try:
+        run.all_steps()
+    except (Failure, subprocess.TimeoutExpired) as failure:
+        print(f"failed: {failure}\nThe nodes' logs and data are in {directory}.", file=sys.stderr)
+        return 1
+    finally:
+        run.load.stopping.set()
+        run.cluster.kill()
+    shutil.rmtree(directory)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
