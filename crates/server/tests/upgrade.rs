@@ -75,3 +75,21 @@ async fn a_new_cluster_has_no_upgrade_to_hold() {
     assert_eq!(level(&cluster.place(1).client).await, (FEATURE_LEVEL, false));
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_joined_holds_an_upgrade_alone() {
+    let mut cluster = Cluster::prepare(1);
+    cluster.start_node_of_level(1, OLDER).await;
+    let address = cluster.place(1).client;
+    nodes::watch_until(&address, |map| !map.cluster_id.is_empty()).await;
+    cluster.join().await;
+    restart(&mut cluster, 2, OLDER).await;
+    cluster.stop_node(1).await;
+    cluster.start_node(1).await;
+    nodes::ready(&address).await;
+
+    restart(&mut cluster, 2, FEATURE_LEVEL).await;
+    let is_held = async || (level(&address).await == (OLDER, true)).then_some(());
+    nodes::eventually("the upgrade is held", is_held).await;
+    cluster.stop().await;
+}

@@ -25,6 +25,7 @@ use super::authority::new_key;
 use super::credentials;
 use super::invitation::{Invitation, InvitationError, InvitedEnv};
 use super::registration::is_final;
+use super::upgrade::first_level;
 use crate::error::reason_of;
 use crate::limits::{JOIN_TIME, PEER_CALL_TIMEOUT, PEER_MESSAGE_BYTES, RETRY_PAUSE};
 use crate::net::node_tls::{NodeTls, anonymous_connector};
@@ -122,12 +123,21 @@ pub(crate) async fn settle(
         Some(file) if !has_joined => Some(Invited::new(env, Invitation::read(file)?, storage).await?),
         _ => None,
     };
-    let request = AdmissionRequest::new(node, has_joined, invited.as_ref());
     let env = invited.as_ref().map_or(env, |invited| &invited.env);
     if !has_joined {
         info!(asked = config.cluster.join.join(","), "asking the cluster to take this node in");
     }
-    let identity = match ask(env, &config.cluster.join, request, tls).await {
+    // A request to join also registers the node, so it must not end a held upgrade.
+    let saved = storage.load_cluster_map().await?.and_then(|map| ClusterMap::decode(&map).ok());
+    let mut level = first_level(config.cluster.hold_upgrade, saved.map_or(0, |map| map.level), node.level);
+    let answer = loop {
+        let request = AdmissionRequest::new(RegisterRequest { level, ..node.clone() }, has_joined, invited.as_ref());
+        match ask(env, &config.cluster.join, request, tls).await {
+            Err(JoinError::Refused { reason: Reason::NodeOutdated, .. }) if level < node.level => level += 1,
+            answer => break answer,
+        }
+    };
+    let identity = match answer {
         Ok(JoinResponse { cluster, node_id, cluster_map }) => {
             if let Some(invited) = &invited {
                 invited.accept(NodeId::new(node_id), &cluster_map, storage, tls).await?;

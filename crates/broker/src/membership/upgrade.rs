@@ -16,14 +16,19 @@ fn registrant(cluster: &Cluster, level: u32) -> Registrant {
     Registrant { id: cluster.node, info: NodeInfo { level, ..cluster.info.clone() } }
 }
 
+/// The level with which a node first tries to register. `saved` is that of its saved map; 0: a new cluster or node has
+/// no level to hold.
+pub(super) fn first_level(holds: bool, saved: u32, own: u32) -> u32 {
+    if holds && saved > 0 { saved.min(own) } else { own }
+}
+
 /// Registers the node at its start, and returns the version of the map that includes it.
 ///
 /// # Errors
 /// If the cluster rejects the node.
 pub(crate) async fn register(cluster: &Arc<Cluster>) -> Result<u64, NodeFailure> {
-    let (own, known) = (cluster.info.level, cluster.map.current().level);
-    // A new cluster has no level to hold.
-    let mut level = if cluster.may_hold_upgrade && known > 0 { known.min(own) } else { own };
+    let own = cluster.info.level;
+    let mut level = first_level(cluster.may_hold_upgrade, cluster.map.current().level, own);
     loop {
         match registration::register(Arc::clone(cluster), registrant(cluster, level)).await {
             // The level has risen since this node saved its map.
