@@ -128,7 +128,7 @@ pub(super) const KEYS: &[Key] = &[
         default: Some("false"),
         about: "Keep the cluster at its feature level when all nodes run a newer version, so that each can still go back. \
                 `quorate cluster finish-upgrade` raises the level. Set it on all nodes; it can stay set for later upgrades. \
-                Versions before 0.4.0 ignore the variable, but refuse the key in a file.",
+                Remove it before a node goes back to a version before 0.4.0, which refuses it.",
     },
     Key {
         name: "cluster.ca_file",
