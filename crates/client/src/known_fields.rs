@@ -101,7 +101,8 @@ fn unsupported(type_name: &str, number: u32) -> ClientError {
     let mut own = Descriptors::default();
     own.add_files(FileDescriptorSet::decode(quorate_proto::FILE_DESCRIPTOR_SET).unwrap_or_default().file);
     let name = own.0.get(type_name).and_then(|message| field(message, number)).map_or("", FieldDescriptorProto::name);
-    let text = format!("the node runs an older version, which doesn't know the setting `{name}`; nothing was changed");
+    let text =
+        format!("the node runs an older version, which doesn't know the setting `{name}`, so the request was not sent");
     ClientError::known(Reason::NotYetSupported, text).with_fact("field", name)
 }
 

@@ -88,6 +88,7 @@ macro_rules! ask {
         })
         .await
         .into_result()
+        .map_err(ClientError::unknown_rpc_as_unsupported)
     };
 }
 
