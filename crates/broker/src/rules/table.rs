@@ -16,6 +16,8 @@ pub(crate) enum Origin {
     Transaction,
     Route,
     DeadLetter,
+    /// The question about an overdue half message, with the key and the data of its first message.
+    CheckBack,
 }
 
 /// A demand of a topic on its messages.
@@ -57,40 +59,40 @@ impl Rule {
         [Self::Size, Self::Delay, Self::Tier, Self::Compaction, Self::KeyPlacement, Self::Schema];
 
     pub(super) fn effect(self, origin: Origin) -> Effect {
-        use Origin::{Batch, Blob, DeadLetter, Kafka, Publish, Route, Transaction};
-        // A dead letter was accepted once and has no other place to go, so no rule refuses it.
+        use Origin::{Batch, Blob, CheckBack, DeadLetter, Kafka, Publish, Route, Transaction};
+        // A dead letter or a check-back has no sender to tell, and no other place to go, so no rule refuses it.
         match self {
             Self::Size => match origin {
                 Publish | Blob | Transaction | Route => Effect::Refuse,
                 Batch | Kafka => Effect::RefuseInParser,
-                DeadLetter => Effect::None,
+                DeadLetter | CheckBack => Effect::None,
             },
             Self::Delay => match origin {
                 Publish | Blob => Effect::Refuse,
                 Batch | Transaction => Effect::RefuseOrCount,
                 // These messages have no delay.
-                Kafka | Route | DeadLetter => Effect::None,
+                Kafka | Route | DeadLetter | CheckBack => Effect::None,
             },
             Self::Tier => match origin {
                 Publish | Batch | Blob | Transaction => Effect::Refuse,
                 Route | DeadLetter => Effect::Adapt,
-                // Kafka's records have no priority.
-                Kafka => Effect::None,
+                // These messages have no priority.
+                Kafka | CheckBack => Effect::None,
             },
             Self::Compaction => match origin {
                 Publish | Batch | Blob | Transaction | Route => Effect::Refuse,
                 Kafka => Effect::RefuseInParser,
-                DeadLetter => Effect::None,
+                DeadLetter | CheckBack => Effect::None,
             },
             Self::KeyPlacement => match origin {
                 Publish | Batch | Blob | Transaction | Route => Effect::Refuse,
                 Kafka => Effect::RefuseIfKeyed,
-                // The broker places a dead letter by its key.
-                DeadLetter => Effect::None,
+                // The broker places these by their keys.
+                DeadLetter | CheckBack => Effect::None,
             },
             Self::Schema => match origin {
                 Publish | Batch | Blob | Kafka | Transaction | Route => Effect::Refuse,
-                DeadLetter => Effect::None,
+                DeadLetter | CheckBack => Effect::None,
             },
         }
     }

@@ -23,6 +23,7 @@ use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::limits::SETTLEMENT_TIMEOUT;
 use crate::routing::append::Append;
+use crate::rules::{Origin, TopicRules};
 
 /// How often half messages are scanned.
 const EVERY: Duration = Duration::from_secs(1);
@@ -147,6 +148,7 @@ impl Overdue {
         let message = self.held.check_message(handle, time_ms)?;
         let index = partition_in_transaction(self.id, &message.ordering_key, check.topic.partitioner(), partitions);
         let to = broker.cluster.partition(check.topic, index).await?;
+        TopicRules::of_partition(&broker.cluster, &to, Origin::CheckBack).check(&message, Some(&to))?;
         let batch = Payload::of(to.id, [message])?.batch()?;
         broker.access.publishing(&Caller::system(), [(to.topic.as_str(), batch.len_bytes())].into_iter())?.charge();
         broker.cluster.append_own(&to, Append::of_broker(&batch, time_ms), SETTLEMENT_TIMEOUT).await??;
