@@ -14,8 +14,8 @@ async fn a_node_without_metadata_or_replicas_creates_publishes_and_reads() {
     assert_eq!(voters, [true, true, true, false]);
     assert_eq!(map.node_id, 4);
 
-    // With 8 partitions of 3 replicas on 4 nodes, two of them are not here.
-    let created = create(&outsider, "books", 8).await;
+    // With 12 partitions of 3 replicas on 4 nodes, the shares leave some of them elsewhere, for any topic id.
+    let created = create(&outsider, "books", 12).await;
     assert_eq!(created.replication_factor, Some(3));
     let map = watch_until(&outsider, |map| !map.topics.is_empty()).await;
     let absent: Vec<u32> = map.topics[0]
@@ -24,14 +24,14 @@ async fn a_node_without_metadata_or_replicas_creates_publishes_and_reads() {
         .filter(|placed| !placed.replica_node_ids.contains(&4))
         .map(|placed| placed.partition)
         .collect();
-    assert!(!absent.is_empty() && absent.len() < 8, "{absent:?}");
+    assert!(!absent.is_empty() && absent.len() < 12, "{absent:?}");
 
-    for partition in 0..8 {
+    for partition in 0..12 {
         let sent = publish(&outsider, "books", Some(partition), &["a", "b"]).await;
         assert_eq!(sent.iter().map(|it| it.offset).collect::<Vec<_>>(), [0, 1]);
     }
     for place in &cluster.places {
-        assert_eq!(read_from(&place.client, "books", None).await.unwrap().len(), 16, "node {}", place.id);
+        assert_eq!(read_from(&place.client, "books", None).await.unwrap().len(), 24, "node {}", place.id);
     }
 
     // Its map knows the leaders of partitions that it doesn't hold, and its hints name them.
