@@ -55,7 +55,7 @@ const AUDITED: &[(&str, &str, &str, &str)] = &[
     ("DeleteDivergedCopies", "node diverged 1 --delete", "nodes.delete_diverged", ""),
     ("RecordBackup", "backup create backup --alert-after 1d", "cluster.backup", "alert after"),
     ("DeleteTopic", "topic delete events --yes", "topics.delete", ""),
-    ("ImportMetadata", "restore backup", "topics.import", ""),
+    ("ImportMetadata", "restore backup --topic events", "topics.import", ""),
     ("DecideTransaction", "transaction discard $($Q transaction hold --to jobs a)", "transactions.discard", "half"),
     ("DrainNode", "node drain 4 --no-wait", "nodes.drain", ""),
     ("RotateAuthority", "access ca rotate", "access.ca.rotate", ""),

@@ -20,7 +20,7 @@ fn next_year() -> SystemTime {
 
 async fn accepted_delays(address: &str) -> String {
     let mut diagnostics = DiagnosticsServiceClient::new(nodes::channel(address).await);
-    let metrics = diagnostics.get_metrics(v1::GetMetricsRequest::default()).await.unwrap().into_inner().metrics;
+    let metrics = diagnostics.get_metrics(v1::GetMetricsRequest { node_id: 1 }).await.unwrap().into_inner().metrics;
     metrics.lines().find_map(|line| line.strip_prefix("quorate_delays_beyond_retention_total ")).unwrap().to_owned()
 }
 

@@ -2,6 +2,7 @@
 //! wait.
 #![allow(clippy::unwrap_used)]
 
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -171,14 +172,24 @@ async fn a_handler_timeout_fails_the_attempt() {
 async fn a_message_whose_handler_never_ends_gets_a_second_call() {
     let (cluster, builder) = queue(&[0]).await;
     let mut subscriber = builder.extend_for(10 * SECOND).build().await.unwrap();
-    let handler = |job: Delivery| async move {
-        if job.attempt == 1 {
-            std::future::pending::<()>().await;
+    let calls = Arc::new(AtomicU32::new(0));
+    let handler = |_: Delivery| {
+        let is_first = calls.fetch_add(1, Ordering::Relaxed) == 0;
+        async move {
+            if is_first {
+                std::future::pending::<()>().await;
+            }
+            Ok::<_, String>(())
         }
-        job.ack().await.map(drop)
     };
-    timeout(200 * SECOND, subscriber.run(1, handler)).await.unwrap_err();
-    assert_eq!((cluster.acknowledged(), cluster.failures()), (1, vec![]));
+    let redelivery = async {
+        sleep(20 * SECOND).await;
+        cluster.kill(1);
+    };
+    let (ran, ()) = tokio::join!(timeout(200 * SECOND, subscriber.run(1, handler)), redelivery);
+    ran.unwrap_err();
+    assert_eq!((calls.load(Ordering::Relaxed), cluster.failures()), (2, vec![]));
+    assert!(cluster.subscriber_requests().iter().any(|request| matches!(request, Request::Ack(_))));
 }
 
 #[tokio::test(start_paused = true)]
