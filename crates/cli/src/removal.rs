@@ -45,7 +45,8 @@ impl Confirmation {
         let is_in_script = || {
             tcgetpgrp(io::stdin()).is_ok_and(|group| getpgid(Some(getppid())) == Ok(group) && getppid().as_raw() > 0)
         };
-        // `ssh -t` and `docker run -t` give a command a session and a terminal of its own. A typed one is in its shell's.
+        // `ssh -t` and `docker run -t` give a command a session and a terminal of its own. A typed one is in its
+        // shell's.
         let leads_session = getsid(None) == Ok(getpid());
         !self.yes && io::stdin().is_terminal() && io::stderr().is_terminal() && !leads_session && !is_in_script()
     }
