@@ -169,7 +169,7 @@ async fn a_handler_timeout_fails_the_attempt() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_message_whose_handler_never_ends_gets_a_second_call() {
+async fn a_redelivery_is_released_for_a_second_call_if_its_handler_never_ends() {
     let (cluster, builder) = queue(&[0]).await;
     let mut subscriber = builder.extend_for(10 * SECOND).build().await.unwrap();
     let calls = Arc::new(AtomicU32::new(0));
@@ -188,8 +188,9 @@ async fn a_message_whose_handler_never_ends_gets_a_second_call() {
     };
     let (ran, ()) = tokio::join!(timeout(200 * SECOND, subscriber.run(1, handler)), redelivery);
     ran.unwrap_err();
-    assert_eq!((calls.load(Ordering::Relaxed), cluster.failures()), (2, vec![]));
-    assert!(cluster.subscriber_requests().iter().any(|request| matches!(request, Request::Ack(_))));
+    assert_eq!((calls.load(Ordering::Relaxed), cluster.failures()), (1, vec![]));
+    // The fake cluster doesn't deliver a released message again.
+    assert!(cluster.subscriber_requests().iter().any(|request| matches!(request, Request::Nack(_))));
 }
 
 #[tokio::test(start_paused = true)]
