@@ -24,7 +24,7 @@ use crate::partition::Partition;
 use crate::routing::cluster::Cluster;
 use crate::schemas::enforced_binding;
 
-/// What one topic demands of the messages of one origin, at one moment.
+/// The rules of one topic for the messages of one origin, from one version of the cluster map.
 pub(crate) struct TopicRules<'a> {
     origin: Origin,
     map: Arc<ClusterMap>,

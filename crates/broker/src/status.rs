@@ -1,4 +1,4 @@
-//! What the tasks for cleanup and for the tier are doing. The tasks write it, and status and metrics read it.
+//! The progress of cleanup and of the tier. The tasks write it, and status and metrics read it.
 
 pub(crate) mod cleanup;
 pub(crate) mod tier;

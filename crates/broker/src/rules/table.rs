@@ -1,4 +1,4 @@
-//! What each rule of a topic does to a message of each origin. No match has a wildcard, so a new rule or origin
+//! The effect of each rule on a message of each origin. No match has a wildcard, so a new rule or origin
 //! doesn't compile until each pair is decided. `docs/guides/publishing.md` has this table for users.
 
 /// The path on which a new message reaches a topic.
@@ -37,7 +37,7 @@ pub(super) enum Rule {
     Schema,
 }
 
-/// What happens to a message that breaks a rule.
+/// The effect of a rule on a message that breaks it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
     Refuse,

@@ -5,7 +5,7 @@ use super::{Facts, Finding, Rule, Subject};
 /// A caller's repeated requests without permission.
 #[derive(Clone, Debug, Default)]
 pub struct RefusalFacts {
-    /// Such as `key:billing`; empty: the requests had no credentials.
+    /// The caller's name, such as `key:billing`; empty: the requests had no credentials.
     pub caller: String,
     /// The address of the last request.
     pub address: String,

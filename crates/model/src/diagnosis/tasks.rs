@@ -13,7 +13,7 @@ pub struct TaskFacts {
     pub node: NodeId,
     /// The task's name.
     pub task: String,
-    /// What it has failed for the longest; empty: the task as a whole.
+    /// The partition or other subject that has failed the longest; empty: the task as a whole.
     pub subject: String,
     /// The number of subjects for which it fails.
     pub subject_count: u32,
