@@ -43,6 +43,15 @@ impl Mounted {
         run(Command::new("umount").arg(self.path()))
     }
 
+    /// Mounts the image as after a reboot. Another test's mount namespace may have a copy of the mount, and `mount`
+    /// would reuse that file system, shut down as it is. Removing the mount point detaches every copy.
+    fn remount(&self) {
+        assert!(self.unmount());
+        std::fs::remove_dir(self.path()).unwrap();
+        std::fs::create_dir(self.path()).unwrap();
+        assert!(self.mount());
+    }
+
     fn image(&self) -> PathBuf {
         self.dir.path().join("image")
     }
@@ -94,7 +103,7 @@ async fn cut_power(generations: Range<usize>) {
             return;
         }
         acknowledged += writer.kill(&mut acked);
-        assert!(disk.unmount() && disk.mount());
+        disk.remount();
         if let Err(refusal) = verify(&disk.path(), &acked).await {
             panic!("generation {generation}: {refusal:?}");
         }
