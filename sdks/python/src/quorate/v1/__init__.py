@@ -309,6 +309,7 @@ from .topic_pb2 import LocalRetention as LocalRetention
 from .topic_pb2 import TierStatus as TierStatus
 from .topic_pb2 import Compaction as Compaction
 from .topic_pb2 import CleanupStatus as CleanupStatus
+from .topic_pb2 import UnhandledStatus as UnhandledStatus
 from .topic_pb2 import Retention as Retention
 from .topic_pb2 import PartitionStatus as PartitionStatus
 from .topic_pb2 import CreateTopicRequest as CreateTopicRequest

@@ -52,6 +52,7 @@ class ExportMetadataResponse(google.protobuf.message.Message):
     HAS_BLOB_STORE_FIELD_NUMBER: builtins.int
     CLEANUP_SETTINGS_FIELD_NUMBER: builtins.int
     HIDDEN_PUSH_SECRETS_FIELD_NUMBER: builtins.int
+    LEVEL_5_SETTINGS_FIELD_NUMBER: builtins.int
     cluster_map: builtins.bytes
     time_ms: builtins.int
     has_access: builtins.bool
@@ -61,6 +62,7 @@ class ExportMetadataResponse(google.protobuf.message.Message):
     owners: builtins.bytes
     has_blob_store: builtins.bool
     cleanup_settings: builtins.bytes
+    level_5_settings: builtins.bytes
     @property
     def ca(self) -> global___CertificateAuthority: ...
     @property
@@ -82,9 +84,10 @@ class ExportMetadataResponse(google.protobuf.message.Message):
         has_blob_store: builtins.bool | None = ...,
         cleanup_settings: builtins.bytes = ...,
         hidden_push_secrets: collections.abc.Iterable[builtins.str] | None = ...,
+        level_5_settings: builtins.bytes = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_has_blob_store", b"_has_blob_store", "ca", b"ca", "has_blob_store", b"has_blob_store"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_has_blob_store", b"_has_blob_store", "ca", b"ca", "cleanup_settings", b"cleanup_settings", "cluster_map", b"cluster_map", "deduplication_windows", b"deduplication_windows", "delivery_controls", b"delivery_controls", "has_access", b"has_access", "has_blob_store", b"has_blob_store", "hidden_push_secrets", b"hidden_push_secrets", "kafka_topics", b"kafka_topics", "owners", b"owners", "subscription_settings", b"subscription_settings", "time_ms", b"time_ms"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_has_blob_store", b"_has_blob_store", "ca", b"ca", "cleanup_settings", b"cleanup_settings", "cluster_map", b"cluster_map", "deduplication_windows", b"deduplication_windows", "delivery_controls", b"delivery_controls", "has_access", b"has_access", "has_blob_store", b"has_blob_store", "hidden_push_secrets", b"hidden_push_secrets", "kafka_topics", b"kafka_topics", "level_5_settings", b"level_5_settings", "owners", b"owners", "subscription_settings", b"subscription_settings", "time_ms", b"time_ms"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_has_blob_store", b"_has_blob_store"]) -> typing.Literal["has_blob_store"] | None: ...
 
 global___ExportMetadataResponse = ExportMetadataResponse
@@ -138,6 +141,9 @@ class ExportPartitionRequest(google.protobuf.message.Message):
     UNCOMMITTED_FIELD_NUMBER: builtins.int
     READS_BLOCKS_FIELD_NUMBER: builtins.int
     SEEN_COMPACTED_OFFSET_FIELD_NUMBER: builtins.int
+    READS_JOBS_FIELD_NUMBER: builtins.int
+    COPY_ID_FIELD_NUMBER: builtins.int
+    HOLDS_NOTHING_FIELD_NUMBER: builtins.int
     group_id: builtins.int
     from_offset: builtins.int
     released_ms: builtins.int
@@ -147,6 +153,9 @@ class ExportPartitionRequest(google.protobuf.message.Message):
     uncommitted: builtins.bool
     reads_blocks: builtins.bool
     seen_compacted_offset: builtins.int
+    reads_jobs: builtins.bool
+    copy_id: builtins.int
+    holds_nothing: builtins.bool
     def __init__(
         self,
         *,
@@ -159,9 +168,12 @@ class ExportPartitionRequest(google.protobuf.message.Message):
         uncommitted: builtins.bool = ...,
         reads_blocks: builtins.bool = ...,
         seen_compacted_offset: builtins.int = ...,
+        reads_jobs: builtins.bool = ...,
+        copy_id: builtins.int = ...,
+        holds_nothing: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_from_offset", b"_from_offset", "from_offset", b"from_offset"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_from_offset", b"_from_offset", "from_offset", b"from_offset", "group_id", b"group_id", "positions", b"positions", "reads_blocks", b"reads_blocks", "reads_gaps", b"reads_gaps", "reads_kafka_batches", b"reads_kafka_batches", "released_ms", b"released_ms", "seen_compacted_offset", b"seen_compacted_offset", "uncommitted", b"uncommitted"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_from_offset", b"_from_offset", "copy_id", b"copy_id", "from_offset", b"from_offset", "group_id", b"group_id", "holds_nothing", b"holds_nothing", "positions", b"positions", "reads_blocks", b"reads_blocks", "reads_gaps", b"reads_gaps", "reads_jobs", b"reads_jobs", "reads_kafka_batches", b"reads_kafka_batches", "released_ms", b"released_ms", "seen_compacted_offset", b"seen_compacted_offset", "uncommitted", b"uncommitted"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_from_offset", b"_from_offset"]) -> typing.Literal["from_offset"] | None: ...
 
 global___ExportPartitionRequest = ExportPartitionRequest
@@ -186,6 +198,7 @@ class ExportPartitionResponse(google.protobuf.message.Message):
     FREEING_ROUNDS_FIELD_NUMBER: builtins.int
     SOURCE_FIELD_NUMBER: builtins.int
     IS_QUEUE_FIELD_NUMBER: builtins.int
+    NEEDED_OFFSET_FIELD_NUMBER: builtins.int
     log_start_offset: builtins.int
     end_offset: builtins.int
     time_ms: builtins.int
@@ -199,6 +212,7 @@ class ExportPartitionResponse(google.protobuf.message.Message):
     compacted_offset: builtins.int
     freeing_rounds: builtins.int
     is_queue: builtins.bool
+    needed_offset: builtins.int
     @property
     def batches(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ExportedBatch]: ...
     @property
@@ -224,11 +238,14 @@ class ExportPartitionResponse(google.protobuf.message.Message):
         freeing_rounds: builtins.int = ...,
         source: global___SourceMarks | None = ...,
         is_queue: builtins.bool = ...,
+        needed_offset: builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_uncommitted_end_offset", b"_uncommitted_end_offset", "append_offset", b"append_offset", "source", b"source", "uncommitted_end_offset", b"uncommitted_end_offset"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_uncommitted_end_offset", b"_uncommitted_end_offset", "append_offset", b"append_offset", "batches", b"batches", "compacted_offset", b"compacted_offset", "end_offset", b"end_offset", "finished", b"finished", "freeing_rounds", b"freeing_rounds", "generation", b"generation", "is_queue", b"is_queue", "log_start_offset", b"log_start_offset", "open_transactions", b"open_transactions", "positions", b"positions", "released_ms", b"released_ms", "removed_before_offset", b"removed_before_offset", "source", b"source", "time_ms", b"time_ms", "uncommitted_end_offset", b"uncommitted_end_offset"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_needed_offset", b"_needed_offset", "_uncommitted_end_offset", b"_uncommitted_end_offset", "append_offset", b"append_offset", "needed_offset", b"needed_offset", "source", b"source", "uncommitted_end_offset", b"uncommitted_end_offset"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_needed_offset", b"_needed_offset", "_uncommitted_end_offset", b"_uncommitted_end_offset", "append_offset", b"append_offset", "batches", b"batches", "compacted_offset", b"compacted_offset", "end_offset", b"end_offset", "finished", b"finished", "freeing_rounds", b"freeing_rounds", "generation", b"generation", "is_queue", b"is_queue", "log_start_offset", b"log_start_offset", "needed_offset", b"needed_offset", "open_transactions", b"open_transactions", "positions", b"positions", "released_ms", b"released_ms", "removed_before_offset", b"removed_before_offset", "source", b"source", "time_ms", b"time_ms", "uncommitted_end_offset", b"uncommitted_end_offset"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_append_offset", b"_append_offset"]) -> typing.Literal["append_offset"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_needed_offset", b"_needed_offset"]) -> typing.Literal["needed_offset"] | None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_uncommitted_end_offset", b"_uncommitted_end_offset"]) -> typing.Literal["uncommitted_end_offset"] | None: ...
 

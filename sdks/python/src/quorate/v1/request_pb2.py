@@ -26,7 +26,7 @@ from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb
 from quorate.v1 import publisher_pb2 as quorate_dot_v1_dot_publisher__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18quorate/v1/request.proto\x12\nquorate.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1aquorate/v1/publisher.proto\"\xcb\x01\n\x12SendRequestRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n\x04\x64\x61ta\x18\x02 \x01(\x0cR\x04\x64\x61ta\x12N\n\nattributes\x18\x03 \x03(\x0b\x32..quorate.v1.SendRequestRequest.AttributesEntryR\nattributes\x1a=\n\x0f\x41ttributesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x02\x38\x01\"\xd2\x01\n\x13SendRequestResponse\x12\x12\n\x04\x64\x61ta\x18\x01 \x01(\x0cR\x04\x64\x61ta\x12O\n\nattributes\x18\x02 \x03(\x0b\x32/.quorate.v1.SendRequestResponse.AttributesEntryR\nattributes\x12\x17\n\x07node_id\x18\x03 \x01(\x04R\x06nodeId\x1a=\n\x0f\x41ttributesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x02\x38\x01\"V\n\x18\x42\x61tchSendRequestsRequest\x12:\n\x08requests\x18\x01 \x03(\x0b\x32\x1e.quorate.v1.SendRequestRequestR\x08requests\"P\n\x19\x42\x61tchSendRequestsResponse\x12\x33\n\x07results\x18\x01 \x03(\x0b\x32\x19.quorate.v1.RequestResultR\x07results\"\x9b\x01\n\rRequestResult\x12\x14\n\x05index\x18\x01 \x01(\rR\x05index\x12\x37\n\x05reply\x18\x02 \x01(\x0b\x32\x1f.quorate.v1.SendRequestResponseH\x00R\x05reply\x12\x30\n\x05\x65rror\x18\x03 \x01(\x0b\x32\x18.quorate.v1.PublishErrorH\x00R\x05\x65rrorB\t\n\x07outcome\"\x9f\x02\n\x14GatherRepliesRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n\x04\x64\x61ta\x18\x02 \x01(\x0cR\x04\x64\x61ta\x12P\n\nattributes\x18\x03 \x03(\x0b\x32\x30.quorate.v1.GatherRepliesRequest.AttributesEntryR\nattributes\x12\x1f\n\x0bmax_replies\x18\x04 \x01(\rR\nmaxReplies\x12-\n\x04wait\x18\x05 \x01(\x0b\x32\x19.google.protobuf.DurationR\x04wait\x1a=\n\x0f\x41ttributesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x02\x38\x01\"\x8a\x01\n\x15GatherRepliesResponse\x12\x39\n\x07replies\x18\x01 \x03(\x0b\x32\x1f.quorate.v1.SendRequestResponseR\x07replies\x12\x16\n\x06\x65rrors\x18\x02 \x03(\tR\x06\x65rrors\x12\x1e\n\nunanswered\x18\x03 \x01(\rR\nunanswered\"\xe5\x03\n\x0cReplyRequest\x12\x33\n\x04open\x18\x01 \x01(\x0b\x32\x1d.quorate.v1.ReplyRequest.OpenH\x00R\x04open\x12\x39\n\x06\x61nswer\x18\x02 \x01(\x0b\x32\x1f.quorate.v1.ReplyRequest.AnswerH\x00R\x06\x61nswer\x12\x36\n\x05\x63lose\x18\x03 \x01(\x0b\x32\x1e.quorate.v1.ReplyRequest.CloseH\x00R\x05\x63lose\x1a<\n\x04Open\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12 \n\x0b\x63oncurrency\x18\x02 \x01(\rR\x0b\x63oncurrency\x1a\xda\x01\n\x06\x41nswer\x12\x16\n\x06number\x18\x01 \x01(\x04R\x06number\x12\x12\n\x04\x64\x61ta\x18\x02 \x01(\x0cR\x04\x64\x61ta\x12O\n\nattributes\x18\x03 \x03(\x0b\x32/.quorate.v1.ReplyRequest.Answer.AttributesEntryR\nattributes\x12\x14\n\x05\x65rror\x18\x04 \x01(\tR\x05\x65rror\x1a=\n\x0f\x41ttributesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x02\x38\x01\x1a\x07\n\x05\x43loseB\t\n\x07message\"\xe4\x01\n\rReplyResponse\x12\x16\n\x06number\x18\x01 \x01(\x04R\x06number\x12\x12\n\x04\x64\x61ta\x18\x02 \x01(\x0cR\x04\x64\x61ta\x12I\n\nattributes\x18\x03 \x03(\x0b\x32).quorate.v1.ReplyResponse.AttributesEntryR\nattributes\x12\x1d\n\ntimeout_ms\x18\x04 \x01(\x04R\ttimeoutMs\x1a=\n\x0f\x41ttributesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x02\x38\x01\x32\xdc\x02\n\x0eRequestService\x12N\n\x0bSendRequest\x12\x1e.quorate.v1.SendRequestRequest\x1a\x1f.quorate.v1.SendRequestResponse\x12\x62\n\x11\x42\x61tchSendRequests\x12$.quorate.v1.BatchSendRequestsRequest\x1a%.quorate.v1.BatchSendRequestsResponse0\x01\x12T\n\rGatherReplies\x12 .quorate.v1.GatherRepliesRequest\x1a!.quorate.v1.GatherRepliesResponse\x12@\n\x05Reply\x12\x18.quorate.v1.ReplyRequest\x1a\x19.quorate.v1.ReplyResponse(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18quorate/v1/request.proto\x12\nquorate.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1aquorate/v1/publisher.proto\"\xf4\x01\n\x12SendRequestRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n\x04\x64\x61ta\x18\x02 \x01(\x0cR\x04\x64\x61ta\x12N\n\nattributes\x18\x03 \x03(\x0b\x32..quorate.v1.SendRequestRequest.AttributesEntryR\nattributes\x12\'\n\x0fretry_elsewhere\x18\x04 \x01(\x08R\x0eretryElsewhere\x1a=\n\x0f\x41ttributesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x02\x38\x01\"\xd2\x01\n\x13SendRequestResponse\x12\x12\n\x04\x64\x61ta\x18\x01 \x01(\x0cR\x04\x64\x61ta\x12O\n\nattributes\x18\x02 \x03(\x0b\x32/.quorate.v1.SendRequestResponse.AttributesEntryR\nattributes\x12\x17\n\x07node_id\x18\x03 \x01(\x04R\x06nodeId\x1a=\n\x0f\x41ttributesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x02\x38\x01\"V\n\x18\x42\x61tchSendRequestsRequest\x12:\n\x08requests\x18\x01 \x03(\x0b\x32\x1e.quorate.v1.SendRequestRequestR\x08requests\"P\n\x19\x42\x61tchSendRequestsResponse\x12\x33\n\x07results\x18\x01 \x03(\x0b\x32\x19.quorate.v1.RequestResultR\x07results\"\x9b\x01\n\rRequestResult\x12\x14\n\x05index\x18\x01 \x01(\rR\x05index\x12\x37\n\x05reply\x18\x02 \x01(\x0b\x32\x1f.quorate.v1.SendRequestResponseH\x00R\x05reply\x12\x30\n\x05\x65rror\x18\x03 \x01(\x0b\x32\x18.quorate.v1.PublishErrorH\x00R\x05\x65rrorB\t\n\x07outcome\"\x9f\x02\n\x14GatherRepliesRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n\x04\x64\x61ta\x18\x02 \x01(\x0cR\x04\x64\x61ta\x12P\n\nattributes\x18\x03 \x03(\x0b\x32\x30.quorate.v1.GatherRepliesRequest.AttributesEntryR\nattributes\x12\x1f\n\x0bmax_replies\x18\x04 \x01(\rR\nmaxReplies\x12-\n\x04wait\x18\x05 \x01(\x0b\x32\x19.google.protobuf.DurationR\x04wait\x1a=\n\x0f\x41ttributesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x02\x38\x01\"\x8a\x01\n\x15GatherRepliesResponse\x12\x39\n\x07replies\x18\x01 \x03(\x0b\x32\x1f.quorate.v1.SendRequestResponseR\x07replies\x12\x16\n\x06\x65rrors\x18\x02 \x03(\tR\x06\x65rrors\x12\x1e\n\nunanswered\x18\x03 \x01(\rR\nunanswered\"\x8a\x04\n\x0cReplyRequest\x12\x33\n\x04open\x18\x01 \x01(\x0b\x32\x1d.quorate.v1.ReplyRequest.OpenH\x00R\x04open\x12\x39\n\x06\x61nswer\x18\x02 \x01(\x0b\x32\x1f.quorate.v1.ReplyRequest.AnswerH\x00R\x06\x61nswer\x12\x36\n\x05\x63lose\x18\x03 \x01(\x0b\x32\x1e.quorate.v1.ReplyRequest.CloseH\x00R\x05\x63lose\x1a\x61\n\x04Open\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12 \n\x0b\x63oncurrency\x18\x02 \x01(\rR\x0b\x63oncurrency\x12#\n\rconsumer_name\x18\x03 \x01(\tR\x0c\x63onsumerName\x1a\xda\x01\n\x06\x41nswer\x12\x16\n\x06number\x18\x01 \x01(\x04R\x06number\x12\x12\n\x04\x64\x61ta\x18\x02 \x01(\x0cR\x04\x64\x61ta\x12O\n\nattributes\x18\x03 \x03(\x0b\x32/.quorate.v1.ReplyRequest.Answer.AttributesEntryR\nattributes\x12\x14\n\x05\x65rror\x18\x04 \x01(\tR\x05\x65rror\x1a=\n\x0f\x41ttributesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x02\x38\x01\x1a\x07\n\x05\x43loseB\t\n\x07message\"\xe4\x01\n\rReplyResponse\x12\x16\n\x06number\x18\x01 \x01(\x04R\x06number\x12\x12\n\x04\x64\x61ta\x18\x02 \x01(\x0cR\x04\x64\x61ta\x12I\n\nattributes\x18\x03 \x03(\x0b\x32).quorate.v1.ReplyResponse.AttributesEntryR\nattributes\x12\x1d\n\ntimeout_ms\x18\x04 \x01(\x04R\ttimeoutMs\x1a=\n\x0f\x41ttributesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x02\x38\x01\x32\xdc\x02\n\x0eRequestService\x12N\n\x0bSendRequest\x12\x1e.quorate.v1.SendRequestRequest\x1a\x1f.quorate.v1.SendRequestResponse\x12\x62\n\x11\x42\x61tchSendRequests\x12$.quorate.v1.BatchSendRequestsRequest\x1a%.quorate.v1.BatchSendRequestsResponse0\x01\x12T\n\rGatherReplies\x12 .quorate.v1.GatherRepliesRequest\x1a!.quorate.v1.GatherRepliesResponse\x12@\n\x05Reply\x12\x18.quorate.v1.ReplyRequest\x1a\x19.quorate.v1.ReplyResponse(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -44,39 +44,39 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_REPLYRESPONSE_ATTRIBUTESENTRY']._loaded_options = None
   _globals['_REPLYRESPONSE_ATTRIBUTESENTRY']._serialized_options = b'8\001'
   _globals['_SENDREQUESTREQUEST']._serialized_start=101
-  _globals['_SENDREQUESTREQUEST']._serialized_end=304
-  _globals['_SENDREQUESTREQUEST_ATTRIBUTESENTRY']._serialized_start=243
-  _globals['_SENDREQUESTREQUEST_ATTRIBUTESENTRY']._serialized_end=304
-  _globals['_SENDREQUESTRESPONSE']._serialized_start=307
-  _globals['_SENDREQUESTRESPONSE']._serialized_end=517
-  _globals['_SENDREQUESTRESPONSE_ATTRIBUTESENTRY']._serialized_start=243
-  _globals['_SENDREQUESTRESPONSE_ATTRIBUTESENTRY']._serialized_end=304
-  _globals['_BATCHSENDREQUESTSREQUEST']._serialized_start=519
-  _globals['_BATCHSENDREQUESTSREQUEST']._serialized_end=605
-  _globals['_BATCHSENDREQUESTSRESPONSE']._serialized_start=607
-  _globals['_BATCHSENDREQUESTSRESPONSE']._serialized_end=687
-  _globals['_REQUESTRESULT']._serialized_start=690
-  _globals['_REQUESTRESULT']._serialized_end=845
-  _globals['_GATHERREPLIESREQUEST']._serialized_start=848
-  _globals['_GATHERREPLIESREQUEST']._serialized_end=1135
-  _globals['_GATHERREPLIESREQUEST_ATTRIBUTESENTRY']._serialized_start=243
-  _globals['_GATHERREPLIESREQUEST_ATTRIBUTESENTRY']._serialized_end=304
-  _globals['_GATHERREPLIESRESPONSE']._serialized_start=1138
-  _globals['_GATHERREPLIESRESPONSE']._serialized_end=1276
-  _globals['_REPLYREQUEST']._serialized_start=1279
-  _globals['_REPLYREQUEST']._serialized_end=1764
-  _globals['_REPLYREQUEST_OPEN']._serialized_start=1463
-  _globals['_REPLYREQUEST_OPEN']._serialized_end=1523
-  _globals['_REPLYREQUEST_ANSWER']._serialized_start=1526
-  _globals['_REPLYREQUEST_ANSWER']._serialized_end=1744
-  _globals['_REPLYREQUEST_ANSWER_ATTRIBUTESENTRY']._serialized_start=243
-  _globals['_REPLYREQUEST_ANSWER_ATTRIBUTESENTRY']._serialized_end=304
-  _globals['_REPLYREQUEST_CLOSE']._serialized_start=1746
-  _globals['_REPLYREQUEST_CLOSE']._serialized_end=1753
-  _globals['_REPLYRESPONSE']._serialized_start=1767
-  _globals['_REPLYRESPONSE']._serialized_end=1995
-  _globals['_REPLYRESPONSE_ATTRIBUTESENTRY']._serialized_start=243
-  _globals['_REPLYRESPONSE_ATTRIBUTESENTRY']._serialized_end=304
-  _globals['_REQUESTSERVICE']._serialized_start=1998
-  _globals['_REQUESTSERVICE']._serialized_end=2346
+  _globals['_SENDREQUESTREQUEST']._serialized_end=345
+  _globals['_SENDREQUESTREQUEST_ATTRIBUTESENTRY']._serialized_start=284
+  _globals['_SENDREQUESTREQUEST_ATTRIBUTESENTRY']._serialized_end=345
+  _globals['_SENDREQUESTRESPONSE']._serialized_start=348
+  _globals['_SENDREQUESTRESPONSE']._serialized_end=558
+  _globals['_SENDREQUESTRESPONSE_ATTRIBUTESENTRY']._serialized_start=284
+  _globals['_SENDREQUESTRESPONSE_ATTRIBUTESENTRY']._serialized_end=345
+  _globals['_BATCHSENDREQUESTSREQUEST']._serialized_start=560
+  _globals['_BATCHSENDREQUESTSREQUEST']._serialized_end=646
+  _globals['_BATCHSENDREQUESTSRESPONSE']._serialized_start=648
+  _globals['_BATCHSENDREQUESTSRESPONSE']._serialized_end=728
+  _globals['_REQUESTRESULT']._serialized_start=731
+  _globals['_REQUESTRESULT']._serialized_end=886
+  _globals['_GATHERREPLIESREQUEST']._serialized_start=889
+  _globals['_GATHERREPLIESREQUEST']._serialized_end=1176
+  _globals['_GATHERREPLIESREQUEST_ATTRIBUTESENTRY']._serialized_start=284
+  _globals['_GATHERREPLIESREQUEST_ATTRIBUTESENTRY']._serialized_end=345
+  _globals['_GATHERREPLIESRESPONSE']._serialized_start=1179
+  _globals['_GATHERREPLIESRESPONSE']._serialized_end=1317
+  _globals['_REPLYREQUEST']._serialized_start=1320
+  _globals['_REPLYREQUEST']._serialized_end=1842
+  _globals['_REPLYREQUEST_OPEN']._serialized_start=1504
+  _globals['_REPLYREQUEST_OPEN']._serialized_end=1601
+  _globals['_REPLYREQUEST_ANSWER']._serialized_start=1604
+  _globals['_REPLYREQUEST_ANSWER']._serialized_end=1822
+  _globals['_REPLYREQUEST_ANSWER_ATTRIBUTESENTRY']._serialized_start=284
+  _globals['_REPLYREQUEST_ANSWER_ATTRIBUTESENTRY']._serialized_end=345
+  _globals['_REPLYREQUEST_CLOSE']._serialized_start=1824
+  _globals['_REPLYREQUEST_CLOSE']._serialized_end=1831
+  _globals['_REPLYRESPONSE']._serialized_start=1845
+  _globals['_REPLYRESPONSE']._serialized_end=2073
+  _globals['_REPLYRESPONSE_ATTRIBUTESENTRY']._serialized_start=284
+  _globals['_REPLYRESPONSE_ATTRIBUTESENTRY']._serialized_end=345
+  _globals['_REQUESTSERVICE']._serialized_start=2076
+  _globals['_REQUESTSERVICE']._serialized_end=2424
 # @@protoc_insertion_point(module_scope)

@@ -37,8 +37,10 @@ class SendRequestRequest(google.protobuf.message.Message):
     NAME_FIELD_NUMBER: builtins.int
     DATA_FIELD_NUMBER: builtins.int
     ATTRIBUTES_FIELD_NUMBER: builtins.int
+    RETRY_ELSEWHERE_FIELD_NUMBER: builtins.int
     name: builtins.str
     data: builtins.bytes
+    retry_elsewhere: builtins.bool
     @property
     def attributes(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]: ...
     def __init__(
@@ -47,8 +49,9 @@ class SendRequestRequest(google.protobuf.message.Message):
         name: builtins.str = ...,
         data: builtins.bytes = ...,
         attributes: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
+        retry_elsewhere: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["attributes", b"attributes", "data", b"data", "name", b"name"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["attributes", b"attributes", "data", b"data", "name", b"name", "retry_elsewhere", b"retry_elsewhere"]) -> None: ...
 
 global___SendRequestRequest = SendRequestRequest
 
@@ -226,15 +229,18 @@ class ReplyRequest(google.protobuf.message.Message):
 
         NAME_FIELD_NUMBER: builtins.int
         CONCURRENCY_FIELD_NUMBER: builtins.int
+        CONSUMER_NAME_FIELD_NUMBER: builtins.int
         name: builtins.str
         concurrency: builtins.int
+        consumer_name: builtins.str
         def __init__(
             self,
             *,
             name: builtins.str = ...,
             concurrency: builtins.int = ...,
+            consumer_name: builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["concurrency", b"concurrency", "name", b"name"]) -> None: ...
+        def ClearField(self, field_name: typing.Literal["concurrency", b"concurrency", "consumer_name", b"consumer_name", "name", b"name"]) -> None: ...
 
     @typing.final
     class Answer(google.protobuf.message.Message):

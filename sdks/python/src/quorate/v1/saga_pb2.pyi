@@ -307,9 +307,11 @@ class PollSagaStepsRequest(google.protobuf.message.Message):
     STEP_FIELD_NUMBER: builtins.int
     MAX_TOKENS_FIELD_NUMBER: builtins.int
     WAIT_FIELD_NUMBER: builtins.int
+    CONSUMER_NAME_FIELD_NUMBER: builtins.int
     bus: builtins.str
     step: builtins.str
     max_tokens: builtins.int
+    consumer_name: builtins.str
     @property
     def wait(self) -> google.protobuf.duration_pb2.Duration: ...
     def __init__(
@@ -319,9 +321,10 @@ class PollSagaStepsRequest(google.protobuf.message.Message):
         step: builtins.str = ...,
         max_tokens: builtins.int = ...,
         wait: google.protobuf.duration_pb2.Duration | None = ...,
+        consumer_name: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["wait", b"wait"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bus", b"bus", "max_tokens", b"max_tokens", "step", b"step", "wait", b"wait"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bus", b"bus", "consumer_name", b"consumer_name", "max_tokens", b"max_tokens", "step", b"step", "wait", b"wait"]) -> None: ...
 
 global___PollSagaStepsRequest = PollSagaStepsRequest
 

@@ -169,6 +169,7 @@ class Subscription(google.protobuf.message.Message):
     CREATE_TIME_FIELD_NUMBER: builtins.int
     UPDATE_TIME_FIELD_NUMBER: builtins.int
     MAX_DELIVERIES_PER_SECOND_FIELD_NUMBER: builtins.int
+    RETRIES_STEPS_FIELD_NUMBER: builtins.int
     name: builtins.str
     subscription_id: builtins.int
     topic: builtins.str
@@ -179,6 +180,7 @@ class Subscription(google.protobuf.message.Message):
     stopped: builtins.str
     paused: builtins.bool
     max_deliveries_per_second: builtins.int
+    retries_steps: builtins.bool
     @property
     def ack_deadline(self) -> google.protobuf.duration_pb2.Duration: ...
     @property
@@ -225,9 +227,10 @@ class Subscription(google.protobuf.message.Message):
         create_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         update_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         max_deliveries_per_second: builtins.int = ...,
+        retries_steps: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["ack_deadline", b"ack_deadline", "circuit_breaker", b"circuit_breaker", "create_time", b"create_time", "dead_letter_policy", b"dead_letter_policy", "push", b"push", "retry_policy", b"retry_policy", "route", b"route", "update_time", b"update_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ack_deadline", b"ack_deadline", "circuit_breaker", b"circuit_breaker", "create_time", b"create_time", "dead_letter_policy", b"dead_letter_policy", "etag", b"etag", "filter", b"filter", "labels", b"labels", "lacks_owner", b"lacks_owner", "max_deliveries_per_second", b"max_deliveries_per_second", "name", b"name", "ordered", b"ordered", "owners", b"owners", "partition_status", b"partition_status", "paused", b"paused", "push", b"push", "retry_policy", b"retry_policy", "route", b"route", "stopped", b"stopped", "subscription_id", b"subscription_id", "topic", b"topic", "update_time", b"update_time"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["ack_deadline", b"ack_deadline", "circuit_breaker", b"circuit_breaker", "create_time", b"create_time", "dead_letter_policy", b"dead_letter_policy", "etag", b"etag", "filter", b"filter", "labels", b"labels", "lacks_owner", b"lacks_owner", "max_deliveries_per_second", b"max_deliveries_per_second", "name", b"name", "ordered", b"ordered", "owners", b"owners", "partition_status", b"partition_status", "paused", b"paused", "push", b"push", "retries_steps", b"retries_steps", "retry_policy", b"retry_policy", "route", b"route", "stopped", b"stopped", "subscription_id", b"subscription_id", "topic", b"topic", "update_time", b"update_time"]) -> None: ...
 
 global___Subscription = Subscription
 

@@ -107,6 +107,7 @@ class Topic(google.protobuf.message.Message):
     SET_KAFKA_SETTINGS_FIELD_NUMBER: builtins.int
     INEFFECTIVE_KAFKA_SETTINGS_FIELD_NUMBER: builtins.int
     LOCAL_RETENTION_FIELD_NUMBER: builtins.int
+    UNHANDLED_FIELD_NUMBER: builtins.int
     name: builtins.str
     topic_id: builtins.int
     partitions: builtins.int
@@ -116,6 +117,7 @@ class Topic(google.protobuf.message.Message):
     keyed: builtins.bool
     partitioner: builtins.str
     queue: builtins.bool
+    unhandled: builtins.str
     @property
     def retention(self) -> global___Retention: ...
     @property
@@ -170,9 +172,10 @@ class Topic(google.protobuf.message.Message):
         set_kafka_settings: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
         ineffective_kafka_settings: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
         local_retention: global___LocalRetention | None = ...,
+        unhandled: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "acknowledged_retention", b"acknowledged_retention", "compaction", b"compaction", "create_time", b"create_time", "deduplication_window", b"deduplication_window", "local_retention", b"local_retention", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "schema", b"schema", "update_time", b"update_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "acknowledged_retention", b"acknowledged_retention", "compaction", b"compaction", "create_time", b"create_time", "deduplication_window", b"deduplication_window", "default_limits", b"default_limits", "etag", b"etag", "ineffective_kafka_settings", b"ineffective_kafka_settings", "kafka_settings", b"kafka_settings", "keyed", b"keyed", "labels", b"labels", "local_retention", b"local_retention", "max_message_bytes", b"max_message_bytes", "name", b"name", "partition_status", b"partition_status", "partitioner", b"partitioner", "partitions", b"partitions", "queue", b"queue", "replication_factor", b"replication_factor", "retention", b"retention", "schema", b"schema", "set_kafka_settings", b"set_kafka_settings", "topic_id", b"topic_id", "update_time", b"update_time"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "acknowledged_retention", b"acknowledged_retention", "compaction", b"compaction", "create_time", b"create_time", "deduplication_window", b"deduplication_window", "default_limits", b"default_limits", "etag", b"etag", "ineffective_kafka_settings", b"ineffective_kafka_settings", "kafka_settings", b"kafka_settings", "keyed", b"keyed", "labels", b"labels", "local_retention", b"local_retention", "max_message_bytes", b"max_message_bytes", "name", b"name", "partition_status", b"partition_status", "partitioner", b"partitioner", "partitions", b"partitions", "queue", b"queue", "replication_factor", b"replication_factor", "retention", b"retention", "schema", b"schema", "set_kafka_settings", b"set_kafka_settings", "topic_id", b"topic_id", "unhandled", b"unhandled", "update_time", b"update_time"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_partitions", b"_partitions"]) -> typing.Literal["partitions"] | None: ...
     @typing.overload
@@ -285,6 +288,10 @@ class CleanupStatus(google.protobuf.message.Message):
     REQUESTED_FIELD_NUMBER: builtins.int
     REWRITES_FIELD_NUMBER: builtins.int
     TIER_FIELD_NUMBER: builtins.int
+    UNHANDLED_FIELD_NUMBER: builtins.int
+    OLDEST_DUE_TIME_FIELD_NUMBER: builtins.int
+    OLDEST_ATTEMPTS_FIELD_NUMBER: builtins.int
+    HELD_BYTES_FIELD_NUMBER: builtins.int
     activity: builtins.str
     percent: builtins.int
     blocked_by: builtins.str
@@ -296,10 +303,16 @@ class CleanupStatus(google.protobuf.message.Message):
     full: builtins.bool
     requested: builtins.bool
     rewrites: builtins.int
+    oldest_attempts: builtins.int
+    held_bytes: builtins.int
     @property
     def blocked_for(self) -> google.protobuf.duration_pb2.Duration: ...
     @property
     def tier(self) -> global___TierStatus: ...
+    @property
+    def unhandled(self) -> global___UnhandledStatus: ...
+    @property
+    def oldest_due_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
     def __init__(
         self,
         *,
@@ -316,12 +329,46 @@ class CleanupStatus(google.protobuf.message.Message):
         requested: builtins.bool = ...,
         rewrites: builtins.int = ...,
         tier: global___TierStatus | None = ...,
+        unhandled: global___UnhandledStatus | None = ...,
+        oldest_due_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        oldest_attempts: builtins.int = ...,
+        held_bytes: builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_settled_offset", b"_settled_offset", "blocked_for", b"blocked_for", "settled_offset", b"settled_offset", "tier", b"tier"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_settled_offset", b"_settled_offset", "activity", b"activity", "blocked_by", b"blocked_by", "blocked_for", b"blocked_for", "blocker", b"blocker", "compacted_offset", b"compacted_offset", "full", b"full", "percent", b"percent", "requested", b"requested", "rewrites", b"rewrites", "settled_offset", b"settled_offset", "tier", b"tier", "uncompacted_bytes", b"uncompacted_bytes", "why", b"why"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_settled_offset", b"_settled_offset", "blocked_for", b"blocked_for", "oldest_due_time", b"oldest_due_time", "settled_offset", b"settled_offset", "tier", b"tier", "unhandled", b"unhandled"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_settled_offset", b"_settled_offset", "activity", b"activity", "blocked_by", b"blocked_by", "blocked_for", b"blocked_for", "blocker", b"blocker", "compacted_offset", b"compacted_offset", "full", b"full", "held_bytes", b"held_bytes", "oldest_attempts", b"oldest_attempts", "oldest_due_time", b"oldest_due_time", "percent", b"percent", "requested", b"requested", "rewrites", b"rewrites", "settled_offset", b"settled_offset", "tier", b"tier", "uncompacted_bytes", b"uncompacted_bytes", "unhandled", b"unhandled", "why", b"why"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_settled_offset", b"_settled_offset"]) -> typing.Literal["settled_offset"] | None: ...
 
 global___CleanupStatus = CleanupStatus
+
+@typing.final
+class UnhandledStatus(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    MESSAGES_FIELD_NUMBER: builtins.int
+    FIRST_OFFSET_FIELD_NUMBER: builtins.int
+    REMOVAL_TIME_FIELD_NUMBER: builtins.int
+    REMOVED_MESSAGES_FIELD_NUMBER: builtins.int
+    REPORTED_FIELD_NUMBER: builtins.int
+    messages: builtins.int
+    first_offset: builtins.int
+    removed_messages: builtins.int
+    reported: builtins.bool
+    @property
+    def removal_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
+    def __init__(
+        self,
+        *,
+        messages: builtins.int = ...,
+        first_offset: builtins.int | None = ...,
+        removal_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        removed_messages: builtins.int = ...,
+        reported: builtins.bool = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_first_offset", b"_first_offset", "first_offset", b"first_offset", "removal_time", b"removal_time"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_first_offset", b"_first_offset", "first_offset", b"first_offset", "messages", b"messages", "removal_time", b"removal_time", "removed_messages", b"removed_messages", "reported", b"reported"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_first_offset", b"_first_offset"]) -> typing.Literal["first_offset"] | None: ...
+
+global___UnhandledStatus = UnhandledStatus
 
 @typing.final
 class Retention(google.protobuf.message.Message):
@@ -568,9 +615,19 @@ global___DeleteTopicRequest = DeleteTopicRequest
 class DeleteTopicResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    SUBSCRIPTIONS_FIELD_NUMBER: builtins.int
+    ROUTES_FIELD_NUMBER: builtins.int
+    @property
+    def subscriptions(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    @property
+    def routes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
     def __init__(
         self,
+        *,
+        subscriptions: collections.abc.Iterable[builtins.str] | None = ...,
+        routes: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["routes", b"routes", "subscriptions", b"subscriptions"]) -> None: ...
 
 global___DeleteTopicResponse = DeleteTopicResponse
 
