@@ -119,6 +119,35 @@ export function parseDuration(label, text) {
 }
 
 /**
+ * The length of a duration's unit, in seconds. NaN if it is unknown.
+ * @param {string} unit
+ */
+function unitLength(unit) {
+  if (/^(ms|msec|milli)/.test(unit)) return 0.001;
+  return DURATION_UNITS.find(([it]) => it === unit[0])?.[1] ?? (unit[0] === "w" ? 7 * 86400 : Number.NaN);
+}
+
+/**
+ * Splits a list of durations at commas and blanks. A blank before a smaller unit doesn't split: `1s 5s` are two
+ * durations, and `1h 30m` is one.
+ * @param {string} text
+ */
+export function splitDurations(text) {
+  /** @type {string[]} */
+  const durations = [];
+  for (const part of text.split(",")) {
+    let lastUnit = Number.NaN;
+    // In `5 s`, the unit belongs to the word before.
+    for (const word of part.replace(/\s+(?=[a-z])/gi, "").split(/\s+/).filter(Boolean)) {
+      const units = (word.match(/[a-z]+/gi) ?? [""]).map(unitLength);
+      durations.push(units[0] < lastUnit ? `${durations.pop()} ${word}` : word);
+      lastUnit = units[units.length - 1];
+    }
+  }
+  return durations;
+}
+
+/**
  * Formats a time in the browser's time zone.
  * @param {string | number} when
  * @param {boolean} [withMs]
@@ -147,7 +176,8 @@ export const withoutReordering = (text) =>
  * Lists the first few names.
  * @param {(string | number)[]} all
  */
-export const some = (all) => all.slice(0, 3).join(", ") + (all.length > 3 ? ` and ${count(all.length - 3)} more` : "");
+export const some = (all, most = 3) =>
+  all.slice(0, most).join(", ") + (all.length > most ? ` and ${count(all.length - most)} more` : "");
 
 /** @param {Record<string, string>} map */
 export const pairLines = (map) =>

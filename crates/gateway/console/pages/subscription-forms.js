@@ -1,7 +1,7 @@
 // The forms that change subscriptions and routes.
 
 import { path, request, update } from "../api/client.js";
-import { exactDuration, pairLines, parsePairs } from "../format.js";
+import { exactDuration, pairLines, parsePairs, splitDurations } from "../format.js";
 import { navigate } from "../router.js";
 import { cluster, refresh } from "../state/cluster.js";
 import { describe, mayBePositive } from "../state/figures.js";
@@ -80,7 +80,7 @@ function retryOf({ retry, first, maximum, step, jitter, pauses }) {
     exponential: { minimum: first, maximum, jitter_percent: Number(jitter) },
     linear: { first, step, maximum },
     fixed: { pause: first },
-    explicit: { pauses: words(pauses) },
+    explicit: { pauses: splitDurations(pauses) },
     immediate: {},
   };
   return { [retry]: policies[retry] };
@@ -225,6 +225,40 @@ function settingsOf(values) {
 }
 
 /**
+ * Whether a subscription without a start gets unhandled jobs. A queue shows `unhandled` from feature level 5 on.
+ * @param {Record<string, string>} values
+ */
+function startsAtUnhandled({ topic }) {
+  const settings = cluster.topics.get(topic.trim())?.settings;
+  return Boolean(settings?.queue && settings.unhandled);
+}
+
+/** @type {Field[]} One of them is shown. The empty value sends no start, so the broker chooses it. */
+const START_FIELDS = [
+  {
+    name: "start",
+    label: "Start with",
+    half: true,
+    options: [
+      ["", "New messages"],
+      ["earliest", "The oldest message"],
+    ],
+    when: (values) => !startsAtUnhandled(values),
+  },
+  {
+    name: "start",
+    label: "Start with",
+    half: true,
+    options: [
+      ["", "The jobs that nobody has handled"],
+      ["latest", "Only new messages"],
+      ["earliest", "The oldest message, even if handled"],
+    ],
+    when: startsAtUnhandled,
+  },
+];
+
+/**
  * @param {string} topic
  * @returns {Form}
  */
@@ -240,15 +274,7 @@ export const createSubscription = (topic) => ({
       required: true,
       half: true,
     },
-    {
-      name: "start",
-      label: "Start with",
-      half: true,
-      options: [
-        ["latest", "New messages"],
-        ["earliest", "The oldest message"],
-      ],
-    },
+    ...START_FIELDS,
     {
       name: "ordered",
       label: "Order",
@@ -268,7 +294,7 @@ export const createSubscription = (topic) => ({
       ordered: Boolean(values.ordered),
       ...settingsOf(values),
     };
-    await request(`subscriptions?start.${values.start}`, { body });
+    await request(values.start ? `subscriptions?start.${values.start}` : "subscriptions", { body });
     await refresh();
     navigate("subscriptions", body.name);
   },

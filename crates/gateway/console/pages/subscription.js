@@ -135,7 +135,7 @@ function Settings({ subscription }) {
         ["Circuit breaker", settings.circuit_breaker ? describeBreaker(settings.circuit_breaker) : NONE],
         ["Ordered by key", settings.ordered ? "yes" : "no"],
         ["Ack deadline", exactDuration(settings.ack_deadline)],
-        ["Retry backoff", describeRetry(settings.retry_policy)],
+        ["Retry backoff", [describeRetry(settings.retry_policy), settings.retries_steps && ", also for saga steps"]],
       ];
   const rows = [
     ["Topic", link("topics", settings.topic)],

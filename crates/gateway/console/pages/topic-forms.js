@@ -5,13 +5,26 @@ import { count, counted, exactSize, pairLines, parseDuration, parsePairs, parseS
 import { announceChange } from "../messages/results.js";
 import { html } from "../preact.js";
 import { href, navigate } from "../router.js";
-import { refresh } from "../state/cluster.js";
+import { cluster, refresh } from "../state/cluster.js";
 import { retentionFields, retentionOf, shortensRetention } from "./retention-fields.js";
 import { unreadWarning } from "./unread.js";
 
 /** @typedef {import("../state/resources.js").Topic} Topic */
 /** @typedef {import("../ui/dialog.js").Form} Form */
 /** @typedef {import("../ui/dialog.js").Field} Field */
+
+/** The feature level that a queue's setting `unhandled` needs. */
+const UNHANDLED_LEVEL = 5;
+
+/** The most subscriptions, and the most routes, that the form for deleting their topic names. */
+const NAMES_MAX = 50;
+
+/** @type {[string, string][]} What a queue does with a job that no subscription takes. */
+export const UNHANDLED_CHOICES = [
+  ["keep", "keep: report them, and keep them"],
+  ["report", "report: report them, then remove them"],
+  ["drop", "drop: remove them without a report"],
+];
 
 /** @param {string} text */
 export const optionalNumber = (text) => (text === "" ? undefined : Number(text));
@@ -62,16 +75,60 @@ function settingsOf(values, retention) {
   };
 }
 
+/** @param {Record<string, string>} values */
+const isQueue = ({ kind }) => kind === "queue";
+
+/**
+ * A caller without `cluster.get` doesn't see the feature level. It gets the choice, and the broker checks the level.
+ * @param {Record<string, string>} values
+ */
+const offersUnhandled = (values) =>
+  isQueue(values) && (cluster.status?.feature_level ?? UNHANDLED_LEVEL) >= UNHANDLED_LEVEL;
+
+/** @type {Field[]} */
+const QUEUE_FIELDS = [
+  {
+    name: "kind",
+    label: "Kind",
+    options: [
+      ["", "Topic: keeps messages for its retention"],
+      ["queue", "Queue: keeps jobs until acknowledged"],
+    ],
+  },
+  {
+    name: "unhandled",
+    label: "Unhandled jobs",
+    options: UNHANDLED_CHOICES,
+    hint: "Jobs that no subscription takes. Kept ones count towards the limits. `report` removes them after a day.",
+    when: offersUnhandled,
+  },
+];
+
+/** @returns {Field[]} */
+function newTopicFields() {
+  const defaults = { partitions: 3, retention: { age: "604800s" }, max_message_bytes: 1024 ** 2 };
+  // A queue has no retention by age.
+  const settings = settingFields(defaults).flatMap((it) =>
+    it.name === "age" ? [...QUEUE_FIELDS, { ...it, when: (/** @type {Json} */ values) => !isQueue(values) }] : [it],
+  );
+  return [{ name: "name", label: "Name", required: true }, ...settings];
+}
+
+/** @param {Record<string, string>} values */
+function newQueueOf(values) {
+  // `report` is the default, and needs no feature level if it is left out.
+  const unhandled = offersUnhandled(values) && values.unhandled !== "report" ? values.unhandled : undefined;
+  return { ...settingsOf({ ...values, age: "" }), queue: true, unhandled };
+}
+
 /** @returns {Form} */
 export const createTopic = () => ({
   title: "Create a topic",
-  fields: [
-    { name: "name", label: "Name", required: true },
-    ...settingFields({ partitions: 3, retention: { age: "604800s" }, max_message_bytes: 1024 ** 2 }),
-  ],
+  fields: newTopicFields(),
   submit: "Create",
   async run(values) {
-    const { topic } = await request("topics", { body: { name: values.name.trim(), ...settingsOf(values) } });
+    const settings = isQueue(values) ? newQueueOf(values) : settingsOf(values);
+    const { topic } = await request("topics", { body: { name: values.name.trim(), ...settings } });
     await refresh();
     navigate("topics", topic.name);
   },
@@ -127,11 +184,15 @@ export const purgeTopic = ({ name }) => ({
  */
 export function deleteTopic({ name, messages, subscriptions, groups }) {
   const stored = messages.mayBeHigher ? "its messages" : `its ${counted(messages.value ?? 0, "message")}`;
-  const also = subscriptions.length > 0 ? `, and its subscriptions: ${some(subscriptions.map((it) => it.name))}` : "";
+  const also = (/** @type {string} */ kind, /** @type {boolean} */ isRoute) => {
+    const names = subscriptions.filter((it) => Boolean(it.settings.route) === isRoute).map((it) => it.name);
+    return names.length > 0 ? ` Its ${kind} are deleted too: ${some(names, NAMES_MAX)}.` : "";
+  };
+  const dependents = also("subscriptions", false) + also("routes", true);
   const readers = groups.length > 0 ? ` Consumer groups that read it: ${some(groups.map((it) => it.name))}.` : "";
   return {
     title: `Delete ${name}`,
-    text: `This deletes the topic, ${stored}${also}. It can't be undone.${readers}`,
+    text: `This deletes the topic and ${stored}.${dependents} It can't be undone.${readers}`,
     warning: () => unreadWarning(name, "Unread messages"),
     confirm: name,
     submit: "Delete",

@@ -2,7 +2,7 @@
 
 import { path, request } from "../api/client.js";
 import {
-  NONE, count, counted, duration, exactDuration, exactSize, pairLines, rate, secondsOf, size, time,
+  NONE, count, counted, duration, exactDuration, exactSize, pairLines, rate, secondsOf, size, sum, time,
 } from "../format.js";
 import { html } from "../preact.js";
 import { href } from "../router.js";
@@ -12,14 +12,16 @@ import { describe } from "../state/figures.js";
 import { useHistory } from "../state/history.js";
 import { Charts } from "../ui/chart.js";
 import { Action } from "../ui/dialog.js";
-import { Card, ErrorBox, Facts, Header, Tabs, Tiles, badge, code, joined, link } from "../ui/parts.js";
+import { Card, ErrorBox, Facts, Header, Notice, Tabs, Tiles, badge, code, joined, link } from "../ui/parts.js";
 import { usePolled } from "../ui/polling.js";
 import { Listing, numeric, select } from "../ui/table.js";
 import { TopicGroups } from "./groups.js";
 import { MissingPage } from "./missing.js";
 import { createSubscription } from "./subscription-forms.js";
 import { SubscriptionListing } from "./subscriptions.js";
-import { deleteTopic, editTopic, publishMessage, purgeTopic, transferLeader } from "./topic-forms.js";
+import {
+  UNHANDLED_CHOICES, deleteTopic, editTopic, publishMessage, purgeTopic, transferLeader,
+} from "./topic-forms.js";
 import { TopicMessages } from "./topic-messages.js";
 import { backlogOf, isStore, topicBadges } from "./topics.js";
 
@@ -56,9 +58,76 @@ export function TopicPage({ name, tab = "" }) {
         html`<${Action} form=${() => createSubscription(name)}>Create subscription<//>`}
       ${can("topics.publish", name) && html`<${Action} style="primary" form=${() => publishMessage(topic)}>Publish<//>`}
     <//>
+    ${(topic.settings.queue || topic.deadLetterSources.length > 0) &&
+      html`<${JobNotices} key=${name} topic=${topic} />`}
     <${Tiles} tiles=${tiles} />
     <${Tabs} tabs=${tabs} current=${current} path=${["topics", name]} />
     <${views[current]} topic=${topic} />`;
+}
+
+/**
+ * The notices of a queue or a dead-letter topic: its unhandled messages, and an oldest job that holds it up.
+ * @param {{topic: Topic}} props
+ */
+function JobNotices({ topic }) {
+  const { data } = usePolled(() => request(path`topics/${topic.name}`));
+  /** @type {Json[]} */
+  const partitions = data?.topic.partition_status ?? [];
+  const statuses = partitions.map((it) => it.cleanup).filter(Boolean);
+  return [unhandledNotice(topic, statuses), oldestJobNotice(statuses)].map(
+    (it) => it && html`<${Notice} finding=${{ level: "info", ...it }} />`,
+  );
+}
+
+/**
+ * The unhandled messages of all partitions, and the command that gets them back.
+ * @param {Topic} topic
+ * @param {Json[]} statuses the partitions' `cleanup`
+ */
+function unhandledNotice({ name, settings }, statuses) {
+  const parts = statuses.map((it) => it.unhandled).filter(Boolean);
+  if (!parts.some((it) => it.reported)) return undefined;
+  const stored = sum(parts, (it) => it.messages);
+  const removed = sum(parts, (it) => it.removed_messages);
+  const [removalTime] = parts.flatMap((it) => it.removal_time ?? []).sort();
+  const noun = settings.queue ? "unhandled job" : "unhandled dead letter";
+  const text = unhandledText({ messages: stored, removed_messages: removed, removal_time: removalTime }, noun);
+  const getBack = settings.queue
+    ? `\`quorate subscription create NAME --topic ${name} --from unhandled\` gets the stored jobs.`
+    : `Retention removes them within a day. \`quorate dlq redrive ${name}\` delivers them again.`;
+  const keep = `\`quorate topic update ${name} ${settings.queue ? "--unhandled keep" : "--queue"}\` keeps later ones.`;
+  return { text, remedy: [stored > 0 && getBack, settings.unhandled !== "keep" && keep].filter(Boolean).join(" ") };
+}
+
+/**
+ * @param {Json} status an `UnhandledStatus`
+ * @param {string} noun in the singular
+ */
+function unhandledText({ messages, removed_messages: removed, removal_time: removalTime }, noun) {
+  const until = removalTime ? `, kept until ${time(removalTime)}` : "";
+  return [messages > 0 && `${counted(messages, noun)}${until}`, removed > 0 && `${counted(removed, noun)} removed`]
+    .filter(Boolean)
+    .join("; ");
+}
+
+/**
+ * A scheduled or failing job is ordinary, so it gets a notice only if its partition is full or can't free space.
+ * @param {Json[]} statuses the partitions' `cleanup`
+ */
+function oldestJobNotice(statuses) {
+  const status = statuses.find((it) => (it.full || it.held_bytes > 0) && oldestJobText(it));
+  if (!status) return undefined;
+  const remedy = status.oldest_due_time
+    ? "Publish jobs with long delays to a queue of their own, and route them to this one."
+    : "Mend the handler, or give the subscription a dead-letter topic, which keeps the job.";
+  const effect = status.full ? "is full" : `keeps ${size(status.held_bytes)} of acknowledged jobs`;
+  return { text: `A partition ${effect}: ${oldestJobText(status)}`, remedy };
+}
+
+/** @param {Json} status a partition's `cleanup` */
+function oldestJobText({ oldest_due_time: dueTime, oldest_attempts: attempts }) {
+  if (dueTime) return `the oldest job is scheduled for ${time(dueTime)}`;
+  return attempts > 0 ? `the oldest job keeps failing (${counted(attempts, "attempt")})` : "";
 }
 
 /** @param {{topic: Topic}} props */
@@ -89,11 +158,14 @@ function cleanupCell({ cleanup }) {
     settled_offset !== undefined && `acknowledged before offset ${count(settled_offset)}`,
     compacted_offset > 0 && `compacted before offset ${count(compacted_offset)}`,
     uncompacted_bytes > 0 && `${size(uncompacted_bytes)} not compacted`,
+    cleanup.held_bytes > 0 && `${size(cleanup.held_bytes)} acknowledged but not freed`,
   ].filter(Boolean);
   const parts = [
     cleanup.full && badge("full", "bad"),
     rewrite(),
     why && html`<div>${why}${name} (for ${duration(secondsOf(cleanup.blocked_for) ?? 0)})</div>`,
+    oldestJobText(cleanup) && html`<div>${oldestJobText(cleanup)}</div>`,
+    cleanup.unhandled && html`<div>${unhandledText(cleanup.unhandled, "unhandled message")}</div>`,
     offsets.length > 0 && html`<div class="quiet">${offsets.join(", ")}</div>`,
   ];
   return parts.some(Boolean) ? parts : NONE;
@@ -182,11 +254,12 @@ function Partitions({ topic }) {
  * @param {Topic} topic
  */
 function cleanupRows(topic) {
-  const { queue, acknowledged_retention: acknowledged, compaction } = topic.settings;
+  const { queue, acknowledged_retention: acknowledged, unhandled, compaction } = topic.settings;
   const notStarted = html`not started: run <code>quorate topic compact ${topic.name}</code>`;
   return [
     queue && ["Queue", "keeps each message until it is acknowledged; refuses publishers at a limit"],
     acknowledged !== undefined && ["Retention if acknowledged", exactDuration(acknowledged)],
+    unhandled && ["Unhandled jobs", UNHANDLED_CHOICES.find(([it]) => it === unhandled)?.[1] ?? unhandled],
     isStore(topic) && ["Key-value store", "yes"],
     compaction && ["Compaction", compaction.started ? "keeps the last message of each key" : notStarted],
     compaction && ["Tombstone retention", exactDuration(compaction.tombstone_retention) || "1d"],
