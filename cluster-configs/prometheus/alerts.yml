@@ -292,6 +292,18 @@ groups:
           runbook_url: >-
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratequeuefull{{ end }}
 
+      # The range covers a change of leader.
+      - alert: QuorateMessagesUnhandled
+        expr: max by (topic) (max_over_time(quorate_topic_unhandled_reported_partitions{job="quorate"}[1m])) > 0
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: "Topic {{ $labels.topic }} has, or has removed, jobs or dead letters that nobody has handled"
+          action: Run `quorate diagnose backlog` within a day. It names the command that gets them back.
+          runbook: docs/operating/alerts.md#quoratemessagesunhandled
+          runbook_url: >-
+            {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratemessagesunhandled{{ end }}
+
       # The other reasons end by themselves.
       - alert: QuorateRewriteBlocked
         expr: |

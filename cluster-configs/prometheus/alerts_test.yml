@@ -1089,6 +1089,42 @@ tests:
       - alertname: QuorateQueueFull
         eval_time: 6m
 
+  - name: QuorateMessagesUnhandled fires once for a topic, also across a change of leader
+    external_labels: { quorate_docs_url: "https://git.example.com/quorate" }
+    interval: 15s
+    input_series:
+      - series: 'quorate_topic_unhandled_reported_partitions{job="quorate", instance="b1", topic="jobs"}'
+        values: '1x10 stale'
+      - series: 'quorate_topic_unhandled_reported_partitions{job="quorate", instance="b2", topic="jobs"}'
+        values: '_x13 1x20'
+      - series: 'quorate_topic_unhandled_reported_partitions{job="quorate", instance="b3", topic="jobs"}'
+        values: '0x20 2x12'
+      - series: 'quorate_topic_unhandled_reported_partitions{job="quorate", instance="b1", topic="mails"}'
+        values: '0x32'
+    alert_rule_test:
+      - alertname: QuorateMessagesUnhandled
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { severity: ticket, topic: jobs }
+            exp_annotations:
+              summary: Topic jobs has, or has removed, jobs or dead letters that nobody has handled
+              action: Run `quorate diagnose backlog` within a day. It names the command that gets them back.
+              runbook: docs/operating/alerts.md#quoratemessagesunhandled
+              runbook_url: https://git.example.com/quorate/docs/operating/alerts.md#quoratemessagesunhandled
+
+  - name: QuorateMessagesUnhandled is silent while a subscription is replaced, and for jobs dropped on purpose
+    interval: 15s
+    input_series:
+      - series: 'quorate_topic_unhandled_reported_partitions{job="quorate", instance="b1", topic="jobs"}'
+        values: '1x8 0x20'
+      - series: 'quorate_topic_unhandled_reported_partitions{job="quorate", instance="b1", topic="events"}'
+        values: '0x28'
+      - series: 'quorate_topic_unhandled_removed_total{job="quorate", instance="b1", topic="events"}'
+        values: '0+100x28'
+    alert_rule_test:
+      - alertname: QuorateMessagesUnhandled
+        eval_time: 6m
+
   - name: QuorateRewriteBlocked fires
     external_labels: { quorate_docs_url: "https://git.example.com/quorate" }
     interval: 15s
