@@ -14,7 +14,7 @@ from quorate import AsyncClient, Client, Exponential, Retention, v1
 from quorate.testing import DevCluster
 from quorate.v1._reflection_pb2 import ReflectionRequest, ReflectionResponse
 
-UNKNOWN = {"queue", "partitioner", "messages", "max_deliveries_per_second", "weight", "maximum", "schemas"}
+UNKNOWN = {"queue", "partitioner", "messages", "max_deliveries_per_second", "weight", "maximum", "schemas", "unhandled"}
 ROUTE = v1.Route(to=[v1.RouteDestination(topic="a"), v1.RouteDestination(topic="b", weight=2)])
 QUOTA = v1.SetQuotaRequest(quota=v1.Quota(schemas=1))
 
@@ -77,6 +77,8 @@ async def older(cluster: DevCluster, *failures: grpc.StatusCode) -> AsyncIterato
         ("partitioner", lambda it: it.topics.create("jobs", partitioner="murmur2")),
         ("messages", lambda it: it.topics.update("jobs", retention=Retention(messages=5))),
         ("queue", lambda it: it.topics.update("jobs", queue=False)),
+        ("unhandled", lambda it: it.topics.create("jobs", unhandled="drop")),
+        ("unhandled", lambda it: it.topics.update("jobs", unhandled="keep")),
         ("max_deliveries_per_second", lambda it: it.subscriptions.create("w", "jobs", max_deliveries_per_second=5)),
         ("max_deliveries_per_second", lambda it: it.subscriptions.update("w", max_deliveries_per_second=None)),
         ("maximum", lambda it: it.subscriptions.update("w", retry=Exponential(1, 2))),

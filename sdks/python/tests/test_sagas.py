@@ -41,7 +41,7 @@ async def test_a_timeout_and_results_that_cannot_be_stored_are_failed_attempts(c
         return {2: float("nan"), 3: "x" * (8 << 20)}.get(call.attempt, order)
 
     async with AsyncClient() as own, own.bus("shop", "orders") as bus:
-        bus.register_action_handler("charge", charge)
+        bus.register_action_handler("charge", charge, retry=0)
         await bus.start()
         saga = bus.create_saga("order", [Step("charge", attempts=4, timeout=1)])
         ended = await bus.execute_saga(saga, "o/1", Order(2**63 + 1))

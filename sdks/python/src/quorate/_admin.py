@@ -130,8 +130,11 @@ class TopicSettings(TypedDict, total=False):
         labels: At most 64.
         queue: A queue never removes a message that a subscription needs. It has no limit on age, and at its limit on
             bytes or messages it refuses publishers with `QUEUE_FULL`.
-        acknowledged_retention: The age at which a message is removed, once no subscription needs it or an earlier one.
-            Default: one hour in a queue, and never in another topic.
+        acknowledged_retention: The age at which a message is removed, once no subscription needs it, and outside a
+            queue no earlier one either. Default: one hour in a queue, and never in another topic.
+        unhandled: What a queue does with a job that no subscription takes. "report", the default, reports it, and
+            removes it after a day, or after an `acknowledged_retention` below an hour. "keep" reports and keeps it,
+            and it counts towards the limits. "drop" removes it like an acknowledged one.
         compaction: By default there is none. A new topic with compaction has no retention limits unless it sets some.
         local_retention: By default all messages stay on the nodes. Not for keyed or compacted topics. Removing it
             moves nothing back.
@@ -145,6 +148,7 @@ class TopicSettings(TypedDict, total=False):
     labels: Mapping[str, str]
     queue: bool
     acknowledged_retention: Seconds | None
+    unhandled: Literal["report", "keep", "drop"] | None
     compaction: Compaction | None
     local_retention: LocalRetention | None
 
@@ -261,9 +265,15 @@ class AsyncTopics:
         await self._cluster.call(v1.CompactTopicRequest(name=name), v1.CompactTopicResponse)
 
     async def delete(self, name: str) -> None:
-        """Deletes a topic with its messages and subscriptions."""
-        await self._cluster.call(v1.DeleteTopicRequest(name=name, request_id=request_id()), v1.DeleteTopicResponse)
+        """Deletes a topic with its messages, its subscriptions, and the routes from it."""
+        await self.delete_and_list(name)
+
+    async def delete_and_list(self, name: str) -> v1.DeleteTopicResponse:
+        """Like `delete`, and names the deleted `subscriptions` and `routes`, unless the call was retried."""
+        request = v1.DeleteTopicRequest(name=name, request_id=request_id())
+        deleted = await self._cluster.call(request, v1.DeleteTopicResponse)
         await self._cluster.refresh()
+        return deleted
 
 
 class AsyncSubscriptions:
@@ -277,7 +287,7 @@ class AsyncSubscriptions:
         name: str,
         topic: str,
         *,
-        start: Start = "latest",
+        start: Start | None = None,
         ordered: bool = False,
         paused: bool = False,
         if_missing: bool = False,
@@ -285,6 +295,7 @@ class AsyncSubscriptions:
     ) -> v1.Subscription:
         """Creates a subscription that gets the topic's messages from `start` on.
 
+        Without `start`, it gets new messages, and in a queue also the jobs that nobody has handled.
         An `ordered` one delivers the messages of each ordering key in order. With `if_missing`, an existing
         subscription of this topic stays as it is.
         """
@@ -292,7 +303,8 @@ class AsyncSubscriptions:
         wire.topic, wire.ordered, wire.paused = topic, ordered, paused
 
         async def create() -> v1.Subscription:
-            request = v1.CreateSubscriptionRequest(subscription=wire, start=position(start), request_id=request_id())
+            wire_start = None if start is None else position(start)
+            request = v1.CreateSubscriptionRequest(subscription=wire, start=wire_start, request_id=request_id())
             return (await self._cluster.call(request, v1.CreateSubscriptionResponse)).subscription
 
         if not if_missing:
@@ -405,6 +417,7 @@ def _topic(name: str, settings: TopicSettings) -> v1.Topic:
         labels=settings.get("labels"),
         queue=settings.get("queue", False),
         acknowledged_retention=duration(settings.get("acknowledged_retention")),
+        unhandled=settings.get("unhandled") or "",
         compaction=_compaction(settings.get("compaction")),
         local_retention=_local_retention(settings.get("local_retention")),
     )
@@ -436,6 +449,8 @@ def _ignored(wanted: v1.Topic, created: v1.Topic) -> list[str]:
     ignored = sorted(lacking & {"deduplication_window", "acknowledged_retention", "compaction", "local_retention"})
     if wanted.partitioner == "murmur2" and created.partitioner != "murmur2":
         ignored.append("partitioner")
+    if "unhandled" in lacking and wanted.unhandled != "report":
+        ignored.append("unhandled")
     if "queue" in lacking:
         ignored.append("queue (retention deletes its unacknowledged messages)")
     return ignored

@@ -134,6 +134,7 @@ class Topics(_Wrapper[AsyncTopics]):
     update = _blocking(AsyncTopics.update)
     compact = _blocking(AsyncTopics.compact)
     delete = _blocking(AsyncTopics.delete)
+    delete_and_list = _blocking(AsyncTopics.delete_and_list)
 
 
 class Schemas(_Wrapper[AsyncSchemas]):

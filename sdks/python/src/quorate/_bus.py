@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any, Self, Unpack
 
 from . import v1
 from ._admin import DeadLetter, Retry
-from ._bus_handler import BusHandler, HandlerOptions, payload_type
+from ._bus_handler import BusHandler, HandlerOptions
 from ._credentials import log
 from ._errors import QuorateError, check_range, error_for
 from ._message import Message, Seconds, duration, seconds
 from ._payload import from_json, to_json
 from ._requests import AsyncReplier
-from ._saga import Saga, SagaState, Step, state_of
+from ._saga import Saga, SagaState, Step, start_request, state_of
 from ._saga_worker import StepWorker
 from ._subscriber import AsyncSubscriber
 from ._tracing import call_span, with_trace
@@ -101,28 +101,37 @@ class AsyncBus:
         self._register("task", name, handler, options)
 
     def register_action_handler(
-        self, name: str, handler: Callable[..., object], *, concurrency: int | None = None
+        self, name: str, handler: Callable[..., object], *, concurrency: int | None = None, retry: Retry | None = None
     ) -> None:
         """Runs an action of sagas. The handler takes the saga's input, and optionally a `SagaCall`.
 
         It may be called more than once for a step, with the same `call.key`. Later steps get its result. At the step's
         timeout, a coroutine is cancelled. A thread can't be: it must keep to `call.remaining()` itself. After a
         `PermanentError`, the saga compensates without further attempts.
+
+        `retry` sets the pauses between the step's attempts, for all its workers. The handler's start stores it in the
+        step's subscription, where a change needs `subscriptions.update`. Without it, the subscription stays as it is.
         """
-        self._register_step("action", name, f"do:{name}", handler, concurrency)
+        self._register_step("action", name, f"do:{name}", handler, concurrency, retry)
 
     def register_compensate_handler(
-        self, name: str, handler: Callable[..., object], *, concurrency: int | None = None
+        self, name: str, handler: Callable[..., object], *, concurrency: int | None = None, retry: Retry | None = None
     ) -> None:
         """Undoes an action of sagas, like `register_action_handler`.
 
         It is called until it succeeds, and also if there is nothing to undo: a failed action may have had no effect.
         """
-        self._register_step("compensation", name, f"undo:{name}", handler, concurrency)
+        self._register_step("compensation", name, f"undo:{name}", handler, concurrency, retry)
 
-    async def send_request(self, name: str, data: object, *, returns: Any = None, timeout: float = 5) -> Any:
-        """Sends a request, which is executed at most once. Returns the reply, converted to the type `returns`."""
-        reply = await self._client.request(f"{self._name}.{_checked(name)}", to_json(data), timeout=timeout)
+    async def send_request(
+        self, name: str, data: object, *, returns: Any = None, timeout: float = 5, retry_elsewhere: bool = False
+    ) -> Any:
+        """Sends a request, and returns the reply, converted to the type `returns`.
+
+        It is executed at most once. With `retry_elsewhere`, a failed request goes once more to another program.
+        """
+        full_name = f"{self._name}.{_checked(name)}"
+        reply = await self._client.request(full_name, to_json(data), timeout=timeout, retry_elsewhere=retry_elsewhere)
         return from_json(reply.data, returns)
 
     async def publish_event(self, name: str, data: object, *, timeout: float | None = None) -> None:
@@ -181,24 +190,8 @@ class AsyncBus:
 
     async def start_saga(self, saga: Saga, id: str, data: object = None) -> None:
         """Starts a saga with an input, unless one with this id exists. It continues even if this program stops."""
-        steps = [
-            v1.SagaStep(
-                action=it.action, compensation=it.undo or "", attempts=it.attempts, timeout=duration(it.timeout)
-            )
-            for it in saga.steps
-        ]
         with call_span("send", f"{self._name}.sagas"):
-            trace = with_trace({})
-            request = v1.StartSagaRequest(
-                bus=self._name,
-                id=id,
-                name=saga.name,
-                steps=steps,
-                input=to_json(data).decode(),
-                deadline=duration(saga.deadline),
-                traceparent=trace.get("traceparent", ""),
-                tracestate=trace.get("tracestate", ""),
-            )
+            request = start_request(self._name, saga, id, data, with_trace({}))
             async with time_limit(self._cluster.timeout, f"preparing {self._name}.sagas"):
                 await self._ensure_topic("saga")
             await self._cluster.call(request, v1.StartSagaResponse)
@@ -306,13 +299,20 @@ class AsyncBus:
         self._handlers[kind, name] = BusHandler(handler, options, self._concurrency, may_take_call=kind != "request")
 
     def _register_step(
-        self, kind: str, name: str, step: str, handler: Callable[..., object], concurrency: int | None
+        self,
+        kind: str,
+        name: str,
+        step: str,
+        handler: Callable[..., object],
+        concurrency: int | None,
+        retry: Retry | None,
     ) -> None:
         if (kind, _checked(name)) in self._workers:
             raise ValueError(f"there is a handler for the {kind} {name!r} already")
         calls = self._concurrency if concurrency is None else concurrency
         check_range("concurrency", calls, 1, 10_000)
-        self._workers[kind, name] = StepWorker(self._cluster, self._name, step, handler, payload_type(handler), calls)
+        consumer_name = self._client._consumer_name
+        self._workers[kind, name] = StepWorker(self._cluster, self._name, step, handler, calls, retry, consumer_name)
 
     async def _start_with_retries(self) -> None:
         backoff = Backoff(self._start_timeout, f"bus {self._name}")
@@ -325,6 +325,8 @@ class AsyncBus:
     async def _start_handlers(self) -> None:
         for key, worker in list(self._workers.items()):
             await self._ensure_topic("saga")
+            if key not in self._started:
+                await worker.apply_retry_policy()
             if key not in self._started and not self._stopping.is_set():
                 self._started.add(key)
                 self._taking.spawn(self._take_steps(worker, *key))
@@ -339,12 +341,16 @@ class AsyncBus:
                 self._tasks.spawn(self._supervise(kind, name))
 
     async def _take_steps(self, worker: StepWorker, kind: str, name: str) -> None:
-        """Runs a worker of sagas. After a failure it restarts it, and recreates a deleted topic."""
+        """Runs a worker of sagas. After a failure it restarts it, and recreates what was deleted."""
+        is_restart = False
         while not self._stopping.is_set():
             try:
                 await self._ensure_topic("saga")
+                if is_restart:
+                    await worker.apply_retry_policy()
                 await worker.run()
             except Exception as error:  # noqa: BLE001 - no caller would see it
+                is_restart = True
                 log.warning("restarting the handler of %s %s after %s", kind, name, error)
                 if isinstance(error, QuorateError) and error.reason == "TOPIC_NOT_FOUND":
                     self._topic_ids.clear()
@@ -409,7 +415,7 @@ class AsyncBus:
             await self._create_topic(name)
 
     async def _check_task_subscription(self, name: str) -> None:
-        """Asks the broker every time: a task that is published while its subscription is missing is never delivered."""
+        """Asks the broker every time: older nodes never deliver a task that was published without a subscription."""
         called = time.monotonic()
         # The lock is fair, so submissions keep their order. Those that wait for it share the next check.
         async with self._checking:
@@ -425,6 +431,8 @@ class AsyncBus:
         found = await self._client.subscriptions.create(
             f"{self._name}.task.{name}" if kind == "task" else f"{self._name}.{self._service}.on.{name}",
             f"{self._name}.{kind}s",
+            # A new service gets no earlier events, even if their topic is a queue.
+            start="latest" if kind == "event" else None,
             filter=f'attributes.{kind} == "{name}"',
             ordered=ordered,
             retry=own.get("retry", self._retry),

@@ -93,7 +93,7 @@ class BusHandler:
         changes, policy = SubscriptionSettings(), subscription.dead_letter_policy
         if "attempts" in self.options and self.options["attempts"] != policy.max_delivery_attempts:
             changes["dead_letter"] = DeadLetter(policy.topic or failed_topic, self.options["attempts"])
-        if "retry" in self.options and not _has_policy(subscription, self.options["retry"]):
+        if "retry" in self.options and not has_policy(subscription, self.options["retry"]):
             changes["retry"] = self.options["retry"]
         return changes
 
@@ -101,7 +101,7 @@ class BusHandler:
         self._handler.close()
 
 
-def _has_policy(subscription: v1.Subscription, retry: Retry) -> bool:
+def has_policy(subscription: v1.Subscription, retry: Retry) -> bool:
     wanted, found = retry_policy(retry), subscription.retry_policy
     if wanted and wanted.HasField("exponential"):
         # The broker adds defaults for the other fields.

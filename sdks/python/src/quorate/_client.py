@@ -58,8 +58,8 @@ class AsyncClient:
         tls: Turns on TLS.
         timeout: The time for one request with all its retries. By default 30 s, and 60 s for `publish`, events and
             tasks.
-        consumer_name: Names the client's subscribers in the status of their subscriptions: at most 128 bytes, without
-            control characters. By default `hostname:pid`.
+        consumer_name: Names the client's subscribers and workers of sagas in the status of their subscriptions, and its
+            repliers in their errors: at most 128 bytes, without control characters. By default `hostname:pid`.
     """
 
     def __init__(
@@ -191,15 +191,26 @@ class AsyncClient:
         return self._adopt(AsyncReader(Fetcher(self._cluster, topic, *settings, zone)))
 
     async def request(
-        self, name: str, data: object = b"", *, attributes: Mapping[str, str] | None = None, timeout: float = 5
+        self,
+        name: str,
+        data: object = b"",
+        *,
+        attributes: Mapping[str, str] | None = None,
+        timeout: float = 5,
+        retry_elsewhere: bool = False,
     ) -> Payload:
-        """Sends a request to one replier, and returns the reply. It is executed at most once.
+        """Sends a request to one replier, and returns the reply. By default it is executed at most once.
 
-        Fails with `NO_REPLIER` if there is none, and with `REQUEST_FAILED` if the handler raises.
+        Fails with `NO_REPLIER` if there is none, and with `REQUEST_FAILED` if the handler raises. That error's
+        `metadata["replier"]` is the replier's consumer name.
+
+        With `retry_elsewhere`, the broker sends the request once more, to another replier, if the first fails it or is
+        lost. It may then be executed twice. Older nodes ignore this.
         """
         check_range("timeout", timeout, 0.001, 30)
         with call_span("send", name):
             request = v1.SendRequestRequest(name=name, data=to_bytes(data), attributes=with_trace(attributes or {}))
+            request.retry_elsewhere = retry_elsewhere
             reply = await self._cluster.call(request, v1.SendRequestResponse, timeout=timeout, idempotent=False)
         return Payload(reply.data, reply.attributes)
 
@@ -234,7 +245,7 @@ class AsyncClient:
         Without `reconnect_timeout`, `run` fails after an outage of 60 s, and a replier whose `start` has returned
         waits out any outage.
         """
-        return self._adopt(AsyncReplier(self._cluster, name, reconnect_timeout, shutdown_timeout))
+        return self._adopt(AsyncReplier(self._cluster, name, reconnect_timeout, shutdown_timeout, self._consumer_name))
 
     def transaction(self, id: str | None = None) -> AsyncTransaction:
         """Begins a transaction. For ten minutes, repeating it with the same `id` changes nothing."""

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from . import v1
 from ._cluster import Cluster
 from ._connections import read
-from ._consumer_name import default_consumer_name
+from ._consumer_name import consumer_name_or_default
 from ._crash_guard import CrashGuard
 from ._credentials import log
 from ._errors import QuorateError, check_range, error_for, from_result
@@ -274,7 +274,7 @@ class Consumer:
             subscription=self.name, partitions=partitions, credit=credit, has_store=True, partition_errors=True
         )
         # The process may have been forked since the client was made.
-        opening.consumer_name = default_consumer_name() if self._consumer_name is None else self._consumer_name
+        opening.consumer_name = consumer_name_or_default(self._consumer_name)
         leader = self.cluster.leader(self.topic.name, partitions[0])
         request = v1.SubscribeRequest(open=opening)
         async with self.cluster.stream(request, v1.SubscribeResponse, backoff, leader) as call:

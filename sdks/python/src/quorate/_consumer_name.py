@@ -1,4 +1,4 @@
-"""The name of a subscriber in its subscription's status."""
+"""The name under which the broker knows a subscriber, a worker of sagas or a replier."""
 
 import os
 import re
@@ -14,6 +14,10 @@ def default_consumer_name() -> str:
     """Returns `hostname:pid`. A long host name is shortened, so that the processes of a host still differ."""
     suffix = f":{os.getpid()}"
     return truncate(_CONTROL_CHARACTER.sub("", socket.gethostname()), _BYTES_MAX - len(suffix)) + suffix
+
+
+def consumer_name_or_default(name: str | None) -> str:
+    return default_consumer_name() if name is None else name
 
 
 def check_consumer_name(name: str) -> None:

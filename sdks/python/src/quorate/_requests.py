@@ -9,6 +9,7 @@ from typing import Any
 from . import v1
 from ._cluster import Cluster
 from ._connections import read, write
+from ._consumer_name import consumer_name_or_default
 from ._credentials import log
 from ._errors import QuorateError, check_range, describe
 from ._handler import Handler
@@ -42,8 +43,15 @@ class Gathered:
 class AsyncReplier:
     """Answers the requests of one name. Each request goes to one of the name's repliers. From `client.replier`."""
 
-    def __init__(self, cluster: Cluster, name: str, reconnect_timeout: float | None, shutdown_timeout: float) -> None:
-        self._cluster, self._name = cluster, name
+    def __init__(
+        self,
+        cluster: Cluster,
+        name: str,
+        reconnect_timeout: float | None,
+        shutdown_timeout: float,
+        consumer_name: str | None = None,
+    ) -> None:
+        self._cluster, self._name, self._consumer_name = cluster, name, consumer_name
         self._reconnect_timeout, self._shutdown_timeout = reconnect_timeout, shutdown_timeout
         self._ready, self._stopping = asyncio.Event(), asyncio.Event()
         self._serving: asyncio.Task[None] | None = None
@@ -112,6 +120,7 @@ class AsyncReplier:
 
     async def _serve(self, handler: Handler, concurrency: int, backoff: Backoff) -> None:
         opening = v1.ReplyRequest(open=v1.ReplyRequest.Open(name=self._name, concurrency=concurrency))
+        opening.open.consumer_name = consumer_name_or_default(self._consumer_name)
         try:
             while not self._stopping.is_set():
                 try:

@@ -7,8 +7,8 @@ from datetime import UTC, datetime
 from typing import Any, Literal
 
 from . import v1
-from ._message import Seconds
-from ._payload import from_json
+from ._message import Seconds, duration
+from ._payload import from_json, to_json
 
 SagaStatus = Literal["running", "compensating", "completed", "compensated"]
 
@@ -45,6 +45,23 @@ class Saga:
     name: str
     steps: Sequence[Step]
     deadline: Seconds | None
+
+
+def start_request(bus: str, saga: Saga, id: str, data: object, trace: Mapping[str, str]) -> v1.StartSagaRequest:
+    steps = [
+        v1.SagaStep(action=it.action, compensation=it.undo or "", attempts=it.attempts, timeout=duration(it.timeout))
+        for it in saga.steps
+    ]
+    return v1.StartSagaRequest(
+        bus=bus,
+        id=id,
+        name=saga.name,
+        steps=steps,
+        input=to_json(data).decode(),
+        deadline=duration(saga.deadline),
+        traceparent=trace.get("traceparent", ""),
+        tracestate=trace.get("tracestate", ""),
+    )
 
 
 @dataclass(frozen=True)

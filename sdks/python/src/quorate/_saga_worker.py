@@ -11,7 +11,10 @@ from typing import Any
 from google.protobuf.message import Message
 
 from . import v1
+from ._admin import AsyncSubscriptions, Retry
+from ._bus_handler import has_policy, payload_type
 from ._cluster import Cluster, M
+from ._consumer_name import consumer_name_or_default
 from ._credentials import log
 from ._errors import PermanentError, QuorateError, describe
 from ._handler import Handler, limited
@@ -38,19 +41,47 @@ _INVALID_RESULT = ("INVALID_ARGUMENT", "BATCH_TOO_LARGE", "MESSAGE_TOO_LARGE")
 
 class StepWorker:
     def __init__(
-        self, cluster: Cluster, bus: str, step: str, function: Callable[..., object], input_type: Any, concurrency: int
+        self,
+        cluster: Cluster,
+        bus: str,
+        step: str,
+        function: Callable[..., object],
+        concurrency: int,
+        retry: Retry | None,
+        consumer_name: str | None,
     ) -> None:
         self._cluster, self._bus, self._step, self._concurrency = cluster, bus, step, concurrency
-        self._function, self._input_type, self._takes_call = function, input_type, _takes_call(function)
+        self._function, self._input_type, self._takes_call = function, payload_type(function), _takes_call(function)
+        self._retry, self._consumer_name = retry, consumer_name
         self._handler = Handler(self._await if inspect.iscoroutinefunction(function) else self._invoke, concurrency)
         self._tasks = Tasks()
+        # The tokens that have been polled, and whose attempts haven't begun.
+        self._tokens: list[str] = []
         self._running = 0
         self._paused_until = 0.0
         self._changed = asyncio.Event()
         self._is_stopping = False
 
+    async def apply_retry_policy(self) -> None:
+        """Makes the handler's policy set the step's pauses. Looks first, because an update needs a permission."""
+        if self._retry is None:
+            return
+        subscriptions, name = AsyncSubscriptions(self._cluster), f"{self._bus}.{self._step.replace(':', '.')}"
+        try:
+            found = await subscriptions.get(name, status=False)
+            if found.retries_steps and has_policy(found, self._retry):
+                return
+        except QuorateError as error:
+            if error.reason != "SUBSCRIPTION_NOT_FOUND":
+                raise
+            # A poll makes the broker create the subscription. Its attempts wait until the policy applies.
+            await self._poll(0)
+        if not (await subscriptions.update(name, retry=self._retry)).retries_steps:
+            log.warning("the retry policy of %s has no effect, because a node runs an older version", self._step)
+
     async def run(self) -> None:
         """Takes attempts until `stop`. After an error, the running ones continue."""
+        self._begin_attempts()
         while not self._is_stopping:
             pause = max(self._paused_until - time.monotonic(), 0)
             if pause or self._running >= self._concurrency:
@@ -59,11 +90,8 @@ class StepWorker:
                     async with asyncio.timeout(pause or None):
                         await self._changed.wait()
                 continue
-            most, wait = min(self._concurrency - self._running, _TOKENS_MAX), duration(_POLL_WAIT_SECONDS)
-            request = v1.PollSagaStepsRequest(bus=self._bus, step=self._step, max_tokens=most, wait=wait)
-            for token in (await self._cluster.call(request, v1.PollSagaStepsResponse, timeout=_TRY_SECONDS)).tokens:
-                self._running += 1
-                self._tasks.spawn(self._attempt(token))
+            await self._poll(_POLL_WAIT_SECONDS)
+            self._begin_attempts()
 
     def stop(self) -> None:
         self._is_stopping = True
@@ -74,6 +102,22 @@ class StepWorker:
         await self._tasks.wait(timeout)
         await self._tasks.cancel()
         self._handler.close()
+
+    async def _poll(self, wait: float) -> None:
+        request = v1.PollSagaStepsRequest(
+            bus=self._bus,
+            step=self._step,
+            max_tokens=min(self._concurrency - self._running, _TOKENS_MAX),
+            wait=duration(wait),
+            consumer_name=consumer_name_or_default(self._consumer_name),
+        )
+        self._tokens = list((await self._cluster.call(request, v1.PollSagaStepsResponse, timeout=_TRY_SECONDS)).tokens)
+
+    def _begin_attempts(self) -> None:
+        for token in self._tokens:
+            self._running += 1
+            self._tasks.spawn(self._attempt(token))
+        self._tokens = []
 
     async def _attempt(self, token: str) -> None:
         try:
