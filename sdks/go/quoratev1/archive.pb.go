@@ -121,8 +121,10 @@ type ExportMetadataResponse struct {
 	// exported as paused, and without those. A cluster that has never had feature level 4 hides none until
 	// `RestrictPushSecrets` is called.
 	HiddenPushSecrets []string `protobuf:"bytes,25,rep,name=hidden_push_secrets,json=hiddenPushSecrets,proto3" json:"hidden_push_secrets,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// The settings of topics and subscriptions that need feature level 5. Empty: there are none.
+	Level_5Settings []byte `protobuf:"bytes,26,opt,name=level_5_settings,json=level5Settings,proto3" json:"level_5_settings,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *ExportMetadataResponse) Reset() {
@@ -235,6 +237,13 @@ func (x *ExportMetadataResponse) GetCleanupSettings() []byte {
 func (x *ExportMetadataResponse) GetHiddenPushSecrets() []string {
 	if x != nil {
 		return x.HiddenPushSecrets
+	}
+	return nil
+}
+
+func (x *ExportMetadataResponse) GetLevel_5Settings() []byte {
+	if x != nil {
+		return x.Level_5Settings
 	}
 	return nil
 }
@@ -369,8 +378,15 @@ type ExportPartitionRequest struct {
 	// The partition's `compacted_offset` when the copy began. COMPACTED_PAST: compaction has since removed a tombstone
 	// that the copy lacks.
 	SeenCompactedOffset uint64 `protobuf:"varint,9,opt,name=seen_compacted_offset,json=seenCompactedOffset,proto3" json:"seen_compacted_offset,omitempty"`
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// The caller decodes `positions` that name the handled messages of a queue. Otherwise those are left out.
+	ReadsJobs bool `protobuf:"varint,10,opt,name=reads_jobs,json=readsJobs,proto3" json:"reads_jobs,omitempty"`
+	// Identifies a backup or a mirror. 0: its connection does. For a while, a queue doesn't free the messages that the
+	// copy's last positions need, or that follow its last `from_offset`.
+	CopyId uint64 `protobuf:"fixed64,11,opt,name=copy_id,json=copyId,proto3" json:"copy_id,omitempty"`
+	// The call ends that hold, and sets none.
+	HoldsNothing  bool `protobuf:"varint,12,opt,name=holds_nothing,json=holdsNothing,proto3" json:"holds_nothing,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ExportPartitionRequest) Reset() {
@@ -466,6 +482,27 @@ func (x *ExportPartitionRequest) GetSeenCompactedOffset() uint64 {
 	return 0
 }
 
+func (x *ExportPartitionRequest) GetReadsJobs() bool {
+	if x != nil {
+		return x.ReadsJobs
+	}
+	return false
+}
+
+func (x *ExportPartitionRequest) GetCopyId() uint64 {
+	if x != nil {
+		return x.CopyId
+	}
+	return 0
+}
+
+func (x *ExportPartitionRequest) GetHoldsNothing() bool {
+	if x != nil {
+		return x.HoldsNothing
+	}
+	return false
+}
+
 type ExportPartitionResponse struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	LogStartOffset uint64                 `protobuf:"varint,1,opt,name=log_start_offset,json=logStartOffset,proto3" json:"log_start_offset,omitempty"`
@@ -497,7 +534,10 @@ type ExportPartitionResponse struct {
 	// The last `ImportPartitionRequest.source`.
 	Source *SourceMarks `protobuf:"bytes,15,opt,name=source,proto3" json:"source,omitempty"`
 	// No subscription needs a message before `log_start_offset`.
-	IsQueue       bool `protobuf:"varint,16,opt,name=is_queue,json=isQueue,proto3" json:"is_queue,omitempty"`
+	IsQueue bool `protobuf:"varint,16,opt,name=is_queue,json=isQueue,proto3" json:"is_queue,omitempty"`
+	// With `positions`, in a topic that frees acknowledged messages: they need no earlier message. The copy must take
+	// other positions if the topic frees a later one before it is read.
+	NeededOffset  *uint64 `protobuf:"varint,17,opt,name=needed_offset,json=neededOffset,proto3,oneof" json:"needed_offset,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -642,6 +682,13 @@ func (x *ExportPartitionResponse) GetIsQueue() bool {
 		return x.IsQueue
 	}
 	return false
+}
+
+func (x *ExportPartitionResponse) GetNeededOffset() uint64 {
+	if x != nil && x.NeededOffset != nil {
+		return *x.NeededOffset
+	}
+	return 0
 }
 
 // The state of its source that a mirror has seen.
@@ -954,7 +1001,7 @@ func (x *ImportMetadataResponse) GetCaAwaitsRotation() bool {
 type ImportPartitionRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	GroupId uint64                 `protobuf:"varint,1,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
-	// Drops the log and starts at this offset, unless the log reaches it.
+	// Drops the log and starts at this offset, unless the log reaches it. A queue that has been synced gets a gap instead.
 	StartOffset *uint64 `protobuf:"varint,2,opt,name=start_offset,json=startOffset,proto3,oneof" json:"start_offset,omitempty"`
 	// At most 256 batches. Each must begin where the log ends.
 	Batches []*ExportedBatch `protobuf:"bytes,3,rep,name=batches,proto3" json:"batches,omitempty"`
@@ -1806,7 +1853,7 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"withAccess\x12\x17\n" +
 	"\awith_ca\x18\x02 \x01(\bR\x06withCa\x12!\n" +
 	"\freads_owners\x18\x03 \x01(\bR\vreadsOwners\x12'\n" +
-	"\x0freads_passwords\x18\x04 \x01(\bR\x0ereadsPasswords\"\xaa\x04\n" +
+	"\x0freads_passwords\x18\x04 \x01(\bR\x0ereadsPasswords\"\xd4\x04\n" +
 	"\x16ExportMetadataResponse\x12\x1f\n" +
 	"\vcluster_map\x18\x01 \x01(\fR\n" +
 	"clusterMap\x12\x17\n" +
@@ -1821,14 +1868,15 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"\x06owners\x18\x16 \x01(\fR\x06owners\x12)\n" +
 	"\x0ehas_blob_store\x18\x17 \x01(\bH\x00R\fhasBlobStore\x88\x01\x01\x12)\n" +
 	"\x10cleanup_settings\x18\x18 \x01(\fR\x0fcleanupSettings\x12.\n" +
-	"\x13hidden_push_secrets\x18\x19 \x03(\tR\x11hiddenPushSecretsB\x11\n" +
+	"\x13hidden_push_secrets\x18\x19 \x03(\tR\x11hiddenPushSecrets\x12(\n" +
+	"\x10level_5_settings\x18\x1a \x01(\fR\x0elevel5SettingsB\x11\n" +
 	"\x0f_has_blob_store\"H\n" +
 	"\x0eExportedWindow\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\x04R\atopicId\x12\x1b\n" +
 	"\twindow_ms\x18\x02 \x01(\x04R\bwindowMs\"J\n" +
 	"\x14CertificateAuthority\x12 \n" +
 	"\vcertificate\x18\x01 \x01(\fR\vcertificate\x12\x10\n" +
-	"\x03key\x18\x02 \x01(\fR\x03key\"\xf0\x02\n" +
+	"\x03key\x18\x02 \x01(\fR\x03key\"\xcd\x03\n" +
 	"\x16ExportPartitionRequest\x12\x19\n" +
 	"\bgroup_id\x18\x01 \x01(\x04R\agroupId\x12$\n" +
 	"\vfrom_offset\x18\x02 \x01(\x04H\x00R\n" +
@@ -1841,8 +1889,13 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"reads_gaps\x18\x06 \x01(\bR\treadsGaps\x12 \n" +
 	"\vuncommitted\x18\a \x01(\bR\vuncommitted\x12!\n" +
 	"\freads_blocks\x18\b \x01(\bR\vreadsBlocks\x122\n" +
-	"\x15seen_compacted_offset\x18\t \x01(\x04R\x13seenCompactedOffsetB\x0e\n" +
-	"\f_from_offset\"\xd7\x05\n" +
+	"\x15seen_compacted_offset\x18\t \x01(\x04R\x13seenCompactedOffset\x12\x1d\n" +
+	"\n" +
+	"reads_jobs\x18\n" +
+	" \x01(\bR\treadsJobs\x12\x17\n" +
+	"\acopy_id\x18\v \x01(\x06R\x06copyId\x12#\n" +
+	"\rholds_nothing\x18\f \x01(\bR\fholdsNothingB\x0e\n" +
+	"\f_from_offset\"\x93\x06\n" +
 	"\x17ExportPartitionResponse\x12(\n" +
 	"\x10log_start_offset\x18\x01 \x01(\x04R\x0elogStartOffset\x12\x1d\n" +
 	"\n" +
@@ -1864,9 +1917,11 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"\x10compacted_offset\x18\r \x01(\x04R\x0fcompactedOffset\x12%\n" +
 	"\x0efreeing_rounds\x18\x0e \x01(\x04R\rfreeingRounds\x12/\n" +
 	"\x06source\x18\x0f \x01(\v2\x17.quorate.v1.SourceMarksR\x06source\x12\x19\n" +
-	"\bis_queue\x18\x10 \x01(\bR\aisQueueB\x19\n" +
+	"\bis_queue\x18\x10 \x01(\bR\aisQueue\x12(\n" +
+	"\rneeded_offset\x18\x11 \x01(\x04H\x02R\fneededOffset\x88\x01\x01B\x19\n" +
 	"\x17_uncommitted_end_offsetB\x10\n" +
-	"\x0e_append_offset\"_\n" +
+	"\x0e_append_offsetB\x10\n" +
+	"\x0e_needed_offset\"_\n" +
 	"\vSourceMarks\x12)\n" +
 	"\x10compacted_offset\x18\x01 \x01(\x04R\x0fcompactedOffset\x12%\n" +
 	"\x0efreeing_rounds\x18\x02 \x01(\x04R\rfreeingRounds\"Q\n" +

@@ -28,10 +28,13 @@ type SendRequestRequest struct {
 	// [A-Za-z][A-Za-z0-9._-]{0,248}
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// At most 1 MiB, together with the attributes.
-	Data          []byte            `protobuf:"bytes,2,opt,name=data,proto3" json:"data,omitempty"`
-	Attributes    map[string]string `protobuf:"bytes,3,rep,name=attributes,proto3" json:"attributes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Data       []byte            `protobuf:"bytes,2,opt,name=data,proto3" json:"data,omitempty"`
+	Attributes map[string]string `protobuf:"bytes,3,rep,name=attributes,proto3" json:"attributes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// After REQUEST_FAILED or REPLIER_LOST, sends the request once more, to another replier. It may then be executed
+	// twice. Older nodes ignore it.
+	RetryElsewhere bool `protobuf:"varint,4,opt,name=retry_elsewhere,json=retryElsewhere,proto3" json:"retry_elsewhere,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *SendRequestRequest) Reset() {
@@ -83,6 +86,13 @@ func (x *SendRequestRequest) GetAttributes() map[string]string {
 		return x.Attributes
 	}
 	return nil
+}
+
+func (x *SendRequestRequest) GetRetryElsewhere() bool {
+	if x != nil {
+		return x.RetryElsewhere
+	}
+	return false
 }
 
 type SendRequestResponse struct {
@@ -644,7 +654,10 @@ type ReplyRequest_Open struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// Maximum number of requests without an answer, 1 to 10,000. 0: 1.
-	Concurrency   uint32 `protobuf:"varint,2,opt,name=concurrency,proto3" json:"concurrency,omitempty"`
+	Concurrency uint32 `protobuf:"varint,2,opt,name=concurrency,proto3" json:"concurrency,omitempty"`
+	// Names the replier in the node's log, and in the metadata `replier` of REQUEST_FAILED. At most 128 bytes, without
+	// control characters.
+	ConsumerName  string `protobuf:"bytes,3,opt,name=consumer_name,json=consumerName,proto3" json:"consumer_name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -691,6 +704,13 @@ func (x *ReplyRequest_Open) GetConcurrency() uint32 {
 		return x.Concurrency
 	}
 	return 0
+}
+
+func (x *ReplyRequest_Open) GetConsumerName() string {
+	if x != nil {
+		return x.ConsumerName
+	}
+	return ""
 }
 
 type ReplyRequest_Answer struct {
@@ -805,13 +825,14 @@ var File_quorate_v1_request_proto protoreflect.FileDescriptor
 const file_quorate_v1_request_proto_rawDesc = "" +
 	"\n" +
 	"\x18quorate/v1/request.proto\x12\n" +
-	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1aquorate/v1/publisher.proto\"\xcb\x01\n" +
+	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1aquorate/v1/publisher.proto\"\xf4\x01\n" +
 	"\x12SendRequestRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04data\x18\x02 \x01(\fR\x04data\x12N\n" +
 	"\n" +
 	"attributes\x18\x03 \x03(\v2..quorate.v1.SendRequestRequest.AttributesEntryR\n" +
-	"attributes\x1a=\n" +
+	"attributes\x12'\n" +
+	"\x0fretry_elsewhere\x18\x04 \x01(\bR\x0eretryElsewhere\x1a=\n" +
 	"\x0fAttributesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xd2\x01\n" +
@@ -850,14 +871,15 @@ const file_quorate_v1_request_proto_rawDesc = "" +
 	"\x06errors\x18\x02 \x03(\tR\x06errors\x12\x1e\n" +
 	"\n" +
 	"unanswered\x18\x03 \x01(\rR\n" +
-	"unanswered\"\xe5\x03\n" +
+	"unanswered\"\x8a\x04\n" +
 	"\fReplyRequest\x123\n" +
 	"\x04open\x18\x01 \x01(\v2\x1d.quorate.v1.ReplyRequest.OpenH\x00R\x04open\x129\n" +
 	"\x06answer\x18\x02 \x01(\v2\x1f.quorate.v1.ReplyRequest.AnswerH\x00R\x06answer\x126\n" +
-	"\x05close\x18\x03 \x01(\v2\x1e.quorate.v1.ReplyRequest.CloseH\x00R\x05close\x1a<\n" +
+	"\x05close\x18\x03 \x01(\v2\x1e.quorate.v1.ReplyRequest.CloseH\x00R\x05close\x1aa\n" +
 	"\x04Open\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12 \n" +
-	"\vconcurrency\x18\x02 \x01(\rR\vconcurrency\x1a\xda\x01\n" +
+	"\vconcurrency\x18\x02 \x01(\rR\vconcurrency\x12#\n" +
+	"\rconsumer_name\x18\x03 \x01(\tR\fconsumerName\x1a\xda\x01\n" +
 	"\x06Answer\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x12\n" +
 	"\x04data\x18\x02 \x01(\fR\x04data\x12O\n" +

@@ -660,7 +660,10 @@ type PollSagaStepsRequest struct {
 	// At most 100; 0: 1. Ask only for as many as can run at once.
 	MaxTokens uint32 `protobuf:"varint,3,opt,name=max_tokens,json=maxTokens,proto3" json:"max_tokens,omitempty"`
 	// How long to wait for the first, at most 30 s. Absent: not at all.
-	Wait          *durationpb.Duration `protobuf:"bytes,4,opt,name=wait,proto3" json:"wait,omitempty"`
+	Wait *durationpb.Duration `protobuf:"bytes,4,opt,name=wait,proto3" json:"wait,omitempty"`
+	// Names the worker, as in `PullRequest`. Polls with the same name, caller, address and node count as one worker.
+	// Empty: each gRPC connection counts as one.
+	ConsumerName  string `protobuf:"bytes,5,opt,name=consumer_name,json=consumerName,proto3" json:"consumer_name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -721,6 +724,13 @@ func (x *PollSagaStepsRequest) GetWait() *durationpb.Duration {
 		return x.Wait
 	}
 	return nil
+}
+
+func (x *PollSagaStepsRequest) GetConsumerName() string {
+	if x != nil {
+		return x.ConsumerName
+	}
+	return ""
 }
 
 type PollSagaStepsResponse struct {
@@ -1732,13 +1742,14 @@ const file_quorate_v1_saga_proto_rawDesc = "" +
 	"tracestate\x18\b \x01(\tR\n" +
 	"tracestate\"-\n" +
 	"\x11StartSagaResponse\x12\x18\n" +
-	"\acreated\x18\x01 \x01(\bR\acreated\"\x8a\x01\n" +
+	"\acreated\x18\x01 \x01(\bR\acreated\"\xaf\x01\n" +
 	"\x14PollSagaStepsRequest\x12\x10\n" +
 	"\x03bus\x18\x01 \x01(\tR\x03bus\x12\x12\n" +
 	"\x04step\x18\x02 \x01(\tR\x04step\x12\x1d\n" +
 	"\n" +
 	"max_tokens\x18\x03 \x01(\rR\tmaxTokens\x12-\n" +
-	"\x04wait\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x04wait\"/\n" +
+	"\x04wait\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x04wait\x12#\n" +
+	"\rconsumer_name\x18\x05 \x01(\tR\fconsumerName\"/\n" +
 	"\x15PollSagaStepsResponse\x12\x16\n" +
 	"\x06tokens\x18\x01 \x03(\tR\x06tokens\"=\n" +
 	"\x13TakeSagaStepRequest\x12\x10\n" +

@@ -374,8 +374,12 @@ type Subscription struct {
 	// The most deliveries per second, retries included: 1 to 1,000,000. The partitions that have messages to deliver
 	// share the limit. 0: no limit. Needs feature level 4.
 	MaxDeliveriesPerSecond uint32 `protobuf:"varint,21,opt,name=max_deliveries_per_second,json=maxDeliveriesPerSecond,proto3" json:"max_deliveries_per_second,omitempty"`
-	unknownFields          protoimpl.UnknownFields
-	sizeCache              protoimpl.SizeCache
+	// Output only. In the subscription of a saga's step: `retry_policy` sets the pauses between the step's attempts. An
+	// update turns that on if it changes `retry_policy`, or its mask names only that field, and off if it removes the
+	// policy. Needs feature level 5.
+	RetriesSteps  bool `protobuf:"varint,22,opt,name=retries_steps,json=retriesSteps,proto3" json:"retries_steps,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Subscription) Reset() {
@@ -553,6 +557,13 @@ func (x *Subscription) GetMaxDeliveriesPerSecond() uint32 {
 		return x.MaxDeliveriesPerSecond
 	}
 	return 0
+}
+
+func (x *Subscription) GetRetriesSteps() bool {
+	if x != nil {
+		return x.RetriesSteps
+	}
+	return false
 }
 
 // Stops deliveries while most of them fail, so that an outage of a dependency makes no dead letters. Each partition has
@@ -1667,9 +1678,10 @@ func (x *AttemptsBucket) GetMessages() uint64 {
 type CreateSubscriptionRequest struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
 	Subscription *Subscription          `protobuf:"bytes,1,opt,name=subscription,proto3" json:"subscription,omitempty"`
-	// The start position in every partition. Absent: the end of the log. It is resolved to offsets before the
-	// subscription is created, so messages published after the response are included. NO_LEADER: a partition has no
-	// leader to resolve it.
+	// The start position in every partition. It is resolved to offsets before the subscription is created, so messages
+	// published after the response are included. NO_LEADER: a partition has no leader to resolve it. Absent: the end of
+	// the log. From feature level 5 on, the subscription of a queue then also gets the jobs that nobody has handled,
+	// except those that a subscription with the same filter, or with none, still needs.
 	Start *Position `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"`
 	// An idempotency key chosen by the client, at most 128 bytes. A retry with the same id succeeds without being applied
 	// again, as long as the id is among the last 10,000 that changed a subscription. SUBSCRIPTION_NOT_FOUND: the request
@@ -3519,7 +3531,7 @@ var File_quorate_v1_subscription_proto protoreflect.FileDescriptor
 const file_quorate_v1_subscription_proto_rawDesc = "" +
 	"\n" +
 	"\x1dquorate/v1/subscription.proto\x12\n" +
-	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a google/protobuf/field_mask.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19quorate/v1/forecast.proto\x1a\x18quorate/v1/message.proto\x1a\x17quorate/v1/reader.proto\"\xf4\a\n" +
+	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a google/protobuf/field_mask.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19quorate/v1/forecast.proto\x1a\x18quorate/v1/message.proto\x1a\x17quorate/v1/reader.proto\"\x99\b\n" +
 	"\fSubscription\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12'\n" +
 	"\x0fsubscription_id\x18\x02 \x01(\x04R\x0esubscriptionId\x12\x14\n" +
@@ -3545,7 +3557,8 @@ const file_quorate_v1_subscription_proto_rawDesc = "" +
 	"createTime\x12;\n" +
 	"\vupdate_time\x18\x14 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
 	"updateTime\x129\n" +
-	"\x19max_deliveries_per_second\x18\x15 \x01(\rR\x16maxDeliveriesPerSecond\x1a9\n" +
+	"\x19max_deliveries_per_second\x18\x15 \x01(\rR\x16maxDeliveriesPerSecond\x12#\n" +
+	"\rretries_steps\x18\x16 \x01(\bR\fretriesSteps\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xf5\x01\n" +

@@ -67,8 +67,8 @@ type Topic struct {
 	// A queue never removes a message that a subscription needs. It has no limit on age, and at a limit on bytes or
 	// messages a partition refuses publishers with QUEUE_FULL. Needs feature level 4.
 	Queue bool `protobuf:"varint,16,opt,name=queue,proto3" json:"queue,omitempty"`
-	// Removes messages of this age once no subscription needs them or an earlier one. Without a subscription, removes
-	// nothing. Absent: 1 hour in a queue, and never in another topic. Needs feature level 4.
+	// Removes messages of this age once no subscription needs them, and outside a queue no earlier one either. Without a
+	// subscription, removes nothing. Absent: 1 hour in a queue, and never in another topic. Needs feature level 4.
 	AcknowledgedRetention *durationpb.Duration `protobuf:"bytes,17,opt,name=acknowledged_retention,json=acknowledgedRetention,proto3" json:"acknowledged_retention,omitempty"`
 	// Present: only the last message of each key is kept. A new topic then has no retention limits unless it sets some.
 	// A topic that is keyed and compacted from its creation on is a key-value store. Needs feature level 4.
@@ -84,8 +84,14 @@ type Topic struct {
 	// compacted topics, and messages can't have a priority or a delay. Removing it moves nothing back. Needs feature
 	// level 4.
 	LocalRetention *LocalRetention `protobuf:"bytes,22,opt,name=local_retention,json=localRetention,proto3" json:"local_retention,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// What a queue does with a job that nobody has handled, and that no subscription takes. Its removal is always
+	// counted. `report`: it is reported, and removed after a day, or after an `acknowledged_retention` below 1 hour.
+	// `keep`: it is reported, stays, and counts towards the limits. `drop`: it is removed like an acknowledged one; in a
+	// dead-letter topic, that ends the reports. Empty: `report`, which a queue shows from feature level 5 on. The other
+	// values need that level.
+	Unhandled     string `protobuf:"bytes,23,opt,name=unhandled,proto3" json:"unhandled,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Topic) Reset() {
@@ -277,6 +283,13 @@ func (x *Topic) GetLocalRetention() *LocalRetention {
 		return x.LocalRetention
 	}
 	return nil
+}
+
+func (x *Topic) GetUnhandled() string {
+	if x != nil {
+		return x.Unhandled
+	}
+	return ""
 }
 
 // Limits beyond which a partition's oldest messages move to the tier. At least one is needed. They are stored as the
@@ -526,8 +539,8 @@ type CleanupStatus struct {
 	// The progress of the activity.
 	Percent uint32 `protobuf:"varint,2,opt,name=percent,proto3" json:"percent,omitempty"`
 	// The reason why a rewrite waits, or a queue's oldest message stays: `subscription`, `snapshot`, `no_subscription`,
-	// `transaction`, `replica`, `deduplication`, `lag`, `disk`, `paused`, `turn`, `tier` or `failure`, whose `why` is the
-	// rewrite's last error. Empty: nothing.
+	// `unhandled`, `export`, `transaction`, `replica`, `deduplication`, `lag`, `disk`, `paused`, `turn`, `tier` or
+	// `failure`, whose `why` is the rewrite's last error. Empty: nothing.
 	BlockedBy string `protobuf:"bytes,3,opt,name=blocked_by,json=blockedBy,proto3" json:"blocked_by,omitempty"`
 	// The subscription or snapshot, if the caller may see it.
 	Blocker string `protobuf:"bytes,4,opt,name=blocker,proto3" json:"blocker,omitempty"`
@@ -548,7 +561,15 @@ type CleanupStatus struct {
 	// The number of finished rewrites.
 	Rewrites uint64 `protobuf:"varint,12,opt,name=rewrites,proto3" json:"rewrites,omitempty"`
 	// Present with `Topic.local_retention`, and while the partition has messages in the tier.
-	Tier          *TierStatus `protobuf:"bytes,13,opt,name=tier,proto3" json:"tier,omitempty"`
+	Tier *TierStatus `protobuf:"bytes,13,opt,name=tier,proto3" json:"tier,omitempty"`
+	// Present once the partition has, or has removed, a message that nobody has handled.
+	Unhandled *UnhandledStatus `protobuf:"bytes,14,opt,name=unhandled,proto3" json:"unhandled,omitempty"`
+	// When the message at `settled_offset` is due, if that is in the future.
+	OldestDueTime *timestamppb.Timestamp `protobuf:"bytes,15,opt,name=oldest_due_time,json=oldestDueTime,proto3" json:"oldest_due_time,omitempty"`
+	// The failed attempts of that message.
+	OldestAttempts uint32 `protobuf:"varint,16,opt,name=oldest_attempts,json=oldestAttempts,proto3" json:"oldest_attempts,omitempty"`
+	// The bytes of unneeded messages that stay behind it, because the queue is keyed or has a tier.
+	HeldBytes     uint64 `protobuf:"varint,17,opt,name=held_bytes,json=heldBytes,proto3" json:"held_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -674,6 +695,116 @@ func (x *CleanupStatus) GetTier() *TierStatus {
 	return nil
 }
 
+func (x *CleanupStatus) GetUnhandled() *UnhandledStatus {
+	if x != nil {
+		return x.Unhandled
+	}
+	return nil
+}
+
+func (x *CleanupStatus) GetOldestDueTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.OldestDueTime
+	}
+	return nil
+}
+
+func (x *CleanupStatus) GetOldestAttempts() uint32 {
+	if x != nil {
+		return x.OldestAttempts
+	}
+	return 0
+}
+
+func (x *CleanupStatus) GetHeldBytes() uint64 {
+	if x != nil {
+		return x.HeldBytes
+	}
+	return 0
+}
+
+// The jobs of a queue that no subscription takes, or the dead letters that retention removes within a day, and that
+// nobody has acknowledged or redriven.
+type UnhandledStatus struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Messages uint64                 `protobuf:"varint,1,opt,name=messages,proto3" json:"messages,omitempty"`
+	// The oldest of them.
+	FirstOffset *uint64 `protobuf:"varint,2,opt,name=first_offset,json=firstOffset,proto3,oneof" json:"first_offset,omitempty"`
+	// From when a queue may remove the first of them. Absent with `keep`, and for dead letters.
+	RemovalTime *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=removal_time,json=removalTime,proto3" json:"removal_time,omitempty"`
+	// How many such messages the partition has ever removed.
+	RemovedMessages uint64 `protobuf:"varint,4,opt,name=removed_messages,json=removedMessages,proto3" json:"removed_messages,omitempty"`
+	// `Diagnose` has a notice: there are such messages, or some were removed in about the last week. False with `drop`.
+	Reported      bool `protobuf:"varint,5,opt,name=reported,proto3" json:"reported,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UnhandledStatus) Reset() {
+	*x = UnhandledStatus{}
+	mi := &file_quorate_v1_topic_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UnhandledStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UnhandledStatus) ProtoMessage() {}
+
+func (x *UnhandledStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_topic_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UnhandledStatus.ProtoReflect.Descriptor instead.
+func (*UnhandledStatus) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *UnhandledStatus) GetMessages() uint64 {
+	if x != nil {
+		return x.Messages
+	}
+	return 0
+}
+
+func (x *UnhandledStatus) GetFirstOffset() uint64 {
+	if x != nil && x.FirstOffset != nil {
+		return *x.FirstOffset
+	}
+	return 0
+}
+
+func (x *UnhandledStatus) GetRemovalTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.RemovalTime
+	}
+	return nil
+}
+
+func (x *UnhandledStatus) GetRemovedMessages() uint64 {
+	if x != nil {
+		return x.RemovedMessages
+	}
+	return 0
+}
+
+func (x *UnhandledStatus) GetReported() bool {
+	if x != nil {
+		return x.Reported
+	}
+	return false
+}
+
 // Limits beyond which the oldest messages may be removed. An absent field sets no limit.
 type Retention struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -686,7 +817,7 @@ type Retention struct {
 
 func (x *Retention) Reset() {
 	*x = Retention{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[5]
+	mi := &file_quorate_v1_topic_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -698,7 +829,7 @@ func (x *Retention) String() string {
 func (*Retention) ProtoMessage() {}
 
 func (x *Retention) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[5]
+	mi := &file_quorate_v1_topic_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -711,7 +842,7 @@ func (x *Retention) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Retention.ProtoReflect.Descriptor instead.
 func (*Retention) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{5}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Retention) GetAge() *durationpb.Duration {
@@ -759,7 +890,7 @@ type PartitionStatus struct {
 
 func (x *PartitionStatus) Reset() {
 	*x = PartitionStatus{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[6]
+	mi := &file_quorate_v1_topic_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -771,7 +902,7 @@ func (x *PartitionStatus) String() string {
 func (*PartitionStatus) ProtoMessage() {}
 
 func (x *PartitionStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[6]
+	mi := &file_quorate_v1_topic_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -784,7 +915,7 @@ func (x *PartitionStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionStatus.ProtoReflect.Descriptor instead.
 func (*PartitionStatus) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{6}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *PartitionStatus) GetPartition() uint32 {
@@ -870,7 +1001,7 @@ type CreateTopicRequest struct {
 
 func (x *CreateTopicRequest) Reset() {
 	*x = CreateTopicRequest{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[7]
+	mi := &file_quorate_v1_topic_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -882,7 +1013,7 @@ func (x *CreateTopicRequest) String() string {
 func (*CreateTopicRequest) ProtoMessage() {}
 
 func (x *CreateTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[7]
+	mi := &file_quorate_v1_topic_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -895,7 +1026,7 @@ func (x *CreateTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTopicRequest.ProtoReflect.Descriptor instead.
 func (*CreateTopicRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{7}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *CreateTopicRequest) GetTopic() *Topic {
@@ -923,7 +1054,7 @@ type CreateTopicResponse struct {
 
 func (x *CreateTopicResponse) Reset() {
 	*x = CreateTopicResponse{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[8]
+	mi := &file_quorate_v1_topic_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -935,7 +1066,7 @@ func (x *CreateTopicResponse) String() string {
 func (*CreateTopicResponse) ProtoMessage() {}
 
 func (x *CreateTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[8]
+	mi := &file_quorate_v1_topic_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -948,7 +1079,7 @@ func (x *CreateTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTopicResponse.ProtoReflect.Descriptor instead.
 func (*CreateTopicResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{8}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *CreateTopicResponse) GetTopic() *Topic {
@@ -974,7 +1105,7 @@ type GetTopicRequest struct {
 
 func (x *GetTopicRequest) Reset() {
 	*x = GetTopicRequest{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[9]
+	mi := &file_quorate_v1_topic_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -986,7 +1117,7 @@ func (x *GetTopicRequest) String() string {
 func (*GetTopicRequest) ProtoMessage() {}
 
 func (x *GetTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[9]
+	mi := &file_quorate_v1_topic_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -999,7 +1130,7 @@ func (x *GetTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTopicRequest.ProtoReflect.Descriptor instead.
 func (*GetTopicRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{9}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *GetTopicRequest) GetName() string {
@@ -1018,7 +1149,7 @@ type GetTopicResponse struct {
 
 func (x *GetTopicResponse) Reset() {
 	*x = GetTopicResponse{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[10]
+	mi := &file_quorate_v1_topic_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1030,7 +1161,7 @@ func (x *GetTopicResponse) String() string {
 func (*GetTopicResponse) ProtoMessage() {}
 
 func (x *GetTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[10]
+	mi := &file_quorate_v1_topic_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1043,7 +1174,7 @@ func (x *GetTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTopicResponse.ProtoReflect.Descriptor instead.
 func (*GetTopicResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{10}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *GetTopicResponse) GetTopic() *Topic {
@@ -1064,7 +1195,7 @@ type ListTopicsRequest struct {
 
 func (x *ListTopicsRequest) Reset() {
 	*x = ListTopicsRequest{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[11]
+	mi := &file_quorate_v1_topic_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1076,7 +1207,7 @@ func (x *ListTopicsRequest) String() string {
 func (*ListTopicsRequest) ProtoMessage() {}
 
 func (x *ListTopicsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[11]
+	mi := &file_quorate_v1_topic_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1089,7 +1220,7 @@ func (x *ListTopicsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopicsRequest.ProtoReflect.Descriptor instead.
 func (*ListTopicsRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{11}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ListTopicsRequest) GetPageSize() uint32 {
@@ -1117,7 +1248,7 @@ type ListTopicsResponse struct {
 
 func (x *ListTopicsResponse) Reset() {
 	*x = ListTopicsResponse{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[12]
+	mi := &file_quorate_v1_topic_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1129,7 +1260,7 @@ func (x *ListTopicsResponse) String() string {
 func (*ListTopicsResponse) ProtoMessage() {}
 
 func (x *ListTopicsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[12]
+	mi := &file_quorate_v1_topic_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1142,7 +1273,7 @@ func (x *ListTopicsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopicsResponse.ProtoReflect.Descriptor instead.
 func (*ListTopicsResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{12}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ListTopicsResponse) GetTopics() []*Topic {
@@ -1173,7 +1304,7 @@ type UpdateTopicRequest struct {
 
 func (x *UpdateTopicRequest) Reset() {
 	*x = UpdateTopicRequest{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[13]
+	mi := &file_quorate_v1_topic_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1185,7 +1316,7 @@ func (x *UpdateTopicRequest) String() string {
 func (*UpdateTopicRequest) ProtoMessage() {}
 
 func (x *UpdateTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[13]
+	mi := &file_quorate_v1_topic_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1198,7 +1329,7 @@ func (x *UpdateTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTopicRequest.ProtoReflect.Descriptor instead.
 func (*UpdateTopicRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{13}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *UpdateTopicRequest) GetTopic() *Topic {
@@ -1231,7 +1362,7 @@ type UpdateTopicResponse struct {
 
 func (x *UpdateTopicResponse) Reset() {
 	*x = UpdateTopicResponse{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[14]
+	mi := &file_quorate_v1_topic_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1243,7 +1374,7 @@ func (x *UpdateTopicResponse) String() string {
 func (*UpdateTopicResponse) ProtoMessage() {}
 
 func (x *UpdateTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[14]
+	mi := &file_quorate_v1_topic_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1256,7 +1387,7 @@ func (x *UpdateTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTopicResponse.ProtoReflect.Descriptor instead.
 func (*UpdateTopicResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{14}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *UpdateTopicResponse) GetTopic() *Topic {
@@ -1279,7 +1410,7 @@ type DeleteTopicRequest struct {
 
 func (x *DeleteTopicRequest) Reset() {
 	*x = DeleteTopicRequest{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[15]
+	mi := &file_quorate_v1_topic_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1291,7 +1422,7 @@ func (x *DeleteTopicRequest) String() string {
 func (*DeleteTopicRequest) ProtoMessage() {}
 
 func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[15]
+	mi := &file_quorate_v1_topic_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1304,7 +1435,7 @@ func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicRequest.ProtoReflect.Descriptor instead.
 func (*DeleteTopicRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{15}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *DeleteTopicRequest) GetName() string {
@@ -1321,15 +1452,18 @@ func (x *DeleteTopicRequest) GetRequestId() string {
 	return ""
 }
 
+// What was deleted with the topic, as far as the caller may see it. Empty after a retry, and from an older node.
 type DeleteTopicResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
+	Subscriptions []string               `protobuf:"bytes,1,rep,name=subscriptions,proto3" json:"subscriptions,omitempty"`
+	Routes        []string               `protobuf:"bytes,2,rep,name=routes,proto3" json:"routes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DeleteTopicResponse) Reset() {
 	*x = DeleteTopicResponse{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[16]
+	mi := &file_quorate_v1_topic_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1341,7 +1475,7 @@ func (x *DeleteTopicResponse) String() string {
 func (*DeleteTopicResponse) ProtoMessage() {}
 
 func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[16]
+	mi := &file_quorate_v1_topic_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1354,7 +1488,21 @@ func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicResponse.ProtoReflect.Descriptor instead.
 func (*DeleteTopicResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{16}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *DeleteTopicResponse) GetSubscriptions() []string {
+	if x != nil {
+		return x.Subscriptions
+	}
+	return nil
+}
+
+func (x *DeleteTopicResponse) GetRoutes() []string {
+	if x != nil {
+		return x.Routes
+	}
+	return nil
 }
 
 type CompactTopicRequest struct {
@@ -1366,7 +1514,7 @@ type CompactTopicRequest struct {
 
 func (x *CompactTopicRequest) Reset() {
 	*x = CompactTopicRequest{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[17]
+	mi := &file_quorate_v1_topic_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1378,7 +1526,7 @@ func (x *CompactTopicRequest) String() string {
 func (*CompactTopicRequest) ProtoMessage() {}
 
 func (x *CompactTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[17]
+	mi := &file_quorate_v1_topic_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1391,7 +1539,7 @@ func (x *CompactTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompactTopicRequest.ProtoReflect.Descriptor instead.
 func (*CompactTopicRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{17}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *CompactTopicRequest) GetName() string {
@@ -1409,7 +1557,7 @@ type CompactTopicResponse struct {
 
 func (x *CompactTopicResponse) Reset() {
 	*x = CompactTopicResponse{}
-	mi := &file_quorate_v1_topic_proto_msgTypes[18]
+	mi := &file_quorate_v1_topic_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1421,7 +1569,7 @@ func (x *CompactTopicResponse) String() string {
 func (*CompactTopicResponse) ProtoMessage() {}
 
 func (x *CompactTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_topic_proto_msgTypes[18]
+	mi := &file_quorate_v1_topic_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1434,7 +1582,7 @@ func (x *CompactTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompactTopicResponse.ProtoReflect.Descriptor instead.
 func (*CompactTopicResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{18}
+	return file_quorate_v1_topic_proto_rawDescGZIP(), []int{19}
 }
 
 var File_quorate_v1_topic_proto protoreflect.FileDescriptor
@@ -1442,7 +1590,7 @@ var File_quorate_v1_topic_proto protoreflect.FileDescriptor
 const file_quorate_v1_topic_proto_rawDesc = "" +
 	"\n" +
 	"\x16quorate/v1/topic.proto\x12\n" +
-	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a google/protobuf/field_mask.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17quorate/v1/schema.proto\"\x88\f\n" +
+	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a google/protobuf/field_mask.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17quorate/v1/schema.proto\"\xa6\f\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\x04R\atopicId\x12#\n" +
@@ -1473,7 +1621,8 @@ const file_quorate_v1_topic_proto_rawDesc = "" +
 	"\x06schema\x18\x13 \x01(\v2\x17.quorate.v1.TopicSchemaR\x06schema\x12U\n" +
 	"\x12set_kafka_settings\x18\x14 \x03(\v2'.quorate.v1.Topic.SetKafkaSettingsEntryR\x10setKafkaSettings\x12m\n" +
 	"\x1aineffective_kafka_settings\x18\x15 \x03(\v2/.quorate.v1.Topic.IneffectiveKafkaSettingsEntryR\x18ineffectiveKafkaSettings\x12C\n" +
-	"\x0flocal_retention\x18\x16 \x01(\v2\x1a.quorate.v1.LocalRetentionR\x0elocalRetention\x1a9\n" +
+	"\x0flocal_retention\x18\x16 \x01(\v2\x1a.quorate.v1.LocalRetentionR\x0elocalRetention\x12\x1c\n" +
+	"\tunhandled\x18\x17 \x01(\tR\tunhandled\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a@\n" +
@@ -1510,7 +1659,7 @@ const file_quorate_v1_topic_proto_rawDesc = "" +
 	"\x13tombstone_retention\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x12tombstoneRetention\x122\n" +
 	"\amin_lag\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x06minLag\x122\n" +
 	"\amax_lag\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x06maxLag\x12\x18\n" +
-	"\astarted\x18\x04 \x01(\bR\astarted\"\xdd\x03\n" +
+	"\astarted\x18\x04 \x01(\bR\astarted\"\xa4\x05\n" +
 	"\rCleanupStatus\x12\x1a\n" +
 	"\bactivity\x18\x01 \x01(\tR\bactivity\x12\x18\n" +
 	"\apercent\x18\x02 \x01(\rR\apercent\x12\x1d\n" +
@@ -1527,8 +1676,20 @@ const file_quorate_v1_topic_proto_rawDesc = "" +
 	" \x01(\bR\x04full\x12\x1c\n" +
 	"\trequested\x18\v \x01(\bR\trequested\x12\x1a\n" +
 	"\brewrites\x18\f \x01(\x04R\brewrites\x12*\n" +
-	"\x04tier\x18\r \x01(\v2\x16.quorate.v1.TierStatusR\x04tierB\x11\n" +
-	"\x0f_settled_offset\"\x8b\x01\n" +
+	"\x04tier\x18\r \x01(\v2\x16.quorate.v1.TierStatusR\x04tier\x129\n" +
+	"\tunhandled\x18\x0e \x01(\v2\x1b.quorate.v1.UnhandledStatusR\tunhandled\x12B\n" +
+	"\x0foldest_due_time\x18\x0f \x01(\v2\x1a.google.protobuf.TimestampR\roldestDueTime\x12'\n" +
+	"\x0foldest_attempts\x18\x10 \x01(\rR\x0eoldestAttempts\x12\x1d\n" +
+	"\n" +
+	"held_bytes\x18\x11 \x01(\x04R\theldBytesB\x11\n" +
+	"\x0f_settled_offset\"\xec\x01\n" +
+	"\x0fUnhandledStatus\x12\x1a\n" +
+	"\bmessages\x18\x01 \x01(\x04R\bmessages\x12&\n" +
+	"\ffirst_offset\x18\x02 \x01(\x04H\x00R\vfirstOffset\x88\x01\x01\x12=\n" +
+	"\fremoval_time\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\vremovalTime\x12)\n" +
+	"\x10removed_messages\x18\x04 \x01(\x04R\x0fremovedMessages\x12\x1a\n" +
+	"\breported\x18\x05 \x01(\bR\breportedB\x0f\n" +
+	"\r_first_offset\"\x8b\x01\n" +
 	"\tRetention\x12+\n" +
 	"\x03age\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x03age\x12\x19\n" +
 	"\x05bytes\x18\x02 \x01(\x04H\x00R\x05bytes\x88\x01\x01\x12\x1f\n" +
@@ -1577,8 +1738,10 @@ const file_quorate_v1_topic_proto_rawDesc = "" +
 	"\x12DeleteTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
 	"\n" +
-	"request_id\x18\x02 \x01(\tR\trequestId\"\x15\n" +
-	"\x13DeleteTopicResponse\")\n" +
+	"request_id\x18\x02 \x01(\tR\trequestId\"S\n" +
+	"\x13DeleteTopicResponse\x12$\n" +
+	"\rsubscriptions\x18\x01 \x03(\tR\rsubscriptions\x12\x16\n" +
+	"\x06routes\x18\x02 \x03(\tR\x06routes\")\n" +
 	"\x13CompactTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"\x16\n" +
 	"\x14CompactTopicResponse2\x98\x05\n" +
@@ -1606,83 +1769,87 @@ func file_quorate_v1_topic_proto_rawDescGZIP() []byte {
 	return file_quorate_v1_topic_proto_rawDescData
 }
 
-var file_quorate_v1_topic_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
+var file_quorate_v1_topic_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
 var file_quorate_v1_topic_proto_goTypes = []any{
 	(*Topic)(nil),                 // 0: quorate.v1.Topic
 	(*LocalRetention)(nil),        // 1: quorate.v1.LocalRetention
 	(*TierStatus)(nil),            // 2: quorate.v1.TierStatus
 	(*Compaction)(nil),            // 3: quorate.v1.Compaction
 	(*CleanupStatus)(nil),         // 4: quorate.v1.CleanupStatus
-	(*Retention)(nil),             // 5: quorate.v1.Retention
-	(*PartitionStatus)(nil),       // 6: quorate.v1.PartitionStatus
-	(*CreateTopicRequest)(nil),    // 7: quorate.v1.CreateTopicRequest
-	(*CreateTopicResponse)(nil),   // 8: quorate.v1.CreateTopicResponse
-	(*GetTopicRequest)(nil),       // 9: quorate.v1.GetTopicRequest
-	(*GetTopicResponse)(nil),      // 10: quorate.v1.GetTopicResponse
-	(*ListTopicsRequest)(nil),     // 11: quorate.v1.ListTopicsRequest
-	(*ListTopicsResponse)(nil),    // 12: quorate.v1.ListTopicsResponse
-	(*UpdateTopicRequest)(nil),    // 13: quorate.v1.UpdateTopicRequest
-	(*UpdateTopicResponse)(nil),   // 14: quorate.v1.UpdateTopicResponse
-	(*DeleteTopicRequest)(nil),    // 15: quorate.v1.DeleteTopicRequest
-	(*DeleteTopicResponse)(nil),   // 16: quorate.v1.DeleteTopicResponse
-	(*CompactTopicRequest)(nil),   // 17: quorate.v1.CompactTopicRequest
-	(*CompactTopicResponse)(nil),  // 18: quorate.v1.CompactTopicResponse
-	nil,                           // 19: quorate.v1.Topic.LabelsEntry
-	nil,                           // 20: quorate.v1.Topic.KafkaSettingsEntry
-	nil,                           // 21: quorate.v1.Topic.SetKafkaSettingsEntry
-	nil,                           // 22: quorate.v1.Topic.IneffectiveKafkaSettingsEntry
-	(*timestamppb.Timestamp)(nil), // 23: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),   // 24: google.protobuf.Duration
-	(*TopicSchema)(nil),           // 25: quorate.v1.TopicSchema
-	(*fieldmaskpb.FieldMask)(nil), // 26: google.protobuf.FieldMask
+	(*UnhandledStatus)(nil),       // 5: quorate.v1.UnhandledStatus
+	(*Retention)(nil),             // 6: quorate.v1.Retention
+	(*PartitionStatus)(nil),       // 7: quorate.v1.PartitionStatus
+	(*CreateTopicRequest)(nil),    // 8: quorate.v1.CreateTopicRequest
+	(*CreateTopicResponse)(nil),   // 9: quorate.v1.CreateTopicResponse
+	(*GetTopicRequest)(nil),       // 10: quorate.v1.GetTopicRequest
+	(*GetTopicResponse)(nil),      // 11: quorate.v1.GetTopicResponse
+	(*ListTopicsRequest)(nil),     // 12: quorate.v1.ListTopicsRequest
+	(*ListTopicsResponse)(nil),    // 13: quorate.v1.ListTopicsResponse
+	(*UpdateTopicRequest)(nil),    // 14: quorate.v1.UpdateTopicRequest
+	(*UpdateTopicResponse)(nil),   // 15: quorate.v1.UpdateTopicResponse
+	(*DeleteTopicRequest)(nil),    // 16: quorate.v1.DeleteTopicRequest
+	(*DeleteTopicResponse)(nil),   // 17: quorate.v1.DeleteTopicResponse
+	(*CompactTopicRequest)(nil),   // 18: quorate.v1.CompactTopicRequest
+	(*CompactTopicResponse)(nil),  // 19: quorate.v1.CompactTopicResponse
+	nil,                           // 20: quorate.v1.Topic.LabelsEntry
+	nil,                           // 21: quorate.v1.Topic.KafkaSettingsEntry
+	nil,                           // 22: quorate.v1.Topic.SetKafkaSettingsEntry
+	nil,                           // 23: quorate.v1.Topic.IneffectiveKafkaSettingsEntry
+	(*timestamppb.Timestamp)(nil), // 24: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),   // 25: google.protobuf.Duration
+	(*TopicSchema)(nil),           // 26: quorate.v1.TopicSchema
+	(*fieldmaskpb.FieldMask)(nil), // 27: google.protobuf.FieldMask
 }
 var file_quorate_v1_topic_proto_depIdxs = []int32{
-	5,  // 0: quorate.v1.Topic.retention:type_name -> quorate.v1.Retention
-	19, // 1: quorate.v1.Topic.labels:type_name -> quorate.v1.Topic.LabelsEntry
-	6,  // 2: quorate.v1.Topic.partition_status:type_name -> quorate.v1.PartitionStatus
-	23, // 3: quorate.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
-	23, // 4: quorate.v1.Topic.update_time:type_name -> google.protobuf.Timestamp
-	20, // 5: quorate.v1.Topic.kafka_settings:type_name -> quorate.v1.Topic.KafkaSettingsEntry
-	24, // 6: quorate.v1.Topic.deduplication_window:type_name -> google.protobuf.Duration
-	24, // 7: quorate.v1.Topic.acknowledged_retention:type_name -> google.protobuf.Duration
+	6,  // 0: quorate.v1.Topic.retention:type_name -> quorate.v1.Retention
+	20, // 1: quorate.v1.Topic.labels:type_name -> quorate.v1.Topic.LabelsEntry
+	7,  // 2: quorate.v1.Topic.partition_status:type_name -> quorate.v1.PartitionStatus
+	24, // 3: quorate.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
+	24, // 4: quorate.v1.Topic.update_time:type_name -> google.protobuf.Timestamp
+	21, // 5: quorate.v1.Topic.kafka_settings:type_name -> quorate.v1.Topic.KafkaSettingsEntry
+	25, // 6: quorate.v1.Topic.deduplication_window:type_name -> google.protobuf.Duration
+	25, // 7: quorate.v1.Topic.acknowledged_retention:type_name -> google.protobuf.Duration
 	3,  // 8: quorate.v1.Topic.compaction:type_name -> quorate.v1.Compaction
-	25, // 9: quorate.v1.Topic.schema:type_name -> quorate.v1.TopicSchema
-	21, // 10: quorate.v1.Topic.set_kafka_settings:type_name -> quorate.v1.Topic.SetKafkaSettingsEntry
-	22, // 11: quorate.v1.Topic.ineffective_kafka_settings:type_name -> quorate.v1.Topic.IneffectiveKafkaSettingsEntry
+	26, // 9: quorate.v1.Topic.schema:type_name -> quorate.v1.TopicSchema
+	22, // 10: quorate.v1.Topic.set_kafka_settings:type_name -> quorate.v1.Topic.SetKafkaSettingsEntry
+	23, // 11: quorate.v1.Topic.ineffective_kafka_settings:type_name -> quorate.v1.Topic.IneffectiveKafkaSettingsEntry
 	1,  // 12: quorate.v1.Topic.local_retention:type_name -> quorate.v1.LocalRetention
-	24, // 13: quorate.v1.LocalRetention.age:type_name -> google.protobuf.Duration
-	24, // 14: quorate.v1.TierStatus.blocked_for:type_name -> google.protobuf.Duration
-	24, // 15: quorate.v1.Compaction.tombstone_retention:type_name -> google.protobuf.Duration
-	24, // 16: quorate.v1.Compaction.min_lag:type_name -> google.protobuf.Duration
-	24, // 17: quorate.v1.Compaction.max_lag:type_name -> google.protobuf.Duration
-	24, // 18: quorate.v1.CleanupStatus.blocked_for:type_name -> google.protobuf.Duration
+	25, // 13: quorate.v1.LocalRetention.age:type_name -> google.protobuf.Duration
+	25, // 14: quorate.v1.TierStatus.blocked_for:type_name -> google.protobuf.Duration
+	25, // 15: quorate.v1.Compaction.tombstone_retention:type_name -> google.protobuf.Duration
+	25, // 16: quorate.v1.Compaction.min_lag:type_name -> google.protobuf.Duration
+	25, // 17: quorate.v1.Compaction.max_lag:type_name -> google.protobuf.Duration
+	25, // 18: quorate.v1.CleanupStatus.blocked_for:type_name -> google.protobuf.Duration
 	2,  // 19: quorate.v1.CleanupStatus.tier:type_name -> quorate.v1.TierStatus
-	24, // 20: quorate.v1.Retention.age:type_name -> google.protobuf.Duration
-	4,  // 21: quorate.v1.PartitionStatus.cleanup:type_name -> quorate.v1.CleanupStatus
-	0,  // 22: quorate.v1.CreateTopicRequest.topic:type_name -> quorate.v1.Topic
-	0,  // 23: quorate.v1.CreateTopicResponse.topic:type_name -> quorate.v1.Topic
-	0,  // 24: quorate.v1.GetTopicResponse.topic:type_name -> quorate.v1.Topic
-	0,  // 25: quorate.v1.ListTopicsResponse.topics:type_name -> quorate.v1.Topic
-	0,  // 26: quorate.v1.UpdateTopicRequest.topic:type_name -> quorate.v1.Topic
-	26, // 27: quorate.v1.UpdateTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
-	0,  // 28: quorate.v1.UpdateTopicResponse.topic:type_name -> quorate.v1.Topic
-	7,  // 29: quorate.v1.TopicService.CreateTopic:input_type -> quorate.v1.CreateTopicRequest
-	9,  // 30: quorate.v1.TopicService.GetTopic:input_type -> quorate.v1.GetTopicRequest
-	11, // 31: quorate.v1.TopicService.ListTopics:input_type -> quorate.v1.ListTopicsRequest
-	13, // 32: quorate.v1.TopicService.UpdateTopic:input_type -> quorate.v1.UpdateTopicRequest
-	15, // 33: quorate.v1.TopicService.DeleteTopic:input_type -> quorate.v1.DeleteTopicRequest
-	17, // 34: quorate.v1.TopicService.CompactTopic:input_type -> quorate.v1.CompactTopicRequest
-	8,  // 35: quorate.v1.TopicService.CreateTopic:output_type -> quorate.v1.CreateTopicResponse
-	10, // 36: quorate.v1.TopicService.GetTopic:output_type -> quorate.v1.GetTopicResponse
-	12, // 37: quorate.v1.TopicService.ListTopics:output_type -> quorate.v1.ListTopicsResponse
-	14, // 38: quorate.v1.TopicService.UpdateTopic:output_type -> quorate.v1.UpdateTopicResponse
-	16, // 39: quorate.v1.TopicService.DeleteTopic:output_type -> quorate.v1.DeleteTopicResponse
-	18, // 40: quorate.v1.TopicService.CompactTopic:output_type -> quorate.v1.CompactTopicResponse
-	35, // [35:41] is the sub-list for method output_type
-	29, // [29:35] is the sub-list for method input_type
-	29, // [29:29] is the sub-list for extension type_name
-	29, // [29:29] is the sub-list for extension extendee
-	0,  // [0:29] is the sub-list for field type_name
+	5,  // 20: quorate.v1.CleanupStatus.unhandled:type_name -> quorate.v1.UnhandledStatus
+	24, // 21: quorate.v1.CleanupStatus.oldest_due_time:type_name -> google.protobuf.Timestamp
+	24, // 22: quorate.v1.UnhandledStatus.removal_time:type_name -> google.protobuf.Timestamp
+	25, // 23: quorate.v1.Retention.age:type_name -> google.protobuf.Duration
+	4,  // 24: quorate.v1.PartitionStatus.cleanup:type_name -> quorate.v1.CleanupStatus
+	0,  // 25: quorate.v1.CreateTopicRequest.topic:type_name -> quorate.v1.Topic
+	0,  // 26: quorate.v1.CreateTopicResponse.topic:type_name -> quorate.v1.Topic
+	0,  // 27: quorate.v1.GetTopicResponse.topic:type_name -> quorate.v1.Topic
+	0,  // 28: quorate.v1.ListTopicsResponse.topics:type_name -> quorate.v1.Topic
+	0,  // 29: quorate.v1.UpdateTopicRequest.topic:type_name -> quorate.v1.Topic
+	27, // 30: quorate.v1.UpdateTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
+	0,  // 31: quorate.v1.UpdateTopicResponse.topic:type_name -> quorate.v1.Topic
+	8,  // 32: quorate.v1.TopicService.CreateTopic:input_type -> quorate.v1.CreateTopicRequest
+	10, // 33: quorate.v1.TopicService.GetTopic:input_type -> quorate.v1.GetTopicRequest
+	12, // 34: quorate.v1.TopicService.ListTopics:input_type -> quorate.v1.ListTopicsRequest
+	14, // 35: quorate.v1.TopicService.UpdateTopic:input_type -> quorate.v1.UpdateTopicRequest
+	16, // 36: quorate.v1.TopicService.DeleteTopic:input_type -> quorate.v1.DeleteTopicRequest
+	18, // 37: quorate.v1.TopicService.CompactTopic:input_type -> quorate.v1.CompactTopicRequest
+	9,  // 38: quorate.v1.TopicService.CreateTopic:output_type -> quorate.v1.CreateTopicResponse
+	11, // 39: quorate.v1.TopicService.GetTopic:output_type -> quorate.v1.GetTopicResponse
+	13, // 40: quorate.v1.TopicService.ListTopics:output_type -> quorate.v1.ListTopicsResponse
+	15, // 41: quorate.v1.TopicService.UpdateTopic:output_type -> quorate.v1.UpdateTopicResponse
+	17, // 42: quorate.v1.TopicService.DeleteTopic:output_type -> quorate.v1.DeleteTopicResponse
+	19, // 43: quorate.v1.TopicService.CompactTopic:output_type -> quorate.v1.CompactTopicResponse
+	38, // [38:44] is the sub-list for method output_type
+	32, // [32:38] is the sub-list for method input_type
+	32, // [32:32] is the sub-list for extension type_name
+	32, // [32:32] is the sub-list for extension extendee
+	0,  // [0:32] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_topic_proto_init() }
@@ -1695,13 +1862,14 @@ func file_quorate_v1_topic_proto_init() {
 	file_quorate_v1_topic_proto_msgTypes[1].OneofWrappers = []any{}
 	file_quorate_v1_topic_proto_msgTypes[4].OneofWrappers = []any{}
 	file_quorate_v1_topic_proto_msgTypes[5].OneofWrappers = []any{}
+	file_quorate_v1_topic_proto_msgTypes[6].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorate_v1_topic_proto_rawDesc), len(file_quorate_v1_topic_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   23,
+			NumMessages:   24,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
