@@ -9,9 +9,12 @@ import (
 
 const consumerNameBytesMax = 128
 
-// WithConsumerName names the client's consumers and fetches in the status of their subscriptions: at most 128 bytes,
-// without control characters. The default is hostname:pid.
+// WithConsumerName names the client's consumers, fetches and saga workers in the status of their subscriptions, and its
+// repliers in [ErrRequestFailed]: at most 128 bytes, without control characters. The default is hostname:pid.
 func WithConsumerName(name string) Option { return func(s *clientSettings) { s.consumerName = name } }
+
+// ConsumerName returns the name of [WithConsumerName], or its default.
+func (c *Client) ConsumerName() string { return c.consumerName }
 
 // defaultConsumerName shortens a long host name, so that the processes of a host still differ.
 func defaultConsumerName() string {

@@ -65,7 +65,7 @@ func TestTheGuide(t *testing.T) {
 		f.ok(command.Start())
 		var first string
 		if strings.Contains(program[1], "until Ctrl-C") {
-			must(node.Run("topic", "create", "jobs", "--if-missing"))
+			must(node.Run("topic", "create", "jobs", "--queue", "--if-missing"))
 			must(node.Run("pub", "jobs", `{"to": "ann"}`))
 			first, _ = output.ReadString('\n')
 			f.ok(command.Process.Signal(os.Interrupt))

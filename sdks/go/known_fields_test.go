@@ -19,7 +19,7 @@ import (
 
 // olderNodes removes some fields from the nodes' reflection. That first fails with each of failures.
 func olderNodes(failures ...codes.Code) quorate.Option {
-	unknown := []string{"queue", "bytes", "max_deliveries_per_second", "weight", "pauses", "schemas"}
+	unknown := []string{"queue", "bytes", "max_deliveries_per_second", "weight", "pauses", "schemas", "unhandled"}
 	var answers atomic.Int64
 	return afterResponses(func(response any) error {
 		answer, ok := response.(*reflection.ServerReflectionResponse)
@@ -66,6 +66,8 @@ func TestASettingThatTheNodeWouldIgnoreFailsUnsent(t *testing.T) {
 	const rate = "max_deliveries_per_second"
 	refuses("queue", errorOf(c.CreateTopic(f.ctx, name, quorate.WithQueue(true))))
 	refuses("queue", errorOf(c.UpdateTopic(f.ctx, name, quorate.WithQueue(false))))
+	refuses("unhandled", errorOf(c.CreateTopic(f.ctx, name, quorate.WithUnhandled(quorate.UnhandledKeep))))
+	refuses("unhandled", errorOf(c.UpdateTopic(f.ctx, name, quorate.WithUnhandled(quorate.UnhandledReport))))
 	refuses("bytes", errorOf(c.UpdateTopic(f.ctx, name, quorate.WithRetention(0, 1<<20))))
 	refuses(rate, errorOf(c.CreateSubscription(f.ctx, name, name, quorate.WithMaxDeliveriesPerSecond(5))))
 	refuses(rate, errorOf(c.UpdateSubscription(f.ctx, name, quorate.WithMaxDeliveriesPerSecond(0))))

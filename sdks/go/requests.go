@@ -31,12 +31,24 @@ type RequestHandler func(ctx context.Context, request Payload) (Payload, error)
 
 // Request sends a request to one of the programs that [Client.Serve] this name, and returns the reply. Nothing is
 // stored, and the request is executed at most once. It waits until the deadline of ctx, at most 30 s; by default 5 s.
-func (c *Client) Request(ctx context.Context, name string, request Payload) (_ Payload, err error) {
+func (c *Client) Request(ctx context.Context, name string, request Payload) (Payload, error) {
+	return c.request(ctx, name, request, false)
+}
+
+// RequestWithRetry is [Client.Request] with one more try, at another replier, after [ErrRequestFailed] or
+// [ErrReplierLost]. So the request may be executed twice. Both tries share the timeout. Older nodes make only one.
+func (c *Client) RequestWithRetry(ctx context.Context, name string, request Payload) (Payload, error) {
+	return c.request(ctx, name, request, true)
+}
+
+func (c *Client) request(ctx context.Context, name string, request Payload, retries bool) (_ Payload, err error) {
 	ctx, endSpan := c.startSend(ctx, name)
 	defer func() { endSpan(err) }()
 	ctx, cancel := withTimeout(ctx, attemptTimeout)
 	defer cancel()
-	wire := &pb.SendRequestRequest{Name: name, Data: request.Data, Attributes: c.traced(ctx, request.Attributes)}
+	wire := &pb.SendRequestRequest{
+		Name: name, Data: request.Data, Attributes: c.traced(ctx, request.Attributes), RetryElsewhere: retries,
+	}
 	reply, err := pb.NewRequestServiceClient(c.Conn()).SendRequest(ctx, wire)
 	return Payload{reply.GetData(), reply.GetAttributes()}, err
 }
@@ -146,7 +158,7 @@ func (r *replier) serve(stop context.Context, to route) *Error {
 		return call.failed(err)
 	}
 	queue := &sendQueue[pb.ReplyRequest]{wake: newSignal()}
-	open := &pb.ReplyRequest_Open{Name: r.name, Concurrency: uint32(r.concurrency)}
+	open := &pb.ReplyRequest_Open{Name: r.name, Concurrency: uint32(r.concurrency), ConsumerName: r.client.consumerName}
 	queue.push(&pb.ReplyRequest{Message: &pb.ReplyRequest_Open_{Open: open}})
 	go queue.run(ctx, stream.Send)
 	defer context.AfterFunc(stop, func() {

@@ -15,7 +15,7 @@ import (
 func TestSagaSurvivesEveryKindOfFailedAttempt(t *testing.T) {
 	f := setUp(t)
 	b := f.openBus("orders")
-	f.ok(bus.RegisterActionHandler(b, "reserve", func(ctx context.Context, n uint64, call bus.SagaCall) (any, error) {
+	fourFailures := func(ctx context.Context, n uint64, call bus.SagaCall) (any, error) {
 		switch call.Attempt {
 		case 1:
 			<-ctx.Done()
@@ -28,7 +28,8 @@ func TestSagaSurvivesEveryKindOfFailedAttempt(t *testing.T) {
 			return strings.Repeat("x", 8<<20), nil
 		}
 		return n, nil
-	}))
+	}
+	f.ok(bus.RegisterActionHandlerWith(b, "reserve", fourFailures, bus.Pauses(10*time.Millisecond)))
 	f.ok(bus.RegisterActionHandler(b, "ship", func(_ context.Context, _ any, call bus.SagaCall) (n uint64, err error) {
 		err = call.Result("reserve", &n)
 		return n, err

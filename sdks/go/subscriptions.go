@@ -94,7 +94,8 @@ func Ordered() SubscriptionOption {
 	return subscriptionField("ordered", func(s *pb.Subscription) { s.Ordered = true })
 }
 
-// StartingAt sets where a new subscription starts. The default is [Latest].
+// StartingAt sets where a new subscription starts. Without it, the subscription gets new messages. In a queue, it also
+// gets the jobs that nobody has handled, except those that a subscription with the same filter, or with none, needs.
 func StartingAt(start Position) SubscriptionOption {
 	return SubscriptionOption{"start", func(r *pb.CreateSubscriptionRequest) { r.Start = start.toWire() }}
 }

@@ -16,8 +16,31 @@ func WithQueue(isQueue bool) TopicOption {
 	return TopicOption{"queue", func(t *pb.Topic) { t.Queue = isQueue }}
 }
 
-// WithAcknowledgedRetention removes messages of this age once no subscription needs them or an earlier one. With 0 they
-// may be removed at once. A topic without a subscription removes nothing for this reason.
+// Unhandled is what a queue does with a job that nobody has handled, and that no subscription takes. Its removal is
+// always counted. In the result of [Client.Topic], the field Unhandled has the setting, and each partition's
+// Cleanup.Unhandled has the counts.
+type Unhandled string
+
+const (
+	// UnhandledReport reports the job, and removes it after a day, or after an acknowledged retention below 1 h. It is
+	// the default.
+	UnhandledReport Unhandled = "report"
+	// UnhandledKeep reports the job, and keeps it. It counts towards the queue's limits.
+	UnhandledKeep Unhandled = "keep"
+	// UnhandledDrop removes the job like an acknowledged one, without a report. In a dead-letter topic, it ends the
+	// reports.
+	UnhandledDrop Unhandled = "drop"
+)
+
+// WithUnhandled sets what a queue does with unhandled jobs. Changing that needs the permission topics.erase. The option
+// fails with [ErrNotYetSupported] until all nodes are upgraded.
+func WithUnhandled(action Unhandled) TopicOption {
+	return TopicOption{"unhandled", func(t *pb.Topic) { t.Unhandled = string(action) }}
+}
+
+// WithAcknowledgedRetention removes messages of this age once no subscription needs them, and outside a queue no
+// earlier one either. With 0 they may be removed at once. A topic without a subscription removes nothing for this
+// reason.
 func WithAcknowledgedRetention(age time.Duration) TopicOption {
 	return TopicOption{"acknowledged_retention", func(t *pb.Topic) { t.AcknowledgedRetention = durationpb.New(age) }}
 }
@@ -103,6 +126,10 @@ func (c *Client) warnOfIgnoredOptions(wanted, created *pb.Topic) {
 	warn(wanted.Queue && !created.GetQueue(), "WithQueue", "retention deletes unacknowledged messages")
 	warn(wanted.AcknowledgedRetention != nil && created.GetAcknowledgedRetention() == nil,
 		"WithAcknowledgedRetention", "acknowledged messages stay as long as all others")
+	// A topic that is no queue doesn't show the default.
+	showsUnhandled := wanted.Unhandled != "" && (wanted.Queue || Unhandled(wanted.Unhandled) != UnhandledReport)
+	warn(showsUnhandled && created.GetUnhandled() == "",
+		"WithUnhandled", "jobs that no subscription takes are removed without a report")
 	warn(wanted.Compaction != nil && created.GetCompaction() == nil,
 		"WithCompaction", "retention deletes the last message of a key too")
 	warn(wanted.LocalRetention != nil && created.GetLocalRetention() == nil,

@@ -106,13 +106,14 @@ func TestOptionsThatAnOlderNodeIgnoresAreLogged(t *testing.T) {
 	f := setUp(t, log.option(), afterCalls(func(_ context.Context, response any) {
 		if created, ok := response.(*pb.CreateTopicResponse); ok && created.Topic != nil {
 			created.Topic.Queue, created.Topic.AcknowledgedRetention, created.Topic.Compaction = false, nil, nil
+			created.Topic.Unhandled = ""
 		}
 	}))
-	must(f.client.CreateTopic(f.ctx, f.name+"plain", quorate.WithQueue(false)))
+	must(f.client.CreateTopic(f.ctx, f.name+"plain", quorate.WithQueue(false), quorate.WithUnhandled("report")))
 	f.equal(strings.Contains(log.String(), "older version"), false)
-	f.topic(quorate.WithQueue(true), quorate.WithAcknowledgedRetention(time.Hour))
+	f.topic(quorate.WithQueue(true), quorate.WithAcknowledgedRetention(time.Hour), quorate.WithUnhandled("keep"))
 	f.fails(f.client.EnsureStore(f.ctx, f.name+"store"), quorate.ErrTopicNotKeyed)
-	for _, option := range []string{"WithQueue", "WithAcknowledgedRetention", "WithCompaction"} {
+	for _, option := range []string{"WithQueue", "WithAcknowledgedRetention", "WithUnhandled", "WithCompaction"} {
 		f.equal(strings.Count(log.String(), "option="+option), 1)
 	}
 }

@@ -127,10 +127,23 @@ func (c *Client) UpdateTopic(ctx context.Context, name string, options ...TopicO
 	return response.GetTopic(), err
 }
 
-// DeleteTopic deletes a topic with its messages and subscriptions.
+// DeleteTopic deletes a topic with its messages, its subscriptions, and the routes from it.
 func (c *Client) DeleteTopic(ctx context.Context, name string) error {
-	_, err := c.topicService().DeleteTopic(ctx, &pb.DeleteTopicRequest{Name: name})
+	_, err := c.DeleteTopicAndList(ctx, name)
 	return err
+}
+
+// DeletedTopic names what was deleted with a topic, as far as the caller may see it. It is empty if the call had to be
+// repeated, and from an older node.
+type DeletedTopic struct {
+	Subscriptions []string
+	Routes        []string
+}
+
+// DeleteTopicAndList is [Client.DeleteTopic], and also returns what was deleted with the topic.
+func (c *Client) DeleteTopicAndList(ctx context.Context, name string) (DeletedTopic, error) {
+	response, err := c.topicService().DeleteTopic(ctx, &pb.DeleteTopicRequest{Name: name})
+	return DeletedTopic{Subscriptions: response.GetSubscriptions(), Routes: response.GetRoutes()}, err
 }
 
 // findOrCreate looks a resource up first, which needs neither a write nor the permission to create it.

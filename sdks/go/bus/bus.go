@@ -172,7 +172,8 @@ const (
 func (b *Bus) topic(k kind) string { return b.name + "." + string(k) + "s" }
 
 // ensureSubscription creates the subscription of an event or task unless it exists, and returns its name. It
-// asks the broker every time: a task that is published while its subscription is missing would never be delivered.
+// asks the broker every time: outside a queue, or with older nodes, a task that is published while its subscription is
+// missing would never be delivered.
 func (b *Bus) ensureSubscription(
 	ctx context.Context, k kind, name string, own ...quorate.SubscriptionOption,
 ) (string, error) {

@@ -3,11 +3,17 @@ package bus
 import (
 	"context"
 	"fmt"
+	"slices"
 	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	quorate "example.com/quorate/sdks/go"
 	pb "example.com/quorate/sdks/go/quoratev1"
 )
+
+// pausesMax is the broker's limit on the pauses of a retry policy.
+const pausesMax = 32
 
 // handlerSettings are those of one handler. Nil means that the bus's setting applies.
 type handlerSettings struct {
@@ -15,6 +21,7 @@ type handlerSettings struct {
 	timeout     *time.Duration
 	attempts    *uint32
 	backoff     *[2]time.Duration
+	pauses      []time.Duration // Nil if backoff is set.
 	consumer    []quorate.HandlerOption
 }
 
@@ -36,9 +43,17 @@ func Attempts(attempts uint32) HandlerOption {
 	return func(s *handlerSettings) { s.attempts = &attempts }
 }
 
-// Backoff sets the pause between the attempts of an event or task. It changes a subscription as [Attempts] does.
+// Backoff sets the pause between the attempts of an event, a task or a saga's step. It doubles from minimum to maximum.
+// It changes a subscription as [Attempts] does, so it applies to all programs that have this handler. Older nodes
+// ignore it for a step.
 func Backoff(minimum, maximum time.Duration) HandlerOption {
-	return func(s *handlerSettings) { s.backoff = &[2]time.Duration{minimum, maximum} }
+	return func(s *handlerSettings) { s.backoff, s.pauses = &[2]time.Duration{minimum, maximum}, nil }
+}
+
+// Pauses is like [Backoff], and replaces it. It lists the pause after each failed attempt: 1 to 32 pauses, the last of
+// which repeats.
+func Pauses(pauses ...time.Duration) HandlerOption {
+	return func(s *handlerSettings) { s.backoff, s.pauses = nil, append([]time.Duration{}, pauses...) }
 }
 
 // ConsumeWith passes options such as [quorate.WithSpareSlots] to the consumer of an event or task. Use [Bus.Start]
@@ -56,12 +71,16 @@ func (h *handler) checkSettings() error {
 		return invalid("Concurrency is %d; it must be 1 to 10000", *h.concurrency)
 	case h.timeout != nil && *h.timeout < time.Millisecond:
 		return invalid("Timeout is %s; it must be at least 1ms", *h.timeout)
-	case h.handle == nil && (h.attempts != nil || h.backoff != nil || h.consumer != nil):
-		return invalid("Attempts, Backoff and ConsumeWith apply only to events and tasks")
+	case h.handle == nil && (h.attempts != nil || h.consumer != nil):
+		return invalid("Attempts and ConsumeWith apply only to events and tasks")
+	case h.kind == request && (h.backoff != nil || h.pauses != nil):
+		return invalid("Backoff and Pauses don't apply to requests")
 	case h.attempts != nil && (*h.attempts < 1 || *h.attempts > 1000):
 		return invalid("Attempts is %d; it must be 1 to 1000", *h.attempts)
 	case h.backoff != nil && (h.backoff[0] < 0 || h.backoff[0] > h.backoff[1]):
 		return invalid("the minimum of Backoff is %s; it must be 0 to its maximum, %s", h.backoff[0], h.backoff[1])
+	case h.pauses != nil && (len(h.pauses) < 1 || len(h.pauses) > pausesMax || slices.Min(h.pauses) < 0):
+		return invalid("Pauses is %v; it must have 1 to %d pauses of at least 0", h.pauses, pausesMax)
 	}
 	return nil
 }
@@ -73,6 +92,9 @@ func (b *Bus) retries(h *handler) (options []quorate.SubscriptionOption) {
 	}
 	if h.backoff != nil {
 		options = append(options, quorate.WithBackoff(h.backoff[0], h.backoff[1]))
+	}
+	if h.pauses != nil {
+		options = append(options, quorate.WithPauses(h.pauses...))
 	}
 	return options
 }
@@ -88,11 +110,29 @@ func (b *Bus) applyRetries(ctx context.Context, h *handler, subscription string)
 	if err != nil {
 		return err
 	}
-	found := response.GetSubscription()
-	attempts, pauses := found.GetDeadLetterPolicy().GetMaxDeliveryAttempts(), found.GetRetryPolicy().GetExponential()
-	backoff := [2]time.Duration{pauses.GetMinimum().AsDuration(), pauses.GetMaximum().AsDuration()}
-	if h.attempts != nil && *h.attempts != attempts || h.backoff != nil && (pauses == nil || *h.backoff != backoff) {
-		_, err = b.client.UpdateSubscription(ctx, subscription, options...)
+	if h.hasRetries(response.GetSubscription()) {
+		return nil
+	}
+	// For a step, the mask names only the retry policy. That makes it apply even if it doesn't change.
+	updated, err := b.client.UpdateSubscription(ctx, subscription, options...)
+	if err == nil && h.step != nil && !updated.GetRetriesSteps() {
+		b.log.Warn("quorate: the cluster has older nodes, which ignore a step's retry policy", string(h.kind), h.name)
 	}
 	return err
+}
+
+// hasRetries reports whether the handler's own settings are in effect in its subscription.
+func (h *handler) hasRetries(found *pb.Subscription) bool {
+	exponential := found.GetRetryPolicy().GetExponential()
+	backoff := [2]time.Duration{exponential.GetMinimum().AsDuration(), exponential.GetMaximum().AsDuration()}
+	isSame := func(stored *durationpb.Duration, pause time.Duration) bool { return stored.AsDuration() == pause }
+	switch {
+	case h.attempts != nil && *h.attempts != found.GetDeadLetterPolicy().GetMaxDeliveryAttempts():
+		return false
+	case h.backoff != nil && (exponential == nil || *h.backoff != backoff):
+		return false
+	case h.pauses != nil && !slices.EqualFunc(found.GetRetryPolicy().GetExplicit().GetPauses(), h.pauses, isSame):
+		return false
+	}
+	return h.step == nil || found.GetRetriesSteps()
 }

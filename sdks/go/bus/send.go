@@ -14,11 +14,23 @@ import (
 // SendRequest sends in to a program with a handler for the name, and decodes the reply into the value that out points
 // to, unless out is nil. Timeouts and errors are those of [quorate.Client.Request].
 func (b *Bus) SendRequest(ctx context.Context, name string, in, out any) error {
+	return b.request(ctx, name, in, out, b.client.Request)
+}
+
+// SendRequestWithRetry is [Bus.SendRequest] with one more try at another program, as in
+// [quorate.Client.RequestWithRetry]. So the request may be executed twice.
+func (b *Bus) SendRequestWithRetry(ctx context.Context, name string, in, out any) error {
+	return b.request(ctx, name, in, out, b.client.RequestWithRetry)
+}
+
+type requestSender func(context.Context, string, quorate.Payload) (quorate.Payload, error)
+
+func (b *Bus) request(ctx context.Context, name string, in, out any, send requestSender) error {
 	message, err := quorate.JSON(in)
 	if err := cmp.Or(checkName(name), err); err != nil {
 		return err
 	}
-	reply, err := b.client.Request(ctx, b.name+"."+name, quorate.Payload{Data: message.Data})
+	reply, err := send(ctx, b.name+"."+name, quorate.Payload{Data: message.Data})
 	if err != nil || out == nil {
 		return err
 	}

@@ -108,7 +108,8 @@ func decodeInput[In any](input string) (in In, err error) {
 
 // takeSteps runs attempts of a handler until ctx ends, and then waits for the running ones.
 func (b *Bus) takeSteps(ctx context.Context, h *handler, ready func()) error {
-	if err := b.ensureSagas(ctx); err != nil {
+	first, err := b.prepareStep(ctx, h)
+	if err != nil {
 		return err
 	}
 	ready()
@@ -121,21 +122,7 @@ func (b *Bus) takeSteps(ctx context.Context, h *handler, ready func()) error {
 	})()
 	var running sync.WaitGroup
 	slots := make(chan struct{}, *h.concurrency)
-	for awaitSlot(ctx, slots) {
-		if h.hadSlowClaim.Swap(false) && !sleep(ctx, slowClaimPause) {
-			break
-		}
-		tokens, err := b.poll(working, h, min(cap(slots)-len(slots), tokensMax))
-		if errors.Is(err, quorate.ErrClientClosed) {
-			return err
-		} else if err != nil && ctx.Err() == nil {
-			b.log.Warn("quorate: a handler gets no steps", string(h.kind), h.name, "error", err)
-			if errors.Is(err, quorate.ErrTopicNotFound) {
-				b.hasSagas.Store(false)
-				b.ensureSagas(ctx) // The next call reports it if the topic is still missing.
-			}
-			sleep(ctx, time.Second)
-		}
+	start := func(tokens []string) {
 		for _, token := range tokens {
 			slots <- struct{}{}
 			running.Add(1)
@@ -145,6 +132,26 @@ func (b *Bus) takeSteps(ctx context.Context, h *handler, ready func()) error {
 				b.attempt(working, h, token, ctx.Err() != nil)
 			}()
 		}
+	}
+	start(first)
+	for awaitSlot(ctx, slots) {
+		if h.hadSlowClaim.Swap(false) && !sleep(ctx, slowClaimPause) {
+			break
+		}
+		tokens, err := b.poll(working, h, min(cap(slots)-len(slots), tokensMax), pollWait)
+		if errors.Is(err, quorate.ErrClientClosed) {
+			return err
+		} else if err != nil && ctx.Err() == nil {
+			b.log.Warn("quorate: a handler gets no steps", string(h.kind), h.name, "error", err)
+			if errors.Is(err, quorate.ErrTopicNotFound) {
+				b.hasSagas.Store(false)
+				if tokens, err = b.prepareStep(ctx, h); err != nil && ctx.Err() == nil {
+					b.log.Warn("quorate: a handler can't be set up again", string(h.kind), h.name, "error", err)
+				}
+			}
+			sleep(ctx, time.Second)
+		}
+		start(tokens)
 	}
 	finished := make(chan struct{})
 	go func() {
@@ -162,6 +169,30 @@ func (b *Bus) takeSteps(ctx context.Context, h *handler, ready func()) error {
 	return nil
 }
 
+// prepareStep creates the topic of the sagas if it is missing, and applies the handler's retry policy. The broker
+// creates a step's subscription at the first poll, so this may poll once, and return a token.
+func (b *Bus) prepareStep(ctx context.Context, h *handler) (tokens []string, _ error) {
+	if err := b.ensureSagas(ctx); err != nil {
+		return nil, err
+	}
+	subscription := b.name + "." + h.stepVerb() + "." + h.name
+	err := b.applyRetries(ctx, h, subscription)
+	if errors.Is(err, quorate.ErrSubscriptionNotFound) {
+		if tokens, err = b.poll(ctx, h, 1, 0); err == nil {
+			err = b.applyRetries(ctx, h, subscription)
+		}
+	}
+	return tokens, err
+}
+
+// stepVerb begins the name of the handler's step.
+func (h *handler) stepVerb() string {
+	if h.kind == compensation {
+		return "undo"
+	}
+	return "do"
+}
+
 // awaitSlot waits until a slot is free, and leaves it free. It returns false if ctx has ended.
 func awaitSlot(ctx context.Context, slots chan struct{}) bool {
 	select {
@@ -172,15 +203,12 @@ func awaitSlot(ctx context.Context, slots chan struct{}) bool {
 	return ctx.Err() == nil
 }
 
-func (b *Bus) poll(ctx context.Context, h *handler, most int) ([]string, error) {
+func (b *Bus) poll(ctx context.Context, h *handler, most int, wait time.Duration) ([]string, error) {
 	ctx, cancel := context.WithTimeout(ctx, tryTimeout)
 	defer cancel()
-	step := "do:" + h.name
-	if h.kind == compensation {
-		step = "undo:" + h.name
-	}
 	response, err := b.sagas.PollSagaSteps(ctx, &pb.PollSagaStepsRequest{
-		Bus: b.name, Step: step, MaxTokens: uint32(most), Wait: durationpb.New(pollWait),
+		Bus: b.name, Step: h.stepVerb() + ":" + h.name, MaxTokens: uint32(most), Wait: durationpb.New(wait),
+		ConsumerName: b.client.ConsumerName(),
 	})
 	return response.GetTokens(), err
 }
