@@ -123,6 +123,10 @@ pub const PUSH_SECRETS_LEVEL: u32 = 5;
 /// From this feature level on, the audit event of a schema says what has changed.
 pub const AUDIT_DETAIL_LEVEL: u32 = 5;
 
+/// From this feature level on, queues record their handled messages and free those behind a needed one, and the
+/// dispatcher judges the failed attempts of sagas.
+pub const JOBS_LEVEL: u32 = 5;
+
 /// The version byte of a checkpoint or cluster map, and the feature level needed to read that format.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Format {
@@ -233,6 +237,12 @@ tags! {
     ExpireProducers = 59 since UPKEEP_LEVEL;
     /// As [`Tag::Coordinate`], with a command that names the limit of transactional ids.
     CoordinateWithLimit = 60 since KAFKA_LIMITS_LEVEL;
+    /// A step about handled messages, encoded like [`Tag::Cleanup`].
+    Jobs = 61 since JOBS_LEVEL;
+    /// The start of a subscription in a partition that records handled messages, in the first version of its encoding.
+    BeginRecorded = 62 since JOBS_LEVEL;
+    /// Imported positions with the handled messages, encoded like [`Tag::ImportStep`].
+    ImportJobs = 63 since JOBS_LEVEL;
     /// A metadata command in the third version of its encoding. Its predecessors, 128 and 129, were never released.
     Meta = 130 since FIRST_LEVEL;
     /// A metadata command that sets the cluster id, encoded like [`Tag::Meta`].
@@ -277,6 +287,8 @@ tags! {
     MetaPushSecrets = 165 since PUSH_SECRETS_LEVEL;
     /// A change of the catalog with the detail of its audit event, encoded like [`Tag::Meta`].
     MetaCatalogWithDetail = 166 since AUDIT_DETAIL_LEVEL;
+    /// A metadata command about unhandled jobs, or with a setting of feature level 5, encoded like [`Tag::Meta`].
+    MetaJobs = 167 since JOBS_LEVEL;
 }
 
 /// The feature level that an encoded command requires. `u32::MAX` if this build doesn't know the command.

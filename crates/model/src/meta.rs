@@ -27,7 +27,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-pub use self::formats::supplement::{MapSupplement, decode_owners, encode_owners};
+pub use self::formats::supplement::{Level5Settings, MapSupplement, decode_owners, encode_owners};
 pub use self::formats::{details, difference};
 pub use self::nodes::certificates::CertificateCommand;
 pub use self::nodes::cluster_rejected::ClusterRejected;
@@ -43,7 +43,7 @@ pub use self::subscriptions::subscription::{NewSubscription, SubscriptionChange,
 pub use self::subscriptions::subscription_rejected::SubscriptionRejected;
 pub use self::topics::topic::{NewTopic, Retention, TopicChange, TopicState};
 pub use self::topics::topic_settings::{TopicSettings, TopicSettingsChange};
-pub use self::topics::{cleanup, deduplication, kafka_export, kafka_settings, topic_options};
+pub use self::topics::{cleanup, deduplication, kafka_export, kafka_settings, topic_options, unhandled};
 pub use access::{AccessChange, AccessCommand};
 pub use access_rejected::AccessRejected;
 pub use attributed::Attribution;

@@ -6,12 +6,14 @@ use serde::{Deserialize, Serialize};
 use crate::access::QuotaScope;
 use crate::codec::{self, CodecError};
 use crate::ids::ClusterId;
-use crate::level::Tag;
+use crate::level::{JOBS_LEVEL, Tag};
 use crate::limits::META_COMMAND_BYTES_MAX;
 use crate::meta::catalog::{CatalogCommand, ResourceChange};
+use crate::meta::cleanup::CleanupCommand;
 use crate::meta::deduplication::WindowCommand;
 use crate::meta::details::ControlsCommand;
 use crate::meta::import::{ImportChange, ImportCommand};
+use crate::meta::numbered::Setting;
 use crate::meta::topic_options::OptionsCommand;
 use crate::meta::{
     AccessChange, AccessCommand, Attribution, AuditNote, AuditedCommand, CertificateCommand, NewSubscription, NewTopic,
@@ -41,6 +43,7 @@ const TAG_META_HINT: u8 = Tag::MetaHint as u8;
 const TAG_META_PASSWORD: u8 = Tag::MetaPassword as u8;
 const TAG_META_PUSH_SECRETS: u8 = Tag::MetaPushSecrets as u8;
 const TAG_META_CATALOG_WITH_DETAIL: u8 = Tag::MetaCatalogWithDetail as u8;
+const TAG_META_JOBS: u8 = Tag::MetaJobs as u8;
 const TAG_META_SKIP_IDS: u8 = Tag::MetaSkipIds as u8;
 /// Extra bytes allowed for the caller and its groups in a [`MetaCommand::Attributed`]. They all fit into one token.
 const IDENTITIES_BYTES_MAX: usize = 128 << 10;
@@ -112,7 +115,7 @@ pub enum MetaCommand {
     /// Create or update a subscription, and change its numbered settings.
     Settings(Box<crate::meta::numbered::SettingsCommand>),
     /// Create or update a queue or a compacted topic, or start an erasure.
-    Cleanup(Box<crate::meta::cleanup::CleanupCommand>),
+    Cleanup(Box<CleanupCommand>),
     /// Start an operator's move, or record the steps that a bus has used.
     Hint(crate::meta::hints::HintCommand),
     /// Export push secrets only to callers who may change their subscriptions.
@@ -152,6 +155,7 @@ impl MetaCommand {
                 | TAG_META_PASSWORD
                 | TAG_META_PUSH_SECRETS
                 | TAG_META_CATALOG_WITH_DETAIL
+                | TAG_META_JOBS
                 | TAG_META_EXTENDED_NAME),
             ) => tag,
             _ => TAG_META,
@@ -203,8 +207,26 @@ impl MetaCommand {
         }
     }
 
+    /// Whether a command of an earlier feature level holds a setting that only level 5 can decode.
+    fn has_level_5_setting(&self) -> bool {
+        let is_new = |setting: &Setting| setting.level() >= JOBS_LEVEL;
+        match self {
+            MetaCommand::Settings(command) => command.change.keys().any(is_new),
+            MetaCommand::Cleanup(command) => matches!(**command, CleanupCommand::TopicWithUnhandled(..)),
+            MetaCommand::Import(command) => match &**command {
+                ImportCommand::Change(_, ImportChange::Settings(_, settings)) => settings.keys().any(is_new),
+                ImportCommand::Change(_, ImportChange::CleanupWithUnhandled(..)) => true,
+                _ => false,
+            },
+            _ => false,
+        }
+    }
+
     /// The command's tag, which determines its feature level. Each new command gets a new tag.
     fn tag(&self) -> u8 {
+        if self.has_level_5_setting() {
+            return TAG_META_JOBS;
+        }
         if self.has_extended_name() {
             return TAG_META_EXTENDED_NAME;
         }

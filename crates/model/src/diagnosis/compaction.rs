@@ -1,5 +1,6 @@
-//! Topics that grow because compaction isn't started or has to wait, and queues that are full.
+//! Topics that grow because compaction isn't started or has to wait, queues that are full, and unhandled jobs.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::{Facts, Finding, Rule, Subject};
@@ -31,6 +32,27 @@ pub struct CleanupFacts {
     pub why: String,
     /// For how long it has waited for that.
     pub blocked_for: Duration,
+    /// The time until the oldest needed message is due, if it is scheduled.
+    pub oldest_due_in: Option<Duration>,
+    /// The failed attempts of that message.
+    pub oldest_attempts: u32,
+    /// The bytes of unneeded messages that stay behind it.
+    pub held_bytes: u64,
+    /// Set if the partition reports unhandled messages.
+    pub unhandled: Option<UnhandledFacts>,
+}
+
+/// The messages that nobody has handled, and that are or will be removed.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct UnhandledFacts {
+    /// Whether they are jobs of a queue. Otherwise they are dead letters.
+    pub is_queue: bool,
+    /// How many are still stored.
+    pub waiting: u64,
+    /// The time until a queue may remove the first of them; `None`: it keeps them.
+    pub removed_in: Option<Duration>,
+    /// How many were removed.
+    pub removed: u64,
 }
 
 pub(super) fn growing(facts: &Facts) -> Vec<Finding> {
@@ -43,7 +65,62 @@ pub(super) fn growing(facts: &Facts) -> Vec<Finding> {
             format!("if only the last record of each key is needed, run `quorate topic compact {topic}`"),
         )
     };
-    large.map(finding).chain(facts.cleanups.iter().filter_map(|it| blocked(it, facts.stuck_after))).collect()
+    let blocked = facts.cleanups.iter().filter_map(|it| blocked(it, facts.stuck_after));
+    large.map(finding).chain(blocked).chain(unhandled(&facts.cleanups)).collect()
+}
+
+/// One finding for each topic.
+fn unhandled(cleanups: &[CleanupFacts]) -> impl Iterator<Item = Finding> {
+    let mut by_topic = BTreeMap::<&str, UnhandledFacts>::new();
+    for (topic, part) in cleanups.iter().filter_map(|it| Some((it.topic.as_str(), it.unhandled?))) {
+        let all = by_topic.entry(topic).or_default();
+        *all = UnhandledFacts {
+            is_queue: part.is_queue,
+            waiting: all.waiting.saturating_add(part.waiting),
+            removed_in: all.removed_in.into_iter().chain(part.removed_in).min(),
+            removed: all.removed.saturating_add(part.removed),
+        };
+    }
+    by_topic.into_iter().map(|(topic, UnhandledFacts { is_queue, waiting, removed_in, removed })| {
+        let when =
+            removed_in.map(|time| format!(", and removes the first in {}", whole_seconds(time))).unwrap_or_default();
+        let (stored, get_back, avoid) = match is_queue {
+            true => (
+                format!("has jobs that no subscription takes: {waiting}{when}"),
+                format!("`quorate subscription create NAME --topic {topic} --from unhandled` gets them"),
+                format!("`quorate topic update {topic} --unhandled keep` keeps such jobs"),
+            ),
+            false => (
+                format!("has dead letters that nobody has handled, and that retention removes within a day: {waiting}"),
+                format!("`quorate dlq redrive {topic}` delivers them again"),
+                format!("`quorate topic update {topic} --queue` keeps dead letters"),
+            ),
+        };
+        let gone = (removed > 0).then(|| format!("has removed messages that nobody had handled: {removed}"));
+        let cause = Vec::from_iter((waiting > 0).then_some(stored).into_iter().chain(gone)).join("; it ");
+        let keeps = is_queue && waiting > 0 && removed_in.is_none();
+        let remedy = (waiting > 0).then_some(get_back).into_iter().chain((!keeps).then_some(avoid));
+        let remedy = Vec::from_iter(remedy).join("; ");
+        let (kind, remedy) =
+            (if is_queue { "queue" } else { "topic" }, remedy + ", and `--unhandled drop` ends this notice");
+        Subject::Topic(topic.to_owned()).found(Rule::MessagesUnhandled, format!("{kind} {topic} {cause}"), remedy)
+    })
+}
+
+fn whole_seconds(time: Duration) -> String {
+    duration_text(Duration::from_secs(time.as_secs()))
+}
+
+/// The blocker as a clause, and a remedy that keeps its message if that is scheduled or keeps failing.
+fn oldest_job(it: &CleanupFacts) -> Option<(String, &'static str)> {
+    let scheduled = it.oldest_due_in.map(|time| {
+        let remedy = "publish jobs with long delays to a queue of their own, and route them to this one";
+        (format!("{}, which is scheduled in {}", it.why, whole_seconds(time)), remedy)
+    });
+    scheduled.or((it.oldest_attempts > 0).then(|| {
+        let remedy = "mend the handler, or give the subscription a dead-letter topic, which keeps the job";
+        (format!("{}, whose failed attempts are {}", it.why, it.oldest_attempts), remedy)
+    }))
 }
 
 fn blocked(it: &CleanupFacts, stuck_after: Duration) -> Option<Finding> {
@@ -57,15 +134,17 @@ fn blocked(it: &CleanupFacts, stuck_after: Duration) -> Option<Finding> {
         "disk" => "free space on that node, or move replicas off it",
         "paused" => "raise that setting",
         "failure" => "remove that cause, and the rewrite continues by itself",
+        "unhandled" if it.is_full => "create a subscription for such jobs",
         _ => "",
     };
+    let (why, remedy) = oldest_job(it).filter(|_| it.blocked_by == "subscription").unwrap_or((it.why.clone(), remedy));
     if it.has_failed {
         let cause = format!("{name} no longer rewrites its log: the copies were wrong twice, and were discarded");
         let remedy = "report it with the leader's log; `quorate topic compact` or `quorate cluster erase` tries again";
         return Some(subject.found(Rule::RewriteFailed, cause, remedy));
     }
     if it.is_full {
-        let why = if it.why.is_empty() { String::new() } else { format!(": {}", it.why) };
+        let why = if why.is_empty() { why } else { format!(": {why}") };
         let remedy = format!("{remedy}{}raise the limit", if remedy.is_empty() { "" } else { ", or " });
         return Some(subject.found(
             Rule::QueueFull,
@@ -74,9 +153,14 @@ fn blocked(it: &CleanupFacts, stuck_after: Duration) -> Option<Finding> {
         ));
     }
     let matters = it.bytes >= BLOCKED_BYTES || it.is_requested;
-    (matters && !remedy.is_empty() && it.blocked_for >= stuck_after).then(|| {
-        let time = duration_text(Duration::from_secs(it.blocked_for.as_secs()));
-        subject.found(Rule::CleanupBlocked, format!("{name} has freed no space for {time}: {}", it.why), remedy)
+    if matters && !remedy.is_empty() && it.blocked_for >= stuck_after {
+        let cause = format!("{name} has freed no space for {}: {why}", whole_seconds(it.blocked_for));
+        return Some(subject.found(Rule::CleanupBlocked, cause, remedy));
+    }
+    (it.held_bytes > 0).then(|| {
+        let cause = format!("queue {name} keeps {} bytes of acknowledged jobs on disk: {why}", it.held_bytes);
+        let general = "a queue frees such jobs at once if it is neither keyed nor has a tier";
+        subject.found(Rule::QueueSpaceHeld, cause, if remedy.is_empty() { general } else { remedy })
     })
 }
 

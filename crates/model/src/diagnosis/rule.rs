@@ -135,6 +135,10 @@ rules! {
     SchemaDeleted = "schema_deleted", Warning, None;
     /// A partition of a queue refuses publishers.
     QueueFull = "queue_full", Critical, Some("QuorateQueueFull");
+    /// A queue has jobs that no subscription takes, or a dead-letter topic has letters that retention soon removes.
+    MessagesUnhandled = "messages_unhandled", Notice, Some("QuorateMessagesUnhandled");
+    /// A scheduled or failing job keeps the acknowledged ones behind it on disk.
+    QueueSpaceHeld = "queue_space_held", Notice, None;
     /// A queue, a compaction or an erasure can't free space.
     CleanupBlocked = "cleanup_blocked", Warning, Some("QuorateRewriteBlocked");
     /// A partition has stopped compacting and erasing, because its copies were wrong.

@@ -79,7 +79,8 @@ impl<Private: Default + PartialEq + Serialize + DeserializeOwned> Sections<Priva
     /// The format that [`Sections::encode`] writes.
     pub(super) fn format(&self, traits: HeadTraits) -> Format {
         let has_passwords = !self.access.passwords.is_empty();
-        if traits.level >= PARTS_LEVEL && (has_passwords || *self.parts != Parts::default()) {
+        let has_parts = has_passwords || *self.parts != Parts::default();
+        if (traits.level >= PARTS_LEVEL && has_parts) || !self.parts.unhandled.is_empty() {
             WITH_PARTS
         } else if has_passwords {
             WITH_PASSWORDS

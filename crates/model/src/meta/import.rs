@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::catalog::{CatalogCommand, ResourceChange};
+use super::cleanup::CleanupChange;
 use super::kafka_settings::KafkaSettings;
 use super::topic_options::TopicOptions;
 use super::{ClusterMap, MetaMachine, MetaRejected, MetaReply, NewTopic, RouteCommand};
@@ -83,9 +84,11 @@ pub enum ImportChange {
     /// A higher base of the [leader epochs](super::ClusterMap::leader_epoch).
     LeaderEpochBase(u32),
     /// New queue and compaction settings, and new Kafka settings with them.
-    Cleanup(super::cleanup::CleanupChange, Option<KafkaSettings>),
+    Cleanup(CleanupChange, Option<KafkaSettings>),
     /// Like [`ImportChange::Controls`], with a push secret that the target has kept, and the mirror doesn't know.
     ControlsWithUnseenSecret(SubscriptionName, DeliveryControls),
+    /// Like [`ImportChange::Cleanup`], with the setting for unhandled jobs.
+    CleanupWithUnhandled(CleanupChange, Option<KafkaSettings>, super::unhandled::Unhandled),
 }
 
 impl ClusterMap {
@@ -146,6 +149,9 @@ impl MetaMachine {
             }
             ImportCommand::Change(topic, ImportChange::Cleanup(change, kafka)) => {
                 self.import_cleanup(topic, change, kafka)
+            }
+            ImportCommand::Change(topic, ImportChange::CleanupWithUnhandled(change, kafka, unhandled)) => {
+                self.import_cleanup(topic, CleanupChange { unhandled: Some(unhandled), ..change }, kafka)
             }
             ImportCommand::Synced(topics, time_ms) => {
                 Ok(self.change_imports(&topics, |it| it.synced_ms = it.synced_ms.max(time_ms)))

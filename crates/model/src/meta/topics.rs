@@ -8,6 +8,7 @@ pub(super) mod topic;
 pub(super) mod topic_numbers;
 pub mod topic_options;
 pub(super) mod topic_settings;
+pub mod unhandled;
 
 use std::sync::Arc;
 

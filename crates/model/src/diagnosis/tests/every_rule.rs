@@ -94,6 +94,13 @@ fn provoke(rule: Rule) -> Option<Facts> {
         Rule::QueueFull => {
             with(|it| it.cleanups.push(crate::diagnosis::CleanupFacts { is_full: true, ..Default::default() }))
         }
+        Rule::MessagesUnhandled => {
+            let unhandled = Some(crate::diagnosis::UnhandledFacts { removed: 1, ..Default::default() });
+            with(|it| it.cleanups.push(crate::diagnosis::CleanupFacts { unhandled, ..Default::default() }))
+        }
+        Rule::QueueSpaceHeld => {
+            with(|it| it.cleanups.push(crate::diagnosis::CleanupFacts { held_bytes: 1, ..Default::default() }))
+        }
         Rule::RewriteFailed => {
             with(|it| it.cleanups.push(crate::diagnosis::CleanupFacts { has_failed: true, ..Default::default() }))
         }

@@ -81,6 +81,8 @@ parts! {
     10 => exports_push_secrets: bool, Nodes;
     /// The imported subscriptions that have kept a push secret which their mirror can't see at the source.
     11 => unseen_push_secrets: BTreeSet<SubscriptionId>, Statistics;
+    /// What topics do with the jobs that no subscription takes.
+    12 => unhandled: crate::meta::unhandled::UnhandledByTopic, Topics;
 }
 
 impl Parts {
@@ -90,7 +92,7 @@ impl Parts {
         topics: &BTreeSet<TopicId>,
         subscriptions: &BTreeSet<SubscriptionId>,
     ) -> bool {
-        let described = self.cleanup.keys().chain(self.compaction_requests.keys());
+        let described = self.cleanup.keys().chain(self.compaction_requests.keys()).chain(self.unhandled.keys());
         let described = described.chain(self.leader_epoch_bases.keys()).chain(self.saga_steps.keys());
         described.chain(self.pins.iter().map(|pin| &pin.topic)).any(|id| !topics.contains(id))
             || self.subscription_settings.keys().chain(&self.unseen_push_secrets).any(|id| !subscriptions.contains(id))
@@ -99,6 +101,7 @@ impl Parts {
     /// Drops what [`Parts::has_others`] finds.
     pub(in crate::meta) fn retain(&mut self, topics: &BTreeSet<TopicId>, subscriptions: &BTreeSet<SubscriptionId>) {
         self.cleanup.retain(|id, _| topics.contains(id));
+        self.unhandled.retain(|id, _| topics.contains(id));
         self.compaction_requests.retain(|id, _| topics.contains(id));
         self.leader_epoch_bases.retain(|id, _| topics.contains(id));
         self.saga_steps.retain(|id, _| topics.contains(id));

@@ -3,8 +3,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, CodecError};
+use crate::level::SETTINGS_LEVEL;
 use crate::limits::{CHECKPOINT_BYTES_MAX, DEDUPLICATION_MS};
 use crate::meta::cleanup::{Cleanup, CleanupByTopic};
 use crate::meta::deduplication::DeduplicationWindows;
@@ -12,6 +14,8 @@ use crate::meta::details::{Controls, Details};
 use crate::meta::formats::parts::Parts;
 use crate::meta::kafka_export::KafkaTopics;
 use crate::meta::kafka_settings::SettingsByTopic;
+use crate::meta::numbered::SettingsBySubscription;
+use crate::meta::unhandled::UnhandledByTopic;
 use crate::meta::{ClusterMap, ExportedOwners, TopicSettings};
 
 /// The settings that [`ClusterMap::encode_for_export`] leaves out, so that released commands can decode the map.
@@ -24,9 +28,41 @@ pub struct MapSupplement {
     /// Kafka's settings, and the names for which the exported map has aliases.
     pub kafka_topics: KafkaTopics,
     /// The numbered settings of subscriptions.
-    pub subscription_settings: crate::meta::numbered::SettingsBySubscription,
+    pub subscription_settings: SettingsBySubscription,
     /// The queue and compaction settings.
     pub cleanup: CleanupByTopic,
+    /// The settings that the released commands can't decode. The fields above lack them.
+    pub level_5: Level5Settings,
+}
+
+/// The settings of feature level 5. Backups contain them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Level5Settings {
+    subscriptions: SettingsBySubscription,
+    unhandled: UnhandledByTopic,
+}
+
+/// The version byte of exported [`Level5Settings`].
+const LEVEL_5_VERSION: u8 = 1;
+
+impl Level5Settings {
+    /// Whether there are none.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Encodes the settings for a backup or a mirror. Empty if there are none.
+    pub fn encode(&self) -> Bytes {
+        if self.is_empty() { Bytes::new() } else { codec::encode(LEVEL_5_VERSION, self) }
+    }
+
+    /// Decodes [`Level5Settings::encode`].
+    pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        if bytes.is_empty() {
+            return Ok(Self::default());
+        }
+        codec::decode("settings of feature level 5", LEVEL_5_VERSION, CHECKPOINT_BYTES_MAX, bytes)
+    }
 }
 
 /// The version byte of exported owners.
@@ -46,9 +82,8 @@ impl ClusterMap {
     /// Collects the settings that the exported map lacks.
     pub fn supplement(&self) -> MapSupplement {
         let (mut deduplication_windows, mut settings) = (DeduplicationWindows::new(), SettingsByTopic::new());
-        let mut cleanups = CleanupByTopic::new();
         for topic in self.topics.values() {
-            // The exported map has the settings that are ignored here.
+            // The exported map or its parts have the settings that are ignored here.
             let TopicSettings {
                 is_keyed: _,
                 partitioner: _,
@@ -59,9 +94,8 @@ impl ClusterMap {
                 labels: _,
                 deduplication_window_ms,
                 kafka,
-                cleanup,
+                cleanup: _,
             } = self.topic_settings(topic);
-            cleanups.extend((cleanup != Cleanup::default()).then_some((topic.id, cleanup)));
             if deduplication_window_ms != DEDUPLICATION_MS {
                 deduplication_windows.insert(topic.id, deduplication_window_ms);
             }
@@ -70,26 +104,44 @@ impl ClusterMap {
             }
         }
         let kafka_topics = KafkaTopics { names: self.extended_names(), settings };
+        let (mut released, mut newer) = (SettingsBySubscription::new(), SettingsBySubscription::new());
+        for (id, settings) in &self.parts.subscription_settings {
+            for (setting, value) in settings {
+                let all = if setting.level() <= SETTINGS_LEVEL { &mut released } else { &mut newer };
+                all.entry(*id).or_default().insert(*setting, *value);
+            }
+        }
         MapSupplement {
             deduplication_windows,
             delivery_controls: self.details.controls.clone(),
             kafka_topics,
-            subscription_settings: self.parts.subscription_settings.clone(),
-            cleanup: cleanups,
+            subscription_settings: released,
+            cleanup: self.parts.cleanup.clone(),
+            level_5: Level5Settings { subscriptions: newer, unhandled: self.parts.unhandled.clone() },
         }
     }
 
     /// Completes an exported map.
     #[must_use]
     pub fn with_supplement(mut self, supplement: MapSupplement) -> Self {
-        let MapSupplement { deduplication_windows, delivery_controls, kafka_topics, subscription_settings, cleanup } =
-            supplement;
+        let MapSupplement {
+            deduplication_windows,
+            delivery_controls,
+            kafka_topics,
+            subscription_settings,
+            cleanup,
+            level_5,
+        } = supplement;
         let mut details = Details::of(delivery_controls);
         let mut parts = Parts { subscription_settings, ..Parts::default() };
         cleanup.into_iter().for_each(|(topic, cleanup)| parts.set_cleanup(topic, cleanup));
         // A released command records no cleanup settings. Only a store is both keyed and compacted.
         for (topic, _) in kafka_topics.settings.iter().filter(|(topic, it)| topic.is_keyed() && it.is_compacted()) {
             parts.set_cleanup(*topic, Cleanup { compacts: true, ..Cleanup::default() });
+        }
+        parts.unhandled = level_5.unhandled;
+        for (id, settings) in level_5.subscriptions {
+            parts.subscription_settings.entry(id).or_default().extend(settings);
         }
         details.kafka = kafka_topics.settings;
         self.parts = Arc::new(parts);

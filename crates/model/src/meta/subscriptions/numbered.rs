@@ -11,6 +11,7 @@ use crate::codec::{self, CodecError};
 use crate::command::MetaCommand;
 use crate::controls::{ControlsChange, within};
 use crate::ids::{SubscriptionId, TopicId};
+use crate::level::{JOBS_LEVEL, SETTINGS_LEVEL};
 use crate::limits::CHECKPOINT_BYTES_MAX;
 use crate::meta::details::{ControlsCommand, SubscriptionCommand};
 use crate::meta::{ClusterMap, MetaMachine, MetaRejected, MetaReply, SubscriptionInfo, SubscriptionRejected};
@@ -62,6 +63,10 @@ settings! {
     SkipUnhealthy = 1, "skip_unhealthy";
     /// The age of a backlog, in ms, above which the route counts its subscription as unhealthy.
     MaxBacklogAgeMs = 2, "max_backlog_age_ms";
+    /// 1: the subscription also gets the jobs of its queue that were unhandled at its creation.
+    TakesUnhandled = 3, "takes_unhandled";
+    /// 1: the retry policy sets the pauses between the attempts of a saga's step.
+    RetriesSteps = 4, "retries_steps";
 }
 
 /// The settings of one subscription.
@@ -85,12 +90,22 @@ pub struct SettingsCommand {
 }
 
 impl Setting {
+    /// The feature level that introduced the setting.
+    pub fn level(self) -> u32 {
+        match self {
+            Self::MaxDeliveriesPerSecond | Self::SkipUnhealthy | Self::MaxBacklogAgeMs => SETTINGS_LEVEL,
+            Self::TakesUnhandled | Self::RetriesSteps => JOBS_LEVEL,
+        }
+    }
+
     /// Validates a value.
     pub fn check(self, value: u64) -> Result<(), SubscriptionRejected> {
         let number = |number: u64| number.to_string();
         match self {
             Self::MaxDeliveriesPerSecond => within("max_deliveries_per_second", value, 1..=1_000_000, number),
             Self::SkipUnhealthy => within("route.skip_unhealthy", value, 1..=1, number),
+            Self::TakesUnhandled => within("takes_unhandled", value, 1..=1, number),
+            Self::RetriesSteps => within("retries_steps", value, 1..=1, number),
             Self::MaxBacklogAgeMs => {
                 within("route.skip_unhealthy.max_backlog_age", value, 1_000..=7 * 86_400_000, |ms| {
                     Period(ms).to_string()

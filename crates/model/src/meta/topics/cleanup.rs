@@ -13,6 +13,7 @@ use crate::meta::deduplication::TopicCommand;
 use crate::meta::formats::parts::Parts;
 use crate::meta::kafka_settings::{CLEANUP_POLICY, KafkaSettings, refused};
 use crate::meta::topic_options::TopicOptions;
+use crate::meta::unhandled::Unhandled;
 use crate::meta::{ClusterMap, MetaMachine, MetaRejected, MetaReply, Retention};
 use crate::partition::rewrite::Requests;
 use crate::period::Period;
@@ -47,6 +48,9 @@ pub struct Cleanup {
     pub is_queue: bool,
     /// Whether compaction has been started. Earlier releases promised that `cleanup.policy=compact` removes nothing.
     pub compacts: bool,
+    /// What happens to the jobs that no subscription takes. Stored apart, because this encoding is released.
+    #[serde(skip)]
+    pub unhandled: Unhandled,
 }
 
 /// The [`Cleanup`] of each topic that has another than the default.
@@ -61,11 +65,13 @@ pub struct CleanupChange {
     pub compacts: Option<bool>,
     /// Asks each partition to compact now.
     pub compacts_now: bool,
+    /// Commands carry it beside the other fields, because this encoding is released.
+    #[serde(skip)]
+    pub unhandled: Option<Unhandled>,
 }
 
 /// A command about queues, compaction or erasure. A variant of a later feature level needs a new command tag.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(clippy::large_enum_variant, reason = "`MetaCommand` boxes it")]
 pub enum CleanupCommand {
     /// Create or update a topic, and change its [`Cleanup`], atomically.
     Topic(TopicCommand, TopicOptions, CleanupChange),
@@ -78,6 +84,8 @@ pub enum CleanupCommand {
         /// Does nothing unless the last erasure has this number.
         after: Option<u64>,
     },
+    /// Like [`CleanupCommand::Topic`], with [`CleanupChange::unhandled`].
+    TopicWithUnhandled(TopicCommand, TopicOptions, CleanupChange, Unhandled),
 }
 
 /// The cluster's last erasure.
@@ -133,17 +141,21 @@ impl Cleanup {
         // A topic that stops being a queue keeps its messages again, unless the change says otherwise.
         let kept = self.acknowledged_ms.filter(|_| is_queue || !self.is_queue);
         let acknowledged_ms = change.acknowledged_ms.unwrap_or(kept).or(is_queue.then_some(QUEUE_ACKNOWLEDGED_MS));
-        Self { acknowledged_ms, is_queue, compacts: change.compacts.unwrap_or(self.compacts) && kafka.is_compacted() }
+        let compacts = change.compacts.unwrap_or(self.compacts) && kafka.is_compacted();
+        let unhandled = change.unhandled.or(Some(self.unhandled).filter(|it| is_queue || *it != Unhandled::Keep));
+        Self { acknowledged_ms, is_queue, compacts, unhandled: unhandled.unwrap_or_default() }
     }
 
-    /// The change that sets all fields to these values.
-    pub fn as_change(self) -> CleanupChange {
-        let Self { acknowledged_ms, is_queue, compacts } = self;
+    /// The change that gives a topic with the `present` settings these ones. It needs feature level 5 only if it
+    /// changes [`Cleanup::unhandled`].
+    pub fn as_change_of(self, present: Self) -> CleanupChange {
+        let Self { acknowledged_ms, is_queue, compacts, unhandled } = self;
         CleanupChange {
             acknowledged_ms: Some(acknowledged_ms),
             is_queue: Some(is_queue),
             compacts: Some(compacts),
             compacts_now: false,
+            unhandled: Some(unhandled).filter(|it| *it != present.unhandled),
         }
     }
 
@@ -160,6 +172,9 @@ impl Cleanup {
                 Period(age_ms)
             );
             return Err(refused("retention.age", why));
+        }
+        if self.unhandled == Unhandled::Keep && !self.is_queue {
+            return Err(refused("unhandled", "is keep, but only a queue can keep messages; add `--queue`".to_owned()));
         }
         if self.acknowledged_ms.is_some() && kafka.is_compacted() {
             let why = "a compacted topic keeps the last message of each key, so it can't remove acknowledged ones";
@@ -179,13 +194,14 @@ impl Cleanup {
 
 impl CleanupChange {
     pub(in crate::meta) fn described(self) -> String {
-        let Self { acknowledged_ms, is_queue, compacts, compacts_now } = self;
+        let Self { acknowledged_ms, is_queue, compacts, compacts_now, unhandled } = self;
         let period = |ms: Option<u64>| ms.map_or_else(|| "off".to_owned(), |ms| Period(ms).to_string());
         let parts = [
             acknowledged_ms.map(|ms| format!("acknowledged_retention {}", period(ms))),
             is_queue.map(|is| format!("queue {is}")),
             compacts.map(|does| format!("compaction {does}")),
             compacts_now.then(|| "compact now".to_owned()),
+            unhandled.map(|it| format!("unhandled {it}")),
         ];
         Vec::from_iter(parts.into_iter().flatten()).join(", ")
     }
@@ -197,6 +213,10 @@ impl CleanupCommand {
         match self {
             Self::Topic(topic, options, change) => {
                 topic.clone().described(TopicOptions { cleanup: Some(*change), ..options.clone() })
+            }
+            Self::TopicWithUnhandled(topic, options, change, unhandled) => {
+                let change = CleanupChange { unhandled: Some(*unhandled), ..*change };
+                Self::Topic(topic.clone(), options.clone(), change).described()
             }
             Self::Erase { every_ms, .. } => {
                 let every = every_ms
@@ -222,11 +242,16 @@ pub fn import(bytes: &[u8]) -> Result<CleanupByTopic, CodecError> {
 
 impl Parts {
     pub(in crate::meta) fn cleanup(&self, topic: TopicId) -> Cleanup {
-        self.cleanup.get(&topic).copied().unwrap_or_default()
+        let unhandled = self.unhandled.get(&topic).copied().unwrap_or_default();
+        Cleanup { unhandled, ..self.cleanup.get(&topic).copied().unwrap_or_default() }
     }
 
     /// The default isn't stored, so that the older formats can be written.
-    pub(in crate::meta) fn set_cleanup(&mut self, topic: TopicId, cleanup: Cleanup) {
+    pub(in crate::meta) fn set_cleanup(&mut self, topic: TopicId, mut cleanup: Cleanup) {
+        match std::mem::take(&mut cleanup.unhandled) {
+            Unhandled::Report => self.unhandled.remove(&topic),
+            other => self.unhandled.insert(topic, other),
+        };
         if cleanup == Cleanup::default() {
             self.cleanup.remove(&topic);
         } else {
@@ -267,6 +292,10 @@ impl MetaMachine {
         let (time_ms, every_ms, after) = match command {
             CleanupCommand::Topic(topic, options, change) => {
                 return self.apply_with_options(topic, TopicOptions { cleanup: Some(change), ..options });
+            }
+            CleanupCommand::TopicWithUnhandled(topic, options, change, unhandled) => {
+                let cleanup = Some(CleanupChange { unhandled: Some(unhandled), ..change });
+                return self.apply_with_options(topic, TopicOptions { cleanup, ..options });
             }
             CleanupCommand::Erase { time_ms, every_ms, after } => (time_ms, every_ms, after),
         };

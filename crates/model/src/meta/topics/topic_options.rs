@@ -38,8 +38,11 @@ pub struct OptionsCommand {
 impl TopicCommand {
     /// Builds the command with the lowest feature level that can hold the options.
     pub fn with_options(self, mut options: TopicOptions) -> MetaCommand {
-        if let Some(change) = options.cleanup.take() {
-            return MetaCommand::Cleanup(Box::new(CleanupCommand::Topic(self, options, change)));
+        if let Some(mut change) = options.cleanup.take() {
+            return MetaCommand::Cleanup(Box::new(match change.unhandled.take() {
+                Some(unhandled) => CleanupCommand::TopicWithUnhandled(self, options, change, unhandled),
+                None => CleanupCommand::Topic(self, options, change),
+            }));
         }
         if options.kafka.is_some() || options.partitioner != Partitioner::default() {
             return MetaCommand::Options(Box::new(OptionsCommand { topic: self, options }));

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::level::{CLEANUP_LEVEL, DEDUPLICATION_WINDOW_LEVEL, TOPIC_OPTIONS_LEVEL};
+use crate::level::{CLEANUP_LEVEL, DEDUPLICATION_WINDOW_LEVEL, JOBS_LEVEL, TOPIC_OPTIONS_LEVEL};
 use crate::meta::catalog::ResourceChange;
 use crate::meta::cleanup::{Cleanup, CleanupChange};
 use crate::meta::import::ImportChange;
@@ -95,7 +95,7 @@ impl TopicSettings {
             labels: Some(labels).filter(|it| *it != self.labels),
             deduplication_window_ms: Some(deduplication_window_ms).filter(|it| *it != self.deduplication_window_ms),
             kafka: Some(kafka).filter(|it| *it != self.kafka),
-            cleanup: (cleanup != self.cleanup).then(|| cleanup.as_change()),
+            cleanup: (cleanup != self.cleanup).then(|| cleanup.as_change_of(self.cleanup)),
         }
     }
 }
@@ -148,7 +148,10 @@ impl TopicSettingsChange {
         let (change, TopicOptions { window_ms, partitioner: _, kafka, cleanup }) = self.into_stored(name.clone());
         let window = window_ms.filter(|_| level >= DEDUPLICATION_WINDOW_LEVEL).map(ImportChange::DeduplicationWindow);
         // A key-value store needs both in one command.
-        let cleanup = cleanup.filter(|_| level >= CLEANUP_LEVEL).map(|it| ImportChange::Cleanup(it, kafka.clone()));
+        let cleanup = cleanup.filter(|_| level >= CLEANUP_LEVEL).map(|mut it| match it.unhandled.take() {
+            Some(unhandled) if level >= JOBS_LEVEL => ImportChange::CleanupWithUnhandled(it, kafka.clone(), unhandled),
+            _ => ImportChange::Cleanup(it, kafka.clone()),
+        });
         let kafka = kafka.filter(|_| level >= TOPIC_OPTIONS_LEVEL).map(ImportChange::KafkaSettings);
         let others = Some(change).filter(|it| *it != TopicChange::new(name.clone())).map(ResourceChange::UpdateTopic);
         // The cleanup policy comes before the retention, which it may forbid.
