@@ -49,6 +49,9 @@ const TAG_IMPORT_BATCH: u8 = Tag::ImportBatch as u8;
 const TAG_IMPORT_STEP: u8 = Tag::ImportStep as u8;
 const TAG_IMPORT_GAP_STEP: u8 = Tag::ImportGapStep as u8;
 const TAG_CLEANUP: u8 = Tag::Cleanup as u8;
+const TAG_JOBS: u8 = Tag::Jobs as u8;
+const TAG_BEGIN_RECORDED: u8 = Tag::BeginRecorded as u8;
+const TAG_IMPORT_JOBS: u8 = Tag::ImportJobs as u8;
 const TAG_SKIP_UNMATCHED: u8 = Tag::SkipUnmatched as u8;
 const TAG_EXPIRE_PRODUCERS: u8 = Tag::ExpireProducers as u8;
 const TAG_APPEND_SCOPED: u8 = Tag::AppendScoped as u8;
@@ -124,6 +127,8 @@ pub enum PartitionCommand {
         /// [`REMOVED_COUNTED_LEVEL`](crate::level::REMOVED_COUNTED_LEVEL).
         counts_removed: bool,
     },
+    /// Like [`PartitionCommand::BeginSubscription`], in a queue or in a queue's dead-letter topic.
+    BeginRecorded(crate::partition::jobs::BeginRecorded),
     /// Drop the state of a deleted subscription. Does nothing if there is none.
     EndSubscription {
         /// The subscription.
@@ -131,8 +136,8 @@ pub enum PartitionCommand {
     },
     /// Record a subscription's acks, failed attempts and dead letters.
     Settle(Settlement),
-    /// A settlement with delivery times for message traces. The times stay in the log and never enter the state
-    /// machine.
+    /// A settlement with delivery times for message traces. The times stay in the log. The state machine reads only
+    /// which messages were handled.
     SettleNoted(Settlement, Notes),
     /// Drop a subscription's pending dead letters that are committed to the dead-letter topic.
     DeadLettersSent {

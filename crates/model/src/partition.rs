@@ -14,11 +14,13 @@ pub mod gaps;
 pub mod import;
 mod index_block;
 mod inventory;
+pub mod jobs;
 mod kafka_append;
 pub mod kafka_transactions;
 mod lanes;
 mod log_segments;
 mod merged;
+mod offset_set;
 mod outbox;
 mod parts;
 mod payload;
@@ -40,6 +42,7 @@ pub use kafka_append::KafkaAppend;
 pub use lanes::{LaneRow, Lanes};
 pub use log_segments::{LogSegment, LogSegments, RetentionInputs};
 pub use merged::{MergedAppend, MergedPart};
+pub use offset_set::{OffsetFilter, OffsetSet};
 pub use outbox::{
     Acknowledged, Committed, OutboxBatch, OutboxEntry, Transaction, TransactionOutbox, TransactionRejected,
 };
@@ -258,13 +261,21 @@ impl PartitionMachine {
                 let changes = self.skip(index);
                 subscription_reply(Ok(self.subscriptions.end(subscription)), changes)
             }
-            PartitionCommand::Settle(settlement) | PartitionCommand::SettleNoted(settlement, _) => {
+            PartitionCommand::BeginRecorded(begin) => {
+                let changes = self.skip(index);
+                subscription_reply(Ok(self.begin_recorded(begin)), changes)
+            }
+            PartitionCommand::Settle(settlement) => {
                 let changes = self.skip(index);
                 subscription_reply(self.subscriptions.settle(settlement), changes)
             }
+            PartitionCommand::SettleNoted(settlement, notes) => {
+                let changes = self.skip(index);
+                subscription_reply(self.settle(settlement, &notes, None), changes)
+            }
             PartitionCommand::DeadLettersSent { subscription, next } => {
                 let changes = self.skip(index);
-                subscription_reply(self.subscriptions.dead_letters_sent(subscription, next), changes)
+                subscription_reply(self.dead_letters_sent(subscription, next), changes)
             }
             PartitionCommand::Seek { subscription, request, to } => {
                 let changes = self.skip(index);
@@ -293,7 +304,7 @@ impl PartitionMachine {
             }
             PartitionCommand::Redrive(redrive) => {
                 let changes = self.skip(index);
-                subscription_reply(self.subscriptions.redrive(redrive, self.next_offset), changes)
+                subscription_reply(self.redrive(redrive), changes)
             }
             PartitionCommand::Coordinate(entry) => self.coordinate(index, entry),
             PartitionCommand::Cleanup(step) => self.clean_up(index, step),
@@ -320,6 +331,7 @@ impl PartitionMachine {
     fn follow_log_start(&mut self) -> Vec<Change> {
         let mut changes = Vec::new();
         self.subscriptions.trim_to(self.log_start());
+        self.trim_jobs();
         self.deleted.trim_to(self.log_start());
         self.parts.gaps.trim_to(self.log_start());
         let log_start = self.log_start();
@@ -343,7 +355,7 @@ impl PartitionMachine {
         self.outgoing.check_capacity(&transaction.batches)?;
         if let Some(acknowledged) = &transaction.acknowledged {
             self.subscriptions.check_unsettled(acknowledged)?;
-            self.subscriptions.acknowledge(acknowledged);
+            self.acknowledge(acknowledged);
         }
         Ok(Committed { batches: self.outgoing.commit(transaction), duplicate: false })
     }

@@ -168,6 +168,20 @@ pub enum Bug {
     PlainCopyCountsAsCompacted,
     /// A queue frees messages although a subscription has been moved back to them meanwhile.
     TrimIgnoresSeek,
+    /// A job that a filter has skipped counts as handled.
+    SkipCountsAsHandled,
+    /// A subscription without a start gets only the new jobs of a queue.
+    DefaultStartIsLatest,
+    /// A queue removes unhandled jobs without counting them.
+    RemovalUncounted,
+    /// The acknowledged jobs behind a needed one count towards a queue's limit.
+    SettledCountsTowardsLimit,
+    /// A rewrite frees jobs although a subscription has been moved back to them meanwhile.
+    RewriteIgnoresSeek,
+    /// Exports hold nothing, and a copy keeps positions that need jobs which the source has freed before it read them.
+    OutrunCutAccepted,
+    /// A mirror drops its copy of a queue when the source has freed jobs that it hasn't read.
+    MirrorDropsCopy,
     /// A queue frees messages whose deduplication ids a new replica could not know.
     PurgeWithinDeduplicationWindow,
     /// An erasure leaves the older journal files.
@@ -194,7 +208,7 @@ pub enum Bug {
 
 impl Bug {
     /// Every bug.
-    pub const ALL: [Bug; 89] = [
+    pub const ALL: [Bug; 96] = [
         Bug::AckBeforeFsync,
         Bug::VoteNotSynced,
         Bug::FsyncErrorIgnored,
@@ -273,6 +287,13 @@ impl Bug {
         Bug::AppendTimeReplaced,
         Bug::PlainCopyCountsAsCompacted,
         Bug::TrimIgnoresSeek,
+        Bug::SkipCountsAsHandled,
+        Bug::DefaultStartIsLatest,
+        Bug::RemovalUncounted,
+        Bug::SettledCountsTowardsLimit,
+        Bug::RewriteIgnoresSeek,
+        Bug::OutrunCutAccepted,
+        Bug::MirrorDropsCopy,
         Bug::PurgeWithinDeduplicationWindow,
         Bug::ErasureSkipsJournal,
         Bug::ErasureSkipsState,

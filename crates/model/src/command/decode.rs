@@ -17,6 +17,7 @@ use crate::limits::{DELETION_BYTES_MAX, SETTLEMENT_BYTES_MAX, STORED_BATCH_BYTES
 use crate::partition::block::BLOCK_BYTES_MAX;
 use crate::partition::commit::GroupCommit;
 use crate::partition::import::{ImportStep, ImportedBatch};
+use crate::partition::rewrite::CleanupStep;
 use crate::partition::{KafkaAppend, MergedAppend};
 
 /// Bytes of an encoded [`PartitionCommand::TrimTo`], [`PartitionCommand::EndSubscription`] or
@@ -116,7 +117,17 @@ impl PartitionCommand {
                 }
                 return Ok(Self::Coordinate(entry));
             }
-            Some(&tag @ super::TAG_CLEANUP) => return codec::decode("cleanup", tag, limit, bytes).map(Self::Cleanup),
+            Some(&tag @ (super::TAG_CLEANUP | super::TAG_JOBS)) => {
+                let step: CleanupStep = codec::decode("cleanup", tag, limit, bytes)?;
+                if step.tag() as u8 != tag {
+                    let detail = format!("its tag is {tag}, which belongs to other steps");
+                    return Err(CodecError::Malformed { what: "cleanup", detail });
+                }
+                return Ok(Self::Cleanup(step));
+            }
+            Some(&tag @ super::TAG_BEGIN_RECORDED) => {
+                return codec::decode("start of a subscription", tag, limit, bytes).map(Self::BeginRecorded);
+            }
             Some(&tag @ super::TAG_SKIP_UNMATCHED) => {
                 return codec::decode("unmatched messages", tag, limit, bytes).map(Self::SkipUnmatched);
             }
@@ -166,7 +177,7 @@ impl PartitionCommand {
                     batch: bytes.slice(FOUR_NUMBERS_BYTES..),
                 }));
             }
-            Some(&tag @ (TAG_IMPORT_STEP | super::TAG_IMPORT_GAP_STEP)) => {
+            Some(&tag @ (TAG_IMPORT_STEP | super::TAG_IMPORT_GAP_STEP | super::TAG_IMPORT_JOBS)) => {
                 let step: ImportStep = codec::decode("import", tag, limit, bytes)?;
                 if step.tag() as u8 != tag {
                     let detail = format!("its tag is {tag}, which belongs to other steps");

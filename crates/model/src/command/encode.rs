@@ -98,7 +98,8 @@ impl PartitionCommand {
             PartitionCommand::TransactRoute(route) => return codec::encode(TAG_TRANSACT_ROUTE, route),
             PartitionCommand::EndKafkaTransaction(end) => return codec::encode(super::TAG_END_KAFKA_TRANSACTION, end),
             PartitionCommand::Coordinate(entry) => return codec::encode(entry.tag() as u8, entry),
-            PartitionCommand::Cleanup(step) => return codec::encode(super::TAG_CLEANUP, step),
+            PartitionCommand::Cleanup(step) => return codec::encode(step.tag() as u8, step),
+            PartitionCommand::BeginRecorded(begin) => return codec::encode(super::TAG_BEGIN_RECORDED, begin),
             PartitionCommand::SkipUnmatched(unmatched) => return codec::encode(super::TAG_SKIP_UNMATCHED, unmatched),
             PartitionCommand::ExpireProducers { time_ms, idle_ms } => {
                 return codec::encode(super::TAG_EXPIRE_PRODUCERS, &(time_ms, idle_ms));

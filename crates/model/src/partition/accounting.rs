@@ -36,8 +36,8 @@ impl PartitionMachine {
     pub(super) fn account(&mut self, index: u64, accounting: Accounting) -> Applied {
         let mut changes = self.skip(index);
         match accounting {
-            Accounting::Settle(settlement, _, exclusions) => {
-                subscription_reply(self.subscriptions.settle_counted(settlement, &exclusions), changes)
+            Accounting::Settle(settlement, notes, exclusions) => {
+                subscription_reply(self.settle(settlement, &notes, Some(&exclusions)), changes)
             }
             Accounting::DeadLetterLost { subscription, number } => {
                 subscription_reply(self.subscriptions.dead_letter_lost(subscription, number), changes)

@@ -4,13 +4,15 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
 use super::import::Stage;
+use super::jobs::Jobs;
 use super::parts::Parts;
 use super::producers::Producers;
 use super::{PartitionMachine, Payload};
 use crate::codec::{self, CodecError};
 use crate::ids::PartitionId;
 use crate::level::{
-    EXCLUSIONS_LEVEL, FIRST_LEVEL, Format, GAPS_LEVEL, IMPORT_LEVEL, KAFKA_LEVEL, STREAMS_LEVEL, TRANSACTIONS_LEVEL,
+    EXCLUSIONS_LEVEL, FIRST_LEVEL, Format, GAPS_LEVEL, IMPORT_LEVEL, JOBS_LEVEL, KAFKA_LEVEL, STREAMS_LEVEL,
+    TRANSACTIONS_LEVEL,
 };
 use crate::limits::CHECKPOINT_BYTES_MAX;
 use crate::sabotage::{Bug, is_planted};
@@ -26,6 +28,8 @@ const WITH_EXCLUSIONS: Format = Format { version: 9, since: EXCLUSIONS_LEVEL };
 const WITH_PARTS: Format = Format { version: 10, since: KAFKA_LEVEL };
 /// As [`WITH_PARTS`], with parts that feature level 3 doesn't know.
 const WITH_LEVEL_4_PARTS: Format = Format { version: 11, since: GAPS_LEVEL };
+/// As [`WITH_PARTS`], with the parts of feature level 5, and followed by the messages that subscriptions skip.
+const WITH_JOBS: Format = Format { version: 12, since: JOBS_LEVEL };
 
 impl PartitionMachine {
     /// The feature level needed to read this state machine's checkpoint.
@@ -34,7 +38,9 @@ impl PartitionMachine {
     }
 
     fn format(&self) -> Format {
-        if self.parts.need_level_4() {
+        if *self.jobs() != Jobs::default() || !self.subscriptions.skipped().is_empty() {
+            WITH_JOBS
+        } else if self.parts.need_level_4() {
             WITH_LEVEL_4_PARTS
         } else if !self.parts.is_unused() {
             WITH_PARTS
@@ -60,10 +66,14 @@ impl PartitionMachine {
         }
         let format = self.format();
         match format {
-            WITH_PARTS | WITH_LEVEL_4_PARTS => {
+            WITH_PARTS | WITH_LEVEL_4_PARTS | WITH_JOBS => {
                 let earlier = (self, &self.outgoing, &self.commits, &self.streams, self.import);
                 let (excluded, redrives) = (&self.subscriptions.excluded, &self.subscriptions.redrives);
-                codec::encode(format.version, &(earlier, excluded, redrives, self.parts.encode()))
+                let with_parts = (earlier, excluded, redrives, self.parts.encode());
+                match format {
+                    WITH_JOBS => codec::encode(format.version, &(with_parts, self.subscriptions.skipped())),
+                    _ => codec::encode(format.version, &with_parts),
+                }
             }
             WITH_EXCLUSIONS => {
                 let earlier = (self, &self.outgoing, &self.commits, &self.streams, self.import);
@@ -82,16 +92,18 @@ impl PartitionMachine {
     /// Restores the state machine from a checkpoint.
     pub fn restore(partition: PartitionId, checkpoint: &Bytes) -> Result<Self, CodecError> {
         let is = |format: Format| checkpoint.first() == Some(&format.version);
-        let with_parts = [WITH_PARTS, WITH_LEVEL_4_PARTS].into_iter().find(|format| is(*format));
+        let with_parts = [WITH_PARTS, WITH_LEVEL_4_PARTS, WITH_JOBS].into_iter().find(|format| is(*format));
         let machine = if with_parts.is_some() || is(WITH_EXCLUSIONS) {
-            let (((machine, outgoing, commits, streams, import), excluded, redrives), parts): (_, Vec<Payload>) =
-                match with_parts {
-                    Some(format) => decode(format, checkpoint)?,
-                    None => (decode(WITH_EXCLUSIONS, checkpoint)?, Vec::new()),
-                };
+            let ((earlier, parts), skipped): ((_, Vec<Payload>), _) = match with_parts {
+                Some(WITH_JOBS) => decode(WITH_JOBS, checkpoint)?,
+                Some(format) => (decode(format, checkpoint)?, Default::default()),
+                None => ((decode(WITH_EXCLUSIONS, checkpoint)?, Vec::new()), Default::default()),
+            };
+            let ((machine, outgoing, commits, streams, import), excluded, redrives) = earlier;
             let mut machine = Self { outgoing, commits, streams, import, parts: Parts::decode(&parts)?, ..machine };
             machine.subscriptions.excluded = excluded;
             machine.subscriptions.redrives = redrives;
+            machine.subscriptions.set_skipped(skipped);
             machine
         } else if is(WITH_IMPORT) {
             let (machine, outgoing, commits, streams, import) = decode(WITH_IMPORT, checkpoint)?;

@@ -157,7 +157,7 @@ impl PartitionMachine {
         let GroupCommit { id, time_ms, acknowledged, mut elsewhere, messages, transactions, held, decided, .. } =
             commit;
         self.commits.count += 1;
-        acknowledged.iter().for_each(|acknowledged| self.subscriptions.acknowledge(acknowledged));
+        acknowledged.iter().for_each(|acknowledged| self.acknowledge(acknowledged));
         for (id, held) in held {
             // Counted for retention: a log of discarded half messages would never be trimmed otherwise.
             self.appended_bytes += bytes_of(&held.batches);

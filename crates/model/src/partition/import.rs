@@ -11,9 +11,10 @@ use serde::{Deserialize, Serialize};
 
 use super::block::Block;
 use super::commit::HalfMessage;
+use super::jobs::Handled;
 use super::kafka_transactions::{AbortedRange, placeholder};
 use super::rewrite::SourceMarks;
-use super::subscription::SubscriptionState;
+use super::subscription::{SkippedBySubscription, SubscriptionState};
 use super::{
     AppendRejected, Appended, LogSegment, OutboxEntry, PartitionMachine, Payload, TransactionOutbox, to_index,
 };
@@ -27,6 +28,9 @@ use crate::machine::{Applied, Change, Effect};
 use crate::reply::Reply;
 
 const POSITIONS_VERSION: u8 = 1;
+/// As [`POSITIONS_VERSION`], followed by [`JobPositions`].
+const POSITIONS_WITH_JOBS_VERSION: u8 = 2;
+const JOB_POSITIONS_VERSION: u8 = 1;
 
 /// The highest offset at which an import starts, or a gap ends. It leaves enough offsets for all later messages.
 const OFFSET_MAX: Offset = Offset::new(1 << 62);
@@ -113,6 +117,8 @@ pub enum ImportStep {
     },
     /// Note what a mirror has seen of its source.
     Source(SourceMarks),
+    /// Like [`ImportStep::Positions`], with the handled messages.
+    PositionsWithJobs(Positions, JobPositions),
 }
 
 impl ImportStep {
@@ -126,6 +132,7 @@ impl ImportStep {
             | Self::Placeholders { .. }
             | Self::Block { .. }
             | Self::Source(_) => Tag::ImportGapStep,
+            Self::PositionsWithJobs(..) => Tag::ImportJobs,
         }
     }
 }
@@ -145,18 +152,66 @@ pub struct Positions {
     pub staged: BTreeMap<u64, OutboxEntry>,
     /// Half messages, by id.
     pub held: BTreeMap<u128, HalfMessage>,
+    /// The handled messages of a queue. Encoded apart, as [`JobPositions`].
+    #[serde(skip)]
+    pub handled: Option<Handled>,
+}
+
+/// The part of [`Positions`] that needs feature level 5. Backups contain it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobPositions {
+    handled: Option<Handled>,
+    skipped: SkippedBySubscription,
+}
+
+impl JobPositions {
+    /// Encodes the state for backups.
+    pub fn encode(&self) -> Bytes {
+        codec::encode(JOB_POSITIONS_VERSION, self)
+    }
+
+    /// Decodes the result of [`JobPositions::encode`].
+    pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        codec::decode("handled messages", JOB_POSITIONS_VERSION, POSITIONS_BYTES_MAX, bytes)
+    }
 }
 
 impl Positions {
     /// Encodes the state for backups and for the wire.
     pub fn encode(&self) -> Bytes {
-        codec::encode(POSITIONS_VERSION, self)
+        match self.jobs() {
+            Some(jobs) => codec::encode(POSITIONS_WITH_JOBS_VERSION, &(self, jobs)),
+            None => codec::encode(POSITIONS_VERSION, self),
+        }
+    }
+
+    fn jobs(&self) -> Option<JobPositions> {
+        let skipped = self.subscriptions.iter().filter_map(|(id, state)| Some((*id, state.skipped.clone()?)));
+        let jobs = JobPositions { handled: self.handled.clone(), skipped: skipped.collect() };
+        Some(jobs).filter(|jobs| *jobs != JobPositions::default())
+    }
+
+    /// Removes the part that released versions can't decode.
+    pub fn take_jobs(&mut self) -> Option<JobPositions> {
+        let jobs = self.jobs();
+        self.set_jobs(JobPositions::default());
+        jobs
+    }
+
+    /// Undoes [`Positions::take_jobs`].
+    pub fn set_jobs(&mut self, JobPositions { handled, mut skipped }: JobPositions) {
+        self.handled = handled;
+        self.subscriptions.iter_mut().for_each(|(id, state)| state.skipped = skipped.remove(id));
     }
 
     /// Decodes the result of [`Positions::encode`]. Rejects dead letters whose numbers later ones would reuse.
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         let what = "positions";
-        let positions: Self = codec::decode(what, POSITIONS_VERSION, POSITIONS_BYTES_MAX, bytes)?;
+        let (mut positions, jobs): (Self, _) = match bytes.first() {
+            Some(&version @ POSITIONS_WITH_JOBS_VERSION) => codec::decode(what, version, POSITIONS_BYTES_MAX, bytes)?,
+            _ => (codec::decode(what, POSITIONS_VERSION, POSITIONS_BYTES_MAX, bytes)?, JobPositions::default()),
+        };
+        positions.set_jobs(jobs);
         for (id, state) in &positions.subscriptions {
             let next = state.outbox().next_number();
             if let Some((number, _)) = state.outbox().letters().find(|(number, _)| *number >= next) {
@@ -216,6 +271,7 @@ impl PartitionMachine {
                 .collect(),
             staged: self.outgoing.staged().map(|(number, batch)| (number, batch.clone())).collect(),
             held: self.commits.held().clone(),
+            handled: self.jobs().handled.clone(),
         }
     }
 
@@ -278,11 +334,8 @@ impl PartitionMachine {
             ImportStep::StartAt(offset) => {
                 self.begin_import(Offset::ZERO).map(|()| changes.extend(self.start_at(index, offset)))
             }
-            ImportStep::Positions(positions) => {
-                // The source's log may end in a gap that is still pending here.
-                let end = if positions.end <= self.append_offset() { Offset::ZERO } else { positions.end };
-                self.begin_import(end).map(|()| self.import_positions(positions))
-            }
+            ImportStep::Positions(positions) => self.import_positions(positions, JobPositions::default()),
+            ImportStep::PositionsWithJobs(positions, jobs) => self.import_positions(positions, jobs),
             ImportStep::Finish { series, time_ms } => {
                 self.finish_import(series, time_ms, 0);
                 Ok(())
@@ -381,11 +434,18 @@ impl PartitionMachine {
         changes
     }
 
-    fn import_positions(&mut self, Positions { released_ms, subscriptions, deleted, staged, held, .. }: Positions) {
+    fn import_positions(&mut self, mut positions: Positions, jobs: JobPositions) -> Result<(), AppendRejected> {
+        // The source's log may end in a gap that is still pending here.
+        self.begin_import(if positions.end <= self.append_offset() { Offset::ZERO } else { positions.end })?;
+        positions.set_jobs(jobs);
+        let Positions { released_ms, subscriptions, deleted, staged, held, mut handled, .. } = positions;
+        handled.iter_mut().for_each(|handled| handled.clip(&(self.log_start()..self.next_offset)));
+        self.parts.jobs.handled = handled;
         self.lanes.release(released_ms);
         self.subscriptions.import(subscriptions, self.log_start());
         self.deleted.import(deleted, self.log_start()..self.next_offset);
         self.outgoing = TransactionOutbox::imported(0, staged.into_values());
         *self.commits.half_messages_mut() = held;
+        Ok(())
     }
 }

@@ -20,7 +20,7 @@ classify!(PartitionMachine {
     commits: PendingTransactions | Retries,
     streams: Messages,
     import: Statistics,
-    parts: GroupOffsets | KafkaSessions | Deletions | Gaps | Messages | Retries | Statistics,
+    parts: GroupOffsets | KafkaSessions | Deletions | Gaps | Messages | Retries | Statistics | Positions,
 });
 
 classify!(Parts {
@@ -31,4 +31,5 @@ classify!(Parts {
     rewrites: Messages | Deletions | Statistics,
     producer_mark: Retries,
     tier: Messages,
+    jobs: Positions | Statistics,
 });

@@ -54,6 +54,8 @@ parts! {
     6 => producer_mark: Option<super::producer_expiry::Mark>;
     /// The messages in object storage.
     7 => tier: super::tier::Tier;
+    /// The handled messages of a queue.
+    8 => jobs: super::jobs::Jobs;
 }
 
 impl Parts {

@@ -22,6 +22,7 @@ use super::streams::StreamRows;
 use super::subscription::Lost;
 use crate::ids::Offset;
 use crate::invariant::{Violation, require};
+use crate::level::Tag;
 
 /// The generation under which imported blocks are stored.
 pub const IMPORTED: u64 = u64::MAX;
@@ -67,6 +68,14 @@ pub enum CleanupStep {
     Skip(Requests),
     /// Change the tier.
     Tier(super::tier::TierStep),
+    /// Change the record of handled messages, or free those of a queue.
+    Jobs(super::jobs::JobsStep),
+}
+
+impl CleanupStep {
+    pub(crate) fn tag(&self) -> Tag {
+        if matches!(self, Self::Jobs(_)) { Tag::Jobs } else { Tag::Cleanup }
+    }
 }
 
 /// The reason for a rewrite, and what it removes besides deleted and aborted records.

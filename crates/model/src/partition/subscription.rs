@@ -11,10 +11,12 @@ mod exclusions;
 mod redrive;
 mod settled;
 mod snapshot;
+mod state;
 mod unmatched;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
@@ -28,7 +30,7 @@ pub use settled::Settled;
 pub use snapshot::{Snapshot, SubscriptionSnapshot};
 pub use unmatched::{Unmatched, UnmatchedRange};
 
-use super::{Acknowledged, TransactionRejected};
+use super::{Acknowledged, OffsetFilter, TransactionRejected};
 use crate::ids::{Offset, SubscriptionId};
 use crate::sabotage::{Bug, is_planted};
 
@@ -46,7 +48,14 @@ pub struct SubscriptionState {
     retries: BTreeMap<Position, Retry>,
     outbox: DeadLetterOutbox,
     tally: DeliveryCounters,
+    /// The messages from before the subscription's creation that it doesn't get, although they follow its start. A seek
+    /// ends that. Encoded apart, as [`SkippedBySubscription`].
+    #[serde(skip)]
+    pub(super) skipped: Option<Arc<OffsetFilter>>,
 }
+
+/// [`SubscriptionState::skipped`] of each subscription that skips any messages.
+pub type SkippedBySubscription = BTreeMap<SubscriptionId, Arc<OffsetFilter>>;
 
 /// The retry state of a message after a failed attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -199,6 +208,16 @@ impl Subscriptions {
         &self.states
     }
 
+    pub(super) fn skipped(&self) -> SkippedBySubscription {
+        self.states.iter().filter_map(|(id, state)| Some((*id, state.skipped.clone()?))).collect()
+    }
+
+    pub(super) fn set_skipped(&mut self, all: SkippedBySubscription) {
+        for (id, skipped) in all {
+            self.states.entry(id).and_modify(|state| state.skipped = Some(skipped));
+        }
+    }
+
     /// Replaces all states by those of another partition.
     pub(super) fn import(&mut self, states: BTreeMap<SubscriptionId, SubscriptionState>, log_start: Offset) {
         self.states = states;
@@ -329,148 +348,5 @@ impl Subscriptions {
     /// Drops the state of messages before `log_start`, which retention has removed.
     pub(super) fn trim_to(&mut self, log_start: Offset) {
         self.states.values_mut().for_each(|state| state.trim_to(log_start));
-    }
-}
-
-impl SubscriptionState {
-    /// The state of a subscription that starts at `start`, with all later messages unsettled.
-    pub fn new(start: Offset) -> Self {
-        let mut state = Self {
-            generation: 1,
-            last_seek: None,
-            start,
-            lanes: BTreeMap::new(),
-            retries: BTreeMap::new(),
-            outbox: DeadLetterOutbox::default(),
-            tally: DeliveryCounters::default(),
-        };
-        state.settle_before(start);
-        state
-    }
-
-    /// Like [`SubscriptionState::new`], but counts the messages between `start` and `log_start` as lost to retention.
-    pub fn begun(start: Offset, log_start: Offset) -> Self {
-        let mut state = Self::new(start);
-        state.trim_to(log_start);
-        state
-    }
-
-    /// The generation, which every seek increments.
-    pub fn generation(&self) -> u32 {
-        self.generation
-    }
-
-    /// The start offset: earlier messages are not delivered.
-    pub fn start(&self) -> Offset {
-        self.start
-    }
-
-    /// The settled positions, by priority lane.
-    pub fn lanes(&self) -> &BTreeMap<Lane, Settled> {
-        &self.lanes
-    }
-
-    /// The unsettled messages that have had a failed attempt.
-    pub fn retries(&self) -> &BTreeMap<Position, Retry> {
-        &self.retries
-    }
-
-    /// Dead letters that aren't published yet.
-    pub fn outbox(&self) -> &DeadLetterOutbox {
-        &self.outbox
-    }
-
-    /// The subscription's cumulative counters.
-    pub fn tally(&self) -> DeliveryCounters {
-        self.tally
-    }
-
-    /// Whether a message is settled.
-    pub fn is_settled(&self, position: Position) -> bool {
-        position.offset() < self.start
-            || self.lanes.get(&position.lane).is_some_and(|settled| settled.contains(position.place))
-    }
-
-    /// Number of settled intervals, over all priority lanes.
-    pub(super) fn intervals(&self) -> usize {
-        self.lanes.values().map(Settled::len).sum()
-    }
-
-    /// How many intervals settling these sorted positions would add. Retries don't count: they have their own limit.
-    pub(super) fn new_intervals(&self, positions: &[Position]) -> usize {
-        let mut following = None;
-        let is_isolated = |position: &&Position| {
-            let Position { lane, place } = **position;
-            following.replace(Position { lane, place: place.next() }) != Some(**position)
-                && !self.retries.contains_key(position)
-                && self.lanes.get(&lane).is_some_and(|settled| !settled.borders(place))
-        };
-        positions.iter().filter(is_isolated).count()
-    }
-
-    /// Drops the pending dead letters that are already published in the `later` state.
-    pub(super) fn drop_sent_letters(&mut self, later: &Self) {
-        self.outbox.sent(later.outbox.letters().next().map_or(u32::MAX, |(number, _)| number));
-    }
-
-    fn settle(&mut self, settlement: Settlement) {
-        // Dead-lettering settles a message, so that it happens only once.
-        for (position, letter) in settlement.dead {
-            if !self.is_settled(position) && self.outbox.push(letter) {
-                count(&mut self.tally.dead_lettered, 1);
-                self.retries.remove(&position);
-                let Position { lane, place } = position;
-                self.lanes.entry(lane).or_default().insert(place..place.next());
-            }
-        }
-        for (lane, settled) in settlement.settled {
-            // A decoded interval can end before its start.
-            for places in settled.intervals().filter(|places| !places.is_empty()) {
-                let (first, end) = (Position { lane, place: places.start }, Position { lane, place: places.end });
-                let done: Vec<Position> = self.retries.range(first..end).map(|(position, _)| *position).collect();
-                done.iter().for_each(|position| drop(self.retries.remove(position)));
-                self.lanes.entry(lane).or_default().insert(places);
-            }
-        }
-        for (position, retry) in settlement.retries {
-            // The attempt count never decreases, even if settlements arrive out of order.
-            let known = self.retries.get(&position).map_or(0, |known| known.attempts);
-            if !self.is_settled(position) && retry.attempts > known {
-                self.retries.insert(position, retry);
-                count(&mut self.tally.returned, 1);
-            }
-        }
-        count(&mut self.tally.acknowledged, settlement.acknowledged);
-        count(&mut self.tally.expired, settlement.expired);
-    }
-
-    /// Resets the delivery state to `to`. Keeps the pending dead letters and the counters.
-    fn seek(&mut self, request: u64, to: Offset) {
-        self.generation = self.generation.wrapping_add(1);
-        self.last_seek = Some(request);
-        self.start = to;
-        self.lanes.clear();
-        self.retries.clear();
-        self.settle_before(to);
-    }
-
-    fn trim_to(&mut self, log_start: Offset) {
-        let gone = LanePosition::FIRST..LanePosition::at(log_start);
-        if let Some(log) = self.lanes.get(&Lane::LOG) {
-            let offsets = |places: Range<LanePosition>| places.end.offset.checked_since(places.start.offset);
-            count(&mut self.tally.lost, log.gaps(gone.clone()).filter_map(offsets).sum());
-        }
-        for (_, settled) in self.lanes.iter_mut().filter(|(lane, _)| !lane.delayed) {
-            settled.insert(gone.clone());
-        }
-        self.start = self.start.max(log_start);
-        self.retries.retain(|position, _| position.offset() >= log_start);
-    }
-
-    /// Settles all messages before `offset`.
-    fn settle_before(&mut self, offset: Offset) {
-        let log = self.lanes.entry(Lane::LOG).or_default();
-        log.insert(LanePosition::FIRST..LanePosition::at(offset));
-        assert!(log.floor() >= LanePosition::at(offset), "the log lane has a gap below the start");
     }
 }

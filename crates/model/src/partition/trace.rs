@@ -1,5 +1,7 @@
 //! Message traces: the history of one message in one subscription, derived from the log entries after the message.
 
+use std::ops::Range;
+
 use serde::{Deserialize, Serialize};
 
 use super::subscription::{Accounting, Lane, Position, Settlement, SubscriptionState};
@@ -7,10 +9,11 @@ use super::{Acknowledged, RouteTransaction};
 use crate::command::PartitionCommand;
 use crate::ids::{Offset, SubscriptionId};
 
-/// Maximum number of trace records in one settlement. More than can be in flight, so only expiry can exceed it.
-const NOTES_MAX: usize = 50_000;
+/// Maximum number of trace records in one settlement. The dispatcher stops delivering at half of it, which leaves room
+/// for the outcomes of all messages in flight.
+pub(super) const NOTES_MAX: usize = 50_000;
 
-/// Delivery times and outcomes, logged with a settlement for traces only.
+/// Delivery times and outcomes, logged with a settlement. The times are for traces only.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notes {
     /// The leader's clock when it proposed the settlement.
@@ -53,6 +56,12 @@ impl Notes {
         }
         notes.truncate(NOTES_MAX);
         Self { time_ms, notes }
+    }
+
+    /// The messages that were acknowledged or have expired.
+    pub(super) fn handled(&self) -> impl Iterator<Item = Range<Offset>> {
+        let handled = self.notes.iter().filter(|note| note.outcome != TraceOutcome::Returned);
+        handled.filter_map(|note| Some(note.first..note.first.checked_add(note.count.into())?))
     }
 
     fn find(&self, offset: Offset, outcome: TraceOutcome) -> Option<&Note> {

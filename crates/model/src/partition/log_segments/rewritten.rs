@@ -4,6 +4,7 @@
 //! times. Their boundary becomes the rewrite's first entry, so trimming them purges nothing more.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use super::{LogSegment, LogSegments, RetentionInputs};
 use crate::ids::Offset;
@@ -92,6 +93,17 @@ impl RetentionInputs<'_> {
             begin = (end, end_bytes);
         }
         begin.1.saturating_sub(self.log_segments.removed_bytes())
+    }
+
+    /// The offsets and the stored bytes of each segment, the open one last.
+    pub fn sizes(&self) -> Vec<(Range<Offset>, u64)> {
+        let ends = self.log_segments.kept.iter().map(|segment| (segment.end, segment.end_bytes));
+        let mut begin = (self.log_segments.log_start(), self.log_segments.removed_bytes());
+        let sizes = ends.chain([(self.end, self.appended_bytes)]).map(|(end, end_bytes)| {
+            let (start, start_bytes) = std::mem::replace(&mut begin, (end, end_bytes));
+            (start..end, end_bytes.saturating_sub(start_bytes))
+        });
+        sizes.collect()
     }
 
     /// The first offset of the open segment.

@@ -33,12 +33,15 @@ impl PartitionMachine {
             CleanupStep::TrimSettled { offset, seeks } => self.trim_settled(offset, seeks),
             CleanupStep::Begin(purpose) if running.is_none() => Some(self.begin_rewrite(index, purpose)),
             CleanupStep::Copy { generation, block } if running == Some(generation) => self.add_copies(index, block),
-            CleanupStep::Finish { generation, time_ms, tombstones, lost } if running == Some(generation) => {
+            CleanupStep::Finish { generation, time_ms, tombstones, lost }
+                if running == Some(generation) && self.parts.jobs.freeing.is_none() =>
+            {
                 let finished = self.finish_rewrite(index, time_ms, tombstones);
                 lost.iter().filter(|_| finished.is_some()).for_each(|lost| self.subscriptions.count_lost(lost));
                 finished
             }
             CleanupStep::Abort { generation, has_failed } if running == Some(generation) => {
+                self.parts.jobs.freeing = None;
                 let rewrites = &mut self.parts.rewrites;
                 if let Some(failed) = rewrites.running.take().filter(|_| has_failed) {
                     rewrites.failures = rewrites.failures.saturating_add(1);
@@ -52,6 +55,7 @@ impl PartitionMachine {
                 Some(Vec::new())
             }
             CleanupStep::Tier(step) => self.apply_tier_step(step).then(Vec::new),
+            CleanupStep::Jobs(step) => self.apply_jobs_step(index, step),
             CleanupStep::Begin(_)
             | CleanupStep::Copy { .. }
             | CleanupStep::Finish { .. }
@@ -92,7 +96,7 @@ impl PartitionMachine {
         changes
     }
 
-    fn begin_rewrite(&mut self, index: u64, purpose: Purpose) -> Vec<Change> {
+    pub(in crate::partition) fn begin_rewrite(&mut self, index: u64, purpose: Purpose) -> Vec<Change> {
         // A tombstone may go only together with all older values of its key.
         let (end, cursor) = (self.next_offset, if purpose.compacts { self.log_start() } else { self.local_start() });
         let has_many = self.deleted.range_count() > RANGES_KEPT_MAX;
@@ -149,7 +153,12 @@ impl PartitionMachine {
         batches.into_iter().map(|copy| to_index(&copy.batch, is_keyed).ok().map(|records| (copy, records))).collect()
     }
 
-    fn finish_rewrite(&mut self, index: u64, time_ms: u64, tombstones: Tombstones) -> Option<Vec<Change>> {
+    pub(in crate::partition) fn finish_rewrite(
+        &mut self,
+        index: u64,
+        time_ms: u64,
+        tombstones: Tombstones,
+    ) -> Option<Vec<Change>> {
         if self.rewrite_awaiting_tier().is_some() {
             return None;
         }

@@ -55,7 +55,14 @@ impl SubscriptionState {
             Some(settled) => settled.gaps(LanePosition::at(from)..LanePosition::at(log.end)).collect(),
             None => vec![LanePosition::at(from)..LanePosition::at(log.end)],
         };
-        gaps.into_iter().flat_map(|gap| deleted.kept(gap.start.offset..gap.end.offset))
+        let wanted = gaps.into_iter().flat_map(|gap| self.unskipped(gap.start.offset..gap.end.offset));
+        wanted.flat_map(|offsets| deleted.kept(offsets))
+    }
+
+    /// The parts of a range without the [skipped](Self::skipped) messages.
+    pub(super) fn unskipped(&self, offsets: Range<Offset>) -> impl Iterator<Item = Range<Offset>> {
+        let whole = self.skipped.is_none().then(|| offsets.clone());
+        whole.into_iter().chain(self.skipped.iter().flat_map(move |skipped| skipped.kept(offsets.clone())))
     }
 }
 

@@ -33,8 +33,10 @@ mod reading;
 mod ready;
 mod sessions;
 mod settling;
+mod steps;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 pub use breaker::BreakerState;
 pub use consumers::{ConsumerFigures, ConsumerId, ConsumerState};
@@ -44,6 +46,7 @@ pub use latency::AckLatency;
 pub use loans::{Loans, Use};
 pub use pending::{Answer, Outcome};
 pub use sessions::Credits;
+pub use steps::StepAttempt;
 
 use self::breaker::Breaker;
 use self::key_queues::KeyQueues;
@@ -55,6 +58,7 @@ use super::{Exclusions, KeyHash, Lane, LanePosition, Position, Retry, Settled, S
 pub use crate::ack_id::LeaseId;
 use crate::ids::{Offset, SubscriptionId};
 use crate::invariant::{Violation, require};
+use crate::partition::OffsetFilter;
 use crate::partition::trace::Observation;
 use crate::policy::RetryPolicy;
 use crate::record::Record;
@@ -185,6 +189,13 @@ pub enum Return {
         /// The subscriber's error text.
         error: String,
     },
+    /// Like `Failed`, but it is no failure of the consumer, and the breaker doesn't count it.
+    Postponed {
+        /// The pause before the next delivery.
+        pause_ms: u64,
+        /// The reason.
+        error: String,
+    },
 }
 
 /// A dispatcher's current counts, for monitoring.
@@ -217,6 +228,8 @@ pub struct Dispatcher {
     retries: BTreeMap<Position, Retry>,
     /// Messages below this offset are not delivered.
     floor: Offset,
+    /// See [`SubscriptionState::skipped`].
+    skipped: Option<Arc<OffsetFilter>>,
     /// The position up to which each priority lane is readable.
     ends: BTreeMap<Lane, LanePosition>,
     /// The position up to which each priority lane has been read.
@@ -254,6 +267,8 @@ pub struct Dispatcher {
     best: consumers::Best,
     /// The failed messages that aren't in flight again yet.
     failed_at: BTreeMap<Position, adapting::FailedAt>,
+    /// The failed steps of sagas, by ordering key.
+    failed_steps: BTreeMap<KeyHash, steps::FailedStep>,
     /// The time of the last delivery.
     delivered_ms: u64,
 }
@@ -280,6 +295,7 @@ impl Dispatcher {
             rules,
             bounds,
             floor: state.start(),
+            skipped: state.skipped().cloned(),
             ends: BTreeMap::new(),
             read: BTreeMap::new(),
             settled: state.lanes().clone(),
@@ -305,6 +321,7 @@ impl Dispatcher {
             consumers: consumers::Consumers::default(),
             best: consumers::Best::default(),
             failed_at: BTreeMap::new(),
+            failed_steps: BTreeMap::new(),
             delivered_ms: 0,
         };
         dispatcher.skip_below_floor();

@@ -99,7 +99,8 @@ impl Subscriptions {
         let mut known = self.redrives.letters(subscription);
         for message in messages.iter().take(REDRIVE_MESSAGES_MAX) {
             let RedriveMessage { letter, position, bytes, expires_ms, key } = *message;
-            if position.offset() < state.start || !position.is_possible(end) || !known.insert(letter) {
+            let is_skipped = state.skipped.as_ref().is_some_and(|skipped| skipped.skips(position.offset()));
+            if position.offset() < state.start || is_skipped || !position.is_possible(end) || !known.insert(letter) {
                 continue;
             }
             // An unsettled message is delivered anyway: a seek or another of its dead letters came first.

@@ -99,6 +99,12 @@ impl Snapshot {
         self.lanes.get(&lane).map_or(place, |settled| settled.first_unsettled(place))
     }
 
+    /// The offsets that the log's own lane holds as settled.
+    pub fn settled_in_log(&self) -> impl Iterator<Item = Range<Offset>> {
+        let intervals = self.lanes.get(&Lane::LOG).into_iter().flat_map(Settled::intervals);
+        std::iter::once(Offset::ZERO..self.start).chain(intervals.map(|it| it.start.offset..it.end.offset))
+    }
+
     /// The settled intervals, clipped to the priority lanes' `ends`, so that a snapshot can't settle future messages.
     pub(super) fn settled<'a>(
         &'a self,

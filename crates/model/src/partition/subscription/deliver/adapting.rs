@@ -133,22 +133,28 @@ impl Dispatcher {
     }
 
     /// Counts a failure for its consumer, and reports it to the breaker unless it is specific to that consumer. Returns
-    /// whether it counts as an attempt.
-    pub(super) fn judge_failure(&mut self, lease: super::LeaseId, held: &Lease, now_ms: u64) -> bool {
+    /// whether it counts as an attempt, and the consumer that a retry should avoid.
+    pub(super) fn judge_failure(
+        &mut self,
+        lease: super::LeaseId,
+        held: &Lease,
+        is_last: bool,
+        now_ms: u64,
+    ) -> (bool, Option<FailedAt>) {
         self.consumers.update(held.consumer, |it| it.count_failure(held));
-        let Some(id) = held.consumer.filter(|_| self.adapts()) else { return self.record_failure(lease, held, now_ms) };
+        let Some(id) = held.consumer.filter(|_| self.adapts()) else {
+            return (self.record_failure(lease, held, now_ms), None);
+        };
         let consumer = self.consumers.get(Some(id));
         let is_failing = consumer.is_some_and(|it| it.is_failing(self.best));
         let may_succeed_elsewhere = || {
             consumer.is_some_and(|it| it.may_be_cause_of(held))
                 && self.consumers.peers_of(id).any(|it| it.may_work(now_ms))
         };
-        let is_last = self.rules.max_attempts.is_some_and(|most| held.attempt >= most);
         let is_excused = is_last && (is_failing || may_succeed_elsewhere());
         let wait_ms = if is_excused { LAST_ATTEMPT_WAIT_MS } else { RETRY_WAIT_MS };
-        self.failed_at.insert(held.position, FailedAt { consumer: id, wait_ms, waiting_since_ms: None });
         let is_specific = is_failing || self.consumers.peers_of(id).any(|it| it.works(now_ms));
         let counts = if is_specific { !self.is_paused } else { self.record_failure(lease, held, now_ms) };
-        counts && !is_excused
+        (counts && !is_excused, Some(FailedAt { consumer: id, wait_ms, waiting_since_ms: None }))
     }
 }

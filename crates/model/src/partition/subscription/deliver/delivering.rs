@@ -8,7 +8,7 @@ use super::ready::Ready;
 use super::sessions::SessionKind;
 use super::{Credits, Delivery, Dispatcher, KeyHash, KeyOrder, LeaseId, MessageMeta, Position, SessionId, Settled};
 use crate::ids::Offset;
-use crate::partition::trace::TraceOutcome;
+use crate::partition::trace::{NOTES_MAX, TraceOutcome};
 
 /// The most waiting retries that one round skips, which limits its cost.
 const SKIPPED_MAX: usize = 256;
@@ -54,6 +54,11 @@ impl Dispatcher {
             && let Some(session) = self.sessions.next(&without)
             && !self.ready.is_empty()
         {
+            if self.pending.observed.len() >= NOTES_MAX / 2 {
+                // The next settlement must be able to name every expired message.
+                self.pending.urgent = true;
+                break;
+            }
             let allowed = self.allowed(session, now_ms);
             let next = match allowed {
                 Allowed::Probe if skipped.is_empty() => {
@@ -202,6 +207,7 @@ impl Dispatcher {
             age_ms: 0,
             is_ack_deferred: false,
             is_untaken: false,
+            verdict: None,
             meta,
             key,
         });

@@ -23,6 +23,8 @@ pub(super) struct Lease {
     pub(super) is_ack_deferred: bool,
     /// Whether the session has left before its application took the message.
     pub(super) is_untaken: bool,
+    /// Whether the failed attempt of a saga's step counts, once that is decided.
+    pub(super) verdict: Option<bool>,
     pub(super) meta: MessageMeta,
     pub(super) key: Option<KeyHash>,
 }
@@ -89,6 +91,10 @@ impl Leases {
 
     pub(super) fn set_age(&mut self, id: LeaseId, age_ms: u64) {
         self.leases.entry(id).and_modify(|lease| lease.age_ms = age_ms);
+    }
+
+    pub(super) fn set_verdict(&mut self, id: LeaseId, counts: bool) {
+        self.leases.entry(id).and_modify(|lease| lease.verdict = Some(counts));
     }
 
     pub(super) fn defer_ack(&mut self, id: LeaseId) {

@@ -82,12 +82,16 @@ impl Dispatcher {
         let mut from = if self.read.contains_key(&lane) { begun } else { LanePosition::FIRST };
         self.read.insert(lane, read.end);
         let wanted = |place: LanePosition| (begun..read.end).contains(&place) && place.offset >= self.floor;
-        let candidates: Vec<&Candidate> = candidates.iter().filter(|candidate| wanted(candidate.place)).collect();
+        let candidates: Vec<&Candidate> = candidates
+            .iter()
+            .filter(|candidate| wanted(candidate.place) && !self.is_skipped(candidate.place))
+            .collect();
         for candidate in candidates {
             self.skip(lane, from..candidate.place);
             from = candidate.place.next();
             let position = Position { lane, place: candidate.place };
             if !self.is_settled(position) && !self.retries.contains_key(&position) {
+                self.inherit_failure(position, candidate.key);
                 self.make_ready(position, candidate.meta, candidate.key);
             }
         }
@@ -180,6 +184,11 @@ impl Dispatcher {
 
     pub(super) fn first_unsettled(&self, lane: Lane, place: LanePosition) -> LanePosition {
         self.settled.get(&lane).map_or(place, |settled| settled.first_unsettled(place))
+    }
+
+    /// Whether a message was handled before the subscription's creation. It is settled when it is read.
+    pub(super) fn is_skipped(&self, place: LanePosition) -> bool {
+        self.skipped.as_ref().is_some_and(|skipped| skipped.skips(place.offset))
     }
 
     pub(super) fn is_settled(&self, position: Position) -> bool {

@@ -89,11 +89,12 @@ impl Dispatcher {
     fn acknowledge_lease(&mut self, lease: LeaseId) {
         if let Some(held) = self.end_lease(lease) {
             self.record_success(lease, held.position, held.delivered_ms);
+            held.key.and_then(|key| self.failed_steps.remove(&key));
             self.acknowledged(held.position, held.key, Some(held.delivered_ms));
         }
     }
 
-    fn acknowledged(&mut self, position: Position, key: Option<KeyHash>, delivered_ms: Option<u64>) {
+    pub(super) fn acknowledged(&mut self, position: Position, key: Option<KeyHash>, delivered_ms: Option<u64>) {
         self.settle_message(position, key);
         self.pending.acknowledged += 1;
         self.pending.observed.push((position.offset(), TraceOutcome::Acknowledged, delivered_ms));
@@ -297,7 +298,7 @@ impl Dispatcher {
         self.leases.get(lease).is_some_and(|lease| lease.position == position)
     }
 
-    fn end_lease(&mut self, lease: LeaseId) -> Option<Lease> {
+    pub(super) fn end_lease(&mut self, lease: LeaseId) -> Option<Lease> {
         let held = self.leases.remove(lease)?;
         self.sessions.remove_delivery(held.session, lease, held.meta.bytes);
         self.consumers.update(held.consumer, |it| it.lease_ended());
@@ -331,13 +332,20 @@ impl Dispatcher {
         if let Some(key) = key {
             self.recall_later_deliveries(key, lease);
         }
+        let is_judged = held.verdict.is_some() || matches!(returned, Return::Postponed { .. });
         let (pause_ms, error, is_final) = match returned {
             Return::Failed { pause_ms, error } => (pause_ms, error, false),
+            Return::Postponed { pause_ms, error } => (Some(pause_ms), error, false),
             Return::DeadLetter { error } => (None, error, self.rules.max_attempts.is_some()),
             Return::Untouched => return self.requeue(position, meta, key),
         };
-        if !is_final && !self.judge_failure(lease, &held, now_ms) {
-            return self.requeue(position, meta, key);
+        let is_last = self.rules.max_attempts.is_some_and(|most| attempts >= most);
+        if !is_final && !is_judged {
+            let (counts, failed_at) = self.judge_failure(lease, &held, is_last, now_ms);
+            self.failed_at.extend(failed_at.map(|failed_at| (position, failed_at)));
+            if !counts {
+                return self.requeue(position, meta, key);
+            }
         }
         let pause_ms = pause_ms.unwrap_or_else(|| self.rules.retry.pause_ms(attempts, chance));
         let mut due_ms = now_ms.saturating_add(pause_ms);
@@ -345,7 +353,7 @@ impl Dispatcher {
         let error = if error.is_empty() { earlier.unwrap_or_default() } else { error };
         self.pending.urgent = true;
         self.pending.observed.push((position.offset(), TraceOutcome::Returned, Some(held.delivered_ms)));
-        if is_final || self.rules.max_attempts.is_some_and(|most| attempts >= most) {
+        if is_final || is_last {
             // The breaker may need more time to distinguish this message from an outage.
             let breaker = self.breaker.as_ref().filter(|_| !is_final);
             let from_ms = breaker.map_or(0, |breaker| breaker.dead_letter_from_ms(&held));
@@ -422,7 +430,7 @@ impl Dispatcher {
     }
 
     /// Answers once all pending and proposed changes are committed, or at once if there are none.
-    fn answer_after_commit(&mut self, waiter: WaiterId, outcome: Outcome) {
+    pub(super) fn answer_after_commit(&mut self, waiter: WaiterId, outcome: Outcome) {
         let answer = Answer { waiter, outcome };
         if is_planted(Bug::AckBeforeCommit) {
             self.pending.urgent = true;

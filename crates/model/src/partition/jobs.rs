@@ -1,0 +1,133 @@
+//! Records which messages of a queue, or of its dead-letter topic, somebody has handled (ADR 0104).
+//!
+//! An ack, a published dead letter or an expiry makes a message *handled*. A filter, a start or a seek only skips it.
+//! The leader *announces* the messages that are neither handled nor needed, and each of those is counted at its removal.
+
+mod apply;
+mod timed;
+
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+
+pub use self::timed::TimedOffsets;
+use super::rewrite::Purpose;
+use super::{OffsetSet, PartitionMachine};
+use crate::ids::{Offset, SubscriptionId};
+
+/// The size of a partition's [`Handled`] from which its leader forgets the oldest messages.
+pub const HANDLED_BYTES_MAX: usize = 1 << 20;
+
+/// The state of a partition's jobs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Jobs {
+    /// `None`: the partition doesn't record them.
+    pub handled: Option<Handled>,
+    /// The messages that the running rewrite leaves out, if it frees a queue.
+    pub freeing: Option<OffsetSet>,
+    /// The messages that the last such rewrite has left out. A redrive that raced with it must not name them.
+    freed: OffsetSet,
+}
+
+/// The handled and the announced messages.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Handled {
+    /// All earlier messages count as handled.
+    floor: Offset,
+    offsets: OffsetSet,
+    /// The messages that no subscription takes, by the time when that was noticed.
+    pub announced: TimedOffsets,
+    /// The dead-lettered messages, by the time of their last failure.
+    pub failed: TimedOffsets,
+    /// Number of announced messages that were removed.
+    pub removed: u64,
+    /// When the latest of them was announced.
+    pub removed_announced_ms: u64,
+}
+
+/// A step of a partition's leader. A new variant needs a new command tag.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum JobsStep {
+    /// Start or stop recording which messages are handled.
+    Record(bool),
+    /// Change the announced messages.
+    Announce {
+        /// The leader's wall-clock time.
+        time_ms: u64,
+        /// The messages that no subscription takes.
+        added: OffsetSet,
+        /// Announced messages that are needed again, or were deleted.
+        withdrawn: OffsetSet,
+    },
+    /// Count the messages before this offset as handled, and the announced ones among them as removed.
+    Forget(Offset),
+    /// Begin a rewrite that leaves these messages out, unless one is running.
+    BeginFreeing(Purpose, OffsetSet),
+    /// Finish that rewrite, unless a subscription may need one of its messages.
+    FinishFreeing {
+        /// The rewrite.
+        generation: u64,
+        /// The leader's wall-clock time.
+        time_ms: u64,
+        /// [`Subscriptions::seeks`](super::subscription::Subscriptions::seeks) when the leader found them unneeded.
+        seeks: u64,
+        /// The subscriptions that the leader knew then, sorted.
+        subscriptions: Vec<SubscriptionId>,
+    },
+}
+
+/// Starts recording handled messages, and then a subscription, unless it has started.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BeginRecorded {
+    /// The subscription.
+    pub subscription: SubscriptionId,
+    /// All messages from here on are delivered.
+    pub start: Offset,
+    /// Set if the unhandled messages before `start` are delivered too, except those that these subscriptions need.
+    pub takes_unhandled: Option<Vec<SubscriptionId>>,
+}
+
+impl Handled {
+    /// Removes the handled messages from a set.
+    #[must_use]
+    pub fn unhandled_of(&self, mut set: OffsetSet) -> OffsetSet {
+        set.remove_before(self.floor);
+        set.without(&self.offsets)
+    }
+
+    /// The size in a checkpoint.
+    pub fn bytes(&self) -> usize {
+        self.offsets.bytes() + self.announced.bytes() + self.failed.bytes()
+    }
+
+    fn insert(&mut self, offsets: &Range<Offset>) {
+        self.offsets.insert_range(&(offsets.start.max(self.floor)..offsets.end));
+        // Single acks fill a bitmap of 65,536 offsets, which is mostly one run by the time the next begins.
+        if offsets.start.get().saturating_sub(1) >> 16 != offsets.end.get().saturating_sub(1) >> 16 {
+            self.offsets.compress();
+        }
+    }
+
+    fn forget_before(&mut self, offset: Offset) {
+        self.floor = self.floor.max(offset);
+        self.offsets.remove_before(offset);
+        self.announced.change(|set| set.remove_before(offset));
+        self.failed.change(|set| set.remove_before(offset));
+    }
+
+    /// Drops what another log has recorded outside this one.
+    pub(super) fn clip(&mut self, log: &Range<Offset>) {
+        let clip = |set: &mut OffsetSet| *set = std::mem::take(set).within(log);
+        clip(&mut self.offsets);
+        self.announced.change(clip);
+        self.failed.change(clip);
+        self.floor = self.floor.min(log.end);
+    }
+}
+
+impl PartitionMachine {
+    /// The state of the partition's jobs.
+    pub fn jobs(&self) -> &Jobs {
+        &self.parts.jobs
+    }
+}

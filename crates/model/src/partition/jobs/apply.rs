@@ -1,0 +1,213 @@
+//! Applies the commands that change a partition's [`Jobs`](super::Jobs).
+
+use std::ops::Range;
+
+use super::{BeginRecorded, Handled, JobsStep};
+use crate::ids::{Offset, SubscriptionId};
+use crate::machine::Change;
+use crate::partition::rewrite::Tombstones;
+use crate::partition::subscription::{
+    Exclusions, Lane, Redrive, Settlement, SubscriptionChanged, SubscriptionRejected, SubscriptionState,
+};
+use crate::partition::trace::Notes;
+use crate::partition::{Acknowledged, OffsetFilter, OffsetSet, PartitionMachine};
+use crate::sabotage::{Bug, is_planted};
+
+/// The most bytes with which the subscriptions of a partition list the handled messages that they skip. A further
+/// subscription gets those again.
+const SKIPPED_BYTES_MAX: usize = 4 << 20;
+
+type Outcome = Result<SubscriptionChanged, SubscriptionRejected>;
+
+fn single(offset: Offset) -> Range<Offset> {
+    offset..offset.next()
+}
+
+impl PartitionMachine {
+    /// `None`: the step is refused.
+    pub(in crate::partition) fn apply_jobs_step(&mut self, index: u64, step: JobsStep) -> Option<Vec<Change>> {
+        let log = self.log_start()..self.next_offset;
+        match step {
+            JobsStep::BeginFreeing(purpose, offsets) if self.rewrites().running.is_none() && !purpose.compacts => {
+                self.parts.jobs.freeing = Some(offsets.within(&log));
+                return Some(self.begin_rewrite(index, purpose));
+            }
+            JobsStep::BeginFreeing(..) => return None,
+            JobsStep::FinishFreeing { generation, time_ms, seeks, subscriptions } => {
+                let is_running = self.rewrites().running.as_ref().is_some_and(|it| it.generation == generation);
+                let are_known = self.subscriptions.ids().all(|id| subscriptions.binary_search(&id).is_ok());
+                let is_unmoved = seeks == self.subscriptions.seeks() || is_planted(Bug::RewriteIgnoresSeek);
+                return (is_running && are_known && is_unmoved).then(|| self.finish_freeing(index, time_ms))?;
+            }
+            // A copy gets this state from its source.
+            _ if self.is_importing() => return None,
+            JobsStep::Record(true) => self.record_handled(),
+            JobsStep::Record(false) => self.parts.jobs.handled = None,
+            JobsStep::Announce { time_ms, added, withdrawn } => {
+                let handled = self.parts.jobs.handled.as_mut()?;
+                handled.announced.change(|set| *set -= &withdrawn);
+                let added = handled.unhandled_of(added.within(&log)).without(&handled.announced.selected(|_| true));
+                handled.announced.add(time_ms, added);
+            }
+            JobsStep::Forget(offset) => self.forget_jobs_before(offset.min(log.end)),
+        }
+        Some(Vec::new())
+    }
+
+    fn finish_freeing(&mut self, index: u64, time_ms: u64) -> Option<Vec<Change>> {
+        let freed = self.parts.jobs.freeing.clone()?;
+        // The rewrite forgets which of the messages were deleted.
+        let removed = self.count_unhandled(|set| *set &= &freed);
+        let changes = self.finish_rewrite(index, time_ms, Tombstones::default())?;
+        if let Some(handled) = &mut self.parts.jobs.handled {
+            (handled.removed, handled.removed_announced_ms) = removed;
+            handled.offsets |= &freed;
+            handled.offsets.remove_before(handled.floor);
+            handled.offsets.compress();
+            handled.announced.change(|set| *set -= &freed);
+            handled.failed.change(|set| *set -= &freed);
+        }
+        (self.parts.jobs.freeing, self.parts.jobs.freed) = (None, freed);
+        Some(changes)
+    }
+
+    /// Starts recording. Nothing tells acks from skips before that, so all that a subscription has read counts as
+    /// handled.
+    fn record_handled(&mut self) {
+        let has_lanes = !self.lanes.end_offsets().is_empty();
+        let read_to = |state: &SubscriptionState| {
+            let last = state.lanes().get(&Lane::LOG).and_then(|settled| settled.intervals().next_back());
+            last.filter(|_| !has_lanes).map_or(self.next_offset, |places| places.end.offset.min(self.next_offset))
+        };
+        if self.parts.jobs.handled.is_none() {
+            let floor = self.subscriptions.states().values().map(read_to).fold(self.log_start(), Offset::max);
+            self.parts.jobs.handled = Some(Handled { floor, ..Handled::default() });
+        }
+    }
+
+    /// [`Handled::removed`] and its time, after the removal of the announced messages that `select` leaves in a set.
+    fn count_unhandled(&self, select: impl Fn(&mut OffsetSet)) -> (u64, u64) {
+        let Some(handled) = &self.parts.jobs.handled else { return (0, 0) };
+        let (mut count, mut latest_ms) = (handled.removed, handled.removed_announced_ms);
+        for (time_ms, announced) in handled.announced.batches().filter(|_| !is_planted(Bug::RemovalUncounted)) {
+            let mut removed = handled.unhandled_of(announced.clone());
+            select(&mut removed);
+            self.deleted.ranges().for_each(|range| removed.remove_range(&range));
+            if !removed.is_empty() {
+                (count, latest_ms) = (count.saturating_add(removed.len()), latest_ms.max(time_ms));
+            }
+        }
+        (count, latest_ms)
+    }
+
+    fn forget_jobs_before(&mut self, end: Offset) {
+        let removed = self.count_unhandled(|set| *set = std::mem::take(set).within(&(Offset::ZERO..end)));
+        if let Some(handled) = &mut self.parts.jobs.handled {
+            (handled.removed, handled.removed_announced_ms) = removed;
+            handled.forget_before(end);
+        }
+    }
+
+    /// Follows the log start. The deleted ranges must not have followed it yet.
+    pub(in crate::partition) fn trim_jobs(&mut self) {
+        let log_start = self.log_start();
+        self.forget_jobs_before(log_start);
+        self.parts.jobs.freed.remove_before(log_start);
+    }
+
+    pub(in crate::partition) fn begin_recorded(&mut self, begin: BeginRecorded) -> SubscriptionChanged {
+        let BeginRecorded { subscription, start, takes_unhandled } = begin;
+        self.record_handled();
+        let is_new = self.subscriptions.get(subscription).is_none() && !is_planted(Bug::DefaultStartIsLatest);
+        let Some(mut skipped) = takes_unhandled.filter(|_| is_new).and_then(|it| self.handled_before(start, &it))
+        else {
+            return self.subscriptions.begin(subscription, start, self.first_offset());
+        };
+        let first = skipped.first_kept(skipped.range.start);
+        skipped.trim_to(first);
+        let used: usize = self.subscriptions.skipped().values().map(|it| it.listed.bytes()).sum();
+        let changed = self.subscriptions.begin(subscription, first, self.first_offset());
+        let skips_any = skipped.kept(skipped.range.clone()).next().is_some_and(|kept| kept != skipped.range);
+        if skips_any && used + skipped.listed.bytes() <= SKIPPED_BYTES_MAX {
+            self.subscriptions.set_skipped([(subscription, skipped.into())].into());
+        }
+        changed
+    }
+
+    /// Skips the messages before `end` that are handled, or that one of the `others` will get.
+    fn handled_before(&self, end: Offset, others: &[SubscriptionId]) -> Option<OffsetFilter> {
+        let handled = self.parts.jobs.handled.as_ref()?;
+        let range = handled.floor.max(self.first_offset()).min(end)..end;
+        if others.is_empty() {
+            return Some(OffsetFilter { listed: handled.offsets.clone().within(&range), range, skips_listed: true });
+        }
+        let mut listed = handled.unhandled_of(handled.announced.selected(|_| true)).within(&range);
+        for state in others.iter().filter_map(|id| self.subscriptions.get(*id)) {
+            state.unsettled(range.clone(), &self.deleted).for_each(|unsettled| listed.remove_range(&unsettled));
+        }
+        Some(OffsetFilter { range, listed, skips_listed: false })
+    }
+
+    /// Applies a settlement. Its `notes` tell the acknowledged and the expired messages from the skipped ones.
+    pub(in crate::partition) fn settle(
+        &mut self,
+        settlement: Settlement,
+        notes: &Notes,
+        exclusions: Option<&Exclusions>,
+    ) -> Outcome {
+        let dead: Vec<_> = settlement.dead.iter().map(|(_, letter)| (letter.offset, letter.returned_ms)).collect();
+        let skipped = settlement.settled.get(&Lane::LOG).filter(|_| is_planted(Bug::SkipCountsAsHandled)).cloned();
+        let changed = match exclusions {
+            Some(exclusions) => self.subscriptions.settle_counted(settlement, exclusions),
+            None => self.subscriptions.settle(settlement),
+        }?;
+        if let Some(handled) = &mut self.parts.jobs.handled {
+            let skipped = skipped.iter().flat_map(|it| it.intervals()).map(|it| it.start.offset..it.end.offset);
+            notes.handled().chain(skipped).for_each(|it| handled.insert(&(it.start..it.end.min(self.next_offset))));
+            let failed_ms = dead.iter().map(|(_, time_ms)| *time_ms).max().unwrap_or(0);
+            handled.failed.add(failed_ms, dead.into_iter().map(|(offset, _)| single(offset)).collect());
+        }
+        Ok(changed)
+    }
+
+    /// Settles deliveries that [`check_unsettled`](crate::partition::subscription::Subscriptions) has accepted.
+    pub(in crate::partition) fn acknowledge(&mut self, acknowledged: &Acknowledged) {
+        self.subscriptions.acknowledge(acknowledged);
+        if let Some(handled) = &mut self.parts.jobs.handled {
+            acknowledged.positions.iter().for_each(|position| handled.insert(&single(position.offset())));
+        }
+    }
+
+    /// Records the dead letters among the messages that a route has just acknowledged.
+    pub(in crate::partition) fn record_route_failures(&mut self, offsets: impl Iterator<Item = Offset>, time_ms: u64) {
+        if let Some(handled) = &mut self.parts.jobs.handled {
+            let failed: OffsetSet = offsets.map(single).collect();
+            handled.offsets -= &failed;
+            handled.failed.add(time_ms, failed);
+        }
+    }
+
+    /// A dead letter is handled only once it is published, because the unsent ones are deleted with their subscription.
+    pub(in crate::partition) fn dead_letters_sent(&mut self, subscription: SubscriptionId, next: u32) -> Outcome {
+        if let Some((handled, state)) = self.parts.jobs.handled.as_mut().zip(self.subscriptions.get(subscription)) {
+            let sent = state.outbox().letters().take_while(|(number, _)| *number < next);
+            let mut sent: OffsetSet = sent.map(|(_, letter)| single(letter.offset)).collect();
+            // A redrive may have overtaken this command.
+            state.retries().keys().for_each(|position| sent.remove_range(&single(position.offset())));
+            handled.offsets |= &sent.within(&(handled.floor..self.next_offset));
+        }
+        self.subscriptions.dead_letters_sent(subscription, next)
+    }
+
+    /// Applies a redrive. Its messages are unhandled again.
+    pub(in crate::partition) fn redrive(&mut self, mut redrive: Redrive) -> Outcome {
+        redrive.messages.retain(|message| !self.parts.jobs.freed.contains(message.position.offset()));
+        let (id, positions) = (redrive.subscription, Vec::from_iter(redrive.messages.iter().map(|it| it.position)));
+        let changed = self.subscriptions.redrive(redrive, self.next_offset)?;
+        if let Some((handled, state)) = self.parts.jobs.handled.as_mut().zip(self.subscriptions.get(id)) {
+            let waiting = positions.into_iter().filter(|position| state.retries().contains_key(position));
+            waiting.for_each(|position| handled.offsets.remove_range(&single(position.offset())));
+        }
+        Ok(changed)
+    }
+}
