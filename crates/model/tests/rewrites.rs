@@ -1,5 +1,7 @@
 //! The commands of rewrites, and their formats.
 
+#[path = "rewrites/jobs.rs"]
+mod jobs;
 #[path = "rewrites/tier.rs"]
 mod tier;
 
@@ -164,15 +166,24 @@ fn the_formats_of_rewrites_never_change() {
 
 #[test]
 fn the_formats_of_cleanup_settings_never_change() {
-    let change =
-        CleanupChange { acknowledged_ms: Some(Some(5)), is_queue: Some(true), compacts: None, compacts_now: true };
+    let change = CleanupChange {
+        acknowledged_ms: Some(Some(5)),
+        is_queue: Some(true),
+        compacts: None,
+        compacts_now: true,
+        unhandled: None,
+    };
     let update = TopicCommand::Update(TopicChange::new(TopicName::parse("jobs").unwrap()));
     let erase =
         MetaCommand::Cleanup(Box::new(CleanupCommand::Erase { time_ms: 1, every_ms: Some(60_000), after: Some(2) }));
     let commands = [update.with_options(TopicOptions { cleanup: Some(change), ..TopicOptions::default() }), erase];
     let encoded = commands.map(|command| Command::Meta(command).encode());
     assert!(encoded.iter().all(|command| command_level(command) == CLEANUP_LEVEL));
-    let settings = [(TopicId::new(1), Cleanup { acknowledged_ms: Some(5), is_queue: true, compacts: false })].into();
+    let settings = [(
+        TopicId::new(1),
+        Cleanup { acknowledged_ms: Some(5), is_queue: true, compacts: false, ..Cleanup::default() },
+    )]
+    .into();
     let exported = cleanup::export(&settings);
     assert_eq!(cleanup::import(&exported), Ok(settings));
     insta::assert_snapshot!(format!("{:x}\n{:x}\n{exported:x}", encoded[0], encoded[1]));

@@ -93,6 +93,13 @@ impl Generator {
         panic!("no valid {} was generated: {last_error:?}", std::any::type_name::<T>())
     }
 
+    /// A set of offsets in Roaring's portable format: one array of two low values, or of the two highest.
+    fn offset_set(&mut self) -> Vec<u8> {
+        let (high, first) = if self.is_extreme() { (u32::MAX, u16::MAX - 1) } else { (0, self.pick(&[0, 1, 2, 5])) };
+        let header = [1, 0, high, 12_346, 1].into_iter().flat_map(u32::to_le_bytes);
+        header.chain([high as u16, 1, 16, 0, first, first + 1].into_iter().flat_map(u16::to_le_bytes)).collect()
+    }
+
     /// A record batch, which is sometimes damaged.
     pub(super) fn batch(&mut self) -> Bytes {
         loop {
@@ -190,7 +197,8 @@ impl<'de> de::Deserializer<'de> for &mut Generator {
     }
 
     fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_byte_buf(self.batch().to_vec())
+        let is_set = ["added", "withdrawn", "BeginFreeing", "offsets", "listed", "announced", "failed"];
+        visitor.visit_byte_buf(if is_set.contains(&self.field) { self.offset_set() } else { self.batch().to_vec() })
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {

@@ -3,6 +3,7 @@
 use quorate_model::partition::block::{Block, CopiedBatch};
 use quorate_model::partition::commit::GroupCommit;
 use quorate_model::partition::import::{ImportStep, ImportedBatch};
+use quorate_model::partition::jobs::JobsStep;
 use quorate_model::partition::rewrite::CleanupStep;
 use quorate_model::partition::subscription::deliver::{
     Credits, DeliverySettings, DispatchLimits, Dispatcher, LeaseId, SessionId,
@@ -68,6 +69,9 @@ const COMMANDS: &[Make] = &[
     |g| PartitionCommand::Cleanup(CleanupStep::Begin(g.value(""))),
     copy,
     finish_rewrite,
+    |g| PartitionCommand::BeginRecorded(g.value("")),
+    |g| PartitionCommand::Cleanup(CleanupStep::Jobs(g.value(""))),
+    finish_freeing,
     |g| PartitionCommand::SkipUnmatched(g.value("")),
     |g| PartitionCommand::ExpireProducers { time_ms: g.value("time_ms"), idle_ms: g.pick(&[0, 1, u64::MAX]) },
 ];
@@ -77,6 +81,7 @@ const IMPORT_COMMANDS: &[Make] = &[
     import_batch,
     |g| PartitionCommand::ImportStep(ImportStep::StartAt(g.value("offset"))),
     |g| PartitionCommand::ImportStep(ImportStep::Positions(g.value(""))),
+    |g| PartitionCommand::ImportStep(ImportStep::PositionsWithJobs(g.value(""), g.value(""))),
     |g| PartitionCommand::ImportStep(ImportStep::Gap(g.value("offset")..g.value("offset"))),
     |g| PartitionCommand::ImportStep(ImportStep::SkipTo(g.value("offset"))),
     |g| PartitionCommand::ImportStep(ImportStep::RemoveBefore(g.value("offset"))),
@@ -125,6 +130,12 @@ fn finish_rewrite(g: &mut Generator) -> PartitionCommand {
     PartitionCommand::Cleanup(CleanupStep::Finish { generation, time_ms, tombstones: g.value(""), lost: g.value("") })
 }
 
+fn finish_freeing(g: &mut Generator) -> PartitionCommand {
+    let (generation, time_ms, seeks) = (g.value("rewrite"), g.value("time_ms"), g.value("seeks"));
+    let subscriptions = [0, 1, 2].map(SubscriptionId::new).into();
+    PartitionCommand::Cleanup(CleanupStep::Jobs(JobsStep::FinishFreeing { generation, time_ms, seeks, subscriptions }))
+}
+
 fn import_batch(g: &mut Generator) -> PartitionCommand {
     PartitionCommand::ImportBatch(ImportedBatch {
         time_ms: g.value("time_ms"),
@@ -166,6 +177,7 @@ fn step(run: &mut Run, group: &mut Group, commands: &[Make]) {
     g.hint(&["rewrite"], rewrite.map(|it| it.generation));
     g.hint(&["cursor"], rewrite.map(|it| it.cursor.get()));
     g.hint(&["rewrite_end"], rewrite.map(|it| it.end.get()));
+    g.hint(&["seeks"], [subscriptions.seeks()]);
     g.hint(&["seen"], [machine.commits().count()]);
     g.hint(&["numbers"], machine.outgoing().staged().map(|(number, _)| number));
     g.hint(&["priority", "due_ms", "base_sequence", "expire_at_ms"], [0, 0, 0, 1, 2]);
