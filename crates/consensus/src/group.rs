@@ -33,7 +33,7 @@ use tokio::time::Instant;
 
 pub use errors::{ProposeError, ReadError};
 pub use leadership::TransferError;
-pub use queue::{Exempt, QueueLimits};
+pub use queue::{Counted, Exempt, QueueLimits};
 pub use reading::Piece;
 pub use replicas::{Change, ChangeError};
 pub use status::{Counts, GroupStatus, Leadership, Marks, Progress};

@@ -1,4 +1,4 @@
-//! Metrics of queues, compaction and erasure. They have no label for the topic: `quorate diagnose` names it.
+//! Metrics of queues, compaction and erasure. Most have no label for the topic: `quorate diagnose` names it.
 
 use prometheus::{IntCounter, Registry};
 use quorate_proto::v1::CleanupStatus;
@@ -43,8 +43,9 @@ impl CleanupMetrics {
     }
 }
 
-/// `led` are the partitions that this node leads. `erasures` is the number of erasures that it is behind.
-pub(crate) fn render(led: &[CleanupStatus], erasures: u64) -> Result<String, prometheus::Error> {
+/// `led` are the partitions that this node leads, and `topics` their topics. `erasures` is the number of erasures that it
+/// is behind.
+pub(crate) fn render(led: &[CleanupStatus], topics: &[&str], erasures: u64) -> Result<String, prometheus::Error> {
     let registry = Registry::new();
     let make = MetricFactory { registry: &registry };
     let count = |is: &dyn Fn(&CleanupStatus) -> bool| gauge_value(led.iter().filter(|it| is(it)).count());
@@ -66,6 +67,20 @@ pub(crate) fn render(led: &[CleanupStatus], erasures: u64) -> Result<String, pro
     }
     make.gauge("erasure_pending", "1 while this node's files may hold messages that the last erasure covers.")?
         .set((erasures > 0).into());
+    let help = "Jobs that no subscription takes, and unhandled dead letters that retention removes within a day.";
+    let waiting = make.gauges("topic_unhandled_messages", help, &["topic"])?;
+    let help = "Messages of a queue or its dead-letter topic that were removed although nobody had handled them.";
+    let removed = make.counters("topic_unhandled_removed_total", help, &["topic"])?;
+    let help = "Partitions led by this node that have such messages, or have removed some in about the last week.";
+    let reported = make.gauges("topic_unhandled_reported_partitions", help, &["topic"])?;
+    for (status, topic) in
+        led.iter().zip(topics).filter(|(it, _)| it.settled_offset.is_some() || it.unhandled.is_some())
+    {
+        let unhandled = status.unhandled.unwrap_or_default();
+        waiting.with_label_values(&[topic]).add(gauge_value(unhandled.messages));
+        removed.with_label_values(&[topic]).inc_by(unhandled.removed_messages);
+        reported.with_label_values(&[topic]).add(unhandled.reported.into());
+    }
     super::tier::of_led(&make, &Vec::from_iter(led.iter().filter_map(|it| it.tier.as_ref())))?;
     encode(&registry)
 }

@@ -1,13 +1,22 @@
 //! [`CleanupStatus`]: what this node's tasks for queues, rewrites and erasure are doing, for status and metrics.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 use quorate_consensus::{Exempt, QueueLimits, RaftGroup};
+use quorate_model::meta::cleanup::Cleanup;
+use quorate_model::meta::unhandled::{UNHANDLED_MS, Unhandled};
+use quorate_model::partition::jobs::Handled;
 use quorate_model::partition::rewrite::FAILURES_MAX;
 use quorate_model::{ClusterMap, GroupId, NodeId, Offset, PartitionMachine, TopicState};
 use quorate_proto::v1;
 use tokio::time::Instant;
+
+use crate::convert::timestamp;
+
+/// For how long after their announcement removed messages are reported: about a week after their removal.
+const REMOVED_REPORTED_MS: u64 = 8 * UNHANDLED_MS;
 
 /// The reason why a rewrite waits, or why a queue keeps its oldest message.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,6 +24,8 @@ pub(crate) enum Blocker {
     Subscription(String),
     Snapshot(String),
     NoSubscription,
+    Unhandled,
+    Export,
     Transaction,
     Replica,
     Deduplication,
@@ -37,7 +48,22 @@ pub(crate) struct Work {
     /// The last error of the rewrite, and the time of its first.
     failure: Option<(String, Instant)>,
     pub(crate) settled: Option<Offset>,
+    /// The oldest message that stays, with the partition's numbers of seeks and subscriptions at that time.
+    pub(crate) needed: Option<(Offset, u64, usize)>,
+    pub(crate) oldest: OldestJob,
+    /// The bytes of unneeded messages that stay behind it, because the topic allows no rewrite.
+    pub(crate) held_bytes: u64,
     pub(crate) exempt: Exempt,
+    /// Whether a queue that keeps its unhandled jobs can't record any more.
+    pub(crate) is_record_full: bool,
+}
+
+/// Why the message at the settled offset isn't acknowledged.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct OldestJob {
+    /// Its delivery time, or 0. `None`: the message hasn't been read yet.
+    pub(crate) due_ms: Option<u64>,
+    pub(crate) attempts: u32,
 }
 
 #[derive(Default)]
@@ -45,6 +71,7 @@ pub(crate) struct CleanupStatus {
     /// Only partitions that this node leads, and that have any.
     work: Mutex<BTreeMap<GroupId, Work>>,
     erasure: Mutex<v1::NodeErasure>,
+    pub(crate) holds: super::holds::ExportHolds,
     pub(crate) tiers: super::tier::TierStatuses,
 }
 
@@ -57,6 +84,8 @@ impl Blocker {
             Self::NoSubscription => {
                 ("no_subscription", "the topic has no subscription that could acknowledge messages")
             }
+            Self::Unhandled => ("unhandled", "no subscription takes a job"),
+            Self::Export => ("export", "a backup or a mirror still has to read a message"),
             Self::Transaction => ("transaction", "a Kafka transaction is open"),
             Self::Replica => ("replica", "a replica is being moved"),
             Self::Deduplication => ("deduplication", "ids of messages or requests are within the deduplication window"),
@@ -76,6 +105,15 @@ impl Blocker {
 }
 
 impl Work {
+    /// The limits of a queue, given what counts towards them.
+    fn limits(&self, map: &ClusterMap, topic: &TopicState) -> QueueLimits {
+        let mut limits = queue_limits(map, topic);
+        if self.is_record_full && map.cleanup(topic.id).is_queue {
+            limits.messages = self.exempt.counted.map(|it| it.messages).into_iter().chain(limits.messages).min();
+        }
+        if limits == QueueLimits::default() { limits } else { QueueLimits { exempt: self.exempt, ..limits } }
+    }
+
     /// Records how an attempt to rewrite the log has ended; `None`: without a failure.
     pub(crate) fn fail(&mut self, error: Option<&str>) {
         let since = self.failure.take().map_or_else(Instant::now, |(_, since)| since);
@@ -96,6 +134,21 @@ pub(crate) fn queue_limits(map: &ClusterMap, topic: &TopicState) -> QueueLimits 
     if map.cleanup(topic.id).is_queue { limits } else { QueueLimits::default() }
 }
 
+/// `None` if the partition has never had an unhandled message.
+fn unhandled_status(handled: &Handled, cleanup: Cleanup, now_ms: u64) -> Option<v1::UnhandledStatus> {
+    let waiting = handled.unhandled_of(handled.announced.selected(|_| true));
+    let announced_ms = handled.announced.batches().map(|(time_ms, _)| time_ms).min();
+    let kept_ms = cleanup.unhandled_ms().filter(|_| cleanup.is_queue);
+    let has_just_removed = handled.removed > 0 && now_ms.abs_diff(handled.removed_announced_ms) < REMOVED_REPORTED_MS;
+    (!waiting.is_empty() || handled.removed > 0).then(|| v1::UnhandledStatus {
+        messages: waiting.len(),
+        first_offset: waiting.first().map(Offset::get),
+        removal_time: announced_ms.zip(kept_ms).map(|(time_ms, kept_ms)| timestamp(time_ms.saturating_add(kept_ms))),
+        removed_messages: handled.removed,
+        reported: cleanup.unhandled != Unhandled::Drop && (!waiting.is_empty() || has_just_removed),
+    })
+}
+
 impl CleanupStatus {
     pub(crate) fn update(&self, group: GroupId, change: impl FnOnce(&mut Work)) {
         change(self.lock().entry(group).or_default());
@@ -104,29 +157,39 @@ impl CleanupStatus {
     /// Gives a replica the limits of its queue.
     pub(crate) fn set_queue_limits(&self, group: &RaftGroup, map: &ClusterMap) {
         let topic = map.partition(group.id()).and_then(|(id, _)| map.topic_by_id(id.topic));
-        let mut limits = topic.map(|topic| queue_limits(map, topic)).unwrap_or_default();
-        if limits != QueueLimits::default() {
-            limits.exempt = self.lock().get(&group.id()).map(|work| work.exempt).unwrap_or_default();
-        }
-        group.set_queue_limits(limits);
+        let limits =
+            |topic: &Arc<TopicState>| self.lock().get(&group.id()).unwrap_or(&Work::default()).limits(map, topic);
+        group.set_queue_limits(topic.filter(|it| map.cleanup(it.id).is_queue).map(limits).unwrap_or_default());
+    }
+
+    /// An offset before which the present positions of a partition need no message.
+    pub(crate) fn needed_offset(&self, group: &RaftGroup) -> Offset {
+        let needed = self.lock().get(&group.id()).and_then(|work| work.needed);
+        let offset = group.look(|machine| {
+            let now = (machine.subscriptions().seeks(), machine.subscriptions().len());
+            let unchanged = needed.filter(|(_, seeks, subscriptions)| (*seeks, *subscriptions) == now);
+            unchanged.map_or(machine.log_start(), |(offset, ..)| offset)
+        });
+        offset.unwrap_or_default()
     }
 
     pub(crate) fn retain(&self, is_needed: impl Fn(GroupId) -> bool) {
+        self.holds.expire();
         self.lock().retain(|group, work| work.step.is_some() || is_needed(*group));
     }
 
     /// The status of a partition that this node leads; `None` if only retention cleans it up.
-    pub(crate) fn of(&self, group: &RaftGroup, map: &ClusterMap) -> Option<v1::CleanupStatus> {
+    pub(crate) fn of(&self, group: &RaftGroup, map: &ClusterMap, now_ms: u64) -> Option<v1::CleanupStatus> {
         let topic = map.topic_by_id(map.partition(group.id())?.0.topic)?;
         let (cleanup, requests) = (map.cleanup(topic.id), map.rewrite_requests(topic.id, group.id()));
         let is_compacted = map.kafka_settings(topic.id).is_compacted();
-        let Work { step, blocked, failure, settled, exempt } =
-            self.lock().get(&group.id()).cloned().unwrap_or_default();
+        let work = self.lock().get(&group.id()).cloned().unwrap_or_default();
+        let full = work.limits(map, topic).reached(&group.progress().borrow(), 1).is_some();
+        let Work { step, blocked, failure, settled, oldest, held_bytes, .. } = work;
         let is_rewriting = group.look(|machine| machine.rewrites().running.is_some())?;
         let failure = failure.filter(|_| is_rewriting).map(|(error, since)| (Blocker::Failure(error), since));
         let blocked = failure.or(blocked);
         let (blocked_by, blocker, why) = blocked.as_ref().map(|(it, _)| it.described()).unwrap_or_default();
-        let full = QueueLimits { exempt, ..queue_limits(map, topic) }.reached(&group.progress().borrow(), 1).is_some();
         let tier = self.tiers.of(group, map.local_retention(topic.id).is_some());
         let status = group.look(|machine: &PartitionMachine| {
             let rewrites = machine.rewrites();
@@ -148,12 +211,17 @@ impl CleanupStatus {
                 requested: requests.is_beyond(rewrites.fulfilled),
                 rewrites: rewrites.count,
                 tier,
+                unhandled: machine.jobs().handled.as_ref().and_then(|it| unhandled_status(it, cleanup, now_ms)),
+                oldest_due_time: oldest.due_ms.filter(|due_ms| *due_ms > now_ms).map(timestamp),
+                oldest_attempts: oldest.attempts,
+                held_bytes,
             }
         })?;
         (is_compacted
             || cleanup.acknowledged_ms.is_some()
             || status.requested
             || status.tier.is_some()
+            || status.unhandled.is_some()
             || !status.activity.is_empty())
         .then_some(status)
     }

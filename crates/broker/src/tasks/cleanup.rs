@@ -6,14 +6,17 @@
 
 mod copying;
 mod filtered;
+mod freeing;
 mod needed;
 mod queues;
 mod scan;
 mod schedule;
 mod survivors;
+mod unhandled;
+mod usage;
 mod verifying;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,12 +25,13 @@ use futures::stream::{self, StreamExt};
 use parking_lot::Mutex;
 use quorate_consensus::RaftGroup;
 use quorate_model::level::CLEANUP_LEVEL;
-use quorate_model::{GroupId, SubscriptionId};
+use quorate_model::{GroupId, SubscriptionId, TopicId};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use self::filtered::Unwanted;
 use self::needed::Needed;
+use self::usage::LaneSearch;
 use super::led_partition::LedPartition;
 use crate::background::{Background, attempt, is_failure, report_cause};
 use crate::error::ApiError;
@@ -54,7 +58,12 @@ struct Cleaner {
 struct CleanupState {
     term: u64,
     needed: Option<Needed>,
+    lanes: Option<LaneSearch>,
     unwanted: BTreeMap<SubscriptionId, Unwanted>,
+    /// When it last began a rewrite that frees a queue.
+    freed: Option<Instant>,
+    /// When it last warned of unhandled messages.
+    warned: Option<Instant>,
     /// When it last closed a log segment of a queue.
     closed: Option<Instant>,
     /// Since when an erasure or a deletion has waited for a compaction.
@@ -78,27 +87,35 @@ impl Cleaner {
         if self.cluster.router.groups().level() < CLEANUP_LEVEL {
             return Ok(());
         }
+        let recording: BTreeSet<TopicId> = self.cluster.map.current().recording_topics().collect();
         let mut groups = self.cluster.router.groups().list();
         groups.retain(|group| {
             let Some(partition) = LedPartition::of(&self.cluster, group) else { return false };
             self.cluster.cleanup.set_queue_limits(group, &partition.map);
-            group.leadership().is_self && partition.has_work()
+            group.leadership().is_self && (recording.contains(&partition.id.topic) || partition.has_work())
         });
         groups.sort_by_key(RaftGroup::id);
         let has_work = |id| groups.binary_search_by_key(&id, RaftGroup::id).is_ok();
         self.states.lock().retain(|id, _| has_work(*id));
         self.cluster.cleanup.retain(has_work);
-        stream::iter(&groups).for_each_concurrent(GROUPS_AT_ONCE, |group| Box::pin(self.visit(group))).await;
+        stream::iter(&groups)
+            .for_each_concurrent(GROUPS_AT_ONCE, |group| Box::pin(self.visit(group, &recording)))
+            .await;
         Ok(())
     }
 
     /// Proposes what is due in one partition. A failure is retried in the next period, by the leader at that time.
-    async fn visit(&self, group: &RaftGroup) {
+    async fn visit(&self, group: &RaftGroup, recording: &BTreeSet<TopicId>) {
         let Some(led) = LedPartition::of(&self.cluster, group) else { return };
         let term = group.leadership().term;
         let known = self.states.lock().get(&group.id()).filter(|it| it.term == term).cloned();
         let mut state = known.unwrap_or(CleanupState { term, ..CleanupState::default() });
         let work = async {
+            // The topic may have become a queue since `recording` was collected.
+            led.keep_record(recording.contains(&led.id.topic) || led.map.starts_at_unhandled(led.id.topic)).await?;
+            if !led.map.cleanup(led.id.topic).is_queue {
+                led.review_dead_letters(&mut state).await?;
+            }
             let of_queue = led.free_settled(&mut state).await?;
             let blocker = self.advance_rewrite(&led, &mut state).await?.or(of_queue);
             self.cluster.cleanup.update(group.id(), |work| work.block(blocker));
@@ -169,6 +186,7 @@ impl LedPartition<'_> {
             || cleanup.compacts
             || self.look(|it| {
                 it.rewrites().running.is_some()
+                    || it.jobs().handled.is_some()
                     || it.has_ranges_to_free()
                     || requests.is_beyond(it.rewrites().fulfilled)
             })

@@ -48,6 +48,9 @@ fn due(partition: &LedPartition<'_>) -> Option<PartitionCommand> {
 }
 
 async fn propose(partition: &LedPartition<'_>, command: PartitionCommand) -> Result<(), ApiError> {
+    if let PartitionCommand::TrimTo { offset } = command {
+        partition.announce_removal(offset).await?;
+    }
     let counts_losses = partition.cluster.router.groups().level() >= EXCLUSIONS_LEVEL;
     let counted = match command {
         PartitionCommand::TrimTo { offset } if counts_losses => counted_trim(partition.group, offset).await?,

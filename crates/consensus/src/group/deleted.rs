@@ -6,6 +6,7 @@
 use std::ops::Range;
 
 use quorate_model::Offset;
+use quorate_model::partition::OffsetSet;
 
 use super::RaftGroup;
 
@@ -96,6 +97,14 @@ impl RaftGroup {
     #[must_use]
     pub fn kept(&self, range: Range<Offset>) -> Vec<Range<Offset>> {
         self.present(self.readable(self.undeleted(range), false))
+    }
+
+    /// [`RaftGroup::kept`] as a set.
+    #[must_use]
+    pub fn kept_set(&self, range: Range<Offset>) -> OffsetSet {
+        let mut set = OffsetSet::from_iter(self.kept(range));
+        set.compress();
+        set
     }
 
     /// Like [`RaftGroup::kept`], for a reader that gets aborted records too.

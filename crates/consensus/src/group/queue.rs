@@ -19,26 +19,45 @@ pub struct QueueLimits {
     pub exempt: Exempt,
 }
 
-/// A part of the log that begins at its start.
+/// The stored messages that don't count towards a queue's limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Exempt {
-    /// The offset after it.
+    /// No message before this offset counts.
     pub end: Offset,
-    /// Its size, for as long as the log starts before `end`.
+    /// The size of those messages, for as long as the log starts before `end`.
     pub bytes: u64,
+    /// Set if only some of the later messages count.
+    pub counted: Option<Counted>,
+}
+
+/// The messages that counted at one moment. All that were appended since count too.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Counted {
+    /// Their number.
+    pub messages: u64,
+    /// Their size.
+    pub bytes: u64,
+    /// The end of the log at that moment.
+    pub log_end: Offset,
+    /// The bytes that had been appended until then.
+    pub appended_bytes: u64,
 }
 
 impl QueueLimits {
     /// The first limit of which the partition has used at least one part in `parts`.
     #[must_use]
     pub fn reached(self, progress: &Progress, parts: u64) -> Option<Overload> {
-        let Exempt { end: first, bytes } = if progress.log_start < self.exempt.end {
-            self.exempt
-        } else {
-            Exempt { end: progress.log_start, bytes: 0 }
-        };
-        let messages = progress.end.get().saturating_sub(first.get()).saturating_sub(progress.deleted);
-        let uses = [("bytes", self.bytes, progress.bytes.saturating_sub(bytes)), ("messages", self.messages, messages)];
+        let first = self.exempt.end.max(progress.log_start);
+        let mut messages = progress.end.get().saturating_sub(first.get()).saturating_sub(progress.deleted);
+        let mut bytes = progress.bytes.saturating_sub(if progress.log_start < first { self.exempt.bytes } else { 0 });
+        if let Some(counted) = self.exempt.counted {
+            let appended = progress.end.checked_since(counted.log_end).unwrap_or(0);
+            // The first append after a restore skips offsets.
+            let stored = progress.end.get().saturating_sub(progress.log_start.get()).saturating_sub(progress.deleted);
+            messages = counted.messages.saturating_add(appended).min(stored);
+            bytes = bytes.min(counted.bytes + progress.appended_bytes.saturating_sub(counted.appended_bytes));
+        }
+        let uses = [("bytes", self.bytes, bytes), ("messages", self.messages, messages)];
         uses.into_iter().find_map(|(unit, limit, used)| {
             let limit = limit.filter(|limit| used > 0 && used >= limit / parts)?;
             Some(Overload { setting: unit.into(), limit })

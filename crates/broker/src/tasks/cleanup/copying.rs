@@ -26,16 +26,20 @@ impl Cleaner {
         let term = led.group.leadership().term;
         // An earlier leader's copies must be applied.
         led.read_barrier().await?;
-        let Some(rewrite) = led.running() else { return Ok(()) };
+        let (running, freed) = led.look(|machine| (machine.rewrites().running.clone(), machine.jobs().freeing.clone()));
+        let Some(rewrite) = running else { return Ok(()) };
         if rewrite.purpose.compacts {
             // The manifest names the offsets in the tier that have no record.
             led.group.records().manifest().await.map_err(|error| ApiError::from_read(error.into(), &led.label()))?;
         }
         let (generation, start) = (rewrite.generation, led.look(PartitionMachine::log_start).max(rewrite.start));
-        let attempt = Attempt { led, rewrite, bytes_per_second: self.bytes_per_second, term, start };
+        let attempt = Attempt { led, rewrite, freed, bytes_per_second: self.bytes_per_second, term, start };
         let (offsets, share) = match attempt.rewrite.purpose.compacts {
             true => attempt.survivors().await.map(|it| (Some(it.offsets), Some(it.share)))?,
-            false => (None, None),
+            false => {
+                let survivors = |freed| led.group.kept_set(start..attempt.rewrite.end).without(freed).into();
+                (attempt.freed.as_ref().map(survivors), None)
+            }
         };
         let bytes = attempt.bytes_to_copy(offsets.as_ref());
         let lacks_space = led.node_without_space(bytes).await.is_some();
@@ -47,9 +51,15 @@ impl Cleaner {
         match attempt.verify(share).await? {
             Verdict::Correct { tombstones, lost } => {
                 let time_ms = led.cluster.env.wall_clock_ms();
-                led.propose(CleanupStep::Finish { generation, time_ms, tombstones, lost }).await?;
-                led.cluster.metrics.cleanup.finished.inc();
-                debug!(partition = led.label(), end = %attempt.rewrite.end, "a rewrite has finished");
+                let state = self.states.lock().get(&led.group.id()).filter(|it| it.term == term).cloned();
+                let step = match &attempt.freed {
+                    Some(freed) => led.end_of_freeing(state.unwrap_or_default(), generation, freed).await?,
+                    None => CleanupStep::Finish { generation, time_ms, tombstones, lost },
+                };
+                let is_finished = !matches!(step, CleanupStep::Abort { .. });
+                led.propose(step).await?;
+                led.cluster.metrics.cleanup.finished.inc_by(is_finished.into());
+                debug!(partition = led.label(), end = %attempt.rewrite.end, is_finished, "a rewrite has ended");
             }
             Verdict::Wrong(why) => {
                 // A record that was deleted meanwhile no longer replaces the older values of its key.

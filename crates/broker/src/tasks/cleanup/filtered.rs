@@ -2,10 +2,10 @@
 //! them itself, and one without must not keep a queue from freeing them.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_model::partition::OffsetFilter;
 use quorate_model::{Offset, SubscriptionId};
 use tokio::time::Instant;
 
@@ -25,20 +25,20 @@ const TIME_AT_ONCE: Duration = Duration::from_millis(200);
 pub(super) struct Unwanted {
     text: String,
     filter: Arc<Filter>,
-    /// The filter matches no message here.
-    pub(super) offsets: Range<Offset>,
-    /// The message after them matches, or the filter fails for it.
-    has_match: bool,
+    /// Skips the searched messages, except those that match or for which the filter fails.
+    pub(super) unmatched: OffsetFilter,
 }
 
 impl LedPartition<'_> {
-    /// A subscription that begins after a trim counts all removed messages as lost, whatever its filter.
-    pub(super) async fn begin_filtered_subscriptions(&self) -> Result<(), ApiError> {
-        for info in self.map.subscriptions_of(self.id.topic).iter().filter(|info| !info.filter.is_empty()) {
+    /// Begins the subscriptions that must begin before a trim. One with a filter would count all removed messages as
+    /// lost, and one that takes the unhandled jobs learns only then which those are.
+    pub(super) async fn begin_subscriptions(&self) -> Result<(), ApiError> {
+        for info in self.map.subscriptions_of(self.id.topic) {
             if !self.look(|machine| machine.subscriptions().get(info.id).is_some())
-                && self.map.imports.get(&self.id.topic).is_none_or(|it| it.is_finished)
+                && (!info.filter.is_empty() || self.map.takes_unhandled(info).is_some())
+                && !self.map.is_importing(self.id.topic)
             {
-                let begin = self.cluster.router.begin_subscription(info.id, info.start_of(self.id.index));
+                let begin = self.cluster.router.begin_subscription(&self.map, info.id, info.start_of(self.id.index));
                 self.commit(&begin, RETENTION_PROPOSAL_TIME).await?;
             }
         }
@@ -46,14 +46,15 @@ impl LedPartition<'_> {
     }
 
     /// Advances the searches of these subscriptions, each given with its filter and its first unread offset. Forgets
-    /// all others.
+    /// all others. Outside a queue, a search ends at its first match.
     pub(super) async fn search_unwanted(
         &self,
         searches: &mut BTreeMap<SubscriptionId, Unwanted>,
         filtered: Vec<(SubscriptionId, &str, Offset)>,
         end: Offset,
     ) -> Result<(), ApiError> {
-        let mut before = std::mem::take(searches);
+        let is_queue = self.map.cleanup(self.id.topic).is_queue;
+        let (mut before, log_start) = (std::mem::take(searches), self.group.progress().borrow().log_start);
         for (id, text, first) in filtered {
             let known = before.remove(&id).filter(|it| it.text == text);
             let Some(filter) =
@@ -61,13 +62,15 @@ impl LedPartition<'_> {
             else {
                 continue;
             };
-            let search = known.filter(|it| (it.offsets.start..=it.offsets.end).contains(&first));
-            let new = || Unwanted { text: text.to_owned(), filter, offsets: first..first, has_match: false };
-            searches.insert(id, search.unwrap_or_else(new));
+            let known = known.map(|it| it.unmatched).filter(|it| (it.range.start..=it.range.end).contains(&first));
+            let mut unmatched = known.unwrap_or(OffsetFilter { range: first..first, ..OffsetFilter::default() });
+            unmatched.trim_to(if is_queue { log_start } else { first });
+            searches.insert(id, Unwanted { text: text.to_owned(), filter, unmatched });
         }
+        let goes_on = |search: &Unwanted| is_queue || search.unmatched.listed.is_empty();
         let (began, partition) = (Instant::now(), Partition::of(&self.topic, self.id.index)?);
         // The search that is furthest behind holds the most messages.
-        while let Some(from) = searches.values().filter(|it| !it.has_match).map(|it| it.offsets.end).min()
+        while let Some(from) = searches.values().filter(|it| goes_on(it)).map(|it| it.unmatched.range.end).min()
             && from < end
             && began.elapsed() < TIME_AT_ONCE
         {
@@ -76,17 +79,17 @@ impl LedPartition<'_> {
             let Some(batch_end) = stored.last().map(quorate_storage::StoredBatch::end_offset) else { break };
             for batch in &stored {
                 let records: Vec<_> = records(batch, self.id)?.filter(|(at, _)| !self.group.is_deleted(*at)).collect();
-                for search in searches.values_mut().filter(|it| it.offsets.end < batch.end_offset()) {
+                for search in
+                    searches.values_mut().filter(|it| goes_on(it) && it.unmatched.range.end < batch.end_offset())
+                {
                     for (offset, record) in &records {
-                        if !search.has_match && *offset >= search.offsets.end {
-                            search.has_match =
-                                search.filter.evaluate(&partition, *offset, record).await.unwrap_or(true);
-                            search.offsets.end = *offset;
+                        if *offset >= search.unmatched.range.end
+                            && search.filter.evaluate(&partition, *offset, record).await.unwrap_or(true)
+                        {
+                            search.unmatched.listed.insert(*offset);
                         }
                     }
-                    if !search.has_match {
-                        search.offsets.end = batch.end_offset();
-                    }
+                    search.unmatched.range.end = batch.end_offset();
                 }
             }
             if batch_end <= from {

@@ -1,9 +1,12 @@
 //! Finds the settled offset: the oldest message that a subscription, a route or a Pub/Sub snapshot still needs.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 
 use prost::Message;
 use quorate_model::meta::catalog::{Kind, Owner};
+use quorate_model::partition::OffsetFilter;
 use quorate_model::partition::subscription::{
     Lane, LanePosition, Position, Snapshot, SubscriptionSnapshot, SubscriptionState,
 };
@@ -38,21 +41,24 @@ struct StoredSettings {
 }
 
 /// The position of a subscription or a snapshot.
-struct Holder {
-    name: Blocker,
-    settled: Snapshot,
-    first_dead_letter: Option<Offset>,
-    /// Set for a subscription that has a filter, and no message to redeliver whatever the filter says.
-    filtered: Option<SubscriptionId>,
-    /// Unsettled offsets whose messages the filter doesn't match.
-    unwanted: Range<Offset>,
+pub(super) struct Holder {
+    pub(super) name: Blocker,
+    /// The id and the filter of a subscription.
+    pub(super) subscription: Option<(SubscriptionId, String)>,
+    pub(super) settled: Snapshot,
+    /// The messages that are needed whatever the filter says: retries and unsent dead letters, with their attempts.
+    pub(super) failed: BTreeMap<Offset, u32>,
+    /// Whether the subscription has begun, and has a filter.
+    is_filtered: bool,
+    /// The unsettled messages that were handled before the subscription's creation, or that its filter doesn't match.
+    pub(super) unwanted: Vec<Arc<OffsetFilter>>,
 }
 
 /// A search of the delayed lanes. They are ordered by time, so their oldest message may be anywhere.
 #[derive(Clone)]
 pub(super) struct Needed {
     /// The seeks and holders for which it is valid. Without a change of those, messages only become settled.
-    valid_for: (u64, Vec<Blocker>),
+    valid_for: (u64, HolderKeys),
     /// The end of the log when the search began. Later messages may be missed.
     end: Offset,
     /// The positions that remain to be searched.
@@ -71,16 +77,28 @@ pub(super) struct Settled {
     /// The subscription, snapshot or transaction that needs the message there; `None` at the end of the log.
     pub(super) blocker: Option<Blocker>,
     pub(super) seeks: u64,
+    pub(super) holders: Vec<Holder>,
+    /// The end of the log when the holders were read.
+    pub(super) end: Offset,
+    /// The filters have been evaluated for the messages before this offset.
+    pub(super) searched_end: Offset,
 }
 
 impl Holder {
-    fn needs(&self, position: Position) -> bool {
-        !self.settled.is_settled(position) && !self.unwanted.contains(&position.offset())
+    pub(super) fn needs(&self, position: Position) -> bool {
+        !self.settled.is_settled(position) && !self.unwanted.iter().any(|it| it.skips(position.offset()))
     }
 
     fn after_unwanted(&self, offset: Offset) -> Offset {
-        if self.unwanted.contains(&offset) { self.unwanted.end } else { offset }
+        self.unwanted.iter().fold(offset, |offset, unwanted| unwanted.first_kept(offset))
     }
+}
+
+/// The holders by which a search can tell that its result still applies, given the same number of seeks.
+pub(super) type HolderKeys = Vec<(Blocker, Option<(SubscriptionId, String)>)>;
+
+pub(super) fn keys_of(holders: &[Holder]) -> HolderKeys {
+    holders.iter().map(|it| (it.name.clone(), it.subscription.clone())).collect()
 }
 
 impl LedPartition<'_> {
@@ -96,11 +114,17 @@ impl LedPartition<'_> {
         let subscriptions = self.map.subscriptions_of(self.id.topic).iter().map(|info| {
             let (name, state) = (Blocker::Subscription(info.name.to_string()), machine.subscriptions().get(info.id));
             let unbegun = || SubscriptionState::new(info.start_of(self.id.index)).snapshot();
-            let first_dead_letter = state.and_then(|it| it.outbox().letters().map(|(_, letter)| letter.offset).min());
-            let is_filtered = !info.filter.is_empty() && state.is_some_and(|it| it.retries().is_empty());
-            let (settled, filtered) =
-                (state.map_or_else(unbegun, SubscriptionState::snapshot), is_filtered.then_some(info.id));
-            Holder { name, settled, first_dead_letter, filtered, unwanted: Range::default() }
+            let retries = state.iter().flat_map(|it| it.retries()).map(|(at, retry)| (at.offset(), retry.attempts));
+            let retries = retries.filter(|(offset, _)| !machine.deleted().contains(*offset));
+            let letters = state.iter().flat_map(|it| it.outbox().letters()).map(|(_, it)| (it.offset, it.attempts));
+            Holder {
+                name,
+                subscription: Some((info.id, info.filter.clone())),
+                settled: state.map_or_else(unbegun, SubscriptionState::snapshot),
+                failed: retries.chain(letters).collect(),
+                is_filtered: !info.filter.is_empty() && state.is_some(),
+                unwanted: Vec::from_iter(state.and_then(|it| it.skipped().cloned())),
+            }
         });
         let snapshots =
             self.map.catalog.all(Kind::Snapshot).filter(|(_, it)| it.owner == Some(Owner::Topic(self.id.topic)));
@@ -111,10 +135,11 @@ impl LedPartition<'_> {
             let settled = all.and_then(|mut all| all.partitions.remove(&self.id.index)).unwrap_or_default();
             Holder {
                 name: Blocker::Snapshot(name.to_owned()),
+                subscription: None,
                 settled,
-                first_dead_letter: None,
-                filtered: None,
-                unwanted: Range::default(),
+                failed: BTreeMap::new(),
+                is_filtered: false,
+                unwanted: Vec::new(),
             }
         });
         subscriptions.chain(snapshots).collect()
@@ -122,19 +147,21 @@ impl LedPartition<'_> {
 
     /// Finds the settled offset. It may be too low while a search of many delayed messages is unfinished.
     pub(super) async fn settled(&self, state: &mut CleanupState) -> Result<Settled, ApiError> {
-        self.begin_filtered_subscriptions().await?;
+        self.begin_subscriptions().await?;
         let (mut holders, seeks, lanes, (start, stable, end)) = self.look(|machine| {
             let lanes: Vec<Lane> = machine.lanes().end_offsets().keys().copied().collect();
             let log = (machine.first_offset(), machine.stable_offset(), machine.next_offset());
             (self.holders(machine), machine.subscriptions().seeks(), lanes, log)
         });
-        let filtered = self.map.subscriptions_of(self.id.topic).iter().zip(&holders).filter_map(|(info, holder)| {
-            Some((holder.filtered?, info.filter.as_str(), self.first_needed_in_log(holder, start)))
+        let filtered = holders.iter().filter(|it| it.is_filtered).filter_map(|holder| {
+            let (id, filter) = holder.subscription.as_ref()?;
+            Some((*id, filter.as_str(), self.first_needed_in_log(holder, start)))
         });
         self.search_unwanted(&mut state.unwanted, filtered.collect(), stable).await?;
+        let searched_end = state.unwanted.values().map(|it| it.unmatched.range.end).fold(stable, Offset::min);
         for holder in &mut holders {
-            let search = holder.filtered.and_then(|id| state.unwanted.get(&id));
-            holder.unwanted = search.map(|it| it.offsets.clone()).unwrap_or_default();
+            let search = holder.subscription.as_ref().and_then(|(id, _)| state.unwanted.get(id));
+            holder.unwanted.extend(search.map(|it| Arc::new(it.unmatched.clone())));
         }
         let mut lowest = (stable, (stable < end).then_some(Blocker::Transaction));
         let mut note = |offset: Offset, holder: Option<&Holder>| {
@@ -144,7 +171,7 @@ impl LedPartition<'_> {
         };
         for holder in &holders {
             note(self.first_needed_in_log(holder, start), Some(holder));
-            note(holder.first_dead_letter.unwrap_or(end), Some(holder));
+            note(holder.failed.keys().next().copied().unwrap_or(end), Some(holder));
             for lane in lanes.iter().filter(|lane| !lane.delayed) {
                 note(self.first_needed_in(holder, *lane, start).await?.unwrap_or(end), Some(holder));
             }
@@ -154,7 +181,7 @@ impl LedPartition<'_> {
             let (offset, holder) = self.search_delayed(state, &holders, seeks, &delayed, start..end).await?;
             note(offset, holder.and_then(|at| holders.get(at)));
         }
-        Ok(Settled { offset: lowest.0, blocker: lowest.1, seeks })
+        Ok(Settled { offset: lowest.0, blocker: lowest.1, seeks, holders, end, searched_end })
     }
 
     /// Messages of other lanes count here too, until the subscription has read past them.
@@ -195,7 +222,7 @@ impl LedPartition<'_> {
         lanes: &[Lane],
         log: Range<Offset>,
     ) -> Result<(Offset, Option<usize>), ApiError> {
-        let (began, valid_for) = (Instant::now(), (seeks, holders.iter().map(|it| it.name.clone()).collect()));
+        let (began, valid_for) = (Instant::now(), (seeks, keys_of(holders)));
         let is_kept = |offset: Offset| offset >= log.start && !self.group.is_deleted(offset);
         let result = |search: &Needed| match search.oldest {
             _ if !search.rest.is_empty() => search.earlier,
@@ -243,7 +270,12 @@ impl LedPartition<'_> {
         Ok(result(state.needed.insert(search)))
     }
 
-    async fn places(&self, lane: Lane, from: LanePosition, most: usize) -> Result<Vec<LanePosition>, ApiError> {
+    pub(super) async fn places(
+        &self,
+        lane: Lane,
+        from: LanePosition,
+        most: usize,
+    ) -> Result<Vec<LanePosition>, ApiError> {
         let rows = self.group.places(lane, from..LanePosition::LAST, most).await;
         Ok(rows
             .map_err(|error| ApiError::from_read(error, &self.label()))?

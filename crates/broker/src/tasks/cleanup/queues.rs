@@ -2,72 +2,176 @@
 
 use std::time::Duration;
 
-use quorate_consensus::Exempt;
+use quorate_consensus::{Counted, Exempt};
 use quorate_model::limits::LOG_SEGMENTS_PER_LIMIT;
+use quorate_model::meta::unhandled::Unhandled;
 use quorate_model::partition::rewrite::CleanupStep;
+use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{Offset, PartitionCommand};
 use tokio::time::Instant;
 use tracing::debug;
 
+use super::freeing::Unneeded;
 use super::needed::Settled;
+use super::unhandled::Kept;
 use super::{CleanupState, LedPartition};
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::limits::PEER_CALL_TIMEOUT;
-use crate::status::cleanup::{Blocker, queue_limits};
+use crate::routing::fetch::records;
+use crate::status::cleanup::{Blocker, OldestJob, queue_limits};
 
 /// A segment with settled messages is closed at most this often, unless space is short.
 const CLOSING_PAUSE: Duration = Duration::from_secs(10);
 
+/// The offset after every message.
+const END: Offset = Offset::new(u64::MAX);
+
 impl LedPartition<'_> {
-    /// Proposes a trim or a segment boundary. Returns what keeps the oldest message.
+    /// Proposes a trim, a segment boundary or a rewrite. Returns what keeps the oldest message.
     pub(super) async fn free_settled(&self, state: &mut CleanupState) -> Result<Option<Blocker>, ApiError> {
-        let Some(kept_ms) = self.map.cleanup(self.id.topic).acknowledged_ms else { return Ok(None) };
+        let cleanup = self.map.cleanup(self.id.topic);
+        let Some(kept_ms) = cleanup.acknowledged_ms else { return Ok(None) };
         let (progress, limits) = (*self.group.progress().borrow(), queue_limits(&self.map, &self.topic));
-        // Acknowledged messages must not make a queue refuse publishers. They go from half of its limit on.
+        // Acknowledged messages must not fill the disk. They go from half of the queue's limit on.
         let is_short = limits.reached(&progress, 2).is_some() || self.group.has_voter_with_low_disk();
         let kept_ms = if is_short { 0 } else { kept_ms }.max(self.acknowledged_retention_of_subscriptions_ms());
         let old_ms = if kept_ms == 0 { u64::MAX } else { self.now_ms().map_or(0, |now| now.saturating_sub(kept_ms)) };
         let until_ms = old_ms.min(self.purgeable_until_ms());
+        let begun = self.look(|machine| machine.subscriptions().len());
         let Some(settled) = self.settled_by_any(state).await? else {
+            self.count_waiting(state).await?;
             self.close_segment_if_due(state, Offset::ZERO, kept_ms, false).await?;
             return Ok((progress.bytes > 0 && !self.is_partial_copy()).then_some(Blocker::NoSubscription));
         };
-        self.cluster.cleanup.update(self.group.id(), |work| {
-            if work.settled.replace(settled.offset) != Some(settled.offset) {
-                work.block(None);
-            }
-        });
-        self.close_segment_if_due(state, settled.offset, kept_ms, is_short).await?;
-        let free_end = |settled: Offset, ms| self.look(|machine| machine.retained().last_end_before(settled, ms));
-        let held_end = free_end(settled.offset, old_ms).filter(|_| free_end(settled.offset, until_ms).is_none());
-        // Messages that a Pub/Sub subscription retains must count, or nothing would limit them.
-        let is_retained = self.acknowledged_retention_of_subscriptions_ms() > 0;
-        let exempt = if is_retained { held_end } else { Some(settled.offset) };
-        let exempt = exempt.map(|end| Exempt { end, bytes: self.look(|machine| machine.retained().bytes_before(end)) });
-        self.cluster.cleanup.update(self.group.id(), |work| work.exempt = exempt.unwrap_or_default());
-        if free_end(settled.offset, until_ms).is_some() {
-            // A subscription that this map lacks is created later, and is promised only messages from then on.
-            let newest = self.cluster.newest_map(Deadline::after(PEER_CALL_TIMEOUT)).await;
-            let newest = newest.and_then(|map| LedPartition::in_map(self.cluster, self.group, map));
-            let Some(newest) = newest.filter(|it| it.map.cleanup(self.id.topic) == self.map.cleanup(self.id.topic))
-            else {
-                return Ok(settled.blocker);
+        let usage = if cleanup.is_queue { Some(self.usage(state, &settled).await?) } else { None };
+        let kept = match &usage {
+            Some(usage) => self.review_jobs(state, usage, old_ms).await?,
+            None => Kept::default(),
+        };
+        let first_unhandled = kept.unhandled.first().unwrap_or(END);
+        let oldest_kept = settled.offset.min(first_unhandled).min(kept.failed.first().unwrap_or(END));
+        self.note_settled(&settled, (oldest_kept, settled.seeks, begun)).await;
+        let unneeded = usage
+            .as_ref()
+            .map(|usage| usage.present.clone().without(&usage.needed).without(&kept.unhandled).without(&kept.failed));
+        let held_from = self.cluster.cleanup.holds.lowest(self.group.id()).filter(|from| {
+            let held_bytes = match usage.as_ref().zip(unneeded.clone()) {
+                Some((usage, unneeded)) => usage.bytes_of(&unneeded.within(&(*from..END))),
+                None => self.bytes_before(oldest_kept).saturating_sub(self.bytes_before(*from)),
             };
-            if let Some(Settled { offset, seeks, .. }) = newest.settled_by_any(state).await?
-                && let Some(offset) = free_end(offset.min(settled.offset), until_ms)
-            {
-                self.propose(CleanupStep::TrimSettled { offset, seeks }).await?;
-                debug!(partition = self.label(), log_start = %offset, "settled messages are freed");
-            }
+            held_bytes <= self.held_bytes_max()
+        });
+        let free = oldest_kept.min(held_from.unwrap_or(END));
+        self.close_segment_if_due(state, free, kept_ms, is_short).await?;
+        let free_end = |offset: Offset, ms| self.look(|machine| machine.retained().last_end_before(offset, ms));
+        let held_end = free_end(free, old_ms).filter(|_| free_end(free, until_ms).is_none());
+        // Messages that a Pub/Sub subscription retains must count, or nothing would limit them.
+        if self.acknowledged_retention_of_subscriptions_ms() > 0 {
+            self.set_exempt(held_end.unwrap_or_default(), None);
+        } else {
+            let first_counted = if cleanup.unhandled == Unhandled::Keep { first_unhandled } else { END };
+            self.set_exempt(settled.offset.min(first_counted), usage.as_ref().map(|it| it.counted(&kept.counted)));
+        }
+        if free_end(free, until_ms).is_some() {
+            self.trim(state, free, until_ms).await?;
         } else if held_end.is_some() {
             return Ok(Some(Blocker::Deduplication));
+        } else if let Some((usage, unneeded)) = usage.zip(unneeded) {
+            let offsets = unneeded.within(&(Offset::ZERO..held_from.unwrap_or(END)));
+            let held_bytes =
+                self.begin_freeing_if_due(state, &usage, Unneeded { offsets, oldest_kept, old_ms, is_short }).await?;
+            self.cluster.cleanup.update(self.group.id(), |work| work.held_bytes = held_bytes);
         }
-        Ok(settled.blocker)
+        Ok(match free {
+            _ if free == settled.offset => settled.blocker,
+            _ if free == first_unhandled => Some(Blocker::Unhandled),
+            _ if free < oldest_kept => Some(Blocker::Export),
+            _ => settled.blocker,
+        })
+    }
+
+    /// Frees the log segments before `free` whose messages were appended until `until_ms`.
+    async fn trim(&self, state: &mut CleanupState, free: Offset, until_ms: u64) -> Result<(), ApiError> {
+        // A subscription that this map lacks is created later, and is promised only messages from then on.
+        let newest = self.with_newest_map().await;
+        let Some(newest) = newest.filter(|it| it.map.cleanup(self.id.topic) == self.map.cleanup(self.id.topic)) else {
+            return Ok(());
+        };
+        if let Some(Settled { offset, seeks, .. }) = newest.settled_by_any(state).await?
+            && let Some(offset) = self.look(|machine| machine.retained().last_end_before(offset.min(free), until_ms))
+        {
+            self.announce_removal(offset).await?;
+            self.propose(CleanupStep::TrimSettled { offset, seeks }).await?;
+            debug!(partition = self.label(), log_start = %offset, "settled messages are freed");
+        }
+        Ok(())
+    }
+
+    /// The partition with a map that has every change acknowledged so far.
+    pub(super) async fn with_newest_map(&self) -> Option<Self> {
+        let map = self.cluster.newest_map(Deadline::after(PEER_CALL_TIMEOUT)).await?;
+        LedPartition::in_map(self.cluster, self.group, map)
+    }
+
+    fn bytes_before(&self, offset: Offset) -> u64 {
+        self.look(|machine| machine.retained().bytes_before(offset))
+    }
+
+    /// Tells the Raft group that no message before `end` counts towards the queue's limits, and which later ones do.
+    fn set_exempt(&self, end: Offset, counted: Option<Counted>) {
+        let counted = counted.filter(|_| !is_planted(Bug::SettledCountsTowardsLimit));
+        let exempt = Exempt { end, bytes: self.bytes_before(end), counted };
+        self.cluster.cleanup.update(self.group.id(), |work| work.exempt = exempt);
+        self.cluster.cleanup.set_queue_limits(self.group, &self.cluster.map.current());
+    }
+
+    /// Counts only the unhandled jobs of a queue without a subscription.
+    async fn count_waiting(&self, state: &mut CleanupState) -> Result<(), ApiError> {
+        if self.map.cleanup(self.id.topic).is_queue {
+            let usage = self.contents();
+            let waiting = self.review_waiting(state, &usage).await?;
+            self.set_exempt(Offset::ZERO, Some(usage.counted(&waiting)));
+        }
+        self.cluster.cleanup.update(self.group.id(), |work| (work.needed, work.held_bytes) = (None, 0));
+        Ok(())
+    }
+
+    /// Records the settled offset for the status, and describes its message once that has stayed for a period.
+    async fn note_settled(&self, settled: &Settled, needed: (Offset, u64, usize)) {
+        let mut known = None;
+        self.cluster.cleanup.update(self.group.id(), |work| {
+            work.needed = Some(needed);
+            if work.settled.replace(settled.offset) == Some(settled.offset) {
+                known = Some(work.oldest);
+            } else {
+                work.block(None);
+                (work.oldest, work.held_bytes) = (OldestJob::default(), 0);
+            }
+        });
+        let Some(mut oldest) = known.filter(|_| matches!(settled.blocker, Some(Blocker::Subscription(_)))) else {
+            return;
+        };
+        if oldest.due_ms.is_none() {
+            oldest.due_ms = self.delivery_time_ms(settled.offset).await;
+        }
+        let attempts = settled.holders.iter().filter_map(|it| it.failed.get(&settled.offset)).max();
+        oldest.attempts = attempts.copied().unwrap_or(0);
+        self.cluster.cleanup.update(self.group.id(), |work| work.oldest = oldest);
+    }
+
+    /// The delivery time of a message, or 0. `None` if the message can't be read now.
+    async fn delivery_time_ms(&self, offset: Offset) -> Option<u64> {
+        if self.look(|machine| machine.lanes().delayed().next().is_none()) {
+            return Some(0);
+        }
+        let stored = self.group.read(offset, 1).await.ok()?.into_iter().next()?;
+        let found = records(&stored, self.id).ok()?.find(|(at, _)| *at == offset);
+        Some(found.map_or(0, |(_, record)| record.options.deliver_at_ms))
     }
 
     /// `None` without a subscription: nothing is acknowledged then.
-    async fn settled_by_any(&self, state: &mut CleanupState) -> Result<Option<Settled>, ApiError> {
+    pub(super) async fn settled_by_any(&self, state: &mut CleanupState) -> Result<Option<Settled>, ApiError> {
         if self.map.subscriptions_of(self.id.topic).is_empty() || self.is_partial_copy() {
             return Ok(None);
         }

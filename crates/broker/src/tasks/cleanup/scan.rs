@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use quorate_consensus::Piece;
+use quorate_model::partition::OffsetSet;
 use quorate_model::partition::block::CopiedBatch;
 use quorate_model::partition::rewrite::Rewrite;
 use quorate_model::partition::streams::StreamKey;
@@ -26,6 +27,8 @@ const RECORDS_PER_TURN: usize = 256;
 pub(super) struct Attempt<'a> {
     pub(super) led: &'a LedPartition<'a>,
     pub(super) rewrite: Rewrite,
+    /// The messages that the rewrite leaves out, if it frees a queue.
+    pub(super) freed: Option<OffsetSet>,
     pub(super) bytes_per_second: u64,
     /// The leader's term, and the log start when the attempt began.
     pub(super) term: u64,

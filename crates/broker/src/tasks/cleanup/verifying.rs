@@ -1,7 +1,7 @@
 //! Compares the copies of a rewrite with the old log, before that is purged.
 //!
 //! A wrong copy would reach all replicas. So this reads the copies back from the log, and doesn't use the set of
-//! survivors: a record may be missing only if it is hidden, replaced, or an expired tombstone.
+//! survivors: a record may be missing only if it is hidden, replaced, an expired tombstone, or freed by its queue.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -228,7 +228,11 @@ impl Pass<'_> {
         };
         let Some(share) = share else {
             let kept = led.group.kept(old.offsets()).into_iter().flat_map(|it| it.start.get()..it.end.get());
-            return kept.map(Offset::new).find(|offset| !is_copied(*offset)).map_or(Ok(()), missing);
+            let is_freed = |offset| self.attempt.freed.as_ref().is_some_and(|freed| freed.contains(offset));
+            return kept
+                .map(Offset::new)
+                .find(|offset| !is_copied(*offset) && !is_freed(*offset))
+                .map_or(Ok(()), missing);
         };
         let has_lanes = !self.subscriptions.is_empty() && old.batch.header().flags.lanes;
         let records = if has_lanes { old.batch.records().unwrap_or_default() } else { Vec::new() };
