@@ -35,7 +35,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use quorate_consensus::RaftGroup;
 use quorate_model::partition::subscription::Position;
-use quorate_model::partition::subscription::deliver::{Gauges, Return, SessionId};
+use quorate_model::partition::subscription::deliver::{Gauges, Return, SessionId, StepAttempt};
 use quorate_model::{AckId, GroupId, SubscriptionId, SubscriptionInfo};
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -142,6 +142,16 @@ pub enum AckAction {
     AckInOrder,
     /// Settles the message as expired. A leader of an older version counts it as acknowledged.
     Expire,
+    /// Acknowledges the message, but counts no success for the consumer or the circuit breaker.
+    Dismiss,
+    /// Reports the failed attempt of a saga's step, and leaves its message in flight. The outcome is
+    /// [`AckOutcome::Done`] if the attempt counts, and [`AckOutcome::Deferred`] if it doesn't. Needs feature level 5.
+    JudgeStep {
+        /// Which attempt it was.
+        attempt: StepAttempt,
+        /// The worker's error text.
+        error: String,
+    },
     /// Returns the message for redelivery.
     Nack(Return),
     /// Extends the ack deadline.
@@ -155,8 +165,8 @@ impl AckAction {
     /// The kind of the action, without its arguments.
     pub fn action(&self) -> AckKind {
         match self {
-            Self::Ack | Self::AckInOrder | Self::Expire => AckKind::Ack,
-            Self::Nack(_) => AckKind::Nack,
+            Self::Ack | Self::AckInOrder | Self::Expire | Self::Dismiss => AckKind::Ack,
+            Self::Nack(_) | Self::JudgeStep { .. } => AckKind::Nack,
             Self::Extend { .. } => AckKind::Extend,
         }
     }

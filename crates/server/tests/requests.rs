@@ -21,7 +21,7 @@ struct Program {
 impl Program {
     async fn open(address: &str, name: &str, concurrency: u32) -> Result<Self, Status> {
         let (outgoing, outbound) = mpsc::unbounded_channel();
-        let open = Message::Open(Open { name: name.to_owned(), concurrency });
+        let open = Message::Open(Open { name: name.to_owned(), concurrency, ..Default::default() });
         outgoing.send(v1::ReplyRequest { message: Some(open) }).unwrap();
         let mut client = RequestServiceClient::new(nodes::channel(address).await);
         let requests = client.reply(UnboundedReceiverStream::new(outbound)).await?.into_inner();

@@ -61,7 +61,13 @@ impl Shop {
 
     async fn poll(&self, step: &str) -> Result<Option<String>, Status> {
         let wait = Duration::from_millis(200).try_into().ok();
-        let request = v1::PollSagaStepsRequest { bus: "shop".to_owned(), step: step.to_owned(), max_tokens: 1, wait };
+        let request = v1::PollSagaStepsRequest {
+            bus: "shop".to_owned(),
+            step: step.to_owned(),
+            max_tokens: 1,
+            wait,
+            ..Default::default()
+        };
         self.client().poll_saga_steps(with_key(&self.key, request)).await.map(|it| it.into_inner().tokens.pop())
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::{HashMap, VecDeque};
 
+use quorate_model::partition::subscription::deliver::Return;
 use quorate_model::{AckId, GroupId, NodeId, PartitionId, SubscriptionId};
 use quorate_proto::internal::SettleRequest;
 use tokio::sync::oneshot;
@@ -34,6 +35,7 @@ impl RemoteLeader {
             subscription_id: self.subscription.get(),
             say: Some(to_wire(action, deliveries)),
             expired: matches!(action, AckAction::Expire),
+            neutral: matches!(action, AckAction::Dismiss | AckAction::Nack(Return::Postponed { .. })),
         };
         let response = self.client.settle(request).await.map_err(|status| ApiError::from_peer(self.node, &status))?;
         let read = |settlement| convert::delivery::result_from_wire(settlement, action.action());

@@ -100,13 +100,20 @@ async fn ask(
 }
 
 pub(super) fn to_wire(say: &AckAction, deliveries: &[AckId]) -> wire::settle_request::Say {
-    use quorate_model::partition::subscription::deliver::Return;
+    use quorate_model::partition::subscription::deliver::{Return, StepAttempt};
 
     let ack_ids = deliveries.iter().map(ToString::to_string).collect();
     let duration = |ms: u64| prost_types::Duration::try_from(std::time::Duration::from_millis(ms)).ok();
     match say {
         AckAction::AckInOrder => wire::settle_request::Say::AckInOrder(v1::Ack { ack_ids }),
-        AckAction::Ack | AckAction::Expire => wire::settle_request::Say::Ack(v1::Ack { ack_ids }),
+        AckAction::Ack | AckAction::Expire | AckAction::Dismiss => wire::settle_request::Say::Ack(v1::Ack { ack_ids }),
+        AckAction::JudgeStep { attempt, error } => {
+            let (error, last) = (error.clone(), *attempt == StepAttempt::Last);
+            wire::settle_request::Say::JudgeStep(wire::JudgeStep { ack_ids, error, last })
+        }
+        AckAction::Nack(Return::Postponed { pause_ms, error }) => {
+            to_wire(&AckAction::Nack(Return::Failed { pause_ms: Some(*pause_ms), error: error.clone() }), deliveries)
+        }
         AckAction::Nack(Return::Failed { pause_ms, error }) => wire::settle_request::Say::Nack(v1::Nack {
             ack_ids,
             pause: pause_ms.and_then(duration),

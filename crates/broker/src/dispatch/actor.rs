@@ -210,7 +210,7 @@ impl DispatchLoop {
         let term = siblings.term;
         // Apply all earlier settlements before delivering: those of earlier leaders, and those that an earlier actor
         // left uncommitted. Only a later log entry proves that; a read barrier doesn't.
-        propose(group.clone(), cluster.router.begin_subscription(subscription, start)).await?;
+        propose(group.clone(), cluster.router.begin_subscription(&cluster.map.current(), subscription, start)).await?;
         // Wait for the clocks of other nodes: a clock that runs ahead would release delayed messages early. After the
         // timeout, use the local clock.
         let knows_time = async {

@@ -5,9 +5,11 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 
 use quorate_consensus::RaftGroup;
 use quorate_model::forecast::Accuracy;
+use quorate_model::partition::OffsetFilter;
 use quorate_model::partition::subscription::{Lane, LanePosition, Settled, SubscriptionState};
 use quorate_model::{Offset, PartitionMachine};
 
@@ -44,6 +46,8 @@ pub(super) struct Depth {
 pub(super) struct DepthCounter {
     /// The offsets that count.
     log: Range<Offset>,
+    /// The messages among them that the subscription skips.
+    skipped: Arc<OffsetFilter>,
     lanes: Vec<CountedLane>,
     released_ms: u64,
     now_ms: u64,
@@ -94,7 +98,8 @@ impl DepthCounter {
             CountedLane { lane, settled, offsets: machine.log_start()..end, unsettled, in_log_from }
         };
         let lanes = machine.lanes().end_offsets().iter().filter(|(_, end)| **end > log.start).map(counted).collect();
-        Self { log, lanes, released_ms: machine.lanes().released_ms(), now_ms }
+        let skipped = state.skipped().cloned().unwrap_or_default();
+        Self { log, skipped, lanes, released_ms: machine.lanes().released_ms(), now_ms }
     }
 
     /// Counts with about `rows` index rows, and one more read for each lane. A later count continues from the blocks
@@ -175,6 +180,7 @@ impl Count<'_> {
         let gap = lane.settled.gaps(rows.first..rows.last.next()).next();
         let counted = Some(offsets.start.max(log.start)..offsets.end.min(log.end)).filter(|it| !it.is_empty());
         let kept = counted.filter(|_| gap.is_some()).map(|it| self.group.kept(it)).unwrap_or_default();
+        let kept: Vec<_> = kept.into_iter().flat_map(|range| self.counter.skipped.kept(range)).collect();
         let wanted: u64 = kept.iter().map(|range| self.backlog.count(range)).sum();
         let is_due = |place: LanePosition| place.due_ms <= self.counter.now_ms.max(self.counter.released_ms);
 

@@ -56,18 +56,20 @@ impl Dispatch {
         let state = group.look(|machine| {
             let all = machine.subscriptions();
             let start = all.get(id).map_or(machine.next_offset(), |state| state.start());
-            (start.max(machine.log_start())..machine.next_offset(), all.len())
+            let skipped = all.get(id).and_then(|state| state.skipped().cloned()).unwrap_or_default();
+            (start.max(machine.log_start())..machine.next_offset(), skipped, all.len())
         });
-        let (kept, subscriptions) = state.ok_or_else(|| ApiError::no_leader(&label))?;
+        let (kept, skipped, subscriptions) = state.ok_or_else(|| ApiError::no_leader(&label))?;
         let mut records = Records::new(group.clone(), partition.id, label.clone(), (&self.decoded, false));
         let (mut outcome, mut messages) = (Redriven::default(), Vec::new());
         for letter in letters {
-            let found = if kept.contains(&letter.offset) && !group.is_deleted(letter.offset) {
-                let record = records.record(letter.offset).await?;
-                self.redrivable(group, &label, letter, &record).await?
-            } else {
-                None
-            };
+            let found =
+                if kept.contains(&letter.offset) && !skipped.skips(letter.offset) && !group.is_deleted(letter.offset) {
+                    let record = records.record(letter.offset).await?;
+                    self.redrivable(group, &label, letter, &record).await?
+                } else {
+                    None
+                };
             match found {
                 Some((position, Candidate { meta, key, .. })) => {
                     messages.push(RedriveMessage::new(letter.id, position, meta, key.filter(|_| subscription.ordered)));

@@ -11,6 +11,7 @@ use std::future::Future;
 use std::io;
 use std::net::IpAddr;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -67,6 +68,7 @@ pub fn guarded(
 /// State shared between a connection and its requests. Every request carries it in its extensions.
 #[derive(Clone)]
 pub struct Connection {
+    number: u64,
     from: Option<IpAddr>,
     certificate: PeerCertificate,
     /// The cluster node that the certificate belongs to, once identified.
@@ -115,6 +117,7 @@ pub struct OpenRequest {
 
 impl Connection {
     fn new(from: Option<IpAddr>, certificate: PeerCertificate, end: CancellationToken) -> Self {
+        static LAST_NUMBER: AtomicU64 = AtomicU64::new(0);
         let (last_end, response_queued) = (Instant::now(), BTreeMap::new());
         let activity = Activity {
             open: 0,
@@ -127,6 +130,7 @@ impl Connection {
         };
         let (node, looked_at, client) = (Arc::default(), Arc::default(), Arc::default());
         Self {
+            number: LAST_NUMBER.fetch_add(1, Ordering::Relaxed) + 1,
             from,
             certificate,
             node,
@@ -136,6 +140,11 @@ impl Connection {
             activity: Arc::new(Mutex::new(activity)),
             counted: Arc::default(),
         }
+    }
+
+    /// Distinguishes the connection from all others of this process.
+    pub(crate) fn number(&self) -> u64 {
+        self.number
     }
 
     /// Counts the connection against a quota, once per scope. Holds the guard that `count` returns until the connection

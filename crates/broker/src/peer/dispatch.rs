@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures::stream::{BoxStream, StreamExt};
+use quorate_model::partition::subscription::deliver::{Return, StepAttempt};
 use quorate_model::{AckId, GroupId, SubscriptionId, SubscriptionInfo, TopicId, TopicName};
 use quorate_proto::internal::dispatch_request::Request as Wire;
 use quorate_proto::internal::dispatch_response::Response as Content;
@@ -59,9 +60,19 @@ impl PeerService {
             self.actor(request.group_id, request.topic_id, request.partition, request.subscription_id).await?;
         let (say, ack_ids) = match request.say {
             Some(settle_request::Say::Ack(ack)) if request.expired => (AckAction::Expire, ack.ack_ids),
+            Some(settle_request::Say::Ack(ack)) if request.neutral => (AckAction::Dismiss, ack.ack_ids),
             Some(settle_request::Say::Ack(ack)) => AckRequest::Ack(ack).check()?,
             Some(settle_request::Say::AckInOrder(ack)) => (AckAction::AckInOrder, ack.ack_ids),
-            Some(settle_request::Say::Nack(nack)) => AckRequest::Nack(nack).check()?,
+            Some(settle_request::Say::Nack(nack)) => match AckRequest::Nack(nack).check()? {
+                (AckAction::Nack(Return::Failed { pause_ms: Some(pause_ms), error }), ack_ids) if request.neutral => {
+                    (AckAction::Nack(Return::Postponed { pause_ms, error }), ack_ids)
+                }
+                checked => checked,
+            },
+            Some(settle_request::Say::JudgeStep(wire::JudgeStep { ack_ids, error, last })) => {
+                let attempt = if last { StepAttempt::Last } else { StepAttempt::Other };
+                (AckAction::JudgeStep { attempt, error }, ack_ids)
+            }
             Some(settle_request::Say::Extend(extend)) => AckRequest::Extend(extend).check()?,
             None => return Err(ApiError::internal("a node said nothing of deliveries")),
         };

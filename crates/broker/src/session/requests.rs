@@ -19,13 +19,16 @@ use super::Session;
 use crate::deadline::Deadline;
 use crate::error::{ApiError, reason_of};
 use crate::limits::REQUEST_BYTES_MAX;
-use crate::repliers::{NotTaken, Replied, Sent, no_replier};
+use crate::repliers::{NotTaken, Replied, Sent, Takers, no_replier};
 use crate::routing::peers::Traffic;
 
 /// How long a request waits at this node, if all repliers are busy, before other nodes are tried again. Doubles each
 /// time.
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
 const BUSY_PAUSE_MAX: Duration = Duration::from_millis(500);
+
+/// The metadata of `REQUEST_FAILED` that has the replier's id.
+const REPLIER_ID: &str = "replier_id";
 
 /// Timeout for asking other nodes whether they have repliers for a name.
 const REPLIERS_TIME: Duration = Duration::from_millis(250);
@@ -41,35 +44,58 @@ impl Session {
         TopicName::parse_plain(&request.name)?;
         check_size(request.encoded_len(), "data")?;
         let _permit = self.reserve(request.encoded_len())?;
-        let (name, mut request) = (request.name.clone(), request);
+        let again = request.retry_elsewhere.then(|| request.clone());
+        match (self.offer(request, Takers::Working, deadline).await, again) {
+            (Err(error), Some(again)) if matches!(error.reason(), Reason::RequestFailed | Reason::ReplierLost) => {
+                let failed = error.fact(REPLIER_ID).and_then(|id| id.parse().ok());
+                // The first attempt may have been executed, so its error stands unless the second got as far.
+                let retried = self.offer(again, failed.map_or(Takers::Working, Takers::Besides), deadline).await;
+                retried.map_err(|second| if second.reason() == Reason::RequestFailed { second } else { error })
+            }
+            (replied, _) => replied,
+        }
+    }
+
+    /// Offers a request to the repliers of this node, and then of the others, until one takes it.
+    async fn offer(&self, mut request: v1::SendRequestRequest, mut takers: Takers, deadline: Deadline) -> Replied {
+        let (name, half_time) = (request.name.clone(), Deadline::after(deadline.remaining() / 2));
         let mut wait_limit = Duration::ZERO;
         loop {
-            let here = match ask_here(self, request, deadline, wait_limit).await? {
+            let here = match ask_here(self, request, takers, deadline, wait_limit).await? {
                 Offered::Replied(reply) => return Ok(reply),
                 Offered::Returned(not_taken, returned) => {
                     request = returned;
                     not_taken
                 }
             };
+            let (mut is_busy, mut is_unreliable) = (here == NotTaken::Busy, here == NotTaken::Unreliable);
             let elsewhere = self.elsewhere(&name).await;
-            if here == NotTaken::NoReplier && elsewhere.is_empty() {
-                return Err(no_replier(&name));
-            }
             for node in &elsewhere {
-                match self.pass(*node, None, request.clone(), deadline).await? {
+                match self.pass(*node, None, takers, request.clone(), deadline).await? {
                     Outcome::Reply(reply) => return Ok(reply),
                     Outcome::NoReplier(_) => self.broker.repliers.learn_elsewhere(&name, Vec::new()),
-                    Outcome::Busy(_) => {}
+                    Outcome::Busy(_) => is_busy = true,
+                    Outcome::Unreliable(_) => is_unreliable = true,
                 }
+            }
+            if here == NotTaken::NoReplier
+                && (elsewhere.is_empty() || (matches!(takers, Takers::Besides(_)) && !is_busy))
+            {
+                return Err(no_replier(&name));
             }
             if deadline.expired() {
                 let text = format!("all programs that answer {name:?} were busy until the deadline");
                 let error = ApiError::new(Reason::DeadlineExceeded, text).with("name", &name);
                 return Err(error.executed(Executed::No));
             }
+            // Errors may come from the requests, and must not leave them without a replier.
+            if takers == Takers::Working && ((is_unreliable && !is_busy) || half_time.expired()) {
+                (takers, wait_limit) = (Takers::All, Duration::ZERO);
+                continue;
+            }
             // The first free replier gets the request: a local one immediately, a remote one at the next attempt.
             wait_limit = (wait_limit * 2).clamp(BUSY_PAUSE, BUSY_PAUSE_MAX);
-            if here == NotTaken::NoReplier {
+            if here != NotTaken::Busy {
                 sleep(wait_limit.min(deadline.remaining())).await;
             }
         }
@@ -99,7 +125,7 @@ impl Session {
         let ask = |node| async move {
             let mut client = self.cluster.peers.client(node, Traffic::Control)?;
             let request = v1::SendRequestRequest { name: name.to_owned(), ..Default::default() };
-            let probe = PassRequestRequest { request: Some(request), only_asks: true, replier: None };
+            let probe = PassRequestRequest { request: Some(request), only_asks: true, ..Default::default() };
             let answer = timeout(wait_limit, client.pass_request(probe)).await.ok()?.ok()?;
             Some(answer.into_inner().repliers)
         };
@@ -111,6 +137,7 @@ impl Session {
         &self,
         node: NodeId,
         replier: Option<u64>,
+        takers: Takers,
         request: v1::SendRequestRequest,
         deadline: Deadline,
     ) -> Result<Outcome, ApiError> {
@@ -118,7 +145,13 @@ impl Session {
             return Ok(Outcome::NoReplier(true));
         };
         let name = request.name.clone();
-        let mut request = Request::new(PassRequestRequest { request: Some(request), only_asks: false, replier });
+        let mut request = Request::new(PassRequestRequest {
+            request: Some(request),
+            only_asks: false,
+            replier,
+            avoids_failing: takers == Takers::Working,
+            failed_replier: if let Takers::Besides(failed) = takers { Some(failed) } else { None },
+        });
         request.set_timeout(deadline.remaining());
         match deadline.limit(client.pass_request(request)).await.map_err(|_| no_reply(&name))? {
             Ok(response) => Ok(response.into_inner().outcome.unwrap_or(Outcome::NoReplier(true))),
@@ -137,7 +170,7 @@ pub(crate) async fn pass_here(
     deadline: Deadline,
 ) -> Result<PassRequestResponse, ApiError> {
     session.cluster.accepting()?;
-    let PassRequestRequest { request, only_asks, replier } = request;
+    let PassRequestRequest { request, only_asks, replier, avoids_failing, failed_replier } = request;
     let request = request.ok_or_else(|| ApiError::missing("request"))?;
     if only_asks {
         return Ok(PassRequestResponse { outcome: None, repliers: session.broker.repliers.ids(&request.name) });
@@ -147,10 +180,12 @@ pub(crate) async fn pass_here(
         let reply = gather::ask_one(session, replier, request, deadline).await?;
         return Ok(PassRequestResponse { outcome: Some(Outcome::Reply(reply)), repliers: Vec::new() });
     }
-    let outcome = match ask_here(session, request, deadline, Duration::ZERO).await? {
+    let takers = failed_replier.map_or(if avoids_failing { Takers::Working } else { Takers::All }, Takers::Besides);
+    let outcome = match ask_here(session, request, takers, deadline, Duration::ZERO).await? {
         Offered::Replied(reply) => Outcome::Reply(reply),
         Offered::Returned(NotTaken::NoReplier, _) => Outcome::NoReplier(true),
         Offered::Returned(NotTaken::Busy, _) => Outcome::Busy(true),
+        Offered::Returned(NotTaken::Unreliable, _) => Outcome::Unreliable(true),
     };
     Ok(PassRequestResponse { outcome: Some(outcome), repliers: Vec::new() })
 }
@@ -166,11 +201,12 @@ enum Offered {
 async fn ask_here(
     session: &Session,
     request: v1::SendRequestRequest,
+    takers: Takers,
     deadline: Deadline,
     wait_limit: Duration,
 ) -> Result<Offered, ApiError> {
     let name = request.name.clone();
-    let mut sent = match session.broker.repliers.ask(request, deadline, !wait_limit.is_zero()) {
+    let mut sent = match session.broker.repliers.ask(request, takers, deadline, !wait_limit.is_zero()) {
         Ok(sent) => sent,
         Err((not_taken, request)) => return Ok(Offered::Returned(not_taken, request)),
     };

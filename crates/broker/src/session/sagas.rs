@@ -6,6 +6,7 @@
 //! | `start` | starts a saga, and creates the topics and subscriptions that a bus lacks |
 //! | `poll`, `token` | turn the deliveries of a step into tokens |
 //! | `take`, `report` | claim an attempt, and store its outcome |
+//! | `retries` | decides whether a failed attempt counts, and the pause after it |
 //! | `query`, `intervene` | get and list; retry and skip |
 //! | `leader` | the background work of a partition's leader, including deadlines |
 //! | `store` | reads and appends states |
@@ -16,6 +17,7 @@ pub(crate) mod leader;
 mod poll;
 mod query;
 mod report;
+mod retries;
 mod start;
 mod steps;
 mod store;

@@ -45,7 +45,11 @@ impl DispatchLoop {
             }
             DispatchCommand::Settle { say, questions } => {
                 let now_ms = self.clock.now_ms();
-                if let AckAction::Nack(Return::Failed { error, .. } | Return::DeadLetter { error }) = &say {
+                if let AckAction::Nack(
+                    Return::Failed { error, .. } | Return::DeadLetter { error } | Return::Postponed { error, .. },
+                )
+                | AckAction::JudgeStep { error, .. } = &say
+                {
                     self.activity.failed(error);
                 }
                 questions.into_iter().for_each(|pending| self.handle_ack(&say, pending, now_ms));
@@ -87,6 +91,18 @@ impl DispatchLoop {
                 }
             }
             AckAction::Expire => self.dispatcher.expire_delivery(lease, position, waiter),
+            AckAction::Dismiss => self.dispatcher.dismiss(lease, position, waiter),
+            AckAction::JudgeStep { attempt, .. } => {
+                let outcome =
+                    match lease.and_then(|lease| self.dispatcher.judge_step(lease, position, *attempt, now_ms)) {
+                        Some(true) => AckOutcome::Done,
+                        Some(false) => AckOutcome::Deferred,
+                        None => AckOutcome::LeaseLost,
+                    };
+                if let Some(pending) = self.waiters.remove(&waiter) {
+                    pending.answer(outcome);
+                }
+            }
             AckAction::Nack(returned) => {
                 let now = (now_ms, fastrand::u64(..));
                 self.dispatcher.nack(lease, position, returned.clone(), now, waiter);

@@ -12,7 +12,7 @@ use super::{ALL_REPLIERS_TIME, check_size, reply_to};
 use crate::deadline::Deadline;
 use crate::error::ApiError;
 use crate::limits::{GATHER_BYTES, GATHER_REPLIERS_MAX, REQUEST_TIME_MAX};
-use crate::repliers::{Replied, no_replier};
+use crate::repliers::{Replied, Takers, no_replier};
 use crate::session::Session;
 
 const WAIT_DEFAULT: Duration = Duration::from_secs(5);
@@ -24,7 +24,7 @@ impl Session {
         deadline: Deadline,
     ) -> Result<v1::GatherRepliesResponse, ApiError> {
         let v1::GatherRepliesRequest { name, data, attributes, max_replies, wait } = request;
-        let request = v1::SendRequestRequest { name, data, attributes };
+        let request = v1::SendRequestRequest { name, data, attributes, retry_elsewhere: false };
         TopicName::parse_plain(&request.name)?;
         check_size(request.encoded_len(), "data")?;
         let wait = wait.map_or(Ok(WAIT_DEFAULT), check_wait)?;
@@ -89,9 +89,9 @@ impl Session {
             return ask_one(self, replier, request, deadline).await;
         }
         let name = request.name.clone();
-        match self.pass(node, Some(replier), request, deadline).await? {
+        match self.pass(node, Some(replier), Takers::All, request, deadline).await? {
             Outcome::Reply(reply) => Ok(reply),
-            Outcome::NoReplier(_) | Outcome::Busy(_) => Err(no_replier(&name)),
+            Outcome::NoReplier(_) | Outcome::Busy(_) | Outcome::Unreliable(_) => Err(no_replier(&name)),
         }
     }
 }

@@ -13,11 +13,12 @@ use quorate_proto::v1::reply_request::{Answer, Message, Open};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{check_size, no_reply};
+use super::{REPLIER_ID, check_size, no_reply};
 use crate::background::spawn_scoped;
 use crate::error::ApiError;
 use crate::limits::{REPLY_ERROR_BYTES_MAX, REQUESTS_AT_ONCE_MAX, STREAM_RESPONSES, STREAM_STALL};
 use crate::repliers::{Asked, Replier};
+use crate::session::subscriptions::check_consumer_name;
 use crate::session::{Admission, Responses, Session};
 
 type Outbound = mpsc::Sender<Result<v1::ReplyResponse, ApiError>>;
@@ -37,12 +38,13 @@ async fn serve(
     mut inbound: Responses<v1::ReplyRequest>,
 ) -> Result<Responses<v1::ReplyResponse>, ApiError> {
     let first = session.deadline.limit(inbound.next()).await.map_err(|_| ApiError::expired())?.transpose()?;
-    let Some(Message::Open(Open { name, concurrency })) = first.and_then(|first| first.message) else {
+    let Some(Message::Open(Open { name, concurrency, consumer_name })) = first.and_then(|first| first.message) else {
         return Err(ApiError::invalid(Reason::InvalidArgument, "message", "", "`open` as the first message"));
     };
     let admission = Admission { lasts: true, ..Admission::default() };
     session.enter(admission, &|needs| needs.on(Permission::SubscriptionsConsume, &name)).await?;
     TopicName::parse_plain(&name)?;
+    check_consumer_name(&consumer_name)?;
     if concurrency > REQUESTS_AT_ONCE_MAX {
         let expected = format!("1 to {REQUESTS_AT_ONCE_MAX}");
         return Err(ApiError::invalid(Reason::InvalidArgument, "open.concurrency", &concurrency, &expected)
@@ -53,6 +55,8 @@ async fn serve(
     let (outbound, responses) = mpsc::channel(STREAM_RESPONSES);
     let stream = Stream {
         node_id: session.cluster.node.get(),
+        id: replier.id(),
+        consumer_name,
         replier: Some(replier),
         concurrency,
         asked: BTreeMap::new(),
@@ -66,6 +70,8 @@ async fn serve(
 
 struct Stream {
     node_id: u64,
+    id: u64,
+    consumer_name: String,
     /// `None` once the replier gets no further requests.
     replier: Option<Replier>,
     concurrency: usize,
@@ -134,6 +140,7 @@ impl Stream {
             let expected = "the number of a request without an answer";
             return Err(ApiError::invalid(Reason::InvalidArgument, "answer.number", &number, expected));
         };
+        self.replier.iter().for_each(|replier| replier.count_answer(!error.is_empty(), &self.consumer_name));
         let replied = if error.is_empty() {
             Ok(v1::SendRequestResponse { data, attributes, node_id: self.node_id })
         } else if asked.deadline.expired() {
@@ -141,7 +148,8 @@ impl Stream {
             Err(no_reply(&asked.request.name))
         } else {
             let most = error.floor_char_boundary(REPLY_ERROR_BYTES_MAX);
-            Err(ApiError::new(Reason::RequestFailed, &error[..most]))
+            let failed = ApiError::new(Reason::RequestFailed, &error[..most]).with(REPLIER_ID, &self.id);
+            Err(if self.consumer_name.is_empty() { failed } else { failed.with("replier", &self.consumer_name) })
         };
         // The sender may have stopped waiting.
         asked.answer(replied);

@@ -20,7 +20,7 @@ use super::{millis, subscription_of, topic_of, wait_until};
 use crate::consumers::settle::settle_at_leaders;
 use crate::convert;
 use crate::deadline::Deadline;
-use crate::dispatch::{AckAction, Delivery};
+use crate::dispatch::{AckAction, AckOutcome, Delivery};
 use crate::error::ApiError;
 use crate::limits::PEER_CALL_TIMEOUT;
 use crate::session::{PullOptions, Session};
@@ -49,7 +49,7 @@ impl Session {
         request: v1::PollSagaStepsRequest,
         deadline: Deadline,
     ) -> Result<v1::PollSagaStepsResponse, ApiError> {
-        let v1::PollSagaStepsRequest { bus, step, max_tokens, wait } = &request;
+        let v1::PollSagaStepsRequest { bus, step, max_tokens, wait, consumer_name } = &request;
         let (topic, name) = (topic_of(bus)?, subscription_of(bus, step)?);
         if *max_tokens > TOKENS_MAX {
             let expected = format!("at most {TOKENS_MAX}");
@@ -60,7 +60,12 @@ impl Session {
         let found = self.cluster.topic(&topic).await?;
         check_keyed(&found)?;
         let subscription = self.ensure_saga_subscription(&found, &name, step).await?;
-        let options = PullOptions { linger: LINGER, ..PullOptions::new((*max_tokens).max(1), until.remaining()) };
+        // The workers of released SDKs give no name. Each request of an HTTP client may have a connection of its own.
+        let connection = self.connection.as_ref().filter(|_| consumer_name.is_empty() && self.origin.http.is_none());
+        let consumer_name =
+            &connection.map_or_else(|| consumer_name.clone(), |it| format!("connection-{}", it.number()));
+        let options =
+            PullOptions { linger: LINGER, consumer_name, ..PullOptions::new((*max_tokens).max(1), until.remaining()) };
         let pulled = self.pull(name.as_str(), options).await?;
         let poll = Poll { session: self, bus, topic: &topic, step, subscription: &subscription };
         let tokens = join_all(pulled.deliveries.into_iter().map(|delivery| poll.token(delivery, deadline))).await;
@@ -74,18 +79,24 @@ impl Session {
         ack_id: AckId,
         action: &AckAction,
         deadline: Deadline,
-    ) {
+    ) -> Option<AckOutcome> {
         let deadline = deadline.within((deadline.remaining() / 2).min(PEER_CALL_TIMEOUT));
-        settle_at_leaders(&self.broker.dispatch, subscription, action, vec![ack_id], deadline).await;
+        let results = settle_at_leaders(&self.broker.dispatch, subscription, action, vec![ack_id], deadline).await;
+        results.first().map(|result| result.outcome)
     }
 
     /// Settles the delivery of a token, if it is one of the step's subscription.
-    pub(super) async fn settle_token(&self, bus: &str, token: &Token<'_>, action: &AckAction, deadline: Deadline) {
+    pub(super) async fn settle_token(
+        &self,
+        bus: &str,
+        token: &Token<'_>,
+        action: &AckAction,
+        deadline: Deadline,
+    ) -> Option<AckOutcome> {
         let name = subscription_of(bus, token.step).ok();
         let subscription = name.and_then(|name| self.cluster.map.current().subscription(name.as_str()).cloned());
-        if let Some(subscription) = subscription.filter(|it| it.owns(&token.ack_id)) {
-            self.settle_saga_delivery(&subscription, token.ack_id, action, deadline).await;
-        }
+        let subscription = subscription.filter(|it| it.owns(&token.ack_id))?;
+        self.settle_saga_delivery(&subscription, token.ack_id, action, deadline).await
     }
 }
 
@@ -102,7 +113,7 @@ impl Poll<'_> {
         });
         let action = match parsed {
             // The subscription was created with another filter.
-            _ if next.is_none_or(|next| next != step) => AckAction::Ack,
+            _ if next.is_none_or(|next| next != step) => AckAction::Dismiss,
             Ok(token) => return Some(token),
             Err(why) => match self.dead_letter(&received, ack_id, &why).await {
                 Ok(()) => return None,
@@ -132,6 +143,6 @@ impl Poll<'_> {
 
 /// Returns a message, to be delivered again after a pause.
 pub(super) fn postpone(pause: Duration, why: &str) -> AckAction {
-    let pause_ms = Some(millis(pause).min(ACK_DEADLINE_MS_MAX));
-    AckAction::Nack(Return::Failed { pause_ms, error: limited_error(why.to_owned()) })
+    let pause_ms = millis(pause).min(ACK_DEADLINE_MS_MAX);
+    AckAction::Nack(Return::Postponed { pause_ms, error: limited_error(why.to_owned()) })
 }

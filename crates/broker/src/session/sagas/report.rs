@@ -8,9 +8,9 @@ use quorate_proto::v1;
 use quorate_proto::v1::report_saga_step_request::Outcome;
 use serde_json::Value;
 
-use super::store::Change;
+use super::retries::UNCOUNTED_PAUSE;
 use super::token::{REPORTED, Token};
-use super::{on_token, topic_of, wire};
+use super::{millis, on_token, topic_of, wire};
 use crate::access::quotas::Meters;
 use crate::convert;
 use crate::deadline::Deadline;
@@ -52,13 +52,25 @@ impl Session {
                 let meters = self.enter(reads, &|needs| on_token(needs, &request.bus, &request.token)).await?;
                 break self.was_reported(&topic, &token, &meters, deadline).await?;
             }
-            let change = Change::of(stored, event.clone(), self.now_ms(), Some((REPORTED, &ack_id)))?;
+            let counts = match &event {
+                SagaEvent::Failed(error) => {
+                    self.counts_failure((&request.bus, &token), &stored.state, error, deadline).await
+                }
+                _ => true,
+            };
+            let stored_event = if counts { event.clone() } else { SagaEvent::Released };
+            let mut change = self.saga_change(stored, stored_event, Some((REPORTED, &ack_id)))?;
+            if !counts {
+                change.deliver_at(self.now_ms().saturating_add(millis(UNCOUNTED_PAUSE)));
+            }
             if self.change_saga(change, deadline).await?.is_some() {
                 break true;
             }
         };
         if accepted {
-            self.settle_token(&request.bus, &token, &AckAction::Ack, deadline).await;
+            // A permanent error is the worker's proper answer, but doesn't show that its dependency works.
+            let action = if matches!(event, SagaEvent::Succeeded(_)) { AckAction::Ack } else { AckAction::Dismiss };
+            self.settle_token(&request.bus, &token, &action, deadline).await;
         }
         Ok(v1::ReportSagaStepResponse { accepted })
     }

@@ -11,8 +11,8 @@ use quorate_proto::internal::GetClaimTimeRequest;
 use quorate_proto::v1;
 use tonic::Response;
 
-use super::millis;
 use super::token::CLAIMED;
+use super::{millis, retries};
 use crate::convert;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
@@ -66,22 +66,9 @@ pub(super) struct Change {
 }
 
 impl Change {
-    /// Applies an event. `note` is an additional attribute.
-    pub(super) fn of(
-        stored: Stored,
-        event: SagaEvent,
-        now_ms: u64,
-        note: Option<(&str, &str)>,
-    ) -> Result<Self, ApiError> {
-        let Transition { state, pause } = transition(stored.state, event)?;
-        let mut message = message(&state, &stored.trace);
-        message.deliver_at = pause.map(|pause| convert::timestamp(now_ms.saturating_add(millis(pause))));
-        message.attributes.extend(note.map(|(name, value)| (name.to_owned(), value.to_owned())));
-        let request = append_request(&stored.topic, &state.id, &stored.version, vec![message]);
-        Ok(Self {
-            request,
-            next: Stored { state, time: Some(convert::timestamp(now_ms)), claimed_with: None, ..stored },
-        })
+    /// Delays the delivery of the new state.
+    pub(super) fn deliver_at(&mut self, time_ms: u64) {
+        self.request.events.iter_mut().for_each(|message| message.deliver_at = Some(convert::timestamp(time_ms)));
     }
 }
 
@@ -111,6 +98,26 @@ pub(super) fn append_request(
 }
 
 impl Session {
+    /// Applies an event. `note` is an additional attribute.
+    pub(super) fn saga_change(
+        &self,
+        stored: Stored,
+        event: SagaEvent,
+        note: Option<(&str, &str)>,
+    ) -> Result<Change, ApiError> {
+        let (Transition { state, pause }, now_ms) = (transition(stored.state, event)?, self.now_ms());
+        let pause = pause.map(|it| retries::pause(&self.cluster.map.current(), &stored.topic, &state, it, now_ms));
+        let mut message = message(&state, &stored.trace);
+        message.attributes.extend(note.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        let request = append_request(&stored.topic, &state.id, &stored.version, vec![message]);
+        let next = Stored { state, time: Some(convert::timestamp(now_ms)), claimed_with: None, ..stored };
+        let mut change = Change { request, next };
+        if let Some(pause) = pause.filter(|pause| !pause.is_zero()) {
+            change.deliver_at(now_ms.saturating_add(millis(pause)));
+        }
+        Ok(change)
+    }
+
     /// The last state of a saga. Skips messages that aren't states.
     ///
     /// # Errors
@@ -178,7 +185,7 @@ impl Session {
         event: SagaEvent,
         deadline: Deadline,
     ) -> Result<Option<Stored>, ApiError> {
-        self.change_saga(Change::of(stored, event, self.now_ms(), None)?, deadline).await
+        self.change_saga(self.saga_change(stored, event, None)?, deadline).await
     }
 
     /// Stores a change. Returns `None` if the saga has changed since it was read.

@@ -8,7 +8,7 @@ use quorate_model::saga::{CLAIM_TIME, SagaEvent};
 use quorate_proto::v1;
 
 use super::poll::postpone;
-use super::store::{Change, Stored, TRACE};
+use super::store::{Stored, TRACE};
 use super::token::{CLAIMED, Token};
 use super::{millis, topic_of, wire};
 use crate::deadline::Deadline;
@@ -55,7 +55,7 @@ impl Session {
                 SagaEvent::Claimed
             };
             let note = (event == SagaEvent::Claimed).then_some((CLAIMED, ack_id.as_str()));
-            let change = Change::of(stored, event, self.now_ms(), note)?;
+            let change = self.saga_change(stored, event, note)?;
             self.admit(&change.request).await?;
             match self.change_saga(change, deadline).await? {
                 Some(claim) if claim.state.claimed => {
@@ -67,7 +67,7 @@ impl Session {
                 None => {}
             }
         }
-        Ok((None, AckAction::Ack))
+        Ok((None, AckAction::Dismiss))
     }
 }
 
