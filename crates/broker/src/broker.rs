@@ -107,9 +107,15 @@ impl Broker {
 
     fn render_cleanup(&self, map: &ClusterMap) -> String {
         let led = self.cluster.router.groups().list().into_iter().filter(|group| group.leadership().is_self);
-        let led: Vec<_> = led.filter_map(|group| self.cluster.cleanup.of(&group, map)).collect();
+        let now_ms = self.cluster.env.wall_clock_ms();
+        let named = led.filter_map(|group| {
+            let topic = map.topic_by_id(map.partition(group.id())?.0.topic)?;
+            Some((topic.name.as_str(), self.cluster.cleanup.of(&group, map, now_ms)?))
+        });
+        let (topics, led): (Vec<_>, Vec<_>) = named.unzip();
         text(crate::metrics::cleanup::render(
             &led,
+            &topics,
             map.erasure().number.saturating_sub(self.cluster.cleanup.erasure().erased),
         ))
     }

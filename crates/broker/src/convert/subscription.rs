@@ -36,6 +36,7 @@ pub(crate) fn subscription(info: &SubscriptionInfo, map: &ClusterMap) -> Option<
         max_deliveries_per_second: setting(Setting::MaxDeliveriesPerSecond)
             .and_then(|it| it.try_into().ok())
             .unwrap_or(0),
+        retries_steps: setting(Setting::RetriesSteps).is_some(),
         owners: names.into_iter().collect(),
         paused: map.controls(info.id).paused,
         circuit_breaker: map.controls(info.id).breaker.map(controls::wire_breaker),

@@ -11,6 +11,7 @@ use quorate_model::meta::cleanup::{
 use quorate_model::meta::kafka_settings::table::Setting;
 use quorate_model::meta::kafka_settings::tier::{ENABLE, LOCAL_BYTES, LOCAL_MS, OF_TIER};
 use quorate_model::meta::kafka_settings::{CLEANUP_POLICY, KafkaSettings, OWN_FIELDS, RETENTION_BYTES, RETENTION_MS};
+use quorate_model::meta::unhandled::Unhandled;
 use quorate_model::{ClusterMap, Partitioner, Reason, Retention, TopicSettings, TopicSettingsChange, TopicState};
 use quorate_proto::v1;
 
@@ -32,7 +33,7 @@ pub(crate) fn to_wire(state: &TopicState, settings: TopicSettings, map: &Cluster
         labels,
         deduplication_window_ms,
         kafka,
-        cleanup: Cleanup { acknowledged_ms, is_queue, compacts },
+        cleanup: Cleanup { acknowledged_ms, is_queue, compacts, unhandled },
     } = settings;
     v1::Topic {
         name: state.name.to_string(),
@@ -53,6 +54,10 @@ pub(crate) fn to_wire(state: &TopicState, settings: TopicSettings, map: &Cluster
         ineffective_kafka_settings: kafka.ineffective(state),
         schema: crate::schemas::topic_schema(map, state.name.as_str()),
         queue: is_queue,
+        unhandled: match unhandled != Unhandled::Report || map.starts_at_unhandled(state.id) {
+            true => unhandled.to_string(),
+            false => String::new(),
+        },
         acknowledged_retention: acknowledged_ms.and_then(wire_duration),
         compaction: wire_compaction(&kafka, compacts),
         local_retention: wire_local_retention(&kafka, is_keyed),
@@ -117,6 +122,10 @@ pub(crate) fn change(
         is_queue,
         compacts: kafka.as_ref().filter(|it| it.is_compacted() && !present.kafka.is_compacted()).map(|_| true),
         compacts_now: false,
+        unhandled: is_meant("unhandled")
+            .then(|| unhandled(topic))
+            .transpose()?
+            .filter(|it| *it != present.cleanup.unhandled),
     };
     let (kafka, cleanup) =
         (kafka.filter(|it| *it != present.kafka), Some(cleanup).filter(|it| *it != Default::default()));
@@ -124,13 +133,14 @@ pub(crate) fn change(
 }
 
 /// The fields whose change may remove messages, and whether each is set.
-pub(crate) fn removing_fields(topic: Option<&v1::Topic>) -> [(&'static str, bool); 4] {
+pub(crate) fn removing_fields(topic: Option<&v1::Topic>) -> [(&'static str, bool); 5] {
     let has = |is_set: fn(&v1::Topic) -> bool| topic.is_some_and(is_set);
     [
         ("retention", has(|it| it.retention.is_some())),
         ("queue", has(|it| it.queue)),
         ("acknowledged_retention", has(|it| it.acknowledged_retention.is_some())),
         ("compaction", has(|it| it.compaction.is_some())),
+        ("unhandled", has(|it| !it.unhandled.is_empty())),
     ]
 }
 
@@ -138,7 +148,13 @@ pub(crate) fn removing_fields(topic: Option<&v1::Topic>) -> [(&'static str, bool
 pub(crate) fn new_cleanup(topic: &v1::Topic) -> Result<Option<Cleanup>, ApiError> {
     let (is_queue, compacts) = (topic.queue, topic.compaction.is_some());
     let acknowledged_ms = acknowledged_ms(topic)?.or(is_queue.then_some(QUEUE_ACKNOWLEDGED_MS));
-    Ok(Some(Cleanup { acknowledged_ms, is_queue, compacts }).filter(|it| *it != Cleanup::default()))
+    let cleanup = Cleanup { acknowledged_ms, is_queue, compacts, unhandled: unhandled(topic)? };
+    Ok(Some(cleanup).filter(|it| *it != Cleanup::default()))
+}
+
+fn unhandled(topic: &v1::Topic) -> Result<Unhandled, ApiError> {
+    let invalid = |expected| ApiError::invalid(Reason::InvalidArgument, "topic.unhandled", &topic.unhandled, expected);
+    if topic.unhandled.is_empty() { Ok(Unhandled::default()) } else { topic.unhandled.parse().map_err(invalid) }
 }
 
 fn acknowledged_ms(topic: &v1::Topic) -> Result<Option<u64>, ApiError> {

@@ -6,7 +6,8 @@ use bytes::Bytes;
 use quorate_consensus::{Overload, PendingReply, ProposeError, RaftGroup, RaftGroups};
 use quorate_model::level::REMOVED_COUNTED_LEVEL;
 use quorate_model::level::command_level;
-use quorate_model::{GroupId, NodeId, Offset, PartitionCommand, Replica, Reply, SubscriptionId};
+use quorate_model::partition::jobs::BeginRecorded;
+use quorate_model::{ClusterMap, GroupId, NodeId, Offset, PartitionCommand, Replica, Reply, SubscriptionId};
 use tonic::metadata::MetadataMap;
 
 use super::leaders::{KnownLeader, LeaderCache, known};
@@ -102,7 +103,19 @@ impl Router {
     }
 
     /// Builds the command that starts a subscription in a partition, in a form that all nodes support.
-    pub(crate) fn begin_subscription(&self, subscription: SubscriptionId, start: Offset) -> PartitionCommand {
+    pub(crate) fn begin_subscription(
+        &self,
+        map: &ClusterMap,
+        subscription: SubscriptionId,
+        start: Offset,
+    ) -> PartitionCommand {
+        let info = map.subscription_by_id(subscription);
+        if let Some(info) =
+            info.filter(|it| map.starts_at_unhandled(it.topic) || map.recording_topics().any(|id| id == it.topic))
+        {
+            let takes_unhandled = map.takes_unhandled(info);
+            return PartitionCommand::BeginRecorded(BeginRecorded { subscription, start, takes_unhandled });
+        }
         let counts_removed = self.groups.level() >= REMOVED_COUNTED_LEVEL;
         PartitionCommand::BeginSubscription { subscription, start, counts_removed }
     }

@@ -121,5 +121,6 @@ pub(crate) fn offsets(group: &RaftGroup) -> wire::GetOffsetsResponse {
 
 /// Like [`offsets`], with the status of the cleanup in a partition that this node leads.
 pub(crate) fn offsets_and_cleanup(cluster: &Cluster, group: &RaftGroup) -> wire::GetOffsetsResponse {
-    wire::GetOffsetsResponse { cleanup: cluster.cleanup.of(group, &cluster.map.current()), ..offsets(group) }
+    let cleanup = cluster.cleanup.of(group, &cluster.map.current(), cluster.env.wall_clock_ms());
+    wire::GetOffsetsResponse { cleanup, ..offsets(group) }
 }

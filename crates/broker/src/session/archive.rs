@@ -12,6 +12,7 @@ use quorate_model::level::IMPORT_LEVEL;
 use quorate_model::meta::details::Details;
 use quorate_model::meta::encode_owners;
 use quorate_model::meta::import::{ImportChange, ImportCommand};
+use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{
     AccessChange, AccessCommand, ClusterMap, CodecError, GroupId, MapSupplement, MetaCommand, Reason, TopicId,
     TopicName,
@@ -43,6 +44,7 @@ impl Session {
             kafka_topics,
             subscription_settings,
             cleanup,
+            level_5,
         } = map.supplement();
         // A copy without owners would resume what a revoked permission has stopped.
         for stopped in map.subscriptions.values().filter(|it| !request.reads_owners && map.any_revoked(it).is_some()) {
@@ -62,6 +64,7 @@ impl Session {
             kafka_topics: kafka_topics.encode(),
             subscription_settings: quorate_model::meta::numbered::export(&subscription_settings),
             cleanup_settings: quorate_model::meta::cleanup::export(&cleanup),
+            level_5_settings: level_5.encode(),
             has_access: request.with_access,
             ca,
             owners: encode_owners(&map.owners_for_export()),
@@ -128,10 +131,24 @@ impl Session {
         Ok(v1::ImportMetadataResponse::default())
     }
 
+    /// Turns a request's new start into a gap. The source of a queue has freed jobs, but the copy's positions still need
+    /// its older ones.
+    async fn keep_log(&self, request: &mut v1::ImportPartitionRequest, deadline: Deadline) -> Result<(), ApiError> {
+        let Some(start) = request.start_offset else { return Ok(()) };
+        let offsets = v1::ExportPartitionRequest { group_id: request.group_id, ..Default::default() };
+        let log = Box::pin(export::export(self, offsets, Routing::Forward, deadline)).await?;
+        if log.log_start_offset < log.end_offset && log.end_offset < start {
+            let (base_offset, gap_offsets) = (log.end_offset, start - log.end_offset);
+            request.start_offset = None;
+            request.batches.insert(0, v1::ExportedBatch { base_offset, gap_offsets, ..Default::default() });
+        }
+        Ok(())
+    }
+
     /// Proposes all commands at once. If one fails, the later ones find a gap and change nothing.
     pub(in crate::session) async fn handle_import_partition(
         &self,
-        request: v1::ImportPartitionRequest,
+        mut request: v1::ImportPartitionRequest,
         deadline: Deadline,
     ) -> Result<v1::ImportPartitionResponse, ApiError> {
         let (cluster, partition) = (&self.cluster, partition_of(&self.cluster, request.group_id).await?);
@@ -143,6 +160,10 @@ impl Session {
             ));
         }
         let _permit = self.reserve(prost::Message::encoded_len(&request))?;
+        let is_synced = map.imports.get(&partition.id.topic).is_some_and(|import| import.synced_ms > 0);
+        if is_synced && map.cleanup(partition.id.topic).is_queue && !is_planted(Bug::MirrorDropsCopy) {
+            self.keep_log(&mut request, deadline).await?;
+        }
         let commands = commands::of(request, partition.id, cluster.env.wall_clock_ms(), &map)?;
         let failed = |error| cluster.route_error(error, &partition, Routing::Forward);
         let applied = async {

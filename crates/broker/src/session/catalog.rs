@@ -97,7 +97,7 @@ impl Session {
     }
 
     /// Writes or deletes a document together with its topic or subscription, and returns a map that includes the
-    /// change. `controls` changes those of the subscription.
+    /// change. `controls` changes those of the subscription. A new subscription of a queue also gets the unhandled jobs.
     pub fn change_catalog(
         &self,
         command: CatalogCommand,
@@ -139,9 +139,11 @@ impl Session {
                 Some(ResourceChange::CreateTopic(topic)) => created = Some(topic.name.clone()),
                 _ => {}
             }
+            let subscription = command.name.clone();
+            let settings = topic.map(|topic| self.default_start(topic)).unwrap_or_default();
             let command = match detail.filter(|_| map.writable_level() >= AUDIT_DETAIL_LEVEL) {
                 Some(detail) => MetaCommand::CatalogWithDetail(Box::new(command), detail),
-                None => SubscriptionCommand::Catalog(command).with_controls(controls),
+                None => SubscriptionCommand::Catalog(command).with_settings(controls, settings),
             };
             let MetaReply::Updated { version } = self.change(&command, deadline).await? else {
                 return Err(ApiError::unexpected_reply());
@@ -150,6 +152,9 @@ impl Session {
             let map = self.cluster.map.reaching(version, deadline).await.ok_or_else(unapplied)?;
             if let Some(topic) = created.and_then(|name| map.topic(name.as_str())) {
                 self.wait_for_leaders(topic, deadline).await?;
+            }
+            if let Some(subscription) = topic.and_then(|_| map.subscription(&subscription)) {
+                self.take_unhandled(subscription, deadline).await;
             }
             Ok(self.metadata())
         })

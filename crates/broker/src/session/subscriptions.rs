@@ -5,6 +5,7 @@ mod controls;
 mod redrive;
 mod seek;
 mod snapshot;
+mod start;
 mod status;
 
 use std::ops::Bound;
@@ -30,7 +31,7 @@ use crate::limits::PEER_CALLS_AT_ONCE;
 use crate::partition::Partition;
 use crate::routing::fetch::Start;
 
-pub(super) use self::controls::check_not_pushed;
+pub(super) use self::controls::{check_consumer_name, check_not_pushed};
 
 impl Session {
     /// Validates the request before asking any partition for its start offset.
@@ -42,7 +43,7 @@ impl Session {
         let v1::CreateSubscriptionRequest { subscription, start, request_id } = request;
         let subscription = subscription.ok_or_else(|| ApiError::missing("subscription"))?;
         let name = SubscriptionName::parse(&subscription.name)?;
-        let start = convert::subscription::start(start)?;
+        let (has_start, start) = (start.is_some(), convert::subscription::start(start)?);
         let topic = self.named_topic(&subscription.topic, "topic").await?;
         convert::subscription::check_level(&subscription, &self.cluster.map.current())?;
         let mut controls = controls::change_of(&subscription, |_| true)?;
@@ -50,6 +51,7 @@ impl Session {
         let controls = self.checked_controls(name.as_str(), Some(topic.id), controls).await?;
         let mut settings = self.checked_settings(&subscription, &|_| true).await?;
         settings.retain(|_, value| value.is_some());
+        settings.extend(self.default_start(topic.id).into_iter().filter(|_| !has_start));
         let route = self.route(subscription.route).await?;
         let mut new = NewSubscription {
             time_ms: self.cluster.env.wall_clock_ms(),
@@ -78,9 +80,9 @@ impl Session {
         let MetaReply::SubscriptionCreated { subscription, .. } = self.change(&command, deadline).await? else {
             return Err(ApiError::unexpected_reply());
         };
-        Ok(v1::CreateSubscriptionResponse {
-            subscription: Some(self.shown_subscription(&subscription, deadline).await?),
-        })
+        let shown = self.shown_subscription(&subscription, deadline).await?;
+        self.take_unhandled(&subscription, deadline).await;
+        Ok(v1::CreateSubscriptionResponse { subscription: Some(shown) })
     }
 
     pub(in crate::session) async fn handle_get_subscription(
@@ -156,9 +158,14 @@ impl Session {
         let etag = convert::etag(&given.etag, "subscription.etag")?;
         convert::subscription::check_level(&given, &self.cluster.map.current())?;
         let controls = self.checked_controls(name.as_str(), None, controls::change_of(&given, is_meant)?).await?;
-        let settings = self.checked_settings(&given, &is_meant).await?;
+        let mut settings = self.checked_settings(&given, &is_meant).await?;
         let ack_deadline = is_meant("ack_deadline").then(|| convert::subscription::ack_deadline_ms(given.ack_deadline));
+        let has_retry = given.retry_policy.is_some();
         let retry = is_meant("retry_policy").then(|| convert::subscription::retry_policy(given.retry_policy));
+        let retry = retry.transpose()?;
+        if let Some(retry) = &retry {
+            settings.extend(self.step_retries(&name, has_retry.then_some(retry), meant.len() == 1).await?);
+        }
         let dead_letter = match is_meant("dead_letter_policy") {
             true => Some(self.dead_letter(given.dead_letter_policy).await?),
             false => None,
@@ -169,7 +176,7 @@ impl Session {
             name,
             etag,
             ack_deadline_ms: ack_deadline.transpose()?,
-            retry: retry.transpose()?,
+            retry,
             dead_letter,
             filter: is_meant("filter").then(|| convert::subscription::filter(given.filter)).transpose()?,
             labels: is_meant("labels").then_some(given.labels),

@@ -135,7 +135,7 @@ impl Session {
             window_ms: Some(window_ms).filter(|ms| *ms != DEDUPLICATION_MS),
             partitioner: partitioner(&topic)?.unwrap_or_default(),
             kafka: Some(kafka.clone()).filter(|it| !it.0.is_empty()),
-            cleanup: cleanup.map(Cleanup::as_change),
+            cleanup: cleanup.map(|it| it.as_change_of(Cleanup::default())),
         };
         let command = create(self.new_topic(topic, request_id, deadline).await?).with_options(options);
         let MetaReply::TopicCreated { topic: created, .. } = self.change(&command, deadline).await? else {
@@ -294,13 +294,20 @@ impl Session {
         let v1::DeleteTopicRequest { name, request_id } = request;
         let name = TopicName::parse(&name)?;
         check_deletable(&self.cluster, &name, deadline).await?;
+        let map = self.cluster.fresh_map(deadline).await;
+        let mut deleted = v1::DeleteTopicResponse::default();
+        let subscriptions = map.topic(name.as_str()).into_iter().flat_map(|topic| map.subscriptions_of(topic.id));
+        for it in subscriptions.filter(|it| self.caller.sees_subscription(&map, it)) {
+            let names = if map.routes.contains_key(&it.id) { &mut deleted.routes } else { &mut deleted.subscriptions };
+            names.push(it.name.to_string());
+        }
         let command = MetaCommand::DeleteTopic { request_id, name };
         let MetaReply::TopicDeleted { .. } = self.change(&command, deadline).await? else {
             return Err(ApiError::unexpected_reply());
         };
         // A node with an older map would acknowledge later publishes to the deleted topic.
         self.cluster.wait_for_all_maps(deadline).await;
-        Ok(v1::DeleteTopicResponse {})
+        Ok(deleted)
     }
 
     /// Waits until every partition of a new topic has a leader, and returns those that don't in time. The topic exists

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use quorate_model::level::{GAPS_LEVEL, KAFKA_LEVEL, PUBLISHERS_LEVEL};
+use quorate_model::level::{GAPS_LEVEL, JOBS_LEVEL, KAFKA_LEVEL, PUBLISHERS_LEVEL};
 use quorate_model::limits::{IMPORT_BATCHES_MAX, IMPORT_BLOCKS_MAX, MESSAGE_BYTES_CAP};
 use quorate_model::partition::block::Block;
 use quorate_model::partition::import::{ImportStep, ImportedBatch, Positions};
@@ -56,7 +56,11 @@ pub(super) fn of(
     commands.extend(append_offset.map(|offset| step(ImportStep::SkipTo(Offset::new(offset)))));
     commands.extend(removed_before_offset.map(|offset| step(ImportStep::RemoveBefore(Offset::new(offset)))));
     if !positions.is_empty() {
-        commands.push(step(ImportStep::Positions(checked_positions(&positions, map)?)));
+        let mut positions = checked_positions(&positions, map)?;
+        commands.push(step(match positions.take_jobs() {
+            Some(jobs) => require_level(JOBS_LEVEL, map).map(|()| ImportStep::PositionsWithJobs(positions, jobs))?,
+            None => ImportStep::Positions(positions),
+        }));
     }
     commands.extend(source.map(|v1::SourceMarks { compacted_offset, freeing_rounds }| {
         step(ImportStep::Source(SourceMarks { compacted_offset: Offset::new(compacted_offset), freeing_rounds }))

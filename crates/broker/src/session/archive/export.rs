@@ -4,11 +4,10 @@
 //! transactions.
 
 use std::ops::Range;
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_consensus::{Piece, RaftGroup, Repeats};
+use quorate_consensus::{Piece, RaftGroup};
 use quorate_model::limits::{BATCH_RECORDS_MAX, IMPORT_BATCHES_MAX, IMPORT_BYTES, POSITIONS_BYTES_MAX};
 use quorate_model::partition::block::Block;
 use quorate_model::partition::gaps;
@@ -17,7 +16,6 @@ use quorate_model::{Executed, Offset, PartitionMachine, Reason, RecordBatch};
 use quorate_proto::internal::FetchExportRequest;
 use quorate_proto::v1::{ExportPartitionRequest, ExportPartitionResponse, ExportedBatch, ExportedRange, SourceMarks};
 use quorate_storage::StoredBatch;
-use tracing::warn;
 
 use super::partition_of;
 use crate::deadline::Deadline;
@@ -31,18 +29,21 @@ use crate::routing::peers::Traffic;
 use crate::routing::router::Routing;
 use crate::session::Session;
 
-/// Rate-limits the warnings about older commands.
-static OLD_COPIES: LazyLock<Repeats> = LazyLock::new(Repeats::default);
-
 /// How long an export waits for outbox entries and dead letters to be sent. Any that remain may be restored twice.
 const SENDING_TIME: Duration = Duration::from_secs(2);
 
 /// Bytes read in one step. A page of small batches is full long before [`IMPORT_BYTES`].
 const STEP_BYTES: u64 = 64 << 10;
 
+/// For how long a queue holds messages for a copy: after it has read positions, a page, and the last page. A mirror asks
+/// again within a second.
+const POSITIONS_HOLD: Duration = Duration::from_secs(600);
+const PAGE_HOLD: Duration = Duration::from_secs(60);
+const END_HOLD: Duration = Duration::from_secs(10);
+
 pub(crate) async fn export(
     session: &Session,
-    request: ExportPartitionRequest,
+    mut request: ExportPartitionRequest,
     routing: Routing,
     deadline: Deadline,
 ) -> Result<ExportPartitionResponse, ApiError> {
@@ -51,6 +52,9 @@ pub(crate) async fn export(
     }
     let partition = partition_of(&session.cluster, request.group_id).await?;
     session.check_audit(&partition.topic)?;
+    if let Some(connection) = session.connection.as_ref().filter(|_| request.copy_id == 0) {
+        request.copy_id = session.cluster.node.get().rotate_right(16) ^ connection.number();
+    }
     let ask = |leader| async {
         match leader {
             Leader::Local(group) => Exporter { group, label: partition.label() }.run(session, request, deadline).await,
@@ -67,6 +71,12 @@ pub(crate) async fn export(
 fn open_transactions(machine: &PartitionMachine) -> Vec<ExportedRange> {
     let ranges = machine.kafka_transactions().open().flat_map(|(_, open)| &open.offsets);
     ranges.map(|it| ExportedRange { start_offset: it.start.get(), end_offset: it.end.get() }).collect()
+}
+
+/// The offset after a batch, a block or a gap.
+fn end_of(exported: &ExportedBatch) -> u64 {
+    let count = RecordBatch::trusted(exported.batch.clone()).map_or(0, |batch| batch.header().count);
+    exported.base_offset + exported.gap_offsets.max(exported.block_offsets).max(count.into())
 }
 
 /// The batches of one response.
@@ -96,7 +106,7 @@ impl Exporter {
     async fn run(
         self,
         session: &Session,
-        request: ExportPartitionRequest,
+        mut request: ExportPartitionRequest,
         deadline: Deadline,
     ) -> Result<ExportPartitionResponse, ApiError> {
         let _place = session.cluster.reads.enter()?;
@@ -125,21 +135,46 @@ impl Exporter {
         });
         let mut page = page.ok_or_else(ApiError::unexpected_reply)?;
         let map = session.cluster.map.current();
-        page.is_queue = map.partition(self.group.id()).is_some_and(|(id, _)| map.cleanup(id.topic).is_queue);
+        let cleanup = map.partition(self.group.id()).map(|(id, _)| map.cleanup(id.topic)).unwrap_or_default();
+        let (status, group) = (&session.cluster.cleanup, self.group.id());
+        let holder = Some(request.copy_id).filter(|_| cleanup.acknowledged_ms.is_some() && !request.holds_nothing);
+        let hold = |from, time| holder.into_iter().for_each(|copy| status.holds.hold(group, copy, from, time));
+        if request.holds_nothing {
+            status.holds.release(group, request.copy_id);
+        }
+        page.is_queue = cleanup.is_queue;
         page.time_ms = session.cluster.env.wall_clock_ms();
         if request.positions {
             // An incremental copy needs no batches to miss deletions. A released mirror leaves out a topic whose
             // positions it can't get, but would wait with all topics for one whose batches are refused.
             self.check_rewrites(Offset::new(u64::MAX), request)?;
-            page.positions = self.positions(deadline.within(SENDING_TIME.min(deadline.remaining() / 2))).await?;
+            let needed = status.needed_offset(&self.group);
+            hold(needed, POSITIONS_HOLD);
+            let until = deadline.within(SENDING_TIME.min(deadline.remaining() / 2));
+            page.positions = self.positions(request.reads_jobs, until).await?;
+            page.needed_offset = cleanup.acknowledged_ms.map(|_| needed.min(status.needed_offset(&self.group)).get());
         }
         if let Some(from) = request.from_offset {
+            hold(Offset::new(from), PAGE_HOLD);
             let end = page.uncommitted_end_offset.filter(|_| request.uncommitted).unwrap_or(page.end_offset);
             page.batches = match self.batches(Offset::new(from.max(page.log_start_offset)), request).await {
                 // Retention has just deleted the offset. The caller retries.
                 Err(error) if error.reason() == Reason::OffsetOutOfRange && from <= end => Vec::new(),
                 other => other?,
             };
+            let next = page.batches.last().map_or(from, end_of);
+            if next >= page.end_offset {
+                hold(Offset::new(next), END_HOLD);
+            }
+            if !request.reads_blocks {
+                // A command of 0.2.0 doesn't say whether it continues a first copy, or an earlier run.
+                let is_first = from <= page.log_start_offset;
+                let seen = status.holds.seen_compacted(group, Offset::new(from)).unwrap_or_default();
+                request.seen_compacted_offset = if is_first { page.compacted_offset } else { seen.get() };
+                if request.seen_compacted_offset > next {
+                    status.holds.note_page(group, Offset::new(next), Offset::new(request.seen_compacted_offset));
+                }
+            }
             // A rewrite may have finished during the read.
             page.compacted_offset = self.check_rewrites(Offset::new(from.max(page.log_start_offset)), request)?.get();
         }
@@ -158,22 +193,18 @@ impl Exporter {
             return Err(ApiError::new(Reason::CompactedPast, text));
         }
         if from.max(Offset::new(request.seen_compacted_offset)) < floor {
-            if request.reads_blocks {
-                return Err(ApiError::compacted_past(&self.label, from, floor));
-            }
-            // An older command doesn't say whether it continues a first copy, which must succeed, or an earlier run.
-            if let Some(times) = OLD_COPIES.note(0, &self.label) {
-                let partition = &self.label;
-                warn!(partition, times, "a backup or mirror of 0.2.0 may miss deleted keys; upgrade that command");
-            }
+            return Err(ApiError::compacted_past(&self.label, from, floor));
         }
         Ok(compacted)
     }
 
-    async fn positions(&self, until: Deadline) -> Result<Bytes, ApiError> {
+    async fn positions(&self, with_jobs: bool, until: Deadline) -> Result<Bytes, ApiError> {
         let mut positions = self.group.look(PartitionMachine::positions).ok_or_else(ApiError::unexpected_reply)?;
         while self.group.look(|now| !now.is_importing() && positions.drop_sent(now)) == Some(true) && !until.expired() {
             tokio::time::sleep(OUTGOING_CONFIRM_PAUSE).await;
+        }
+        if !with_jobs {
+            positions.take_jobs();
         }
         let encoded = positions.encode();
         if encoded.len() > POSITIONS_BYTES_MAX {

@@ -133,7 +133,21 @@ impl Session {
         let facts = reports.partitions_of(topic.id).filter_map(|partition| {
             let it = self.visible_cleanup(partition.cleanup.clone()?);
             let at = it.settled_offset.map(|offset| format!(" at offset {offset}")).unwrap_or_default();
+            let until = |time: prost_types::Timestamp| {
+                let time_ms = u64::try_from(time.seconds).unwrap_or(0).saturating_mul(1_000);
+                Duration::from_millis(time_ms.saturating_sub(self.now_ms()))
+            };
+            let unhandled = it.unhandled.filter(|it| it.reported).map(|it| diagnosis::UnhandledFacts {
+                is_queue: self.cluster.map.current().cleanup(topic.id).is_queue,
+                waiting: it.messages,
+                removed_in: it.removal_time.map(until),
+                removed: it.removed_messages,
+            });
             Some(diagnosis::CleanupFacts {
+                unhandled,
+                oldest_due_in: it.oldest_due_time.map(until),
+                oldest_attempts: it.oldest_attempts,
+                held_bytes: it.held_bytes,
                 topic: topic.name.to_string(),
                 partition: partition.partition,
                 bytes: partition.bytes,

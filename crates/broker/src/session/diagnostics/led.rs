@@ -30,7 +30,7 @@ pub(crate) async fn report(broker: &Broker, request: &FetchSummariesRequest) -> 
                 messages: now.end_offset.saturating_sub(now.log_start_offset).saturating_sub(now.deleted),
                 bytes: now.bytes,
                 stuck_sagas: broker.sagas.stuck_in(group.id()) as u64,
-                cleanup: broker.cluster.cleanup.of(&group, &map),
+                cleanup: broker.cluster.cleanup.of(&group, &map, broker.cluster.env.wall_clock_ms()),
                 growth: earlier.map(|earlier| now.end_offset.saturating_sub(*earlier)),
             });
         }

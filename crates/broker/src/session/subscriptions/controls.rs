@@ -164,15 +164,20 @@ impl Session {
         kind: ConsumerKind,
         name: &str,
     ) -> Result<Arc<ConsumerIdentity>, ApiError> {
-        if name.len() > CONSUMER_NAME_BYTES_MAX || name.contains(char::is_control) {
-            let expected = format!("at most {CONSUMER_NAME_BYTES_MAX} bytes, without control characters");
-            return Err(ApiError::invalid(Reason::InvalidArgument, "consumer_name", name, &expected));
-        }
+        check_consumer_name(name)?;
         let caller = self.caller.identity(&self.cluster.map.current()).map(|name| name.to_string());
         let address = self.caller.address.map(|address| address.to_string());
         let (caller, address) = (caller.unwrap_or_default(), address.unwrap_or_default());
         Ok(Arc::new(ConsumerIdentity { kind, name: name.to_owned(), caller, address, node: self.cluster.node.get() }))
     }
+}
+
+pub(in crate::session) fn check_consumer_name(name: &str) -> Result<(), ApiError> {
+    if name.len() > CONSUMER_NAME_BYTES_MAX || name.contains(char::is_control) {
+        let expected = format!("at most {CONSUMER_NAME_BYTES_MAX} bytes, without control characters");
+        return Err(ApiError::invalid(Reason::InvalidArgument, "consumer_name", name, &expected));
+    }
+    Ok(())
 }
 
 /// Parses the circuit breaker and the push destination, as far as `is_meant` selects them.

@@ -59,8 +59,8 @@ impl<'a> Marks<'a> {
             return Ok(());
         }
         let (session, subscription) = (self.session, self.subscription(deadline).await?);
-        let begin =
-            session.cluster.router.begin_subscription(subscription.id, subscription.start_of(partition.id.index));
+        let (map, start) = (session.cluster.map.current(), subscription.start_of(partition.id.index));
+        let begin = session.cluster.router.begin_subscription(&map, subscription.id, start);
         let Reply::Subscription(Ok(begun)) = session.execute_in(partition, &begin, deadline).await? else {
             return Err(ApiError::unexpected_reply());
         };
