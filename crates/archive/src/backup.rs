@@ -1,5 +1,6 @@
 //! Creates, lists, verifies and prunes backups. A backup consists of runs, each a restorable point in time.
 
+mod source_cut;
 mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,15 +8,15 @@ use std::time::{Duration, SystemTime};
 
 use quorate_client::Client;
 use quorate_model::inventory::{self, Method, State};
-use quorate_model::{ClusterMap, GroupId, Reason, TopicName};
+use quorate_model::{ClusterMap, GroupId, TopicName};
 use quorate_proto::v1::RecordBackupRequest;
 use serde::Serialize;
 
+use self::source_cut::{CUT_ATTEMPTS, SourceCut};
 use self::writer::{CopiedBlobs, Writer};
 use crate::access::AccessSummary;
 use crate::cluster::{Cluster, Exported, secret_warnings};
-use crate::cut::{Cut, TransactionWait};
-use crate::original::Original;
+use crate::cut::Cut;
 use crate::run::blobs::{self, BlobFiles, Content};
 use crate::run::groups::Coordinator;
 use crate::run::{DATA, Partition, Run, Stale, marks};
@@ -23,14 +24,6 @@ use crate::{Error, MissingBlob, Result, Store, authority, each};
 
 /// The age from which a file that no run lists is pruned. A younger one may belong to a backup in progress.
 const ORPHAN_AGE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
-
-/// A transaction that was committed before the run ends in its partitions within seconds. At a node of an older
-/// version, the run waits a little longer than the longest timeout.
-const TRANSACTION_WAIT: TransactionWait =
-    TransactionWait { skip_after: Some(Duration::from_secs(5)), fail_after: Duration::from_secs(16 * 60) };
-
-/// Attempts to take a consistent cut of the partitions while topics are being deleted or changed.
-const CUT_ATTEMPTS: usize = 5;
 
 /// The options of [`create`].
 #[derive(Clone, Copy, Debug, Default)]
@@ -136,51 +129,32 @@ pub async fn create(client: &Client, store: &Store, options: Options) -> Result<
     let runs = Run::list(store).await?;
     let (last, damaged_runs) = newest_readable(store, &runs).await?;
     let present = store.list(DATA).await?;
-    let group_offsets = source.group_offsets().await?;
-    let mut attempts = 1..CUT_ATTEMPTS;
-    let (Exported { map, time_ms, has_blob_store, hidden_secrets }, cut, mut failures, originals, partial) = loop {
-        let exported = source.export(with_access).await?;
-        // After a disaster, the empty new cluster must not become the newest run.
-        if last.as_ref().is_some_and(|last| Some(last.cluster) != exported.map.id) {
-            return Err(Error::Refused(format!(
-                "{} holds the backup of another cluster; choose another location",
-                store.location
-            )));
-        }
-        let (partial, originals): (Vec<_>, Vec<_>) =
-            Original::all(&exported.map, None).into_iter().partition(Original::is_partial);
-        let cut = async {
-            let mut failures = source.probe(&originals).await?;
-            Ok(source.cut(&originals, &mut failures, TRANSACTION_WAIT).await?.map(|cut| (cut, failures)))
-        };
-        match cut.await {
-            Ok(Some((cut, failures))) => break (exported, cut, failures, originals, partial),
-            Ok(None) => {}
-            Err(Error::Cluster(error)) if error.is(Reason::TopicNotFound) => {}
-            Err(error) => return Err(error),
-        }
-        attempts.next().ok_or_else(|| Error::Refused("topics keep being deleted or changed; try again".to_owned()))?;
-    };
-    let access = source.access().await?;
     let reusable = last.iter().flat_map(Run::files).filter(|file| present.contains_key(*file)).collect();
-    let blobs = (has_blob_store == Some(true)).then(CopiedBlobs::default);
-    let writer = Writer { source, store, present: &present, reusable, blobs };
+    let mut writer = Writer { source, store, present: &present, reusable, blobs: None };
     let earlier = |group: &GroupId| last.as_ref()?.partitions.get(group);
-    let listed = cut.iter().filter_map(|(group, cut)| Some((*group, map.partition(*group)?.0, cut)));
-    let copied = each(listed.map(async |(group, id, cut)| {
-        match writer.source.isolate(writer.partition(group, id, cut, earlier(&group)).await).await {
-            Err(Error::Cluster(error)) if error.is(Reason::TopicNotFound) => Ok((group, id, None)),
-            copied => Ok((group, id, Some(copied?))),
+    let (mut partitions, mut attempts) = (BTreeMap::new(), 1..CUT_ATTEMPTS);
+    let (source_cut, deleted) = loop {
+        let mut taken = SourceCut::take(&writer.source, with_access, last.as_ref(), store).await?;
+        if taken.exported.has_blob_store == Some(true) {
+            writer.blobs.get_or_insert_default();
         }
-    }));
-    let (mut partitions, mut deleted) = (BTreeMap::new(), BTreeSet::new());
-    for (group, id, copy) in copied.await? {
-        match copy {
-            Some(Ok(partition)) => _ = partitions.insert(group, partition),
-            Some(Err(error)) => _ = failures.insert(group, error),
-            None => _ = deleted.insert(id.topic),
+        let (deleted, outrun) = taken.copy(&writer, last.as_ref(), &mut partitions).await?;
+        if outrun.is_empty() || attempts.next().is_none() {
+            let why = || Error::Source(format!("it has freed jobs before they were copied, {CUT_ATTEMPTS} times"));
+            taken.failures.extend(outrun.into_iter().map(|group| (group, why())));
+            break (taken, deleted);
         }
-    }
+    };
+    let SourceCut { exported, group_offsets, cut, mut failures, originals, partial } = source_cut;
+    let Exported { map, time_ms, has_blob_store, hidden_secrets } = exported;
+    partitions.retain(|group, _| cut.contains_key(group) && !failures.contains_key(group));
+    let held = cut.iter().filter(|(group, it)| it.needed_offset.is_some() && partitions.contains_key(group));
+    each(held.map(async |(group, _)| {
+        writer.source.release(*group).await;
+        Ok(())
+    }))
+    .await?;
+    let access = writer.source.access().await?;
     if partitions.is_empty()
         && let Some((_, error)) = failures.pop_first()
     {

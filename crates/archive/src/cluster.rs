@@ -8,10 +8,10 @@ use bytes::Bytes;
 use quorate_client::{Archive, Cause, Client};
 use quorate_model::access::PrivateKey;
 use quorate_model::level::GAPS_LEVEL;
-use quorate_model::meta::decode_owners;
 use quorate_model::meta::details::Details;
 use quorate_model::meta::import::{ImportChange, ImportCommand};
 use quorate_model::meta::kafka_export::KafkaTopics;
+use quorate_model::meta::{Level5Settings, decode_owners};
 use quorate_model::partition::import::Positions;
 use quorate_model::{
     AccessChange, AccessCommand, ClusterMap, GroupId, MapSupplement, MetaCommand, Reason, RecordBatch, TopicId,
@@ -29,7 +29,12 @@ use crate::{Error, Result, blocks, each, placeholders};
 const EPOCH_ORIGIN_MS: u64 = 1_767_225_600_000;
 
 #[derive(Clone)]
-pub(crate) struct Cluster(Archive, Client);
+pub(crate) struct Cluster {
+    archive: Archive,
+    client: Client,
+    /// Identifies this command's holds on the messages of queues.
+    pub(crate) copy_id: u64,
+}
 
 /// The metadata of a cluster.
 pub(crate) struct Exported {
@@ -83,13 +88,18 @@ pub(crate) fn groups(topic: &TopicState) -> impl Iterator<Item = GroupId> {
     topic.partitions.iter().map(|partition| partition.group)
 }
 
+fn positions_request(group: GroupId) -> ExportPartitionRequest {
+    let reads_all = ExportPartitionRequest { reads_blocks: true, reads_jobs: true, ..Default::default() };
+    ExportPartitionRequest { group_id: group.get(), positions: true, ..reads_all }
+}
+
 impl Cluster {
     pub(crate) fn new(client: &Client) -> Self {
-        Self(client.archive(), client.clone())
+        Self { archive: client.archive(), client: client.clone(), copy_id: fastrand::u64(1..) }
     }
 
     pub(crate) fn archive(&self) -> &Archive {
-        &self.0
+        &self.archive
     }
 
     /// Returns the newest cluster map, and the cluster's time before it was read.
@@ -100,7 +110,7 @@ impl Cluster {
     /// Reads the newest metadata. With `with_access`, the map has keys, grants, quotas and the access mode.
     pub(crate) async fn export(&self, with_access: bool) -> Result<Exported> {
         let request = ExportMetadataRequest { with_access, with_ca: false, reads_owners: true, reads_passwords: true };
-        let answer = self.0.export_metadata(request).await?;
+        let answer = self.archive.export_metadata(request).await?;
         if with_access && !answer.has_access {
             return Err(Error::Refused("--with-access needs a newer version on the cluster's nodes".to_owned()));
         }
@@ -111,6 +121,7 @@ impl Cluster {
             subscription_settings: quorate_model::meta::numbered::import(&answer.subscription_settings)?,
             kafka_topics: KafkaTopics::decode(&answer.kafka_topics)?,
             cleanup: quorate_model::meta::cleanup::import(&answer.cleanup_settings)?,
+            level_5: Level5Settings::decode(&answer.level_5_settings)?,
         };
         let mut map = ClusterMap::decode(&answer.cluster_map)?.with_supplement(supplement);
         map.exported_owners = decode_owners(&answer.owners)?.map(Arc::new);
@@ -126,7 +137,7 @@ impl Cluster {
     /// Returns the certificate authority that signs the nodes' certificates.
     pub(crate) async fn authority(&self) -> Result<CertificateAuthority> {
         let request = ExportMetadataRequest { with_access: true, with_ca: true, ..Default::default() };
-        let answer = self.0.export_metadata(request).await?;
+        let answer = self.archive.export_metadata(request).await?;
         answer.ca.ok_or_else(|| Error::Refused("--with-ca needs a newer version on the cluster's nodes".to_owned()))
     }
 
@@ -135,12 +146,12 @@ impl Cluster {
         let change =
             AccessChange::AnnounceAuthority { authority: ca.certificate.into(), key: PrivateKey::new(ca.key.into()) };
         let command = MetaCommand::Access(AccessCommand { by: Vec::new(), change }).encode();
-        Ok(self.0.import_metadata(ImportMetadataRequest { command }).await?.ca_awaits_rotation)
+        Ok(self.archive.import_metadata(ImportMetadataRequest { command }).await?.ca_awaits_rotation)
     }
 
     /// Reports a run, for the cluster's metrics. Does nothing on nodes that have no such metrics.
     pub(crate) async fn record_backup(&self, request: RecordBackupRequest) -> Result<()> {
-        match self.0.record_backup(request).await {
+        match self.archive.record_backup(request).await {
             Err(error) if !matches!(error.cause(), Cause::Unrecognised { .. }) => Err(error.into()),
             _ => Ok(()),
         }
@@ -148,7 +159,7 @@ impl Cluster {
 
     /// Summarizes access control, as far as the caller may see it. `None`: this version doesn't know the mode.
     pub(crate) async fn access(&self) -> Result<Option<AccessSummary>> {
-        let it = self.1.access().get().await?;
+        let it = self.client.access().get().await?;
         let rules = (it.keys.len() + it.grants.len() + it.quotas.len()) as u64;
         Ok(it.mode.map(|mode| AccessSummary { mode: mode.to_string(), rules, is_included: false }))
     }
@@ -164,14 +175,29 @@ impl Cluster {
     }
 
     pub(crate) async fn positions(&self, group: GroupId) -> Result<Bytes> {
-        let request =
-            ExportPartitionRequest { group_id: group.get(), positions: true, reads_blocks: true, ..Default::default() };
-        Ok(self.0.export_partition(request).await?.positions)
+        let request = ExportPartitionRequest { holds_nothing: true, ..positions_request(group) };
+        Ok(self.archive.export_partition(request).await?.positions)
+    }
+
+    /// Like [`Cluster::positions`], for a cut: a queue holds the messages that they need.
+    pub(crate) async fn held_positions(&self, group: GroupId) -> Result<ExportPartitionResponse> {
+        let request = ExportPartitionRequest { copy_id: self.copy_id, ..positions_request(group) };
+        Ok(self.archive.export_partition(request).await?)
+    }
+
+    /// Ends this command's hold. It also ends by itself, so a failure needs no report.
+    pub(crate) async fn release(&self, group: GroupId) {
+        let (group_id, copy_id) = (group.get(), self.copy_id);
+        let request = ExportPartitionRequest { group_id, copy_id, holds_nothing: true, ..Default::default() };
+        drop(self.archive.export_partition(request).await);
     }
 
     /// The offsets of a partition, including everything acknowledged so far.
     pub(crate) async fn offsets(&self, group: GroupId) -> Result<ExportPartitionResponse> {
-        Ok(self.0.export_partition(ExportPartitionRequest { group_id: group.get(), ..Default::default() }).await?)
+        Ok(self
+            .archive
+            .export_partition(ExportPartitionRequest { group_id: group.get(), ..Default::default() })
+            .await?)
     }
 
     /// The ends of the logs, including what waits behind open Kafka transactions.
@@ -186,8 +212,9 @@ impl Cluster {
 
     /// Reads batches and gaps, also those of blocks, as they are now.
     pub(crate) async fn page(&self, group: GroupId, cursor: Cursor) -> Result<ExportPartitionResponse> {
-        let request = ExportPartitionRequest { seen_compacted_offset: u64::MAX, ..cursor.request(group) };
-        let mut page = self.0.export_partition(request).await?;
+        let request =
+            ExportPartitionRequest { seen_compacted_offset: u64::MAX, holds_nothing: true, ..cursor.request(group) };
+        let mut page = self.archive.export_partition(request).await?;
         let unpack = |it: ExportedBatch| {
             if !blocks::is_block(&it) {
                 return vec![it];
@@ -209,7 +236,7 @@ impl Cluster {
     }
 
     pub(crate) async fn change(&self, command: ImportCommand) -> Result<()> {
-        self.0
+        self.archive
             .import_metadata(ImportMetadataRequest { command: MetaCommand::Import(Box::new(command)).encode() })
             .await?;
         Ok(())
@@ -217,7 +244,7 @@ impl Cluster {
 
     pub(crate) async fn change_access(&self, change: AccessChange) -> Result<()> {
         let command = MetaCommand::Access(AccessCommand { by: Vec::new(), change }).encode();
-        self.0.import_metadata(ImportMetadataRequest { command }).await?;
+        self.archive.import_metadata(ImportMetadataRequest { command }).await?;
         Ok(())
     }
 
@@ -281,7 +308,7 @@ impl Cluster {
     }
 
     pub(crate) async fn import(&self, group: GroupId, request: ImportPartitionRequest) -> Result<()> {
-        self.0.import_partition(ImportPartitionRequest { group_id: group.get(), ..request }).await?;
+        self.archive.import_partition(ImportPartitionRequest { group_id: group.get(), ..request }).await?;
         Ok(())
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_model::partition::import::Positions;
 use quorate_model::partition::subscription::SubscriptionState;
+use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{GroupId, SubscriptionId};
 use quorate_proto::v1::{ExportPartitionRequest, ExportPartitionResponse};
 use tokio::time::{Instant, sleep};
@@ -40,6 +41,24 @@ pub(crate) struct TransactionWait {
     pub(crate) skip_after: Option<Duration>,
     /// After this time, the partition fails.
     pub(crate) fail_after: Duration,
+}
+
+/// The entry of a cut, from the answer with the positions and the later one with the end.
+fn joined(read: ExportPartitionResponse, end: ExportPartitionResponse) -> ExportPartitionResponse {
+    // A node of an older version names no offset.
+    let needed_offset = read.needed_offset.or(read.is_queue.then_some(read.log_start_offset));
+    let needed_offset = needed_offset.filter(|_| !is_planted(Bug::OutrunCutAccepted));
+    // A rewrite between the two answers may have freed messages that the positions need.
+    let generation = if needed_offset.is_some() { read.generation } else { end.generation };
+    ExportPartitionResponse { positions: read.positions, needed_offset, generation, ..end }
+}
+
+/// Whether a topic has freed acknowledged messages that the positions of a `cut` still need, and that the copy lacks. It
+/// has read the offsets before `copied`, and `now` is a later answer of the source.
+pub(crate) fn is_outrun(cut: &ExportPartitionResponse, copied: u64, now: &ExportPartitionResponse) -> bool {
+    cut.needed_offset.filter(|_| copied < cut.end_offset).is_some_and(|needed| {
+        now.generation != cut.generation || now.log_start_offset > copied.max(needed).max(now.removed_before_offset)
+    })
 }
 
 pub(crate) fn replace_state(positions: &mut Positions, id: SubscriptionId, state: Option<SubscriptionState>) {
@@ -95,19 +114,23 @@ impl Cluster {
         let marks = self.redrive_marks(originals, failures).await?;
         let wanted = originals.iter().flat_map(|it| groups(&it.topic)).filter(|group| !failures.contains_key(group));
         let with_marks = |group: GroupId, positions: Bytes| {
-            let Some((id, earlier)) = marks.get(&group) else { return Ok(positions) };
+            let Some((id, earlier)) = marks.get(&group) else { return Ok::<_, Error>(positions) };
             let mut positions = Positions::decode(&positions)?;
             replace_state(&mut positions, *id, earlier.clone());
             Ok(positions.encode())
         };
         let positions = each(wanted.map(async |group| {
-            Ok((group, self.isolate(self.positions(group).await.and_then(|it| with_marks(group, it))).await?))
+            let read = self.held_positions(group).await.and_then(|mut read| {
+                read.positions = with_marks(group, read.positions)?;
+                Ok(read)
+            });
+            Ok((group, self.isolate(read).await?))
         }));
         let (positions, began) = (positions.await?, Instant::now());
         let ends = positions.into_iter().map(async |(group, positions)| match positions {
-            Ok(positions) => {
+            Ok(read) => {
                 let offsets = self.isolate(self.complete_offsets(group, began, wait).await).await?;
-                Ok((group, offsets.map(|offsets| ExportPartitionResponse { positions, ..offsets })))
+                Ok((group, offsets.map(|offsets| joined(read, offsets))))
             }
             Err(error) => Ok((group, Err(error))),
         });

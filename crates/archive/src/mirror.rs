@@ -25,7 +25,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use self::consumer_groups::WrittenOffsets;
-use self::follower::{Abilities, Follower, Link, Pair};
+use self::follower::{Abilities, Follower, Link, Pair, Progress};
 pub use self::promotion::{Promoted, promote, promotions};
 pub use self::status::{Status, copies, status};
 use crate::blobs::Named;
@@ -125,6 +125,8 @@ struct PendingSync {
     time_ms: u64,
     originals: Vec<Original>,
     cut: Cut,
+    /// The progress of the followers before the cut, by source group.
+    before: BTreeMap<GroupId, Progress>,
     /// The offsets of consumer groups, read before the ends of the logs.
     group_offsets: ByCoordinator,
 }
@@ -179,6 +181,7 @@ impl Mirror {
             None => {
                 let group_offsets = link.source.group_offsets().await?;
                 let mut failures = Failures::new();
+                let before = self.followers.iter().map(|((from, _), it)| (*from, it.progress())).collect();
                 let cut = link.source.cut(&originals, &mut failures, TRANSACTION_WAIT).await?;
                 let Some(cut) = cut else { return Ok(()) };
                 if self.finds_check_topics(&cut, &originals, &map)? {
@@ -189,10 +192,10 @@ impl Mirror {
                         (link.report)(format!("{} isn't synced: {error}", original.name));
                     }
                 }
-                PendingSync { time_ms, originals, cut, group_offsets }
+                PendingSync { time_ms, originals, cut, before, group_offsets }
             }
         };
-        let Ok(passed) = timeout_at(until, self.passed(&sync.cut)).await else {
+        let Ok(passed) = timeout_at(until, self.passed(&sync)).await else {
             self.pending = Some(sync);
             return Ok(());
         };
@@ -248,12 +251,14 @@ impl Mirror {
         }
     }
 
-    /// Waits until each follower has passed the cut or has stopped. Returns the source groups that have passed.
-    async fn passed(&self, cut: &Cut) -> BTreeSet<GroupId> {
+    /// Waits until each follower has passed the cut or has stopped. Returns the source groups that have passed,
+    /// and have every message that their positions need. The others get the positions of a later cut.
+    async fn passed(&self, PendingSync { cut, before, .. }: &PendingSync) -> BTreeSet<GroupId> {
         let mut passed = BTreeSet::new();
         for ((from, _), follower) in &self.followers {
             if let Some(cut) = cut.get(from)
-                && follower.reaches(cut.end_offset).await
+                && let Some(progress) = follower.reaches(cut.end_offset).await
+                && !progress.has_outrun(before.get(from).copied().unwrap_or_default(), cut)
             {
                 passed.insert(*from);
             }
@@ -295,7 +300,10 @@ impl Mirror {
         Ok((problems, marks))
     }
 
-    async fn write(&mut self, PendingSync { time_ms, mut originals, cut, group_offsets }: PendingSync) -> Result<()> {
+    async fn write(
+        &mut self,
+        PendingSync { time_ms, mut originals, cut, group_offsets, .. }: PendingSync,
+    ) -> Result<()> {
         let target = &self.link.target;
         // Another mirror may have written a newer sync.
         let (map, _) = target.map().await?;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_model::access::is_redrive;
-use quorate_model::level::PUBLISHERS_LEVEL;
+use quorate_model::level::{JOBS_LEVEL, PUBLISHERS_LEVEL};
 use quorate_model::meta::import::Origin;
 use quorate_model::partition::import::Positions;
 use quorate_model::{ClusterMap, RecordBatch, SubscriptionInfo, TopicId, TopicName, TopicState};
@@ -164,6 +164,9 @@ impl Original {
         positions.subscriptions = states.collect();
         if target.writable_level() < PUBLISHERS_LEVEL {
             remove_publishers(&mut positions);
+        }
+        if target.writable_level() < JOBS_LEVEL {
+            positions.take_jobs();
         }
         positions.encode()
     }

@@ -6,12 +6,15 @@ pub(crate) mod groups;
 pub(crate) mod marks;
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::ops::Range;
 use std::sync::Arc;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use bytes::Bytes;
 use prost::Message;
-use quorate_model::meta::ExportedOwners;
-use quorate_model::partition::import::Positions;
+use quorate_model::meta::{ExportedOwners, Level5Settings};
+use quorate_model::partition::import::{JobPositions, Positions};
 use quorate_model::{ClusterId, ClusterMap, GroupId, MapSupplement, PartitionId, RecordBatch, TopicName};
 use quorate_proto::v1::ExportedBatch;
 use serde::{Deserialize, Serialize};
@@ -56,6 +59,9 @@ pub(crate) struct Run {
     /// The settings of queues and of compaction.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) cleanup: quorate_model::meta::cleanup::CleanupByTopic,
+    /// The settings that version 0.3 can't decode.
+    #[serde(default, skip_serializing_if = "Level5Settings::is_empty")]
+    level_5_settings: Level5Settings,
     /// The committed offsets of consumer groups, by coordinator.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) coordinators: BTreeMap<u32, groups::Coordinator>,
@@ -77,6 +83,9 @@ pub(crate) struct Partition {
     pub(crate) end: u64,
     /// The file with the positions.
     pub(crate) positions: String,
+    /// The handled messages of a queue, in base64. Kept out of that file, so that version 0.3 can restore the run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) jobs: Option<String>,
     /// Consecutive, up to `end`. The first may begin before `start`.
     pub(crate) segments: Vec<Segment>,
     /// Set if the partition couldn't be read up to the time of the run.
@@ -136,8 +145,14 @@ pub(crate) struct Segment {
 impl Run {
     /// A run without consumer groups, blobs and access control. `file` holds the exported form of `map`.
     pub(crate) fn new(map: &ClusterMap, file: String, time_ms: u64, partitions: BTreeMap<GroupId, Partition>) -> Self {
-        let MapSupplement { deduplication_windows, delivery_controls, kafka_topics, subscription_settings, cleanup } =
-            map.supplement();
+        let MapSupplement {
+            deduplication_windows,
+            delivery_controls,
+            kafka_topics,
+            subscription_settings,
+            cleanup,
+            level_5,
+        } = map.supplement();
         let has_additions =
             |it: &Partition| it.blobs.is_some() || it.append_offset > 0 || it.segments.iter().any(Segment::is_sparse);
         let is_stopped = map.exported_owners.iter().flat_map(|all| all.values()).flatten().any(|it| it.is_revoked);
@@ -157,6 +172,7 @@ impl Run {
             subscription_settings,
             kafka_topics,
             cleanup,
+            level_5_settings: level_5,
             coordinators: BTreeMap::new(),
             owners: map.exported_owners.clone(),
             has_blobs: false,
@@ -216,6 +232,7 @@ impl Run {
             subscription_settings: self.subscription_settings.clone(),
             kafka_topics: self.kafka_topics.clone(),
             cleanup: self.cleanup.clone(),
+            level_5: self.level_5_settings.clone(),
         })))
     }
 }
@@ -227,6 +244,7 @@ impl Partition {
             start: offsets.start,
             end: offsets.end,
             positions,
+            jobs: None,
             segments,
             stale: None,
             append_offset: 0,
@@ -281,8 +299,20 @@ impl Partition {
     }
 
     pub(crate) async fn positions(&self, store: &Store) -> Result<Positions> {
-        Positions::decode(&store.get(&self.positions).await?).map_err(|error| Error::damaged(&self.positions, &error))
+        let damaged = |error: &dyn Display| Error::damaged(&self.positions, &error);
+        let mut positions = Positions::decode(&store.get(&self.positions).await?).map_err(|error| damaged(&error))?;
+        if let Some(jobs) = &self.jobs {
+            let jobs = BASE64_STANDARD.decode(jobs).map_err(|error| damaged(&error))?;
+            positions.set_jobs(JobPositions::decode(&jobs).map_err(|error| damaged(&error))?);
+        }
+        Ok(positions)
     }
+}
+
+/// Splits positions into the content of their file, and [`Partition::jobs`].
+pub(crate) fn split_positions(mut positions: Positions) -> (Bytes, Option<String>) {
+    let jobs = positions.take_jobs().map(|jobs| BASE64_STANDARD.encode(jobs.encode()));
+    (positions.encode(), jobs)
 }
 
 impl Segment {

@@ -190,10 +190,11 @@ async fn copy(
     writer.skip_to(end);
     let mut segments = writer.finish().await?;
     segments.retain(|it| it.end > start);
-    let positions = store.put(&format!("{DATA}/{group}/positions"), positions.encode()).await?;
+    let (positions, jobs) = crate::run::split_positions(positions);
+    let positions = store.put(&format!("{DATA}/{group}/positions"), positions).await?;
     let stale = damage.map(|why| Stale { as_of_ms: newest_ms, why });
     let append_offset = if append_offset > end { append_offset } else { 0 };
     let partition =
-        Partition { stale, append_offset, removed_before, ..Partition::new(id, start..end, positions, segments) };
+        Partition { stale, jobs, append_offset, removed_before, ..Partition::new(id, start..end, positions, segments) };
     Ok((partition, committed_end, open_transactions))
 }

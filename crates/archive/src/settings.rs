@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use prost::Message;
-use quorate_model::level::{CONTROLS_LEVEL, TOPIC_OPTIONS_LEVEL};
+use quorate_model::level::{CONTROLS_LEVEL, JOBS_LEVEL, TOPIC_OPTIONS_LEVEL};
 use quorate_model::meta::catalog::{CatalogCommand, Kind, Owner, ResourceChange};
 use quorate_model::meta::import::{ImportChange, ImportCommand};
+use quorate_model::meta::unhandled::Unhandled;
 use quorate_model::{
     ClusterMap, NewSubscription, NewTopic, Partitioner, RouteCommand, SubscriptionChange, SubscriptionInfo, TopicId,
     TopicName, TopicSettingsChange, TopicState,
@@ -95,7 +96,14 @@ pub(crate) fn topic(original: &Original, target: &ClusterMap) -> Result<Vec<Impo
     if !target.is_importing(copy.id) {
         return Ok(Vec::new());
     }
-    let change = target.topic_settings(copy).change_to(original.map.topic_settings(&original.topic));
+    let mut wanted = original.map.topic_settings(&original.topic);
+    if target.writable_level() < JOBS_LEVEL {
+        if wanted.cleanup.unhandled == Unhandled::Keep {
+            return Err(Error::Refused("it keeps unhandled jobs; upgrade all nodes of the target".to_owned()));
+        }
+        wanted.cleanup.unhandled = Unhandled::default();
+    }
+    let change = target.topic_settings(copy).change_to(wanted);
     let next =
         TopicSettingsChange { replication_factor: None, ..change }.next_import(&copy.name, target.writable_level());
     Ok(Vec::from_iter(next.map(|change| ImportCommand::Change(copy.id, change))))
@@ -140,8 +148,11 @@ pub(crate) fn subscriptions(original: &Original, target: &ClusterMap) -> Result<
 fn numbered_settings(original: &Original, target: &ClusterMap) -> Result<Vec<ImportChange>> {
     let differing = original.subscriptions().filter_map(|it| {
         let (wanted, copy) = (original.map.subscription_settings().get(&it.id), target.subscription(it.name.as_str())?);
-        (wanted != target.subscription_settings().get(&copy.id))
-            .then(|| ImportChange::Settings(it.name.clone(), wanted.cloned().unwrap_or_default()))
+        // A target that is being upgraded still gets the subscription, and a mirror adds these settings afterwards.
+        let mut wanted = wanted.cloned().unwrap_or_default();
+        wanted.retain(|setting, _| setting.level() < JOBS_LEVEL || target.writable_level() >= JOBS_LEVEL);
+        (wanted != target.subscription_settings().get(&copy.id).cloned().unwrap_or_default())
+            .then(|| ImportChange::Settings(it.name.clone(), wanted))
     });
     let changes: Vec<_> = differing.collect();
     if !changes.is_empty() && target.writable_level() < quorate_model::level::SETTINGS_LEVEL {

@@ -13,8 +13,9 @@ use quorate_proto::v1::{ExportPartitionRequest, ExportPartitionResponse};
 
 use crate::blobs::{Blob, Named};
 use crate::cluster::{Cluster, Cursor};
+use crate::cut::is_outrun;
 use crate::run::blobs::{Content, ListedBlob};
-use crate::run::{DATA, Partition, Segment};
+use crate::run::{DATA, Partition, Segment, split_positions};
 use crate::segments::SegmentWriter;
 use crate::{Error, Result, Store, blocks};
 
@@ -54,29 +55,38 @@ impl Writer<'_> {
         if self.reusable.contains(&name) { Ok(name) } else { self.store.put(stem, content).await }
     }
 
+    /// Copies what `earlier` lacks: the last run's entry, or this run's for an earlier cut if it `is_of_this_run`.
+    /// Returns `None` if the cut is [outrun](is_outrun).
     pub(super) async fn partition(
         &self,
-        group: GroupId,
-        id: PartitionId,
+        (group, id): (GroupId, PartitionId),
         cut: &ExportPartitionResponse,
-        earlier: Option<&Partition>,
-    ) -> Result<Partition> {
+        (earlier, is_of_this_run): (Option<&Partition>, bool),
+    ) -> Result<Option<Partition>> {
         // The older files have records that a rewrite has removed, and may lack the tombstones and deletions for them.
         let current = earlier.filter(|it| it.generation == cut.generation);
         let retained =
             current.iter().flat_map(|it| it.segments.iter().take_while(|segment| !it.is_provisional(segment)));
         let retained = retained.filter(|it| it.end > cut.log_start_offset);
-        let mut segments: Vec<Segment> = retained.take_while(|it| self.reusable.contains(&it.file)).cloned().collect();
+        let mut segments: Vec<Segment> =
+            retained.take_while(|it| is_of_this_run || self.reusable.contains(&it.file)).cloned().collect();
         segments.pop_if(|last| last.bytes < SMALL_BYTES && last.end < cut.end_offset);
         let (known, mut named) = self.known_blobs(earlier, &segments).await?;
         let open: BTreeMap<_, _> = cut.open_transactions.iter().map(|it| (it.start_offset, it.end_offset)).collect();
-        let mut start = cut.log_start_offset;
+        if is_outrun(cut, 0, cut) {
+            return Ok(None);
+        }
+        let (mut start, copy_id) = (cut.log_start_offset, self.source.copy_id);
         let mut writer = SegmentWriter::new(self.store, group, id, segments, start);
         let (mut end, mut compacted_offset) = (cut.end_offset, cut.compacted_offset);
         while writer.cursor.offset < end {
             let (uncommitted, seen_compacted_offset) = (!open.is_empty(), cut.compacted_offset);
-            let request = ExportPartitionRequest { uncommitted, seen_compacted_offset, ..writer.cursor.request(group) };
+            let request =
+                ExportPartitionRequest { uncommitted, seen_compacted_offset, copy_id, ..writer.cursor.request(group) };
             let page = self.source.archive().export_partition(request).await?;
+            if is_outrun(cut, writer.cursor.offset, &page) {
+                return Ok(None);
+            }
             // After a compaction during the run, a key's only record may be newer than the cut.
             if page.batches.iter().any(blocks::is_block) {
                 compacted_offset = compacted_offset.max(page.compacted_offset);
@@ -103,9 +113,11 @@ impl Writer<'_> {
             }
         }
         let (end, segments) = (writer.cursor.offset, writer.finish().await?);
-        let positions = self.put(&format!("{DATA}/{group}/positions"), cut.positions.clone()).await?;
+        let (positions, jobs) = split_positions(Positions::decode(&cut.positions)?);
+        let positions = self.put(&format!("{DATA}/{group}/positions"), positions).await?;
         named.0.retain(|_, offset| *offset >= Some(start));
-        Ok(Partition {
+        Ok(Some(Partition {
+            jobs,
             append_offset: cut.append_offset.unwrap_or_default(),
             removed_before: cut.removed_before_offset,
             open_from: open.keys().next().copied(),
@@ -114,7 +126,7 @@ impl Writer<'_> {
             is_scanned: self.blobs.is_some(),
             blobs: self.list_blobs(group, named, known, &cut.positions).await?,
             ..Partition::new(id, start..end, positions, segments)
-        })
+        }))
     }
 
     /// Returns the blobs that needn't be read again, and those that the reused `segments` name.

@@ -12,7 +12,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::Options;
 use crate::blobs::Named;
+use crate::blocks::is_block;
 use crate::cluster::{Cluster, Cursor, Exported};
+use crate::cut::is_outrun;
 use crate::import::Importer;
 use crate::placeholders::last_gap;
 use crate::{Error, Result};
@@ -77,17 +79,37 @@ pub(super) struct Pair {
 
 /// The task that copies one partition. Dropping this value aborts it.
 pub(super) struct Follower {
-    /// The copy's end offset. `None`: the follower has stopped at messages that retention removed, or the
-    /// topic is being promoted.
-    end: watch::Receiver<Option<u64>>,
+    /// `None`: the follower has stopped at messages that retention removed, or the topic is being promoted.
+    progress: watch::Receiver<Option<Progress>>,
     _task: AbortOnDropHandle<()>,
+}
+
+/// How far a follower has come.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Progress {
+    /// The copy's end offset.
+    end: u64,
+    /// The offset after the last messages that the source had freed before they were read.
+    skipped_end: u64,
+    /// The source's generation at the last page with messages of a rewrite.
+    generation: u64,
+}
+
+impl Progress {
+    /// Whether the follower may have missed messages that the positions of a `cut` need, since it was at `before`.
+    pub(super) fn has_outrun(self, before: Self, cut: &ExportPartitionResponse) -> bool {
+        let log_start_offset = if self.skipped_end > before.skipped_end { self.skipped_end } else { 0 };
+        let generation = self.generation.max(cut.generation);
+        let seen = ExportPartitionResponse { log_start_offset, generation, ..Default::default() };
+        is_outrun(cut, before.end, &seen)
+    }
 }
 
 impl Follower {
     /// Spawns the task. `has_begun` means that the copy's start offset is fixed, so a later log start at the source is
     /// a loss even if the copy is empty.
     pub(super) fn start(link: &Arc<Link>, pair: Pair, mut has_begun: bool) -> Self {
-        let (link, (progress, end)) = (Arc::clone(link), watch::channel(Some(0)));
+        let (link, (progress, seen)) = (Arc::clone(link), watch::channel(Some(Progress::default())));
         let task = tokio::spawn(async move {
             loop {
                 match link.copy(&pair, &mut has_begun, &progress).await {
@@ -102,18 +124,22 @@ impl Follower {
                 }
             }
         });
-        Self { end, _task: AbortOnDropHandle::new(task) }
+        Self { progress: seen, _task: AbortOnDropHandle::new(task) }
     }
 
-    /// Waits until the copy reaches an offset; `false` if it stops before.
-    pub(super) async fn reaches(&self, offset: u64) -> bool {
-        self.end.clone().wait_for(|end| end.is_none_or(|end| end >= offset)).await.is_ok_and(|end| end.is_some())
+    pub(super) fn progress(&self) -> Progress {
+        self.progress.borrow().unwrap_or_default()
+    }
+
+    /// Waits until the copy reaches an offset; `None` if it stops before.
+    pub(super) async fn reaches(&self, offset: u64) -> Option<Progress> {
+        *self.progress.clone().wait_for(|progress| progress.is_none_or(|it| it.end >= offset)).await.ok()?
     }
 }
 
 impl Link {
     /// Copies the log until a loss or a promotion stops it.
-    async fn copy(&self, pair: &Pair, has_begun: &mut bool, progress: &watch::Sender<Option<u64>>) -> Result<()> {
+    async fn copy(&self, pair: &Pair, has_begun: &mut bool, progress: &watch::Sender<Option<Progress>>) -> Result<()> {
         let Pair { ref label, from, to, .. } = *pair;
         // Wait for the leaders before taking a permit, so that leaderless partitions don't block the others.
         let source = self.source.offsets(from).await?;
@@ -144,6 +170,7 @@ impl Link {
                 reads_gaps: abilities.has_gaps,
                 reads_blocks: abilities.has_gaps,
                 seen_compacted_offset: marks.compacted_offset,
+                copy_id: self.source.copy_id,
                 ..cursor.request(from)
             };
             let page = match self.source.archive().export_partition(request).await {
@@ -154,6 +181,16 @@ impl Link {
                 }
                 page => page?,
             };
+            // Recorded before the copy changes, so that it also stands after an error.
+            progress.send_modify(|progress| {
+                let progress = progress.get_or_insert_default();
+                if page.log_start_offset > cursor.offset.max(page.removed_before_offset) {
+                    progress.skipped_end = page.log_start_offset;
+                }
+                if page.batches.iter().any(|it| is_block(it) || it.gap_offsets > 0) {
+                    progress.generation = page.generation;
+                }
+            });
             if page.log_start_offset > cursor.offset {
                 if (cursor.offset > 0 || *has_begun) && !self.accepts_loss(label, cursor.offset, &page) {
                     return Ok(());
@@ -174,7 +211,7 @@ impl Link {
             }
             drop(permit);
             *has_begun = true;
-            progress.send_replace(Some(cursor.offset));
+            progress.send_modify(|progress| progress.get_or_insert_default().end = cursor.offset);
             if cursor.offset >= page.end_offset {
                 sleep(pause).await;
                 pause = PAUSE_MAX.min(2 * pause);
@@ -215,7 +252,8 @@ impl Link {
 
     /// Decides whether the copy continues at the source's log start, which has passed `offset`.
     fn accepts_loss(&self, label: &str, offset: u64, page: &ExportPartitionResponse) -> bool {
-        // A client has removed those messages and all that the copy has, or every subscription has settled them.
+        // A client has removed those messages and all that the copy has, or every subscription has settled them. The
+        // target keeps the older jobs of a queue then.
         if page.log_start_offset <= page.removed_before_offset || page.is_queue {
             return true;
         }

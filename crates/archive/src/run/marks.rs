@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_model::GroupId;
 
-use super::{DATA, Partition, Run};
+use super::{DATA, Partition, Run, split_positions};
 use crate::cluster::groups;
 use crate::cut::replace_state;
 use crate::original::Original;
@@ -34,7 +34,9 @@ pub(crate) async fn hold_back(
             };
             let mut positions = partition.positions(store).await?;
             replace_state(&mut positions, marks.id, earlier);
-            partition.positions = store.put(&format!("{DATA}/{group}/positions"), positions.encode()).await?;
+            let (content, jobs) = split_positions(positions);
+            (partition.positions, partition.jobs) =
+                (store.put(&format!("{DATA}/{group}/positions"), content).await?, jobs);
         }
     }
     Ok(())

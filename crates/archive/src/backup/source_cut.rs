@@ -1,0 +1,94 @@
+//! [`SourceCut`]: the state of the source that one run of a backup copies.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use quorate_model::{GroupId, Reason, TopicId};
+
+use super::writer::Writer;
+use crate::cluster::{Cluster, Exported};
+use crate::cut::{Cut, Failures, TransactionWait};
+use crate::group_offsets::ByCoordinator;
+use crate::original::Original;
+use crate::run::{Partition, Run};
+use crate::{Error, Result, Store, each};
+
+/// A transaction that was committed before the run ends in its partitions within seconds. At a node of an older
+/// version, the run waits a little longer than the longest timeout.
+const TRANSACTION_WAIT: TransactionWait =
+    TransactionWait { skip_after: Some(Duration::from_secs(5)), fail_after: Duration::from_secs(16 * 60) };
+
+/// Attempts to take a cut while topics are being deleted or changed, and to copy one before a queue frees its jobs.
+pub(super) const CUT_ATTEMPTS: usize = 5;
+
+pub(super) struct SourceCut {
+    pub(super) exported: Exported,
+    /// The offsets of consumer groups, read before the ends of the logs.
+    pub(super) group_offsets: ByCoordinator,
+    pub(super) cut: Cut,
+    pub(super) failures: Failures,
+    pub(super) originals: Vec<Original>,
+    /// The topics that are still being imported.
+    pub(super) partial: Vec<Original>,
+}
+
+impl SourceCut {
+    pub(super) async fn take(source: &Cluster, with_access: bool, last: Option<&Run>, store: &Store) -> Result<Self> {
+        let group_offsets = source.group_offsets().await?;
+        for _ in 0..CUT_ATTEMPTS {
+            let exported = source.export(with_access).await?;
+            // After a disaster, the empty new cluster must not become the newest run.
+            if last.is_some_and(|last| Some(last.cluster) != exported.map.id) {
+                let location = &store.location;
+                return Err(Error::Refused(format!(
+                    "{location} holds the backup of another cluster; choose another location"
+                )));
+            }
+            let (partial, originals): (Vec<_>, Vec<_>) =
+                Original::all(&exported.map, None).into_iter().partition(Original::is_partial);
+            let cut = async {
+                let mut failures = source.probe(&originals).await?;
+                Ok(source.cut(&originals, &mut failures, TRANSACTION_WAIT).await?.map(|cut| (cut, failures)))
+            };
+            match cut.await {
+                Ok(Some((cut, failures))) => {
+                    return Ok(Self { exported, group_offsets, cut, failures, originals, partial });
+                }
+                Ok(None) => {}
+                Err(Error::Cluster(error)) if error.is(Reason::TopicNotFound) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Err(Error::Refused("topics keep being deleted or changed; try again".to_owned()))
+    }
+
+    /// Copies the partitions. `copies` has those of this run's earlier cuts, and gets the new ones. Returns the topics
+    /// that were deleted meanwhile, and the partitions whose cut is outrun.
+    pub(super) async fn copy(
+        &mut self,
+        writer: &Writer<'_>,
+        last: Option<&Run>,
+        copies: &mut BTreeMap<GroupId, Partition>,
+    ) -> Result<(BTreeSet<TopicId>, Vec<GroupId>)> {
+        let listed =
+            self.cut.iter().filter_map(|(group, cut)| Some((*group, self.exported.map.partition(*group)?.0, cut)));
+        let copied = each(listed.map(async |(group, id, cut)| {
+            let earlier = copies.get(&group).or_else(|| last?.partitions.get(&group));
+            let copy = writer.partition((group, id), cut, (earlier, copies.contains_key(&group))).await;
+            match writer.source.isolate(copy).await {
+                Err(Error::Cluster(error)) if error.is(Reason::TopicNotFound) => Ok((group, id, None)),
+                copied => Ok((group, id, Some(copied?))),
+            }
+        }));
+        let (mut deleted, mut outrun) = (BTreeSet::new(), Vec::new());
+        for (group, id, copy) in copied.await? {
+            match copy {
+                Some(Ok(Some(partition))) => _ = copies.insert(group, partition),
+                Some(Ok(None)) => outrun.push(group),
+                Some(Err(error)) => _ = self.failures.insert(group, error),
+                None => _ = deleted.insert(id.topic),
+            }
+        }
+        Ok((deleted, outrun))
+    }
+}
