@@ -233,7 +233,12 @@ impl Bus {
             return Ok(subscription.clone());
         }
         let Some(found) = self.create_subscription(kind, name).await? else { return Ok(String::new()) };
-        if let Some(update) = self.0.options_of(kind, name).update_of(&found, &format!("{}.failed", self.0.name)) {
+        let options = self.0.options_of(kind, name);
+        let mut update = options.update_of(&found, &format!("{}.failed", self.0.name));
+        if let Some(of_step) = options.update_of_step().filter(|_| kind.is_step() && update.is_none()) {
+            update = (!self.0.client.subscriptions().describe(&found.name).await?.retries_steps).then_some(of_step);
+        }
+        if let Some(update) = update {
             self.0.client.subscriptions().update(&found.name, update).await?;
         }
         lock(&self.0.known).insert(key, found.name.clone());

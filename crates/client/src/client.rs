@@ -204,7 +204,7 @@ impl Client {
 
     /// Answers requests of this name; see [`Replier`].
     pub fn replier(&self, name: impl Into<String>) -> Replier {
-        Replier::new(Arc::clone(&self.router), name.into())
+        Replier::new(Arc::clone(&self.router), name.into(), Arc::clone(&self.consumer_name))
     }
 
     /// Access control: the access mode, API keys, grants and quotas.

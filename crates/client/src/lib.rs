@@ -163,8 +163,8 @@ pub use unary::Unary;
 pub use zones::Zones;
 
 pub use topics::{
-    CleanupStatus, Compaction, CreatedTopic, LocalRetention, PartitionStatus, Retention, TierStatus, Topic,
-    TopicDetails, TopicOptions, TopicSpec, TopicUpdate, Topics,
+    CleanupStatus, Compaction, CreatedTopic, DeletedTopic, LocalRetention, PartitionStatus, Retention, TierStatus,
+    Topic, TopicDetails, TopicOptions, TopicSpec, TopicUpdate, Topics, Unhandled, UnhandledStatus,
 };
 
 pub use quorate_types::forecast::{Accuracy, BacklogForecast, Forecast};

@@ -40,7 +40,7 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(30);
 /// A request to whichever program answers its name, from [`Client::request`](crate::Client::request). Await it for the
 /// reply.
 ///
-/// It is executed at most once. An error says whether it may have been: [`ClientError::executed`].
+/// By default it is executed at most once. An error says whether it may have been: [`ClientError::executed`].
 ///
 /// ```no_run
 /// # use std::time::Duration;
@@ -82,7 +82,7 @@ pub struct Gathered {
 impl RequestBuilder {
     pub(crate) fn new(router: Arc<Router>, name: String, data: Bytes) -> Self {
         let timeout = router.retry().attempt;
-        Self { router, message: pb::SendRequestRequest { name, data, attributes: BTreeMap::new() }, timeout }
+        Self { router, message: pb::SendRequestRequest { name, data, ..Default::default() }, timeout }
     }
 
     /// How long to wait for the reply. Default 5 s. A timeout above 30 s is shortened to that; the error names the
@@ -98,6 +98,13 @@ impl RequestBuilder {
         self
     }
 
+    /// Sends the request once more, to another replier, if the first fails it or is lost. It may then be executed twice.
+    /// Older nodes ignore this.
+    pub fn retry_elsewhere(mut self) -> Self {
+        self.message.retry_elsewhere = true;
+        self
+    }
+
     /// Sends the request to every replier of its name. Returns once there are `max_replies` replies, all repliers have
     /// answered, or the timeout is over.
     ///
@@ -105,7 +112,7 @@ impl RequestBuilder {
     /// `NO_REPLIER`. Too few replies are no error.
     pub async fn gather(mut self, max_replies: Option<u32>) -> Result<Gathered, ClientError> {
         let span = self.begin_span();
-        let pb::SendRequestRequest { name, data, attributes } = self.message.clone();
+        let pb::SendRequestRequest { name, data, attributes, .. } = self.message.clone();
         let (max_replies, wait) = (max_replies.unwrap_or(0), Some(wire_duration(self.timeout.min(TIMEOUT_MAX))));
         let message = pb::GatherRepliesRequest { name, data, attributes, max_replies, wait };
         let gathered = self.at_most_once(GRACE, |connection, deadline| {

@@ -4,7 +4,7 @@ mod cleanup;
 mod tier;
 mod wire;
 
-pub use cleanup::{CleanupStatus, Compaction};
+pub use cleanup::{CleanupStatus, Compaction, Unhandled, UnhandledStatus};
 pub use tier::{LocalRetention, TierStatus};
 
 use std::collections::BTreeMap;
@@ -52,6 +52,8 @@ pub struct TopicOptions {
     pub compaction: Option<Option<Compaction>>,
     /// See [`Topics::with_local_retention`].
     pub local_retention: Option<Option<LocalRetention>>,
+    /// See [`Topics::with_unhandled`].
+    pub unhandled: Option<Unhandled>,
     /// Kafka's topic settings to add or replace. An empty value removes one.
     pub kafka_settings: BTreeMap<String, String>,
 }
@@ -148,12 +150,24 @@ pub struct TopicDetails {
     pub compaction: Option<Compaction>,
     /// See [`Topics::with_local_retention`].
     pub local_retention: Option<LocalRetention>,
+    /// See [`Topics::with_unhandled`]. `None`: the default in a topic that is no queue, or a cluster of older nodes.
+    pub unhandled: Option<Unhandled>,
     /// By partition, how it frees messages. Lacks the partitions that only retention cleans up.
     pub cleanup: BTreeMap<u32, CleanupStatus>,
     /// The Kafka settings that don't have Kafka's meaning in this topic, each with the reason.
     pub ineffective_kafka_settings: BTreeMap<String, String>,
     /// The schema of its messages.
     pub schema: Option<crate::TopicSchema>,
+}
+
+/// What was deleted with a topic, as far as the caller may see it. Empty after a retry, and from an older node.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DeletedTopic {
+    /// The names of its subscriptions.
+    pub subscriptions: Vec<String>,
+    /// The names of the routes from it.
+    pub routes: Vec<String>,
 }
 
 /// One partition of a topic, as its leader describes it.
@@ -364,18 +378,27 @@ impl Topics {
         present(response.await.into_result()?.topic)
     }
 
-    /// Deletes a topic with all its messages and subscriptions.
+    /// Deletes a topic with all its messages, its subscriptions, and the routes from it.
     ///
     /// # Errors
     /// `TOPIC_NOT_FOUND`; `TOPIC_IN_USE` if a subscription of another topic sends its dead letters there, a route
     /// leads there, or an undecided half message names the topic.
     pub async fn delete(&self, name: impl Into<String>) -> Result<(), ClientError> {
+        self.delete_and_list(name).await.map(drop)
+    }
+
+    /// Like [`Topics::delete`], and returns what was deleted with the topic.
+    ///
+    /// # Errors
+    /// As [`Topics::delete`].
+    pub async fn delete_and_list(&self, name: impl Into<String>) -> Result<DeletedTopic, ClientError> {
         let request = pb::DeleteTopicRequest { name: name.into(), request_id: request_id() };
         let answered = call(self.client.router(), "DeleteTopic", |channel| {
             let request = request.clone();
             Box::pin(async move { TopicServiceClient::new(channel).delete_topic(request).await })
         });
-        answered.await.into_result().map(|_| ())
+        let pb::DeleteTopicResponse { subscriptions, routes } = answered.await.into_result()?;
+        Ok(DeletedTopic { subscriptions, routes })
     }
 }
 

@@ -49,6 +49,7 @@ pub(super) async fn take_attempts(
             step: step.to_owned(),
             max_tokens: permits.available_permits().min(TOKENS_MAX).try_into().unwrap_or(1),
             wait: Some(wire_duration(POLL_WAIT)),
+            consumer_name: parts.client.consumer_name.to_string(),
         };
         // Retries end sooner than usual, so that an outage doesn't delay the stop.
         let time = 2 * parts.client.router().retry().attempt;

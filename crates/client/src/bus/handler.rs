@@ -89,6 +89,11 @@ pub(super) enum AnyHandler {
 }
 
 impl Kind {
+    /// Whether the handler runs the attempts of a saga's step.
+    pub(super) fn is_step(self) -> bool {
+        matches!(self, Self::Action | Self::Compensation)
+    }
+
     pub(super) fn word(self) -> &'static str {
         match self {
             Self::Request => "request",

@@ -38,7 +38,8 @@ impl HandlerOptions {
         Self { attempts: Some(attempts), ..self }
     }
 
-    /// Sets the pauses between the [`attempts`](Self::attempts), in the same way.
+    /// Sets the pauses between the [`attempts`](Self::attempts), in the same way. For an action or a compensation, these
+    /// are the attempts of its step; older nodes ignore that.
     pub fn retry_policy(self, policy: RetryPolicy) -> Self {
         Self { retry_policy: Some(policy), ..self }
     }
@@ -54,7 +55,7 @@ impl HandlerOptions {
         self.timeout.map_or(Ok(()), |timeout| check_timeout("timeout", timeout))?;
         let of_messages = [
             ("attempts", self.attempts.is_some()),
-            ("retry_policy", self.retry_policy.is_some()),
+            ("retry_policy", self.retry_policy.is_some() && !kind.is_step()),
             ("isolation_timeout", self.isolation_timeout.is_some()),
         ];
         match of_messages.iter().find(|(_, is_set)| *is_set && !matches!(kind, Kind::Event | Kind::Task)) {
@@ -64,6 +65,11 @@ impl HandlerOptions {
             ))),
             None => Ok(()),
         }
+    }
+
+    /// The update that makes the retry policy apply to the attempts of a step, also if its subscription has it already.
+    pub(super) fn update_of_step(&self) -> Option<SubscriptionUpdate> {
+        Some(SubscriptionUpdate { retry_policy: Some(self.retry_policy.clone()?), ..SubscriptionUpdate::default() })
     }
 
     /// The update that gives a subscription these retries; `None` if it has them.

@@ -27,8 +27,25 @@ impl Bus {
         name: &str,
         input: &(impl Serialize + ?Sized),
     ) -> Result<O, ClientError> {
-        let data = Message::json(input)?.data;
-        let reply = self.0.client.request(format!("{}.{name}", self.0.name), data).await?;
+        self.request(name, Message::json(input)?, false).await
+    }
+
+    /// Like [`send_request`](Self::send_request), and [retries](crate::RequestBuilder::retry_elsewhere) a failed
+    /// request at another program.
+    ///
+    /// # Errors
+    /// As [`send_request`](Self::send_request).
+    pub async fn send_request_with_retry<O: DeserializeOwned>(
+        &self,
+        name: &str,
+        input: &(impl Serialize + ?Sized),
+    ) -> Result<O, ClientError> {
+        self.request(name, Message::json(input)?, true).await
+    }
+
+    async fn request<O: DeserializeOwned>(&self, name: &str, input: Message, retries: bool) -> Result<O, ClientError> {
+        let request = self.0.client.request(format!("{}.{name}", self.0.name), input.data);
+        let reply = if retries { request.retry_elsewhere() } else { request }.await?;
         let wrong = |error| ClientError::new(Cause::Json, format!("the reply to {name:?} can't be read: {error}"));
         serde_json::from_slice(&reply.data).map_err(wrong)
     }

@@ -32,6 +32,7 @@ const FAILURES_UNTIL_WARNING: u32 = 5;
 pub struct Replier {
     router: Arc<Router>,
     name: String,
+    consumer_name: Arc<str>,
     concurrency: u32,
     waits_out_outages: bool,
     closing: CancellationToken,
@@ -50,9 +51,9 @@ pub struct Request {
 }
 
 impl Replier {
-    pub(crate) fn new(router: Arc<Router>, name: String) -> Self {
-        let is_ready = watch::Sender::new(false);
-        Self { router, name, concurrency: 16, waits_out_outages: false, closing: CancellationToken::new(), is_ready }
+    pub(crate) fn new(router: Arc<Router>, name: String, consumer_name: Arc<str>) -> Self {
+        let (closing, is_ready) = (CancellationToken::new(), watch::Sender::new(false));
+        Self { router, name, consumer_name, concurrency: 16, waits_out_outages: false, closing, is_ready }
     }
 
     /// Maximum number of requests that are answered at the same time. Default 16.
@@ -135,7 +136,8 @@ impl Replier {
     {
         let (answers, outbound) = mpsc::unbounded_channel();
         let send = |message| drop(answers.send(pb::ReplyRequest { message: Some(message) }));
-        send(Message::Open(Open { name: self.name.clone(), concurrency: self.concurrency }));
+        let (name, consumer_name) = (self.name.clone(), self.consumer_name.to_string());
+        send(Message::Open(Open { name, concurrency: self.concurrency, consumer_name }));
         let mut client = RequestServiceClient::new(route.connection.channel.clone())
             .max_decoding_message_size(crate::ANSWER_BYTES_MAX);
         let opened = client.reply(UnboundedReceiverStream::new(outbound)).await;

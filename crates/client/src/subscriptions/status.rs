@@ -68,6 +68,8 @@ pub struct SubscriptionDetails {
     pub create_time: Option<SystemTime>,
     /// When its settings were last changed; `None` from an older node.
     pub update_time: Option<SystemTime>,
+    /// In the subscription of a saga's step: whether the retry policy sets the pauses between the step's attempts.
+    pub retries_steps: bool,
 }
 
 /// The numbers of messages that a subscription has settled without an acknowledgement or a dead letter.
@@ -117,6 +119,7 @@ impl From<pb::Subscription> for SubscriptionDetails {
             controls: (&wire).into(),
             create_time: time(wire.create_time),
             update_time: time(wire.update_time),
+            retries_steps: wire.retries_steps,
             subscription: wire.into(),
         }
     }

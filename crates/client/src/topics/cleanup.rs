@@ -1,6 +1,6 @@
 //! The options of [`Topics`] for queues and compaction, and the status that belongs to them.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::topic_service_client::TopicServiceClient;
@@ -54,6 +54,61 @@ pub struct CleanupStatus {
     pub rewrites: u64,
     /// Present with a local retention, and while the partition has messages in the tier.
     pub tier: Option<super::TierStatus>,
+    /// Present once the partition has, or has removed, a message that nobody has handled.
+    pub unhandled: Option<UnhandledStatus>,
+    /// When the message at the settled offset is due, if that is in the future.
+    pub oldest_due_time: Option<SystemTime>,
+    /// The failed attempts of that message.
+    pub oldest_attempts: u32,
+    /// The bytes of unneeded messages that stay behind it, because the queue is keyed or has a tier.
+    pub held_bytes: u64,
+}
+
+/// What a queue does with a job that nobody has handled, and that no subscription takes. Its removal is always counted.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Unhandled {
+    /// The job is reported, and removed after a day, or after a retention of acknowledged messages below an hour.
+    #[default]
+    Report,
+    /// The job is reported, stays, and counts towards the queue's limits.
+    Keep,
+    /// The job is removed like an acknowledged one. In a dead-letter topic, this ends the reports.
+    Drop,
+}
+
+/// The jobs of a queue that no subscription takes, or the unhandled dead letters that retention removes within a day.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct UnhandledStatus {
+    /// Their number.
+    pub messages: u64,
+    /// The oldest of them.
+    pub first_offset: Option<u64>,
+    /// From when a queue may remove the first of them.
+    pub removal_time: Option<SystemTime>,
+    /// How many such messages the partition has ever removed.
+    pub removed_messages: u64,
+    /// Whether a diagnosis has a notice about them.
+    pub reported: bool,
+}
+
+impl Unhandled {
+    /// The name in the API.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Report => "report",
+            Self::Keep => "keep",
+            Self::Drop => "drop",
+        }
+    }
+
+    /// The value with this name.
+    #[must_use]
+    pub fn named(name: &str) -> Option<Self> {
+        [Self::Report, Self::Keep, Self::Drop].into_iter().find(|it| it.name() == name)
+    }
 }
 
 impl Topics {
@@ -74,10 +129,18 @@ impl Topics {
     }
 
     /// Makes the following creations and updates set the age at which a message is removed, once no subscription needs
-    /// it or an earlier one. `None` is the default: 1 hour in a queue, and never in another topic.
+    /// it, and outside a queue no earlier one either. `None` is the default: 1 hour in a queue, and otherwise never.
     #[must_use]
     pub fn with_acknowledged_retention(mut self, age: Option<Duration>) -> Self {
         self.options.acknowledged_retention = Some(age);
+        self
+    }
+
+    /// Makes the following creations and updates choose what a queue does with the jobs that no subscription takes.
+    /// Fails with `NOT_YET_SUPPORTED` until all nodes are upgraded.
+    #[must_use]
+    pub fn with_unhandled(mut self, unhandled: Unhandled) -> Self {
+        self.options.unhandled = Some(unhandled);
         self
     }
 
@@ -106,6 +169,10 @@ impl Topics {
 
 fn duration(wire: Option<prost_types::Duration>) -> Option<Duration> {
     Duration::try_from(wire?).ok()
+}
+
+fn time(wire: Option<prost_types::Timestamp>) -> Option<SystemTime> {
+    SystemTime::try_from(wire?).ok()
 }
 
 impl From<Compaction> for pb::Compaction {
@@ -139,6 +206,16 @@ impl From<pb::CleanupStatus> for CleanupStatus {
             requested: status.requested,
             rewrites: status.rewrites,
             tier: status.tier.map(Into::into),
+            unhandled: status.unhandled.map(|it| UnhandledStatus {
+                messages: it.messages,
+                first_offset: it.first_offset,
+                removal_time: time(it.removal_time),
+                removed_messages: it.removed_messages,
+                reported: it.reported,
+            }),
+            oldest_due_time: time(status.oldest_due_time),
+            oldest_attempts: status.oldest_attempts,
+            held_bytes: status.held_bytes,
         }
     }
 }

@@ -6,7 +6,7 @@ use quorate_proto::v1 as pb;
 use quorate_types::TopicId;
 use quorate_types::limits::DEDUPLICATION_MS;
 
-use super::{PartitionStatus, Retention, Topic, TopicDetails, TopicOptions, TopicSpec, TopicUpdate};
+use super::{PartitionStatus, Retention, Topic, TopicDetails, TopicOptions, TopicSpec, TopicUpdate, Unhandled};
 use crate::wire::{request_id, wire_duration};
 
 impl From<pb::Topic> for TopicDetails {
@@ -25,6 +25,7 @@ impl From<pb::Topic> for TopicDetails {
             ineffective_kafka_settings: std::mem::take(&mut topic.ineffective_kafka_settings),
             schema: topic.schema.take().map(Into::into),
             queue: topic.queue,
+            unhandled: Unhandled::named(&topic.unhandled),
             acknowledged_retention: topic.acknowledged_retention.and_then(|age| Duration::try_from(age).ok()),
             compaction: topic.compaction.map(Into::into),
             local_retention: topic.local_retention.map(Into::into),
@@ -58,6 +59,7 @@ impl TopicOptions {
         pb::Topic {
             deduplication_window: self.deduplication_window.map(wire_duration),
             queue: self.queue.unwrap_or_default(),
+            unhandled: self.unhandled.map(|it| it.name().to_owned()).unwrap_or_default(),
             acknowledged_retention: self.acknowledged_retention.flatten().map(wire_duration),
             compaction: self.compaction.flatten().map(Into::into),
             local_retention: self.local_retention.flatten().map(Into::into),
@@ -76,6 +78,7 @@ impl TopicOptions {
                 "retention of acknowledged messages",
                 self.acknowledged_retention.flatten().is_some() && topic.acknowledged_retention.is_none(),
             ),
+            ("setting for unhandled jobs", self.unhandled == Some(Unhandled::Keep) && topic.unhandled.is_empty()),
             ("compaction", self.compaction.flatten().is_some() && topic.compaction.is_none()),
             ("local retention", self.local_retention.flatten().is_some() && topic.local_retention.is_none()),
             (
@@ -99,6 +102,7 @@ impl TopicUpdate {
             acknowledged_retention,
             compaction,
             local_retention,
+            unhandled,
             kafka_settings,
         } = options;
         let masked = [
@@ -112,6 +116,7 @@ impl TopicUpdate {
             ("acknowledged_retention", acknowledged_retention.is_some()),
             ("compaction", compaction.is_some()),
             ("local_retention", local_retention.is_some()),
+            ("unhandled", unhandled.is_some()),
             ("set_kafka_settings", !kafka_settings.is_empty()),
         ];
         let paths = masked.iter().filter(|(_, given)| *given).map(|(path, _)| (*path).to_owned()).collect();

@@ -68,6 +68,6 @@ impl TopicService for Node {
             state.subscribed.retain(|request| request.subscription.as_ref().is_none_or(|it| it.topic != name));
         }
         self.cluster.announce();
-        Ok(Response::new(pb::DeleteTopicResponse {}))
+        Ok(Response::new(pb::DeleteTopicResponse::default()))
     }
 }
