@@ -122,3 +122,28 @@ fn a_mirror_skips_the_messages_that_a_queue_has_freed() {
     target.line("mirror promote jobs").ok();
     assert_eq!(target.line("sub workers --count 1 -o raw").ok().text(), "third\n");
 }
+
+#[test]
+fn unhandled_jobs_are_reported_with_the_command_that_gets_them_and_a_deletion_names_what_goes() {
+    let cluster = Cluster::start(1);
+    cluster.line("topic create plain --unhandled keep").fails(1, &["only a queue"]);
+    cluster.line("topic create jobs --queue").ok();
+    cluster.line("pub jobs first second").ok();
+    cluster.line("subscription create late --topic jobs --from latest").ok();
+    eventually("they are reported", || {
+        (partition(&cluster, "jobs")["cleanup"]["unhandled"]["messages"] == 2).then_some(())
+    });
+    let remedy = "quorate subscription create NAME --topic jobs --from unhandled";
+    assert!(cluster.line("topic get jobs").ok().text().contains(remedy));
+    assert!(cluster.line("diagnose --watch 1s").ok().err.contains(remedy));
+    cluster.line(remedy.trim_start_matches("quorate ")).ok();
+    assert_eq!(cluster.line("sub NAME --count 2 -o raw").ok().text(), "first\nsecond\n");
+
+    cluster.line("topic create plain").ok();
+    cluster.line("subscription create wrong --topic plain --from unhandled").fails(1, &["needs a queue"]);
+    cluster.line("route create onward --from jobs --to plain").ok();
+    assert_eq!(
+        Vec::from_iter(cluster.line("topic delete jobs --yes").ok().text().lines()),
+        ["topic jobs deleted", "subscription late deleted", "subscription NAME deleted", "route onward deleted"]
+    );
+}

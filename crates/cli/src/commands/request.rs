@@ -29,8 +29,8 @@ const TIMEOUT_MAX: std::time::Duration = std::time::Duration::from_secs(30);
 
 /// Send a request to a program that answers this name, and print its reply
 ///
-/// Nothing is stored, and a request is executed at most once. --timeout sets how long to wait, up to 30s. `quorate
-/// reply` answers requests.
+/// Nothing is stored, and without --retry-elsewhere a request is executed at most once. --timeout sets how long to
+/// wait, up to 30s. `quorate reply` answers requests.
 #[derive(Debug, Args)]
 pub(crate) struct SendRequest {
     /// Name of the request
@@ -46,6 +46,9 @@ pub(crate) struct SendRequest {
     /// Send it to every replier, and print this number of replies, the fastest. Fails if there are fewer
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=1000))]
     replies: Option<u32>,
+    /// If the replier fails the request or is lost, send it once more, to another one. It may then be executed twice
+    #[arg(long, conflicts_with_all = ["all", "replies"])]
+    retry_elsewhere: bool,
 }
 
 /// Answer requests with the output of a command, until Ctrl-C
@@ -88,6 +91,7 @@ impl SendRequest {
         let request = connect.client()?.request(&self.name, data).timeout(connect.timeout());
         let request = self.attributes.iter().fold(request, |request, (name, value)| request.attribute(name, value));
         if !self.all && self.replies.is_none() {
+            let request = if self.retry_elsewhere { request.retry_elsewhere() } else { request };
             return print(request.await?, output);
         }
         let gathered = request.gather(self.replies).await?;

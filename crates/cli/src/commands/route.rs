@@ -53,9 +53,10 @@ pub(crate) struct Create {
     settings: Settings,
     #[command(flatten)]
     skipping: Skipping,
-    /// Position to start from in every partition: `earliest`, `latest`, an offset or a time
-    #[arg(long, value_name = "POSITION", default_value = "latest", value_parser = position, allow_hyphen_values = true)]
-    start: Start,
+    /// Position to start from in every partition: `earliest`, `latest`, an offset or a time [default: latest, and in a
+    /// queue also the jobs that nobody has handled]
+    #[arg(long, value_name = "POSITION", value_parser = position, allow_hyphen_values = true)]
+    start: Option<Start>,
 }
 
 /// Change settings of a route. Applies to messages not routed yet; --set, --remove and --to each replace the whole list
@@ -177,7 +178,7 @@ impl RouteCommand {
                 }
                 let route = settings.over(Route::new(name, from, [""; 0]));
                 let skip = skipping.over(None);
-                let row = Row::of(routes.with_skip_unhealthy(skip).create(route, Some(*start)).await?, skip);
+                let row = Row::of(routes.with_skip_unhealthy(skip).create(route, *start).await?, skip);
                 output
                     .result(&row, || format!("route {} from {} to {} created", row.name, row.from, row.destinations()))
             }

@@ -105,9 +105,10 @@ pub(crate) struct Create {
     #[arg(short, long)]
     topic: String,
     /// Position to start from in every partition: `earliest`, `latest`, an offset, or a time such as
-    /// 2026-01-31T12:00:00Z or `2h ago` [default: latest, or earliest in a queue]
-    #[arg(long, value_name = "POSITION", value_parser = position, allow_hyphen_values = true)]
-    from: Option<Start>,
+    /// 2026-01-31T12:00:00Z or `2h ago`. In a queue also `unhandled`: the jobs that nobody has handled, and new ones
+    /// [default: latest, or earliest in a queue]
+    #[arg(long, value_name = "POSITION", value_parser = first_message, allow_hyphen_values = true)]
+    from: Option<FirstMessage>,
     /// Deliver messages with the same ordering key in order
     #[arg(long)]
     ordered: bool,
@@ -231,11 +232,29 @@ impl SubscriptionCommand {
     }
 }
 
+/// Where a new subscription starts.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum FirstMessage {
+    At(Start),
+    Unhandled,
+}
+
+fn first_message(text: &str) -> Result<FirstMessage, String> {
+    if text == "unhandled" { Ok(FirstMessage::Unhandled) } else { position(text).map(FirstMessage::At) }
+}
+
 impl Create {
     async fn run(&self, client: &Client, output: Output) -> Result<(), Failure> {
         let (mut spec, none) = (self.spec()?, DeliveryControls::default());
         let wanted = self.controls.over(&none).map_err(Failure::usage)?;
-        // A queue frees the messages that its subscriptions skip, although nobody has handled them.
+        if self.from == Some(FirstMessage::Unhandled) {
+            let topic = client.topics().describe(&self.topic).await?;
+            if !topic.queue || topic.unhandled.is_none() {
+                let text =
+                    format!("--from unhandled needs a queue and feature level 5, which topic {} lacks", self.topic);
+                return Err(Failure::new(text).advise("use --from earliest"));
+            }
+        }
         if self.from.is_none() {
             match client.topics().describe(&self.topic).await {
                 Ok(topic) => spec.start = topic.queue.then_some(Start::Earliest),
@@ -257,7 +276,7 @@ impl Create {
     fn spec(&self) -> Result<SubscriptionSpec, Failure> {
         let chosen = &self.settings;
         Ok(SubscriptionSpec {
-            start: self.from,
+            start: if let Some(FirstMessage::At(start)) = self.from { Some(start) } else { None },
             ack_deadline: chosen.ack_deadline,
             retry_policy: chosen.retry.clone(),
             dead_letter_policy: chosen.dead_letters_over(None)?,

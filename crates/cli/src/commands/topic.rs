@@ -52,7 +52,7 @@ pub(crate) enum TopicCommand {
 }
 
 /// Defaults of a new topic.
-const DEFAULTS: [(&str, &str); 11] = [
+const DEFAULTS: [(&str, &str); 12] = [
     ("partitions", "1"),
     ("replication_factor", "3, or 1 in a cluster of fewer than 3 nodes"),
     ("retention", "the cluster's, usually 7d"),
@@ -61,6 +61,7 @@ const DEFAULTS: [(&str, &str); 11] = [
     ("max_message_bytes", "1MiB"),
     ("deduplication_window", "10m"),
     ("retention_acknowledged", "1h in a queue, otherwise forever"),
+    ("unhandled", "report"),
     ("tombstone_retention", "1d"),
     ("min_compaction_lag", "0s"),
     ("max_compaction_lag", "forever"),
@@ -119,8 +120,16 @@ impl TopicCommand {
             TopicCommand::Update(update) => update.run(&client, output).await,
             TopicCommand::Delete { name, confirmation } => {
                 confirmation.ask(&client, &[Removal::Topic(name)]).await?;
-                topics.delete(name).await?;
-                if output.is_json() { Ok(()) } else { print_line(&format!("topic {name} deleted")) }
+                let deleted = topics.delete_and_list(name).await?;
+                let kinds = [("subscription", deleted.subscriptions), ("route", deleted.routes)];
+                let mut lines =
+                    kinds.iter().flat_map(|(kind, names)| names.iter().map(move |it| format!("{kind} {it} deleted")));
+                if output.is_json() {
+                    lines.for_each(|line| notice!("{line}"));
+                    return Ok(());
+                }
+                print_line(&format!("topic {name} deleted"))?;
+                lines.try_for_each(|line| print_line(&line))
             }
         }
     }
@@ -179,6 +188,7 @@ impl Update {
         let update = TopicUpdate { etag: self.etag.clone(), ..update };
         let changes_details = options.queue.is_some()
             || options.acknowledged_retention.is_some()
+            || options.unhandled.is_some()
             || options.compaction.is_some()
             || options.local_retention.is_some()
             || !options.kafka_settings.is_empty();

@@ -7,7 +7,7 @@ use quorate_client::{Partitioner, SchemaEncoding, SchemaType, TopicDetails, Topi
 use serde::Deserialize;
 
 use super::plan::{Operation, Step, changed, unchangeable};
-use super::values::{AcknowledgedLimit, AgeLimit, CountLimit, MessageSize, Period, SizeLimit};
+use super::values::{AcknowledgedLimit, AgeLimit, CountLimit, MessageSize, Period, SizeLimit, UnhandledAction};
 use crate::commands::schema::{Encoding, TopicSchemaRow};
 use crate::commands::topic;
 use crate::commands::topic::settings::texts;
@@ -30,6 +30,7 @@ pub(super) struct DeclaredTopic {
     labels: Option<BTreeMap<String, String>>,
     queue: Option<bool>,
     retention_acknowledged: Option<AcknowledgedLimit>,
+    unhandled: Option<UnhandledAction>,
     compact: Option<bool>,
     tombstone_retention: Option<Period>,
     min_compaction_lag: Option<Period>,
@@ -66,6 +67,7 @@ impl DeclaredTopic {
         options.local_retention = changed(&mut new.local_retention, options.local_retention);
         options.queue = changed(&mut new.queue, options.queue);
         options.acknowledged_retention = changed(&mut new.acknowledged_retention, options.acknowledged_retention);
+        options.unhandled = changed(new.unhandled.get_or_insert_default(), options.unhandled);
         options.compaction = changed(&mut new.compaction, options.compaction)
             .or(options.compaction.filter(|_| update.retention.is_some()));
         options.kafka_settings.retain(|name, value| old.kafka_settings.get(name).map_or("", String::as_str) != value);
@@ -124,6 +126,7 @@ impl DeclaredTopic {
             local_retention_bytes: self.local_retention_bytes.as_ref().map(|bytes| bytes.0),
             queue: self.queue,
             retention_acknowledged: self.retention_acknowledged.as_ref().map(|age| age.0),
+            unhandled: self.unhandled.as_ref().map(|action| action.0),
             compact: self.compact,
             kafka_settings: Vec::from_iter(self.kafka_settings.clone()),
             tombstone_retention: self.tombstone_retention.as_ref().map(|time| time.0),

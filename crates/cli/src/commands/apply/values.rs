@@ -50,6 +50,7 @@ macro_rules! parsed {
 parsed! {
     AgeLimit(Limit<Duration>) = values::age_limit;
     AcknowledgedLimit(Limit<Duration>) = acknowledged_limit;
+    UnhandledAction(quorate_client::Unhandled) = crate::commands::topic::settings::unhandled;
     SizeLimit(Limit<u64>) = values::size_limit;
     CountLimit(Limit<u64>) = values::count_limit;
     MessageSize(u64) = values::size_up_to::<u64>(16 << 20);

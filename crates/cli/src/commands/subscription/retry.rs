@@ -26,7 +26,9 @@ pub(crate) fn policy(text: &str) -> Result<RetryPolicy, String> {
             let (minimum, maximum) = parts(range, "..")?;
             Ok(RetryPolicy::Exponential { minimum: pause(minimum)?, maximum: pause(maximum)?, jitter_percent })
         }
-        "list" => Ok(RetryPolicy::Explicit { pauses: rest.split(',').map(pause).collect::<Result<_, _>>()? }),
+        "list" => {
+            Ok(RetryPolicy::Explicit { pauses: rest.split(',').map(pauses).collect::<Result<Vec<_>, _>>()?.concat() })
+        }
         _ => Err(FORMS.to_owned()),
     }
 }
@@ -63,6 +65,31 @@ fn pause(text: &str) -> Result<Duration, String> {
     humantime::parse_duration(text).map_err(|error| format!("{text:?} is no duration: {error}; {FORMS}"))
 }
 
+/// Parses the part of a list between two commas. Blanks separate pauses too, except before a smaller unit: `1s 5s` are
+/// two pauses, and `1h 30m` is one.
+fn pauses(text: &str) -> Result<Vec<Duration>, String> {
+    pause(text)?;
+    let is_number = |letter: char| letter.is_ascii_digit() || letter == '.';
+    // In `5 s`, the unit belongs to the word before.
+    let mut words = Vec::<String>::new();
+    for word in text.split_whitespace() {
+        match words.last_mut().filter(|_| !word.starts_with(is_number)) {
+            Some(last) => last.push_str(word),
+            None => words.push(word.to_owned()),
+        }
+    }
+    let (mut pauses, mut last_unit) = (Vec::<Duration>::new(), None);
+    for word in &words {
+        let units: Vec<_> = word.split(is_number).filter_map(|unit| pause(&format!("1{unit}")).ok()).collect();
+        match pauses.last_mut().filter(|_| units.first().copied() < last_unit) {
+            Some(last) => *last += pause(word)?,
+            None => pauses.push(pause(word)?),
+        }
+        last_unit = units.last().copied();
+    }
+    Ok(pauses)
+}
+
 fn percent(text: &str) -> Result<u32, String> {
     let number = text.strip_suffix('%').and_then(|number| number.parse().ok());
     number.ok_or_else(|| format!("{text:?} is no percentage; {FORMS}"))
@@ -96,6 +123,21 @@ mod tests {
         for (written, expected) in cases {
             assert_eq!(policy(written), Ok(expected.clone()), "{written}");
             assert_eq!(text(&expected), written);
+        }
+    }
+
+    #[test]
+    fn blanks_separate_the_pauses_of_a_list_unless_the_units_descend() {
+        let cases = [
+            ("list:1s 5s 10s", "list:1s,5s,10s"),
+            ("list:1h 30m", "list:1h30m"),
+            ("list:30s 1m 1m 30s 2m", "list:30s,1m,1m30s,2m"),
+            ("list: 1s, 5s  10s ,1h 30m", "list:1s,5s,10s,1h30m"),
+            ("list:5 s 10 s 1 min 30 s", "list:5s,10s,1m30s"),
+            ("list:1m30s 45s", "list:1m30s,45s"),
+        ];
+        for (written, meant) in cases {
+            assert_eq!(policy(written).as_ref().map(text).as_deref(), Ok(meant), "{written}");
         }
     }
 

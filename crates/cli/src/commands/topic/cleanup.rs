@@ -1,15 +1,16 @@
 //! `quorate topic compact`, and how a topic's queue and compaction are shown.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use clap::Args;
-use quorate_client::{CleanupStatus, TopicDetails, Topics};
+use quorate_client::{CleanupStatus, TopicDetails, Topics, Unhandled, UnhandledStatus};
 use quorate_model::period::duration_text;
 use serde::Serialize;
 
 use super::tier::{LocalRetentionRow, TierRow};
 use crate::failure::Failure;
 use crate::output::Output;
+use crate::values::counted;
 use crate::waiting::{Progress, Wait};
 
 /// Compact a topic now. Also starts the compaction of a topic that got cleanup.policy=compact from an earlier version
@@ -55,6 +56,8 @@ pub(super) struct CleanupRow {
     #[serde(skip_serializing_if = "Option::is_none")]
     acknowledged_retention: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    unhandled: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     compaction: Option<CompactionRow>,
     #[serde(skip_serializing_if = "Option::is_none")]
     local_retention: Option<LocalRetentionRow>,
@@ -82,6 +85,7 @@ impl CleanupRow {
         Self {
             queue: details.queue,
             acknowledged_retention,
+            unhandled: details.unhandled.map(Unhandled::name),
             compaction,
             local_retention: details.local_retention.map(LocalRetentionRow::of),
         }
@@ -104,7 +108,12 @@ impl CleanupRow {
         let acknowledged = self.acknowledged_retention.iter().map(|age| format!("acknowledged kept for {age}"));
         let waiting = self.compaction.iter().filter(|it| !it.started);
         let waiting = waiting.map(|_| format!("compaction   not started: run `quorate topic compact {name}`"));
-        acknowledged.chain(waiting).chain(self.local_retention.iter().map(LocalRetentionRow::line)).collect()
+        let unhandled = self.unhandled.map(|action| format!("unhandled    {action}"));
+        acknowledged
+            .chain(unhandled)
+            .chain(waiting)
+            .chain(self.local_retention.iter().map(LocalRetentionRow::line))
+            .collect()
     }
 }
 
@@ -128,6 +137,22 @@ pub(super) struct PartitionCleanupRow {
     rewrites: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     tier: Option<TierRow>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unhandled: Option<UnhandledRow>,
+}
+
+#[derive(Serialize)]
+struct UnhandledRow {
+    messages: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    first_offset: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    removal_time: Option<String>,
+    removed_messages: u64,
+}
+
+fn time_text(time: SystemTime) -> String {
+    humantime::format_rfc3339_seconds(time).to_string()
 }
 
 impl PartitionCleanupRow {
@@ -145,6 +170,12 @@ impl PartitionCleanupRow {
             requested: status.requested,
             rewrites: status.rewrites,
             tier: status.tier.as_ref().map(TierRow::of),
+            unhandled: status.unhandled.map(|it| UnhandledRow {
+                messages: it.messages,
+                first_offset: it.first_offset,
+                removal_time: it.removal_time.map(time_text),
+                removed_messages: it.removed_messages,
+            }),
         }
     }
 }
@@ -152,10 +183,14 @@ impl PartitionCleanupRow {
 /// One line for each partition that has a status to show.
 pub(super) fn status_lines(details: &TopicDetails) -> Vec<String> {
     let texts = details.cleanup.iter().map(|(partition, status)| (partition, status_text(status)));
-    texts
-        .filter(|(_, text)| !text.is_empty())
-        .map(|(partition, text)| format!("partition {partition}: {text}"))
-        .collect()
+    let lines =
+        texts.filter(|(_, text)| !text.is_empty()).map(|(partition, text)| format!("partition {partition}: {text}"));
+    let (name, mut unhandled) = (&details.topic.name, details.cleanup.values().filter_map(|it| it.unhandled));
+    let remedy = unhandled.any(|it| it.reported && it.messages > 0).then(|| match details.queue {
+        true => format!("`quorate subscription create NAME --topic {name} --from unhandled` gets the unhandled jobs"),
+        false => format!("`quorate dlq redrive {name}` delivers the unhandled dead letters again"),
+    });
+    lines.chain(remedy).collect()
 }
 
 fn status_text(status: &CleanupStatus) -> String {
@@ -175,6 +210,18 @@ fn status_text(status: &CleanupStatus) -> String {
         let name = if status.blocker.is_empty() { String::new() } else { format!("{}, ", status.blocker) };
         let time = duration_text(Duration::from_secs(status.blocked_for.as_secs()));
         clauses.push(format!("{} ({name}for {time})", status.why));
+    }
+    clauses.extend(status.oldest_due_time.map(|time| format!("that message is scheduled for {}", time_text(time))));
+    clauses.extend(
+        (status.oldest_attempts > 0)
+            .then(|| format!("that message has had {}", counted(u64::from(status.oldest_attempts), "failed attempt"))),
+    );
+    if let Some(UnhandledStatus { messages, removal_time, removed_messages, .. }) = status.unhandled {
+        let until = removal_time.map(|time| format!(", kept until {}", time_text(time))).unwrap_or_default();
+        clauses.extend((messages > 0).then(|| format!("{}{until}", counted(messages, "unhandled message"))));
+        clauses.extend(
+            (removed_messages > 0).then(|| format!("{} removed", counted(removed_messages, "unhandled message"))),
+        );
     }
     clauses.extend(status.tier.iter().map(TierRow::of).flat_map(TierRow::clauses));
     clauses.join("; ")

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_client::{
-    Compaction, LocalRetention, Partitioner, Retention, TopicDetails, TopicOptions, TopicSpec, TopicUpdate,
+    Compaction, LocalRetention, Partitioner, Retention, TopicDetails, TopicOptions, TopicSpec, TopicUpdate, Unhandled,
 };
 use quorate_model::meta::kafka_settings::table::Setting;
 use quorate_model::period::duration_text;
@@ -52,9 +52,13 @@ pub(crate) struct Settings {
     /// at --retention-bytes or --retention-messages refuses publishers
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(crate) queue: Option<bool>,
-    /// Delete messages of this age once no subscription needs them or an earlier one, such as 0s or 1h, or `forever`
+    /// Delete messages of this age once no subscription needs them, such as 0s or 1h, or `forever`
     #[arg(long, value_name = "AGE", value_parser = acknowledged_limit)]
     pub(crate) retention_acknowledged: Option<Limit<Duration>>,
+    /// What a queue does with a job that no subscription takes: `report` it and delete it after a day, `keep` it, or
+    /// `drop` it like an acknowledged one
+    #[arg(long, value_name = "ACTION", value_parser = unhandled)]
+    pub(crate) unhandled: Option<Unhandled>,
     /// Keep only the last message of each ordering key. A new topic then has no other limits unless they are given
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(crate) compact: Option<bool>,
@@ -76,6 +80,10 @@ pub(crate) struct Settings {
 /// Like [`age_limit`], and also accepts zero.
 pub(crate) fn acknowledged_limit(text: &str) -> Result<Limit<Duration>, String> {
     humantime::parse_duration(text).map(Limit::AtMost).or_else(|_| age_limit(text))
+}
+
+pub(crate) fn unhandled(text: &str) -> Result<Unhandled, String> {
+    Unhandled::named(text).ok_or_else(|| "expected report, keep or drop".to_owned())
 }
 
 /// Like [`size_limit`], and also accepts zero.
@@ -143,6 +151,7 @@ impl Settings {
             labels,
             queue,
             retention_acknowledged,
+            unhandled,
             compact: _,
             tombstone_retention: _,
             min_compaction_lag: _,
@@ -156,6 +165,7 @@ impl Settings {
         let mut options = TopicOptions::default();
         options.deduplication_window = deduplication_window;
         options.queue = queue;
+        options.unhandled = unhandled;
         for (name, value) in kafka_settings {
             let value = if value.is_empty() { value } else { Setting::named(&name)?.parse(&value)? };
             options.kafka_settings.insert(name, value);
@@ -217,6 +227,7 @@ pub(crate) fn texts(details: &TopicDetails) -> Vec<(&'static str, String)> {
         ("kafka_settings", pairs(&details.kafka_settings)),
         ("queue", queue.to_string()),
         ("retention_acknowledged", acknowledged_retention.map_or_else(forever, duration_text)),
+        ("unhandled", details.unhandled.unwrap_or_default().name().to_owned()),
         ("compact", compaction.is_some().to_string()),
         (
             "tombstone_retention",

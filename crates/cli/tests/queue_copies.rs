@@ -1,0 +1,114 @@
+//! Backups and mirrors of a queue that frees its jobs meanwhile.
+
+#![allow(clippy::unwrap_used)]
+
+use std::sync::Arc;
+
+use quorate_archive::{Store, backup};
+use quorate_client::{Client, Message, tcp_connector};
+use quorate_model::ClusterMap;
+use quorate_proto::v1::{ExportMetadataRequest, ImportPartitionRequest};
+use serde_json::Value;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+
+use crate::disasters::wait_for_sync;
+use crate::support::{Cluster, eventually};
+
+const JOBS: u64 = 400;
+const JOB_BYTES: usize = 50_000;
+
+fn partition(cluster: &Cluster) -> Value {
+    cluster.line("topic get jobs -o json").ok().object()["partition_status"][0].clone()
+}
+
+/// A client whose responses take a permit for each byte.
+async fn limited_client(cluster: &Cluster, bytes: Arc<Semaphore>) -> Client {
+    let (listener, node) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), cluster.node(1).client.clone());
+    let (address, dial) = (listener.local_addr().unwrap().to_string(), tcp_connector());
+    tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            let (mut from_client, mut to_client) = client.into_split();
+            let (mut from_node, mut to_node) = TcpStream::connect(&node).await.unwrap().into_split();
+            tokio::spawn(async move { tokio::io::copy(&mut from_client, &mut to_node).await });
+            let (bytes, mut piece) = (Arc::clone(&bytes), vec![0; 10_000]);
+            tokio::spawn(async move {
+                while let Ok(read @ 1..) = from_node.read(&mut piece).await {
+                    bytes.acquire_many(read.try_into().unwrap()).await.unwrap().forget();
+                    to_client.write_all(&piece[..read]).await?;
+                }
+                std::io::Result::Ok(())
+            });
+        }
+    });
+    Client::builder().servers(cluster.servers()).connector(Arc::new(move |_| dial(address.clone()))).build().unwrap()
+}
+
+/// Acknowledges all jobs while a backup stalls in its first page. Returns the acknowledged and the waiting jobs after a
+/// restore.
+async fn back_up_while_draining(hold_yields: bool) -> (u64, u64) {
+    let (source, target) = (Cluster::start(1), Cluster::start(1));
+    source.line("topic create jobs --queue --retention-acknowledged 0s").ok();
+    source.line("subscription create workers --topic jobs").ok();
+    let job = |_| Message::new(Vec::from_iter(std::iter::repeat_with(|| fastrand::u8(..)).take(JOB_BYTES)));
+    let outcomes = source.client().publisher("jobs").build().await.unwrap().publish_all((0..JOBS).map(job)).await;
+    assert!(outcomes.iter().all(Result::is_ok));
+
+    let (bytes, location) = (Arc::new(Semaphore::new(200_000)), source.user().home().join("b").display().to_string());
+    let (client, store) = (limited_client(&source, Arc::clone(&bytes)).await, Store::create(&location).unwrap());
+    let drain = || {
+        eventually("the backup stalls", || (bytes.available_permits() == 0).then_some(()));
+        source.line(&format!("sub workers --count {JOBS} -o raw")).ok();
+        if hold_yields {
+            source.line("topic update jobs --retention-bytes 100000").ok();
+            eventually("the jobs are freed", || (partition(&source)["log_start_offset"] == JOBS).then_some(()));
+        } else {
+            eventually("the jobs are held", || (partition(&source)["cleanup"]["blocked_by"] == "export").then_some(()));
+        }
+        bytes.add_permits(1 << 30);
+    };
+    let runtime = tokio::runtime::Handle::current();
+    tokio::task::block_in_place(|| {
+        std::thread::scope(|scope| {
+            scope.spawn(|| runtime.block_on(backup::create(&client, &store, backup::Options::default())).unwrap());
+            drain();
+        });
+    });
+    target.line(&format!("restore {location} --strict")).ok();
+    let numbers = target.client().subscriptions().get("workers").await.unwrap().numbers();
+    (numbers.acknowledged_total, numbers.backlog_messages)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_queue_holds_the_jobs_that_a_backup_still_has_to_read() {
+    assert_eq!(back_up_while_draining(false).await, (0, JOBS));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_takes_a_new_cut_if_a_queue_has_freed_jobs_that_it_lacks() {
+    assert_eq!(back_up_while_draining(true).await, (JOBS, 0), "jobs are neither handled nor waiting");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_keeps_its_synced_jobs_and_which_are_handled_until_a_newer_sync() {
+    let (source, target) = (Cluster::start(1), Cluster::start(1));
+    source.line("topic create jobs --queue --unhandled keep").ok();
+    source.line("subscription create workers --topic jobs").ok();
+    source.line("pub jobs first second").ok();
+    source.line("sub workers --count 1").ok();
+    let mirror = target.background(&format!("mirror run --topic jobs --from {}", source.servers().join(",")), "log");
+    wait_for_sync(&target, "jobs");
+    drop(mirror);
+    // A mirror sends this if the source's log starts later, and may end before it sends the new positions.
+    let exported = target.client().archive().export_metadata(ExportMetadataRequest::default()).await.unwrap();
+    let group_id = ClusterMap::decode(&exported.cluster_map).unwrap().topic("jobs").unwrap().partitions[0].group.get();
+    let request = ImportPartitionRequest { group_id, start_offset: Some(100), ..Default::default() };
+    target.client().archive().import_partition(request).await.unwrap();
+    target.line("mirror promote jobs").ok();
+    assert_eq!(target.line("read jobs --exit -o raw").ok().text(), "first\nsecond\n", "synced jobs are dropped");
+    assert_eq!(target.line("topic get jobs -o json").ok().object()["unhandled"], "keep");
+    target.line("subscription delete workers --yes").ok();
+    target.line("subscription create again --topic jobs --from unhandled").ok();
+    assert_eq!(target.line("sub again --count 1 -o raw").ok().text(), "second\n");
+}
