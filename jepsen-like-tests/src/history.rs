@@ -5,6 +5,7 @@
 
 mod action;
 mod counters;
+mod jobs;
 mod kafka;
 mod recorder;
 mod store;
@@ -13,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::action::{Action, DeadLetter, DeliveryOptions, Purpose, Seen, Settled, TopicOperation};
 pub use self::counters::Counters;
+pub use self::jobs::{Feature, JobAction, JobTopic};
 pub use self::kafka::KafkaAction;
 pub use self::recorder::{History, Op, Recorder};
 pub use self::store::{StoreAction, ValueOperation};

@@ -1,11 +1,14 @@
 //! The summary counts of a run.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::history::{Action, History, Phase};
+use crate::history::{Action, Feature, History, JobAction, Phase};
+
+/// Among so many runs of `mixed`, every pair of features must have met.
+const MIXED_RUNS_ENOUGH: u64 = 50;
 
 /// The counts of one run, or the totals of several.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,6 +29,10 @@ pub struct Report {
     pub faults: BTreeMap<String, (u64, u64)>,
     /// What each fault of the run did, by its number.
     pub schedule: BTreeMap<u32, String>,
+    /// Runs of the workload `mixed`.
+    pub mixed_runs: u64,
+    /// The pairs of features that one of those has used together.
+    pub pairs: BTreeSet<(Feature, Feature)>,
 }
 
 impl Report {
@@ -33,6 +40,7 @@ impl Report {
     #[must_use]
     pub fn of(history: &History, took_ms: u64) -> Self {
         let mut report = Self { took_ms, ..Self::default() };
+        let mut features = BTreeSet::new();
         for event in &history.events {
             let kind = match &event.action {
                 Action::Create { .. } => "create",
@@ -49,6 +57,11 @@ impl Report {
                 Action::Found { .. } => "found",
                 Action::StreamAppend { .. } => "append",
                 Action::Store { store } => store.name(),
+                Action::Job { job: JobAction::Used(feature) } => {
+                    features.insert(*feature);
+                    continue;
+                }
+                Action::Job { job } => job.name(),
                 Action::StreamRead { .. } | Action::StreamLog { .. } => "read of a stream",
                 Action::SagaStart { .. } => "start of a saga",
                 Action::SagaAttempt { .. } => "attempt of a step",
@@ -99,7 +112,14 @@ impl Report {
                 *report.operations.entry(end).or_default() += 1;
             }
         }
-        report
+        Self { mixed_runs: (!features.is_empty()).into(), pairs: Feature::pairs(&features), ..report }
+    }
+
+    /// The pairs of features that no run has combined, if there were enough runs for all.
+    #[must_use]
+    pub fn missing_pairs(&self) -> Vec<(Feature, Feature)> {
+        let all = Feature::pairs(&Feature::ALL.into());
+        all.difference(&self.pairs).copied().filter(|_| self.mixed_runs >= MIXED_RUNS_ENOUGH).collect()
     }
 
     /// Adds another run.
@@ -109,6 +129,8 @@ impl Report {
         self.repeated_batches += other.repeated_batches;
         self.records_read += other.records_read;
         self.redeliveries += other.redeliveries;
+        self.mixed_runs += other.mixed_runs;
+        self.pairs.extend(&other.pairs);
         // Fault numbers have no meaning across runs.
         self.schedule.clear();
         for (operation, count) in &other.operations {
@@ -135,6 +157,10 @@ impl fmt::Display for Report {
             self.repeated_batches,
             self.redeliveries
         )?;
+        if self.mixed_runs > 0 {
+            let all = Feature::pairs(&Feature::ALL.into()).len();
+            writeln!(out, "pairs of features: {} of {all}, in {} runs", self.pairs.len(), self.mixed_runs)?;
+        }
         write!(
             out,
             "faults that took effect: {}",
@@ -145,10 +171,19 @@ impl fmt::Display for Report {
 
 #[cfg(test)]
 mod tests {
-    use super::Report;
+    use super::{Feature, MIXED_RUNS_ENOUGH, Report};
     use crate::checker::Operations;
     use crate::history::{Action, DeliveryOptions, Phase, Recorder};
     use crate::trace::Trace;
+
+    #[test]
+    fn enough_runs_must_have_combined_every_pair_of_features() {
+        let mut pairs = Feature::pairs(&Feature::ALL.into());
+        pairs.remove(&(Feature::Seek, Feature::Keep));
+        let few = Report { mixed_runs: 1, pairs, ..Report::default() };
+        assert_eq!(few.missing_pairs(), []);
+        assert_eq!(Report { mixed_runs: MIXED_RUNS_ENOUGH, ..few }.missing_pairs(), [(Feature::Seek, Feature::Keep)]);
+    }
 
     #[test]
     fn adding_run_reports_sums_their_counts() {

@@ -7,6 +7,7 @@ pub mod log;
 pub mod lulls;
 pub mod metadata;
 pub(crate) mod misbehaving;
+pub mod mixed;
 pub mod operator;
 pub mod queue;
 pub mod routes;
@@ -53,6 +54,8 @@ pub enum Job {
     Kafka,
     /// Get, put, delete and compare-and-set in a key-value store that is compacted all the time, and watch it.
     Store,
+    /// Combine the features of queues at random, and account for every job.
+    Mixed,
 }
 
 impl Job {
@@ -70,6 +73,7 @@ impl Job {
             Self::Sagas => "sagas",
             Self::Kafka => "kafka",
             Self::Store => "store",
+            Self::Mixed => "mixed",
         }
     }
 
@@ -85,6 +89,7 @@ impl Job {
             Self::Sagas => sagas::start(world, course),
             Self::Kafka => kafka::start(world, course, load),
             Self::Store => store::start(world, course, load),
+            Self::Mixed => mixed::start(world, course, load),
         }
     }
 
@@ -105,6 +110,7 @@ impl Job {
             Self::Routes => Expected { routes: true, groups: routes::GROUPS, ..Expected::default() },
             Self::Streams => Expected { streams: true, groups: streams::GROUPS, ..Expected::default() },
             Self::Store => Expected { store: true, groups: store::GROUPS, ..Expected::default() },
+            Self::Mixed => Expected { mixed: true, groups: mixed::GROUPS, ..Expected::default() },
             Self::Sagas => Expected { sagas: true, groups: sagas::GROUPS, ..Expected::default() },
             Self::Kafka => Expected {
                 kafka: true,

@@ -43,6 +43,9 @@ pub struct Expected {
     /// A store must have been compacted, and its writers must have raced.
     #[serde(default)]
     pub store: bool,
+    /// Jobs must have been handled, and looked for in the end.
+    #[serde(default)]
+    pub mixed: bool,
     /// Sagas must have been both completed and compensated.
     #[serde(default)]
     pub sagas: bool,
@@ -151,6 +154,9 @@ pub(super) fn missing(history: &History, operations: &Operations<'_>) -> Vec<Str
         if (expected.transactions || expected.routes) && !happened(wanted) {
             missing.push(format!("no {what}"));
         }
+    }
+    if expected.mixed {
+        missing.extend(super::accounted::missing(history));
     }
     if expected.store {
         missing.extend(super::store::missing(history));

@@ -70,6 +70,9 @@ const STORES_FROM: u64 = 6_000_000_000;
 /// From this seed on, three quarters of the runs have a tier whose store fails now and then, and a quarter have zones.
 const TIERS_FROM: u64 = 8_000_000_000;
 
+/// From this seed on, a quarter of the runs use `mixed`.
+const MIXED_FROM: u64 = 10_000_000_000;
+
 /// Selects faults by name. For `some` and `all`, the seed decides.
 ///
 /// # Errors
@@ -92,6 +95,9 @@ pub fn faults_of(seed: u64, names: &str) -> Result<Vec<Kind<SimWorld>>, String> 
 /// Returns a seed's workload. `log` is the most frequent, because it checks durability.
 #[must_use]
 pub fn job_of(seed: u64) -> Job {
+    if seed >= MIXED_FROM && fastrand::Rng::with_seed(seed ^ 0x13).u8(..4) == 0 {
+        return Job::Mixed;
+    }
     if seed >= STORES_FROM && fastrand::Rng::with_seed(seed ^ 0x11).u8(..8) == 0 {
         return Job::Store;
     }
@@ -144,7 +150,8 @@ pub fn run(options: &Options, trace: &Trace) -> Result<Outcome, String> {
         // Snapshots of the disks can be restored only within the grace period.
         scale.tier = (rng.u8(..4) > 0).then(|| (bucket.into(), if restores { 3_600_000 } else { 2_000 }));
         // The others have priorities or delays, or check the settings of their topics.
-        scale.tiers_topics = scale.tier.is_some() && !matches!(options.job, Job::Queue | Job::Sagas | Job::Metadata);
+        scale.tiers_topics =
+            scale.tier.is_some() && !matches!(options.job, Job::Queue | Job::Mixed | Job::Sagas | Job::Metadata);
         scale.zone_packet_ms = (rng.u8(..4) == 0).then_some(15);
     }
     let mut world = SimWorld::new(options.seed, &scale, options.lying_disks, trace.clone())?;
