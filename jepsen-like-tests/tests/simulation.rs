@@ -23,10 +23,14 @@ mod queues;
 mod scenario;
 #[path = "simulation/siblings.rs"]
 mod siblings;
+#[path = "simulation/steps.rs"]
+mod steps;
 #[path = "simulation/tier.rs"]
 mod tier;
 #[path = "simulation/tier_faults.rs"]
 mod tier_faults;
+#[path = "simulation/unhandled.rs"]
+mod unhandled;
 #[path = "simulation/workers.rs"]
 mod workers;
 #[path = "simulation/zones.rs"]
@@ -128,6 +132,13 @@ fn all_messages_are_settled_and_none_is_redelivered() {
     {
         run.assert_passed();
     }
+}
+
+/// `cargo xtask sim` runs enough seeds for every pair of features.
+#[test]
+fn every_job_of_a_queue_with_random_features_is_accounted_for() {
+    let options = ["--workload", "mixed", "--seconds", "20", "--tick", "5"];
+    simulate_all(&[10_000_000_001, 10_000_000_002], &options).iter().for_each(Run::assert_passed);
 }
 
 /// A leader whose clock is wrong by hours or days follows the other nodes' clocks. It neither removes messages early,

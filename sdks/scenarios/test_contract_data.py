@@ -43,11 +43,9 @@ def test_a_running_worker_repeats_no_finished_task_after_a_deletion(case: Case) 
 
 
 @steady.case
-def test_a_seek_restores_the_tasks_that_a_deletion_has_cancelled(case: Case) -> None:
+def test_the_deletion_of_a_subscription_cancels_no_waiting_task(case: Case) -> None:
     waiting = submit(case, case.caller(), "a")
     case.client.subscriptions.delete(f"{case.name}.task.job")
-    assert finished_tasks(case, case.serve()) == []
-    case.client.subscriptions.seek(f"{case.name}.task.job", "earliest")
     assert finished_tasks(case, case.serve()) == [waiting]
 
 

@@ -1,11 +1,14 @@
 //! The rows for the planted bugs of rewrites, queues, the tier and idle subscriptions.
 
-use super::{Row, test};
+use super::{Row, simulation, test};
 
 /// A test with three simulated nodes.
 const fn scenario(bug: &'static str, name: &'static str, caught_by: &'static str) -> Row {
     test(bug, (4, "simulation", name), caught_by, 120)
 }
+
+const MIXED: (&[u64], &[&str]) =
+    (super::SEEDS, &["--workload", "mixed", "--faults", "none", "--seconds", "20", "--tick", "5"]);
 
 const ERASURE: (u8, &str, &str) =
     (2, "storage", "disk::sweep::an_erasure_leaves_no_file_with_a_purged_entry_or_a_deleted_row");
@@ -81,6 +84,32 @@ pub(super) const ROWS: &[Row] = &[
         "scanner-skips-match",
         "siblings::subscriptions_that_skip_a_message_share_their_log_entries",
         "a message was skipped",
+    ),
+    simulation("skip-counts-as-handled", MIXED, "unaccounted", 240),
+    simulation("default-start-is-latest", MIXED, "unaccounted", 240),
+    simulation("removal-uncounted", MIXED, "unaccounted", 240),
+    scenario(
+        "settled-counts-towards-limit",
+        "unhandled::acknowledged_jobs_behind_a_scheduled_one_neither_count_nor_stay",
+        "acknowledged jobs fill the queue",
+    ),
+    test(
+        "rewrite-ignores-seek",
+        (1, "model", "rewrites::jobs::a_rewrite_frees_jobs_only_with_the_present_seeks_and_subscriptions"),
+        "ignores a seek",
+        20,
+    ),
+    test(
+        "outrun-cut-accepted",
+        (6, "cli", "queue_copies::a_backup_takes_a_new_cut_if_a_queue_has_freed_jobs_that_it_lacks"),
+        "neither handled nor waiting",
+        120,
+    ),
+    test(
+        "mirror-drops-copy",
+        (6, "cli", "queue_copies::a_standby_keeps_its_synced_jobs_and_which_are_handled_until_a_newer_sync"),
+        "synced jobs are dropped",
+        120,
     ),
     test("erasure-skips-journal", ERASURE, "still has the purged-entry", 60),
     test("erasure-skips-state", ERASURE, "still has the deleted-row", 60),

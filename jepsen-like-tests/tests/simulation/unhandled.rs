@@ -1,0 +1,192 @@
+//! The jobs of a queue that nobody has handled, and the space of those that nobody needs.
+
+use std::time::Duration;
+
+use quorate_client::{
+    DeadLetterPolicy, Message, Retention, Start, SubscriptionSpec, TopicSpec, Topics, Unhandled, UnhandledStatus,
+};
+use tokio::time::sleep;
+
+use crate::scenario::{SECOND, Scenario, jobs, noise, simulate};
+
+const HOUR: i64 = 3_600;
+
+fn queues(scenario: &Scenario, acknowledged_seconds: Option<u32>) -> Topics {
+    scenario.client.topics().with_queue(true).with_acknowledged_retention(acknowledged_seconds.map(|it| it * SECOND))
+}
+
+fn limited(messages: u64) -> TopicSpec {
+    TopicSpec {
+        retention: Some(Retention { messages: Some(messages), ..Retention::default() }),
+        ..TopicSpec::named("jobs")
+    }
+}
+
+/// Creates a subscription without a start, for one task or for all.
+async fn subscribe(scenario: &Scenario, name: &str, task: Option<&str>) {
+    let filter = task.map(|task| format!("attributes.task == '{task}'")).unwrap_or_default();
+    let spec = SubscriptionSpec { filter, ..SubscriptionSpec::named(name, "jobs") };
+    scenario.client.subscriptions().create(spec).await.unwrap();
+}
+
+/// So many jobs, whose task is `mail` at even positions and `print` at odd ones.
+fn tasks(count: usize) -> Vec<Message> {
+    ["mail", "print"].into_iter().cycle().take(count).map(|task| Message::new("job").attribute("task", task)).collect()
+}
+
+async fn assert_drained(scenario: &Scenario, name: &str) {
+    let mut subscriber = scenario.client.subscriber(name).build().await.unwrap();
+    let more = subscriber.fetch(100, 3 * SECOND).await.unwrap();
+    assert_eq!(Vec::from_iter(more.iter().map(|it| it.message.offset)), [0; 0], "{name} gets more");
+}
+
+async fn unhandled_until(scenario: &Scenario, topic: &str, expected: (u64, u64)) -> UnhandledStatus {
+    let counts = |it: UnhandledStatus| (it.messages, it.removed_messages);
+    let status = scenario.cleanup_until(topic, |it| counts(it.unhandled.unwrap_or_default()) == expected).await;
+    status.unhandled.unwrap_or_default()
+}
+
+async fn set_clocks(scenario: &Scenario, seconds: i64) {
+    scenario.world(move |world| (1..=3).for_each(|node| world.set_clock(node, seconds))).await;
+}
+
+#[test]
+fn a_subscription_without_a_start_gets_the_jobs_that_nobody_has_handled() {
+    simulate(10, async |scenario| {
+        queues(&scenario, None).create(TopicSpec::named("jobs")).await.unwrap();
+        scenario.publish("jobs", tasks(10)).await;
+        subscribe(&scenario, "mail", Some("mail")).await;
+        assert_eq!(scenario.consume("mail", 5).await, [0, 2, 4, 6, 8]);
+        scenario.client.subscriptions().delete("mail").await.unwrap();
+        scenario.restart_all().await;
+        subscribe(&scenario, "all", None).await;
+
+        // Beside a subscription that takes the waiting jobs, a new one starts at new messages.
+        subscribe(&scenario, "audit", None).await;
+        let latest = SubscriptionSpec { start: Some(Start::Latest), ..SubscriptionSpec::named("latest", "jobs") };
+        scenario.client.subscriptions().create(latest).await.unwrap();
+        scenario.publish("jobs", jobs(1)).await;
+        assert_eq!(scenario.consume("all", 6).await, [1, 3, 5, 7, 9, 10]);
+        for name in ["audit", "latest"] {
+            assert_eq!(scenario.consume(name, 1).await, [10]);
+        }
+        assert_drained(&scenario, "all").await;
+        scenario.client.subscriptions().seek("all", Start::Earliest).await.unwrap();
+        assert_eq!(scenario.consume("all", 11).await, Vec::from_iter(0..11));
+    });
+}
+
+#[test]
+fn jobs_that_no_subscription_takes_are_reported_stay_a_day_and_are_counted() {
+    simulate(10, async |scenario| {
+        queues(&scenario, None).create(limited(20)).await.unwrap();
+        subscribe(&scenario, "mail", Some("mail")).await;
+        for _ in 0..4 {
+            scenario.publish("jobs", tasks(20)).await;
+            scenario.consume("mail", 10).await;
+        }
+        assert_eq!(unhandled_until(&scenario, "jobs", (40, 0)).await.first_offset, Some(1));
+        let notices = scenario.findings("no subscription takes: 40").await;
+        assert!(notices[0].remedy.contains("--from unhandled"), "{notices:?}");
+
+        set_clocks(&scenario, 23 * HOUR).await;
+        let leader = scenario.leader("jobs").await;
+        scenario.world(move |world| world.kill(leader)).await;
+        sleep(25 * SECOND).await;
+        unhandled_until(&scenario, "jobs", (40, 0)).await;
+        scenario.world(move |world| world.start(leader)).await;
+        set_clocks(&scenario, 25 * HOUR).await;
+        unhandled_until(&scenario, "jobs", (0, 40)).await;
+        assert_eq!(scenario.findings("nobody had handled: 40").await.len(), 1);
+    });
+}
+
+#[test]
+fn a_queue_that_keeps_unhandled_jobs_counts_them_towards_its_limit() {
+    simulate(10, async |scenario| {
+        queues(&scenario, Some(0)).with_unhandled(Unhandled::Keep).create(limited(10)).await.unwrap();
+        subscribe(&scenario, "mail", Some("mail")).await;
+        scenario.publish("jobs", vec![Message::new("job").attribute("task", "print"); 10]).await;
+        set_clocks(&scenario, 48 * HOUR).await;
+        sleep(25 * SECOND).await;
+        assert_eq!(unhandled_until(&scenario, "jobs", (10, 0)).await.removal_time, None);
+        scenario.cleanup_until("jobs", |it| it.full && it.blocked_by == "unhandled").await;
+        subscribe(&scenario, "print", Some("print")).await;
+        assert_eq!(scenario.consume("print", 10).await, Vec::from_iter(0..10));
+        scenario.cleanup_until("jobs", |it| !it.full && it.unhandled.is_none()).await;
+    });
+}
+
+#[test]
+fn acknowledged_jobs_behind_a_scheduled_one_neither_count_nor_stay() {
+    simulate(10, async |scenario| {
+        queues(&scenario, Some(0)).create(limited(150)).await.unwrap();
+        subscribe(&scenario, "workers", None).await;
+        scenario.publish("jobs", vec![Message::new("later").deliver_after(Duration::from_secs(86_400))]).await;
+        let publisher = scenario.client.publisher("jobs").delivery_timeout(SECOND).build().await.unwrap();
+        for _ in 0..4 {
+            let outcomes = publisher.publish_all((0..100).map(|_| Message::new(noise(1_000)))).await;
+            assert!(outcomes.iter().all(Result::is_ok), "acknowledged jobs fill the queue");
+            scenario.consume("workers", 100).await;
+            sleep(2 * SECOND).await;
+        }
+        sleep(25 * SECOND).await;
+        assert_eq!(scenario.offsets("jobs").await, [0]);
+        assert!(scenario.cleanup_until("jobs", |it| it.rewrites > 0).await.oldest_due_time.is_some());
+        scenario.restart_all().await;
+        set_clocks(&scenario, 25 * HOUR).await;
+        assert_eq!(scenario.consume("workers", 1).await, [0]);
+        assert_eq!(scenario.client.subscriptions().get("workers").await.unwrap().numbers().lost_total, 0);
+    });
+}
+
+#[test]
+fn a_job_whose_dead_letter_is_unsent_at_the_deletion_of_its_subscription_is_unhandled() {
+    simulate(10, async |scenario| {
+        let (client, queues) = (&scenario.client, queues(&scenario, Some(0)));
+        queues.create(TopicSpec { name: "failed".to_owned(), ..limited(1) }).await.unwrap();
+        queues.create(TopicSpec::named("jobs")).await.unwrap();
+        let dead_letter_policy = Some(DeadLetterPolicy { topic: "failed".to_owned(), max_delivery_attempts: None });
+        let spec = SubscriptionSpec { dead_letter_policy, ..SubscriptionSpec::named("workers", "jobs") };
+        client.subscriptions().create(spec).await.unwrap();
+        for topic in ["failed", "jobs"] {
+            scenario.publish(topic, jobs(1)).await;
+        }
+        scenario.cleanup_until("failed", |it| it.full).await;
+        let mut subscriber = client.subscriber("workers").build().await.unwrap();
+        subscriber.fetch(1, 30 * SECOND).await.unwrap().remove(0).dead_letter("wrong").await.unwrap();
+        client.subscriptions().delete("workers").await.unwrap();
+        subscribe(&scenario, "again", None).await;
+        assert_eq!(scenario.consume("again", 1).await, [0]);
+    });
+}
+
+#[test]
+fn a_dead_letter_can_be_redriven_for_an_hour_after_its_failure_and_its_removal_is_counted() {
+    simulate(10, async |scenario| {
+        let (client, week) = (&scenario.client, Duration::from_secs(7 * 86_400));
+        let retention = Some(Retention { age: Some(week), ..Retention::default() });
+        client.topics().create(TopicSpec { retention, ..TopicSpec::named("failed") }).await.unwrap();
+        queues(&scenario, None).create(TopicSpec::named("jobs")).await.unwrap();
+        let dead_letter_policy = Some(DeadLetterPolicy { topic: "failed".to_owned(), max_delivery_attempts: None });
+        let spec = SubscriptionSpec { dead_letter_policy, ..SubscriptionSpec::named("workers", "jobs") };
+        client.subscriptions().create(spec).await.unwrap();
+        scenario.publish("jobs", jobs(1)).await;
+        let give_up = async || {
+            let mut subscriber = client.subscriber("workers").build().await.unwrap();
+            subscriber.fetch(1, 30 * SECOND).await.unwrap().remove(0).dead_letter("wrong").await.unwrap();
+        };
+        set_clocks(&scenario, 5 * HOUR).await;
+        give_up().await;
+        sleep(25 * SECOND).await;
+        assert_eq!(client.subscriptions().redrive("workers").run().await.unwrap().redriven, 1);
+        give_up().await;
+
+        sleep(5 * SECOND).await;
+        set_clocks(&scenario, 6 * 24 * HOUR + 12 * HOUR).await;
+        assert_eq!(unhandled_until(&scenario, "failed", (1, 0)).await.first_offset, Some(1));
+        assert_eq!(scenario.findings("dead letters that nobody has handled").await.len(), 1);
+        set_clocks(&scenario, 9 * 24 * HOUR).await;
+        unhandled_until(&scenario, "failed", (0, 1)).await;
+    });
+}
