@@ -138,7 +138,8 @@ impl State {
         if let Takers::Besides(failed) = takers {
             let others = self.repliers.iter().filter(|(id, _)| **id != failed);
             let best = others.min_by_key(|(_, it)| (it.is_failing(), it.in_flight * 1_000 / it.concurrency));
-            return best.map(|(id, _)| Target::One(*id)).ok_or(NotTaken::NoReplier);
+            let (id, standing) = best.ok_or(NotTaken::NoReplier)?;
+            return if standing.is_failing() { Err(NotTaken::Unreliable) } else { Ok(Target::One(*id)) };
         }
         if takers == Takers::All || self.failing == 0 {
             let target = if takers == Takers::All { Target::All } else { Target::Working };

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
-use quorate_client::{Bus, Client, SagaStatus, step};
+use quorate_client::{Bus, Client, ConsumerState, SagaStatus, step};
 
 use crate::support::Cluster;
 
@@ -23,7 +23,7 @@ async fn a_broken_worker_compensates_no_saga_and_fails_few_requests() {
     for (name, ms) in WORKERS {
         let client = Client::builder().servers(cluster.servers()).consumer_name(name).build().unwrap();
         let bus = Bus::open(client, "shop", "orders").await.unwrap();
-        for action in ["reserve", "charge"] {
+        for action in ["reserve", "charge", "notify"] {
             bus.register_action_handler(action, move |(): (), _| call(ms)).unwrap();
         }
         bus.register_request_handler("price", move |(): ()| call(ms)).unwrap();
@@ -37,6 +37,14 @@ async fn a_broken_worker_compensates_no_saga_and_fails_few_requests() {
     assert_eq!(ends.iter().filter(|status| **status != SagaStatus::Completed).count(), 0);
     let consumers = cluster.line("subscription get shop.do.charge").ok().text();
     assert!(consumers.contains("broken"), "{consumers}");
+
+    // Nothing excuses the failure of a step's only attempt, but the broken worker soon gets few of them.
+    let once = &bus.create_saga("once", [step("notify").attempts(1)]).unwrap();
+    let execute = async |id: u32| bus.execute_saga(once, &format!("once-{id}"), &()).await.unwrap().status;
+    stream::iter(0..100).map(execute).buffer_unordered(8).count().await;
+    let progress = cluster.client().subscriptions().describe("shop.do.notify").await.unwrap().progress;
+    let failing = progress.into_values().flat_map(|it| it.consumers).filter(|it| it.state == ConsumerState::Failing);
+    assert_eq!(Vec::from_iter(failing.map(|it| it.name)), ["broken"]);
 
     let request = async |retries: bool| match retries {
         true => bus.send_request_with_retry::<()>("price", &()).await,

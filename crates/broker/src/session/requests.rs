@@ -78,8 +78,8 @@ impl Session {
                     Outcome::Unreliable(_) => is_unreliable = true,
                 }
             }
-            if here == NotTaken::NoReplier
-                && (elsewhere.is_empty() || (matches!(takers, Takers::Besides(_)) && !is_busy))
+            if (here == NotTaken::NoReplier && elsewhere.is_empty())
+                || (matches!(takers, Takers::Besides(_)) && !is_busy)
             {
                 return Err(no_replier(&name));
             }

@@ -141,6 +141,11 @@ impl Consumer {
         self.has_just_failed = true;
     }
 
+    /// A step with one attempt is never retried at a peer, so a long streak must show whose fault it is.
+    pub(super) fn count_failed_step(&mut self) {
+        self.is_at_fault |= self.streak >= 2 * FAILURES_MIN;
+    }
+
     fn is_reliable(&self) -> bool {
         self.failures.count_ones() < FAILURES_MIN
     }

@@ -4,6 +4,7 @@
 //! same ordering key inherits the failure, so retries elsewhere, probes and the breaker work as for one message.
 
 use super::adapting::FailedAt;
+use super::consumers::Consumer;
 use super::leases::Lease;
 use super::pending::Outcome;
 use super::{Dispatcher, KeyHash, LeaseId, Position, WaiterId};
@@ -49,6 +50,7 @@ impl Dispatcher {
             Lease { position: step.position, attempt: failures, first_delivered_ms: step.first_delivered_ms, ..held };
         let is_last = attempt == StepAttempt::Last;
         let (counts, failed_at) = self.judge_failure(lease, &held, is_last, now_ms);
+        self.consumers.update(held.consumer, Consumer::count_failed_step);
         // The breaker may need more time to distinguish this step from an outage.
         let is_undecided = |it: &super::Breaker| is_last && it.dead_letter_from_ms(&held) > now_ms;
         let counts = counts && !self.breaker.as_ref().is_some_and(is_undecided);
