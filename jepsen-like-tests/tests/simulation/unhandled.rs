@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use quorate_client::{
-    DeadLetterPolicy, Message, Retention, Start, SubscriptionSpec, TopicSpec, Topics, Unhandled, UnhandledStatus,
+    DeadLetterPolicy, Message, Retention, Route, Start, SubscriptionSpec, TopicSpec, TopicUpdate, Topics, Unhandled,
+    UnhandledStatus,
 };
 use tokio::time::sleep;
 
@@ -141,6 +142,63 @@ fn acknowledged_jobs_behind_a_scheduled_one_neither_count_nor_stay() {
 }
 
 #[test]
+fn the_backlog_of_a_topic_that_becomes_a_queue_is_unhandled_and_stays_so() {
+    simulate(10, async |scenario| {
+        let (topics, subscriptions) = (scenario.client.topics(), scenario.client.subscriptions());
+        topics.create(TopicSpec::named("jobs")).await.unwrap();
+        subscribe(&scenario, "workers", None).await;
+        scenario.publish("jobs", vec![Message::new("urgent").priority(5)]).await;
+        scenario.consume("workers", 1).await;
+        scenario.publish("jobs", [jobs(2), vec![Message::new("urgent").priority(5)]].concat()).await;
+        for is_queue in [true, false, true] {
+            topics.clone().with_queue(is_queue).update("jobs", TopicUpdate::default()).await.unwrap();
+            sleep(3 * SECOND).await;
+            if is_queue {
+                subscriptions.seek("workers", Start::Latest).await.unwrap();
+                unhandled_until(&scenario, "jobs", (3, 0)).await;
+            }
+        }
+    });
+}
+
+#[test]
+fn a_job_that_a_route_fails_is_unhandled_and_a_snapshot_has_the_skipped_jobs_as_settled() {
+    simulate(10, async |scenario| {
+        let (client, subscriptions) = (&scenario.client, scenario.client.subscriptions());
+        queues(&scenario, None).create(TopicSpec::named("jobs")).await.unwrap();
+        client.topics().create(TopicSpec::named("next")).await.unwrap();
+        scenario.publish("jobs", tasks(6)).await;
+        let ordering_key = "{'print': 'key'}[attributes.task]".to_owned();
+        client.routes().create(Route { ordering_key, ..Route::new("onward", "jobs", ["next"]) }, None).await.unwrap();
+        unhandled_until(&scenario, "jobs", (3, 0)).await;
+        subscribe(&scenario, "rest", None).await;
+        subscriptions.restore("rest", subscriptions.snapshot("rest").await.unwrap()).await.unwrap();
+        assert_eq!(scenario.consume("rest", 3).await, [0, 2, 4]);
+        assert_drained(&scenario, "rest").await;
+    });
+}
+
+#[test]
+fn acknowledged_jobs_that_a_keyed_queue_cannot_free_count_beyond_its_byte_limit() {
+    simulate(10, async |scenario| {
+        let retention = Some(Retention { bytes: Some(100_000), ..Retention::default() });
+        queues(&scenario, Some(0)).create_keyed(TopicSpec { retention, ..TopicSpec::named("jobs") }).await.unwrap();
+        subscribe(&scenario, "workers", None).await;
+        scenario.publish("jobs", vec![Message::new("stuck").ordering_key("stuck")]).await;
+        let mut subscriber = scenario.client.subscriber("workers").build().await.unwrap();
+        let stuck = subscriber.fetch(1, 30 * SECOND).await.unwrap().remove(0);
+        stuck.nack_after(600 * SECOND, "later").await.unwrap();
+        subscriber.close(5 * SECOND).await;
+        for is_full in [false, true] {
+            scenario.publish("jobs", (0..60).map(|_| Message::new(noise(1_000)).ordering_key("key")).collect()).await;
+            scenario.consume("workers", 60).await;
+            sleep(5 * SECOND).await;
+            scenario.cleanup_until("jobs", |it| it.held_bytes > 0 && it.full == is_full).await;
+        }
+    });
+}
+
+#[test]
 fn a_job_whose_dead_letter_is_unsent_at_the_deletion_of_its_subscription_is_unhandled() {
     simulate(10, async |scenario| {
         let (client, queues) = (&scenario.client, queues(&scenario, Some(0)));
@@ -185,7 +243,9 @@ fn a_dead_letter_can_be_redriven_for_an_hour_after_its_failure_and_its_removal_i
         sleep(5 * SECOND).await;
         set_clocks(&scenario, 6 * 24 * HOUR + 12 * HOUR).await;
         assert_eq!(unhandled_until(&scenario, "failed", (1, 0)).await.first_offset, Some(1));
-        assert_eq!(scenario.findings("dead letters that nobody has handled").await.len(), 1);
+        assert_eq!(scenario.findings("unhandled dead letters").await.len(), 1);
+        client.subscriptions().delete("workers").await.unwrap();
+        sleep(5 * SECOND).await;
         set_clocks(&scenario, 9 * 24 * HOUR).await;
         unhandled_until(&scenario, "failed", (0, 1)).await;
     });

@@ -134,18 +134,22 @@ pub(crate) fn queue_limits(map: &ClusterMap, topic: &TopicState) -> QueueLimits 
     if map.cleanup(topic.id).is_queue { limits } else { QueueLimits::default() }
 }
 
+/// Whether the removal of unhandled messages is still reported.
+pub(crate) fn has_just_removed(handled: &Handled, now_ms: u64) -> bool {
+    handled.removed > 0 && now_ms.abs_diff(handled.removed_announced_ms) < REMOVED_REPORTED_MS
+}
+
 /// `None` if the partition has never had an unhandled message.
 fn unhandled_status(handled: &Handled, cleanup: Cleanup, now_ms: u64) -> Option<v1::UnhandledStatus> {
     let waiting = handled.unhandled_of(handled.announced.selected(|_| true));
     let announced_ms = handled.announced.batches().map(|(time_ms, _)| time_ms).min();
     let kept_ms = cleanup.unhandled_ms().filter(|_| cleanup.is_queue);
-    let has_just_removed = handled.removed > 0 && now_ms.abs_diff(handled.removed_announced_ms) < REMOVED_REPORTED_MS;
     (!waiting.is_empty() || handled.removed > 0).then(|| v1::UnhandledStatus {
         messages: waiting.len(),
         first_offset: waiting.first().map(Offset::get),
         removal_time: announced_ms.zip(kept_ms).map(|(time_ms, kept_ms)| timestamp(time_ms.saturating_add(kept_ms))),
         removed_messages: handled.removed,
-        reported: cleanup.unhandled != Unhandled::Drop && (!waiting.is_empty() || has_just_removed),
+        reported: cleanup.unhandled != Unhandled::Drop && (!waiting.is_empty() || has_just_removed(handled, now_ms)),
     })
 }
 

@@ -62,6 +62,8 @@ struct CleanupState {
     unwanted: BTreeMap<SubscriptionId, Unwanted>,
     /// When it last began a rewrite that frees a queue.
     freed: Option<Instant>,
+    /// The bytes of unneeded messages that stayed in the last period, because the topic allows no rewrite.
+    held_bytes: u64,
     /// When it last warned of unhandled messages.
     warned: Option<Instant>,
     /// When it last closed a log segment of a queue.

@@ -91,7 +91,7 @@ fn unhandled(cleanups: &[CleanupFacts]) -> impl Iterator<Item = Finding> {
                 format!("`quorate topic update {topic} --unhandled keep` keeps such jobs"),
             ),
             false => (
-                format!("has dead letters that nobody has handled, and that retention removes within a day: {waiting}"),
+                format!("has unhandled dead letters or former jobs that retention removes within a day: {waiting}"),
                 format!("`quorate dlq redrive {topic}` delivers them again"),
                 format!("`quorate topic update {topic} --queue` keeps dead letters"),
             ),

@@ -35,6 +35,11 @@ pub struct Handled {
     /// All earlier messages count as handled.
     floor: Offset,
     offsets: OffsetSet,
+    /// The record began after subscriptions had read up to here. Earlier messages count as handled, until the leader
+    /// has named those that are [still needed](JobsStep::Confirm).
+    pub assumed_end: Offset,
+    /// The end of the log when the topic stopped being a queue or a dead-letter topic. No later message is announced.
+    pub closed_at: Option<Offset>,
     /// The messages that no subscription takes, by the time when that was noticed.
     pub announced: TimedOffsets,
     /// The dead-lettered messages, by the time of their last failure.
@@ -48,7 +53,7 @@ pub struct Handled {
 /// A step of a partition's leader. A new variant needs a new command tag.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JobsStep {
-    /// Start or stop recording which messages are handled.
+    /// Start recording which messages are handled. `false` closes the record, and drops a closed one without messages.
     Record(bool),
     /// Change the announced messages.
     Announce {
@@ -74,6 +79,8 @@ pub enum JobsStep {
         /// The subscriptions that the leader knew then, sorted.
         subscriptions: Vec<SubscriptionId>,
     },
+    /// Count the messages before [`Handled::assumed_end`] as handled, except these, which subscriptions still need.
+    Confirm(OffsetSet),
 }
 
 /// Starts recording handled messages, and then a subscription, unless it has started.
@@ -91,8 +98,14 @@ impl Handled {
     /// Removes the handled messages from a set.
     #[must_use]
     pub fn unhandled_of(&self, mut set: OffsetSet) -> OffsetSet {
-        set.remove_before(self.floor);
+        set.remove_before(self.first_unhandled());
+        set.remove_range(&self.closed_at.map(|end| end..Offset::new(u64::MAX)).unwrap_or_default());
         set.without(&self.offsets)
+    }
+
+    /// No earlier message is unhandled.
+    fn first_unhandled(&self) -> Offset {
+        self.floor.max(self.assumed_end)
     }
 
     /// The size in a checkpoint.
@@ -121,7 +134,7 @@ impl Handled {
         clip(&mut self.offsets);
         self.announced.change(clip);
         self.failed.change(clip);
-        self.floor = self.floor.min(log.end);
+        (self.floor, self.assumed_end) = (self.floor.min(log.end), self.assumed_end.min(log.end));
     }
 }
 

@@ -38,10 +38,8 @@ impl PartitionMachine {
         transaction.batches.extend(copies);
         if let Some(acknowledged) = &transaction.acknowledged {
             self.subscriptions.check_unsettled(acknowledged)?;
-            self.acknowledge(acknowledged);
             let dead_letter_ms = dead_letters.then_some(transaction.time_ms);
-            let dead = acknowledged.positions.iter().filter(|it| dead_letters && failures.contains_key(it));
-            self.record_route_failures(dead.map(|position| position.offset()), transaction.time_ms);
+            self.acknowledge_routed(acknowledged, |position| failures.contains_key(position), dead_letter_ms);
             for failure in acknowledged.positions.iter().filter_map(|position| failures.remove_entry(position)) {
                 self.subscriptions.fail_acknowledged(acknowledged.subscription, failure, dead_letter_ms);
             }

@@ -197,7 +197,7 @@ impl<'de> de::Deserializer<'de> for &mut Generator {
     }
 
     fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        let is_set = ["added", "withdrawn", "BeginFreeing", "offsets", "listed", "announced", "failed"];
+        let is_set = ["added", "withdrawn", "BeginFreeing", "Confirm", "offsets", "listed", "announced", "failed"];
         visitor.visit_byte_buf(if is_set.contains(&self.field) { self.offset_set() } else { self.batch().to_vec() })
     }
 

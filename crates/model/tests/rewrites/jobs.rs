@@ -85,6 +85,8 @@ fn the_formats_of_handled_messages_never_change() {
         step(JobsStep::BeginFreeing(Purpose::default(), set(1..2))),
         PartitionCommand::Cleanup(finish(1, 2, &[WORKERS])),
         step(JobsStep::Forget(Offset::ZERO)),
+        step(JobsStep::Confirm(set(1..2))),
+        step(JobsStep::Record(false)),
     ] {
         assert_eq!(command_level(&command.encode()), JOBS_LEVEL);
         log.apply(&command);

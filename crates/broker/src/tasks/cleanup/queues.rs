@@ -38,6 +38,7 @@ impl LedPartition<'_> {
         let kept_ms = if is_short { 0 } else { kept_ms }.max(self.acknowledged_retention_of_subscriptions_ms());
         let old_ms = if kept_ms == 0 { u64::MAX } else { self.now_ms().map_or(0, |now| now.saturating_sub(kept_ms)) };
         let until_ms = old_ms.min(self.purgeable_until_ms());
+        let stuck_bytes = std::mem::take(&mut state.held_bytes);
         let begun = self.look(|machine| machine.subscriptions().len());
         let Some(settled) = self.settled_by_any(state).await? else {
             self.count_waiting(state).await?;
@@ -71,7 +72,9 @@ impl LedPartition<'_> {
             self.set_exempt(held_end.unwrap_or_default(), None);
         } else {
             let first_counted = if cleanup.unhandled == Unhandled::Keep { first_unhandled } else { END };
-            self.set_exempt(settled.offset.min(first_counted), usage.as_ref().map(|it| it.counted(&kept.counted)));
+            // Past this size, the messages that can't be freed count too, or nothing would limit them.
+            let usage = usage.as_ref().filter(|_| stuck_bytes <= self.held_bytes_max());
+            self.set_exempt(settled.offset.min(first_counted), usage.map(|it| it.counted(&kept.counted)));
         }
         if free_end(free, until_ms).is_some() {
             self.trim(state, free, until_ms).await?;
@@ -81,6 +84,7 @@ impl LedPartition<'_> {
             let offsets = unneeded.within(&(Offset::ZERO..held_from.unwrap_or(END)));
             let held_bytes =
                 self.begin_freeing_if_due(state, &usage, Unneeded { offsets, oldest_kept, old_ms, is_short }).await?;
+            state.held_bytes = held_bytes;
             self.cluster.cleanup.update(self.group.id(), |work| work.held_bytes = held_bytes);
         }
         Ok(match free {

@@ -13,6 +13,7 @@ use tracing::warn;
 use super::usage::Usage;
 use super::{CleanupState, LedPartition};
 use crate::error::ApiError;
+use crate::status::cleanup::has_just_removed;
 
 /// The most bytes that a partition keeps for unhandled jobs, and again for exports, if it has no limit on bytes.
 const HELD_BYTES_DEFAULT: u64 = 1 << 30;
@@ -45,13 +46,21 @@ impl LedPartition<'_> {
         self.propose(CleanupStep::Jobs(step)).await
     }
 
-    /// Starts or stops the record of handled messages, and limits its size.
+    /// Starts or closes the record of handled messages, and limits its size. A closed record is dropped once its
+    /// messages are removed, and that is no longer reported.
     pub(super) async fn keep_record(&self, is_wanted: bool) -> Result<(), ApiError> {
-        let bytes = self.look(|machine| machine.jobs().handled.as_ref().map(Handled::bytes));
+        let now_ms = self.cluster.env.wall_clock_ms();
+        let (bytes, is_open, has_ended) = self.look(|machine| {
+            let handled = machine.jobs().handled.as_ref();
+            let is_gone = |end: Offset| end <= machine.log_start();
+            let has_ended =
+                handled.is_some_and(|it| it.closed_at.is_some_and(is_gone) && !has_just_removed(it, now_ms));
+            (handled.map(Handled::bytes), handled.is_some_and(|it| it.closed_at.is_none()), has_ended)
+        });
         if self.is_copy() {
             return Ok(());
         }
-        if bytes.is_some() != is_wanted {
+        if is_open != is_wanted || has_ended {
             // This node's map may be older than the one with which a subscription has begun.
             let newest = if is_wanted { None } else { self.with_newest_map().await };
             if is_wanted || newest.is_some_and(|it| it.map.recording_topics().all(|topic| topic != self.id.topic)) {
@@ -94,7 +103,7 @@ impl LedPartition<'_> {
                 true => {
                     warn!(partition, messages, "no subscription takes some jobs; `quorate diagnose` has the remedy")
                 }
-                false => warn!(partition, messages, "retention will soon remove dead letters that nobody has handled"),
+                false => warn!(partition, messages, "retention will soon remove messages that nobody has handled"),
             }
         }
         Ok(())
@@ -143,6 +152,11 @@ impl LedPartition<'_> {
         let Some(handled) = self.handled() else {
             return Ok(Kept { counted: usage.needed.clone(), ..Kept::default() });
         };
+        if handled.assumed_end > Offset::ZERO && handled.assumed_end <= usage.searched_end && !self.is_copy() {
+            let mut needed = usage.needed.clone().within(&(Offset::ZERO..handled.assumed_end));
+            needed.compress();
+            self.propose_jobs(JobsStep::Confirm(needed)).await?;
+        }
         let unneeded = usage.present.clone().without(&usage.needed);
         let mut unhandled = handled.unhandled_of(unneeded.clone());
         self.announce(state, &unhandled, usage.searched_end).await?;

@@ -7,7 +7,7 @@ use crate::ids::{Offset, SubscriptionId};
 use crate::machine::Change;
 use crate::partition::rewrite::Tombstones;
 use crate::partition::subscription::{
-    Exclusions, Lane, Redrive, Settlement, SubscriptionChanged, SubscriptionRejected, SubscriptionState,
+    Exclusions, Lane, Position, Redrive, Settlement, SubscriptionChanged, SubscriptionRejected, SubscriptionState,
 };
 use crate::partition::trace::Notes;
 use crate::partition::{Acknowledged, OffsetFilter, OffsetSet, PartitionMachine};
@@ -42,7 +42,15 @@ impl PartitionMachine {
             // A copy gets this state from its source.
             _ if self.is_importing() => return None,
             JobsStep::Record(true) => self.record_handled(),
-            JobsStep::Record(false) => self.parts.jobs.handled = None,
+            JobsStep::Record(false) => {
+                self.parts.jobs.handled.take_if(|handled| handled.closed_at.is_some_and(|end| end <= log.start));
+                self.parts.jobs.handled.as_mut().map(|handled| handled.closed_at.get_or_insert(log.end));
+            }
+            JobsStep::Confirm(needed) => {
+                let handled = self.parts.jobs.handled.as_mut()?;
+                let assumed = handled.floor..std::mem::take(&mut handled.assumed_end).min(log.end);
+                handled.offsets |= &OffsetSet::from_iter([assumed]).without(&needed);
+            }
             JobsStep::Announce { time_ms, added, withdrawn } => {
                 let handled = self.parts.jobs.handled.as_mut()?;
                 handled.announced.change(|set| *set -= &withdrawn);
@@ -71,18 +79,20 @@ impl PartitionMachine {
         Some(changes)
     }
 
-    /// Starts recording. Nothing tells acks from skips before that, so all that a subscription has read counts as
-    /// handled.
+    /// Starts recording. Nothing tells acks from skips before that, so all that a subscription has read is assumed to
+    /// be handled.
     fn record_handled(&mut self) {
         let has_lanes = !self.lanes.end_offsets().is_empty();
         let read_to = |state: &SubscriptionState| {
             let last = state.lanes().get(&Lane::LOG).and_then(|settled| settled.intervals().next_back());
             last.filter(|_| !has_lanes).map_or(self.next_offset, |places| places.end.offset.min(self.next_offset))
         };
-        if self.parts.jobs.handled.is_none() {
-            let floor = self.subscriptions.states().values().map(read_to).fold(self.log_start(), Offset::max);
-            self.parts.jobs.handled = Some(Handled { floor, ..Handled::default() });
-        }
+        let new = || {
+            let assumed_end = self.subscriptions.states().values().map(read_to).max().unwrap_or_default();
+            Handled { floor: self.log_start(), assumed_end, ..Handled::default() }
+        };
+        let new = self.parts.jobs.handled.is_none().then(new);
+        self.parts.jobs.handled = self.parts.jobs.handled.take().or(new).map(|it| Handled { closed_at: None, ..it });
     }
 
     /// [`Handled::removed`] and its time, after the removal of the announced messages that `select` leaves in a set.
@@ -137,7 +147,7 @@ impl PartitionMachine {
     /// Skips the messages before `end` that are handled, or that one of the `others` will get.
     fn handled_before(&self, end: Offset, others: &[SubscriptionId]) -> Option<OffsetFilter> {
         let handled = self.parts.jobs.handled.as_ref()?;
-        let range = handled.floor.max(self.first_offset()).min(end)..end;
+        let range = handled.first_unhandled().max(self.first_offset()).min(end)..end;
         if others.is_empty() {
             return Some(OffsetFilter { listed: handled.offsets.clone().within(&range), range, skips_listed: true });
         }
@@ -178,12 +188,26 @@ impl PartitionMachine {
         }
     }
 
-    /// Records the dead letters among the messages that a route has just acknowledged.
-    pub(in crate::partition) fn record_route_failures(&mut self, offsets: impl Iterator<Item = Offset>, time_ms: u64) {
+    /// Like [`PartitionMachine::acknowledge`], but the failed messages of a route aren't handled. With a time, they
+    /// become dead letters.
+    pub(in crate::partition) fn acknowledge_routed(
+        &mut self,
+        acknowledged: &Acknowledged,
+        has_failed: impl Fn(&Position) -> bool,
+        dead_letter_ms: Option<u64>,
+    ) {
+        self.subscriptions.acknowledge(acknowledged);
         if let Some(handled) = &mut self.parts.jobs.handled {
-            let failed: OffsetSet = offsets.map(single).collect();
-            handled.offsets -= &failed;
-            handled.failed.add(time_ms, failed);
+            let mut failed = OffsetSet::default();
+            for position in &acknowledged.positions {
+                match has_failed(position) {
+                    true => failed.insert(position.offset()),
+                    false => handled.insert(&single(position.offset())),
+                }
+            }
+            if let Some(time_ms) = dead_letter_ms {
+                handled.failed.add(time_ms, failed);
+            }
         }
     }
 

@@ -117,10 +117,25 @@ impl Snapshot {
     }
 }
 
+/// The most runs of [skipped](SubscriptionState::skipped) messages that a snapshot has as settled. A seek to it delivers
+/// the later ones again, and those with a priority or a delay.
+const SKIPPED_RUNS_MAX: usize = 1_000;
+
 impl SubscriptionState {
     /// Takes a snapshot of the settled messages.
     pub fn snapshot(&self) -> Snapshot {
-        Snapshot { start: self.start, lanes: self.lanes.clone() }
+        let mut lanes = self.lanes.clone();
+        if let Some(skipped) = &self.skipped {
+            let (log, mut from) = (lanes.entry(Lane::LOG).or_default(), skipped.range.start);
+            let kept = skipped.kept(skipped.range.clone()).chain(std::iter::once(skipped.range.end..skipped.range.end));
+            for kept in kept.take(SKIPPED_RUNS_MAX) {
+                if from < kept.start {
+                    log.insert(LanePosition::at(from)..LanePosition::at(kept.start));
+                }
+                from = kept.end;
+            }
+        }
+        Snapshot { start: self.start, lanes }
     }
 }
 
