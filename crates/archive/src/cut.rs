@@ -53,8 +53,8 @@ fn joined(read: ExportPartitionResponse, end: ExportPartitionResponse) -> Export
     ExportPartitionResponse { positions: read.positions, needed_offset, generation, ..end }
 }
 
-/// Whether a topic has freed acknowledged messages that the positions of a `cut` still need, and that the copy lacks. It
-/// has read the offsets before `copied`, and `now` is a later answer of the source.
+/// Whether a topic has freed acknowledged messages that the positions of a `cut` still need, and that the copy lacks.
+/// It has read the offsets before `copied`, and `now` is a later answer of the source.
 pub(crate) fn is_outrun(cut: &ExportPartitionResponse, copied: u64, now: &ExportPartitionResponse) -> bool {
     cut.needed_offset.filter(|_| copied < cut.end_offset).is_some_and(|needed| {
         now.generation != cut.generation || now.log_start_offset > copied.max(needed).max(now.removed_before_offset)

@@ -448,10 +448,11 @@ mod tests {
         let repliers = Arc::new(Repliers::default());
         let (one, two) = (repliers.enter("up", 1).unwrap(), repliers.enter("up", 1).unwrap());
         let all = [(&one, true), (&two, true)];
-        for expected in [Ok(0), Ok(0), Ok(0), Ok(1), Ok(1), Ok(1), Err(NotTaken::Unreliable)] {
+        assert_eq!(answered_by(&repliers, all, Takers::Besides(one.id())).await, Ok(1));
+        for expected in [Ok(0), Ok(0), Ok(0), Ok(1), Ok(1), Err(NotTaken::Unreliable)] {
             assert_eq!(answered_by(&repliers, all, Takers::Working).await, expected);
         }
-        assert_eq!(answered_by(&repliers, all, Takers::Besides(one.id())).await, Ok(1));
+        assert_eq!(answered_by(&repliers, all, Takers::Besides(one.id())).await, Err(NotTaken::Unreliable));
         drop(two);
         assert_eq!(
             answered_by(&repliers, [(&one, true); 2], Takers::Besides(one.id())).await,

@@ -144,6 +144,6 @@ fn unhandled_jobs_are_reported_with_the_command_that_gets_them_and_a_deletion_na
     cluster.line("route create onward --from jobs --to plain").ok();
     assert_eq!(
         Vec::from_iter(cluster.line("topic delete jobs --yes").ok().text().lines()),
-        ["topic jobs deleted", "subscription late deleted", "subscription NAME deleted", "route onward deleted"]
+        ["topic jobs deleted", "subscription NAME deleted", "subscription late deleted", "route onward deleted"]
     );
 }

@@ -98,8 +98,8 @@ impl RequestBuilder {
         self
     }
 
-    /// Sends the request once more, to another replier, if the first fails it or is lost. It may then be executed twice.
-    /// Older nodes ignore this.
+    /// Sends the request once more, to another replier, if the first fails it or is lost. It may then be executed
+    /// twice. Older nodes ignore this.
     pub fn retry_elsewhere(mut self) -> Self {
         self.message.retry_elsewhere = true;
         self

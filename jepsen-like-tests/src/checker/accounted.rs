@@ -173,8 +173,11 @@ mod tests {
     fn violations(operations: &[(Phase, JobAction)]) -> usize {
         let publishes = ["a1", "b1"].map(|job| JobAction::Publish { job: job.into(), is_due: true, expires: false });
         let all = publishes.map(|it| (Ok, it)).into_iter().chain(operations.iter().cloned());
-        check(&all.fold(Script::new(), |script, (phase, job)| script.ended("c", Action::Job { job }, phase)).history())
-            .len()
+        let record = |script: Script, (phase, job)| match job {
+            JobAction::Stored { .. } | Recovered(_) | Refused(_) => script.remark(Action::Job { job }),
+            job => script.ended("c", Action::Job { job }, phase),
+        };
+        check(&all.fold(Script::new(), record).history()).len()
     }
 
     fn stored(topic: JobTopic, jobs: &[&str], counted: u64) -> (Phase, JobAction) {

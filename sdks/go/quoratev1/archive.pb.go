@@ -1001,7 +1001,7 @@ func (x *ImportMetadataResponse) GetCaAwaitsRotation() bool {
 type ImportPartitionRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	GroupId uint64                 `protobuf:"varint,1,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
-	// Drops the log and starts at this offset, unless the log reaches it. A queue that has been synced gets a gap instead.
+	// Drops the log and starts at this offset, unless the log reaches it. A synced queue gets a gap instead.
 	StartOffset *uint64 `protobuf:"varint,2,opt,name=start_offset,json=startOffset,proto3,oneof" json:"start_offset,omitempty"`
 	// At most 256 batches. Each must begin where the log ends.
 	Batches []*ExportedBatch `protobuf:"bytes,3,rep,name=batches,proto3" json:"batches,omitempty"`

@@ -43,8 +43,8 @@ impl CleanupMetrics {
     }
 }
 
-/// `led` are the partitions that this node leads, and `topics` their topics. `erasures` is the number of erasures that it
-/// is behind.
+/// `led` are the partitions that this node leads, and `topics` their topics. `erasures` is the number of erasures that
+/// it is behind.
 pub(crate) fn render(led: &[CleanupStatus], topics: &[&str], erasures: u64) -> Result<String, prometheus::Error> {
     let registry = Registry::new();
     let make = MetricFactory { registry: &registry };

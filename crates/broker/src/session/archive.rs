@@ -131,8 +131,8 @@ impl Session {
         Ok(v1::ImportMetadataResponse::default())
     }
 
-    /// Turns a request's new start into a gap. The source of a queue has freed jobs, but the copy's positions still need
-    /// its older ones.
+    /// Turns a request's new start into a gap. The source of a queue has freed jobs, but the copy's positions still
+    /// need its older ones.
     async fn keep_log(&self, request: &mut v1::ImportPartitionRequest, deadline: Deadline) -> Result<(), ApiError> {
         let Some(start) = request.start_offset else { return Ok(()) };
         let offsets = v1::ExportPartitionRequest { group_id: request.group_id, ..Default::default() };

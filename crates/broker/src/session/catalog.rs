@@ -97,7 +97,7 @@ impl Session {
     }
 
     /// Writes or deletes a document together with its topic or subscription, and returns a map that includes the
-    /// change. `controls` changes those of the subscription. A new subscription of a queue also gets the unhandled jobs.
+    /// change. `controls` changes those of the subscription. A new subscription of a queue also gets unhandled jobs.
     pub fn change_catalog(
         &self,
         command: CatalogCommand,

@@ -38,8 +38,8 @@ impl HandlerOptions {
         Self { attempts: Some(attempts), ..self }
     }
 
-    /// Sets the pauses between the [`attempts`](Self::attempts), in the same way. For an action or a compensation, these
-    /// are the attempts of its step; older nodes ignore that.
+    /// Sets the pauses between the [`attempts`](Self::attempts), in the same way. For an action or a compensation,
+    /// these are the attempts of its step; older nodes ignore that.
     pub fn retry_policy(self, policy: RetryPolicy) -> Self {
         Self { retry_policy: Some(policy), ..self }
     }

@@ -1,7 +1,7 @@
 //! Records which messages of a queue, or of its dead-letter topic, somebody has handled (ADR 0104).
 //!
 //! An ack, a published dead letter or an expiry makes a message *handled*. A filter, a start or a seek only skips it.
-//! The leader *announces* the messages that are neither handled nor needed, and each of those is counted at its removal.
+//! The leader *announces* the messages that are neither handled nor needed, and counts those when they are removed.
 
 mod apply;
 mod timed;

@@ -35,8 +35,8 @@ const SENDING_TIME: Duration = Duration::from_secs(2);
 /// Bytes read in one step. A page of small batches is full long before [`IMPORT_BYTES`].
 const STEP_BYTES: u64 = 64 << 10;
 
-/// For how long a queue holds messages for a copy: after it has read positions, a page, and the last page. A mirror asks
-/// again within a second.
+/// For how long a queue holds messages for a copy: after it has read positions, a page, and the last page. A mirror
+/// asks again within a second.
 const POSITIONS_HOLD: Duration = Duration::from_secs(600);
 const PAGE_HOLD: Duration = Duration::from_secs(60);
 const END_HOLD: Duration = Duration::from_secs(10);

@@ -15,8 +15,8 @@ use super::usage::Usage;
 use super::{CleanupState, LedPartition};
 use crate::error::ApiError;
 
-/// A smaller rewrite waits until the oldest message has stayed for [`PAUSE`], and as long after the last rewrite. A trim
-/// is cheaper, and usually comes first.
+/// A smaller rewrite waits until the oldest message has stayed for [`PAUSE`], and as long after the last rewrite. A
+/// trim is cheaper, and usually comes first.
 const URGENT_BYTES: u64 = 64 << 20;
 const PAUSE: Duration = Duration::from_secs(10);
 

@@ -20,7 +20,7 @@ const SKIPPED_BYTES_MAX: usize = 4 << 20;
 type Outcome = Result<SubscriptionChanged, SubscriptionRejected>;
 
 fn single(offset: Offset) -> Range<Offset> {
-    offset..offset.next()
+    offset..offset.checked_add(1).unwrap_or(offset)
 }
 
 impl PartitionMachine {
@@ -49,7 +49,7 @@ impl PartitionMachine {
             JobsStep::Confirm(needed) => {
                 let handled = self.parts.jobs.handled.as_mut()?;
                 let assumed = handled.floor..std::mem::take(&mut handled.assumed_end).min(log.end);
-                handled.offsets |= &OffsetSet::from_iter([assumed]).without(&needed);
+                handled.offsets |= &OffsetSet::from_iter(self.deleted.kept(assumed)).without(&needed);
             }
             JobsStep::Announce { time_ms, added, withdrawn } => {
                 let handled = self.parts.jobs.handled.as_mut()?;

@@ -117,8 +117,8 @@ impl Snapshot {
     }
 }
 
-/// The most runs of [skipped](SubscriptionState::skipped) messages that a snapshot has as settled. A seek to it delivers
-/// the later ones again, and those with a priority or a delay.
+/// The most runs of [skipped](SubscriptionState::skipped) messages that a snapshot has as settled. A seek to it
+/// delivers the later ones again, and those with a priority or a delay.
 const SKIPPED_RUNS_MAX: usize = 1_000;
 
 impl SubscriptionState {
