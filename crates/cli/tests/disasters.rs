@@ -38,8 +38,11 @@ pub(crate) fn messages(cluster: &Cluster, topic: &str) -> BTreeSet<String> {
 #[track_caller]
 pub(crate) fn consume(cluster: &Cluster, subscription: &str, count: usize) -> BTreeSet<String> {
     let got = cluster.line(&format!("sub {subscription} --count {count} -o raw")).ok().text();
-    assert_eq!(cluster.line(&format!("sub {subscription} --exit -o raw")).ok().text(), "");
-    got.lines().map(str::to_owned).collect()
+    // After a restart, a move to the preferred leader delivers the messages in flight again.
+    let got = got + &cluster.line(&format!("sub {subscription} --exit -o raw")).ok().text();
+    let got: BTreeSet<String> = got.lines().map(str::to_owned).collect();
+    assert_eq!(got.len(), count, "distinct messages of {subscription}");
+    got
 }
 
 fn open_shop() -> Cluster {
