@@ -13,8 +13,6 @@ use quorate_model::{ClusterMap, GroupId, NodeId, Offset, PartitionMachine, Topic
 use quorate_proto::v1;
 use tokio::time::Instant;
 
-use crate::convert::timestamp;
-
 /// For how long after their announcement removed messages are reported: about a week after their removal.
 const REMOVED_REPORTED_MS: u64 = 8 * UNHANDLED_MS;
 
@@ -132,6 +130,10 @@ pub(crate) fn queue_limits(map: &ClusterMap, topic: &TopicState) -> QueueLimits 
     let limits =
         QueueLimits { bytes: topic.retention.bytes, messages: topic.retention.messages, exempt: Exempt::default() };
     if map.cleanup(topic.id).is_queue { limits } else { QueueLimits::default() }
+}
+
+fn timestamp(ms: u64) -> prost_types::Timestamp {
+    (std::time::UNIX_EPOCH + std::time::Duration::from_millis(ms)).into()
 }
 
 /// Whether the removal of unhandled messages is still reported.

@@ -72,7 +72,8 @@ const ARROWS: [(&str, &[&str]); 24] = [
 ];
 
 /// Further crates that a crate may name only as dev-dependencies.
-const FOR_TESTS: [(&str, &str); 2] = [("quorate-client", "quorate-model"), ("quorate-cli", "quorate-kafka")];
+const FOR_TESTS: [(&str, &str); 3] =
+    [("quorate-client", "quorate-model"), ("quorate-cli", "quorate-kafka"), ("quorate-cli", "quorate-proto")];
 
 /// Crates from outside that only one crate may name, by prefix, and why.
 const CONFINED: [(&str, &str, &str); 3] = [
