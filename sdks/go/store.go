@@ -106,8 +106,8 @@ func emptyRevision() *Error {
 	return newError(ErrInvalidSetting, "the expected revision is empty; it must be a revision, NoVersion or AnyVersion")
 }
 
-// List iterates over the entries whose keys begin with prefix, by partition and revision. It fetches a page at a time.
-// A key that is put meanwhile may be listed again with the newer value. An error is the last item.
+// List iterates over the entries whose keys begin with prefix, unsorted. It fetches a page at a time. Each key appears
+// once, unless a leader changes in a cluster with encrypted directories. An error is the last item.
 func (s *Store) List(ctx context.Context, prefix string) iter.Seq2[Entry, error] {
 	return s.list(ctx, prefix, false)
 }

@@ -24,8 +24,8 @@ const (
 	ChangeDelete ChangeKind = "delete"
 	// ChangeCaughtUp follows all changes that were acknowledged before the watch began, or before the last reset.
 	ChangeCaughtUp ChangeKind = "caught up"
-	// ChangeReset means that the watch fell behind compaction, and may have missed a deletion. Drop what it has
-	// delivered: the whole store follows again, and then another [ChangeCaughtUp].
+	// ChangeReset means that the watch fell behind compaction, and may have missed a deletion, or that the store
+	// was restored. Drop what it has delivered: the whole store follows again, and then another [ChangeCaughtUp].
 	ChangeReset ChangeKind = "reset"
 )
 
@@ -44,8 +44,9 @@ type WatchOption func(*watchSettings)
 func OnlyNew() WatchOption { return func(s *watchSettings) { s.onlyNew = true } }
 
 // Watch iterates over the changes of the keys that begin with prefix: first those that compaction has left, then
-// [ChangeCaughtUp], then every new one. The changes of one key are in order, and a failover neither skips nor repeats
-// any. Each iteration is a new watch, which begins with the loop.
+// [ChangeCaughtUp], then every new one. The changes of one key are in order, and a failover repeats none. Only a
+// compaction skips changes: those that a later one has replaced. Each iteration is a new watch, which begins with the
+// loop.
 //
 // An error is the last item: that of an ended ctx, one that isn't retryable, or any that lasts for the time of
 // [WithLeaderTimeout].

@@ -525,7 +525,7 @@ type ExportPartitionResponse struct {
 	RemovedBeforeOffset uint64 `protobuf:"varint,10,opt,name=removed_before_offset,json=removedBeforeOffset,proto3" json:"removed_before_offset,omitempty"`
 	// The records of open Kafka transactions.
 	OpenTransactions []*ExportedRange `protobuf:"bytes,11,rep,name=open_transactions,json=openTransactions,proto3" json:"open_transactions,omitempty"`
-	// Changes with every rewrite of the log. 0: there was none.
+	// Changes with every rewrite of the log, and with each erasure that may have removed messages. 0: there was none.
 	Generation uint64 `protobuf:"varint,12,opt,name=generation,proto3" json:"generation,omitempty"`
 	// A copy that ends before this offset may lack keys.
 	CompactedOffset uint64 `protobuf:"varint,13,opt,name=compacted_offset,json=compactedOffset,proto3" json:"compacted_offset,omitempty"`
@@ -537,7 +537,21 @@ type ExportPartitionResponse struct {
 	IsQueue bool `protobuf:"varint,16,opt,name=is_queue,json=isQueue,proto3" json:"is_queue,omitempty"`
 	// With `positions`, in a topic that frees acknowledged messages: they need no earlier message. The copy must take
 	// other positions if the topic frees a later one before it is read.
-	NeededOffset  *uint64 `protobuf:"varint,17,opt,name=needed_offset,json=neededOffset,proto3,oneof" json:"needed_offset,omitempty"`
+	NeededOffset *uint64 `protobuf:"varint,17,opt,name=needed_offset,json=neededOffset,proto3,oneof" json:"needed_offset,omitempty"`
+	// With `positions`, if a subscription hasn't settled every message: all of them have settled those before this one.
+	UnsettledOffset *uint64 `protobuf:"varint,18,opt,name=unsettled_offset,json=unsettledOffset,proto3,oneof" json:"unsettled_offset,omitempty"`
+	// Grows with every deletion of messages.
+	Deletions uint64 `protobuf:"varint,19,opt,name=deletions,proto3" json:"deletions,omitempty"`
+	// The batches have no message that was deleted before the erasure with this number.
+	Erasure uint64 `protobuf:"varint,20,opt,name=erasure,proto3" json:"erasure,omitempty"`
+	// The offset after the last tombstone that compaction has removed.
+	TombstoneFloor uint64 `protobuf:"varint,21,opt,name=tombstone_floor,json=tombstoneFloor,proto3" json:"tombstone_floor,omitempty"`
+	// Whether the partition has ever sent messages of a transaction or a route. Absent: the node has an older version.
+	HasSent *bool `protobuf:"varint,22,opt,name=has_sent,json=hasSent,proto3,oneof" json:"has_sent,omitempty"`
+	// With `positions`: the topics to which transactions have published while they acknowledged messages of this one.
+	TransactionTopicIds []uint64 `protobuf:"varint,23,rep,packed,name=transaction_topic_ids,json=transactionTopicIds,proto3" json:"transaction_topic_ids,omitempty"`
+	// Set while an import replaces the log.
+	Replacement   *Replacement `protobuf:"bytes,24,opt,name=replacement,proto3" json:"replacement,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -691,6 +705,125 @@ func (x *ExportPartitionResponse) GetNeededOffset() uint64 {
 	return 0
 }
 
+func (x *ExportPartitionResponse) GetUnsettledOffset() uint64 {
+	if x != nil && x.UnsettledOffset != nil {
+		return *x.UnsettledOffset
+	}
+	return 0
+}
+
+func (x *ExportPartitionResponse) GetDeletions() uint64 {
+	if x != nil {
+		return x.Deletions
+	}
+	return 0
+}
+
+func (x *ExportPartitionResponse) GetErasure() uint64 {
+	if x != nil {
+		return x.Erasure
+	}
+	return 0
+}
+
+func (x *ExportPartitionResponse) GetTombstoneFloor() uint64 {
+	if x != nil {
+		return x.TombstoneFloor
+	}
+	return 0
+}
+
+func (x *ExportPartitionResponse) GetHasSent() bool {
+	if x != nil && x.HasSent != nil {
+		return *x.HasSent
+	}
+	return false
+}
+
+func (x *ExportPartitionResponse) GetTransactionTopicIds() []uint64 {
+	if x != nil {
+		return x.TransactionTopicIds
+	}
+	return nil
+}
+
+func (x *ExportPartitionResponse) GetReplacement() *Replacement {
+	if x != nil {
+		return x.Replacement
+	}
+	return nil
+}
+
+// An import that replaces the log of a copy up to `end_offset`.
+type Replacement struct {
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Generation  uint64                 `protobuf:"varint,1,opt,name=generation,proto3" json:"generation,omitempty"`
+	StartOffset uint64                 `protobuf:"varint,2,opt,name=start_offset,json=startOffset,proto3" json:"start_offset,omitempty"`
+	// The next block must begin here.
+	CursorOffset  uint64 `protobuf:"varint,3,opt,name=cursor_offset,json=cursorOffset,proto3" json:"cursor_offset,omitempty"`
+	EndOffset     uint64 `protobuf:"varint,4,opt,name=end_offset,json=endOffset,proto3" json:"end_offset,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Replacement) Reset() {
+	*x = Replacement{}
+	mi := &file_quorate_v1_archive_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Replacement) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Replacement) ProtoMessage() {}
+
+func (x *Replacement) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_archive_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Replacement.ProtoReflect.Descriptor instead.
+func (*Replacement) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *Replacement) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
+func (x *Replacement) GetStartOffset() uint64 {
+	if x != nil {
+		return x.StartOffset
+	}
+	return 0
+}
+
+func (x *Replacement) GetCursorOffset() uint64 {
+	if x != nil {
+		return x.CursorOffset
+	}
+	return 0
+}
+
+func (x *Replacement) GetEndOffset() uint64 {
+	if x != nil {
+		return x.EndOffset
+	}
+	return 0
+}
+
 // The state of its source that a mirror has seen.
 type SourceMarks struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -704,7 +837,7 @@ type SourceMarks struct {
 
 func (x *SourceMarks) Reset() {
 	*x = SourceMarks{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[6]
+	mi := &file_quorate_v1_archive_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -716,7 +849,7 @@ func (x *SourceMarks) String() string {
 func (*SourceMarks) ProtoMessage() {}
 
 func (x *SourceMarks) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[6]
+	mi := &file_quorate_v1_archive_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -729,7 +862,7 @@ func (x *SourceMarks) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SourceMarks.ProtoReflect.Descriptor instead.
 func (*SourceMarks) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{6}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *SourceMarks) GetCompactedOffset() uint64 {
@@ -757,7 +890,7 @@ type ExportedRange struct {
 
 func (x *ExportedRange) Reset() {
 	*x = ExportedRange{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[7]
+	mi := &file_quorate_v1_archive_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -769,7 +902,7 @@ func (x *ExportedRange) String() string {
 func (*ExportedRange) ProtoMessage() {}
 
 func (x *ExportedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[7]
+	mi := &file_quorate_v1_archive_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -782,7 +915,7 @@ func (x *ExportedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportedRange.ProtoReflect.Descriptor instead.
 func (*ExportedRange) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{7}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ExportedRange) GetStartOffset() uint64 {
@@ -823,7 +956,7 @@ type ExportedBatch struct {
 
 func (x *ExportedBatch) Reset() {
 	*x = ExportedBatch{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[8]
+	mi := &file_quorate_v1_archive_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -835,7 +968,7 @@ func (x *ExportedBatch) String() string {
 func (*ExportedBatch) ProtoMessage() {}
 
 func (x *ExportedBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[8]
+	mi := &file_quorate_v1_archive_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -848,7 +981,7 @@ func (x *ExportedBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportedBatch.ProtoReflect.Descriptor instead.
 func (*ExportedBatch) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{8}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ExportedBatch) GetBaseOffset() uint64 {
@@ -916,7 +1049,7 @@ type ImportMetadataRequest struct {
 
 func (x *ImportMetadataRequest) Reset() {
 	*x = ImportMetadataRequest{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[9]
+	mi := &file_quorate_v1_archive_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -928,7 +1061,7 @@ func (x *ImportMetadataRequest) String() string {
 func (*ImportMetadataRequest) ProtoMessage() {}
 
 func (x *ImportMetadataRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[9]
+	mi := &file_quorate_v1_archive_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -941,7 +1074,7 @@ func (x *ImportMetadataRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportMetadataRequest.ProtoReflect.Descriptor instead.
 func (*ImportMetadataRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{9}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ImportMetadataRequest) GetCommand() []byte {
@@ -962,7 +1095,7 @@ type ImportMetadataResponse struct {
 
 func (x *ImportMetadataResponse) Reset() {
 	*x = ImportMetadataResponse{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[10]
+	mi := &file_quorate_v1_archive_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -974,7 +1107,7 @@ func (x *ImportMetadataResponse) String() string {
 func (*ImportMetadataResponse) ProtoMessage() {}
 
 func (x *ImportMetadataResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[10]
+	mi := &file_quorate_v1_archive_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -987,7 +1120,7 @@ func (x *ImportMetadataResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportMetadataResponse.ProtoReflect.Descriptor instead.
 func (*ImportMetadataResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{10}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ImportMetadataResponse) GetCaAwaitsRotation() bool {
@@ -1017,13 +1150,15 @@ type ImportPartitionRequest struct {
 	Finish bool `protobuf:"varint,5,opt,name=finish,proto3" json:"finish,omitempty"`
 	// With `finish`: raises `append_offset` by this count, in the same step. Needs feature level 4.
 	SkippedOffsets uint64 `protobuf:"varint,8,opt,name=skipped_offsets,json=skippedOffsets,proto3" json:"skipped_offsets,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Can't be combined with the fields above. Needs feature level 5.
+	Replacement   *ReplacementStep `protobuf:"bytes,10,opt,name=replacement,proto3" json:"replacement,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ImportPartitionRequest) Reset() {
 	*x = ImportPartitionRequest{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[11]
+	mi := &file_quorate_v1_archive_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1035,7 +1170,7 @@ func (x *ImportPartitionRequest) String() string {
 func (*ImportPartitionRequest) ProtoMessage() {}
 
 func (x *ImportPartitionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[11]
+	mi := &file_quorate_v1_archive_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1048,7 +1183,7 @@ func (x *ImportPartitionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportPartitionRequest.ProtoReflect.Descriptor instead.
 func (*ImportPartitionRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{11}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ImportPartitionRequest) GetGroupId() uint64 {
@@ -1114,15 +1249,24 @@ func (x *ImportPartitionRequest) GetSkippedOffsets() uint64 {
 	return 0
 }
 
+func (x *ImportPartitionRequest) GetReplacement() *ReplacementStep {
+	if x != nil {
+		return x.Replacement
+	}
+	return nil
+}
+
 type ImportPartitionResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The partition hasn't accepted the last part of `replacement`, perhaps because an earlier attempt had the effect.
+	Refused       bool `protobuf:"varint,1,opt,name=refused,proto3" json:"refused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ImportPartitionResponse) Reset() {
 	*x = ImportPartitionResponse{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[12]
+	mi := &file_quorate_v1_archive_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1134,7 +1278,7 @@ func (x *ImportPartitionResponse) String() string {
 func (*ImportPartitionResponse) ProtoMessage() {}
 
 func (x *ImportPartitionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[12]
+	mi := &file_quorate_v1_archive_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1147,8 +1291,140 @@ func (x *ImportPartitionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportPartitionResponse.ProtoReflect.Descriptor instead.
 func (*ImportPartitionResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{12}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{13}
 }
+
+func (x *ImportPartitionResponse) GetRefused() bool {
+	if x != nil {
+		return x.Refused
+	}
+	return false
+}
+
+// Replaces the log of a copy by that of its source. Readers get the old log until `finish`.
+type ReplacementStep struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The `Replacement.generation`. With `begin`: one whose importer has stopped, or 0.
+	Generation uint64 `protobuf:"varint,1,opt,name=generation,proto3" json:"generation,omitempty"`
+	// Types that are valid to be assigned to Step:
+	//
+	//	*ReplacementStep_Begin
+	//	*ReplacementStep_Blocks_
+	//	*ReplacementStep_Finish_
+	//	*ReplacementStep_Abort
+	Step          isReplacementStep_Step `protobuf_oneof:"step"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReplacementStep) Reset() {
+	*x = ReplacementStep{}
+	mi := &file_quorate_v1_archive_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReplacementStep) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReplacementStep) ProtoMessage() {}
+
+func (x *ReplacementStep) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_archive_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReplacementStep.ProtoReflect.Descriptor instead.
+func (*ReplacementStep) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *ReplacementStep) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
+func (x *ReplacementStep) GetStep() isReplacementStep_Step {
+	if x != nil {
+		return x.Step
+	}
+	return nil
+}
+
+func (x *ReplacementStep) GetBegin() bool {
+	if x != nil {
+		if x, ok := x.Step.(*ReplacementStep_Begin); ok {
+			return x.Begin
+		}
+	}
+	return false
+}
+
+func (x *ReplacementStep) GetBlocks() *ReplacementStep_Blocks {
+	if x != nil {
+		if x, ok := x.Step.(*ReplacementStep_Blocks_); ok {
+			return x.Blocks
+		}
+	}
+	return nil
+}
+
+func (x *ReplacementStep) GetFinish() *ReplacementStep_Finish {
+	if x != nil {
+		if x, ok := x.Step.(*ReplacementStep_Finish_); ok {
+			return x.Finish
+		}
+	}
+	return nil
+}
+
+func (x *ReplacementStep) GetAbort() bool {
+	if x != nil {
+		if x, ok := x.Step.(*ReplacementStep_Abort); ok {
+			return x.Abort
+		}
+	}
+	return false
+}
+
+type isReplacementStep_Step interface {
+	isReplacementStep_Step()
+}
+
+type ReplacementStep_Begin struct {
+	// Covers the log up to its present end. Is refused during an erasure's rewrite, or another replacement.
+	Begin bool `protobuf:"varint,2,opt,name=begin,proto3,oneof"`
+}
+
+type ReplacementStep_Blocks_ struct {
+	Blocks *ReplacementStep_Blocks `protobuf:"bytes,3,opt,name=blocks,proto3,oneof"`
+}
+
+type ReplacementStep_Finish_ struct {
+	Finish *ReplacementStep_Finish `protobuf:"bytes,4,opt,name=finish,proto3,oneof"`
+}
+
+type ReplacementStep_Abort struct {
+	Abort bool `protobuf:"varint,5,opt,name=abort,proto3,oneof"`
+}
+
+func (*ReplacementStep_Begin) isReplacementStep_Step() {}
+
+func (*ReplacementStep_Blocks_) isReplacementStep_Step() {}
+
+func (*ReplacementStep_Finish_) isReplacementStep_Step() {}
+
+func (*ReplacementStep_Abort) isReplacementStep_Step() {}
 
 type ExportBlobRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1163,7 +1439,7 @@ type ExportBlobRequest struct {
 
 func (x *ExportBlobRequest) Reset() {
 	*x = ExportBlobRequest{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[13]
+	mi := &file_quorate_v1_archive_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1175,7 +1451,7 @@ func (x *ExportBlobRequest) String() string {
 func (*ExportBlobRequest) ProtoMessage() {}
 
 func (x *ExportBlobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[13]
+	mi := &file_quorate_v1_archive_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1188,7 +1464,7 @@ func (x *ExportBlobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportBlobRequest.ProtoReflect.Descriptor instead.
 func (*ExportBlobRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{13}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ExportBlobRequest) GetBlobId() string {
@@ -1224,7 +1500,7 @@ type ExportBlobResponse struct {
 
 func (x *ExportBlobResponse) Reset() {
 	*x = ExportBlobResponse{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[14]
+	mi := &file_quorate_v1_archive_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1236,7 +1512,7 @@ func (x *ExportBlobResponse) String() string {
 func (*ExportBlobResponse) ProtoMessage() {}
 
 func (x *ExportBlobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[14]
+	mi := &file_quorate_v1_archive_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1249,7 +1525,7 @@ func (x *ExportBlobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportBlobResponse.ProtoReflect.Descriptor instead.
 func (*ExportBlobResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{14}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ExportBlobResponse) GetParts() []string {
@@ -1283,7 +1559,7 @@ type ImportBlobRequest struct {
 
 func (x *ImportBlobRequest) Reset() {
 	*x = ImportBlobRequest{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[15]
+	mi := &file_quorate_v1_archive_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1295,7 +1571,7 @@ func (x *ImportBlobRequest) String() string {
 func (*ImportBlobRequest) ProtoMessage() {}
 
 func (x *ImportBlobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[15]
+	mi := &file_quorate_v1_archive_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1308,7 +1584,7 @@ func (x *ImportBlobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportBlobRequest.ProtoReflect.Descriptor instead.
 func (*ImportBlobRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{15}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ImportBlobRequest) GetTopicId() uint64 {
@@ -1356,7 +1632,7 @@ type ImportBlobResponse struct {
 
 func (x *ImportBlobResponse) Reset() {
 	*x = ImportBlobResponse{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[16]
+	mi := &file_quorate_v1_archive_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1368,7 +1644,7 @@ func (x *ImportBlobResponse) String() string {
 func (*ImportBlobResponse) ProtoMessage() {}
 
 func (x *ImportBlobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[16]
+	mi := &file_quorate_v1_archive_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1381,7 +1657,7 @@ func (x *ImportBlobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportBlobResponse.ProtoReflect.Descriptor instead.
 func (*ImportBlobResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{16}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ImportBlobResponse) GetComplete() bool {
@@ -1405,7 +1681,7 @@ type RecordBackupRequest struct {
 
 func (x *RecordBackupRequest) Reset() {
 	*x = RecordBackupRequest{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[17]
+	mi := &file_quorate_v1_archive_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1417,7 +1693,7 @@ func (x *RecordBackupRequest) String() string {
 func (*RecordBackupRequest) ProtoMessage() {}
 
 func (x *RecordBackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[17]
+	mi := &file_quorate_v1_archive_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1430,7 +1706,7 @@ func (x *RecordBackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordBackupRequest.ProtoReflect.Descriptor instead.
 func (*RecordBackupRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{17}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *RecordBackupRequest) GetTimeMs() uint64 {
@@ -1462,7 +1738,7 @@ type RecordBackupResponse struct {
 
 func (x *RecordBackupResponse) Reset() {
 	*x = RecordBackupResponse{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[18]
+	mi := &file_quorate_v1_archive_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1474,7 +1750,7 @@ func (x *RecordBackupResponse) String() string {
 func (*RecordBackupResponse) ProtoMessage() {}
 
 func (x *RecordBackupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[18]
+	mi := &file_quorate_v1_archive_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1487,7 +1763,7 @@ func (x *RecordBackupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordBackupResponse.ProtoReflect.Descriptor instead.
 func (*RecordBackupResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{18}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{20}
 }
 
 type ExportGroupOffsetsRequest struct {
@@ -1504,7 +1780,7 @@ type ExportGroupOffsetsRequest struct {
 
 func (x *ExportGroupOffsetsRequest) Reset() {
 	*x = ExportGroupOffsetsRequest{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[19]
+	mi := &file_quorate_v1_archive_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1516,7 +1792,7 @@ func (x *ExportGroupOffsetsRequest) String() string {
 func (*ExportGroupOffsetsRequest) ProtoMessage() {}
 
 func (x *ExportGroupOffsetsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[19]
+	mi := &file_quorate_v1_archive_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1529,7 +1805,7 @@ func (x *ExportGroupOffsetsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportGroupOffsetsRequest.ProtoReflect.Descriptor instead.
 func (*ExportGroupOffsetsRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{19}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ExportGroupOffsetsRequest) GetCoordinator() uint32 {
@@ -1573,7 +1849,7 @@ type ExportGroupOffsetsResponse struct {
 
 func (x *ExportGroupOffsetsResponse) Reset() {
 	*x = ExportGroupOffsetsResponse{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[20]
+	mi := &file_quorate_v1_archive_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1585,7 +1861,7 @@ func (x *ExportGroupOffsetsResponse) String() string {
 func (*ExportGroupOffsetsResponse) ProtoMessage() {}
 
 func (x *ExportGroupOffsetsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[20]
+	mi := &file_quorate_v1_archive_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1598,7 +1874,7 @@ func (x *ExportGroupOffsetsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportGroupOffsetsResponse.ProtoReflect.Descriptor instead.
 func (*ExportGroupOffsetsResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{20}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ExportGroupOffsetsResponse) GetCoordinators() uint32 {
@@ -1633,7 +1909,7 @@ type ExportedGroupOffsets struct {
 
 func (x *ExportedGroupOffsets) Reset() {
 	*x = ExportedGroupOffsets{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[21]
+	mi := &file_quorate_v1_archive_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1645,7 +1921,7 @@ func (x *ExportedGroupOffsets) String() string {
 func (*ExportedGroupOffsets) ProtoMessage() {}
 
 func (x *ExportedGroupOffsets) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[21]
+	mi := &file_quorate_v1_archive_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1658,7 +1934,7 @@ func (x *ExportedGroupOffsets) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportedGroupOffsets.ProtoReflect.Descriptor instead.
 func (*ExportedGroupOffsets) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{21}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ExportedGroupOffsets) GetGroup() string {
@@ -1688,7 +1964,7 @@ type ExportedOffset struct {
 
 func (x *ExportedOffset) Reset() {
 	*x = ExportedOffset{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[22]
+	mi := &file_quorate_v1_archive_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1700,7 +1976,7 @@ func (x *ExportedOffset) String() string {
 func (*ExportedOffset) ProtoMessage() {}
 
 func (x *ExportedOffset) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[22]
+	mi := &file_quorate_v1_archive_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1713,7 +1989,7 @@ func (x *ExportedOffset) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportedOffset.ProtoReflect.Descriptor instead.
 func (*ExportedOffset) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{22}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ExportedOffset) GetTopicId() uint64 {
@@ -1757,7 +2033,7 @@ type ImportGroupOffsetsRequest struct {
 
 func (x *ImportGroupOffsetsRequest) Reset() {
 	*x = ImportGroupOffsetsRequest{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[23]
+	mi := &file_quorate_v1_archive_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1769,7 +2045,7 @@ func (x *ImportGroupOffsetsRequest) String() string {
 func (*ImportGroupOffsetsRequest) ProtoMessage() {}
 
 func (x *ImportGroupOffsetsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[23]
+	mi := &file_quorate_v1_archive_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1782,7 +2058,7 @@ func (x *ImportGroupOffsetsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportGroupOffsetsRequest.ProtoReflect.Descriptor instead.
 func (*ImportGroupOffsetsRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{23}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ImportGroupOffsetsRequest) GetGroup() string {
@@ -1814,7 +2090,7 @@ type ImportGroupOffsetsResponse struct {
 
 func (x *ImportGroupOffsetsResponse) Reset() {
 	*x = ImportGroupOffsetsResponse{}
-	mi := &file_quorate_v1_archive_proto_msgTypes[24]
+	mi := &file_quorate_v1_archive_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1826,7 +2102,7 @@ func (x *ImportGroupOffsetsResponse) String() string {
 func (*ImportGroupOffsetsResponse) ProtoMessage() {}
 
 func (x *ImportGroupOffsetsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_archive_proto_msgTypes[24]
+	mi := &file_quorate_v1_archive_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1839,7 +2115,114 @@ func (x *ImportGroupOffsetsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportGroupOffsetsResponse.ProtoReflect.Descriptor instead.
 func (*ImportGroupOffsetsResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{24}
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{26}
+}
+
+// At most 8 consecutive blocks, encoded like `ExportedBatch.block`.
+type ReplacementStep_Blocks struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Blocks        [][]byte               `protobuf:"bytes,1,rep,name=blocks,proto3" json:"blocks,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReplacementStep_Blocks) Reset() {
+	*x = ReplacementStep_Blocks{}
+	mi := &file_quorate_v1_archive_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReplacementStep_Blocks) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReplacementStep_Blocks) ProtoMessage() {}
+
+func (x *ReplacementStep_Blocks) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_archive_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReplacementStep_Blocks.ProtoReflect.Descriptor instead.
+func (*ReplacementStep_Blocks) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{14, 0}
+}
+
+func (x *ReplacementStep_Blocks) GetBlocks() [][]byte {
+	if x != nil {
+		return x.Blocks
+	}
+	return nil
+}
+
+type ReplacementStep_Finish struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The state of the source when its records were read.
+	Source         *SourceMarks `protobuf:"bytes,1,opt,name=source,proto3" json:"source,omitempty"`
+	TombstoneFloor uint64       `protobuf:"varint,2,opt,name=tombstone_floor,json=tombstoneFloor,proto3" json:"tombstone_floor,omitempty"`
+	// They are deleted in the same step.
+	Deleted       []*ExportedRange `protobuf:"bytes,3,rep,name=deleted,proto3" json:"deleted,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReplacementStep_Finish) Reset() {
+	*x = ReplacementStep_Finish{}
+	mi := &file_quorate_v1_archive_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReplacementStep_Finish) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReplacementStep_Finish) ProtoMessage() {}
+
+func (x *ReplacementStep_Finish) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_archive_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReplacementStep_Finish.ProtoReflect.Descriptor instead.
+func (*ReplacementStep_Finish) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_archive_proto_rawDescGZIP(), []int{14, 1}
+}
+
+func (x *ReplacementStep_Finish) GetSource() *SourceMarks {
+	if x != nil {
+		return x.Source
+	}
+	return nil
+}
+
+func (x *ReplacementStep_Finish) GetTombstoneFloor() uint64 {
+	if x != nil {
+		return x.TombstoneFloor
+	}
+	return 0
+}
+
+func (x *ReplacementStep_Finish) GetDeleted() []*ExportedRange {
+	if x != nil {
+		return x.Deleted
+	}
+	return nil
 }
 
 var File_quorate_v1_archive_proto protoreflect.FileDescriptor
@@ -1895,7 +2278,7 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	" \x01(\bR\treadsJobs\x12\x17\n" +
 	"\acopy_id\x18\v \x01(\x06R\x06copyId\x12#\n" +
 	"\rholds_nothing\x18\f \x01(\bR\fholdsNothingB\x0e\n" +
-	"\f_from_offset\"\x93\x06\n" +
+	"\f_from_offset\"\xd5\b\n" +
 	"\x17ExportPartitionResponse\x12(\n" +
 	"\x10log_start_offset\x18\x01 \x01(\x04R\x0elogStartOffset\x12\x1d\n" +
 	"\n" +
@@ -1918,10 +2301,27 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"\x0efreeing_rounds\x18\x0e \x01(\x04R\rfreeingRounds\x12/\n" +
 	"\x06source\x18\x0f \x01(\v2\x17.quorate.v1.SourceMarksR\x06source\x12\x19\n" +
 	"\bis_queue\x18\x10 \x01(\bR\aisQueue\x12(\n" +
-	"\rneeded_offset\x18\x11 \x01(\x04H\x02R\fneededOffset\x88\x01\x01B\x19\n" +
+	"\rneeded_offset\x18\x11 \x01(\x04H\x02R\fneededOffset\x88\x01\x01\x12.\n" +
+	"\x10unsettled_offset\x18\x12 \x01(\x04H\x03R\x0funsettledOffset\x88\x01\x01\x12\x1c\n" +
+	"\tdeletions\x18\x13 \x01(\x04R\tdeletions\x12\x18\n" +
+	"\aerasure\x18\x14 \x01(\x04R\aerasure\x12'\n" +
+	"\x0ftombstone_floor\x18\x15 \x01(\x04R\x0etombstoneFloor\x12\x1e\n" +
+	"\bhas_sent\x18\x16 \x01(\bH\x04R\ahasSent\x88\x01\x01\x122\n" +
+	"\x15transaction_topic_ids\x18\x17 \x03(\x04R\x13transactionTopicIds\x129\n" +
+	"\vreplacement\x18\x18 \x01(\v2\x17.quorate.v1.ReplacementR\vreplacementB\x19\n" +
 	"\x17_uncommitted_end_offsetB\x10\n" +
 	"\x0e_append_offsetB\x10\n" +
-	"\x0e_needed_offset\"_\n" +
+	"\x0e_needed_offsetB\x13\n" +
+	"\x11_unsettled_offsetB\v\n" +
+	"\t_has_sent\"\x94\x01\n" +
+	"\vReplacement\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x01 \x01(\x04R\n" +
+	"generation\x12!\n" +
+	"\fstart_offset\x18\x02 \x01(\x04R\vstartOffset\x12#\n" +
+	"\rcursor_offset\x18\x03 \x01(\x04R\fcursorOffset\x12\x1d\n" +
+	"\n" +
+	"end_offset\x18\x04 \x01(\x04R\tendOffset\"_\n" +
 	"\vSourceMarks\x12)\n" +
 	"\x10compacted_offset\x18\x01 \x01(\x04R\x0fcompactedOffset\x12%\n" +
 	"\x0efreeing_rounds\x18\x02 \x01(\x04R\rfreeingRounds\"Q\n" +
@@ -1947,7 +2347,7 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"\x15ImportMetadataRequest\x12\x18\n" +
 	"\acommand\x18\x01 \x01(\fR\acommand\"F\n" +
 	"\x16ImportMetadataResponse\x12,\n" +
-	"\x12ca_awaits_rotation\x18\x01 \x01(\bR\x10caAwaitsRotation\"\xc0\x03\n" +
+	"\x12ca_awaits_rotation\x18\x01 \x01(\bR\x10caAwaitsRotation\"\xff\x03\n" +
 	"\x16ImportPartitionRequest\x12\x19\n" +
 	"\bgroup_id\x18\x01 \x01(\x04R\agroupId\x12&\n" +
 	"\fstart_offset\x18\x02 \x01(\x04H\x00R\vstartOffset\x88\x01\x01\x123\n" +
@@ -1957,11 +2357,29 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"\tpositions\x18\x04 \x01(\fR\tpositions\x12/\n" +
 	"\x06source\x18\t \x01(\v2\x17.quorate.v1.SourceMarksR\x06source\x12\x16\n" +
 	"\x06finish\x18\x05 \x01(\bR\x06finish\x12'\n" +
-	"\x0fskipped_offsets\x18\b \x01(\x04R\x0eskippedOffsetsB\x0f\n" +
+	"\x0fskipped_offsets\x18\b \x01(\x04R\x0eskippedOffsets\x12=\n" +
+	"\vreplacement\x18\n" +
+	" \x01(\v2\x1b.quorate.v1.ReplacementStepR\vreplacementB\x0f\n" +
 	"\r_start_offsetB\x10\n" +
 	"\x0e_append_offsetB\x18\n" +
-	"\x16_removed_before_offset\"\x19\n" +
-	"\x17ImportPartitionResponse\"T\n" +
+	"\x16_removed_before_offset\"3\n" +
+	"\x17ImportPartitionResponse\x12\x18\n" +
+	"\arefused\x18\x01 \x01(\bR\arefused\"\xa1\x03\n" +
+	"\x0fReplacementStep\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x01 \x01(\x04R\n" +
+	"generation\x12\x16\n" +
+	"\x05begin\x18\x02 \x01(\bH\x00R\x05begin\x12<\n" +
+	"\x06blocks\x18\x03 \x01(\v2\".quorate.v1.ReplacementStep.BlocksH\x00R\x06blocks\x12<\n" +
+	"\x06finish\x18\x04 \x01(\v2\".quorate.v1.ReplacementStep.FinishH\x00R\x06finish\x12\x16\n" +
+	"\x05abort\x18\x05 \x01(\bH\x00R\x05abort\x1a \n" +
+	"\x06Blocks\x12\x16\n" +
+	"\x06blocks\x18\x01 \x03(\fR\x06blocks\x1a\x97\x01\n" +
+	"\x06Finish\x12/\n" +
+	"\x06source\x18\x01 \x01(\v2\x17.quorate.v1.SourceMarksR\x06source\x12'\n" +
+	"\x0ftombstone_floor\x18\x02 \x01(\x04R\x0etombstoneFloor\x123\n" +
+	"\adeleted\x18\x03 \x03(\v2\x19.quorate.v1.ExportedRangeR\adeletedB\x06\n" +
+	"\x04step\"T\n" +
 	"\x11ExportBlobRequest\x12\x17\n" +
 	"\ablob_id\x18\x01 \x01(\tR\x06blobId\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x04R\x04size\x12\x12\n" +
@@ -2034,7 +2452,7 @@ func file_quorate_v1_archive_proto_rawDescGZIP() []byte {
 	return file_quorate_v1_archive_proto_rawDescData
 }
 
-var file_quorate_v1_archive_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
+var file_quorate_v1_archive_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
 var file_quorate_v1_archive_proto_goTypes = []any{
 	(*ExportMetadataRequest)(nil),      // 0: quorate.v1.ExportMetadataRequest
 	(*ExportMetadataResponse)(nil),     // 1: quorate.v1.ExportMetadataResponse
@@ -2042,61 +2460,71 @@ var file_quorate_v1_archive_proto_goTypes = []any{
 	(*CertificateAuthority)(nil),       // 3: quorate.v1.CertificateAuthority
 	(*ExportPartitionRequest)(nil),     // 4: quorate.v1.ExportPartitionRequest
 	(*ExportPartitionResponse)(nil),    // 5: quorate.v1.ExportPartitionResponse
-	(*SourceMarks)(nil),                // 6: quorate.v1.SourceMarks
-	(*ExportedRange)(nil),              // 7: quorate.v1.ExportedRange
-	(*ExportedBatch)(nil),              // 8: quorate.v1.ExportedBatch
-	(*ImportMetadataRequest)(nil),      // 9: quorate.v1.ImportMetadataRequest
-	(*ImportMetadataResponse)(nil),     // 10: quorate.v1.ImportMetadataResponse
-	(*ImportPartitionRequest)(nil),     // 11: quorate.v1.ImportPartitionRequest
-	(*ImportPartitionResponse)(nil),    // 12: quorate.v1.ImportPartitionResponse
-	(*ExportBlobRequest)(nil),          // 13: quorate.v1.ExportBlobRequest
-	(*ExportBlobResponse)(nil),         // 14: quorate.v1.ExportBlobResponse
-	(*ImportBlobRequest)(nil),          // 15: quorate.v1.ImportBlobRequest
-	(*ImportBlobResponse)(nil),         // 16: quorate.v1.ImportBlobResponse
-	(*RecordBackupRequest)(nil),        // 17: quorate.v1.RecordBackupRequest
-	(*RecordBackupResponse)(nil),       // 18: quorate.v1.RecordBackupResponse
-	(*ExportGroupOffsetsRequest)(nil),  // 19: quorate.v1.ExportGroupOffsetsRequest
-	(*ExportGroupOffsetsResponse)(nil), // 20: quorate.v1.ExportGroupOffsetsResponse
-	(*ExportedGroupOffsets)(nil),       // 21: quorate.v1.ExportedGroupOffsets
-	(*ExportedOffset)(nil),             // 22: quorate.v1.ExportedOffset
-	(*ImportGroupOffsetsRequest)(nil),  // 23: quorate.v1.ImportGroupOffsetsRequest
-	(*ImportGroupOffsetsResponse)(nil), // 24: quorate.v1.ImportGroupOffsetsResponse
+	(*Replacement)(nil),                // 6: quorate.v1.Replacement
+	(*SourceMarks)(nil),                // 7: quorate.v1.SourceMarks
+	(*ExportedRange)(nil),              // 8: quorate.v1.ExportedRange
+	(*ExportedBatch)(nil),              // 9: quorate.v1.ExportedBatch
+	(*ImportMetadataRequest)(nil),      // 10: quorate.v1.ImportMetadataRequest
+	(*ImportMetadataResponse)(nil),     // 11: quorate.v1.ImportMetadataResponse
+	(*ImportPartitionRequest)(nil),     // 12: quorate.v1.ImportPartitionRequest
+	(*ImportPartitionResponse)(nil),    // 13: quorate.v1.ImportPartitionResponse
+	(*ReplacementStep)(nil),            // 14: quorate.v1.ReplacementStep
+	(*ExportBlobRequest)(nil),          // 15: quorate.v1.ExportBlobRequest
+	(*ExportBlobResponse)(nil),         // 16: quorate.v1.ExportBlobResponse
+	(*ImportBlobRequest)(nil),          // 17: quorate.v1.ImportBlobRequest
+	(*ImportBlobResponse)(nil),         // 18: quorate.v1.ImportBlobResponse
+	(*RecordBackupRequest)(nil),        // 19: quorate.v1.RecordBackupRequest
+	(*RecordBackupResponse)(nil),       // 20: quorate.v1.RecordBackupResponse
+	(*ExportGroupOffsetsRequest)(nil),  // 21: quorate.v1.ExportGroupOffsetsRequest
+	(*ExportGroupOffsetsResponse)(nil), // 22: quorate.v1.ExportGroupOffsetsResponse
+	(*ExportedGroupOffsets)(nil),       // 23: quorate.v1.ExportedGroupOffsets
+	(*ExportedOffset)(nil),             // 24: quorate.v1.ExportedOffset
+	(*ImportGroupOffsetsRequest)(nil),  // 25: quorate.v1.ImportGroupOffsetsRequest
+	(*ImportGroupOffsetsResponse)(nil), // 26: quorate.v1.ImportGroupOffsetsResponse
+	(*ReplacementStep_Blocks)(nil),     // 27: quorate.v1.ReplacementStep.Blocks
+	(*ReplacementStep_Finish)(nil),     // 28: quorate.v1.ReplacementStep.Finish
 }
 var file_quorate_v1_archive_proto_depIdxs = []int32{
 	3,  // 0: quorate.v1.ExportMetadataResponse.ca:type_name -> quorate.v1.CertificateAuthority
 	2,  // 1: quorate.v1.ExportMetadataResponse.deduplication_windows:type_name -> quorate.v1.ExportedWindow
-	8,  // 2: quorate.v1.ExportPartitionResponse.batches:type_name -> quorate.v1.ExportedBatch
-	7,  // 3: quorate.v1.ExportPartitionResponse.open_transactions:type_name -> quorate.v1.ExportedRange
-	6,  // 4: quorate.v1.ExportPartitionResponse.source:type_name -> quorate.v1.SourceMarks
-	8,  // 5: quorate.v1.ImportPartitionRequest.batches:type_name -> quorate.v1.ExportedBatch
-	6,  // 6: quorate.v1.ImportPartitionRequest.source:type_name -> quorate.v1.SourceMarks
-	21, // 7: quorate.v1.ExportGroupOffsetsResponse.groups:type_name -> quorate.v1.ExportedGroupOffsets
-	22, // 8: quorate.v1.ExportedGroupOffsets.offsets:type_name -> quorate.v1.ExportedOffset
-	22, // 9: quorate.v1.ImportGroupOffsetsRequest.offsets:type_name -> quorate.v1.ExportedOffset
-	22, // 10: quorate.v1.ImportGroupOffsetsRequest.removed:type_name -> quorate.v1.ExportedOffset
-	0,  // 11: quorate.v1.ArchiveService.ExportMetadata:input_type -> quorate.v1.ExportMetadataRequest
-	4,  // 12: quorate.v1.ArchiveService.ExportPartition:input_type -> quorate.v1.ExportPartitionRequest
-	9,  // 13: quorate.v1.ArchiveService.ImportMetadata:input_type -> quorate.v1.ImportMetadataRequest
-	11, // 14: quorate.v1.ArchiveService.ImportPartition:input_type -> quorate.v1.ImportPartitionRequest
-	19, // 15: quorate.v1.ArchiveService.ExportGroupOffsets:input_type -> quorate.v1.ExportGroupOffsetsRequest
-	23, // 16: quorate.v1.ArchiveService.ImportGroupOffsets:input_type -> quorate.v1.ImportGroupOffsetsRequest
-	13, // 17: quorate.v1.ArchiveService.ExportBlob:input_type -> quorate.v1.ExportBlobRequest
-	15, // 18: quorate.v1.ArchiveService.ImportBlob:input_type -> quorate.v1.ImportBlobRequest
-	17, // 19: quorate.v1.ArchiveService.RecordBackup:input_type -> quorate.v1.RecordBackupRequest
-	1,  // 20: quorate.v1.ArchiveService.ExportMetadata:output_type -> quorate.v1.ExportMetadataResponse
-	5,  // 21: quorate.v1.ArchiveService.ExportPartition:output_type -> quorate.v1.ExportPartitionResponse
-	10, // 22: quorate.v1.ArchiveService.ImportMetadata:output_type -> quorate.v1.ImportMetadataResponse
-	12, // 23: quorate.v1.ArchiveService.ImportPartition:output_type -> quorate.v1.ImportPartitionResponse
-	20, // 24: quorate.v1.ArchiveService.ExportGroupOffsets:output_type -> quorate.v1.ExportGroupOffsetsResponse
-	24, // 25: quorate.v1.ArchiveService.ImportGroupOffsets:output_type -> quorate.v1.ImportGroupOffsetsResponse
-	14, // 26: quorate.v1.ArchiveService.ExportBlob:output_type -> quorate.v1.ExportBlobResponse
-	16, // 27: quorate.v1.ArchiveService.ImportBlob:output_type -> quorate.v1.ImportBlobResponse
-	18, // 28: quorate.v1.ArchiveService.RecordBackup:output_type -> quorate.v1.RecordBackupResponse
-	20, // [20:29] is the sub-list for method output_type
-	11, // [11:20] is the sub-list for method input_type
-	11, // [11:11] is the sub-list for extension type_name
-	11, // [11:11] is the sub-list for extension extendee
-	0,  // [0:11] is the sub-list for field type_name
+	9,  // 2: quorate.v1.ExportPartitionResponse.batches:type_name -> quorate.v1.ExportedBatch
+	8,  // 3: quorate.v1.ExportPartitionResponse.open_transactions:type_name -> quorate.v1.ExportedRange
+	7,  // 4: quorate.v1.ExportPartitionResponse.source:type_name -> quorate.v1.SourceMarks
+	6,  // 5: quorate.v1.ExportPartitionResponse.replacement:type_name -> quorate.v1.Replacement
+	9,  // 6: quorate.v1.ImportPartitionRequest.batches:type_name -> quorate.v1.ExportedBatch
+	7,  // 7: quorate.v1.ImportPartitionRequest.source:type_name -> quorate.v1.SourceMarks
+	14, // 8: quorate.v1.ImportPartitionRequest.replacement:type_name -> quorate.v1.ReplacementStep
+	27, // 9: quorate.v1.ReplacementStep.blocks:type_name -> quorate.v1.ReplacementStep.Blocks
+	28, // 10: quorate.v1.ReplacementStep.finish:type_name -> quorate.v1.ReplacementStep.Finish
+	23, // 11: quorate.v1.ExportGroupOffsetsResponse.groups:type_name -> quorate.v1.ExportedGroupOffsets
+	24, // 12: quorate.v1.ExportedGroupOffsets.offsets:type_name -> quorate.v1.ExportedOffset
+	24, // 13: quorate.v1.ImportGroupOffsetsRequest.offsets:type_name -> quorate.v1.ExportedOffset
+	24, // 14: quorate.v1.ImportGroupOffsetsRequest.removed:type_name -> quorate.v1.ExportedOffset
+	7,  // 15: quorate.v1.ReplacementStep.Finish.source:type_name -> quorate.v1.SourceMarks
+	8,  // 16: quorate.v1.ReplacementStep.Finish.deleted:type_name -> quorate.v1.ExportedRange
+	0,  // 17: quorate.v1.ArchiveService.ExportMetadata:input_type -> quorate.v1.ExportMetadataRequest
+	4,  // 18: quorate.v1.ArchiveService.ExportPartition:input_type -> quorate.v1.ExportPartitionRequest
+	10, // 19: quorate.v1.ArchiveService.ImportMetadata:input_type -> quorate.v1.ImportMetadataRequest
+	12, // 20: quorate.v1.ArchiveService.ImportPartition:input_type -> quorate.v1.ImportPartitionRequest
+	21, // 21: quorate.v1.ArchiveService.ExportGroupOffsets:input_type -> quorate.v1.ExportGroupOffsetsRequest
+	25, // 22: quorate.v1.ArchiveService.ImportGroupOffsets:input_type -> quorate.v1.ImportGroupOffsetsRequest
+	15, // 23: quorate.v1.ArchiveService.ExportBlob:input_type -> quorate.v1.ExportBlobRequest
+	17, // 24: quorate.v1.ArchiveService.ImportBlob:input_type -> quorate.v1.ImportBlobRequest
+	19, // 25: quorate.v1.ArchiveService.RecordBackup:input_type -> quorate.v1.RecordBackupRequest
+	1,  // 26: quorate.v1.ArchiveService.ExportMetadata:output_type -> quorate.v1.ExportMetadataResponse
+	5,  // 27: quorate.v1.ArchiveService.ExportPartition:output_type -> quorate.v1.ExportPartitionResponse
+	11, // 28: quorate.v1.ArchiveService.ImportMetadata:output_type -> quorate.v1.ImportMetadataResponse
+	13, // 29: quorate.v1.ArchiveService.ImportPartition:output_type -> quorate.v1.ImportPartitionResponse
+	22, // 30: quorate.v1.ArchiveService.ExportGroupOffsets:output_type -> quorate.v1.ExportGroupOffsetsResponse
+	26, // 31: quorate.v1.ArchiveService.ImportGroupOffsets:output_type -> quorate.v1.ImportGroupOffsetsResponse
+	16, // 32: quorate.v1.ArchiveService.ExportBlob:output_type -> quorate.v1.ExportBlobResponse
+	18, // 33: quorate.v1.ArchiveService.ImportBlob:output_type -> quorate.v1.ImportBlobResponse
+	20, // 34: quorate.v1.ArchiveService.RecordBackup:output_type -> quorate.v1.RecordBackupResponse
+	26, // [26:35] is the sub-list for method output_type
+	17, // [17:26] is the sub-list for method input_type
+	17, // [17:17] is the sub-list for extension type_name
+	17, // [17:17] is the sub-list for extension extendee
+	0,  // [0:17] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_archive_proto_init() }
@@ -2107,17 +2535,23 @@ func file_quorate_v1_archive_proto_init() {
 	file_quorate_v1_archive_proto_msgTypes[1].OneofWrappers = []any{}
 	file_quorate_v1_archive_proto_msgTypes[4].OneofWrappers = []any{}
 	file_quorate_v1_archive_proto_msgTypes[5].OneofWrappers = []any{}
-	file_quorate_v1_archive_proto_msgTypes[11].OneofWrappers = []any{}
-	file_quorate_v1_archive_proto_msgTypes[15].OneofWrappers = []any{}
+	file_quorate_v1_archive_proto_msgTypes[12].OneofWrappers = []any{}
+	file_quorate_v1_archive_proto_msgTypes[14].OneofWrappers = []any{
+		(*ReplacementStep_Begin)(nil),
+		(*ReplacementStep_Blocks_)(nil),
+		(*ReplacementStep_Finish_)(nil),
+		(*ReplacementStep_Abort)(nil),
+	}
 	file_quorate_v1_archive_proto_msgTypes[17].OneofWrappers = []any{}
 	file_quorate_v1_archive_proto_msgTypes[19].OneofWrappers = []any{}
+	file_quorate_v1_archive_proto_msgTypes[21].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorate_v1_archive_proto_rawDesc), len(file_quorate_v1_archive_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   25,
+			NumMessages:   29,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -2253,7 +2253,9 @@ func (x *DeleteDivergedCopiesResponse) GetDeleted() uint32 {
 type EraseClusterRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Also erases at this interval from now on: 1 minute to 10 years. 0: no longer. Absent: unchanged.
-	Every         *durationpb.Duration `protobuf:"bytes,1,opt,name=every,proto3" json:"every,omitempty"`
+	Every *durationpb.Duration `protobuf:"bytes,1,opt,name=every,proto3" json:"every,omitempty"`
+	// A retry with the same id starts no further erasure. Ignored below feature level 5.
+	RequestId     string `protobuf:"bytes,2,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2293,6 +2295,13 @@ func (x *EraseClusterRequest) GetEvery() *durationpb.Duration {
 		return x.Every
 	}
 	return nil
+}
+
+func (x *EraseClusterRequest) GetRequestId() string {
+	if x != nil {
+		return x.RequestId
+	}
+	return ""
 }
 
 type EraseClusterResponse struct {
@@ -2459,8 +2468,12 @@ type NodeErasure struct {
 	Activity string `protobuf:"bytes,5,opt,name=activity,proto3" json:"activity,omitempty"`
 	// Up to 20 compacted partitions, as `TOPIC/INDEX`, that keep replaced messages because compaction had to wait.
 	UncompactedPartitions []string `protobuf:"bytes,6,rep,name=uncompacted_partitions,json=uncompactedPartitions,proto3" json:"uncompacted_partitions,omitempty"`
-	unknownFields         protoimpl.UnknownFields
-	sizeCache             protoimpl.SizeCache
+	// The node still has to search the blob store for the last erasure.
+	SearchesBlobs bool `protobuf:"varint,7,opt,name=searches_blobs,json=searchesBlobs,proto3" json:"searches_blobs,omitempty"`
+	// The blobs that no message named in that search, and that stay for their grace period.
+	UnusedBlobs   uint64 `protobuf:"varint,8,opt,name=unused_blobs,json=unusedBlobs,proto3" json:"unused_blobs,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *NodeErasure) Reset() {
@@ -2533,6 +2546,20 @@ func (x *NodeErasure) GetUncompactedPartitions() []string {
 		return x.UncompactedPartitions
 	}
 	return nil
+}
+
+func (x *NodeErasure) GetSearchesBlobs() bool {
+	if x != nil {
+		return x.SearchesBlobs
+	}
+	return false
+}
+
+func (x *NodeErasure) GetUnusedBlobs() uint64 {
+	if x != nil {
+		return x.UnusedBlobs
+	}
+	return 0
 }
 
 var File_quorate_v1_cluster_proto protoreflect.FileDescriptor
@@ -2721,9 +2748,11 @@ const file_quorate_v1_cluster_proto_rawDesc = "" +
 	"\x1bDeleteDivergedCopiesRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"8\n" +
 	"\x1cDeleteDivergedCopiesResponse\x12\x18\n" +
-	"\adeleted\x18\x01 \x01(\rR\adeleted\"F\n" +
+	"\adeleted\x18\x01 \x01(\rR\adeleted\"e\n" +
 	"\x13EraseClusterRequest\x12/\n" +
-	"\x05every\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x05every\".\n" +
+	"\x05every\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x05every\x12\x1d\n" +
+	"\n" +
+	"request_id\x18\x02 \x01(\tR\trequestId\".\n" +
 	"\x14EraseClusterResponse\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\"\x13\n" +
 	"\x11GetErasureRequest\"\xcb\x01\n" +
@@ -2731,14 +2760,16 @@ const file_quorate_v1_cluster_proto_rawDesc = "" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12=\n" +
 	"\frequest_time\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\vrequestTime\x12/\n" +
 	"\x05every\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x05every\x12-\n" +
-	"\x05nodes\x18\x04 \x03(\v2\x17.quorate.v1.NodeErasureR\x05nodes\"\xc7\x01\n" +
+	"\x05nodes\x18\x04 \x03(\v2\x17.quorate.v1.NodeErasureR\x05nodes\"\x91\x02\n" +
 	"\vNodeErasure\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
 	"\aanswers\x18\x02 \x01(\bR\aanswers\x12\x16\n" +
 	"\x06erased\x18\x03 \x01(\x04R\x06erased\x12\x1a\n" +
 	"\bprepared\x18\x04 \x01(\x04R\bprepared\x12\x1a\n" +
 	"\bactivity\x18\x05 \x01(\tR\bactivity\x125\n" +
-	"\x16uncompacted_partitions\x18\x06 \x03(\tR\x15uncompactedPartitions2\xf6\f\n" +
+	"\x16uncompacted_partitions\x18\x06 \x03(\tR\x15uncompactedPartitions\x12%\n" +
+	"\x0esearches_blobs\x18\a \x01(\bR\rsearchesBlobs\x12!\n" +
+	"\funused_blobs\x18\b \x01(\x04R\vunusedBlobs2\xf6\f\n" +
 	"\x0eClusterService\x12`\n" +
 	"\n" +
 	"GetCluster\x12\x1d.quorate.v1.GetClusterRequest\x1a\x1e.quorate.v1.GetClusterResponse\"\x13\x82\xd3\xe4\x93\x02\r\x12\v/v1/cluster\x12n\n" +

@@ -698,7 +698,9 @@ type WatchPosition struct {
 	// The partition's compacted offset when the watch began.
 	CompactedOffset uint64 `protobuf:"varint,3,opt,name=compacted_offset,json=compactedOffset,proto3" json:"compacted_offset,omitempty"`
 	// TOPIC_NOT_FOUND: the store was deleted and created again.
-	TopicId       uint64 `protobuf:"varint,4,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
+	TopicId uint64 `protobuf:"varint,4,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
+	// Identifies the log. COMPACTED_PAST: the store was restored or promoted since. 0: unknown.
+	History       uint64 `protobuf:"fixed64,5,opt,name=history,proto3" json:"history,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -761,6 +763,13 @@ func (x *WatchPosition) GetTopicId() uint64 {
 	return 0
 }
 
+func (x *WatchPosition) GetHistory() uint64 {
+	if x != nil {
+		return x.History
+	}
+	return 0
+}
+
 var File_quorate_v1_key_value_proto protoreflect.FileDescriptor
 
 const file_quorate_v1_key_value_proto_rawDesc = "" +
@@ -813,13 +822,14 @@ const file_quorate_v1_key_value_proto_rawDesc = "" +
 	"\x13WatchValuesResponse\x12.\n" +
 	"\achanges\x18\x01 \x03(\v2\x14.quorate.v1.KeyValueR\achanges\x127\n" +
 	"\tpositions\x18\x02 \x03(\v2\x19.quorate.v1.WatchPositionR\tpositions\x12\x1b\n" +
-	"\tcaught_up\x18\x03 \x01(\bR\bcaughtUp\"\x94\x01\n" +
+	"\tcaught_up\x18\x03 \x01(\bR\bcaughtUp\"\xae\x01\n" +
 	"\rWatchPosition\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x1f\n" +
 	"\vnext_offset\x18\x02 \x01(\x04R\n" +
 	"nextOffset\x12)\n" +
 	"\x10compacted_offset\x18\x03 \x01(\x04R\x0fcompactedOffset\x12\x19\n" +
-	"\btopic_id\x18\x04 \x01(\x04R\atopicId2\xd8\x04\n" +
+	"\btopic_id\x18\x04 \x01(\x04R\atopicId\x12\x18\n" +
+	"\ahistory\x18\x05 \x01(\x06R\ahistory2\xd8\x04\n" +
 	"\x0fKeyValueService\x12n\n" +
 	"\bGetValue\x12\x1b.quorate.v1.GetValueRequest\x1a\x1c.quorate.v1.GetValueResponse\"'\x82\xd3\xe4\x93\x02!\x12\x1f/v1/stores/{store}/values/{key}\x12q\n" +
 	"\bPutValue\x12\x1b.quorate.v1.PutValueRequest\x1a\x1c.quorate.v1.PutValueResponse\"*\x82\xd3\xe4\x93\x02$:\x01*\"\x1f/v1/stores/{store}/values/{key}\x12w\n" +

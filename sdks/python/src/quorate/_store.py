@@ -59,10 +59,10 @@ class AsyncStore:
     async def list(
         self, prefix: str = "", *, keys_only: bool = False, page_size: int = PAGE_SIZE_MAX
     ) -> AsyncIterator[Entry]:
-        """Iterates over the entries whose keys begin with `prefix`, by partition and revision.
+        """Iterates over the entries whose keys begin with `prefix`, unsorted.
 
-        It fetches up to `page_size` entries at a time, 1 to 1,000. With `keys_only`, their data is empty. A key that is
-        put meanwhile may be listed again with the newer value.
+        It fetches up to `page_size` entries at a time, 1 to 1,000. With `keys_only`, their data is empty. Each key
+        appears once, unless a leader changes in a cluster with encrypted directories.
         """
         token: str | None = ""
         while token is not None:

@@ -53,7 +53,7 @@ class CaughtUp:
 
 @dataclass(frozen=True)
 class Reset:
-    """The watch fell behind compaction, and may have missed a deletion. Drop its data: all watched keys come again."""
+    """The watch may have missed a deletion, or the store was restored. Drop its data: all watched keys come again."""
 
 
 Change = Entry | Deleted | CaughtUp | Reset
@@ -64,7 +64,8 @@ class AsyncWatch:
     """Iterates over a store's changes: those that compaction has left, `CaughtUp`, and new ones. From `store.watch`.
 
     Each item is an `Entry`, `Deleted`, `CaughtUp` or `Reset`. The changes of one key are in order. After a failover it
-    resumes without a gap or a repeat. It stops fetching when it is closed or dropped.
+    resumes without a repeat. Only a compaction skips changes: those that a later one has replaced. It stops fetching
+    when it is closed or dropped.
     """
 
     def __init__(self, follower: "Follower") -> None:

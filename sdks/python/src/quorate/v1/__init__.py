@@ -40,6 +40,7 @@ from .archive_pb2 import ExportedWindow as ExportedWindow
 from .archive_pb2 import CertificateAuthority as CertificateAuthority
 from .archive_pb2 import ExportPartitionRequest as ExportPartitionRequest
 from .archive_pb2 import ExportPartitionResponse as ExportPartitionResponse
+from .archive_pb2 import Replacement as Replacement
 from .archive_pb2 import SourceMarks as SourceMarks
 from .archive_pb2 import ExportedRange as ExportedRange
 from .archive_pb2 import ExportedBatch as ExportedBatch
@@ -47,6 +48,7 @@ from .archive_pb2 import ImportMetadataRequest as ImportMetadataRequest
 from .archive_pb2 import ImportMetadataResponse as ImportMetadataResponse
 from .archive_pb2 import ImportPartitionRequest as ImportPartitionRequest
 from .archive_pb2 import ImportPartitionResponse as ImportPartitionResponse
+from .archive_pb2 import ReplacementStep as ReplacementStep
 from .archive_pb2 import ExportBlobRequest as ExportBlobRequest
 from .archive_pb2 import ExportBlobResponse as ExportBlobResponse
 from .archive_pb2 import ImportBlobRequest as ImportBlobRequest

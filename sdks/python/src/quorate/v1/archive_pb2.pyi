@@ -199,6 +199,13 @@ class ExportPartitionResponse(google.protobuf.message.Message):
     SOURCE_FIELD_NUMBER: builtins.int
     IS_QUEUE_FIELD_NUMBER: builtins.int
     NEEDED_OFFSET_FIELD_NUMBER: builtins.int
+    UNSETTLED_OFFSET_FIELD_NUMBER: builtins.int
+    DELETIONS_FIELD_NUMBER: builtins.int
+    ERASURE_FIELD_NUMBER: builtins.int
+    TOMBSTONE_FLOOR_FIELD_NUMBER: builtins.int
+    HAS_SENT_FIELD_NUMBER: builtins.int
+    TRANSACTION_TOPIC_IDS_FIELD_NUMBER: builtins.int
+    REPLACEMENT_FIELD_NUMBER: builtins.int
     log_start_offset: builtins.int
     end_offset: builtins.int
     time_ms: builtins.int
@@ -213,12 +220,21 @@ class ExportPartitionResponse(google.protobuf.message.Message):
     freeing_rounds: builtins.int
     is_queue: builtins.bool
     needed_offset: builtins.int
+    unsettled_offset: builtins.int
+    deletions: builtins.int
+    erasure: builtins.int
+    tombstone_floor: builtins.int
+    has_sent: builtins.bool
     @property
     def batches(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ExportedBatch]: ...
     @property
     def open_transactions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ExportedRange]: ...
     @property
     def source(self) -> global___SourceMarks: ...
+    @property
+    def transaction_topic_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    @property
+    def replacement(self) -> global___Replacement: ...
     def __init__(
         self,
         *,
@@ -239,17 +255,52 @@ class ExportPartitionResponse(google.protobuf.message.Message):
         source: global___SourceMarks | None = ...,
         is_queue: builtins.bool = ...,
         needed_offset: builtins.int | None = ...,
+        unsettled_offset: builtins.int | None = ...,
+        deletions: builtins.int = ...,
+        erasure: builtins.int = ...,
+        tombstone_floor: builtins.int = ...,
+        has_sent: builtins.bool | None = ...,
+        transaction_topic_ids: collections.abc.Iterable[builtins.int] | None = ...,
+        replacement: global___Replacement | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_needed_offset", b"_needed_offset", "_uncommitted_end_offset", b"_uncommitted_end_offset", "append_offset", b"append_offset", "needed_offset", b"needed_offset", "source", b"source", "uncommitted_end_offset", b"uncommitted_end_offset"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_needed_offset", b"_needed_offset", "_uncommitted_end_offset", b"_uncommitted_end_offset", "append_offset", b"append_offset", "batches", b"batches", "compacted_offset", b"compacted_offset", "end_offset", b"end_offset", "finished", b"finished", "freeing_rounds", b"freeing_rounds", "generation", b"generation", "is_queue", b"is_queue", "log_start_offset", b"log_start_offset", "needed_offset", b"needed_offset", "open_transactions", b"open_transactions", "positions", b"positions", "released_ms", b"released_ms", "removed_before_offset", b"removed_before_offset", "source", b"source", "time_ms", b"time_ms", "uncommitted_end_offset", b"uncommitted_end_offset"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_has_sent", b"_has_sent", "_needed_offset", b"_needed_offset", "_uncommitted_end_offset", b"_uncommitted_end_offset", "_unsettled_offset", b"_unsettled_offset", "append_offset", b"append_offset", "has_sent", b"has_sent", "needed_offset", b"needed_offset", "replacement", b"replacement", "source", b"source", "uncommitted_end_offset", b"uncommitted_end_offset", "unsettled_offset", b"unsettled_offset"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_has_sent", b"_has_sent", "_needed_offset", b"_needed_offset", "_uncommitted_end_offset", b"_uncommitted_end_offset", "_unsettled_offset", b"_unsettled_offset", "append_offset", b"append_offset", "batches", b"batches", "compacted_offset", b"compacted_offset", "deletions", b"deletions", "end_offset", b"end_offset", "erasure", b"erasure", "finished", b"finished", "freeing_rounds", b"freeing_rounds", "generation", b"generation", "has_sent", b"has_sent", "is_queue", b"is_queue", "log_start_offset", b"log_start_offset", "needed_offset", b"needed_offset", "open_transactions", b"open_transactions", "positions", b"positions", "released_ms", b"released_ms", "removed_before_offset", b"removed_before_offset", "replacement", b"replacement", "source", b"source", "time_ms", b"time_ms", "tombstone_floor", b"tombstone_floor", "transaction_topic_ids", b"transaction_topic_ids", "uncommitted_end_offset", b"uncommitted_end_offset", "unsettled_offset", b"unsettled_offset"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_append_offset", b"_append_offset"]) -> typing.Literal["append_offset"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_has_sent", b"_has_sent"]) -> typing.Literal["has_sent"] | None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_needed_offset", b"_needed_offset"]) -> typing.Literal["needed_offset"] | None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_uncommitted_end_offset", b"_uncommitted_end_offset"]) -> typing.Literal["uncommitted_end_offset"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_unsettled_offset", b"_unsettled_offset"]) -> typing.Literal["unsettled_offset"] | None: ...
 
 global___ExportPartitionResponse = ExportPartitionResponse
+
+@typing.final
+class Replacement(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    GENERATION_FIELD_NUMBER: builtins.int
+    START_OFFSET_FIELD_NUMBER: builtins.int
+    CURSOR_OFFSET_FIELD_NUMBER: builtins.int
+    END_OFFSET_FIELD_NUMBER: builtins.int
+    generation: builtins.int
+    start_offset: builtins.int
+    cursor_offset: builtins.int
+    end_offset: builtins.int
+    def __init__(
+        self,
+        *,
+        generation: builtins.int = ...,
+        start_offset: builtins.int = ...,
+        cursor_offset: builtins.int = ...,
+        end_offset: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cursor_offset", b"cursor_offset", "end_offset", b"end_offset", "generation", b"generation", "start_offset", b"start_offset"]) -> None: ...
+
+global___Replacement = Replacement
 
 @typing.final
 class SourceMarks(google.protobuf.message.Message):
@@ -366,6 +417,7 @@ class ImportPartitionRequest(google.protobuf.message.Message):
     SOURCE_FIELD_NUMBER: builtins.int
     FINISH_FIELD_NUMBER: builtins.int
     SKIPPED_OFFSETS_FIELD_NUMBER: builtins.int
+    REPLACEMENT_FIELD_NUMBER: builtins.int
     group_id: builtins.int
     start_offset: builtins.int
     append_offset: builtins.int
@@ -377,6 +429,8 @@ class ImportPartitionRequest(google.protobuf.message.Message):
     def batches(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ExportedBatch]: ...
     @property
     def source(self) -> global___SourceMarks: ...
+    @property
+    def replacement(self) -> global___ReplacementStep: ...
     def __init__(
         self,
         *,
@@ -389,9 +443,10 @@ class ImportPartitionRequest(google.protobuf.message.Message):
         source: global___SourceMarks | None = ...,
         finish: builtins.bool = ...,
         skipped_offsets: builtins.int = ...,
+        replacement: global___ReplacementStep | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_removed_before_offset", b"_removed_before_offset", "_start_offset", b"_start_offset", "append_offset", b"append_offset", "removed_before_offset", b"removed_before_offset", "source", b"source", "start_offset", b"start_offset"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_removed_before_offset", b"_removed_before_offset", "_start_offset", b"_start_offset", "append_offset", b"append_offset", "batches", b"batches", "finish", b"finish", "group_id", b"group_id", "positions", b"positions", "removed_before_offset", b"removed_before_offset", "skipped_offsets", b"skipped_offsets", "source", b"source", "start_offset", b"start_offset"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_removed_before_offset", b"_removed_before_offset", "_start_offset", b"_start_offset", "append_offset", b"append_offset", "removed_before_offset", b"removed_before_offset", "replacement", b"replacement", "source", b"source", "start_offset", b"start_offset"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_removed_before_offset", b"_removed_before_offset", "_start_offset", b"_start_offset", "append_offset", b"append_offset", "batches", b"batches", "finish", b"finish", "group_id", b"group_id", "positions", b"positions", "removed_before_offset", b"removed_before_offset", "replacement", b"replacement", "skipped_offsets", b"skipped_offsets", "source", b"source", "start_offset", b"start_offset"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_append_offset", b"_append_offset"]) -> typing.Literal["append_offset"] | None: ...
     @typing.overload
@@ -405,11 +460,83 @@ global___ImportPartitionRequest = ImportPartitionRequest
 class ImportPartitionResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    REFUSED_FIELD_NUMBER: builtins.int
+    refused: builtins.bool
     def __init__(
         self,
+        *,
+        refused: builtins.bool = ...,
     ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["refused", b"refused"]) -> None: ...
 
 global___ImportPartitionResponse = ImportPartitionResponse
+
+@typing.final
+class ReplacementStep(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    @typing.final
+    class Blocks(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        BLOCKS_FIELD_NUMBER: builtins.int
+        @property
+        def blocks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]: ...
+        def __init__(
+            self,
+            *,
+            blocks: collections.abc.Iterable[builtins.bytes] | None = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["blocks", b"blocks"]) -> None: ...
+
+    @typing.final
+    class Finish(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        SOURCE_FIELD_NUMBER: builtins.int
+        TOMBSTONE_FLOOR_FIELD_NUMBER: builtins.int
+        DELETED_FIELD_NUMBER: builtins.int
+        tombstone_floor: builtins.int
+        @property
+        def source(self) -> global___SourceMarks: ...
+        @property
+        def deleted(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ExportedRange]: ...
+        def __init__(
+            self,
+            *,
+            source: global___SourceMarks | None = ...,
+            tombstone_floor: builtins.int = ...,
+            deleted: collections.abc.Iterable[global___ExportedRange] | None = ...,
+        ) -> None: ...
+        def HasField(self, field_name: typing.Literal["source", b"source"]) -> builtins.bool: ...
+        def ClearField(self, field_name: typing.Literal["deleted", b"deleted", "source", b"source", "tombstone_floor", b"tombstone_floor"]) -> None: ...
+
+    GENERATION_FIELD_NUMBER: builtins.int
+    BEGIN_FIELD_NUMBER: builtins.int
+    BLOCKS_FIELD_NUMBER: builtins.int
+    FINISH_FIELD_NUMBER: builtins.int
+    ABORT_FIELD_NUMBER: builtins.int
+    generation: builtins.int
+    begin: builtins.bool
+    abort: builtins.bool
+    @property
+    def blocks(self) -> global___ReplacementStep.Blocks: ...
+    @property
+    def finish(self) -> global___ReplacementStep.Finish: ...
+    def __init__(
+        self,
+        *,
+        generation: builtins.int = ...,
+        begin: builtins.bool = ...,
+        blocks: global___ReplacementStep.Blocks | None = ...,
+        finish: global___ReplacementStep.Finish | None = ...,
+        abort: builtins.bool = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["abort", b"abort", "begin", b"begin", "blocks", b"blocks", "finish", b"finish", "step", b"step"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["abort", b"abort", "begin", b"begin", "blocks", b"blocks", "finish", b"finish", "generation", b"generation", "step", b"step"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["step", b"step"]) -> typing.Literal["begin", "blocks", "finish", "abort"] | None: ...
+
+global___ReplacementStep = ReplacementStep
 
 @typing.final
 class ExportBlobRequest(google.protobuf.message.Message):

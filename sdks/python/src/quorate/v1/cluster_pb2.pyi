@@ -794,15 +794,18 @@ class EraseClusterRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     EVERY_FIELD_NUMBER: builtins.int
+    REQUEST_ID_FIELD_NUMBER: builtins.int
+    request_id: builtins.str
     @property
     def every(self) -> google.protobuf.duration_pb2.Duration: ...
     def __init__(
         self,
         *,
         every: google.protobuf.duration_pb2.Duration | None = ...,
+        request_id: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["every", b"every"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["every", b"every"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["every", b"every", "request_id", b"request_id"]) -> None: ...
 
 global___EraseClusterRequest = EraseClusterRequest
 
@@ -869,11 +872,15 @@ class NodeErasure(google.protobuf.message.Message):
     PREPARED_FIELD_NUMBER: builtins.int
     ACTIVITY_FIELD_NUMBER: builtins.int
     UNCOMPACTED_PARTITIONS_FIELD_NUMBER: builtins.int
+    SEARCHES_BLOBS_FIELD_NUMBER: builtins.int
+    UNUSED_BLOBS_FIELD_NUMBER: builtins.int
     node_id: builtins.int
     answers: builtins.bool
     erased: builtins.int
     prepared: builtins.int
     activity: builtins.str
+    searches_blobs: builtins.bool
+    unused_blobs: builtins.int
     @property
     def uncompacted_partitions(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
     def __init__(
@@ -885,7 +892,9 @@ class NodeErasure(google.protobuf.message.Message):
         prepared: builtins.int = ...,
         activity: builtins.str = ...,
         uncompacted_partitions: collections.abc.Iterable[builtins.str] | None = ...,
+        searches_blobs: builtins.bool = ...,
+        unused_blobs: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["activity", b"activity", "answers", b"answers", "erased", b"erased", "node_id", b"node_id", "prepared", b"prepared", "uncompacted_partitions", b"uncompacted_partitions"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["activity", b"activity", "answers", b"answers", "erased", b"erased", "node_id", b"node_id", "prepared", b"prepared", "searches_blobs", b"searches_blobs", "uncompacted_partitions", b"uncompacted_partitions", "unused_blobs", b"unused_blobs"]) -> None: ...
 
 global___NodeErasure = NodeErasure

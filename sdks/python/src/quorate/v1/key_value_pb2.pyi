@@ -255,10 +255,12 @@ class WatchPosition(google.protobuf.message.Message):
     NEXT_OFFSET_FIELD_NUMBER: builtins.int
     COMPACTED_OFFSET_FIELD_NUMBER: builtins.int
     TOPIC_ID_FIELD_NUMBER: builtins.int
+    HISTORY_FIELD_NUMBER: builtins.int
     partition: builtins.int
     next_offset: builtins.int
     compacted_offset: builtins.int
     topic_id: builtins.int
+    history: builtins.int
     def __init__(
         self,
         *,
@@ -266,7 +268,8 @@ class WatchPosition(google.protobuf.message.Message):
         next_offset: builtins.int = ...,
         compacted_offset: builtins.int = ...,
         topic_id: builtins.int = ...,
+        history: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["compacted_offset", b"compacted_offset", "next_offset", b"next_offset", "partition", b"partition", "topic_id", b"topic_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["compacted_offset", b"compacted_offset", "history", b"history", "next_offset", b"next_offset", "partition", b"partition", "topic_id", b"topic_id"]) -> None: ...
 
 global___WatchPosition = WatchPosition
