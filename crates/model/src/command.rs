@@ -17,7 +17,7 @@ use crate::level::Tag;
 use crate::partition::block::Block;
 use crate::partition::commit::GroupCommit;
 use crate::partition::import::{ImportStep, ImportedBatch};
-use crate::partition::rewrite::CleanupStep;
+use crate::partition::rewrite::{CleanupStep, RewriteKindStep};
 use crate::partition::subscription::{Accounting, Settlement, Snapshot, Unmatched};
 use crate::partition::trace::Notes;
 use crate::partition::{KafkaAppend, MergedAppend, RouteTransaction, Transaction};
@@ -50,6 +50,8 @@ const TAG_IMPORT_STEP: u8 = Tag::ImportStep as u8;
 const TAG_IMPORT_GAP_STEP: u8 = Tag::ImportGapStep as u8;
 const TAG_CLEANUP: u8 = Tag::Cleanup as u8;
 const TAG_JOBS: u8 = Tag::Jobs as u8;
+const TAG_REWRITE_KIND: u8 = Tag::RewriteKind as u8;
+const TAG_TRACK_STAGED: u8 = Tag::TrackStaged as u8;
 const TAG_BEGIN_RECORDED: u8 = Tag::BeginRecorded as u8;
 const TAG_IMPORT_JOBS: u8 = Tag::ImportJobs as u8;
 const TAG_SKIP_UNMATCHED: u8 = Tag::SkipUnmatched as u8;
@@ -275,15 +277,16 @@ impl PartitionCommand {
 
     /// Whether an encoded command may be a step of a rewrite.
     pub fn is_cleanup(encoded: &[u8]) -> bool {
-        encoded.first() == Some(&TAG_CLEANUP)
+        matches!(encoded.first(), Some(&(TAG_CLEANUP | TAG_REWRITE_KIND)))
     }
 
     /// The block of copies that the command holds, if it has one.
     pub fn into_block(self) -> Option<Block> {
         match self {
-            Self::Cleanup(CleanupStep::Copy { block, .. }) | Self::ImportStep(ImportStep::Block { block, .. }) => {
-                Some(block)
-            }
+            Self::Cleanup(
+                CleanupStep::Copy { block, .. } | CleanupStep::Kind(RewriteKindStep::Replace { block, .. }),
+            )
+            | Self::ImportStep(ImportStep::Block { block, .. }) => Some(block),
             _ => None,
         }
     }

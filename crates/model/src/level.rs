@@ -127,6 +127,13 @@ pub const AUDIT_DETAIL_LEVEL: u32 = 5;
 /// dispatcher judges the failed attempts of sagas.
 pub const JOBS_LEVEL: u32 = 5;
 
+/// From this feature level on, a copy can replace its log, a compaction can leave the newest records, and a partition
+/// tracks the messages that it stages for others.
+pub const REWRITE_KINDS_LEVEL: u32 = 5;
+
+/// From this feature level on, a store is listed in the order of its index, and a watch names its log.
+pub const STORE_TOKENS_LEVEL: u32 = 5;
+
 /// The version byte of a checkpoint or cluster map, and the feature level needed to read that format.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Format {
@@ -243,6 +250,10 @@ tags! {
     BeginRecorded = 62 since JOBS_LEVEL;
     /// Imported positions with the handled messages, encoded like [`Tag::ImportStep`].
     ImportJobs = 63 since JOBS_LEVEL;
+    /// A step of a replacement or of a partial compaction, encoded like [`Tag::Cleanup`].
+    RewriteKind = 64 since REWRITE_KINDS_LEVEL;
+    /// The start of the tracking of staged messages, encoded like [`Tag::Cleanup`].
+    TrackStaged = 65 since REWRITE_KINDS_LEVEL;
     /// A metadata command in the third version of its encoding. Its predecessors, 128 and 129, were never released.
     Meta = 130 since FIRST_LEVEL;
     /// A metadata command that sets the cluster id, encoded like [`Tag::Meta`].
@@ -289,6 +300,8 @@ tags! {
     MetaCatalogWithDetail = 166 since AUDIT_DETAIL_LEVEL;
     /// A metadata command about unhandled jobs, or with a setting of feature level 5, encoded like [`Tag::Meta`].
     MetaJobs = 167 since JOBS_LEVEL;
+    /// The request for an erasure with its id, encoded like [`Tag::Meta`].
+    MetaEraseOnce = 168 since REWRITE_KINDS_LEVEL;
 }
 
 /// The feature level that an encoded command requires. `u32::MAX` if this build doesn't know the command.

@@ -29,6 +29,7 @@ mod producers;
 mod rejected;
 pub mod rewrite;
 mod route_transaction;
+mod staged;
 pub mod streams;
 pub mod subscription;
 pub mod tier;
@@ -218,6 +219,13 @@ impl PartitionMachine {
 
     /// Applies the command at `index`; see [`crate::machine::Machine::apply`].
     pub fn apply(&mut self, index: u64, command: PartitionCommand) -> Applied {
+        self.note_destinations(&command);
+        let applied = self.apply_command(index, command);
+        self.note_staged(index);
+        applied
+    }
+
+    fn apply_command(&mut self, index: u64, command: PartitionCommand) -> Applied {
         if let Some(reply) = self.refusal_while_importing(&command) {
             return Applied { reply, changes: self.skip(index), effects: Vec::new() };
         }

@@ -253,7 +253,7 @@ reasons! {
         "`quorate message ls` lists the messages of a topic; `quorate topic get` says which offsets are kept."
     TooManyDeleted "TOO_MANY_DELETED" FAILED_PRECONDITION No Surface
         "Too many separate ranges of messages were deleted in the partition."
-        "Delete whole ranges rather than single messages (`quorate message purge`), or wait until retention has removed the oldest."
+        "Repeat the call once a rewrite has freed the ranges; `quorate topic get` shows what that waits for."
     SnapshotTooLarge "SNAPSHOT_TOO_LARGE" FAILED_PRECONDITION No Surface
         "The subscription's acknowledged messages form too many separate ranges for a snapshot, or for a seek to one."
         "Acknowledge the oldest unacknowledged messages, or seek past them, and try again."

@@ -182,6 +182,12 @@ pub enum Bug {
     OutrunCutAccepted,
     /// A mirror drops its copy of a queue when the source has freed jobs that it hasn't read.
     MirrorDropsCopy,
+    /// A mirror applies a deletion to its own log, although it or its source has compacted the deleted record's key.
+    MirrorKeepsOwnLog,
+    /// A backup reuses its files after an erasure that needed no rewrite.
+    ErasureKeepsGeneration,
+    /// An erasure leaves the messages that a partition has staged for others.
+    ErasureSkipsStaged,
     /// A queue frees messages whose deduplication ids a new replica could not know.
     PurgeWithinDeduplicationWindow,
     /// An erasure leaves the older journal files.
@@ -208,7 +214,7 @@ pub enum Bug {
 
 impl Bug {
     /// Every bug.
-    pub const ALL: [Bug; 96] = [
+    pub const ALL: [Bug; 99] = [
         Bug::AckBeforeFsync,
         Bug::VoteNotSynced,
         Bug::FsyncErrorIgnored,
@@ -294,6 +300,9 @@ impl Bug {
         Bug::RewriteIgnoresSeek,
         Bug::OutrunCutAccepted,
         Bug::MirrorDropsCopy,
+        Bug::MirrorKeepsOwnLog,
+        Bug::ErasureKeepsGeneration,
+        Bug::ErasureSkipsStaged,
         Bug::PurgeWithinDeduplicationWindow,
         Bug::ErasureSkipsJournal,
         Bug::ErasureSkipsState,

@@ -44,6 +44,7 @@ const TAG_META_PASSWORD: u8 = Tag::MetaPassword as u8;
 const TAG_META_PUSH_SECRETS: u8 = Tag::MetaPushSecrets as u8;
 const TAG_META_CATALOG_WITH_DETAIL: u8 = Tag::MetaCatalogWithDetail as u8;
 const TAG_META_JOBS: u8 = Tag::MetaJobs as u8;
+const TAG_META_ERASE_ONCE: u8 = Tag::MetaEraseOnce as u8;
 const TAG_META_SKIP_IDS: u8 = Tag::MetaSkipIds as u8;
 /// Extra bytes allowed for the caller and its groups in a [`MetaCommand::Attributed`]. They all fit into one token.
 const IDENTITIES_BYTES_MAX: usize = 128 << 10;
@@ -156,6 +157,7 @@ impl MetaCommand {
                 | TAG_META_PUSH_SECRETS
                 | TAG_META_CATALOG_WITH_DETAIL
                 | TAG_META_JOBS
+                | TAG_META_ERASE_ONCE
                 | TAG_META_EXTENDED_NAME),
             ) => tag,
             _ => TAG_META,
@@ -297,6 +299,7 @@ impl MetaCommand {
             MetaCommand::Window(_) => TAG_META_WINDOW,
             MetaCommand::Controls(_) => TAG_META_CONTROLS,
             MetaCommand::Settings(_) => TAG_META_SETTINGS,
+            MetaCommand::Cleanup(it) if matches!(**it, CleanupCommand::EraseOnce { .. }) => TAG_META_ERASE_ONCE,
             MetaCommand::Cleanup(_) => TAG_META_CLEANUP,
             MetaCommand::Hint(_) => TAG_META_HINT,
             MetaCommand::Access(AccessCommand { change: AccessChange::SetPassword { .. }, .. }) => TAG_META_PASSWORD,

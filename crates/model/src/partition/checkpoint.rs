@@ -4,7 +4,6 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
 use super::import::Stage;
-use super::jobs::Jobs;
 use super::parts::Parts;
 use super::producers::Producers;
 use super::{PartitionMachine, Payload};
@@ -38,7 +37,7 @@ impl PartitionMachine {
     }
 
     fn format(&self) -> Format {
-        if *self.jobs() != Jobs::default() || !self.subscriptions.skipped().is_empty() {
+        if self.parts.need_level_5() || !self.subscriptions.skipped().is_empty() {
             WITH_JOBS
         } else if self.parts.need_level_4() {
             WITH_LEVEL_4_PARTS

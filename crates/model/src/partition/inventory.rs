@@ -32,4 +32,6 @@ classify!(Parts {
     producer_mark: Retries,
     tier: Messages,
     jobs: Positions | Statistics,
+    rewrite_kind: Statistics,
+    staged: Statistics,
 });

@@ -56,11 +56,20 @@ parts! {
     7 => tier: super::tier::Tier;
     /// The handled messages of a queue.
     8 => jobs: super::jobs::Jobs;
+    /// The kind of the running rewrite.
+    9 => rewrite_kind: Option<super::rewrite::RewriteKind>;
+    /// The messages that were staged for other partitions. `None`: they aren't tracked.
+    10 => staged: Option<super::staged::Staged>;
 }
 
 impl Parts {
     pub(super) fn is_unused(&self) -> bool {
         *self == Self::default()
+    }
+
+    /// Whether a part is used that feature level 4 doesn't know.
+    pub(super) fn need_level_5(&self) -> bool {
+        self.jobs != super::jobs::Jobs::default() || self.rewrite_kind.is_some() || self.staged.is_some()
     }
 
     /// Whether a part is used that feature level 3 doesn't know.

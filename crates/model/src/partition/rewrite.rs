@@ -9,6 +9,7 @@
 
 mod apply;
 mod due;
+mod kinds;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -16,6 +17,7 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 
 pub use self::due::{FAILURES_MAX, Requests};
+pub use self::kinds::{Replaced, RewriteKind, RewriteKindStep};
 use super::PartitionMachine;
 use super::block::{Block, BlockSummary};
 use super::streams::StreamRows;
@@ -70,11 +72,20 @@ pub enum CleanupStep {
     Tier(super::tier::TierStep),
     /// Change the record of handled messages, or free those of a queue.
     Jobs(super::jobs::JobsStep),
+    /// Replace the log of a copy, or limit a compaction.
+    Kind(RewriteKindStep),
+    /// Begin to track the messages that the partition stages for others.
+    TrackStaged,
 }
 
 impl CleanupStep {
     pub(crate) fn tag(&self) -> Tag {
-        if matches!(self, Self::Jobs(_)) { Tag::Jobs } else { Tag::Cleanup }
+        match self {
+            Self::Jobs(_) => Tag::Jobs,
+            Self::Kind(_) => Tag::RewriteKind,
+            Self::TrackStaged => Tag::TrackStaged,
+            _ => Tag::Cleanup,
+        }
     }
 }
 
@@ -223,6 +234,7 @@ impl PartitionMachine {
     pub(super) fn check_rewrites(&self) -> Result<(), Violation> {
         let Rewrites { running, finished, moved_below, .. } = self.rewrites();
         let ends = [self.rewrites().compacted_offset(), finished.end, *moved_below, self.next_offset];
+        require("only a running rewrite has a kind", running.is_some() || self.rewrite_kind().is_none())?;
         require("compacted offset <= copies' end <= moved offsets <= end", ends.is_sorted())?;
         let is_newer = |it: &Rewrite| it.generation > finished.index && it.end >= finished.end && it.cursor <= it.end;
         require("a running rewrite is newer than the finished one", running.as_ref().is_none_or(is_newer))

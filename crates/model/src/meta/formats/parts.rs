@@ -83,6 +83,8 @@ parts! {
     11 => unseen_push_secrets: BTreeSet<SubscriptionId>, Statistics;
     /// What topics do with the jobs that no subscription takes.
     12 => unhandled: crate::meta::unhandled::UnhandledByTopic, Topics;
+    /// The hashes of the ids of the last requests for an erasure, the oldest first.
+    13 => erasure_requests: Vec<u64>, Retries;
 }
 
 impl Parts {

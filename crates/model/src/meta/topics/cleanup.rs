@@ -37,6 +37,9 @@ pub const QUEUE_ACKNOWLEDGED_MS: u64 = 3_600_000;
 /// The shortest and the longest interval of regular erasures.
 const ERASURE_INTERVAL_MS: std::ops::RangeInclusive<u64> = 60_000..=3_650 * DAY_MS;
 
+/// The most requests for an erasure whose retries are recognised.
+const ERASURE_REQUESTS_MAX: usize = 16;
+
 const EXPORT_VERSION: u8 = 1;
 
 /// How a topic removes messages besides its retention limits. Backups contain it.
@@ -86,6 +89,15 @@ pub enum CleanupCommand {
     },
     /// Like [`CleanupCommand::Topic`], with [`CleanupChange::unhandled`].
     TopicWithUnhandled(TopicCommand, TopicOptions, CleanupChange, Unhandled),
+    /// Like [`CleanupCommand::Erase`], unless one of the last erasures has the same request.
+    EraseOnce {
+        /// As in [`CleanupCommand::Erase`].
+        time_ms: u64,
+        /// As in [`CleanupCommand::Erase`].
+        every_ms: Option<u64>,
+        /// A hash of the client's request id.
+        request: u64,
+    },
 }
 
 /// The cluster's last erasure.
@@ -218,7 +230,7 @@ impl CleanupCommand {
                 let change = CleanupChange { unhandled: Some(*unhandled), ..*change };
                 Self::Topic(topic.clone(), options.clone(), change).described()
             }
-            Self::Erase { every_ms, .. } => {
+            Self::Erase { every_ms, .. } | Self::EraseOnce { every_ms, .. } => {
                 let every = every_ms
                     .map(|ms| if ms == 0 { "not regularly".to_owned() } else { format!("every {}", Period(ms)) });
                 ("cluster.erase", String::new(), every.unwrap_or_default())
@@ -289,7 +301,7 @@ impl ClusterMap {
 
 impl MetaMachine {
     pub(in crate::meta) fn apply_cleanup(&mut self, command: CleanupCommand) -> Result<MetaReply, MetaRejected> {
-        let (time_ms, every_ms, after) = match command {
+        let (time_ms, every_ms, after, request) = match command {
             CleanupCommand::Topic(topic, options, change) => {
                 return self.apply_with_options(topic, TopicOptions { cleanup: Some(change), ..options });
             }
@@ -297,17 +309,22 @@ impl MetaMachine {
                 let cleanup = Some(CleanupChange { unhandled: Some(unhandled), ..change });
                 return self.apply_with_options(topic, TopicOptions { cleanup, ..options });
             }
-            CleanupCommand::Erase { time_ms, every_ms, after } => (time_ms, every_ms, after),
+            CleanupCommand::Erase { time_ms, every_ms, after } => (time_ms, every_ms, after, None),
+            CleanupCommand::EraseOnce { time_ms, every_ms, request } => (time_ms, every_ms, None, Some(request)),
         };
         if let Some(ms) = every_ms.filter(|ms| *ms > 0 && !ERASURE_INTERVAL_MS.contains(ms)) {
             let (least, most) = (Period(*ERASURE_INTERVAL_MS.start()), Period(*ERASURE_INTERVAL_MS.end()));
             return Err(refused("every", format!("is {}; expected 0, or {least} to {most}", Period(ms))));
         }
         let last = self.parts.erasure;
-        if after.is_some_and(|after| after != last.number) {
+        let is_repeated = request.is_some_and(|request| self.parts.erasure_requests.contains(&request));
+        if is_repeated || after.is_some_and(|after| after != last.number) {
             return Ok(self.reply_with_version(false));
         }
-        Arc::make_mut(&mut self.parts).erasure = Erasure {
+        let parts = Arc::make_mut(&mut self.parts);
+        parts.erasure_requests.extend(request);
+        parts.erasure_requests.drain(..parts.erasure_requests.len().saturating_sub(ERASURE_REQUESTS_MAX));
+        parts.erasure = Erasure {
             number: last.number.saturating_add(1),
             time_ms,
             every_ms: every_ms.or(last.every_ms).filter(|ms| *ms > 0),

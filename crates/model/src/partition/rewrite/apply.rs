@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{BlockRows, CleanupStep, Generation, IMPORTED, Purpose, Rewrite, Tombstones};
+use super::{BlockRows, CleanupStep, Generation, IMPORTED, Purpose, Rewrite, RewriteKind, Tombstones};
 use crate::ids::Offset;
 use crate::limits::DELETED_RANGES_MAX;
 use crate::machine::{Applied, Change};
@@ -34,21 +34,14 @@ impl PartitionMachine {
             CleanupStep::Begin(purpose) if running.is_none() => Some(self.begin_rewrite(index, purpose)),
             CleanupStep::Copy { generation, block } if running == Some(generation) => self.add_copies(index, block),
             CleanupStep::Finish { generation, time_ms, tombstones, lost }
-                if running == Some(generation) && self.parts.jobs.freeing.is_none() =>
+                if running == Some(generation) && self.parts.jobs.freeing.is_none() && !self.is_being_replaced() =>
             {
                 let finished = self.finish_rewrite(index, time_ms, tombstones);
                 lost.iter().filter(|_| finished.is_some()).for_each(|lost| self.subscriptions.count_lost(lost));
                 finished
             }
             CleanupStep::Abort { generation, has_failed } if running == Some(generation) => {
-                self.parts.jobs.freeing = None;
-                let rewrites = &mut self.parts.rewrites;
-                if let Some(failed) = rewrites.running.take().filter(|_| has_failed) {
-                    rewrites.failures = rewrites.failures.saturating_add(1);
-                    rewrites.failed_at = failed.purpose.requests;
-                }
-                // Retention can then purge the unused copies, also if nothing more is appended.
-                Some(self.force_segment_boundary(index))
+                Some(self.abort_rewrite(index, has_failed))
             }
             CleanupStep::Skip(requests) => {
                 self.parts.rewrites.fulfilled = self.parts.rewrites.fulfilled.with(requests);
@@ -56,6 +49,11 @@ impl PartitionMachine {
             }
             CleanupStep::Tier(step) => self.apply_tier_step(step).then(Vec::new),
             CleanupStep::Jobs(step) => self.apply_jobs_step(index, step),
+            CleanupStep::Kind(step) => self.apply_kind_step(index, step),
+            CleanupStep::TrackStaged => {
+                self.track_staged(index);
+                Some(Vec::new())
+            }
             CleanupStep::Begin(_)
             | CleanupStep::Copy { .. }
             | CleanupStep::Finish { .. }
@@ -64,6 +62,17 @@ impl PartitionMachine {
         let reply = Reply::CleanedUp(more.is_some());
         changes.extend(more.into_iter().flatten());
         Applied { reply, changes, effects: Vec::new() }
+    }
+
+    pub(super) fn abort_rewrite(&mut self, index: u64, has_failed: bool) -> Vec<Change> {
+        (self.parts.jobs.freeing, self.parts.rewrite_kind) = (None, None);
+        let rewrites = &mut self.parts.rewrites;
+        if let Some(failed) = rewrites.running.take().filter(|_| has_failed) {
+            rewrites.failures = rewrites.failures.saturating_add(1);
+            rewrites.failed_at = failed.purpose.requests;
+        }
+        // Retention can then purge the unused copies, also if nothing more is appended.
+        self.force_segment_boundary(index)
     }
 
     fn trim_settled(&mut self, offset: Offset, seeks: u64) -> Option<Vec<Change>> {
@@ -119,7 +128,7 @@ impl PartitionMachine {
         self.force_segment_boundary(index)
     }
 
-    fn add_copies(&mut self, index: u64, block: Block) -> Option<Vec<Change>> {
+    pub(super) fn add_copies(&mut self, index: u64, block: Block) -> Option<Vec<Change>> {
         let (rewrite, offsets) = (self.parts.rewrites.running.as_ref()?, &block.summary.offsets);
         let is_decided = offsets.end <= self.stable_offset() || is_planted(Bug::RewriteIgnoresOpenTransaction);
         let is_next = offsets.start == rewrite.cursor || is_planted(Bug::RewriteCursorUnchecked);
@@ -138,6 +147,11 @@ impl PartitionMachine {
         let rewrite = self.parts.rewrites.running.as_mut()?;
         rewrite.cursor = offsets.end;
         *rewrite.copied_bytes.entry(segment_end.unwrap_or(rewrite.end)).or_default() += block.bytes();
+        if let Some(RewriteKind::Partial { before, uncompacted_bytes, .. }) = &mut self.parts.rewrite_kind
+            && offsets.end > *before
+        {
+            *uncompacted_bytes += block.bytes().max(1);
+        }
         let mut changes = vec![Change::Block(BlockRows { generation, index, summary: block.summary, streams })];
         changes.extend((!lanes.is_empty()).then_some(Change::Lanes(lanes)));
         Some(changes)
@@ -166,6 +180,10 @@ impl PartitionMachine {
         let (rewrites, tier) = (&mut self.parts.rewrites, &mut self.parts.tier);
         let mut rewrite = rewrites.running.take_if(|it| it.cursor.max(log_start) >= it.end)?;
         let Rewrite { generation, end, purpose, .. } = rewrite;
+        let (compacted_end, uncompacted_bytes) = match self.parts.rewrite_kind.take() {
+            Some(RewriteKind::Partial { before, uncompacted_bytes, .. }) => (before, uncompacted_bytes),
+            _ => (end, 0),
+        };
         rewrites.finished = Generation { index: generation, end };
         (rewrites.count, rewrites.failures) = (rewrites.count + 1, 0);
         rewrites.fulfilled = rewrites.fulfilled.with(purpose.requests);
@@ -175,10 +193,10 @@ impl PartitionMachine {
             if rewrites.compactions.len() == COMPACTIONS_MAX {
                 merge_compactions(&mut rewrites.compactions, tombstones.first_kept);
             }
-            rewrites.compactions.push((end, time_ms));
-            let removed_end = tombstones.removed_end.max(rewrites.tombstones.removed_end).min(end);
-            (rewrites.tombstones, rewrites.compacted_bytes) =
-                (Tombstones { removed_end, ..tombstones }, rewrite.appended_bytes);
+            rewrites.compactions.push((compacted_end, time_ms));
+            let removed_end = tombstones.removed_end.max(rewrites.tombstones.removed_end).min(compacted_end);
+            rewrites.tombstones = Tombstones { removed_end, ..tombstones };
+            rewrites.compacted_bytes = rewrite.appended_bytes.saturating_sub(uncompacted_bytes);
         }
         if is_planted(Bug::LateDeletionForgotten) {
             rewrite.freed = self.deleted.ranges().collect();

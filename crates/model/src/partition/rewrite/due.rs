@@ -6,6 +6,7 @@ use super::apply::RANGES_KEPT_MAX;
 use crate::ids::Offset;
 use crate::meta::cleanup::CompactionRules;
 use crate::partition::PartitionMachine;
+use crate::sabotage::{Bug, is_planted};
 
 /// After this many rewrites with wrong copies, a partition waits for an operator's request.
 pub const FAILURES_MAX: u32 = 2;
@@ -49,6 +50,22 @@ impl PartitionMachine {
         let rewrites = self.rewrites();
         let has_trimmed_copies = rewrites.copied_from < self.log_start().min(rewrites.finished.end);
         self.deleted.deletions() > rewrites.erased_deletions || has_trimmed_copies
+    }
+
+    /// The last erasure after which neither the readable log nor the tier has a message that it covers.
+    pub fn completed_erasure(&self) -> u64 {
+        let fulfilled = self.rewrites().fulfilled.erasure;
+        if self.tier().is_used() { fulfilled.min(self.tier().erased) } else { fulfilled }
+    }
+
+    /// A number that grows whenever an earlier copy of the log may have records that must not be copied again.
+    pub fn exported_generation(&self) -> u64 {
+        let generation = self.rewrites().finished.index;
+        // An erasure needs no rewrite for the messages that retention has removed, or for those in the tier.
+        let has_removed = generation > 0 || self.log_start() > Offset::ZERO || self.deleted.deletions() > 0;
+        let erasure =
+            if has_removed && !is_planted(Bug::ErasureKeepsGeneration) { self.completed_erasure() } else { 0 };
+        generation.saturating_add(erasure << 32)
     }
 
     /// Whether so many ranges are deleted that a rewrite would free them.

@@ -252,6 +252,8 @@ pub struct Dispatcher {
     exclusions: Exclusions,
     /// A due retry from an earlier leader is waiting until the messages before it have been read.
     is_catching_up: bool,
+    /// The messages before this offset aren't delivered for now.
+    unreadable_before: Offset,
     /// Number of dead letters that are committed but not yet published.
     dead_letters: usize,
     /// How many more dead letters the state machine can number. At zero, messages are retried instead.
@@ -312,6 +314,7 @@ impl Dispatcher {
             observed: Vec::new(),
             exclusions: Exclusions::default(),
             is_catching_up: false,
+            unreadable_before: Offset::ZERO,
             dead_letters: state.outbox().len(),
             dead_letter_numbers_left: u32::MAX - state.outbox().next_number(),
             time_of_day_ms: None,
@@ -379,7 +382,7 @@ impl Dispatcher {
     /// Whether there is a session, and a message that is ready or due and may be delivered.
     pub fn has_ready(&self, now_ms: u64) -> bool {
         let due = self.schedule.first().is_some_and(|(due_ms, _)| *due_ms <= now_ms);
-        self.sessions.len() > 0 && (due || !self.ready.is_empty()) && self.may_deliver(now_ms)
+        self.sessions.len() > 0 && (due || self.has_readable()) && self.may_deliver(now_ms)
     }
 
     /// The time of the next lease expiry, due retry or probe. Ignores retries and probes that are already due at

@@ -35,6 +35,30 @@ impl Dispatcher {
         self.sessions.begin(session, upto);
     }
 
+    /// Holds back the messages before an offset, because they can't be read now. Later ones are delivered, unless
+    /// their key must wait.
+    pub fn set_unreadable_before(&mut self, offset: Offset) {
+        self.unreadable_before = offset;
+    }
+
+    /// Whether a ready message is neither held back, nor behind one that is.
+    pub(super) fn has_readable(&self) -> bool {
+        let mut waiting_keys = BTreeSet::new();
+        self.ready.keys().take(SKIPPED_MAX).any(|(position, key)| {
+            let key = key.filter(|_| self.rules.ordered);
+            if position.offset() < self.unreadable_before {
+                waiting_keys.extend(key);
+                return false;
+            }
+            key.is_none_or(|key| !waiting_keys.contains(&key))
+        })
+    }
+
+    /// Whether the message at a position has a failed attempt. The dispatcher then knows it without a read.
+    pub fn has_retry(&self, position: Position) -> bool {
+        self.retries.contains_key(&position)
+    }
+
     /// Delivers ready messages round robin to sessions with credit. Deleted messages are settled, and use no credit.
     pub fn take(
         &mut self,
@@ -48,7 +72,7 @@ impl Dispatcher {
         self.compare_consumers(now_ms);
         let time_of_day_ms = self.time_of_day_ms.unwrap_or(now_ms);
         let (mut deliveries, mut without, mut keys_with_retries) = (Vec::new(), BTreeSet::new(), None);
-        // Retries that wait for another consumer, and the later messages of their keys.
+        // Messages that wait for another consumer or for the tier, and the later messages of their keys.
         let (mut skipped, mut skipped_keys) = (Vec::new(), BTreeSet::new());
         while self.may_deliver(now_ms)
             && let Some(session) = self.sessions.next(&without)
@@ -92,7 +116,9 @@ impl Dispatcher {
             }
             let key = next.key.filter(|_| self.rules.ordered);
             let preferred = self.avoid_failed_consumer(position, session, &without, now_ms);
-            let Some(session) = preferred.filter(|_| key.is_none_or(|key| !skipped_keys.contains(&key))) else {
+            let must_wait =
+                position.offset() < self.unreadable_before || key.is_some_and(|key| skipped_keys.contains(&key));
+            let Some(session) = preferred.filter(|_| !must_wait) else {
                 without.extend((skipped.len() >= SKIPPED_MAX).then_some(session));
                 skipped_keys.extend(key);
                 skipped.push((position, next));

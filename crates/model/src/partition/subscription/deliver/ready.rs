@@ -38,6 +38,11 @@ impl ReadyQueue {
         self.messages.keys().copied().map(position)
     }
 
+    /// The ready messages in order, each with its key.
+    pub(super) fn keys(&self) -> impl Iterator<Item = (Position, Option<KeyHash>)> {
+        self.messages.iter().map(|(rank, ready)| (position(*rank), ready.key))
+    }
+
     /// The position of the first ready message.
     pub(super) fn first(&self) -> Option<Position> {
         self.messages.keys().next().copied().map(position)

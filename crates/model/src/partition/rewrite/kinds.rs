@@ -1,0 +1,162 @@
+//! Two kinds of rewrites beside the ordinary one (ADR 0106).
+//!
+//! - A *partial compaction* compacts the records before an offset, and copies the later ones as they are.
+//! - A *replacement* gets its copies from a mirror or a restore, which reads them at the source.
+
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Purpose, SourceMarks, Tombstones};
+use crate::ids::Offset;
+use crate::machine::Change;
+use crate::partition::PartitionMachine;
+use crate::partition::block::Block;
+
+/// The kind of the running rewrite, unless it is an ordinary one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RewriteKind {
+    /// A partial compaction.
+    Partial {
+        /// The records from this offset on aren't removed, and replace nothing.
+        before: Offset,
+        /// Whether a subscription still needs a record before that offset.
+        counts_lost: bool,
+        /// The bytes of the copies that reach beyond that offset. They still count as uncompacted.
+        uncompacted_bytes: u64,
+    },
+    /// A replacement.
+    Replacement,
+}
+
+/// A command that begins or ends such a rewrite, or adds the copies of a replacement.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RewriteKindStep {
+    /// Make a compaction partial, unless it has copies.
+    CompactBefore {
+        /// The rewrite.
+        generation: u64,
+        /// As in [`RewriteKind::Partial`].
+        before: Offset,
+        /// As in [`RewriteKind::Partial`].
+        counts_lost: bool,
+    },
+    /// Abort the running rewrite, unless it serves an erasure or is a replacement of another generation.
+    AbortForReplacement {
+        /// The replacement whose importer has stopped; 0: none.
+        generation: u64,
+    },
+    /// Begin a replacement of the log up to its present end, unless a rewrite is running or the import is finished.
+    BeginReplacement {
+        /// The proposer's wall-clock time.
+        time_ms: u64,
+    },
+    /// Add copies to a replacement, if they start at its cursor.
+    Replace {
+        /// The rewrite.
+        generation: u64,
+        /// The source's records.
+        block: Block,
+    },
+    /// Switch readers to the copies of a replacement, if they are complete.
+    FinishReplacement(Replaced),
+}
+
+/// The state of the source whose records a replacement has copied.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replaced {
+    /// The rewrite.
+    pub generation: u64,
+    /// The proposer's wall-clock time.
+    pub time_ms: u64,
+    /// The source's compacted offset, and its rounds of freed ranges.
+    pub source: SourceMarks,
+    /// The offset after the last tombstone that the source has removed.
+    pub tombstone_floor: Offset,
+    /// The source's deleted ranges. The copies lack their records.
+    pub deleted: Vec<Range<Offset>>,
+}
+
+impl PartitionMachine {
+    /// The kind of the running rewrite; `None` if it is an ordinary one, or none is running.
+    pub fn rewrite_kind(&self) -> Option<RewriteKind> {
+        self.parts.rewrite_kind
+    }
+
+    /// Whether a mirror or a restore is replacing the log.
+    pub fn is_being_replaced(&self) -> bool {
+        self.rewrite_kind() == Some(RewriteKind::Replacement)
+    }
+
+    /// `None` if the step isn't accepted.
+    pub(super) fn apply_kind_step(&mut self, index: u64, step: RewriteKindStep) -> Option<Vec<Change>> {
+        let running = self.rewrites().running.as_ref();
+        match step {
+            RewriteKindStep::CompactBefore { generation, before, counts_lost } => {
+                self.limit_compaction(generation, before, counts_lost)
+            }
+            RewriteKindStep::AbortForReplacement { generation } => {
+                let running = running.filter(|_| self.is_importing())?;
+                let erases = running.purpose.requests.erasure > self.rewrites().fulfilled.erasure;
+                let may_abort = if self.is_being_replaced() { running.generation == generation } else { !erases };
+                may_abort.then(|| self.abort_rewrite(index, false))
+            }
+            RewriteKindStep::BeginReplacement { time_ms } => {
+                (running.is_none() && self.is_importing()).then(|| self.begin_replacement(index, time_ms))
+            }
+            RewriteKindStep::Replace { generation, block } => {
+                running.filter(|it| it.generation == generation && self.is_being_replaced())?;
+                self.add_copies(index, block)
+            }
+            RewriteKindStep::FinishReplacement(replaced) => {
+                running.filter(|it| it.generation == replaced.generation)?;
+                self.finish_replacement(index, replaced)
+            }
+        }
+    }
+
+    fn limit_compaction(&mut self, generation: u64, before: Offset, counts_lost: bool) -> Option<Vec<Change>> {
+        let (compacted, fulfilled) = (self.rewrites().compacted_offset(), self.rewrites().fulfilled);
+        let rewrite = self.parts.rewrites.running.as_mut().filter(|it| it.generation == generation)?;
+        let is_unstarted = rewrite.purpose.compacts && rewrite.cursor == rewrite.start;
+        if !is_unstarted || self.parts.rewrite_kind.is_some() || before <= compacted || before > rewrite.end {
+            return None;
+        }
+        if before < rewrite.end {
+            let requests = &mut rewrite.purpose.requests;
+            requests.compaction = 0;
+            if requests.erasure > fulfilled.erasure {
+                requests.erasure_without_compaction = requests.erasure;
+            }
+        }
+        self.parts.rewrite_kind = Some(RewriteKind::Partial { before, counts_lost, uncompacted_bytes: 0 });
+        Some(Vec::new())
+    }
+
+    fn begin_replacement(&mut self, index: u64, time_ms: u64) -> Vec<Change> {
+        // Like a compaction, it covers the tier too.
+        let changes = self.begin_rewrite(index, Purpose { time_ms, compacts: true, ..Purpose::default() });
+        if let Some(rewrite) = &mut self.parts.rewrites.running {
+            // No replica verifies the copies, so they may have deleted records.
+            (rewrite.freed, rewrite.deletions) = (Vec::new(), 0);
+        }
+        self.parts.rewrite_kind = Some(RewriteKind::Replacement);
+        changes
+    }
+
+    fn finish_replacement(&mut self, index: u64, replaced: Replaced) -> Option<Vec<Change>> {
+        let Replaced { time_ms, source, tombstone_floor, deleted, .. } = replaced;
+        if !self.is_being_replaced() || !self.is_importing() {
+            return None;
+        }
+        let changes = self.finish_rewrite(index, time_ms, Tombstones::default())?;
+        self.deleted.import(deleted, self.log_start()..self.next_offset);
+        // The log is now compacted as far as the source's, which may be less than it was.
+        let rewrites = &mut self.parts.rewrites;
+        let compacted = source.compacted_offset.min(rewrites.finished.end);
+        rewrites.compactions = Vec::from_iter((compacted > Offset::ZERO).then_some((compacted, time_ms)));
+        rewrites.tombstones = Tombstones { removed_end: tombstone_floor.min(compacted), first_kept: None };
+        (rewrites.compacted_bytes, rewrites.source) = (0, source);
+        Some(changes)
+    }
+}
