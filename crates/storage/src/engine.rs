@@ -122,6 +122,8 @@ pub enum Direction {
     Forward,
     /// Descending key order.
     Backward,
+    /// Descending key order. Of the rows whose keys share a prefix of this length, only the last is read.
+    LastOfEachPrefix(usize),
 }
 
 /// The read side of a storage engine. In production, reads run on dedicated threads.

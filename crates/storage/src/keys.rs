@@ -277,7 +277,15 @@ pub(crate) fn of_generations(replica: ReplicaId, generations: Range<u64>) -> [Ra
 
 /// Extracts the offset from a stream index key.
 pub(crate) fn event_offset(key: &[u8]) -> Option<Offset> {
-    Some(Offset::new(u64::from_be_bytes(key.get(33..)?.try_into().ok()?)))
+    Some(Offset::new(u64::from_be_bytes(key.get(EVENT_STREAM_BYTES..)?.try_into().ok()?)))
+}
+
+/// The length of an [`event`] key without its offset.
+pub(crate) const EVENT_STREAM_BYTES: usize = 33;
+
+/// Extracts the stream's hash from an [`event`] key.
+pub(crate) fn event_stream(key: &[u8]) -> Option<u128> {
+    Some(u128::from_be_bytes(key.get(17..EVENT_STREAM_BYTES)?.try_into().ok()?))
 }
 
 /// Key of a range of aborted offsets.

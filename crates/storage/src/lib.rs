@@ -65,4 +65,5 @@ pub use rocks::{
 pub use sim::SimDisk;
 pub use state_store::StateStore;
 pub use storage::{Storage, StorageMetrics};
+pub use streams::LastEvents;
 pub use tail_cache::TailCacheLimits;

@@ -291,6 +291,13 @@ impl RowReader for SimHandle {
             match direction {
                 Direction::Forward => take(all, limit),
                 Direction::Backward => take(all.rev(), limit),
+                Direction::LastOfEachPrefix(length) => {
+                    let last_before = |end: &[u8]| disk.visible.range(bounds(table, &range.start, end)).next_back();
+                    let rows = std::iter::successors(last_before(&range.end), |((_, key), _)| {
+                        last_before(&key[..length.min(key.len())])
+                    });
+                    take(rows, limit)
+                }
             }
         });
         async move { rows }.boxed()

@@ -6,6 +6,7 @@
 //! 02 · log index u64 · position in its batch u32 · the record
 //! ```
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -39,6 +40,15 @@ fn parts(
     let copied = (Part::Copies(Offset::new(copies.index)), offsets.start..offsets.end.min(copies.end));
     let appended = periods.iter().map(|period| (Part::Period(*period), offsets.start.max(copies.end)..offsets.end));
     std::iter::once(copied).chain(appended).filter(|(_, offsets)| !offsets.is_empty())
+}
+
+/// The last messages of some streams, in the order of the index. That order differs between encrypted directories.
+#[derive(Debug, Default)]
+pub struct LastEvents {
+    /// Each row with its place in that order, the highest first.
+    pub rows: Vec<(u128, StreamRow)>,
+    /// The place below which further streams may follow.
+    pub more_below: Option<u128>,
 }
 
 /// Rows in the writer's queue. Lookups find them here instead of waiting for the fsync that is ahead of them.
@@ -107,6 +117,47 @@ impl StateStore {
         Ok(last)
     }
 
+    /// Identifies the order of [`LastEvents`].
+    pub fn stream_order(&self) -> u32 {
+        u32::try_from(self.storage().keyed_hash(0) >> 96).expect("32 bits are left")
+    }
+
+    /// Finds the last message of about `streams_max` streams, whose places are below `below`. Its cost doesn't depend
+    /// on their earlier messages. The messages may be newer than the scope.
+    pub async fn last_events(
+        &self,
+        scope: &IndexScope,
+        below: Option<u128>,
+        streams_max: usize,
+    ) -> Result<LastEvents, StorageError> {
+        // Check memory first: a row is evicted only after the database has it.
+        let unwritten = self.unwritten_events().lock().clone().into_iter();
+        let mut found = Vec::from_iter(unwritten.map(|((key, _), row)| (self.storage().keyed_hash(key.0), row)));
+        found.retain(|(place, row)| row.offset >= scope.offsets.start && below.is_none_or(|below| *place < below));
+        let mut more_below = None;
+        for (part, offsets) in parts(scope) {
+            let end = match below {
+                Some(place) => self.stored_key(part, place, Offset::ZERO),
+                None => self.stored_key(part, u128::MAX, Offset::new(u64::MAX)),
+            };
+            let range = self.stored_key(part, 0, Offset::ZERO)..end;
+            let limit = ScanLimit { rows: streams_max, bytes: u64::MAX };
+            let direction = Direction::LastOfEachPrefix(keys::EVENT_STREAM_BYTES);
+            let rows = self.reader().scan(Table::State, range, limit, direction).await?;
+            let decoded = |(key, value): &(Bytes, Bytes)| {
+                Some((keys::event_stream(key)?, row_of(keys::event_offset(key)?, value)?))
+            };
+            let rows: Vec<_> = rows.iter().map(decoded).collect::<Option<_>>().ok_or_else(malformed_row)?;
+            more_below = more_below.max(rows.last().filter(|_| rows.len() >= streams_max).map(|(place, _)| *place));
+            found.extend(rows.into_iter().filter(|(_, row)| row.offset >= offsets.start));
+        }
+        // Another part may have a later message of the streams that one part's scan hasn't reached.
+        found.retain(|(place, _)| Some(*place) >= more_below);
+        found.sort_unstable_by_key(|(place, row)| Reverse((*place, row.offset)));
+        found.dedup_by_key(|(place, _)| *place);
+        Ok(LastEvents { rows: found, more_below })
+    }
+
     /// Finds the first `rows_max` messages of a stream.
     pub async fn events(
         &self,
@@ -125,7 +176,11 @@ impl StateStore {
     }
 
     fn event_key(&self, part: Part, StreamKey(hash): StreamKey, offset: Offset) -> Vec<u8> {
-        let stream = StreamKey(self.storage().keyed_hash(hash));
+        self.stored_key(part, self.storage().keyed_hash(hash), offset)
+    }
+
+    fn stored_key(&self, part: Part, keyed_hash: u128, offset: Offset) -> Vec<u8> {
+        let stream = StreamKey(keyed_hash);
         match part {
             Part::Copies(generation) => keys::copied_event(self.replica(), generation, stream, offset),
             Part::Period(period) => keys::event(self.replica(), period, stream, offset),
@@ -143,8 +198,12 @@ impl StateStore {
         let [from, to] = [offsets.start, offsets.end].map(|at| self.event_key(part, key, at));
         let found = self.reader().scan(Table::State, from..to, ScanLimit { rows, bytes: u64::MAX }, direction).await?;
         let rows: Option<_> = found.iter().map(|(key, value)| row_of(keys::event_offset(key)?, value)).collect();
-        rows.ok_or_else(|| StorageError::malformed(Table::State, "a row of the stream index can't be read".to_owned()))
+        rows.ok_or_else(malformed_row)
     }
+}
+
+fn malformed_row() -> StorageError {
+    StorageError::malformed(Table::State, "a row of the stream index can't be read".to_owned())
 }
 
 fn value_of(row: &StreamRow) -> Bytes {

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::future::try_join_all;
 use quorate_model::partition::streams::{IndexScope, StreamKey, StreamRow};
 use quorate_model::{Offset, PartitionMachine};
-use quorate_storage::ReadRecordsError;
+use quorate_storage::{LastEvents, ReadRecordsError};
 
 use super::{RaftGroup, ReadError};
 
@@ -58,6 +58,33 @@ impl RaftGroup {
             match self.renewed(&scope)? {
                 Some(newer) => scope = Cow::Owned(newer),
                 None => return Ok(rows),
+            }
+        }
+    }
+
+    /// Identifies the order in which this replica finds [`RaftGroup::last_events`].
+    #[must_use]
+    pub fn stream_order(&self) -> u32 {
+        self.running().store.stream_order()
+    }
+
+    /// Finds the last messages of about `most` streams, whose places are below `below`. They may be newer than the
+    /// scope, as in [`RaftGroup::last_event`].
+    ///
+    /// # Errors
+    /// If the storage can't be read.
+    pub async fn last_events(
+        &self,
+        scope: &IndexScope,
+        below: Option<u128>,
+        most: usize,
+    ) -> Result<LastEvents, ReadError> {
+        let mut scope = Cow::Borrowed(scope);
+        loop {
+            let found = self.running().store.last_events(&scope, below, most).await.map_err(ReadRecordsError::from)?;
+            match self.renewed(&scope)? {
+                Some(newer) => scope = Cow::Owned(newer),
+                None => return Ok(found),
             }
         }
     }

@@ -19,6 +19,9 @@ pub trait TierSource: Send + Sync {
     /// Reads a manifest.
     fn manifest<'a>(&'a self, pointer: &'a ManifestPointer) -> BoxFuture<'a, Result<Arc<Manifest>, String>>;
 
+    /// Reads the newest manifest that the store has of a pointer's partition. Only a salvage may rely on it.
+    fn newest_manifest<'a>(&'a self, pointer: &'a ManifestPointer) -> BoxFuture<'a, Result<Arc<Manifest>, String>>;
+
     /// Reads the index of an object.
     fn index<'a>(&'a self, object: &'a Object) -> BoxFuture<'a, Result<Arc<ObjectIndex>, String>>;
 

@@ -159,7 +159,7 @@ pub(super) fn scan(
     let mut cursor = db.raw_iterator_cf_opt(Families::of(db)?.get(table), options);
     match direction {
         Direction::Forward => cursor.seek_to_first(),
-        Direction::Backward => cursor.seek_to_last(),
+        Direction::Backward | Direction::LastOfEachPrefix(_) => cursor.seek_to_last(),
     }
     let mut bytes = 0;
     while rows.len() < limit.rows.max(1)
@@ -167,13 +167,22 @@ pub(super) fn scan(
     {
         let value = resolver.value(table, value)?;
         bytes += value.len() as u64;
-        rows.push((Bytes::copy_from_slice(key), value));
+        let key = Bytes::copy_from_slice(key);
+        rows.push((key.clone(), value));
         if bytes >= limit.bytes {
             break;
         }
         match direction {
             Direction::Forward => cursor.next(),
             Direction::Backward => cursor.prev(),
+            Direction::LastOfEachPrefix(length) => {
+                let prefix = &key[..length.min(key.len())];
+                // A step costs less than a seek, and many prefixes have only one row.
+                cursor.prev();
+                if cursor.key().is_some_and(|earlier| earlier.starts_with(prefix)) {
+                    cursor.seek_for_prev(prefix);
+                }
+            }
         }
     }
     // An iterator that hits corruption looks exhausted. Only its status shows the error.
