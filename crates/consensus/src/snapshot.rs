@@ -113,11 +113,13 @@ impl RaftGroup {
             appended_bytes: progress.appended_bytes,
             open_since_ms: progress.open_since_ms,
         };
-        let due = match retained.due(retention, now_ms) {
+        let in_offsets = self.in_offsets(retention);
+        let due = match retained.due(&in_offsets, now_ms) {
             // A mirrored or restored partition may keep more.
-            Some(PartitionCommand::TrimTo { .. }) => self.look(|machine| machine.retention_due(retention, now_ms))?,
+            Some(PartitionCommand::TrimTo { .. }) => self.look(|machine| machine.retention_due(&in_offsets, now_ms))?,
             due => due,
         };
+        let due = due.or_else(|| retained.closing_due(retention, now_ms));
         let has_removed = progress.log_start > progress.stored_start;
         let due = due.or_else(|| retained.due_for_removed(has_removed.then_some(progress.log_start)?));
         // Readers can't have read the records that follow an open Kafka transaction.

@@ -52,7 +52,7 @@ impl Cluster {
 
     /// How near retention is to removing a message. From 1 on, it may.
     pub(crate) fn retention_used(&self, group: &RaftGroup, offset: Offset, times: Times) -> f64 {
-        let retention = self.retention_of(group.id()).unwrap_or(Retention::UNLIMITED);
+        let retention = group.in_offsets(&self.retention_of(group.id()).unwrap_or(Retention::UNLIMITED));
         let age_ms = self.env.wall_clock_ms().saturating_sub(times.appended_ms);
         group.look(|machine| machine.retained().used(&retention, offset, age_ms)).unwrap_or_default()
     }

@@ -49,6 +49,14 @@ fn due(partition: &LedPartition<'_>) -> Option<PartitionCommand> {
 
 async fn propose(partition: &LedPartition<'_>, command: PartitionCommand) -> Result<(), ApiError> {
     if let PartitionCommand::TrimTo { offset } = command {
+        if partition.topic.retention.messages.is_some() && partition.map.cleanup(partition.id.topic).compacts {
+            // Only the manifest says how many messages the tier has.
+            let manifest = partition.group.records().manifest().await;
+            manifest.map_err(|error| ApiError::from_read(error.into(), &partition.label()))?;
+            if !matches!(due(partition), Some(PartitionCommand::TrimTo { offset: due }) if due >= offset) {
+                return Ok(());
+            }
+        }
         partition.announce_removal(offset).await?;
     }
     let counts_losses = partition.cluster.router.groups().level() >= EXCLUSIONS_LEVEL;

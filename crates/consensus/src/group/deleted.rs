@@ -5,10 +5,10 @@
 
 use std::ops::Range;
 
-use quorate_model::Offset;
 use quorate_model::partition::OffsetSet;
+use quorate_model::{Offset, Retention};
 
-use super::RaftGroup;
+use super::{Progress, RaftGroup};
 
 impl RaftGroup {
     /// Whether a message was deleted or aborted.
@@ -79,18 +79,33 @@ impl RaftGroup {
                 count -= messages;
                 continue;
             }
-            let (mut enough, mut too_few) = (kept.start.get(), kept.end.get());
-            while too_few - enough > 1 {
-                let middle = enough.midpoint(too_few);
-                *if self.count_present(&(Offset::new(middle)..kept.end)) >= count {
-                    &mut enough
-                } else {
-                    &mut too_few
-                } = middle;
-            }
-            return Offset::new(enough);
+            return self.start_of_last_present(&kept, count);
         }
         log.start
+    }
+
+    /// The last offset from which `range` has `count` records that no rewrite has removed, or else its start.
+    fn start_of_last_present(&self, range: &Range<Offset>, count: u64) -> Offset {
+        let (mut enough, mut too_few) = (range.start.get(), range.end.get().max(range.start.get()));
+        while too_few - enough > 1 {
+            let middle = enough.midpoint(too_few);
+            if self.count_present(&(Offset::new(middle)..range.end)) >= count {
+                enough = middle;
+            } else {
+                too_few = middle;
+            }
+        }
+        Offset::new(enough)
+    }
+
+    /// Converts a limit on messages into one on offsets: it grows by the records that rewrites have removed among them.
+    #[must_use]
+    pub fn in_offsets(&self, retention: &Retention) -> Retention {
+        let Some(limit) = retention.messages.filter(|_| self.has_blocks()) else { return *retention };
+        let Progress { log_start, end, .. } = *self.inner.published.progress.borrow();
+        let last = self.start_of_last_present(&(log_start..end), limit)..end;
+        let absent = end.checked_since(last.start).unwrap_or(0).saturating_sub(self.count_present(&last));
+        Retention { messages: Some(limit.saturating_add(absent)), ..*retention }
     }
 
     /// The parts of `range` that were neither deleted nor aborted, in order.
