@@ -551,9 +551,15 @@ type ExportPartitionResponse struct {
 	// With `positions`: the topics to which transactions have published while they acknowledged messages of this one.
 	TransactionTopicIds []uint64 `protobuf:"varint,23,rep,packed,name=transaction_topic_ids,json=transactionTopicIds,proto3" json:"transaction_topic_ids,omitempty"`
 	// Set while an import replaces the log.
-	Replacement   *Replacement `protobuf:"bytes,24,opt,name=replacement,proto3" json:"replacement,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Replacement *Replacement `protobuf:"bytes,24,opt,name=replacement,proto3" json:"replacement,omitempty"`
+	// With `positions`: the end of the running compaction, or else of the last one.
+	CompactingOffset uint64 `protobuf:"varint,25,opt,name=compacting_offset,json=compactingOffset,proto3" json:"compacting_offset,omitempty"`
+	// With `positions`: a compaction may have removed records before this offset without regard to their deletions.
+	VerifiedOffset uint64 `protobuf:"varint,26,opt,name=verified_offset,json=verifiedOffset,proto3" json:"verified_offset,omitempty"`
+	// That `erasure` may have left replaced values, because compaction had to wait.
+	ErasureLeftValues bool `protobuf:"varint,27,opt,name=erasure_left_values,json=erasureLeftValues,proto3" json:"erasure_left_values,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *ExportPartitionResponse) Reset() {
@@ -752,6 +758,27 @@ func (x *ExportPartitionResponse) GetReplacement() *Replacement {
 		return x.Replacement
 	}
 	return nil
+}
+
+func (x *ExportPartitionResponse) GetCompactingOffset() uint64 {
+	if x != nil {
+		return x.CompactingOffset
+	}
+	return 0
+}
+
+func (x *ExportPartitionResponse) GetVerifiedOffset() uint64 {
+	if x != nil {
+		return x.VerifiedOffset
+	}
+	return 0
+}
+
+func (x *ExportPartitionResponse) GetErasureLeftValues() bool {
+	if x != nil {
+		return x.ErasureLeftValues
+	}
+	return false
 }
 
 // An import that replaces the log of a copy up to `end_offset`.
@@ -2278,7 +2305,7 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	" \x01(\bR\treadsJobs\x12\x17\n" +
 	"\acopy_id\x18\v \x01(\x06R\x06copyId\x12#\n" +
 	"\rholds_nothing\x18\f \x01(\bR\fholdsNothingB\x0e\n" +
-	"\f_from_offset\"\xd5\b\n" +
+	"\f_from_offset\"\xdb\t\n" +
 	"\x17ExportPartitionResponse\x12(\n" +
 	"\x10log_start_offset\x18\x01 \x01(\x04R\x0elogStartOffset\x12\x1d\n" +
 	"\n" +
@@ -2308,7 +2335,10 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"\x0ftombstone_floor\x18\x15 \x01(\x04R\x0etombstoneFloor\x12\x1e\n" +
 	"\bhas_sent\x18\x16 \x01(\bH\x04R\ahasSent\x88\x01\x01\x122\n" +
 	"\x15transaction_topic_ids\x18\x17 \x03(\x04R\x13transactionTopicIds\x129\n" +
-	"\vreplacement\x18\x18 \x01(\v2\x17.quorate.v1.ReplacementR\vreplacementB\x19\n" +
+	"\vreplacement\x18\x18 \x01(\v2\x17.quorate.v1.ReplacementR\vreplacement\x12+\n" +
+	"\x11compacting_offset\x18\x19 \x01(\x04R\x10compactingOffset\x12'\n" +
+	"\x0fverified_offset\x18\x1a \x01(\x04R\x0everifiedOffset\x12.\n" +
+	"\x13erasure_left_values\x18\x1b \x01(\bR\x11erasureLeftValuesB\x19\n" +
 	"\x17_uncommitted_end_offsetB\x10\n" +
 	"\x0e_append_offsetB\x10\n" +
 	"\x0e_needed_offsetB\x13\n" +

@@ -41,8 +41,8 @@ type KeyValueServiceClient interface {
 	PutValue(ctx context.Context, in *PutValueRequest, opts ...grpc.CallOption) (*PutValueResponse, error)
 	// Succeeds also if the key has no value, unless a revision is expected.
 	DeleteValue(ctx context.Context, in *DeleteValueRequest, opts ...grpc.CallOption) (*DeleteValueResponse, error)
-	// Lists the current values by partition and revision. A key that has a value during all pages is listed. If it is put
-	// meanwhile, it may be listed again with the newer value.
+	// Lists the current values by partition. A key that has a value during all pages is listed once. It may be listed
+	// again below feature level 5, or if the leader changes in a cluster with encrypted directories.
 	ListValues(ctx context.Context, in *ListValuesRequest, opts ...grpc.CallOption) (*ListValuesResponse, error)
 	// Streams the changes that compaction has left, then `caught_up`, then every new change. The changes of one key are
 	// in order. Ends like ReaderService.Read when a leader changes: call again with the latest `positions`. After
@@ -132,8 +132,8 @@ type KeyValueServiceServer interface {
 	PutValue(context.Context, *PutValueRequest) (*PutValueResponse, error)
 	// Succeeds also if the key has no value, unless a revision is expected.
 	DeleteValue(context.Context, *DeleteValueRequest) (*DeleteValueResponse, error)
-	// Lists the current values by partition and revision. A key that has a value during all pages is listed. If it is put
-	// meanwhile, it may be listed again with the newer value.
+	// Lists the current values by partition. A key that has a value during all pages is listed once. It may be listed
+	// again below feature level 5, or if the leader changes in a cluster with encrypted directories.
 	ListValues(context.Context, *ListValuesRequest) (*ListValuesResponse, error)
 	// Streams the changes that compaction has left, then `caught_up`, then every new change. The changes of one key are
 	// in order. Ends like ReaderService.Read when a leader changes: call again with the latest `positions`. After

@@ -206,6 +206,9 @@ class ExportPartitionResponse(google.protobuf.message.Message):
     HAS_SENT_FIELD_NUMBER: builtins.int
     TRANSACTION_TOPIC_IDS_FIELD_NUMBER: builtins.int
     REPLACEMENT_FIELD_NUMBER: builtins.int
+    COMPACTING_OFFSET_FIELD_NUMBER: builtins.int
+    VERIFIED_OFFSET_FIELD_NUMBER: builtins.int
+    ERASURE_LEFT_VALUES_FIELD_NUMBER: builtins.int
     log_start_offset: builtins.int
     end_offset: builtins.int
     time_ms: builtins.int
@@ -225,6 +228,9 @@ class ExportPartitionResponse(google.protobuf.message.Message):
     erasure: builtins.int
     tombstone_floor: builtins.int
     has_sent: builtins.bool
+    compacting_offset: builtins.int
+    verified_offset: builtins.int
+    erasure_left_values: builtins.bool
     @property
     def batches(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ExportedBatch]: ...
     @property
@@ -262,9 +268,12 @@ class ExportPartitionResponse(google.protobuf.message.Message):
         has_sent: builtins.bool | None = ...,
         transaction_topic_ids: collections.abc.Iterable[builtins.int] | None = ...,
         replacement: global___Replacement | None = ...,
+        compacting_offset: builtins.int = ...,
+        verified_offset: builtins.int = ...,
+        erasure_left_values: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_has_sent", b"_has_sent", "_needed_offset", b"_needed_offset", "_uncommitted_end_offset", b"_uncommitted_end_offset", "_unsettled_offset", b"_unsettled_offset", "append_offset", b"append_offset", "has_sent", b"has_sent", "needed_offset", b"needed_offset", "replacement", b"replacement", "source", b"source", "uncommitted_end_offset", b"uncommitted_end_offset", "unsettled_offset", b"unsettled_offset"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_has_sent", b"_has_sent", "_needed_offset", b"_needed_offset", "_uncommitted_end_offset", b"_uncommitted_end_offset", "_unsettled_offset", b"_unsettled_offset", "append_offset", b"append_offset", "batches", b"batches", "compacted_offset", b"compacted_offset", "deletions", b"deletions", "end_offset", b"end_offset", "erasure", b"erasure", "finished", b"finished", "freeing_rounds", b"freeing_rounds", "generation", b"generation", "has_sent", b"has_sent", "is_queue", b"is_queue", "log_start_offset", b"log_start_offset", "needed_offset", b"needed_offset", "open_transactions", b"open_transactions", "positions", b"positions", "released_ms", b"released_ms", "removed_before_offset", b"removed_before_offset", "replacement", b"replacement", "source", b"source", "time_ms", b"time_ms", "tombstone_floor", b"tombstone_floor", "transaction_topic_ids", b"transaction_topic_ids", "uncommitted_end_offset", b"uncommitted_end_offset", "unsettled_offset", b"unsettled_offset"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_has_sent", b"_has_sent", "_needed_offset", b"_needed_offset", "_uncommitted_end_offset", b"_uncommitted_end_offset", "_unsettled_offset", b"_unsettled_offset", "append_offset", b"append_offset", "batches", b"batches", "compacted_offset", b"compacted_offset", "compacting_offset", b"compacting_offset", "deletions", b"deletions", "end_offset", b"end_offset", "erasure", b"erasure", "erasure_left_values", b"erasure_left_values", "finished", b"finished", "freeing_rounds", b"freeing_rounds", "generation", b"generation", "has_sent", b"has_sent", "is_queue", b"is_queue", "log_start_offset", b"log_start_offset", "needed_offset", b"needed_offset", "open_transactions", b"open_transactions", "positions", b"positions", "released_ms", b"released_ms", "removed_before_offset", b"removed_before_offset", "replacement", b"replacement", "source", b"source", "time_ms", b"time_ms", "tombstone_floor", b"tombstone_floor", "transaction_topic_ids", b"transaction_topic_ids", "uncommitted_end_offset", b"uncommitted_end_offset", "unsettled_offset", b"unsettled_offset", "verified_offset", b"verified_offset"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_append_offset", b"_append_offset"]) -> typing.Literal["append_offset"] | None: ...
     @typing.overload
