@@ -343,6 +343,11 @@ impl ApiError {
         }
     }
 
+    /// The error for a watch whose position belongs to the log from before a restore or a promotion.
+    pub(crate) fn other_history(what: &str) -> Self {
+        Self::new(Reason::CompactedPast, format!("{what} was restored since the watch began; begin a new watch"))
+    }
+
     /// A reader at `offset` would miss tombstones before `floor`.
     pub(crate) fn compacted_past(what: &str, offset: Offset, floor: Offset) -> Self {
         let text =

@@ -163,8 +163,8 @@ impl Store {
         answered.await.into_result().map_err(certain_if_mismatch).map(drop)
     }
 
-    /// Lists the entries whose keys begin with `prefix`, by partition and revision, a page at a time. A key that is put
-    /// meanwhile may be listed again with the newer value. The stream ends after an error.
+    /// Lists the entries whose keys begin with `prefix`, a page at a time and in no particular order. A key that is put
+    /// meanwhile isn't listed again. The stream ends after an error.
     pub fn list(&self, prefix: &str) -> impl Stream<Item = Result<Entry, ClientError>> + Send + use<> {
         self.pages(prefix, false)
     }

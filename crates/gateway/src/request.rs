@@ -56,6 +56,8 @@ pub(crate) async fn transcode(
 ) -> Result<Request<Body>, Failure> {
     let (mut parts, body) = request.into_parts();
     let uri = parts.uri.clone();
+    check_utf8("path", uri.path())?;
+    check_utf8("query", uri.query().unwrap_or_default())?;
     let query = parse_query(uri.query().unwrap_or_default().as_bytes());
     let frame = match route.form {
         Form::Json | Form::Read | Form::Upload | Form::Download => {
@@ -170,6 +172,12 @@ fn from_json<'a>(
     let sources = Sources { body, url: Some(Raw::new(url.as_bytes())?) };
     encode::message(&input, sources, body_field, TraceContext::of(headers).as_ref(), &mut frame)?;
     Ok(frame)
+}
+
+/// Refuses a part of a URL whose escapes aren't UTF-8. Replacing those bytes would make different keys equal.
+fn check_utf8(part: &str, encoded: &str) -> Result<(), Failure> {
+    let decoded = percent_decode(encoded.as_bytes()).decode_utf8();
+    decoded.map(drop).map_err(|_| Failure::invalid(part, encoded, "text whose percent escapes are UTF-8"))
 }
 
 /// Refuses a query parameter that would change a field of the path, or replace a message that holds one. Proxies and

@@ -180,12 +180,22 @@ async fn resolve(group: &RaftGroup, now: &Progress, what: &str, options: &FetchO
             let found = group.offset_for_time(ms).await.map_err(|error| ApiError::from_read(error, what))?;
             Ok(found.clamp(now.log_start, end))
         }
+        // A watch that resumes in a gap has seen changes that a restore has undone.
+        Start::Offset(offset) if options.seen_compacted.is_some() && is_in_gap(group, now, offset) => {
+            Err(ApiError::other_history(what))
+        }
         // A reader in a pending gap was ahead of a restored log. It waits for the next record.
         Start::Offset(offset) if (now.log_start..=now.append_offset).contains(&offset) => Ok(offset),
         // This replica may lag behind the one that the reader used before, so the record will arrive.
         Start::Offset(offset) if offset > now.end && options.consistency == Consistency::Local => Ok(offset),
         Start::Offset(offset) => Err(ApiError::out_of_range(what, offset, now.log_start, now.end)),
     }
+}
+
+/// Whether the offsets on both sides of a position were skipped by a restore or a promotion.
+fn is_in_gap(group: &RaftGroup, now: &Progress, offset: Offset) -> bool {
+    let gap = group.look(|machine| machine.next_gap(offset)).flatten();
+    (now.end < offset && offset < now.append_offset) || gap.is_some_and(|gap| gap.start < offset)
 }
 
 /// A cursor over the log of the local replica.

@@ -1,11 +1,13 @@
-//! `ListValues`: reads a partition's log at its leader, and keeps the records that the index has as the last of a key.
+//! `ListValues`: reads a store's partitions one after another, each at its leader.
 
-use futures::future::try_join_all;
-use prost::Message as _;
+mod by_key;
+mod by_offset;
+
+use std::fmt;
+
 use quorate_consensus::RaftGroup;
-use quorate_model::batch::kafka::is_tombstone;
-use quorate_model::partition::streams::StreamKey;
-use quorate_model::{Executed, MessageId, Offset, PartitionId, Reason};
+use quorate_model::level::STORE_TOKENS_LEVEL;
+use quorate_model::{Executed, MessageId, Offset, PartitionId, Reason, Record};
 use quorate_proto::internal::FetchValuesRequest;
 use quorate_proto::v1;
 use tonic::Response;
@@ -13,7 +15,6 @@ use tonic::Response;
 use super::entry;
 use crate::deadline::Deadline;
 use crate::error::ApiError;
-use crate::limits::{LIST_BYTES, READ_BYTES_MIN};
 use crate::partition::Partition;
 use crate::routing::cluster::Leader;
 use crate::routing::router::Routing;
@@ -22,13 +23,56 @@ use crate::session::Session;
 const PAGE_SIZE_DEFAULT: usize = 100;
 const PAGE_SIZE_MAX: u32 = 1_000;
 
-/// A page ends after so many records or bytes of the log, however few match.
-const READ_RECORDS_MAX: usize = 50_000;
-const READ_BYTES_MAX: usize = 16 << 20;
-/// The most concurrent lookups in the index.
-const LOOKUPS_AT_ONCE: usize = 64;
 /// The most empty partitions that one call skips.
 const PARTITIONS_PER_PAGE: u32 = 16;
+
+/// The position at which a list continues.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Token {
+    /// After a key of the partition, or at its beginning.
+    ByKey(PartitionId, Option<KeyPlace>),
+    /// At a message, in a list that began below feature level 5.
+    ByOffset(MessageId),
+}
+
+/// A key's place in the index of a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct KeyPlace {
+    /// [`RaftGroup::stream_order`].
+    order: u32,
+    place: u128,
+}
+
+impl Token {
+    fn parse(text: &str) -> Option<Self> {
+        let Some((id, key)) = text.split_once('~') else {
+            let id = MessageId::parse(text).ok()?;
+            let is_start = id.offset == Offset::ZERO;
+            return Some(if is_start { Self::ByKey(id.partition_id(), None) } else { Self::ByOffset(id) });
+        };
+        let (order, place) = key.split_once('~')?;
+        let (order, place) = (u32::from_str_radix(order, 16).ok()?, u128::from_str_radix(place, 16).ok()?);
+        Some(Self::ByKey(MessageId::parse(id).ok()?.partition_id(), Some(KeyPlace { order, place })))
+    }
+
+    fn partition(self) -> PartitionId {
+        match self {
+            Self::ByKey(partition, _) => partition,
+            Self::ByOffset(id) => id.partition_id(),
+        }
+    }
+}
+
+impl fmt::Display for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let start = MessageId::new(self.partition(), Offset::ZERO);
+        match self {
+            Self::ByKey(_, None) => write!(f, "{start}"),
+            Self::ByKey(_, Some(KeyPlace { order, place })) => write!(f, "{start}~{order:x}~{place:x}"),
+            Self::ByOffset(id) => write!(f, "{id}"),
+        }
+    }
+}
 
 impl Session {
     pub(in crate::session) async fn handle_list_values(
@@ -39,7 +83,7 @@ impl Session {
         let mut skipped = 1..PARTITIONS_PER_PAGE;
         loop {
             let page = list_in_partition(self, request.clone(), Routing::Forward, deadline).await?;
-            let starts_partition = MessageId::parse(&page.next_page_token).is_ok_and(|it| it.offset == Offset::ZERO);
+            let starts_partition = matches!(Token::parse(&page.next_page_token), Some(Token::ByKey(_, None)));
             if !page.entries.is_empty() || !starts_partition || skipped.next().is_none() {
                 return Ok(page);
             }
@@ -48,7 +92,7 @@ impl Session {
     }
 }
 
-/// Reads a page of the partition that the request's token names. A token is the id of the next message.
+/// Reads a page of the partition that the request's token names.
 pub(crate) async fn list_in_partition(
     session: &Session,
     request: v1::ListValuesRequest,
@@ -61,16 +105,16 @@ pub(crate) async fn list_in_partition(
     }
     let topic = session.store(&request.store).await?;
     let from = match request.page_token.as_str() {
-        "" => Some(MessageId::new(PartitionId::new(topic.id, 0), Offset::ZERO)),
-        token => MessageId::parse(token).ok().filter(|it| it.partition_id().topic == topic.id),
+        "" => Some(Token::ByKey(PartitionId::new(topic.id, 0), None)),
+        token => Token::parse(token).filter(|it| it.partition().topic == topic.id),
     };
     let expected = "the `next_page_token` of this store";
     let from =
         from.ok_or_else(|| ApiError::invalid(Reason::InvalidArgument, "page_token", &request.page_token, expected))?;
-    let partition = Partition::of(&topic, from.partition_id().index)?;
+    let partition = Partition::of(&topic, from.partition().index)?;
     let ask = |leader| async {
         match leader {
-            Leader::Local(group) => page(session, &group, &partition, from.offset, &request).await,
+            Leader::Local(group) => page(session, &group, &partition, from, &request).await,
             Leader::Remote(leader, mut client) => {
                 let page = client.fetch_values(FetchValuesRequest { request: Some(request.clone()) }).await;
                 page.map(Response::into_inner).map_err(|status| ApiError::from_peer(leader.node, &status))
@@ -84,61 +128,33 @@ async fn page(
     session: &Session,
     group: &RaftGroup,
     partition: &Partition,
-    mut next: Offset,
+    from: Token,
     request: &v1::ListValuesRequest,
 ) -> Result<v1::ListValuesResponse, ApiError> {
-    let (_place, decoder, label) = (session.cluster.reads.enter()?, session.cluster.reads.decoder(), partition.label());
-    let unreadable = |error| ApiError::from_read(error, &label);
-    group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, &label))?;
-    let size = if request.page_size == 0 { PAGE_SIZE_DEFAULT } else { request.page_size as usize };
-    let until = |entries, partition, offset| {
-        Ok(v1::ListValuesResponse { entries, next_page_token: MessageId::new(partition, offset).to_string() })
+    let _place = session.cluster.reads.enter()?;
+    group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, &partition.label()))?;
+    let offset = match from {
+        Token::ByOffset(id) => id.offset,
+        Token::ByKey(_, None) if session.cluster.router.groups().level() < STORE_TOKENS_LEVEL => Offset::ZERO,
+        Token::ByKey(_, after) => return Box::pin(by_key::page(session, group, partition, after, request)).await,
     };
-    let (mut entries, mut bytes, mut read) = (Vec::new(), 0, (0, 0));
-    // The end isn't fixed: the successor of a replaced record must be read.
-    loop {
-        let scope = group.index_scope();
-        next = group.first_kept(next.max(scope.offsets.start));
-        if next >= scope.offsets.end {
-            break;
-        }
-        if read.0 >= READ_RECORDS_MAX || read.1 >= READ_BYTES_MAX {
-            return until(entries, partition.id, next);
-        }
-        let batches = group.read_uncommitted(next, READ_BYTES_MIN).await.map_err(unreadable)?;
-        // Progress is published a moment after the state machine has changed.
-        tokio::task::yield_now().await;
-        for stored in batches.into_iter().take_while(|stored| stored.end_offset() <= scope.offsets.end) {
-            let (mut records, _memory) = decoder.records(&stored, partition.id).await?;
-            read = (read.0 + records.len(), read.1 + records.iter().map(|(_, it)| it.data.len()).sum::<usize>());
-            records.retain(|(offset, it)| {
-                *offset >= next && it.ordering_key.starts_with(request.prefix.as_bytes()) && !is_tombstone(it)
-            });
-            for records in records.chunks(LOOKUPS_AT_ONCE) {
-                let lookups = records.iter().map(|(_, it)| group.last_event(StreamKey::of(&it.ordering_key), &scope));
-                let rows = try_join_all(lookups.collect::<Vec<_>>()).await.map_err(unreadable)?;
-                for ((offset, record), row) in records.iter().zip(rows) {
-                    if row.is_none_or(|last| last.offset != *offset) || group.is_deleted(*offset) {
-                        continue;
-                    }
-                    let mut entry = entry(partition.id, *offset, record.clone());
-                    // A copy, because a slice would keep its whole batch in memory.
-                    entry.value = if request.keys_only { Default::default() } else { entry.value.to_vec().into() };
-                    bytes += entry.encoded_len();
-                    if entries.len() == size || (bytes > LIST_BYTES && !entries.is_empty()) {
-                        return until(entries, partition.id, *offset);
-                    }
-                    entries.push(entry);
-                }
-            }
-            next = stored.end_offset();
-            if read.0 >= READ_RECORDS_MAX || read.1 >= READ_BYTES_MAX {
-                break;
-            }
-        }
-    }
-    match partition.id.index + 1 {
-        index if index < partition.count => until(entries, PartitionId::new(partition.id.topic, index), Offset::ZERO),
-        _ => Ok(v1::ListValuesResponse { entries, next_page_token: String::new() }),
-    }
+    Box::pin(by_offset::page(session, group, partition, offset, request)).await
+}
+
+fn page_size(request: &v1::ListValuesRequest) -> usize {
+    if request.page_size == 0 { PAGE_SIZE_DEFAULT } else { request.page_size as usize }
+}
+
+fn listed(request: &v1::ListValuesRequest, partition: PartitionId, offset: Offset, record: Record) -> v1::KeyValue {
+    let mut entry = entry(partition, offset, record);
+    // A copy, because a slice would keep its whole batch in memory.
+    entry.value = if request.keys_only { Default::default() } else { entry.value.to_vec().into() };
+    entry
+}
+
+/// The page with a partition's last entries. Its token names the next partition.
+fn last_page_of(partition: &Partition, entries: Vec<v1::KeyValue>) -> v1::ListValuesResponse {
+    let next = Some(partition.id.index + 1).filter(|index| *index < partition.count);
+    let token = next.map(|index| Token::ByKey(PartitionId::new(partition.id.topic, index), None).to_string());
+    v1::ListValuesResponse { entries, next_page_token: token.unwrap_or_default() }
 }

@@ -4,9 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
+use quorate_model::level::STORE_TOKENS_LEVEL;
 use quorate_model::{Offset, Reason, TopicState};
 use quorate_proto::v1::{self, WatchPosition};
 use tokio::time::Instant;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::entry;
 use crate::convert::packing::split;
@@ -50,7 +52,7 @@ impl Session {
             let (cluster, prefix, decoder) = (Arc::clone(&self.cluster), Arc::clone(&prefix), decoder.clone());
             async move {
                 let position = match position {
-                    Some(position) => position,
+                    Some(position) => resumed(&cluster, &partition, position)?,
                     None => first_position(&cluster, &partition, start, deadline).await?,
                 };
                 let fetch = open(&cluster, &partition, position, true, deadline).await?;
@@ -109,7 +111,20 @@ async fn first_position(
         next_offset: fetch.start.get(),
         compacted_offset: fetch.compacted.get(),
         topic_id: partition.id.topic.get(),
+        // An older node refuses JSON that has the field.
+        history: if cluster.router.groups().level() >= STORE_TOKENS_LEVEL { history(cluster, partition) } else { 0 },
     })
+}
+
+/// Identifies a partition's log. A restore keeps the topic's id, but has another group or another cluster.
+fn history(cluster: &Cluster, partition: &Partition) -> u64 {
+    let cluster_id = cluster.map.current().id.unwrap_or_default();
+    xxh3_64(format!("{cluster_id}/{}", partition.group).as_bytes()).max(1)
+}
+
+fn resumed(cluster: &Cluster, partition: &Partition, position: WatchPosition) -> Result<WatchPosition, ApiError> {
+    let is_same = position.history == 0 || position.history == history(cluster, partition);
+    if is_same { Ok(position) } else { Err(ApiError::other_history(&partition.label())) }
 }
 
 async fn open(
