@@ -7,6 +7,7 @@
 mod copying;
 mod filtered;
 mod freeing;
+mod lags;
 mod needed;
 mod queues;
 mod scan;
@@ -25,7 +26,7 @@ use futures::stream::{self, StreamExt};
 use parking_lot::Mutex;
 use quorate_consensus::RaftGroup;
 use quorate_model::level::CLEANUP_LEVEL;
-use quorate_model::{GroupId, SubscriptionId, TopicId};
+use quorate_model::{GroupId, Offset, PartitionMachine, SubscriptionId, TopicId};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
@@ -72,6 +73,8 @@ struct CleanupState {
     urgent_since: Option<Instant>,
     /// Whether it has given up that compaction, so that the next rewrite does none.
     skips_compaction: bool,
+    /// The generation and the cursor of a replacement, and since when they are unchanged.
+    replaced: Option<((u64, Offset), Instant)>,
     /// The bytes of copies for which a disk had no space.
     lacks_bytes: Option<u64>,
 }
@@ -166,6 +169,10 @@ impl Cleaner {
     async fn sweep_lanes(&self, swept: &mut BTreeMap<GroupId, u64>) -> Result<(), ApiError> {
         let before = std::mem::take(swept);
         for group in self.cluster.router.groups().list() {
+            // A replacement may add the rows of messages that the present log lacks.
+            if group.look(PartitionMachine::is_being_replaced) == Some(true) {
+                continue;
+            }
             let generation = group.generation();
             if generation > 0 && before.get(&group.id()) != Some(&generation) {
                 let failure = group.delete_unused_lane_rows().await.err().map(|error| error.to_string());
@@ -186,6 +193,7 @@ impl LedPartition<'_> {
             (self.map.cleanup(self.id.topic), self.map.rewrite_requests(self.id.topic, self.group.id()));
         cleanup.acknowledged_ms.is_some()
             || cleanup.compacts
+            || self.has_to_track_staged()
             || self.look(|it| {
                 it.rewrites().running.is_some()
                     || it.jobs().handled.is_some()

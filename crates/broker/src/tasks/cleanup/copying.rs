@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use quorate_model::partition::block::{BlockBuilder, CopiedBatch};
-use quorate_model::partition::rewrite::CleanupStep;
+use quorate_model::partition::rewrite::{CleanupStep, RewriteKind};
 use quorate_model::partition::streams::StreamKey;
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{Offset, PartitionMachine};
@@ -26,14 +26,21 @@ impl Cleaner {
         let term = led.group.leadership().term;
         // An earlier leader's copies must be applied.
         led.read_barrier().await?;
-        let (running, freed) = led.look(|machine| (machine.rewrites().running.clone(), machine.jobs().freeing.clone()));
+        let (running, kind, freed) =
+            led.look(|it| (it.rewrites().running.clone(), it.rewrite_kind(), it.jobs().freeing.clone()));
         let Some(rewrite) = running else { return Ok(()) };
+        let compacts_before = match kind {
+            Some(RewriteKind::Replacement) => return Ok(()),
+            Some(RewriteKind::Partial { before, .. }) => before,
+            None => rewrite.end,
+        };
         if rewrite.purpose.compacts {
             // The manifest names the offsets in the tier that have no record.
             led.group.records().manifest().await.map_err(|error| ApiError::from_read(error.into(), &led.label()))?;
         }
         let (generation, start) = (rewrite.generation, led.look(PartitionMachine::log_start).max(rewrite.start));
-        let attempt = Attempt { led, rewrite, freed, bytes_per_second: self.bytes_per_second, term, start };
+        let bytes_per_second = self.bytes_per_second;
+        let attempt = Attempt { led, rewrite, freed, compacts_before, bytes_per_second, term, start };
         let (offsets, share) = match attempt.rewrite.purpose.compacts {
             true => attempt.survivors().await.map(|it| (Some(it.offsets), Some(it.share)))?,
             false => {

@@ -29,6 +29,8 @@ pub(super) struct Attempt<'a> {
     pub(super) rewrite: Rewrite,
     /// The messages that the rewrite leaves out, if it frees a queue.
     pub(super) freed: Option<OffsetSet>,
+    /// A compaction keeps the records from this offset on, and they replace nothing.
+    pub(super) compacts_before: Offset,
     pub(super) bytes_per_second: u64,
     /// The leader's term, and the log start when the attempt began.
     pub(super) term: u64,

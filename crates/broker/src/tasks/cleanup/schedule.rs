@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_consensus::DiskSpace;
+use quorate_model::level::REWRITE_KINDS_LEVEL;
 use quorate_model::limits::DELETED_RANGES_MAX;
 use quorate_model::meta::cleanup::CompactionRules;
 use quorate_model::partition::rewrite::{CleanupStep, Purpose, Requests, Rewrite};
@@ -17,10 +18,11 @@ use crate::error::ApiError;
 use crate::routing::status::status_of;
 use crate::status::cleanup::Blocker;
 
-/// The longest time that readers at the end of the log get to see every record before it is compacted.
-const LIVE_READERS_MS: u64 = 60_000;
-/// For how long an erasure, or a deletion that needs ranges, waits for a compaction that a subscription blocks.
-const URGENT_WAIT_MAX: Duration = Duration::from_secs(5);
+/// For how long an erasure waits until the partition has sent the messages that were staged before it.
+const OUTBOX_WAIT_MS: u64 = 5_000;
+/// A replacement is aborted if it gets no copies for this time, and sooner if an erasure waits for it.
+const REPLACEMENT_IDLE_MAX: Duration = Duration::from_secs(20 * 60);
+const REPLACEMENT_IDLE_IN_ERASURE_MAX: Duration = Duration::from_secs(60);
 
 impl Cleaner {
     /// Takes the next step of a partition's rewrite. Returns what it waits for.
@@ -30,10 +32,16 @@ impl Cleaner {
         state: &mut CleanupState,
     ) -> Result<Option<Blocker>, ApiError> {
         let requests = led.map.rewrite_requests(led.id.topic, led.group.id());
+        if led.has_to_track_staged() {
+            led.propose(CleanupStep::TrackStaged).await?;
+        }
         if led.running().is_none() {
             led.begin_if_due(requests, state).await?;
         }
         let Some(rewrite) = led.running() else { return Ok(None) };
+        if led.look(PartitionMachine::is_being_replaced) {
+            return led.watch_replacement(&rewrite, requests, state).await;
+        }
         let is_copying = self.ready.lock().front().is_some_and(|it| it.id() == led.group.id());
         let abort = CleanupStep::Abort { generation: rewrite.generation, has_failed: false };
         if rewrite.purpose.compacts && !led.map.cleanup(led.id.topic).compacts {
@@ -45,16 +53,11 @@ impl Cleaner {
         if rewrite.purpose.compacts
             && let Some(blocker) = led.compaction_blocker(&rewrite, state).await?
         {
-            let is_urgent = led.look(|it| requests.erasure > it.rewrites().fulfilled.erasure || led.needs_ranges(it));
-            state.urgent_since = is_urgent.then(|| state.urgent_since.unwrap_or_else(Instant::now));
-            if state.urgent_since.is_some_and(|since| blocker == Blocker::Lag || since.elapsed() >= URGENT_WAIT_MAX) {
-                // A compaction that began before the erasure gives way to one without the pause for readers.
-                state.skips_compaction =
-                    blocker != Blocker::Lag || rewrite.purpose.requests.erasure == requests.erasure;
-                state.urgent_since = None;
-                led.propose(abort).await?;
+            // The worker must not choose the survivors while the compaction is made partial.
+            let may_limit = led.has_rewrite_kinds() && !self.ready.lock().iter().any(|it| it.id() == led.group.id());
+            if !led.end_wait(&rewrite, &blocker, may_limit, state).await? {
+                return Ok(Some(blocker));
             }
-            return Ok(Some(blocker));
         }
         let lacks_bytes = self.states.lock().get(&led.group.id()).and_then(|it| it.lacks_bytes);
         let blocker =
@@ -87,8 +90,44 @@ impl LedPartition<'_> {
         self.map.kafka_settings(self.id.topic).compaction_rules()
     }
 
+    pub(super) fn has_rewrite_kinds(&self) -> bool {
+        self.cluster.router.groups().level() >= REWRITE_KINDS_LEVEL
+    }
+
+    /// Whether the partition has sent messages to others, and doesn't track that yet.
+    pub(super) fn has_to_track_staged(&self) -> bool {
+        self.has_rewrite_kinds()
+            && self.look(|it| !it.tracks_staged() && !it.outgoing().is_unused() && !it.is_importing())
+    }
+
+    /// Aborts a replacement whose importer has stopped, or that would fill the disks.
+    async fn watch_replacement(
+        &self,
+        rewrite: &Rewrite,
+        requests: Requests,
+        state: &mut CleanupState,
+    ) -> Result<Option<Blocker>, ApiError> {
+        let progress = (rewrite.generation, rewrite.cursor);
+        let known = state.replaced.filter(|(known, _)| *known == progress);
+        let (_, since) = *state.replaced.insert(known.unwrap_or((progress, Instant::now())));
+        let erases = self.look(|machine| requests.erasure > machine.rewrites().fulfilled.erasure);
+        let is_idle = since.elapsed() >= if erases { REPLACEMENT_IDLE_IN_ERASURE_MAX } else { REPLACEMENT_IDLE_MAX };
+        if is_idle || !self.look(PartitionMachine::is_importing) || self.node_without_space(1).await.is_some() {
+            self.propose(CleanupStep::Abort { generation: rewrite.generation, has_failed: false }).await?;
+            return Ok(None);
+        }
+        Ok(Some(Blocker::Import))
+    }
+
+    /// Whether an outbox entry from before the erasure may just have arrived. The rewrite's checkpoint would keep it.
+    fn awaits_outbox(&self) -> bool {
+        let requested_ms = self.map.erasure().time_ms;
+        self.cluster.env.wall_clock_ms().abs_diff(requested_ms) < OUTBOX_WAIT_MS
+            && self.look(|it| it.outgoing().staged().next().is_some_and(|(_, entry)| entry.time_ms <= requested_ms))
+    }
+
     /// Whether a rewrite should free the deleted ranges. A copy gets its freed ranges again from its source.
-    fn needs_ranges(&self, machine: &PartitionMachine) -> bool {
+    pub(super) fn needs_ranges(&self, machine: &PartitionMachine) -> bool {
         let has_enough = || self.group.progress().borrow().deleted_and_stored >= DELETED_RANGES_MAX as u64 / 4;
         machine.has_ranges_to_free() && !self.is_partial_copy() && (!machine.is_importing() || has_enough())
     }
@@ -106,6 +145,15 @@ impl LedPartition<'_> {
             // The request covers every command that was acknowledged before it.
             self.read_barrier().await?;
         }
+        if erases && self.awaits_outbox() {
+            return Ok(());
+        }
+        let has_staged =
+            erases && self.look(PartitionMachine::may_store_staged) && !is_planted(Bug::ErasureSkipsStaged);
+        if has_staged && self.has_rewrite_kinds() && !self.look(PartitionMachine::tracks_staged) {
+            // The next erasure then needs no rewrite, unless the partition stages further messages.
+            self.propose(CleanupStep::TrackStaged).await?;
+        }
         let (rules, now_ms) = (self.rules(), self.now_ms());
         let is_compacted = self.map.cleanup(self.id.topic).compacts && !self.is_partial_copy();
         let oldest_ms = if is_compacted { self.oldest_uncompacted_ms().await } else { None };
@@ -118,7 +166,8 @@ impl LedPartition<'_> {
                 self.needs_ranges(machine),
             )
         });
-        let must_wait = (erases || needs_ranges) && (state.skips_compaction || rules.min_lag_ms > 0);
+        let waits_for_lag = rules.min_lag_ms > 0 && !self.has_rewrite_kinds();
+        let must_wait = (erases || needs_ranges) && (state.skips_compaction || waits_for_lag);
         let compacts = has_replaced && (is_due || is_asked || erases) && !must_wait && !needs_ranges;
         let keeps_replaced = self.map.kafka_settings(self.id.topic).is_compacted()
             && !compacts
@@ -128,7 +177,7 @@ impl LedPartition<'_> {
             compaction: if compacts || !has_replaced { requests.compaction } else { 0 },
             erasure_without_compaction: if erases && keeps_replaced { requests.erasure } else { 0 },
         };
-        if compacts || needs_ranges || (erases && has_deleted) {
+        if compacts || needs_ranges || (erases && has_deleted) || has_staged {
             let expired = now_ms.map(|now| self.look(|machine| machine.tombstones_expire_before(&rules, now)));
             let tombstones_before =
                 if is_planted(Bug::TombstoneGoesAtOnce) { Some(Offset::new(u64::MAX)) } else { expired };
@@ -145,45 +194,6 @@ impl LedPartition<'_> {
         }
         state.skips_compaction = false;
         Ok(())
-    }
-
-    /// When the oldest record after the compacted offset was appended.
-    async fn oldest_uncompacted_ms(&self) -> Option<u64> {
-        let progress = *self.group.progress().borrow();
-        let first = self.group.after_gap(progress.compacted_offset.max(progress.log_start));
-        if first >= progress.stable {
-            return None;
-        }
-        Some(self.cluster.message_times.of(self.group, first).await?.appended_ms)
-    }
-
-    /// Whether `max.compaction.lag.ms` has ended the wait for subscriptions.
-    pub(super) fn is_overdue(&self, rewrite: &Rewrite) -> bool {
-        let waited_ms = self.now_ms().map(|now| now.saturating_sub(rewrite.purpose.time_ms));
-        self.rules().max_lag_ms.is_some_and(|lag| waited_ms >= Some(lag))
-    }
-
-    async fn compaction_blocker(
-        &self,
-        rewrite: &Rewrite,
-        state: &mut CleanupState,
-    ) -> Result<Option<Blocker>, ApiError> {
-        let rules = self.rules();
-        let is_requested = rewrite.purpose.requests.is_beyond(self.look(|machine| machine.rewrites().fulfilled));
-        let is_asked_since =
-            self.map.rewrite_requests(self.id.topic, self.group.id()).compaction > rewrite.purpose.requests.compaction;
-        let for_readers = LIVE_READERS_MS.min(rules.segment_ms).min(rules.max_lag_ms.unwrap_or(u64::MAX));
-        let wait_ms = rules.min_lag_ms.max(if is_requested || is_asked_since { 0 } else { for_readers });
-        // A time in the future comes from a wrong clock, and must not stop compaction until then.
-        let waited_ms = self.now_ms().map_or(0, |now| now.abs_diff(rewrite.purpose.time_ms));
-        if waited_ms < wait_ms {
-            return Ok(Some(Blocker::Lag));
-        }
-        if self.is_overdue(rewrite) {
-            return Ok(None);
-        }
-        let settled = self.settled(state).await?;
-        Ok((settled.offset < rewrite.end).then(|| settled.blocker.unwrap_or(Blocker::Lag)))
     }
 
     /// A node that keeps a majority from storing so many bytes. The leader may use half of its reserve, so that a full

@@ -115,6 +115,9 @@ impl Attempt<'_> {
                 .zip(records)
                 .for_each(|(key, it)| key.key = Some(it.ordering_key).filter(|it| !it.is_empty()));
         }
+        // A record without a key survives.
+        let compacted = self.compacts_before.checked_since(copy.base_offset).unwrap_or(0);
+        keys.iter_mut().skip(usize::try_from(compacted).unwrap_or(usize::MAX)).for_each(|it| it.key = None);
         let is_kept =
             |offset: Offset| kept.get(kept.partition_point(|it| it.end <= offset)).is_some_and(|it| it.start <= offset);
         Ok((copy.base_offset.get()..).map(Offset::new).zip(keys).filter(|(offset, _)| is_kept(*offset)).collect())

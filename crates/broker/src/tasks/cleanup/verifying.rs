@@ -88,7 +88,7 @@ impl Attempt<'_> {
     }
 
     fn pass(&self, is_first: bool) -> Pass<'_> {
-        let counts_lost = is_first && self.rewrite.purpose.compacts && self.led.is_overdue(&self.rewrite);
+        let counts_lost = is_first && self.rewrite.purpose.compacts && self.led.may_lose(&self.rewrite);
         let subscriptions = self.led.look(|machine| {
             let ids = machine.subscriptions().ids().filter(|_| counts_lost);
             let state = |subscription| {
