@@ -46,6 +46,12 @@ pub(crate) fn decrypt(store: &Store, context: &str, stored: &[u8]) -> Result<Byt
     chunked::decrypt(&key, context.as_bytes(), encrypted).map(Bytes::from).ok_or_else(damaged)
 }
 
+/// Whether the current master key wraps the key of an encrypted part.
+pub(crate) fn has_current_key(keys: &KeyFile, stored: &[u8]) -> bool {
+    let wrapped = stored.split_first().and_then(|(length, rest)| rest.get(..(*length).into()));
+    wrapped.is_some_and(|it| keys.decrypt(KEY_PURPOSE, it).is_ok_and(|(_, key)| key.id() == keys.current().id()))
+}
+
 /// The name of a content in the index. Its plain hash would tell a reader of the store whether a known file is there.
 pub(crate) fn index_name(keys: &KeyFile, sha256: &str) -> String {
     sha256_text(&keys.current().hash(INDEX_PURPOSE, sha256.as_bytes()))

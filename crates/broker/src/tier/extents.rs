@@ -1,6 +1,8 @@
 //! Encodes, reads and checks the extents of objects. An extent is one byte that says whether it is encrypted, and then
 //! a block, an index or a manifest.
 
+use std::cmp::Reverse;
+
 use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use quorate_model::Reason;
@@ -13,6 +15,9 @@ use crate::objects::cipher;
 
 const PLAIN: u8 = 0;
 const ENCRYPTED: u8 = 1;
+
+/// The most files that the search for a manifest reads.
+const MANIFEST_CANDIDATES_MAX: usize = 64;
 
 /// The reason why an extent can't be read.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -82,6 +87,42 @@ impl TierStore {
     /// Reads a manifest, without the cache.
     pub(crate) async fn read_manifest(&self, pointer: &ManifestPointer) -> Result<Manifest, Fault> {
         Ok(Manifest::decode(&self.read_extent(pointer.name, &pointer.extent).await?)?)
+    }
+
+    /// Whether a manifest is intact, and encrypted as a new one would be.
+    pub(crate) async fn has_current_key(&self, pointer: &ManifestPointer) -> Result<bool, Fault> {
+        let stored = match self.download(pointer.name, pointer.extent.start, pointer.extent.end).await {
+            Err(Fault::Missing(_) | Fault::Changed(_)) => return Ok(false),
+            stored => stored?,
+        };
+        let is_current = match (stored.split_first(), self.store.keys()) {
+            (Some((&ENCRYPTED, encrypted)), Some(keys)) => cipher::has_current_key(&keys, encrypted),
+            (Some((&PLAIN, _)), None) => true,
+            _ => false,
+        };
+        Ok(is_current && sha256(&stored) == pointer.extent.sha256)
+    }
+
+    /// Finds the newest manifest in the directory of `name`. No hash covers it, but it has those of its objects.
+    pub(super) async fn newest_manifest(&self, name: ObjectName) -> Result<Manifest, Fault> {
+        let unavailable = |error: ApiError| Fault::Unavailable(error.message().to_owned());
+        let listed = self.store.list(&ObjectName::directory(name.cluster, name.group)).await.map_err(unavailable)?;
+        let named = listed.iter().filter_map(|it| {
+            let token = u64::from_str_radix(it.name.rsplit('-').next()?, 16).ok()?;
+            Some((ObjectName { version: ObjectName::version_in(&it.name)?, token, ..name }, it.bytes))
+        });
+        // Names don't tell manifests from objects. Of the files of one version, the manifest is usually the smallest.
+        let mut files: Vec<_> = named.filter(|(other, _)| other.version > name.version).collect();
+        files.sort_unstable_by_key(|(other, bytes)| (Reverse(other.version), *bytes));
+        for (other, bytes) in files.into_iter().take(MANIFEST_CANDIDATES_MAX) {
+            let stored = self.download(other, 0, bytes).await?;
+            let extent = Extent { start: 0, end: bytes, sha256: sha256(&stored) };
+            let manifest = self.open_extent(other, &extent, &stored).ok().and_then(|it| Manifest::decode(&it).ok());
+            if let Some(manifest) = manifest.filter(|it| it.pointer(other, extent).is_some()) {
+                return Ok(manifest);
+            }
+        }
+        Err(Fault::Missing(name))
     }
 
     /// Reads a whole object without the cache, and passes each encoded block to `check`.

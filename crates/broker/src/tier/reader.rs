@@ -127,6 +127,12 @@ impl TierSource for TierReader {
         })
     }
 
+    fn newest_manifest<'a>(&'a self, pointer: &'a ManifestPointer) -> BoxFuture<'a, Result<Arc<Manifest>, String>> {
+        Box::pin(
+            async move { self.tier.newest_manifest(pointer.name).await.map(Arc::new).map_err(|it| it.to_string()) },
+        )
+    }
+
     fn index<'a>(&'a self, object: &'a Object) -> BoxFuture<'a, Result<Arc<ObjectIndex>, String>> {
         Box::pin(async move {
             let decoded = self.wait(self.start_index(object)).await?;

@@ -48,8 +48,13 @@ impl SurvivingTier {
         quorate_broker::tier::open(settings).map(Self).map_err(text)
     }
 
-    async fn remaining(&self, pointer: &ManifestPointer, offsets: Range<Offset>) -> Result<Remaining, String> {
-        Ok(Remaining { manifest: retried(|| self.0.manifest(pointer)).await?, source: Arc::clone(&self.0), offsets })
+    /// Also returns whether the manifest is a newer one. An erasure deletes the old one without a grace period.
+    async fn remaining(&self, pointer: &ManifestPointer, offsets: Range<Offset>) -> Result<(Remaining, bool), String> {
+        let (manifest, is_newer) = match retried(|| self.0.manifest(pointer)).await {
+            Ok(manifest) => (manifest, false),
+            Err(why) => (self.0.newest_manifest(pointer).await.map_err(|_| why)?, true),
+        };
+        Ok((Remaining { manifest, source: Arc::clone(&self.0), offsets }, is_newer))
     }
 }
 
@@ -98,7 +103,13 @@ impl Survivors {
         replay.copies.take_if(|_| !has_copies);
         replay.tier_start = Some(if found.is_ok() { offsets.start } else { end });
         match found {
-            Ok(remaining) => replay.tier = Some(remaining),
+            Ok((remaining, is_newer)) => {
+                replay.tier = Some(remaining);
+                if is_newer && self.map.cleanup(partition.topic).compacts {
+                    let why = "the tier is newer than the directory, so it may lack values that were replaced since";
+                    replay.unread.push(why.to_owned());
+                }
+            }
             Err(why) => replay.note_unread(&offsets, &why),
         }
         Ok(replay)
@@ -125,7 +136,9 @@ impl Replay {
                 Some(block)
             }
             Err(why) => {
-                let unread = start..manifest.objects_from(start).first().map_or(end, |it| it.offsets.end.min(end));
+                // A newer manifest may begin later.
+                let object = manifest.objects_from(start).first().map(|it| &it.offsets);
+                let unread = start..object.map_or(end, |it| end.min(if it.start > start { it.start } else { it.end }));
                 offsets.start = unread.end;
                 self.note_unread(&unread, &why);
                 Block::of(partition, unread, &[], &[]).ok()

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use quorate_model::partition::subscription::Position;
 use quorate_model::partition::subscription::deliver::{Credits, Delivery, SessionId};
-use quorate_model::{AckId, Record};
+use quorate_model::{AckId, Offset, Record};
 use tokio::time::Instant;
 
 use super::proposing::confirm;
@@ -78,6 +78,10 @@ impl DispatchLoop {
                     .for_each(|(delivery, credit)| self.return_credit(delivery.session, credit));
                 if error.reason() == quorate_model::Reason::TierUnavailable {
                     self.dispatcher.recall(&deliveries, now_ms);
+                    // The messages that replicas store themselves needn't wait for the tier.
+                    let local_start = self.group.records().local_start();
+                    let has_moved = deliveries.iter().any(|delivery| delivery.position.offset() < local_start);
+                    self.dispatcher.set_unreadable_before(if has_moved { local_start } else { Offset::new(u64::MAX) });
                     self.delivery_retry_at = Some(Instant::now() + super::reading::TIER_RETRY_PAUSE);
                     // The sessions' unused credit is reported in the next step.
                     return Ok(true);
@@ -119,8 +123,10 @@ impl DispatchLoop {
 
     /// How many deliveries the rate limit allows now; 0 if no message is ready.
     fn deliverable(&mut self, now_ms: u64) -> usize {
-        self.delivery_retry_at.take_if(|at| *at <= Instant::now());
-        let is_ready = !self.is_stopped && self.delivery_retry_at.is_none() && self.dispatcher.has_ready(now_ms);
+        if self.delivery_retry_at.take_if(|at| *at <= Instant::now()).is_some() {
+            self.dispatcher.set_unreadable_before(Offset::ZERO);
+        }
+        let is_ready = !self.is_stopped && self.dispatcher.has_ready(now_ms);
         if is_ready { self.permits.available(self.dispatcher.gauges().ready) } else { 0 }
     }
 

@@ -48,6 +48,10 @@ impl DispatchLoop {
         let Some(want) = self.dispatcher.wants() else { return Ok(false) };
         match want {
             NextRead::Lane { .. } if !self.filtering.is_usable() => Ok(false),
+            NextRead::Lane { from, .. } if self.is_retry_in_tier(from) => {
+                self.dispatcher.offer(from.lane, from.place..from.place.next(), &[]);
+                Ok(true)
+            }
             NextRead::Lane { from, upto } => {
                 let filtered = !is_planted(Bug::FilterLostAtFailover) || self.term == 1;
                 // Only a route dead-letters the messages for which its filter fails.
@@ -73,6 +77,12 @@ impl DispatchLoop {
                 Ok(read > from.place)
             }
         }
+    }
+
+    /// Whether a message waits for a retry, and has moved to the tier. Reading it would stop the later messages during
+    /// an outage of the store.
+    fn is_retry_in_tier(&self, position: Position) -> bool {
+        self.dispatcher.has_retry(position) && position.offset() < self.group.records().local_start()
     }
 
     /// Reads the next messages of a lane, applying the filter if `filtered`. Returns where the read ended, and the

@@ -14,6 +14,9 @@ use crate::settings::StoredObject;
 use crate::status::tier::TierBlocker;
 use crate::tier::Fault;
 
+/// For how long a purge relies on an object that it has read.
+const READ_BACK_VALIDITY: Duration = Duration::from_secs(3_600);
+
 /// The most damaged objects that a status names, and the most that one check reads.
 const DAMAGED_MAX: usize = 10;
 /// The time between two checks while an object is damaged or suspect. It grows up to this factor.
@@ -25,6 +28,8 @@ const CHECK_PAUSE_MAX: Duration = Duration::from_secs(3_600);
 /// The results of a leader's earlier checks.
 #[derive(Default)]
 pub(super) struct Checks {
+    /// The objects that a purge has found intact before the store failed, each with the time of its read.
+    read_back: BTreeMap<ObjectName, Instant>,
     last: Option<Instant>,
     /// The checks in a row that have found damage.
     rechecks: u32,
@@ -149,7 +154,7 @@ impl TierPass<'_> {
 
     /// Fails unless the objects after the local start are intact. Reads those that begin before `unread_end`, which may
     /// have been uploaded days ago. The others were just read back, or aren't purged yet.
-    pub(super) async fn check_unpurged(&self, checks: &Checks, unread_end: Offset) -> Result<(), Unfinished> {
+    pub(super) async fn check_unpurged(&self, checks: &mut Checks, unread_end: Offset) -> Result<(), Unfinished> {
         let ((_, manifest), listing) = (self.manifest().await?, self.list().await?);
         let objects = manifest.objects_from(self.state().local_start.max(self.log_start())).iter();
         let mut sizes = objects
@@ -161,21 +166,35 @@ impl TierPass<'_> {
         };
         let damaged = match sizes.find(is_damaged) {
             Some((name, _)) => Some(name),
-            None => self.first_changed(&Vec::from_iter(objects.take_while(|it| it.offsets.start < unread_end))).await?,
+            None => {
+                let unread = Vec::from_iter(objects.take_while(|it| it.offsets.start < unread_end));
+                self.first_changed(&unread, &mut checks.read_back).await?
+            }
         };
         let Some(name) = damaged else { return Ok(()) };
         self.tier.suspects().insert(name.group, name);
         Err(TierBlocker::Store(format!("object {name} is damaged, so its messages stay on the nodes")).into())
     }
 
-    /// Reads some objects and their manifest, and returns the first that is damaged.
-    async fn first_changed(&self, objects: &[&Object]) -> Result<Option<ObjectName>, Unfinished> {
+    /// Reads some objects and their manifest, and returns the first that is damaged. After a failure of the store,
+    /// `read_back` has the objects that the next call needn't read again.
+    async fn first_changed(
+        &self,
+        objects: &[&Object],
+        read_back: &mut BTreeMap<ObjectName, Instant>,
+    ) -> Result<Option<ObjectName>, Unfinished> {
+        read_back.retain(|_, at| at.elapsed() < READ_BACK_VALIDITY);
         for object in objects {
+            if read_back.contains_key(&object.name) {
+                continue;
+            }
             let _turn = self.node.objects_in_memory.acquire().await;
             if let Err(fault) = self.tier.verify(object, |_| Ok(())).await {
                 return damage(fault).map(|_| Some(object.name));
             }
+            read_back.insert(object.name, Instant::now());
         }
+        read_back.clear();
         let Some(pointer) = self.state().manifest.filter(|_| !objects.is_empty()) else { return Ok(None) };
         self.tier.read_manifest(&pointer).await.err().map(|fault| damage(fault).map(|_| pointer.name)).transpose()
     }

@@ -14,7 +14,7 @@ const SEGMENT_FACTOR: u64 = 4;
 const OBJECTS_PER_COMMIT: usize = 16;
 
 impl TierPass<'_> {
-    pub(super) async fn move_due(&self, memory: &WorkerState) -> Result<(), Unfinished> {
+    pub(super) async fn move_due(&self, memory: &mut WorkerState) -> Result<(), Unfinished> {
         let led = &self.led;
         let Some(mut limits) = led.map.local_retention(led.id.topic) else { return Ok(()) };
         // Imported messages count as new, and a whole history may not fit on the disks.
@@ -39,7 +39,7 @@ impl TierPass<'_> {
                 // The new replica's log would be purged while it is sent.
                 return Err(TierBlocker::Replica.into());
             }
-            self.check_unpurged(&memory.checks, uploaded.as_ref().map_or(end, |start| end.min(*start))).await?;
+            self.check_unpurged(&mut memory.checks, uploaded.as_ref().map_or(end, |start| end.min(*start))).await?;
             self.propose(TierStep::Purge(end)).await?;
             led.cluster.cleanup.tiers.block(led.group.id(), None);
         }

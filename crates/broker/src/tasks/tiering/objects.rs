@@ -168,8 +168,11 @@ impl TierPass<'_> {
                     Err(stop) => return self.commit(version, manifest).await.and(Err(stop)),
                 }
             }
-            // The manifest gets the current key too.
-            self.commit(version, manifest).await?;
+            // An unchanged manifest stays, because the snapshots of disks name it.
+            let has_expired = old.objects_from(self.log_start()).len() < old.objects.len();
+            if !outdated.is_empty() || has_expired || !self.is_stored_with_current_key(&old).await? {
+                self.commit(version, manifest).await?;
+            }
             if outdated.len() < REPLACED_PER_COMMIT {
                 break;
             }
@@ -179,6 +182,12 @@ impl TierPass<'_> {
         }
         self.propose(TierStep::Cleaned { expected: self.state().version, generation: generation.unwrap_or(0), erasure })
             .await
+    }
+
+    /// Whether the manifest that was read is stored as a new one would be. One without retained objects never is.
+    async fn is_stored_with_current_key(&self, read: &Manifest) -> Result<bool, Unfinished> {
+        let Some(pointer) = self.state().manifest else { return Ok(true) };
+        Ok(!read.objects.is_empty() && self.tier.has_current_key(&pointer).await.map_err(ApiError::from)?)
     }
 
     /// Whether an object has a record that was deleted, or that retention has removed.
