@@ -113,11 +113,13 @@ impl Broker {
             Some((topic.name.as_str(), self.cluster.cleanup.of(&group, map, now_ms)?))
         });
         let (topics, led): (Vec<_>, Vec<_>) = named.unzip();
-        text(crate::metrics::cleanup::render(
-            &led,
-            &topics,
-            map.erasure().number.saturating_sub(self.cluster.cleanup.erasure().erased),
-        ))
+        let erasure = self.cluster.cleanup.erasure(map);
+        let erasure = crate::metrics::cleanup::ErasureFigures {
+            is_pending: erasure.erased < map.erasure().number,
+            uncompacted_replicas: self.cluster.cleanup.uncompacted_replicas.load(std::sync::atomic::Ordering::Relaxed),
+            unused_blobs: erasure.unused_blobs,
+        };
+        text(crate::metrics::cleanup::render(&led, &topics, erasure))
     }
 
     fn render_forecasts(&self) -> String {

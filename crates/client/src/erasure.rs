@@ -8,7 +8,7 @@ use quorate_proto::v1::cluster_service_client::ClusterServiceClient;
 use crate::call::call;
 use crate::cluster::Cluster;
 use crate::error::ClientError;
-use crate::wire::wire_duration;
+use crate::wire::{request_id, wire_duration};
 
 /// The last erasure; from [`Cluster::erasure`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,6 +38,10 @@ pub struct NodeErasure {
     pub activity: String,
     /// Up to 20 compacted partitions, as `TOPIC/INDEX`, that keep replaced messages because compaction had to wait.
     pub uncompacted_partitions: Vec<String>,
+    /// Whether the node still has to search the blob store. It doesn't delay [`Erasure::has_reached`].
+    pub searches_blobs: bool,
+    /// The blobs that no message named in that search, and that stay for their grace period.
+    pub unused_blobs: u64,
 }
 
 impl Erasure {
@@ -55,8 +59,9 @@ impl Cluster {
     /// # Errors
     /// `INVALID_ARGUMENT`; `NOT_YET_SUPPORTED` until all nodes are upgraded.
     pub async fn erase(&self, every: Option<Duration>) -> Result<u64, ClientError> {
-        let request = pb::EraseClusterRequest { every: every.map(wire_duration) };
+        let request = pb::EraseClusterRequest { every: every.map(wire_duration), request_id: request_id() };
         let answered = call(self.client().router(), "EraseCluster", |channel| {
+            let request = request.clone();
             Box::pin(async move { ClusterServiceClient::new(channel).erase_cluster(request).await })
         });
         Ok(answered.await.into_result()?.number)
@@ -71,8 +76,14 @@ impl Cluster {
             Box::pin(async move { ClusterServiceClient::new(channel).get_erasure(pb::GetErasureRequest {}).await })
         });
         let pb::GetErasureResponse { number, request_time, every, nodes } = answered.await.into_result()?;
-        let node = |pb::NodeErasure { node_id, answers, erased, activity, uncompacted_partitions, prepared: _ }| {
-            NodeErasure { node_id, answers, erased, activity, uncompacted_partitions }
+        let node = |it: pb::NodeErasure| NodeErasure {
+            node_id: it.node_id,
+            answers: it.answers,
+            erased: it.erased,
+            activity: it.activity,
+            uncompacted_partitions: it.uncompacted_partitions,
+            searches_blobs: it.searches_blobs,
+            unused_blobs: it.unused_blobs,
         };
         Ok(Erasure {
             number,

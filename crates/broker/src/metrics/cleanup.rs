@@ -6,7 +6,7 @@ use quorate_proto::v1::CleanupStatus;
 use super::{MetricFactory, encode, gauge_value};
 
 /// The values of the label `reason`.
-const REASONS: [&str; 11] = [
+const REASONS: [&str; 12] = [
     "subscription",
     "snapshot",
     "transaction",
@@ -17,6 +17,7 @@ const REASONS: [&str; 11] = [
     "paused",
     "turn",
     "tier",
+    "import",
     "failure",
 ];
 
@@ -43,9 +44,20 @@ impl CleanupMetrics {
     }
 }
 
-/// `led` are the partitions that this node leads, and `topics` their topics. `erasures` is the number of erasures that
-/// it is behind.
-pub(crate) fn render(led: &[CleanupStatus], topics: &[&str], erasures: u64) -> Result<String, prometheus::Error> {
+/// A node's part of the last erasure.
+#[derive(Clone, Copy)]
+pub(crate) struct ErasureFigures {
+    pub(crate) is_pending: bool,
+    pub(crate) uncompacted_replicas: u64,
+    pub(crate) unused_blobs: u64,
+}
+
+/// `led` are the partitions that this node leads, and `topics` their topics.
+pub(crate) fn render(
+    led: &[CleanupStatus],
+    topics: &[&str],
+    erasure: ErasureFigures,
+) -> Result<String, prometheus::Error> {
     let registry = Registry::new();
     let make = MetricFactory { registry: &registry };
     let count = |is: &dyn Fn(&CleanupStatus) -> bool| gauge_value(led.iter().filter(|it| is(it)).count());
@@ -66,7 +78,11 @@ pub(crate) fn render(led: &[CleanupStatus], topics: &[&str], erasures: u64) -> R
             .set(waiting.filter_map(|it| Some(it.blocked_for?.seconds)).max().unwrap_or(0));
     }
     make.gauge("erasure_pending", "1 while this node's files may hold messages that the last erasure covers.")?
-        .set((erasures > 0).into());
+        .set(erasure.is_pending.into());
+    let help = "Replicas on this node in which the last erasure may have left replaced values.";
+    make.gauge("erasure_uncompacted_replicas", help)?.set(gauge_value(erasure.uncompacted_replicas));
+    let help = "Blobs that no message named at the last erasure, and that are still stored. One node counts them.";
+    make.gauge("erasure_unused_blobs", help)?.set(gauge_value(erasure.unused_blobs));
     let help = "Jobs that no subscription takes, and unhandled dead letters that retention removes within a day.";
     let waiting = make.gauges("topic_unhandled_messages", help, &["topic"])?;
     let help = "Messages of a queue or its dead-letter topic that were removed although nobody had handled them.";

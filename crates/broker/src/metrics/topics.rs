@@ -38,6 +38,8 @@ struct Traffic {
     bytes_in: AtomicU64,
     messages_out: AtomicU64,
     bytes_out: AtomicU64,
+    messages_imported: AtomicU64,
+    messages_exported: AtomicU64,
 }
 
 /// Name, meaning and value of a counter.
@@ -86,9 +88,20 @@ impl Topics {
             ("bytes_out", "Bytes sent to readers and subscribers at this node.", |traffic| &traffic.bytes_out),
         ];
         let known = self.known.read();
-        for (name, help, number) in counters {
+        // Few topics are copied, so these have a series only from their first message on.
+        let of_copies: [Counter; 2] = [
+            ("messages_imported", "Messages that mirrors and restores have written through this node.", |traffic| {
+                &traffic.messages_imported
+            }),
+            ("messages_exported", "Messages that mirrors and backups have read through this node.", |traffic| {
+                &traffic.messages_exported
+            }),
+        ];
+        let all = counters.map(|it| (it, 0)).into_iter().chain(of_copies.map(|it| (it, 1)));
+        for ((name, help, number), least) in all {
             let series = make.counters(&format!("topic_{name}_total"), help, &["topic"])?;
             let own = known.by_name.iter().filter(|(_, traffic)| self.is_own(traffic));
+            let own = own.filter(|(_, traffic)| number(traffic).load(Ordering::Relaxed) >= least);
             let own = own.map(|(topic, traffic)| (topic.as_str(), traffic));
             for (topic, traffic) in own.chain([(OTHERS, &self.others)]) {
                 series.with_label_values(&[topic]).inc_by(number(traffic).load(Ordering::Relaxed));
@@ -104,6 +117,16 @@ impl Metrics {
         let traffic = self.topics.of(topic);
         traffic.messages_in.fetch_add(batch.count.into(), Ordering::Relaxed);
         traffic.bytes_in.fetch_add(batch.uncompressed_len.into(), Ordering::Relaxed);
+    }
+
+    /// Counts the messages that a mirror or a restore has written.
+    pub(crate) fn topic_imported(&self, topic: &str, messages: u64) {
+        self.topics.of(topic).messages_imported.fetch_add(messages, Ordering::Relaxed);
+    }
+
+    /// Counts the messages that a mirror or a backup has read.
+    pub(crate) fn topic_exported(&self, topic: &str, messages: u64) {
+        self.topics.of(topic).messages_exported.fetch_add(messages, Ordering::Relaxed);
     }
 
     /// Counts messages of a topic that are sent to a client.

@@ -50,7 +50,7 @@ pub(crate) fn status(cluster: &Cluster, request: wire::GetNodeStatusRequest) -> 
         unsound_group_ids: unsound.map(|local| local.state.group.get()).collect(),
         started_ms: cluster.started_ms,
         map_version: map.version,
-        erasure: Some(cluster.cleanup.erasure()),
+        erasure: Some(cluster.cleanup.erasure(&cluster.map.current())),
         group_bytes,
         task_failures: cluster.background.failures().current(),
         version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -5,17 +5,21 @@ mod commands;
 pub(crate) mod export;
 mod push_secrets;
 mod record_backup;
+mod replacement;
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use quorate_model::level::IMPORT_LEVEL;
 use quorate_model::meta::details::Details;
 use quorate_model::meta::encode_owners;
 use quorate_model::meta::import::{ImportChange, ImportCommand};
+use quorate_model::partition::block::Block;
+use quorate_model::partition::import::ImportStep;
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{
-    AccessChange, AccessCommand, ClusterMap, CodecError, GroupId, MapSupplement, MetaCommand, Reason, TopicId,
-    TopicName,
+    AccessChange, AccessCommand, ClusterMap, CodecError, GroupId, MapSupplement, MetaCommand, PartitionCommand, Reason,
+    RecordBatch, Reply, TopicId, TopicName,
 };
 use quorate_proto::v1;
 
@@ -165,6 +169,7 @@ impl Session {
             self.keep_log(&mut request, deadline).await?;
         }
         let commands = commands::of(request, partition.id, cluster.env.wall_clock_ms(), &map)?;
+        let counts: Vec<u64> = commands.iter().map(count_imported).collect();
         let failed = |error| cluster.route_error(error, &partition, Routing::Forward);
         let applied = async {
             let mut pending = Vec::with_capacity(commands.len());
@@ -177,16 +182,42 @@ impl Session {
                         .map_err(failed)?,
                 );
             }
-            for reply in pending {
-                append_reply(cluster.router.outcome(partition.group, reply).await.map_err(failed)?)??;
+            let mut refused = false;
+            for (reply, count) in pending.into_iter().zip(counts) {
+                match cluster.router.outcome(partition.group, reply).await.map_err(failed)? {
+                    Reply::CleanedUp(is_accepted) => refused = !is_accepted,
+                    reply => {
+                        let count = if append_reply(reply)??.duplicate { 0 } else { count };
+                        cluster.metrics.topic_imported(partition.topic.as_str(), count);
+                    }
+                }
             }
-            Ok(v1::ImportPartitionResponse {})
+            Ok(v1::ImportPartitionResponse { refused })
         };
         deadline
             .limit(applied)
             .await
             .map_err(|_| failed(RouteError::Unknown("no reply before the deadline".to_owned())))?
     }
+}
+
+/// Counts the records that a command of an import appends.
+fn count_imported(command: &PartitionCommand) -> u64 {
+    match command {
+        PartitionCommand::ImportBatch(imported) => count_records(&imported.batch),
+        PartitionCommand::ImportStep(ImportStep::Block { block, .. }) => block.summary.count(),
+        _ => 0,
+    }
+}
+
+/// Counts the records in exported batches and blocks.
+fn count_messages(batches: &[v1::ExportedBatch]) -> u64 {
+    let in_block = |block| Block::decode(block).map_or(0, |block| block.summary.count());
+    batches.iter().map(|it| if it.block.is_empty() { count_records(&it.batch) } else { in_block(&it.block) }).sum()
+}
+
+fn count_records(batch: &Bytes) -> u64 {
+    RecordBatch::trusted(batch.clone()).map_or(0, |batch| batch.header().count.into())
 }
 
 /// Whether a restore makes this kind of change.

@@ -4,11 +4,14 @@ use std::time::Duration;
 
 use futures::stream::{self, StreamExt};
 use quorate_model::access::Permission;
+use quorate_model::level::REWRITE_KINDS_LEVEL;
+use quorate_model::limits::REQUEST_ID_BYTES_MAX;
 use quorate_model::meta::cleanup::{CleanupChange, CleanupCommand};
 use quorate_model::meta::deduplication::TopicCommand;
 use quorate_model::meta::topic_options::TopicOptions;
-use quorate_model::{MetaCommand, TopicChange, TopicName};
+use quorate_model::{MetaCommand, Reason, TopicChange, TopicName};
 use quorate_proto::v1;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::Session;
 use crate::convert;
@@ -37,7 +40,16 @@ impl Session {
         deadline: Deadline,
     ) -> Result<v1::EraseClusterResponse, ApiError> {
         let every_ms = request.every.map(|every| convert::duration_ms(every, "every", 0..=u64::MAX)).transpose()?;
-        let command = CleanupCommand::Erase { time_ms: self.now_ms(), every_ms, after: None };
+        let (id, time_ms) = (request.request_id, self.now_ms());
+        if id.len() > REQUEST_ID_BYTES_MAX {
+            let expected = format!("at most {REQUEST_ID_BYTES_MAX} bytes");
+            return Err(ApiError::invalid(Reason::InvalidArgument, "request_id", &id.len(), &expected));
+        }
+        let command = if id.is_empty() || self.cluster.router.groups().level() < REWRITE_KINDS_LEVEL {
+            CleanupCommand::Erase { time_ms, every_ms, after: None }
+        } else {
+            CleanupCommand::EraseOnce { time_ms, every_ms, request: xxh3_64(id.as_bytes()) }
+        };
         self.change(&MetaCommand::Cleanup(Box::new(command)), deadline).await?;
         // An older map would name an erasure that is complete already.
         let map = self.cluster.newest_map(deadline).await.ok_or_else(|| self.cluster.no_metadata_leader())?;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use parking_lot::{Mutex, MutexGuard};
 use quorate_consensus::{Exempt, QueueLimits, RaftGroup};
@@ -24,6 +25,7 @@ pub(crate) enum Blocker {
     NoSubscription,
     Unhandled,
     Export,
+    Import,
     Transaction,
     Replica,
     Deduplication,
@@ -69,6 +71,10 @@ pub(crate) struct CleanupStatus {
     /// Only partitions that this node leads, and that have any.
     work: Mutex<BTreeMap<GroupId, Work>>,
     erasure: Mutex<v1::NodeErasure>,
+    /// The replicas in which the last erasure has left replaced messages.
+    pub(crate) uncompacted_replicas: AtomicU64,
+    /// At the node that cleans up the blob store: the last erasure that it has searched for, and the blobs that stay.
+    pub(crate) blob_search: Mutex<Option<(u64, u64)>>,
     pub(crate) holds: super::holds::ExportHolds,
     pub(crate) tiers: super::tier::TierStatuses,
 }
@@ -84,6 +90,7 @@ impl Blocker {
             }
             Self::Unhandled => ("unhandled", "no subscription takes a job"),
             Self::Export => ("export", "a backup or a mirror still has to read a message"),
+            Self::Import => ("import", "a mirror or a restore replaces the log"),
             Self::Transaction => ("transaction", "a Kafka transaction is open"),
             Self::Replica => ("replica", "a replica is being moved"),
             Self::Deduplication => ("deduplication", "ids of messages or requests are within the deduplication window"),
@@ -233,8 +240,13 @@ impl CleanupStatus {
     }
 
     /// How far this node is with the last erasure.
-    pub(crate) fn erasure(&self) -> v1::NodeErasure {
-        self.erasure.lock().clone()
+    pub(crate) fn erasure(&self, map: &ClusterMap) -> v1::NodeErasure {
+        let search = *self.blob_search.lock();
+        v1::NodeErasure {
+            searches_blobs: search.is_some_and(|(searched, _)| searched < map.erasure().number),
+            unused_blobs: search.map_or(0, |(_, unused)| unused),
+            ..self.erasure.lock().clone()
+        }
     }
 
     pub(crate) fn set_erasure(&self, status: v1::NodeErasure) {

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -10,6 +11,7 @@ use quorate_model::meta::cleanup::{CleanupCommand, Erasure};
 use quorate_model::partition::tier::Tier;
 use quorate_model::{ClusterMap, GroupId, MetaCommand};
 use quorate_proto::v1::NodeErasure;
+use tokio::time::Instant;
 use tracing::info;
 
 use crate::background::{Background, report_cause};
@@ -22,6 +24,8 @@ use crate::routing::status::status_of;
 const POLL: Duration = Duration::from_millis(500);
 /// The pause after a failed attempt. Each reads all files.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
+/// The time between two counts of what a finished erasure has left.
+const COUNT_PERIOD: Duration = Duration::from_secs(5);
 /// The most partitions that a status names.
 const NAMED_MAX: usize = 20;
 
@@ -47,6 +51,7 @@ async fn erase(cluster: &Cluster) {
     let storage = cluster.router.groups().storage();
     let mut erased = storage.load_erasure().await.unwrap_or(0);
     let (mut status, mut pursued) = (NodeErasure { erased, prepared: erased, ..NodeErasure::default() }, None);
+    let mut counted: Option<Instant> = None;
     loop {
         let map = cluster.map.current();
         let number = map.erasure().number;
@@ -56,7 +61,7 @@ async fn erase(cluster: &Cluster) {
             let waiting = match unprepared(cluster, &map).await {
                 Some(why) => Some(why),
                 None => {
-                    (status.prepared, status.uncompacted_partitions) = (number, uncompacted(cluster, &map));
+                    (status.prepared, status.uncompacted_partitions) = (number, uncompacted(cluster, number));
                     cluster.cleanup.set_erasure(status.clone());
                     obstacle(cluster, &map).await
                 }
@@ -79,6 +84,10 @@ async fn erase(cluster: &Cluster) {
                     }
                 }
             }
+        }
+        // Replicas open after a restart, and move.
+        if erased == number && counted.is_none_or(|at| at.elapsed() >= COUNT_PERIOD) {
+            (status.uncompacted_partitions, counted) = (uncompacted(cluster, number), Some(Instant::now()));
         }
         cluster.cleanup.set_erasure(status.clone());
         tokio::time::sleep(POLL).await;
@@ -121,12 +130,16 @@ async fn unprepared(cluster: &Cluster, requested: &ClusterMap) -> Option<String>
     }
 }
 
-/// The compacted partitions in which the erasure has left replaced messages.
-fn uncompacted(cluster: &Cluster, map: &ClusterMap) -> Vec<String> {
-    let names = cluster.router.groups().list().into_iter().filter_map(|group| {
+/// Counts the compacted partitions in which an erasure has left replaced messages, and names the first ones.
+fn uncompacted(cluster: &Cluster, erasure: u64) -> Vec<String> {
+    let (map, mut groups) = (cluster.map.current(), cluster.router.groups().list());
+    groups.retain(|group| {
+        erasure > 0 && group.look(|machine| machine.rewrites().fulfilled.erasure_without_compaction) >= Some(erasure)
+    });
+    cluster.cleanup.uncompacted_replicas.store(groups.len() as u64, Ordering::Relaxed);
+    let names = groups.iter().filter_map(|group| {
         let id = map.partition(group.id())?.0;
-        let left = group.look(|machine| machine.rewrites().fulfilled.erasure_without_compaction)?;
-        (left >= map.erasure().number).then(|| Some(format!("{}/{}", map.topic_by_id(id.topic)?.name, id.index)))?
+        Some(format!("{}/{}", map.topic_by_id(id.topic)?.name, id.index))
     });
     names.take(NAMED_MAX).collect()
 }

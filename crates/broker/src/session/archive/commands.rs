@@ -15,11 +15,18 @@ use super::malformed;
 use crate::error::ApiError;
 
 pub(super) fn of(
-    request: v1::ImportPartitionRequest,
+    mut request: v1::ImportPartitionRequest,
     partition: PartitionId,
     time_ms: u64,
     map: &ClusterMap,
 ) -> Result<Vec<PartitionCommand>, ApiError> {
+    if let Some(step) = request.replacement.take() {
+        if request != (v1::ImportPartitionRequest { group_id: request.group_id, ..Default::default() }) {
+            let expected = "it in a request of its own";
+            return Err(ApiError::invalid(Reason::InvalidArgument, "replacement", &step.generation, expected));
+        }
+        return super::replacement::commands(step, partition, time_ms, map);
+    }
     let v1::ImportPartitionRequest {
         group_id: _,
         start_offset,
@@ -30,6 +37,7 @@ pub(super) fn of(
         source,
         finish,
         skipped_offsets,
+        replacement: _,
     } = request;
     let invalid = |field, value: &dyn std::fmt::Display, expected: &str| {
         Err(ApiError::invalid(Reason::InvalidArgument, field, &value, expected))
@@ -140,7 +148,7 @@ fn checked_positions(encoded: &[u8], map: &ClusterMap) -> Result<Positions, ApiE
     Ok(positions)
 }
 
-fn require_level(level: u32, map: &ClusterMap) -> Result<(), ApiError> {
+pub(super) fn require_level(level: u32, map: &ClusterMap) -> Result<(), ApiError> {
     if map.writable_level() < level { Err(ApiError::not_yet_supported(level, map)) } else { Ok(()) }
 }
 

@@ -12,7 +12,8 @@ use quorate_model::limits::{BATCH_RECORDS_MAX, IMPORT_BATCHES_MAX, IMPORT_BYTES,
 use quorate_model::partition::block::Block;
 use quorate_model::partition::gaps;
 use quorate_model::partition::kafka_transactions::placeholder;
-use quorate_model::{Executed, Offset, PartitionMachine, Reason, RecordBatch};
+use quorate_model::partition::subscription::{Lane, LanePosition};
+use quorate_model::{ClusterMap, Executed, Offset, PartitionMachine, Reason, RecordBatch, TopicId};
 use quorate_proto::internal::FetchExportRequest;
 use quorate_proto::v1::{ExportPartitionRequest, ExportPartitionResponse, ExportedBatch, ExportedRange, SourceMarks};
 use quorate_storage::StoredBatch;
@@ -65,12 +66,41 @@ pub(crate) async fn export(
             }
         }
     };
-    session.cluster.ask_leader(&partition, routing, deadline, Executed::No, ask).await
+    let page = session.cluster.ask_leader(&partition, routing, deadline, Executed::No, ask).await?;
+    if routing == Routing::Forward {
+        session.cluster.metrics.topic_exported(partition.topic.as_str(), super::count_messages(&page.batches));
+    }
+    Ok(page)
 }
 
 fn open_transactions(machine: &PartitionMachine) -> Vec<ExportedRange> {
     let ranges = machine.kafka_transactions().open().flat_map(|(_, open)| &open.offsets);
     ranges.map(|it| ExportedRange { start_offset: it.start.get(), end_offset: it.end.get() }).collect()
+}
+
+/// The end of the running or the last compaction, and of the last one whose verification has begun. A verification
+/// notices only the deletions from before it.
+fn compaction_ends(machine: &PartitionMachine) -> (u64, u64) {
+    let rewrites = machine.rewrites();
+    let running = rewrites.running.as_ref().filter(|it| it.purpose.compacts && !machine.is_being_replaced());
+    let verified = running.filter(|it| it.cursor.max(machine.log_start()) >= it.end);
+    [running, verified].map(|rewrite| rewrite.map_or(rewrites.compacted_offset(), |it| it.end).get()).into()
+}
+
+/// An offset before which all subscriptions have settled every message. `None`: they have settled all.
+fn first_unsettled(machine: &PartitionMachine, map: &ClusterMap) -> Option<Offset> {
+    let (id, log_start) = (machine.partition(), machine.log_start());
+    // The position of a message with a priority or a delay says nothing about its offset.
+    let has_lanes = machine.lanes().end_offsets().values().any(|end| *end > log_start);
+    let firsts = map.subscriptions_of(id.topic).iter().map(|it| match machine.subscriptions().get(it.id) {
+        _ if has_lanes => log_start,
+        Some(state) => {
+            let start = LanePosition::at(state.start().max(log_start));
+            state.lanes().get(&Lane::LOG).map_or(start, |settled| settled.first_unsettled(start)).offset
+        }
+        None => it.start_of(id.index).max(log_start),
+    });
+    firsts.min().filter(|first| *first < machine.next_offset())
 }
 
 /// The offset after a batch, a block or a gap.
@@ -124,7 +154,14 @@ impl Exporter {
             append_offset: Some(machine.append_offset().get()).filter(|offset| *offset > machine.next_offset().get()),
             removed_before_offset: machine.removed_before().get(),
             open_transactions: if lists_open { open_transactions(machine) } else { Vec::new() },
-            generation: machine.rewrites().finished.index,
+            generation: machine.exported_generation(),
+            deletions: machine.deleted().deletions(),
+            erasure: machine.completed_erasure(),
+            erasure_left_values: machine.rewrites().fulfilled.erasure_without_compaction
+                >= machine.completed_erasure().max(1),
+            tombstone_floor: machine.rewrites().tombstone_floor().get(),
+            has_sent: Some(!machine.outgoing().is_unused()),
+            replacement: super::replacement::status(machine),
             compacted_offset: machine.rewrites().compacted_offset().get(),
             freeing_rounds: machine.rewrites().freeing_rounds,
             source: Some(SourceMarks {
@@ -143,6 +180,10 @@ impl Exporter {
             status.holds.release(group, request.copy_id);
         }
         page.is_queue = cleanup.is_queue;
+        if map.partition(group).is_some_and(|(id, _)| map.rewrite_requests(id.topic, group).erasure == 0) {
+            // The partition is newer than the last erasure.
+            page.erasure = map.erasure().number;
+        }
         page.time_ms = session.cluster.env.wall_clock_ms();
         if request.positions {
             // An incremental copy needs no batches to miss deletions. A released mirror leaves out a topic whose
@@ -150,8 +191,12 @@ impl Exporter {
             self.check_rewrites(Offset::new(u64::MAX), request)?;
             let needed = status.needed_offset(&self.group);
             hold(needed, POSITIONS_HOLD);
+            page.unsettled_offset = self.group.look(|it| first_unsettled(it, &map)).flatten().map(Offset::get);
             let until = deadline.within(SENDING_TIME.min(deadline.remaining() / 2));
             page.positions = self.positions(request.reads_jobs, until).await?;
+            (page.compacting_offset, page.verified_offset) = self.group.look(compaction_ends).unwrap_or_default();
+            let destinations = self.group.look(|it| it.transaction_destinations().map(TopicId::get).collect());
+            page.transaction_topic_ids = destinations.unwrap_or_default();
             page.needed_offset = cleanup.acknowledged_ms.map(|_| needed.min(status.needed_offset(&self.group)).get());
         }
         if let Some(from) = request.from_offset {
@@ -177,6 +222,8 @@ impl Exporter {
             }
             // A rewrite may have finished during the read.
             page.compacted_offset = self.check_rewrites(Offset::new(from.max(page.log_start_offset)), request)?.get();
+            let after = self.group.look(|machine| (machine.exported_generation(), machine.deleted().deletions()));
+            (page.generation, page.deletions) = after.unwrap_or((page.generation, page.deletions));
         }
         Ok(page)
     }

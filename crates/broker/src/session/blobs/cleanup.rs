@@ -11,7 +11,7 @@ use quorate_model::blob::BlobId;
 use quorate_model::level::UPKEEP_LEVEL;
 use quorate_model::{ClusterMap, GroupId, PartitionId, Reason, TopicId};
 use quorate_proto::v1;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 use tracing::debug;
 
 use super::references::References;
@@ -35,6 +35,10 @@ struct Cleanup<'a> {
     references: BTreeMap<PartitionId, References>,
     /// Since when each blob has been unused, with this fingerprint.
     unused: BTreeMap<BlobId, (Fingerprint, Instant)>,
+    /// Those that were unused in the first pass after the last erasure.
+    left_by_erasure: BTreeSet<BlobId>,
+    /// Whether this is that pass.
+    follows_erasure: bool,
 }
 
 impl Session {
@@ -45,12 +49,21 @@ impl Session {
             let Ok(settings) = self.cluster.blobs.settings() else { return };
             loop {
                 self.until_leading_is(true).await;
-                let (references, unused) = Default::default();
-                let cleanup = Cleanup { session: &self, grace: settings.grace, references, unused };
+                let (references, unused, left_by_erasure, follows_erasure) = Default::default();
+                let cleanup = Cleanup {
+                    session: &self,
+                    grace: settings.grace,
+                    references,
+                    unused,
+                    left_by_erasure,
+                    follows_erasure,
+                };
+                *self.cluster.cleanup.blob_search.lock() = Some((0, 0));
                 tokio::select! {
                     () = cleanup.run(settings.cleanup_interval()) => {}
                     () = self.until_leading_is(false) => self.report_stored(&Inventory::new()),
                 }
+                *self.cluster.cleanup.blob_search.lock() = None;
             }
         })
     }
@@ -70,14 +83,31 @@ impl Session {
 
 impl Cleanup<'_> {
     async fn run(mut self, interval: Duration) {
+        let (cluster, mut searched) = (&self.session.cluster, 0);
+        // The search follows the erasure's compactions.
+        let erased = || cluster.cleanup.erasure(&cluster.map.current()).erased;
+        let erased_before = cluster.router.groups().storage().load_erasure().await.unwrap_or(0);
         loop {
+            let erasure = erased();
+            self.follows_erasure = erasure > erased_before.max(searched);
             let result = self.pass().await;
             report("", &result);
             if result.is_err() {
                 self.unused.clear();
-                self.session.cluster.metrics.blobs.cleanups_failed.inc();
+                cluster.metrics.blobs.cleanups_failed.inc();
+            } else {
+                if std::mem::replace(&mut searched, erasure) < erasure {
+                    self.left_by_erasure = self.unused.keys().copied().collect();
+                }
+                self.left_by_erasure.retain(|id| self.unused.contains_key(id));
             }
-            sleep(if result.is_ok() { interval } else { interval.min(RETRY_INTERVAL_MAX / 2) }).await;
+            // An erasure doesn't wait for a store that fails, but must not be reported as complete.
+            let left = self.left_by_erasure.len().max((searched < erasure).into());
+            *cluster.cleanup.blob_search.lock() = Some((erasure, left as u64));
+            let next = Instant::now() + if result.is_ok() { interval } else { interval.min(RETRY_INTERVAL_MAX / 2) };
+            while Instant::now() < next && erased() == erasure {
+                sleep_until(next.min(Instant::now() + LEADERSHIP_POLL)).await;
+            }
         }
     }
 
@@ -105,6 +135,7 @@ impl Cleanup<'_> {
                 inventory.remove(id);
             }
         }
+        self.unused.retain(|id, _| inventory.contains_key(id));
         self.session.report_stored(&inventory);
         for entry in index.iter().filter(|entry| !inventory.contains_key(&entry.id)) {
             area.remove_from_index(entry).await?;
@@ -140,7 +171,7 @@ impl Cleanup<'_> {
         for topic in topics.iter().filter_map(|topic| map.topic_by_id(*topic)) {
             for partition in Partition::all(topic)? {
                 let references = self.references.entry(partition.id).or_default();
-                references.update(self.session, &partition, (area, inventory)).await?;
+                references.update(self.session, &partition, (area, inventory), self.follows_erasure).await?;
                 used.extend(references.ids());
             }
         }

@@ -71,12 +71,14 @@ impl References {
         self.newest.keys()
     }
 
-    /// Reads the messages that are new since the last call, and forgets those that retention has removed.
+    /// Reads the messages that are new since the last call, and forgets those that retention has removed. After an
+    /// erasure, it reads all of them.
     pub(super) async fn update(
         &mut self,
         session: &Session,
         partition: &Partition,
         (area, inventory): (&Area, &Inventory),
+        follows_erasure: bool,
     ) -> Result<(), ApiError> {
         if !self.is_loaded {
             *self = Self { is_loaded: true, ..Self::load(session, partition, area).await?.unwrap_or_default() };
@@ -85,7 +87,8 @@ impl References {
         let fetch_from = |start| session.cluster.fetch_uncommitted(partition, start, deadline());
         let mut fetch = fetch_from(Start::Earliest).await?;
         let deleted = session.offsets(partition, deadline()).await?.deleted;
-        if self.bytes <= SMALL_LOG_BYTES || self.is_outdated(deleted, fetch.start) || self.is_partial {
+        let is_erased = follows_erasure && !self.newest.is_empty();
+        if is_erased || self.bytes <= SMALL_LOG_BYTES || self.is_outdated(deleted, fetch.start) || self.is_partial {
             *self = Self { deleted, is_loaded: true, ..Self::default() };
         }
         self.passes += 1;
