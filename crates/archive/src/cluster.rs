@@ -175,8 +175,13 @@ impl Cluster {
     }
 
     pub(crate) async fn positions(&self, group: GroupId) -> Result<Bytes> {
+        Ok(self.log_with_positions(group).await?.positions)
+    }
+
+    /// The offsets of a partition, and its positions.
+    pub(crate) async fn log_with_positions(&self, group: GroupId) -> Result<ExportPartitionResponse> {
         let request = ExportPartitionRequest { holds_nothing: true, ..positions_request(group) };
-        Ok(self.archive.export_partition(request).await?.positions)
+        Ok(self.archive.export_partition(request).await?)
     }
 
     /// Like [`Cluster::positions`], for a cut: a queue holds the messages that they need.

@@ -2,6 +2,7 @@
 
 mod blobs;
 mod consumer_groups;
+mod continued;
 mod partition;
 mod restorer;
 mod risks;
@@ -135,6 +136,7 @@ pub async fn restore(store: &Store, client: &Client, options: &Options, warn: im
     // A subscription without its secrets is paused, so `strict` doesn't object to it.
     warnings.extend(restorer.missing_push_secrets(&originals));
     let mut not_restored = if options.topics.0.is_empty() { restorer.access_left_out() } else { Vec::new() };
+    not_restored.extend(originals.iter().filter_map(risks::dropped_schema));
     if options.with_access && !run.access.as_ref().is_some_and(|it| it.is_included) {
         return Err(Error::Refused("--with-access: that run of the backup was created without it".to_owned()));
     }

@@ -261,7 +261,7 @@ pub(crate) struct Schema {
     id: u64,
 }
 
-fn binding(map: &ClusterMap, topic: &str) -> Option<SchemaBinding> {
+pub(crate) fn binding(map: &ClusterMap, topic: &str) -> Option<SchemaBinding> {
     TopicSettings::decode(&*map.catalog.get(Kind::Topic, topic)?.bytes).ok()?.schema
 }
 

@@ -4,12 +4,12 @@ use std::ops::Range;
 
 use quorate_model::level::GAPS_LEVEL;
 use quorate_model::partition::import::Positions;
-use quorate_model::partition::kafka_transactions::placeholder;
 use quorate_model::{ClusterMap, GroupId, Offset, PartitionId, RecordBatch};
 use quorate_proto::v1::ExportedBatch;
 
 use super::{Damage, Restorer};
 use crate::cluster::Cursor;
+use crate::deletions::{Deletions, is_real};
 use crate::import::Importer;
 use crate::original::Original;
 use crate::placeholders::{self, Placeholders, SKIP_OFFSETS_MAX};
@@ -30,14 +30,12 @@ pub(super) struct Outcome {
     pub(super) is_compacted_since: bool,
 }
 
-/// Whether a batch is a placeholder for the records of an aborted Kafka transaction.
-fn is_aborted(batch: &ExportedBatch) -> bool {
-    RecordBatch::trusted(batch.batch.clone()).is_ok_and(|batch| placeholder::is_placeholder(&batch))
-}
-
 /// The files of both runs, in order. Where both have the offsets of a Kafka transaction that was open in the earlier
 /// run, only the later one counts.
-fn segments<'a>(before: Option<&'a Partition>, after: Option<&'a Partition>) -> impl Iterator<Item = &'a Segment> {
+pub(super) fn segments<'a>(
+    before: Option<&'a Partition>,
+    after: Option<&'a Partition>,
+) -> impl Iterator<Item = &'a Segment> {
     let is_replaced = move |part: &Partition, segment: &Segment| {
         part.is_provisional(segment) && after.is_some_and(|after| after.start <= segment.start.max(part.start))
     };
@@ -109,6 +107,13 @@ impl Restorer<'_> {
         }
         self.target.start_at(to, first.start).await?;
         let has_real_gaps = map.writable_level() >= GAPS_LEVEL;
+        let deletions = Deletions::new(id, map, before.map_or_else(Vec::new, |_| positions.deleted.clone()));
+        if has_real_gaps
+            && let Err(error) = self.match_run(original, [before, after], (id, to), &present, &deletions, map).await
+        {
+            outcome.damage.push(damage(error, Some(first.start..present.end_offset))?);
+            return Ok(outcome);
+        }
         // The offset up to which the backup was read. The copy's log ends before it if it is the end of a gap.
         let (mut next, mut gaps) = (present.end_offset.max(first.start), Vec::new());
         let mut importer = Importer::new(&self.target, to, next, (!has_real_gaps).then_some(&filler));
@@ -133,15 +138,19 @@ impl Restorer<'_> {
             if segment.end <= next {
                 continue;
             }
-            batches.retain(|batch| batch.base_offset >= next);
+            let start = next;
+            batches.retain(|it| {
+                it.base_offset >= start || (has_real_gaps && is_real(it) && Cursor::after(it).offset > start)
+            });
             let unwanted = batches.iter().position(|batch| !is_wanted(batch.base_offset, batch.appended_ms));
             next = unwanted.map_or(segment.end, |position| batches[position].base_offset);
             batches.truncate(unwanted.unwrap_or(batches.len()));
-            let real = batches.iter().filter(|it| placeholders::offsets_of(it).is_none() && !is_aborted(it));
+            let real = batches.iter().filter(|it| is_real(it));
             let count =
                 |it| if blocks::is_block(it) { blocks::count(it) } else { Cursor::after(it).offset - it.base_offset };
             outcome.messages += real.map(count).sum::<u64>();
-            importer.append(batches).await?;
+            // Kafka's consumers can read the topic before it has its positions.
+            importer.append(if has_real_gaps { deletions.leave_out(batches, start)? } else { batches }).await?;
             if unwanted.is_some() {
                 break;
             }
@@ -185,7 +194,7 @@ impl Restorer<'_> {
     }
 
     /// Reads a segment, with checksums for the partition `to`. Cuts blocks as [`blocks::for_restore`] does.
-    async fn read(
+    pub(super) async fn read(
         &self,
         segment: &Segment,
         (from, to): (PartitionId, PartitionId),

@@ -4,14 +4,16 @@ use quorate_model::ClusterMap;
 
 use super::Restorer;
 use crate::access::AccessSummary;
+use crate::cluster::groups;
 use crate::original::Original;
-use crate::settings::replication_factor;
+use crate::settings::{binding, replication_factor};
 
 /// Topics or subscriptions that a warning names.
 const NAMES_MAX: usize = 5;
 
 impl Restorer<'_> {
-    /// Warns of data that becomes open to everybody, of lower replication factors, and of ids that will repeat.
+    /// Warns of data that becomes open to everybody, of lower replication factors, of ids that will repeat, and of
+    /// messages that may be missing.
     pub(super) fn risks(
         &self,
         originals: &[Original],
@@ -49,6 +51,16 @@ impl Restorer<'_> {
                 "this cluster is below feature level 3, so topics with a limit on size skip no offsets: {}; upgrade \
                  all nodes first",
                 listed(&unskipped, "topics")
+            ));
+        }
+        let is_overtaken = |group| self.parts(group)[0].is_some_and(|it| it.overtaken);
+        let overtaken = originals.iter().filter(|it| !it.is_renamed() && groups(&it.topic).any(is_overtaken));
+        let overtaken = Vec::from_iter(overtaken.map(|it| it.name.to_string()));
+        if !overtaken.is_empty() {
+            risks.push(format!(
+                "retention or compaction removed messages of {} during the backup; those that were moved to another \
+                 topic meanwhile may be missing",
+                listed(&overtaken, "topics")
             ));
         }
         risks
@@ -93,6 +105,12 @@ impl Restorer<'_> {
         }
         left_out
     }
+}
+
+/// Describes the schema that a renamed copy doesn't get. Attaching it would refuse messages that such a copy accepts.
+pub(super) fn dropped_schema(original: &Original) -> Option<String> {
+    let schema = binding(&original.map, original.topic.name.as_str()).filter(|_| original.is_renamed())?;
+    Some(format!("the schema {} of the original; `quorate schema attach` gives it to {}", schema.name, original.name))
 }
 
 pub(super) fn listed(names: &[String], kind: &str) -> String {

@@ -1,0 +1,180 @@
+//! Replaces the log of a copy before a sync would make it differ from its source (ADR 0106).
+//!
+//! Source and copy compact at different times. A deletion then uncovers an older value in one of them, and nothing in
+//! the other.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_model::level::REWRITE_KINDS_LEVEL;
+use quorate_model::partition::import::Positions;
+use quorate_model::sabotage::{Bug, is_planted};
+use quorate_model::{ClusterMap, GroupId, Offset, PartitionId};
+use quorate_proto::v1::{ExportPartitionRequest, ExportPartitionResponse, SourceMarks};
+use tokio::time::{Instant, sleep};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::follower::{COPY_AGAIN, Link, Pair};
+use super::pairs;
+use crate::blobs::Named;
+use crate::cluster::Cursor;
+use crate::cut::{Cut, is_outrun, is_overtaken, may_revive};
+use crate::deletions::Deletions;
+use crate::original::Original;
+use crate::replacement::Replacement;
+use crate::{Error, Result};
+
+/// After this time without progress, a mirror takes over the replacement of another.
+const IDLE_MAX: Duration = Duration::from_secs(15);
+/// The interval between two looks at the end of the copy's log.
+const END_POLL: Duration = Duration::from_millis(200);
+
+/// The target groups that a sync has checked, each with its replacement while that is running.
+#[derive(Default)]
+pub(super) struct Replacements(BTreeMap<GroupId, Option<AbortOnDropHandle<Result<()>>>>);
+
+/// What this process last wrote to the target groups.
+pub(super) struct Written<'a> {
+    pub(super) positions: &'a BTreeMap<GroupId, Bytes>,
+    pub(super) freeing_rounds: &'a BTreeMap<GroupId, u64>,
+}
+
+impl Replacements {
+    /// Starts the replacements that a topic needs before it gets the cut's positions. Returns whether all have ended.
+    pub(super) async fn prepare(
+        &mut self,
+        link: &Arc<Link>,
+        (original, target): (&Original, &ClusterMap),
+        cut: &Cut,
+        written: &Written<'_>,
+    ) -> Result<bool> {
+        let mut is_prepared = true;
+        for (index, (from, to)) in (0..).zip(pairs(original, target)) {
+            let Some(cut) = cut.get(&from) else { continue };
+            if let Entry::Vacant(unchecked) = self.0.entry(to) {
+                let id = PartitionId::new(original.topic.id, index);
+                let deletions = needed(link, (original, target), (id, to), cut, written).await?;
+                let task = deletions.map(|deletions| {
+                    let pair = Pair { label: format!("{}/{index}", original.name), topic: id.topic, from, to };
+                    let (link, cut) = (Arc::clone(link), cut.clone());
+                    AbortOnDropHandle::new(tokio::spawn(async move { link.replace(&pair, &cut, &deletions).await }))
+                });
+                unchecked.insert(task);
+            }
+            let task = self.0.entry(to).or_default();
+            if let Some(ended) = task.take_if(|task| task.is_finished()) {
+                ended.await.map_err(|error| Error::Source(error.to_string()))??;
+            }
+            is_prepared &= task.is_none();
+        }
+        Ok(is_prepared)
+    }
+}
+
+/// Returns the cut's deletions if the copy's log must be replaced.
+async fn needed(
+    link: &Link,
+    (original, target): (&Original, &ClusterMap),
+    (id, to): (PartitionId, GroupId),
+    cut: &ExportPartitionResponse,
+    written: &Written<'_>,
+) -> Result<Option<Deletions>> {
+    let can_replace = target.writable_level() >= REWRITE_KINDS_LEVEL;
+    let is_compacted = cut.compacted_offset > 0 || target.cleanup(id.topic).compacts;
+    // The copy of a queue keeps the jobs that its positions need, which the source may have freed.
+    let may_have_missed = can_replace
+        && cut.needed_offset.is_none()
+        && cut.freeing_rounds > written.freeing_rounds.get(&to).copied().unwrap_or(0) + 1;
+    if !(is_compacted || may_have_missed) || is_planted(Bug::MirrorKeepsOwnLog) {
+        return Ok(None);
+    }
+    let deleted = Positions::decode(&cut.positions)?.deleted;
+    let last = written.positions.get(&to).map(|it| Positions::decode(it)).transpose()?;
+    if !may_have_missed && (deleted.is_empty() || last.is_some_and(|it| it.deleted == deleted)) {
+        return Ok(None);
+    }
+    let (wanted, copy) = (Deletions::new(id, target, deleted), link.target.log_with_positions(to).await?);
+    if may_have_missed && cut.freeing_rounds > copy.source.unwrap_or_default().freeing_rounds + 1 {
+        return Ok(Some(wanted));
+    }
+    let present = Deletions::new(id, target, Positions::decode(&copy.positions)?.deleted);
+    // A deletion from the log start uncovers nothing.
+    let within = wanted.ranges().iter().filter(|range| range.start.get() > copy.log_start_offset);
+    let first_new = within.flat_map(|range| present.kept(range.clone())).next().map_or(u64::MAX, |new| new.start.get());
+    if first_new < cut.verified_offset && cut.verified_offset > cut.compacted_offset {
+        return Err(Error::Source(format!("it waits for the end of a compaction in partition {}", id.index)));
+    }
+    // A record has replaced others only if a compaction has covered it. Those before the marks are the same in both.
+    let same_offset = copy.source.unwrap_or_default().compacted_offset;
+    let compacted_offset = cut.compacted_offset.max(copy.compacted_offset).max(copy.compacting_offset);
+    if first_new >= compacted_offset || (compacted_offset == same_offset && cut.compacted_offset == same_offset) {
+        return Ok(None);
+    }
+    if !can_replace {
+        return Err(Error::Source(format!(
+            "a deletion in partition {} may uncover an older value in the copy of {}; upgrade all nodes of the \
+             target, or {COPY_AGAIN}",
+            id.index, original.name
+        )));
+    }
+    Ok(Some(wanted))
+}
+
+impl Link {
+    async fn replace(&self, pair: &Pair, cut: &ExportPartitionResponse, deletions: &Deletions) -> Result<()> {
+        let replacement = Replacement::begin(&self.target, pair.to, deletions, IDLE_MAX).await?;
+        let log = replacement.log();
+        let result = self.read_again(pair, cut, replacement).await;
+        if result.is_err() {
+            log.abort().await;
+        }
+        result
+    }
+
+    /// Fails if the source meanwhile removes records in a way that would make the copy wrong.
+    async fn read_again(&self, pair: &Pair, cut: &ExportPartitionResponse, mut into: Replacement<'_>) -> Result<()> {
+        let offsets = into.log().offsets();
+        let mut cursor = Cursor { offset: offsets.start, released_ms: 0 };
+        let mut compacted_offset = cut.compacted_offset;
+        while cursor.offset < offsets.end {
+            let _permit = self.page_permits.acquire().await;
+            let request = ExportPartitionRequest {
+                seen_compacted_offset: cut.compacted_offset,
+                holds_nothing: true,
+                ..cursor.request(pair.from)
+            };
+            let page = self.source.archive().export_partition(request).await?;
+            let has_ended = page.batches.is_empty() && page.end_offset < offsets.end;
+            let lacks_needed = is_overtaken(cut, cursor.offset, &page) || is_outrun(cut, cursor.offset, &page);
+            if lacks_needed || may_revive(cut, &page) || has_ended {
+                return Err(Error::Source(
+                    "the source has removed messages while the copy's log was replaced".to_owned(),
+                ));
+            }
+            compacted_offset = compacted_offset.max(page.compacted_offset);
+            if self.abilities.borrow().has_blobs() {
+                // The target may have deleted the blob of a record that its own compaction had removed.
+                let mut named = Named::default();
+                page.batches.iter().for_each(|batch| named.add_batch(batch));
+                named.0.retain(|_, at| at.is_none_or(|at| !into.is_deleted(Offset::new(at))));
+                self.copy_blobs(&pair.label, pair.topic, &named).await?;
+            }
+            into.add(&page.batches).await?;
+            let at_start = Cursor { offset: cursor.offset.max(page.log_start_offset), ..cursor };
+            cursor = page.batches.last().map_or(at_start, Cursor::after);
+        }
+        // After a compaction meanwhile, a key's only record may follow the replaced ones.
+        let began = Instant::now();
+        while self.target.offsets(pair.to).await?.end_offset < compacted_offset {
+            if began.elapsed() >= IDLE_MAX {
+                return Err(Error::Source("the copy is too far behind for its log to be replaced".to_owned()));
+            }
+            sleep(END_POLL).await;
+        }
+        let marks = SourceMarks { compacted_offset: cut.compacted_offset, freeing_rounds: cut.freeing_rounds };
+        into.finish(marks, cut.tombstone_floor).await
+    }
+}
