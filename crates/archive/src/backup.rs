@@ -1,10 +1,11 @@
 //! Creates, lists, verifies and prunes backups. A backup consists of runs, each a restorable point in time.
 
+mod maintenance;
 mod source_cut;
 mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use quorate_client::Client;
 use quorate_model::inventory::{self, Method, State};
@@ -12,18 +13,16 @@ use quorate_model::{ClusterMap, GroupId, TopicName};
 use quorate_proto::v1::RecordBackupRequest;
 use serde::Serialize;
 
-use self::source_cut::{CUT_ATTEMPTS, SourceCut};
+pub use self::maintenance::{Tally, Verified, list, prune, verify};
+use self::source_cut::{CUT_ATTEMPTS, OVERTAKEN_ATTEMPTS, SourceCut};
 use self::writer::{CopiedBlobs, Writer};
 use crate::access::AccessSummary;
 use crate::cluster::{Cluster, Exported, secret_warnings};
 use crate::cut::Cut;
-use crate::run::blobs::{self, BlobFiles, Content};
+use crate::run::blobs::{BlobFiles, Content};
 use crate::run::groups::Coordinator;
 use crate::run::{DATA, Partition, Run, Stale, marks};
 use crate::{Error, MissingBlob, Result, Store, authority, each};
-
-/// The age from which a file that no run lists is pruned. A younger one may belong to a backup in progress.
-const ORPHAN_AGE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 /// The options of [`create`].
 #[derive(Clone, Copy, Debug, Default)]
@@ -49,6 +48,10 @@ pub struct Summary {
     pub bytes: u64,
     /// Number of partitions that the run has in an older state, or not at all.
     pub incomplete_partitions: u64,
+    /// The run has no message that was deleted before the cluster's erasure with this number; 0: none, or unknown.
+    pub erasure: u64,
+    /// Number of partitions in which that erasure may have left replaced values.
+    pub uncompacted_partitions: u64,
 }
 
 /// A partition that couldn't be read up to the time of a run.
@@ -81,6 +84,10 @@ pub struct Created {
     pub hidden_secrets: Vec<String>,
     /// The partitions that couldn't be read.
     pub incomplete: Vec<Incomplete>,
+    /// The partitions, as `TOPIC/INDEX`, in which retention or compaction kept removing unsettled messages before they
+    /// were copied. Those that a subscription moved to another topic during the run may be in neither.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub overtaken_partitions: Vec<String>,
     /// Damaged files of newer runs than the one that this run builds on.
     pub damaged_runs: Vec<String>,
     /// Why the cluster wasn't informed of the run. Its metrics then show an older one.
@@ -114,6 +121,8 @@ impl From<&Run> for Summary {
             bytes: partitions().flat_map(|it| &it.segments).map(|it| it.bytes).sum(),
             incomplete_partitions: (partitions().filter(|it| it.stale.is_some()).count()
                 + run.incomplete_coordinators().count()) as u64,
+            erasure: run.erasure(),
+            uncompacted_partitions: partitions().filter(|it| it.keeps_replaced).count() as u64,
         }
     }
 }
@@ -132,15 +141,18 @@ pub async fn create(client: &Client, store: &Store, options: Options) -> Result<
     let reusable = last.iter().flat_map(Run::files).filter(|file| present.contains_key(*file)).collect();
     let mut writer = Writer { source, store, present: &present, reusable, blobs: None };
     let earlier = |group: &GroupId| last.as_ref()?.partitions.get(group);
-    let (mut partitions, mut attempts) = (BTreeMap::new(), 1..CUT_ATTEMPTS);
+    let (mut partitions, mut attempt) = (BTreeMap::<GroupId, Partition>::new(), 0);
     let (source_cut, deleted) = loop {
         let mut taken = SourceCut::take(&writer.source, with_access, last.as_ref(), store).await?;
         if taken.exported.has_blob_store == Some(true) {
             writer.blobs.get_or_insert_default();
         }
         let (deleted, outrun) = taken.copy(&writer, last.as_ref(), &mut partitions).await?;
-        if outrun.is_empty() || attempts.next().is_none() {
-            let why = || Error::Source(format!("it has freed jobs before they were copied, {CUT_ATTEMPTS} times"));
+        attempt += 1;
+        let is_overtaken = attempt <= OVERTAKEN_ATTEMPTS && partitions.values().any(|it| it.overtaken);
+        if (outrun.is_empty() && !is_overtaken) || attempt == CUT_ATTEMPTS {
+            let why =
+                || Error::Source(format!("it has removed messages before they were copied, {CUT_ATTEMPTS} times"));
             taken.failures.extend(outrun.into_iter().map(|group| (group, why())));
             break (taken, deleted);
         }
@@ -213,6 +225,7 @@ pub async fn create(client: &Client, store: &Store, options: Options) -> Result<
         hidden_secrets: secret_warnings(&hidden_secrets).collect(),
         skipped: partial.into_iter().map(|it| it.name).collect(),
         incomplete: run.incomplete(&map),
+        overtaken_partitions: run.overtaken(&map),
         damaged_runs,
         unrecorded,
         missing_blobs,
@@ -264,115 +277,4 @@ async fn newest_readable(store: &Store, runs: &[(u64, String)]) -> Result<(Optio
         }
     }
     Ok((None, damaged))
-}
-
-/// Lists the readable runs, the oldest first, and the error of an unreadable one.
-///
-/// # Errors
-/// If there is no run.
-pub async fn list(store: &Store) -> Result<(Vec<Summary>, Option<Error>)> {
-    let runs = Run::list_some(store).await?;
-    let loaded =
-        each(runs.iter().map(async |(_, file)| Ok(Run::load(store, file).await.map(|run| Summary::from(&run)))));
-    let (mut summaries, mut unreadable) = (Vec::new(), None);
-    for run in loaded.await? {
-        match run {
-            Ok(summary) => summaries.push(summary),
-            Err(error) => unreadable = Some(error),
-        }
-    }
-    summaries.sort_by_key(|run| run.time_ms);
-    Ok((summaries, unreadable))
-}
-
-/// The runs and files that were verified or pruned.
-#[derive(Debug, Default, Serialize)]
-pub struct Tally {
-    /// Number of runs.
-    pub runs: u64,
-    /// Number of other files.
-    pub files: u64,
-}
-
-/// Reads every file of every run once. Returns the missing and damaged files, each with its problem.
-///
-/// # Errors
-/// If there is no run, or the store fails.
-pub async fn verify(store: &Store) -> Result<(Tally, BTreeMap<String, String>)> {
-    let finding = |read: Result<()>| match read {
-        Err(Error::Damaged { file, why }) => Ok(Some((file, why))),
-        other => other.map(|()| None),
-    };
-    let (runs, mut seen, mut findings) = (Run::list_some(store).await?, BTreeSet::new(), Vec::new());
-    for (_, file) in &runs {
-        let run = match Run::load(store, file).await {
-            Ok(run) => run,
-            Err(error) => {
-                findings.push(finding(Err(error))?);
-                continue;
-            }
-        };
-        if !seen.contains(&run.map) {
-            findings.push(finding(run.map(store).await.map(drop))?);
-        }
-        let positions = run.partitions.values().filter(|it| !seen.contains(&it.positions));
-        findings.extend(each(positions.map(async |it| finding(it.positions(store).await.map(drop)))).await?);
-        let segments = run.partitions.values().flat_map(|it| it.segments.iter().map(|segment| (it.id, segment)));
-        let segments = segments.filter(|(_, it)| !seen.contains(&it.file));
-        findings.extend(each(segments.map(async |(id, it)| finding(it.batches(store, id).await.map(drop)))).await?);
-        let offsets = run.coordinators.values().filter(|it| it.file.as_ref().is_some_and(|file| !seen.contains(file)));
-        findings.extend(each(offsets.map(async |it| finding(it.offsets(store).await.map(drop)))).await?);
-        for list in run.partitions.values().filter_map(|it| it.blobs.as_ref()) {
-            if !seen.insert(list.clone()) {
-                continue;
-            }
-            match blobs::load(store, list).await {
-                Ok(listed) => {
-                    let parts = listed.iter().flat_map(|it| it.files()).filter(|file| seen.insert((*file).clone()));
-                    findings.extend(each(parts.map(async |file| finding(store.get(file).await.map(drop)))).await?);
-                }
-                Err(error) => findings.push(finding(Err(error))?),
-            }
-        }
-        seen.extend(run.files().cloned());
-    }
-    for file in store.list(crate::encryption::KEYS).await?.into_keys() {
-        findings.push(finding(store.get_raw(&file).await.map(drop))?);
-        seen.insert(file);
-    }
-    for (_, file) in authority::list(store).await? {
-        findings.push(finding(store.get(&file).await.map(drop))?);
-        seen.insert(file);
-    }
-    Ok((Tally { runs: runs.len() as u64, files: seen.len() as u64 }, findings.into_iter().flatten().collect()))
-}
-
-/// Deletes the runs and files that aren't needed to restore the time `keep` before the newest run, or any later one.
-///
-/// # Errors
-/// If a run that stays can't be read; then nothing is deleted.
-pub async fn prune(store: &Store, keep: Duration) -> Result<Tally> {
-    let (files, runs) = (store.list(DATA).await?, Run::list_some(store).await?);
-    let newest_ms = runs.last().map_or(0, |(time_ms, _)| *time_ms);
-    let outside =
-        runs.partition_point(|(time_ms, _)| Duration::from_millis(newest_ms.saturating_sub(*time_ms)) >= keep);
-    let (old, kept) = runs.split_at(outside.saturating_sub(1));
-    let is_old = |written: &SystemTime| written.elapsed().is_ok_and(|age| age > ORPHAN_AGE);
-    let mut unused: BTreeSet<String> =
-        files.into_iter().filter(|(_, written)| is_old(written)).map(|(file, _)| file).collect();
-    let mut blob_files = BlobFiles::default();
-    for (_, file) in old {
-        // A damaged run or list names no files. They are deleted as orphans after `ORPHAN_AGE`.
-        let Ok(run) = Run::load(store, file).await else { continue };
-        unused.extend(run.files().cloned().chain(blob_files.of(store, &run).await.unwrap_or_default()));
-    }
-    for (_, file) in kept {
-        let run = Run::load(store, file).await?;
-        run.files().chain(&blob_files.of(store, &run).await?).for_each(|file| _ = unused.remove(file));
-    }
-    let oldest_ms = kept.first().map_or(0, |(time_ms, _)| *time_ms);
-    unused.extend(authority::list(store).await?.into_iter().filter(|(ms, _)| *ms < oldest_ms).map(|(_, file)| file));
-    each(old.iter().map(|(_, file)| store.delete(file))).await?;
-    each(unused.iter().map(|file| store.delete(file))).await?;
-    Ok(Tally { runs: old.len() as u64, files: unused.len() as u64 })
 }

@@ -33,14 +33,19 @@ pub(crate) type Cut = BTreeMap<GroupId, ExportPartitionResponse>;
 /// The partitions that couldn't be read, each with its error.
 pub(crate) type Failures = BTreeMap<GroupId, Error>;
 
-/// How long a cut waits for open Kafka transactions.
+/// What a cut does about open Kafka transactions.
 #[derive(Clone, Copy)]
-pub(crate) struct TransactionWait {
-    /// After this time, a partition's end moves past them, and `open_transactions` has their records. `None`: never.
-    /// A node of an older version can't do that.
-    pub(crate) skip_after: Option<Duration>,
-    /// After this time, the partition fails.
-    pub(crate) fail_after: Duration,
+pub(crate) enum TransactionWait {
+    /// A partition's end lies beyond them. The caller waits until it can read that far.
+    Later,
+    /// The cut waits for them.
+    Now {
+        /// After this time, a partition's end moves past them, and `open_transactions` has their records. A node of an
+        /// older version can't do that.
+        skip_after: Duration,
+        /// After this time, the partition fails.
+        fail_after: Duration,
+    },
 }
 
 /// The entry of a cut, from the answer with the positions and the later one with the end.
@@ -48,9 +53,19 @@ fn joined(read: ExportPartitionResponse, end: ExportPartitionResponse) -> Export
     // A node of an older version names no offset.
     let needed_offset = read.needed_offset.or(read.is_queue.then_some(read.log_start_offset));
     let needed_offset = needed_offset.filter(|_| !is_planted(Bug::OutrunCutAccepted));
-    // A rewrite between the two answers may have freed messages that the positions need.
-    let generation = if needed_offset.is_some() { read.generation } else { end.generation };
-    ExportPartitionResponse { positions: read.positions, needed_offset, generation, ..end }
+    // A rewrite between the two answers counts as one during the copy.
+    ExportPartitionResponse {
+        log_start_offset: end.log_start_offset,
+        end_offset: end.end_offset,
+        uncommitted_end_offset: end.uncommitted_end_offset,
+        append_offset: end.append_offset,
+        removed_before_offset: end.removed_before_offset,
+        open_transactions: end.open_transactions,
+        time_ms: end.time_ms,
+        has_sent: end.has_sent,
+        needed_offset,
+        ..read
+    }
 }
 
 /// Whether a topic has freed acknowledged messages that the positions of a `cut` still need, and that the copy lacks.
@@ -59,6 +74,21 @@ pub(crate) fn is_outrun(cut: &ExportPartitionResponse, copied: u64, now: &Export
     cut.needed_offset.filter(|_| copied < cut.end_offset).is_some_and(|needed| {
         now.generation != cut.generation || now.log_start_offset > copied.max(needed).max(now.removed_before_offset)
     })
+}
+
+/// Like [`is_outrun`], for retention and compaction. A subscription may have moved those messages to another topic
+/// after the cut, so that the copy has them in neither.
+pub(crate) fn is_overtaken(cut: &ExportPartitionResponse, copied: u64, now: &ExportPartitionResponse) -> bool {
+    let first = cut.unsettled_offset.filter(|_| cut.needed_offset.is_none()).map(|offset| offset.max(copied));
+    first.filter(|first| *first < cut.end_offset).is_some_and(|first| {
+        now.log_start_offset > first.max(now.removed_before_offset)
+            || now.compacted_offset > first.max(cut.compacted_offset)
+    })
+}
+
+/// Whether the source may have removed both a record that the copy has, and the deleted one that had replaced it.
+pub(crate) fn may_revive(cut: &ExportPartitionResponse, now: &ExportPartitionResponse) -> bool {
+    now.compacted_offset > cut.compacted_offset && now.deletions != cut.deletions
 }
 
 pub(crate) fn replace_state(positions: &mut Positions, id: SubscriptionId, state: Option<SubscriptionState>) {
@@ -85,15 +115,18 @@ impl Cluster {
     ) -> Result<ExportPartitionResponse> {
         let mut offsets = self.offsets(group).await?;
         let end = offsets.uncommitted_end_offset.unwrap_or_default();
+        let TransactionWait::Now { skip_after, fail_after } = wait else {
+            return Ok(ExportPartitionResponse { end_offset: offsets.end_offset.max(end), ..offsets });
+        };
         while offsets.end_offset < end {
-            if wait.skip_after.is_some_and(|after| began.elapsed() >= after) {
+            if began.elapsed() >= skip_after {
                 let request = ExportPartitionRequest { group_id: group.get(), uncommitted: true, ..Default::default() };
                 let open = self.archive().export_partition(request).await?;
                 if let Some(end_offset) = open.uncommitted_end_offset.filter(|_| !open.open_transactions.is_empty()) {
                     return Ok(ExportPartitionResponse { end_offset, ..open });
                 }
             }
-            if began.elapsed() >= wait.fail_after {
+            if began.elapsed() >= fail_after {
                 let first = offsets.end_offset;
                 return Err(Error::Source(format!("a Kafka transaction is still open at offset {first}")));
             }
@@ -140,6 +173,13 @@ impl Cluster {
                 Ok(answer) => _ = cut.insert(group, answer),
                 Err(error) => _ = failures.insert(group, error),
             }
+        }
+        for group in originals.iter().filter(|it| it.destinations().is_empty()).flat_map(|it| groups(&it.topic)) {
+            // No route, dead letter or transaction moves the messages of such a partition.
+            cut.get_mut(&group)
+                .filter(|it| it.has_sent == Some(false))
+                .into_iter()
+                .for_each(|it| it.unsettled_offset = None);
         }
         let (now, _) = self.map().await?;
         Ok(Some(cut).filter(|_| !originals.iter().any(|it| it.has_grown_in(&now))))

@@ -72,6 +72,11 @@ impl GroupOffsets {
         Ok(all)
     }
 
+    /// The topic of each offset.
+    pub(crate) fn topics(&self) -> impl Iterator<Item = TopicId> {
+        self.0.values().flat_map(BTreeMap::keys).map(|partition| partition.topic)
+    }
+
     /// Keeps the offsets in the partitions of `ends`, and lowers each to the end of its partition's copy. A consumer
     /// whose offset lies beyond that end would reset, or skip new messages.
     pub(crate) fn within(mut self, ends: &BTreeMap<PartitionId, u64>) -> Self {

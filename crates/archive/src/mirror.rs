@@ -1,12 +1,14 @@
 //! Keeps copies of topics in a second cluster. The process is stateless: it resumes at the end of the target's logs.
 //!
 //! One follower task per partition copies messages as they arrive. A *sync* records the source's subscription positions
-//! and log ends (a *cut*), waits until all followers have passed those ends, and then writes the subscriptions and
-//! positions. So no position is ever ahead of its log.
+//! and log ends (a *cut*), waits until a topic's followers have passed those ends, and then writes its
+//! subscriptions and positions. So no position is ever ahead of its log.
 
 mod consumer_groups;
 mod follower;
+mod pending;
 mod promotion;
+mod replacing;
 mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::join_all;
 use quorate_client::Client;
 use quorate_model::level::GAPS_LEVEL;
 use quorate_model::meta::import::ImportCommand;
@@ -22,16 +25,17 @@ use quorate_model::partition::import::Positions;
 use quorate_model::{ClusterMap, GroupId, TopicId, TopicName};
 use quorate_proto::v1::SourceMarks;
 use tokio::sync::{Semaphore, watch};
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use self::consumer_groups::WrittenOffsets;
-use self::follower::{Abilities, Follower, Link, Pair, Progress};
+use self::follower::{Abilities, Follower, Link, Pair};
+use self::pending::{Followers, PendingSync};
 pub use self::promotion::{Promoted, promote, promotions};
+use self::replacing::Written;
 pub use self::status::{Status, copies, status};
 use crate::blobs::Named;
 use crate::cluster::{Cluster, groups, secret_warnings};
 use crate::cut::{Cut, Failures, TransactionWait, replace_state};
-use crate::group_offsets::ByCoordinator;
 use crate::original::Original;
 use crate::owners::SentOwners;
 use crate::{AT_ONCE, Error, Result, Selection, catalog, each, settings};
@@ -39,8 +43,12 @@ use crate::{AT_ONCE, Error, Result, Selection, catalog, each, settings};
 /// Unchanged positions are written again after this time, in case a slower mirror has overwritten them.
 const REWRITE_AFTER: Duration = Duration::from_secs(300);
 
-/// How long a sync waits for open Kafka transactions. After that, it goes on without their topics.
-const TRANSACTION_WAIT: TransactionWait = TransactionWait { skip_after: None, fail_after: Duration::from_secs(30) };
+/// For how long a sync waits for all of its topics, before it writes those that are ready.
+const SLOW_TOPIC_WAIT: Duration = Duration::from_secs(1);
+/// The pause before a sync checks its other topics again.
+const PENDING_PAUSE: Duration = Duration::from_millis(200);
+/// The most syncs that wait. Each holds the positions of all partitions.
+const PENDING_SYNCS_MAX: usize = 8;
 
 /// How a mirror runs.
 #[derive(Clone, Debug)]
@@ -87,7 +95,7 @@ pub async fn run(
     let mut mirror = Mirror {
         link,
         followers: BTreeMap::new(),
-        pending: None,
+        pending: Vec::new(),
         written: BTreeMap::new(),
         freeing_rounds: BTreeMap::new(),
         written_offsets: WrittenOffsets::default(),
@@ -106,10 +114,9 @@ pub async fn run(
 
 struct Mirror {
     link: Arc<Link>,
-    /// The followers, by source group and target group.
-    followers: BTreeMap<(GroupId, GroupId), Follower>,
-    /// The sync that waits for the followers.
-    pending: Option<PendingSync>,
+    followers: Followers,
+    /// The syncs that wait for followers, the oldest first. Each topic waits in at most one.
+    pending: Vec<PendingSync>,
     /// The positions last written to each target group. Saves idle partitions a log entry per sync.
     written: BTreeMap<GroupId, Bytes>,
     /// The [`SourceMarks::freeing_rounds`] of target groups.
@@ -119,16 +126,6 @@ struct Mirror {
     /// The topics in which half messages of the selected topics have asked for their decisions. They are mirrored too.
     check_topics: BTreeSet<TopicId>,
     cleared_at: Instant,
-}
-
-struct PendingSync {
-    time_ms: u64,
-    originals: Vec<Original>,
-    cut: Cut,
-    /// The progress of the followers before the cut, by source group.
-    before: BTreeMap<GroupId, Progress>,
-    /// The offsets of consumer groups, read before the ends of the logs.
-    group_offsets: ByCoordinator,
 }
 
 /// The time up to which a sync that began at `time_ms` is complete. If the source is a mirror, that is its last sync.
@@ -176,43 +173,75 @@ impl Mirror {
         }
         self.follow(&originals, &target);
 
-        let mut sync = match self.pending.take() {
-            Some(sync) => sync,
-            None => {
-                let group_offsets = link.source.group_offsets().await?;
-                let mut failures = Failures::new();
-                let before = self.followers.iter().map(|((from, _), it)| (*from, it.progress())).collect();
-                let cut = link.source.cut(&originals, &mut failures, TRANSACTION_WAIT).await?;
-                let Some(cut) = cut else { return Ok(()) };
-                if self.finds_check_topics(&cut, &originals, &map)? {
-                    return Ok(());
-                }
-                for original in &originals {
-                    if let Some(error) = groups(&original.topic).find_map(|group| failures.get(&group)) {
-                        (link.report)(format!("{} isn't synced: {error}", original.name));
-                    }
-                }
-                PendingSync { time_ms, originals, cut, before, group_offsets }
+        self.write_ready().await?;
+        self.begin_sync(time_ms, originals, &map).await?;
+        while !self.pending.is_empty() {
+            let all = join_all(self.pending.iter().map(|sync| sync.wait(&self.followers)));
+            _ = timeout_at(until.min(Instant::now() + SLOW_TOPIC_WAIT), all).await;
+            self.write_ready().await?;
+            if Instant::now() >= until {
+                break;
+            } else if !self.pending.is_empty() {
+                sleep(PENDING_PAUSE).await;
             }
-        };
-        let Ok(passed) = timeout_at(until, self.passed(&sync)).await else {
-            self.pending = Some(sync);
+        }
+        Ok(())
+    }
+
+    /// Takes a cut for the topics that wait for no earlier one.
+    async fn begin_sync(&mut self, time_ms: u64, originals: Vec<Original>, source: &ClusterMap) -> Result<()> {
+        let link = Arc::clone(&self.link);
+        let is_pending = |id: &TopicId| self.pending.iter().any(|sync| sync.unwritten.contains(id));
+        let unwritten: BTreeSet<_> = originals.iter().map(|it| it.topic.id).filter(|id| !is_pending(id)).collect();
+        if unwritten.is_empty() || self.pending.len() >= PENDING_SYNCS_MAX {
+            return Ok(());
+        }
+        let group_offsets = link.source.group_offsets().await?;
+        let (mut failures, before) = (Failures::new(), pending::progress(&self.followers));
+        let Some(cut) = link.source.cut(&originals, &mut failures, TransactionWait::Later).await? else {
             return Ok(());
         };
-        // A route's position must not count messages that the copy of its destination lacks.
-        let mut behind: BTreeSet<_> = sync
-            .originals
-            .extract_if(.., |it| !groups(&it.topic).all(|group| passed.contains(&group)))
-            .map(|it| it.topic.id)
-            .collect();
-        while !behind.is_empty() {
-            behind = sync
-                .originals
-                .extract_if(.., |it| !it.destinations().is_disjoint(&behind))
-                .map(|it| it.topic.id)
-                .collect();
+        if self.finds_check_topics(&cut, &originals, source)? {
+            return Ok(());
         }
-        self.write(sync).await
+        for original in &originals {
+            if let Some(error) = groups(&original.topic).find_map(|group| failures.get(&group)) {
+                (link.report)(format!("{} isn't synced: {error}", original.name));
+            }
+        }
+        self.pending.push(PendingSync::new(time_ms, (originals, unwritten), (cut, before), group_offsets));
+        Ok(())
+    }
+
+    /// Writes the topics that are ready. After an error, those get a new cut.
+    async fn write_ready(&mut self) -> Result<()> {
+        let mut result = Ok(());
+        for mut sync in std::mem::take(&mut self.pending) {
+            if result.is_ok() {
+                result = self.write_ready_of(&mut sync).await;
+            }
+            self.pending.extend(Some(sync).filter(|sync| !sync.unwritten.is_empty()));
+        }
+        result
+    }
+
+    async fn write_ready_of(&mut self, sync: &mut PendingSync) -> Result<()> {
+        let ready = sync.ready(&self.followers, &self.link);
+        if ready.is_empty() {
+            return Ok(());
+        }
+        let (target, mut prepared) = (self.link.target.map().await?.0, Vec::new());
+        let written = Written { positions: &self.written, freeing_rounds: &self.freeing_rounds };
+        for original in ready {
+            let id = original.topic.id;
+            match sync.replacements.prepare(&self.link, (&original, &target), &sync.cut, &written).await {
+                Ok(false) => continue,
+                Ok(true) => prepared.push(original),
+                Err(error) => (self.link.report)(format!("{} isn't synced: {error}", original.name)),
+            }
+            sync.unwritten.remove(&id);
+        }
+        if prepared.is_empty() { Ok(()) } else { self.write(sync, prepared, &target).await }
     }
 
     /// Notes the check topics of the cut's half messages. Returns whether one is new and not among `originals`.
@@ -251,21 +280,6 @@ impl Mirror {
         }
     }
 
-    /// Waits until each follower has passed the cut or has stopped. Returns the source groups that have passed,
-    /// and have every message that their positions need. The others get the positions of a later cut.
-    async fn passed(&self, PendingSync { cut, before, .. }: &PendingSync) -> BTreeSet<GroupId> {
-        let mut passed = BTreeSet::new();
-        for ((from, _), follower) in &self.followers {
-            if let Some(cut) = cut.get(from)
-                && let Some(progress) = follower.reaches(cut.end_offset).await
-                && !progress.has_outrun(before.get(from).copied().unwrap_or_default(), cut)
-            {
-                passed.insert(*from);
-            }
-        }
-        passed
-    }
-
     /// Finds the topics whose source has freed deleted ranges that the copy has never got. For the other partitions,
     /// returns the marks to store after their positions.
     async fn check_deletions(
@@ -300,17 +314,13 @@ impl Mirror {
         Ok((problems, marks))
     }
 
-    async fn write(
-        &mut self,
-        PendingSync { time_ms, mut originals, cut, group_offsets, .. }: PendingSync,
-    ) -> Result<()> {
-        let target = &self.link.target;
+    async fn write(&mut self, sync: &PendingSync, mut originals: Vec<Original>, map: &ClusterMap) -> Result<()> {
+        let (target, time_ms, cut) = (&self.link.target, sync.time_ms, &sync.cut);
         // Another mirror may have written a newer sync.
-        let (map, _) = target.map().await?;
         originals.retain(|it| {
             map.imports.get(&it.topic.id).is_some_and(|import| import.synced_ms < complete_until(it, time_ms))
         });
-        let (problems, marks) = self.check_deletions(&originals, &map, &cut).await?;
+        let (problems, marks) = self.check_deletions(&originals, map, cut).await?;
         self.leave_out(&mut originals, &problems);
         let rewrites = self.cleared_at.elapsed() > REWRITE_AFTER;
         if rewrites {
@@ -369,7 +379,7 @@ impl Mirror {
             self.freeing_rounds.insert(to, marks.freeing_rounds);
         }
         let importing: Vec<_> = originals.iter().filter(|it| it.importing_in(&map).is_some()).cloned().collect();
-        self.written_offsets.sync(&self.link, group_offsets, (&importing, &cut), rewrites).await;
+        self.written_offsets.sync(&self.link, &sync.group_offsets, (&importing, cut), rewrites).await;
         let mut by_time: BTreeMap<u64, Vec<_>> = BTreeMap::new();
         for original in &originals {
             by_time.entry(complete_until(original, time_ms)).or_default().push(original.topic.id);

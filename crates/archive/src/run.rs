@@ -100,12 +100,27 @@ pub(crate) struct Partition {
     /// The first record of an open Kafka transaction. Its records are gaps here, so the next run copies from there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) open_from: Option<u64>,
-    /// The last rewrite of the log when the run began; 0: none. The files of another generation aren't reused.
+    /// The generation of the log when the run began. The files of another generation aren't reused.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) generation: u64,
     /// Before this offset, the files may lack records that later ones replace.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) compacted_offset: u64,
+    /// The compacted offset when the run began, if a compaction has finished during it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) first_compacted_offset: Option<u64>,
+    /// The rewrites that had freed deleted ranges. The positions have only the ranges of the last one.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) freeing_rounds: u64,
+    /// The files have no message that was deleted before this erasure; 0: none, or unknown.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) erasure: u64,
+    /// Whether that erasure may have left replaced values.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) keeps_replaced: bool,
+    /// Whether retention or compaction removed messages that the positions need, before they were copied.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) overtaken: bool,
     /// Whether the messages were searched for blobs.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) is_scanned: bool,
@@ -217,6 +232,18 @@ impl Run {
         self.partitions.values().flat_map(Partition::files).chain(offsets).chain([&self.map])
     }
 
+    /// The last erasure that every partition includes; 0: none, or unknown.
+    pub(crate) fn erasure(&self) -> u64 {
+        let is_missing = |it: &Partition| it.stale.as_ref().is_some_and(|stale| stale.as_of_ms.is_none());
+        self.partitions.values().filter(|it| !is_missing(it)).map(|it| it.erasure).min().unwrap_or(0)
+    }
+
+    /// The [overtaken](Partition::overtaken) partitions, as `TOPIC/INDEX`.
+    pub(crate) fn overtaken(&self, map: &ClusterMap) -> Vec<String> {
+        let ids = self.partitions.values().filter(|it| it.overtaken).map(|it| it.id);
+        ids.filter_map(|id| Some(format!("{}/{}", map.topic_by_id(id.topic)?.name, id.index))).collect()
+    }
+
     pub(crate) fn incomplete(&self, map: &ClusterMap) -> Vec<Incomplete> {
         let partitions = self.partitions.values().filter_map(|it| it.incomplete(&map.topic_by_id(it.id.topic)?.name));
         partitions.chain(self.incomplete_coordinators()).collect()
@@ -252,6 +279,11 @@ impl Partition {
             open_from: None,
             generation: 0,
             compacted_offset: 0,
+            first_compacted_offset: None,
+            freeing_rounds: 0,
+            keeps_replaced: false,
+            erasure: 0,
+            overtaken: false,
             is_scanned: false,
             blobs: None,
         }

@@ -47,6 +47,12 @@ impl Store {
         Self::open(location)
     }
 
+    /// An empty store in memory, for simulations.
+    #[must_use]
+    pub fn in_memory() -> Self {
+        Self { files: Objects::in_memory(), location: "memory://".to_owned(), keys: None }
+    }
+
     /// Creates a subdirectory with mode 0700, unless the store is a bucket.
     pub(crate) fn create_private_directory(&self, name: &str) -> Result<()> {
         create_private_directory(&self.location, name)

@@ -14,6 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use object_store::local::LocalFileSystem;
+use object_store::memory::InMemory;
 use object_store::path::Path;
 pub use object_store::{Error, GetResult, ObjectMeta, Result};
 use object_store::{ObjectStore, ObjectStoreExt, PutMode, UpdateVersion};
@@ -84,6 +85,13 @@ impl Objects {
                 })
             }
         }
+    }
+
+    /// An empty store in memory, for simulations.
+    #[must_use]
+    pub fn in_memory() -> Self {
+        let clients = Arc::new(Clients::of_directory(Arc::new(InMemory::new())));
+        Self { clients, without_checksum: None, directory: None }
     }
 
     /// The directory; `None` for a bucket.
@@ -161,15 +169,16 @@ impl Objects {
     }
 
     /// Writes a small object, unless `is_kept` accepts the present content. Of concurrent calls, each sees what those
-    /// before it wrote, if the store has conditional replacement or file locks.
-    pub async fn replace_unless(&self, name: &str, content: Bytes, is_kept: impl Fn(&[u8]) -> bool) -> Result<()> {
-        let (_lock, mut retries, mut refused) = (self.lock(name).await?, 1..CONFLICT_ATTEMPTS, None);
+    /// before it wrote, if the store has conditional replacement or file locks. Returns `false` if this call has
+    /// replaced the object without either.
+    pub async fn replace_unless(&self, name: &str, content: Bytes, is_kept: impl Fn(&[u8]) -> bool) -> Result<bool> {
+        let (lock, mut retries, mut refused) = (self.lock(name).await?, 1..CONFLICT_ATTEMPTS, None);
         loop {
             let mut mode = PutMode::Create;
             if let Some(present) = self.get(name).await? {
                 let ObjectMeta { e_tag, version, size, .. } = present.meta.clone();
                 if size <= SMALL_BYTES as u64 && is_kept(&present.bytes().await?) {
-                    return Ok(());
+                    return Ok(true);
                 }
                 mode = PutMode::Update(UpdateVersion { e_tag, version });
                 // A store that refuses the version which it still has lacks conditional replacement.
@@ -190,7 +199,7 @@ impl Objects {
                 Err(error) if is_conflict(&error) && retries.next().is_some() => {
                     tokio::time::sleep(CONFLICT_PAUSE).await
                 }
-                result => return result,
+                result => return result.map(|()| lock.is_some() || mode != PutMode::Overwrite),
             }
         }
     }
@@ -203,10 +212,12 @@ impl Objects {
             // The file may belong to another user.
             let file = File::create(&path).or_else(|_| File::open(&path)).ok()?;
             let mut retries = 1..LOCK_ATTEMPTS;
-            while matches!(file.try_lock(), Err(TryLockError::WouldBlock)) && retries.next().is_some() {
-                std::thread::sleep(CONFLICT_PAUSE);
+            loop {
+                match file.try_lock() {
+                    Err(TryLockError::WouldBlock) if retries.next().is_some() => std::thread::sleep(CONFLICT_PAUSE),
+                    locked => return locked.ok().map(|()| file),
+                }
             }
-            Some(file)
         });
         Ok(locking.await?)
     }

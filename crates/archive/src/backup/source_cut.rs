@@ -16,10 +16,14 @@ use crate::{Error, Result, Store, each};
 /// A transaction that was committed before the run ends in its partitions within seconds. At a node of an older
 /// version, the run waits a little longer than the longest timeout.
 const TRANSACTION_WAIT: TransactionWait =
-    TransactionWait { skip_after: Some(Duration::from_secs(5)), fail_after: Duration::from_secs(16 * 60) };
+    TransactionWait::Now { skip_after: Duration::from_secs(5), fail_after: Duration::from_secs(16 * 60) };
 
 /// Attempts to take a cut while topics are being deleted or changed, and to copy one before a queue frees its jobs.
 pub(super) const CUT_ATTEMPTS: usize = 5;
+
+/// The first of those attempts that are also repeated if retention or compaction has overtaken them. A later one is
+/// kept with a warning: it is better than the state of the last run.
+pub(super) const OVERTAKEN_ATTEMPTS: usize = 2;
 
 pub(super) struct SourceCut {
     pub(super) exported: Exported,

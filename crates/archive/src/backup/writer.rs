@@ -13,7 +13,7 @@ use quorate_proto::v1::{ExportPartitionRequest, ExportPartitionResponse};
 
 use crate::blobs::{Blob, Named};
 use crate::cluster::{Cluster, Cursor};
-use crate::cut::is_outrun;
+use crate::cut::{is_outrun, is_overtaken, may_revive};
 use crate::run::blobs::{Content, ListedBlob};
 use crate::run::{DATA, Partition, Segment, split_positions};
 use crate::segments::SegmentWriter;
@@ -56,14 +56,14 @@ impl Writer<'_> {
     }
 
     /// Copies what `earlier` lacks: the last run's entry, or this run's for an earlier cut if it `is_of_this_run`.
-    /// Returns `None` if the cut is [outrun](is_outrun).
+    /// Returns `None` if the cut is [outrun](is_outrun), or the copy [may revive](may_revive) a key.
     pub(super) async fn partition(
         &self,
         (group, id): (GroupId, PartitionId),
         cut: &ExportPartitionResponse,
         (earlier, is_of_this_run): (Option<&Partition>, bool),
     ) -> Result<Option<Partition>> {
-        // The older files have records that a rewrite has removed, and may lack the tombstones and deletions for them.
+        // The older files have records that were removed, and may lack the tombstones and deletions for them.
         let current = earlier.filter(|it| it.generation == cut.generation);
         let retained =
             current.iter().flat_map(|it| it.segments.iter().take_while(|segment| !it.is_provisional(segment)));
@@ -77,6 +77,7 @@ impl Writer<'_> {
             return Ok(None);
         }
         let (mut start, copy_id) = (cut.log_start_offset, self.source.copy_id);
+        let mut overtaken = is_overtaken(cut, 0, cut);
         let mut writer = SegmentWriter::new(self.store, group, id, segments, start);
         let (mut end, mut compacted_offset) = (cut.end_offset, cut.compacted_offset);
         while writer.cursor.offset < end {
@@ -84,9 +85,10 @@ impl Writer<'_> {
             let request =
                 ExportPartitionRequest { uncommitted, seen_compacted_offset, copy_id, ..writer.cursor.request(group) };
             let page = self.source.archive().export_partition(request).await?;
-            if is_outrun(cut, writer.cursor.offset, &page) {
+            if is_outrun(cut, writer.cursor.offset, &page) || may_revive(cut, &page) {
                 return Ok(None);
             }
+            overtaken |= is_overtaken(cut, writer.cursor.offset, &page);
             // After a compaction during the run, a key's only record may be newer than the cut.
             if page.batches.iter().any(blocks::is_block) {
                 compacted_offset = compacted_offset.max(page.compacted_offset);
@@ -123,6 +125,11 @@ impl Writer<'_> {
             open_from: open.keys().next().copied(),
             generation: cut.generation,
             compacted_offset,
+            first_compacted_offset: Some(cut.compacted_offset).filter(|first| *first < compacted_offset),
+            keeps_replaced: cut.erasure_left_values,
+            freeing_rounds: cut.freeing_rounds,
+            erasure: cut.erasure,
+            overtaken,
             is_scanned: self.blobs.is_some(),
             blobs: self.list_blobs(group, named, known, &cut.positions).await?,
             ..Partition::new(id, start..end, positions, segments)

@@ -67,8 +67,9 @@ impl<'a> Directory<'a> {
         Ok(self.store.files.create(&self.path(name), content.into()).await?)
     }
 
-    /// Stores a signed checkpoint, unless another signer has stored one of that size or beyond.
-    pub(super) async fn advance_checkpoint(&self, checkpoint: &Checkpoint, note: &str, key: &Key) -> Result<()> {
+    /// Stores a signed checkpoint, unless another signer has stored one of that size or beyond. Returns `false`
+    /// if the store couldn't rule that out.
+    pub(super) async fn advance_checkpoint(&self, checkpoint: &Checkpoint, note: &str, key: &Key) -> Result<bool> {
         let is_kept = |present: &[u8]| {
             let present = Checkpoint::open(&String::from_utf8_lossy(present), key);
             present.is_ok_and(|it| it.origin == checkpoint.origin && it.size >= checkpoint.size)

@@ -49,6 +49,8 @@ pub struct Progress {
     pub signed: u64,
     /// Offsets that the round signed as missed, because their messages were gone.
     pub missed: u64,
+    /// Checkpoints that the round wrote without a lock or a condition. They may replace a newer one of another signer.
+    pub unlocked_writes: u64,
     /// Offsets that existed when the round began, and are still unsigned; `None`: unknown.
     pub lag: Option<u64>,
     /// Why the round stopped early. The next round tries again.
@@ -206,7 +208,7 @@ impl<'a> Context<'a> {
         each(tiles.into_iter().map(async |(tile, content)| directory.put(&tile.path(), content).await)).await?;
         let checkpoint = Checkpoint { origin: log.checkpoint.origin.clone(), size: tree.size, root };
         let note = self.key.sign(&checkpoint.text())?;
-        directory.advance_checkpoint(&checkpoint, &note, self.key).await?;
+        progress.unlocked_writes += u64::from(!directory.advance_checkpoint(&checkpoint, &note, self.key).await?);
         for level in (0..log.tree.edge.len()).map(Some).chain([None]) {
             let before = Tile::last(level, log.tree.size);
             if before.width > 0 && before.index < Tile::last(level, tree.size).index {

@@ -21,7 +21,7 @@ impl WrittenOffsets {
     pub(super) async fn sync(
         &mut self,
         link: &Link,
-        read: ByCoordinator,
+        read: &ByCoordinator,
         (originals, cut): (&[Original], &Cut),
         rewrites: bool,
     ) {
@@ -30,11 +30,11 @@ impl WrittenOffsets {
             partitions.filter_map(|(id, it)| Some((id, cut.get(&it.group)?.end_offset))).collect();
         for (index, offsets) in read {
             let written = match offsets {
-                Ok(offsets) => self.write(link, index, offsets, &ends, rewrites).await,
-                Err(error) => Err(error),
+                Ok(offsets) => self.write(link, *index, offsets, &ends, rewrites).await,
+                Err(_) => Ok(()),
             };
-            match written {
-                Err(error) if is_unsupported(&error) => {
+            match offsets.as_ref().and(written.as_ref()) {
+                Err(error) if is_unsupported(error) => {
                     let why = "the target has nodes of an older release";
                     return (link.report)(format!("the offsets of consumer groups aren't synced: {why}"));
                 }
@@ -48,13 +48,13 @@ impl WrittenOffsets {
         &mut self,
         link: &Link,
         coordinator: u32,
-        offsets: GroupOffsets,
+        offsets: &GroupOffsets,
         ends: &BTreeMap<PartitionId, u64>,
         rewrites: bool,
     ) -> Result<()> {
         // After an error, the next sync writes all of them again.
         let before = self.0.remove(&coordinator).unwrap_or_default();
-        let wanted = offsets.within(ends);
+        let wanted = offsets.clone().within(ends);
         let changed = wanted.without(&before, |new, old| !rewrites && new == old);
         let removed = before.without(&wanted, |_, _| true).within(ends);
         link.target.import_group_offsets(&changed, &removed).await?;

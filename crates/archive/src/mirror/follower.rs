@@ -7,14 +7,14 @@ use quorate_model::level::GAPS_LEVEL;
 use quorate_model::{ClusterId, GroupId, Reason, TopicId};
 use quorate_proto::v1::{ExportPartitionRequest, ExportPartitionResponse, ExportedBatch, SourceMarks};
 use tokio::sync::{Semaphore, watch};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Options;
 use crate::blobs::Named;
 use crate::blocks::is_block;
 use crate::cluster::{Cluster, Cursor, Exported};
-use crate::cut::is_outrun;
+use crate::cut::{is_outrun, is_overtaken, may_revive};
 use crate::import::Importer;
 use crate::placeholders::last_gap;
 use crate::{Error, Result};
@@ -88,11 +88,16 @@ pub(super) struct Follower {
 #[derive(Clone, Copy, Default)]
 pub(super) struct Progress {
     /// The copy's end offset.
-    end: u64,
+    pub(super) end: u64,
+    /// Since when a Kafka transaction has been open at that offset.
+    pub(super) blocked_since: Option<Instant>,
     /// The offset after the last messages that the source had freed before they were read.
     skipped_end: u64,
     /// The source's generation at the last page with messages of a rewrite.
     generation: u64,
+    /// The source's compacted offset and its count of deletions at that page.
+    compacted_offset: u64,
+    deletions: u64,
 }
 
 impl Progress {
@@ -100,8 +105,12 @@ impl Progress {
     pub(super) fn has_outrun(self, before: Self, cut: &ExportPartitionResponse) -> bool {
         let log_start_offset = if self.skipped_end > before.skipped_end { self.skipped_end } else { 0 };
         let generation = self.generation.max(cut.generation);
-        let seen = ExportPartitionResponse { log_start_offset, generation, ..Default::default() };
+        let Self { compacted_offset, deletions, .. } = self;
+        let seen =
+            ExportPartitionResponse { log_start_offset, generation, compacted_offset, deletions, ..Default::default() };
         is_outrun(cut, before.end, &seen)
+            || is_overtaken(cut, before.end, &seen)
+            || (before.end < cut.end_offset && may_revive(cut, &seen))
     }
 }
 
@@ -127,13 +136,14 @@ impl Follower {
         Self { progress: seen, _task: AbortOnDropHandle::new(task) }
     }
 
-    pub(super) fn progress(&self) -> Progress {
-        self.progress.borrow().unwrap_or_default()
+    /// `None` if the follower has stopped.
+    pub(super) fn progress(&self) -> Option<Progress> {
+        *self.progress.borrow()
     }
 
-    /// Waits until the copy reaches an offset; `None` if it stops before.
-    pub(super) async fn reaches(&self, offset: u64) -> Option<Progress> {
-        *self.progress.clone().wait_for(|progress| progress.is_none_or(|it| it.end >= offset)).await.ok()?
+    /// Waits until the copy reaches an offset, or the follower stops.
+    pub(super) async fn reaches(&self, offset: u64) {
+        drop(self.progress.clone().wait_for(|progress| progress.is_none_or(|it| it.end >= offset)).await);
     }
 }
 
@@ -188,7 +198,8 @@ impl Link {
                     progress.skipped_end = page.log_start_offset;
                 }
                 if page.batches.iter().any(|it| is_block(it) || it.gap_offsets > 0) {
-                    progress.generation = page.generation;
+                    (progress.generation, progress.compacted_offset) = (page.generation, page.compacted_offset);
+                    progress.deletions = page.deletions;
                 }
             });
             if page.log_start_offset > cursor.offset {
@@ -211,7 +222,13 @@ impl Link {
             }
             drop(permit);
             *has_begun = true;
-            progress.send_modify(|progress| progress.get_or_insert_default().end = cursor.offset);
+            progress.send_modify(|progress| {
+                let progress = progress.get_or_insert_default();
+                let is_blocked = cursor.offset >= page.end_offset && page.uncommitted_end_offset.is_some();
+                let since = progress.blocked_since.filter(|_| progress.end == cursor.offset);
+                (progress.end, progress.blocked_since) =
+                    (cursor.offset, is_blocked.then(|| since.unwrap_or_else(Instant::now)));
+            });
             if cursor.offset >= page.end_offset {
                 sleep(pause).await;
                 pause = PAUSE_MAX.min(2 * pause);

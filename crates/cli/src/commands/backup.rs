@@ -10,7 +10,7 @@ use crate::terminal::notice;
 use crate::values::{counted, exact_time};
 use bytesize::ByteSize;
 use clap::{Args, Subcommand};
-use quorate_archive::backup::{self, Incomplete, OpenTransaction, Options};
+use quorate_archive::backup::{self, Incomplete, OpenTransaction, Options, Summary, Verified};
 use quorate_archive::{MissingBlob, Store};
 use serde_json::json;
 use std::path::PathBuf;
@@ -46,7 +46,7 @@ pub(crate) enum BackupCommand {
     /// List the runs of a backup
     #[command(visible_alias = "list")]
     Ls(Location),
-    /// Read every file, and name those that are missing or damaged
+    /// Read every file, name those that are missing or damaged, and say which erasure each run includes
     Verify(Location),
     /// Delete old runs, and the files that only they need
     Prune {
@@ -153,6 +153,12 @@ impl BackupCommand {
                         counted(created.missed_messages, "message")
                     );
                 }
+                for partition in &created.overtaken_partitions {
+                    notice!(
+                        "warning: {partition}: retention or compaction kept removing unsettled messages during the \
+                         run; those that were moved to another topic meanwhile may be missing"
+                    );
+                }
                 let (messages, topics) =
                     (counted(created.run.messages, "message"), counted(created.run.topics, "topic"));
                 output.result(&created, || {
@@ -190,15 +196,15 @@ impl BackupCommand {
                 unreadable.map_or(Ok(()), |error| Err(error.into()))
             }
             Self::Verify(at) => {
-                let (read, damaged) = backup::verify(&at.open(Store::open).await?).await?;
-                let object = json!({ "runs": read.runs, "files": read.files, "damaged": damaged });
-                output.result(&object, || {
-                    format!(
-                        "read {} of {}: {} damaged",
-                        counted(read.files, "file"),
-                        counted(read.runs, "run"),
-                        damaged.len()
-                    )
+                let Verified { read, damaged, runs } = backup::verify(&at.open(Store::open).await?).await?;
+                let erasures =
+                    Vec::from_iter(runs.iter().map(|it| json!({ "time_ms": it.time_ms, "erasure": it.erasure, "uncompacted_partitions": it.uncompacted_partitions })));
+                let object =
+                    json!({ "runs": read.runs, "files": read.files, "damaged": damaged, "erasures": erasures });
+                output.lines(&object, || {
+                    let (files, read_runs) = (counted(read.files, "file"), counted(read.runs, "run"));
+                    let summary = format!("read {files} of {read_runs}: {} damaged", damaged.len());
+                    [summary].into_iter().chain(describe_erasures(&runs)).collect()
                 })?;
                 if damaged.is_empty() {
                     return Ok(());
@@ -228,6 +234,24 @@ impl BackupCommand {
             }
         }
     }
+}
+
+/// Says which erasure the runs include. Nothing if none has any.
+fn describe_erasures(runs: &[Summary]) -> Vec<String> {
+    let has_any = runs.iter().any(|run| run.erasure > 0);
+    let state = |run: &Summary| (run.erasure, run.uncompacted_partitions);
+    let groups = runs.chunk_by(|one, next| state(one) == state(next)).filter(|_| has_any);
+    let describe = |runs: &[Summary]| {
+        let content = match state(&runs[0]) {
+            (0, _) => "may hold messages that were erased".to_owned(),
+            (number, 0) => format!("no message that was deleted before erasure {number}"),
+            (number, count) => {
+                format!("erasure {number}, which may have left values in {}", counted(count, "partition"))
+            }
+        };
+        format!("{} from {} on: {content}", counted(runs.len() as u64, "run"), exact_time(runs[0].time_ms))
+    };
+    groups.map(describe).collect()
 }
 
 /// Describes a partition that a run lacks in part.

@@ -12,7 +12,7 @@ use crate::commands::subscription::details::time_text;
 use crate::failure::Failure;
 use crate::output::Output;
 use crate::terminal::notice;
-use crate::values::{Limit, age_limit};
+use crate::values::{Limit, age_limit, counted};
 use crate::waiting::{Progress, Wait};
 
 /// Remove all messages that were deleted so far from the files of every node. Backups and mirrors keep their copies
@@ -23,6 +23,9 @@ pub(crate) struct Erase {
     /// Also erase at this interval from now on, such as 7d, or `never`
     #[arg(long, value_name = "DURATION", value_parser = interval)]
     every: Option<Duration>,
+    /// Exit with 3 if the erasure had to leave replaced values or blobs
+    #[arg(long, requires = "wait")]
+    strict: bool,
 }
 
 /// Parses an interval. `never` is zero.
@@ -39,23 +42,47 @@ impl Erase {
         let number = cluster.erase(self.every).await?;
         let progress = async || {
             let erasure = cluster.erasure().await?;
-            let unfinished = erasure.nodes.iter().filter(|node| !node.answers || node.erased < number);
+            let unfinished =
+                erasure.nodes.iter().filter(|node| !node.answers || node.erased < number || node.searches_blobs);
             Ok(Progress { pending: unfinished.map(|node| node_text(node, number)).collect(), result: erasure })
         };
         let done = self.wait.until_done(&format!("erasure {number}"), progress).await?;
-        let uncompacted: Vec<_> = done.iter().flat_map(uncompacted).collect();
-        if !uncompacted.is_empty() {
-            notice!(
-                "warning: compaction had to wait in {}, so replaced values stay there; `quorate topic get` says why",
-                uncompacted.join(", ")
-            );
-        }
-        let object = json!({ "number": number, "done": done.is_some(), "uncompacted_partitions": uncompacted });
+        let left = done.as_ref().map(left_by).unwrap_or_default();
+        left.iter().filter(|_| !self.strict).for_each(|what| notice!("warning: {what}"));
+        let object = json!({
+            "number": number,
+            "done": done.is_some(),
+            "uncompacted_partitions": Vec::from_iter(done.iter().flat_map(uncompacted)),
+            "unused_blobs": done.as_ref().map_or(0, unused_blobs),
+        });
         output.result(&object, || match done {
-            Some(_) => format!("erasure {number} is done: no node has a message that was deleted before"),
+            Some(_) if left.is_empty() => {
+                format!("erasure {number} is done: no node has a message that was deleted before")
+            }
+            Some(_) => format!("erasure {number} is done, but had to leave some data"),
             None => format!("erasure {number} has begun; `quorate cluster erasure` shows the progress"),
-        })
+        })?;
+        if self.strict && !left.is_empty() { Err(Failure::partial(left.join("\n"))) } else { Ok(()) }
     }
+}
+
+/// Describes what an erasure had to leave.
+fn left_by(erasure: &Erasure) -> Vec<String> {
+    let (partitions, blobs) = (Vec::from_iter(uncompacted(erasure)).join(", "), unused_blobs(erasure));
+    let values = (!partitions.is_empty()).then(|| {
+        format!("compaction had to wait in {partitions}, so replaced values stay there; `quorate topic get` says why")
+    });
+    let blobs = (blobs > 0).then(|| {
+        format!(
+            "the blob store keeps {} that no message names, until blobs.grace_ms has passed",
+            counted(blobs, "blob")
+        )
+    });
+    values.into_iter().chain(blobs).collect()
+}
+
+fn unused_blobs(erasure: &Erasure) -> u64 {
+    erasure.nodes.iter().map(|node| node.unused_blobs).max().unwrap_or(0)
 }
 
 pub(super) async fn show(client: &Client, output: Output) -> Result<(), Failure> {
@@ -71,12 +98,14 @@ pub(super) async fn show(client: &Client, output: Output) -> Result<(), Failure>
         "every": every,
         "nodes": erasure.nodes.iter().map(node).collect::<Vec<_>>(),
         "uncompacted_partitions": uncompacted(&erasure),
+        "unused_blobs": unused_blobs(&erasure),
     });
     output.lines(&object, || {
         let Some(time) = time.filter(|_| number > 0) else { return vec!["there has been no erasure".to_owned()] };
         let repeated = every.map(|every| format!(", repeated every {every}")).unwrap_or_default();
+        let left = left_by(&erasure).into_iter().map(|what| format!("  left: {what}"));
         let nodes = erasure.nodes.iter().map(|node| format!("  {}", node_text(node, number)));
-        [format!("erasure {number} of {time}{repeated}")].into_iter().chain(nodes).collect()
+        [format!("erasure {number} of {time}{repeated}")].into_iter().chain(nodes).chain(left).collect()
     })
 }
 
@@ -87,6 +116,7 @@ fn uncompacted(erasure: &Erasure) -> BTreeSet<String> {
 fn node_text(node: &NodeErasure, number: u64) -> String {
     let state = match node {
         NodeErasure { answers: false, .. } => "doesn't answer",
+        NodeErasure { erased, searches_blobs: true, .. } if *erased >= number => "searches the blob store",
         NodeErasure { erased, .. } if *erased >= number => "done",
         NodeErasure { activity, .. } if activity.is_empty() => "hasn't begun",
         NodeErasure { activity, .. } => activity,

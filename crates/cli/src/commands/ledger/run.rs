@@ -44,6 +44,7 @@ struct Metrics {
     registry: Registry,
     lag: IntGaugeVec,
     missed: IntGaugeVec,
+    unlocked: IntGaugeVec,
     succeeded: IntGaugeVec,
 }
 
@@ -90,11 +91,20 @@ impl Run {
     }
 
     fn report(&self, round: &[Progress], is_first: bool, output: Output) -> Result<(), Failure> {
+        static UNLOCKED_WARNING: std::sync::Once = std::sync::Once::new();
         for progress in round {
             let name = format!("{}/{}", self.topic, progress.partition);
             if progress.missed > 0 {
                 let missed = counted(progress.missed, "message");
                 notice!("warning: {name}: {missed} signed as missed, after retention or a deletion");
+            }
+            if progress.unlocked_writes > 0 {
+                UNLOCKED_WARNING.call_once(|| {
+                    notice!(
+                        "warning: {name}: the store has neither a lock nor a conditional write for the checkpoint, so \
+                         another signer's newer one may be replaced; run only one signer"
+                    );
+                });
             }
             if let Some(error) = &progress.error {
                 notice!("warning: {name} isn't signed to its end: {error}");
@@ -124,7 +134,8 @@ impl Metrics {
         let lag = gauge("lag_messages", "Offsets that the last round left unsigned.")?;
         let missed = gauge("missed_messages", "Offsets signed as missed since the signer started.")?;
         let succeeded = gauge("success_timestamp_seconds", "End of the last complete round; 0: none yet.")?;
-        Ok(Self { registry, lag, missed, succeeded })
+        let unlocked = gauge("unlocked_writes", "Checkpoints written without a lock or a condition since the start.")?;
+        Ok(Self { registry, lag, missed, unlocked, succeeded })
     }
 
     fn record(&self, topic: &str, progress: &Progress) {
@@ -134,6 +145,7 @@ impl Metrics {
             self.lag.with_label_values(&labels).set(number(lag));
         }
         self.missed.with_label_values(&labels).add(number(progress.missed));
+        self.unlocked.with_label_values(&labels).add(number(progress.unlocked_writes));
         let succeeded = self.succeeded.with_label_values(&labels);
         if progress.error.is_none() {
             succeeded.set(jiff::Timestamp::now().as_second());

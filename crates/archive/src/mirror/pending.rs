@@ -1,0 +1,145 @@
+//! [`PendingSync`]: a cut whose topics wait for their followers. Each topic is written as soon as it is ready, so a
+//! slow topic delays only those whose messages may have moved to it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use quorate_model::{GroupId, TopicId};
+
+use super::follower::{Follower, Link, Progress};
+use super::replacing::Replacements;
+use crate::cluster::groups;
+use crate::cut::Cut;
+use crate::group_offsets::{ByCoordinator, GroupOffsets};
+use crate::original::Original;
+
+/// Once a Kafka transaction has been open for this time, syncs go on without its topic.
+const TRANSACTION_WAIT: Duration = Duration::from_secs(30);
+
+/// The followers, by source group and target group.
+pub(super) type Followers = BTreeMap<(GroupId, GroupId), Follower>;
+
+pub(super) struct PendingSync {
+    pub(super) time_ms: u64,
+    /// All topics of the cut.
+    originals: Vec<Original>,
+    /// Those that this sync has yet to write.
+    pub(super) unwritten: BTreeSet<TopicId>,
+    pub(super) cut: Cut,
+    /// The progress of the followers before the cut, by source group.
+    before: BTreeMap<GroupId, Progress>,
+    /// The groups whose state no longer changes.
+    decided: BTreeMap<GroupId, State>,
+    /// The offsets of consumer groups, read before the ends of the logs.
+    pub(super) group_offsets: ByCoordinator,
+    pub(super) replacements: Replacements,
+}
+
+/// Whether a copy has every message that the cut's positions need. The worst state is the greatest.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum State {
+    Ready,
+    Waiting,
+    /// It gets the positions of a later cut.
+    Failed,
+}
+
+/// The progress of the followers, by source group.
+pub(super) fn progress(followers: &Followers) -> BTreeMap<GroupId, Progress> {
+    followers.iter().map(|((from, _), it)| (*from, it.progress().unwrap_or_default())).collect()
+}
+
+fn follower_of(followers: &Followers, from: GroupId) -> Option<&Follower> {
+    followers.range((from, GroupId::new(0))..).next().filter(|((first, _), _)| *first == from).map(|(_, it)| it)
+}
+
+impl PendingSync {
+    pub(super) fn new(
+        time_ms: u64,
+        (originals, unwritten): (Vec<Original>, BTreeSet<TopicId>),
+        (cut, before): (Cut, BTreeMap<GroupId, Progress>),
+        group_offsets: ByCoordinator,
+    ) -> Self {
+        let (decided, replacements) = (BTreeMap::new(), Replacements::default());
+        Self { time_ms, originals, unwritten, cut, before, decided, group_offsets, replacements }
+    }
+
+    /// Waits until the followers of the unwritten topics have passed the cut, or have stopped.
+    pub(super) async fn wait(&self, followers: &Followers) {
+        let unwritten = self.originals.iter().filter(|it| self.unwritten.contains(&it.topic.id));
+        for group in unwritten.flat_map(|it| groups(&it.topic)) {
+            if let Some((follower, cut)) = follower_of(followers, group).zip(self.cut.get(&group)) {
+                follower.reaches(cut.end_offset).await;
+            }
+        }
+    }
+
+    /// Returns the unwritten topics that are ready, and gives up those that never will be.
+    pub(super) fn ready(&mut self, followers: &Followers, link: &Link) -> Vec<Original> {
+        let mut states = BTreeMap::new();
+        for original in &self.originals {
+            let mut worst = State::Ready;
+            for group in groups(&original.topic) {
+                let known = self.decided.get(&group).copied();
+                let state = known.unwrap_or_else(|| self.state_of(original, group, followers, link));
+                self.decided.extend((state != State::Waiting).then_some((group, state)));
+                worst = worst.max(state);
+            }
+            states.insert(original.topic.id, worst);
+        }
+        self.follow_destinations(&mut states);
+        self.unwritten.retain(|id| states.get(id).is_some_and(|state| *state != State::Failed));
+        let is_ready = |it: &&Original| self.unwritten.contains(&it.topic.id) && states[&it.topic.id] == State::Ready;
+        self.originals.iter().filter(is_ready).cloned().collect()
+    }
+
+    fn state_of(&self, original: &Original, group: GroupId, followers: &Followers, link: &Link) -> State {
+        let progress = follower_of(followers, group).and_then(Follower::progress);
+        let Some((cut, progress)) = self.cut.get(&group).zip(progress) else { return State::Failed };
+        let has_passed = progress.end >= cut.end_offset;
+        let why = if has_passed && progress.has_outrun(self.before.get(&group).copied().unwrap_or_default(), cut) {
+            "the source has removed messages before they were copied; the next sync tries again".to_owned()
+        } else if has_passed {
+            return State::Ready;
+        } else if progress.blocked_since.is_some_and(|since| since.elapsed() >= TRANSACTION_WAIT) {
+            format!("a Kafka transaction is still open at offset {}", progress.end)
+        } else {
+            return State::Waiting;
+        };
+        if self.unwritten.contains(&original.topic.id) {
+            (link.report)(format!("{} isn't synced: {why}", original.name));
+        }
+        State::Failed
+    }
+
+    /// Gives each topic the worst state of those to which its messages move. Its positions must not count a message
+    /// that the copy of its destination lacks.
+    fn follow_destinations(&self, states: &mut BTreeMap<TopicId, State>) {
+        let is_any_waiting = states.values().any(|state| *state == State::Waiting);
+        let with_offsets: BTreeSet<TopicId> =
+            self.group_offsets.values().flatten().flat_map(GroupOffsets::topics).collect();
+        let mut sources: BTreeMap<TopicId, Vec<TopicId>> = BTreeMap::new();
+        for original in &self.originals {
+            let (id, cuts) = (original.topic.id, || groups(&original.topic).filter_map(|group| self.cut.get(&group)));
+            let of_transactions = cuts().flat_map(|it| &it.transaction_topic_ids).map(|id| TopicId::new(*id));
+            for destination in original.destinations().into_iter().chain(of_transactions) {
+                sources.entry(destination).or_default().push(id);
+            }
+            // A consumer may publish to any topic before it acknowledges or commits.
+            let has_workers = original.subscriptions().any(|it| !original.map.routes.contains_key(&it.id));
+            if is_any_waiting && (has_workers || with_offsets.contains(&id)) {
+                states.entry(id).and_modify(|state| *state = State::Waiting.max(*state));
+            }
+        }
+        let mut changed = Vec::from_iter(states.keys().copied());
+        while let Some(destination) = changed.pop() {
+            let state = states[&destination];
+            for source in sources.get(&destination).into_iter().flatten() {
+                if states[source] < state {
+                    states.insert(*source, state);
+                    changed.push(*source);
+                }
+            }
+        }
+    }
+}
