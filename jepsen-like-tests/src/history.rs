@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::action::{Action, DeadLetter, DeliveryOptions, Purpose, Seen, Settled, TopicOperation};
 pub use self::counters::Counters;
-pub use self::jobs::{Feature, JobAction, JobTopic};
+pub use self::jobs::{Copied, Feature, JobAction, JobTopic};
 pub use self::kafka::KafkaAction;
 pub use self::recorder::{History, Op, Recorder};
 pub use self::store::{StoreAction, ValueOperation};

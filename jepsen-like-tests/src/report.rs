@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::history::{Action, Feature, History, JobAction, Phase};
 
 /// Among so many runs of `mixed`, every pair of features must have met.
-const MIXED_RUNS_ENOUGH: u64 = 50;
+const MIXED_RUNS_ENOUGH: u64 = 60;
 
 /// The counts of one run, or the totals of several.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,6 +3,7 @@
 //! The clients' history gives each job its fate. The broker's counter must equal the rest, within the operations whose
 //! outcome is unknown. Nothing is excused for being before the log start.
 
+mod copies;
 mod exposure;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -117,6 +118,7 @@ pub(super) fn check(history: &History) -> Vec<String> {
             evidence.extend(check_waiting(history, &kept));
         }
     }
+    evidence.extend(copies::check(history, &exposure, keeps));
     evidence
 }
 

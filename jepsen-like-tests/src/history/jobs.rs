@@ -34,11 +34,17 @@ pub enum Feature {
     Keep,
     /// The queue has a limit.
     Limit,
+    /// A compacted topic gets values, which are compacted and deleted.
+    Table,
+    /// A backup runs with stalls, and is restored.
+    Backup,
+    /// A mirror runs with interruptions, and is promoted.
+    Mirror,
 }
 
 impl Feature {
     /// Every feature.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 16] = [
         Self::Filter,
         Self::SecondSubscription,
         Self::Route,
@@ -52,6 +58,9 @@ impl Feature {
         Self::Transaction,
         Self::Keep,
         Self::Limit,
+        Self::Table,
+        Self::Backup,
+        Self::Mirror,
     ];
 
     /// Every pair of these features, the lesser one first.
@@ -122,6 +131,31 @@ pub enum JobAction {
     },
     /// In the end: the jobs that a new subscription without a start has then received.
     Recovered(Vec<String>),
+    /// Puts a value into the table, as `KEY=VALUE`.
+    Put(String),
+    /// The table has had these values, each as `KEY=VALUE`. Recorded before and after each change.
+    Table(Vec<String>),
+    /// A backup's run or a mirror's sync. If it is `ok`, the copy claims to have all that was acknowledged before it.
+    Copy(Feature),
+    /// That kind of copy reads no more from its source.
+    CopyEnded(Feature),
+    /// The content of that copy, after its restore or promotion.
+    Copied(Feature, Box<Copied>),
+}
+
+/// What clients have found in a copy.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Copied {
+    /// The jobs that the first queue has stored.
+    pub stored: BTreeSet<String>,
+    /// Whether that queue has a subscription or a route.
+    pub has_subscription: bool,
+    /// The jobs that its subscriptions have delivered.
+    pub delivered: BTreeSet<String>,
+    /// The jobs in the next queue and in the dead-letter topic.
+    pub moved: BTreeSet<String>,
+    /// The values of the table, each as `KEY=VALUE`.
+    pub table: Vec<String>,
 }
 
 impl JobAction {
@@ -141,6 +175,10 @@ impl JobAction {
             Self::Redrive => "redrive",
             Self::Refused(_) => "refusal",
             Self::Stored { .. } | Self::Recovered(_) => "read of results",
+            Self::Put(_) => "put",
+            Self::Table(_) => "read of the table",
+            Self::Copy(_) | Self::CopyEnded(_) => "copy",
+            Self::Copied(..) => "read of a copy",
         }
     }
 }

@@ -2,14 +2,18 @@
 //! without a start, and it frees what it may within seconds.
 
 mod consumers;
+mod copies;
 mod results;
+mod table;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use quorate_client::{Client, ClientError, Message, PublishError, Publisher, Reason, Retention, TopicSpec, Unhandled};
+use quorate_client::{
+    Client, ClientError, Compaction, Message, PublishError, Publisher, Reason, Retention, TopicSpec, Unhandled,
+};
 use tokio::time::sleep;
 
 use super::log::{Load, REPLICAS};
@@ -19,7 +23,7 @@ use crate::history::{Action, Feature, JobAction, JobTopic, Op, Phase};
 use crate::world::World;
 
 /// The metadata group, two partitions of the first queue, and one of each other topic.
-pub const GROUPS: usize = 5;
+pub const GROUPS: usize = 6;
 
 /// The jobs per partition with [`Feature::Limit`].
 const LIMIT: u64 = 150;
@@ -51,6 +55,8 @@ pub fn start(world: &mut dyn World, course: &RunState, load: &Load) {
         world.client(process, mix.clone().publish(process, load.clone()).boxed());
     }
     consumers::start(world, &mix);
+    copies::start(world, &mix);
+    world.client("table", mix.clone().change_table().boxed());
     world.client("eraser", mix.clone().erase().boxed());
     world.client("f1", results::read_finally(mix).boxed());
 }
@@ -101,6 +107,8 @@ impl Mix {
         };
         let topics = self.course.client()?.topics();
         topics.create_if_missing(spec(JobTopic::Failed, 1)).await?;
+        let table = TopicSpec { name: table::TOPIC.to_owned(), ..spec(JobTopic::Failed, 1) };
+        topics.clone().with_compaction(Some(Compaction::default())).create_if_missing(table).await?;
         let queues = topics.with_queue(true).with_acknowledged_retention(Some(kept));
         queues.create_if_missing(spec(JobTopic::Next, 1)).await?;
         let queues = if self.has(Feature::Keep) { queues.with_unhandled(Unhandled::Keep) } else { queues };

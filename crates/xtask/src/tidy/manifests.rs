@@ -54,6 +54,7 @@ const ARROWS: [(&str, &[&str]); 24] = [
     (
         "quorate-jepsen",
         &[
+            "quorate-archive",
             "quorate-client",
             "quorate-kafka",
             "quorate-server",

@@ -62,6 +62,10 @@ impl Consumer {
         let _work = course.begin_work(self.process);
         course.reached(Stage::Faults).await;
         let Ok(client) = course.client() else { return };
+        // A job that is handled at the source may be missing in a copy, so this worker would hide a lost one.
+        if self.topic == JobTopic::Next && (self.mix.picks(Feature::Backup, 2) || self.mix.picks(Feature::Mirror, 2)) {
+            course.reached(Stage::Calm).await;
+        }
         // A new name each time, so that a request that arrives late changes nothing.
         for name in (1..).map(|number: u32| format!("{}-{number}", self.process)) {
             sleep(Duration::from_millis(fastrand::u64(..4_000))).await;
