@@ -2,6 +2,8 @@
 
 #[path = "rewrites/jobs.rs"]
 mod jobs;
+#[path = "rewrites/kinds.rs"]
+mod kinds;
 #[path = "rewrites/tier.rs"]
 mod tier;
 

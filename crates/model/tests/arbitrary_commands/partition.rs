@@ -4,7 +4,7 @@ use quorate_model::partition::block::{Block, CopiedBatch};
 use quorate_model::partition::commit::GroupCommit;
 use quorate_model::partition::import::{ImportStep, ImportedBatch};
 use quorate_model::partition::jobs::JobsStep;
-use quorate_model::partition::rewrite::CleanupStep;
+use quorate_model::partition::rewrite::{CleanupStep, Replaced, RewriteKindStep};
 use quorate_model::partition::subscription::deliver::{
     Credits, DeliverySettings, DispatchLimits, Dispatcher, LeaseId, SessionId,
 };
@@ -69,6 +69,9 @@ const COMMANDS: &[Make] = &[
     |g| PartitionCommand::Cleanup(CleanupStep::Begin(g.value(""))),
     copy,
     finish_rewrite,
+    change_rewrite_kind,
+    |g| PartitionCommand::Cleanup(CleanupStep::Begin(g.value(""))),
+    |_| PartitionCommand::Cleanup(CleanupStep::TrackStaged),
     |g| PartitionCommand::BeginRecorded(g.value("")),
     |g| PartitionCommand::Cleanup(CleanupStep::Jobs(g.value(""))),
     finish_freeing,
@@ -85,6 +88,8 @@ const IMPORT_COMMANDS: &[Make] = &[
     |g| PartitionCommand::ImportStep(ImportStep::Gap(g.value("offset")..g.value("offset"))),
     |g| PartitionCommand::ImportStep(ImportStep::SkipTo(g.value("offset"))),
     |g| PartitionCommand::ImportStep(ImportStep::RemoveBefore(g.value("offset"))),
+    change_rewrite_kind,
+    change_rewrite_kind,
 ];
 
 const PARTITION: PartitionId = PartitionId::new(TopicId::new(1), 0);
@@ -110,8 +115,24 @@ fn merged_append(g: &mut Generator) -> PartitionCommand {
     PartitionCommand::AppendMerged(quorate_model::partition::MergedAppend { time_ms, parts, batch })
 }
 
-/// Mostly the rest of the running rewrite.
 fn copy(g: &mut Generator) -> PartitionCommand {
+    PartitionCommand::Cleanup(CleanupStep::Copy { generation: g.value("rewrite"), block: block(g) })
+}
+
+fn change_rewrite_kind(g: &mut Generator) -> PartitionCommand {
+    let generation = g.value("rewrite");
+    let step = match g.pick(&[0, 1, 2, 3, 4]) {
+        0 => RewriteKindStep::CompactBefore { generation, before: g.value("offset"), counts_lost: g.one_in(2) },
+        1 => RewriteKindStep::BeginReplacement { time_ms: g.value("time_ms") },
+        2 => RewriteKindStep::Replace { generation, block: block(g) },
+        3 => RewriteKindStep::FinishReplacement(Replaced { generation, ..g.value("") }),
+        _ => g.value(""),
+    };
+    PartitionCommand::Cleanup(CleanupStep::Kind(step))
+}
+
+/// Mostly the rest of the running rewrite.
+fn block(g: &mut Generator) -> Block {
     let offsets: Range<Offset> = g.value("cursor")..g.value("rewrite_end");
     let batch = RecordBatch::decode(g.batch(), PARTITION).ok();
     let copies = batch.map(|batch| CopiedBatch {
@@ -121,8 +142,7 @@ fn copy(g: &mut Generator) -> PartitionCommand {
         batch,
     });
     let copies = copies.filter(|it| it.base_offset.get() < 1 << 62 && !offsets.is_empty());
-    let block = Block::of(PARTITION, offsets, copies.as_slice(), &[]).unwrap_or_else(|_| g.value(""));
-    PartitionCommand::Cleanup(CleanupStep::Copy { generation: g.value("rewrite"), block })
+    Block::of(PARTITION, offsets, copies.as_slice(), &[]).unwrap_or_else(|_| g.value(""))
 }
 
 fn finish_rewrite(g: &mut Generator) -> PartitionCommand {
