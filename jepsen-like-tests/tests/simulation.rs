@@ -15,6 +15,10 @@ mod erasure;
 mod findings;
 #[path = "simulation/forecasts.rs"]
 mod forecasts;
+#[path = "simulation/lags.rs"]
+mod lags;
+#[path = "simulation/lists.rs"]
+mod lists;
 #[path = "simulation/outage.rs"]
 mod outage;
 #[path = "simulation/queues.rs"]

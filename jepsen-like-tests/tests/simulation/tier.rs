@@ -273,3 +273,39 @@ fn an_erasure_before_the_first_compaction_removes_replaced_values_from_the_bucke
         assert_eq!((tiered.offsets("log").await, tiered.find(&values[0])), (vec![1], None));
     });
 }
+
+#[test]
+fn an_erasure_keeps_a_manifest_whose_objects_stay() {
+    simulate(LONG_GRACE_MS, |tiered| async move {
+        tiered.fill(2).await;
+        let names = || Vec::from_iter(tiered.bucket.state().objects.keys().filter(|it| it.contains('-')).cloned());
+        tiered.erase().await;
+        let before = names();
+        tiered.erase().await;
+        assert!(before.len() >= 3 && names() == before, "{before:?} became {:?}", names());
+    });
+}
+
+#[test]
+fn the_retry_of_a_moved_message_stops_no_local_one_during_an_outage() {
+    simulate(LONG_GRACE_MS, |tiered| async move {
+        tiered.client.subscriptions().create(SubscriptionSpec::named("work", "log")).await.unwrap();
+        let mut expected = Vec::new();
+        tiered.add(&mut expected, 1).await;
+        let mut subscriber = tiered.client.subscriber("work").build().await.unwrap();
+        let first = subscriber.fetch(1, 10 * SECOND).await.unwrap().remove(0);
+        first.nack_after(20 * SECOND, "later").await.unwrap();
+        subscriber.close(SECOND).await;
+        tiered.add(&mut expected, 199).await;
+        assert_eq!(tiered.consume("work", 199).await, Vec::from_iter(1..200));
+        tiered.moved().await;
+        tiered.bucket.state().failing_percent = 100;
+        // No cache has the moved message afterwards.
+        tiered.restart_all().await;
+        sleep(20 * SECOND).await;
+        tiered.add(&mut expected, 3).await;
+        assert_eq!(tiered.consume("work", 3).await, [200, 201, 202]);
+        tiered.bucket.state().failing_percent = 0;
+        assert_eq!(tiered.consume("work", 1).await, [0]);
+    });
+}

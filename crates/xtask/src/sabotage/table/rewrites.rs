@@ -111,6 +111,24 @@ pub(super) const ROWS: &[Row] = &[
         "synced jobs are dropped",
         120,
     ),
+    test(
+        "mirror-keeps-own-log",
+        (6, "cli", "replaced_copies::a_mirror_has_the_keys_of_its_source_whichever_has_compacted_before_a_deletion"),
+        "the mirror has other values",
+        120,
+    ),
+    test(
+        "erasure-keeps-generation",
+        (6, "cli", "erased_copies::after_a_new_run_and_a_prune_no_file_of_a_backup_has_an_erased_message"),
+        "the backup has an erased message",
+        120,
+    ),
+    test(
+        "erasure-skips-staged",
+        (6, "cli", "erased_copies::no_file_holds_a_deleted_message_of_a_transaction_or_a_discarded_half_message"),
+        "a staged message stays",
+        120,
+    ),
     test("erasure-skips-journal", ERASURE, "still has the purged-entry", 60),
     test("erasure-skips-state", ERASURE, "still has the deleted-row", 60),
     test(
