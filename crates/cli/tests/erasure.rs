@@ -10,21 +10,21 @@ use quorate_client::{Expected, Message, Start, Version};
 use crate::support::Cluster;
 
 /// Random bytes, which no compression changes.
-type Mark = [u8; 16];
+pub(crate) type Mark = [u8; 16];
 
-fn noise(bytes: usize) -> Vec<u8> {
+pub(crate) fn noise(bytes: usize) -> Vec<u8> {
     std::iter::repeat_with(|| fastrand::u8(..)).take(bytes).collect()
 }
 
 /// Returns the data of a message, and notes the mark in its middle.
-fn marked(marks: &mut HashSet<Mark>, bytes: usize) -> Vec<u8> {
+pub(crate) fn marked(marks: &mut HashSet<Mark>, bytes: usize) -> Vec<u8> {
     let data = noise(bytes);
     marks.insert(data[bytes / 2..][..16].try_into().unwrap());
     data
 }
 
 /// The marks that occur in the files below a directory, each with the name of a file.
-fn found(directory: &Path, marks: &HashSet<Mark>) -> BTreeSet<(Mark, String)> {
+pub(crate) fn found(directory: &Path, marks: &HashSet<Mark>) -> BTreeSet<(Mark, String)> {
     let mut starts = vec![false; 1 << 16];
     let start_of = |bytes: &[u8]| usize::from(u16::from_le_bytes([bytes[0], bytes[1]]));
     marks.iter().for_each(|mark| starts[start_of(mark)] = true);

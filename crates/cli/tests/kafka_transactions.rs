@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use crate::disasters::{status, wait_for_sync};
 use crate::support::{Cluster, Kafka, data, eventually, typed};
 
 /// The offsets and data of a topic; `None` if it can't be read.
@@ -63,4 +64,22 @@ fn an_open_transaction_holds_up_no_backup_and_the_next_run_has_its_records() {
     assert_eq!(read(&cluster, "second"), read(&cluster, "t"));
     run(&format!("quorate restore b --topic t --as between --until {between:.3}")).ok();
     assert_eq!(offsets("between"), [0, 1, 2]);
+}
+
+#[test]
+fn an_open_transaction_delays_the_sync_of_its_own_topic_only() {
+    let (source, target) = (Cluster::start(1), Cluster::start(1));
+    typed(&source, source.user().home(), "quorate topic create t --partitions 1; quorate topic create other").ok();
+    let kafka = Kafka::new(&source, None);
+    let transaction = kafka.begin("app", Duration::from_secs(900)).unwrap();
+    kafka.produce("t", "committed later", Some(&transaction)).unwrap();
+    let _mirror =
+        target.background(&format!("mirror run --sync-every 1s --from {}", source.servers()[0]), "mirror.log");
+    (0..2).for_each(|_| wait_for_sync(&target, "other"));
+    let log = std::fs::read_to_string(target.user().home().join("mirror.log")).unwrap();
+    assert!(!log.contains("still open"), "the other topic has waited until the sync gave up: {log}");
+    assert!(status(&target, "", "t").unwrap()["synced_ms"].is_null());
+    kafka.end(transaction, true).unwrap();
+    wait_for_sync(&target, "t");
+    assert_eq!(read(&target, "t").unwrap().len(), 1);
 }

@@ -38,6 +38,7 @@ fn values_are_put_compared_listed_and_deleted_at_any_node() {
 
     let http = |path: &str, options: &[&str]| curl(&cluster.node(2).client, &format!("stores/s/values{path}"), options);
     assert_eq!(http("/app%2Fcolour", &[])["entry"]["value"], "green");
+    assert!(http("/caf%E9", &[]).to_string().contains("percent escapes are UTF-8"));
     let revision = http("/web", &["-d", r#"{"value":"hi","expectedRevision":"none"}"#])["revision"].clone();
     assert_eq!(http("?prefix=we", &[])["entries"][0]["revision"], revision);
     assert_eq!(http("/web", &["-X", "DELETE"]), json!({}));

@@ -95,9 +95,8 @@ fn backups_and_salvage_carry_an_encrypted_tier_without_its_aborted_records() {
     run("quorate dev restart 1");
     assert_eq!(kafka.read("log", 0), [(0, "Zq7-secret".to_owned()), (1, "committed".to_owned())]);
     assert_eq!(run(&format!("grep -rl Zq7-secret {} | wc -l", store.display())), "0\n");
-    run(
-        "quorate topic update log --local-retention 1d; quorate pub log local; quorate backup create b; quorate backup verify b",
-    );
+    run("quorate topic update log --local-retention 1d; quorate pub log local
+quorate backup create b; quorate backup verify b");
     let expected = read(&source, "log");
     assert_eq!(expected.len(), 3);
     run("quorate restore b --topic log --as copy --strict; quorate topic update copy --local-retention 0s");
@@ -134,4 +133,22 @@ fn an_encrypted_node_uploads_nothing_without_a_key() {
         cluster.line("topic get log").text().contains("needs tier.key_file").then_some(())
     });
     assert_eq!(topic(&cluster, "log")["partition_status"][0]["cleanup"]["tier"]["objects"], 0);
+}
+
+#[test]
+fn a_disk_snapshot_from_before_an_erasure_reaches_the_objects_that_are_left() {
+    let (source, target) = (Cluster::start(1), Cluster::start(1));
+    let home = source.user().home();
+    shell(&source, home, "quorate topic create events --local-retention 1s; quorate pub events a b c");
+    wait_until_moved(&source, "events", 3);
+    let (data, store) = (source.data_dir(1).display().to_string(), store(&source).display().to_string());
+    shell(
+        &source,
+        home,
+        &format!("quorate dev restart all; quorate dev kill all; cp -r {data} snapshot; quorate dev restart all"),
+    );
+    let second = source.line("read events --from 1 --count 1 -o json").ok().object();
+    shell(&source, home, &format!("quorate message delete {}; quorate cluster erase --wait", second["message_id"]));
+    shell(&source, home, &format!("quorate backup salvage s --from snapshot --tier-store {store}"));
+    assert_eq!(shell(&target, home, "quorate restore s >&2; quorate read events --exit -o raw"), "a\nc\n");
 }

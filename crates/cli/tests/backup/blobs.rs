@@ -108,3 +108,18 @@ fn a_blob_that_returns_is_backed_up_and_one_that_was_cleaned_up_is_missed_only_w
     assert_eq!(missing("restore c --topic scans --as purged"), 0);
     assert_eq!(missing(&format!("restore c --topic scans --as undone --until {before_purge:.3}")), 1);
 }
+
+#[test]
+fn an_erasure_names_the_blob_of_a_deleted_message_until_it_is_removed() {
+    let cluster = Cluster::start(1);
+    let run = |commands: &str| typed(&cluster, cluster.user().home(), commands);
+    run("echo scan > f; quorate topic create scans; quorate pub scans --blob f; quorate cluster erase --wait --strict")
+        .ok();
+    let message = cluster.line("read scans --exit -o json").ok().object();
+    run(&format!("quorate message delete {}", message["message_id"])).ok();
+    run("quorate cluster erase --wait --strict").fails(3, &["keeps 1 blob"]);
+    assert_eq!(cluster.metric("quorate_erasure_unused_blobs"), 1);
+    cluster.reconfigure(1, &[("blobs", "grace_ms", Some("2s"))]);
+    eventually("the blob is removed", || (cluster.metric("quorate_blobs_deleted_total") == 1).then_some(()));
+    run("quorate cluster erase --wait --strict").ok();
+}

@@ -1,7 +1,10 @@
 //! A backup that is taken during a redrive.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::pin::pin;
+
+use futures::poll;
+use quorate_archive::{Store, backup};
 
 use crate::support::{Cluster, eventually, shell, typed};
 
@@ -22,15 +25,20 @@ seq {BILLS} | quorate pub billing; quorate sub biller --count {BILLS} --nack dow
 quorate read dead --from earliest --count {BILLS}; quorate subscription redrive biller --count 1"
         ),
     );
-    let mut backup = cluster.background(&format!("backup create {}/backup", home.display()), "backup.log");
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let mut redrive = cluster.client().subscriptions().redrive("biller");
-        while backup.0.try_wait().unwrap().is_none() && !redrive.step(1).await.unwrap().is_finished {
-            // Spreads the redrive over the backup.
-            tokio::time::sleep(Duration::from_millis(1)).await;
+        let (client, store) = (cluster.client(), Store::create(&home.join("backup").display().to_string()).unwrap());
+        let (mut backup, mut steps) = (pin!(backup::create(&client, &store, backup::Options::default())), 0);
+        // The two take turns, so that a message is redriven between any two rounds of the backup's requests.
+        while poll!(&mut backup).map(Result::unwrap).is_pending() {
+            if redrive.step(1).await.unwrap().is_finished {
+                backup.await.unwrap();
+                break;
+            }
+            steps += 1;
         }
+        assert!(steps > 10, "only {steps} messages were redriven during the backup");
     });
-    assert!(backup.0.wait().unwrap().success());
     shell(&other, home, "quorate restore backup --topic billing --strict; quorate subscription redrive biller");
     let mut delivered = BTreeSet::new();
     eventually("all bills are delivered", || {

@@ -107,12 +107,13 @@ export AWS_ALLOW_HTTP=true AWS_ENDPOINT_URL=http://{address}"
 
     // The ledger's first upload is conditional.
     *bucket.lock() = Bucket { unanswered: vec![Method::GET, Method::PUT], conflicts: 2, ..Bucket::default() };
-    run("quorate ledger keygen example.com/test --file k.key; export AWS_READ_TIMEOUT=2s
+    let signed = run("quorate ledger keygen example.com/test --file k.key; export AWS_READ_TIMEOUT=2s
 quorate ledger run orders --store s3://backups/ledger --key k.key --once
 quorate pub orders c; quorate ledger run orders --store s3://backups/ledger --key k.key --once
 quorate ledger audit orders --store s3://backups/ledger --key k.audit")
     .ok();
     assert_eq!(bucket.lock().conflicts, 0);
+    assert!(signed.err.contains("neither a lock nor a conditional write"), "{}", signed.err);
 }
 
 #[test]

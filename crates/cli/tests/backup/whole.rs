@@ -64,3 +64,18 @@ quorate backup create b"#,
     let restored = typed(&second, directory, "quorate restore b --topic orders -o json").ok().object();
     assert_eq!(restored["topics"], serde_json::json!(["checks", "orders"]));
 }
+
+#[test]
+fn the_check_topic_of_a_half_message_is_mirrored_and_promoted_with_its_topic() {
+    let (source, target) = (Cluster::start(1), Cluster::start(1));
+    let hold = "quorate transaction hold --to invoices -m milk --check-topic checks";
+    let commands = format!("for topic in invoices checks other; do quorate topic create $topic >&2; done; {hold}");
+    let handle = shell(&source, source.user().home(), &commands);
+    let _mirror = target.background(&format!("{} --topic invoices", super::exact::mirror(&source)), "mirror.log");
+    ["invoices", "checks"].into_iter().for_each(|topic| crate::disasters::wait_for_sync(&target, topic));
+    target.line("mirror promote invoices").ok();
+    target.line("pub checks open").ok();
+    target.line("topic get other").fails(1, &["other"]);
+    target.line(&format!("transaction publish {}", handle.trim())).ok();
+    assert_eq!(target.line("read invoices --from earliest --count 1 -o raw").ok().text(), "milk\n");
+}

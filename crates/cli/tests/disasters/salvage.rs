@@ -5,7 +5,7 @@ use std::fs;
 use serde_json::json;
 
 use super::{LOAD, assert_goes_on, collect_messages, messages, stock_shop};
-use crate::support::{Cluster, blocks, eventually, page, shell, typed};
+use crate::support::{Cluster, Kafka, blocks, eventually, page, shell, typed};
 
 #[test]
 fn one_surviving_directory_brings_back_topics_subscriptions_and_positions() {
@@ -107,4 +107,36 @@ fn salvage_takes_each_entry_from_any_good_copy_and_keeps_the_offsets_of_groups()
     shell(&other, home, "quorate restore all");
     assert!(other.line("read orders --exit -o raw").ok().text().lines().eq(&orders));
     assert_eq!(other.line("group get billing -o json").ok().object()["partitions"][0]["committed_offset"], 2);
+}
+
+#[test]
+fn salvage_keeps_schemas_and_the_offsets_before_a_damaged_entry_of_a_coordinator() {
+    let (cluster, other) = (Cluster::start(1), Cluster::start(1));
+    let (home, later_group) = (cluster.user().home(), "later-4f9a1c7e2b");
+    fs::write(home.join("order.json"), r#"{"type": "object"}"#).unwrap();
+    shell(
+        &cluster,
+        home,
+        "quorate topic create orders; quorate pub orders {} {}; quorate schema put order order.json
+quorate schema attach order orders; quorate group seek billing --topic orders --to 1",
+    );
+    // Only a large entry stays in the journal.
+    Kafka::new(&cluster, None).commit_with_metadata(later_group, "orders", 2, &"m".repeat(4090)).unwrap();
+    shell(&cluster, home, "quorate dev restart all; quorate dev kill all");
+    let data = cluster.data_dir(1);
+    let flipped = fs::read_dir(data.join("journal")).unwrap().filter_map(|file| {
+        let path = file.unwrap().path();
+        let mut bytes = fs::read(&path).unwrap();
+        let at = bytes.windows(later_group.len()).position(|it| it == later_group.as_bytes())?;
+        bytes[at] ^= 1;
+        fs::write(path, bytes).ok()
+    });
+    assert_eq!(flipped.count(), 1);
+    let salvaged = typed(&cluster, home, &format!("quorate backup salvage s --from {}", data.display()));
+    salvaged.fails(3, &["the commits from a damaged entry on"]);
+    typed(&other, home, "quorate restore s").fails(3, &["damaged entry"]);
+    assert_eq!(other.line("group get billing -o json").ok().object()["partitions"][0]["committed_offset"], 1);
+    other.line("pub orders text").fails(1, &["schema"]);
+    let renamed = typed(&other, home, "quorate restore s --topic orders --as before").ok();
+    assert!(renamed.err.contains("not restored: the schema"), "{}", renamed.err);
 }

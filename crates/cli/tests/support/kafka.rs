@@ -175,9 +175,14 @@ impl Kafka {
     }
 
     pub(crate) fn commit(&self, group: &str, topic: &str, offset: u64) -> Option<()> {
+        self.commit_with_metadata(group, topic, offset, "")
+    }
+
+    pub(crate) fn commit_with_metadata(&self, group: &str, topic: &str, offset: u64, metadata: &str) -> Option<()> {
         self.find_coordinator(group, 0)?;
+        let (committed_offset, committed_metadata) = (offset.try_into().ok()?, Some(metadata.to_owned()));
         let partitions =
-            vec![OffsetCommitRequestPartition { committed_offset: offset.try_into().ok()?, ..Default::default() }];
+            vec![OffsetCommitRequestPartition { committed_offset, committed_metadata, ..Default::default() }];
         let topics = vec![OffsetCommitRequestTopic { name: topic.to_owned(), partitions }];
         let request = OffsetCommitRequest { group_id: group.to_owned(), topics, ..Default::default() };
         self.call(8, &request, |it| it.topics[0].partitions[0].error_code == ErrorCode::NONE).map(drop)

@@ -1,0 +1,90 @@
+//! An erasure reaches the messages that other partitions have staged, says what it leaves, and is followed by backups.
+
+#![allow(clippy::unwrap_used)]
+
+use std::collections::HashSet;
+
+use quorate_client::{Hold, Message};
+use serde_json::Value;
+
+use crate::erasure::{found, marked, noise};
+use crate::support::{Cluster, eventually, shell};
+
+fn partition(cluster: &Cluster, topic: &str) -> Value {
+    cluster.line(&format!("topic get {topic} -o json")).ok().object()["partition_status"][0].clone()
+}
+
+#[test]
+fn no_file_holds_a_deleted_message_of_a_transaction_or_a_discarded_half_message() {
+    let (cluster, mut marks) = (Cluster::start(1), HashSet::new());
+    let run = |commands: &str| shell(&cluster, cluster.user().home(), commands);
+    run("for topic in orders customers held; do quorate topic create $topic --retention forever; done");
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let client = cluster.client();
+        let mut transaction = client.transaction();
+        transaction.publish("orders", Message::new("order"));
+        transaction.publish("customers", Message::new(marked(&mut marks, 300)));
+        transaction.commit().await.unwrap();
+        let mut transaction = client.transaction();
+        transaction.publish("held", Message::new(marked(&mut marks, 300)));
+        transaction.hold(Hold::checked_on("orders")).await.unwrap().discard().await.unwrap();
+    });
+    let message = cluster.line("read customers --from earliest --count 1 -o json").ok().object();
+    assert_eq!(HashSet::<_>::from_iter(found(&cluster.data_dir(1), &marks).into_iter().map(|(it, _)| it)), marks);
+    run(&format!("quorate message delete {}; quorate cluster erase --wait --strict", message["message_id"]));
+    assert_eq!(found(&cluster.data_dir(1), &marks), [].into(), "a staged message stays");
+    assert_eq!(run("quorate read orders --exit -o raw"), "order\n");
+
+    let rewrites = cluster.metric("quorate_rewrites_finished_total");
+    run("quorate cluster erase --wait");
+    assert_eq!(cluster.metric("quorate_rewrites_finished_total"), rewrites, "nothing was staged since");
+}
+
+#[test]
+fn an_erasure_that_leaves_a_value_says_so_and_fails_if_it_is_strict() {
+    let cluster = Cluster::start(1);
+    let run = |commands: &str| shell(&cluster, cluster.user().home(), commands);
+    run("quorate kv create s; quorate subscription create idle --topic s; quorate kv put s k 1; quorate kv put s k 2");
+    let erased = cluster.line("cluster erase --wait --strict").fails(3, &["replaced values stay", "s/0"]);
+    assert!(erased.text().contains("had to leave"), "{}", erased.text());
+    assert_eq!(cluster.metric("quorate_erasure_uncompacted_replicas"), 1);
+    assert!(run("quorate backup create b; quorate backup verify b").contains("may have left values in 1 partition"));
+    run("quorate subscription delete idle; quorate cluster erase --wait --strict");
+    assert_eq!(cluster.metric("quorate_erasure_uncompacted_replicas"), 0);
+}
+
+#[test]
+fn after_a_new_run_and_a_prune_no_file_of_a_backup_has_an_erased_message() {
+    let (cluster, mut marks) = (Cluster::start(1), HashSet::new());
+    let (run, backup) =
+        (|commands: &str| shell(&cluster, cluster.user().home(), commands), cluster.user().home().join("b"));
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let publish = |data: Vec<Vec<u8>>| {
+        runtime.block_on(async {
+            let publisher = cluster.client().publisher("limited").build().await.unwrap();
+            assert!(publisher.publish_all(data.into_iter().map(Message::new)).await.iter().all(Result::is_ok));
+        });
+    };
+    run("quorate topic create limited --retention-messages 32");
+    let first = marked(&mut marks, 300);
+    publish(vec![first.clone()]);
+    // Retention closes a segment within a second. The next one makes the file large enough to be reused.
+    std::thread::sleep(std::time::Duration::from_millis(2_500));
+    publish(Vec::from_iter((0..20).map(|_| noise(20_000))));
+    run("quorate backup create b");
+    // The file of a run that has failed.
+    std::fs::write(backup.join(format!("data/orphan.{}", "0".repeat(64))), first).unwrap();
+    assert!(found(&backup, &marks).len() >= 2);
+    publish(vec![noise(10); 12]);
+    eventually("retention removes the first message", || {
+        (partition(&cluster, "limited")["log_start_offset"].as_u64() > Some(0)).then_some(())
+    });
+    let verified = run("quorate cluster erase --wait >&2; quorate backup create b >&2; quorate backup verify b");
+    assert!(
+        verified.contains("may hold messages that were erased") && verified.contains("before erasure 1"),
+        "{verified}"
+    );
+    let verified = run("quorate backup prune b --keep 0s >&2; quorate backup verify b");
+    assert!(!verified.contains("may hold"), "{verified}");
+    assert_eq!(found(&backup, &marks), [].into(), "the backup has an erased message");
+}

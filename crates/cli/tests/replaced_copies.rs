@@ -1,0 +1,136 @@
+//! No mirror, restore or watch keeps a value that its source has removed.
+
+#![allow(clippy::unwrap_used)]
+
+use serde_json::{Value, json};
+
+use crate::disasters::wait_for_sync;
+use crate::support::{Cluster, shell, typed};
+
+fn data(cluster: &Cluster, topic: &str) -> String {
+    cluster.line(&format!("read {topic} --exit -o raw")).ok().text().replace('\n', " ")
+}
+
+fn delete_last(cluster: &Cluster, topic: &str, key: &str) {
+    let messages = cluster.line(&format!("read {topic} --exit -o json")).objects();
+    let last = messages.iter().rfind(|it| it["ordering_key"] == key).unwrap();
+    cluster.line(&format!("message delete {}", last["message_id"].as_str().unwrap())).ok();
+}
+
+#[test]
+fn a_mirror_has_the_keys_of_its_source_whichever_has_compacted_before_a_deletion() {
+    let (source, target) = (Cluster::start(1), Cluster::start(1));
+    let topics = ["there", "here"];
+    for topic in topics {
+        source.line(&format!("topic create {topic} --compact")).ok();
+        source.line(&format!("pub {topic} --key-separator = ann=old bob=b ann=new eve=e")).ok();
+    }
+    let _mirror =
+        target.background(&format!("mirror run --sync-every 1s --from {}", source.servers()[0]), "mirror.log");
+    topics.iter().for_each(|topic| wait_for_sync(&target, topic));
+    source.line("topic compact there --wait").ok();
+    target.line("cluster erase --wait").ok();
+    assert_eq!(data(&target, "here"), "b new e ");
+    source.line("pub there --key-separator = joe=old joe=new eve=f").ok();
+    wait_for_sync(&target, "there");
+    source.line("topic compact there --wait").ok();
+
+    delete_last(&source, "there", "joe");
+    delete_last(&source, "here", "ann");
+    topics.iter().for_each(|topic| wait_for_sync(&target, topic));
+    target.line("mirror promote there here").ok();
+    assert_eq!(topics.map(|topic| data(&source, topic)), ["b new f ", "old b e "]);
+    assert_eq!(topics.map(|topic| data(&target, topic)), ["b new f ", "old b e "], "the mirror has other values");
+    assert!(target.metric("quorate_topic_messages_imported_total{topic=\"here\"}") == 4);
+    assert!(source.metric("quorate_topic_messages_exported_total{topic=\"here\"}") >= 4);
+}
+
+#[test]
+fn a_restore_that_continues_with_a_newer_run_revives_no_key() {
+    let (source, target) = (Cluster::start(1), Cluster::start(1));
+    let home = source.user().home();
+    let files = || std::fs::read_dir(home.join("b/data")).unwrap().flat_map(|it| std::fs::read_dir(it.unwrap().path()));
+    let segments = || Vec::from_iter(files().flatten().map(|it| it.unwrap().path()));
+    // The first file is too large to be written again with the second.
+    shell(
+        &source,
+        home,
+        "quorate kv create s --tombstone-retention 0s; quorate kv put s ann old
+quorate kv put s large \"$(head -c 90000 /dev/urandom | base64 -w0)\"
+for key in a b c; do quorate kv put s $key \"$(head -c 90000 /dev/urandom | base64 -w0)\"; done
+quorate backup create b",
+    );
+    let first = segments();
+    shell(&source, home, "quorate kv put s bob b; quorate backup create b");
+    let is_second = |path: &std::path::PathBuf| !first.contains(path) && !path.to_str().unwrap().contains("positions");
+    segments().into_iter().filter(is_second).for_each(|path| std::fs::remove_file(path).unwrap());
+    typed(&target, home, "quorate restore b").fails(1, &["it is missing"]);
+
+    shell(
+        &source,
+        home,
+        "quorate kv delete s ann; quorate kv put s eve e; quorate topic compact s --wait
+quorate kv put s eve f; quorate topic compact s --wait; quorate backup create b",
+    );
+    assert_eq!(source.line("read s --exit -o json").objects().len(), 6, "the tombstone is gone");
+    shell(&target, home, "quorate restore b --strict");
+    target.line("kv get s ann").fails(1, &["has no value"]);
+    assert_eq!(target.line("kv ls s").ok().text(), source.line("kv ls s").ok().text());
+}
+
+#[test]
+fn a_partly_restored_topic_shows_no_deleted_message_and_a_stream_keeps_its_version() {
+    let (source, target) = (Cluster::start(1), Cluster::start(1));
+    let home = source.user().home();
+    shell(
+        &source,
+        home,
+        "quorate topic create accounts --keyed; quorate stream append accounts ada secret --expect none
+quorate stream append accounts bob b --expect none; quorate stream delete accounts ada; quorate backup create b",
+    );
+    shell(&target, home, "quorate restore b --strict");
+    let version = |cluster: &Cluster| cluster.line("stream version accounts ada").ok().text();
+    assert_eq!((data(&target, "accounts"), version(&target)), ("b ".to_owned(), version(&source)));
+    assert_eq!(target.metric("quorate_topic_messages_imported_total{topic=\"accounts\"}"), 1, "it was never imported");
+}
+
+/// The first response of a watch, or its error.
+fn watch(cluster: &Cluster, positions: &Value) -> Result<Value, String> {
+    use quorate_proto::v1::key_value_service_client::KeyValueServiceClient;
+    use quorate_proto::v1::{WatchPosition, WatchValuesRequest};
+    let number = |it: &Value, at: usize| it[at].as_u64().unwrap();
+    let position = |it: &Value| WatchPosition {
+        topic_id: number(it, 0),
+        next_offset: number(it, 1),
+        history: number(it, 2),
+        ..WatchPosition::default()
+    };
+    let positions = positions.as_array().unwrap().iter().map(position).collect();
+    let request = WatchValuesRequest { store: "s".to_owned(), only_new: true, positions, ..Default::default() };
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let mut client = KeyValueServiceClient::connect(format!("http://{}", cluster.servers()[0])).await.unwrap();
+        let responses = client.watch_values(request).await.map_err(|status| status.message().to_owned());
+        let first = responses?.into_inner().message().await.unwrap().unwrap().positions[0];
+        Ok(json!([[first.topic_id, first.next_offset, first.history]]))
+    })
+}
+
+#[test]
+fn a_watch_that_resumes_on_a_restored_store_is_reset() {
+    let cluster = Cluster::start(1);
+    let run = |commands: &str| shell(&cluster, cluster.user().home(), commands);
+    run("quorate kv create s; quorate kv put s k 1; quorate backup create b; quorate kv put s k mistake");
+    let before = watch(&cluster, &json!([])).unwrap();
+    assert_eq!(watch(&cluster, &before).as_ref(), Ok(&before));
+    run("quorate topic delete s; quorate restore b");
+    // A released SDK for Rust drops the history.
+    let without_history = json!([[before[0][0], before[0][1], 0]]);
+    for _ in ["the gap is pending", "a record follows it"] {
+        for positions in [&before, &without_history] {
+            assert!(watch(&cluster, positions).unwrap_err().contains("was restored"));
+        }
+        let new = watch(&cluster, &json!([])).unwrap();
+        assert_eq!(watch(&cluster, &new).as_ref(), Ok(&new));
+        run("quorate kv put s k 2");
+    }
+}
