@@ -4,9 +4,11 @@ use std::ops::Range;
 
 use quorate_model::partition::import::Positions;
 use quorate_model::{ClusterMap, GroupId, Retention};
+use quorate_proto::v1::ExportedBatch;
 
 use crate::Result;
 use crate::cluster::{Cluster, Cursor};
+use crate::deletions::is_real;
 use crate::placeholders::{SKIP_OFFSETS_MAX, offsets_of};
 
 /// The offsets that are skipped in addition to the estimate, for bursts.
@@ -49,18 +51,40 @@ pub(crate) fn is_possible(retention: &Retention, target: &ClusterMap) -> bool {
     target.writable_level() >= RETENTION_LEVEL || (retention.messages.is_none() && retention.bytes.is_none())
 }
 
-/// Returns the `wanted` count, or else estimates one from the messages at the offsets `log` of the copy.
+/// The number of newest messages of a source, and when the first of them was appended.
+#[derive(Clone, Copy)]
+pub(crate) struct Sample {
+    messages: u64,
+    first_ms: u64,
+}
+
+impl Sample {
+    /// Adds those of `batches` that are among the last [`SAMPLE_OFFSETS`] before `end`, or later.
+    pub(crate) fn extend(sample: &mut Option<Self>, batches: &[ExportedBatch], end: u64) {
+        for batch in batches.iter().filter(|it| is_real(it)) {
+            let offsets = batch.base_offset..Cursor::after(batch).offset;
+            if offsets.end > end.saturating_sub(SAMPLE_OFFSETS) {
+                sample.get_or_insert(Self { messages: 0, first_ms: batch.appended_ms }).messages +=
+                    offsets.end - offsets.start;
+            }
+        }
+    }
+}
+
+/// Returns the `wanted` count, or else estimates one from the messages at the offsets `log` of the copy. `read` also
+/// has the deleted messages that the copy lacks, and is used if it is the larger sample.
 pub(crate) async fn decide(
     target: &Cluster,
     (group, log): (GroupId, Range<u64>),
+    read: Option<Sample>,
     wanted: Option<u64>,
     times: Times,
 ) -> Result<Skip> {
     if let Some(count) = wanted {
         return Ok(Skip { count, is_too_low: false });
     }
-    let lost = match sample(target, group, &log).await? {
-        Some((messages, first_ms)) => {
+    let lost = match read.into_iter().chain(sample(target, group, &log).await?).max_by_key(|it| it.messages) {
+        Some(Sample { messages, first_ms }) => {
             let is_full = log.end - log.start >= SAMPLE_OFFSETS && times.copied_ms.is_some();
             let shortest_ms = if is_full { FULL_SAMPLE_MS } else { SHORT_SAMPLE_MS };
             let sample_ms = times.copied_ms.unwrap_or(first_ms).saturating_sub(first_ms).max(shortest_ms);
@@ -73,8 +97,8 @@ pub(crate) async fn decide(
     Ok(Skip { count: count.min(SKIP_OFFSETS_MAX), is_too_low: count > SKIP_OFFSETS_MAX || times.copied_ms.is_none() })
 }
 
-/// Counts the messages among the last [`SAMPLE_OFFSETS`] of `log`, and returns when the first of them was appended.
-async fn sample(target: &Cluster, group: GroupId, log: &Range<u64>) -> Result<Option<(u64, u64)>> {
+/// Counts the messages among the last [`SAMPLE_OFFSETS`] of `log`.
+async fn sample(target: &Cluster, group: GroupId, log: &Range<u64>) -> Result<Option<Sample>> {
     let mut cursor = Cursor { offset: log.end.saturating_sub(SAMPLE_OFFSETS).max(log.start), released_ms: 0 };
     while cursor.offset < log.end {
         let page = target.page(group, cursor).await?;
@@ -83,7 +107,8 @@ async fn sample(target: &Cluster, group: GroupId, log: &Range<u64>) -> Result<Op
             let deleted = Positions::decode(&target.positions(group).await?)?.deleted;
             let gaps = deleted.iter().filter(|it| it.start.get() > first.base_offset);
             let skipped: u64 = gaps.map(|it| it.end.get().min(log.end).saturating_sub(it.start.get())).sum();
-            return Ok(Some(((log.end - first.base_offset).saturating_sub(skipped), first.appended_ms)));
+            let messages = (log.end - first.base_offset).saturating_sub(skipped);
+            return Ok(Some(Sample { messages, first_ms: first.appended_ms }));
         }
         let Some(last) = page.batches.last() else { break };
         cursor = Cursor::after(last);

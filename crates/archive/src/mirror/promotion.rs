@@ -168,7 +168,7 @@ async fn finish(
     let mut gap = last_gap(cluster, map.id, group, &log).await?;
     let copied = log.log_start_offset..gap.as_ref().map_or(log.end_offset, |gap| gap.start);
     let times = Times { copied_ms: synced_ms, known_ms: synced_ms, now_ms: log.time_ms };
-    let Skip { count, is_too_low } = skipping::decide(cluster, (group, copied), wanted, times).await?;
+    let Skip { count, is_too_low } = skipping::decide(cluster, (group, copied), None, wanted, times).await?;
     while gap.is_none() && !log.finished && count > 0 && map.writable_level() < GAPS_LEVEL {
         // A running mirror may append first. The next round finds out, before anything is marked as deleted.
         filler.begin(log.end_offset, count).await?;

@@ -14,7 +14,7 @@ use crate::import::Importer;
 use crate::original::Original;
 use crate::placeholders::{self, Placeholders, SKIP_OFFSETS_MAX};
 use crate::run::{Partition, Segment};
-use crate::skipping::{self, Skip, Times};
+use crate::skipping::{self, Sample, Skip, Times};
 use crate::{Error, Result, blocks};
 
 /// What the restore of a partition imported and found.
@@ -119,6 +119,7 @@ impl Restorer<'_> {
         let mut importer = Importer::new(&self.target, to, next, (!has_real_gaps).then_some(&filler));
         // A resumed restore reads imported files again if it must find their damage or their placeholders.
         let (resumed_at, rereads) = (next, skips_damage || after.is_some());
+        let mut sample = None;
         for segment in segments(before, after) {
             if segment.end <= next && (!rereads || next > resumed_at) {
                 continue;
@@ -149,6 +150,9 @@ impl Restorer<'_> {
             let count =
                 |it| if blocks::is_block(it) { blocks::count(it) } else { Cursor::after(it).offset - it.base_offset };
             outcome.messages += real.map(count).sum::<u64>();
+            if !positions.deleted.is_empty() {
+                Sample::extend(&mut sample, &batches, first.end);
+            }
             // Kafka's consumers can read the topic before it has its positions.
             importer.append(if has_real_gaps { deletions.leave_out(batches, start)? } else { batches }).await?;
             if unwanted.is_some() {
@@ -176,7 +180,7 @@ impl Restorer<'_> {
             let copied_ms = known_ms.map(|ms| ms.min(self.options.until_ms.unwrap_or(u64::MAX)));
             let times = Times { copied_ms, known_ms, now_ms: present.time_ms };
             let log = (to, first.start..copied_end);
-            outcome.skip = skipping::decide(&self.target, log, self.options.skip_offsets, times).await?;
+            outcome.skip = skipping::decide(&self.target, log, sample, self.options.skip_offsets, times).await?;
             next_offset = known_end.max(needed) + outcome.skip.count;
             // With `--until`, the later runs may have used any number of offsets.
             let limit = needed.max(copied_end) + SKIP_OFFSETS_MAX;
