@@ -112,3 +112,27 @@ async fn an_erasure_leaves_no_file_with_a_purged_entry_or_a_deleted_row() {
     assert!(log.read(66..120, u64::MAX).await.unwrap().into_iter().eq((66..120).map(|index| entry(index, "kept"))));
     storage.close().await;
 }
+
+/// The erasure's flush adds the fourth file of level 0. The table of the compaction that follows must not keep an older
+/// blob file in use.
+#[tokio::test]
+async fn an_erasure_succeeds_at_once_although_its_flush_starts_a_compaction() {
+    let dir = dir_in_memory();
+    for file in 0..4 {
+        let storage = Storage::open_rocks(dir.path(), &RocksOptions::default()).unwrap();
+        storage.admit_level(JOURNAL);
+        // With two replicas, the files overlap.
+        for replica in [1, 2].map(ReplicaId::new) {
+            let log = RaftLog::open(&storage, replica, TailCacheLimits { bytes: 0 }).await.unwrap();
+            append(&storage, &log, 900 * file..900 * (file + 1), "kept").await;
+        }
+        if file == 3 {
+            // The compaction ends while this table is rewritten.
+            let key = |row: u16| [&[0; 7][..], &[9, 5], &row.to_be_bytes()].concat();
+            let put = |row| RowOp::Put { table: Table::State, key: key(row), value: vec![7; 100].into() };
+            storage.commit((0..50_000).map(put).collect()).await.unwrap();
+            erase(&storage, 1).await;
+        }
+        storage.close().await;
+    }
+}

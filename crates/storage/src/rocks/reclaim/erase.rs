@@ -12,11 +12,27 @@ use crate::error::StorageError;
 use crate::rocks::journal::{self, JournalFiles};
 use crate::rocks::{Families, flush};
 
-/// How often to look for files that readers still have open.
+/// How often to look for running compactions, and for files that readers still have open.
 const CHECKS_MAX: u32 = 200;
 
 /// Replaces the files that may hold deleted rows. The open journal file has just been sealed.
 pub(super) fn run(db: &DB, files: &JournalFiles, task: &Task, shared: &Shared) -> Result<(), StorageError> {
+    // Any compaction must move the blobs. Otherwise its new table keeps an older blob file in use.
+    let families = Families::of(db)?;
+    let set_moves_blobs = |moves| tables().try_for_each(|it| sweep::set_moves_blobs(db, families.get(it), moves));
+    let replaced = set_moves_blobs(true).and_then(|()| replace_files(db, files, task, shared));
+    set_moves_blobs(false)?;
+    replaced
+}
+
+fn replace_files(db: &DB, files: &JournalFiles, task: &Task, shared: &Shared) -> Result<(), StorageError> {
+    // A compaction that is running moves no blobs. If it outlasts this wait, the erasure may need another attempt.
+    for _ in 0..CHECKS_MAX {
+        if db.property_int_value("rocksdb.num-running-compactions")?.unwrap_or_default() == 0 {
+            break;
+        }
+        shared.rest(POLL_EVERY)?;
+    }
     let journal_files = journal::plan(db, files, 0.0, u64::MAX)?;
     flush(db)?;
     // The journal must not grow unchecked in the hours that this may take.
@@ -85,14 +101,7 @@ fn rewrite_tables(
     old: &BTreeSet<String>,
     between_slices: impl Fn(Instant) -> Result<(), StorageError> + Copy,
 ) -> Result<(), StorageError> {
-    for table in tables() {
-        let family = Families::of(db)?.get(table);
-        sweep::set_moves_blobs(db, family, true)?;
-        let rewritten = rewrite_table(db, table, old, between_slices);
-        sweep::set_moves_blobs(db, family, false)?;
-        rewritten?;
-    }
-    Ok(())
+    tables().try_for_each(|table| rewrite_table(db, table, old, between_slices))
 }
 
 /// Compacts the keys of one `old` file of a table after the other.
