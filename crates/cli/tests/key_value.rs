@@ -39,6 +39,11 @@ fn values_are_put_compared_listed_and_deleted_at_any_node() {
     let http = |path: &str, options: &[&str]| curl(&cluster.node(2).client, &format!("stores/s/values{path}"), options);
     assert_eq!(http("/app%2Fcolour", &[])["entry"]["value"], "green");
     assert!(http("/caf%E9", &[]).to_string().contains("percent escapes are UTF-8"));
+    let next = |token: &str| http(&format!("?page_size=1&page_token={token}"), &[])["next_page_token"].clone();
+    let mut tokens = std::iter::successors(Some(next("")), |token| Some(next(token.as_str()?))).take(4);
+    let within_partition = tokens.find(|it| it.to_string().contains('~')).unwrap();
+    let truncated = within_partition.as_str().unwrap().trim_end_matches(|it| it != '~').to_owned() + "0";
+    assert!(http(&format!("?page_token={truncated}"), &[]).to_string().contains("the `next_page_token` of this store"));
     let revision = http("/web", &["-d", r#"{"value":"hi","expectedRevision":"none"}"#])["revision"].clone();
     assert_eq!(http("?prefix=we", &[])["entries"][0]["revision"], revision);
     assert_eq!(http("/web", &["-X", "DELETE"]), json!({}));

@@ -26,6 +26,9 @@ const PAGE_SIZE_MAX: u32 = 1_000;
 /// The most empty partitions that one call skips.
 const PARTITIONS_PER_PAGE: u32 = 16;
 
+/// The width of a key's place in a token. A truncated token would otherwise end the list early.
+const PLACE_DIGITS: usize = 32;
+
 /// The position at which a list continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Token {
@@ -50,7 +53,7 @@ impl Token {
             let is_start = id.offset == Offset::ZERO;
             return Some(if is_start { Self::ByKey(id.partition_id(), None) } else { Self::ByOffset(id) });
         };
-        let (order, place) = key.split_once('~')?;
+        let (order, place) = key.split_once('~').filter(|(_, place)| place.len() == PLACE_DIGITS)?;
         let (order, place) = (u32::from_str_radix(order, 16).ok()?, u128::from_str_radix(place, 16).ok()?);
         Some(Self::ByKey(MessageId::parse(id).ok()?.partition_id(), Some(KeyPlace { order, place })))
     }
@@ -68,7 +71,7 @@ impl fmt::Display for Token {
         let start = MessageId::new(self.partition(), Offset::ZERO);
         match self {
             Self::ByKey(_, None) => write!(f, "{start}"),
-            Self::ByKey(_, Some(KeyPlace { order, place })) => write!(f, "{start}~{order:x}~{place:x}"),
+            Self::ByKey(_, Some(KeyPlace { order, place })) => write!(f, "{start}~{order:x}~{place:0PLACE_DIGITS$x}"),
             Self::ByOffset(id) => write!(f, "{id}"),
         }
     }

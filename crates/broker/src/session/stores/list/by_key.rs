@@ -1,6 +1,7 @@
 //! Lists a partition in the order of its index. A key's place there doesn't change with a put or a compaction, so each
 //! key is listed once, and its earlier values cost nothing.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use prost::Message as _;
@@ -9,7 +10,6 @@ use quorate_model::batch::kafka::is_tombstone;
 use quorate_model::partition::streams::{IndexScope, StreamRow};
 use quorate_model::{Offset, Record};
 use quorate_proto::v1;
-use quorate_storage::StoredBatch;
 use tokio::time::Instant;
 
 use super::{KeyPlace, Token, last_page_of, listed, page_size};
@@ -39,6 +39,9 @@ struct Page<'a> {
     keys: usize,
     until: Instant,
 }
+
+/// The records that were read for the next rows; `None`: the record isn't listed.
+type Read = BTreeMap<Offset, Option<v1::KeyValue>>;
 
 /// The result of adding some rows to a page.
 enum Added {
@@ -94,20 +97,18 @@ impl Page<'_> {
     }
 
     async fn add_rows(&mut self, rows: &[(u128, StreamRow)], scope: &IndexScope) -> Result<Added, ApiError> {
-        let mut batches = Vec::new().into_iter();
+        let mut read = BTreeMap::new();
         for (at, (place, row)) in rows.iter().enumerate() {
-            if row.copy.is_none() && at > 0 && Instant::now() >= self.until {
-                return Ok(Added::PageIsFull);
+            if let Some(record) = row.record().map_err(|error| corrupt(row.offset, &error.to_string()))? {
+                read.insert(row.offset, self.entry(row.offset, record));
+            } else if !read.contains_key(&row.offset) {
+                if at > 0 && Instant::now() >= self.until {
+                    return Ok(Added::PageIsFull);
+                }
+                self.read_ahead(&rows[at..], &mut read).await?;
             }
-            if row.copy.is_none() && batches.len() == 0 {
-                batches = self.batches(&rows[at..]).await?.into_iter();
-            }
-            let record = match row.record().map_err(|error| corrupt(row.offset, &error.to_string()))? {
-                Some(record) => Some(record),
-                None => self.record_in(batches.next().flatten(), row.offset).await?,
-            };
-            let is_deleted = self.group.is_deleted(row.offset);
-            if is_deleted || record.is_none() {
+            let (found, is_deleted) = (read.remove(&row.offset), self.group.is_deleted(row.offset));
+            if is_deleted || found.is_none() {
                 let now = self.group.index_scope();
                 if (now.copies, now.offsets.start) != (scope.copies, scope.offsets.start) {
                     return Ok(Added::Outdated);
@@ -115,7 +116,7 @@ impl Page<'_> {
                     return Err(corrupt(row.offset, "its log entry is missing"));
                 }
             }
-            if record.is_some_and(|record| !is_deleted && !self.add(row.offset, record)) {
+            if found.flatten().is_some_and(|entry| !is_deleted && !self.add(row.offset, entry)) {
                 return Ok(Added::PageIsFull);
             }
             self.below = Some(*place);
@@ -123,26 +124,39 @@ impl Page<'_> {
         Ok(Added::All)
     }
 
-    /// Reads the batches of the first rows that have no copy of their record.
-    async fn batches(&self, rows: &[(u128, StreamRow)]) -> Result<Vec<Option<StoredBatch>>, ApiError> {
-        let without_copy = rows.iter().map(|(_, row)| row).filter(|row| row.copy.is_none());
-        let places = Vec::from_iter(without_copy.map(|row| (row.index, row.base_offset(), row.offset)));
+    /// Reads the batch of the first row, and some of the next ones. Each is decoded once for all of its `rows`.
+    async fn read_ahead(&self, rows: &[(u128, StreamRow)], read: &mut Read) -> Result<(), ApiError> {
+        let unread = rows.iter().map(|(_, row)| row).filter(|it| it.copy.is_none() && !read.contains_key(&it.offset));
+        let mut places = Vec::from_iter(unread.map(|row| (row.index, row.base_offset(), row.offset)));
+        let (wanted, mut seen) = (BTreeSet::from_iter(places.iter().map(|(.., offset)| *offset)), BTreeSet::new());
+        places.retain(|(index, base, _)| seen.insert((*index, *base)));
         let batches = self.group.batches_at(&places, STREAM_PAGE_READ_BYTES).await;
-        batches.map_err(|error| ApiError::from_read(error, &self.partition.label()))
-    }
-
-    async fn record_in(&self, stored: Option<StoredBatch>, offset: Offset) -> Result<Option<Record>, ApiError> {
-        let Some(stored) = stored else { return Ok(None) };
-        let (records, _memory) = self.decoder.records(&stored, self.partition.id).await?;
-        Ok(records.into_iter().find(|(at, _)| *at == offset).map(|(_, record)| record))
-    }
-
-    /// Adds a record if it matches. Returns `false` if it belongs to the next page.
-    fn add(&mut self, offset: Offset, record: Record) -> bool {
-        if is_tombstone(&record) || !record.ordering_key.starts_with(self.request.prefix.as_bytes()) {
-            return true;
+        let batches = batches.map_err(|error| ApiError::from_read(error, &self.partition.label()))?;
+        let mut bytes: usize = read.values().flatten().map(v1::KeyValue::encoded_len).sum();
+        for stored in batches.into_iter().flatten() {
+            let (records, _memory) = self.decoder.records(&stored, self.partition.id).await?;
+            for (offset, record) in records.into_iter().filter(|(offset, _)| wanted.contains(offset)) {
+                if bytes <= LIST_BYTES || offset == rows[0].1.offset {
+                    let entry = self.entry(offset, record);
+                    bytes += entry.as_ref().map_or(0, v1::KeyValue::encoded_len);
+                    read.insert(offset, entry);
+                }
+            }
+            if bytes > LIST_BYTES || Instant::now() >= self.until {
+                break;
+            }
         }
-        let entry = listed(self.request, self.partition.id, offset, record);
+        Ok(())
+    }
+
+    /// `None` if the record is a tombstone, or doesn't match.
+    fn entry(&self, offset: Offset, record: Record) -> Option<v1::KeyValue> {
+        let is_listed = !is_tombstone(&record) && record.ordering_key.starts_with(self.request.prefix.as_bytes());
+        is_listed.then(|| listed(self.request, self.partition.id, offset, record))
+    }
+
+    /// Returns `false` if the entry belongs to the next page.
+    fn add(&mut self, offset: Offset, entry: v1::KeyValue) -> bool {
         self.bytes += entry.encoded_len();
         if self.entries.len() == page_size(self.request) || (self.bytes > LIST_BYTES && !self.entries.is_empty()) {
             return false;
