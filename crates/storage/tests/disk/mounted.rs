@@ -43,12 +43,16 @@ impl Mounted {
         run(Command::new("umount").arg(self.path()))
     }
 
-    /// Mounts the image as after a reboot. Another test's mount namespace may have a copy of the mount, and `mount`
-    /// would reuse that file system, shut down as it is. Removing the mount point detaches every copy.
+    /// Mounts a copy of the image, as after a reboot. Another test's mount namespace may keep the file system that was
+    /// shut down, and `mount` would reuse it for the same file.
     fn remount(&self) {
         assert!(self.unmount());
+        // This detaches the mount in the other namespaces, which frees the old image sooner.
         std::fs::remove_dir(self.path()).unwrap();
         std::fs::create_dir(self.path()).unwrap();
+        let copy = self.image().with_extension("copy");
+        assert!(run(Command::new("cp").arg("--sparse=always").arg(self.image()).arg(&copy)));
+        std::fs::rename(copy, self.image()).unwrap();
         assert!(self.mount());
     }
 
