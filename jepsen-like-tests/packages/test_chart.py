@@ -220,7 +220,8 @@ def test_the_backup_job_writes_to_s3_and_an_empty_cluster_is_restored_from_there
         broker.quorate("pub", "books", text)
         assert release.start("backup", release.objects["CronJob", "bus-backup"]["spec"]["jobTemplate"]["spec"]["template"]).process.wait() == 0
     key = ["--master-key-file=/encryption/master.key"] if secret else []
-    assert job.quorate("backup", "verify", "s3://backups/eu", *key) == [{"runs": 1, "files": 5 if secret else 3, "damaged": {}}]
+    (verified,) = job.quorate("backup", "verify", "s3://backups/eu", *key)
+    assert (verified["runs"], verified["files"], verified["damaged"]) == (1, 5 if secret else 3, {})
     assert [it["encrypted"] for it in broker.quorate("node", "keys")] == [bool(secret)]
     published = broker.quorate("read", "books", "--exit")
 
@@ -235,7 +236,8 @@ def test_the_backup_job_writes_to_s3_and_an_empty_cluster_is_restored_from_there
 @pytest.mark.parametrize("is_closed", [False, True], ids=["open", "closed"])
 def test_the_commands_of_the_kubernetes_page(network, is_closed):
     page = (ROOT / "docs/operating/deployment.md").read_text().split("## Kubernetes")[1]
-    install, create_secret, use_tls = (it.splitlines() for it in re.findall("```sh\n(.*?)```", page, re.DOTALL))
+    # An upgrade needs the image of an older release.
+    install, _upgrade, create_secret, use_tls = (it.splitlines() for it in re.findall("```sh\n(.*?)```", page, re.DOTALL))
     release = Release(network)
     for line in [*create_secret, *install[:2], *use_tls] if is_closed else install:
         match shlex.split(line, comments=True):
