@@ -33,7 +33,7 @@ pub(crate) type Cut = BTreeMap<GroupId, ExportPartitionResponse>;
 /// The partitions that couldn't be read, each with its error.
 pub(crate) type Failures = BTreeMap<GroupId, Error>;
 
-/// What a cut does about open Kafka transactions.
+/// The rule by which a cut waits for open Kafka transactions.
 #[derive(Clone, Copy)]
 pub(crate) enum TransactionWait {
     /// A partition's end lies beyond them. The caller waits until it can read that far.

@@ -143,7 +143,7 @@ pub enum JobAction {
     Copied(Feature, Box<Copied>),
 }
 
-/// What clients have found in a copy.
+/// The contents of a backup or a mirror, as clients have read them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Copied {
     /// The jobs that the first queue has stored.

@@ -44,7 +44,7 @@ pub struct Tally {
 /// The result of [`verify`].
 #[derive(Debug)]
 pub struct Verified {
-    /// What was read.
+    /// The runs and files that were read.
     pub read: Tally,
     /// The missing and damaged files, each with its problem.
     pub damaged: BTreeMap<String, String>,

@@ -36,7 +36,7 @@ const END_POLL: Duration = Duration::from_millis(200);
 #[derive(Default)]
 pub(super) struct Replacements(BTreeMap<GroupId, Option<AbortOnDropHandle<Result<()>>>>);
 
-/// What this process last wrote to the target groups.
+/// The state that this process last wrote to the target groups.
 pub(super) struct Written<'a> {
     pub(super) positions: &'a BTreeMap<GroupId, Bytes>,
     pub(super) freeing_rounds: &'a BTreeMap<GroupId, u64>,

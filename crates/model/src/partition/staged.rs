@@ -14,7 +14,7 @@ use crate::ids::TopicId;
 /// The most destinations that a partition remembers. A further one replaces the oldest topic.
 const DESTINATIONS_MAX: usize = 256;
 
-/// What a partition has staged since it began to track that.
+/// The last log index with staged messages, and their destinations, since the partition began to track them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Staged {
     /// No later log entry or checkpoint holds a staged message.

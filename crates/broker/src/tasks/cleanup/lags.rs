@@ -62,7 +62,7 @@ impl LedPartition<'_> {
         self.rules().max_lag_ms.is_some_and(|lag| waited_ms >= Some(lag))
     }
 
-    /// What a compaction of all its records waits for.
+    /// The reason why a full compaction has to wait, if any.
     pub(super) async fn compaction_blocker(
         &self,
         rewrite: &Rewrite,
