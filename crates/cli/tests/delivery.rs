@@ -40,6 +40,10 @@ const ATTEMPTS: u32 = 5;
 
 const ACK_DEADLINE: Duration = Duration::from_secs(3);
 
+/// The longest time from a leader to a subscriber. A former leader's delivery may arrive after another subscriber has
+/// acknowledged the next leader's.
+const TRANSIT_TIME: Duration = Duration::from_secs(3);
+
 /// Longest time for everything to be settled after the last publish.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -48,7 +52,9 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 struct Seen {
     /// Messages with a confirmed acknowledgement, and how many of their acks returned `Settled::Done`.
     confirmed: BTreeMap<u64, u32>,
-    /// Messages redelivered after a confirmed acknowledgement.
+    /// When each of those was first confirmed.
+    confirmed_at: BTreeMap<u64, Instant>,
+    /// Messages that arrived long after a confirmed acknowledgement.
     again: Vec<u64>,
     /// Messages whose subscriber died before its acknowledgement was answered.
     unconfirmed: BTreeSet<u64>,
@@ -258,8 +264,10 @@ impl Subscribing {
                 return;
             }
             let number = number_of(&delivery.message.data);
-            note(&mut seen.lock(), number, delivery.attempt);
+            let is_confirmed = note(&mut seen.lock(), number, delivery.attempt);
             match chance.u32(..1_000) {
+                // If the broker has forgotten the acknowledgement, this one counts as a second.
+                _ if is_confirmed => answers.push(acknowledge(delivery, number, &seen).map(move |()| taken).boxed()),
                 _ if number.is_multiple_of(POISON) => answers.push(nack(delivery, taken).boxed()),
                 0..20 => {
                     seen.lock().returned += 1;
@@ -282,17 +290,22 @@ impl Subscribing {
     }
 }
 
-fn note(seen: &mut Seen, number: u64, attempt: u32) {
+/// Records a delivery. Returns whether its message has a confirmed acknowledgement.
+fn note(seen: &mut Seen, number: u64, attempt: u32) -> bool {
     seen.redelivered += u64::from(attempt > 1);
-    if seen.confirmed.contains_key(&number) {
+    let Some(confirmed_at) = seen.confirmed_at.get(&number) else { return false };
+    if confirmed_at.elapsed() > TRANSIT_TIME {
         seen.again.push(number);
     }
+    true
 }
 
 async fn acknowledge(delivery: Delivery, number: u64, seen: &Shared) {
     let answered = timeout(TIMEOUT, delivery.ack()).await.expect("an answer in time");
     if let Ok(settled @ (Settled::Done | Settled::Already)) = answered {
-        *seen.lock().confirmed.entry(number).or_default() += u32::from(settled == Settled::Done);
+        let mut seen = seen.lock();
+        *seen.confirmed.entry(number).or_default() += u32::from(settled == Settled::Done);
+        seen.confirmed_at.entry(number).or_insert_with(Instant::now);
     }
 }
 
