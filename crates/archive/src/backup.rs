@@ -1,5 +1,6 @@
 //! Creates, lists, verifies and prunes backups. A backup consists of runs, each a restorable point in time.
 
+mod deleting;
 mod maintenance;
 mod source_cut;
 mod writer;
@@ -19,7 +20,7 @@ use self::writer::{CopiedBlobs, Writer};
 use crate::access::AccessSummary;
 use crate::cluster::{Cluster, Exported, secret_warnings};
 use crate::cut::Cut;
-use crate::run::blobs::{BlobFiles, Content};
+use crate::run::blobs::Content;
 use crate::run::groups::Coordinator;
 use crate::run::{DATA, Partition, Run, Stale, marks};
 use crate::{Error, MissingBlob, Result, Store, authority, each};
@@ -193,15 +194,11 @@ pub async fn create(client: &Client, store: &Store, options: Options) -> Result<
     run.access = access.map(|it| AccessSummary { is_included: with_access, ..it });
     run.has_blobs = has_blob_store.is_some();
     run.hidden_push_secrets = Some(hidden_secrets.clone());
-    let (missing_blobs, present) = (missing_blobs(store, &run, &map).await?, store.list(DATA).await?);
-    let blob_files = BlobFiles::default().of(store, &run).await?;
-    if let Some(file) = run.files().chain(&blob_files).find(|file| !present.contains_key(*file)) {
-        return Err(Error::damaged(file, "it was deleted during the backup; run that again"));
-    }
+    let missing_blobs = missing_blobs(store, &run, &map).await?;
     if let Some(ca) = &ca {
         authority::save(store, run.time_ms, ca).await?;
     }
-    run.save(store).await?;
+    deleting::save_complete(store, &run).await?;
     let summary = Summary::from(&run);
     let lacking_blobs: BTreeSet<_> =
         missing_blobs.iter().filter(|it| !it.was_lost).map(|it| (&it.topic, it.partition)).collect();

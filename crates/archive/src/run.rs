@@ -221,9 +221,10 @@ impl Run {
         serde_json::from_slice(&content).map_err(|error| Error::damaged(file, &error))
     }
 
-    pub(crate) async fn save(&self, store: &Store) -> Result<()> {
+    /// Stores the run, and returns its file.
+    pub(crate) async fn save(&self, store: &Store) -> Result<String> {
         let content = serde_json::to_vec(self).expect("all keys are numbers or text");
-        store.put(&format!("{RUNS}/{:015}", self.time_ms), content.into()).await.map(drop)
+        store.put(&format!("{RUNS}/{:015}", self.time_ms), content.into()).await
     }
 
     /// The files that the run names itself. Its lists of blobs name further ones.

@@ -136,8 +136,7 @@ pub async fn prune(store: &Store, keep: Duration) -> Result<Tally> {
     let oldest_ms = kept.first().map_or(0, |(time_ms, _)| *time_ms);
     unused.extend(authority::list(store).await?.into_iter().filter(|(ms, _)| *ms < oldest_ms).map(|(_, file)| file));
     each(old.iter().map(|(_, file)| store.delete(file))).await?;
-    each(unused.iter().map(|file| store.delete(file))).await?;
-    Ok(Tally { runs: old.len() as u64, files: unused.len() as u64 })
+    Ok(Tally { runs: old.len() as u64, files: super::deleting::delete_unused(store, unused, &runs).await? })
 }
 
 /// When the first run with the newest erasure was written. An earlier file that no run lists may have erased messages,
