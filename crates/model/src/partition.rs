@@ -219,7 +219,7 @@ impl PartitionMachine {
 
     /// Applies the command at `index`; see [`crate::machine::Machine::apply`].
     pub fn apply(&mut self, index: u64, command: PartitionCommand) -> Applied {
-        self.note_destinations(&command);
+        self.note_command(index, &command);
         let applied = self.apply_command(index, command);
         self.note_staged(index);
         applied

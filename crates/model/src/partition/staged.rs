@@ -23,6 +23,15 @@ pub(crate) struct Staged {
     destinations: BTreeSet<TopicId>,
 }
 
+fn has_staged_messages(command: &PartitionCommand) -> bool {
+    match command {
+        PartitionCommand::GroupCommit(commit) => !commit.elsewhere.is_empty() || !commit.held.is_empty(),
+        PartitionCommand::Transact(transaction) => !transaction.batches.is_empty(),
+        PartitionCommand::TransactRoute(route) => !route.transaction.batches.is_empty(),
+        _ => false,
+    }
+}
+
 impl PartitionMachine {
     /// Whether the partition tracks its staged messages.
     pub fn tracks_staged(&self) -> bool {
@@ -46,9 +55,12 @@ impl PartitionMachine {
         self.parts.staged.get_or_insert_with(|| Staged { last_index: index, ..Staged::default() });
     }
 
-    /// Call it before a command is applied. The destinations of a rejected command count too.
-    pub(super) fn note_destinations(&mut self, command: &PartitionCommand) {
+    /// Call it before a command is applied. A rejected command counts too, because its log entry stays.
+    pub(super) fn note_command(&mut self, index: u64, command: &PartitionCommand) {
         let Some(staged) = &mut self.parts.staged else { return };
+        if has_staged_messages(command) {
+            staged.last_index = index;
+        }
         let batches = match command {
             PartitionCommand::GroupCommit(commit) if !commit.acknowledged.is_empty() => &commit.elsewhere,
             PartitionCommand::Transact(transaction) if transaction.acknowledged.is_some() => &transaction.batches,

@@ -1,9 +1,9 @@
 //! Partial compactions, replacements, and the tracking of staged messages.
 
 use quorate_model::level::command_level;
-use quorate_model::partition::Transaction;
 use quorate_model::partition::import::{ImportStep, ImportedBatch};
 use quorate_model::partition::rewrite::{Replaced, RewriteKindStep, SourceMarks, Tombstones};
+use quorate_model::partition::{Acknowledged, Transaction};
 
 use super::*;
 
@@ -95,6 +95,14 @@ fn a_partition_may_store_staged_messages_until_a_rewrite_begins_without_any() {
     assert!(rewrite(&mut log), "the checkpoint of its first entry has the message");
     log.apply(&PartitionCommand::OutboxEntriesSent { numbers: vec![0] });
     assert!(log.0.may_store_staged() && !rewrite(&mut log));
+
+    // The partition has no such subscription.
+    let (subscription, positions) = (quorate_model::SubscriptionId::new(9), Vec::new());
+    let acknowledged = Some(Acknowledged { subscription, generation: 0, positions });
+    let batches = vec![(PartitionId::new(TopicId::new(2), 0), record())];
+    log.apply(&PartitionCommand::Transact(Transaction { id: 2, time_ms: 2, acknowledged, batches }));
+    assert!(log.0.outgoing().is_empty(), "the transaction is rejected");
+    assert!(log.0.may_store_staged() && !rewrite(&mut log), "its entry has the message");
 }
 
 #[test]
