@@ -1,5 +1,6 @@
 //! Tests replica placement in clusters that grow, shrink and lose nodes, by executing each rebalancing plan.
 
+mod leaders;
 mod sizes;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,6 +1,8 @@
 //! Balances and heals replica placement. The leader of the metadata group plans a few moves at a time, and the
 //! partitions' leaders execute them. Its state isn't replicated: a new leader counts from 0 how long nodes are down.
 
+mod waiting;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +16,7 @@ use quorate_model::{
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::{debug, info};
 
+use self::waiting::Waiting;
 use crate::background::report;
 use crate::deadline::Deadline;
 use crate::limits::{BALANCE_PERIOD, MOVES_AT_ONCE, REQUEST_TIME_MAX};
@@ -32,6 +35,7 @@ const SIZES_AGE_FOR_STEPS_MAX: Duration = Duration::from_secs(10);
 struct State {
     down_since: BTreeMap<NodeId, Instant>,
     sizes: Sizes,
+    waiting: Waiting,
     sized_at: Option<Instant>,
     /// The map version and the absent nodes for which the last plan was empty. Planning visits every partition.
     balanced_for: Option<(u64, UnreachableNodes)>,
@@ -110,11 +114,20 @@ impl Balancer {
     async fn plan(&self, map: &ClusterMap, state: &mut State) -> Vec<ReplicaCommand> {
         let absent = self.absent(map, &mut state.down_since);
         let is_older = |state: &State, age| state.sized_at.is_none_or(|at| at.elapsed() >= age);
-        let plan = |state: &State| map.plan_with_sizes(&absent, &state.sizes, BalanceTolerance::Rough, STEPS_PLANNED);
+        let plan = |State { waiting, sizes, .. }: &mut State| {
+            waiting.due(map, &absent, |movable| {
+                sizes.movable = movable;
+                map.plan_with_sizes(&absent, sizes, BalanceTolerance::Rough, STEPS_PLANNED)
+            })
+        };
         let is_balanced = state.balanced_for.as_ref().is_some_and(|it| it.0 == map.version && it.1 == absent);
-        let mut steps = if is_balanced { Vec::new() } else { plan(state) };
-        if is_older(state, if steps.is_empty() { SIZES_AGE_MAX } else { SIZES_AGE_FOR_STEPS_MAX }) {
+        let mut steps = if is_balanced { None } else { plan(state) };
+        if is_older(
+            state,
+            if steps.as_ref().is_none_or(Vec::is_empty) { SIZES_AGE_MAX } else { SIZES_AGE_FOR_STEPS_MAX },
+        ) {
             update_sizes(&self.cluster, &mut state.sizes).await;
+            state.waiting.note_writes(&mut state.sizes);
             state.sized_at = Some(Instant::now());
             // A plan for an older map could undo what has happened meanwhile.
             if self.cluster.map.current().version != map.version {
@@ -123,8 +136,8 @@ impl Balancer {
             }
             steps = plan(state);
         }
-        state.balanced_for = steps.is_empty().then_some((map.version, absent));
-        steps
+        state.balanced_for = steps.is_none().then_some((map.version, absent));
+        steps.unwrap_or_default()
     }
 
     /// The nodes that are down, and those that have been down for `heal_after` or longer.

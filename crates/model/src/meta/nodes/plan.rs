@@ -5,10 +5,13 @@
 //! groups for which the hash ring ranks it first. The metadata leader computes the plan from the cluster map, executes
 //! a few steps, and then plans again.
 
+mod leaders;
 mod sizes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub use self::leaders::Movable;
+use self::leaders::MoveCost;
 use self::sizes::Bytes;
 pub use self::sizes::{Disk, Sizes};
 
@@ -53,6 +56,7 @@ struct PlannedGroup {
     is_pinned: bool,
     /// The size of one replica.
     bytes: u64,
+    cost: MoveCost,
 }
 
 struct Plan<'a> {
@@ -66,6 +70,7 @@ struct Plan<'a> {
     bytes: Bytes<'a>,
     steps: Vec<ReplicaCommand>,
     steps_max: usize,
+    movable: Movable,
 }
 
 impl ClusterMap {
@@ -93,7 +98,8 @@ impl ClusterMap {
         let ring = HashRing::new(open.iter().copied());
         let (groups, replicas, steps) = Default::default();
         let bytes = Bytes::new(sizes);
-        let mut plan = Plan { map: self, absent, open, ring, groups, replicas, bytes, steps, steps_max };
+        let movable = sizes.movable;
+        let mut plan = Plan { map: self, absent, open, ring, groups, replicas, bytes, steps, steps_max, movable };
         plan.load_groups(sizes, tolerance);
         plan.bytes.divide(&plan.open);
         plan.cancel_stuck_moves();
@@ -112,13 +118,18 @@ impl ClusterMap {
 impl Plan<'_> {
     fn load_groups(&mut self, sizes: &Sizes, tolerance: BalanceTolerance) {
         let metadata = PartitionId::new(TopicId::new(0), 0);
-        let bootstrapped = Some((&self.map.metadata, metadata, self.metadata_replicas()));
+        let bootstrapped = Some((&self.map.metadata, metadata, self.metadata_replicas(), MoveCost::System));
         let bootstrapped = bootstrapped.filter(|(state, ..)| !state.replicas.is_empty());
-        let partitions =
-            self.map.topics.values().flat_map(|topic| {
-                topic.partition_ids().map(|(id, state)| (state, id, topic.replication_factor as usize))
-            });
-        for (state, id, wanted) in bootstrapped.into_iter().chain(partitions) {
+        let map = self.map;
+        let partitions = map.topics.values().flat_map(|topic| {
+            let cost = match map.subscriptions_of(topic.id) {
+                _ if topic.name.is_of_system() => MoveCost::System,
+                [] => MoveCost::Idle,
+                _ => MoveCost::InUse,
+            };
+            topic.partition_ids().map(move |(id, state)| (state, id, topic.replication_factor as usize, cost))
+        });
+        for (state, id, wanted, cost) in bootstrapped.into_iter().chain(partitions) {
             let nodes: Vec<NodeId> = state.target().iter().map(|replica| replica.node).collect();
             let bytes = sizes.groups.get(&state.group).copied().unwrap_or(0);
             for node in &nodes {
@@ -139,6 +150,7 @@ impl Plan<'_> {
                 busy,
                 is_pinned: tolerance == BalanceTolerance::Rough && self.map.is_pinned(id),
                 bytes,
+                cost: if sizes.written.contains(&state.group) { cost.max(MoveCost::InUse) } else { cost },
             });
         }
     }
@@ -271,39 +283,12 @@ impl Plan<'_> {
         let rank = |group: &PlannedGroup| {
             self.ring.walk(group.position).take(RANKS_COMPARED).position(|met| met == node).unwrap_or(RANKS_COMPARED)
         };
-        let mut claims: Vec<usize> = (0..self.groups.len()).collect();
-        claims.sort_by_cached_key(|index| (rank(&self.groups[*index]), *index));
+        let is_movable = |index: &usize| self.movable.allows(self.groups[*index].cost);
+        let mut claims: Vec<usize> = (0..self.groups.len()).filter(is_movable).collect();
+        // A new node takes its share of every kind of group, or it would get only the idle ones.
+        let cost = |group: &PlannedGroup| (self.movable != Movable::AnyWithoutSlack).then_some(group.cost);
+        claims.sort_by_cached_key(|index| (cost(&self.groups[*index]), rank(&self.groups[*index]), *index));
         claims
-    }
-
-    /// Moves a group's preferred leadership to a replica whose node leads at least two groups fewer.
-    fn even_out_leaders(&mut self) {
-        let mut leads: BTreeMap<NodeId, u64> = BTreeMap::new();
-        for group in &self.groups {
-            *leads.entry(group.nodes[0]).or_default() += 1;
-        }
-        let mut moved = true;
-        while moved {
-            moved = false;
-            for group in self.groups.iter_mut().filter(|group| !group.busy) {
-                let count = |node: &NodeId| leads.get(node).copied().unwrap_or_default();
-                let Some(new_leader) = group.nodes[1..].iter().copied().min_by_key(|node| (count(node), *node)) else {
-                    continue;
-                };
-                if count(&new_leader) + 2 > count(&group.nodes[0]) {
-                    continue;
-                }
-                if self.steps.len() >= self.steps_max {
-                    return;
-                }
-                *leads.entry(group.nodes[0]).or_default() -= 1;
-                *leads.entry(new_leader).or_default() += 1;
-                let rank = group.nodes.iter().position(|node| *node == new_leader).unwrap_or_default();
-                group.nodes[..=rank].rotate_right(1);
-                self.steps.push(ReplicaCommand::Prefer { group: group.group, node: new_leader });
-                moved = true;
-            }
-        }
     }
 
     /// Picks the node for a new replica of a group whose other replicas are on `holders`. Skips nodes that are down.

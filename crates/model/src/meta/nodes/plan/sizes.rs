@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Plan;
+use super::{Movable, Plan};
 use crate::ids::{GroupId, NodeId};
 
 /// A node gives up replicas when it has a quarter and this many bytes more than its share. It takes none for the sake
@@ -13,13 +13,17 @@ const SMALL_BYTES: u64 = 1 << 20;
 /// A disk is nearly full with less free space than this.
 const FREE_PERCENT_MIN: u64 = 10;
 
-/// The sizes that nodes have reported. A missing group counts as empty.
+/// The sizes and the activity that nodes have reported. A missing group counts as empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sizes {
     /// The bytes of one replica of each group.
     pub groups: BTreeMap<GroupId, u64>,
     /// The disk of each node.
     pub disks: BTreeMap<NodeId, Disk>,
+    /// The groups whose size has changed lately.
+    pub written: BTreeSet<GroupId>,
+    /// The groups that may move for the sake of balance.
+    pub movable: Movable,
 }
 
 /// A node's disk.

@@ -1,0 +1,125 @@
+//! Decides how long an imbalance must last before groups move for it (ADR 0108).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use quorate_model::meta::{Movable, Sizes};
+use quorate_model::{ClusterMap, GroupId, NodeId, UnreachableNodes};
+use tokio::time::Instant;
+
+/// How long an imbalance lasts before idle partitions move.
+const IDLE_MOVES_AFTER: Duration = Duration::from_secs(5);
+
+/// How long an imbalance that idle partitions can't remove lasts before any other group moves.
+const OTHERS_MOVE_AFTER: Duration = Duration::from_secs(300);
+
+/// How long a partition counts as in use after its size has changed.
+const WRITTEN_FOR: Duration = Duration::from_secs(600);
+
+/// The age of the current imbalance, and of each group's last write.
+#[derive(Default)]
+pub(super) struct Waiting {
+    /// The nodes that could hold replicas when the cluster was last balanced. `None` for a new leader.
+    balanced_nodes: Option<BTreeSet<NodeId>>,
+    unbalanced_since: Option<Instant>,
+    /// Since when no move of an idle partition has been possible.
+    without_idle_since: Option<Instant>,
+    /// Each group's size, and when that has last changed.
+    writes: BTreeMap<GroupId, (u64, Option<Instant>)>,
+}
+
+fn usable_nodes(map: &ClusterMap, absent: &UnreachableNodes) -> BTreeSet<NodeId> {
+    map.nodes.keys().copied().filter(|node| !map.draining.contains_key(node) && !absent.lost.contains(node)).collect()
+}
+
+impl Waiting {
+    /// Plans the steps that are due. `None`: the cluster is balanced. `plan` plans with a choice of groups.
+    pub(super) fn due<T>(
+        &mut self,
+        map: &ClusterMap,
+        absent: &UnreachableNodes,
+        mut plan: impl FnMut(Movable) -> Vec<T>,
+    ) -> Option<Vec<T>> {
+        let (nodes, now) = (usable_nodes(map, absent), Instant::now());
+        // A node that was added, drained or lost is balanced at once.
+        let has_other_nodes = self.balanced_nodes.as_ref() != Some(&nodes);
+        let all = plan(if has_other_nodes { Movable::AnyWithoutSlack } else { Movable::Any });
+        if all.is_empty() {
+            // The plan leaves out the groups that are moving, and waits for nodes that are down.
+            if absent.down.is_disjoint(&nodes) && map.groups().all(|group| group.moving.is_none()) {
+                self.balanced_nodes = Some(nodes);
+            }
+            (self.unbalanced_since, self.without_idle_since) = (None, None);
+            return None;
+        }
+        if has_other_nodes {
+            return Some(all);
+        }
+        if now < *self.unbalanced_since.get_or_insert(now) + IDLE_MOVES_AFTER {
+            return Some(plan(Movable::Nothing));
+        }
+        let idle = plan(Movable::Idle);
+        if !idle.is_empty() {
+            self.without_idle_since = None;
+            return Some(idle);
+        }
+        Some(if now < *self.without_idle_since.get_or_insert(now) + OTHERS_MOVE_AFTER { idle } else { all })
+    }
+
+    /// Finds the groups that were written lately, after their sizes have been updated.
+    pub(super) fn note_writes(&mut self, sizes: &mut Sizes) {
+        let now = Instant::now();
+        self.writes.retain(|group, _| sizes.groups.contains_key(group));
+        for (group, bytes) in &sizes.groups {
+            let known = self.writes.entry(*group).or_default();
+            if known.0 != *bytes {
+                *known = (*bytes, Some(now));
+            }
+        }
+        let recent = self.writes.iter().filter(|(_, (_, at))| at.is_some_and(|at| now < at + WRITTEN_FOR));
+        sizes.written = recent.map(|(group, _)| *group).collect();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+
+    /// The steps that are due, if a plan has one with each of these choices.
+    fn due(waiting: &mut Waiting, helping: &[Movable]) -> Option<Vec<Movable>> {
+        let plan = |movable| Vec::from_iter(helping.contains(&movable).then_some(movable));
+        waiting.due(&ClusterMap::default(), &UnreachableNodes::default(), plan)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_partitions_move_after_seconds_and_others_only_after_minutes_without_them() {
+        let (mut waiting, both) = (Waiting::default(), [Movable::Idle, Movable::Any]);
+        let now = [Movable::AnyWithoutSlack];
+        assert_eq!(due(&mut waiting, &now), Some(now.into()), "a new leader continues its predecessor's work");
+        assert_eq!(due(&mut waiting, &[]), None);
+        assert_eq!(due(&mut waiting, &now), None, "an imbalance within the slack");
+        assert_eq!(due(&mut waiting, &both), Some(vec![]));
+        sleep(OTHERS_MOVE_AFTER).await;
+        assert_eq!(due(&mut waiting, &both), Some(vec![Movable::Idle]));
+        assert_eq!(due(&mut waiting, &[Movable::Any]), Some(vec![]));
+        sleep(OTHERS_MOVE_AFTER).await;
+        assert_eq!(due(&mut waiting, &[Movable::Any]), Some(vec![Movable::Any]));
+        assert_eq!(due(&mut waiting, &[]), None);
+        let healing = [Movable::Nothing, Movable::Idle, Movable::Any];
+        assert_eq!(due(&mut waiting, &healing), Some(vec![Movable::Nothing]), "a needed step doesn't wait");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_group_counts_as_written_for_a_while_after_its_size_has_changed() {
+        let (mut waiting, [empty, filled]) = (Waiting::default(), [1, 2].map(GroupId::new));
+        let mut sizes = Sizes { groups: [(empty, 0), (filled, 9)].into(), ..Sizes::default() };
+        waiting.note_writes(&mut sizes);
+        assert_eq!(sizes.written, [filled].into());
+        sleep(WRITTEN_FOR).await;
+        sizes.groups.insert(empty, 1);
+        waiting.note_writes(&mut sizes);
+        assert_eq!(sizes.written, [empty].into());
+    }
+}
