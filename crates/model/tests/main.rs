@@ -20,6 +20,7 @@ mod hints;
 mod kafka_addresses;
 mod kafka_batches;
 mod kafka_transactions;
+mod lease_transfer;
 mod levels;
 mod merged_appends;
 mod meta_parts;

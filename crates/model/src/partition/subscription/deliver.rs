@@ -34,6 +34,7 @@ mod ready;
 mod sessions;
 mod settling;
 mod steps;
+mod transferring;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -47,6 +48,7 @@ pub use loans::{Loans, Use};
 pub use pending::{Answer, Outcome};
 pub use sessions::Credits;
 pub use steps::StepAttempt;
+pub use transferring::TransferredLeases;
 
 use self::breaker::Breaker;
 use self::key_queues::KeyQueues;
@@ -238,6 +240,8 @@ pub struct Dispatcher {
     /// When messages are due for their next attempt.
     schedule: BTreeSet<(u64, Position)>,
     leases: Leases,
+    /// Lower ids are those of leases that an earlier leader has transferred.
+    first_own_lease: LeaseId,
     /// Returned messages, each with its last lease and the ordering key that it blocks. Used to accept late acks.
     last_leases: BTreeMap<Position, (LeaseId, Option<KeyHash>)>,
     key_queues: KeyQueues,
@@ -305,6 +309,7 @@ impl Dispatcher {
             ready: ReadyQueue::default(),
             schedule: state.retries().iter().map(|(position, retry)| (retry.due_ms, *position)).collect(),
             leases: Leases::from(first_lease),
+            first_own_lease: LeaseId(0),
             last_leases: BTreeMap::new(),
             key_queues,
             sessions: Sessions::default(),

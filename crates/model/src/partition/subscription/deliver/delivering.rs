@@ -233,6 +233,8 @@ impl Dispatcher {
             age_ms: 0,
             is_ack_deferred: false,
             is_untaken: false,
+            is_prefetched: false,
+            is_kept: self.sessions.keeps_leases(session),
             verdict: None,
             meta,
             key,

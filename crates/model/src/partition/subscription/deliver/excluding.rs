@@ -35,7 +35,7 @@ impl Dispatcher {
         for (place, exclusion) in excluded {
             let (position, offset) = (Position { lane, place }, place.offset);
             // A new leader reads messages again that are settled, or that matched an earlier filter.
-            let is_known = self.is_settled(position) || self.is_skipped(place) || self.retries.contains_key(&position);
+            let is_known = self.is_settled(position) || self.is_skipped(place) || self.is_tracked(position);
             if !(begun..read.end).contains(&place) || is_known {
                 continue;
             }

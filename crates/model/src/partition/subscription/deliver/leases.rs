@@ -1,6 +1,7 @@
 //! The leases of in-flight messages: which session has each message, and until when.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use super::{ConsumerId, KeyHash, LeaseId, MessageMeta, Position, SessionId};
 use crate::invariant::{Violation, require};
@@ -23,6 +24,10 @@ pub(super) struct Lease {
     pub(super) is_ack_deferred: bool,
     /// Whether the session has left before its application took the message.
     pub(super) is_untaken: bool,
+    /// Whether the lease has left its session before the client reported it as taken. Its expiry costs no attempt.
+    pub(super) is_prefetched: bool,
+    /// Whether the lease outlasts a transfer of leadership.
+    pub(super) is_kept: bool,
     /// Whether the failed attempt of a saga's step counts, once that is decided.
     pub(super) verdict: Option<bool>,
     pub(super) meta: MessageMeta,
@@ -61,15 +66,38 @@ impl Leases {
         self.by_position.keys()
     }
 
+    /// Messages within a range that are in flight.
+    pub(super) fn positions_in(&self, range: Range<Position>) -> impl Iterator<Item = &Position> {
+        self.by_position.range(range).map(|(position, _)| position)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (LeaseId, &Lease)> {
+        self.leases.iter().map(|(id, lease)| (*id, lease))
+    }
+
+    pub(super) fn next_id(&self) -> LeaseId {
+        self.next
+    }
+
+    /// Issues no id below `next`.
+    pub(super) fn skip_to(&mut self, next: LeaseId) {
+        self.next = self.next.max(next);
+    }
+
     pub(super) fn insert(&mut self, lease: Lease) -> LeaseId {
         let id = self.next;
         self.next = LeaseId(id.0 + 1);
+        self.insert_as(id, lease);
+        id
+    }
+
+    /// Inserts a lease that already has an id.
+    pub(super) fn insert_as(&mut self, id: LeaseId, lease: Lease) {
         self.by_deadline.insert((lease.deadline_ms, id));
         self.by_position.insert(lease.position, id);
         let replaced = self.leases.insert(id, lease);
         debug_assert!(replaced.is_none(), "{id:?} was issued twice");
         debug_assert_eq!(self.by_deadline.len(), self.leases.len(), "every lease has one deadline");
-        id
     }
 
     pub(super) fn remove(&mut self, id: LeaseId) -> Option<Lease> {
@@ -103,6 +131,10 @@ impl Leases {
 
     pub(super) fn mark_untaken(&mut self, id: LeaseId) {
         self.leases.entry(id).and_modify(|lease| lease.is_untaken = true);
+    }
+
+    pub(super) fn mark_prefetched(&mut self, id: LeaseId) {
+        self.leases.entry(id).and_modify(|lease| lease.is_prefetched = true);
     }
 
     /// The earliest lease deadline.

@@ -72,7 +72,7 @@ impl Dispatcher {
     }
 
     /// Accepts the result of reading the range `read` of a priority lane. `candidates` are the matching messages, in
-    /// order. All other positions are settled as skipped, unless they have a failed attempt.
+    /// order. All other positions are settled as skipped, unless they are in flight or have a failed attempt.
     pub fn offer(&mut self, lane: Lane, read: Range<LanePosition>, candidates: &[Candidate]) {
         let begun = self.read_upto(lane);
         if read.start > self.first_unsettled(lane, begun) || read.end <= begun {
@@ -90,7 +90,7 @@ impl Dispatcher {
             self.skip(lane, from..candidate.place);
             from = candidate.place.next();
             let position = Position { lane, place: candidate.place };
-            if !self.is_settled(position) && !self.retries.contains_key(&position) {
+            if !self.is_settled(position) && !self.is_tracked(position) {
                 self.inherit_failure(position, candidate.key);
                 self.make_ready(position, candidate.meta, candidate.key);
             }
@@ -148,16 +148,28 @@ impl Dispatcher {
 
     pub(super) fn skip(&mut self, lane: Lane, places: Range<LanePosition>) {
         let settled = self.settled.entry(lane).or_default();
+        if places.is_empty() {
+            return;
+        }
         let mut from = places.start;
         let (first, end) = (Position { lane, place: places.start }, Position { lane, place: places.end });
-        let kept = self.retries.range(first..end.max(first)).map(|(position, _)| position.place);
-        for place in kept.chain([places.end]) {
+        let kept = self.retries.range(first..end).map(|(position, _)| position.place);
+        let in_flight = self.leases.positions_in(first..end).map(|position| position.place);
+        let mut kept = Vec::from_iter(kept.chain(in_flight));
+        kept.sort_unstable();
+        kept.dedup();
+        for place in kept.into_iter().chain([places.end]) {
             for gap in settled.gaps(from..place).collect::<Vec<_>>() {
                 settled.insert(gap.clone());
                 self.pending.settle(lane, gap);
             }
             from = place.next();
         }
+    }
+
+    /// Whether an earlier leader has left a message with a failed attempt, or in flight. Reading it changes nothing.
+    pub(super) fn is_tracked(&self, position: Position) -> bool {
+        self.retries.contains_key(&position) || self.leases.at(position).is_some()
     }
 
     pub(super) fn make_ready(&mut self, position: Position, meta: MessageMeta, key: Option<KeyHash>) {

@@ -42,6 +42,10 @@ pub(super) struct SessionDeliveries {
     untaken: u64,
     consumer: Option<ConsumerId>,
     is_pull: bool,
+    /// Whether the leases outlast a transfer of leadership.
+    keeps_leases: bool,
+    /// Whether the client also reports what it takes of such leases.
+    reports_taken: bool,
 }
 
 /// The messages in flight to a session.
@@ -92,11 +96,27 @@ impl Sessions {
             untaken: 0,
             consumer: None,
             is_pull: false,
+            keeps_leases: false,
+            reports_taken: false,
         });
     }
 
     pub(super) fn identify(&mut self, session: SessionId, consumer: ConsumerId, is_pull: bool) {
         self.sessions.entry(session).and_modify(|it| (it.consumer, it.is_pull) = (Some(consumer), is_pull));
+    }
+
+    pub(super) fn keep_leases(&mut self, session: SessionId, reports_taken: bool) {
+        self.sessions.entry(session).and_modify(|it| (it.keeps_leases, it.reports_taken) = (true, reports_taken));
+    }
+
+    pub(super) fn keeps_leases(&self, session: SessionId) -> bool {
+        self.sessions.get(&session).is_some_and(|it| it.keeps_leases)
+    }
+
+    /// The leases that a session's client has not reported as taken, if it keeps its leases and reports that.
+    pub(super) fn reported_untaken(&self, session: SessionId) -> impl Iterator<Item = LeaseId> {
+        let reporting = self.sessions.get(&session).filter(|it| it.reports_taken).into_iter();
+        reporting.flat_map(|it| it.leases.range((Bound::Excluded(it.begun), Bound::Unbounded))).copied()
     }
 
     pub(super) fn consumer(&self, session: SessionId) -> Option<ConsumerId> {

@@ -200,6 +200,7 @@ impl Dispatcher {
     /// Removes a session, but leaves its messages in flight until their leases expire.
     pub fn detach(&mut self, session: SessionId) {
         self.mark_untaken(session);
+        self.sessions.reported_untaken(session).for_each(|lease| self.leases.mark_prefetched(lease));
         self.sessions.remove(session);
     }
 
@@ -264,8 +265,8 @@ impl Dispatcher {
                 self.review_deferred(lease, now_ms);
                 continue;
             }
-            let has_begun = self.leases.get(lease).is_none_or(|held| self.sessions.has_begun(held.session, lease));
-            let has_begun = has_begun && !self.is_untaken(lease);
+            let has_begun = |held: &Lease| !held.is_prefetched && self.sessions.has_begun(held.session, lease);
+            let has_begun = self.leases.get(lease).is_none_or(has_begun) && !self.is_untaken(lease);
             let returned =
                 if has_begun { Return::Failed { pause_ms: None, error: String::new() } } else { Return::Untouched };
             self.return_message(lease, returned, now_ms, chance());
@@ -337,14 +338,14 @@ impl Dispatcher {
             Return::Failed { pause_ms, error } => (pause_ms, error, false),
             Return::Postponed { pause_ms, error } => (Some(pause_ms), error, false),
             Return::DeadLetter { error } => (None, error, self.rules.max_attempts.is_some()),
-            Return::Untouched => return self.requeue(position, meta, key),
+            Return::Untouched => return self.release(position, meta, key),
         };
         let is_last = self.rules.max_attempts.is_some_and(|most| attempts >= most);
         if !is_final && !is_judged {
             let (counts, failed_at) = self.judge_failure(lease, &held, is_last, now_ms);
             self.failed_at.extend(failed_at.map(|failed_at| (position, failed_at)));
             if !counts {
-                return self.requeue(position, meta, key);
+                return self.release(position, meta, key);
             }
         }
         let pause_ms = pause_ms.unwrap_or_else(|| self.rules.retry.pause_ms(attempts, chance));
@@ -410,19 +411,14 @@ impl Dispatcher {
     fn recall_later_deliveries(&mut self, key: KeyHash, lease: LeaseId) {
         for out in self.key_queues.outstanding(key) {
             let behind = self.leases.at(out).filter(|behind| *behind > lease);
-            if let Some(held) = behind.and_then(|behind| self.revoke_lease(behind)) {
+            let Some(held) = behind.and_then(|behind| self.revoke_lease(behind)) else { continue };
+            if out.place < self.read_upto(out.lane) {
                 self.key_queues.clear_outstanding(key, out);
                 self.key_queues.enqueue(key, out, held.meta);
+            } else {
+                self.release(out, held.meta, Some(key));
             }
         }
-    }
-
-    /// Requeues a message without counting an attempt.
-    fn requeue(&mut self, position: Position, meta: MessageMeta, key: Option<KeyHash>) {
-        if let Some(key) = key {
-            self.key_queues.clear_outstanding(key, position);
-        }
-        self.make_ready(position, meta, key);
     }
 
     fn answer(&mut self, waiter: WaiterId, outcome: Outcome) {
