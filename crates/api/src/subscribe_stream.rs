@@ -39,6 +39,7 @@ pub(crate) async fn serve(
         prefetches,
         follows_leases: false,
         partition_errors,
+        keeps_leases: open.keeps_leases,
         consumer_name: open.consumer_name,
     };
     let consumer = session.subscribe(&open.subscription, options).await?;
@@ -115,11 +116,12 @@ impl Stream {
         }
         self.send_results(&results).await?;
         self.send_deliveries(deliveries).await?;
-        for Lost { partition, error } in lost {
-            if !error.is_about_leadership() {
+        for Lost { partition, error, leases_kept } in lost {
+            let is_planned = leases_kept && error.reason() == Reason::Draining;
+            if !is_planned && !error.is_about_leadership() {
                 return Ok(Some(error));
             }
-            let ended = v1::PartitionEnded { partition, error: Some(error.clone().into_publish_error()) };
+            let ended = v1::PartitionEnded { partition, error: Some(error.clone().into_publish_error()), leases_kept };
             let sent = self.send(Content::Ended(ended)).await;
             if !self.consumer.is_attached() {
                 return Ok(Some(error));

@@ -28,8 +28,10 @@ mod scanner;
 mod session;
 mod siblings;
 mod status;
+mod transfer;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
@@ -43,6 +45,7 @@ use self::activity::Activity;
 use self::actor::{Actor, ActorLock};
 use self::backlog::Evaluations;
 use self::siblings::Siblings;
+use self::transfer::{Queue, StoredLeases, Transfers};
 use crate::error::ApiError;
 use crate::limits::DISPATCH_COMMANDS;
 use crate::memory::MemoryPool;
@@ -74,6 +77,8 @@ pub(crate) struct Dispatch {
     decoded: decoded::DecodedBatches,
     /// The state that the actors of a partition share, by term.
     siblings: Mutex<BTreeMap<(GroupId, u64), Weak<Siblings>>>,
+    transfers: Transfers,
+    leases: StoredLeases,
     /// The deliveries that wait for their consumers' connections.
     memory: MemoryPool,
     /// Acks on their way to a leader on another node.
@@ -106,6 +111,7 @@ pub(crate) struct Handle {
     orders: mpsc::Sender<DispatchCommand>,
     gauges: watch::Receiver<Gauges>,
     activity: Activity,
+    has_kept_leases: Arc<AtomicBool>,
 }
 
 /// A command for a dispatch actor.
@@ -114,6 +120,10 @@ pub(crate) enum DispatchCommand {
     Join(ConsumerSession),
     /// A session has more credit.
     Granted,
+    /// Drops the sender, which shows that all earlier commands are handled.
+    Barrier(oneshot::Sender<()>),
+    /// Ends the actor before a transfer of leadership. It answers with its command queue.
+    Transfer(oneshot::Sender<Queue>),
     /// Removes a subscriber's session.
     Leave {
         session: SessionId,
@@ -195,6 +205,8 @@ impl Dispatch {
             evaluations,
             decoded: decoded::DecodedBatches::new(cluster.reads.bytes_limit),
             siblings: Mutex::default(),
+            transfers: Transfers::default(),
+            leases: StoredLeases::default(),
             memory,
             forwarded_acks: Merger::new(crate::limits::ACK_IDS_MAX),
             schedules: rate::Schedules::default(),
@@ -266,8 +278,13 @@ impl Dispatch {
         }
         let (orders, receiver) = mpsc::channel(DISPATCH_COMMANDS);
         let (gauges, watched) = watch::channel(Gauges::default());
-        let handle = Handle { orders, gauges: watched, actor_lock: actor_lock.clone(), activity: Activity::default() };
+        let (activity, has_kept_leases) = Default::default();
+        let handle = Handle { orders, gauges: watched, actor_lock: actor_lock.clone(), activity, has_kept_leases };
         actors.insert(key, handle.clone());
+        if let Some(transfer) = self.transfer_of(group.id()) {
+            transfer.keep_queue(subscription.id, receiver);
+            return handle;
+        }
         let actor = Actor {
             actor_lock,
             siblings: self.siblings_in(group, partition),
@@ -278,10 +295,12 @@ impl Dispatch {
             orders: receiver,
             gauges,
             activity: handle.activity.clone(),
+            stored_leases: self.leases.clone(),
+            has_kept_leases: Arc::clone(&handle.has_kept_leases),
             cluster: Arc::clone(&self.cluster),
             permits: rate::Permits::new(Arc::clone(&self.cluster), self.schedules.clone(), subscription.id),
         };
-        self.cluster.until_draining().on(&self.runtime).spawn_worker("delivery", Box::pin(actor.run()));
+        self.cluster.background.on(&self.runtime).spawn_worker("delivery", Box::pin(actor.run()));
         handle
     }
 
@@ -320,6 +339,18 @@ impl Handle {
     /// Wakes the actor to check its sessions' credit. Does nothing if its queue is full: it is about to run anyway.
     pub(crate) fn wake(&self) {
         let _ = self.orders.try_send(DispatchCommand::Granted);
+    }
+
+    /// Returns when the actor has handled all earlier commands, or has ended.
+    pub(crate) async fn barrier(&self) {
+        let (sender, reached) = oneshot::channel();
+        self.send(DispatchCommand::Barrier(sender)).await;
+        let _ = reached.await;
+    }
+
+    /// Whether the actor has ended and left its leases to the next leader.
+    pub(crate) fn has_kept_leases(&self) -> bool {
+        self.has_kept_leases.load(Ordering::Acquire)
     }
 
     /// Returns when the actor has ended.

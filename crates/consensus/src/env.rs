@@ -125,7 +125,7 @@ impl DiskSpace {
     }
 }
 
-/// Timeouts by which a channel detects a dead peer.
+/// Timeouts by which a channel detects a dead peer, and its flow control.
 #[derive(Clone, Copy, Debug)]
 pub struct ChannelSettings {
     /// Longest time to establish a connection.
@@ -134,6 +134,10 @@ pub struct ChannelSettings {
     pub keepalive_interval: Duration,
     /// How long a ping may stay unanswered.
     pub keepalive_timeout: Duration,
+    /// Bytes of one response that may arrive before they are read.
+    pub stream_window_bytes: u32,
+    /// The same for all responses together. When it is used up, they all wait.
+    pub connection_window_bytes: u32,
 }
 
 impl Default for ChannelSettings {
@@ -142,6 +146,8 @@ impl Default for ChannelSettings {
             connect_timeout: Duration::from_secs(1),
             keepalive_interval: Duration::from_secs(1),
             keepalive_timeout: Duration::from_millis(1500),
+            stream_window_bytes: STREAM_WINDOW_BYTES,
+            connection_window_bytes: CONNECTION_WINDOW_BYTES,
         }
     }
 }
@@ -177,8 +183,8 @@ pub fn channel(
         .keep_alive_while_idle(true)
         .http2_reset_stream_duration(RESET_MEMORY)
         .http2_max_concurrent_reset_streams(RESET_MEMORY_STREAMS)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .initial_stream_window_size(settings.stream_window_bytes)
+        .initial_connection_window_size(settings.connection_window_bytes)
         .connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
             let dialer = Arc::clone(&dialer);
             async move { dialer.dial().await.map(TokioIo::new) }

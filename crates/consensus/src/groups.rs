@@ -443,6 +443,11 @@ impl RaftGroups {
         self.inner.peers.set(BTreeMap::new());
     }
 
+    /// Sets what runs before each transfer of a leadership. Only the first call has an effect.
+    pub fn set_before_transfer(&self, before: std::sync::Weak<dyn crate::BeforeTransfer>) {
+        self.inner.peers.set_before_transfer(before);
+    }
+
     pub(crate) fn peers(&self) -> &Peers {
         &self.inner.peers
     }

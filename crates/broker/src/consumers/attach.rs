@@ -35,6 +35,8 @@ pub struct Lost {
     pub partition: u32,
     /// The cause.
     pub error: ApiError,
+    /// Whether its deliveries stay in flight.
+    pub leases_kept: bool,
 }
 
 /// A session's attachments, one per partition.
@@ -92,8 +94,10 @@ impl Attachments {
             keeping: self.keeping.clone(),
         };
         self.tasks.spawn(async move {
-            let (partition, error) = (attachment.partition.id.index, attachment.keep().await);
-            Lost { partition, error }
+            let mut has_kept = false;
+            let (partition, error) = (attachment.partition.id.index, attachment.keep(&mut has_kept).await);
+            let leases_kept = attachment.session.keeps_leases && (has_kept || attachment.keeping.is_cancelled());
+            Lost { partition, error, leases_kept }
         });
     }
 
@@ -114,9 +118,9 @@ impl Attachments {
     pub(crate) async fn lost(&mut self) -> Lost {
         loop {
             match self.tasks.join_next().await {
-                Some(Ok(Lost { partition, error })) => {
+                Some(Ok(Lost { partition, error, leases_kept })) => {
                     self.attached.remove(&partition);
-                    return Lost { partition, error: self.ending.remove(&partition).unwrap_or(error) };
+                    return Lost { partition, error: self.ending.remove(&partition).unwrap_or(error), leases_kept };
                 }
                 Some(Err(broken)) => tracing::error!(%broken, "an attachment ended before its time"),
                 None => std::future::pending().await,
@@ -127,6 +131,13 @@ impl Attachments {
     /// Whether no partition is left.
     pub(crate) fn is_empty(&self) -> bool {
         self.tasks.is_empty()
+    }
+
+    /// Ends all attachments, and leaves the messages in flight. [`Attachments::lost`] reports each partition after
+    /// its last delivery.
+    pub(crate) fn leave_keeping_leases(&self) {
+        self.keeping.cancel();
+        self.leaving.cancel();
     }
 
     /// Detaches the session, whose messages stay in flight until their ack deadlines. Returns the deliveries that it
@@ -165,15 +176,18 @@ struct Attachment {
 }
 
 impl Attachment {
-    /// Reattaches after every leader change, until the session leaves or an error is final.
-    async fn keep(self) -> ApiError {
+    /// Reattaches after every leader change, until the session leaves or an error is final. Sets `has_kept` if the
+    /// last actor was local, and has left its leases to the next leader.
+    async fn keep(&self, has_kept: &mut bool) -> ApiError {
         let mut attempt = 0;
         loop {
+            *has_kept = false;
             let ended = match self.dispatch.cluster.router.route(self.partition.target(), attempt) {
                 None => Err(ApiError::no_leader(&self.partition.label())),
                 Some(NextHop::Local(group)) => {
                     let handle = self.dispatch.of(&group, &self.partition, &self.subscription);
-                    self.local(handle).await;
+                    self.local(&handle).await;
+                    *has_kept = handle.has_kept_leases();
                     Ok(())
                 }
                 Some(NextHop::Remote(leader)) if self.routing == Routing::Direct => {
@@ -205,7 +219,7 @@ impl Attachment {
     }
 
     /// Attaches to a local actor, until it ends or the session leaves.
-    async fn local(&self, handle: Handle) {
+    async fn local(&self, handle: &Handle) {
         let mut filled = self.session.window.watch();
         self.reset();
         if !handle.send(DispatchCommand::Join(self.session.clone())).await {
@@ -227,6 +241,9 @@ impl Attachment {
                 how: LeaveMode::announced(self.keeping.is_cancelled()),
             })
             .await;
+        if self.keeping.is_cancelled() {
+            handle.barrier().await;
+        }
     }
 
     /// Resets the prefetch progress, because a new dispatcher uses different lease ids.
@@ -249,6 +266,7 @@ impl Attachment {
             has_store: self.session.taken.is_some() && !self.session.one_per_key,
             one_per_key: self.session.one_per_key,
             follows_leases: self.session.follows_leases,
+            keeps_leases: self.session.keeps_leases,
             consumer: Some(convert::controls::wire_consumer(&self.session.identity)),
         };
         self.reset();

@@ -1,6 +1,7 @@
 //! The dispatch actor: serves one subscription in one partition while this node leads it.
 
 mod accounting;
+mod clock;
 mod commands;
 mod dead_letters;
 mod delays;
@@ -12,15 +13,16 @@ mod proposing;
 mod reading;
 mod seeks;
 mod sessions;
+mod settlements;
+mod transferring;
 mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::AtomicBool;
 
-use futures::FutureExt;
 use futures::future::BoxFuture;
-use quorate_consensus::{Env, Leadership, Progress, ProposeError, RaftGroup};
+use quorate_consensus::{Leadership, Progress, ProposeError, RaftGroup};
 use quorate_model::meta::catalog::Kind;
 use quorate_model::meta::numbered::Setting;
 use quorate_model::partition::subscription::SubscriptionRejected;
@@ -28,10 +30,11 @@ use quorate_model::partition::subscription::deliver::{
     BreakerState, DeliveryLimit, DeliverySettings, Dispatcher, Gauges, SessionId, WaiterId,
 };
 use quorate_model::{ClusterMap, Offset, Reply, SubscriptionId, SubscriptionInfo};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::{debug, info, warn};
 
+use self::clock::Clock;
 use self::delays::Delays;
 use self::gathering::AckBatching;
 use self::proposing::{SettlementGuard, confirmed, propose};
@@ -41,12 +44,11 @@ use super::rate::Permits;
 use super::records::Records;
 use super::scanner::Waiting;
 use super::siblings::{Loan, Siblings};
+use super::transfer::{Queue, StoredLeases};
 use super::{DispatchCommand, PendingAck};
 use crate::background::report;
 use crate::error::ApiError;
-use crate::limits::{
-    CLOCK_SYNC_TIMEOUT, DISPATCH_COMMANDS_AT_ONCE, DISPATCH_READS_AT_ONCE, SETTLEMENT_PAUSE, TIME_POLL,
-};
+use crate::limits::{CLOCK_SYNC_TIMEOUT, DISPATCH_COMMANDS_AT_ONCE, DISPATCH_READS_AT_ONCE, TIME_POLL};
 use crate::metrics::Metrics;
 use crate::metrics::deliveries::Latencies;
 use crate::partition::Partition;
@@ -68,6 +70,8 @@ pub(super) struct Actor {
     pub(super) actor_lock: ActorLock,
     pub(super) permits: Permits,
     pub(super) siblings: Arc<Siblings>,
+    pub(super) stored_leases: StoredLeases,
+    pub(super) has_kept_leases: Arc<AtomicBool>,
 }
 
 /// Why an actor ended. Its sessions then attach to the next actor, if there is one.
@@ -91,13 +95,19 @@ enum End {
     MissedRedrives,
     #[error("nobody needs it")]
     Unneeded,
+    #[error("the leadership is transferred, or the node shuts down")]
+    Transfer,
 }
 
 impl Actor {
     pub(super) async fn run(self) {
         let (what, subscription) = (self.partition.label(), self.subscription);
-        let end = match DispatchLoop::open(self).await {
-            Ok(mut dispatch_loop) => dispatch_loop.serve().await,
+        let draining = self.cluster.draining.clone();
+        let end = match draining.run_until_cancelled(DispatchLoop::open(self)).await.unwrap_or(Err(End::Transfer)) {
+            Ok(mut dispatch_loop) => match dispatch_loop.serve().await {
+                End::Transfer => dispatch_loop.transfer_leases().await,
+                end => end,
+            },
             Err(end) => end,
         };
         debug!(partition = what, %subscription, why = %end, "dispatching ended");
@@ -115,7 +125,7 @@ struct DispatchLoop {
     group: RaftGroup,
     partition: Partition,
     subscription: SubscriptionId,
-    /// This leader's term. Leases from other terms are invalid.
+    /// This leader's term. Leases from other terms are invalid, unless they were transferred.
     term: u64,
     generation: u32,
     /// The partition's seek count at the last check.
@@ -175,29 +185,11 @@ struct DispatchLoop {
     subscriptions: usize,
     /// The version of the map whose settings the actor has.
     map_version: u64,
-}
-
-/// A monotonic clock for leases and retries, unaffected by changes of the wall clock.
-struct Clock {
-    begun: Instant,
-    begun_ms: u64,
-    env: Arc<dyn Env>,
-}
-
-impl Clock {
-    fn now_ms(&self) -> u64 {
-        let elapsed = u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX);
-        self.begun_ms.saturating_add(elapsed)
-    }
-
-    /// The wall-clock time, for delays and expiry.
-    fn time_of_day_ms(&self) -> u64 {
-        self.env.wall_clock_ms()
-    }
-
-    fn at(&self, ms: u64) -> Instant {
-        self.begun + Duration::from_millis(ms.saturating_sub(self.begun_ms))
-    }
+    stored_leases: StoredLeases,
+    /// Set when the actor ends and leaves its leases to the next leader.
+    has_kept_leases: Arc<AtomicBool>,
+    /// The transfer of leadership that waits for the actor's end.
+    transfer: Option<oneshot::Sender<Queue>>,
 }
 
 impl DispatchLoop {
@@ -231,10 +223,16 @@ impl DispatchLoop {
         let is_stopped = map.borrow().delivery_revoked(&info).is_some();
         let records = siblings.records(map.borrow().catalog.get(Kind::Subscription, info.name.as_str()).is_some());
         let filtering = Filtering::of(&info, partition.clone(), Arc::clone(&metrics));
-        let clock = Clock { begun: Instant::now(), begun_ms: env.wall_clock_ms(), env };
-        let dispatcher = seeks::dispatcher(&info, &map.borrow(), &state, clock.now_ms());
+        let clock = Clock::new(env);
+        let mut dispatcher = seeks::dispatcher(&info, &map.borrow(), &state, clock.now_ms());
+        if let Some(leases) = actor.stored_leases.take(group.id(), term, subscription) {
+            dispatcher.continue_leases(leases, clock.now_ms());
+        }
         permits.set_limit(map.borrow().setting(subscription, Setting::MaxDeliveriesPerSecond));
         Ok(Self {
+            stored_leases: actor.stored_leases,
+            has_kept_leases: actor.has_kept_leases,
+            transfer: None,
             waiting: None,
             loan: siblings.loan(subscription),
             siblings,
@@ -296,6 +294,9 @@ impl DispatchLoop {
 
     /// Runs one iteration: does all pending work, then waits for the next event.
     async fn run_once(&mut self) -> Result<(), End> {
+        if self.transfer.is_some() || self.cluster.draining.is_cancelled() {
+            return Err(End::Transfer);
+        }
         self.stop_waiting();
         self.follow_seeks()?;
         let now_ms = self.clock.now_ms();
@@ -369,6 +370,7 @@ impl DispatchLoop {
                 orders.into_iter().for_each(|command| self.handle_command(command));
             }
             () = std::future::ready(()), if more => {}
+            () = self.cluster.draining.cancelled() => {}
             changed = waiting::log_change(self.waiting.as_ref(), &mut self.progress) => changed?,
             () = sleep_until(wake_at.unwrap_or_else(Instant::now)), if wake_at.is_some() => {}
         }
@@ -421,28 +423,6 @@ impl DispatchLoop {
         self.subscriptions = subscriptions;
         self.dispatcher.set_limits(limits);
         self.dispatcher.set_dead_letters(dead_letters);
-    }
-
-    /// Proposes the pending settlement, unless another is being proposed or more acknowledgements are about to arrive.
-    fn settle(&mut self) {
-        let (now, in_flight) = (Instant::now(), self.dispatcher.gauges().in_flight);
-        if self.proposed.is_some() || self.gathering.holds(now, self.waiters.len(), in_flight) {
-            return;
-        }
-        let all = self.settle_all_at.is_some_and(|at| at <= now);
-        match self.dispatcher.settlement(all) {
-            Some(settlement) => {
-                self.settle_all_at = None;
-                let (group, command) = (self.group.clone(), self.settle_command(settlement).encode());
-                let proposing = self.settlement_guard.clone().settle(async move { group.submit(command).await });
-                self.proposed = Some(proposing.boxed());
-                self.gathering.proposed(now);
-            }
-            None if self.dispatcher.has_pending() => {
-                self.settle_all_at.get_or_insert(now + SETTLEMENT_PAUSE);
-            }
-            None => self.settle_all_at = None,
-        }
     }
 }
 

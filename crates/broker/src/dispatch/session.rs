@@ -25,6 +25,8 @@ pub(crate) struct ConsumerSession {
     pub(crate) follows_leases: bool,
     /// Whether the session gets only one message of an ordering key at a time, although `taken` is set.
     pub(crate) one_per_key: bool,
+    /// Whether its messages stay in flight when leadership is transferred.
+    pub(crate) keeps_leases: bool,
     /// The consumer, as the subscription's status lists it.
     pub(crate) identity: Arc<ConsumerIdentity>,
     events: mpsc::UnboundedSender<Event>,
@@ -185,6 +187,7 @@ impl ConsumerSession {
                 taken,
                 follows_leases: false,
                 one_per_key: false,
+                keeps_leases: false,
                 identity: Arc::default(),
                 events,
             },

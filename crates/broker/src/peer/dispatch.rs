@@ -45,6 +45,7 @@ impl PeerService {
         let (mut session, events) = self.broker.dispatch.session(CreditWindow::on_demand(), taken.clone());
         session.follows_leases = open.follows_leases;
         session.one_per_key = open.one_per_key;
+        session.keeps_leases = open.keeps_leases;
         session.identity = open.consumer.map(convert::controls::consumer).unwrap_or_default();
         handle.send(DispatchCommand::Join(session.clone())).await;
         let (answers, outbound) = mpsc::channel(STREAM_RESPONSES);
@@ -146,7 +147,13 @@ impl RemoteConsumer {
                     self.handle.wake();
                     Ok(())
                 }
-                () = self.handle.ended() => return self.gone().await,
+                () = self.handle.ended() => {
+                    // The leases of the last deliveries may go to the next leader, so their subscriber must get them.
+                    while let Ok(event) = events.try_recv()
+                        && self.pass_on(event).await.is_ok()
+                    {}
+                    return self.gone().await;
+                }
             };
             if sent.is_err() {
                 break LeaveMode::CutOff;

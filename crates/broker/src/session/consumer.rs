@@ -9,10 +9,12 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use quorate_consensus::Overload;
 use quorate_model::access::Permission;
+use quorate_model::level::SHARES_LEVEL;
 use quorate_model::partition::subscription::deliver::Return;
 use quorate_model::{AckId, ClusterMap, PartitionId, SubscriptionInfo, TopicName};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
 
 use self::leaderless::LeaderWatch;
 use super::allowance::Allowance;
@@ -43,6 +45,9 @@ pub struct SubscribeOptions {
     /// Whether a partition that stays without a leader is reported as [`ConsumerEvent::Lost`]. Otherwise a consumer
     /// with forwarding waits for it, and fails only when all its partitions lack a leader.
     pub partition_errors: bool,
+    /// Whether its messages stay in flight when leadership is transferred, or this node shuts down. A partition that
+    /// ends in this way is reported as [`ConsumerEvent::Lost`] with `leases_kept`.
+    pub keeps_leases: bool,
     /// The consumer's name in the subscription's status.
     pub consumer_name: String,
 }
@@ -78,6 +83,8 @@ pub struct Consumer {
     tracking: Reservation,
     /// Actions that were forwarded to other nodes.
     forwarded: JoinSet<Vec<AckResult>>,
+    /// While the node shuts down, the end of the time in which the partitions are detached.
+    detached_by: Option<Instant>,
 }
 
 impl Session {
@@ -99,6 +106,8 @@ impl Session {
             let (mut member, events) =
                 dispatch.session(allowance.window().clone(), options.prefetches.then(PrefetchProgress::default));
             member.follows_leases = options.follows_leases;
+            // An older successor would deliver again what the consumer keeps.
+            member.keeps_leases = options.keeps_leases && self.cluster.map.current().writable_level() >= SHARES_LEVEL;
             member.identity = self.consumer_identity(crate::dispatch::ConsumerKind::Stream, &options.consumer_name)?;
             Ok(Consumer {
                 session: self.clone(),
@@ -114,6 +123,7 @@ impl Session {
                 events,
                 allowance,
                 forwarded: JoinSet::new(),
+                detached_by: None,
             })
         })
     }
@@ -184,13 +194,22 @@ impl Consumer {
                 Some(results) = self.forwarded.join_next() => {
                     return Ok(results.unwrap_or_default().into_iter().map(ConsumerEvent::AckResult).collect());
                 }
-                lost = self.attached.lost() => return Ok(vec![ConsumerEvent::Lost(lost)]),
+                lost = self.attached.lost() => return Ok(self.after_last_deliveries(lost)),
                 () = self.allowance.ready() => self.allowance.release_credit(),
                 Ok(()) = self.maps.changed() => self.follow_map()?,
                 () = self.leaders.due() => {
                     self.leaders.check(&self.session.cluster, &self.partitions, &mut self.attached)?;
                 }
-                () = self.session.draining() => return Err(ApiError::draining()),
+                () = self.session.draining(), if self.detached_by.is_none() => {
+                    if !self.member.keeps_leases {
+                        return Err(ApiError::draining());
+                    }
+                    self.attached.leave_keeping_leases();
+                    self.detached_by = Some(Instant::now() + DETACH_TIMEOUT);
+                }
+                () = sleep_until(self.detached_by.unwrap_or_else(Instant::now)), if self.detached_by.is_some() => {
+                    return Err(ApiError::draining());
+                }
             }
         }
     }
@@ -241,6 +260,16 @@ impl Consumer {
             Deadline::after(DETACH_TIMEOUT),
         )
         .await;
+    }
+
+    /// Reports a partition's end after all its deliveries, because their leases may be kept.
+    fn after_last_deliveries(&mut self, lost: Lost) -> Vec<ConsumerEvent> {
+        let mut events = Vec::new();
+        while let Ok(event) = self.events.try_recv() {
+            events.extend(self.with_waiting(event));
+        }
+        events.push(ConsumerEvent::Lost(lost));
+        events
     }
 
     fn with_waiting(&mut self, first: Event) -> Vec<ConsumerEvent> {

@@ -148,6 +148,7 @@ impl Session {
         // No delivery is reported as taken, so those of a cancelled pull don't count as attempts.
         let (mut session, mut events) = self.broker.dispatch.session(window, Some(PrefetchProgress::default()));
         session.identity = self.consumer_identity(crate::dispatch::ConsumerKind::Pull, consumer_name)?;
+        session.keeps_leases = true;
         session.one_per_key = one_per_key && subscription.ordered;
         let leaderless = partitions.iter().find(|partition| !self.cluster.has_working_leader(partition)).cloned();
         let mut attached = Attachments::of(&self.broker.dispatch, subscription, partitions, &session, self.routing);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::TransferLeaderRequest;
 use quorate_model::{NodeId, Replica, ReplicaId};
@@ -50,6 +51,12 @@ pub enum TransferError {
     Stopped,
 }
 
+/// Passes state that only the leader has to its successor. Every transfer of leadership begins with it.
+pub trait BeforeTransfer: Send + Sync {
+    /// Returns within a few seconds. The result is dropped when the transfer has ended, which ends the leader's term.
+    fn prepare(self: Arc<Self>, group: RaftGroup, successor: NodeId) -> BoxFuture<'static, Box<dyn Send>>;
+}
+
 impl RaftGroup {
     /// Transfers the leadership and waits until it has moved. Without `to`, picks the voter with the longest log. The
     /// transfer continues if the future is dropped.
@@ -73,7 +80,13 @@ impl RaftGroup {
             return Err(TransferError::Unreachable);
         }
         let group = self.clone();
-        let transfer = tokio::spawn(async move { group.transfer_to(target).await });
+        let transfer = tokio::spawn(async move {
+            let _prepared = match group.inner.peers.before_transfer().zip(group.node_of(target)) {
+                Some((before, successor)) => Some(before.prepare(group.clone(), successor).await),
+                None => None,
+            };
+            group.transfer_to(target).await
+        });
         transfer.await.unwrap_or(Err(TransferError::Stopped))
     }
 

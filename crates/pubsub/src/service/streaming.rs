@@ -74,7 +74,8 @@ impl Stream {
         let (consumer, lease_ms) = (Subscriber::find(session, &first.subscription).await?, lease_ms(&first)?);
         let limit = |given: i64| u64::try_from(given).ok().filter(|given| *given > 0).unwrap_or(u64::MAX);
         // Prefetching lets several messages of an ordering key be in flight.
-        let options = SubscribeOptions { prefetches: true, follows_leases: true, ..Default::default() };
+        let options =
+            SubscribeOptions { prefetches: true, follows_leases: true, keeps_leases: true, ..Default::default() };
         let attached = session.subscribe(&consumer.name.local, options).await?;
         let (in_flight, bytes_max) = (BTreeMap::new(), limit(first.max_outstanding_bytes));
         let (bytes_granted, untaken, takes) = (0, VecDeque::new(), 1);
@@ -130,7 +131,7 @@ impl Stream {
     }
 
     async fn pass_on(&mut self, events: Vec<ConsumerEvent>) -> Result<()> {
-        let (mut deliveries, mut ended) = (Vec::new(), 0);
+        let (mut deliveries, mut ended, mut end) = (Vec::new(), 0, None);
         for event in events {
             match event {
                 ConsumerEvent::Delivered(more) => {
@@ -152,14 +153,17 @@ impl Stream {
                     // Only the local map can end the stream permanently: another node may not know the subscription
                     // yet.
                     self.follow_map()?;
-                    return Err(ApiError::new(Reason::NoLeader, lost.error.message()));
+                    let reason =
+                        if lost.error.reason() == Reason::Draining { Reason::Draining } else { Reason::NoLeader };
+                    end = Some(ApiError::new(reason, lost.error.message()));
                 }
                 ConsumerEvent::AckResult(_) => {}
             }
         }
         self.grant(ended);
         self.estimate_taken(&deliveries, ended)?;
-        self.deliver(deliveries).await
+        self.deliver(deliveries).await?;
+        end.map_or(Ok(()), Err)
     }
 
     /// Estimates which deliveries the application has taken: the first, and one more for each lease that has ended.

@@ -18,6 +18,8 @@ impl DispatchLoop {
                 self.sessions.insert(session.id, session);
             }
             DispatchCommand::Granted => {}
+            DispatchCommand::Barrier(reached) => drop(reached),
+            DispatchCommand::Transfer(ended) => self.transfer = Some(ended),
             DispatchCommand::Inspect(position, answer) => _ = answer.send(self.dispatcher.delivery_of(position)),
             DispatchCommand::Leave { session, how } => {
                 self.apply_prefetch_progress();
@@ -75,7 +77,8 @@ impl DispatchLoop {
         self.last_waiter += 1;
         let waiter = WaiterId(self.last_waiter);
         self.waiters.insert(waiter, pending);
-        let lease: Option<LeaseId> = (term == self.term).then_some(delivery.lease);
+        let lease: Option<LeaseId> =
+            Some(delivery.lease).filter(|it| term == self.term || self.dispatcher.is_transferred(*it));
         if let (AckAction::Ack | AckAction::AckInOrder, Some(lease)) = (say, lease)
             && let Some(latency) = self.dispatcher.time_ack(lease, now_ms)
         {
@@ -132,6 +135,10 @@ pub(super) fn join(dispatcher: &mut Dispatcher, activity: &Activity, session: &C
         Some(_) if session.follows_leases => dispatcher.join_estimated(session.id),
         Some(_) => dispatcher.join_prefetching(session.id),
         None => dispatcher.join(session.id),
+    }
+    if session.keeps_leases {
+        let is_stream = session.identity.kind == ConsumerKind::Stream;
+        dispatcher.keep_leases(session.id, is_stream && session.taken.is_some() && !session.follows_leases);
     }
     if let Some(consumer) = activity.joined(session.id, &session.identity, time_of_day_ms) {
         // The broker's own workers take each message at once, like a pull.

@@ -31,6 +31,11 @@ impl ActorLock {
         SettlementGuard { _held: Arc::new(self.0.lock_owned().await) }
     }
 
+    /// Waits until the actors that have begun have ended.
+    pub(in crate::dispatch) async fn released(&self) {
+        drop(self.0.lock().await);
+    }
+
     /// Whether an actor or a pending settlement still refers to the lock.
     pub(in crate::dispatch) fn is_in_use(&self) -> bool {
         Arc::strong_count(&self.0) > 1

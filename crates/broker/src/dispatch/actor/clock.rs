@@ -1,0 +1,34 @@
+//! [`Clock`]: the times of a dispatch actor.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_consensus::Env;
+use tokio::time::Instant;
+
+/// A monotonic clock for leases and retries, unaffected by changes of the wall clock.
+pub(super) struct Clock {
+    begun: Instant,
+    begun_ms: u64,
+    env: Arc<dyn Env>,
+}
+
+impl Clock {
+    pub(super) fn new(env: Arc<dyn Env>) -> Self {
+        Self { begun: Instant::now(), begun_ms: env.wall_clock_ms(), env }
+    }
+
+    pub(super) fn now_ms(&self) -> u64 {
+        let elapsed = u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+        self.begun_ms.saturating_add(elapsed)
+    }
+
+    /// The wall-clock time, for delays and expiry.
+    pub(super) fn time_of_day_ms(&self) -> u64 {
+        self.env.wall_clock_ms()
+    }
+
+    pub(super) fn at(&self, ms: u64) -> Instant {
+        self.begun + Duration::from_millis(ms.saturating_sub(self.begun_ms))
+    }
+}
