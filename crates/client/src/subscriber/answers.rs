@@ -46,7 +46,7 @@ pub(super) fn settled_from_wire(outcome: pb::Outcome) -> Result<Settled, ClientE
     }
 }
 
-fn unknown() -> ClientError {
+pub(super) fn unknown() -> ClientError {
     ClientError::known(Reason::CommitUnknown, "the leader changed before the outcome was certain")
 }
 

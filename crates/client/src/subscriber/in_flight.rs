@@ -101,12 +101,16 @@ pub(super) struct InFlightDelivery {
     /// Whether the lease has ended, or is left to expire.
     pub(super) is_lost: bool,
     pub(super) is_loss_logged: bool,
+    /// Whether the lease outlasts its stream, because the partition has moved in a planned way.
+    pub(super) is_kept: bool,
     /// The end of the lease that the application requested with `extend`.
     pub(super) keep_until: Option<Instant>,
     /// The unanswered lease extensions, oldest first. Those that the application requested have a reply channel.
     pub(super) extensions: VecDeque<Option<Answer>>,
     /// The ack or nack that was sent, if any.
     pub(super) sent_action: Option<pb::Action>,
+    /// The nack that was sent, without its id. `None` also if the delivery was returned untouched.
+    pub(super) nack: Option<Box<pb::Nack>>,
     pub(super) answer: Option<Answer>,
 }
 
@@ -131,11 +135,18 @@ impl InFlightDelivery {
             extend_until: None,
             is_lost: false,
             is_loss_logged: false,
+            is_kept: false,
             keep_until,
             extensions,
             sent_action: None,
+            nack: None,
             answer: None,
         }
+    }
+
+    /// The nack that was sent, without its id.
+    pub(super) fn sent_nack(&self) -> pb::Nack {
+        self.nack.as_deref().cloned().unwrap_or_else(|| pb::Nack { untouched: true, ..pb::Nack::default() })
     }
 
     /// Stops the extensions, and keeps the delivery and the later ones of its key from the application.

@@ -1,5 +1,7 @@
 //! [`Worker`]: the task that owns a subscriber's streams and tracks its in-flight deliveries.
 
+mod endings;
+mod kept;
 mod leases;
 mod pause;
 mod settlements;
@@ -16,7 +18,6 @@ use rustc_hash::FxHashMap;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
-use tracing::debug;
 
 use self::leases::LeaseCheck;
 use super::ack_ids::DeliveryId;
@@ -78,6 +79,8 @@ pub(super) struct Worker {
     tasks: TaskTracker,
     /// The first failure of an acknowledgement that nobody awaited.
     unconfirmed: Arc<OnceLock<ClientError>>,
+    /// The queue of unary calls for kept leases, once there has been one.
+    kept_requests: Option<mpsc::UnboundedSender<kept::KeptRequest>>,
 }
 
 impl Worker {
@@ -111,6 +114,7 @@ impl Worker {
             closing: None,
             tasks: TaskTracker::new(),
             unconfirmed: Arc::default(),
+            kept_requests: None,
         }
     }
 
@@ -206,6 +210,7 @@ impl Worker {
                 has_store: true,
                 ranges: true,
                 partition_errors: true,
+                keeps_leases: true,
                 consumer_name: self.settings.consumer_name.clone(),
             };
             let events = self.event_sender.clone();
@@ -238,9 +243,7 @@ impl Worker {
                 Ok(())
             }
             StreamEvent::Response(id, Response::Ended(ended)) => {
-                let error = ended.error.map(ClientError::from_publish_error);
-                let error = error.unwrap_or_else(|| ClientError::known(Reason::NoLeader, "the partition moved"));
-                self.lose_partition(id, ended.partition, &error);
+                self.lose_partition(id, ended);
                 Ok(())
             }
             StreamEvent::Ended(id, error) => {
@@ -379,12 +382,20 @@ impl Worker {
         let Some(entry) = self.in_flight.get_mut(&number) else { return };
         entry.answer = answer;
         entry.sent_action = Some(if request.is_some() { pb::Action::Nack } else { pb::Action::Ack });
+        entry.nack = request.clone().map(Box::new);
         match (self.assignment.stream_mut(entry.stream), request) {
             (Some(stream), None) => stream.ack(&entry.ack_id),
             (Some(stream), Some(nack)) => {
                 // Earlier acks must arrive first, because the nack revokes later messages of its key.
                 stream.send_acks();
                 stream.send(Request::Nack(pb::Nack { ack_ids: vec![entry.ack_id.to_string()], ..nack }));
+            }
+            (None, request) if entry.is_kept => {
+                let (stream, ack_ids) = (entry.stream, vec![entry.ack_id.to_string()]);
+                match request {
+                    None => self.send_for(stream, Request::Ack(pb::Ack { ack_ids })),
+                    Some(nack) => self.send_for(stream, Request::Nack(pb::Nack { ack_ids, ..nack })),
+                }
             }
             (None, None) => self.acknowledge_elsewhere(number),
             // The lease ended with the stream, so the message is redelivered without a nack.
@@ -395,53 +406,6 @@ impl Worker {
     fn flush_streams(&mut self) {
         let (done, is_fetching) = (self.control.prefetch.done_upto(), self.is_fetching());
         self.assignment.streams_mut().for_each(|stream| stream.flush(done, is_fetching));
-    }
-
-    /// Handles a leader change of one partition of a stream.
-    fn lose_partition(&mut self, id: StreamId, partition: u32, error: &ClientError) {
-        let Some(route) = self.assignment.route(id) else { return };
-        self.router.learn(route, &self.settings.topic, partition, error);
-        if self.assignment.lose_partition(id, partition, error) {
-            self.batches.end_all(partition);
-            let moved = self.in_flight.iter_mut().filter(|(_, entry)| entry.partition == partition);
-            moved.for_each(|(number, entry)| entry.revoke(*number, &self.control.prefetch));
-        }
-        if self.assignment.partitions_of(id).next().is_none() {
-            self.assignment.leave(id);
-            self.stream_ended(id);
-        }
-    }
-
-    /// Handles the end of a stream. Fails if the error isn't retryable.
-    fn lose(&mut self, id: StreamId, error: &ClientError) -> Result<(), ClientError> {
-        let Some(route) = self.assignment.route(id) else { return Ok(()) };
-        let error = &self.router.classify_refusal(&route.connection, error.clone());
-        debug!(subscription = self.settings.subscription, connection = ?route.connection, %error, "stream ended");
-        self.assignment.learn(id, error);
-        self.assignment.lose(id, error);
-        self.stream_ended(id);
-        if error.retryable() || self.router.is_metadata_lag(&self.settings.topic, error) {
-            Ok(())
-        } else {
-            Err(error.clone())
-        }
-    }
-
-    /// Resends the unanswered acks of a closed stream through any node. Its unanswered nacks resolve as
-    /// [`Settled::LeaseLost`].
-    fn stream_ended(&mut self, id: StreamId) {
-        for entry in self.in_flight.values_mut().filter(|entry| entry.stream == id) {
-            entry.lose_lease();
-        }
-        let orphans = self.in_flight.iter().filter(|(_, entry)| entry.stream == id);
-        let mut orphans: Vec<_> = orphans.filter_map(|(number, entry)| Some((*number, entry.sent_action?))).collect();
-        orphans.sort_unstable();
-        for (number, action) in orphans {
-            match action {
-                pb::Action::Ack => self.acknowledge_elsewhere(number),
-                _ => self.settle(number, Ok(Settled::LeaseLost)),
-            }
-        }
     }
 
     /// Logs an outage, and returns its error once it has lasted for the timeout.

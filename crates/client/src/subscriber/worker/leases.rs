@@ -167,7 +167,8 @@ impl Worker {
 
     /// Extends one lease to `time` from now, on the application's request.
     pub(super) fn extend_one(&mut self, number: DeliveryNumber, time: Duration, answer: Answer) {
-        let leased = self.in_flight.get_mut(&number).filter(|entry| self.assignment.is_open(entry.stream));
+        let leased =
+            self.in_flight.get_mut(&number).filter(|entry| entry.is_kept || self.assignment.is_open(entry.stream));
         let Some(entry) = leased else {
             // The caller may have stopped waiting.
             let _ = answer.send(Ok(Settled::LeaseLost));
@@ -187,9 +188,7 @@ impl Worker {
         }
     }
 
-    fn request_extension(&self, stream: StreamId, ack_ids: Vec<String>, time: Duration) {
-        if let Some(stream) = self.assignment.stream(stream) {
-            stream.send(Request::Extend(pb::Extend { ack_ids, ack_deadline: Some(wire_duration(time)) }));
-        }
+    pub(super) fn request_extension(&mut self, stream: StreamId, ack_ids: Vec<String>, time: Duration) {
+        self.send_for(stream, Request::Extend(pb::Extend { ack_ids, ack_deadline: Some(wire_duration(time)) }));
     }
 }

@@ -39,7 +39,7 @@ impl Worker {
             if let Some(batch) = &entry.batch {
                 batch.end_at(number);
             }
-            if entry.sent_action.is_none() && self.assignment.is_open(entry.stream) {
+            if entry.sent_action.is_none() && (entry.is_kept || self.assignment.is_open(entry.stream)) {
                 entry.sent_action = Some(pb::Action::Nack);
                 by_stream.entry(entry.stream).or_default().push(entry.ack_id.to_string());
             }
@@ -69,10 +69,10 @@ impl Worker {
         self.return_untouched(stream, &ack_ids);
     }
 
-    fn return_untouched(&self, stream: StreamId, ack_ids: &[String]) {
-        let Some(stream) = self.assignment.stream(stream) else { return };
+    fn return_untouched(&mut self, stream: StreamId, ack_ids: &[String]) {
         for ack_ids in ack_ids.chunks(ACK_IDS_MAX) {
-            stream.send(Request::Nack(pb::Nack { ack_ids: ack_ids.to_vec(), untouched: true, ..pb::Nack::default() }));
+            let nack = pb::Nack { ack_ids: ack_ids.to_vec(), untouched: true, ..pb::Nack::default() };
+            self.send_for(stream, Request::Nack(nack));
         }
     }
 }
